@@ -16,12 +16,12 @@ use tracing::{info, warn};
 
 use crate::config::NodeConfig;
 use crate::node::certificate::{CertificateCheck, RELOAD_EVERY};
-use crate::node::clients;
 use crate::node::context::NodeContext;
 use crate::node::disk_calls::with_timeout;
 use crate::node::errors::{Fatal, StartError};
 use crate::node::http::HttpServer;
 use crate::node::metrics::{Counter, Metric};
+use crate::node::service;
 use crate::node::service_manager::ServiceManager;
 use crate::node::signals::Signals;
 use crate::node::threads::{NodeThreads, STOP_MAX};
@@ -213,7 +213,7 @@ async fn start_once(config: NodeConfig, ready: Arc<Ready>) -> Result<Started, St
     // held the lock of the data directory, so it has ended by now.
     let http = early.or_else(|_| HttpServer::start(&threads.context.config));
     let started = match http {
-        Ok(http) => clients::start_server(&threads.context).await.map(|server| (server, http)),
+        Ok(http) => service::start_server(&threads.context).await.map(|server| (server, http)),
         Err(cause) => Err(cause),
     };
     match started {

@@ -13,10 +13,10 @@ use graven_net::server::{ErrorCode, Failure, Feed as _, FeedItem};
 use graven_raft::Role;
 use tracing::{debug, info};
 
-use super::clients::ask::{ask, look};
-use super::clients::subscriptions::NodeFeed;
 use super::context::NodeContext;
 use super::replica_requests::Trimmed;
+use super::service::ask::{ask, look};
+use super::service::subscriptions::NodeFeed;
 use crate::replica::Replica;
 use crate::replica::tables::streams::stream_of;
 

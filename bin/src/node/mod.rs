@@ -5,7 +5,6 @@
 
 mod background_io;
 pub(crate) mod certificate;
-mod clients;
 mod context;
 pub mod daemon;
 mod damage;
@@ -23,6 +22,7 @@ mod open;
 mod peer_status;
 mod peers_file;
 mod replica_requests;
+mod service;
 mod service_manager;
 mod signals;
 mod snapshot_readers;
@@ -33,8 +33,6 @@ mod write_times;
 
 #[doc(inline)]
 pub use crate::replica::View;
-#[cfg(feature = "cli")]
-pub(crate) use clients::status_fields::{FIELDS as STATUS_FIELDS, StatusField};
 #[cfg(feature = "cli")]
 pub(crate) use disk_calls::free_bytes;
 pub use embedded::{
@@ -49,5 +47,7 @@ pub(crate) use log_place::STDERR_FILE;
 pub use metrics::{Counter, Stat};
 #[cfg(feature = "cli")]
 pub(crate) use open::check_may_start;
+#[cfg(feature = "cli")]
+pub(crate) use service::status_fields::{FIELDS as STATUS_FIELDS, StatusField};
 #[cfg(feature = "cli")]
 pub(crate) use threads::log as log_thread;

@@ -13,9 +13,9 @@ use graven_raft::Role;
 use tokio::sync::mpsc;
 use tracing::{info, warn};
 
-use super::clients::change_members;
 use super::context::NodeContext;
 use super::peers_file::{MovedPeers, moved_alike};
+use super::service::change_members;
 
 /// Queue capacity; a cluster never has more members.
 pub(super) const REACHED_MAX: usize = 16;

@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use tracing::warn;
 
-use super::clients::ask;
 use super::context::NodeContext;
+use super::service::ask;
 
 /// The service manager that started this process, if any.
 #[derive(Debug, Default)]

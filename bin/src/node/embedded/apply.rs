@@ -21,12 +21,12 @@ use tokio::sync::{mpsc, oneshot};
 use tracing::{error, info, warn};
 
 use crate::config::SnapshotSection;
-use crate::node::clients::subscriptions::NodeFeed;
 use crate::node::context::NodeContext;
 use crate::node::embedded::machine_snapshots::{self, Saver};
 use crate::node::embedded::state_machine::{Command, NodeError, Offset, Query, StateMachine};
 use crate::node::errors::Fatal;
 use crate::node::input::Input;
+use crate::node::service::subscriptions::NodeFeed;
 
 /// Approximate number of bytes per `apply` call.
 const APPLY_BYTES: usize = 256 << 10;

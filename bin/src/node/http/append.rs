@@ -23,9 +23,9 @@ use super::forward::append_here;
 use super::query::Query;
 use super::request_headers::{check_storable, media_type};
 use super::{HttpPort, LEADER_WAIT, streams};
-use crate::node::clients::ask::until_led;
-use crate::node::clients::locks;
 use crate::node::context::NodeContext;
+use crate::node::service::ask::until_led;
+use crate::node::service::locks;
 use crate::replica::append::idempotency_keys::{KEY_BIT, has_key};
 
 pub(super) async fn answer(

@@ -11,8 +11,8 @@ use tokio::sync::watch;
 
 use super::LEADER_WAIT;
 use super::append::was_checked;
-use crate::node::clients::ask::until_led;
 use crate::node::context::NodeContext;
+use crate::node::service::ask::until_led;
 
 /// Sends a request to the leader, which may be this node. Retries while there is no leader and
 /// after a lost answer, so the request must be idempotent, as those about locks and streams are.

@@ -14,9 +14,9 @@ use hyper::{Response, StatusCode};
 
 use super::HttpPort;
 use super::body::{Body, full};
-use crate::node::clients::ask;
-use crate::node::clients::stalled_ms;
 use crate::node::context::NodeContext;
+use crate::node::service::ask;
+use crate::node::service::stalled_ms;
 
 /// Time limit for an answer of the protocol thread.
 const ALIVE_TIMEOUT: Duration = Duration::from_secs(10);

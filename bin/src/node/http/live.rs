@@ -22,9 +22,9 @@ use tokio::time::timeout;
 use super::body::{Body, BodyError};
 use super::events::position;
 use super::read::{READ_BYTES, each_record, event, trimmed_event};
-use crate::node::clients::ask::check_up_to_date;
-use crate::node::clients::subscriptions::NodeFeed;
 use crate::node::context::NodeContext;
+use crate::node::service::ask::check_up_to_date;
+use crate::node::service::subscriptions::NodeFeed;
 
 /// Size of the ring, from which slightly lagging followers can still read.
 const RING_BYTES_MAX: usize = 4 << 20;

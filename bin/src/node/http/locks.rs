@@ -25,9 +25,9 @@ use super::errors::HttpError;
 use super::query::Query;
 use super::{HttpPort, LEADER_WAIT};
 use crate::config::{parse_duration, parse_ttl};
-use crate::node::clients::ask::until_led;
-use crate::node::clients::locks;
 use crate::node::context::NodeContext;
+use crate::node::service::ask::until_led;
+use crate::node::service::locks;
 use crate::render::JsonLock;
 
 const DEFAULT_TTL: Duration = Duration::from_secs(10);

@@ -21,8 +21,8 @@ use super::HttpPort;
 use super::body::{Body, full};
 use super::errors::HttpError;
 use crate::health::{open_files, place};
-use crate::node::clients::{process_usage, stalled_ms};
 use crate::node::context::NodeContext;
+use crate::node::service::{process_usage, stalled_ms};
 
 pub(super) async fn answer(port: &HttpPort) -> Result<Response<Body>, HttpError> {
     let node = port.node()?;

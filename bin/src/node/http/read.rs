@@ -24,10 +24,10 @@ use super::live::{BEGIN, COMMENT, Follower, KEEP_ALIVE};
 use super::query::Query;
 use super::streams::existing;
 use super::{HttpPort, LEADER_WAIT};
-use crate::node::clients::ask::{check_up_to_date, read_index, until_led};
-use crate::node::clients::stream_feed::{self, ClientFeed};
-use crate::node::clients::subscriptions::{NodeFeed, start_offset};
 use crate::node::context::NodeContext;
+use crate::node::service::ask::{check_up_to_date, read_index, until_led};
+use crate::node::service::stream_feed::{self, ClientFeed};
+use crate::node::service::subscriptions::{NodeFeed, start_offset};
 use crate::range::{From, Until, parse_from, parse_until};
 use crate::render::json_record;
 

@@ -23,9 +23,9 @@ use super::HttpPort;
 use super::body::{Body, full};
 use super::errors::HttpError;
 use crate::members::Member;
-use crate::node::clients::status_fields::FIELDS;
-use crate::node::clients::{own_report, own_values};
 use crate::node::context::NodeContext;
+use crate::node::service::status_fields::FIELDS;
+use crate::node::service::{own_report, own_values};
 
 /// How long another node may take to answer.
 const NODE_TIMEOUT: Duration = Duration::from_secs(1);

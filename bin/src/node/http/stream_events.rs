@@ -25,8 +25,8 @@ use super::live::{COMMENT, KEEP_ALIVE, LiveEvents};
 use super::read::READ_BYTES;
 use super::stream_reads::{Kind, Messages, Reader, next_cursor, trimmed};
 use super::streams::offset_text;
-use crate::node::clients::ask::check_up_to_date;
-use crate::node::clients::stream_feed::StreamFeed;
+use crate::node::service::ask::check_up_to_date;
+use crate::node::service::stream_feed::StreamFeed;
 
 /// Maximum duration of an event stream, so that caches between callers and nodes can share it.
 const DURATION_MAX: Duration = Duration::from_secs(60);

@@ -28,10 +28,10 @@ use super::query::Query;
 use super::read::{READ_BYTES, each_record};
 use super::stream_events::{Encoding, Events, REST_WAIT, WAITING_BYTES_MAX, is_split};
 use super::streams::{CLOSED, NEXT_OFFSET, describe, essence, existing, offset_text};
-use crate::node::clients::ask::check_up_to_date;
-use crate::node::clients::stream_feed::{self, StreamFeed};
-use crate::node::clients::stream_types::json_element;
 use crate::node::context::NodeContext;
+use crate::node::service::ask::check_up_to_date;
+use crate::node::service::stream_feed::{self, StreamFeed};
+use crate::node::service::stream_types::json_element;
 use crate::range::now_ms;
 
 const UP_TO_DATE: HeaderName = HeaderName::from_static("stream-up-to-date");

@@ -32,11 +32,11 @@ use super::query::Query;
 use super::request_headers::{charset, is_utf8};
 use super::stream_reads::{self, parse_offset};
 use super::{HttpPort, LEADER_WAIT};
-use crate::node::clients::ask::until_led;
-use crate::node::clients::errors::client_error;
-use crate::node::clients::stream_feed::fork_point;
-use crate::node::clients::streams::{info, seen};
 use crate::node::context::NodeContext;
+use crate::node::service::ask::until_led;
+use crate::node::service::errors::client_error;
+use crate::node::service::stream_feed::fork_point;
+use crate::node::service::streams::{info, seen};
 use crate::range::parse_time;
 use crate::replica::Rejection;
 

@@ -19,8 +19,8 @@ use graven_net::tls::token_digest;
 use hyper::header::HeaderValue;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::node::clients::ask::{look, read_index};
 use crate::node::context::NodeContext;
+use crate::node::service::ask::{look, read_index};
 use crate::replica::Replica;
 
 /// Lifetime of the cached digests.

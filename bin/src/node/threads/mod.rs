@@ -7,7 +7,7 @@
 //! | load | reads old entries for followers ([`crate::node::threads::load`]) |
 //! | scrub | verifies sealed segments and repairs damage ([`crate::node::threads::scrub`]) |
 //!
-//! The clients' endpoint ([`crate::node::clients`]) runs beside them on its own runtime.
+//! The clients' endpoint ([`crate::node::service`]) runs beside them on its own runtime.
 
 pub(crate) mod load;
 pub(crate) mod log;

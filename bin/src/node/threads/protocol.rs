@@ -21,7 +21,6 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tracing::{debug, error, info, warn};
 
 use crate::members::Members;
-use crate::node::clients::errors::client_error;
 use crate::node::context::NodeContext;
 use crate::node::errors::Fatal;
 use crate::node::input::{Input, PendingAppend, ReplyTo};
@@ -29,6 +28,7 @@ use crate::node::metrics::{Counter, Histogram, Metric, Metrics};
 use crate::node::peer_status::PeerStatus;
 use crate::node::peers_file::roster_of;
 use crate::node::replica_requests::{ReplicaRequest, ReplySender, Transferred};
+use crate::node::service::errors::client_error;
 use crate::node::stream_followers::StreamFollowers;
 use crate::node::threads::log::{LogInput, LogReport};
 use crate::node::threads::turn::{self, TURN_INPUTS};
