@@ -38,8 +38,6 @@ pub mod fuzzing;
 mod lock;
 #[cfg(feature = "peer")]
 pub mod peer;
-#[doc(hidden)]
-pub mod planted;
 #[doc = include_str!("../PROTOCOL.md")]
 pub mod protocol;
 #[cfg(feature = "peer")]

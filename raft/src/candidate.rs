@@ -11,7 +11,6 @@ use std::collections::BTreeSet;
 
 use crate::core::Core;
 use crate::message::Message;
-use crate::planted::{Bug, is_planted};
 use crate::quorum;
 use crate::types::{LogId, NodeId, Role, Term};
 
@@ -77,9 +76,6 @@ impl Core {
 
     /// Starts a pre-vote for the next term (thesis 9.6).
     pub(crate) fn become_pre_candidate(&mut self) {
-        if is_planted(Bug::PreVoteSkipped) {
-            return self.become_candidate(Cause::Timeout);
-        }
         self.role = Role::PreCandidate;
         self.leader = None;
         self.restart_election_timer();
@@ -105,10 +101,6 @@ impl Core {
         let (term, last) = (self.hard.term, self.log.last_id());
         let transfer = cause == Cause::Transfer;
         for to in self.other_voters() {
-            if is_planted(Bug::VoteRequestBeforePersist) {
-                self.send(to, Message::Vote { term, last, transfer });
-                continue;
-            }
             self.send_after_persist(to, Message::Vote { term, last, transfer });
         }
     }
@@ -140,15 +132,12 @@ impl Core {
         let deserves_vote = self.votes() && self.is_complete(last);
         if term > self.hard.term {
             self.become_follower(term, deserves_vote.then_some(from), None);
-        } else if deserves_vote && (self.hard.vote.is_none() || is_planted(Bug::VoteTwice)) && self.leader.is_none() {
+        } else if deserves_vote && self.hard.vote.is_none() && self.leader.is_none() {
             self.hard.vote = Some(from);
             self.persist_hard_state();
         }
         if deserves_vote && self.hard.vote == Some(from) {
             self.restart_election_timer();
-            if is_planted(Bug::VoteBeforePersist) {
-                return self.send(from, Message::VoteReply { term, granted: true });
-            }
             // If power fails before the sync, the vote is forgotten, but no candidate has received
             // it.
             self.send_after_persist(from, Message::VoteReply { term, granted: true });
@@ -160,7 +149,7 @@ impl Core {
     /// Whether a log that ends with `last` holds every entry of this log that may be committed
     /// (Raft paper 5.4.1).
     fn is_complete(&self, last: LogId) -> bool {
-        last >= self.log.last_id() || is_planted(Bug::VoteForShorterLog)
+        last >= self.log.last_id()
     }
 
     /// Whether this node has a live leader: it heard it within the minimum election timeout, or it
@@ -168,7 +157,6 @@ impl Core {
     fn hears_leader(&self) -> bool {
         match self.role {
             Role::Leader => !self.quorum_lost(),
-            _ if is_planted(Bug::LoyaltyOff) => false,
             _ => self.heard_leader.is_some_and(|heard| self.now.since(heard) < self.config.election_us),
         }
     }

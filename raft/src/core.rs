@@ -13,7 +13,6 @@ use crate::log::Log;
 use crate::message::Message;
 use crate::output::{Alarm, Output};
 use crate::persist::{DiskWatch, Pending};
-use crate::planted::{Bug, is_planted};
 use crate::progress::{Follower, Progress};
 use crate::read_index::Reads;
 use crate::transfer::Transfer;
@@ -209,7 +208,6 @@ impl Core {
     fn on_passed_term(&mut self, from: NodeId, message: &Message) {
         let term = self.hard.term;
         let reply = match *message {
-            Message::Heartbeat { round, .. } if is_planted(Bug::PassedRoundAnswered) => self.heartbeat_reply(round),
             // Round 0 confirms nothing. Rounds restart in each leadership, so the old number could
             // confirm a round of the sender's next leadership.
             Message::Heartbeat { .. }
@@ -284,9 +282,7 @@ impl Core {
         self.hard = HardState { term, vote };
         self.verified = Index(0);
         self.heard_leader = None;
-        if vote.is_some() || !is_planted(Bug::TermNotPersisted) {
-            self.persist_hard_state();
-        }
+        self.persist_hard_state();
     }
 
     /// Emits [`Output::Role`] if role, term or leader changed. Reads that were forwarded to the old
@@ -451,7 +447,7 @@ impl Core {
     #[must_use]
     pub fn may_change_membership(&self) -> bool {
         let settled = self.log.membership_index() <= self.commit && self.is_established();
-        self.role == Role::Leader && (settled || is_planted(Bug::ChangeTooEarly))
+        self.role == Role::Leader && settled
     }
 
     /// The settings.

@@ -8,7 +8,6 @@
 use crate::core::Core;
 use crate::message::{AppendHead, Message};
 use crate::output::{Alarm, Output};
-use crate::planted::{Bug, is_planted};
 use crate::types::{Entry, EntryKind, Index, LogId, Membership, NodeId, Role, Term, Tick};
 
 /// Result of comparing the entries of an append with the log.
@@ -31,7 +30,7 @@ impl Core {
         if head.term > Term::MAX {
             return self.malformed(from, "a term that no cluster reaches");
         }
-        if head.term < self.hard.term && !is_planted(Bug::PassedTermTaken) {
+        if head.term < self.hard.term {
             // The reply's higher term makes the old leader step down.
             return self.refuse_append(from, &head);
         }
@@ -45,8 +44,7 @@ impl Core {
             return self.malformed(from, "an append whose entries do not follow each other");
         }
         let end = head.prev.index.0 + entries.len() as u64;
-        let prev = self.log.term_at(head.prev.index);
-        let follows = prev == Some(head.prev.term) || (prev.is_some() && is_planted(Bug::PrevUnchecked));
+        let follows = self.log.term_at(head.prev.index) == Some(head.prev.term);
         if head.prev.index >= self.log.base().index && !follows {
             return self.refuse_append(from, &head);
         }
@@ -89,7 +87,7 @@ impl Core {
                 continue;
             }
             match self.log.term_at(index) {
-                Some(held) if held == term && !is_planted(Bug::TruncatesWhatAgrees) => {}
+                Some(held) if held == term => {}
                 Some(held) if held != term && index <= self.commit => return Comparison::Diverged { index },
                 _ => return Comparison::New { at },
             }
@@ -162,8 +160,7 @@ impl Core {
     }
 
     fn learn_commit(&mut self, leader_commit: Index) {
-        let bound = if is_planted(Bug::CommitBeyondVerified) { self.log.last() } else { self.verified };
-        let commit = leader_commit.min(bound);
+        let commit = leader_commit.min(self.verified);
         if commit > self.commit {
             self.set_commit(commit);
         }

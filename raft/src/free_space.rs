@@ -11,7 +11,6 @@
 //! | no quorum | the leader stays and refuses records; trims and membership changes go on |
 
 use crate::core::Core;
-use crate::planted::{Bug, is_planted};
 use crate::quorum;
 use crate::types::{Index, NodeId, Role, Tick};
 
@@ -115,7 +114,7 @@ impl Core {
         let elsewhere = self.role == Role::Leader
             && self.space.full
             && quorum::agreed(self.log.membership(), |node| self.has_space(node));
-        if !elsewhere || is_planted(Bug::FullLeaderStays) {
+        if !elsewhere {
             self.space.handing_over_since = None;
             return;
         }

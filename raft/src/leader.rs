@@ -9,7 +9,6 @@ use crate::errors::ProposeError;
 use crate::membership;
 use crate::message::Message;
 use crate::output::{Alarm, Output};
-use crate::planted::{Bug, is_planted};
 use crate::progress::Progress;
 use crate::quorum;
 use crate::types::{EntryKind, EntryMeta, Index, LogId, NodeId, Role, Tick};
@@ -72,10 +71,6 @@ impl Core {
         self.progress.clear();
         self.sync_progress();
         self.report_role();
-        if is_planted(Bug::NoopSkipped) {
-            self.term_start = self.log.base().index;
-            return self.broadcast_heartbeat();
-        }
         let id = self.append_own(EntryMeta::plain(EntryKind::Noop, 0));
         self.term_start = id.index;
         self.outputs.push_back(Output::Noop { id });
@@ -100,10 +95,9 @@ impl Core {
     /// paper 5.4.2, figure 8).
     pub(crate) fn maybe_commit(&mut self) {
         let id = self.config.id;
-        let durable = if is_planted(Bug::LeaderCountsUnsynced) { self.log.last() } else { self.durable };
         let counted = |node: NodeId| {
             if node == id {
-                return durable;
+                return self.durable;
             }
             let follower = self.progress.iter().find(|follower| follower.node == node);
             follower.map_or(Index(0), Progress::counted)
@@ -111,7 +105,7 @@ impl Core {
         let Some(reached) = quorum::reached(self.log.membership(), counted) else {
             return;
         };
-        let own = self.log.term_at(reached) == Some(self.hard.term) || is_planted(Bug::OldTermCommit);
+        let own = self.log.term_at(reached) == Some(self.hard.term);
         if reached <= self.commit || !own {
             return;
         }
@@ -139,7 +133,7 @@ impl Core {
 
     /// Whether this leader has not heard from a quorum for an election timeout (thesis 6.2).
     pub(crate) fn quorum_lost(&self) -> bool {
-        self.now >= self.quorum_deadline() && !is_planted(Bug::CheckQuorumOff)
+        self.now >= self.quorum_deadline()
     }
 
     fn quorum_deadline(&self) -> Tick {

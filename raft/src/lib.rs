@@ -79,8 +79,6 @@ mod membership;
 mod message;
 mod output;
 mod persist;
-#[doc(hidden)]
-pub mod planted;
 mod progress;
 pub mod quorum;
 mod read_index;

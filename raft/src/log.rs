@@ -11,7 +11,6 @@ use std::collections::VecDeque;
 
 use crate::config::Restored;
 use crate::message::ConflictHint;
-use crate::planted::{Bug, is_planted};
 use crate::types::{Index, LogId, Membership, Term};
 
 #[derive(Debug, Clone)]
@@ -112,7 +111,7 @@ impl Log {
         while self.runs.back().is_some_and(|run| run.first >= from) {
             self.runs.pop_back();
         }
-        while self.memberships.last().is_some_and(|entry| entry.0 >= from) && !is_planted(Bug::MembershipKept) {
+        while self.memberships.last().is_some_and(|entry| entry.0 >= from) {
             self.memberships.pop();
         }
         self.last = from.previous();
@@ -188,9 +187,6 @@ impl Log {
 
     /// The membership in force: the last one in the log, committed or not (Raft paper 6).
     pub(crate) fn membership(&self) -> &Membership {
-        if is_planted(Bug::MembershipOnCommit) {
-            return self.memberships.first().map_or(&self.no_members, |entry| &entry.1);
-        }
         self.memberships.last().map_or(&self.no_members, |entry| &entry.1)
     }
 

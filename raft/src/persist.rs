@@ -8,7 +8,6 @@
 
 use crate::core::Core;
 use crate::output::{Alarm, Output, Write};
-use crate::planted::{Bug, is_planted};
 use crate::types::{Index, Role, Term, Tick};
 
 /// A write in flight to the disk.
@@ -105,8 +104,7 @@ impl Core {
 
     pub(crate) fn disk_stalled(&self) -> bool {
         let oldest = self.pending.front();
-        let stalled = oldest.is_some_and(|oldest| self.now.since(oldest.started) >= self.config.disk_stall_us);
-        stalled && !is_planted(Bug::StallUnnoticed)
+        oldest.is_some_and(|oldest| self.now.since(oldest.started) >= self.config.disk_stall_us)
     }
 
     /// Restarts the stall timers, because the disk answered.
@@ -133,10 +131,6 @@ impl Core {
         if !self.disk.stalled {
             self.disk.stalled = true;
             self.alarm(Alarm::DiskStalled { since });
-            if is_planted(Bug::StallCountsAsDone) {
-                self.durable = self.log.last();
-                self.maybe_commit();
-            }
         }
         if self.role == Role::Leader && self.transfer.is_none() {
             self.step_down_for_disk();

@@ -9,7 +9,6 @@
 
 use std::collections::BTreeSet;
 
-use crate::planted::{Bug, is_planted};
 use crate::types::{Membership, NodeId};
 
 /// Result of an election, as far as the votes are known.
@@ -54,7 +53,7 @@ pub fn agreed(membership: &Membership, agrees: impl Fn(NodeId) -> bool) -> bool 
 }
 
 fn majority_reached<T: Ord + Copy>(voters: &BTreeSet<NodeId>, value: &impl Fn(NodeId) -> T) -> Option<T> {
-    let majority = voters.len() / 2 + usize::from(!is_planted(Bug::HalfIsEnough));
+    let majority = voters.len() / 2 + 1;
     let at_least = |floor: T| voters.iter().filter(|&&voter| value(voter) >= floor).count();
     voters.iter().map(|&voter| value(voter)).filter(|&candidate| at_least(candidate) >= majority).max()
 }

@@ -11,7 +11,6 @@ use crate::core::Core;
 use crate::errors::ReadError;
 use crate::message::Message;
 use crate::output::Output;
-use crate::planted::{Bug, is_planted};
 use crate::progress::READ_FOR_US;
 use crate::quorum;
 use crate::types::{Index, NodeId, Role, Tick};
@@ -160,8 +159,7 @@ impl Core {
     /// term is committed, a leader does not know the commit index (thesis 6.4, step 1), and the
     /// reads wait.
     pub(crate) fn maybe_start_round(&mut self) {
-        let knows = self.is_established() || is_planted(Bug::ReadBeforeOwnEntry);
-        if self.reads.round.is_some() || self.reads.waiting.is_empty() || !knows {
+        if self.reads.round.is_some() || self.reads.waiting.is_empty() || !self.is_established() {
             return;
         }
         self.broadcast_heartbeat();
@@ -175,7 +173,7 @@ impl Core {
         let Some(number) = self.reads.round.as_ref().map(|round| round.number) else {
             return;
         };
-        let heard = |node| self.read_round_reached(node) >= number || is_planted(Bug::ReadRoundUnconfirmed);
+        let heard = |node| self.read_round_reached(node) >= number;
         if !quorum::agreed(self.log.membership(), heard) {
             return;
         }

@@ -8,7 +8,6 @@
 use crate::core::Core;
 use crate::message::{ConflictHint, Message};
 use crate::output::Output;
-use crate::planted::{Bug, is_planted};
 use crate::progress::{Inflight, ProgressState, RequestedAppend};
 use crate::types::{Index, LogId, NodeId, Tick};
 
@@ -252,8 +251,7 @@ impl Core {
         if last < sent.matched {
             self.on_lost_entries(at, last);
         }
-        let back = self.progress[at].next.previous().previous();
-        let meet = if is_planted(Bug::HintIgnored) { back } else { self.log.prev_after_conflict(hint) };
+        let meet = self.log.prev_after_conflict(hint);
         let follower = &mut self.progress[at];
         follower.become_probe(meet.next());
         follower.probe_with_entries = true;
@@ -293,7 +291,7 @@ impl Core {
         let follower = &mut self.progress[at];
         let stuck = follower.matched < last && now.since(follower.advanced_at) >= timeout;
         let restarted = verified < follower.matched && follower.inflight.is_empty() && follower.requested.is_none();
-        if follower.state == ProgressState::Replicate && (stuck || restarted) && !is_planted(Bug::WatchdogOff) {
+        if follower.state == ProgressState::Replicate && (stuck || restarted) {
             follower.become_probe(follower.matched.next());
             follower.advanced_at = now;
             follower.probe_with_entries = false;

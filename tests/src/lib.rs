@@ -26,7 +26,6 @@ pub mod network;
 pub mod node;
 pub mod parallel;
 mod phases;
-pub mod planted;
 pub mod profile;
 pub mod report;
 pub mod rng;

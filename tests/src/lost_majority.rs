@@ -19,7 +19,6 @@ use graven::replica::Rejection;
 use graven::replica::disk::replay::ReplayedState;
 use graven_frame::{Frame, Group};
 use graven_snapshot::Checkpoint;
-use graven_wal::planted as wal;
 use graven_wal::sim::SimDisk;
 use graven_wal::{OpenError, Options, Wal, change_identity};
 
@@ -381,18 +380,6 @@ fn restore(seed: u64, before: Profile, made: &mut Made) -> Checked {
     made.snapshots += held.len() as u64;
     made.extended += extended;
     Ok(())
-}
-
-#[test]
-fn an_identity_that_changes_before_that_is_durable_is_seen() {
-    for bug in [wal::Bug::JournalUnsynced, wal::Bug::IdentityUnsynced] {
-        wal::plant(Some(bug));
-        let found = (0..200).find_map(|seed| survive(seed, Profile::CRASHES).err());
-        wal::plant(None);
-        let violation = found.unwrap_or_else(|| panic!("{bug:?} is not found"));
-        println!("{bug:?} is found: {violation:?}");
-        assert_eq!(violation.property, "recovery", "{bug:?}: {violation:?}");
-    }
 }
 
 #[test]

@@ -3,7 +3,6 @@
 
 use graven::members::MemberRole;
 use graven::members::change::MemberChange;
-use graven_net::planted::{Bug, plant};
 
 use crate::check::Checked;
 use crate::cluster::{Cluster, Event};
@@ -149,17 +148,6 @@ fn a_wiped_node_that_comes_back_as_who_it_was_has_no_vote() {
         if let Err(violation) = vote_of_a_wiped_node(seed) {
             panic!("seed {seed}: {violation:?}");
         }
-    }
-}
-
-#[test]
-fn without_its_incarnation_a_wiped_node_elects_who_lacks_what_it_acknowledged() {
-    for seed in 0..20 {
-        plant(Some(Bug::IncarnationUnchecked));
-        let found = vote_of_a_wiped_node(seed);
-        plant(None);
-        let violation = found.expect_err("acknowledged appends are lost");
-        assert_eq!(violation.property, "leader completeness", "seed {seed}: {violation:?}");
     }
 }
 

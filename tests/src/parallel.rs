@@ -9,7 +9,6 @@ use std::sync::mpsc::{self, Receiver, Sender};
 use std::sync::{Mutex, PoisonError};
 use std::thread;
 
-use crate::planted::Planted;
 use crate::{Outcome, Settings, run};
 
 /// Number of seeds per thread that are started before the outcome of the oldest one is taken. A run
@@ -17,13 +16,12 @@ use crate::{Outcome, Settings, run};
 /// some hundred KiB.
 const SEEDS_AHEAD: usize = 64;
 
-/// Runs `seeds` on `threads` threads, with `bug` switched on in each of them. Passes the outcomes
-/// to `take` one by one, in order, until it breaks or all seeds are done.
+/// Runs `seeds` on `threads` threads. Passes the outcomes to `take` one by one, in order, until it
+/// breaks or all seeds are done.
 pub fn run_in_order(
     mut seeds: Range<u64>,
     threads: NonZeroU8,
     settings: &Settings,
-    bug: Option<Planted>,
     mut take: impl FnMut(Outcome) -> ControlFlow<()>,
 ) {
     let (sender, receiver) = mpsc::channel();
@@ -44,7 +42,7 @@ pub fn run_in_order(
         hand_out(SEEDS_AHEAD * usize::from(threads.get()));
         for _ in 0..threads.get() {
             let report = report.clone();
-            scope.spawn(move || work(handed_out, &report, settings, bug));
+            scope.spawn(move || work(handed_out, &report, settings));
         }
         drop(report);
         let mut early = BTreeMap::new();
@@ -63,11 +61,7 @@ pub fn run_in_order(
 
 /// Main function of a thread: runs seeds from the channel until it is closed, or until nobody
 /// receives the outcomes.
-fn work(handed_out: &Mutex<Receiver<u64>>, report: &Sender<Outcome>, settings: &Settings, bug: Option<Planted>) {
-    // Bugs are switched on per thread.
-    if let Some(bug) = bug {
-        bug.plant();
-    }
+fn work(handed_out: &Mutex<Receiver<u64>>, report: &Sender<Outcome>, settings: &Settings) {
     let next_seed = || handed_out.lock().unwrap_or_else(PoisonError::into_inner).recv();
     while let Ok(seed) = next_seed() {
         if report.send(run(seed, settings)).is_err() {
@@ -85,7 +79,7 @@ mod tests {
 
     fn hashes(seeds: Range<u64>, threads: u8) -> Vec<(u64, u64)> {
         let mut hashes = Vec::new();
-        run_in_order(seeds, NonZeroU8::new(threads).expect("non-zero"), &SETTINGS, None, |outcome| {
+        run_in_order(seeds, NonZeroU8::new(threads).expect("non-zero"), &SETTINGS, |outcome| {
             hashes.push((outcome.seed, outcome.trace_hash));
             ControlFlow::Continue(())
         });
@@ -110,29 +104,10 @@ mod tests {
     #[test]
     fn no_outcome_is_taken_behind_the_one_that_breaks() {
         let mut taken = Vec::new();
-        run_in_order(0..1_000_000, NonZeroU8::new(2).expect("non-zero"), &SETTINGS, None, |outcome| {
+        run_in_order(0..1_000_000, NonZeroU8::new(2).expect("non-zero"), &SETTINGS, |outcome| {
             taken.push(outcome.seed);
             if outcome.seed == 5 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         });
         assert_eq!(taken, [0, 1, 2, 3, 4, 5]);
-    }
-
-    #[test]
-    fn a_planted_bug_is_switched_on_in_every_thread() {
-        let bug = Planted::named("ack-before-commit").expect("it is listed");
-        let settings = Settings { steps: 6_000, ..SETTINGS };
-        let mut found = 0;
-        run_in_order(0..64, NonZeroU8::new(4).expect("non-zero"), &settings, Some(bug), |outcome| {
-            found += u64::from(outcome.violation.is_some());
-            ControlFlow::Continue(())
-        });
-        let alone = {
-            bug.plant();
-            let found = (0..64).filter(|seed| run(*seed, &settings).violation.is_some()).count() as u64;
-            crate::planted::unplant();
-            found
-        };
-        assert!(alone > 0);
-        assert_eq!(found, alone);
     }
 }

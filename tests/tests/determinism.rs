@@ -34,7 +34,7 @@ fn one_seed_run_in_two_processes_gives_the_same_bytes() {
             let sim = Command::new(env!("CARGO_BIN_EXE_sim"))
                 .args(["--steps", "3000", "--trace", "--seed", &seed.to_string()])
                 .output()
-                .expect("bug is compiled in");
+                .expect("sim starts");
             assert!(sim.status.success(), "seed {seed}: {}", String::from_utf8_lossy(&sim.stderr));
             sim.stdout
         };

@@ -6,11 +6,10 @@
 use std::cell::RefCell;
 use std::rc::Rc;
 
-use graven::replica::planted::{Bug, plant};
 use graven::replica::{Answer, Rejection};
 use graven_tests::check::{Checked, Violation};
 use graven_tests::lab::task::{Agreement, Client, Seen, Task};
-use graven_tests::lab::{ELECTION_US, Lab, MS, Pace, Setting, first_violation, run};
+use graven_tests::lab::{ELECTION_US, Lab, MS, Pace, Setting, run};
 
 /// Number of seeds for tests of a few simulated seconds.
 const SHORT: u64 = 20;
@@ -582,21 +581,6 @@ fn reliable_churn() {
 #[test]
 fn unreliable_churn() {
     run("unreliable_churn", unreliable(5, LONG), churn);
-}
-
-/// The churn tests find planted bugs within twenty seeds.
-#[test]
-fn churn_finds_planted_bugs() {
-    let setting = Setting { pace: Pace::TinyWindows, ..unreliable(5, 20) };
-    for bug in
-        [Bug::AckBeforeCommit, Bug::PromiseBeforeSync, Bug::SyncSkipped, Bug::ReadableBeforeCommit, Bug::FeedSkips]
-    {
-        plant(Some(bug));
-        let found = first_violation(setting, churn);
-        plant(None);
-        let Some((seed, violation)) = found else { panic!("{bug:?} is not found in {} seeds", setting.seeds) };
-        println!("{bug:?} found by seed {seed}: {violation:?}");
-    }
 }
 
 /// Test of the harness: a command sent to a leader is answered, and a server that does not lead

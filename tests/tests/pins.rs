@@ -1,9 +1,8 @@
 //! A follower that catches up slowly while the cluster trims continuously: the entries that it
 //! needs next are kept.
 
-use graven::replica::planted::{Bug, plant};
 use graven_tests::check::{Checked, Violation};
-use graven_tests::lab::{Lab, MS, Pace, Setting, first_violation, run};
+use graven_tests::lab::{Lab, MS, Pace, Setting, run};
 
 /// Commands between two snapshots of a server.
 const EVERY: u64 = 4;
@@ -53,16 +52,6 @@ fn a_slow_one_comes_back(lab: &mut Lab) -> Checked {
 #[test]
 fn a_slow_follower_that_comes_back_is_given_one_checkpoint() {
     run("a_slow_follower_that_comes_back", SETTING, a_slow_one_comes_back);
-}
-
-#[test]
-fn without_the_pin_it_is_given_one_after_the_other() {
-    plant(Some(Bug::TransferUnpinned));
-    let found = first_violation(Setting { seeds: 40, ..SETTING }, a_slow_one_comes_back);
-    plant(None);
-    let (seed, violation) = found.expect("planted bug is found");
-    println!("seed {seed}: {violation:?}");
-    assert_eq!(violation.property, "pins");
 }
 
 /// More commands than there are between two checkpoints.

@@ -17,7 +17,6 @@ use crate::error::OpenError;
 use crate::format::{IDENTITY_AT, IDENTITY_BYTES, OPENING_BYTES, OPENING_MAGIC, segment_name};
 use crate::log::{Wal, settled_options};
 use crate::open::{identify, io_at, list_segments_under_change, lock, open_locked, survey};
-use crate::planted::{Bug, is_planted};
 use crate::types::{Identity, Options, Recovered};
 use crate::view::UNREADABLE;
 
@@ -120,7 +119,7 @@ impl IdentityChange {
         file.write_at(0, &self.encode())?;
         file.sync_data()?;
         disk.rename(UNFINISHED_JOURNAL, JOURNAL)?;
-        if is_planted(Bug::JournalUnsynced) { Ok(()) } else { disk.sync_dir() }
+        disk.sync_dir()
     }
 
     /// Writes the new identity into a segment's opening block, durably. Skips files without an
@@ -136,7 +135,7 @@ impl IdentityChange {
         let Some(after) = self.rewritten(&block) else { return Ok(()) };
         // Write even if the new identity is there already, because it may not have been synced.
         file.write_at(0, &after).map_err(io_at("write", id, 0))?;
-        if is_planted(Bug::IdentityUnsynced) { Ok(()) } else { file.sync_data().map_err(io_at("sync", id, 0)) }
+        file.sync_data().map_err(io_at("sync", id, 0))
     }
 
     /// The opening block with the new identity; `None` if `block` is not an opening block of this

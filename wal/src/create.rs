@@ -7,7 +7,6 @@ use crate::error::CreateError;
 use crate::format::{OPENING_BYTES, Opening, Prefix, RecordKind, extent, segment_name};
 use crate::log::{follows, head_crc, settled_options};
 use crate::open::{LOCK_NAME, NO_DIRECT, knows_direct};
-use crate::planted::{Bug, is_planted};
 use crate::torn_tail::{self, CUT_AREA};
 use crate::types::{HardState, Identity, LogBase, Options, SyncMethod};
 
@@ -34,9 +33,7 @@ pub(crate) fn create<D: Disk>(
     let file = disk.create(UNFINISHED, WriteMode::Buffered).map_err(io("create the first segment"))?;
     file.allocate(options.segment_bytes).map_err(io("allocate the first segment"))?;
     file.write_at(0, &bytes).map_err(io("write the first segment"))?;
-    if !is_planted(Bug::FirstSegmentUnsynced) {
-        file.sync_data().map_err(io("sync the first segment"))?;
-    }
+    file.sync_data().map_err(io("sync the first segment"))?;
     if options.sync == SyncMethod::Direct && !knows_direct(disk, UNFINISHED).map_err(io("open the first segment"))? {
         disk.remove(UNFINISHED).map_err(io("remove the first segment"))?;
         return Err(CreateError::Config { setting: "sync", why: NO_DIRECT });

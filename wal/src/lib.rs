@@ -49,8 +49,6 @@ pub mod inspect;
 mod log;
 mod map;
 mod open;
-#[doc(hidden)]
-pub mod planted;
 mod pool;
 #[doc(hidden)]
 pub mod raw;

@@ -11,7 +11,6 @@ use crate::error::{AppendError, CreateError, OpenError, SegmentId};
 use crate::format::{PREFIX_BYTES, Prefix, RecordKind, SMALL_RECORD, encode_hard_state, encode_reset, extent, twin_of};
 use crate::free_space::FreeSpace;
 use crate::map::Mirror;
-use crate::planted::{Bug, is_planted};
 use crate::pool::{Failure, Pool, zero_fill};
 use crate::reader::{LogReader, Shared};
 use crate::segment_fill::{Fill, MIN_SEGMENT_BYTES};
@@ -80,16 +79,13 @@ impl<F: DiskFile> Active<F> {
     pub(crate) fn write_at(&mut self, at: u64, slices: &mut [IoSlice<'_>]) -> io::Result<()> {
         let Some(mirror) = &mut self.mirror else { return self.file.write_vectored_at(at, slices) };
         let len: u64 = slices.iter().map(|slice| slice.len() as u64).sum();
-        let (mut from, end) = (at - at % DIRECT_BYTES, at + len);
+        let (from, end) = (at - at % DIRECT_BYTES, at + len);
         let to = (end + PREFIX_BYTES as u64).next_multiple_of(DIRECT_BYTES).min(self.capacity);
         if at > self.written {
             mirror.zero(from.max(self.written), at);
         }
         mirror.put(at, slices.iter().map(|slice| &slice[..]));
         mirror.zero(end, to);
-        if is_planted(Bug::TailBlockSkipped) {
-            from = at.next_multiple_of(DIRECT_BYTES);
-        }
         self.file.write_at(from, mirror.block(from, to))
     }
 }
@@ -233,10 +229,7 @@ impl<D: Disk> Wal<D> {
             return Ok(());
         }
         Counters::add(&self.counters.syncs, 1);
-        let mut synced = self.active.file.sync_data();
-        if is_planted(Bug::SyncRetried) && synced.is_err() {
-            synced = self.active.file.sync_data();
-        }
+        let synced = self.active.file.sync_data();
         synced.map_err(|cause| self.close_for(Failure::at("sync", self.active.view.id, self.active.synced)(cause)))?;
         self.mark_synced();
         Ok(())
@@ -478,7 +471,7 @@ impl<D: Disk> Wal<D> {
         if !cuts.is_empty() {
             let capacities: Vec<u64> = cuts.iter().map(|(_, capacity)| *capacity).collect();
             // Entries with records must leave one segment: the reserve.
-            self.ensure(&capacities, usize::from(records && !is_planted(Bug::ReserveSpent)))?;
+            self.ensure(&capacities, usize::from(records))?;
         }
         Ok(cuts)
     }
@@ -514,7 +507,7 @@ impl<D: Disk> Wal<D> {
             salt: self.active.view.salt,
             segment: self.active.view.id,
             position,
-            watermark: if is_planted(Bug::WatermarkStuck) { 0 } else { self.active.synced },
+            watermark: self.active.synced,
             // At most the last durable entry, because recovery takes this as proof that the entries
             // were synced.
             known_commit: self.noted_commit.min(self.durable_index),
@@ -577,7 +570,7 @@ impl<D: Disk> Wal<D> {
     /// Writes consecutive records that end at `end`.
     pub(crate) fn write(&mut self, slices: &mut [IoSlice<'_>], end: u64) -> Result<(), AppendError> {
         let at = self.active.written;
-        let written = if self.active.recycled && !self.active.sealed && !is_planted(Bug::EndMarkOmitted) {
+        let written = if self.active.recycled && !self.active.sealed {
             // The end mark: zeros where the next prefix would be, so that recovery does not take a
             // stale record for the next one. After a crash any other bytes there are from a later
             // write. The next record overwrites the mark.

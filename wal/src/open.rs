@@ -15,7 +15,6 @@ use crate::format::{FORMAT_VERSION, OPENING_BYTES, Opening, OpeningFound, TRAILE
 use crate::index::{LogIndex, SegmentIndex};
 use crate::log::{Active, Wal, settled_options};
 use crate::map::Mirror;
-use crate::planted::{Bug, is_planted};
 use crate::pool::{FoundPrepared, Pool};
 use crate::reader::Shared;
 use crate::recovery::{FoundSegment, OpeningIs, Position, RecordsIn, SegmentVerdict, segment_verdict};
@@ -454,7 +453,7 @@ fn reopen<D: Disk>(
 /// ones.
 fn wipe<F: DiskFile>(file: &F, id: u64, at: u64, used_to: u64) -> Result<(), OpenError> {
     let zeroes = vec![0; STEP_BYTES.min((used_to - at) as usize)];
-    let mut next = if is_planted(Bug::CutLeftStanding) { used_to } else { at };
+    let mut next = at;
     while next < used_to {
         let some = zeroes.len().min((used_to - next) as usize);
         file.write_at(next, &zeroes[..some]).map_err(io_at("write", id, next))?;
@@ -465,7 +464,7 @@ fn wipe<F: DiskFile>(file: &F, id: u64, at: u64, used_to: u64) -> Result<(), Ope
 
 fn rewrite<F: DiskFile>(file: &F, id: u64, from: u64, to: u64) -> Result<u64, OpenError> {
     let mut buffer = vec![0; STEP_BYTES.min(to.saturating_sub(from) as usize)];
-    let mut next = if is_planted(Bug::PageCacheTrusted) { to } else { from };
+    let mut next = from;
     while next < to {
         let some = buffer.len().min((to - next) as usize);
         file.read_exact_at(next, &mut buffer[..some]).map_err(io_at("read", id, next))?;

@@ -15,7 +15,6 @@ use std::io;
 use crate::disk::{DIRECT_BYTES, Disk, DiskFile, WriteMode, is_full, is_unreadable};
 use crate::error::SegmentId;
 use crate::format::segment_name;
-use crate::planted::{Bug, is_planted};
 use crate::types::{Counters, Options, PrepareState, SyncMethod};
 
 /// An I/O error with its operation and position.
@@ -139,8 +138,7 @@ impl<D: Disk> Pool<D> {
         counters: &Counters,
     ) -> Result<bool, Failure> {
         debug_assert_eq!(found.id, self.next_id);
-        let whole = if is_planted(Bug::ShortFileTrusted) { 0 } else { self.segment_bytes };
-        let len = found.len.max(whole);
+        let len = found.len.max(self.segment_bytes);
         if found.len < len {
             // Power failed while the file was created, so its full length was not durable. The
             // footer of the segment before it will say that it is.
@@ -185,9 +183,7 @@ impl<D: Disk> Pool<D> {
         // If power fails before the directory is durable, the file may still have its old name. It
         // is complete, and will be trimmed again.
         self.disk.rename(&segment_name(id), &name).map_err(Failure::at("recycle", id, 0))?;
-        if !is_planted(Bug::RemovalUnsynced) {
-            self.disk.sync_dir().map_err(Failure::at("sync the directory for", id, 0))?;
-        }
+        self.disk.sync_dir().map_err(Failure::at("sync the directory for", id, 0))?;
         let file = self.disk.open(&name, Some(self.mode)).map_err(Failure::at("open", next, 0))?;
         self.no_space = false;
         self.next_id += 1;
@@ -288,9 +284,7 @@ impl<D: Disk> Pool<D> {
             }
         };
         // If power fails before this, the file may disappear, but it has no records yet.
-        if !is_planted(Bug::DirectorySyncSkipped) {
-            self.disk.sync_dir().map_err(Failure::at("sync the directory for", id, 0))?;
-        }
+        self.disk.sync_dir().map_err(Failure::at("sync the directory for", id, 0))?;
         self.no_space = false;
         self.next_id += 1;
         Counters::add(&counters.bytes_on_disk, self.segment_bytes);

@@ -8,8 +8,6 @@
 //! opening block of the next segment. Proven bytes that fail a check are damage. Unproven ones may
 //! be left from an unfinished write, which this node never acknowledged.
 
-use crate::planted::{Bug, is_planted};
-
 /// The bytes at the next record boundary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum AtBoundary {
@@ -110,14 +108,8 @@ pub(crate) fn verdict(found: Found) -> Verdict {
     match (found.here, found.link, found.after) {
         (AtBoundary::Control, _, _) | (AtBoundary::Frame, Link::Next, _) => Verdict::Accept,
         (AtBoundary::Frame, Link::Earlier | Link::Unanchored, _) => Verdict::Supersede,
-        (AtBoundary::Frame, Link::Settled, _) if is_planted(Bug::SettledReplaced) => Verdict::Supersede,
         (AtBoundary::Frame, Link::Settled | Link::None, _) => Verdict::WrongChain,
         (AtBoundary::Newer, _, _) => Verdict::NewerVersion,
-        (AtBoundary::Nothing | AtBoundary::Stale | AtBoundary::Broken, _, Proven)
-            if is_planted(Bug::DamagedMiddleCut) =>
-        {
-            Verdict::Torn
-        }
         (AtBoundary::Nothing | AtBoundary::Stale | AtBoundary::Broken, _, Proven) => Verdict::Damaged,
         (AtBoundary::Nothing, _, Nothing) => Verdict::End,
         (AtBoundary::Nothing, _, AfterBoundary::Stale)

@@ -52,7 +52,6 @@ use crate::error::{OpenError, SegmentId};
 use crate::format::{OPENING_BYTES, PREFIX_BYTES, segment_name};
 use crate::log::{follows, settled_options};
 use crate::open::{Surveyed, identify, io_at, judge, list_segments, lock, survey};
-use crate::planted::{Bug, is_planted};
 use crate::recovery::RecordsIn;
 use crate::types::{HardState, Identity, LogBase, Options};
 use crate::view::UNREADABLE;
@@ -424,7 +423,7 @@ impl<D: Disk> LogRepair<D> {
             highest_term: self.highest.1.max(self.hard_state.term),
             hard_state_certain: self.hard_state_certain(),
         };
-        let marker = if is_planted(Bug::MarkerNotWritten) { marker } else { marker.write(&self.disk)? };
+        let marker = marker.write(&self.disk)?;
         self.gaps[gap].filled = true;
         if self.advance(group)? == At::Done {
             self.put_in_place(group)?;
@@ -523,13 +522,7 @@ impl<D: Disk> LogRepair<D> {
             }
             .write(&self.disk)?;
         }
-        if is_planted(Bug::OriginalRemovedFirst) {
-            for (id, _) in targets.iter().filter(|(_, there)| *there) {
-                self.disk.remove(&segment_name(*id)).map_err(io_of("remove", *id))?;
-            }
-        } else {
-            self.keep(&targets)?;
-        }
+        self.keep(&targets)?;
         for (id, _) in targets.iter().rev() {
             put_in_place(&self.disk, *id).map_err(io_of("put in place", *id))?;
         }

@@ -14,7 +14,6 @@ use crate::format::{
 use crate::index::LogIndex;
 use crate::log::follows;
 use crate::open::{SHORTER, empty_index, empty_segment, io_at};
-use crate::planted::{Bug, is_planted};
 use crate::recovery::{AfterBoundary, AtBoundary, Found, Link, Verdict, verdict};
 use crate::scan::{Behind, Content, Probe, Record, Scanner, WINDOW_BYTES};
 use crate::types::{HardState, LogBase, RecoveryReport};
@@ -363,7 +362,7 @@ impl Replay {
             before => before?,
         };
         Ok(match before {
-            Some(before) if follows(&before, header).is_err() && !is_planted(Bug::SupersedeUnchecked) => Link::None,
+            Some(before) if follows(&before, header).is_err() => Link::None,
             None if self.holes => Link::Earlier,
             None => Link::None,
             Some(_) if header.index <= self.known_commit => Link::Settled,

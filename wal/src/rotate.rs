@@ -14,10 +14,9 @@ use crate::format::{
 use crate::index::SegmentIndex;
 use crate::log::{Active, PADDING, Wal};
 use crate::map::Mirror;
-use crate::planted::{Bug, is_planted};
 use crate::pool::{Failure, Prepared};
 use crate::segment_fill::Fill;
-use crate::types::{Counters, HardState, SyncMethod};
+use crate::types::{Counters, SyncMethod};
 use crate::view::View;
 
 impl<D: Disk> Wal<D> {
@@ -75,12 +74,11 @@ impl<D: Disk> Wal<D> {
         let unread = leases.iter().all(|lease| lease.strong_count() == 0);
         // All reads through dropped maps happen before writes into the reused file.
         fence(Ordering::Acquire);
-        let recycled = match unread || is_planted(Bug::RecycledWhileRead) {
-            true => self.pool.recycle(id, capacity, &self.counters),
-            false => {
-                self.shared.hold(leases, capacity);
-                Ok(false)
-            }
+        let recycled = if unread {
+            self.pool.recycle(id, capacity, &self.counters)
+        } else {
+            self.shared.hold(leases, capacity);
+            Ok(false)
         };
         if recycled.map_err(|failure| self.close_for(failure))? {
             Counters::sub(&self.counters.segments, 1);
@@ -89,11 +87,7 @@ impl<D: Disk> Wal<D> {
         let removed = self.disk.remove(&segment_name(id)).map_err(Failure::at("remove", id, 0));
         // Make each removal durable before the next one: after a power failure a gap between
         // segments would look like damage.
-        let removed = if is_planted(Bug::RemovalUnsynced) {
-            removed
-        } else {
-            removed.and_then(|()| self.disk.sync_dir().map_err(Failure::at("sync the directory for", id, 0)))
-        };
+        let removed = removed.and_then(|()| self.disk.sync_dir().map_err(Failure::at("sync the directory for", id, 0)));
         removed.map_err(|failure| self.close_for(failure))?;
         Counters::sub(&self.counters.segments, 1);
         Counters::sub(&self.counters.bytes_on_disk, capacity);
@@ -106,9 +100,7 @@ impl<D: Disk> Wal<D> {
             self.seal()?;
         }
         // The opening block of the next segment will prove that all of this one is durable.
-        if !is_planted(Bug::SealWithoutSync) {
-            self.sync()?;
-        }
+        self.sync()?;
         let Some(next) = self.pool.take(&self.counters) else {
             return Err(AppendError::DiskFull { segment_bytes: capacity });
         };
@@ -127,19 +119,16 @@ impl<D: Disk> Wal<D> {
             salt,
             identity: self.identity,
             capacity,
-            hard_state: if is_planted(Bug::HardStateTrimmed) { HardState::default() } else { self.hard_state },
+            hard_state: self.hard_state,
             base: self.tail,
             known_commit: self.noted_commit.min(self.durable_index),
         };
-        if is_planted(Bug::SyncBeforeWrite) {
-            file.sync_data().map_err(Failure::at("sync", id, 0))?;
-        }
         let mut block = opening.encode();
         if recycled {
             // The end mark of a segment without records.
             block.resize(block.len() + PREFIX_BYTES, 0);
         }
-        let durable = self.options.sync == SyncMethod::Dsync || is_planted(Bug::SyncBeforeWrite);
+        let durable = self.options.sync == SyncMethod::Dsync;
         let (file, map, mirror) = if self.options.sync == SyncMethod::Direct {
             let mirror = self.take_mirror(capacity).map_err(Failure::at("take memory for", id, 0))?;
             let direct = self.disk.open(&segment_name(id), Some(WriteMode::Direct));
@@ -244,9 +233,6 @@ impl<D: Disk> Wal<D> {
             return Ok(());
         }
         self.seal()?;
-        if is_planted(Bug::SealAheadBelieved) {
-            self.active.synced = self.active.written;
-        }
         Counters::add(&self.counters.sealed_ahead, 1);
         Ok(())
     }

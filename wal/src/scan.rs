@@ -13,7 +13,6 @@ use crate::format::{
     decode_hard_state, decode_reset, decode_trailer, is_zero, twin_of,
 };
 use crate::log::head_crc;
-use crate::planted::{Bug, is_planted};
 use crate::recovery::RecordsIn;
 use crate::types::{HardState, LogBase};
 
@@ -211,7 +210,7 @@ impl<'a, F: DiskFile> Scanner<'a, F> {
     }
 
     fn is_of_another_life(&self, prefix: &Prefix) -> bool {
-        self.salt.is_some_and(|salt| salt != prefix.salt) && !is_planted(Bug::SaltForgotten)
+        self.salt.is_some_and(|salt| salt != prefix.salt)
     }
 
     fn content(&mut self, prefix: &Prefix) -> io::Result<Result<(Content, Healed), Flaw>> {
@@ -270,9 +269,7 @@ impl<'a, F: DiskFile> Scanner<'a, F> {
             && head_crc(bytes) == prefix.head_crc;
         Ok(if !same {
             Err(Flaw::Bad("another frame than its record says"))
-        } else if bytes.len() != header.frame_len()
-            || (crc32fast::hash(&bytes[HEADER_BYTES..]) != header.body_crc && !is_planted(Bug::LengthBeforeCrc))
-        {
+        } else if bytes.len() != header.frame_len() || crc32fast::hash(&bytes[HEADER_BYTES..]) != header.body_crc {
             Err(Flaw::Bad("frame body is damaged"))
         } else {
             Ok(header)
@@ -320,7 +317,7 @@ impl<'a, F: DiskFile> Scanner<'a, F> {
                     }
                     let Some(PrefixFound::Good(prefix)) = place.first_chunk().map(Prefix::decode) else { continue };
                     if prefix.segment != segment
-                        || (salt.is_some_and(|salt| salt != prefix.salt) && !is_planted(Bug::SaltForgotten))
+                        || salt.is_some_and(|salt| salt != prefix.salt)
                         || prefix.position != position
                     {
                         behind.stale |= prefix.position == position;
@@ -406,7 +403,7 @@ impl<'a, F: DiskFile> Scanner<'a, F> {
             Some(PrefixFound::Good(prefix)) if matches!(self.place(&prefix, start), Place::Ours) => prefix.watermark,
             _ => 0,
         };
-        let proven = behind.watermark.max(first) > 0 && !is_planted(Bug::LostOpeningCut);
+        let proven = behind.watermark.max(first) > 0;
         Ok((if proven { RecordsIn::Proven } else { RecordsIn::Unproven }, behind.cut_to(start)))
     }
 }

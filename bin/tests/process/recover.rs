@@ -246,14 +246,14 @@ fn a_trimmed_log_keeps_its_checkpoints_and_snapshots_and_gives_them_to_new_nodes
     wait_for("the snapshot on the new node", || (snapshots(&dev.dir.join("n4")).len() == 1).then_some(()));
 }
 
-/// Connects to the leader. The test chooses session and sequence number of each append.
-async fn connect(dev: &Dev) -> quinn::Connection {
+/// Connects to the leader without the client library, so that the test chooses every byte.
+pub(crate) async fn connect_raw(dev: &Dev, role: Role) -> quinn::Connection {
     let leader = dev.leader();
     let status = dev.status();
     let node = status["nodes"].as_array().expect("nodes").iter().find(|node| node["name"] == leader.as_str());
     let address = node.and_then(|node| node["address"].as_str()?.parse().ok()).expect("an address");
     let authority = Authority::load(dev.dir.join("ca")).expect("the authority of the cluster");
-    let issued = authority.issue_client("by-hand", Role::Append).expect("a certificate");
+    let issued = authority.issue_client("by-hand", role).expect("a certificate");
     let client = Attacker::new(host(1), crypto(ALPN, Some((&issued.certificate_pem, &issued.key_pem))));
     client.client(address).await.expect("welcome")
 }
@@ -284,7 +284,7 @@ fn an_append_under_a_session_of_before_is_refused_as_such() {
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let mut dev = Dev::start(3, &[]);
     let session = runtime.block_on(async {
-        let connection = connect(&dev).await;
+        let connection = connect_raw(&dev, Role::Append).await;
         let session = open_session(&connection).await;
         let first = append_under(&connection, session, 1).await.expect("acknowledged");
         assert_eq!(append_under(&connection, session, 1).await, Ok(first), "sent again it finds its first answer");
@@ -297,7 +297,7 @@ fn an_append_under_a_session_of_before_is_refused_as_such() {
     dev.dir = dev.dir.join("n1/recovered-1");
     dev.client = dev.dir.join("client.toml");
     runtime.block_on(async {
-        let connection = connect(&dev).await;
+        let connection = connect_raw(&dev, Role::Append).await;
         for sequence in [1, 2] {
             match append_under(&connection, session, sequence).await {
                 Err(Rejection::Failed(failure)) => {

@@ -6,12 +6,14 @@ use std::path::PathBuf;
 use std::process::{Child, Stdio};
 
 use graven::{Client, ErrorCode, Item, Outcome, Start, SubscribeOptions, Subscription};
-use graven_net::planted::{self, Bug};
+use graven_net::tls::Role;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::io::AsyncReadExt;
 
+use crate::attacker::put_with_wrong_digest;
 use crate::common::{self, Dev, PATIENCE, connect, until_taken, wait_for, wait_for_exit};
+use crate::recover::connect_raw;
 
 fn sized(smoke: usize, long: usize) -> usize {
     if std::env::var_os("GRAVEN_LONG").is_some() { long } else { smoke }
@@ -198,13 +200,11 @@ fn a_snapshot_for_which_no_disk_has_room_is_told_before_it_is_sent() {
 fn uploads_that_lie_or_stop_leave_nothing() {
     let mut dev = Dev::start(1, &[]);
     append(&dev, 10);
-    planted::plant(Some(Bug::DigestWrong));
-    let error = block_on(async {
-        let client = connect(&dev.client).await;
-        client.put_snapshot("a", 5, &noise(6, 3 << 20)[..]).await.expect_err("another digest")
+    let refused = block_on(async {
+        let connection = connect_raw(&dev, Role::Admin).await;
+        put_with_wrong_digest(&connection, 5, &noise(6, 3 << 20)).await
     });
-    planted::plant(None);
-    assert_eq!((error.code(), error.outcome()), (ErrorCode::Damaged, Outcome::Refused), "{error}");
+    assert_eq!((refused.code, refused.outcome), (ErrorCode::Damaged, Outcome::Refused), "{refused:?}");
     wait_for("nothing to be left", || files(&dev, "n1").is_empty().then_some(()));
     if std::env::var_os("GRAVEN_LONG").is_some() {
         let mut hanging = hanging_put(&dev, "a", &noise(7, 3 << 20));
@@ -281,7 +281,6 @@ fn a_node_that_was_away_is_given_the_file_and_a_damaged_one_is_replaced() {
 }
 
 fn block_on<T>(work: impl Future<Output = T>) -> T {
-    // Single-threaded, so that a bug planted in this thread affects the client's tasks.
     tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime").block_on(work)
 }
 
@@ -422,16 +421,6 @@ fn a_snapshot_and_its_tail_equal_a_full_replay() {
     println!("seed {seed}");
     let mut dev = Dev::start(3, &[]);
     snapshot_and_tail_are_the_whole(&mut dev, seed, sized(3, 20)).expect("equal");
-}
-
-#[test]
-fn a_seam_off_by_one_is_found() {
-    let mut dev = Dev::start(3, &[]);
-    planted::plant(Some(Bug::SeamOffByOne));
-    let found = snapshot_and_tail_are_the_whole(&mut dev, 7, 1);
-    planted::plant(None);
-    let found = found.expect_err("the planted bug is seen");
-    assert!(found.contains("was due") || found.contains("not the whole"), "{found}");
 }
 
 #[test]

@@ -30,7 +30,6 @@ use super::snapshot::{Download, SnapshotItem};
 use super::streams::start_in;
 use super::{Inner, StreamError};
 use crate::byte_budget::{ByteBudget, Charge};
-use crate::planted::{Bug, is_planted};
 use crate::protocol::feed::{ItemHead, Start, SubscribeRequest};
 use crate::protocol::streams::{StreamHead, is_of_stream};
 use crate::protocol::{ErrorCode, Failure};
@@ -354,8 +353,7 @@ impl SubscriptionTask {
     async fn snapshot(&mut self) -> Result<Option<SnapshotItem>, Failure> {
         let Start::Snapshot(name) = &self.options.start else { return Ok(None) };
         let download = Download::open(&self.inner, name).await?;
-        let offset = download.info.offset + u64::from(is_planted(Bug::SeamOffByOne));
-        self.position.next = Some(offset);
+        self.position.next = Some(download.info.offset);
         // The snapshot is committed, so a lagging node must wait for its offset.
         self.begun = true;
         Ok(Some(SnapshotItem::new(download)))

@@ -27,7 +27,6 @@ use graven_raft::NodeId;
 use quinn::Connection;
 
 use super::refusals::Refusal;
-use crate::planted::{Bug, is_planted};
 
 /// Checks that a member has the data directory that the membership names. `expected` is 0 while it
 /// is not known.
@@ -35,7 +34,7 @@ use crate::planted::{Bug, is_planted};
 /// # Errors
 /// [`Refusal::Incarnation`].
 pub fn check_incarnation(node: NodeId, expected: u128, seen: u128) -> Result<(), Refusal> {
-    if expected == 0 || expected == seen || is_planted(Bug::IncarnationUnchecked) {
+    if expected == 0 || expected == seen {
         return Ok(());
     }
     Err(Refusal::Incarnation { node: node.0, expected: format!("{expected:032x}"), seen: format!("{seen:032x}") })

@@ -10,7 +10,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
-use graven_net::protocol::{Hello, StreamKind};
+use graven_net::protocol::snapshot::{
+    BlockHead, BodyDigest, CHUNK_BYTES, PutAnswer, PutRequest, chunk_head, end_block, message_block,
+};
+use graven_net::protocol::{Failure, Hello, StreamKind};
 use graven_net::wire;
 use quinn::crypto::rustls::QuicClientConfig;
 use quinn_proto::DatagramEvent;
@@ -144,6 +147,33 @@ pub(crate) async fn exchange(connection: &quinn::Connection, bytes: &[u8]) -> Ve
         recv.read_to_end(1 << 20).await.ok()
     };
     tokio::time::timeout(PATIENCE, talk).await.ok().flatten().unwrap_or_default()
+}
+
+/// Uploads `body` as a snapshot at `offset`, with a wrong digest. Returns the node's refusal.
+pub(crate) async fn put_with_wrong_digest(connection: &quinn::Connection, offset: u64, body: &[u8]) -> Failure {
+    let request = PutRequest { name: "a".to_owned(), offset, bytes: None };
+    let request = wire::encode::<1024>(&request).expect("the request exceeds its limit");
+    let mut stream = [&[StreamKind::PutSnapshot as u8][..], &message_block(&request)].concat();
+    let mut digest = BodyDigest::default();
+    for chunk in body.chunks(CHUNK_BYTES) {
+        digest.update(chunk);
+        stream.extend_from_slice(&chunk_head(chunk));
+        stream.extend_from_slice(chunk);
+    }
+    let (total, value) = digest.value();
+    stream.extend_from_slice(&end_block(total, value ^ 1));
+
+    let reply = exchange(connection, &stream).await;
+    let (mut rest, mut answers) = (&reply[..], Vec::new());
+    while let Some((head, after)) = rest.split_first_chunk() {
+        let (message, after) = after.split_at(BlockHead::decode(*head).expect("invalid block").len());
+        answers.push(wire::decode::<4096, PutAnswer>(message).expect("invalid answer"));
+        rest = after;
+    }
+    match &answers[..] {
+        [PutAnswer::Go, PutAnswer::Failed(failure)] => failure.clone(),
+        _ => panic!("the upload was not begun and then refused: {answers:?}"),
+    }
 }
 
 /// Counts of unfinished handshakes.

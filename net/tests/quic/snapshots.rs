@@ -5,11 +5,12 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use graven_net::client::{ErrorCode, Outcome};
-use graven_net::planted::{self, Bug};
+use graven_net::protocol::ALPN;
 use graven_net::protocol::snapshot::CHUNK_BYTES;
 use graven_net::tls::Role;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
+use crate::attacker::{Attacker, crypto, host, put_with_wrong_digest};
 use crate::common::PATIENCE;
 use crate::fake::Cluster;
 use crate::long_path::until;
@@ -18,7 +19,6 @@ async fn wait_until_no_upload_is_held(cluster: &Cluster) {
     until("no upload is held", || cluster.faults("n1").uploads.load(Ordering::SeqCst) == 0).await;
 }
 
-// The runtime has one thread, because a planted bug affects only the thread that planted it.
 #[tokio::test]
 async fn an_upload_with_a_wrong_digest_is_refused_and_discarded() {
     let cluster = Cluster::start(1).await;
@@ -26,11 +26,11 @@ async fn an_upload_with_a_wrong_digest_is_refused_and_discarded() {
     let body = vec![7; CHUNK_BYTES + 3];
     let taken = client.put_snapshot("a", 0, &body[..]).await.expect("the digest is right");
     assert_eq!(taken.bytes, body.len() as u64);
-    planted::plant(Some(Bug::DigestWrong));
-    let refused = client.put_snapshot("a", 0, &body[..]).await;
-    planted::plant(None);
-    let refused = refused.expect_err("a wrong digest was accepted");
-    assert_eq!((refused.code(), refused.outcome()), (ErrorCode::Damaged, Outcome::Refused), "{refused}");
+    let issued = cluster.authority.issue_client("raw", Role::Admin).unwrap();
+    let raw = Attacker::new(host(1), crypto(ALPN, Some((&issued.certificate_pem, &issued.key_pem))));
+    let connection = raw.client(cluster.server("n1").local_address()).await.unwrap();
+    let refused = put_with_wrong_digest(&connection, 0, &body).await;
+    assert_eq!((refused.code, refused.outcome), (ErrorCode::Damaged, Outcome::Refused), "{refused:?}");
     wait_until_no_upload_is_held(&cluster).await;
     client.put_snapshot("a", 0, &body[..]).await.expect("the next upload is refused");
 }

@@ -14,7 +14,6 @@ use crate::disk::queue::{After, DiskQueue};
 use crate::effect::{Alarm, Answer, Chore, DiskJob, Effect, Now, Rejection, RequestId};
 use crate::log_view::LogView;
 use crate::membership::history::MemberHistory;
-use crate::planted::{Bug, is_planted};
 
 #[derive(Debug)]
 pub(crate) struct Context {
@@ -130,16 +129,6 @@ impl Context {
     /// acknowledgements that were in flight may complete it after another leader was elected.
     pub(crate) fn hold(&mut self, now: Now, index: u64, judged: Vec<Ready>) {
         if judged.is_empty() {
-            return;
-        }
-        let is_committed = index <= self.core.commit().0;
-        if is_planted(Bug::JudgedTooEarly) || (is_planted(Bug::DeposedJudges) && is_committed) {
-            return self.replies.ready.extend(judged);
-        }
-        if is_planted(Bug::DeposedJudges) {
-            for ready in judged {
-                self.replies.hold_until(index, ready);
-            }
             return;
         }
         let round = self.next_round();

@@ -13,7 +13,6 @@ use graven_raft::Tick;
 
 use crate::context::Context;
 use crate::effect::{Answer, Rejection, RequestId};
-use crate::planted::{Bug, is_planted};
 use crate::tables::locks::Locks;
 
 /// Expiry times of all leases, kept by the leader.
@@ -46,7 +45,7 @@ impl LeaseTimers {
         }
         (self.counts, self.has_orphans) = (true, true);
         for (id, lease) in locks.leases() {
-            self.renew(id, if is_planted(Bug::LeaseEndedEarly) { 0 } else { lease.ttl_ms }, now);
+            self.renew(id, lease.ttl_ms, now);
         }
     }
 

@@ -29,8 +29,6 @@ pub(crate) mod leases;
 pub(crate) mod locks;
 pub mod log_view;
 pub mod membership;
-#[doc(hidden)]
-pub mod planted;
 pub mod read_cursor;
 pub(crate) mod replica;
 pub mod replicate;

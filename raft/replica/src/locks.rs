@@ -13,7 +13,6 @@ use graven_raft::NodeId;
 use crate::append::pending_replies::Ready;
 use crate::context::ControlEntry;
 use crate::effect::{Answer, Now, Rejection, RequestId};
-use crate::planted::{Bug, is_planted};
 use crate::replica::Replica;
 use crate::tables::locks::{ClaimState, LOCKS_BYTES_MAX, LockCommand, LockEvent, Locks, encode_commands, is_lock_name};
 
@@ -30,7 +29,7 @@ pub(crate) fn plain_fence(group: &GroupHeader) -> Option<u64> {
 /// Whether the lock that protects this append is still held; `true` for appends without a lock.
 pub(crate) fn is_held(group: &GroupHeader, locks: &Locks) -> bool {
     let fence = group.fence.filter(|fence| fence & LOCK_BIT != 0);
-    fence.is_none_or(|fence| locks.is_held(fence & !LOCK_BIT)) || is_planted(Bug::LockNotChecked)
+    fence.is_none_or(|fence| locks.is_held(fence & !LOCK_BIT))
 }
 
 /// Queued lock commands, and claims that wait for their locks.
@@ -93,7 +92,7 @@ impl LockDraft {
             LockCommand::Release { lease, .. } => (*lease, Ok(Answer::LockReleased)),
         };
         let Some(lease) = locks.lease(id) else { return self.judged.push((request, ended)) };
-        if lease.owner != owner && !is_planted(Bug::StrangerReleases) {
+        if lease.owner != owner {
             let owner = lease.owner.clone();
             return self.judged.push((request, Err(Rejection::LeaseOfAnother { owner })));
         }
@@ -234,11 +233,7 @@ impl Replica {
             }
         }
         for (request, answer) in answers {
-            if is_planted(Bug::GrantFromTail) && matches!(answer, Answer::LockClaimed { fence: Some(_) }) {
-                self.ctx.replies.ready.push((request, Ok(answer)));
-            } else {
-                self.ctx.replies.on_commit(index, request, answer);
-            }
+            self.ctx.replies.on_commit(index, request, answer);
         }
         self.ctx.hold(now, index, gone);
     }

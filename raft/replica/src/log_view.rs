@@ -14,8 +14,6 @@ use graven_frame::{Chain, Frame};
 use graven_raft::Tick;
 use graven_wal::LogBase;
 
-use crate::planted::{Bug, is_planted};
-
 /// Position and hash chain of the log after one entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Mark {
@@ -184,7 +182,6 @@ impl LogView {
     /// because the files may not contain them.
     pub fn shrink(&mut self, durable: u64) {
         while self.ring_bytes > self.ring_bytes_max
-            && !is_planted(Bug::RingGrows)
             && let Some(front) = self.ring.front()
             && front.header().index <= durable.min(self.readable.index)
         {

@@ -8,7 +8,6 @@ use graven_frame::{Frame, Kind};
 use graven_wal::{LogReader, ReadError};
 
 use crate::effect::View;
-use crate::planted::{Bug, is_planted};
 
 /// A reader's position in the log; see the module's documentation.
 #[derive(Debug, Clone)]
@@ -150,7 +149,6 @@ impl ReadCursor {
         self.passed = last.header().index;
         self.next = self.next.max(last.next_offset());
         frames.retain(|frame| frame.header().kind == Kind::Records);
-        frames.retain(|frame| !is_planted(Bug::FeedSkips) || frame.header().index % 16 != 0);
         frames
     }
 }

@@ -31,7 +31,6 @@ use crate::membership::change_members::{MembershipChange, member_entry, not_chan
 use crate::membership::feature_level::FeatureLevels;
 use crate::membership::history::MemberHistory;
 use crate::membership::leader_transfer::LeaderTransfers;
-use crate::planted::{Bug, is_planted};
 use crate::replicate::divergence::{DivergenceCheck, Said};
 use crate::replicate::follower_lag::FollowerLags;
 use crate::replicate::follower_report::FollowerReports;
@@ -235,8 +234,7 @@ impl Replica {
     /// space.
     pub fn disk_done(&mut self, now: Now, report: DiskReport) {
         let ctx = &mut self.ctx;
-        ctx.disk.is_full =
-            report.room.is_full() || report.waits || (ctx.disk.is_full && is_planted(Bug::FullNotCleared));
+        ctx.disk.is_full = report.room.is_full() || report.waits;
         while let Some(job) = self.ctx.disk.next_done(report.sequence) {
             if let Some((term, last)) = job.persist {
                 self.ctx.disk.durable = self.ctx.disk.durable.max(last.0);
@@ -467,9 +465,7 @@ impl Replica {
             let lost = Rejection::LostLeadership { leader };
             self.membership_change.deposed(&mut self.ctx, &lost);
             self.snapshot_files.deposed(&mut self.ctx, &lost);
-            if !is_planted(Bug::AcksSurviveDeposition) {
-                self.ctx.replies.deposed(&lost);
-            }
+            self.ctx.replies.deposed(&lost);
             self.ctx.replies.refuse(self.proposals.drain_requests(), &Rejection::NotLeader { leader });
             self.locks_deposed(leader);
             self.proposals.deposed();
@@ -492,9 +488,7 @@ impl Replica {
         self.ctx.members.truncate(from);
         self.ctx.disk.durable = self.ctx.disk.durable.min(from - 1);
         self.tables.truncate(from);
-        if !is_planted(Bug::SessionsNotRolledBack) {
-            self.sessions.truncate(from);
-        }
+        self.sessions.truncate(from);
         // The leader that overwrites these entries may fail before it has a majority, and a node
         // that still has them may lead again. So snapshot files that they refer to are not deleted
         // yet.
@@ -507,7 +501,7 @@ impl Replica {
         if let Some(range) = &write.entries {
             for index in range.start().0..=range.end().0 {
                 let (frame, fresh) = self.frame_for(index, write.term, now);
-                if fresh && !is_planted(Bug::SessionsNotRebuilt) {
+                if fresh {
                     // The groups were verified on receipt. A frame that still does not decode comes
                     // from a faulty peer and changes no session.
                     let _ = apply_to_sessions(&mut self.sessions, &frame);
@@ -528,16 +522,10 @@ impl Replica {
         let bytes = frames.iter().map(Frame::encoded_len).sum();
         let first = write.entries.as_ref().map(|range| range.start().0);
         let sequence = ctx.disk.push_write((write.term, write.last), first, bytes);
-        let mut hard_state = write.hard_state;
-        if let Some(hard_state) = &mut hard_state
-            && is_planted(Bug::VoteForgotten)
-        {
-            hard_state.vote = None;
-        }
         ctx.effects.push_back(Effect::Disk(DiskJob {
             sequence,
             commit: ctx.committed.min(ctx.log.last().index),
-            hard_state,
+            hard_state: write.hard_state,
             frames,
             chore: None,
         }));
@@ -627,8 +615,7 @@ impl Replica {
 
     fn advance_readable(&mut self, now: Now) {
         let ctx = &mut self.ctx;
-        let commit = if is_planted(Bug::ReadableBeforeCommit) { u64::MAX } else { ctx.core.commit().0 };
-        let readable = commit.min(ctx.disk.durable);
+        let readable = ctx.core.commit().0.min(ctx.disk.durable);
         RetentionMarks::passes(self.retention.as_mut(), &ctx.log, readable);
         if ctx.log.advance_readable(readable) && !ctx.config.state_machine {
             ctx.applied = readable;
@@ -702,17 +689,14 @@ impl Replica {
         let first_offset = self.tables.trims.visible().first_offset.max(mark.next_offset);
         self.tables.replace(state.tables);
         self.tables.trims.change(|trims| trims.first_offset = trims.first_offset.max(first_offset));
-        if !is_planted(Bug::InstallKeepsSessions) {
-            self.sessions = state.sessions;
-        }
+        self.sessions = state.sessions;
         self.retention = RetentionMarks::found(self.ctx.config.retention, &[], mark);
         self.snapshot_files.doubt();
         self.checkpoints.installed(checkpoint);
         self.stash.clear();
         let ctx = &mut self.ctx;
         ctx.log = LogView::new(mark, ctx.config.ring_bytes);
-        let keeps_members = is_planted(Bug::InstallKeepsMembers);
-        ctx.members.replace((!keeps_members).then_some((state.members_index, state.members)));
+        ctx.members.replace(state.members_index, state.members);
         ctx.disk.durable = mark.index;
         ctx.committed = mark.index;
         if !ctx.config.state_machine {

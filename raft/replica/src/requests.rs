@@ -16,7 +16,6 @@ use crate::context::ControlEntry;
 use crate::effect::{Answer, Effect, Now, Rejection, RequestId};
 use crate::membership::Members;
 use crate::membership::change::MemberChange;
-use crate::planted::{Bug, is_planted};
 use crate::replica::Replica;
 use crate::tables::cursors::{Move, encode_moves};
 use crate::tables::keys::{self, KeyRequest, encode_changes};
@@ -86,10 +85,6 @@ impl Replica {
     /// Requests a linearizable read. The answer's offset is past every append acknowledged before
     /// this call.
     pub fn read_index(&mut self, now: Now, request: RequestId) {
-        if is_planted(Bug::StaleRead) {
-            let next_offset = self.ctx.log.readable().next_offset;
-            return self.ctx.answer(request, Ok(Answer::ReadIndex { next_offset }));
-        }
         let round = self.ctx.next_round();
         match self.ctx.core.read(now.tick, round) {
             Ok(()) => self.ctx.replies.read(round, request),
@@ -380,11 +375,7 @@ impl Replica {
         self.proposals.proposed(index, (draft.client, bytes), draft.replies.len(), now.tick);
         self.stage_timer.closed(index, records, now.tick);
         for (request, answer) in draft.replies {
-            if is_planted(Bug::AckBeforeCommit) {
-                self.ctx.replies.ready.push((request, Ok(answer)));
-            } else {
-                self.ctx.replies.on_commit(index, request, answer);
-            }
+            self.ctx.replies.on_commit(index, request, answer);
         }
         self.ctx.hold(now, index, draft.judged);
         bytes

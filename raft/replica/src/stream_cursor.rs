@@ -13,7 +13,6 @@ use graven_frame::{Body, Chain, Frame, Group, GroupBuilder, GroupHeaderSpec, Hea
 use graven_net::protocol::streams::{StreamHead, StreamStart};
 use graven_wal::{Age, LogReader, ReadError};
 
-use crate::planted::{Bug, is_planted};
 use crate::tables::streams::{Limit, Stream, stream_of};
 
 /// A reader's position in a stream; see the module's documentation.
@@ -206,9 +205,7 @@ impl StreamCursor {
             if part.frame.next_offset() > self.next {
                 self.next = part.frame.next_offset();
                 bytes += part.frame.encoded_len();
-                if !is_planted(Bug::StreamSkips) || part.frame.header().index % 16 != 0 {
-                    frames.push(part.frame);
-                }
+                frames.push(part.frame);
             }
         }
         let end = stream.info.next_offset;

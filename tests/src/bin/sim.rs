@@ -7,7 +7,6 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use clap::Parser;
-use graven_tests::planted::{self, Planted};
 use graven_tests::profile::Profile;
 use graven_tests::report::Stats;
 use graven_tests::trace::TraceTo;
@@ -19,7 +18,7 @@ struct Arguments {
     /// One seed.
     #[arg(long, conflicts_with = "seeds", value_parser = clap::value_parser!(u64).range(..u64::MAX))]
     seed: Option<u64>,
-    /// Seeds from A up to, not including, B. Default 0..100; with --planted 0..10000.
+    /// Seeds from A up to, not including, B. Default 0..100.
     #[arg(long, value_name = "A..B", value_parser = range)]
     seeds: Option<Range<u64>>,
     /// Events before the faults end.
@@ -28,7 +27,7 @@ struct Arguments {
     /// Nodes: 3, 5 or 7; without it, the seed decides.
     #[arg(long, value_name = "3|5|7", value_parser = nodes)]
     nodes: Option<u64>,
-    /// The mix of faults; without it, that of the planted bug, or the seed decides.
+    /// The mix of faults; without it, the seed decides.
     #[arg(long, value_name = "NAME", value_parser = profile)]
     profile: Option<Profile>,
     /// Print the trace.
@@ -37,9 +36,6 @@ struct Arguments {
     /// Number of seeds that run in parallel. Default: the number of processors; with --trace 1.
     #[arg(long, value_name = "N")]
     threads: Option<NonZeroU8>,
-    /// Switch on a planted bug; exits with 1 when it is found. `list` prints the names.
-    #[arg(long, value_name = "NAME")]
-    planted: Option<String>,
 }
 
 /// Number of trace lines printed after a violation; `--trace` prints all.
@@ -70,33 +66,16 @@ fn profile(name: &str) -> Result<Profile, String> {
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
-    let mut bug = None;
-    match arguments.planted.as_deref() {
-        Some("list") => {
-            planted::ALL.iter().for_each(|bug| println!("{}", bug.name));
-            return ExitCode::SUCCESS;
-        }
-        Some(name) => {
-            bug = Planted::named(name);
-            let Some(bug) = bug else {
-                eprintln!("no planted bug {name}; --planted list prints them");
-                return ExitCode::from(2);
-            };
-            bug.plant();
-        }
-        None => {}
-    }
-    let most = if bug.is_some() { 10_000 } else { 100 };
-    let seeds = arguments.seed.map(|seed| seed..seed + 1).or(arguments.seeds.clone()).unwrap_or(0..most);
+    let seeds = arguments.seed.map(|seed| seed..seed + 1).or(arguments.seeds.clone()).unwrap_or(0..100);
     let settings = Settings {
         steps: arguments.steps,
         nodes: arguments.nodes,
-        profile: arguments.profile.or(bug.and_then(|bug| bug.profile)),
+        profile: arguments.profile,
         trace: if arguments.trace { TraceTo::Output } else { TraceTo::Nothing },
     };
     // Silent, because `describe` prints the panic's message.
     std::panic::set_hook(Box::new(|_| {}));
-    let (sum, by_profile, broken) = run_all(seeds, arguments.threads(), &settings, bug);
+    let (sum, by_profile, broken) = run_all(seeds, arguments.threads(), &settings);
     if let Some(outcome) = &broken {
         describe(outcome, &settings, &arguments);
     }
@@ -106,10 +85,6 @@ fn main() -> ExitCode {
     }
     if broken.is_some() {
         return ExitCode::FAILURE;
-    }
-    if let Some(bug) = bug {
-        eprintln!("{} was not found", bug.name);
-        return ExitCode::SUCCESS;
     }
     // A profile that injects none of its faults proves nothing.
     for (profile, sum) in &by_profile {
@@ -135,13 +110,12 @@ fn run_all(
     seeds: Range<u64>,
     threads: NonZeroU8,
     settings: &Settings,
-    bug: Option<Planted>,
 ) -> (Stats, Vec<(Profile, Stats)>, Option<Outcome>) {
     let mut sum = Stats::default();
     let mut by_profile: Vec<(Profile, Stats)> = Vec::new();
     let mut broken = None;
     let mut progress = Progress::new(seeds.end - seeds.start);
-    parallel::run_in_order(seeds, threads, settings, bug, |outcome| {
+    parallel::run_in_order(seeds, threads, settings, |outcome| {
         sum.add(outcome.stats);
         match by_profile.iter_mut().find(|(profile, _)| profile.name == outcome.profile.name) {
             Some((_, sum)) => sum.add(outcome.stats),
@@ -175,8 +149,7 @@ fn describe(outcome: &Outcome, settings: &Settings, arguments: &Arguments) {
         } else {
             format!(" --steps {}", settings.steps)
         };
-        let bug = arguments.planted.as_ref().map(|name| format!(" --planted {name}")).unwrap_or_default();
-        eprintln!("{words}{steps}{bug}");
+        eprintln!("{words}{steps}");
     }
 }
 

@@ -590,11 +590,6 @@ pub fn run(name: &str, setting: Setting, test: fn(&mut Lab) -> Checked) {
     println!("{name}: {count} seeds, at most {most:?}");
 }
 
-/// The first seed of `setting` that fails `test`, and the violation.
-pub fn first_violation(setting: Setting, test: fn(&mut Lab) -> Checked) -> Option<(u64, Violation)> {
-    (0..setting.seeds).find_map(|seed| Some((seed, run_seed(seed, setting, TraceTo::Nothing, test).err()?)))
-}
-
 /// Runs one seed. A panic counts as a violation.
 fn run_seed(seed: u64, setting: Setting, trace: TraceTo, test: fn(&mut Lab) -> Checked) -> Result<Spent, Violation> {
     let ended = catch_unwind(AssertUnwindSafe(|| run_lab(seed, setting, trace, test)));

@@ -6,7 +6,6 @@ use crate::disk::{Disk, DiskFile};
 use crate::error::SegmentId;
 use crate::format::{Opening, PREFIX_BYTES, extent, segment_name};
 use crate::log::follows;
-use crate::planted::{Bug, is_planted};
 use crate::repair::RepairError;
 use crate::repair::error::io_of;
 use crate::repair::plan::{Group, Item, Target};
@@ -56,7 +55,7 @@ impl Filling {
         }
         follows(&self.tail, header).map_err(Unfit::Branch)?;
         match &self.gap.after {
-            Some(after) if self.gap.last == Some(header.index) && !is_planted(Bug::RepairEndUnchecked) => {
+            Some(after) if self.gap.last == Some(header.index) => {
                 leads_to(after, &LogBase::after(header)).map_err(Unfit::Branch)
             }
             _ => Ok(()),

@@ -14,7 +14,6 @@ use crate::format::{
     TRAILER_BYTES, TWIN_BLOCK, encode_hard_state, encode_reset, encode_trailer, extent, segment_name, twin_of,
 };
 use crate::log::head_crc;
-use crate::planted::{Bug, is_planted};
 use crate::types::{HardState, LogBase, TermRun};
 
 /// Prefix of the names of unfinished replacements; the segment's id follows.
@@ -194,7 +193,7 @@ impl<F: DiskFile> Replacement<F> {
         }
         self.opening.capacity = capacity;
         self.file.write_at(0, &self.opening.encode())?;
-        if is_planted(Bug::ReplacementUnsynced) { Ok(()) } else { self.file.sync_data() }
+        self.file.sync_data()
     }
 
     fn write_hard_state(&mut self, hard_state: HardState) -> io::Result<()> {

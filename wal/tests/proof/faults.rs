@@ -172,3 +172,8 @@ pub(crate) fn full_disk_keeps_room_for_votes() -> Result<(), String> {
     }
     Ok(())
 }
+
+#[test]
+fn full_disk_refuses_records_and_keeps_the_reserve() {
+    full_disk_keeps_room_for_votes().unwrap_or_else(|error| panic!("{error}"));
+}

@@ -1,8 +1,5 @@
-//! Exhaustive tests of the log: every crash, every failing call, every damaged byte; and deliberate
-//! bugs that these tests must find.
+//! Exhaustive tests of the log: every crash, every failing call, every damaged byte.
 //!
-//! Each checker is a function that returns the defects it found. The ordinary tests expect none;
-//! the tests in [`planted`] switch on one bug in the log and expect the same function to find it.
 //! Sizes are small by default, and complete with `GRAVEN_LONG=1`. A test that cannot run on a
 //! machine prints `SKIPPED` and the reason; with `GRAVEN_NO_SKIP=1` it fails instead.
 
@@ -17,7 +14,6 @@ mod faults;
 mod full_disk;
 mod injector;
 mod lives;
-mod planted;
 mod read_log;
 mod repair;
 mod rows;

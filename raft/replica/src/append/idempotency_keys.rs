@@ -16,7 +16,6 @@ use graven_frame::GroupHeader;
 
 use super::sessions::Placed;
 use crate::codec::{Fields, put_varint};
-use crate::planted::{Bug, is_planted};
 
 /// Set in a group's session field if it contains a key.
 pub const KEY_BIT: u64 = 1 << 63;
@@ -128,9 +127,6 @@ impl IdempotencyKeys {
 
     /// Undoes all entries from `index` on.
     pub(crate) fn truncate(&mut self, index: u64) {
-        if is_planted(Bug::KeysNotRolledBack) {
-            return;
-        }
         while self.excluded.back().is_some_and(|(at, _)| *at >= index)
             && let Some((at, ms)) = self.excluded.pop_back()
         {
@@ -151,7 +147,7 @@ impl IdempotencyKeys {
 
     /// Encodes the table; see `snapshot/FORMAT.md`. `None` if it is empty.
     pub(crate) fn encode(&self) -> Option<Vec<u8>> {
-        if self.appends.is_empty() || is_planted(Bug::KeysForgotten) {
+        if self.appends.is_empty() {
             return None;
         }
         let mut out = Vec::with_capacity(24 * self.appends.len());

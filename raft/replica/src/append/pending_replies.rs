@@ -11,7 +11,6 @@
 use std::collections::{BTreeMap, HashMap, VecDeque};
 
 use crate::effect::{Answer, Rejection, RequestId};
-use crate::planted::{Bug, is_planted};
 
 pub(crate) type Ready = (RequestId, Result<Answer, Rejection>);
 
@@ -39,11 +38,6 @@ impl PendingReplies {
             Some((at, list)) if *at == index => list.push((request, answer)),
             _ => self.placed.push_back((index, vec![(request, answer)])),
         }
-    }
-
-    /// Holds an answer until the log is committed up to `index`.
-    pub(crate) fn hold_until(&mut self, index: u64, ready: Ready) {
-        self.held.push_back((index, ready));
     }
 
     /// Holds an answer that depends on the log up to `index` until heartbeat round `id` confirms
@@ -106,7 +100,7 @@ impl PendingReplies {
     pub(crate) fn readable(&mut self, index: u64, next_offset: u64) {
         let ready = &mut self.ready;
         self.reads_at.retain(|(at, request)| {
-            let is_ready = *at <= index || is_planted(Bug::ReadNotAwaited);
+            let is_ready = *at <= index;
             if is_ready {
                 ready.push((*request, Ok(Answer::ReadIndex { next_offset })));
             }

@@ -17,7 +17,6 @@ use crate::context::Context;
 use crate::effect::{Answer, Rejection, RequestId};
 use crate::entry::placed;
 use crate::locks::{LockQueue, is_held};
-use crate::planted::{Bug, is_planted};
 use crate::streams::StreamQueue;
 use crate::tables::cursors::CursorQueue;
 use crate::tables::keys::KeyQueue;
@@ -224,11 +223,7 @@ impl Draft {
             // answer.
             let stream = stream_of(group.header().fence);
             let first = stream.and_then(|id| streams.latest(id)).map_or(at, |stream| stream.info.next_offset);
-            let verdict = match sessions.judge_at(group.header(), first, timestamp_ms) {
-                Verdict::Duplicate(_) if is_planted(Bug::DuplicateLands) => Verdict::Accept,
-                verdict => verdict,
-            };
-            let answer = match verdict {
+            let answer = match sessions.judge_at(group.header(), first, timestamp_ms) {
                 Verdict::Accept if !is_held(group.header(), locks) => Err(Rejection::LockLost),
                 Verdict::Accept => {
                     let group = match stream.map(|id| streams.admit(id, &group, locks)) {

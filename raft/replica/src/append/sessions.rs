@@ -25,7 +25,6 @@ use graven_frame::{FrameError, GroupHeader};
 use crate::append::idempotency_keys::{IdempotencyKeys, KeyVerdict, has_key};
 use crate::append::low_watermark::LowWatermark;
 use crate::locks::plain_fence;
-use crate::planted::{Bug, is_planted};
 
 /// Maximum number of sessions. A client uses one or a few, a CLI command one, so the limit is
 /// reached only with thousands of concurrent processes.
@@ -292,7 +291,7 @@ impl Sessions {
 
     /// Discards the undo records of committed entries, up to `index`.
     pub fn commit(&mut self, index: u64) {
-        while !is_planted(Bug::UndoKept) && self.undo.front().is_some_and(|(at, _)| *at <= index) {
+        while self.undo.front().is_some_and(|(at, _)| *at <= index) {
             self.undo.pop_front();
         }
         self.keys.commit(index);
@@ -376,7 +375,6 @@ impl Sessions {
                 session.last_sequence -= 1;
                 self.results -= usize::from(session.results.pop_back().is_some());
             }
-            Undo::Fence { .. } if is_planted(Bug::FenceNotRolledBack) => {}
             Undo::Fence { before } => self.fence = before,
         }
     }

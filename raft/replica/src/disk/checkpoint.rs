@@ -22,7 +22,6 @@ use crate::disk::found::Kept;
 use crate::disk::queue::After;
 use crate::effect::Chore;
 use crate::membership::Members;
-use crate::planted::{Bug, is_planted};
 use crate::replicate::log_pins::{LogPins, PIN_CHECKPOINTS_MAX};
 use crate::tables::Tables;
 
@@ -199,7 +198,7 @@ impl Checkpoints {
         // Nothing after the applied index is released: the state machine's newest snapshot may be
         // ahead of what it has reported, and the core would offer followers entries that are gone.
         let most = ctx.log.readable().index.min(ctx.applied);
-        let trimmed = |kept: &&Kept| kept.next_offset <= needed || is_planted(Bug::ReleasePastTrim);
+        let trimmed = |kept: &&Kept| kept.next_offset <= needed;
         let released = self.released;
         let last = |kept: &[Kept], upto: u64| {
             let found = kept.iter().rev().find(|kept| trimmed(kept) && kept.index <= upto);

@@ -8,7 +8,6 @@ use graven_wal::{AppendError, Disk, FreeSpace, HardState, Wal};
 
 use crate::disk::checkpoint::SAVING_MAX;
 use crate::effect::{Chore, DiskJob};
-use crate::planted::{Bug, is_planted};
 
 /// The log thread's report of completed jobs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -145,7 +144,7 @@ pub fn run_with<D: Disk>(
     if ran.disk_full {
         release_early(wal, queue, &mut ran)?;
     }
-    if written && !is_planted(Bug::SyncSkipped) {
+    if written {
         sync(wal)?;
     }
     Ok(ran)
@@ -187,9 +186,7 @@ const FORGOTTEN_AT_ONCE: usize = 8;
 /// Runs a file operation, and records saved checkpoints and released entries in `ran`.
 fn do_chore<D: Disk>(wal: &mut Wal<D>, chore: &Chore, ran: &mut Ran) -> Result<(), DiskError> {
     // Entries must be durable before a checkpoint that covers them.
-    if !is_planted(Bug::SyncSkipped) {
-        wal.sync()?;
-    }
+    wal.sync()?;
     match chore {
         Chore::Save(checkpoint) => {
             if let Some(index) = save(checkpoint, |it| graven_snapshot::save(wal.disk(), it))? {
@@ -203,20 +200,13 @@ fn do_chore<D: Disk>(wal: &mut Wal<D>, chore: &Chore, ran: &mut Ran) -> Result<(
                 Err(AppendError::DiskFull { .. }) => return Ok(()),
                 prepared => prepared?,
             }
-            let saved = if is_planted(Bug::InstallUnsaved) {
-                Some(checkpoint.base.index)
-            } else {
-                save(checkpoint, |it| graven_snapshot::stage(wal.disk(), it))?
-            };
-            let Some(index) = saved else { return Ok(()) };
+            let Some(index) = save(checkpoint, |it| graven_snapshot::stage(wal.disk(), it))? else { return Ok(()) };
             match graven_snapshot::note_released(wal.disk(), index, Some(checkpoint.base)) {
                 // Here too the log is left unchanged; the staged checkpoint is ignored at startup.
                 Err(error) if error.is_full() => return Ok(()),
                 noted => noted?,
             }
-            if !is_planted(Bug::InstallKeepsLog) {
-                wal.reset(checkpoint.base)?;
-            }
+            wal.reset(checkpoint.base)?;
             wal.sync()?;
             graven_snapshot::settle(wal.disk(), index)?;
             wal.release_before(index + 1)?;

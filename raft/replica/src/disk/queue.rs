@@ -17,7 +17,6 @@ use graven_wal::FreeSpace;
 
 use crate::disk::found::Kept;
 use crate::log_view::LogView;
-use crate::planted::{Bug, is_planted};
 
 /// Maximum number of jobs with entries in flight: two replication windows of messages. Only votes
 /// may be queued beyond it, at most one per election timeout.
@@ -88,11 +87,11 @@ impl DiskQueue {
     /// Holds a message until all current jobs are durable; returns it if there are none.
     pub(crate) fn hold(&mut self, to: NodeId, message: Message) -> Option<Message> {
         match self.jobs.back() {
-            Some(job) if !is_planted(Bug::PromiseBeforeSync) => {
+            Some(job) => {
                 self.messages.push_back((job.sequence, to, message));
                 None
             }
-            _ => Some(message),
+            None => Some(message),
         }
     }
 
@@ -115,7 +114,6 @@ impl DiskQueue {
     /// Lowers the durable index to exclude entries that queued jobs replace or that were truncated.
     pub(crate) fn settle_durable(&mut self, last: u64) {
         let superseded = self.jobs.iter().filter_map(|job| job.first).min().unwrap_or(u64::MAX);
-        let superseded = if is_planted(Bug::StaleDurableReport) { u64::MAX } else { superseded };
         self.durable = self.durable.min(superseded - 1).min(last);
     }
 

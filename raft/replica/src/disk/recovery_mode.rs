@@ -14,7 +14,6 @@ use crate::context::Context;
 use crate::disk::found::LostEnd;
 use crate::disk::queue::After;
 use crate::effect::{Chore, Effect};
-use crate::planted::{Bug, is_planted};
 
 /// Recovery of a lost end of the log.
 #[derive(Debug, Clone, Copy)]
@@ -38,8 +37,7 @@ impl Recovering {
         // In a later term every committed entry is here, and lost entries that were not committed
         // never return, so the log may stay shorter than it was.
         let whole = term > self.lost.term || index >= self.lost.index;
-        let told = self.told == term || is_planted(Bug::RecoveredUntold);
-        (told && whole && index >= self.until) || is_planted(Bug::RecoveredEarly)
+        self.told == term && whole && index >= self.until
     }
 
     /// Handles an append: the leader assumes that this node has all entries up to `head.prev`. The
@@ -83,7 +81,7 @@ impl Recovery {
         // there would be no majority. This node may learn of the new term, and step down, before
         // the vote request arrives.
         let damaged = self.damaged && !ctx.leads() && self.heir.is_none();
-        damaged || self.lacks_end() && !is_planted(Bug::LostEndVotes)
+        damaged || self.lacks_end()
     }
 
     /// Handles the header of a leader's append.

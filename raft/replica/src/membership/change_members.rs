@@ -19,7 +19,6 @@ use crate::context::{Context, ControlEntry};
 use crate::effect::{Answer, Now, Rejection, RequestId};
 use crate::membership::change::{ChangeRefused, MemberChange};
 use crate::membership::{MemberRole, Members};
-use crate::planted::{Bug, is_planted};
 use crate::replicate::follower_lag::entries_lacking;
 
 /// Maximum lag at which a learner may become a voter: one replication window, which is normally in
@@ -212,7 +211,7 @@ impl MembershipChange {
     /// The members after a joint membership that is committed in this leader's term, even if an
     /// earlier leader started it.
     pub(crate) fn settled(&self, ctx: &Context) -> Option<Members> {
-        if !ctx.core.may_change_membership() || is_planted(Bug::JointKept) {
+        if !ctx.core.may_change_membership() {
             return None;
         }
         ctx.members.newest().filter(|members| members.is_joint()).map(Members::settled)

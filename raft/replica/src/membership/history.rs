@@ -52,9 +52,9 @@ impl MemberHistory {
         self.version += u64::from(dropped > 0);
     }
 
-    /// Replaces the history after a checkpoint install; `None` keeps it.
-    pub(crate) fn replace(&mut self, members: Option<(u64, Members)>) {
-        self.entries = members.map_or_else(|| std::mem::take(&mut self.entries), |members| vec![members]);
+    /// Replaces the history after a checkpoint install.
+    pub(crate) fn replace(&mut self, index: u64, members: Members) {
+        self.entries = vec![(index, members)];
         self.version += 1;
     }
 

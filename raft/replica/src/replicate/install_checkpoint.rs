@@ -20,7 +20,6 @@ use crate::disk::checkpoint::{Checkpoints, State};
 use crate::disk::found::Kept;
 use crate::disk::queue::After;
 use crate::effect::{Alarm, Chore, Effect, Fetch, Now};
-use crate::planted::{Bug, is_planted};
 use crate::replicate::follower_lag::FollowerLags;
 use crate::replicate::log_pins::LogPins;
 
@@ -102,10 +101,7 @@ impl Installs {
         now: Tick,
     ) {
         let base = ctx.core.base().index.0;
-        let mut kept = checkpoints.kept.iter().find(|kept| kept.index >= base).copied();
-        if is_planted(Bug::NewestOffered) {
-            kept = checkpoints.kept.last().copied();
-        }
+        let kept = checkpoints.kept.iter().find(|kept| kept.index >= base).copied();
         let due: Vec<NodeId> = self.offers.iter().filter(|(_, at)| **at <= now).map(|(to, _)| *to).collect();
         for to in due {
             // Without a durable checkpoint, wait for the one that is being saved.
@@ -140,10 +136,8 @@ impl Installs {
     /// Handles the checkpoint for [`Effect::Fetch`]; `None` if the fetch failed.
     pub(crate) fn fetched(&mut self, ctx: &mut Context, now: Now, token: u64, checkpoint: Option<Checkpoint>) {
         let Some(fetch) = self.fetching.take_if(|fetch| fetch.token == token) else { return };
-        let fits = |checkpoint: &Checkpoint| {
-            let offered = checkpoint.cluster == ctx.config.cluster && base_of(checkpoint) == fetch.base;
-            offered || is_planted(Bug::FetchedUnchecked)
-        };
+        let fits =
+            |checkpoint: &Checkpoint| checkpoint.cluster == ctx.config.cluster && base_of(checkpoint) == fetch.base;
         let usable =
             checkpoint.filter(fits).and_then(|checkpoint| Some((State::decode(&checkpoint.state).ok()?, checkpoint)));
         // Another leader may have sent the entries themselves in the meantime.

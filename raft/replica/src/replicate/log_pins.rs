@@ -18,7 +18,6 @@ use graven_raft::{Follower, NodeId, ProgressState, Tick};
 use crate::context::Context;
 use crate::disk::found::Kept;
 use crate::effect::Alarm;
-use crate::planted::{Bug, is_planted};
 
 /// Maximum length of log kept for a transfer, in checkpoints, one per segment. With 64 MiB segments
 /// this is 1 GiB, or ten seconds of appends at full speed, which is enough to fetch any checkpoint.
@@ -99,9 +98,6 @@ impl LogPins {
         now: Tick,
         until: u64,
     ) -> u64 {
-        if is_planted(Bug::TransferUnpinned) {
-            return until;
-        }
         let (mut lowest, mut over) = (until, Vec::new());
         for (node, pin) in &self.0 {
             let follower = ctx.core.progress().find(|follower| follower.node == *node);

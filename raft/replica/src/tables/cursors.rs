@@ -26,7 +26,6 @@ use super::streams::changes_streams;
 use crate::append::pending_replies::Ready;
 use crate::codec::Fields;
 use crate::effect::{Answer, Rejection, RequestId};
-use crate::planted::{Bug, is_planted};
 use crate::tables::table::Table;
 
 const ENTRY_VERSION: u32 = 1;
@@ -70,7 +69,6 @@ impl Move {
     /// exist.
     fn of(&self, before: Option<u64>) -> Option<u64> {
         match self {
-            Move::Advance(_, offset) if is_planted(Bug::CursorGoesBack) => Some(*offset),
             Move::Advance(_, offset) => before.max(Some(*offset)),
             Move::Set(_, offset) => Some(*offset),
             Move::Drop(_) => None,

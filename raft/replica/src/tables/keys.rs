@@ -31,7 +31,6 @@ use crate::append::pending_replies::Ready;
 use crate::codec::Fields;
 use crate::effect::{Answer, Rejection, RequestId};
 use crate::membership::{Members, voids_sessions};
-use crate::planted::{Bug, is_planted};
 use crate::tables::locks::Locks;
 use crate::tables::table::Table;
 
@@ -289,7 +288,7 @@ impl Table for Keys {
     }
 
     fn encode(&self) -> Option<Vec<u8>> {
-        if self.revision == 0 || is_planted(Bug::ValuesForgotten) {
+        if self.revision == 0 {
             return None;
         }
         let mut out = Vec::with_capacity(self.bytes + 16);
@@ -464,7 +463,7 @@ impl KeyDraft {
     fn judge(&mut self, latest: &Keys, request: RequestId, KeyRequest { change, expected }: KeyRequest) {
         let (revision, before) = self.found(latest, &change.key);
         let after = if change.value.is_some() { change.len_bytes() } else { 0 };
-        if expected.is_some_and(|expected| expected != revision) && !is_planted(Bug::KeyConflictIgnored) {
+        if expected.is_some_and(|expected| expected != revision) {
             self.judged.push((request, Err(Rejection::KeyConflict { revision })));
         } else if revision == 0 && change.value.is_none() {
             // There is no key to delete.

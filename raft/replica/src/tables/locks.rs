@@ -33,7 +33,6 @@ use graven_net::protocol::locks::{LOCK_NAME_BYTES_MAX, LOCKS_LEVEL, LockClaim, L
 
 use crate::codec::Fields;
 use crate::membership::{Members, voids_sessions};
-use crate::planted::{Bug, is_planted};
 use crate::tables::keys::lifted_revision;
 use crate::tables::table::Table;
 
@@ -384,10 +383,8 @@ impl Locks {
 
     /// Grants the lock to the first claim in its queue.
     fn grant(&mut self, at_ms: u64, name: &LockName) {
-        let repeats = is_planted(Bug::FenceRepeats) && self.locks.get(name).is_some_and(|lock| lock.fence > 0);
-        let next = if repeats { None } else { Some(self.next_number()) };
+        let fence = self.next_number();
         let Some(lock) = self.locks.get_mut(name) else { return };
-        let fence = next.unwrap_or(lock.fence);
         (lock.fence, lock.since_ms) = (fence, at_ms);
         self.fences.insert(fence);
         if let Some((_, Claim { lease, number, .. })) = lock.queue.first_key_value() {
@@ -434,7 +431,7 @@ impl Table for Locks {
     }
 
     fn encode(&self) -> Option<Vec<u8>> {
-        if self.counter == 0 || is_planted(Bug::LocksForgotten) {
+        if self.counter == 0 {
             return None;
         }
         let mut out = self.counter.to_le_bytes().to_vec();

@@ -22,7 +22,6 @@ use graven_frame::{Frame, FrameError};
 
 use crate::append::idempotency_keys::IdempotencyKeys;
 use crate::codec::Fields;
-use crate::planted::{Bug, is_planted};
 use cursors::Cursors;
 use keys::Keys;
 use locks::Locks;
@@ -84,9 +83,6 @@ impl Tables {
     /// Replaces the state with that of an installed checkpoint. Version counters continue, so that
     /// watchers notice the change.
     pub(crate) fn replace(&mut self, mut by: Tables) {
-        if is_planted(Bug::InstallKeepsCursors) {
-            by.cursors = std::mem::take(&mut self.cursors);
-        }
         by.all_mut().into_iter().zip(self.all()).for_each(|(table, before)| table.go_on_from(before));
         *self = by;
     }

@@ -34,7 +34,6 @@ use crate::config::Retention;
 use crate::context::{Context, ControlEntry};
 use crate::effect::Now;
 use crate::log_view::{LogView, Mark};
-use crate::planted::{Bug, is_planted};
 use crate::replicate::follower_report::FollowerReports;
 use crate::tables::Tables;
 use crate::tables::snapshot_files::{NAMES_LEVEL, needed_by_snapshot};
@@ -175,7 +174,6 @@ impl RetentionMarks {
     /// The offset up to which records exceed the configured size.
     fn too_much(&self) -> Option<u64> {
         let keep = self.retention.bytes?;
-        let keep = if is_planted(Bug::RetentionTakesMore) { keep / 2 } else { keep };
         let most = self.end.bytes.checked_sub(keep)?;
         self.newest(|place| place.bytes <= most)
     }
@@ -276,7 +274,6 @@ pub(crate) fn cluster_time(ctx: &Context, reports: &FollowerReports, now: Now) -
 /// The timestamp of the next entry; see the module's documentation.
 pub(crate) fn timestamp(ctx: &Context, reports: &FollowerReports, now: Now) -> u64 {
     let own = match cluster_time(ctx, reports, now) {
-        _ if is_planted(Bug::AgeBelievesLeader) => now.wall_ms,
         Some(time) => own_within(now.wall_ms, time),
         None => 0,
     };
@@ -290,9 +287,6 @@ fn majority_time(membership: &Membership, clock: impl Fn(NodeId) -> Option<u64>)
 }
 
 fn time_to_trim_by(membership: &Membership, own_ms: u64, clock: impl Fn(NodeId) -> Option<u64>) -> Option<u64> {
-    if is_planted(Bug::AgeBelievesLeader) {
-        return Some(own_ms);
-    }
     let agrees = |node| clock(node).is_some_and(|clock| clock.abs_diff(own_ms) <= CLOCKS_APART_MS);
     let time = majority_time(membership, &clock).filter(|_| quorum::agreed(membership, agrees))?;
     Some(time.min(own_ms))

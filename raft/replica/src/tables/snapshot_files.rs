@@ -21,7 +21,6 @@ use super::trims::encode_trim;
 use crate::context::{Context, ControlEntry};
 use crate::disk::found::StatesKept;
 use crate::effect::{Answer, Effect, Rejection, RequestId};
-use crate::planted::{Bug, is_planted};
 use crate::replicate::follower_report::FollowerReports;
 use crate::tables::table::LogTable;
 
@@ -144,7 +143,7 @@ impl SnapshotFiles {
 
     /// The first offset that this node's state machine still needs; `u64::MAX` if it has none.
     pub(crate) fn needed_by_state_machine(&self, ctx: &Context) -> u64 {
-        if !ctx.config.state_machine || is_planted(Bug::ReleasePastState) { u64::MAX } else { self.state_needs }
+        if ctx.config.state_machine { self.state_needs } else { u64::MAX }
     }
 
     fn report_held(&self, reports: &mut FollowerReports) {
@@ -166,7 +165,7 @@ impl SnapshotFiles {
         let latest = catalogue.latest().ids();
         if !self.unsure {
             // A file is needed until the entry that deletes its name can no longer be truncated.
-            let kept = if is_planted(Bug::SnapshotGoneEarly) { latest.clone() } else { catalogue.all_ids() };
+            let kept = catalogue.all_ids();
             let gone: Vec<u64> = self.held.difference(&kept).copied().collect();
             for id in gone {
                 self.held.remove(&id);
@@ -242,7 +241,7 @@ impl SnapshotFiles {
             }
             reports.heard().get(&node).is_some_and(|heard| heard.report.held.binary_search(&id).is_ok())
         };
-        is_planted(Bug::SnapshotUnspread) || quorum::agreed(ctx.core.membership(), holds)
+        quorum::agreed(ctx.core.membership(), holds)
     }
 
     /// Keeps all files for now, after a truncation or a checkpoint install: later entries may refer
@@ -261,7 +260,7 @@ impl SnapshotFiles {
 /// Name and offset of the snapshot with the lowest offset, which limits trims.
 pub(crate) fn needed_by_snapshot(tables: &Tables) -> Option<(String, u64)> {
     let (name, offset) = tables.snapshots.latest().lowest()?;
-    if is_planted(Bug::TrimPastSnapshot) { None } else { Some((name.to_owned(), offset)) }
+    Some((name.to_owned(), offset))
 }
 
 /// The entry that trims the records that a majority of the voters has in state-machine snapshots;
@@ -277,9 +276,6 @@ pub(crate) fn trim_behind_states(ctx: &Context, reports: &FollowerReports, table
         reports.heard().get(&node).map_or(0, |heard| heard.report.snapshot)
     };
     let mut before = quorum::reached(ctx.core.membership(), saved)?;
-    if is_planted(Bug::TrimBeforeMajority) {
-        before = reports.own().snapshot;
-    }
     before = before.min(ctx.log.readable().next_offset);
     if let Some((_, needed)) = needed_by_snapshot(tables) {
         before = before.min(needed);

@@ -8,7 +8,6 @@ use std::sync::Arc;
 use graven_net::protocol::streams::{Producer, StreamAttributes, StreamHead, StreamInfo, StreamSource, is_stream_name};
 
 use crate::codec::{Fields, put_varint};
-use crate::planted::{Bug, is_planted};
 
 /// Maximum number of producers of a stream. New ones are then refused; none is evicted.
 pub const PRODUCERS_MAX: usize = 1024;
@@ -268,7 +267,7 @@ impl Stream {
     /// # Errors
     /// The stream is closed, or the append has the wrong producer sequence or order.
     pub fn judge(&self, head: &StreamHead) -> Result<(), StreamRefusal> {
-        if self.info.is_closed && !is_planted(Bug::ClosedStreamTakes) {
+        if self.info.is_closed {
             let last = |producer: &Producer| self.producer(&producer.id).filter(|(epoch, _)| *epoch == producer.epoch);
             let repeated = head.producer.as_ref().and_then(|it| last(it).filter(|(_, last)| it.sequence <= *last));
             return Err(repeated.map_or(StreamRefusal::Closed, |(_, sequence)| StreamRefusal::Repeated { sequence }));

@@ -37,7 +37,6 @@ use graven_net::protocol::streams::{
 use crate::codec::Fields;
 use crate::effect::Rejection;
 use crate::membership::{Members, voids_sessions};
-use crate::planted::{Bug, is_planted};
 use crate::tables::keys::lifted_revision;
 use crate::tables::locks::Locks;
 pub use crate::tables::stream_row::{Limit, PRODUCERS_MAX, SOURCES_MAX, Stream, StreamRefusal};
@@ -516,9 +515,6 @@ impl LogTable for Streams {
     }
 
     fn truncate(&mut self, index: u64) {
-        if is_planted(Bug::StreamsNotRolledBack) {
-            return;
-        }
         self.noted = self.noted.min(index.saturating_sub(1));
         let mut gone = BTreeSet::new();
         while self.pending.back().is_some_and(|(at, ..)| *at >= index)
@@ -566,7 +562,7 @@ impl LogTable for Streams {
 
     fn section(&self) -> Option<(u32, Vec<u8>)> {
         let Rows { by_id, by_name, last_id } = &self.visible;
-        if *last_id == 0 || is_planted(Bug::StreamsForgotten) {
+        if *last_id == 0 {
             return None;
         }
         let mut out = last_id.to_le_bytes().to_vec();

@@ -6,7 +6,6 @@ use std::fmt::Debug;
 use graven_frame::{Frame, FrameError, Kind};
 
 use crate::codec::Fields;
-use crate::planted::{Bug, is_planted};
 
 /// Replicated state that is changed by log entries, most of them of one kind.
 pub(crate) trait Table: Clone + Debug + Default {
@@ -60,7 +59,7 @@ impl<T: Table> Replicated<T> {
 
     /// The table at the end of the log.
     pub(crate) fn latest(&self) -> &T {
-        if T::KIND == Kind::Snapshot && is_planted(Bug::NamesJudgedLate) { &self.visible } else { &self.latest }
+        &self.latest
     }
 
     /// Commands that are not visible yet.
@@ -116,7 +115,7 @@ impl<T: Table> LogTable for Replicated<T> {
 
     fn truncate(&mut self, index: u64) {
         let kept = self.pending.partition_point(|(at, _)| *at < index);
-        if kept == self.pending.len() || T::KIND == Kind::Cursor && is_planted(Bug::CursorsNotRolledBack) {
+        if kept == self.pending.len() {
             return;
         }
         self.pending.truncate(kept);
@@ -125,8 +124,7 @@ impl<T: Table> LogTable for Replicated<T> {
     }
 
     fn pass(&mut self, index: u64) {
-        let early = T::KIND == Kind::Trim && is_planted(Bug::TrimBeforeCommit);
-        while self.pending.front().is_some_and(|(at, _)| *at <= index || early)
+        while self.pending.front().is_some_and(|(at, _)| *at <= index)
             && let Some((_, command)) = self.pending.pop_front()
         {
             self.visible.apply(&command);
@@ -143,12 +141,7 @@ impl<T: Table> LogTable for Replicated<T> {
     }
 
     fn section(&self) -> Option<(u32, Vec<u8>)> {
-        let is_forgotten = match T::KIND {
-            Kind::Cursor => is_planted(Bug::CursorsForgotten),
-            Kind::Snapshot => is_planted(Bug::NamesForgotten),
-            _ => false,
-        };
-        if is_forgotten { None } else { Some((T::SECTION?, self.visible.encode()?)) }
+        Some((T::SECTION?, self.visible.encode()?))
     }
 
     fn read_section(&mut self, tag: u32, from: &mut Fields<'_>) -> Option<()> {
