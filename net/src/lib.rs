@@ -35,6 +35,8 @@ mod congestion;
 mod fair_schedule;
 #[cfg(feature = "peer")]
 pub mod fuzzing;
+#[doc(hidden)]
+pub mod incarnation;
 mod lock;
 #[cfg(feature = "peer")]
 pub mod peer;

@@ -1,8 +1,8 @@
 //! Clocks of the nodes. Each starts at a random tick, runs slightly fast or slow, and has an
 //! inaccurate wall clock.
 
-use graven::replica::Now;
 use graven_raft::Tick;
+use graven_replica::Now;
 
 use crate::rng::Rng;
 

@@ -7,12 +7,12 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 
-use graven::members::{Member, MemberRole, Members};
-use graven::replica::{Alarm, Answer, Chore, DiskJob, Effect, Fetch, Load, Now, Rejection, Replica};
 use graven_frame::{Body, Chain, Frame, HeaderSpec, Kind};
-use graven_net::peer::check_incarnation;
+use graven_net::incarnation;
 use graven_raft::invariants::check_step;
 use graven_raft::{AppendHead, Message, NodeId, Role};
+use graven_replica::membership::{Member, MemberRole, Members};
+use graven_replica::{Alarm, Answer, Chore, DiskJob, Effect, Fetch, Load, Now, Rejection, Replica};
 use graven_snapshot::Checkpoint;
 use graven_wal::ReadError;
 
@@ -448,7 +448,7 @@ impl Cluster {
     fn admits(&self, node: u64, peer: u64) -> bool {
         let member = self.replica(node).and_then(|replica| replica.members()?.by_id(peer));
         let seen = self.node(peer).incarnation;
-        member.is_none_or(|member| check_incarnation(NodeId(peer), member.incarnation(), seen).is_ok())
+        member.is_none_or(|member| incarnation::matches(member.incarnation(), seen))
     }
 
     /// Checks that `node` may refuse the append of this step.
@@ -703,7 +703,8 @@ fn first_frame(nodes: u64) -> Frame {
         incarnation: u128::from(id).to_le_bytes(),
         role: MemberRole::Voter,
     };
-    let members = Members { nodes: (1..=nodes).map(member).collect(), feature_level: graven::members::NEWEST_LEVEL };
+    let members =
+        Members { nodes: (1..=nodes).map(member).collect(), feature_level: graven_replica::membership::NEWEST_LEVEL };
     let body = Body::from_chunks(vec![members.encode().unwrap_or_default().into()]);
     let crc = body.crc();
     let spec = HeaderSpec { kind: Kind::Membership, term: 1, index: 1, base_offset: 0, count: 0, timestamp_ms: 0 };

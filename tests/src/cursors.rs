@@ -1,7 +1,7 @@
 //! Consumers that advance named cursors, while other clients set and drop the same cursors.
 
-use graven::replica::tables::cursors::Move;
-use graven::replica::{Answer, Rejection, RequestId};
+use graven_replica::tables::cursors::Move;
+use graven_replica::{Answer, Rejection, RequestId};
 
 use crate::check::cursors::Table;
 use crate::check::{Checked, violated};

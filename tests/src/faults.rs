@@ -1,8 +1,8 @@
 //! Faults: crashes, partitions, failing and slow disks, leadership transfers, membership changes,
 //! and the end of all of them.
 
-use graven::members::MemberRole;
-use graven::members::change::{MemberChange, NewMember};
+use graven_replica::membership::MemberRole;
+use graven_replica::membership::change::{MemberChange, NewMember};
 use graven_wal::sim::{Fault as Fail, Op, SECTOR_BYTES, SimDisk, Unsynced};
 
 use crate::check::{Checked, Violation};

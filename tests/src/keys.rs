@@ -1,7 +1,7 @@
 //! Clients that change and read the same few keys. Some changes require a revision of the key.
 
-use graven::replica::tables::keys::{KeyChange, KeyRequest};
-use graven::replica::{Answer, Rejection, RequestId};
+use graven_replica::tables::keys::{KeyChange, KeyRequest};
+use graven_replica::{Answer, Rejection, RequestId};
 
 use crate::check::keys::Table;
 use crate::check::{Checked, violated};

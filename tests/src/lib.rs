@@ -6,6 +6,7 @@
 //! event.
 #![doc = include_str!("../README.md")]
 
+#[cfg(feature = "node")]
 pub mod chaos;
 pub mod check;
 pub mod client;
@@ -18,7 +19,7 @@ mod keys;
 pub mod lab;
 mod locks;
 mod log_thread;
-#[cfg(test)]
+#[cfg(all(test, feature = "node"))]
 mod lost_majority;
 #[cfg(test)]
 mod member_changes;

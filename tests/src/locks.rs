@@ -1,11 +1,11 @@
 //! Clients that compete for the same few locks. They renew their sessions, release locks or
 //! disappear, and append under a lock that they hold, or held before.
 
-use graven::replica::append::idempotency_keys::KEY_BIT;
-use graven::replica::tables::locks::LockCommand;
-use graven::replica::{Answer, Rejection, RequestId};
 use graven_frame::{Group, GroupBuilder, GroupHeaderSpec};
 use graven_net::protocol::locks::{LOCK_BIT, LockClaim, LockKind, LockName};
+use graven_replica::append::idempotency_keys::KEY_BIT;
+use graven_replica::tables::locks::LockCommand;
+use graven_replica::{Answer, Rejection, RequestId};
 
 use crate::check::{Checked, violated};
 use crate::cluster::{Cluster, Event};

@@ -1,9 +1,9 @@
 //! The simulated log thread of a node. It takes all queued jobs, reports them one sync later, does
 //! the daemon's background work when idle, and ends the process after an I/O error.
 
-use graven::replica::Chore;
-use graven::replica::disk::jobs::{DiskError, DiskReport, Saved};
 use graven_frame::Frame;
+use graven_replica::Chore;
+use graven_replica::disk::jobs::{DiskError, DiskReport, Saved};
 use graven_wal::AppendError;
 
 use crate::check::stalls::End;

@@ -1,8 +1,8 @@
 //! Membership changes with a crash between every two steps, and nodes that return with an empty
 //! data directory.
 
-use graven::members::MemberRole;
-use graven::members::change::MemberChange;
+use graven_replica::membership::MemberRole;
+use graven_replica::membership::change::MemberChange;
 
 use crate::check::Checked;
 use crate::cluster::{Cluster, Event};
@@ -123,7 +123,7 @@ fn vote_of_a_wiped_node(seed: u64) -> Checked {
     cluster.network().isolate(leader);
     wipe(&mut cluster, victim, seed, true);
     cluster.run_for(3_000_000)?;
-    let led = (1..=3).filter(|node| cluster.replica(*node).is_some_and(graven::replica::Replica::leads)).count();
+    let led = (1..=3).filter(|node| cluster.replica(*node).is_some_and(graven_replica::Replica::leads)).count();
     assert_eq!(led, 0, "seed {seed}: one node of three cannot win, and cannot lead");
     cluster.network().heal();
     replace_and_finish(&mut cluster, victim)

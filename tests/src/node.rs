@@ -6,13 +6,13 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use graven::config::Retention;
-use graven::replica::StatesKept;
-use graven::replica::disk::jobs::{self, DiskReport};
-use graven::replica::disk::restore::RestoreError;
-use graven::replica::{DiskJob, Replica, ReplicaConfig, StateError};
 use graven_frame::{Frame, FrameError};
 use graven_raft::NodeId;
+use graven_replica::Retention;
+use graven_replica::StatesKept;
+use graven_replica::disk::jobs::{self, DiskReport};
+use graven_replica::disk::restore::RestoreError;
+use graven_replica::{DiskJob, Replica, ReplicaConfig, StateError};
 use graven_snapshot::CheckpointError;
 use graven_wal::sim::SimDisk;
 use graven_wal::{FreeSpace, Identity, LogReader, OpenError, Options, Recovered, SyncMethod, Wal};
@@ -197,7 +197,7 @@ impl Node {
             frames.push(frame);
         }
         let (mut restored, _) =
-            graven::replica::disk::restore::restore(&self.disk, &recovered, &reader).map_err(StartError::Restore)?;
+            graven_replica::disk::restore::restore(&self.disk, &recovered, &reader).map_err(StartError::Restore)?;
         restored.snapshots = self.snapshots.iter().copied().collect();
         restored.states = self.states;
         self.life += 1;

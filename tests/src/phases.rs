@@ -182,7 +182,7 @@ impl Cluster {
         let shows = |node: &Node| node.process.as_ref().map_or(0, |process| process.replica.view().readable_index);
         let members = self.members();
         let belongs = |node: &&Node| members.is_none_or(|members| members.by_id(node.id).is_some());
-        let changing = members.is_some_and(graven::members::Members::is_joint);
+        let changing = members.is_some_and(graven_replica::membership::Members::is_joint);
         let behind =
             self.nodes.iter().filter(belongs).map(|node| (node.id, shows(node))).filter(|(_, shown)| *shown != entries);
         let readers = (0..self.subscribers.len()).filter(|at| self.checkers.reader_next(*at) != records);

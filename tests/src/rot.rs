@@ -12,9 +12,9 @@
 //! an unfinished write, or rot that may have changed a vote, after which the node must be replaced.
 //! In these two cases the simulation restores the disk.
 
-use graven::replica::LostEnd;
-use graven::replica::disk::restore;
 use graven_frame::Frame;
+use graven_replica::LostEnd;
+use graven_replica::disk::restore;
 use graven_wal::repair::{self, LogRepair, Marker, RepairError};
 use graven_wal::sim::SimDisk;
 use graven_wal::{Recovered, Wal};

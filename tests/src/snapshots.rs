@@ -6,9 +6,9 @@
 
 use std::collections::BTreeMap;
 
-use graven::replica::StatesKept;
-use graven::replica::tables::snapshot_catalogue::SnapshotMeta;
-use graven::replica::{Answer, Rejection, Replica};
+use graven_replica::StatesKept;
+use graven_replica::tables::snapshot_catalogue::SnapshotMeta;
+use graven_replica::{Answer, Rejection, Replica};
 
 use crate::check::named_snapshots::Meaning;
 use crate::check::{Checked, Violation, violated};
@@ -57,7 +57,7 @@ impl Cluster {
         }
         self.node_mut(node).snapshots.insert(snapshot.id);
         self.checkers.named_snapshots.held(node, snapshot.id);
-        let id = graven::replica::RequestId(request);
+        let id = graven_replica::RequestId(request);
         self.input(node, |replica, now| replica.offer(now, id, name, snapshot))
     }
 

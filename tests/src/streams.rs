@@ -1,12 +1,12 @@
 //! Clients of a few streams. They create, fork, close and drop streams, append with an expected
 //! offset or as a producer that repeats itself, and read from any node.
 
-use graven::replica::append::idempotency_keys::KEY_BIT;
-use graven::replica::stream_cursor::{StreamCursor, StreamReadError};
-use graven::replica::tables::streams::{Stream, StreamCommand, StreamRefusal};
-use graven::replica::{Answer, Rejection, RequestId};
 use graven_frame::{Group, GroupBuilder, GroupHeaderSpec};
 use graven_net::protocol::streams::{Producer, STREAM_BIT, StreamAttributes, StreamHead, StreamSource, StreamStart};
+use graven_replica::append::idempotency_keys::KEY_BIT;
+use graven_replica::stream_cursor::{StreamCursor, StreamReadError};
+use graven_replica::tables::streams::{Stream, StreamCommand, StreamRefusal};
+use graven_replica::{Answer, Rejection, RequestId};
 
 use crate::check::{Checked, violated};
 use crate::cluster::Cluster;

@@ -1,13 +1,13 @@
 //! Requests of clients in a run, their answers, and the subscribers that follow the log.
 
-use graven::members::change::MemberChange;
-use graven::replica::read_cursor::{ReadCursor, Step};
-use graven::replica::tables::cursors::Move;
-use graven::replica::tables::keys::KeyRequest;
-use graven::replica::tables::snapshot_catalogue::SnapshotMeta;
-use graven::replica::{Answer, Rejection, Replica, RequestId};
 use graven_frame::{Group, GroupBuilder, GroupHeaderSpec};
 use graven_raft::NodeId;
+use graven_replica::membership::change::MemberChange;
+use graven_replica::read_cursor::{ReadCursor, Step};
+use graven_replica::tables::cursors::Move;
+use graven_replica::tables::keys::KeyRequest;
+use graven_replica::tables::snapshot_catalogue::SnapshotMeta;
+use graven_replica::{Answer, Rejection, Replica, RequestId};
 use graven_wal::ReadError;
 
 use crate::check::{Asked, Checked, Violation};

@@ -6,7 +6,7 @@
 use std::cell::RefCell;
 use std::rc::Rc;
 
-use graven::replica::{Answer, Rejection};
+use graven_replica::{Answer, Rejection};
 use graven_tests::check::{Checked, Violation};
 use graven_tests::lab::task::{Agreement, Client, Seen, Task};
 use graven_tests::lab::{ELECTION_US, Lab, MS, Pace, Setting, run};

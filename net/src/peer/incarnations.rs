@@ -34,7 +34,7 @@ use super::refusals::Refusal;
 /// # Errors
 /// [`Refusal::Incarnation`].
 pub fn check_incarnation(node: NodeId, expected: u128, seen: u128) -> Result<(), Refusal> {
-    if expected == 0 || expected == seen {
+    if crate::incarnation::matches(expected, seen) {
         return Ok(());
     }
     Err(Refusal::Incarnation { node: node.0, expected: format!("{expected:032x}"), seen: format!("{seen:032x}") })

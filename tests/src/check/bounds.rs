@@ -17,12 +17,12 @@
 //! | effects, answers | none after they were polled |
 //! | frames of the input | the last proposed one |
 
-use graven::replica::Footprint;
-use graven::replica::append::idempotency_keys::KEYS_MAX;
-use graven::replica::append::sessions::{RESULTS_MAX, SESSIONS_MAX};
-use graven::replica::tables::snapshot_catalogue::NAMES_MAX;
-use graven::replica::tables::snapshot_files::UPLOADS_MAX;
 use graven_raft::Follower;
+use graven_replica::Footprint;
+use graven_replica::append::idempotency_keys::KEYS_MAX;
+use graven_replica::append::sessions::{RESULTS_MAX, SESSIONS_MAX};
+use graven_replica::tables::snapshot_catalogue::NAMES_MAX;
+use graven_replica::tables::snapshot_files::UPLOADS_MAX;
 
 use super::{Checked, violated};
 

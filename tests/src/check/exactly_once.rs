@@ -5,8 +5,8 @@
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
-use graven::replica::append::idempotency_keys::{KEY_MS, has_key};
 use graven_frame::{Frame, GroupHeader, Kind};
+use graven_replica::append::idempotency_keys::{KEY_MS, has_key};
 
 use super::linearizability::History;
 use super::{Checked, violated};
@@ -131,7 +131,7 @@ impl ExactlyOnce {
 
 #[cfg(test)]
 mod tests {
-    use graven::replica::append::idempotency_keys::KEY_BIT;
+    use graven_replica::append::idempotency_keys::KEY_BIT;
 
     use super::super::testing::{frame, group};
     use super::*;

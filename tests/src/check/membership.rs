@@ -11,9 +11,9 @@
 
 use std::collections::BTreeSet;
 
-use graven::members::{Members, voids_sessions};
 use graven_frame::{Frame, Kind};
 use graven_raft::{Membership, NodeId};
+use graven_replica::membership::{Members, voids_sessions};
 
 use super::{Checked, violated};
 

@@ -56,11 +56,11 @@ pub mod streams;
 pub mod subscriptions;
 pub mod trims;
 
-use graven::members::change::MemberChange;
-use graven::members::{Member, Members};
-use graven::replica::Rejection;
 use graven_frame::{Frame, Group, Kind};
 use graven_raft::AppendHead;
+use graven_replica::Rejection;
+use graven_replica::membership::change::MemberChange;
+use graven_replica::membership::{Member, Members};
 use graven_wal::LogBase;
 
 use linearizability::{History, Read};

@@ -1,8 +1,8 @@
 //! The reserve of a full disk: a segment that records never take, so that votes and control entries
 //! have space.
 
-use graven::replica::DiskJob;
 use graven_frame::Kind;
+use graven_replica::DiskJob;
 
 use super::{Checked, violated};
 

@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use graven::config::Retention;
 use graven_frame::{Frame, Kind};
+use graven_replica::Retention;
 use graven_wal::FreeSpace;
 
 use super::{Checked, violated};

@@ -4,9 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use graven::replica::stream_cursor::StreamStep;
 use graven_frame::{Frame, Group, Kind};
 use graven_net::protocol::streams::{STREAM_BIT, StreamHead, is_of_stream};
+use graven_replica::stream_cursor::StreamStep;
 
 use super::{Checked, violated};
 

@@ -4,8 +4,8 @@
 use std::collections::HashMap;
 
 use bytes::Bytes;
-use graven::replica::read_cursor::{ReadCursor, Step};
 use graven_frame::Frame;
+use graven_replica::read_cursor::{ReadCursor, Step};
 use graven_wal::ReadError;
 
 use crate::check::{Checked, violated};

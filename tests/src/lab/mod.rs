@@ -26,8 +26,8 @@ pub mod traffic;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use bytes::Bytes;
-use graven::replica::{Answer, Rejection, View};
 use graven_frame::{GroupBuilder, GroupHeaderSpec};
+use graven_replica::{Answer, Rejection, View};
 
 use crate::check::{Checked, Violation, violated};
 use crate::cluster::{Cluster, Event};
@@ -230,7 +230,7 @@ impl Lab {
     /// Whether `server` is up and believes that it leads.
     #[must_use]
     pub fn leads(&self, server: u64) -> bool {
-        self.cluster.replica(server).is_some_and(graven::replica::Replica::leads)
+        self.cluster.replica(server).is_some_and(graven_replica::Replica::leads)
     }
 
     /// Cuts `server` off from all others. Some of them learn of the cut lane, soon or much later.
