@@ -58,6 +58,7 @@ pub fn client_request(bytes: &[u8]) {
         Some(StreamKind::GetSnapshot) => assert_round_trip::<MAX_REQUEST_BYTES, GetRequest>(rest),
         Some(StreamKind::Backup) => assert_round_trip::<MAX_REQUEST_BYTES, BackupRequest>(rest),
         Some(StreamKind::Keys) => drop(prefixed_message::<MAX_REQUEST_BYTES, KeyRequest>(rest)),
+        Some(StreamKind::Operation) => drop(rest.get(4..).and_then(crate::protocol::operation::open)),
         // A forwarded stream contains a stream of another kind.
         Some(StreamKind::Forward) if rest.first() != Some(kind) => client_request(rest),
         // Only the program that embeds the node interprets a call.

@@ -32,7 +32,7 @@ impl Cluster {
     pub(crate) fn on_move(&mut self, node: u64, request: u64, wanted: Move) -> Checked {
         let asked = self.checkers.cursors.asked();
         self.requests[request as usize] = Request::Move { wanted: wanted.clone(), asked };
-        self.input(node, |replica, now| replica.move_cursor(now, RequestId(request), wanted))
+        self.input(node, |replica, now| replica.submit(now, RequestId(request), "", wanted))
     }
 
     pub(crate) fn on_look(&mut self, node: u64, request: u64, name: String) -> Checked {

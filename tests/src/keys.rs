@@ -1,6 +1,7 @@
 //! Clients that change and read the same few keys. Some changes require a revision of the key.
 
-use graven_replica::tables::keys::{KeyChange, KeyRequest};
+use graven_replica::commands::keys::KeyRequest;
+use graven_replica::tables::keys::KeyChange;
 use graven_replica::{Answer, Rejection, RequestId};
 
 use crate::check::keys::Table;
@@ -34,7 +35,7 @@ impl Cluster {
     pub(crate) fn on_change_key(&mut self, node: u64, request: u64, wanted: KeyRequest) -> Checked {
         let asked = self.checkers.keys.asked();
         self.requests[request as usize] = Request::ChangeKey { wanted: wanted.clone(), asked };
-        self.input(node, |replica, now| replica.change_key(now, RequestId(request), "", wanted))
+        self.input(node, |replica, now| replica.submit(now, RequestId(request), "", wanted))
     }
 
     pub(crate) fn on_read_key(&mut self, node: u64, request: u64, key: String) -> Checked {

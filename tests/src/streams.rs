@@ -127,7 +127,7 @@ impl Cluster {
     pub(crate) fn on_stream_request(&mut self, node: u64, request: u64, wanted: StreamRequest) -> Checked {
         let id = RequestId(request);
         match wanted {
-            StreamRequest::Change(command) => self.input(node, |replica, now| replica.change_stream(now, id, command)),
+            StreamRequest::Change(command) => self.input(node, |replica, now| replica.submit(now, id, "", command)),
             StreamRequest::Append { group, .. } => {
                 self.checkers.called(&group);
                 self.input(node, |replica, now| {

@@ -14,7 +14,6 @@ use graven_raft::Role;
 use tracing::{debug, info};
 
 use super::context::NodeContext;
-use super::replica_requests::Trimmed;
 use super::service::ask::{ask, look};
 use super::service::subscriptions::NodeFeed;
 use crate::replica::Replica;
@@ -64,7 +63,7 @@ pub(super) async fn trim(context: Weak<NodeContext>) {
         match advance(&context, &mut front, view.next_offset).await {
             Ok(()) if front.offset > view.first_offset => {
                 let before = front.offset;
-                match ask::<Trimmed>(&context, move |replica, now, request| replica.trim(now, request, before)).await {
+                match ask(&context, move |replica, now, request| replica.trim(now, request, before)).await {
                     Ok(_) => info!("trimmed the log before offset {before}: only dropped streams had records there"),
                     // A snapshot needs the records, or another node leads now.
                     Err(cause) => debug!(before, "cannot trim the records of dropped streams now: {cause:?}"),

@@ -1,17 +1,27 @@
-//! Calls to the program that embeds the nodes.
+//! Operations, and calls to the program that embeds the nodes. Both use the same framing.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
+use tokio::time::Instant;
 
 use super::dial::Link;
 use super::send_once::{Reply, send_once};
-use super::{Client, RequestError};
-use crate::protocol::call::{CALL_BYTES_MAX, CALLS_LEVEL, CallReply};
-use crate::protocol::{ErrorCode, Failure, MAX_MESSAGE_BYTES, StreamKind};
-use crate::wire;
+use super::{Client, Inner, RequestError};
+use crate::protocol::call::{self, CALL_BYTES_MAX, CALLS_LEVEL, CallReply};
+use crate::protocol::operation::{self, OPERATIONS_LEVEL, Operation, Semantics};
+use crate::protocol::{ErrorCode, Failure, Outcome, StreamKind};
 
 impl Client {
+    /// Sends an operation, for the `graven` command.
+    ///
+    /// # Errors
+    /// The operation's own; `unavailable` or `timeout` when there is no leader; `forbidden`.
+    #[doc(hidden)]
+    pub async fn run<O: Operation>(&self, operation: &O) -> Result<O::Reply, RequestError> {
+        Ok(self.inner.run(operation).await?)
+    }
+
     /// Calls the program that embeds the nodes of the cluster, on the leader, and returns its
     /// answer. The program receives the name in the caller's certificate. Needs the role append.
     /// Request and answer have at most 1 MiB.
@@ -40,33 +50,52 @@ impl Client {
         let unknown = |cause: &str| {
             Failure::unknown(ErrorCode::Unavailable, format!("the call may or may not have taken effect: {cause}"))
         };
-        Ok(send_once(&self.inner.pool, |link| exchange(link, request.clone()), unknown).await?)
+        let deadline = Instant::now() + self.inner.pool.timeout;
+        let attempt = |link| exchange(link, StreamKind::Call, request.clone());
+        Ok(send_once(&self.inner.pool, deadline, attempt, unknown).await?)
     }
 }
 
-async fn exchange(link: Arc<Link>, request: Bytes) -> Result<Reply<Bytes>, String> {
-    if link.feature_level < CALLS_LEVEL {
-        let message = format!("node {} does not support calls; upgrade it first", link.name);
+impl Inner {
+    /// Sends an operation to the leader, and retries it as far as its [`Semantics`] allow.
+    pub(super) async fn run<O: Operation>(&self, request: &O) -> Result<O::Reply, Failure> {
+        let envelope = operation::seal(request)?;
+        let deadline = Instant::now() + self.pool.timeout;
+        let attempt = |link| exchange(link, StreamKind::Operation, envelope.clone());
+        let unknown = |cause: &str| {
+            Failure::unknown(ErrorCode::Unavailable, format!("the request may or may not have taken effect: {cause}"))
+        };
+        let mut outcome = Outcome::Refused;
+        loop {
+            let failure = match send_once(&self.pool, deadline, attempt, unknown).await {
+                Ok(reply) => return operation::decode_reply::<O>(&reply),
+                Err(failure) => failure,
+            };
+            if failure.outcome == Outcome::Unknown && O::SEMANTICS != Semantics::Read {
+                outcome = Outcome::Unknown;
+            }
+            let is_lost = (failure.code, failure.outcome) == (ErrorCode::Unavailable, Outcome::Unknown);
+            if !is_lost || O::SEMANTICS == Semantics::AtMostOnce || Instant::now() >= deadline {
+                return Err(Failure { outcome, ..failure });
+            }
+            self.pool.pause().await;
+        }
+    }
+}
+
+async fn exchange(link: Arc<Link>, kind: StreamKind, request: Bytes) -> Result<Reply<Bytes>, String> {
+    // An older node closes the connection at a kind of stream that it does not know.
+    if link.feature_level < if kind == StreamKind::Call { CALLS_LEVEL } else { OPERATIONS_LEVEL } {
+        let message = format!("node {} does not support this request; upgrade it first", link.name);
         return Ok(Reply::Failed(Failure::refused(ErrorCode::Unavailable, message)));
     }
-    let (mut send, mut recv) = match link.open(StreamKind::Call).await {
+    let stream = match link.open(kind).await {
         Ok(stream) => stream,
         Err(cause) => return Ok(Reply::not_sent(&link, &cause)),
     };
-    let mut chunks = [Bytes::copy_from_slice(&(request.len() as u32).to_le_bytes()), request];
-    send.write_all_chunks(&mut chunks).await.map_err(|cause| cause.to_string())?;
-    send.finish().map_err(|cause| cause.to_string())?;
-    let reply = wire::read_prefixed::<MAX_MESSAGE_BYTES, CallReply>(&mut recv).await;
-    match reply.map_err(|cause| cause.to_string())? {
-        CallReply::Answered { bytes } if bytes as usize > CALL_BYTES_MAX => {
-            Err(format!("the answer has {bytes} bytes, more than allowed"))
-        }
-        CallReply::Answered { bytes } => {
-            let mut answer = vec![0; bytes as usize];
-            recv.read_exact(&mut answer).await.map_err(|cause| cause.to_string())?;
-            Ok(Reply::Done(answer.into()))
-        }
-        CallReply::NotLeader(view) => Ok(Reply::NotLeader(view)),
-        CallReply::Failed(failure) => Ok(Reply::Failed(failure)),
-    }
+    Ok(match call::exchange(stream, request).await? {
+        (CallReply::Answered { .. }, answer) => Reply::Done(answer),
+        (CallReply::NotLeader(view), _) => Reply::NotLeader(view),
+        (CallReply::Failed(failure), _) => Reply::Failed(failure),
+    })
 }

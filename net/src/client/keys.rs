@@ -157,7 +157,8 @@ impl Inner {
             return Err(Failure::refused(ErrorCode::TooLarge, message));
         }
         let head = write.request().encode().map_err(|cause| Failure::refused(ErrorCode::Usage, cause))?;
-        send_once(&self.pool, |link| change(link, head.clone(), value.clone()), unknown).await
+        let deadline = Instant::now() + self.pool.timeout;
+        send_once(&self.pool, deadline, |link| change(link, head.clone(), value.clone()), unknown).await
     }
 
     /// Reads a finite range of keys, from any node.

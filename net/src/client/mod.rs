@@ -32,7 +32,7 @@
 //! | `subscription`, `reader`, `backup` | reading the log |
 //! | `keys` | the key-value store |
 //! | `locks`, `lease` | locks, elections, and their sessions |
-//! | `call`, `send_once` | calls to embedded programs; requests that are not idempotent |
+//! | `call`, `send_once` | operations, calls to embedded programs; requests that are not idempotent |
 //! | `streams` | named streams |
 //! | `snapshot`, `cursor` | named snapshots and cursors |
 //! | `tokens`, `status` | access tokens, status reports |
@@ -51,7 +51,7 @@ pub use self::batch::{Batch, IntoBatch};
 pub use self::config::{ClientConfig, ConfigError};
 pub use self::cursor::Cursor;
 pub use self::error::{AppendError, ConnectError, RequestError, StreamError, SubscribeError};
-pub use self::keys::{If, KeyList, KeyWatch};
+pub use self::keys::*;
 pub use self::lease::since_boot;
 pub use self::locks::{Held, Leader, Leaders, Session};
 pub use self::snapshot::{SnapshotItem, SnapshotReader};
@@ -124,10 +124,11 @@ struct Inner {
     sessions: Arc<Sessions>,
     max_record_bytes: usize,
     window_bytes: usize,
-    /// Shared sessions: for unconditional appends to the log, for those to streams, and for
-    /// conditional appends, which are sent one at a time.
+    /// The session of all unconditional appends to the log.
     plain: AsyncMutex<SharedSession>,
+    /// The session of all unconditional appends to streams.
     of_streams: AsyncMutex<SharedSession>,
+    /// The session of conditional appends, which are sent one at a time.
     conditional: AsyncMutex<SharedSession>,
     /// Jobs for the task that renews leases. Limited by the number of sessions and locks, because
     /// each causes at most two.
@@ -421,7 +422,7 @@ impl Drop for Inner {
 }
 
 fn unexpected(response: &Response) -> Failure {
-    Failure::unknown(ErrorCode::Internal, format!("the node sent an unexpected answer: {response:?}"))
+    Failure::unexpected(response)
 }
 
 /// Maximum number of requests that wait for other clients: half of the streams that a node accepts

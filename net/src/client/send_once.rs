@@ -47,7 +47,7 @@ impl ConnectionPool {
             let message = format!("the request may or may not have been executed, check before you retry it: {cause}");
             Failure::unknown(ErrorCode::Unavailable, message)
         };
-        send_once(self, ask, unknown).await
+        send_once(self, Instant::now() + self.timeout, ask, unknown).await
     }
 }
 
@@ -58,13 +58,13 @@ impl ConnectionPool {
 /// that `unknown` returns.
 pub(super) async fn send_once<T, F>(
     pool: &Arc<ConnectionPool>,
+    deadline: Instant,
     exchange: impl Fn(Arc<Link>) -> F,
     unknown: impl Fn(&str) -> Failure,
 ) -> Result<T, Failure>
 where
     F: Future<Output = Result<Reply<T>, String>>,
 {
-    let deadline = Instant::now() + pool.timeout;
     let mut refused = None;
     loop {
         if let Some(failure) = pool.fatal_leader_failure() {

@@ -78,6 +78,7 @@ pub(super) fn streams() -> Vec<Vec<u8>> {
             vec![encoded(&BackupRequest::Begin), encoded(&BackupRequest::Resume { first: 300, last: 1 << 40 })]
         }
         StreamKind::Keys => key_requests().iter().map(|request| prefixed(&encoded(request))).collect(),
+        StreamKind::Operation => vec![[&5u32.to_le_bytes()[..], b"\x04name"].concat()],
         StreamKind::Call => vec![[&4u32.to_le_bytes()[..], b"call"].concat()],
         StreamKind::Forward => vec![[vec![StreamKind::Unary as u8], encoded(&Request::OpenSession)].concat()],
     };

@@ -196,6 +196,17 @@ impl Failure {
         Failure { outcome: Outcome::Unknown, ..Failure::refused(code, message) }
     }
 
+    /// The failure of a request that reached a former leader.
+    #[must_use]
+    pub fn leader_changed() -> Failure {
+        Failure::refused(ErrorCode::Unavailable, "the leader has changed; try again")
+    }
+
+    /// The failure of a request whose answer belongs to another kind of request.
+    pub fn unexpected(answer: &impl fmt::Debug) -> Failure {
+        Failure::unknown(ErrorCode::Internal, format!("the node sent an unexpected answer: {answer:?}"))
+    }
+
     /// Adds a detail.
     #[must_use]
     pub fn with(mut self, key: &str, value: impl Into<Detail>) -> Failure {

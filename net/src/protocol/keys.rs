@@ -125,6 +125,21 @@ pub enum KeyReply {
     Failed(Failure),
 }
 
+impl KeyReply {
+    /// The result of a change.
+    ///
+    /// # Errors
+    /// The change failed, or the node does not lead.
+    pub fn into_revision(self) -> Result<u64, Failure> {
+        match self {
+            KeyReply::Changed { revision } => Ok(revision),
+            KeyReply::Failed(failure) => Err(failure),
+            KeyReply::NotLeader(_) => Err(Failure::leader_changed()),
+            other => Err(Failure::unexpected(&other)),
+        }
+    }
+}
+
 /// A key's value after a change.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the fields are named after their content")]

@@ -20,6 +20,7 @@ mod health;
 pub mod keys;
 pub mod locks;
 mod members;
+pub mod operation;
 pub mod snapshot;
 mod stages;
 mod status;
@@ -54,7 +55,7 @@ pub const OLDEST_VERSION: u16 = 1;
 /// | 4 | entries that set the fence |
 /// | 5 | idempotency keys, access tokens, keys with values |
 /// | 6 | locks, streams, calls of embedded programs |
-/// | 7 | entries that exclude time without a leader from idle time |
+/// | 7 | entries that exclude time without a leader from idle time; [operations](operation) |
 pub const FEATURE_LEVEL: u32 = 7;
 /// Maximum size of a control message. Most have a few hundred bytes; a report on a cluster of seven
 /// has less than 4 KiB.
@@ -106,6 +107,8 @@ pub enum StreamKind {
     Keys = 11,
     /// A call to the program that embeds the node: see [`call`].
     Call = 12,
+    /// Any request added since feature level 7: see [`operation`].
+    Operation = 13,
 }
 
 impl StreamKind {
@@ -115,7 +118,7 @@ impl StreamKind {
         StreamKind::ALL.into_iter().find(|kind| *kind as u8 == number)
     }
 
-    pub(crate) const ALL: [StreamKind; 12] = [
+    pub(crate) const ALL: [StreamKind; 13] = [
         StreamKind::Hello,
         StreamKind::Unary,
         StreamKind::Append,
@@ -128,6 +131,7 @@ impl StreamKind {
         StreamKind::NumberedAppend,
         StreamKind::Keys,
         StreamKind::Call,
+        StreamKind::Operation,
     ];
 }
 
@@ -193,8 +197,8 @@ impl LeaderView {
     }
 }
 
-/// A request on a unary stream. New variants must be added at the end, because the wire format
-/// numbers them.
+/// A request on a unary stream. The wire format numbers the variants. New requests are
+/// [operations](operation) instead.
 ///
 /// Requests marked *leader only* are answered with [`Response::NotLeader`] by other nodes. A change
 /// is answered when it is committed.
@@ -401,8 +405,8 @@ pub(crate) fn is_newer_request(bytes: &[u8]) -> bool {
     bytes.first().is_some_and(|number| (NEWEST_REQUEST + 1..=250).contains(number))
 }
 
-/// The answer to a [`Request`], usually to the one with the same name. New variants must be added
-/// at the end, because the wire format numbers them.
+/// The answer to a [`Request`], usually to the one with the same name. The wire format numbers the
+/// variants.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 #[allow(missing_docs, reason = "the fields are named after their content")]
@@ -428,7 +432,7 @@ pub enum Response {
         first_offset: u64,
     },
     Damage(Option<DamagedRange>),
-    /// To [`Request::Cursor`], [`Request::AdvanceCursor`] and [`Request::SetCursor`].
+    /// Answers [`Request::Cursor`], [`Request::AdvanceCursor`] and [`Request::SetCursor`].
     Cursor {
         /// `None` if the cursor does not exist.
         offset: Option<u64>,
@@ -459,7 +463,7 @@ pub enum Response {
     UpgradeFinished {
         feature_level: u32,
     },
-    /// To [`Request::Fence`] and [`Request::SetFence`].
+    /// Answers [`Request::Fence`] and [`Request::SetFence`].
     Fence {
         /// The highest fence so far, or the one that was set; 0 if there is none.
         fence: u64,
@@ -496,7 +500,7 @@ pub enum Response {
         /// Whether this request created the stream.
         is_new: bool,
     },
-    /// To [`Request::CloseStream`], [`Request::DropStream`] and [`Request::TouchStream`].
+    /// Answers [`Request::CloseStream`], [`Request::DropStream`] and [`Request::TouchStream`].
     StreamChanged,
     /// `None` if the stream does not exist.
     StreamInfo(Option<StreamInfo>),
@@ -515,7 +519,7 @@ pub enum Action<'a> {
     Unary(&'a Request),
     /// Opening an append stream, changing a key, or calling an embedded program.
     Append,
-    /// Opening a subscription, or reading keys.
+    /// Any read of records or keys.
     Subscribe,
     PutSnapshot,
     GetSnapshot,
@@ -524,12 +528,6 @@ pub enum Action<'a> {
 }
 
 /// The least role that an action needs.
-///
-/// | action | role |
-/// |---|---|
-/// | subscribe, read and watch keys, status, bounds, counters, stage times, health, members, stopped members, damage, read and advance cursors, list and download snapshots, read the fence, see the holders of locks, look at streams | read |
-/// | open a session, append, change keys, hold locks, make, close and drop streams, call an embedded program, upload a snapshot | append |
-/// | transfer, change members, finish an upgrade, trim, set the fence, manage access tokens, set and delete cursors, delete a snapshot, copy the whole log and the state of an embedded state machine | admin |
 ///
 /// Uploading a snapshot needs the same role as appending: both take disk space on every node.
 /// Deleting one needs the same role as trimming: the data cannot be had back.

@@ -1,23 +1,24 @@
-//! Serves calls to the program that embeds this node.
+//! Serves operations, and calls to the program that embeds this node. Both use the same framing.
 
 use bytes::Bytes;
 
 use super::append::AppendContext;
 use super::context::{ServerContext, Violation, check_role};
 use super::keys::read_value;
-use super::{Caller, ErrorCode, Failure, Service, streams};
+use super::{Caller, ErrorCode, Failure, LeaderView, Service, streams};
 use crate::chunk_writer::finish;
 use crate::protocol::call::{CALL_BYTES_MAX, CallReply};
-use crate::protocol::{Action, MAX_MESSAGE_BYTES};
+use crate::protocol::operation::OPERATION_BYTES_MAX;
+use crate::protocol::{Action, MAX_MESSAGE_BYTES, StreamKind};
 use crate::wire;
 
-/// Serves a stream with one call.
+/// Serves a stream with one call or operation.
 ///
 /// # Errors
-/// The client's bytes are not a valid call.
+/// The client's bytes are not a valid request.
 pub(super) async fn serve<S: Service>(
     context: &ServerContext<S>,
-    caller: Caller,
+    (caller, kind): (Caller, StreamKind),
     appends: &AppendContext,
     mut send: quinn::SendStream,
     mut recv: quinn::RecvStream,
@@ -26,11 +27,15 @@ pub(super) async fn serve<S: Service>(
     if !matches!(tokio::time::timeout(context.handshake_timeout, recv.read_exact(&mut len)).await, Ok(Ok(()))) {
         return Ok(());
     }
-    let read = read_value(context, appends, &mut recv, u32::from_le_bytes(len) as usize).await?;
+    let limit = if kind == StreamKind::Call { CALL_BYTES_MAX } else { OPERATION_BYTES_MAX };
+    let read = read_value(context, appends, &mut recv, (u32::from_le_bytes(len) as usize, limit)).await?;
     let Some((request, _charge)) = read else { return Ok(()) };
     // A client that cancels the call stops the stream, which drops the call here.
     let stopped = send.stopped();
     let answer = async {
+        if kind == StreamKind::Operation {
+            return operate(context, caller, request).await;
+        }
         check_role(&caller, Action::Append)?;
         // Dropped at once: the program may take long, and the client needs its permits for other
         // requests.
@@ -42,8 +47,8 @@ pub(super) async fn serve<S: Service>(
         _ = stopped => return Ok(()),
     };
     let (reply, answer) = match answer {
-        Ok(Ok(answer)) if answer.len() > CALL_BYTES_MAX => {
-            let message = format!("the program's answer has {} bytes, the limit is {CALL_BYTES_MAX}", answer.len());
+        Ok(Ok(answer)) if answer.len() > limit => {
+            let message = format!("the program's answer has {} bytes, the limit is {limit}", answer.len());
             (CallReply::Failed(Failure::unknown(ErrorCode::Internal, message)), Bytes::new())
         }
         Ok(Ok(answer)) => (CallReply::Answered { bytes: answer.len() as u32 }, answer),
@@ -56,4 +61,15 @@ pub(super) async fn serve<S: Service>(
         finish(&mut send).await;
     }
     Ok(())
+}
+
+/// Executes an operation, subject to the caller's limits. The service checks the role, because only
+/// it knows the operations.
+async fn operate<S: Service>(
+    context: &ServerContext<S>,
+    caller: Caller,
+    envelope: Bytes,
+) -> Result<Result<Bytes, LeaderView>, Failure> {
+    let _permit = streams::acquire_permit(context, &caller).await;
+    context.service.operate(caller, envelope).await
 }

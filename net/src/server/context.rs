@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::sync::{Semaphore, watch};
 
 use super::client_limits::ClientLimits;
-use super::{Caller, ErrorCode, Failure};
+use super::{Caller, Failure};
 use crate::byte_budget::ByteBudget;
 use crate::protocol::{Action, Welcome, role_needed};
 use crate::rate_limit::LogLimiter;
@@ -69,15 +69,5 @@ impl From<String> for Violation {
 
 /// Checks that the caller's role allows the action.
 pub(super) fn check_role(caller: &Caller, action: Action<'_>) -> Result<(), Failure> {
-    let needed = role_needed(action);
-    if caller.role >= needed {
-        return Ok(());
-    }
-    let message = format!(
-        "client {} has the role {}, this needs {needed}; use a certificate made by `graven certs client NAME --role {needed}`",
-        caller.name, caller.role
-    );
-    Err(Failure::refused(ErrorCode::Forbidden, message)
-        .with("role", caller.role.as_str())
-        .with("needed", needed.as_str()))
+    caller.check_role(role_needed(action))
 }

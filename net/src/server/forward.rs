@@ -3,7 +3,8 @@
 //! The follower has authenticated the client, and sends its name and role to the leader. The leader
 //! trusts them, because only a node of the cluster can open such a stream. It checks the role and
 //! applies all limits as for its own clients. Only streams that need the leader are forwarded:
-//! requests, appends, changes of keys, calls and uploads of snapshots.
+//! requests, appends, changes of keys, calls, operations and
+//! uploads of snapshots.
 //!
 //! Nodes use the same path for requests of their own ([`ask_node`]), and for HTTP clients
 //! ([`ForwardedAppends`]).
@@ -21,6 +22,7 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use super::append::{self, AppendContext};
+use super::client_limits::ClientLimits;
 use super::context::{ServerContext, Violation};
 use super::flow_control::{ReceiveWindow, WindowBudget};
 use super::{
@@ -30,7 +32,7 @@ use super::{
 use crate::chunk_writer::{ChunkBuffer, finish};
 use crate::peer::{ForwardedStream, PeerStreams};
 use crate::protocol::append::{decode_answer, encode_prefix};
-use crate::protocol::call::CallReply;
+use crate::protocol::call::{CallReply, exchange};
 use crate::protocol::keys::{KeyWrite, Received, read_reply};
 use crate::protocol::{CLOSE_PROTOCOL, CLOSE_SHUTDOWN, MAX_MESSAGE_BYTES, MAX_REQUEST_BYTES, StreamKind};
 use crate::tls::Role;
@@ -77,6 +79,7 @@ impl ForwardedClients {
 
 /// A listener, independent of the type of its service.
 pub(super) trait Serve: Send + Sync {
+    fn limits(&self) -> &ClientLimits;
     fn serve(self: Arc<Self>, stream: ForwardedStream) -> Answering<()>;
     fn append(self: Arc<Self>, caller: Caller, group: Group) -> Answering<Result<Ack, Rejection>>;
     fn ask(self: Arc<Self>, caller: Caller, request: Request) -> Answering<Response>;
@@ -86,6 +89,10 @@ pub(super) trait Serve: Send + Sync {
 type Answering<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
 impl<S: Service> Serve for ServerContext<S> {
+    fn limits(&self) -> &ClientLimits {
+        &self.client_limits
+    }
+
     fn append(self: Arc<Self>, caller: Caller, group: Group) -> Answering<Result<Ack, Rejection>> {
         Box::pin(async move { local::append(&self, &caller, group).await })
     }
@@ -125,7 +132,9 @@ async fn serve<S: Service>(context: &ServerContext<S>, stream: ForwardedStream) 
             append::serve_checked(context, &caller, &appends, send, recv).await
         }
         Some(StreamKind::Keys) => keys::serve(context, caller, &appends, send, recv).await,
-        Some(StreamKind::Call) => call::serve(context, caller, &appends, send, recv).await,
+        Some(kind @ (StreamKind::Call | StreamKind::Operation)) => {
+            call::serve(context, (caller, kind), &appends, send, recv).await
+        }
         Some(StreamKind::PutSnapshot) => Ok(snapshot::put(context, caller, &appends.window, send, recv).await?),
         _ => Err(format!("streams of the kind {kind} cannot be forwarded").into()),
     }
@@ -159,7 +168,9 @@ async fn refuse(cause: String, mut send: SendStream, mut recv: RecvStream) {
     let reply = match kind {
         Some(StreamKind::Unary) => wire::encode::<MAX_MESSAGE_BYTES>(&Response::Failed(failure)),
         Some(StreamKind::Keys) => wire::encode_prefixed::<MAX_MESSAGE_BYTES>(&KeyReply::Failed(failure)),
-        Some(StreamKind::Call) => wire::encode_prefixed::<MAX_MESSAGE_BYTES>(&CallReply::Failed(failure)),
+        Some(StreamKind::Call | StreamKind::Operation) => {
+            wire::encode_prefixed::<MAX_MESSAGE_BYTES>(&CallReply::Failed(failure))
+        }
         // A client resends appends by itself.
         _ => return drop(send.reset(CLOSE_SHUTDOWN.into())),
     };
@@ -223,31 +234,64 @@ pub async fn request_at(
     caller: &Caller,
     request: &Request,
 ) -> Result<Response, Failure> {
-    let refused = |cause: String| Failure::refused(ErrorCode::Unavailable, cause);
     let request = wire::encode::<MAX_REQUEST_BYTES>(request)
         .map_err(|cause| Failure::refused(ErrorCode::Usage, cause.to_string()))?;
-    let opened = async { open(streams.open(node).await?, caller).await };
-    let mut stream = opened.await.map_err(refused)?;
-    let mut chunks = [Bytes::copy_from_slice(&[StreamKind::Unary as u8]), request.into()];
-    match timeout(ANSWER_TIMEOUT, stream.send.write_all_chunks(&mut chunks)).await {
-        Ok(Ok(())) => {}
-        // Refused: a node executes a request only after it has received the end of the stream.
-        Ok(Err(cause)) => return Err(refused(format!("the connection to node {} was lost: {cause}", node.0))),
-        Err(_) => {
-            let _ = stream.send.reset(CLOSE_PROTOCOL.into());
-            return Err(refused(format!("node {} does not read the request", node.0)));
-        }
-    }
-    let _ = stream.send.finish();
-    let answer = async {
-        let answer = stream.recv.read_to_end(MAX_MESSAGE_BYTES).await.map_err(|cause| cause.to_string())?;
+    let ask = async |mut send: SendStream, mut recv: RecvStream| {
+        send.write_chunk(request.into()).await.map_err(|cause| cause.to_string())?;
+        let _ = send.finish();
+        let answer = recv.read_to_end(MAX_MESSAGE_BYTES).await.map_err(|cause| cause.to_string())?;
         wire::decode::<MAX_MESSAGE_BYTES, Response>(&answer).map_err(|cause| cause.to_string())
     };
-    let answered = timeout(ANSWER_TIMEOUT, answer).await.unwrap_or_else(|_| Err("no answer came in time".to_owned()));
-    answered.map_err(|cause| {
+    once_at(streams, (node, StreamKind::Unary), caller, ask).await
+}
+
+/// Sends an operation to the leader on behalf of `caller`, once. The leader must support
+/// operations: feature level 7.
+///
+/// # Errors
+/// The leader's failure; *refused* if it was not reached, *unknown* if it did not answer.
+pub async fn operation_at(
+    streams: &PeerStreams,
+    leader: NodeId,
+    caller: &Caller,
+    envelope: Bytes,
+) -> Result<Bytes, Failure> {
+    let ask = |send, recv| exchange((send, recv), envelope);
+    match once_at(streams, (leader, StreamKind::Operation), caller, ask).await? {
+        (CallReply::Answered { .. }, reply) => Ok(reply),
+        (CallReply::NotLeader(_), _) => Err(Failure::leader_changed()),
+        (CallReply::Failed(failure), _) => Err(failure),
+    }
+}
+
+/// Opens a stream to `node` on behalf of `caller`, and runs one exchange on it. A failure is
+/// *refused* before the exchange begins, and *unknown* from then on.
+async fn once_at<T, F: Future<Output = Result<T, String>>>(
+    streams: &PeerStreams,
+    (node, kind): (NodeId, StreamKind),
+    caller: &Caller,
+    ask: impl FnOnce(SendStream, RecvStream) -> F,
+) -> Result<T, Failure> {
+    let opened = open_as(streams, node, caller, kind).await;
+    let ForwardedStream { send, recv } = opened.map_err(|cause| Failure::refused(ErrorCode::Unavailable, cause))?;
+    let answered = timeout(ANSWER_TIMEOUT, ask(send, recv)).await;
+    answered.unwrap_or_else(|_| Err("no answer came in time".to_owned())).map_err(|cause| {
         let message = format!("node {} did not answer, and may have executed the request: {cause}", node.0);
         Failure::unknown(ErrorCode::Unavailable, message)
     })
+}
+
+/// Opens a stream of this kind to `node` on behalf of `caller`.
+async fn open_as(
+    streams: &PeerStreams,
+    node: NodeId,
+    caller: &Caller,
+    kind: StreamKind,
+) -> Result<ForwardedStream, String> {
+    let mut stream = open(streams.open(node).await?, caller).await?;
+    let written = timeout(ANSWER_TIMEOUT, stream.send.write_all(&[kind as u8])).await;
+    written.map_err(|_| format!("node {} does not read the request", node.0))?.map_err(|cause| cause.to_string())?;
+    Ok(stream)
 }
 
 /// Changes a key at the leader on behalf of `caller`. The leader must support keys: feature level
@@ -261,31 +305,17 @@ pub async fn change_key_at(
     caller: &Caller,
     write: &KeyWrite,
 ) -> Result<u64, Failure> {
-    let refused = |cause: String| Failure::refused(ErrorCode::Unavailable, cause);
     let head = write.request().encode().map_err(|cause| Failure::refused(ErrorCode::Usage, cause))?;
-    let opened = async { open(streams.open(leader).await?, caller).await };
-    let mut stream = opened.await.map_err(refused)?;
-    let ask = async {
-        let mut chunks =
-            [Bytes::copy_from_slice(&[StreamKind::Keys as u8]), head.into(), write.value.clone().unwrap_or_default()];
-        stream.send.write_all_chunks(&mut chunks).await.map_err(|cause| cause.to_string())?;
-        let _ = stream.send.finish();
-        read_reply(&mut stream.recv).await
+    let mut chunks = [head.into(), write.value.clone().unwrap_or_default()];
+    let ask = async |mut send: SendStream, mut recv: RecvStream| {
+        send.write_all_chunks(&mut chunks).await.map_err(|cause| cause.to_string())?;
+        let _ = send.finish();
+        match read_reply(&mut recv).await? {
+            Received::Other(reply) => Ok(reply),
+            Received::Item(item) => Err(format!("it sent the key {:?}", item.key)),
+        }
     };
-    let unknown = |cause: &str| {
-        Failure::unknown(
-            ErrorCode::Unavailable,
-            format!("the leader did not answer, and may have changed the key: {cause}"),
-        )
-    };
-    match timeout(ANSWER_TIMEOUT, ask).await {
-        Ok(Ok(Received::Other(KeyReply::Changed { revision }))) => Ok(revision),
-        Ok(Ok(Received::Other(KeyReply::Failed(failure)))) => Err(failure),
-        Ok(Ok(Received::Other(KeyReply::NotLeader(_)))) => Err(refused("the leader has changed; try again".to_owned())),
-        Ok(Ok(other)) => Err(unknown(&format!("{other:?}"))),
-        Ok(Err(cause)) => Err(unknown(&cause)),
-        Err(_) => Err(unknown("no answer came in time")),
-    }
+    once_at(streams, (leader, StreamKind::Keys), caller, ask).await?.into_revision()
 }
 
 /// A stream on which a node forwards appends of its HTTP clients to the leader. The groups need no
@@ -315,8 +345,7 @@ impl ForwardedAppends {
     /// # Errors
     /// The leader cannot be reached.
     pub async fn open(streams: &PeerStreams, leader: NodeId, caller: &Caller) -> Result<ForwardedAppends, String> {
-        let ForwardedStream { mut send, recv } = open(streams.open(leader).await?, caller).await?;
-        send.write_all(&[StreamKind::NumberedAppend as u8]).await.map_err(|cause| cause.to_string())?;
+        let ForwardedStream { send, recv } = open_as(streams, leader, caller, StreamKind::NumberedAppend).await?;
         Ok(ForwardedAppends { groups: GroupSender(send), answers: AnswerReceiver { recv, bytes: BytesMut::new() } })
     }
 }

@@ -51,7 +51,7 @@ pub(super) async fn serve<S: Service>(
                     KeyRequest::Put { key, expected, value_bytes } => (key, expected, value_bytes, None),
                     _ => return Ok(()),
                 };
-                let read = read_value(context, appends, &mut recv, value_bytes as usize).await?;
+                let read = read_value(context, appends, &mut recv, (value_bytes as usize, VALUE_BYTES_MAX)).await?;
                 let Some((value, _charge)) = read else { return Ok(()) };
                 let reply = change(context, caller, KeyWrite { key, value: Some(value), expected, lease }).await;
                 write(&mut send, &reply).await;
@@ -69,15 +69,15 @@ pub(super) async fn serve<S: Service>(
     }
 }
 
-/// Reads a value. Its size is charged as that of an append, until it is answered. `None` if the
-/// client has disconnected.
+/// Reads a value of `len` bytes, which may be at most `limit`. Its size is charged as that of an
+/// append, until it is answered. `None` if the client has disconnected.
 pub(super) async fn read_value<S>(
     context: &ServerContext<S>,
     appends: &AppendContext,
     recv: &mut quinn::RecvStream,
-    len: usize,
+    (len, limit): (usize, usize),
 ) -> Result<Option<(Bytes, [Charge; 2])>, Violation> {
-    if len > VALUE_BYTES_MAX {
+    if len > limit {
         return Err(Violation::deliberate(format!("a value of {len} bytes")));
     }
     let charge = [appends.client.charge(len).await, context.appends.charge(len).await];

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use graven_frame::Group;
+use tokio::sync::OwnedSemaphorePermit;
 
 use super::answers::Answers;
 use super::append::GROUP_OVERHEAD_BYTES;
@@ -44,6 +45,17 @@ impl ForwardedClients {
             Ok(server) => server.change_key(caller.clone(), write.clone()).await,
             Err(failure) => KeyReply::Failed(failure),
         }
+    }
+
+    /// Waits until the caller may have one more request in progress, for a request that does not
+    /// pass through the listener. The request counts until the permit is dropped.
+    ///
+    /// # Errors
+    /// The node is starting or stopping.
+    pub async fn turn(&self, caller: &Caller) -> Result<Option<OwnedSemaphorePermit>, Failure> {
+        let permits = self.server()?.limits().active_requests(&caller.name);
+        // Fails only if the semaphore is closed, which never happens.
+        Ok(permits.acquire_owned().await.ok())
     }
 
     fn server(&self) -> Result<Arc<dyn Serve>, Failure> {

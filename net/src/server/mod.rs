@@ -32,7 +32,8 @@ pub use crate::tls::Role;
 pub use answers::{AppendReply, DeferredWake};
 pub use backup::OpenedBackup;
 pub use forward::{
-    AnswerReceiver, ForwardedAppends, ForwardedClients, GroupSender, ask_leader, ask_node, change_key_at, request_at,
+    AnswerReceiver, ForwardedAppends, ForwardedClients, GroupSender, ask_leader, ask_node, change_key_at, operation_at,
+    request_at,
 };
 pub use listener::{Server, ServerConfig, ServerStats, StartError};
 
@@ -142,6 +143,18 @@ pub trait Service: Send + Sync + 'static {
         _request: Bytes,
     ) -> impl Future<Output = Result<Result<Bytes, LeaderView>, Failure>> + Send {
         std::future::ready(Err(Failure::refused(ErrorCode::Usage, "the nodes run no program that takes calls")))
+    }
+
+    /// Executes an [operation](crate::protocol::operation), after checking the caller's role. The
+    /// default refuses it.
+    ///
+    /// The inner error names the leader, if the operation needs it and that is another node.
+    fn operate(
+        &self,
+        _caller: Caller,
+        _envelope: Bytes,
+    ) -> impl Future<Output = Result<Result<Bytes, LeaderView>, Failure>> + Send {
+        std::future::ready(Err(Failure::refused(ErrorCode::Usage, "this node does not know the request")))
     }
 
     /// Returns a page of the keys, or of their changes. For changes it waits until there are some,
@@ -262,6 +275,24 @@ pub struct Caller {
     /// The name in its certificate or access token.
     pub name: std::sync::Arc<str>,
     pub role: Role,
+}
+
+impl Caller {
+    /// Checks that the caller has the role `needed`, or a higher one.
+    ///
+    /// # Errors
+    /// `forbidden`, with both roles as details.
+    pub fn check_role(&self, needed: Role) -> Result<(), Failure> {
+        let Caller { name, role, .. } = self;
+        if *role >= needed {
+            return Ok(());
+        }
+        let message = format!(
+            "client {name} has the role {role}, this needs {needed}; use a certificate made by \
+             `graven certs client NAME --role {needed}`, or a token with that role"
+        );
+        Err(Failure::refused(ErrorCode::Forbidden, message).with("role", role.as_str()).with("needed", needed.as_str()))
+    }
 }
 
 /// The former name of [`DeferredWake`].

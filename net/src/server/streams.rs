@@ -59,7 +59,9 @@ pub(super) async fn serve<S: Service>(
             }
         }
         Some(StreamKind::Keys) => return keys::serve(context, caller, appends, send, recv).await,
-        Some(StreamKind::Call) => return call::serve(context, caller, appends, send, recv).await,
+        Some(kind @ (StreamKind::Call | StreamKind::Operation)) => {
+            return call::serve(context, (caller, kind), appends, send, recv).await;
+        }
         Some(StreamKind::Hello | StreamKind::Leader | StreamKind::NumberedAppend) => {
             return Err("a stream of this kind is not expected here".to_owned().into());
         }

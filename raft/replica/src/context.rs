@@ -67,6 +67,11 @@ impl Context {
         self.members.newest().map_or(1, |members| members.feature_level)
     }
 
+    /// The rejection of a request that needs a higher feature level; `None` if the level suffices.
+    pub(crate) fn below_level(&self, needed: u32) -> Option<Rejection> {
+        (self.feature_level() < needed).then_some(Rejection::Level { needed })
+    }
+
     /// Whether an entry of the current term is readable here. A leader then knows every committed
     /// entry (Raft paper 5.4.3).
     pub(crate) fn knows_its_term(&self) -> bool {

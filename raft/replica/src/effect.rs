@@ -1,16 +1,19 @@
 //! Outputs of a replica, and the types of its inputs and answers.
 
+use std::any::Any;
+use std::fmt::Debug;
 use std::sync::Arc;
 
 use graven_frame::Frame;
+use graven_net::protocol::{ErrorCode, Failure};
 use graven_raft::{AppendHead, HardState, LogId, Message, NodeId, Role, Term, Tick};
 use graven_snapshot::Checkpoint;
 
 pub use crate::alarm::{Alarm, Standing};
-use crate::append::sessions::Placed;
+use crate::append::placed::Placed;
 use crate::membership::change::ChangeRefused;
 use crate::tables::snapshot_catalogue::SnapshotMeta;
-use crate::tables::streams::StreamRefusal;
+use crate::tables::stream_row::StreamRefusal;
 
 /// The time of an input, read by the driver. The replica reads no clock itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -137,6 +140,8 @@ pub struct Load {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub enum Answer {
+    /// A result whose type the feature defines; see [`Answer::of`].
+    Typed(Typed),
     /// The append is committed, and durable on a majority.
     Appended(Placed),
     /// The session is open.
@@ -209,11 +214,46 @@ pub enum Answer {
     },
 }
 
+impl Answer {
+    /// An answer with a result of any type, so that a new feature needs no variant here.
+    pub fn of(result: impl Any + Debug + Send + Sync) -> Answer {
+        Answer::Typed(Typed(Arc::new(result)))
+    }
+
+    /// The result that was passed to [`Answer::of`].
+    ///
+    /// # Errors
+    /// The answer has another type.
+    pub fn typed<T: Any + Clone>(&self) -> Result<T, Failure> {
+        let result =
+            if let Answer::Typed(Typed(result)) = self { (&**result as &dyn Any).downcast_ref() } else { None };
+        result.cloned().ok_or_else(|| Failure::unexpected(self))
+    }
+}
+
+/// A result of any type. It is equal to its clones only.
+#[derive(Debug, Clone)]
+pub struct Typed(Arc<dyn AnyResult>);
+
+trait AnyResult: Any + Debug + Send + Sync {}
+
+impl<T: Any + Debug + Send + Sync> AnyResult for T {}
+
+impl PartialEq for Typed {
+    fn eq(&self, other: &Typed) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+}
+
+impl Eq for Typed {}
+
 /// Why a request failed: *refused* (it did not and will not happen) or *unknown* (it may have
 /// happened).
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub enum Rejection {
+    /// An error that the client receives as it is; see [`Rejection::refused`].
+    Failed(Box<Failure>),
     /// Refused: this node is not the leader.
     NotLeader {
         /// `None` while unknown.
@@ -261,12 +301,6 @@ pub enum Rejection {
     SnapshotReplaced,
     /// Refused: there is no snapshot with this name.
     NoSuchSnapshot,
-    /// Refused: the cursor name is invalid.
-    CursorName,
-    /// Refused: the limit of cursors is reached.
-    TooManyCursors,
-    /// Refused: too many cursor updates are queued; retry later.
-    CursorsBusy,
     /// Refused: the cluster's feature level is too low for the request.
     Level {
         /// The required feature level.
@@ -277,54 +311,21 @@ pub enum Rejection {
         /// The fencing token in force.
         fence: u64,
     },
-    /// Refused: an access token with this name exists.
-    TokenExists,
-    /// Refused: there is no access token with this name.
-    NoSuchToken,
-    /// Refused: the token name is invalid, or the limit of tokens is reached.
-    TokenRefused,
     /// Refused: the key has a different revision.
     KeyConflict {
         /// The key's revision; 0 if it does not exist.
         revision: u64,
     },
-    /// Refused: the key is invalid, or its value is too large.
-    KeyMalformed,
-    /// Refused: the size limit of the key table is reached.
-    KeysFull,
-    /// Refused: too many key changes are queued; retry later.
-    KeysBusy,
     /// Refused: the lease has ended.
     LeaseEnded,
-    /// Refused: the lease belongs to another client.
-    LeaseOfAnother { owner: String },
     /// Refused: the claim was released.
     ClaimGivenUp,
-    /// Refused: the lease duration is out of range.
-    LeaseTime,
-    /// Refused: the lock name is invalid, the value is too large, or an election candidate has no
-    /// value.
-    LockMalformed,
-    /// Refused: the size limit of the lock table is reached.
-    LocksFull,
-    /// Refused: too many lock changes are queued; retry later.
-    LocksBusy,
     /// Refused: the append's fencing token does not belong to a held lock.
     LockLost,
     /// Refused: the stream does not exist or was dropped.
     StreamGone,
     /// Refused: the stream does not accept the append.
     Stream(StreamRefusal),
-    /// Refused: the stream name is invalid, or the content type is too long.
-    StreamMalformed,
-    /// Refused: the limit of streams is reached.
-    StreamsFull,
-    /// Refused: a dropped stream still has this name, because forks need its records.
-    StreamKept,
-    /// Refused: too many stream changes are queued; retry later.
-    StreamsBusy,
-    /// Refused: a cluster with an embedded state machine does not support streams.
-    StreamsEmbedded,
     /// Refused: the idempotency key was used for different records.
     KeyReused,
     /// Unknown: records with the same idempotency key are in the log but not committed yet.
@@ -357,6 +358,19 @@ pub enum Rejection {
     /// Refused: the append group is invalid: it is empty, or has a session without a sequence
     /// number or the reverse.
     Malformed,
+}
+
+impl Rejection {
+    /// A refusal with a message for the client, so that a new feature needs no variant here.
+    pub fn refused(code: ErrorCode, message: impl Into<String>) -> Rejection {
+        Failure::refused(code, message).into()
+    }
+}
+
+impl From<Failure> for Rejection {
+    fn from(failure: Failure) -> Rejection {
+        Rejection::Failed(Box::new(failure))
+    }
 }
 
 /// A snapshot of the replica's state for other threads, updated after each batch of inputs.

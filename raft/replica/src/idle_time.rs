@@ -15,14 +15,6 @@
 //! Other expiry works differently: the leader alone times leases ([`crate::leases`]), sessions
 //! expire by log position, and records by their timestamps.
 
-use graven_frame::Kind;
-
-use crate::context::ControlEntry;
-use crate::effect::Now;
-use crate::replica::Replica;
-use crate::tables::retention::timestamp;
-use crate::tables::streams::encode_excluded;
-
 /// The lowest feature level at which all nodes understand entries that exclude time.
 pub const IDLE_TIME_LEVEL: u32 = 7;
 /// A timestamp entry is due after 1/`TIME_PARTS` of the time until the next expiry: about forty
@@ -48,55 +40,29 @@ impl IdleTime {
     pub(crate) fn is_uncounted(&self) -> bool {
         self.uncounted_since.is_some()
     }
-}
 
-impl Replica {
-    /// Proposes an entry that excludes the time before this leader's election, or a timestamp
-    /// entry. `time_ms` is the cluster's clock. Returns the entry's size; 0 if none is due.
-    pub(crate) fn propose_time(&mut self, now: Now, time_ms: u64) -> usize {
-        if self.ctx.feature_level() < IDLE_TIME_LEVEL {
-            self.idle_time = IdleTime::default();
-            return 0;
-        }
-        let next_end = self.tables.streams.next_end();
-        let ends_something = next_end.is_some() || !self.sessions.keys().is_empty();
-        let since = self.idle_time.uncounted_since.filter(|_| ends_something);
+    /// The milliseconds that the next entry must exclude, or 0 if only a timestamp entry is due;
+    /// `None` if no entry is due. `time_ms` is the cluster's clock, `last_ms` the log's last
+    /// timestamp, `next_end` the expiry time of the next stream.
+    pub(crate) fn due(&self, time_ms: u64, last_ms: u64, next_end: Option<u64>, has_keys: bool) -> Option<u64> {
+        let since = self.uncounted_since.filter(|_| next_end.is_some() || has_keys);
         let excluded = since.map_or(0, |since| time_ms.saturating_sub(since));
-        let last = self.ctx.log.last();
         let is_due = next_end.is_some_and(|end| {
-            let left = end.saturating_sub(last.timestamp_ms);
-            time_ms.saturating_sub(last.timestamp_ms) >= (left / TIME_PARTS).max(TIME_EVERY_MS)
+            let left = end.saturating_sub(last_ms);
+            time_ms.saturating_sub(last_ms) >= (left / TIME_PARTS).max(TIME_EVERY_MS)
         });
-        if excluded == 0 && !is_due {
-            self.idle_time = IdleTime::default();
-            return 0;
-        }
-        if self.ctx.no_room().is_some() {
-            return 0;
-        }
-        let index = last.index + 1;
-        let timestamp_ms = timestamp(&self.ctx, &self.reports, now);
-        self.sessions.exclude_time(index, excluded, timestamp_ms);
-        let body = encode_excluded(excluded);
-        let bytes = body.len();
-        if self.propose(now, ControlEntry::new(Kind::Cursor, body)).is_err() {
-            self.sessions.truncate(index);
-            return 0;
-        }
-        self.idle_time = IdleTime::default();
-        bytes
+        (excluded > 0 || is_due).then_some(excluded)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use graven_frame::{Body, Chain, Frame, HeaderSpec};
+    use graven_frame::{Body, Chain, Frame, HeaderSpec, Kind};
     use graven_net::protocol::streams::StreamAttributes;
     use graven_wal::sim::SimDisk;
 
-    use super::*;
-    use crate::effect::RequestId;
-    use crate::tables::streams::{StreamCommand, Streams, encode_commands};
+    use crate::effect::{Now, RequestId};
+    use crate::tables::streams::{StreamCommand, Streams, encode_commands, encode_excluded};
     use crate::tables::table::LogTable as _;
     use crate::testing::{START, TestNode};
 
@@ -132,7 +98,7 @@ mod tests {
     fn create(node: &mut TestNode, ttl_seconds: u32) {
         let attributes = StreamAttributes { ttl_seconds: Some(ttl_seconds), ..StreamAttributes::default() };
         let command = StreamCommand::Create { name: "chat".to_owned(), attributes, is_closed: false, source: None };
-        node.replica.change_stream(node.now, RequestId(1), command);
+        node.replica.submit(node.now, RequestId(1), "", command);
         node.settle();
     }
 

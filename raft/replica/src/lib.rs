@@ -18,6 +18,7 @@
 pub(crate) mod alarm;
 pub mod append;
 pub(crate) mod codec;
+pub mod commands;
 pub mod config;
 pub(crate) mod context;
 pub mod disk;
@@ -26,21 +27,21 @@ pub(crate) mod entry;
 pub(crate) mod idle_time;
 pub(crate) mod journal;
 pub(crate) mod leases;
-pub(crate) mod locks;
 pub mod log_view;
 pub mod membership;
+pub(crate) mod propose;
 pub mod read_cursor;
 pub(crate) mod replica;
 pub mod replicate;
 pub(crate) mod requests;
 pub(crate) mod status;
 pub mod stream_cursor;
-pub(crate) mod streams;
 pub mod tables;
 #[cfg(test)]
 pub(crate) mod testing;
 
 pub use append::stage_times::Stages;
+pub use commands::queue::Command;
 pub use config::{ReplicaConfig, Retention};
 pub use disk::checkpoint::StateError;
 #[doc(hidden)]

@@ -1,7 +1,7 @@
 //! The replica: dispatches inputs to its parts and drains their outputs.
 //!
 //! This file only wires the parts together; decisions are made in the parts. Client requests are in
-//! [`crate::requests`], read-only views in [`crate::status`].
+//! [`crate::requests`], their entries in [`crate::propose`], read-only views in [`crate::status`].
 
 use std::collections::VecDeque;
 
@@ -467,7 +467,8 @@ impl Replica {
             self.snapshot_files.deposed(&mut self.ctx, &lost);
             self.ctx.replies.deposed(&lost);
             self.ctx.replies.refuse(self.proposals.drain_requests(), &Rejection::NotLeader { leader });
-            self.locks_deposed(leader);
+            self.leases.forget();
+            self.ctx.replies.refuse(self.proposals.commands.deposed(), &Rejection::NotLeader { leader });
             self.proposals.deposed();
             self.sender.forget();
             self.stage_timer.forget();

@@ -5,25 +5,21 @@
 //! [`Context::hold`](crate::context::Context::hold).
 
 use graven_frame::{Group, GroupHeader, Kind};
-use graven_net::protocol::locks::LOCKS_LEVEL;
-use graven_raft::{NodeId, ProposeError};
+use graven_net::protocol::ErrorCode;
+use graven_raft::NodeId;
 
 use crate::append::idempotency_keys::{KEYS_LEVEL, has_key};
-use crate::append::pending_replies::Ready;
 use crate::append::proposals::Proposal;
 use crate::append::sessions::{FENCE_LEVEL, Verdict, encode_fence};
+use crate::commands::queue::Command;
 use crate::context::ControlEntry;
 use crate::effect::{Answer, Effect, Now, Rejection, RequestId};
 use crate::membership::Members;
 use crate::membership::change::MemberChange;
 use crate::replica::Replica;
-use crate::tables::cursors::{Move, encode_moves};
-use crate::tables::keys::{self, KeyRequest, encode_changes};
-use crate::tables::retention::{cluster_time, timestamp};
 use crate::tables::snapshot_catalogue::{SnapshotCommand, SnapshotMeta, is_name};
-use crate::tables::snapshot_files::{NAMES_LEVEL, needed_by_snapshot};
-use crate::tables::table::LogTable as _;
-use crate::tables::tokens::{TOKENS_LEVEL, Token, TokenCommand};
+use crate::tables::snapshot_files::needed_by_snapshot;
+use crate::tables::tokens::{TOKENS_LEVEL, TOKENS_MAX, Token, TokenCommand};
 use crate::tables::trims::encode_trim;
 
 impl Replica {
@@ -165,8 +161,7 @@ impl Replica {
 
     /// Requests to set the fence, also to a lower value. Answered when it is committed.
     pub fn set_fence(&mut self, now: Now, request: RequestId, fence: u64) {
-        let level = (self.ctx.feature_level() < FENCE_LEVEL).then_some(Rejection::Level { needed: FENCE_LEVEL });
-        if let Some(rejection) = self.ctx.refusal().or(level) {
+        if let Some(rejection) = self.ctx.refusal().or_else(|| self.ctx.below_level(FENCE_LEVEL)) {
             return self.ctx.answer(request, Err(rejection));
         }
         let index = self.ctx.log.last().index + 1;
@@ -190,21 +185,30 @@ impl Replica {
                 self.ctx.hold_one(now, request, Ok(Answer::TokenChanged));
                 return self.settle(now);
             }
-            Some(_) => Some(Rejection::TokenExists),
-            None => (tokens.is_full() || !is_name(&name)).then_some(Rejection::TokenRefused),
+            Some(_) => Some(
+                "a token of that name exists; revoke it first, or choose another name: `graven certs token list`"
+                    .to_owned(),
+            ),
+            None => (tokens.is_full() || !is_name(&name)).then(|| {
+                format!(
+                    "a token's name has 1 to 64 letters, digits, dots, dashes and underscores, and there may be \
+                     {TOKENS_MAX} tokens; revoke those that nobody needs"
+                )
+            }),
         };
+        let rejection = rejection.map(|message| Rejection::refused(ErrorCode::Conflict, message));
         self.change_tokens(now, request, rejection, &TokenCommand::Add(name, token));
     }
 
     /// Requests to revoke an access token. Answered when it is committed.
     pub fn revoke_token(&mut self, now: Now, request: RequestId, name: String) {
-        let rejection = self.tables.tokens.latest().get(&name).is_none().then_some(Rejection::NoSuchToken);
+        let unknown = || Rejection::refused(ErrorCode::Usage, "no token has that name; see `graven certs token list`");
+        let rejection = self.tables.tokens.latest().get(&name).is_none().then(unknown);
         self.change_tokens(now, request, rejection, &TokenCommand::Revoke(name));
     }
 
     fn change_tokens(&mut self, now: Now, request: RequestId, rejection: Option<Rejection>, command: &TokenCommand) {
-        let level = (self.ctx.feature_level() < TOKENS_LEVEL).then_some(Rejection::Level { needed: TOKENS_LEVEL });
-        if let Some(refusal) = self.ctx.refusal().or(level) {
+        if let Some(refusal) = self.ctx.refusal().or_else(|| self.ctx.below_level(TOKENS_LEVEL)) {
             self.ctx.answer(request, Err(refusal));
         } else if let Some(rejection) = rejection {
             self.ctx.hold_one(now, request, Err(rejection));
@@ -235,28 +239,27 @@ impl Replica {
         self.settle(now);
     }
 
-    /// Requests to move or delete a cursor. Answered when it is committed. Requests that arrive
-    /// during a disk write share one entry.
-    pub fn move_cursor(&mut self, now: Now, request: RequestId, wanted: Move) {
-        let level = (self.ctx.feature_level() < NAMES_LEVEL).then_some(Rejection::Level { needed: NAMES_LEVEL });
-        let refused = self.ctx.refusal().or(level);
-        match refused.map_or_else(|| self.proposals.cursors.push(request, wanted), Err) {
+    /// Submits a command of the client `owner` for a replicated table; see [`crate::commands`].
+    /// Answered when it is committed.
+    pub fn submit<C: Command>(&mut self, now: Now, request: RequestId, owner: &str, command: C) {
+        let refused = self.ctx.refusal().or_else(|| self.ctx.below_level(command.level()));
+        match refused.map_or_else(|| command.enqueue(self.proposals.commands.of::<C>(), request, owner), Err) {
             Err(rejection) => self.ctx.answer(request, Err(rejection)),
             Ok(()) => self.settle(now),
         }
     }
 
-    /// Requests a key change for the client `owner`; the key may be bound to one of its leases.
-    /// Answered with the new revision when it is committed. Requests that arrive during a disk
-    /// write share one entry.
-    pub fn change_key(&mut self, now: Now, request: RequestId, owner: &str, wanted: KeyRequest) {
-        let needed = if wanted.change.lease.is_some() { LOCKS_LEVEL } else { keys::KEYS_LEVEL };
-        let level = (self.ctx.feature_level() < needed).then_some(Rejection::Level { needed });
-        let refused = self.ctx.refusal().or(level);
-        match refused.map_or_else(|| self.proposals.keys.push(request, owner, wanted), Err) {
-            Err(rejection) => self.ctx.answer(request, Err(rejection)),
-            Ok(()) => self.settle(now),
+    /// Requests to renew leases of the client `owner`; see [`crate::leases`].
+    pub fn renew_leases(&mut self, now: Now, request: RequestId, owner: &str, leases: Vec<u64>) {
+        if let Some(rejection) = self.ctx.not_serving() {
+            return self.ctx.answer(request, Err(rejection));
         }
+        let round = self.ctx.next_round();
+        match self.ctx.core.read(now.tick, round) {
+            Ok(()) => self.leases.on_round(round, request, owner.to_owned(), leases),
+            Err(_) => self.ctx.answer(request, Err(Rejection::ReadFailed)),
+        }
+        self.settle(now);
     }
 
     /// Whether a snapshot of `name` at `offset` may be uploaded. Checked before the upload, and
@@ -306,144 +309,5 @@ impl Replica {
             Ok(index) => self.ctx.replies.on_commit(index, request, answer),
             Err(error) => self.ctx.answer(request, Err(self.ctx.not_proposed(&error))),
         }
-    }
-
-    /// Proposes entries for queued requests, if this node leads and its last write is complete.
-    /// Returns whether it proposed any.
-    pub(crate) fn propose_waiting(&mut self, now: Now) -> bool {
-        self.refuse_without_room(now);
-        if self.proposals.gathers(now.tick) || !self.proposals.may_propose(&self.ctx, now.tick, 0) {
-            return false;
-        }
-        let Some(time_ms) = cluster_time(&self.ctx, &self.reports, now) else { return false };
-        // Must come first: time without a leader must not count as idle time for anything validated
-        // or timestamped below.
-        let counted = self.propose_time(now, time_ms);
-        // Control entries go into the same write as appends: otherwise one kind would delay the
-        // other by a write each time.
-        let moved = counted + self.propose_moves(now) + self.propose_locks(now) + self.propose_keys(now);
-        let moved = moved + self.propose_streams(now);
-        let mut proposed = moved;
-        while self.proposals.is_next_due(&self.ctx, now.tick, proposed, proposed - moved) {
-            proposed += self.propose_one(now);
-            self.drain_core(now);
-        }
-        proposed > 0
-    }
-
-    /// Refuses queued requests if there is no disk space for them.
-    fn refuse_without_room(&mut self, now: Now) {
-        if !self.ctx.leads() || self.proposals.len() == 0 {
-            return;
-        }
-        match self.ctx.no_room() {
-            None => {}
-            Some(Rejection::DiskFull) => {
-                // These answers still wait for the entries that are already in the log.
-                let refused =
-                    self.proposals.drain_requests().map(|request| (request, Err(Rejection::DiskFull))).collect();
-                self.ctx.hold(now, self.ctx.log.last().index, refused);
-            }
-            Some(rejection) => self.ctx.replies.refuse(self.proposals.drain_requests(), &rejection),
-        }
-    }
-
-    /// Proposes one entry with queued appends or one session. Returns its size; 0 if no request
-    /// needs an entry.
-    fn propose_one(&mut self, now: Now) -> usize {
-        let timestamp_ms = timestamp(&self.ctx, &self.reports, now);
-        let mut draft = {
-            let tables = (&mut self.sessions, &mut self.tables.streams, self.tables.locks.latest());
-            self.proposals.next_entry(&self.ctx, tables, now.tick, timestamp_ms)
-        };
-        let last = self.ctx.log.last();
-        if draft.replies.is_empty() {
-            self.ctx.hold(now, last.index, draft.judged);
-            return 0;
-        }
-        let frame = draft.seal(last.chain);
-        let (bytes, records) = (frame.encoded_len(), draft.spec.count);
-        let index = match self.propose_frame(now, frame, None) {
-            Ok(index) => index,
-            Err(error) => {
-                self.sessions.truncate(draft.spec.index);
-                self.tables.streams.truncate(draft.spec.index);
-                self.refuse_all(&error, draft.replies.into_iter().map(|(request, _)| request), draft.judged);
-                return 0;
-            }
-        };
-        self.proposals.proposed(index, (draft.client, bytes), draft.replies.len(), now.tick);
-        self.stage_timer.closed(index, records, now.tick);
-        for (request, answer) in draft.replies {
-            self.ctx.replies.on_commit(index, request, answer);
-        }
-        self.ctx.hold(now, index, draft.judged);
-        bytes
-    }
-
-    /// Proposes one entry with the queued cursor changes. Returns its size; 0 if none needs an
-    /// entry.
-    fn propose_moves(&mut self, now: Now) -> usize {
-        if self.proposals.cursors.len() == 0 {
-            return 0;
-        }
-        let next_offset = self.ctx.log.last().next_offset;
-        let draft = self.proposals.cursors.next_entry(self.tables.cursors.latest(), next_offset);
-        let body = (!draft.moves.is_empty()).then(|| encode_moves(&draft.moves));
-        self.propose_shared(now, body, draft.replies, draft.judged)
-    }
-
-    /// Proposes one entry with the queued key changes. Returns its size; 0 if none needs an entry.
-    fn propose_keys(&mut self, now: Now) -> usize {
-        let has_orphans = self.leases.has_orphans && self.ctx.no_room().is_none();
-        if self.proposals.keys.len() == 0 && !has_orphans {
-            return 0;
-        }
-        let (keys, locks) = (self.tables.keys.latest(), self.tables.locks.latest());
-        let draft = self.proposals.keys.next_entry(keys, locks, has_orphans);
-        let (body, has_more) = (encode_changes(&draft.changes), draft.has_more_orphans);
-        let body = (!draft.changes.is_empty()).then_some(body);
-        let is_empty = body.is_none();
-        let bytes = self.propose_shared(now, body, draft.replies, draft.judged);
-        if has_orphans && (bytes > 0 || is_empty) {
-            self.leases.has_orphans = has_more;
-        }
-        bytes
-    }
-
-    /// Proposes an entry that several requests share. `replies` are sent when it is committed;
-    /// `judged` are answers that need no entry, and wait only for the entries before. Returns the
-    /// entry's size.
-    fn propose_shared(
-        &mut self,
-        now: Now,
-        body: Option<Vec<u8>>,
-        replies: Vec<(RequestId, Answer)>,
-        judged: Vec<Ready>,
-    ) -> usize {
-        let Some(body) = body else {
-            self.ctx.hold(now, self.ctx.log.last().index, judged);
-            return 0;
-        };
-        let bytes = body.len();
-        match self.propose(now, ControlEntry::new(Kind::Cursor, body)) {
-            Ok(index) => {
-                for (request, answer) in replies {
-                    self.ctx.replies.on_commit(index, request, answer);
-                }
-                self.ctx.hold(now, index, judged);
-                bytes
-            }
-            Err(error) => {
-                self.refuse_all(&error, replies.into_iter().map(|(request, _)| request), judged);
-                0
-            }
-        }
-    }
-
-    /// Refuses all requests of an entry that the core did not accept, including those in `judged`.
-    fn refuse_all(&mut self, error: &ProposeError, requests: impl Iterator<Item = RequestId>, judged: Vec<Ready>) {
-        let rejection = self.ctx.not_proposed(error);
-        self.ctx.replies.refuse(requests.chain(judged.into_iter().map(|(request, _)| request)), &rejection);
     }
 }

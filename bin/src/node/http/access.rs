@@ -109,14 +109,6 @@ pub(super) async fn caller(
 /// The name of all callers on a port without credentials.
 const PLAIN_CALLER: &str = "local";
 
-pub(super) fn check_role(caller: &Caller, needed: Role) -> Result<(), HttpError> {
-    if caller.role >= needed {
-        return Ok(());
-    }
-    let message = format!("{} has the role {}, this request needs {needed}", caller.name, caller.role);
-    Err(Failure::refused(ErrorCode::Forbidden, message).into())
-}
-
 #[cfg(test)]
 mod tests {
     use hyper::Request;

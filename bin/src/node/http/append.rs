@@ -1,40 +1,33 @@
 //! `POST /v1/log`: appends the records of one body atomically.
 //!
-//! A follower forwards the append to the leader: [`super::forward`]. An append is retried for a
-//! while if it was refused because there is no leader. If its outcome is unknown, it is retried
-//! only with an `Idempotency-Key`, by which the leader detects duplicates.
-
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+//! An append whose outcome is unknown is retried only with an `Idempotency-Key`, by which the
+//! leader detects duplicates.
 
 use graven_frame::{Group, GroupBuilder, GroupHeaderSpec, MAX_GROUP_BYTES, RecordError};
-use graven_net::server::{Ack, Caller, ErrorCode, Failure, Outcome};
-use graven_raft::Role;
+use graven_net::server::{Ack, Caller, ErrorCode, Failure};
 use hyper::Response;
 use hyper::body::Incoming;
-use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, HeaderValue};
+use hyper::header::CONTENT_LENGTH;
 use hyper::http::request::Parts;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use ring::digest::{Context, SHA256};
 
-use super::body::{Body, BodyLimit, full};
+use super::body::{Body, BodyLimit, LINES, json_response};
 use super::errors::HttpError;
-use super::forward::append_here;
 use super::query::Query;
 use super::request_headers::{check_storable, media_type};
-use super::{HttpPort, LEADER_WAIT, streams};
-use crate::node::context::NodeContext;
-use crate::node::service::ask::until_led;
-use crate::node::service::locks;
+use super::{HttpPort, streams};
+use crate::node::service::{Admitted, Again, locks};
 use crate::replica::append::idempotency_keys::{KEY_BIT, has_key};
 
 pub(super) async fn answer(
-    port: &Arc<HttpPort>,
-    caller: Caller,
+    port: &HttpPort,
+    by: &Admitted,
     parts: &Parts,
     body: &mut Option<Incoming>,
 ) -> Result<Response<Body>, HttpError> {
-    let node = port.node()?;
+    by.may_write()?;
+    let node = &by.node;
     let mut query = Query::of(parts)?;
     let expected_offset = query.number("expect")?;
     let lock = query.number("lock")?;
@@ -45,7 +38,7 @@ pub(super) async fn answer(
     query.finish()?;
     check_storable(parts)?;
     let record_bytes = node.config.limits.max_record_bytes;
-    let is_lines = media_type(parts) == "application/x-ndjson";
+    let is_lines = media_type(parts) == LINES;
     let is_empty = body.as_ref().is_none_or(hyper::body::Body::is_end_stream);
     if is_empty && !parts.headers.contains_key(CONTENT_LENGTH) {
         return Err(HttpError::usage("the request has no body, so there is no record to append"));
@@ -59,17 +52,15 @@ pub(super) async fn answer(
     };
     let mut spec = GroupHeaderSpec { expected_offset, fence, ..GroupHeaderSpec::default() };
     if let Some(key) = key {
-        set_idempotency_key(&mut spec, &caller, key, None, &received.bytes, is_lines);
+        set_idempotency_key(&mut spec, &by.caller, key, None, &received.bytes, is_lines);
     }
     let group = if is_lines {
         group(lines(&received.bytes), record_bytes, spec)?
     } else {
         group(std::iter::once(&received.bytes[..]), record_bytes, spec)?
     };
-    let ack = append_until_led(port, node, &caller, &group, false).await?;
-    let mut response = Response::new(full(format!("{{\"first\":{},\"last\":{}}}\n", ack.first, ack.last)));
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
-    Ok(response)
+    let ack = append(by, &group, false).await?;
+    Ok(json_response(&format_args!("{{\"first\":{},\"last\":{}}}", ack.first, ack.last)))
 }
 
 pub(super) fn idempotency_key(parts: &Parts) -> Result<Option<&[u8]>, HttpError> {
@@ -116,50 +107,14 @@ fn digest_of_records(body: &[u8], is_lines: bool) -> u64 {
     digest(&[&[u8::from(is_lines)], body])
 }
 
-/// Appends a group. Retries while there is no leader, as far as a retry is safe. `is_numbered`: the
-/// group has producer headers, by which the leader detects duplicates.
-pub(super) async fn append_until_led(
-    port: &HttpPort,
-    node: &Arc<NodeContext>,
-    caller: &Caller,
-    group: &Group,
-    is_numbered: bool,
-) -> Result<Ack, HttpError> {
-    let is_repeatable = has_key(group.header()) || is_numbered;
-    // Whether an earlier attempt may have succeeded.
-    let is_unsure = AtomicBool::new(false);
-    // `until_led` retries after an outer error. An inner result is final.
-    let attempt = async || match append_once(port, node, caller, group).await {
-        Err(failure) if failure.code != ErrorCode::Unavailable => Ok(Err(failure)),
-        // The table of idempotency keys is full, which an immediate retry does not change.
-        Err(failure) if failure.number("limit").is_some() => Ok(Err(failure)),
-        Err(failure) if failure.outcome == Outcome::Refused => Err(failure),
-        Err(failure) if is_repeatable => {
-            is_unsure.store(true, Ordering::Relaxed);
-            Err(Failure { outcome: Outcome::Refused, ..failure })
-        }
-        answered => Ok(answered),
-    };
-    match until_led(node.leader.clone(), LEADER_WAIT, attempt).await {
-        Ok(Ok(ack)) => Ok(ack),
-        Ok(Err(failure)) if failure.code == ErrorCode::Unavailable && failure.number("limit").is_some() => {
-            Err(HttpError::too_many(failure.message, KEYS_WAIT_SECONDS))
-        }
-        // A refused retry says nothing about the earlier attempt, unless the leader checked it
-        // against the log.
-        Ok(Err(failure)) if is_unsure.load(Ordering::Relaxed) && !was_checked(&failure) => {
-            Err(Failure { outcome: Outcome::Unknown, ..failure }.into())
-        }
-        Ok(Err(failure)) => Err(failure.into()),
-        Err(failure) if is_unsure.into_inner() => Err(Failure { outcome: Outcome::Unknown, ..failure }.into()),
-        Err(failure) => Err(failure.into()),
-    }
-}
-
-/// Whether the leader refused a request after it checked the replicated state, where it would have
-/// found an earlier attempt.
-pub(super) fn was_checked(failure: &Failure) -> bool {
-    matches!(failure.code, ErrorCode::Conflict | ErrorCode::Fenced | ErrorCode::NotFound | ErrorCode::Closed)
+/// Appends a group. `is_numbered`: the group has producer headers, by which the leader detects
+/// duplicates.
+pub(super) async fn append(by: &Admitted, group: &Group, is_numbered: bool) -> Result<Ack, HttpError> {
+    let again = if has_key(group.header()) || is_numbered { Again::Always } else { Again::IfRefused };
+    by.append(group, again).await.map_err(|failure| {
+        let is_full = failure.code == ErrorCode::Unavailable && failure.number("limit").is_some();
+        if is_full { HttpError::too_many(failure.message, KEYS_WAIT_SECONDS) } else { failure.into() }
+    })
 }
 
 /// `Retry-After` when the table of idempotency keys is full. Some keys expire in this time.
@@ -217,18 +172,6 @@ pub(super) fn group<'a>(
         return Err(HttpError::usage("the body is empty, so there is no record to append"));
     }
     Ok(builder.finish(spec))
-}
-
-/// Makes one attempt: on this node if it is the leader, else through [`super::forward`].
-async fn append_once(port: &HttpPort, node: &Arc<NodeContext>, caller: &Caller, group: &Group) -> Result<Ack, Failure> {
-    let view = *node.view.borrow();
-    if view.role == Role::Leader {
-        return append_here(node, caller, group).await;
-    }
-    match view.leader {
-        Some(leader) => port.forwarded.append(node, leader, caller, group).await,
-        None => Err(Failure::refused(ErrorCode::Unavailable, "no leader is known; is a majority of the nodes up?")),
-    }
 }
 
 #[cfg(test)]

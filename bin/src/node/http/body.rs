@@ -4,6 +4,7 @@
 //! rate, because an incomplete body occupies its memory. Gzip bodies are decompressed here, so that
 //! no route stores compressed data.
 
+use std::fmt::Display;
 use std::io::Read as _;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,10 +13,10 @@ use bytes::{Bytes, BytesMut};
 use flate2::bufread::GzDecoder;
 use graven_net::server::{ErrorCode, Failure};
 use http_body_util::{BodyExt as _, Full};
-use hyper::StatusCode;
 use hyper::body::{Body as _, Incoming};
-use hyper::header::{ACCEPT_ENCODING, CONTENT_ENCODING, HeaderValue};
+use hyper::header::{ACCEPT_ENCODING, CONTENT_ENCODING, CONTENT_TYPE, HeaderValue};
 use hyper::http::request::Parts;
+use hyper::{Response, StatusCode};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::yield_now;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -36,6 +37,28 @@ pub(super) struct BodyError(pub(super) String);
 pub(super) fn full(bytes: impl Into<Bytes>) -> Body {
     Full::new(bytes.into()).map_err(|never| match never {}).boxed_unsync()
 }
+
+/// A response with this `Content-Type`.
+pub(super) fn typed(content_type: &'static str, body: Body) -> Response<Body> {
+    let mut response = Response::new(body);
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
+    response
+}
+
+/// A response with one line of JSON.
+pub(super) fn json_response(value: &impl Display) -> Response<Body> {
+    typed("application/json", full(format!("{value}\n")))
+}
+
+/// A response without a body.
+pub(super) fn empty(status: StatusCode) -> Response<Body> {
+    let mut response = Response::new(full(""));
+    *response.status_mut() = status;
+    response
+}
+
+/// The media type of responses with a JSON value in each line.
+pub(super) const LINES: &str = "application/x-ndjson";
 
 /// Drains the rest of a request body, up to [`DRAINED_BYTES_MAX`]. Many clients send the whole body
 /// before they read the response, and lose the response if the connection is closed meanwhile.

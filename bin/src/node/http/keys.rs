@@ -12,30 +12,24 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _};
-use graven_net::server::{Caller, ErrorCode, Failure, KeyChange, KeyPage, KeyRange, KeyWrite, change_key_at};
-use graven_net::tls::Role;
-use graven_raft::Role as RaftRole;
+use graven_net::server::{ErrorCode, Failure, KeyChange, KeyPage, KeyRange, KeyWrite};
 use http_body_util::{BodyExt as _, StreamBody};
 use hyper::body::{Frame as BodyFrame, Incoming};
 use hyper::header::{ACCEPT_RANGES, CONTENT_ENCODING, CONTENT_TYPE, ETAG, HeaderName, HeaderValue, IF_MATCH};
 use hyper::http::request::Parts;
 use hyper::{Method, Response, StatusCode};
-use percent_encoding::percent_decode_str;
 use serde_json::json;
 use tokio::time::Instant;
 
-use super::access::check_role;
-use super::ask_leader::change_key;
-use super::body::{Body, BodyError, BodyLimit, full};
+use super::HttpPort;
+use super::body::{Body, BodyError, BodyLimit, LINES, full, json_response, typed};
 use super::errors::HttpError;
+use super::events::EVENTS;
 use super::live::{BEGIN, COMMENT, KEEP_ALIVE, LiveEvents};
-use super::query::Query;
+use super::query::{Query, path_name};
 use super::request_headers::{Preconditions, check_storable, entity_tag};
-use super::{HttpPort, LEADER_WAIT};
-use crate::node::context::NodeContext;
-use crate::node::service::ask::until_led;
 use crate::node::service::errors::client_error;
-use crate::node::service::keys;
+use crate::node::service::{Admitted, keys};
 use crate::render::JsonKey;
 use crate::replica::Rejection;
 use crate::replica::tables::keys::VALUE_BYTES_MAX;
@@ -47,14 +41,12 @@ pub(super) const REVISION: HeaderName = HeaderName::from_static("graven-revision
 /// Answers a request. `name` is a key, or a prefix for lists and watches, as it stands in the URL.
 pub(super) async fn answer(
     port: &Arc<HttpPort>,
-    caller: Caller,
+    by: &Admitted,
     parts: &Parts,
     body: &mut Option<Incoming>,
     name: &str,
 ) -> Result<Response<Body>, HttpError> {
-    let node = port.node()?;
-    let name =
-        percent_decode_str(name).decode_utf8().map_err(|_| HttpError::usage("the key is not UTF-8"))?.into_owned();
+    let name = path_name(name)?;
     let mut query = Query::of(parts)?;
     let conditions = Preconditions::of(&parts.headers)?;
     match parts.method {
@@ -63,7 +55,7 @@ pub(super) async fn answer(
             query.finish()?;
             let after = last_event(parts)?.or(watch);
             if after.is_none() && !lists && !name.is_empty() {
-                return get(node, name, &conditions).await;
+                return get(by, name, &conditions).await;
             }
             if parts.headers.contains_key(IF_MATCH) {
                 return Err(HttpError::usage("If-Match needs a single key: lists and watches have no entity tag"));
@@ -71,14 +63,14 @@ pub(super) async fn answer(
             match after {
                 Some(_) if lists => Err(HttpError::usage("`list` and `watch` cannot be combined; send two requests")),
                 Some(after) => {
-                    keys::check_remembered(node, after).await?;
-                    Ok(watch_events(port, node, name, after))
+                    keys::check_remembered(&by.node, after).await?;
+                    Ok(watch_events(port, by, name, after))
                 }
-                None => list(node, name).await,
+                None => list(by, name).await,
             }
         }
         Method::PUT | Method::DELETE => {
-            check_role(&caller, Role::Append)?;
+            by.may_write()?;
             let is_put = parts.method == Method::PUT;
             if !is_put {
                 query.add_form(port, parts, body).await?;
@@ -94,9 +86,8 @@ pub(super) async fn answer(
             };
             let value_bytes = value.as_ref().map(|value| value.bytes.clone());
             let write = KeyWrite { key: name, value: value_bytes, expected, lease };
-            let revision = change_if(node, &caller, write, &conditions).await?;
-            let mut response = Response::new(full(format!("{}\n", json!({"revision": revision}))));
-            response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+            let revision = change_if(by, write, &conditions).await?;
+            let mut response = json_response(&json!({"revision": revision}));
             // RFC 9110, 9.3.4: no entity tag if the stored value differs from the body that was
             // sent.
             if is_put && !parts.headers.contains_key(CONTENT_ENCODING) {
@@ -111,17 +102,12 @@ pub(super) async fn answer(
 const VALUE_LIMIT: BodyLimit = BodyLimit { bytes: VALUE_BYTES_MAX, of: "a value may have" };
 
 /// Changes a key if its revision meets the preconditions of the request.
-async fn change_if(
-    node: &Arc<NodeContext>,
-    caller: &Caller,
-    write: KeyWrite,
-    conditions: &Preconditions,
-) -> Result<u64, HttpError> {
+async fn change_if(by: &Admitted, write: KeyWrite, conditions: &Preconditions) -> Result<u64, HttpError> {
     if conditions.is_empty() {
-        return Ok(until_led(node.leader.clone(), LEADER_WAIT, || change(node, caller, &write)).await?);
+        return Ok(by.change_key(&write).await?);
     }
     for _ in 0..ATTEMPTS_MAX {
-        let found = page(node, &KeyRange::Key(write.key.clone())).await?.items.pop();
+        let found = by.keys(&KeyRange::Key(write.key.clone())).await?.items.pop();
         let revision = found.map_or(0, |found| found.revision);
         if !conditions.matches(revision) || !conditions.none_match(revision) {
             return Err(HttpError::precondition(&write.key, revision));
@@ -131,7 +117,7 @@ async fn change_if(
         }
         // Compare-and-swap: the leader refuses the change if the key has another revision by now.
         let write = KeyWrite { expected: Some(revision), ..write.clone() };
-        match until_led(node.leader.clone(), LEADER_WAIT, || change(node, caller, &write)).await {
+        match by.change_key(&write).await {
             Err(failure) if failure.code == ErrorCode::Conflict && failure.number("revision").is_some() => {}
             changed => return Ok(changed?),
         }
@@ -143,28 +129,8 @@ async fn change_if(
 /// Attempts at a conditional change while other writers keep changing the key.
 const ATTEMPTS_MAX: usize = 16;
 
-/// Changes a key at the leader, which may be this node.
-async fn change(node: &Arc<NodeContext>, caller: &Caller, write: &KeyWrite) -> Result<u64, Failure> {
-    let view = *node.view.borrow();
-    let refused = |message: &str| Failure::refused(ErrorCode::Unavailable, message);
-    if view.role == RaftRole::Leader {
-        return change_key(node, caller, write).await;
-    }
-    match view.leader {
-        Some(leader) => {
-            let streams = node.peer_streams.get().ok_or_else(|| refused("the node is starting"))?;
-            change_key_at(streams, leader, caller, write).await
-        }
-        None => Err(refused("no leader is known; is a majority of the nodes up?")),
-    }
-}
-
-async fn page(node: &NodeContext, range: &KeyRange) -> Result<KeyPage, Failure> {
-    until_led(node.leader.clone(), LEADER_WAIT, || keys::page(node, range.clone())).await
-}
-
-async fn get(node: &NodeContext, key: String, conditions: &Preconditions) -> Result<Response<Body>, HttpError> {
-    let found = page(node, &KeyRange::Key(key.clone())).await?.items.pop();
+async fn get(by: &Admitted, key: String, conditions: &Preconditions) -> Result<Response<Body>, HttpError> {
+    let found = by.keys(&KeyRange::Key(key.clone())).await?.items.pop();
     let Some(KeyChange { value, revision, .. }) = found else { return Err(HttpError::no_key(&key)) };
     if !conditions.matches(revision) {
         return Err(HttpError::precondition(&key, revision));
@@ -189,12 +155,12 @@ fn tag_value(revision: u64) -> HeaderValue {
 
 /// Lists the keys with a prefix. A watch that starts at the revision in the response header misses
 /// no later change.
-async fn list(node: &Arc<NodeContext>, prefix: String) -> Result<Response<Body>, HttpError> {
-    let first = page(node, &KeyRange::Prefix { prefix, after: String::new() }).await?;
+async fn list(by: &Admitted, prefix: String) -> Result<Response<Body>, HttpError> {
+    let first = by.keys(&KeyRange::Prefix { prefix, after: String::new() }).await?;
     let revision = first.revision;
-    let node = Arc::clone(node);
+    let by = by.clone();
     let lines = futures_util::stream::unfold(Some(Ok(first)), move |state| {
-        let node = Arc::clone(&node);
+        let by = by.clone();
         async move {
             let page: KeyPage = match state? {
                 Ok(page) => page,
@@ -202,15 +168,14 @@ async fn list(node: &Arc<NodeContext>, prefix: String) -> Result<Response<Body>,
             };
             let lines = page.items.iter().flat_map(|key| json_line(key, "")).collect::<Vec<u8>>();
             let next = match page.next {
-                Some(range) => Some(self::page(&node, &range).await.map_err(|failure| BodyError(failure.message))),
+                Some(range) => Some(by.keys(&range).await.map_err(|failure| BodyError(failure.message))),
                 None => None,
             };
             Some((Ok(Bytes::from(lines)), next))
         }
     });
-    let mut response = Response::new(streamed(lines));
+    let mut response = typed(LINES, streamed(lines));
     response.headers_mut().insert(REVISION, HeaderValue::from(revision));
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/x-ndjson"));
     Ok(response)
 }
 
@@ -223,7 +188,7 @@ fn last_event(parts: &Parts) -> Result<Option<u64>, HttpError> {
 
 struct Watch {
     live: Arc<LiveEvents>,
-    node: Arc<NodeContext>,
+    by: Admitted,
     range: KeyRange,
     /// The last revision that was sent as an event id.
     last_id: u64,
@@ -240,7 +205,7 @@ impl Watch {
                 return None;
             }
             // A long poll: without changes it returns an empty page after a second.
-            let page = keys::page(&self.node, self.range.clone()).await.ok()?;
+            let page = self.by.keys(&self.range).await.ok()?;
             self.range = page.next?;
             let silence = self.sent.elapsed();
             let events = if let Some(last) = page.items.last() {
@@ -269,18 +234,15 @@ fn position(revision: u64) -> Bytes {
     format!("id: {revision}\n\n").into()
 }
 
-fn watch_events(port: &Arc<HttpPort>, node: &Arc<NodeContext>, prefix: String, after: u64) -> Response<Body> {
+fn watch_events(port: &Arc<HttpPort>, by: &Admitted, prefix: String, after: u64) -> Response<Body> {
     let range = KeyRange::Changes { prefix, after };
-    let watch =
-        Watch { live: Arc::clone(&port.live), node: Arc::clone(node), range, last_id: after, sent: Instant::now() };
+    let watch = Watch { live: Arc::clone(&port.live), by: by.clone(), range, last_id: after, sent: Instant::now() };
     let events = futures_util::stream::unfold(watch, |mut watch| async move {
         let events = watch.next().await?;
         Some((Ok(events), watch))
     });
     let begin = futures_util::stream::iter([Ok(Bytes::from_static(BEGIN))]);
-    let mut response = Response::new(streamed(begin.chain(events)));
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/event-stream"));
-    response
+    typed(EVENTS, streamed(begin.chain(events)))
 }
 
 fn streamed(chunks: impl Stream<Item = Result<Bytes, BodyError>> + Send + 'static) -> Body {

@@ -4,30 +4,22 @@
 //! session while the request waits. After the response the caller must renew it, with `PUT
 //! /v1/sessions/ID`.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use graven_net::protocol::locks::{LockClaim, LockHolder, LockKind, LockName};
-use graven_net::server::{Caller, ErrorCode, Failure, Request, Response as Answer};
-use graven_net::tls::Role;
+use graven_net::server::{ErrorCode, Failure, Request, Response as Answer};
 use hyper::body::Incoming;
-use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{Method, Response};
-use percent_encoding::percent_decode_str;
 use serde_json::json;
 use tokio::time::{Instant, timeout};
 
-use super::access::check_role;
-use super::ask_leader::ask;
-use super::body::{Body, full};
+use super::HttpPort;
+use super::body::{Body, LINES, full, json_response, typed};
 use super::errors::HttpError;
-use super::query::Query;
-use super::{HttpPort, LEADER_WAIT};
+use super::query::{Query, path_name};
 use crate::config::{parse_duration, parse_ttl};
-use crate::node::context::NodeContext;
-use crate::node::service::ask::until_led;
-use crate::node::service::locks;
+use crate::node::service::Admitted;
 use crate::render::JsonLock;
 
 const DEFAULT_TTL: Duration = Duration::from_secs(10);
@@ -53,29 +45,27 @@ impl LockPath<'_> {
 
 pub(super) async fn answer(
     port: &HttpPort,
-    caller: &Caller,
+    by: &Admitted,
     parts: &Parts,
     body: &mut Option<Incoming>,
     place: LockPath<'_>,
 ) -> Result<Response<Body>, HttpError> {
-    let node = port.node()?;
     let mut query = Query::of(parts)?;
     let reads = matches!(parts.method, Method::GET | Method::HEAD);
     if !reads {
-        check_role(caller, Role::Append)?;
+        by.may_write()?;
         query.add_form(port, parts, body).await?;
     }
     match place {
         LockPath::Lock(kind, "") if reads => {
             query.finish()?;
-            list(node, caller, kind).await
+            list(by, kind).await
         }
         LockPath::Lock(kind, name) if reads || parts.method == Method::POST && !name.is_empty() => {
-            let name = percent_decode_str(name).decode_utf8().map_err(|_| HttpError::usage("the name is not UTF-8"))?;
-            let lock = LockName { kind, name: name.into_owned() };
+            let lock = LockName { kind, name: path_name(name)? };
             if reads {
                 query.finish()?;
-                return match holder(node, caller, &lock).await? {
+                return match holder(by, &lock).await? {
                     Some(holder) => Ok(json_response(&json!(JsonLock::of(&holder)))),
                     None => Err(HttpError::not_held(&lock.name)),
                 };
@@ -86,22 +76,22 @@ pub(super) async fn answer(
             };
             let value = query.take("value").unwrap_or_default();
             query.finish()?;
-            take(node, caller, lock, value, durations).await
+            take(by, lock, value, durations).await
         }
         LockPath::Lock(_, "") => Err(HttpError::method("GET, HEAD")),
         LockPath::Lock(..) => Err(HttpError::method("GET, HEAD, POST")),
         LockPath::Session("") if parts.method == Method::POST => {
             let ttl = query.parsed("ttl", parse_ttl)?.unwrap_or(DEFAULT_TTL);
             query.finish()?;
-            Ok(json_response(&json!({"session": begin(node, caller, ttl).await?})))
+            Ok(json_response(&json!({"session": begin(by, ttl).await?})))
         }
         LockPath::Session("") => Err(HttpError::method("POST")),
         LockPath::Session(id) => {
             query.finish()?;
             let lease = id.parse().map_err(|_| HttpError::usage(format!("{id:?} is not the id of a session")))?;
             match parts.method {
-                Method::PUT => renew(node, caller, lease).await?,
-                Method::DELETE => drop(ask(node, caller, &Request::EndLease { lease }).await?),
+                Method::PUT => renew(by, lease).await?,
+                Method::DELETE => drop(by.request(&Request::EndLease { lease }).await?),
                 _ => return Err(HttpError::method("PUT, DELETE")),
             }
             Ok(json_response(&json!({"session": lease})))
@@ -109,36 +99,29 @@ pub(super) async fn answer(
     }
 }
 
-fn json_response(value: &serde_json::Value) -> Response<Body> {
-    let mut response = Response::new(full(format!("{value}\n")));
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
-    response
-}
-
-async fn begin(node: &Arc<NodeContext>, caller: &Caller, ttl: Duration) -> Result<u64, HttpError> {
+async fn begin(by: &Admitted, ttl: Duration) -> Result<u64, HttpError> {
     let ttl_ms = u32::try_from(ttl.as_millis()).unwrap_or(u32::MAX);
-    match ask(node, caller, &Request::OpenLease { ttl_ms }).await? {
+    match by.request(&Request::OpenLease { ttl_ms }).await? {
         Answer::LeaseOpened { lease } => Ok(lease),
-        other => Err(unexpected(&other)),
+        other => Err(Failure::unexpected(&other).into()),
     }
 }
 
-async fn renew(node: &Arc<NodeContext>, caller: &Caller, lease: u64) -> Result<(), HttpError> {
-    match ask(node, caller, &Request::RenewLeases { leases: vec![lease] }).await? {
+async fn renew(by: &Admitted, lease: u64) -> Result<(), HttpError> {
+    match by.request(&Request::RenewLeases { leases: vec![lease] }).await? {
         Answer::LeasesRenewed { ended } if ended.is_empty() => Ok(()),
         Answer::LeasesRenewed { .. } => {
             let message = "the session has ended, and its locks are released; begin a new one";
             Err(Failure::refused(ErrorCode::SessionExpired, message).into())
         }
-        other => Err(unexpected(&other)),
+        other => Err(Failure::unexpected(&other).into()),
     }
 }
 
 /// A session whose id was not sent to the caller yet. Dropping this ends the session, for example
 /// when the caller disconnects.
 struct UnsentSession {
-    node: Arc<NodeContext>,
-    caller: Caller,
+    by: Admitted,
     lease: Option<u64>,
 }
 
@@ -147,7 +130,7 @@ impl UnsentSession {
     /// reached.
     async fn end(mut self) {
         let Some(lease) = self.lease else { return };
-        if ask(&self.node, &self.caller, &Request::EndLease { lease }).await.is_ok() {
+        if self.by.request(&Request::EndLease { lease }).await.is_ok() {
             self.lease = None;
         }
     }
@@ -156,9 +139,9 @@ impl UnsentSession {
 impl Drop for UnsentSession {
     fn drop(&mut self) {
         let Some(lease) = self.lease else { return };
-        let (node, caller) = (Arc::clone(&self.node), self.caller.clone());
+        let by = self.by.clone();
         // Best effort: without a leader, the session ends when its time to live is over.
-        tokio::spawn(async move { ask(&node, &caller, &Request::EndLease { lease }).await });
+        tokio::spawn(async move { by.request(&Request::EndLease { lease }).await });
     }
 }
 
@@ -171,34 +154,33 @@ struct Durations {
 
 /// Begins a session and acquires the lock with it.
 async fn take(
-    node: &Arc<NodeContext>,
-    caller: &Caller,
+    by: &Admitted,
     lock: LockName,
     value: String,
     Durations { ttl, wait }: Durations,
 ) -> Result<Response<Body>, HttpError> {
     let until = Instant::now() + wait;
-    let lease = begin(node, caller, ttl).await?;
-    let mut unused = UnsentSession { node: Arc::clone(node), caller: caller.clone(), lease: Some(lease) };
+    let lease = begin(by, ttl).await?;
+    let mut unused = UnsentSession { by: by.clone(), lease: Some(lease) };
     let claim = Request::ClaimLock(LockClaim { lease, number: 1, lock: lock.clone(), value });
     let claimed = async {
-        let mut fence = match ask(node, caller, &claim).await? {
+        let mut fence = match by.request(&claim).await? {
             Answer::LockClaimed { fence } => fence,
-            other => return Err(unexpected(&other)),
+            other => return Err(Failure::unexpected(&other).into()),
         };
         while fence.is_none() && Instant::now() < until {
             // Short enough to renew the session in time, however long the lock is held by others.
             let pause = (ttl / 4).min(until.saturating_duration_since(Instant::now()));
-            if let Ok(answered) = timeout(pause, ask(node, caller, &claim)).await
+            if let Ok(answered) = timeout(pause, by.request(&claim)).await
                 && let Answer::LockClaimed { fence: Some(granted) } = answered?
             {
                 fence = Some(granted);
             }
-            renew(node, caller, lease).await?;
+            renew(by, lease).await?;
         }
         Ok(fence)
     };
-    let claimed = claimed.await;
+    let claimed: Result<_, HttpError> = claimed.await;
     if let Ok(Some(fence)) = claimed {
         unused.lease = None;
         return Ok(json_response(&json!({"session": lease, "fence": fence})));
@@ -207,48 +189,36 @@ async fn take(
     // afterwards.
     unused.end().await;
     claimed?;
-    let holder = holder(node, caller, &lock).await?;
+    let holder = holder(by, &lock).await?;
     let by = holder.map(|holder| format!(" by {}", holder.owner)).unwrap_or_default();
     let message = format!("{:?} is held{by}; wait longer with ?wait=1m", lock.name);
     Err(Failure::refused(ErrorCode::Conflict, message).into())
 }
 
-/// Reads the state of this node. Retries while there is no leader to confirm that it is up to date.
-async fn look(node: &Arc<NodeContext>, caller: &Caller, request: &Request) -> Result<Answer, Failure> {
-    let ask = async || Ok(locks::answer(node, caller, request.clone()).await?);
-    until_led(node.leader.clone(), LEADER_WAIT, ask).await
-}
-
-async fn holder(node: &Arc<NodeContext>, caller: &Caller, lock: &LockName) -> Result<Option<LockHolder>, HttpError> {
-    match look(node, caller, &Request::LockHolder { lock: lock.clone(), known: None }).await? {
+async fn holder(by: &Admitted, lock: &LockName) -> Result<Option<LockHolder>, HttpError> {
+    match by.query(&Request::LockHolder { lock: lock.clone(), known: None }).await? {
         Answer::LockHolder(holder) => Ok(holder),
-        other => Err(unexpected(&other)),
+        other => Err(Failure::unexpected(&other).into()),
     }
 }
 
 /// Lists all locks or elections, one line of JSON each.
-async fn list(node: &Arc<NodeContext>, caller: &Caller, kind: LockKind) -> Result<Response<Body>, HttpError> {
+async fn list(by: &Admitted, kind: LockKind) -> Result<Response<Body>, HttpError> {
     let (mut lines, mut after) = (String::new(), String::new());
     loop {
-        match look(node, caller, &Request::Locks { kind, after }).await? {
+        match by.query(&Request::Locks { kind, after }).await? {
             Answer::Locks { holders, more } => {
                 for holder in &holders {
                     lines += &format!("{}\n", json!(JsonLock::of(holder)));
                 }
                 after = holders.last().map(|last| last.name.clone()).unwrap_or_default();
                 if !more {
-                    let mut response = Response::new(full(lines));
-                    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/x-ndjson"));
-                    return Ok(response);
+                    return Ok(typed(LINES, full(lines)));
                 }
             }
-            other => return Err(unexpected(&other)),
+            other => return Err(Failure::unexpected(&other).into()),
         }
     }
-}
-
-fn unexpected(answer: &Answer) -> HttpError {
-    Failure::unknown(ErrorCode::Internal, format!("the node sent an unexpected answer: {answer:?}")).into()
 }
 
 #[cfg(test)]

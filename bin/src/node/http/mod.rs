@@ -19,19 +19,17 @@
 //! | `GET /metrics` | read | metrics for Prometheus: [`metrics`] |
 //! | `GET /v1/status`, `GET /` | read | the state of all nodes, as JSON and as a page: [`status`] |
 //!
-//! The port has its own thread and passes requests to the node through the same queues as the port
-//! for native clients. So a slow HTTP caller cannot delay the log. [`connections`] bounds
+//! The port has its own thread and passes requests to the [service](super::service). So a slow
+//! HTTP caller cannot delay the log. [`connections`] bounds
 //! connections and their idle time, [`body`] the memory and the duration of uploads.
 
 mod access;
 mod append;
-mod ask_leader;
 mod body;
 mod caller_share;
 mod connections;
 mod errors;
 mod events;
-mod forward;
 mod health;
 mod keys;
 mod live;
@@ -59,7 +57,6 @@ use tokio::sync::{SetOnce, watch};
 use self::body::{BodyBudget, UNIT_BYTES};
 use self::caller_share::CallerShares;
 use self::errors::HttpError;
-use self::forward::ForwardedCallers;
 use self::live::LiveEvents;
 use self::routes::RequestCounts;
 use self::tokens::TokenCache;
@@ -68,6 +65,7 @@ use crate::node::context::NodeContext;
 use crate::node::errors::StartError;
 use crate::node::last_answer::LastAnswer;
 use crate::node::open;
+use crate::node::service::{ForwardedCallers, LEADER_WAIT};
 
 /// A running HTTP port. Dropping it starts the shutdown, and does not wait for it.
 #[derive(Debug)]
@@ -87,7 +85,7 @@ struct HttpPort {
     node: SetOnce<Arc<NodeContext>>,
     bodies: BodyBudget,
     shares: CallerShares,
-    forwarded: ForwardedCallers,
+    forwarded: Arc<ForwardedCallers>,
     live: Arc<LiveEvents>,
     last_status: LastAnswer<(), Arc<str>>,
     tokens: TokenCache,
@@ -119,7 +117,7 @@ impl HttpServer {
             node: SetOnce::new(),
             bodies: BodyBudget::new(config.limits.queue_bytes),
             shares: CallerShares::new(config.limits.queue_bytes, UNIT_BYTES),
-            forwarded: ForwardedCallers::default(),
+            forwarded: Arc::default(),
             live: Arc::default(),
             last_status: LastAnswer::default(),
             tokens: TokenCache::default(),
@@ -183,8 +181,6 @@ impl HttpPort {
     }
 }
 
-/// How long a request waits for a leader, or for the node to start.
-const LEADER_WAIT: Duration = Duration::from_secs(10);
 /// Gives the log's threads priority when CPUs are scarce. With 5,000 followers on two busy cores,
 /// the p99 of native clients is 1.6 times its value without followers; with equal priority it is
 /// 2.5 times. Appends over HTTP lose less than a tenth of their rate.

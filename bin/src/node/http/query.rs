@@ -92,6 +92,11 @@ fn parse_pairs(text: &str) -> Result<Vec<(String, String)>, HttpError> {
     pairs.collect::<Result<_, std::str::Utf8Error>>().map_err(|_| not_utf8())
 }
 
+/// Decodes a name as it stands in the path of a URL.
+pub(super) fn path_name(text: &str) -> Result<String, HttpError> {
+    percent_decode_str(text).decode_utf8().map(String::from).map_err(|_| HttpError::usage("the name is not UTF-8"))
+}
+
 fn not_utf8() -> HttpError {
     HttpError::usage("a parameter is not UTF-8")
 }

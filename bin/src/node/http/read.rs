@@ -12,21 +12,21 @@ use graven_net::protocol::streams::StreamStart;
 use graven_net::server::{ErrorCode, Failure, Feed as _, FeedItem, Opened, Start, SubscribeRequest};
 use http_body_util::{BodyExt as _, StreamBody};
 use hyper::body::Frame as BodyFrame;
-use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{Response, StatusCode};
 use tokio::time::Instant;
 
-use super::body::{Body, BodyError, full};
+use super::HttpPort;
+use super::body::{Body, BodyError, LINES, empty, full, typed};
 use super::errors::HttpError;
 use super::events::{self, EVENTS};
 use super::live::{BEGIN, COMMENT, Follower, KEEP_ALIVE};
 use super::query::Query;
 use super::streams::existing;
-use super::{HttpPort, LEADER_WAIT};
 use crate::node::context::NodeContext;
-use crate::node::service::ask::{check_up_to_date, read_index, until_led};
-use crate::node::service::stream_feed::{self, ClientFeed};
+use crate::node::service::Admitted;
+use crate::node::service::ask::check_up_to_date;
+use crate::node::service::stream_feed::ClientFeed;
 use crate::node::service::subscriptions::{NodeFeed, start_offset};
 use crate::range::{From, Until, parse_from, parse_until};
 use crate::render::json_record;
@@ -69,15 +69,17 @@ impl Range {
     }
 }
 
-pub(super) async fn answer(port: &Arc<HttpPort>, parts: &Parts) -> Result<Response<Body>, HttpError> {
-    let node = port.node()?;
+pub(super) async fn answer(port: &HttpPort, by: &Admitted, parts: &Parts) -> Result<Response<Body>, HttpError> {
+    let node = &by.node;
     let range = Range::of(parts)?;
-    let mut next = until_led(node.leader.clone(), LEADER_WAIT, || read_index(node)).await?;
-    let stream = match &range.stream {
-        Some(name) => Some(existing(node, name).await?),
-        None => None,
+    let (stream, next) = match &range.stream {
+        Some(name) => {
+            let stream = existing(by, name).await?;
+            let next = stream.next_offset;
+            (Some(stream), next)
+        }
+        None => (None, by.read_log().await?),
     };
-    next = stream.as_ref().map_or(next, |stream| stream.next_offset);
     let mut limits = Limits { until: None, until_ms: None, left: range.count.unwrap_or(u64::MAX) };
     match range.until {
         Some(Until::Offset(until)) => limits.until = Some(if range.is_live { until } else { until.min(next) }),
@@ -89,7 +91,7 @@ pub(super) async fn answer(port: &Arc<HttpPort>, parts: &Parts) -> Result<Respon
         None => limits.until = (!range.is_live).then_some(next),
     }
     let (from, feed) = match &stream {
-        Some(stream) => stream_feed(node, &range, stream.id, limits.until).await?,
+        Some(stream) => stream_feed(by, &range, stream.id, limits.until).await?,
         None => {
             let from = first_offset(node, &range, next).await?;
             (from, ClientFeed::Log(Box::new(NodeFeed::new(node, from, limits.until))))
@@ -99,9 +101,7 @@ pub(super) async fn answer(port: &Arc<HttpPort>, parts: &Parts) -> Result<Respon
     let is_done = limits.left == 0 || limits.until.is_some_and(|until| from >= until) || has_ended;
     if range.is_live && is_done {
         // A browser reconnects after a 200, but not after a 204.
-        let mut response = Response::new(full(""));
-        *response.status_mut() = StatusCode::NO_CONTENT;
-        return Ok(response);
+        return Ok(empty(StatusCode::NO_CONTENT));
     }
     let (kind, body) = if is_done {
         (LINES, full(""))
@@ -112,20 +112,11 @@ pub(super) async fn answer(port: &Arc<HttpPort>, parts: &Parts) -> Result<Respon
     } else {
         (EVENTS, body(node, feed, from, limits, Format::Events))
     };
-    let mut response = Response::new(body);
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(kind));
-    Ok(response)
+    Ok(typed(kind, body))
 }
 
-const LINES: &str = "application/x-ndjson";
-
 /// Opens a stream for reading. Returns the offset of the first record, and the records.
-async fn stream_feed(
-    node: &Arc<NodeContext>,
-    range: &Range,
-    id: u64,
-    until: Option<u64>,
-) -> Result<(u64, ClientFeed), Failure> {
+async fn stream_feed(by: &Admitted, range: &Range, id: u64, until: Option<u64>) -> Result<(u64, ClientFeed), Failure> {
     let start = match range.from {
         From::Start => StreamStart::Beginning,
         From::End => StreamStart::End,
@@ -134,7 +125,7 @@ async fn stream_feed(
         From::Offset(offset) => StreamStart::Offset(offset),
     };
     let request = SubscribeRequest { start: Start::Beginning, until, skip_trimmed: false, resume: range.resumes };
-    let Opened { from, feed } = stream_feed::open(node, (id, start), &request).await?;
+    let Opened { from, feed } = by.read_stream((id, start), &request).await?;
     Ok((from, ClientFeed::Stream(Box::new(feed))))
 }
 

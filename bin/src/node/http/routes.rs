@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use graven_net::tls::Role;
 use hyper::body::{Body as _, Incoming};
 use hyper::header::{self, HeaderName, HeaderValue};
 use hyper::http::request::Parts;
@@ -11,12 +10,13 @@ use hyper::{Method, Request, Response, StatusCode};
 
 use super::HttpPort;
 use super::access::{self, Origin};
-use super::body::{Body, drain, full};
+use super::body::{Body, drain, empty};
 use super::connections::Peer;
 use super::errors::HttpError;
 use super::locks::{self, LockPath};
 use super::tokens::{Resource, digest_of};
 use super::{append, caller_share, events, health, keys, metrics, read, request_headers, status, streams};
+use crate::node::service::Admitted;
 
 /// Answers a request. Errors become responses.
 pub(super) async fn answer(port: &Arc<HttpPort>, peer: &Peer, request: Request<Incoming>) -> Response<Body> {
@@ -113,7 +113,6 @@ async fn route(
         port.started().await;
     }
     let caller = access::caller(port, peer, parts, resource).await?;
-    access::check_role(&caller, Role::Read)?;
     port.shares.enter(&caller.name);
     request_headers::check(parts)?;
     if path == "/metrics" {
@@ -126,19 +125,17 @@ async fn route(
             1,
         ));
     }
+    let by = || port.node().map(|node| Admitted::new(node, &port.forwarded, caller));
     match path {
-        "/v1/log" if parts.method == Method::POST => {
-            access::check_role(&caller, Role::Append)?;
-            append::answer(port, caller, parts, body).await
-        }
-        "/v1/log" if reads => read::answer(port, parts).await,
+        "/v1/log" if parts.method == Method::POST => append::answer(port, &by()?, parts, body).await,
+        "/v1/log" if reads => read::answer(port, &by()?, parts).await,
         "/v1/log" => Err(HttpError::method("GET, HEAD, POST")),
-        "/v1/keys" => keys::answer(port, caller, parts, body, "").await,
-        _ if path.starts_with(keys::PATH) => keys::answer(port, caller, parts, body, &path[keys::PATH.len()..]).await,
+        "/v1/keys" => keys::answer(port, &by()?, parts, body, "").await,
+        _ if let Some(key) = path.strip_prefix(keys::PATH) => keys::answer(port, &by()?, parts, body, key).await,
         _ if let Some(name) = path.strip_prefix(streams::PATH) => {
-            streams::answer(port, &caller, parts, body, name).await
+            streams::answer(port, &by()?, parts, body, name).await
         }
-        _ if let Some(place) = LockPath::of(path) => locks::answer(port, &caller, parts, body, place).await,
+        _ if let Some(place) = LockPath::of(path) => locks::answer(port, &by()?, parts, body, place).await,
         "/" | "/v1/status" if !reads => Err(HttpError::method("GET, HEAD")),
         "/" => Ok(status::page()),
         "/v1/status" => status::answer(port).await,
@@ -160,8 +157,7 @@ const ALLOWED_HEADERS: &str = "authorization, content-encoding, content-type, id
 /// The response to a CORS preflight. [`answer`] adds `Access-Control-Allow-Origin` for listed
 /// origins only; without it the browser blocks the request.
 fn preflight() -> Response<Body> {
-    let mut response = Response::new(full(""));
-    *response.status_mut() = StatusCode::NO_CONTENT;
+    let mut response = empty(StatusCode::NO_CONTENT);
     let headers = response.headers_mut();
     let mut allow = |name, value| headers.insert(name, HeaderValue::from_static(value));
     allow(header::ACCESS_CONTROL_ALLOW_METHODS, "GET, HEAD, POST, PUT, DELETE");

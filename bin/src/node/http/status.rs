@@ -20,7 +20,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::HttpPort;
-use super::body::{Body, full};
+use super::body::{Body, full, json_response};
 use super::errors::HttpError;
 use crate::members::Member;
 use crate::node::context::NodeContext;
@@ -47,9 +47,7 @@ pub(super) async fn answer(port: &HttpPort) -> Result<Response<Body>, HttpError>
         Arc::<str>::from(serde_json::to_string(&status).unwrap_or_default())
     };
     let text = port.last_status.get((), FRESH, ask).await;
-    let mut response = Response::new(full(format!("{text}\n")));
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
-    Ok(response)
+    Ok(json_response(&text))
 }
 
 /// Collects the status of all members, including this node.

@@ -203,7 +203,7 @@ impl Events {
                         continue;
                     }
                     FeedItem::Progress { .. } => {
-                        check_up_to_date(&self.reader.node).await.ok()?;
+                        check_up_to_date(&self.reader.by.node).await.ok()?;
                         self.reader.touch().await;
                         if Instant::now() < quiet_until {
                             continue;

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use graven_frame::Frame;
 use graven_net::protocol::streams::{StreamInfo, StreamStart};
-use graven_net::server::{Caller, ErrorCode, Failure, Feed as _, FeedItem, Request, Start, SubscribeRequest};
+use graven_net::server::{ErrorCode, Failure, Feed as _, FeedItem, Request, Start, SubscribeRequest};
 use http_body_util::{BodyExt as _, StreamBody};
 use hyper::body::Frame as BodyFrame;
 use hyper::header::{CACHE_CONTROL, CONTENT_TYPE, ETAG, HeaderName, HeaderValue, IF_NONE_MATCH};
@@ -19,8 +19,7 @@ use hyper::{Method, Response, StatusCode};
 use tokio::time::{Instant, timeout_at};
 
 use super::HttpPort;
-use super::ask_leader::ask;
-use super::body::{Body, BodyError, full};
+use super::body::{Body, BodyError, empty, full};
 use super::errors::HttpError;
 use super::events::EVENTS;
 use super::live::LiveEvents;
@@ -28,9 +27,9 @@ use super::query::Query;
 use super::read::{READ_BYTES, each_record};
 use super::stream_events::{Encoding, Events, REST_WAIT, WAITING_BYTES_MAX, is_split};
 use super::streams::{CLOSED, NEXT_OFFSET, describe, essence, existing, offset_text};
-use crate::node::context::NodeContext;
+use crate::node::service::Admitted;
 use crate::node::service::ask::check_up_to_date;
-use crate::node::service::stream_feed::{self, StreamFeed};
+use crate::node::service::stream_feed::StreamFeed;
 use crate::node::service::stream_types::json_element;
 use crate::range::now_ms;
 
@@ -162,13 +161,12 @@ pub(super) fn parse_offset(text: &str) -> Option<u64> {
 }
 
 pub(super) async fn answer(
-    port: &Arc<HttpPort>,
-    caller: &Caller,
+    port: &HttpPort,
+    by: &Admitted,
     parts: &Parts,
     name: String,
 ) -> Result<Response<Body>, HttpError> {
-    let node = port.node()?;
-    let info = existing(node, &name).await?;
+    let info = existing(by, &name).await?;
     if parts.method == Method::HEAD {
         let mut response = Response::new(full(""));
         describe(&info, response.headers_mut());
@@ -176,9 +174,8 @@ pub(super) async fn answer(
     }
     let parameters = ReadParameters::of(parts)?;
     let mut reader = Reader {
-        node: Arc::clone(node),
+        by: by.clone(),
         live: Arc::clone(&port.live),
-        caller: caller.clone(),
         id: info.id,
         ttl: info.attributes.ttl_seconds,
         used_ms: info.used_ms,
@@ -199,9 +196,7 @@ pub(super) async fn answer(
             Live::LongPoll => reader.wait(&info, from, parameters.cursor).await,
             Live::Events if parameters.resumes && info.is_closed && from == info.next_offset => {
                 // A 204 keeps an `EventSource` from reconnecting.
-                let mut response = Response::new(full(""));
-                *response.status_mut() = StatusCode::NO_CONTENT;
-                Ok(response)
+                Ok(empty(StatusCode::NO_CONTENT))
             }
             Live::Events => reader.clone().follow(&info, from, parameters.cursor).await,
         };
@@ -237,9 +232,8 @@ fn place(headers: &mut hyper::HeaderMap, next: u64, is_at_end: bool, is_closed: 
 
 #[derive(Clone)]
 pub(super) struct Reader {
-    pub(super) node: Arc<NodeContext>,
+    pub(super) by: Admitted,
     live: Arc<LiveEvents>,
-    caller: Caller,
     id: u64,
     ttl: Option<u32>,
     /// Last use of the stream, as known to this reader.
@@ -255,22 +249,22 @@ impl Reader {
         if now.saturating_sub(self.used_ms) >= u64::from(ttl) * 100 {
             self.used_ms = now;
             // Best effort: the next call after another tenth tries again.
-            let _ = ask(&self.node, &self.caller, &Request::TouchStream { id: self.id }).await;
+            let _ = self.by.request(&Request::TouchStream { id: self.id }).await;
         }
     }
 
     async fn open(&self, from: u64, until: Option<u64>) -> Result<StreamFeed, Failure> {
         let request = SubscribeRequest { start: Start::Offset(from), until, skip_trimmed: false, resume: false };
-        Ok(stream_feed::open(&self.node, (self.id, StreamStart::Offset(from)), &request).await?.feed)
+        Ok(self.by.read_stream((self.id, StreamStart::Offset(from)), &request).await?.feed)
     }
 
     /// The offset of the first message that is not trimmed.
     async fn beginning(&self, info: &StreamInfo) -> Result<u64, Failure> {
-        if info.next_offset == 0 || self.node.view.borrow().first_offset == 0 {
+        if info.next_offset == 0 || self.by.node.view.borrow().first_offset == 0 {
             return Ok(0);
         }
         let request = SubscribeRequest { start: Start::Beginning, until: None, skip_trimmed: false, resume: false };
-        Ok(stream_feed::open(&self.node, (self.id, StreamStart::Beginning), &request).await?.from)
+        Ok(self.by.read_stream((self.id, StreamStart::Beginning), &request).await?.from)
     }
 
     /// Answers with the messages up to the current end. `is_cacheable`: the response gets an entity
@@ -372,7 +366,7 @@ impl Reader {
                 Ok(FeedItem::Trimmed { to, .. }) => return Err(trimmed(to).into()),
                 Ok(FeedItem::End(failure)) => return Err(failure.into()),
                 Ok(FeedItem::Progress { .. }) if messages.next == from => {
-                    check_up_to_date(&self.node).await?;
+                    check_up_to_date(&self.by.node).await?;
                     self.touch().await;
                 }
                 Ok(FeedItem::Progress { .. } | FeedItem::Done | FeedItem::CaughtUp { .. }) => {}
@@ -382,9 +376,7 @@ impl Reader {
         let next = messages.next;
         let (end, is_closed) = feed.end().unwrap_or((next, has_closed));
         let mut response = if next == from {
-            let mut response = Response::new(full(""));
-            *response.status_mut() = StatusCode::NO_CONTENT;
-            response
+            empty(StatusCode::NO_CONTENT)
         } else {
             let mut response = Response::new(full(messages.finish()));
             describe(info, response.headers_mut());

@@ -7,15 +7,13 @@
 //! element of the array in the body. The leader checks the producer headers, so it detects a
 //! repeated append whichever node received it.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 use graven_frame::{GroupHeaderSpec, MAX_GROUP_BYTES};
 use graven_net::protocol::streams::{
     Producer, STREAM_BIT, STREAM_TEXT_BYTES_MAX, StreamAttributes, StreamHead, StreamInfo, StreamSource,
 };
-use graven_net::server::{Caller, ErrorCode, Failure, Request, Response as Answer};
-use graven_net::tls::{Role, UnixTime};
+use graven_net::server::{ErrorCode, Failure, Request, Response as Answer};
+use graven_net::tls::UnixTime;
 use hyper::body::Incoming;
 use hyper::header::{CONTENT_TYPE, HOST, HeaderMap, HeaderName, HeaderValue, LOCATION};
 use hyper::http::request::Parts;
@@ -23,20 +21,16 @@ use hyper::{Method, Response, StatusCode};
 use percent_encoding::percent_decode_str;
 use serde_json::value::RawValue;
 
-use super::access::check_role;
-use super::append::{REQUEST_LIMIT, append_until_led, group, idempotency_key, set_idempotency_key};
-use super::ask_leader::ask;
-use super::body::{Body, Received, full};
+use super::HttpPort;
+use super::append::{REQUEST_LIMIT, append, group, idempotency_key, set_idempotency_key};
+use super::body::{Body, Received, empty};
 use super::errors::HttpError;
-use super::query::Query;
+use super::query::{Query, path_name};
 use super::request_headers::{charset, is_utf8};
 use super::stream_reads::{self, parse_offset};
-use super::{HttpPort, LEADER_WAIT};
-use crate::node::context::NodeContext;
-use crate::node::service::ask::until_led;
+use crate::node::service::Admitted;
 use crate::node::service::errors::client_error;
 use crate::node::service::stream_feed::fork_point;
-use crate::node::service::streams::{info, seen};
 use crate::range::parse_time;
 use crate::replica::Rejection;
 
@@ -63,15 +57,13 @@ const DEFAULT_TYPE: &str = "application/octet-stream";
 
 /// Answers a request. `name` is the name of the stream as it stands in the URL.
 pub(super) async fn answer(
-    port: &Arc<HttpPort>,
-    caller: &Caller,
+    port: &HttpPort,
+    by: &Admitted,
     parts: &Parts,
     body: &mut Option<Incoming>,
     name: &str,
 ) -> Result<Response<Body>, HttpError> {
-    let node = port.node()?;
-    let name = percent_decode_str(name).decode_utf8().map_err(|_| HttpError::usage("the name is not UTF-8"))?;
-    let name = name.into_owned();
+    let name = path_name(name)?;
     let mut query = Query::of(parts)?;
     if matches!(parts.method, Method::GET | Method::HEAD) {
         // Other unknown parameters are ignored, because caches may add some.
@@ -80,9 +72,9 @@ pub(super) async fn answer(
                 format!("the parameter {of_log} belongs to /v1/log?stream=NAME; this path takes offset and live");
             return Err(HttpError::usage(message));
         }
-        return stream_reads::answer(port, caller, parts, name).await;
+        return stream_reads::answer(port, by, parts, name).await;
     }
-    check_role(caller, Role::Append)?;
+    by.may_write()?;
     let mut conditions = Conditions::default();
     match parts.method {
         Method::POST => conditions = Conditions { offset: query.number("expect")?, lock: query.number("lock")? },
@@ -90,28 +82,27 @@ pub(super) async fn answer(
         _ => {}
     }
     query.finish()?;
-    let request = StreamRequest { port, node, caller, parts, name, conditions };
+    let request = StreamRequest { port, by, parts, name, conditions };
     match parts.method {
         Method::PUT => request.create(body).await,
         Method::POST => request.append(body).await,
         Method::DELETE => {
             let id = request.existing().await?.id;
-            match ask(node, caller, &Request::DropStream { id }).await {
+            match by.request(&Request::DropStream { id }).await {
                 Ok(answer) => changed(&answer)?,
                 // An earlier attempt dropped the stream, but its answer was lost.
                 Err(failure) if failure.code == ErrorCode::NotFound => {}
                 Err(failure) => return Err(failure.into()),
             }
-            Ok(response(StatusCode::NO_CONTENT))
+            Ok(empty(StatusCode::NO_CONTENT))
         }
         _ => Err(HttpError::method("GET, HEAD, PUT, POST, DELETE")),
     }
 }
 
 struct StreamRequest<'a> {
-    port: &'a Arc<HttpPort>,
-    node: &'a Arc<NodeContext>,
-    caller: &'a Caller,
+    port: &'a HttpPort,
+    by: &'a Admitted,
     parts: &'a Parts,
     name: String,
     conditions: Conditions,
@@ -132,7 +123,7 @@ impl StreamRequest<'_> {
     }
 
     async fn existing(&self) -> Result<StreamInfo, HttpError> {
-        existing(self.node, &self.name).await
+        existing(self.by, &self.name).await
     }
 
     /// Whether the request closes the stream.
@@ -152,9 +143,9 @@ impl StreamRequest<'_> {
             is_closed: is_closed && messages.is_empty(),
             source,
         };
-        let (id, is_new) = match ask(self.node, self.caller, &create).await? {
+        let (id, is_new) = match self.by.request(&create).await? {
             Answer::StreamOpened { id, is_new } => (id, is_new),
-            other => return Err(unexpected(&other)),
+            other => return Err(Failure::unexpected(&other).into()),
         };
         let begins = source.map_or(0, |source| source.next_offset());
         let mut info = self.existing().await?;
@@ -178,7 +169,7 @@ impl StreamRequest<'_> {
             self.send(id, &head, messages, spec).await?;
             info = self.existing().await?;
         }
-        let mut response = response(if is_new { StatusCode::CREATED } else { StatusCode::OK });
+        let mut response = empty(if is_new { StatusCode::CREATED } else { StatusCode::OK });
         let headers = response.headers_mut();
         describe(&info, headers);
         let scheme = if self.port.config.plain { "http" } else { "https" };
@@ -201,7 +192,7 @@ impl StreamRequest<'_> {
         let name = path.strip_prefix(PATH).and_then(|name| percent_decode_str(name).decode_utf8().ok());
         let name =
             name.ok_or_else(|| HttpError::usage(format!("Stream-Forked-From {path:?} is not the path of a stream")))?;
-        let parent = find(self.node, &name).await?.ok_or_else(|| missing(&name))?;
+        let parent = self.by.stream(&name).await?.ok_or_else(|| missing(&name))?;
         if parent.is_dropped {
             return Err(Failure::refused(ErrorCode::Conflict, format!("the stream {name:?} was dropped")).into());
         }
@@ -228,7 +219,7 @@ impl StreamRequest<'_> {
             (attributes.ttl_seconds, attributes.expires_ms) = (ttl_seconds, expires_ms);
         }
         let is_json = essence(&attributes.content_type).eq_ignore_ascii_case("application/json");
-        Ok(Some(fork_point(self.node, parent.id, offset, (further, is_json)).await?))
+        Ok(Some(fork_point(&self.by.node, parent.id, offset, (further, is_json)).await?))
     }
 
     /// Whether an existing stream has the source that the request asks for.
@@ -272,7 +263,7 @@ impl StreamRequest<'_> {
         // This node's state may be stale, which is safe because the leader checks the append. The
         // id is outdated only if the stream was dropped and created again. The append then fails,
         // and is repeated with a confirmed id.
-        let known = seen(self.node, self.name.clone()).await?.filter(|info| self.suits(info));
+        let known = self.by.cached_stream(&self.name).await?.filter(|info| self.suits(info));
         let is_sure = known.is_none();
         let info = match known {
             Some(info) => info,
@@ -306,7 +297,7 @@ impl StreamRequest<'_> {
             // A closed stream does not change. The leader tells whether this is a retry of the
             // request that closed it.
             let close = Request::CloseStream { id: info.id, producer: producer.clone() };
-            return match ask(self.node, self.caller, &close).await {
+            return match self.by.request(&close).await {
                 Ok(answer) => {
                     changed(&answer)?;
                     self.appended(self.existing().await?.next_offset, producer.as_ref(), true, false)
@@ -333,7 +324,7 @@ impl StreamRequest<'_> {
         let head = StreamHead { name: self.name.clone(), closes, lock, producer, order, ..StreamHead::default() };
         let mut spec = GroupHeaderSpec { expected_offset: self.conditions.offset, ..GroupHeaderSpec::default() };
         if let Some(key) = key {
-            set_idempotency_key(&mut spec, self.caller, key, Some(info.id), &received.bytes, false);
+            set_idempotency_key(&mut spec, &self.by.caller, key, Some(info.id), &received.bytes, false);
         }
         match self.send(info.id, &head, messages, spec).await {
             Ok(next_offset) => self.appended(next_offset, head.producer.as_ref(), closes, true),
@@ -372,7 +363,7 @@ impl StreamRequest<'_> {
         messages: Vec<Bytes>,
         spec: GroupHeaderSpec,
     ) -> Result<u64, HttpError> {
-        let record_bytes = self.node.config.limits.max_record_bytes;
+        let record_bytes = self.by.node.config.limits.max_record_bytes;
         let records = group(messages.iter().map(|message| &message[..]), record_bytes, spec)?;
         let records = records.with_first_meta(&head.encode(), Some(id | STREAM_BIT));
         if records.body().len() > MAX_GROUP_BYTES {
@@ -382,7 +373,7 @@ impl StreamRequest<'_> {
             return Err(Failure::refused(ErrorCode::TooLarge, message).with("limit", MAX_GROUP_BYTES as u64).into());
         }
         let is_numbered = head.producer.is_some();
-        let ack = append_until_led(self.port, self.node, self.caller, &records, is_numbered).await?;
+        let ack = append(self.by, &records, is_numbered).await?;
         Ok(ack.last + 1)
     }
 
@@ -415,7 +406,7 @@ impl StreamRequest<'_> {
     ) -> Result<Response<Body>, HttpError> {
         // Only with producer headers can a new append be told from a repeated one.
         let is_new = is_new && producer.is_some();
-        let mut response = response(if is_new { StatusCode::OK } else { StatusCode::NO_CONTENT });
+        let mut response = empty(if is_new { StatusCode::OK } else { StatusCode::NO_CONTENT });
         let headers = response.headers_mut();
         headers.insert(NEXT_OFFSET, offset_text(next_offset));
         if is_closed {
@@ -472,19 +463,13 @@ fn closed() -> Failure {
 }
 
 /// Looks up a stream. It is an error if there is none, or if it was dropped.
-pub(super) async fn existing(node: &NodeContext, name: &str) -> Result<StreamInfo, HttpError> {
-    let info = find(node, name).await?.ok_or_else(|| missing(name))?;
+pub(super) async fn existing(by: &Admitted, name: &str) -> Result<StreamInfo, HttpError> {
+    let info = by.stream(name).await?.ok_or_else(|| missing(name))?;
     if info.is_dropped {
         let message = format!("the stream {name:?} was dropped; only its forks remain");
         return Err(HttpError::from(Failure::refused(ErrorCode::NotFound, message)).status(StatusCode::GONE));
     }
     Ok(info)
-}
-
-/// Looks up a stream, also a dropped one that still has forks. Waits for a leader, which confirms
-/// that this node is up to date.
-async fn find(node: &NodeContext, name: &str) -> Result<Option<StreamInfo>, Failure> {
-    until_led(node.leader.clone(), LEADER_WAIT, || info(node, name.to_owned())).await
 }
 
 fn missing(name: &str) -> Failure {
@@ -551,18 +536,8 @@ fn text<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Option<&'a str> {
     headers.get(name).map(|value| value.to_str().unwrap_or_default())
 }
 
-fn response(status: StatusCode) -> Response<Body> {
-    let mut response = Response::new(full(""));
-    *response.status_mut() = status;
-    response
-}
-
 fn changed(answer: &Answer) -> Result<(), HttpError> {
-    if matches!(answer, Answer::StreamChanged) { Ok(()) } else { Err(unexpected(answer)) }
-}
-
-fn unexpected(answer: &Answer) -> HttpError {
-    Failure::refused(ErrorCode::Internal, format!("the leader sent an unexpected answer: {answer:?}")).into()
+    if matches!(answer, Answer::StreamChanged) { Ok(()) } else { Err(Failure::unexpected(answer).into()) }
 }
 
 #[cfg(test)]

@@ -1,33 +1,75 @@
-//! Typed requests to the replica on behalf of clients.
+//! Requests to the replica on behalf of clients.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use graven_net::server::{ErrorCode, Failure, LeaderView, Outcome};
+use graven_net::protocol::operation::Operation;
+use graven_net::server::{Caller, ErrorCode, Failure, LeaderView, Outcome, Response};
 use tokio::sync::{oneshot, watch};
 
-use super::errors::Refused;
+use super::errors::{Refused, client_error};
 use crate::node::context::NodeContext;
 use crate::node::input::Input;
-use crate::node::replica_requests::{ReadIndex, ReplicaRequest, Reply};
-use crate::replica::{Now, Replica, RequestId};
+use crate::node::replica_requests::ReplicaRequest;
+use crate::replica::{Answer, Command, Now, Rejection, Replica, RequestId};
+
+/// The node's side of an operation.
+pub(crate) trait Execute: Operation + Clone {
+    /// Executes the operation on this node. The caller's role is checked already.
+    fn execute(
+        self,
+        context: &Arc<NodeContext>,
+        caller: &Caller,
+    ) -> impl Future<Output = Result<Self::Reply, Refused>> + Send;
+}
 
 /// Runs `start` on the protocol thread, which submits a request to the replica, and waits for the
-/// reply of type `R`.
+/// answer.
 ///
 /// # Errors
 /// The replica rejected the request, or the node is stopping.
 ///
 /// # Cancel safety
 /// Dropping the future does not cancel the request.
-pub(crate) async fn ask<R: Reply>(
+pub(crate) async fn ask(
     context: &NodeContext,
     start: impl FnOnce(&mut Replica, Now, RequestId) + Send + 'static,
-) -> Result<R, Refused> {
+) -> Result<Answer, Refused> {
     let stopping = "the node is stopping; ask another one";
     let (request, reply) = ReplicaRequest::new(start);
     let sent = context.inputs.send(Input::Request(request)).await;
     sent.map_err(|_| Failure::refused(ErrorCode::Unavailable, stopping))?;
     Ok(reply.await.map_err(|_| Failure::unknown(ErrorCode::Unavailable, stopping))??)
+}
+
+/// Submits a command for a replicated table, and waits for the answer; leader only.
+pub(super) async fn submit(context: &NodeContext, caller: &Caller, command: impl Command) -> Result<Answer, Refused> {
+    let owner = caller.name.clone();
+    ask(context, move |replica, now, request| replica.submit(now, request, &owner, command)).await
+}
+
+/// The response to a unary request that the replica has answered.
+pub(super) fn response(answer: Answer) -> Response {
+    match answer {
+        Answer::SessionOpened { session } => Response::SessionOpened { session },
+        Answer::Transferred => Response::Transferred,
+        Answer::MembersChanged => Response::MembersChanged,
+        Answer::UpgradeFinished { feature_level } => Response::UpgradeFinished { feature_level },
+        Answer::Fence { fence } => Response::Fence { fence },
+        Answer::Trimmed { first_offset } => Response::Trimmed { first_offset },
+        Answer::SnapshotDropped => Response::SnapshotDropped,
+        Answer::TokenChanged => Response::TokenChanged,
+        Answer::LeaseOpened { lease } => Response::LeaseOpened { lease },
+        Answer::LeasesRenewed { ended } => Response::LeasesRenewed { ended },
+        Answer::LeaseEnded => Response::LeaseEnded,
+        Answer::LockClaimed { fence } => Response::LockClaimed { fence },
+        Answer::LockReleased => Response::LockReleased,
+        Answer::StreamOpened { id, is_new } => Response::StreamOpened { id, is_new },
+        Answer::StreamChanged => Response::StreamChanged,
+        Answer::CursorAt { offset } => Response::Cursor { offset: Some(offset) },
+        Answer::CursorDropped { offset } => Response::CursorDropped { offset },
+        other => Response::Failed(Failure::unexpected(&other)),
+    }
 }
 
 /// Runs `look` on the replica's current state. The state may lag behind other nodes.
@@ -69,7 +111,8 @@ pub(crate) async fn look_linearizable<T: Send + 'static>(
 pub(crate) async fn read_index(context: &NodeContext) -> Result<u64, Failure> {
     let reached = async {
         // The replica replies when this node has applied everything below the read index.
-        let ReadIndex { next_offset } = ask(context, |replica, now, request| replica.read_index(now, request)).await?;
+        let answer = ask(context, |replica, now, request| replica.read_index(now, request)).await?;
+        let Answer::ReadIndex { next_offset } = answer else { return Err(Failure::unexpected(&answer)) };
         // The reply may arrive before the protocol thread has published the new view.
         let mut view = context.view.clone();
         let _ = view.wait_for(|view| view.next_offset >= next_offset).await;
@@ -123,6 +166,29 @@ where
 
 /// Interval between retries, unless the leader changes earlier.
 const ASK_AGAIN: Duration = Duration::from_millis(50);
+
+/// Collects one page of a list: items until their sizes exceed `max_bytes`. Also returns whether
+/// more items follow.
+pub(super) fn page_of<T>(
+    items: impl Iterator<Item = T>,
+    max_bytes: usize,
+    size: impl Fn(&T) -> usize,
+) -> (Vec<T>, bool) {
+    let (mut page, mut bytes) = (Vec::new(), 0);
+    for item in items {
+        if bytes > max_bytes {
+            return (page, true);
+        }
+        bytes += size(&item);
+        page.push(item);
+    }
+    (page, false)
+}
+
+/// Fails if the cluster's feature level is below `needed`.
+pub(super) fn check_level(level: u32, needed: u32) -> Result<(), Failure> {
+    if level >= needed { Ok(()) } else { Err(client_error(Rejection::Level { needed })) }
+}
 
 #[cfg(test)]
 mod tests {

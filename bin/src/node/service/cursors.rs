@@ -2,28 +2,13 @@
 
 use graven_net::server::Response;
 
-use super::ask::{ask, look_linearizable};
+use super::ask::look_linearizable;
 use super::errors::Refused;
 use crate::node::context::NodeContext;
-use crate::node::replica_requests::{CursorAt, CursorDropped};
 use crate::replica::Replica;
-use crate::replica::tables::cursors::Move;
 
 /// Cursors per response. With the longest names they take 38 of the 64 KiB that a message may have.
 const PAGE: usize = 512;
-
-/// Sets a cursor and waits for the commit; leader only.
-pub(super) async fn put(context: &NodeContext, wanted: Move) -> Result<Response, Refused> {
-    let CursorAt { offset } = ask(context, |replica, now, request| replica.move_cursor(now, request, wanted)).await?;
-    Ok(Response::Cursor { offset: Some(offset) })
-}
-
-/// Removes a cursor and waits for the commit; leader only.
-pub(super) async fn remove(context: &NodeContext, name: String) -> Result<Response, Refused> {
-    let remove = |replica: &mut Replica, now, request| replica.move_cursor(now, request, Move::Drop(name));
-    let CursorDropped { offset } = ask(context, remove).await?;
-    Ok(Response::CursorDropped { offset })
-}
 
 pub(super) async fn get(context: &NodeContext, name: String) -> Result<Response, Refused> {
     let offset = look_linearizable(context, move |replica| replica.cursor(&name)).await?;

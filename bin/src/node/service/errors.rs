@@ -1,18 +1,16 @@
 //! Converts rejections of the replica to errors for clients.
+//!
+//! Only rejections that code must tell apart are listed here. Any other one is a
+//! [`Rejection::Failed`], whose message is written where it is detected.
 
-use graven_net::protocol::locks::{LOCK_NAME_BYTES_MAX, VALUE_BYTES_MAX as LOCK_VALUE_BYTES_MAX};
-use graven_net::protocol::streams::{STREAM_NAME_BYTES_MAX, STREAM_TEXT_BYTES_MAX};
-use graven_net::server::{ErrorCode, Failure, KeyReply, PutAnswer, Response};
+use graven_net::server::{ErrorCode, Failure, LeaderView};
 use graven_wal::ReadError;
 
 use crate::members::change::ChangeRefused;
 use crate::node::context::NodeContext;
 use crate::replica::Rejection;
 use crate::replica::append::idempotency_keys::KEYS_MAX;
-use crate::replica::tables::keys::{KEY_BYTES_MAX, TOTAL_BYTES_MAX, VALUE_BYTES_MAX};
-use crate::replica::tables::locks::LOCKS_BYTES_MAX;
-use crate::replica::tables::streams::{PRODUCERS_MAX, SOURCES_MAX, STREAMS_MAX, StreamRefusal};
-use crate::replica::tables::tokens::TOKENS_MAX;
+use crate::replica::tables::streams::{PRODUCERS_MAX, StreamRefusal};
 
 /// Why a client's request failed, or may have failed.
 #[derive(Debug)]
@@ -24,37 +22,18 @@ pub(crate) enum Refused {
 }
 
 impl Refused {
-    /// The response to a request on a unary stream.
-    pub(super) fn response(self, context: &NodeContext) -> Response {
-        if self.is_for_leader() {
-            Response::NotLeader(context.leader.borrow().clone())
-        } else {
-            Response::Failed(self.into())
+    /// The leader at which a native client should retry: another node, or this one once a
+    /// leadership transfer has failed.
+    ///
+    /// # Errors
+    /// The request failed for another reason.
+    pub(super) fn redirect(self, context: &NodeContext) -> Result<LeaderView, Failure> {
+        match self {
+            Refused::Rejected(Rejection::NotLeader { .. } | Rejection::Transferring) => {
+                Ok(context.leader.borrow().clone())
+            }
+            refused => Err(refused.into()),
         }
-    }
-
-    /// The response to an upload of a snapshot.
-    pub(super) fn put_answer(self, context: &NodeContext) -> PutAnswer {
-        if self.is_for_leader() {
-            PutAnswer::NotLeader(context.leader.borrow().clone())
-        } else {
-            PutAnswer::Failed(self.into())
-        }
-    }
-
-    /// The response to a change of a key.
-    pub(super) fn key_reply(self, context: &NodeContext) -> KeyReply {
-        if self.is_for_leader() {
-            KeyReply::NotLeader(context.leader.borrow().clone())
-        } else {
-            KeyReply::Failed(self.into())
-        }
-    }
-
-    /// Whether the client should retry at the leader: another node, or this one once a leadership
-    /// transfer has failed.
-    fn is_for_leader(&self) -> bool {
-        matches!(self, Refused::Rejected(Rejection::NotLeader { .. } | Rejection::Transferring))
     }
 }
 
@@ -82,6 +61,7 @@ impl From<Refused> for Failure {
 /// Converts a rejection to an error with a code, a message and details for clients.
 pub(crate) fn client_error(rejection: Rejection) -> Failure {
     match rejection {
+        Rejection::Failed(failure) => *failure,
         Rejection::Conflict { next_offset } => {
             let message = format!("the next record gets offset {next_offset}, not the expected one");
             Failure::refused(ErrorCode::Conflict, message).with("next_offset", next_offset)
@@ -127,18 +107,6 @@ pub(crate) fn client_error(rejection: Rejection) -> Failure {
         Rejection::NoSuchSnapshot => {
             Failure::refused(ErrorCode::OutOfRange, "no snapshot has that name; see `graven snapshot list`")
         }
-        Rejection::CursorName => Failure::refused(
-            ErrorCode::Usage,
-            "a cursor's name has 1 to 64 letters, digits, dots, dashes and underscores, and does not begin with a dot \
-            or a dash",
-        ),
-        Rejection::TooManyCursors => Failure::refused(
-            ErrorCode::Conflict,
-            "the limit of 1024 cursors is reached; drop one that nobody needs: `graven cursor list`",
-        ),
-        Rejection::CursorsBusy => {
-            Failure::refused(ErrorCode::Unavailable, "too many cursors are being moved at once; try again in a moment")
-        }
         Rejection::Level { needed } => Failure::refused(
             ErrorCode::Unavailable,
             format!(
@@ -150,20 +118,6 @@ pub(crate) fn client_error(rejection: Rejection) -> Failure {
             let message = format!("a fencing token of {fence} has been used; this append carries a lower one");
             Failure::refused(ErrorCode::Fenced, message).with("fence", fence)
         }
-        Rejection::TokenExists => Failure::refused(
-            ErrorCode::Conflict,
-            "a token of that name exists; revoke it first, or choose another name: `graven certs token list`",
-        ),
-        Rejection::NoSuchToken => {
-            Failure::refused(ErrorCode::Usage, "no token has that name; see `graven certs token list`")
-        }
-        Rejection::TokenRefused => Failure::refused(
-            ErrorCode::Conflict,
-            format!(
-                "a token's name has 1 to 64 letters, digits, dots, dashes and underscores, and there may be \
-                {TOKENS_MAX} tokens; revoke those that nobody needs"
-            ),
-        ),
         Rejection::KeyConflict { revision: 0 } => {
             Failure::refused(ErrorCode::Conflict, "there is no such key").with("revision", 0)
         }
@@ -171,55 +125,12 @@ pub(crate) fn client_error(rejection: Rejection) -> Failure {
             Failure::refused(ErrorCode::Conflict, format!("the key is at revision {revision}, not at the expected one"))
                 .with("revision", revision)
         }
-        Rejection::KeyMalformed => Failure::refused(
-            ErrorCode::Usage,
-            format!(
-                "a key has 1 to {KEY_BYTES_MAX} bytes without control characters, and a value at most \
-                {VALUE_BYTES_MAX} bytes"
-            ),
-        ),
-        Rejection::KeysFull => Failure::refused(
-            ErrorCode::Conflict,
-            format!(
-                "all keys and values together may have {} MiB; delete what nobody needs: `graven key list`",
-                TOTAL_BYTES_MAX >> 20
-            ),
-        )
-        .with("limit", TOTAL_BYTES_MAX as u64),
-        Rejection::KeysBusy => {
-            Failure::refused(ErrorCode::Unavailable, "too many keys are being changed at once; try again in a moment")
-        }
         Rejection::LeaseEnded => Failure::refused(
             ErrorCode::SessionExpired,
             "the session is over, and holds nothing any more; begin another one",
         ),
-        Rejection::LeaseOfAnother { owner } => Failure::refused(
-            ErrorCode::Forbidden,
-            format!("the session belongs to {owner:?}, and only that client may use it"),
-        ),
         Rejection::ClaimGivenUp => {
             Failure::refused(ErrorCode::Conflict, "this claim was withdrawn from the lock's queue; make a new one")
-        }
-        Rejection::LockMalformed => Failure::refused(
-            ErrorCode::Usage,
-            format!(
-                "the name of a lock has 1 to {LOCK_NAME_BYTES_MAX} bytes without control characters, and the value of \
-                a candidate 1 to {LOCK_VALUE_BYTES_MAX} bytes"
-            ),
-        ),
-        Rejection::LeaseTime => {
-            Failure::refused(ErrorCode::Usage, "the time to live of a session is between 1s and 1h")
-        }
-        Rejection::LocksFull => Failure::refused(
-            ErrorCode::Conflict,
-            format!(
-                "all sessions and locks together may take {} MiB; end those that are not needed: `graven lock list`",
-                LOCKS_BYTES_MAX >> 20
-            ),
-        )
-        .with("limit", LOCKS_BYTES_MAX as u64),
-        Rejection::LocksBusy => {
-            Failure::refused(ErrorCode::Unavailable, "too many locks are being changed at once; try again in a moment")
         }
         Rejection::LockLost => Failure::refused(
             ErrorCode::Fenced,
@@ -229,35 +140,6 @@ pub(crate) fn client_error(rejection: Rejection) -> Failure {
             Failure::refused(ErrorCode::NotFound, "the stream was dropped or has expired; see `graven stream list`")
         }
         Rejection::Stream(why) => stream_refused(why),
-        Rejection::StreamMalformed => Failure::refused(
-            ErrorCode::Usage,
-            format!(
-                "the name of a stream has 1 to {STREAM_NAME_BYTES_MAX} bytes without control characters, and no empty \
-                part, `.` or `..` between slashes; its type has at most {STREAM_TEXT_BYTES_MAX} bytes"
-            ),
-        ),
-        Rejection::StreamsFull => Failure::refused(
-            ErrorCode::Conflict,
-            format!(
-                "the limit of {STREAMS_MAX} streams, or of {SOURCES_MAX} forks of forks, is reached; drop those that \
-                nobody needs: `graven stream list`"
-            ),
-        )
-        .with("limit", STREAMS_MAX as u64),
-        Rejection::StreamKept => Failure::refused(
-            ErrorCode::Conflict,
-            "a stream of that name was dropped, but forks of it still exist; the name becomes free when they are \
-            dropped too",
-        ),
-        Rejection::StreamsBusy => Failure::refused(
-            ErrorCode::Unavailable,
-            "too many streams are being changed at once; try again in a moment",
-        ),
-        Rejection::StreamsEmbedded => Failure::refused(
-            ErrorCode::Usage,
-            "a cluster with an embedded state machine has no streams, because its log is trimmed by the machine's \
-            snapshots",
-        ),
         Rejection::KeyReused => Failure::refused(
             ErrorCode::Conflict,
             "this idempotency key was used for other records within the last five minutes; use a new key for each \

@@ -7,12 +7,12 @@ use bytes::Bytes;
 use graven_net::server::{Caller, ErrorCode, Failure, KeyChange, KeyPage, KeyRange, KeyWrite};
 use tokio::time::timeout;
 
-use super::ask::{ask, check_up_to_date, look, look_linearizable};
+use super::ask::{check_up_to_date, look, look_linearizable, submit};
 use super::errors::Refused;
 use crate::node::context::NodeContext;
-use crate::node::replica_requests::KeyChanged;
-use crate::replica::Replica;
-use crate::replica::tables::keys::{self, KeyRequest, KeyValue};
+use crate::replica::commands::keys::KeyRequest;
+use crate::replica::tables::keys::{self, KeyValue};
+use crate::replica::{Answer, Replica};
 
 /// Limits of a page, in items and in bytes.
 const PAGE: usize = 1024;
@@ -24,10 +24,10 @@ const IDLE: Duration = Duration::from_secs(1);
 pub(crate) async fn change(context: &NodeContext, caller: &Caller, write: KeyWrite) -> Result<u64, Refused> {
     let KeyWrite { key, value, expected, lease } = write;
     let wanted = KeyRequest { change: keys::KeyChange { key, value, lease }, expected };
-    let owner = caller.name.clone();
-    let KeyChanged { revision } =
-        ask(context, move |replica, now, request| replica.change_key(now, request, &owner, wanted)).await?;
-    Ok(revision)
+    match submit(context, caller, wanted).await? {
+        Answer::KeyChanged { revision } => Ok(revision),
+        other => Err(Failure::unexpected(&other).into()),
+    }
 }
 
 /// Returns one page of keys or of changes.

@@ -9,15 +9,14 @@ use super::ask::ask;
 use super::errors::Refused;
 use crate::members::{Member, MemberRole};
 use crate::node::context::NodeContext;
-use crate::node::replica_requests::{MembersChanged, Transferred, UpgradeFinished};
-use crate::replica::Rejection;
+use crate::replica::{Answer, Rejection};
 
 /// Time for retries of a leadership transfer to a node that is alive but does not take over.
 /// Shorter than clients wait for a response.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Transfers the leadership to the node of this name; leader only. Returns when that node leads.
-pub(super) async fn transfer(context: &NodeContext, node: &str) -> Result<Response, Refused> {
+pub(super) async fn transfer(context: &NodeContext, node: &str) -> Result<Answer, Refused> {
     let member = context.members.borrow().by_name(node).map(|member| member.id);
     let Some(id) = member else {
         let message = format!("no node is named {node}; `graven status` lists them");
@@ -28,10 +27,9 @@ pub(super) async fn transfer(context: &NodeContext, node: &str) -> Result<Respon
     let until = Instant::now() + TRANSFER_TIMEOUT;
     loop {
         match ask(context, move |replica, now, request| replica.transfer(now, request, NodeId(id))).await {
-            Ok(Transferred {}) => return Ok(Response::Transferred),
             // The target's disk or CPU was busy, so another attempt may succeed.
             Err(Refused::Rejected(Rejection::TransferLate)) if Instant::now() + pause < until => {}
-            Err(refused) => return Err(refused),
+            answered => return answered,
         }
         tokio::time::sleep(pause).await;
     }
@@ -43,18 +41,8 @@ pub(crate) async fn change_members(context: &NodeContext, change: MemberChange) 
 }
 
 /// Changes the membership and waits for the commit; leader only.
-pub(super) async fn change(context: &NodeContext, change: MemberChange) -> Result<Response, Refused> {
-    let MembersChanged {} =
-        ask(context, move |replica, now, request| replica.change_members(now, request, &change)).await?;
-    Ok(Response::MembersChanged)
-}
-
-/// Raises the feature level to the highest that all members support, and waits for the commit;
-/// leader only.
-pub(super) async fn finish_upgrade(context: &NodeContext) -> Result<Response, Refused> {
-    let UpgradeFinished { feature_level } =
-        ask(context, |replica, now, request| replica.finish_upgrade(now, request)).await?;
-    Ok(Response::UpgradeFinished { feature_level })
+pub(super) async fn change(context: &NodeContext, change: MemberChange) -> Result<Answer, Refused> {
+    ask(context, move |replica, now, request| replica.change_members(now, request, &change)).await
 }
 
 /// Lists the members; leader only, because a partitioned node may have an outdated list.

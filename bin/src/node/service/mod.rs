@@ -1,34 +1,42 @@
-//! Serves clients: passes their requests from the network to the replica.
+//! The request layer: every protocol decodes a request, calls this module, and encodes the result.
 //!
-//! This code runs on the runtime of the clients' listener. Appends go to the protocol thread
-//! through a bounded channel, limited by a budget in bytes. Subscriptions read records through
-//! their [`NodeFeed`], never on the protocol thread.
+//! | caller | entry | routing |
+//! |---|---|---|
+//! | native clients, over QUIC or TCP | [`NodeService`], from the listener | a redirect |
+//! | HTTP | [`Admitted`] | [`leader`] |
 //!
-//! A new request needs a file here and a line in [`NodeService::unary`]. Its function returns the
-//! response or a [`Refused`](errors::Refused), which is converted to a response in the same way for
-//! all requests.
+//! Both entries apply the same role check and the same limits by caller name, which the listener
+//! keeps. Appends go to the protocol thread through a bounded channel, limited by a budget in
+//! bytes. Subscriptions read records through their feed, never on the protocol thread.
+//!
+//! A new request is an operation: see [`operations`].
 
+mod admitted;
 pub(crate) mod ask;
 mod audit;
 mod backup;
 mod cursors;
 pub(crate) mod errors;
-mod fence;
+mod forward;
 pub(crate) mod keys;
 mod lag;
+mod leader;
 pub(crate) mod locks;
 mod members;
-mod sessions;
+mod operations;
+mod requests;
 mod snapshots;
 mod status;
 pub(crate) mod status_fields;
 pub(crate) mod stream_feed;
 pub(crate) mod stream_types;
-pub(crate) mod streams;
+mod streams;
 pub(crate) mod subscriptions;
 mod tokens;
-mod trim;
 
+pub(crate) use admitted::Admitted;
+pub(crate) use forward::ForwardedCallers;
+pub(crate) use leader::{Again, LEADER_WAIT};
 pub(crate) use members::change_members;
 pub(crate) use status::{process_usage, report as own_report, stalled_ms};
 pub(crate) use status_fields::values as own_values;
@@ -39,12 +47,11 @@ use graven_frame::Group;
 use graven_net::peer::ForwardedStream;
 use graven_net::server::{
     AppendReply, BackupRequest, Busy, Caller, ErrorCode, Failure, GetRequest, KeyPage, KeyRange, KeyReply, KeyWrite,
-    LeaderView, MemberChange, Opened, OpenedBackup, OpenedSnapshot, PutAnswer, PutRequest, Rejection, Request,
-    Response, Server, ServerConfig, Service, SnapshotSink, Start, SubscribeRequest,
+    LeaderView, Opened, OpenedBackup, OpenedSnapshot, PutAnswer, PutRequest, Rejection, Request, Response, Server,
+    ServerConfig, Service, SnapshotSink, Start, SubscribeRequest,
 };
 use graven_raft::Role;
 use tokio::sync::{Semaphore, mpsc, watch};
-use tracing::info;
 
 use self::lag::{GuardedFeed, LagWatch};
 use self::snapshots::Uploads;
@@ -54,7 +61,6 @@ use crate::node::context::NodeContext;
 use crate::node::errors::StartError;
 use crate::node::input::{Input, PendingAppend, ReplyTo};
 use crate::node::transfer::bulk::NodeBulk;
-use crate::replica::tables::cursors::Move;
 
 /// The node's implementation of [`Service`]; see the module documentation.
 #[derive(Debug)]
@@ -120,63 +126,17 @@ impl Service for NodeService {
     }
 
     async fn unary(&self, caller: Caller, request: Request) -> Response {
-        let context = &self.context;
-        let change = audit::describe(&request);
-        let answered = match request {
-            Request::OpenSession => sessions::open(context).await,
-            Request::NodeStatus => Ok(status::report(context)),
-            Request::NodeStats => Ok(status::stats(context)),
-            Request::NodeHealth => Ok(status::health(context).await),
-            Request::NodeValues => Ok(status_fields::values(context)),
-            Request::CanForward => Ok(Response::CanForward(true)),
-            Request::StageTimes => Ok(Response::StageTimes(context.stages.read())),
-            Request::Followers => Ok(Response::Followers(context.peer_status.read().followers)),
-            Request::Stopped => Ok(Response::Stopped(context.peer_status.read().stopped.into_iter().collect())),
-            Request::Damage => Ok(Response::Damage(context.log_health.borrow().range.clone())),
-            Request::Bounds { linearizable } => status::bounds(context, linearizable).await,
-            Request::Members => members::list(context),
-            Request::ChangeMembers(change) => members::change(context, change).await,
-            Request::MoveMember { name, peer_address, client_address } => {
-                members::change(context, MemberChange::Move { name, peer_address, client_address }).await
-            }
-            Request::FinishUpgrade => members::finish_upgrade(context).await,
-            Request::Transfer { node } => members::transfer(context, &node).await,
-            Request::Trim { before } => trim::trim(context, before).await,
-            Request::Fence => fence::get(context).await,
-            Request::SetFence { fence } => fence::set(context, fence).await,
-            Request::AddToken(token, digest) => tokens::add(context, token, digest).await,
-            Request::RevokeToken { name } => tokens::revoke(context, name).await,
-            Request::Tokens => tokens::list(context).await,
-            Request::Cursor { name } => cursors::get(context, name).await,
-            Request::Cursors { after } => cursors::list(context, after).await,
-            Request::AdvanceCursor { name, offset } => cursors::put(context, Move::Advance(name, offset)).await,
-            Request::SetCursor { name, offset } => cursors::put(context, Move::Set(name, offset)).await,
-            Request::DropCursor { name } => cursors::remove(context, name).await,
-            Request::Snapshots => Ok(snapshots::list(context).await),
-            Request::SnapshotHolders => snapshots::holders(context).await,
-            Request::DropSnapshot { name } => snapshots::remove(context, name).await,
-            Request::OpenLease { .. }
-            | Request::RenewLeases { .. }
-            | Request::EndLease { .. }
-            | Request::ClaimLock(_)
-            | Request::ReleaseLock { .. }
-            | Request::Locks { .. }
-            | Request::LockHolder { .. } => locks::answer(context, &caller, request).await,
-            Request::CreateStream { .. }
-            | Request::CloseStream { .. }
-            | Request::DropStream { .. }
-            | Request::TouchStream { .. }
-            | Request::StreamInfo { .. }
-            | Request::Streams { .. } => streams::answer(context, request).await,
-            _ => {
-                let message = "this node does not know the request; upgrade it first";
-                Err(Failure::refused(ErrorCode::Usage, message).into())
-            }
-        };
-        if let Some(change) = change.filter(|_| answered.is_ok()) {
-            info!("{:?} asked {change}: done", caller.name);
+        let answered = requests::answer(&self.context, &caller, request).await;
+        answered.unwrap_or_else(|refused| {
+            refused.redirect(&self.context).map_or_else(Response::Failed, Response::NotLeader)
+        })
+    }
+
+    async fn operate(&self, caller: Caller, envelope: Bytes) -> Result<Result<Bytes, LeaderView>, Failure> {
+        match operations::dispatch(&self.context, &caller, &envelope).await {
+            Ok(reply) => Ok(Ok(reply)),
+            Err(refused) => refused.redirect(&self.context).map(Err),
         }
-        answered.unwrap_or_else(|refused| refused.response(context))
     }
 
     async fn subscribe(&self, _caller: Caller, request: SubscribeRequest) -> Result<Opened<Self::Feed>, Failure> {
@@ -193,7 +153,7 @@ impl Service for NodeService {
 
     async fn put_snapshot(&self, _caller: Caller, request: PutRequest) -> Result<Box<dyn SnapshotSink>, PutAnswer> {
         let put = snapshots::put(&self.context, &self.uploads, request).await;
-        put.map_err(|refused| refused.put_answer(&self.context))
+        put.map_err(|refused| refused.redirect(&self.context).map_or_else(PutAnswer::Failed, PutAnswer::NotLeader))
     }
 
     async fn get_snapshot(&self, _caller: Caller, request: GetRequest) -> Result<OpenedSnapshot, Failure> {
@@ -207,7 +167,7 @@ impl Service for NodeService {
     async fn change_key(&self, caller: Caller, write: KeyWrite) -> KeyReply {
         match keys::change(&self.context, &caller, write).await {
             Ok(revision) => KeyReply::Changed { revision },
-            Err(refused) => refused.key_reply(&self.context),
+            Err(refused) => refused.redirect(&self.context).map_or_else(KeyReply::Failed, KeyReply::NotLeader),
         }
     }
 

@@ -22,7 +22,6 @@ use super::errors::{Refused, client_error};
 use crate::node::background_io::BackgroundPace;
 use crate::node::context::NodeContext;
 use crate::node::disk_calls::with_permit;
-use crate::node::replica_requests::{SnapshotDropped, SnapshotNamed};
 use crate::node::transfer::fetch_snapshot::SnapshotFetcher;
 use crate::node::transfer::snapshot_files::set_damaged_aside;
 use crate::replica::tables::snapshot_catalogue::{SnapshotCatalogue, SnapshotMeta, is_name};
@@ -169,7 +168,7 @@ impl SnapshotSink for Upload {
             let context = Arc::clone(&self.context);
             match tokio::spawn(commit(self)).await {
                 Ok(Ok(info)) => PutAnswer::Done(info),
-                Ok(Err(refused)) => refused.put_answer(&context),
+                Ok(Err(refused)) => refused.redirect(&context).map_or_else(PutAnswer::Failed, PutAnswer::NotLeader),
                 Err(cause) => PutAnswer::Failed(Failure::unknown(ErrorCode::Internal, cause.to_string())),
             }
         })
@@ -202,8 +201,8 @@ async fn commit(mut upload: Box<Upload>) -> Result<SnapshotInfo, Refused> {
     let offered = name.clone();
     // From here on the replica rejects other snapshots of this name.
     let offer = move |replica: &mut Replica, now, request| replica.offer(now, request, offered, snapshot);
-    let SnapshotNamed { .. } = match tokio::time::timeout(timeout, ask(&context, offer)).await {
-        Ok(named) => named?,
+    match tokio::time::timeout(timeout, ask(&context, offer)).await {
+        Ok(named) => drop(named?),
         Err(_) => {
             let message = format!(
                 "the snapshot is on node {}, but did not reach a majority of the nodes within {} s; it is committed \
@@ -250,16 +249,6 @@ pub(super) async fn holders(context: &NodeContext) -> Result<Response, Refused> 
         return Err(Rejection::NotLeader { leader: None }.into());
     }
     Ok(Response::SnapshotHolders(look(context, Replica::snapshot_holders).await?))
-}
-
-/// Removes a snapshot's name and waits for the commit; leader only.
-pub(super) async fn remove(context: &NodeContext, name: String) -> Result<Response, Refused> {
-    if !is_name(&name) {
-        return Err(no_name().into());
-    }
-    let SnapshotDropped {} =
-        ask(context, move |replica, now, request| replica.drop_snapshot(now, request, &name)).await?;
-    Ok(Response::SnapshotDropped)
 }
 
 /// Opens a snapshot for download.

@@ -6,23 +6,14 @@ use graven_net::server::Response;
 use super::ask::{ask, look_linearizable};
 use super::errors::Refused;
 use crate::node::context::NodeContext;
-use crate::node::replica_requests::TokenChanged;
-use crate::replica::Replica;
 use crate::replica::tables::tokens::Token;
+use crate::replica::{Answer, Replica};
 
 /// Adds a token and waits for the commit; leader only.
-pub(super) async fn add(context: &NodeContext, token: TokenInfo, digest: [u8; 32]) -> Result<Response, Refused> {
+pub(super) async fn add(context: &NodeContext, token: TokenInfo, digest: [u8; 32]) -> Result<Answer, Refused> {
     let TokenInfo { name, role, created_ms } = token;
     let token = Token { role, created_ms, digest };
-    let TokenChanged {} =
-        ask(context, move |replica, now, request| replica.add_token(now, request, name, token)).await?;
-    Ok(Response::TokenChanged)
-}
-
-/// Revokes a token and waits for the commit; leader only.
-pub(super) async fn revoke(context: &NodeContext, name: String) -> Result<Response, Refused> {
-    let TokenChanged {} = ask(context, |replica, now, request| replica.revoke_token(now, request, name)).await?;
-    Ok(Response::TokenChanged)
+    ask(context, move |replica, now, request| replica.add_token(now, request, name, token)).await
 }
 
 /// Lists all tokens without their digests.

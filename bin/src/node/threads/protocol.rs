@@ -27,7 +27,7 @@ use crate::node::input::{Input, PendingAppend, ReplyTo};
 use crate::node::metrics::{Counter, Histogram, Metric, Metrics};
 use crate::node::peer_status::PeerStatus;
 use crate::node::peers_file::roster_of;
-use crate::node::replica_requests::{ReplicaRequest, ReplySender, Transferred};
+use crate::node::replica_requests::ReplicaRequest;
 use crate::node::service::errors::client_error;
 use crate::node::stream_followers::StreamFollowers;
 use crate::node::threads::log::{LogInput, LogReport};
@@ -191,7 +191,7 @@ impl Drop for ForwardingThread {
 /// A leadership transfer before the node stops.
 struct SteppingDown {
     until: Instant,
-    answer: oneshot::Receiver<Result<Transferred, Rejection>>,
+    answer: oneshot::Receiver<Result<Answer, Rejection>>,
     done: oneshot::Sender<()>,
 }
 
@@ -206,7 +206,7 @@ struct Undone {
 
 enum Pending {
     Append(PendingAppend),
-    Other(ReplySender),
+    Other(oneshot::Sender<Result<Answer, Rejection>>),
 }
 
 /// Whether the thread continues.
@@ -606,7 +606,8 @@ impl Protocol {
 
     fn answer(&mut self, request: RequestId, answer: Result<Answer, Rejection>) {
         match self.pending.remove(&request) {
-            Some(Pending::Other(reply)) => reply.send(answer),
+            // The receiver is gone if the client has disconnected.
+            Some(Pending::Other(reply)) => drop(reply.send(answer)),
             Some(Pending::Append(pending)) => self.answer_append(pending, answer),
             None => debug!(request = request.0, "an answer nobody waits for"),
         }

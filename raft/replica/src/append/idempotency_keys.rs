@@ -14,7 +14,7 @@ use std::collections::{HashMap, VecDeque};
 
 use graven_frame::GroupHeader;
 
-use super::sessions::Placed;
+use super::placed::Placed;
 use crate::codec::{Fields, put_varint};
 
 /// Set in a group's session field if it contains a key.

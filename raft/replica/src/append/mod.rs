@@ -6,6 +6,7 @@ pub(crate) mod group_commit;
 pub mod idempotency_keys;
 pub(crate) mod low_watermark;
 pub(crate) mod pending_replies;
+pub(crate) mod placed;
 pub(crate) mod proposals;
 pub mod sessions;
 pub(crate) mod stage_times;

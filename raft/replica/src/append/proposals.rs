@@ -5,7 +5,8 @@
 //! concurrent ones share a sync. [`super::group_commit`] decides whether appends wait longer to
 //! share an entry, and [`super::append_window`] limits the bytes in flight.
 
-use graven_frame::{Body, Frame, Group, HeaderSpec, Kind, combine_crc};
+use graven_frame::{Body, Frame, Group, GroupHeader, HeaderSpec, Kind, combine_crc};
+use graven_net::protocol::locks::LOCK_BIT;
 use graven_raft::Tick;
 
 use super::append_window::AppendWindow;
@@ -13,13 +14,10 @@ use super::fair_queue::FairQueue;
 use super::group_commit::GroupCommit;
 use super::pending_replies::Ready;
 use super::sessions::{Sessions, Verdict};
+use crate::commands::Queues;
 use crate::context::Context;
 use crate::effect::{Answer, Rejection, RequestId};
 use crate::entry::placed;
-use crate::locks::{LockQueue, is_held};
-use crate::streams::StreamQueue;
-use crate::tables::cursors::CursorQueue;
-use crate::tables::keys::KeyQueue;
 use crate::tables::locks::Locks;
 use crate::tables::streams::{Streams, stream_of};
 
@@ -46,10 +44,7 @@ pub(crate) enum Proposal {
 pub(crate) struct ProposalQueue {
     queue: FairQueue<Proposal>,
     /// These requests get control entries of their own, in the same write as the appends.
-    pub(crate) cursors: CursorQueue,
-    pub(crate) keys: KeyQueue,
-    pub(crate) locks: LockQueue,
-    pub(crate) streams: StreamQueue,
+    pub(crate) commands: Queues,
     group_commit: GroupCommit,
     pub(crate) window: AppendWindow,
 }
@@ -68,7 +63,7 @@ impl ProposalQueue {
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.queue.len() + self.cursors.len() + self.keys.len() + self.locks.len() + self.streams.len()
+        self.queue.len() + self.commands.len()
     }
 
     pub(crate) fn committed(&mut self, now: Tick, index: u64) {
@@ -85,9 +80,7 @@ impl ProposalQueue {
         let appends = self.queue.drain().map(|proposal| match proposal {
             Proposal::Append(request, _) | Proposal::Session(request) => request,
         });
-        let moves = self.cursors.drain_requests();
-        let tables = moves.chain(self.keys.drain_requests()).chain(self.locks.drain_requests());
-        appends.chain(tables).chain(self.streams.drain_requests())
+        appends.chain(self.commands.drain())
     }
 
     /// Whether queued appends should wait for others to share their entry. Updates the timers, so
@@ -254,4 +247,10 @@ impl Draft {
             self.judged.push((request, answer));
         }
     }
+}
+
+/// Whether the lock that protects this append is still held; `true` for appends without a lock.
+fn is_held(group: &GroupHeader, locks: &Locks) -> bool {
+    let fence = group.fence.filter(|fence| fence & LOCK_BIT != 0);
+    fence.is_none_or(|fence| locks.is_held(fence & !LOCK_BIT))
 }

@@ -24,7 +24,7 @@ use graven_frame::{FrameError, GroupHeader};
 
 use crate::append::idempotency_keys::{IdempotencyKeys, KeyVerdict, has_key};
 use crate::append::low_watermark::LowWatermark;
-use crate::locks::plain_fence;
+pub use crate::append::placed::Placed;
 
 /// Maximum number of sessions. A client uses one or a few, a CLI command one, so the limit is
 /// reached only with thousands of concurrent processes.
@@ -41,20 +41,9 @@ pub const RESULTS_MAX: usize = 262_144;
 /// together this is a quarter of [`RESULTS_MAX`].
 const RESULTS_KEPT: usize = 16;
 
-/// Position of an append in the log, which is also its stored result.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[allow(missing_docs, reason = "the fields are named after their content")]
-pub struct Placed {
-    /// The append's sequence number in its session.
-    pub sequence: u64,
-    /// Index of the entry that contains the append.
-    pub index: u64,
-    /// Offset of the first record.
-    pub first: u64,
-    pub count: u32,
-    pub term: u64,
-    /// The leader's timestamp of the entry, in milliseconds since the epoch.
-    pub timestamp_ms: u64,
+/// The user's own fencing token of an append; `None` if the field refers to a lock or a stream.
+fn plain_fence(group: &GroupHeader) -> Option<u64> {
+    group.fence.filter(|fence| fence >> 62 == 0)
 }
 
 /// The lowest feature level at which a `Session` entry may set the fence instead of opening a

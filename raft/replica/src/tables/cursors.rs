@@ -14,7 +14,7 @@
 //! change: type (1: 1 advance, 2 set, 3 drop), length of the name (1), offset (8; zero for a drop),
 //! name. Checkpoint format: `snapshot/FORMAT.md`.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use graven_frame::{Frame, Kind};
@@ -23,9 +23,7 @@ use super::keys::changes_keys;
 use super::locks::changes_locks;
 use super::snapshot_catalogue::is_name;
 use super::streams::changes_streams;
-use crate::append::pending_replies::Ready;
 use crate::codec::Fields;
-use crate::effect::{Answer, Rejection, RequestId};
 use crate::tables::table::Table;
 
 const ENTRY_VERSION: u32 = 1;
@@ -34,9 +32,7 @@ const ENTRY_VERSION: u32 = 1;
 pub const CURSORS_MAX: usize = 1024;
 /// Maximum number of changes per entry. With the longest names they take 75 KiB, less than an entry
 /// of records.
-const MOVES_MAX: usize = 1024;
-/// Maximum number of queued changes, equal to the protocol thread's input limit; more are refused.
-const WAITING_MAX: usize = 16_384;
+pub(crate) const MOVES_MAX: usize = 1024;
 
 /// A client's change of a cursor.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -58,7 +54,7 @@ impl Move {
         }
     }
 
-    fn offset(&self) -> Option<u64> {
+    pub(crate) fn offset(&self) -> Option<u64> {
         match self {
             Move::Advance(_, offset) | Move::Set(_, offset) => Some(*offset),
             Move::Drop(_) => None,
@@ -67,18 +63,11 @@ impl Move {
 
     /// The cursor's offset after this change, given the one before; `None` if the cursor does not
     /// exist.
-    fn of(&self, before: Option<u64>) -> Option<u64> {
+    pub(crate) fn of(&self, before: Option<u64>) -> Option<u64> {
         match self {
             Move::Advance(_, offset) => before.max(Some(*offset)),
             Move::Set(_, offset) => Some(*offset),
             Move::Drop(_) => None,
-        }
-    }
-
-    fn answer(&self, before: Option<u64>) -> Answer {
-        match self.of(before) {
-            Some(offset) => Answer::CursorAt { offset },
-            None => Answer::CursorDropped { offset: before },
         }
     }
 
@@ -137,6 +126,10 @@ pub(crate) struct Moves {
 pub(crate) struct Cursors(BTreeMap<String, u64>);
 
 impl Cursors {
+    pub(crate) fn len(&self) -> usize {
+        self.0.len()
+    }
+
     pub(crate) fn get(&self, name: &str) -> Option<u64> {
         self.0.get(name).copied()
     }
@@ -201,87 +194,6 @@ impl Table for Cursors {
             cursors.insert(name, offset);
         }
         Some(Cursors(cursors))
-    }
-}
-
-/// Queue of cursor changes that are not in the log yet.
-#[derive(Debug, Default)]
-pub(crate) struct CursorQueue(VecDeque<(RequestId, Move)>);
-
-impl CursorQueue {
-    /// Queues a client's change.
-    ///
-    /// # Errors
-    /// The cursor name is invalid, or the queue is full.
-    pub(crate) fn push(&mut self, request: RequestId, wanted: Move) -> Result<(), Rejection> {
-        if !is_name(wanted.name()) {
-            return Err(Rejection::CursorName);
-        }
-        if self.len() >= WAITING_MAX {
-            return Err(Rejection::CursorsBusy);
-        }
-        self.0.push_back((request, wanted));
-        Ok(())
-    }
-
-    pub(crate) fn len(&self) -> usize {
-        self.0.len()
-    }
-
-    pub(crate) fn drain_requests(&mut self) -> impl Iterator<Item = RequestId> + '_ {
-        self.0.drain(..).map(|(request, _)| request)
-    }
-
-    /// Builds the next entry from queued changes. Validates them against `latest`, the cursors at
-    /// the end of the log, whose next record gets `next_offset`.
-    pub(crate) fn next_entry(&mut self, latest: &Cursors, next_offset: u64) -> CursorDraft {
-        let mut draft = CursorDraft::default();
-        while draft.moves.len() < MOVES_MAX
-            && let Some((request, wanted)) = self.0.pop_front()
-        {
-            draft.judge(latest, next_offset, request, wanted);
-        }
-        draft
-    }
-}
-
-#[derive(Default)]
-pub(crate) struct CursorDraft {
-    /// Changes that have an effect.
-    pub(crate) moves: Vec<Move>,
-    /// New offsets of the changed cursors; `None` for deleted ones.
-    touched: BTreeMap<String, Option<u64>>,
-    /// Answers to send when the entry is committed.
-    pub(crate) replies: Vec<(RequestId, Answer)>,
-    /// Answers that do not need an entry.
-    pub(crate) judged: Vec<Ready>,
-}
-
-impl CursorDraft {
-    fn count(&self, latest: &Cursors) -> usize {
-        let (new, gone) = self.touched.iter().fold((0, 0), |(new, gone), (name, at)| {
-            let was = latest.0.contains_key(name);
-            (new + usize::from(!was && at.is_some()), gone + usize::from(was && at.is_none()))
-        });
-        latest.0.len() + new - gone
-    }
-
-    fn judge(&mut self, latest: &Cursors, next_offset: u64, request: RequestId, wanted: Move) {
-        let touched = self.touched.get(wanted.name()).copied();
-        let before = touched.unwrap_or_else(|| latest.get(wanted.name()));
-        let behind = wanted.of(before);
-        let answer = wanted.answer(before);
-        if wanted.offset().is_some_and(|offset| offset > next_offset) {
-            self.judged.push((request, Err(Rejection::Beyond { next_offset })));
-        } else if behind == before {
-            self.judged.push((request, Ok(answer)));
-        } else if before.is_none() && self.count(latest) >= CURSORS_MAX {
-            self.judged.push((request, Err(Rejection::TooManyCursors)));
-        } else {
-            self.touched.insert(wanted.name().to_owned(), behind);
-            self.replies.push((request, answer));
-            self.moves.push(wanted);
-        }
     }
 }
 
@@ -395,40 +307,5 @@ mod tests {
         let mut more = bytes;
         more[..4].copy_from_slice(&1025u32.to_le_bytes());
         assert!(Cursors::decode(&mut Fields::new(&more)).is_none());
-    }
-
-    #[test]
-    fn moves_that_share_an_entry_are_judged_in_their_order() {
-        let latest = table(&[("a", 10), ("b", 5)]);
-        let mut draft = CursorDraft::default();
-        let wanted =
-            [advance("a", 9), advance("a", 12), advance("a", 11), gone("b"), gone("b"), set("a", 1), set("c", 101)];
-        for (request, wanted) in (1..).zip(wanted) {
-            draft.judge(&latest, 100, RequestId(request), wanted);
-        }
-        assert_eq!(draft.moves, [advance("a", 12), gone("b"), set("a", 1)]);
-        let at = |offset| Answer::CursorAt { offset };
-        let waiting =
-            [(RequestId(2), at(12)), (RequestId(4), Answer::CursorDropped { offset: Some(5) }), (RequestId(6), at(1))];
-        assert_eq!(draft.replies, waiting);
-        let judged = [
-            (RequestId(1), Ok(at(10))),
-            (RequestId(3), Ok(at(12))),
-            (RequestId(5), Ok(Answer::CursorDropped { offset: None })),
-            (RequestId(7), Err(Rejection::Beyond { next_offset: 100 })),
-        ];
-        assert_eq!(draft.judged, judged);
-    }
-
-    #[test]
-    fn there_are_only_so_many_and_a_drop_makes_room_in_the_same_entry() {
-        let latest = Cursors((0..CURSORS_MAX).map(|at| (format!("n{at}"), 1)).collect());
-        let mut draft = CursorDraft::default();
-        for (request, wanted) in (1..).zip([advance("new", 1), gone("n0"), advance("new", 1), advance("newer", 1)]) {
-            draft.judge(&latest, 100, RequestId(request), wanted);
-        }
-        assert_eq!(draft.moves, [gone("n0"), advance("new", 1)]);
-        let refused = |request| (RequestId(request), Err(Rejection::TooManyCursors));
-        assert_eq!(draft.judged, [refused(1), refused(4)]);
     }
 }

@@ -27,11 +27,8 @@ use std::ops::Bound;
 use bytes::Bytes;
 use graven_frame::{Frame, Kind};
 
-use crate::append::pending_replies::Ready;
 use crate::codec::Fields;
-use crate::effect::{Answer, Rejection, RequestId};
 use crate::membership::{Members, voids_sessions};
-use crate::tables::locks::Locks;
 use crate::tables::table::Table;
 
 /// The lowest feature level at which all nodes support keys.
@@ -45,16 +42,10 @@ pub const VALUE_BYTES_MAX: usize = 1 << 20;
 /// contains them.
 pub const TOTAL_BYTES_MAX: usize = 32 << 20;
 /// Overhead of a key in addition to its key and value.
-const KEY_COST_BYTES: usize = 64;
+pub(crate) const KEY_COST_BYTES: usize = 64;
 /// Maximum number and size of the changes kept for watchers; the oldest are dropped first.
 const CHANGES_MAX: usize = 16_384;
 const CHANGES_BYTES_MAX: usize = 8 << 20;
-/// Size limit of an entry with several changes, less than that of an entry of records. A single
-/// large value may exceed it.
-const ENTRY_BYTES: usize = 256 << 10;
-/// Maximum number and size of queued changes; more are refused.
-const WAITING_MAX: usize = 16_384;
-const WAITING_BYTES_MAX: usize = 8 << 20;
 
 /// Whether a key is valid: 1 to 512 bytes without control characters.
 #[must_use]
@@ -74,7 +65,7 @@ pub struct KeyChange {
 }
 
 impl KeyChange {
-    fn len_bytes(&self) -> usize {
+    pub(crate) fn len_bytes(&self) -> usize {
         KEY_COST_BYTES + self.key.len() + self.value.as_ref().map_or(0, Bytes::len)
     }
 }
@@ -347,136 +338,6 @@ impl Keys {
     }
 }
 
-/// A client's request to change a key.
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[allow(missing_docs, reason = "the fields are named after their content")]
-pub struct KeyRequest {
-    pub change: KeyChange,
-    /// The required revision of the key, or 0 if it must not exist; `None` for an unconditional
-    /// change.
-    pub expected: Option<u64>,
-}
-
-/// Queue of key changes that are not in the log yet.
-#[derive(Debug, Default)]
-pub(crate) struct KeyQueue {
-    /// Each request with the name of its client.
-    waiting: VecDeque<(RequestId, String, KeyRequest)>,
-    bytes: usize,
-}
-
-impl KeyQueue {
-    /// Queues a change from the client `owner`.
-    ///
-    /// # Errors
-    /// The key is invalid, the value is too large, or the queue is full.
-    pub(crate) fn push(&mut self, request: RequestId, owner: &str, wanted: KeyRequest) -> Result<(), Rejection> {
-        let change = &wanted.change;
-        if !is_key(&change.key) || change.value.as_ref().is_some_and(|value| value.len() > VALUE_BYTES_MAX) {
-            return Err(Rejection::KeyMalformed);
-        }
-        if self.waiting.len() >= WAITING_MAX || self.bytes > WAITING_BYTES_MAX {
-            return Err(Rejection::KeysBusy);
-        }
-        self.bytes += change.len_bytes();
-        self.waiting.push_back((request, owner.to_owned(), wanted));
-        Ok(())
-    }
-
-    pub(crate) fn len(&self) -> usize {
-        self.waiting.len()
-    }
-
-    pub(crate) fn drain_requests(&mut self) -> impl Iterator<Item = RequestId> + '_ {
-        self.bytes = 0;
-        self.waiting.drain(..).map(|(request, ..)| request)
-    }
-
-    /// Builds the next entry from queued changes. Validates them against the keys and leases at the
-    /// end of the log. With `has_orphans`, it first deletes keys whose leases have ended.
-    pub(crate) fn next_entry(&mut self, latest: &Keys, locks: &Locks, has_orphans: bool) -> KeyDraft {
-        let mut draft = KeyDraft { revision: latest.revision, total: latest.bytes, ..KeyDraft::default() };
-        let has_ended = |lease| locks.lease(lease).is_none();
-        for key in has_orphans.then(|| latest.orphans(has_ended)).into_iter().flatten() {
-            if draft.bytes >= ENTRY_BYTES {
-                draft.has_more_orphans = true;
-                return draft;
-            }
-            let change = KeyChange { key: key.to_owned(), value: None, lease: None };
-            draft.add(latest, change);
-        }
-        while draft.bytes < ENTRY_BYTES
-            && let Some((request, owner, wanted)) = self.waiting.pop_front()
-        {
-            self.bytes -= wanted.change.len_bytes();
-            match wanted.change.lease.map(|lease| locks.lease(lease)) {
-                Some(None) => draft.judged.push((request, Err(Rejection::LeaseEnded))),
-                Some(Some(lease)) if lease.owner != owner => {
-                    draft.judged.push((request, Err(Rejection::LeaseOfAnother { owner: lease.owner.clone() })));
-                }
-                _ => draft.judge(latest, request, wanted),
-            }
-        }
-        draft
-    }
-}
-
-#[derive(Default)]
-pub(crate) struct KeyDraft {
-    pub(crate) changes: Vec<KeyChange>,
-    bytes: usize,
-    /// The last revision and the total size after the entry.
-    revision: u64,
-    total: usize,
-    /// New revisions and sizes of the changed keys; revision 0 for deleted ones.
-    touched: BTreeMap<String, (u64, usize)>,
-    /// Answers to send when the entry is committed.
-    pub(crate) replies: Vec<(RequestId, Answer)>,
-    /// Answers that do not need an entry.
-    pub(crate) judged: Vec<Ready>,
-    /// Whether more keys with ended leases are left.
-    pub(crate) has_more_orphans: bool,
-}
-
-impl KeyDraft {
-    /// Revision and size of a key after the changes so far.
-    fn found(&self, latest: &Keys, key: &str) -> (u64, usize) {
-        let untouched = || {
-            let found = latest.get(key);
-            found.map_or((0, 0), |found| (found.revision, KEY_COST_BYTES + key.len() + found.value.len()))
-        };
-        self.touched.get(key).copied().unwrap_or_else(untouched)
-    }
-
-    /// Adds a change and returns its revision.
-    fn add(&mut self, latest: &Keys, change: KeyChange) -> u64 {
-        let (_, before) = self.found(latest, &change.key);
-        let after = if change.value.is_some() { change.len_bytes() } else { 0 };
-        self.revision += 1;
-        self.total = self.total - before + after;
-        self.bytes += change.len_bytes();
-        self.touched.insert(change.key.clone(), (if change.value.is_some() { self.revision } else { 0 }, after));
-        self.changes.push(change);
-        self.revision
-    }
-
-    fn judge(&mut self, latest: &Keys, request: RequestId, KeyRequest { change, expected }: KeyRequest) {
-        let (revision, before) = self.found(latest, &change.key);
-        let after = if change.value.is_some() { change.len_bytes() } else { 0 };
-        if expected.is_some_and(|expected| expected != revision) {
-            self.judged.push((request, Err(Rejection::KeyConflict { revision })));
-        } else if revision == 0 && change.value.is_none() {
-            // There is no key to delete.
-            self.judged.push((request, Ok(Answer::KeyChanged { revision: 0 })));
-        } else if self.total - before + after > TOTAL_BYTES_MAX && after > before {
-            self.judged.push((request, Err(Rejection::KeysFull)));
-        } else {
-            let revision = self.add(latest, change);
-            self.replies.push((request, Answer::KeyChanged { revision }));
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use graven_frame::{Body, Chain, HeaderSpec};
@@ -569,68 +430,12 @@ mod tests {
     }
 
     #[test]
-    fn changes_of_one_entry_are_judged_one_after_the_other() {
-        let latest = keys(&[put("a", "1")]);
-        let mut queue = KeyQueue::default();
-        let asked = [
-            (put("a", "2"), Some(1)),
-            (put("a", "3"), Some(1)),
-            (put("b", "1"), Some(0)),
-            (put("b", "2"), Some(0)),
-            (delete("c"), None),
-            (delete("a"), Some(2)),
-            (put("a", "4"), Some(0)),
-        ];
-        for (at, (change, expected)) in (1..).zip(asked) {
-            queue.push(RequestId(at), "", KeyRequest { change, expected }).expect("taken");
-        }
-        let draft = queue.next_entry(&latest, &Locks::default(), false);
-        let changed = |at, revision| (RequestId(at), Answer::KeyChanged { revision });
-        assert_eq!(draft.replies, [changed(1, 2), changed(3, 3), changed(6, 4), changed(7, 5)]);
-        let refused = |at, revision| (RequestId(at), Err(Rejection::KeyConflict { revision }));
-        assert_eq!(
-            draft.judged,
-            [refused(2, 2), refused(4, 3), (RequestId(5), Ok(Answer::KeyChanged { revision: 0 }))]
-        );
-        let mut after = latest.clone();
-        after.apply(&KeyCommand::Change(draft.changes));
-        assert_eq!((after.revision(), after.bytes), (draft.revision, draft.total), "as it was judged");
-    }
-
-    #[test]
-    fn keys_go_when_their_lease_has_ended() {
+    fn leased_keys_survive_a_checkpoint() {
         let on = |lease, key| KeyChange { lease: Some(lease), ..put(key, "") };
         let before = keys(&[on(1, "a"), on(1, "b"), on(2, "c"), on(1, "d"), put("d", "kept")]);
         let bytes = before.encode().expect("there is one");
         let latest = Keys::decode(&mut Fields::new(&bytes)).expect("whole");
         assert_eq!((&latest.leased, &latest.by_name), (&before.leased, &before.by_name));
         assert_eq!(latest.orphans(|lease| lease == 1).collect::<Vec<_>>(), ["a", "b"]);
-
-        let mut queue = KeyQueue::default();
-        queue.push(RequestId(1), "", KeyRequest { change: on(1, "e"), expected: None }).expect("taken");
-        queue.push(RequestId(2), "", KeyRequest { change: put("a", "new"), expected: Some(0) }).expect("taken");
-        let draft = queue.next_entry(&latest, &Locks::default(), true);
-        assert_eq!(draft.judged, [(RequestId(1), Err(Rejection::LeaseEnded))]);
-        let mut after = latest.clone();
-        after.apply(&KeyCommand::Change(draft.changes));
-        assert_eq!(after.list("", "").map(|(key, _)| key).collect::<Vec<_>>(), ["a", "d"]);
-        assert!(after.leased.is_empty());
-        assert_eq!((after.revision(), after.bytes), (draft.revision, draft.total), "as it was judged");
-    }
-
-    #[test]
-    fn there_is_a_bound_for_all_keys_together() {
-        let large = "x".repeat(VALUE_BYTES_MAX);
-        let full: Vec<_> = (0..31).map(|at| put(&at.to_string(), &large)).collect();
-        let latest = keys(&full);
-        let judged = |change: KeyChange| {
-            let mut queue = KeyQueue::default();
-            queue.push(RequestId(1), "", KeyRequest { change, expected: None }).expect("taken");
-            queue.next_entry(&latest, &Locks::default(), false).judged.pop().map(|(_, answer)| answer)
-        };
-        assert_eq!(judged(put("more", &large)), Some(Err(Rejection::KeysFull)));
-        assert_eq!((judged(put("7", "smaller")), judged(delete("7"))), (None, None));
-        let too_large = KeyRequest { change: put("a", &(large.clone() + "x")), expected: None };
-        assert_eq!(KeyQueue::default().push(RequestId(1), "", too_large), Err(Rejection::KeyMalformed));
     }
 }

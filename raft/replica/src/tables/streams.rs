@@ -33,6 +33,7 @@ use graven_net::protocol::streams::{
     Producer, STREAM_BIT, STREAM_TEXT_BYTES_MAX, STREAMS_LEVEL, StreamAttributes, StreamHead, StreamSource,
     is_of_stream, is_stream_name,
 };
+use graven_net::protocol::{ErrorCode, Failure};
 
 use crate::codec::Fields;
 use crate::effect::Rejection;
@@ -59,6 +60,15 @@ pub const STREAMS_BYTES_MAX: usize = 12 << 20;
 pub fn stream_of(fence: Option<u64>) -> Option<u64> {
     let marked = fence.filter(|fence| is_of_stream(*fence));
     marked.map(|fence| fence & !STREAM_BIT)
+}
+
+/// The rejection of a change for which the table has no room.
+pub(crate) fn streams_full() -> Rejection {
+    let message = format!(
+        "the limit of {STREAMS_MAX} streams, or of {SOURCES_MAX} forks of forks, is reached; drop those that nobody \
+         needs: `graven stream list`"
+    );
+    Failure::refused(ErrorCode::Conflict, message).with("limit", STREAMS_MAX as u64).into()
 }
 
 /// A change of streams other than an append.
@@ -372,7 +382,7 @@ impl Streams {
         stream.judge(&head).map_err(Rejection::Stream)?;
         let growth = stream.growth(&head);
         if growth > 0 && !self.has_room(growth) {
-            return Err(Rejection::StreamsFull);
+            return Err(streams_full());
         }
         head.number = stream.info.next_offset;
         (head.previous, head.jump) = stream.next_places();

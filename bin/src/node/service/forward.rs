@@ -1,4 +1,4 @@
-//! Forwards appends of HTTP callers to the leader.
+//! Forwards appends to the leader, for callers that cannot follow a redirect.
 //!
 //! Each caller has one stream to the leader, on which its appends are pipelined. The stream ends
 //! when it is idle, when another node becomes leader, and when the connection breaks. Appends that
@@ -26,7 +26,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Streams to the leader by caller name.
 #[derive(Debug, Default)]
-pub(super) struct ForwardedCallers(Mutex<HashMap<Arc<str>, Stream>>);
+pub(crate) struct ForwardedCallers(Mutex<HashMap<Arc<str>, Stream>>);
 
 #[derive(Debug)]
 struct Stream {
@@ -78,11 +78,6 @@ impl ForwardedCallers {
             }
         }
     }
-}
-
-/// Appends on this node, which must be the leader. The caller's rate and memory limits apply.
-pub(super) async fn append_here(node: &NodeContext, caller: &Caller, group: &Group) -> Result<Ack, Failure> {
-    node.forwarded_clients.append(caller, group).await.map_err(failure)
 }
 
 async fn serve(node: Arc<NodeContext>, leader: NodeId, caller: Caller, mut queue: mpsc::Receiver<Forwarded>) {
@@ -211,13 +206,11 @@ fn lost() -> Failure {
     Failure::unknown(ErrorCode::Unavailable, message)
 }
 
-fn failure(rejection: Rejection) -> Failure {
+pub(super) fn failure(rejection: Rejection) -> Failure {
     match rejection {
         Rejection::Failed(failure) => failure,
         Rejection::Unsure => lost(),
-        Rejection::NotLeader(_) | Rejection::Again => {
-            Failure::refused(ErrorCode::Unavailable, "the leader has changed; try again")
-        }
-        other => Failure::refused(ErrorCode::Internal, format!("the leader sent an unexpected answer: {other:?}")),
+        Rejection::NotLeader(_) | Rejection::Again => Failure::leader_changed(),
+        other => Failure::unexpected(&other),
     }
 }

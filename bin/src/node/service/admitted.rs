@@ -1,0 +1,155 @@
+//! The service as the protocols of this crate call it.
+//!
+//! The listener for native clients redirects them to the leader. Other protocols cannot, so each
+//! method here also routes to the leader, and waits while there is none.
+
+use std::sync::Arc;
+
+use graven_frame::Group;
+use graven_net::protocol::operation::{self, OPERATIONS_LEVEL, Semantics};
+use graven_net::protocol::streams::{StreamInfo, StreamStart};
+use graven_net::protocol::{Action, role_needed};
+use graven_net::server::{
+    Ack, Caller, Failure, KeyPage, KeyRange, KeyWrite, Opened, Request, Response, SubscribeRequest, change_key_at,
+    operation_at, request_at,
+};
+
+use super::ask::{Execute, check_level, read_index, until_led};
+use super::forward::{self, ForwardedCallers};
+use super::leader::{Again, LEADER_WAIT, Leader, at_leader};
+use super::stream_feed::{self, StreamFeed};
+use super::{keys, operations, requests, streams};
+use crate::node::context::NodeContext;
+
+/// An authenticated caller's access to the node. The caller has the rights and the limits of a
+/// native client with the same name.
+#[derive(Debug, Clone)]
+pub(crate) struct Admitted {
+    pub(crate) node: Arc<NodeContext>,
+    pub(crate) caller: Caller,
+    forwarded: Arc<ForwardedCallers>,
+}
+
+impl Admitted {
+    pub(crate) fn new(node: &Arc<NodeContext>, forwarded: &Arc<ForwardedCallers>, caller: Caller) -> Admitted {
+        Admitted { node: Arc::clone(node), caller, forwarded: Arc::clone(forwarded) }
+    }
+
+    /// Fails if the caller may not write. For a protocol that refuses a request before it reads the
+    /// body; the methods that write check this themselves.
+    pub(crate) fn may_write(&self) -> Result<(), Failure> {
+        self.caller.check_role(role_needed(Action::Append))
+    }
+
+    /// Appends a group, which needs no session.
+    pub(crate) async fn append(&self, group: &Group, again: Again) -> Result<Ack, Failure> {
+        let Admitted { node, caller, forwarded } = self;
+        let attempt = |leader| async move {
+            match leader {
+                Leader::Here => node.forwarded_clients.append(caller, group).await.map_err(forward::failure),
+                Leader::There(_, leader) => forwarded.append(node, leader, caller, group).await,
+            }
+        };
+        at_leader(node, again, attempt).await
+    }
+
+    /// Sends an idempotent request to the leader.
+    pub(crate) async fn request(&self, request: &Request) -> Result<Response, Failure> {
+        let Admitted { node, caller, .. } = self;
+        let attempt = |leader| async move {
+            let response = match leader {
+                Leader::Here => node.forwarded_clients.ask(caller, request).await,
+                Leader::There(streams, leader) => request_at(streams, leader, caller, request).await?,
+            };
+            match response {
+                Response::Failed(failure) => Err(failure),
+                Response::NotLeader(_) => Err(Failure::leader_changed()),
+                response => Ok(response),
+            }
+        };
+        at_leader(node, Again::Always, attempt).await
+    }
+
+    /// Changes a key. Returns the revision of the change.
+    pub(crate) async fn change_key(&self, write: &KeyWrite) -> Result<u64, Failure> {
+        let Admitted { node, caller, .. } = self;
+        let attempt = |leader| async move {
+            match leader {
+                Leader::Here => node.forwarded_clients.change_key(caller, write).await.into_revision(),
+                Leader::There(streams, leader) => change_key_at(streams, leader, caller, write).await,
+            }
+        };
+        at_leader(node, Again::IfRefused, attempt).await
+    }
+
+    /// Executes an operation: a read on this node, any other one at the leader.
+    pub(crate) async fn run<O: Execute>(&self, request: &O) -> Result<O::Reply, Failure> {
+        let Admitted { node, caller, .. } = self;
+        let here = || async move { Ok(operations::execute(node, caller, request.clone()).await?) };
+        let again = match O::SEMANTICS {
+            Semantics::Read => return self.read_here(here).await,
+            Semantics::Idempotent => Again::Always,
+            Semantics::AtMostOnce => Again::IfRefused,
+        };
+        // An older leader would drop the stream, which leaves the outcome unknown.
+        check_level(node.members.borrow().feature_level, OPERATIONS_LEVEL)?;
+        let envelope = &operation::seal(request)?;
+        let attempt = |leader| async move {
+            let Leader::There(streams, leader) = leader else {
+                let _turn = node.forwarded_clients.turn(caller).await?;
+                return here().await;
+            };
+            operation::decode_reply::<O>(&operation_at(streams, leader, caller, envelope.clone()).await?)
+        };
+        at_leader(node, again, attempt).await
+    }
+
+    /// Answers a request that changes nothing, on this node.
+    pub(crate) async fn query(&self, request: &Request) -> Result<Response, Failure> {
+        self.caller.check_role(role_needed(Action::Unary(request)))?;
+        self.read_here(|| async { Ok(requests::answer(&self.node, &self.caller, request.clone()).await?) }).await
+    }
+
+    /// Looks up a stream, also a dropped one that still has forks. Linearizable.
+    pub(crate) async fn stream(&self, name: &str) -> Result<Option<StreamInfo>, Failure> {
+        match self.query(&Request::StreamInfo { name: name.to_owned() }).await? {
+            Response::StreamInfo(info) => Ok(info),
+            other => Err(Failure::unexpected(&other)),
+        }
+    }
+
+    /// Looks up a stream in this node's state, which may be outdated.
+    pub(crate) async fn cached_stream(&self, name: &str) -> Result<Option<StreamInfo>, Failure> {
+        streams::seen(&self.node, name.to_owned()).await
+    }
+
+    /// Returns a page of keys, or of their changes. A read of changes is a long poll: it takes no
+    /// turn, and fails without a retry when this node falls behind.
+    pub(crate) async fn keys(&self, range: &KeyRange) -> Result<KeyPage, Failure> {
+        let page = || keys::page(&self.node, range.clone());
+        if matches!(range, KeyRange::Changes { .. }) { page().await } else { self.read_here(page).await }
+    }
+
+    /// Begins a read of the whole log. Returns the offset after all acknowledged records.
+    pub(crate) async fn read_log(&self) -> Result<u64, Failure> {
+        self.read_here(|| read_index(&self.node)).await
+    }
+
+    /// Opens the stream with this id for reading.
+    pub(crate) async fn read_stream(
+        &self,
+        from: (u64, StreamStart),
+        request: &SubscribeRequest,
+    ) -> Result<Opened<StreamFeed>, Failure> {
+        stream_feed::open(&self.node, from, request).await
+    }
+
+    /// Runs a linearizable read in the caller's turn. Retries while no leader confirms it.
+    async fn read_here<T, F: Future<Output = Result<T, Failure>>>(&self, read: impl Fn() -> F) -> Result<T, Failure> {
+        let in_turn = || async {
+            let _turn = self.node.forwarded_clients.turn(&self.caller).await?;
+            read().await
+        };
+        until_led(self.node.leader.clone(), LEADER_WAIT, in_turn).await
+    }
+}

@@ -1,0 +1,47 @@
+//! The registry of [operations](graven_net::protocol::operation).
+//!
+//! A feature implements [`Execute`] for each of its operations in its own file, and adds a line to
+//! [`OPERATIONS`].
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use graven_net::protocol::operation;
+use graven_net::server::Caller;
+
+use super::ask::Execute;
+use super::errors::Refused;
+use super::requests::unknown_request;
+use crate::node::context::NodeContext;
+
+/// All operations, by name.
+const OPERATIONS: &[(&str, Handler)] = &[];
+
+type Handler = for<'a> fn(&'a Arc<NodeContext>, &'a Caller, &'a [u8]) -> BoxFuture<'a, Result<Bytes, Refused>>;
+
+const fn entry<O: Execute>() -> (&'static str, Handler) {
+    (O::NAME, |context, caller, body| {
+        Box::pin(async move {
+            let reply = execute(context, caller, operation::decode::<O>(body)?).await?;
+            Ok(operation::encode_reply::<O>(&reply)?)
+        })
+    })
+}
+
+/// Executes the operation in an envelope on this node, and returns its encoded reply.
+pub(super) async fn dispatch(context: &Arc<NodeContext>, caller: &Caller, envelope: &[u8]) -> Result<Bytes, Refused> {
+    let (name, body) = operation::open(envelope).ok_or_else(unknown_request)?;
+    let (_, handler) = OPERATIONS.iter().find(|(known, _)| *known == name).ok_or_else(unknown_request)?;
+    handler(context, caller, body).await
+}
+
+/// Executes an operation on this node, if the caller's role allows it.
+pub(super) async fn execute<O: Execute>(
+    context: &Arc<NodeContext>,
+    caller: &Caller,
+    request: O,
+) -> Result<O::Reply, Refused> {
+    caller.check_role(O::ROLE)?;
+    request.execute(context, caller).await
+}

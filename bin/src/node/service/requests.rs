@@ -1,0 +1,102 @@
+//! Dispatches unary requests. The set is closed: new requests are [operations](super::operations).
+
+use std::sync::Arc;
+
+use graven_net::server::{Caller, ErrorCode, Failure, MemberChange, Request, Response};
+use tracing::info;
+
+use super::ask::{ask, response, submit};
+use super::errors::Refused;
+use super::{audit, cursors, locks, members, snapshots, status, status_fields, streams, tokens};
+use crate::node::context::NodeContext;
+use crate::replica::tables::cursors::Move;
+use crate::replica::tables::locks::LockCommand;
+use crate::replica::tables::streams::StreamCommand;
+use crate::replica::{Answer, Rejection};
+
+/// Answers a request on this node. The caller's role is checked already.
+pub(super) async fn answer(context: &Arc<NodeContext>, caller: &Caller, request: Request) -> Result<Response, Refused> {
+    Ok(match request {
+        Request::NodeStatus => status::report(context),
+        Request::NodeStats => status::stats(context),
+        Request::NodeHealth => status::health(context).await,
+        Request::NodeValues => status_fields::values(context),
+        Request::CanForward => Response::CanForward(true),
+        Request::StageTimes => Response::StageTimes(context.stages.read()),
+        Request::Followers => Response::Followers(context.peer_status.read().followers),
+        Request::Stopped => Response::Stopped(context.peer_status.read().stopped.into_iter().collect()),
+        Request::Damage => Response::Damage(context.log_health.borrow().range.clone()),
+        Request::Bounds { linearizable } => status::bounds(context, linearizable).await?,
+        Request::Members => members::list(context)?,
+        Request::Tokens => tokens::list(context).await?,
+        Request::Cursor { name } => cursors::get(context, name).await?,
+        Request::Cursors { after } => cursors::list(context, after).await?,
+        Request::Snapshots => snapshots::list(context).await,
+        Request::SnapshotHolders => snapshots::holders(context).await?,
+        Request::Locks { kind, after } => locks::list(context, kind, after).await?,
+        Request::LockHolder { lock, known } => Response::LockHolder(locks::holder(context, lock, known).await?),
+        Request::StreamInfo { name } => Response::StreamInfo(streams::info(context, name).await?),
+        Request::Streams { prefix, after } => streams::list(context, prefix, after).await?,
+        request => {
+            let irreversible = audit::describe(&request);
+            let answer = change(context, caller, request).await?;
+            if let Some(change) = irreversible {
+                info!("{:?} asked {change}: done", caller.name);
+            }
+            response(answer)
+        }
+    })
+}
+
+/// Executes a request that only the leader can answer, and waits for its commit.
+async fn change(context: &Arc<NodeContext>, caller: &Caller, request: Request) -> Result<Answer, Refused> {
+    let owner = caller.name.to_string();
+    match request {
+        Request::OpenSession => open_session(context).await,
+        Request::ChangeMembers(change) => members::change(context, change).await,
+        Request::MoveMember { name, peer_address, client_address } => {
+            members::change(context, MemberChange::Move { name, peer_address, client_address }).await
+        }
+        Request::Transfer { node } => members::transfer(context, &node).await,
+        Request::FinishUpgrade => ask(context, |replica, now, id| replica.finish_upgrade(now, id)).await,
+        Request::Trim { before } => ask(context, move |replica, now, id| replica.trim(now, id, before)).await,
+        Request::Fence => ask(context, |replica, now, id| replica.fence(now, id)).await,
+        Request::SetFence { fence } => ask(context, move |replica, now, id| replica.set_fence(now, id, fence)).await,
+        Request::AddToken(token, digest) => tokens::add(context, token, digest).await,
+        Request::RevokeToken { name } => ask(context, |replica, now, id| replica.revoke_token(now, id, name)).await,
+        Request::DropSnapshot { name } => {
+            ask(context, move |replica, now, id| replica.drop_snapshot(now, id, &name)).await
+        }
+        Request::AdvanceCursor { name, offset } => submit(context, caller, Move::Advance(name, offset)).await,
+        Request::SetCursor { name, offset } => submit(context, caller, Move::Set(name, offset)).await,
+        Request::DropCursor { name } => submit(context, caller, Move::Drop(name)).await,
+        Request::OpenLease { ttl_ms } => submit(context, caller, LockCommand::Open { owner, ttl_ms }).await,
+        Request::RenewLeases { leases } => {
+            ask(context, move |replica, now, id| replica.renew_leases(now, id, &owner, leases)).await
+        }
+        Request::EndLease { lease } => submit(context, caller, LockCommand::End { lease }).await,
+        Request::ClaimLock(claim) => locks::claim(context, caller, claim).await,
+        Request::ReleaseLock { lease, number } => submit(context, caller, LockCommand::Release { lease, number }).await,
+        Request::CreateStream { name, attributes, is_closed, source } => {
+            streams::check(&attributes)?;
+            submit(context, caller, StreamCommand::Create { name, attributes, is_closed, source }).await
+        }
+        Request::CloseStream { id, producer } => submit(context, caller, StreamCommand::Close { id, producer }).await,
+        Request::DropStream { id } => submit(context, caller, StreamCommand::Drop(id)).await,
+        Request::TouchStream { id } => submit(context, caller, StreamCommand::Touch(id)).await,
+        _ => Err(unknown_request().into()),
+    }
+}
+
+async fn open_session(context: &Arc<NodeContext>) -> Result<Answer, Refused> {
+    match ask(context, |replica, now, request| replica.open_session(now, request)).await {
+        // The session may exist, but nothing was appended in it, so the client can open another one
+        // at the next leader.
+        Err(Refused::Rejected(Rejection::LostLeadership { leader })) => Err(Rejection::NotLeader { leader }.into()),
+        answered => answered,
+    }
+}
+
+pub(super) fn unknown_request() -> Failure {
+    Failure::refused(ErrorCode::Usage, "this node does not know the request; upgrade it first")
+}

@@ -1,0 +1,17 @@
+//! The result of an append.
+
+/// Position of an append in the log, which is also its stored result.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[allow(missing_docs, reason = "the fields are named after their content")]
+pub struct Placed {
+    /// The append's sequence number in its session.
+    pub sequence: u64,
+    /// Index of the entry that contains the append.
+    pub index: u64,
+    /// Offset of the first record.
+    pub first: u64,
+    pub count: u32,
+    pub term: u64,
+    /// The leader's timestamp of the entry, in milliseconds since the epoch.
+    pub timestamp_ms: u64,
+}

@@ -1,0 +1,298 @@
+//! Requests to change [keys](crate::tables::keys), and deletion of keys whose lease has ended.
+
+use std::collections::BTreeMap;
+
+use graven_net::protocol::locks::LOCKS_LEVEL;
+use graven_net::protocol::{ErrorCode, Failure};
+
+use super::locks::foreign_lease;
+use super::queue::{Command, Draft, Leader, Queue, Waiting, busy};
+use crate::effect::{Answer, Rejection, RequestId};
+use crate::tables::keys::{
+    KEY_BYTES_MAX, KEY_COST_BYTES, KEYS_LEVEL, KeyChange, Keys, TOTAL_BYTES_MAX, VALUE_BYTES_MAX, encode_changes,
+    is_key,
+};
+use crate::tables::locks::Locks;
+
+/// An entry takes no further request once it has this size, which is less than that of an entry of
+/// records.
+const ENTRY_BYTES: usize = 256 << 10;
+/// Size of the queued changes from which on more are refused.
+const WAITING_BYTES_MAX: usize = 8 << 20;
+
+/// A client's request to change a key. The answer has the new revision.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[allow(missing_docs, reason = "the fields are named after their content")]
+pub struct KeyRequest {
+    pub change: KeyChange,
+    /// The required revision of the key, or 0 if it must not exist; `None` for an unconditional
+    /// change.
+    pub expected: Option<u64>,
+}
+
+/// Key changes that are not in the log yet.
+#[derive(Debug, Default)]
+pub struct KeyQueue {
+    /// Each request with the name of its client.
+    waiting: Waiting<(String, KeyRequest)>,
+    bytes: usize,
+    orphans: Orphans,
+}
+
+/// What a draft does about keys whose leases have ended.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum Orphans {
+    /// Some may be left after the draft's entry.
+    #[default]
+    Left,
+    /// The draft's entry deletes all of them.
+    Deleted,
+}
+
+impl Command for KeyRequest {
+    type Queue = KeyQueue;
+
+    fn level(&self) -> u32 {
+        if self.change.lease.is_some() { LOCKS_LEVEL } else { KEYS_LEVEL }
+    }
+
+    fn enqueue(self, queue: &mut KeyQueue, request: RequestId, owner: &str) -> Result<(), Rejection> {
+        check(&self.change)?;
+        if queue.bytes > WAITING_BYTES_MAX {
+            return Err(busy("keys"));
+        }
+        let bytes = self.change.len_bytes();
+        queue.waiting.push(request, (owner.to_owned(), self), "keys")?;
+        queue.bytes += bytes;
+        Ok(())
+    }
+}
+
+fn check(change: &KeyChange) -> Result<(), Rejection> {
+    if is_key(&change.key) && change.value.as_ref().is_none_or(|value| value.len() <= VALUE_BYTES_MAX) {
+        return Ok(());
+    }
+    let message = format!(
+        "a key has 1 to {KEY_BYTES_MAX} bytes without control characters, and a value at most {VALUE_BYTES_MAX} bytes"
+    );
+    Err(Rejection::refused(ErrorCode::Usage, message))
+}
+
+impl Queue for KeyQueue {
+    fn len(&self) -> usize {
+        self.waiting.len()
+    }
+
+    fn drain(&mut self) -> Vec<RequestId> {
+        self.bytes = 0;
+        self.waiting.drain()
+    }
+
+    fn draft(&mut self, leader: &mut Leader<'_>) -> Draft {
+        let (locks, mut entry) = (leader.tables.locks.latest(), Entry::after(leader.tables.keys.latest()));
+        self.orphans = Orphans::Left;
+        if leader.leases.has_orphans && leader.ctx.no_room().is_none() {
+            self.orphans = entry.delete_orphans(locks);
+            leader.leases.has_orphans = !entry.changes.is_empty();
+        }
+        self.fill(&mut entry, locks)
+    }
+
+    fn finish(&mut self, leader: &mut Leader<'_>, index: Option<u64>) {
+        if index.is_some() && self.orphans == Orphans::Deleted {
+            leader.leases.has_orphans = false;
+        }
+    }
+}
+
+impl KeyQueue {
+    /// Adds queued requests to `entry` until it is full.
+    fn fill(&mut self, entry: &mut Entry<'_>, locks: &Locks) -> Draft {
+        let mut draft = Draft::default();
+        while entry.bytes < ENTRY_BYTES
+            && let Some((request, (owner, wanted))) = self.waiting.pop()
+        {
+            self.bytes -= wanted.change.len_bytes();
+            match entry.judge(locks, &owner, wanted) {
+                Ok(0) => draft.judged.push((request, Ok(Answer::KeyChanged { revision: 0 }))),
+                Ok(revision) => draft.replies.push((request, Answer::KeyChanged { revision })),
+                Err(rejection) => draft.judged.push((request, Err(rejection))),
+            }
+        }
+        draft.body = (!entry.changes.is_empty()).then(|| encode_changes(&entry.changes));
+        draft
+    }
+}
+
+/// The changes of the next entry, on top of the keys at the end of the log.
+struct Entry<'a> {
+    latest: &'a Keys,
+    changes: Vec<KeyChange>,
+    bytes: usize,
+    /// The last revision after the changes.
+    revision: u64,
+    /// The size of all keys after the changes.
+    total: usize,
+    /// New revisions and sizes of the changed keys; revision 0 for deleted ones.
+    touched: BTreeMap<String, (u64, usize)>,
+}
+
+impl Entry<'_> {
+    fn after(latest: &Keys) -> Entry<'_> {
+        let (revision, total) = (latest.revision(), latest.bytes());
+        Entry { latest, changes: Vec::new(), bytes: 0, revision, total, touched: BTreeMap::new() }
+    }
+
+    fn delete_orphans(&mut self, locks: &Locks) -> Orphans {
+        for key in self.latest.orphans(|lease| locks.lease(lease).is_none()) {
+            if self.bytes >= ENTRY_BYTES {
+                return Orphans::Left;
+            }
+            self.add(KeyChange { key: key.to_owned(), value: None, lease: None });
+        }
+        Orphans::Deleted
+    }
+
+    /// Revision and size of a key after the changes so far; zeros if it does not exist.
+    fn found(&self, key: &str) -> (u64, usize) {
+        let untouched = || {
+            let found = self.latest.get(key);
+            found.map_or((0, 0), |found| (found.revision, KEY_COST_BYTES + key.len() + found.value.len()))
+        };
+        self.touched.get(key).copied().unwrap_or_else(untouched)
+    }
+
+    /// Adds a change and returns its revision; 0 if it deletes a key that does not exist.
+    fn add(&mut self, change: KeyChange) -> u64 {
+        let (revision, before) = self.found(&change.key);
+        if revision == 0 && change.value.is_none() {
+            return 0;
+        }
+        let after = size_after(&change);
+        self.revision += 1;
+        self.total = self.total - before + after;
+        self.bytes += change.len_bytes();
+        self.touched.insert(change.key.clone(), (if change.value.is_some() { self.revision } else { 0 }, after));
+        self.changes.push(change);
+        self.revision
+    }
+
+    /// Validates a request and adds its change, as [`Entry::add`].
+    fn judge(
+        &mut self,
+        locks: &Locks,
+        owner: &str,
+        KeyRequest { change, expected }: KeyRequest,
+    ) -> Result<u64, Rejection> {
+        match change.lease.map(|lease| locks.lease(lease)) {
+            Some(None) => return Err(Rejection::LeaseEnded),
+            Some(Some(lease)) if lease.owner != owner => return Err(foreign_lease(&lease.owner)),
+            _ => {}
+        }
+        let (revision, before) = self.found(&change.key);
+        if expected.is_some_and(|expected| expected != revision) {
+            return Err(Rejection::KeyConflict { revision });
+        }
+        self.check_room(before, size_after(&change))?;
+        Ok(self.add(change))
+    }
+
+    /// Fails if replacing keys of `before` bytes with keys of `after` bytes overfills the table.
+    fn check_room(&self, before: usize, after: usize) -> Result<(), Rejection> {
+        if after <= before || self.total - before + after <= TOTAL_BYTES_MAX {
+            return Ok(());
+        }
+        let message = format!(
+            "all keys and values together may have {} MiB; delete what nobody needs: `graven key list`",
+            TOTAL_BYTES_MAX >> 20
+        );
+        Err(Failure::refused(ErrorCode::Conflict, message).with("limit", TOTAL_BYTES_MAX as u64).into())
+    }
+}
+
+/// The size of a key in the table after this change.
+fn size_after(change: &KeyChange) -> usize {
+    if change.value.is_some() { change.len_bytes() } else { 0 }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use super::*;
+    use crate::tables::keys::KeyCommand;
+    use crate::tables::table::Table as _;
+
+    fn put(key: &str, value: &str) -> KeyChange {
+        KeyChange { key: key.to_owned(), value: Some(Bytes::copy_from_slice(value.as_bytes())), lease: None }
+    }
+
+    fn delete(key: &str) -> KeyChange {
+        KeyChange { key: key.to_owned(), value: None, lease: None }
+    }
+
+    fn keys(changes: &[KeyChange]) -> Keys {
+        let mut keys = Keys::default();
+        keys.apply(&KeyCommand::Change(changes.to_vec()));
+        keys
+    }
+
+    /// The draft for `commands`, and the keys after its entry. No lease exists.
+    fn draft<C: Command<Queue = KeyQueue>>(latest: &Keys, commands: impl IntoIterator<Item = C>) -> (Draft, Keys) {
+        let (mut queue, mut entry) = (KeyQueue::default(), Entry::after(latest));
+        for (request, command) in (1..).zip(commands) {
+            command.enqueue(&mut queue, RequestId(request), "").expect("valid");
+        }
+        entry.delete_orphans(&Locks::default());
+        let draft = queue.fill(&mut entry, &Locks::default());
+        let mut after = latest.clone();
+        after.apply(&KeyCommand::Change(entry.changes));
+        assert_eq!((after.revision(), after.bytes()), (entry.revision, entry.total), "the draft predicts the table");
+        (draft, after)
+    }
+
+    fn request((change, expected): (KeyChange, Option<u64>)) -> KeyRequest {
+        KeyRequest { change, expected }
+    }
+
+    #[test]
+    fn changes_of_one_entry_are_judged_one_after_the_other() {
+        let asked = [
+            (put("a", "2"), Some(1)),
+            (put("a", "3"), Some(1)),
+            (put("b", "1"), Some(0)),
+            (put("b", "2"), Some(0)),
+            (delete("c"), None),
+            (delete("a"), Some(2)),
+            (put("a", "4"), Some(0)),
+        ];
+        let (draft, _) = draft(&keys(&[put("a", "1")]), asked.map(request));
+        let changed = |at, revision| (RequestId(at), Answer::KeyChanged { revision });
+        assert_eq!(draft.replies, [changed(1, 2), changed(3, 3), changed(6, 4), changed(7, 5)]);
+        let refused = |at, revision| (RequestId(at), Err(Rejection::KeyConflict { revision }));
+        assert_eq!(
+            draft.judged,
+            [refused(2, 2), refused(4, 3), (RequestId(5), Ok(Answer::KeyChanged { revision: 0 }))]
+        );
+    }
+
+    #[test]
+    fn keys_go_when_their_lease_has_ended() {
+        let on = |lease, key| KeyChange { lease: Some(lease), ..put(key, "") };
+        let latest = keys(&[on(1, "a"), on(1, "b"), on(2, "c"), on(1, "d"), put("d", "kept")]);
+        let (draft, after) = draft(&latest, [(on(1, "e"), None), (put("a", "new"), Some(0))].map(request));
+        assert_eq!(draft.judged, [(RequestId(1), Err(Rejection::LeaseEnded))]);
+        assert_eq!(after.list("", "").map(|(key, _)| key).collect::<Vec<_>>(), ["a", "d"]);
+    }
+
+    #[test]
+    fn there_is_a_bound_for_all_keys_together() {
+        let large = "x".repeat(VALUE_BYTES_MAX);
+        let latest = keys(&(0..31).map(|at| put(&at.to_string(), &large)).collect::<Vec<_>>());
+        let judged = |change| draft(&latest, [request((change, None))]).0.judged.pop().map(|(_, answer)| answer);
+        let Some(Err(Rejection::Failed(full))) = judged(put("more", &large)) else { panic!("the table took it") };
+        assert_eq!(full.number("limit"), Some(TOTAL_BYTES_MAX as u64));
+        assert_eq!((judged(put("7", "smaller")), judged(delete("7"))), (None, None));
+        assert!(check(&put("a", &(large.clone() + "x"))).is_err());
+    }
+}

@@ -1,0 +1,151 @@
+//! Turns the leader's queued appends and commands into log entries.
+
+use graven_frame::Kind;
+use graven_raft::ProposeError;
+
+use crate::append::pending_replies::Ready;
+use crate::commands::queue::{Draft, Leader, Queue};
+use crate::context::ControlEntry;
+use crate::effect::{Now, Rejection, RequestId};
+use crate::idle_time::{IDLE_TIME_LEVEL, IdleTime};
+use crate::replica::Replica;
+use crate::tables::retention::{cluster_time, timestamp};
+use crate::tables::streams::encode_excluded;
+use crate::tables::table::LogTable as _;
+
+impl Replica {
+    /// Proposes entries for queued requests, if this node leads and its last write is complete.
+    /// Returns whether it proposed any.
+    pub(crate) fn propose_waiting(&mut self, now: Now) -> bool {
+        self.refuse_without_room(now);
+        if self.proposals.gathers(now.tick) || !self.proposals.may_propose(&self.ctx, now.tick, 0) {
+            return false;
+        }
+        let Some(time_ms) = cluster_time(&self.ctx, &self.reports, now) else { return false };
+        // Must come first: time without a leader must not count as idle time for anything validated
+        // or timestamped below.
+        let counted = self.propose_time(now, time_ms);
+        // Control entries go into the same write as appends: otherwise one kind would delay the
+        // other by a write each time.
+        let moved = counted + self.propose_commands(now, time_ms);
+        let mut proposed = moved;
+        while self.proposals.is_next_due(&self.ctx, now.tick, proposed, proposed - moved) {
+            proposed += self.propose_one(now);
+            self.drain_core(now);
+        }
+        proposed > 0
+    }
+
+    /// Refuses queued requests if there is no disk space for them.
+    fn refuse_without_room(&mut self, now: Now) {
+        if !self.ctx.leads() || self.proposals.len() == 0 {
+            return;
+        }
+        match self.ctx.no_room() {
+            None => {}
+            Some(Rejection::DiskFull) => {
+                // These answers still wait for the entries that are already in the log.
+                let refused =
+                    self.proposals.drain_requests().map(|request| (request, Err(Rejection::DiskFull))).collect();
+                self.ctx.hold(now, self.ctx.log.last().index, refused);
+            }
+            Some(rejection) => self.ctx.replies.refuse(self.proposals.drain_requests(), &rejection),
+        }
+    }
+
+    /// Proposes one entry with queued appends or one session. Returns its size; 0 if no request
+    /// needs an entry.
+    fn propose_one(&mut self, now: Now) -> usize {
+        let timestamp_ms = timestamp(&self.ctx, &self.reports, now);
+        let mut draft = {
+            let tables = (&mut self.sessions, &mut self.tables.streams, self.tables.locks.latest());
+            self.proposals.next_entry(&self.ctx, tables, now.tick, timestamp_ms)
+        };
+        let last = self.ctx.log.last();
+        if draft.replies.is_empty() {
+            self.ctx.hold(now, last.index, draft.judged);
+            return 0;
+        }
+        let frame = draft.seal(last.chain);
+        let (bytes, records) = (frame.encoded_len(), draft.spec.count);
+        let index = match self.propose_frame(now, frame, None) {
+            Ok(index) => index,
+            Err(error) => {
+                self.sessions.truncate(draft.spec.index);
+                self.tables.streams.truncate(draft.spec.index);
+                self.refuse_all(&error, draft.replies.into_iter().map(|(request, _)| request), draft.judged);
+                return 0;
+            }
+        };
+        self.proposals.proposed(index, (draft.client, bytes), draft.replies.len(), now.tick);
+        self.stage_timer.closed(index, records, now.tick);
+        for (request, answer) in draft.replies {
+            self.ctx.replies.on_commit(index, request, answer);
+        }
+        self.ctx.hold(now, index, draft.judged);
+        bytes
+    }
+
+    /// Proposes the next entry of each queue of commands. Returns their size.
+    fn propose_commands(&mut self, now: Now, time_ms: u64) -> usize {
+        let mut bytes = 0;
+        for at in 0..self.proposals.commands.0.len() {
+            let (queue, mut leader) = self.queue(at, now, time_ms);
+            let Draft { body, replies, deferred, judged } = queue.draft(&mut leader);
+            let len = body.as_ref().map_or(0, Vec::len);
+            let proposed = body.map(|body| self.propose(now, ControlEntry::new(Kind::Cursor, body))).transpose();
+            match &proposed {
+                Ok(_) => {
+                    let index = self.ctx.log.last().index;
+                    bytes += len;
+                    for (request, answer) in replies {
+                        self.ctx.replies.on_commit(index, request, answer);
+                    }
+                    self.ctx.hold(now, index, judged);
+                }
+                Err(error) => self.refuse_all(error, replies.into_iter().map(|(it, _)| it).chain(deferred), judged),
+            }
+            let (queue, mut leader) = self.queue(at, now, time_ms);
+            queue.finish(&mut leader, proposed.ok().flatten());
+        }
+        bytes
+    }
+
+    fn queue(&mut self, at: usize, now: Now, time_ms: u64) -> (&mut dyn Queue, Leader<'_>) {
+        let Replica { ctx, tables, leases, idle_time, proposals, .. } = self;
+        let leader = Leader { ctx, tables, leases, now, time_ms, counts_idle_time: !idle_time.is_uncounted() };
+        (&mut *proposals.commands.0[at], leader)
+    }
+
+    /// Proposes an entry that excludes the time before this leader's election, or a timestamp
+    /// entry: see [`crate::idle_time`]. Returns the entry's size; 0 if none is due.
+    fn propose_time(&mut self, now: Now, time_ms: u64) -> usize {
+        let last = self.ctx.log.last();
+        let has_keys = !self.sessions.keys().is_empty();
+        let due = self.idle_time.due(time_ms, last.timestamp_ms, self.tables.streams.next_end(), has_keys);
+        let Some(excluded) = due.filter(|_| self.ctx.feature_level() >= IDLE_TIME_LEVEL) else {
+            self.idle_time = IdleTime::default();
+            return 0;
+        };
+        if self.ctx.no_room().is_some() {
+            return 0;
+        }
+        let index = last.index + 1;
+        let timestamp_ms = timestamp(&self.ctx, &self.reports, now);
+        self.sessions.exclude_time(index, excluded, timestamp_ms);
+        let body = encode_excluded(excluded);
+        let bytes = body.len();
+        if self.propose(now, ControlEntry::new(Kind::Cursor, body)).is_err() {
+            self.sessions.truncate(index);
+            return 0;
+        }
+        self.idle_time = IdleTime::default();
+        bytes
+    }
+
+    /// Refuses all requests of an entry that the core did not accept, including those in `judged`.
+    fn refuse_all(&mut self, error: &ProposeError, requests: impl Iterator<Item = RequestId>, judged: Vec<Ready>) {
+        let rejection = self.ctx.not_proposed(error);
+        self.ctx.replies.refuse(requests.chain(judged.into_iter().map(|(request, _)| request)), &rejection);
+    }
+}
