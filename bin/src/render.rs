@@ -1,11 +1,13 @@
-//! Output formats: records, keys and locks as JSON, payloads in hexadecimal, paths for a shell.
+//! Formats that commands and HTTP share: records, keys and locks as JSON, payloads in hexadecimal,
+//! paths for a shell.
 
 use std::path::Path;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use graven_net::client::{KeyChange, LockHolder};
+use graven_net::client::{Change, KeyChange, LockHolder};
 use serde::Serialize;
+use serde_json::{Map, Value};
 
 /// A line of `read --format json`. `base64` replaces `text` if the payload is not UTF-8.
 #[derive(Serialize)]
@@ -71,6 +73,41 @@ impl<'a> JsonKey<'a> {
         let base64 = bytes.as_ref().filter(|_| value.is_none()).map(|bytes| STANDARD.encode(bytes));
         JsonKey { key, revision: *revision, value, base64, deleted: bytes.is_none() }
     }
+}
+
+/// Maximum size of the input of [`parse_changes`]: room for the largest request in base64, with
+/// the names of its fields.
+pub(crate) const CHANGES_BYTES_MAX: usize = 4 << 20;
+
+/// Parses changes of keys, a JSON object in each line. Blank lines are skipped.
+///
+/// # Errors
+/// The number of the first invalid line, and what is wrong with it.
+pub(crate) fn parse_changes(lines: &[u8]) -> Result<Vec<Change>, String> {
+    let lines = lines.strip_prefix("\u{feff}".as_bytes()).unwrap_or(lines).split(|byte| *byte == b'\n');
+    let numbered = (1..).zip(lines).filter(|(_, line)| !line.trim_ascii().is_empty());
+    numbered
+        .map(|(at, line)| parse_change(line).map_err(|why| format!("line {at} {why}; nothing was changed")))
+        .collect()
+}
+
+fn parse_change(line: &[u8]) -> Result<Change, String> {
+    let mut fields: Map<String, Value> =
+        serde_json::from_slice(line).map_err(|cause| format!("is not a JSON object ({cause})"))?;
+    let Some(Value::String(key)) = fields.remove("key") else { return Err("has no string \"key\"".to_owned()) };
+    let change = match (fields.remove("value"), fields.remove("base64")) {
+        (Some(Value::String(text)), None) => Change::put(key, text),
+        (Some(Value::Null), None) => Change::delete(key),
+        (None, Some(Value::String(text))) => {
+            Change::put(key, STANDARD.decode(text).map_err(|cause| format!("has invalid base64 ({cause})"))?)
+        }
+        _ => return Err("needs either \"value\", a string or null to delete the key, or \"base64\"".to_owned()),
+    };
+    let change = match fields.remove("if") {
+        None => change,
+        Some(revision) => change.at(revision.as_u64().ok_or("has an \"if\" that is not a revision")?),
+    };
+    fields.keys().next().map_or(Ok(change), |unknown| Err(format!("has the unknown field {unknown:?}")))
 }
 
 /// The holder of a lock or the leader of an election as JSON.

@@ -2,6 +2,7 @@
 
 use std::ffi::OsString;
 use std::io::Read as _;
+use std::path::{Path, PathBuf};
 use std::process::{ExitCode, Termination};
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ use super::context::Signals;
 use super::error::{CliResult, ErrorCode, Failure};
 use super::{Global, context, guard, lock, out};
 use crate::config::parse_ttl;
-use crate::render::JsonKey;
+use crate::render::{CHANGES_BYTES_MAX, JsonKey, parse_changes};
 
 /// Read, change and watch keys, for configuration and service discovery
 #[derive(Debug, Args)]
@@ -45,6 +46,15 @@ enum Action {
         /// Keep the key only while this command runs
         #[arg(last = true)]
         command: Vec<OsString>,
+    },
+    /// Change several keys at once: all of them or none
+    #[command(
+        after_help = "Each line is a JSON object: {\"key\":K,\"value\":V,\"if\":REVISION}. \"base64\" replaces \"value\" for bytes, \"value\":null deletes the key, and \"if\" is optional. Prints the revision of the last change.\n\nExample:\n  printf '%s\\n' '{\"key\":\"a\",\"value\":\"1\"}' '{\"key\":\"b\",\"value\":null,\"if\":17}' | graven key apply\n\nA key with another revision: exit 4."
+    )]
+    Apply {
+        /// The file with the changes; `-` is stdin
+        #[arg(default_value = "-")]
+        file: PathBuf,
     },
     /// Print the value of a key
     #[command(
@@ -119,6 +129,13 @@ impl Key {
                     out::print_done(global, &done, format_args!("{key:?} is at revision {revision}"))
                 })
             }
+            Action::Apply { file } => {
+                let changes = parse_changes(&read_changes(file)?).map_err(Failure::usage)?;
+                context::with_client(global, async |client| {
+                    let revision = client.apply(changes).await?;
+                    out::print_result(global, &json!({"revision": revision}), || format!("{revision}\n"))
+                })
+            }
             Action::Get { key, no_newline } => context::with_client(global, async |client| {
                 let found = client.get(key).await?.ok_or_else(|| unknown(key))?;
                 if global.json {
@@ -179,6 +196,22 @@ impl Key {
 
 fn condition(revision: Option<u64>) -> If {
     revision.map_or(If::Any, If::Revision)
+}
+
+fn read_changes(file: &Path) -> CliResult<Vec<u8>> {
+    let unreadable = |cause| Failure::usage(format!("cannot read {}: {cause}", file.display()));
+    let input: Box<dyn std::io::Read> = if file == Path::new("-") {
+        Box::new(std::io::stdin())
+    } else {
+        Box::new(std::fs::File::open(file).map_err(unreadable)?)
+    };
+    let mut lines = Vec::new();
+    input.take(CHANGES_BYTES_MAX as u64 + 1).read_to_end(&mut lines).map_err(unreadable)?;
+    if lines.len() > CHANGES_BYTES_MAX {
+        let message = format!("the changes have more than {CHANGES_BYTES_MAX} bytes; apply fewer at once");
+        return Err(Failure::new(ErrorCode::TooLarge, message));
+    }
+    Ok(lines)
 }
 
 fn read_stdin() -> CliResult<Vec<u8>> {

@@ -17,6 +17,30 @@ fn json_of(dev: &Dev, args: &[&str]) -> Value {
 }
 
 #[test]
+fn apply_changes_all_keys_or_none() {
+    let dev = Dev::start(1, &[]);
+    let apply = |lines: &str| dev.run_with(&["--json", "key", "apply"], lines.as_bytes());
+    let first = "{\"key\":\"a\",\"value\":\"1\"}\r\n\n{\"key\":\"b\",\"base64\":\"/wA=\",\"if\":0}";
+    assert_eq!(dev.run_with(&["key", "apply"], first.as_bytes()).expect(0).text(), "2\n");
+    let before = json_of(&dev, &["list"]);
+    assert_eq!(before["keys"][1], json!({"key": "b", "revision": 2, "base64": "/wA="}));
+    for stale in [
+        "{\"key\":\"a\",\"value\":null}\n{\"key\":\"b\",\"value\":\"2\",\"if\":1}",
+        r#"{"key":"b","value":"2","if":1}"#,
+    ] {
+        assert_eq!(apply(stale).expect(4).error()["details"]["key"], "b");
+    }
+    let twice = "{\"key\":\"a\",\"value\":\"2\"}\n{\"key\":\"a\",\"value\":null}";
+    for invalid in [twice, "", r#"{"key":"a"}"#, r#"{"key":"a","value":1}"#, r#"{"key":"a","value":"","fi":1}"#] {
+        apply(invalid).expect(2);
+    }
+    assert_eq!(json_of(&dev, &["list"]), before);
+    let changes = [graven::Change::put("c", "3"), graven::Change::delete("b").at(2)];
+    assert_eq!(with_client(&dev, async |client| client.apply(changes).await).expect("applied"), 4);
+    dev.run(&["key", "get", "b"]).expect(4);
+}
+
+#[test]
 fn the_commands_do_as_their_help_says() {
     let dev = Dev::start(3, &[]);
     assert_eq!(json_of(&dev, &["put", "db/url", "X"]), json!({"key": "db/url", "revision": 1}));

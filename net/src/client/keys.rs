@@ -14,8 +14,10 @@ use super::dial::Link;
 use super::reader::SILENCE_TIMEOUT;
 use super::send_once::{Reply, send_once};
 use super::{Client, Inner, RequestError};
+pub use crate::protocol::keys::Change;
 use crate::protocol::keys::{
-    KEYS_LEVEL, KeyChange, KeyRange, KeyReply, KeyRequest, KeyWrite, Received, VALUE_BYTES_MAX, read_reply,
+    ApplyChanges, KEYS_LEVEL, KeyChange, KeyRange, KeyReply, KeyRequest, KeyWrite, Received, VALUE_BYTES_MAX,
+    read_reply,
 };
 use crate::protocol::{ErrorCode, Failure, StreamKind};
 
@@ -88,6 +90,28 @@ impl Client {
     pub async fn delete(&self, key: &str, condition: If) -> Result<u64, RequestError> {
         let write = KeyWrite { key: key.to_owned(), value: None, expected: condition.expected(), lease: None };
         Ok(self.inner.change_key(&write).await?)
+    }
+
+    /// Makes several changes atomically: all of them or none. Each change gets its own revision, in
+    /// order. Returns the last one once it is committed; 0 if no key changed. Needs the role
+    /// append.
+    ///
+    /// ```no_run
+    /// # use graven_net::client::{Change, Client};
+    /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
+    /// client.apply([Change::put("a", "1"), Change::delete("b").at(17)]).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// As [`Client::put`]; a `conflict` also has the detail `key`. `usage` if there is no change,
+    /// more than 1,024, or two of the same key; `too_large` beyond 2 MiB in all.
+    ///
+    /// # Cancel safety
+    /// Dropping the future stops the waiting, not the changes.
+    pub async fn apply(&self, changes: impl IntoIterator<Item = Change>) -> Result<u64, RequestError> {
+        self.run(&ApplyChanges(changes.into_iter().collect())).await
     }
 
     /// A key's value and revision; `None` if the key does not exist. Linearizable: includes every

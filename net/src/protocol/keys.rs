@@ -8,7 +8,9 @@ use bytes::Bytes;
 use quinn::RecvStream;
 use serde::{Deserialize, Serialize};
 
+use super::operation::{Operation, Semantics};
 use super::{Failure, LeaderView, MAX_MESSAGE_BYTES, MAX_REQUEST_BYTES};
+use crate::tls::Role;
 use crate::wire::{self, ReadMessageError};
 
 /// Maximum size of a value.
@@ -71,6 +73,48 @@ impl KeyWrite {
             None => KeyRequest::Put { key, expected, value_bytes },
         }
     }
+}
+
+/// One of several changes that [`Client::apply`](crate::client::Client::apply) makes atomically.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+#[allow(missing_docs, reason = "the fields are named after their content")]
+pub struct Change {
+    pub key: String,
+    /// The new value; `None` deletes the key.
+    pub value: Option<Vec<u8>>,
+    /// As in [`KeyWrite`].
+    pub expected: Option<u64>,
+}
+
+impl Change {
+    /// Sets the value of a key.
+    pub fn put(key: impl Into<String>, value: impl Into<Bytes>) -> Change {
+        Change { key: key.into(), value: Some(value.into().into()), expected: None }
+    }
+
+    /// Deletes a key, if it exists.
+    pub fn delete(key: impl Into<String>) -> Change {
+        Change { key: key.into(), value: None, expected: None }
+    }
+
+    /// Requires the key to have this revision; with 0, not to exist.
+    #[must_use]
+    pub fn at(self, revision: u64) -> Change {
+        Change { expected: Some(revision), ..self }
+    }
+}
+
+/// Makes all of these changes or none. The reply is the revision of the last one; 0 if all of them
+/// delete keys that do not exist.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ApplyChanges(pub Vec<Change>);
+
+impl Operation for ApplyChanges {
+    const NAME: &'static str = "keys.apply";
+    const ROLE: Role = Role::Append;
+    const SEMANTICS: Semantics = Semantics::AtMostOnce;
+    type Reply = u64;
 }
 
 /// The keys that a client reads or watches.

@@ -6,12 +6,15 @@
 //!
 //! `PUT` and `DELETE` change a key. `?if=REVISION`, `If-Match` and `If-None-Match` make the change
 //! conditional. `?session=ID` deletes the key when that session ends.
+//!
+//! `POST /v1/keys` changes several keys atomically, one for each line of JSON in the body.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _};
+use graven_net::protocol::keys::ApplyChanges;
 use graven_net::server::{ErrorCode, Failure, KeyChange, KeyPage, KeyRange, KeyWrite};
 use http_body_util::{BodyExt as _, StreamBody};
 use hyper::body::{Frame as BodyFrame, Incoming};
@@ -30,7 +33,7 @@ use super::query::{Query, path_name};
 use super::request_headers::{Preconditions, check_storable, entity_tag};
 use crate::node::service::errors::client_error;
 use crate::node::service::{Admitted, keys};
-use crate::render::JsonKey;
+use crate::render::{CHANGES_BYTES_MAX, JsonKey, parse_changes};
 use crate::replica::Rejection;
 use crate::replica::tables::keys::VALUE_BYTES_MAX;
 
@@ -95,6 +98,18 @@ pub(super) async fn answer(
             }
             Ok(response)
         }
+        Method::POST if name.is_empty() => {
+            by.may_write()?;
+            query.finish()?;
+            if !conditions.is_empty() {
+                return Err(HttpError::usage("If-Match and If-None-Match need a single key; use \"if\" in each line"));
+            }
+            let limit = BodyLimit { bytes: CHANGES_BYTES_MAX, of: "changes of keys may have" };
+            let received = port.bodies.receive(parts, body, limit).await?;
+            let changes = ApplyChanges(parse_changes(&received.bytes).map_err(HttpError::usage)?);
+            Ok(json_response(&json!({"revision": by.run(&changes).await?})))
+        }
+        _ if name.is_empty() => Err(HttpError::method("GET, HEAD, POST")),
         _ => Err(HttpError::method("GET, HEAD, PUT, DELETE")),
     }
 }

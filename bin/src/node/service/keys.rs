@@ -4,15 +4,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use graven_net::protocol::keys::{ApplyChanges, Change};
 use graven_net::server::{Caller, ErrorCode, Failure, KeyChange, KeyPage, KeyRange, KeyWrite};
 use tokio::time::timeout;
 
-use super::ask::{check_up_to_date, look, look_linearizable, submit};
+use super::ask::{Execute, check_up_to_date, look, look_linearizable, submit};
 use super::errors::Refused;
 use crate::node::context::NodeContext;
-use crate::replica::commands::keys::KeyRequest;
+use crate::replica::commands::keys::{KeyBatch, KeyRequest, conflict};
 use crate::replica::tables::keys::{self, KeyValue};
-use crate::replica::{Answer, Replica};
+use crate::replica::{Answer, Rejection, Replica};
 
 /// Limits of a page, in items and in bytes.
 const PAGE: usize = 1024;
@@ -24,7 +25,26 @@ const IDLE: Duration = Duration::from_secs(1);
 pub(crate) async fn change(context: &NodeContext, caller: &Caller, write: KeyWrite) -> Result<u64, Refused> {
     let KeyWrite { key, value, expected, lease } = write;
     let wanted = KeyRequest { change: keys::KeyChange { key, value, lease }, expected };
-    match submit(context, caller, wanted).await? {
+    revision(submit(context, caller, wanted).await?)
+}
+
+impl Execute for ApplyChanges {
+    async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<u64, Refused> {
+        let first = self.0.first().map(|change| change.key.clone()).unwrap_or_default();
+        let request = |Change { key, value, expected, .. }| KeyRequest {
+            change: keys::KeyChange { key, value: value.map(Bytes::from), lease: None },
+            expected,
+        };
+        match submit(context, caller, KeyBatch(self.0.into_iter().map(request).collect())).await {
+            // The replica does not name the key of a single change.
+            Err(Refused::Rejected(Rejection::KeyConflict { revision })) => Err(conflict(&first, revision).into()),
+            answered => revision(answered?),
+        }
+    }
+}
+
+fn revision(answer: Answer) -> Result<u64, Refused> {
+    match answer {
         Answer::KeyChanged { revision } => Ok(revision),
         other => Err(Failure::unexpected(&other).into()),
     }

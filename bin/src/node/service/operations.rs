@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use graven_net::protocol::operation;
+use graven_net::protocol::{keys, operation};
 use graven_net::server::Caller;
 
 use super::ask::Execute;
@@ -16,7 +16,7 @@ use super::requests::unknown_request;
 use crate::node::context::NodeContext;
 
 /// All operations, by name.
-const OPERATIONS: &[(&str, Handler)] = &[];
+const OPERATIONS: &[(&str, Handler)] = &[entry::<keys::ApplyChanges>()];
 
 type Handler = for<'a> fn(&'a Arc<NodeContext>, &'a Caller, &'a [u8]) -> BoxFuture<'a, Result<Bytes, Refused>>;
 

@@ -46,6 +46,22 @@ fn any_node_changes_reads_and_watches_keys() {
 }
 
 #[test]
+fn any_node_changes_several_keys_at_once() {
+    if !has_curl() {
+        return;
+    }
+    let dev = Dev::start(3, &[]);
+    for node in 1..=3 {
+        let lines =
+            format!("{{\"key\":\"n\",\"value\":\"{node}\"}}\n{{\"key\":\"only/{node}\",\"value\":\"\",\"if\":0}}");
+        let apply = || curl(&[&dev.url(node, "/v1/keys"), "--data-binary", &lines]);
+        assert_eq!(apply().expect(200).json()["revision"], 2 * node);
+        assert_eq!(apply().expect(409).json()["error"]["details"]["key"], format!("only/{node}"));
+    }
+    curl(&[&dev.url(1, "/v1/keys"), "-d", "{}"]).expect(400);
+}
+
+#[test]
 fn a_watch_of_quiet_keys_keeps_its_place() {
     if !has_curl() {
         return;

@@ -1,6 +1,6 @@
 //! Requests to change [keys](crate::tables::keys), and deletion of keys whose lease has ended.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 
 use graven_net::protocol::locks::LOCKS_LEVEL;
 use graven_net::protocol::{ErrorCode, Failure};
@@ -17,6 +17,8 @@ use crate::tables::locks::Locks;
 /// An entry takes no further request once it has this size, which is less than that of an entry of
 /// records.
 const ENTRY_BYTES: usize = 256 << 10;
+/// Maximum number of changes in one request: a sixteenth of those that nodes keep for watchers.
+const BATCH_MAX: usize = 1024;
 /// Size of the queued changes from which on more are refused.
 const WAITING_BYTES_MAX: usize = 8 << 20;
 
@@ -30,11 +32,16 @@ pub struct KeyRequest {
     pub expected: Option<u64>,
 }
 
+/// Changes of different keys that are made together or not at all. The answer has the revision of
+/// the last one.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct KeyBatch(pub Vec<KeyRequest>);
+
 /// Key changes that are not in the log yet.
 #[derive(Debug, Default)]
 pub struct KeyQueue {
     /// Each request with the name of its client.
-    waiting: Waiting<(String, KeyRequest)>,
+    waiting: Waiting<(String, KeyBatch)>,
     bytes: usize,
     orphans: Orphans,
 }
@@ -57,14 +64,43 @@ impl Command for KeyRequest {
     }
 
     fn enqueue(self, queue: &mut KeyQueue, request: RequestId, owner: &str) -> Result<(), Rejection> {
-        check(&self.change)?;
+        KeyBatch(vec![self]).enqueue(queue, request, owner)
+    }
+}
+
+impl Command for KeyBatch {
+    type Queue = KeyQueue;
+
+    fn level(&self) -> u32 {
+        self.0.iter().map(Command::level).max().unwrap_or(KEYS_LEVEL)
+    }
+
+    fn enqueue(self, queue: &mut KeyQueue, request: RequestId, owner: &str) -> Result<(), Rejection> {
+        if !(1..=BATCH_MAX).contains(&self.0.len()) {
+            let message = format!("a request changes 1 to {BATCH_MAX} keys, this one has {}", self.0.len());
+            return Err(Rejection::refused(ErrorCode::Usage, message));
+        }
+        let mut named = HashSet::new();
+        for KeyRequest { change, .. } in &self.0 {
+            check(change)?;
+            if !named.insert(&change.key) {
+                let message = format!("the key {:?} is named twice; nothing was changed", change.key);
+                return Err(Failure::refused(ErrorCode::Usage, message).with("key", change.key.as_str()).into());
+            }
+        }
         if queue.bytes > WAITING_BYTES_MAX {
             return Err(busy("keys"));
         }
-        let bytes = self.change.len_bytes();
+        let bytes = self.len_bytes();
         queue.waiting.push(request, (owner.to_owned(), self), "keys")?;
         queue.bytes += bytes;
         Ok(())
+    }
+}
+
+impl KeyBatch {
+    fn len_bytes(&self) -> usize {
+        self.0.iter().map(|request| request.change.len_bytes()).sum()
     }
 }
 
@@ -112,7 +148,7 @@ impl KeyQueue {
         while entry.bytes < ENTRY_BYTES
             && let Some((request, (owner, wanted))) = self.waiting.pop()
         {
-            self.bytes -= wanted.change.len_bytes();
+            self.bytes -= wanted.len_bytes();
             match entry.judge(locks, &owner, wanted) {
                 Ok(0) => draft.judged.push((request, Ok(Answer::KeyChanged { revision: 0 }))),
                 Ok(revision) => draft.replies.push((request, Answer::KeyChanged { revision })),
@@ -177,24 +213,28 @@ impl Entry<'_> {
         self.revision
     }
 
-    /// Validates a request and adds its change, as [`Entry::add`].
-    fn judge(
-        &mut self,
-        locks: &Locks,
-        owner: &str,
-        KeyRequest { change, expected }: KeyRequest,
-    ) -> Result<u64, Rejection> {
-        match change.lease.map(|lease| locks.lease(lease)) {
-            Some(None) => return Err(Rejection::LeaseEnded),
-            Some(Some(lease)) if lease.owner != owner => return Err(foreign_lease(&lease.owner)),
-            _ => {}
+    /// Validates all changes of a batch, then adds them. Returns the last revision; 0 if no key
+    /// changes.
+    fn judge(&mut self, locks: &Locks, owner: &str, KeyBatch(requests): KeyBatch) -> Result<u64, Rejection> {
+        let (mut before, mut after) = (0, 0);
+        for KeyRequest { change, expected } in &requests {
+            match change.lease.map(|lease| locks.lease(lease)) {
+                Some(None) => return Err(Rejection::LeaseEnded),
+                Some(Some(lease)) if lease.owner != owner => return Err(foreign_lease(&lease.owner)),
+                _ => {}
+            }
+            let (revision, bytes) = self.found(&change.key);
+            if expected.is_some_and(|expected| expected != revision) {
+                return Err(if requests.len() == 1 {
+                    Rejection::KeyConflict { revision }
+                } else {
+                    conflict(&change.key, revision).into()
+                });
+            }
+            (before, after) = (before + bytes, after + size_after(change));
         }
-        let (revision, before) = self.found(&change.key);
-        if expected.is_some_and(|expected| expected != revision) {
-            return Err(Rejection::KeyConflict { revision });
-        }
-        self.check_room(before, size_after(&change))?;
-        Ok(self.add(change))
+        self.check_room(before, after)?;
+        Ok(requests.into_iter().map(|request| self.add(request.change)).max().unwrap_or(0))
     }
 
     /// Fails if replacing keys of `before` bytes with keys of `after` bytes overfills the table.
@@ -208,6 +248,14 @@ impl Entry<'_> {
         );
         Err(Failure::refused(ErrorCode::Conflict, message).with("limit", TOTAL_BYTES_MAX as u64).into())
     }
+}
+
+/// The error for a batch in which `key` is at `revision`, and not at the expected one.
+#[must_use]
+pub fn conflict(key: &str, revision: u64) -> Failure {
+    let state = if revision == 0 { "does not exist".to_owned() } else { format!("is at revision {revision}") };
+    let message = format!("the key {key:?} {state}, which was not expected; nothing was changed");
+    Failure::refused(ErrorCode::Conflict, message).with("key", key).with("revision", revision)
 }
 
 /// The size of a key in the table after this change.
@@ -274,6 +322,17 @@ mod tests {
             draft.judged,
             [refused(2, 2), refused(4, 3), (RequestId(5), Ok(Answer::KeyChanged { revision: 0 }))]
         );
+    }
+
+    #[test]
+    fn a_batch_changes_all_of_its_keys_or_none() {
+        let batch = |b_at| {
+            KeyBatch([(put("a", "2"), None), (delete("b"), Some(b_at)), (delete("c"), None)].map(request).into())
+        };
+        let (draft, after) = draft(&keys(&[put("a", "1"), put("b", "1")]), [batch(1), batch(2)]);
+        assert_eq!(draft.judged, [(RequestId(1), Err(conflict("b", 2).into()))]);
+        assert_eq!(draft.replies, [(RequestId(2), Answer::KeyChanged { revision: 4 })]);
+        assert_eq!(after.list("", "").map(|(key, it)| (key, it.revision)).collect::<Vec<_>>(), [("a", 3)]);
     }
 
     #[test]
