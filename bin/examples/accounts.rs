@@ -2,8 +2,10 @@
 //! certificate.
 //!
 //! ```sh
-//! cargo run --release --example accounts                                             # in one terminal: the service
-//! graven certs client alice --dir accounts-demo --role append                        # in another one
+//! # In one terminal, the service:
+//! cargo run --release --example accounts
+//! # In another one:
+//! graven certs client alice --dir accounts-demo --role append
 //! cargo run --release --example accounts -- accounts-demo/client-alice/client.toml deposit 5
 //! cargo run --release --example accounts -- accounts-demo/client-alice/client.toml balance
 //! ```

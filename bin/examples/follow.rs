@@ -1,8 +1,8 @@
 //! Appends two records and follows the log, from its beginning, until interrupted.
 //!
 //! ```sh
-//! cargo run --release -- dev                                  # in one terminal
-//! cargo run --release --example follow                        # in another; it survives `kill -9` of any node
+//! cargo run --release -- dev                  # in one terminal
+//! cargo run --release --example follow        # in another; it survives `kill -9` of any node
 //! ```
 
 use graven::{Client, ClientConfig, Item, Start};

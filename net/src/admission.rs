@@ -8,11 +8,14 @@
 //! | slots taken | within the rate | address validated | decision |
 //! |---|---|---|---|
 //! | under half | yes | - | accept |
-//! | half or more | - | no | retry: the sender must prove its address first (QUIC Retry), which takes no memory here |
+//! | half or more | - | no | retry |
 //! | - | no | no | retry |
 //! | half or more, not all | yes | yes | accept |
-//! | all | yes | yes | accept, and evict the oldest handshake of the source that holds most slots, if it had [`HANDSHAKE_TIME`]; else ignore |
+//! | all | yes | yes | evict and accept, if possible; else ignore |
 //! | - | no | yes | ignore: the sender's own retransmission tries again |
+//!
+//! With a QUIC Retry the sender must prove its address first, which takes no memory here. Eviction
+//! takes the oldest handshake of the source that holds most slots, if it had [`HANDSHAKE_TIME`].
 //!
 //! The rate is bounded for all sources together and for each source, which gets half of it, so that
 //! one host cannot use up what the others need. A host that fills the slots with handshakes it

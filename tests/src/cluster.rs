@@ -550,7 +550,8 @@ impl Cluster {
             Alarm::DiskSlow { .. } => Ok(()),
             // A log that lost its end is one too.
             Alarm::LostEntries { .. } if self.stats.cut_ends > 0 => Ok(()),
-            // So is a peer that dies, is cut off or takes too long while it gets a checkpoint and the entries behind it.
+            // So is a peer that dies, is cut off or takes too long while it gets a checkpoint and
+            // the entries behind it.
             Alarm::FetchStartsOver { .. } | Alarm::TransferStartsOver { .. } => {
                 self.stats.started_over += 1;
                 Ok(())

@@ -18,12 +18,16 @@
 //! ```
 //! use graven_wal::{HardState, Identity, Options, Wal, sim::SimDisk};
 //! # use graven_frame::{Body, Chain, Frame, HeaderSpec, Kind};
-//! # let spec = |index| HeaderSpec { kind: Kind::Noop, term: 1, index, base_offset: 0, count: 0, timestamp_ms: 0 };
+//! # let spec = |index| HeaderSpec {
+//! #     kind: Kind::Noop, term: 1, index, base_offset: 0, count: 0, timestamp_ms: 0,
+//! # };
 //! # let first = Frame::seal(spec(1), Chain::START, Body::default(), Body::default().crc());
-//! # let second = Frame::seal(spec(2), first.header().chain, Body::default(), Body::default().crc());
+//! # let chain = first.header().chain;
+//! # let second = Frame::seal(spec(2), chain, Body::default(), Body::default().crc());
 //! let disk = SimDisk::new(42);
 //! let options = Options { segment_bytes: 64 << 10, ..Options::default() };
-//! Wal::create(disk.clone(), Identity { cluster: 7, node: 1, incarnation: 9 }, options.clone(), &[first])?;
+//! let identity = Identity { cluster: 7, node: 1, incarnation: 9 };
+//! Wal::create(disk.clone(), identity, options.clone(), &[first])?;
 //! let (mut wal, recovered) = Wal::open(disk, options)?;
 //! assert_eq!(recovered.last_index, 1);
 //! wal.append(&[second])?;

@@ -180,7 +180,8 @@ impl<D: Disk> Wal<D> {
     /// Ensures that the next [`Wal::reset`] finds room, also on a full disk. Writes no entry.
     ///
     /// # Errors
-    /// [`AppendError::DiskFull`] if the disk has not even a reserve left; the first other error closes the log for good.
+    /// [`AppendError::DiskFull`] if the disk has not even a reserve left; the first other error
+    /// closes the log for good.
     pub fn prepare_reset(&mut self) -> Result<(), AppendError> {
         self.check_open()?;
         self.make_room(|_| SMALL_RECORD)

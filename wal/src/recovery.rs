@@ -201,7 +201,7 @@ pub(crate) enum SegmentVerdict {
 /// | absent, broken, recycled | after a gap | no | unproven, proven | `Missing` |
 /// | absent, broken, recycled | in line | yes | - | `Damaged` |
 /// | absent, broken, recycled | in line | no | proven | `Damaged` |
-/// | absent, broken, recycled | in line | no | unproven | `Unfinished`, see `open::check_successor` |
+/// | absent, broken, recycled | in line | no | unproven | `Unfinished` (`open::check_successor`) |
 /// | absent, broken, recycled | - | no | none | `Prepared` |
 pub(crate) fn segment_verdict(found: FoundSegment) -> SegmentVerdict {
     match (found.opening, found.position, found.begun_later, found.records) {

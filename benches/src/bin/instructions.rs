@@ -2,8 +2,10 @@
 //! them with stored values:
 //!
 //! ```sh
-//! cargo run --profile dist -p graven-benches --bin instructions            # compare with benches/instructions.txt
-//! cargo run --profile dist -p graven-benches --bin instructions -- --note  # replace the stored values
+//! # Compare with benches/instructions.txt:
+//! cargo run --profile dist -p graven-benches --bin instructions
+//! # Replace the stored values:
+//! cargo run --profile dist -p graven-benches --bin instructions -- --note
 //! ```
 //!
 //! Unlike times, these numbers are the same in each run, whatever else the machine does. They do

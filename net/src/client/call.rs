@@ -17,7 +17,8 @@ impl Client {
     /// Request and answer have at most 1 MiB.
     ///
     /// ```no_run
-    /// # async fn example(client: graven_net::client::Client) -> Result<(), Box<dyn std::error::Error>> {
+    /// # use graven_net::client::Client;
+    /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
     /// let balance = client.call("deposit 5").await?;
     /// # Ok(())
     /// # }

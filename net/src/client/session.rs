@@ -4,8 +4,8 @@
 //! - the groups in flight have consecutive sequence numbers, starting with the oldest unanswered
 //!   one;
 //! - the groups before `next_unsent` were written to the current stream, and the others were not;
-//! - `maybe_stored` is set when a node may have stored a group without answering, and is never cleared. It
-//!   decides whether the outcome of a failure is *unknown* or *refused*;
+//! - `maybe_stored` is set when a node may have stored a group without answering, and is never
+//!   cleared. It decides whether the outcome of a failure is *unknown* or *refused*;
 //! - a session that expired while idle is renewed: its groups move to a new session. That is safe
 //!   only while no group is `maybe_stored`;
 //! - a permanent refusal is kept in `rejected` until all earlier groups are answered. A node with a

@@ -2,7 +2,8 @@
 //! copied.
 //!
 //! ```text
-//! u32 length of the head | head (bincode AppendHead) | u32 number of frames | frames: 96-byte header, body
+//! u32 length of the head | head (bincode AppendHead) | u32 number of frames | frames
+//! frame: 96-byte header | body
 //! ```
 //!
 //! The sender passes the frames' own `Bytes` to quinn, and the receiver cuts frames out of quinn's

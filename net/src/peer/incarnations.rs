@@ -10,8 +10,8 @@
 //! |---|---|
 //! | no other process of the node has a connection to this one | yes |
 //! | its address is the member's address, or this node dialled it there | yes |
-//! | its address is that of the other process: a socket has one process, so the other has ended | yes |
-//! | the other process sends nothing for [`SILENT_AFTER`], or its connections end in that time | yes |
+//! | its address is that of the other process, which therefore has ended | yes |
+//! | the other process is silent for [`SILENT_AFTER`], or its connections end in that time | yes |
 //! | else: a packet of the other process arrived after this hello | no, [`Refusal::OtherLife`] |
 //!
 //! An accepted process replaces all others of its node. A wrong decision corrects itself: a refused

@@ -23,7 +23,8 @@
 //! | `incoming`, `accepted` | accepting connections and reading from them |
 //! | `outgoing`, `links`, `queue` | dialling peers and sending to them |
 //! | `hello`, `refusals` | the first exchange on a connection, and the reasons to refuse it |
-//! | `roster`, `unknown_members`, `incarnations` | which nodes may connect, and which process is a node |
+//! | `roster`, `unknown_members` | which nodes may connect |
+//! | `incarnations` | which process is a node |
 //! | `append`, `chunk_reader` | the bytes of an append |
 //! | `forward` | streams of clients on their way to the leader |
 

@@ -3,7 +3,8 @@
 //!
 //! ```sh
 //! cargo install --locked --profile dist --path bin
-//! cargo run --release -p graven-benches --bin beside-nats -- [ROUNDS] [SECONDS]     # 5 rounds of 8 seconds for each load
+//! # By default, 5 rounds of 8 seconds for each load:
+//! cargo run --release -p graven-benches --bin beside-nats -- [ROUNDS] [SECONDS]
 //! ```
 //!
 //! It needs `graven` and `nats-server` on the PATH. Both run three nodes on this machine, sync each

@@ -11,13 +11,17 @@
 //! | `disowned` | error | the peers refuse a process that uses a member's identity |
 //! | `data_directory`, `newer_format`, `unreadable` | error | the node cannot start |
 //! | `memory_disk`, `no_sync` | error | a power failure loses the log |
-//! | `certificate` | error, warning, note | expired or not usable; within 30 days, without the node's address; the authority's, which ends nothing |
+//! | `certificate` | error | it has expired or is not usable |
+//! | `certificate` | warning | it expires within 30 days, or lacks the node's address |
+//! | `certificate` | note | the authority's certificate expires, which stops nothing |
 //! | `clock` | error from 5 s, warning from 0.5 s | the clocks of a node and this host differ |
 //! | `disk_space` | error below the reserve, warning below 5 % or a day of writing | |
-//! | `disk_stalled`, `slow_sync` | warning | the disk did not answer; 1 of 100 syncs takes longer than 50 ms |
+//! | `disk_stalled` | warning | the disk did not answer |
+//! | `slow_sync` | warning | 1 of 100 syncs takes longer than 50 ms |
 //! | `lag` | warning | a member lacks entries that were committed half a second ago |
-//! | `falling_behind` | warning | a member lacks more and more entries, or needs one checkpoint after the other |
-//! | `few_voters`, `even_voters` | warning, note | one loss stops the cluster; one voter is of no use |
+//! | `falling_behind` | warning | a member's lag grows, or it needs checkpoint after checkpoint |
+//! | `few_voters` | warning | one loss stops the cluster |
+//! | `even_voters` | note | one voter is of no use |
 //! | `versions`, `feature_level` | warning, note | the nodes differ |
 //! | `elections` | warning | the leadership does not settle |
 //! | `peer_down` | warning | two members answer here but do not reach each other |

@@ -1,8 +1,8 @@
 //! Fetches missing log entries from other nodes.
 //!
 //! Entries are verified twice: on arrival, by checksum, index and chain, and by the receiving log,
-//! which accepts only entries that fit the chain at both ends of the hole. Therefore any node may be
-//! the source, even one that does not know whether the entries are committed.
+//! which accepts only entries that fit the chain at both ends of the hole. Therefore any node may
+//! be the source, even one that does not know whether the entries are committed.
 
 use graven_frame::Frame;
 use graven_net::bulk::{BulkClient, BulkConfig, BulkError, BulkIdentity, FrameFilter, FrameRange, Refusal};
@@ -72,8 +72,8 @@ impl Fetcher {
         turn: &mut usize,
         hole: &mut dyn Hole,
     ) -> Result<Round, RepairError> {
-        // Measured against the furthest position so far, because a hole may have to restart from its
-        // beginning, and refilling that part is no progress.
+        // Measured against the furthest position so far, because a hole may have to restart from
+        // its beginning, and refilling that part is no progress.
         let mut furthest = hole.wanted()?.map_or(0, |(first, _)| first);
         loop {
             let round = self.ask_each(peers, turn, hole).await?;

@@ -2,8 +2,8 @@
 //!
 //! During the repair there is no replica and no peers' endpoint: the node neither votes nor
 //! acknowledges, and serves no records. Its status is `recovering`. It serves its intact entries to
-//! other nodes that repair theirs, so that several damaged nodes can repair each other. Each hole is
-//! replaced only when all its entries are available; until then the log is unchanged.
+//! other nodes that repair theirs, so that several damaged nodes can repair each other. Each hole
+//! is replaced only when all its entries are available; until then the log is unchanged.
 //!
 //! The repair fails if all other nodes have answered and none has the missing entries. While a node
 //! is unreachable, the repair continues to ask. There is one exception: entries beyond the known

@@ -14,8 +14,8 @@
 //! commands (4), and for each command its type (1), followed by:
 //!
 //! 1. Create, unless the name exists: whether the stream is created closed (1), whether it is a
-//!    fork (1), and then its source: id (8), offset (8), place (8), bytes (4). Then the time to live
-//!    without use in seconds (4), the expiry time (8), the content type and the name.
+//!    fork (1), and then its source: id (8), offset (8), place (8), bytes (4). Then the time to
+//!    live without use in seconds (4), the expiry time (8), the content type and the name.
 //! 2. Close: id (8), whether a producer closes it (1), and then the producer's epoch (8), sequence
 //!    number (8) and id.
 //! 3. Drop: id (8).
