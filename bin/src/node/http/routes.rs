@@ -7,6 +7,7 @@ use hyper::body::{Body as _, Incoming};
 use hyper::header::{self, HeaderName, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{Method, Request, Response, StatusCode};
+use tokio::sync::oneshot;
 
 use super::HttpPort;
 use super::access::{self, Origin};
@@ -59,8 +60,16 @@ fn until_revoked(port: &Arc<HttpPort>, parts: &Parts, response: Response<Body>) 
         return response;
     }
     let port = Arc::clone(port);
-    let revoked = async move { port.tokens.revoked(&node, &token).await };
-    events::cut_off(response, revoked)
+    let (mut tell, revoked) = oneshot::channel::<()>();
+    // A task, because the body is not polled while its caller does not read. A refresh of the
+    // tokens that stalled with it would block all other callers.
+    tokio::spawn(async move {
+        tokio::select! {
+            () = port.tokens.revoked(&node, &token) => {}
+            () = tell.closed() => {}
+        }
+    });
+    events::cut_off(response, async { drop(revoked.await) })
 }
 
 /// Number of requests by status class. 3xx count as 2xx.

@@ -17,6 +17,7 @@ use base64::engine::general_purpose::STANDARD;
 use graven_net::server::{Caller, ErrorCode, Failure};
 use graven_net::tls::token_digest;
 use hyper::header::HeaderValue;
+use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::node::context::NodeContext;
@@ -48,6 +49,8 @@ pub(super) struct TokenCache {
     cached: Mutex<CachedTokens>,
     /// Held during a refresh, so that there is one at a time.
     refreshing: tokio::sync::Mutex<()>,
+    /// Notified when a refresh has removed a token.
+    removed: Notify,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -84,8 +87,23 @@ impl TokenCache {
 
     /// Resolves when the token is no longer accepted.
     pub(super) async fn revoked(&self, node: &NodeContext, token: &Digest) {
-        while self.caller(node, token, Resource::Data).await.is_ok() {
-            sleep(CACHE_LIFETIME).await;
+        let is_removed = async {
+            loop {
+                let removed = self.removed.notified();
+                if !self.cached().callers.contains_key(token) {
+                    return;
+                }
+                removed.await;
+            }
+        };
+        let is_refused = async {
+            while self.caller(node, token, Resource::Data).await.is_ok() {
+                sleep(CACHE_LIFETIME).await;
+            }
+        };
+        tokio::select! {
+            () = is_removed => {}
+            () = is_refused => {}
         }
     }
 
@@ -113,6 +131,9 @@ impl TokenCache {
         let confirmed = if is_confirmed { Some(began) } else { before.confirmed };
         let cached = CachedTokens { callers, refreshed: Some(Instant::now()), confirmed };
         *self.cached() = cached.clone();
+        if before.callers.keys().any(|token| !cached.callers.contains_key(token)) {
+            self.removed.notify_waiters();
+        }
         Ok(cached)
     }
 }

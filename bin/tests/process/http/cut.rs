@@ -20,14 +20,10 @@ fn begin_to_read(args: &[&str]) -> Child {
     reader
 }
 
-/// Reads the rest, and calls `between` after each piece. Returns whether curl saw a complete
-/// response.
-fn looks_complete(mut reader: Child, mut between: impl FnMut()) -> bool {
+/// Reads the rest. Returns whether curl saw a complete response.
+fn looks_complete(mut reader: Child) -> bool {
     let mut rest = reader.stdout.take().expect("piped");
-    let mut part = vec![0; 256 << 10];
-    while rest.read(&mut part).expect("a pipe") > 0 {
-        between();
-    }
+    std::io::copy(&mut rest, &mut std::io::sink()).expect("a pipe");
     wait_for_exit(&mut reader, PATIENCE).success()
 }
 
@@ -48,15 +44,9 @@ fn a_read_that_is_cut_off_by_a_revoked_token_does_not_look_complete() {
     let common = [url.as_str(), "--cacert", &ca, "-H", &bearer, "--limit-rate", "2M"];
     let readers = versions.map(|(version, alpn)| (version, begin_to_read(&[&common[..], &[version, alpn]].concat())));
     cluster.graven(&["certs", "token", "revoke", "reader"]).expect(0);
+    wait_for("the node to refuse the token", || (cluster.curl(1, &["-H", &bearer]).status == 401).then_some(()));
     for (version, reader) in readers {
-        let mut refusals = 0;
-        // Each of these requests makes the node refresh its tokens, also for the reader.
-        let is_whole = looks_complete(reader, || {
-            if refusals < 10 {
-                refusals += u32::from(cluster.curl(1, &["-H", &bearer]).status == 401);
-            }
-        });
-        assert!(!is_whole, "{version}: curl reports a truncated response as complete");
+        assert!(!looks_complete(reader), "{version}: curl reports a truncated response as complete");
     }
 }
 
@@ -75,6 +65,6 @@ fn a_read_from_a_node_that_stops_does_not_look_complete() {
     signal(dev.node_pid("n1").expect("the node runs"), rustix::process::Signal::TERM);
     wait_for("the node to exit", || dev.node_pid("n1").is_none().then_some(()));
     for (path, version, reader) in readers.into_iter().flatten() {
-        assert!(!looks_complete(reader, || {}), "{path} {version}: curl reports a truncated response as complete");
+        assert!(!looks_complete(reader), "{path} {version}: curl reports a truncated response as complete");
     }
 }
