@@ -13,7 +13,7 @@ use graven::backup;
 use graven::init::recover::RecoverError;
 use graven::init::restored::{End, RestoredLog};
 use graven::init::survivor::{SurvivorLog, new_identity};
-use graven_frame::{Frame, Group};
+use graven_frame::{Frame, Group, Kind};
 use graven_replica::Rejection;
 use graven_replica::disk::replay::ReplayedState;
 use graven_replica::membership::change::MemberChange;
@@ -157,8 +157,11 @@ fn survive(seed: u64, before: Profile) -> Checked {
     node.join_cluster(CLUSTER);
     let has_now = held(&node.disk, options)?;
     let same = had.frames.iter().zip(&has_now.frames).take_while(|(one, other)| one == other).count();
-    if has_now.base != had.base || same != had.frames.len() || has_now.frames.len() != had.frames.len() + 1 {
-        let detail = format!("node {survivor} had {} entries and has {same} of them", had.frames.len());
+    // The entry that excludes the outage from idle time may be lost in a power failure.
+    let added: Vec<_> = has_now.frames[same..].iter().map(|frame| frame.header().kind).collect();
+    let is_founded = matches!(added[..], [Kind::Membership] | [Kind::Membership, Kind::Cursor]);
+    if has_now.base != had.base || same != had.frames.len() || !is_founded {
+        let detail = format!("node {survivor} had {} entries and has {same} of them, then {added:?}", had.frames.len());
         return Err(violated("P1", detail));
     }
     let sessions: Vec<Group> = old.writers.iter().filter_map(Writer::unsettled).collect();

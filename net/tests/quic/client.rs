@@ -198,7 +198,7 @@ async fn subscription_resumes_after_its_server_is_killed_and_restarted() {
     seen.extend(read(&mut stream, 900 - seen.len()).await);
     assert_eq!(seen, records);
     let notices = stream.take_notices();
-    assert!(notices.iter().any(|notice| notice.contains("went on at offset 600")), "{notices:?}");
+    assert!(notices.iter().any(|notice| notice.contains("continued at offset 600")), "{notices:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
