@@ -1,6 +1,6 @@
 //! The last check of a backup: starts a node from a copy of it.
 
-use graven_net::client::{Client, ClientConfig, Consistency};
+use graven_net::client::{Client, Consistency};
 
 use super::context::Signals;
 use super::dev::{Cluster, Home, free_base_port};
@@ -47,19 +47,11 @@ const ROOM_BYTES: u64 = 128 << 20;
 const SEGMENT_BYTES: &str = "16M";
 
 async fn ask_node(home: Home, backup: &Backup, global: &Global) -> CliResult {
-    let mut config = ClientConfig::load(home.client_file()).map_err(Failure::config)?;
-    config.timeout = global.timeout;
-    let mut cluster = Cluster::start(home).await?;
-    let asked: CliResult<_> = async {
-        cluster.wait_ready().await?;
-        cluster.leader().await?;
+    let ask = async |config, _: &mut Cluster| {
         let client = Client::connect(config).await?;
         Ok(client.bounds(Consistency::Linearizable, None).await?)
-    }
-    .await;
-    cluster.terminate();
-    cluster.stopped().await;
-    let (found, manifest) = (asked?, backup.manifest());
+    };
+    let (found, manifest) = (Cluster::run(home, global, ask).await?, backup.manifest());
     if (found.first_offset, found.next_offset) == (manifest.first_offset, manifest.next_offset) {
         return Ok(());
     }

@@ -8,8 +8,8 @@ use serde_json::{Value, json};
 
 use super::cluster::{Counters, Target, per_million};
 use super::load::{Load, Outcome};
-use super::number;
 use super::stages::{self, Stages};
+use super::{WARM_UP, number, own_cpu_seconds};
 use crate::cli::Global;
 use crate::cli::context::{self, Signals};
 use crate::cli::error::CliResult;
@@ -35,9 +35,6 @@ pub(super) struct Append {
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=100))]
     runs: u32,
 }
-
-/// Connections, caches and the leader's batching settle in this time, which is not counted.
-const WARM_UP: Duration = Duration::from_secs(1);
 
 impl Append {
     pub(super) fn run(&self, global: &Global) -> CliResult {
@@ -90,26 +87,20 @@ impl Append {
         let outcome = running.finish(global).await?;
         let mut figures = self.figures(&outcome, seconds, cpu_seconds, &before, &after);
         if let Some(stages) = &stages {
-            figures["stages"] = stages.to_json(outcome.latencies.mean_us());
+            figures["stages"] = stages.rows(outcome.latencies.mean_us()).into();
         }
         Ok((figures, is_interrupted))
     }
 
     fn figures(&self, outcome: &Outcome, seconds: f64, cpu: f64, before: &Counters, after: &Counters) -> Value {
-        let per_second = outcome.records as f64 / seconds;
         let frames = after.most_since(before, |stats| stats.frames);
-        let mut figures = json!({
-            "records_per_second": per_second,
-            "mb_per_second": per_second * self.load.calls.size as f64 / 1e6,
-            "mean_us": outcome.latencies.mean_us(),
-            "records": outcome.records,
-            "errors": outcome.errors,
-            "elections": after.most_since(before, |stats| stats.elections),
-            "records_per_frame": outcome.records as f64 / frames.max(1) as f64,
-            "clients_cpu_seconds_per_million_records": per_million(cpu, outcome.records),
-            "nodes": after.to_json(before, outcome.records),
-        });
-        outcome.latencies.add_to(&mut figures);
+        let mut figures = outcome.latencies.with_throughput(outcome.records, self.load.calls.size, seconds);
+        figures["mean_us"] = json!(outcome.latencies.mean_us());
+        figures["errors"] = json!(outcome.errors);
+        figures["elections"] = json!(after.most_since(before, |stats| stats.elections));
+        figures["records_per_frame"] = json!(outcome.records as f64 / frames.max(1) as f64);
+        figures["clients_cpu_seconds_per_million_records"] = json!(per_million(cpu, outcome.records));
+        figures["nodes"] = after.to_json(before, outcome.records);
         figures
     }
 
@@ -149,9 +140,4 @@ impl Append {
         }
         text
     }
-}
-
-fn own_cpu_seconds() -> f64 {
-    let used = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
-    used.tv_sec as f64 + used.tv_nsec as f64 / 1e9
 }

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use crate::cli::Global;
 use crate::cli::context;
 use crate::cli::dev::{Cluster, Home, Request, free_base_port};
-use crate::cli::error::{CliResult, Failure};
+use crate::cli::error::CliResult;
 use crate::cli::scratch::Scratch;
 
 /// Selects the cluster.
@@ -45,18 +45,7 @@ pub(super) async fn on_temporary_cluster<T>(
     let scratch = Scratch::create_here()?;
     let (dir, base_port) = (scratch.path.clone(), Some(free_base_port(3)?));
     let home = Home::open(&Request { dir, nodes: Some(3), base_port, settings: Vec::new() })?;
-    let mut cluster = Cluster::start(home).await?;
-    let result = async {
-        cluster.wait_ready().await?;
-        cluster.leader().await?;
-        let mut config = ClientConfig::load(cluster.home().client_file()).map_err(Failure::config)?;
-        config.timeout = global.timeout;
-        work(config, &mut cluster).await
-    }
-    .await;
-    cluster.terminate();
-    cluster.stopped().await;
-    result
+    Cluster::run(home, global, work).await
 }
 
 /// The counters of all nodes at one time, by name.

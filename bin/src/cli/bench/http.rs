@@ -21,10 +21,9 @@ use serde_json::{Value, json};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 
-use super::Calls;
 use super::cluster::Target;
 use super::latencies::Latencies;
-use super::number;
+use super::{Calls, WARM_UP, join_all, number};
 use crate::cli::Global;
 use crate::cli::context;
 use crate::cli::error::{CliResult, ErrorCode, Failure};
@@ -54,8 +53,6 @@ pub(super) struct Http {
     seconds: u64,
 }
 
-/// Connections and caches settle in this time, which is not counted.
-const WARM_UP: Duration = Duration::from_secs(1);
 /// Followers may take this long to receive the last records.
 const LAST_EVENTS: Duration = Duration::from_secs(1);
 /// Each record begins with the time of its request in this many hexadecimal digits, for the
@@ -93,18 +90,12 @@ impl Http {
             let sender = connect(&address).await?;
             appends.spawn(self.clone().append(sender, address.clone(), number, span));
         }
-        let sent = joined(appends).await?;
-        let received = joined(followers).await?;
+        let sent = Latencies::sum(&join_all(appends).await?)?;
+        let received = Latencies::sum(&join_all(followers).await?)?;
         let records = sent.count() * u64::from(self.calls.batch);
-        let per_second = records as f64 / self.seconds as f64;
-        let mut figures = json!({
-            "records_per_second": per_second,
-            "mb_per_second": per_second * self.calls.size as f64 / 1e6,
-            "mean_us": sent.mean_us(),
-            "records": records,
-            "requests": sent.count(),
-        });
-        sent.add_to(&mut figures);
+        let mut figures = sent.with_throughput(records, self.calls.size, self.seconds as f64);
+        figures["mean_us"] = json!(sent.mean_us());
+        figures["requests"] = json!(sent.count());
         if self.followers > 0 {
             let mut events = json!({"events_per_second": received.count() as f64 / self.seconds as f64});
             received.add_to(&mut events);
@@ -233,14 +224,6 @@ async fn measure_events(events: Response<Incoming>, span: Span) -> CliResult<Lat
             }
         }
     }
-}
-
-async fn joined(mut tasks: JoinSet<CliResult<Latencies>>) -> CliResult<Latencies> {
-    let mut all = Latencies::new()?;
-    while let Some(latencies) = tasks.join_next().await {
-        all.add(&latencies.map_err(Failure::internal)??);
-    }
-    Ok(all)
 }
 
 async fn accepted(response: Response<Incoming>) -> CliResult<Response<Incoming>> {

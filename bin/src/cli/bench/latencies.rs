@@ -14,6 +14,10 @@ impl Latencies {
         Histogram::new(3).map(Latencies).map_err(Failure::internal)
     }
 
+    pub(super) fn sum(parts: &[Latencies]) -> CliResult<Latencies> {
+        Ok(Latencies(parts.iter().fold(Latencies::new()?.0, |sum, part| sum + &part.0)))
+    }
+
     pub(super) fn record(&mut self, took: Duration) {
         self.record_n(took, 1);
     }
@@ -44,6 +48,15 @@ impl Latencies {
     /// In nanoseconds.
     pub(super) fn histogram(&self) -> &Histogram<u64> {
         &self.0
+    }
+
+    /// These latencies and the throughput of `records` records of `size` bytes, as a JSON object.
+    pub(super) fn with_throughput(&self, records: u64, size: usize, seconds: f64) -> Value {
+        let per_second = records as f64 / seconds;
+        let mb_per_second = per_second * size as f64 / 1e6;
+        let mut figures = json!({"records_per_second": per_second, "mb_per_second": mb_per_second, "records": records});
+        self.add_to(&mut figures);
+        figures
     }
 
     /// Adds `p50_us`, `p99_us`, `p999_us` and `max_us` to a JSON object.

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::cluster::{Counters, Target};
 use super::latencies::Latencies;
-use super::{number, parse_seconds};
+use super::{number, own_cpu_seconds, parse_seconds};
 use crate::cli::Global;
 use crate::cli::context::{self, Signals};
 use crate::cli::error::CliResult;
@@ -101,7 +101,7 @@ impl Lock {
 
     /// Measures the CPU use of the nodes and of this process while no requests are sent.
     async fn cores(&self, client: &Client) -> Cores {
-        let (before, own) = (Counters::read(client).await, own_cpu());
+        let (before, own) = (Counters::read(client).await, own_cpu_seconds());
         tokio::time::sleep(Duration::from_secs_f64(self.seconds)).await;
         let after = Counters::read(client).await;
         let nodes = after.to_json(&before, 1);
@@ -109,7 +109,7 @@ impl Lock {
         Cores {
             frames: after.most_since(&before, |stats| stats.frames),
             nodes: seconds / self.seconds,
-            client: (own_cpu() - own).as_secs_f64() / self.seconds,
+            client: (own_cpu_seconds() - own) / self.seconds,
         }
     }
 
@@ -136,9 +136,4 @@ struct Cores {
     frames: u64,
     nodes: f64,
     client: f64,
-}
-
-fn own_cpu() -> Duration {
-    let time = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
-    Duration::new(u64::try_from(time.tv_sec).unwrap_or(0), u32::try_from(time.tv_nsec).unwrap_or(0))
 }

@@ -1,12 +1,14 @@
 //! `graven bench`: measures the disk, QUIC, and a cluster on this machine.
 
 use std::process::{ExitCode, Termination};
+use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
+use tokio::task::JoinSet;
 
 use super::Global;
-use super::error::CliResult;
+use super::error::{CliResult, Failure};
 
 mod append;
 mod catch_up;
@@ -18,6 +20,7 @@ mod http;
 mod latencies;
 mod load;
 mod lock;
+mod log;
 mod pace;
 mod quic;
 mod read;
@@ -70,6 +73,9 @@ struct Calls {
     batch: u32,
 }
 
+/// Connections, caches and the leader's batching settle in this time, which is not counted.
+const WARM_UP: Duration = Duration::from_secs(1);
+
 fn parse_record_size(text: &str) -> Result<usize, String> {
     let size = crate::config::parse_size(text)?;
     let size = usize::try_from(size).ok().filter(|size| *size <= graven_frame::MAX_RECORD_BYTES);
@@ -79,6 +85,21 @@ fn parse_record_size(text: &str) -> Result<usize, String> {
 fn parse_seconds(text: &str) -> Result<f64, String> {
     let seconds = text.parse().ok().filter(|seconds| (0.001..=3600.0).contains(seconds));
     seconds.ok_or_else(|| format!("{text:?} is not a number of seconds from 0.001 to 3600"))
+}
+
+/// The results of all tasks, or the first error.
+async fn join_all<T: 'static>(mut tasks: JoinSet<CliResult<T>>) -> CliResult<Vec<T>> {
+    let mut all = Vec::new();
+    while let Some(done) = tasks.join_next().await {
+        all.push(done.map_err(Failure::internal)??);
+    }
+    Ok(all)
+}
+
+/// The processor time that this process has used.
+fn own_cpu_seconds() -> f64 {
+    let used = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
+    used.tv_sec as f64 + used.tv_nsec as f64 / 1e9
 }
 
 /// The number at a JSON pointer, or 0.

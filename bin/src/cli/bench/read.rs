@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 use super::cluster::{Counters, Target};
 use super::latencies::Latencies;
 use super::pace::pace;
-use super::{number, parse_record_size};
+use super::{WARM_UP, join_all, number, parse_record_size};
 use crate::cli::Global;
 use crate::cli::context::{self, Signals};
 use crate::cli::error::{CliResult, Failure};
@@ -49,8 +49,6 @@ pub(super) struct Read {
     seconds: u64,
 }
 
-/// Connections and the leader's batching settle in this time, which is not counted.
-const WARM_UP: Duration = Duration::from_secs(1);
 /// Size of the calls that append the records to read.
 const FILL_BYTES: usize = 256 << 10;
 /// Number of sessions that append while subscribers follow. One session has at most 256 calls in
@@ -153,7 +151,7 @@ async fn read(
             CliResult::Ok(received)
         });
     }
-    let all = join(subscribers).await?;
+    let all = join_all(subscribers).await?;
     let after = Counters::read(writer).await;
     let sum = |of: fn(&Received) -> u64| all.iter().map(of).sum::<u64>();
     let seconds = all.iter().map(|received| received.seconds).fold(0.0, f64::max);
@@ -170,15 +168,6 @@ async fn read(
         "records": records,
         "nodes": after.to_json(&before, records),
     }))
-}
-
-/// The results of all tasks, or the first error.
-async fn join<T: 'static>(mut tasks: JoinSet<CliResult<T>>) -> CliResult<Vec<T>> {
-    let mut all = Vec::new();
-    while let Some(done) = tasks.join_next().await {
-        all.push(done.map_err(Failure::internal)??);
-    }
-    Ok(all)
 }
 
 /// Appends the records to read. Returns the offset after them.
@@ -247,27 +236,16 @@ async fn follow(
     }
     let after = Counters::read(writer).await;
     writer.append([clock.record(Duration::MAX, bench.size)]).await?;
-    let all = join(subscribers).await?;
+    let all = join_all(subscribers).await?;
     if all.iter().any(|latencies| latencies.count() != appended) {
         return Err(Failure::internal("a subscriber did not receive every record exactly once"));
     }
-    follow_figures(bench, &all, appended, after.to_json(&before, appended))
-}
-
-fn follow_figures(bench: &Read, all: &[Latencies], appended: u64, nodes: Value) -> CliResult<Value> {
-    let mut together = Latencies::new()?;
-    all.iter().for_each(|latencies| together.add(latencies));
-    let per_second = together.count() as f64 / bench.seconds as f64;
-    let mut figures = json!({
-        "subscribers": bench.subscribers,
-        "appended_per_second": appended as f64 / bench.seconds as f64,
-        "records_per_second": per_second,
-        "mb_per_second": per_second * bench.size as f64 / 1e6,
-        "worst_p99_us": all.iter().map(|latencies| latencies.quantile_us(0.99)).max(),
-        "records": together.count(),
-        "nodes": nodes,
-    });
-    together.add_to(&mut figures);
+    let together = Latencies::sum(&all)?;
+    let mut figures = together.with_throughput(together.count(), bench.size, bench.seconds as f64);
+    figures["subscribers"] = json!(bench.subscribers);
+    figures["appended_per_second"] = json!(appended as f64 / bench.seconds as f64);
+    figures["worst_p99_us"] = json!(all.iter().map(|latencies| latencies.quantile_us(0.99)).max());
+    figures["nodes"] = after.to_json(&before, appended);
     Ok(figures)
 }
 

@@ -45,17 +45,20 @@ impl Stages {
     }
 
     /// The rows of the table. `call_us` is the mean time of a call.
-    fn rows(&self, call_us: f64) -> Vec<Row> {
+    pub(super) fn rows(&self, call_us: f64) -> Vec<Value> {
         if self.leader.spreads.is_empty() {
             return Vec::new();
         }
-        let row = |name: String, at: &'static str, spread: LatencyHistogram| Row {
-            name,
-            at,
-            records: spread.count(),
-            mean_us: spread.mean_us(),
-            quantiles_us: Some((spread.quantile_us(0.5), spread.quantile_us(0.99))),
-            share: spread.mean_us() / call_us.max(1.0),
+        let row = |name: String, at: &str, spread: LatencyHistogram| {
+            json!({
+                "stage": name,
+                "at": at,
+                "records": spread.count(),
+                "mean_us": spread.mean_us(),
+                "p50_us": spread.quantile_us(0.5),
+                "p99_us": spread.quantile_us(0.99),
+                "share": spread.mean_us() / call_us.max(1.0),
+            })
         };
         let mut rows = Vec::new();
         let mut outside_us = call_us;
@@ -67,26 +70,17 @@ impl Stages {
                 |part: &Stage| row(format!("{}.{}", stage.as_str(), part.as_str()), "leader", self.leader.of(*part));
             rows.extend(parts.iter().map(part));
         }
-        let name = "outside".to_owned();
-        let (mean_us, share) = (outside_us.max(0.0), outside_us.max(0.0) / call_us.max(1.0));
-        rows.push(Row { name, at: "client", records: 0, mean_us, quantiles_us: None, share });
+        rows.push(json!({
+            "stage": "outside",
+            "at": "client",
+            "records": 0,
+            "mean_us": outside_us.max(0.0),
+            "p50_us": null,
+            "p99_us": null,
+            "share": outside_us.max(0.0) / call_us.max(1.0),
+        }));
         rows.extend(FOLLOWERS.map(|stage| row(stage.as_str().to_owned(), "followers", self.followers.of(stage))));
         rows
-    }
-
-    pub(super) fn to_json(&self, call_us: f64) -> Value {
-        let row = |row: Row| {
-            json!({
-                "stage": row.name,
-                "at": row.at,
-                "records": row.records,
-                "mean_us": row.mean_us,
-                "p50_us": row.quantiles_us.map(|(p50, _)| p50),
-                "p99_us": row.quantiles_us.map(|(_, p99)| p99),
-                "share": row.share,
-            })
-        };
-        self.rows(call_us).into_iter().map(row).collect()
     }
 }
 
@@ -118,14 +112,4 @@ pub(super) fn text(rows: &[Value], call_us: f64) -> String {
 
 async fn read(client: &Client) -> BTreeMap<String, StageTimes> {
     ask_all(client, async |name| client.node_stages(&name).await.ok()).await
-}
-
-struct Row {
-    name: String,
-    at: &'static str,
-    records: u64,
-    mean_us: f64,
-    /// p50 and p99, if they are measured.
-    quantiles_us: Option<(u64, u64)>,
-    share: f64,
 }

@@ -14,6 +14,7 @@ use tokio::sync::mpsc;
 use super::super::error::{CliResult, ErrorCode, Failure};
 use super::home::{Home, node_name};
 use super::log::{self, RotatingLog};
+use crate::cli::Global;
 use crate::node::STDERR_FILE;
 
 pub(crate) struct Cluster {
@@ -63,6 +64,26 @@ impl Cluster {
         }
         cluster.note_started()?;
         Ok(cluster)
+    }
+
+    /// Starts the cluster, runs `work` once it has a leader, and stops it.
+    pub(crate) async fn run<T>(
+        home: Home,
+        global: &Global,
+        work: impl AsyncFnOnce(ClientConfig, &mut Cluster) -> CliResult<T>,
+    ) -> CliResult<T> {
+        let mut config = ClientConfig::load(home.client_file()).map_err(Failure::config)?;
+        config.timeout = global.timeout;
+        let mut cluster = Cluster::start(home).await?;
+        let result = async {
+            cluster.wait_ready().await?;
+            cluster.leader().await?;
+            work(config, &mut cluster).await
+        }
+        .await;
+        cluster.terminate();
+        cluster.stopped().await;
+        result
     }
 
     /// Waits until a node has ended, starts it again and waits until it is ready.

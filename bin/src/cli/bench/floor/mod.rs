@@ -20,15 +20,15 @@ use graven_frame::{GroupBuilder, GroupHeaderSpec};
 use graven_net::raw::{Lane, RawConnection, RawReceiver, RawSender, RawSettings};
 use graven_net::tls::TlsIdentity;
 use graven_net::transport::{Mtu, WRITE_CHUNK_BYTES};
-use serde_json::{Value, json};
+use serde_json::Value;
 use tokio::sync::watch;
 
 pub(super) use self::node::FloorNode;
 use super::latencies::Latencies;
 use super::worker::{NAME, Worker, create_identity};
-use super::{Calls, number};
+use super::{Calls, WARM_UP, number};
 use crate::cli::Global;
-use crate::cli::context::Signals;
+use crate::cli::context::{Signals, block_on_this_thread};
 use crate::cli::error::{CliResult, Failure};
 use crate::cli::out;
 use crate::cli::scratch::Scratch;
@@ -51,14 +51,13 @@ pub(super) struct Floor {
 
 /// Maximum number of bytes that a graven client has in flight.
 const CLIENT_WINDOW_BYTES: usize = 4 << 20;
-/// As in `graven bench append`.
-const WARM_UP: Duration = Duration::from_secs(1);
 /// Without progress for this long, a process or the disk has failed.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Floor {
     pub(super) fn run(&self, global: &Global) -> CliResult {
-        let figures = single_threaded(async {
+        // More threads would not help beside the three other processes.
+        let figures = block_on_this_thread(global, async {
             let mut signals = Signals::install()?;
             let scratch = Scratch::create_here()?;
             let mut nodes = Vec::new();
@@ -143,23 +142,8 @@ impl Floor {
         }
         .map_err(Failure::internal)?;
         let records = latencies.count() * u64::from(self.calls.batch);
-        let per_second = records as f64 / self.seconds as f64;
-        let mut figures = json!({
-            "records_per_second": per_second,
-            "mb_per_second": per_second * self.calls.size as f64 / 1e6,
-            "records": records,
-        });
-        latencies.add_to(&mut figures);
-        Ok(figures)
+        Ok(latencies.with_throughput(records, self.calls.size, self.seconds as f64))
     }
-}
-
-/// Runs `work` on this thread only. More threads would not help beside the three other processes.
-fn single_threaded<T>(work: impl Future<Output = CliResult<T>>) -> CliResult<T> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Failure::internal)?;
-    let result = runtime.block_on(work);
-    runtime.shutdown_background();
-    result
 }
 
 /// The settings of a node's connections, with the window that peers have.

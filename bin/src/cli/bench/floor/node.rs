@@ -8,16 +8,18 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use clap::Args;
-use graven_frame::{Body, Chain, Frame, HeaderSpec, Kind, MAX_BODY_BYTES};
+use graven_frame::{Body, Frame, MAX_BODY_BYTES};
 use graven_net::peer::WINDOW_BYTES;
 use graven_net::raw::{Lane, RawListener};
 use graven_net::tls::TlsIdentity;
-use graven_wal::{Identity, Options, RealDisk, Wal};
+use graven_wal::{LogBase, Options, RealDisk, Wal};
 use tokio::sync::{mpsc, watch};
 
+use super::super::log::{create_log, records_after};
 use super::super::worker::{load_identity, stdin_closed};
-use super::{dial, receive, settings, single_threaded};
+use super::{dial, receive, settings};
 use crate::cli::Global;
+use crate::cli::context::block_on_this_thread;
 use crate::cli::error::{CliResult, Failure};
 use crate::cli::out;
 use crate::node::log_thread::{self, LogInput, LogMeasures, LogReport};
@@ -53,11 +55,10 @@ const JOBS: usize = 1;
 
 impl FloorNode {
     /// Runs until the benchmark or its process has ended.
-    pub(in super::super) fn run(&self, _: &Global) -> CliResult {
-        let ended = single_threaded(async {
+    pub(in super::super) fn run(&self, global: &Global) -> CliResult {
+        let ended = block_on_this_thread(global, async {
             let log = Log::create(&self.dir.join(format!("n{}", self.at)))?;
-            let frames =
-                Frames { node: self, waiting: Vec::new(), last: (1, log.first.header().chain), next_offset: 0 };
+            let frames = Frames { node: self, waiting: Vec::new(), last: LogBase::default() };
             let served = tokio::select! {
                 served = serve(self, frames, log.jobs, log.reports) => served,
                 () = stdin_closed() => Ok(()),
@@ -209,8 +210,7 @@ async fn write(
 struct Frames<'a> {
     node: &'a FloorNode,
     waiting: Vec<Bytes>,
-    last: (u64, Chain),
-    next_offset: u64,
+    last: LogBase,
 }
 
 impl Frames<'_> {
@@ -225,19 +225,15 @@ impl Frames<'_> {
         let border = calls * self.node.call_bytes;
         self.waiting = all.share(border..have).chunks().to_vec();
         let body = all.share(0..border);
-        let (index, count) = (self.last.0 + 1, calls as u32 * self.node.call_records);
-        let base_offset = self.next_offset;
-        let spec = HeaderSpec { kind: Kind::Records, term: 1, index, base_offset, count, timestamp_ms: 0 };
         let crc = body.crc();
-        let frame = Frame::seal(spec, self.last.1, body, crc);
-        (self.last, self.next_offset) = ((index, frame.header().chain), frame.next_offset());
+        let frame = records_after(&self.last, calls as u32 * self.node.call_records, body, crc);
+        self.last = LogBase::after(frame.header());
         Some((frame, calls as u64))
     }
 }
 
 /// A log with its own thread, as in a node.
 struct Log {
-    first: Frame,
     jobs: SyncSender<LogInput>,
     reports: mpsc::Receiver<LogReport>,
     thread: JoinHandle<()>,
@@ -245,19 +241,15 @@ struct Log {
 
 impl Log {
     fn create(dir: &Path) -> CliResult<Log> {
-        let spec = HeaderSpec { kind: Kind::Noop, term: 1, index: 1, base_offset: 0, count: 0, timestamp_ms: 0 };
-        let first = Frame::seal(spec, Chain::START, Body::default(), Body::default().crc());
         std::fs::create_dir(dir).map_err(Failure::internal)?;
-        let (disk, identity) = (RealDisk::open(dir), Identity { cluster: 1, node: 1, incarnation: 1 });
-        Wal::create(disk.clone(), identity, Options::default(), std::slice::from_ref(&first))
-            .map_err(Failure::internal)?;
-        let (wal, _) = Wal::open(disk, Options::default()).map_err(Failure::internal)?;
+        create_log(dir, &Options::default()).map_err(Failure::internal)?;
+        let (wal, _) = Wal::open(RealDisk::open(dir), Options::default()).map_err(Failure::internal)?;
         let (jobs, jobs_end) = sync_channel(JOBS);
         let (reports_in, reports) = mpsc::channel(JOBS);
         let work = move || log_thread::run(wal, &jobs_end, &reports_in, &LogMeasures::default());
         let thread =
             std::thread::Builder::new().name("graven-log".to_owned()).spawn(work).map_err(Failure::internal)?;
-        Ok(Log { first, jobs, reports, thread })
+        Ok(Log { jobs, reports, thread })
     }
 }
 

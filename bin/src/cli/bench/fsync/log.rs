@@ -2,20 +2,16 @@
 
 use std::path::Path;
 
-use graven_frame::{
-    Body, Chain, Frame, GROUP_HEADER_BYTES, GroupBuilder, GroupHeaderSpec, HeaderSpec, Kind, RECORD_HEADER_BYTES,
-};
-use graven_wal::{AppendError, CreateError, Identity, Options, PrepareState, RealDisk, SyncMethod, Wal};
+use graven_frame::{Body, GROUP_HEADER_BYTES, GroupBuilder, GroupHeaderSpec, RECORD_HEADER_BYTES};
+use graven_wal::{AppendError, CreateError, Options, PrepareState, RealDisk, SyncMethod, Wal};
 
 use super::measure::{Stop, Target};
 use super::raw::Method;
+use crate::cli::bench::log::{create_log, records_after};
 use crate::cli::error::{CliResult, ErrorCode, Failure};
 
 pub(super) struct LogTarget {
     wal: Wal<RealDisk>,
-    chain: Chain,
-    next_index: u64,
-    next_offset: u64,
     body: Body,
     body_crc: u32,
     stop: Stop,
@@ -39,18 +35,14 @@ impl LogTarget {
     /// does not support the method here.
     pub(super) fn make(dir: &Path, sync: SyncMethod, segment_bytes: u64, stop: &Stop) -> CliResult<Option<LogTarget>> {
         let options = Options { segment_bytes, sync, ..Options::default() };
-        let spec = HeaderSpec { kind: Kind::Noop, term: 1, index: 1, base_offset: 0, count: 0, timestamp_ms: 0 };
-        let first = Frame::seal(spec, Chain::START, Body::default(), Body::default().crc());
-        let chain = first.header().chain;
-        let identity = Identity { cluster: 1, node: 1, incarnation: 1 };
-        match Wal::create(RealDisk::open(dir), identity, options.clone(), &[first]) {
+        match create_log(dir, &options) {
             Ok(()) => {}
             Err(CreateError::Config { .. }) => return Ok(None),
             Err(error) => return Err(failure(&error)),
         }
         let (wal, _) = Wal::open(RealDisk::open(dir), options).map_err(|error| failure(&error))?;
         let stop = stop.clone();
-        let mut log = LogTarget { wal, chain, next_index: 2, next_offset: 0, body: Body::default(), body_crc: 0, stop };
+        let mut log = LogTarget { wal, body: Body::default(), body_crc: 0, stop };
         // The first segment of a log is not zero-filled. It is filled without a sync per batch.
         log.begin(super::LARGEST_BATCH)?;
         log.rest()?;
@@ -74,20 +66,8 @@ impl LogTarget {
     }
 
     fn append(&mut self) -> CliResult {
-        let spec = HeaderSpec {
-            kind: Kind::Records,
-            term: 1,
-            index: self.next_index,
-            base_offset: self.next_offset,
-            count: 1,
-            timestamp_ms: 0,
-        };
-        let frame = Frame::seal(spec, self.chain, self.body.clone(), self.body_crc);
-        self.chain = frame.header().chain;
-        self.wal.append(std::slice::from_ref(&frame)).map_err(append_failure)?;
-        self.next_index += 1;
-        self.next_offset += 1;
-        Ok(())
+        let frame = records_after(&self.wal.tail(), 1, self.body.clone(), self.body_crc);
+        self.wal.append(&[frame]).map_err(append_failure)
     }
 }
 

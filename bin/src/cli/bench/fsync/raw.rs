@@ -2,12 +2,13 @@
 
 use std::fs::{File, OpenOptions};
 use std::io;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use graven_wal::raw::MappedFile;
 use graven_wal::{Disk, DiskFile, DiskMap, RealDisk, WriteMode};
+use rustix::fs::OFlags;
 
 use super::measure::{Stop, Target};
 use crate::cli::error::{CliResult, Failure};
@@ -123,21 +124,20 @@ impl RawFile {
     /// Sets the batch size and returns to the start of the file.
     pub(super) fn begin(&mut self, batch_bytes: usize) -> CliResult {
         self.len = batch_bytes.next_multiple_of(self.unit);
-        if self.prepared.is_used_up() {
-            self.renew()?;
-        }
-        self.at = 0;
-        Ok(())
+        self.rewind()
     }
 
     pub(super) fn written_bytes(&self) -> usize {
         self.len
     }
 
-    fn renew(&mut self) -> CliResult {
-        self.open = None;
-        self.fill()?;
-        self.open().map_err(|error| self.failure("open", &error))?;
+    /// Returns to the start of the file, and prepares it again if a pass has used it up.
+    fn rewind(&mut self) -> CliResult {
+        if self.prepared.is_used_up() {
+            self.open = None;
+            self.fill()?;
+            self.open().map_err(|error| self.failure("open", &error))?;
+        }
         self.at = 0;
         Ok(())
     }
@@ -149,10 +149,7 @@ impl RawFile {
     }
 
     fn fill_file(&self) -> io::Result<()> {
-        match self.disk.remove(NAME) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            _ => {}
-        }
+        self.disk.remove_unfinished(NAME)?;
         let file = self.disk.create(NAME, WriteMode::Buffered)?;
         match self.prepared {
             Prepared::Nothing => {}
@@ -177,12 +174,15 @@ impl RawFile {
         options.read(true).write(true);
         let file = match self.method {
             Method::Fdatasync | Method::Msync => options.open(path)?,
-            Method::Dsync => flagged(&mut options, rustix::fs::OFlags::DSYNC).open(path)?,
+            Method::Dsync => options.custom_flags(OFlags::DSYNC.bits() as i32).open(path)?,
+            #[cfg(target_os = "linux")]
             Method::DirectDsync => {
-                let file = open_direct(&mut options, path)?;
-                self.unit = unit_of(&file);
+                let file = options.custom_flags((OFlags::DSYNC | OFlags::DIRECT).bits() as i32).open(path)?;
+                self.unit = super::place::direct_unit(&file);
                 file
             }
+            #[cfg(not(target_os = "linux"))]
+            Method::DirectDsync => return Err(rustix::io::Errno::INVAL.into()),
         };
         self.open = Some(match self.method {
             Method::Msync => {
@@ -210,10 +210,7 @@ impl Target for RawFile {
         if self.at + self.len as u64 <= self.size {
             return Ok(true);
         }
-        if self.prepared.is_used_up() {
-            self.renew()?;
-        }
-        self.at = 0;
+        self.rewind()?;
         Ok(false)
     }
 
@@ -241,31 +238,6 @@ impl Target for RawFile {
     }
 }
 
-fn flagged(options: &mut OpenOptions, flags: rustix::fs::OFlags) -> &mut OpenOptions {
-    use std::os::unix::fs::OpenOptionsExt;
-    options.custom_flags(flags.bits() as i32)
-}
-
-#[cfg(target_os = "linux")]
-fn open_direct(options: &mut OpenOptions, path: PathBuf) -> io::Result<File> {
-    flagged(options, rustix::fs::OFlags::DSYNC | rustix::fs::OFlags::DIRECT).open(path)
-}
-
-#[cfg(not(target_os = "linux"))]
-fn open_direct(_: &mut OpenOptions, _: PathBuf) -> io::Result<File> {
-    Err(rustix::io::Errno::INVAL.into())
-}
-
-#[cfg(target_os = "linux")]
-fn unit_of(file: &File) -> usize {
-    super::place::direct_unit(file)
-}
-
-#[cfg(not(target_os = "linux"))]
-fn unit_of(_: &File) -> usize {
-    1
-}
-
 /// Whether a file system refused `O_DIRECT`.
 fn is_refusal(errno: i32) -> bool {
     [rustix::io::Errno::INVAL, rustix::io::Errno::OPNOTSUPP].iter().any(|known| known.raw_os_error() == errno)
@@ -286,13 +258,7 @@ impl Aligned {
         let mut bytes = vec![0; len + PAGE];
         // If `align_offset` fails, unbuffered writes fail with an error.
         let from = bytes.as_ptr().align_offset(PAGE).min(PAGE);
-        let mut state = 0x9e37_79b9_7f4a_7c15_u64;
-        for byte in &mut bytes {
-            state ^= state << 13;
-            state ^= state >> 7;
-            state ^= state << 17;
-            *byte = state as u8;
-        }
+        rand::fill(&mut bytes[..]);
         Aligned { bytes, from }
     }
 

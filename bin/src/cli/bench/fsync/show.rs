@@ -64,18 +64,10 @@ fn rounded(value: f64, places: f64) -> f64 {
     (value * places).round() / places
 }
 
-/// From this batch size on, bytes per second are compared; below it, syncs per second.
-const LARGE_BATCH: usize = 64 << 10;
-
 impl Report {
     /// The throughput of the log relative to the raw method.
     fn share(&self, pair: &Pair) -> f64 {
-        let raw = &self.raw[pair.raw_row];
-        let (log, raw) = if pair.log.batch_bytes >= LARGE_BATCH {
-            (pair.log.mb_per_second(), raw.mb_per_second())
-        } else {
-            (pair.log.figures.syncs_per_second(), raw.figures.syncs_per_second())
-        };
+        let (log, raw) = (pair.log.figures.syncs_per_second(), self.raw[pair.raw_row].figures.syncs_per_second());
         if raw > 0.0 { log / raw } else { 0.0 }
     }
 
