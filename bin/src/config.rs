@@ -8,7 +8,7 @@ mod http;
 mod load;
 
 use std::fmt;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -378,15 +378,11 @@ pub fn split_address(address: &str) -> Result<(&str, u16), String> {
 fn advertised(given: Option<String>, listen: SocketAddr) -> Result<String, String> {
     match given {
         Some(address) => split_address(&address).map(|_| ()).map(|()| address),
-        None if is_unspecified(listen.ip()) => {
+        None if listen.ip().is_unspecified() => {
             Err(format!("is missing and {listen} is no address that others can reach; set it to HOST:PORT"))
         }
         None => Ok(listen.to_string()),
     }
-}
-
-fn is_unspecified(ip: IpAddr) -> bool {
-    ip.is_unspecified()
 }
 
 fn line_of(text: &str, at: usize) -> usize {

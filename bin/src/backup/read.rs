@@ -86,12 +86,11 @@ impl Backup {
     /// [`BackupError::Io`].
     pub fn verify(&self, mut progress: impl FnMut(u64)) -> Result<ReplayedState, BackupError> {
         let checkpoint = self.checkpoint()?;
-        let senseless = |what: String| {
-            self.damaged(CHECKPOINT, 0, self.manifest.checkpoint.as_ref().map_or(0, |it| it.bytes), what)
-        };
+        let checkpoint_bytes = self.manifest.checkpoint.as_ref().map_or(0, |it| it.bytes);
+        let senseless = |what: String| self.damaged(CHECKPOINT, 0, checkpoint_bytes, what);
         let mut replayed = ReplayedState::new(checkpoint.as_ref()).map_err(|cause| senseless(cause.to_string()))?;
         let begins_at = replayed.at().next_offset;
-        let (mut read, mut told) = (self.manifest.checkpoint.as_ref().map_or(0, |it| it.bytes), 0);
+        let (mut read, mut told) = (checkpoint_bytes, 0);
         let mut frames = self.frames();
         while let Some(frame) = frames.next() {
             let frame = frame?;
@@ -108,12 +107,13 @@ impl Backup {
         progress(read);
         self.check_end(&replayed)?;
         self.check_state(begins_at, replayed.at().next_offset)?;
+        let mut count = |bytes: &[u8]| {
+            read += bytes.len() as u64;
+            progress(read);
+            Ok::<_, BackupError>(())
+        };
         for (file, (name, meta)) in self.manifest.snapshots.iter().zip(replayed.snapshots()) {
-            let digest = self.body(file, |bytes| {
-                read += bytes.len() as u64;
-                progress(read);
-                Ok::<_, BackupError>(())
-            })?;
+            let digest = self.body(file, &mut count)?;
             // The log stores the digest in 128 bits, of which 64 are used.
             if digest != meta.digest as u64 {
                 let what = format!("it is not the snapshot that the log has under {name}");
@@ -121,11 +121,7 @@ impl Backup {
             }
         }
         if let Some(file) = &self.manifest.state {
-            self.body(file, |bytes| {
-                read += bytes.len() as u64;
-                progress(read);
-                Ok::<_, BackupError>(())
-            })?;
+            self.body(file, count)?;
         }
         Ok(replayed)
     }

@@ -4,7 +4,6 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufWriter, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use graven_frame::Frame;
 use graven_snapshot::{Checkpoint, body};
@@ -19,6 +18,7 @@ use super::{
     Backup, BackupError, CHECKPOINT, FORMAT_VERSION, FramesFile, MANIFEST, Manifest, PlainFile, SnapshotFile,
     frames_name,
 };
+use crate::range::now_ms;
 use crate::replica::disk::replay::ReplayedState;
 use crate::replica::tables::snapshot_catalogue::SnapshotMeta;
 
@@ -244,9 +244,12 @@ impl Writer {
             self.replaced.push(name);
             return Ok(());
         }
-        let path = self.dir.join(&name);
-        fs::remove_file(&path).map_err(BackupError::io("remove", &path))?;
-        self.written.retain(|written| *written != name);
+        self.remove_written(&name)
+    }
+
+    fn remove_written(&mut self, name: &str) -> Result<(), BackupError> {
+        remove(&self.dir.join(name))?;
+        self.written.retain(|written| written != name);
         Ok(())
     }
 
@@ -331,11 +334,10 @@ impl Writer {
             )));
         }
         self.snapshots.sort_by(|one, other| one.snapshot.cmp(&other.snapshot));
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let manifest = Manifest {
             version: FORMAT_VERSION,
             software: env!("CARGO_PKG_VERSION").to_owned(),
-            created_ms: u64::try_from(now.as_millis()).unwrap_or(u64::MAX),
+            created_ms: now_ms(),
             cluster_id: self.cluster,
             first_index: self.first_index,
             last_index: at.index,
@@ -384,11 +386,7 @@ impl Writer {
         self.made_dir = false;
         // A power failure before this line may bring back the old manifest, which needs these
         // files.
-        for name in self.replaced.drain(..) {
-            let path = self.dir.join(name);
-            fs::remove_file(&path).map_err(BackupError::io("remove", &path))?;
-        }
-        Ok(())
+        self.replaced.drain(..).try_for_each(|name| remove(&self.dir.join(name)))
     }
 
     /// Passes a complete file to the sink, if there is one.
@@ -396,9 +394,7 @@ impl Writer {
         let Some(Sink(take)) = &mut self.sink else { return Ok(()) };
         let path = self.dir.join(name);
         take(name, &path).map_err(BackupError::io("pass on", &path))?;
-        fs::remove_file(&path).map_err(BackupError::io("remove", &path))?;
-        self.written.retain(|written| written != name);
-        Ok(())
+        self.remove_written(name)
     }
 
     fn end_file(&mut self) -> Result<(), BackupError> {
@@ -552,8 +548,7 @@ fn remove_unlisted(dir: &Path, manifest: &Manifest) -> Result<(), BackupError> {
         let name = entry.map_err(BackupError::io("list", dir))?.file_name();
         let Some(name) = name.to_str().filter(|name| is_part(name)) else { continue };
         if !listed.iter().any(|listed| *listed == name) {
-            let path = dir.join(name);
-            fs::remove_file(&path).map_err(BackupError::io("remove", &path))?;
+            remove(&dir.join(name))?;
         }
     }
     Ok(())
@@ -561,6 +556,10 @@ fn remove_unlisted(dir: &Path, manifest: &Manifest) -> Result<(), BackupError> {
 
 fn new_file(path: &Path) -> io::Result<File> {
     OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)
+}
+
+fn remove(path: &Path) -> Result<(), BackupError> {
+    fs::remove_file(path).map_err(BackupError::io("remove", path))
 }
 
 fn sync_dir(dir: &Path) -> Result<(), BackupError> {

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use graven_net::tls::{self, Authority, CertReport};
 use graven_wal::Identity;
 
-use super::{InitError, NewNode, Setting, is_free, stage_node, sync_dir, sync_tree};
+use super::{InitError, NewNode, Setting, is_free, move_into_place, remove, stage_node, sync_dir, sync_tree};
 
 /// File in the authority's directory with the highest assigned id, in decimal.
 pub(super) const NEWEST_FILE: &str = "newest-node";
@@ -55,12 +55,7 @@ impl JoiningNode {
         let authority = Authority::load(&ca)?;
         let id = self.take_id(&ca)?;
         let staging = self.dir.join(format!(".graven-join-{}", self.node.name));
-        match fs::remove_dir_all(&staging) {
-            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                return Err(InitError::io("remove", &staging)(error));
-            }
-            _ => {}
-        }
+        remove(&staging, fs::remove_dir_all)?;
         let identity = Identity { cluster: authority.cluster(), node: id, incarnation: rand::random() };
         let mut settings = self.shared_settings();
         // A node that other hosts can reach needs TLS, even if the nodes on this machine have none.
@@ -68,11 +63,7 @@ impl JoiningNode {
         settings.extend(self.settings.iter().cloned());
         stage_node(&staging, &authority, &self.node, identity, &settings, &[])?;
         sync_tree(&staging)?;
-        if home.is_dir() {
-            // `is_free` found it empty.
-            fs::remove_dir(&home).map_err(InitError::io("replace", &home))?;
-        }
-        fs::rename(&staging, &home).map_err(InitError::io("move into place", &home))?;
+        move_into_place(&staging, &home)?;
         sync_dir(&self.dir)?;
         Ok(JoinFiles { id, node_file: home.join("graven.toml") })
     }

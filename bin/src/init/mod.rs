@@ -17,14 +17,14 @@ use std::io::{self, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::time::{SystemTime, UNIX_EPOCH};
 
-use graven_frame::{Body, Chain, Frame, HeaderSpec, Kind};
+use graven_frame::{Body, Frame, HeaderSpec, Kind};
 use graven_net::tls::{Authority, AuthorityError, Role};
-use graven_wal::{CreateError, Identity, Options, RealDisk, Wal};
+use graven_wal::{CreateError, Identity, LogBase, Options, RealDisk, Wal};
 
 use crate::config::{ConfigError, NodeConfig, check_name, split_address};
 use crate::members::{Member, MemberRole, Members, MembersError, NEWEST_LEVEL};
+use crate::range::now_ms;
 
 /// A node of a new cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -270,12 +270,7 @@ impl NewCluster {
         write_file(&staging.join(MOVING), b"")?;
         sync_dir(staging)?;
         for name in self.entries() {
-            let (from, to) = (staging.join(&name), self.dir.join(&name));
-            if to.is_dir() {
-                // `check` found it empty.
-                fs::remove_dir(&to).map_err(InitError::io("replace", &to))?;
-            }
-            fs::rename(&from, &to).map_err(InitError::io("move into place", &to))?;
+            move_into_place(&staging.join(&name), &self.dir.join(&name))?;
         }
         sync_dir(&self.dir)?;
         fs::remove_dir_all(staging).map_err(InitError::io("remove", staging))?;
@@ -327,20 +322,16 @@ impl NewCluster {
         if staging.join(MOVING).exists() {
             return Err(InitError::Interrupted { dir: self.dir.clone() });
         }
-        match fs::remove_dir_all(&staging) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                return Err(InitError::io("remove", &staging)(error));
-            }
-            _ => {}
-        }
+        remove(&staging, fs::remove_dir_all)?;
         make_dir(&staging, 0o700)?;
         Ok(staging)
     }
 
     fn stage(&self, staging: &Path, cluster: u128) -> Result<(), InitError> {
         let members = self.members(1, NEWEST_LEVEL);
-        let first = first_entry(&members)?;
-        self.stage_nodes(staging, cluster, &members, std::slice::from_ref(&first))
+        // Entry 1 has the same bytes in every node's log.
+        let first = next_entry(&LogBase::default(), 1, Kind::Membership, members.encode()?, now_ms());
+        self.stage_nodes(staging, cluster, &members, &[first])
     }
 
     /// Creates the authority, the client files, and each node's directory with a log that contains
@@ -349,10 +340,7 @@ impl NewCluster {
         let authority = Authority::create(cluster)?;
         make_dir(&staging.join("ca"), 0o700)?;
         authority.save(staging.join("ca"))?;
-        let public = authority.certificate_pem().as_bytes();
-        write_file(&staging.join("ca.crt"), public)?;
-        authority.issue_client("admin", Role::Admin)?.save(staging.join("client.crt"), staging.join("client.key"))?;
-        write_file(&staging.join(CLIENT_FILE), client_toml(&self.nodes).as_bytes())?;
+        write_client_files(staging, &authority, &self.nodes)?;
 
         write_file(&staging.join("ca").join(join::NEWEST_FILE), members.newest_id().to_string().as_bytes())?;
         for (node, member) in self.nodes.iter().zip(&members.nodes) {
@@ -388,9 +376,7 @@ fn stage_node(
     first: &[Frame],
 ) -> Result<(), InitError> {
     make_dir(dir, 0o700)?;
-    write_file(&dir.join("ca.crt"), authority.certificate_pem().as_bytes())?;
-    let issued = authority.issue_node(&node.name, identity.node, [&node.host])?;
-    issued.save(dir.join("node.crt"), dir.join("node.key"))?;
+    write_node_certificates(dir, authority, &node.name, identity.node, &node.host)?;
     let text = node.toml(settings);
     let config = NodeConfig::parse(&text, &dir.join("graven.toml")).map_err(InitError::Setting)?;
     write_file(&dir.join("graven.toml"), text.as_bytes())?;
@@ -400,53 +386,48 @@ fn stage_node(
         .map_err(|cause| InitError::Data { name: node.name.clone(), cause })
 }
 
+/// Writes the authority's certificate, and a new certificate and key for a node.
+fn write_node_certificates(dir: &Path, ca: &Authority, name: &str, id: u64, host: &str) -> Result<(), InitError> {
+    write_file(&dir.join("ca.crt"), ca.certificate_pem().as_bytes())?;
+    Ok(ca.issue_node(name, id, [host])?.save(dir.join("node.crt"), dir.join("node.key"))?)
+}
+
+/// Writes the client file of an administrator, and the certificates that it names.
+fn write_client_files(dir: &Path, ca: &Authority, nodes: &[NewNode]) -> Result<(), InitError> {
+    write_file(&dir.join("ca.crt"), ca.certificate_pem().as_bytes())?;
+    ca.issue_client("admin", Role::Admin)?.save(dir.join("client.crt"), dir.join("client.key"))?;
+    write_file(&dir.join(CLIENT_FILE), client_toml(nodes).as_bytes())
+}
+
 impl NewNode {
     /// The contents of the node's `graven.toml`.
     fn toml(&self, settings: &[Setting]) -> String {
-        let node = self;
-        let text = |value: &str| toml::Value::String(value.to_owned());
-        let entry = |key: &str, value: toml::Value| (key.to_owned(), value);
-        let mut sections: Vec<(String, Vec<(String, toml::Value)>)> = vec![
-            (
-                String::new(),
-                vec![
-                    entry("version", toml::Value::Integer(1)),
-                    entry("name", text(&node.name)),
-                    entry("data_dir", text("data")),
-                ],
-            ),
-            (
-                "listen".to_owned(),
-                vec![
-                    entry("peer", text(&node.listen(node.port))),
-                    entry("client", text(&node.listen(node.port + 1))),
-                    entry("http", text(&node.listen(node.port + 2))),
-                ],
-            ),
-            (
-                "advertise".to_owned(),
-                vec![entry("peer", text(&node.peer_address())), entry("client", text(&node.client_address()))],
-            ),
-            (
-                "tls".to_owned(),
-                vec![
-                    entry("ca", text("ca.crt")),
-                    entry("certificate", text("node.crt")),
-                    entry("key", text("node.key")),
-                ],
-            ),
+        let own = [
+            ("version", toml::Value::Integer(1)),
+            ("name", self.name.as_str().into()),
+            ("data_dir", "data".into()),
+            ("listen.peer", self.listen(self.port).into()),
+            ("listen.client", self.listen(self.port + 1).into()),
+            ("listen.http", self.listen(self.port + 2).into()),
+            ("advertise.peer", self.peer_address().into()),
+            ("advertise.client", self.client_address().into()),
+            ("tls.ca", "ca.crt".into()),
+            ("tls.certificate", "node.crt".into()),
+            ("tls.key", "node.key".into()),
         ];
-        for setting in settings {
+        let own = own.map(|(key, value)| Setting { key: key.to_owned(), value });
+        let mut sections: Vec<(&str, Vec<(&str, &toml::Value)>)> = Vec::new();
+        for setting in own.iter().chain(settings) {
             let (section, key) = setting.key.split_once('.').unwrap_or(("", &setting.key));
-            let at = sections.iter().position(|(name, _)| name == section).unwrap_or_else(|| {
-                sections.push((section.to_owned(), Vec::new()));
+            let at = sections.iter().position(|(name, _)| *name == section).unwrap_or_else(|| {
+                sections.push((section, Vec::new()));
                 sections.len() - 1
             });
             let entries = &mut sections[at].1;
-            entries.retain(|(name, _)| name != key);
-            entries.push(entry(key, setting.value.clone()));
+            entries.retain(|(name, _)| *name != key);
+            entries.push((key, &setting.value));
         }
-        let mut out = format!("# Node {} of a graven cluster. Relative paths are relative to this file.\n", node.name);
+        let mut out = format!("# Node {} of a graven cluster. Relative paths are relative to this file.\n", self.name);
         for (name, entries) in sections {
             if !name.is_empty() {
                 out.push_str(&format!("\n[{name}]\n"));
@@ -481,14 +462,8 @@ pub fn restore_client_files(dir: &Path, nodes: &[NewNode]) -> Result<bool, InitE
     }
     if !certificate.exists() || !key.exists() {
         // A certificate without its key is useless, and so is a key without its certificate.
-        for path in [&certificate, &key] {
-            match fs::remove_file(path) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                    return Err(InitError::io("remove", path)(error));
-                }
-                _ => {}
-            }
-        }
+        remove(&certificate, fs::remove_file)?;
+        remove(&key, fs::remove_file)?;
         Authority::load(dir.join("ca"))?.issue_client("admin", Role::Admin)?.save(&certificate, &key)?;
     }
     if !file.exists() {
@@ -497,13 +472,12 @@ pub fn restore_client_files(dir: &Path, nodes: &[NewNode]) -> Result<bool, InitE
     Ok(true)
 }
 
-/// The membership as entry 1, which has the same bytes in every node's log.
-fn first_entry(members: &Members) -> Result<Frame, InitError> {
-    let body = Body::from_chunks(vec![members.encode()?.into()]);
+/// The control entry after `before`. Its timestamp is `now_ms`, unless that would go backwards.
+fn next_entry(before: &LogBase, term: u64, kind: Kind, body: Vec<u8>, now_ms: u64) -> Frame {
+    let body = Body::from_chunks(vec![body.into()]);
     let crc = body.crc();
-    let spec =
-        HeaderSpec { kind: Kind::Membership, term: 1, index: 1, base_offset: 0, count: 0, timestamp_ms: now_ms() };
-    Ok(Frame::seal(spec, Chain::START, body, crc))
+    let (index, base_offset, timestamp_ms) = (before.index + 1, before.next_offset, now_ms.max(before.timestamp_ms));
+    Frame::seal(HeaderSpec { kind, term, index, base_offset, count: 0, timestamp_ms }, before.chain, body, crc)
 }
 
 /// Whether the path does not exist or is an empty directory.
@@ -526,6 +500,22 @@ fn write_file(path: &Path, bytes: &[u8]) -> Result<(), InitError> {
     write().map_err(InitError::io("write", path))
 }
 
+/// Removes a file or directory with `how`, if it exists.
+fn remove<'a>(path: &'a Path, how: fn(&'a Path) -> io::Result<()>) -> Result<(), InitError> {
+    match how(path) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(InitError::io("remove", path)(error)),
+        _ => Ok(()),
+    }
+}
+
+/// Renames `from` to a path for which [`is_free`] was true.
+fn move_into_place(from: &Path, to: &Path) -> Result<(), InitError> {
+    if to.is_dir() {
+        fs::remove_dir(to).map_err(InitError::io("replace", to))?;
+    }
+    fs::rename(from, to).map_err(InitError::io("move into place", to))
+}
+
 fn make_dir(path: &Path, mode: u32) -> Result<(), InitError> {
     fs::DirBuilder::new().mode(mode).create(path).map_err(InitError::io("make", path))
 }
@@ -543,11 +533,6 @@ fn sync_tree(staging: &Path) -> Result<(), InitError> {
         }
     }
     sync_dir(staging)
-}
-
-fn now_ms() -> u64 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]

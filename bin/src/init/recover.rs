@@ -18,11 +18,10 @@
 //! 7. Remove the journal.
 
 use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 
 use graven_net::protocol::FEATURE_LEVEL;
-use graven_net::tls::{Authority, Role};
+use graven_net::tls::Authority;
 use graven_snapshot::CheckpointError;
 use graven_snapshot::body::BodyError;
 use graven_wal::repair::{Marker, MarkerError};
@@ -30,7 +29,10 @@ use graven_wal::{AppendError, Identity, OpenError, Options, RealDisk, change_ide
 
 use super::join::NEWEST_FILE;
 use super::survivor::{self, SurvivorLog};
-use super::{CLIENT_FILE, InitError, NewNode, client_toml, make_dir, now_ms, sync_dir, sync_tree, write_file};
+use super::{
+    CLIENT_FILE, InitError, NewNode, make_dir, now_ms, remove, sync_dir, sync_tree, write_client_files, write_file,
+    write_node_certificates,
+};
 use crate::config::{NodeConfig, split_address};
 use crate::members::{Member, MemberRole, MembersError};
 use crate::replica::disk::restore::RestoreError;
@@ -231,12 +233,7 @@ impl Place {
         if let Some(at) = made.into_iter().find(is_ours) {
             return Ok(Place { home, at });
         }
-        match fs::remove_dir_all(&staging) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                return Err(InitError::io("remove", &staging)(error).into());
-            }
-            _ => {}
-        }
+        remove(&staging, fs::remove_dir_all)?;
         let place = Place { home, at: staging };
         place.fill(config, identity)?;
         Ok(place)
@@ -249,15 +246,9 @@ impl Place {
             make_dir(dir, 0o700)?;
         }
         let authority = Authority::create(identity.cluster)?;
-        let public = authority.certificate_pem().as_bytes();
-        write_file(&at.join("ca.crt"), public)?;
-        authority.issue_client("admin", Role::Admin)?.save(at.join("client.crt"), at.join("client.key"))?;
-        write_file(&at.join(CLIENT_FILE), client_toml(&[new_node(config)?]).as_bytes())?;
+        write_client_files(at, &authority, &[new_node(config)?])?;
         let host = split_address(&config.advertise.peer).map_err(InitError::Request)?.0;
-        write_file(&node.join("ca.crt"), public)?;
-        authority
-            .issue_node(&config.name, identity.node, [host])?
-            .save(node.join("node.crt"), node.join("node.key"))?;
+        write_node_certificates(&node, &authority, &config.name, identity.node, host)?;
         // New nodes copy their settings from this file, and a new certificate for this node needs
         // its id.
         copy(&config.file, &node.join("graven.toml"))?;
@@ -281,10 +272,7 @@ impl Place {
         }
         let ca = self.at.join("ca");
         let file = ca.join(NEWEST_FILE);
-        match fs::remove_file(&file) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(InitError::io("remove", &file)(error)),
-            _ => {}
-        }
+        remove(&file, fs::remove_file)?;
         write_file(&file, newest.to_string().as_bytes())?;
         sync_dir(&ca)
     }
@@ -297,12 +285,7 @@ impl Place {
     fn install(&self, config: &NodeConfig) -> Result<(), InitError> {
         for (name, path) in files(config) {
             let fresh = path.with_extension("recover-new");
-            match fs::remove_file(&fresh) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                    return Err(InitError::io("remove", &fresh)(error));
-                }
-                _ => {}
-            }
+            remove(&fresh, fs::remove_file)?;
             copy(&self.at.join(&config.name).join(name), &fresh)?;
             fs::rename(&fresh, path).map_err(InitError::io("replace", path))?;
             if let Some(dir) = path.parent() {

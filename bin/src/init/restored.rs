@@ -2,10 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use graven_frame::{Body, Frame, HeaderSpec, Kind};
+use graven_frame::{Frame, Kind};
 use graven_snapshot::{Checkpoint, CheckpointError};
-use graven_wal::{AppendError, Disk, HardState, LogBase, Options, Wal};
+use graven_wal::{AppendError, Disk, HardState, Options, Wal};
 
+use super::next_entry;
 use super::restore::RestoreError;
 use crate::backup::BackupError;
 use crate::members::Members;
@@ -60,20 +61,6 @@ impl End {
         let checkpoint = replayed.checkpoint(cluster).ok_or(RestoreError::NoMembers)?;
         Ok(End { entries, checkpoint, term })
     }
-}
-
-fn next_entry(before: &LogBase, term: u64, kind: Kind, body: Vec<u8>, now_ms: u64) -> Frame {
-    let body = Body::from_chunks(vec![body.into()]);
-    let crc = body.crc();
-    let spec = HeaderSpec {
-        kind,
-        term,
-        index: before.index + 1,
-        base_offset: before.next_offset,
-        count: 0,
-        timestamp_ms: now_ms.max(before.timestamp_ms),
-    };
-    Frame::seal(spec, before.chain, body, crc)
 }
 
 /// The log of a restored node.

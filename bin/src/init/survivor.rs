@@ -1,12 +1,13 @@
 //! Turns the log of a surviving node into that of a new cluster, for [`super::recover`].
 
-use graven_frame::{Body, Frame, HeaderSpec, Kind};
+use graven_frame::Kind;
 use graven_net::protocol::FEATURE_LEVEL;
 use graven_snapshot::body::{self, BodyError, BodyReader, BodyWriter, Header};
 use graven_snapshot::{Checkpoint, CheckpointError, Flaw};
 use graven_wal::repair::Marker;
-use graven_wal::{Disk, HardState, Identity, Options, Recovered, Wal, change_identity};
+use graven_wal::{Disk, HardState, Identity, LogBase, Options, Recovered, Wal, change_identity};
 
+use super::next_entry;
 use super::recover::RecoverError;
 use crate::members::{Member, MemberRole, Members};
 use crate::replica::IDLE_TIME_LEVEL;
@@ -180,26 +181,15 @@ fn found_cluster<D: Disk>(
     members.nodes.sort_by_key(|member| member.id);
     let term = recovered.hard_state.term.max(recovered.last_term) + 1;
     wal.set_hard_state(HardState { term, vote: Some(identity.node) })?;
-    let body = Body::from_chunks(vec![members.encode_voiding_sessions()?.into()]);
-    let crc = body.crc();
-    let spec = HeaderSpec {
-        kind: Kind::Membership,
-        term,
-        index: recovered.last_index + 1,
-        base_offset: recovered.next_offset,
-        count: 0,
-        timestamp_ms: now_ms.max(recovered.last_timestamp_ms),
-    };
-    let mut frames = vec![Frame::seal(spec, recovered.last_chain, body, crc)];
+    let tail = wal.tail();
+    let mut frames = vec![next_entry(&tail, term, Kind::Membership, members.encode_voiding_sessions()?, now_ms)];
+    let founded = LogBase::after(frames[0].header());
     if members.feature_level >= IDLE_TIME_LEVEL {
         // Clients could not use the streams since the majority was lost.
-        let ms = spec.timestamp_ms - recovered.last_timestamp_ms;
-        let body = Body::from_chunks(vec![encode_excluded(ms).into()]);
-        let crc = body.crc();
-        let next = HeaderSpec { kind: Kind::Cursor, index: spec.index + 1, ..spec };
-        frames.push(Frame::seal(next, frames[0].header().chain, body, crc));
+        let excluded = encode_excluded(founded.timestamp_ms - tail.timestamp_ms);
+        frames.push(next_entry(&founded, term, Kind::Cursor, excluded, now_ms));
     }
     wal.append(&frames)?;
     wal.sync()?;
-    Ok((members, spec.index))
+    Ok((members, founded.index))
 }
