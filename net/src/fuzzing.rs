@@ -41,6 +41,7 @@ use crate::server::append::{parse, too_large};
 use crate::tls::{Identity, NodeIdentity, UnixTime, Verified};
 use crate::wire;
 
+pub use bulk::{bulk_answer, bulk_request};
 pub use messages::messages;
 
 pub(crate) mod bulk;
@@ -119,10 +120,7 @@ pub fn peer_hello(bytes: &[u8]) {
         return;
     }
     let Some(hello) = prefixed_message::<HELLO_BYTES_MAX, PeerHello>(rest) else { return };
-    let entry = RosterEntry { name: "n2".to_owned(), address: "h:1".to_owned(), incarnation: 22 };
-    let roster = Roster { members: BTreeMap::from([(NodeId(2), entry)]), newest: NodeId(2) };
-    let identity = Identity::Node(NodeIdentity { cluster: 7, node: 2, name: "n2".to_owned() });
-    let verified = Verified { identity, not_after: UnixTime(0) };
+    let (roster, verified) = known_peer();
     if let Ok(admitted) = local().admit(&hello, &verified, &roster) {
         assert_eq!((hello.cluster, hello.from, hello.to, hello.incarnation), (7, NodeId(2), NodeId(1), 22));
         assert!(admitted.unknown_member.is_none(), "the roster contains the node");
@@ -162,17 +160,6 @@ pub fn peer_append(bytes: &[u8]) {
             }
         }
     });
-}
-
-/// Bytes of a node that fetches from another one. The first byte chooses hello or request.
-pub fn bulk_request(bytes: &[u8]) {
-    bulk::request(bytes);
-}
-
-/// Bytes of a node that serves a fetch. The first byte chooses the answer to a hello or to a
-/// request.
-pub fn bulk_answer(bytes: &[u8]) {
-    bulk::answer(bytes);
 }
 
 /// A fuzz target, which must accept any bytes.
@@ -344,6 +331,14 @@ fn block_on<T>(ready: impl Future<Output = T>) -> T {
                 .expect("the future waits although all bytes are in memory")
         })
     })
+}
+
+/// A roster with node 2, and the certificate of that node.
+fn known_peer() -> (Roster, Verified) {
+    let entry = RosterEntry { name: "n2".to_owned(), address: "h:1".to_owned(), incarnation: 22 };
+    let roster = Roster { members: BTreeMap::from([(NodeId(2), entry)]), newest: NodeId(2) };
+    let identity = Identity::Node(NodeIdentity { cluster: 7, node: 2, name: "n2".to_owned() });
+    (roster, Verified { identity, not_after: UnixTime(0) })
 }
 
 fn local() -> LocalNode {

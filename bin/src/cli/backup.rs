@@ -92,15 +92,24 @@ async fn make(args: &Backup, old: Option<(backup::Backup, ReplayedState)>, globa
     if let Some((backup, replayed)) = old {
         return update(&client, args, &backup, replayed, global).await;
     }
+    retrying(&[ErrorCode::Trimmed], global, async || copy(&client, args, global).await).await
+}
+
+/// Runs `work` up to [`ATTEMPTS`] times, as long as it fails with one of these codes.
+async fn retrying<T>(
+    codes: &[ErrorCode],
+    global: &Global,
+    mut work: impl AsyncFnMut() -> CliResult<T>,
+) -> CliResult<T> {
     for _ in 1..ATTEMPTS {
-        match copy(&client, args, global).await {
-            Err(Failure::Error(error)) if error.code == ErrorCode::Trimmed => {
+        match work().await {
+            Err(Failure::Error(error)) if codes.contains(&error.code) => {
                 note(global, format_args!("{}; trying again", error.message));
             }
             done => return done,
         }
     }
-    copy(&client, args, global).await
+    work().await
 }
 
 async fn copy(client: &Client, args: &Backup, global: &Global) -> CliResult<Manifest> {
@@ -152,7 +161,8 @@ async fn complete(
         fill(&mut stream, &mut writer, global).await?;
         if bodies(client, node, &mut writer, global).await? {
             if !has_state {
-                state(client, node, &mut writer, global).await?;
+                let codes = [ErrorCode::Unavailable, ErrorCode::Damaged];
+                retrying(&codes, global, async || newest_state(client, node, &mut writer, global).await).await?;
                 has_state = true;
             }
             // A state that was saved during the copy may include newer records than the log in the
@@ -213,18 +223,6 @@ async fn bodies(client: &Client, node: Option<&str>, writer: &mut Writer, global
 
 /// Copies the newest saved state of embedded state machines, if there is one. The log before it may
 /// be trimmed.
-async fn state(client: &Client, node: Option<&str>, writer: &mut Writer, global: &Global) -> CliResult {
-    for _ in 1..ATTEMPTS {
-        match newest_state(client, node, writer, global).await {
-            Err(Failure::Error(error)) if [ErrorCode::Unavailable, ErrorCode::Damaged].contains(&error.code) => {
-                note(global, format_args!("{}; trying again", error.message));
-            }
-            done => return done,
-        }
-    }
-    newest_state(client, node, writer, global).await
-}
-
 async fn newest_state(client: &Client, node: Option<&str>, writer: &mut Writer, global: &Global) -> CliResult {
     let least = writer.begins_at();
     let found = match client.own_state(node, least).await? {

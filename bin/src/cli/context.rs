@@ -148,9 +148,7 @@ pub(crate) struct Signals {
 impl Signals {
     /// Installs handlers for both signals. Must be called inside a runtime.
     pub(crate) fn install() -> CliResult<Signals> {
-        let take =
-            |kind| signal(kind).map_err(|error| Failure::internal(format!("cannot listen for signals: {error}")));
-        Ok(Signals { interrupt: take(SignalKind::interrupt())?, terminate: take(SignalKind::terminate())? })
+        Ok(Signals { interrupt: listen(SignalKind::interrupt())?, terminate: listen(SignalKind::terminate())? })
     }
 
     /// Waits for either signal.
@@ -173,6 +171,11 @@ impl Signals {
             () = self.recv() => Err(Failure::interrupted()),
         }
     }
+}
+
+/// Installs a handler for a signal. Must be called inside a runtime.
+pub(crate) fn listen(kind: SignalKind) -> CliResult<Signal> {
+    signal(kind).map_err(|error| Failure::internal(format!("cannot listen for signals: {error}")))
 }
 
 /// The error for a node name that is not in the cluster.

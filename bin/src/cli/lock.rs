@@ -64,8 +64,7 @@ struct HoldOptions {
 impl Lock {
     pub(super) fn run(&self, global: &Global) -> CliResult<ExitCode> {
         if self.name == "list" && self.options.command.is_empty() {
-            return context::with_client(global, async |client| list(global, &client, LockKind::Lock).await)
-                .map(Termination::report);
+            return list(global, LockKind::Lock).map(Termination::report);
         }
         // Identifies the process that holds a lock, for operators.
         let process = format!("{}:{}", uname().nodename().to_string_lossy(), std::process::id());
@@ -81,8 +80,7 @@ impl Elect {
         }
         match &self.value {
             None if self.name == "list" && self.options.command.is_empty() => {
-                context::with_client(global, async |client| list(global, &client, LockKind::Election).await)
-                    .map(Termination::report)
+                list(global, LockKind::Election).map(Termination::report)
             }
             None => Err(Failure::usage("a value for others to see is missing: graven elect NAME VALUE -- COMMAND")),
             Some(value) => self.options.run(global, LockKind::Election, &self.name, value),
@@ -163,8 +161,8 @@ pub(super) async fn end(global: &Global, session: Session, ttl: Duration) {
 /// Maximum wait for a confirmation that the session has ended.
 const END_MAX: Duration = Duration::from_secs(3);
 
-async fn list(global: &Global, client: &Client, kind: LockKind) -> CliResult {
-    let holders = client.locks(kind).await?;
+fn list(global: &Global, kind: LockKind) -> CliResult {
+    let holders = context::with_client(global, async |client| Ok(client.locks(kind).await?))?;
     let (all, value) = match kind {
         LockKind::Lock => ("locks", "process"),
         LockKind::Election => ("elections", "value"),

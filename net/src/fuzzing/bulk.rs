@@ -3,26 +3,23 @@
 //! Each list of messages is built by a `match` over all variants, so that a new variant does not
 //! compile without an example.
 
-use std::collections::BTreeMap;
 use std::iter::successors;
 
 use bytes::Bytes;
 use graven_frame::Frame;
-use graven_raft::NodeId;
 
-use super::{assert_round_trip, encoded, prefixed, prefixed_message, records_frame};
+use super::{assert_round_trip, encoded, known_peer, prefixed, prefixed_message, records_frame};
 use crate::bulk::server::admit;
 use crate::bulk::wire::{
     BLOCK_HEAD_BYTES, CHECKPOINT_HEAD_BYTES_MAX, CheckpointHead, Hello, PREAMBLE, REFUSAL_BYTES_MAX, REQUEST_BYTES_MAX,
     Reply, Request, SNAPSHOT_BLOCK_BYTES_MAX, SnapshotHead, Tag, Welcome, block, decode_block_head, refusal_block,
 };
 use crate::bulk::{BulkIdentity, FrameFilter, FrameRange, Refusal, SnapshotWanted};
+use crate::peer;
 use crate::peer::hello::{HELLO_BYTES_MAX, PREAMBLE_BYTES};
-use crate::peer::{self, Roster, RosterEntry};
-use crate::tls::{Identity, NodeIdentity, UnixTime, Verified};
 
 /// Decodes bytes from the fetching node. The first byte chooses between hello and request.
-pub(super) fn request(bytes: &[u8]) {
+pub fn bulk_request(bytes: &[u8]) {
     let Some((kind, rest)) = bytes.split_first() else { return };
     if kind % 2 == 1 {
         return drop(prefixed_message::<REQUEST_BYTES_MAX, Request>(rest));
@@ -32,10 +29,7 @@ pub(super) fn request(bytes: &[u8]) {
         return;
     }
     let Some(received) = prefixed_message::<HELLO_BYTES_MAX, Hello>(rest) else { return };
-    let entry = RosterEntry { name: "n2".to_owned(), address: "h:1".to_owned(), incarnation: 22 };
-    let roster = Roster { members: BTreeMap::from([(NodeId(2), entry)]), newest: NodeId(2) };
-    let identity = Identity::Node(NodeIdentity { cluster: 7, node: 2, name: "n2".to_owned() });
-    let verified = Verified { identity, not_after: UnixTime(0) };
+    let (roster, verified) = known_peer();
     if admit(&received, &verified, BulkIdentity { cluster: 7, node: 1, incarnation: 11 }, &roster).is_ok() {
         assert_eq!(received, hello(), "no other hello is accepted");
     }
@@ -43,7 +37,7 @@ pub(super) fn request(bytes: &[u8]) {
 
 /// Decodes bytes from the serving node. The first byte chooses between the answers to a hello and
 /// to a request.
-pub(super) fn answer(bytes: &[u8]) {
+pub fn bulk_answer(bytes: &[u8]) {
     let Some((kind, mut rest)) = bytes.split_first() else { return };
     if kind % 2 == 0 {
         return drop(prefixed_message::<HELLO_BYTES_MAX, Reply>(rest));

@@ -76,10 +76,8 @@ impl Home {
             return Err(Failure::usage(message));
         }
         if !exists {
-            let record = Record::wanted(request);
-            record.check()?;
             // Checks ports first, so that a port in use leaves no files behind.
-            record.check_ports(|_| true, |at| Some(record.port(at) + 2))?;
+            let record = Record::wanted(request)?;
             fs::create_dir_all(&dir).map_err(|error| cannot("make", &dir, &error))?;
             let home = Home::lock(dir, record)?;
             return home.make(request);
@@ -94,10 +92,7 @@ impl Home {
         // An earlier `graven dev` was interrupted while it created the cluster. No node has run, so
         // there is no data to lose.
         home.clear()?;
-        let record = Record::wanted(request);
-        record.check()?;
-        record.check_ports(|_| true, |at| Some(record.port(at) + 2))?;
-        Home { record, ..home }.make(request)
+        Home { record: Record::wanted(request)?, ..home }.make(request)
     }
 
     /// Opens the directory that `graven restore` created, of a cluster of one node on this port.
@@ -264,13 +259,20 @@ fn is_zombie(pid: i32) -> bool {
 }
 
 impl Record {
-    fn wanted(request: &Request) -> Record {
-        Record {
-            version: 1,
-            nodes: request.nodes.unwrap_or(DEFAULT_NODES),
-            base_port: request.base_port.unwrap_or(DEFAULT_BASE_PORT),
-            complete: false,
+    /// The record of a new cluster. Fails unless its ports are free.
+    fn wanted(request: &Request) -> CliResult<Record> {
+        Record::on_free_ports(request.nodes.unwrap_or(DEFAULT_NODES), request.base_port.unwrap_or(DEFAULT_BASE_PORT))
+    }
+
+    fn on_free_ports(nodes: u16, base_port: u16) -> CliResult<Record> {
+        let last = u32::from(base_port) + u32::from(PORT_STEP) * u32::from(nodes.saturating_sub(1)) + 2;
+        if base_port == 0 || last > u32::from(u16::MAX) {
+            let message = format!("--base-port {base_port} leaves no room for the ports of {nodes} nodes");
+            return Err(Failure::usage(message));
         }
+        let record = Record { version: 1, nodes, base_port, complete: false };
+        record.check_ports(|_| true, |at| Some(record.port(at) + 2))?;
+        Ok(record)
     }
 
     fn read(dir: &Path) -> CliResult<Record> {
@@ -299,17 +301,6 @@ impl Record {
             fs::rename(&fresh, &path)
         };
         write().map_err(|error| cannot("write", &path, &error))
-    }
-
-    fn check(&self) -> CliResult {
-        let last = u32::from(self.base_port) + u32::from(PORT_STEP) * u32::from(self.nodes.saturating_sub(1)) + 2;
-        if self.base_port == 0 || last > u32::from(u16::MAX) {
-            return Err(Failure::usage(format!(
-                "--base-port {} leaves no room for the ports of {} nodes",
-                self.base_port, self.nodes
-            )));
-        }
-        Ok(())
     }
 
     fn new_nodes(&self) -> CliResult<Vec<NewNode>> {
@@ -349,10 +340,9 @@ pub(crate) fn free_base_port(nodes: u16) -> CliResult<u16> {
     loop {
         attempts += 1;
         let base_port = 20_000 + rand::random::<u16>() % 10_000;
-        let record = Record { version: 1, nodes, base_port, complete: false };
-        match record.check_ports(|_| true, |at| Some(record.port(at) + 2)) {
+        match Record::on_free_ports(nodes, base_port) {
             Err(_) if attempts < PORT_ATTEMPTS => {}
-            checked => return checked.map(|()| base_port),
+            checked => return checked.map(|_| base_port),
         }
     }
 }

@@ -3,9 +3,10 @@
 use std::fs;
 
 use rustix::process::Signal;
-use tokio::signal::unix::{Signal as Stream, SignalKind, signal};
+use tokio::signal::unix::{Signal as Stream, SignalKind};
 
-use super::super::error::{CliResult, Failure};
+use super::super::context::listen;
+use super::super::error::CliResult;
 
 /// Catches the signals that ask a process to end.
 ///
@@ -20,11 +21,9 @@ pub(super) struct CaughtSignals {
 impl CaughtSignals {
     /// Must be called inside a runtime.
     pub(super) fn install() -> CliResult<CaughtSignals> {
-        let take =
-            |kind| signal(kind).map_err(|error| Failure::internal(format!("cannot listen for signals: {error}")));
         Ok(CaughtSignals {
-            interrupt: take(SignalKind::interrupt())?,
-            terminate: take(SignalKind::terminate())?,
+            interrupt: listen(SignalKind::interrupt())?,
+            terminate: listen(SignalKind::terminate())?,
             hangup: hangup()?,
         })
     }
@@ -54,11 +53,7 @@ impl CaughtSignals {
 
 /// Catches SIGHUP, unless this process was started with SIGHUP ignored.
 pub(super) fn hangup() -> CliResult<Option<Stream>> {
-    if ignores(Signal::HUP) {
-        return Ok(None);
-    }
-    let taken = signal(SignalKind::hangup());
-    taken.map(Some).map_err(|error| Failure::internal(format!("cannot listen for signals: {error}")))
+    if ignores(Signal::HUP) { Ok(None) } else { listen(SignalKind::hangup()).map(Some) }
 }
 
 pub(super) async fn next_hangup(hangup: &mut Option<Stream>) {

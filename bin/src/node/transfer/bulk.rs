@@ -17,7 +17,7 @@ use crate::node::context::NodeContext;
 use crate::node::damage::intact;
 use crate::node::input::Input;
 use crate::node::peers_file::roster_of;
-use crate::node::transfer::checkpoints::{open_checkpoint, wanted_from};
+use crate::node::transfer::checkpoints::open_checkpoint;
 use crate::node::transfer::snapshot_source::SnapshotSource;
 
 /// The bulk source of a running node.
@@ -94,12 +94,9 @@ impl BulkSource for NodeBulk {
 
     fn checkpoint_from(&self, place: &[u8]) -> Result<Box<dyn CheckpointReader>, Refusal> {
         let base = self.context.reader.first_index() - 1;
-        let (found, flawed) = open_checkpoint(&self.context.config.data_dir, wanted_from(place, base));
-        for index in flawed {
-            // Best effort: if the queue is full, the next start finds the file missing.
-            let _ = self.context.inputs.try_send(Input::CheckpointLost(index));
-        }
-        found.map_err(Refusal::from)
+        // Best effort: if the queue is full, the next start finds the file missing.
+        let lost = |index| drop(self.context.inputs.try_send(Input::CheckpointLost(index)));
+        open_checkpoint(&self.context.config.data_dir, place, base, lost)
     }
 
     fn snapshots(&self) -> Result<Vec<Bytes>, Refusal> {

@@ -40,47 +40,31 @@ impl CheckpointReader for OpenCheckpoint {
     }
 }
 
-/// The lowest entry that the requested checkpoint may cover: the one in the request, but at least
-/// `base`, after which this log begins.
-pub(crate) fn wanted_from(place: &[u8], base: u64) -> u64 {
-    <[u8; 8]>::try_from(place).map_or(base, |place| u64::from_le_bytes(place).max(base))
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum NoCheckpoint {
-    /// No checkpoint covers the requested entry.
-    None,
-    /// A checkpoint could not be read; a retry may succeed.
-    Later,
-}
-
-impl From<NoCheckpoint> for Refusal {
-    fn from(why: NoCheckpoint) -> Refusal {
-        match why {
-            NoCheckpoint::None => Refusal::NoCheckpoint,
-            NoCheckpoint::Later => Refusal::Busy,
-        }
-    }
-}
-
-/// Opens the oldest intact checkpoint at or after entry `from`. Also returns the indexes of damaged
-/// checkpoints, which are set aside. Each file is verified completely before any of it is sent.
-pub(crate) fn open_checkpoint(dir: &Path, from: u64) -> (Result<Box<dyn CheckpointReader>, NoCheckpoint>, Vec<u64>) {
+/// Opens the oldest intact checkpoint at or after both the entry in a request's `place` and `base`,
+/// after which this log begins. Each file is verified completely before any of it is sent. Damaged
+/// ones are set aside, and their indexes passed to `lost`.
+pub(crate) fn open_checkpoint(
+    dir: &Path,
+    place: &[u8],
+    base: u64,
+    lost: impl Fn(u64),
+) -> Result<Box<dyn CheckpointReader>, Refusal> {
+    let from = <[u8; 8]>::try_from(place).map_or(base, |place| u64::from_le_bytes(place).max(base));
     let disk = RealDisk::open(dir);
-    let mut flawed = Vec::new();
-    let Ok(stored) = graven_snapshot::stored(&disk) else { return (Err(NoCheckpoint::Later), flawed) };
+    let stored = graven_snapshot::stored(&disk).map_err(|_| Refusal::Busy)?;
+    let mut refusal = Refusal::NoCheckpoint;
     for index in stored.into_iter().filter(|index| *index >= from) {
         match open_whole(&disk, dir, index) {
-            Ok(reader) => return (Ok(reader), flawed),
             Err(error) if is_damage(&error) => {
                 set_aside(&disk, index, &error);
-                flawed.push(index);
+                lost(index);
+                refusal = Refusal::Busy;
             }
             // If the checkpoint was removed since it was listed, the other node asks again.
-            Err(_) => return (Err(NoCheckpoint::Later), flawed),
+            opened => return opened.map_err(|_| Refusal::Busy),
         }
     }
-    (Err(if flawed.is_empty() { NoCheckpoint::None } else { NoCheckpoint::Later }), flawed)
+    Err(refusal)
 }
 
 /// Verifies a checkpoint, and sets it aside if it is damaged.

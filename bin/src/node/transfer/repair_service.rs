@@ -21,7 +21,7 @@ use crate::config::NodeConfig;
 use crate::node::damage::LogHealth;
 use crate::node::disk_calls::free_bytes;
 use crate::node::peers_file::Peer;
-use crate::node::transfer::checkpoints::{open_checkpoint, wanted_from};
+use crate::node::transfer::checkpoints::open_checkpoint;
 
 /// Progress of the repair.
 #[derive(Debug, Clone)]
@@ -36,8 +36,8 @@ pub(crate) struct Phase {
     pub(crate) base: u64,
 }
 
-/// The service for clients.
-#[derive(Debug)]
+/// The service for clients and other nodes.
+#[derive(Debug, Clone)]
 pub(crate) struct RecoveringService {
     me: NodeIdentity,
     tls: TlsIdentity,
@@ -156,23 +156,9 @@ impl Feed for NoFeed {
 }
 
 /// Serves intact entries to other nodes, so that several damaged nodes can repair each other.
-#[derive(Debug)]
-pub(crate) struct RecoveringBulk {
-    cluster: u128,
-    node: u64,
-    data_dir: PathBuf,
-    phase: watch::Receiver<Phase>,
-}
-
-impl RecoveringBulk {
-    pub(crate) fn new(config: &NodeConfig, me: &NodeIdentity, phase: watch::Receiver<Phase>) -> RecoveringBulk {
-        RecoveringBulk { cluster: me.cluster, node: me.node, data_dir: config.data_dir.clone(), phase }
-    }
-}
-
-impl BulkSource for RecoveringBulk {
+impl BulkSource for RecoveringService {
     fn local(&self) -> BulkIdentity {
-        BulkIdentity { cluster: self.cluster, node: self.node, incarnation: self.phase.borrow().incarnation }
+        BulkIdentity { cluster: self.me.cluster, node: self.me.node, incarnation: self.phase.borrow().incarnation }
     }
 
     fn roster(&self) -> Roster {
@@ -199,6 +185,6 @@ impl BulkSource for RecoveringBulk {
         if !known {
             return Err(Refusal::Busy);
         }
-        open_checkpoint(&self.data_dir, wanted_from(place, base)).0.map_err(Refusal::from)
+        open_checkpoint(&self.data_dir, place, base, |_| {})
     }
 }

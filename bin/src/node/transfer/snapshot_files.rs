@@ -5,6 +5,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures_util::future::OptionFuture;
 use graven_net::bulk::SnapshotWanted;
 use graven_snapshot::body::{self, BodyError, BodyReader, Info};
 use graven_wal::{Disk, RealDisk};
@@ -63,7 +64,7 @@ pub(crate) async fn keep(context: Arc<NodeContext>, mut tasks: mpsc::Receiver<Sn
                 }
                 None => return,
             },
-            () = removed(&mut removing) => {
+            Some(()) = OptionFuture::from(removing.as_mut()) => {
                 removing = None;
                 continue;
             }
@@ -93,14 +94,6 @@ pub(crate) async fn keep(context: Arc<NodeContext>, mut tasks: mpsc::Receiver<Sn
 async fn under_way(fetching: &mut Option<(u64, Fetching)>) -> (u64, Result<(), String>) {
     match fetching {
         Some((id, fetch)) => (*id, fetch.await),
-        None => std::future::pending().await,
-    }
-}
-
-/// Resolves when the current removal is done; pending forever if there is none.
-async fn removed(removing: &mut Option<Removing>) {
-    match removing {
-        Some(removing) => removing.await,
         None => std::future::pending().await,
     }
 }
@@ -162,13 +155,8 @@ pub(crate) fn sweep<D: Disk>(
     named: &std::collections::BTreeSet<u64>,
     state_machine: bool,
 ) -> Result<(), BodyError> {
-    let swept =
-        body::sweep(
-            disk,
-            |info| {
-                if info.header.name.is_own() { state_machine } else { named.contains(&info.header.id) }
-            },
-        )?;
+    let keep = |info: &Info| if info.header.name.is_own() { state_machine } else { named.contains(&info.header.id) };
+    let swept = body::sweep(disk, keep)?;
     if !swept.removed.is_empty() {
         info!("removed unfinished snapshots: {}", swept.removed.join(", "));
     }

@@ -34,7 +34,7 @@ use crate::node::peers_file::{self, Peer};
 use crate::node::threads::NodeThreads;
 use crate::node::transfer::checkpoints;
 use crate::node::transfer::fetch_entries::{Fetcher, Hole, Round};
-use crate::node::transfer::repair_service::{Phase, RecoveringBulk, RecoveringService};
+use crate::node::transfer::repair_service::{Phase, RecoveringService};
 use crate::replica::disk::restore::{self, CUT_CHECKPOINTS, RestoreError};
 
 /// First and longest pause between two rounds of asking all peers.
@@ -83,10 +83,8 @@ async fn run_requested_repair(config: &NodeConfig, announce: &mut impl FnMut()) 
         Err(cause) => return Err(cause),
     }
     // Damage that remains will be found again, with a new request.
-    blocking(|| repair::withdraw_request(&disk)).map_err(|cause| StartError::Mending {
-        dir: config.data_dir.clone(),
-        cause: format!("the request to repair it cannot be removed: {cause}"),
-    })
+    blocking(|| repair::withdraw_request(&disk))
+        .map_err(|cause| mending(config, format_args!("the request to repair it cannot be removed: {cause}")))
 }
 
 /// When to give up a repair.
@@ -128,18 +126,13 @@ async fn repair_log(config: &NodeConfig, until: RepairUntil, announce: impl FnMu
     let tls = load_tls(config)?;
     check_certificate(config, &tls)?;
     let Certified::Node(me) = tls.current().identity().clone() else {
-        return Err(unrepairable(
-            config,
-            Vec::new(),
-            "its certificate does not belong to a node".to_owned(),
-            Alone::No,
-        ));
+        let why = "its certificate does not belong to a node".to_owned();
+        return Err(unrepairable(config, Vec::new(), why, Alone::No));
     };
     let peers = peers_file::read(config);
     let health = LogHealth { state: NodeState::Recovering, range: None };
-    let (phase, phase_end) =
-        watch::channel(Phase { health, peers: peers.clone(), incarnation: 0, sound: None, base: 0 });
-    let mut startup_repair = StartupRepair { config, until, tls, me, peers, phase, phase_end, server: None, announce };
+    let phase = watch::Sender::new(Phase { health, peers: peers.clone(), incarnation: 0, sound: None, base: 0 });
+    let mut startup_repair = StartupRepair { config, until, tls, me, peers, phase, server: None, announce };
     let result = startup_repair.run().await;
     if let Err(cause @ StartError::Unmendable { .. }) = &result
         && startup_repair.server.is_some()
@@ -163,7 +156,6 @@ struct StartupRepair<'a, F: FnMut()> {
     me: NodeIdentity,
     peers: Vec<Peer>,
     phase: watch::Sender<Phase>,
-    phase_end: watch::Receiver<Phase>,
     server: Option<Server>,
     announce: F,
 }
@@ -204,7 +196,7 @@ impl<F: FnMut()> StartupRepair<'_, F> {
             // checkpoint as truncated, and refuse to start.
             let disk = RealDisk::open(&self.config.data_dir);
             blocking(|| graven_snapshot::move_above(&disk, kept, CUT_CHECKPOINTS))
-                .map_err(|cause| self.unsaved(&cause))?;
+                .map_err(|cause| mending(self.config, cause))?;
             // Some of the removed entries may have been acknowledged. The marker keeps this node
             // from voting until it has them again.
             let marker = blocking(|| log_repair.cut_tail()).map_err(|cause| self.failed(&cause))?;
@@ -225,8 +217,8 @@ impl<F: FnMut()> StartupRepair<'_, F> {
         let mut server = ServerConfig::new(self.config.listen.client);
         server.reset_key = reset_key(self.config);
         server.max_connections = self.config.limits.connections;
-        let service = RecoveringService::new(self.config, &self.tls, &self.me, self.phase_end.clone());
-        let bulk = Arc::new(RecoveringBulk::new(self.config, &self.me, self.phase_end.clone()));
+        let service = RecoveringService::new(self.config, &self.tls, &self.me, self.phase.subscribe());
+        let bulk = Arc::new(service.clone());
         self.server = Some(Server::start_with_bulk(server, self.tls.clone(), service, bulk).await?);
         (self.announce)();
         Ok(())
@@ -315,7 +307,8 @@ impl<F: FnMut()> StartupRepair<'_, F> {
                 let config = fetcher.config_for(peer);
                 match checkpoints::fetch_from(config, &fetcher.tls, base).await {
                     Ok(found) if blocking(|| wanted.takes(&found)) => {
-                        blocking(|| graven_snapshot::save(&disk, &found)).map_err(|cause| self.unsaved(&cause))?;
+                        blocking(|| graven_snapshot::save(&disk, &found))
+                            .map_err(|cause| mending(self.config, cause))?;
                         let index = found.base.index;
                         info!("replaced this node's checkpoint by the one of node {} at entry {index}", peer.name);
                         return Ok(());
@@ -373,21 +366,20 @@ impl<F: FnMut()> StartupRepair<'_, F> {
         self.phase.send_modify(|phase| phase.sound = Some(log_repair.readable_entries()));
     }
 
-    fn unsaved(&self, cause: &graven_snapshot::CheckpointError) -> StartError {
-        StartError::Mending { dir: self.config.data_dir.clone(), cause: cause.to_string() }
-    }
-
     fn say(&self, state: NodeState, range: Option<DamagedRange>) {
         self.phase.send_modify(|phase| phase.health = LogHealth { state, range });
     }
 
     fn failed(&self, cause: &RepairError) -> StartError {
-        let cause = match std::error::Error::source(cause) {
-            Some(source) => format!("{cause}: {source}"),
-            None => cause.to_string(),
-        };
-        StartError::Mending { dir: self.config.data_dir.clone(), cause }
+        match std::error::Error::source(cause) {
+            Some(source) => mending(self.config, format_args!("{cause}: {source}")),
+            None => mending(self.config, cause),
+        }
     }
+}
+
+fn mending(config: &NodeConfig, cause: impl std::fmt::Display) -> StartError {
+    StartError::Mending { dir: config.data_dir.clone(), cause: cause.to_string() }
 }
 
 /// One hole of the log under repair.
