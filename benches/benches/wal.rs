@@ -5,9 +5,11 @@
 //!   on an equally prepared file;
 //! - group sync: 64 entries of 256 B with one sync, compared with one write of as many bytes; and
 //!   the latency of requests to a log thread with 64 in flight, compared with one in flight;
+//! - rotation: a synced append that starts a new segment, compared with one that does not;
 //! - sequential read, with and without verification, compared with reading and summing the same
 //!   bytes;
-//! - opening a log, compared with reading and summing the segment that is scanned;
+//! - opening a log, compared with reading and summing the segment that is scanned; and the time to
+//!   open a log of 1 GiB, or of 16 GiB with `GRAVEN_LONG=1`;
 //! - random lookup, compared with a positional read of the same length at a known position.
 
 #![allow(missing_docs, reason = "criterion's macros make public items")]
@@ -24,11 +26,10 @@ use graven_frame::{Body, Chain, Frame, GroupBuilder, GroupHeaderSpec, HeaderSpec
 use graven_wal::{Disk, DiskFile, DiskMap, Identity, Options, PrepareState, RealDisk, Wal};
 use tempfile::TempDir;
 
-#[allow(dead_code, reason = "the speed program of the log uses more of it")]
-#[path = "../../wal/examples/speed/group.rs"]
+#[path = "wal/group.rs"]
 mod group;
 
-use group::{Joining, Measured, WRITERS, Writers};
+use group::{Joining, Measured, WRITERS, quantile};
 
 /// The sizes and durations of the measurements; minimal when the benches are run as tests.
 struct Scale {
@@ -182,11 +183,15 @@ struct Log {
 
 impl Log {
     fn new(dir: PathBuf) -> Log {
+        Log::with_segments(dir, scale().file_bytes)
+    }
+
+    fn with_segments(dir: PathBuf, segment_bytes: u64) -> Log {
         std::fs::create_dir(&dir).expect("new directory");
         let spec = HeaderSpec { kind: Kind::Noop, term: 1, index: 1, base_offset: 0, count: 0, timestamp_ms: 0 };
         let first = Frame::seal(spec, Chain::START, Body::default(), Body::default().crc());
         let chain = first.header().chain;
-        let options = Options { segment_bytes: scale().file_bytes, ..Options::default() };
+        let options = Options { segment_bytes, ..Options::default() };
         let identity = Identity { cluster: 1, node: 1, incarnation: 1 };
         Wal::create(RealDisk::open(&dir), identity, options.clone(), &[first]).expect("created");
         let (wal, _) = Wal::open(RealDisk::open(&dir), options).expect("opened");
@@ -268,11 +273,8 @@ fn group_sync(criterion: &mut Criterion) {
     // As in a node: requests through a channel to a log thread. Measures the latency of each.
     log.begin(RECORD_BYTES, 1);
     let body = (log.body.clone(), log.body_crc);
-    let ways = [
-        (Writers::InFlight(1), Joining::Queued),
-        (Writers::InFlight(WRITERS), Joining::Queued),
-        (Writers::InFlight(WRITERS), Joining::Awaited(Duration::from_micros(30))),
-    ];
+    let ways =
+        [(1, Joining::Queued), (WRITERS, Joining::Queued), (WRITERS, Joining::Awaited(Duration::from_micros(30)))];
     let mut measured: Vec<Measured> = ways.iter().map(|_| Measured::default()).collect();
     for _ in 0..scale().rounds.max(1) {
         for ((writers, joining), measured) in ways.iter().zip(&mut measured) {
@@ -281,7 +283,24 @@ fn group_sync(criterion: &mut Criterion) {
     }
     for ((writers, joining), of) in ways.iter().zip(&measured) {
         let times = of.rate() / measured[0].rate();
-        println!("group sync, {writers:?}, {joining:?}: {}; {times:.1} times one writer", of.told());
+        println!("group sync, {writers} in flight, {joining:?}: {}; {times:.1} times one writer", of.told());
+    }
+}
+
+fn rotation(_: &mut Criterion) {
+    for (batch_bytes, segment_bytes) in [(16 << 10, 1 << 20), (256 << 10, scale().file_bytes)] {
+        let dir = directory();
+        let mut log = Log::with_segments(dir.path().join("log"), segment_bytes);
+        log.begin(batch_bytes, 1);
+        let (mut plain, mut rotating) = (Vec::new(), Vec::new());
+        while rotating.len() <= 2 * scale().rounds {
+            let rotations = log.wal.stats().rotations;
+            let took = timed(&mut log, 1).as_secs_f64();
+            let times = if log.wal.stats().rotations > rotations { &mut rotating } else { &mut plain };
+            times.push(took);
+        }
+        let times = quantile(&rotating, 0.5) / quantile(&plain, 0.5);
+        println!("synced append {} KiB that starts a segment: {times:.1} times as long", batch_bytes >> 10);
     }
 }
 
@@ -384,6 +403,26 @@ fn recovery(criterion: &mut Criterion) {
     drop(written.dir);
 }
 
+fn recovery_of_a_large_log(_: &mut Criterion) {
+    const BATCH_BYTES: usize = 16 << 10;
+    let is_long = std::env::var_os("GRAVEN_LONG").is_some() && !is_test();
+    // The last segment, which is scanned, is half full.
+    let segments = if is_long { 256.5 } else { 16.5 };
+    let bytes = (segments * scale().file_bytes as f64) as usize;
+    let dir = directory();
+    let path = dir.path().join("log");
+    let mut log = Log::new(path.clone());
+    log.begin(BATCH_BYTES, 1);
+    while log.wal.reader().stats().bytes < bytes as u64 {
+        log.append();
+    }
+    log.wal.close().expect("closed");
+    let options = Options { segment_bytes: scale().file_bytes, ..Options::default() };
+    let mut open = || drop(Wal::open(RealDisk::open(&path), options.clone()).expect("opened"));
+    let times: Vec<f64> = (0..=scale().rounds).map(|_| timed(&mut open, 1).as_secs_f64()).collect();
+    println!("opening a log of {} MB: {:.1} ms", bytes / 1_000_000, quantile(&times, 0.5) * 1e3);
+}
+
 /// The checksum of a frame's body.
 fn sum(bytes: &[u8]) {
     black_box(crc32fast::hash(bytes));
@@ -408,5 +447,5 @@ impl Places {
     }
 }
 
-criterion_group!(benches, synced_appends, group_sync, reads, recovery);
+criterion_group!(benches, synced_appends, group_sync, rotation, reads, recovery, recovery_of_a_large_log);
 criterion_main!(benches);

@@ -13,16 +13,6 @@ type Fallible<T> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
 /// Number of requests waiting at the same time.
 pub(crate) const WRITERS: usize = 64;
 
-/// The senders of requests.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Writers {
-    /// One thread that sends this many requests, and sends each again as soon as it is answered,
-    /// like a node's protocol thread.
-    InFlight(usize),
-    /// This many threads, each with one request at a time.
-    Threads(usize),
-}
-
 /// Which requests share a sync.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Joining {
@@ -47,11 +37,12 @@ struct Request {
     answer: SyncSender<Instant>,
 }
 
-/// Runs one round of length `time`, then trims the log and prepares segments.
+/// Runs one round of length `time`, then trims the log and prepares segments. One thread keeps
+/// `writers` requests in flight, like a node's protocol thread.
 pub(crate) fn round<D: Disk>(
     wal: &mut Wal<D>,
     body: &(Body, u32),
-    writers: Writers,
+    writers: usize,
     joining: Joining,
     time: Duration,
     measured: &mut Measured,
@@ -60,20 +51,9 @@ pub(crate) fn round<D: Disk>(
     let until = start + time;
     let (queue, requests) = sync_channel::<Request>(WRITERS);
     let (waits, syncs) = std::thread::scope(|scope| -> Fallible<_> {
-        let mut threads = Vec::new();
-        match writers {
-            Writers::InFlight(count) => threads.push(scope.spawn(move || in_flight(&queue, count, until))),
-            Writers::Threads(count) => {
-                threads.extend((0..count).map(|_| {
-                    let queue = queue.clone();
-                    scope.spawn(move || in_flight(&queue, 1, until))
-                }));
-                drop(queue);
-            }
-        }
+        let sender = scope.spawn(move || in_flight(&queue, writers, until));
         let syncs = serve(wal, body, joining, &requests)?;
-        let waits: Vec<f64> = threads.into_iter().flat_map(|thread| thread.join().unwrap_or_default()).collect();
-        Ok((waits, syncs))
+        Ok((sender.join().unwrap_or_default(), syncs))
     })?;
     measured.spent += start.elapsed().as_secs_f64();
     measured.waits.extend(waits);
@@ -139,7 +119,7 @@ fn serve<D: Disk>(
 }
 
 /// Entries after `before`, each with one record.
-pub(crate) fn frames(mut before: LogBase, body: &(Body, u32), count: usize) -> Vec<Frame> {
+fn frames(mut before: LogBase, body: &(Body, u32), count: usize) -> Vec<Frame> {
     let seal = |_| {
         let spec = HeaderSpec {
             kind: Kind::Records,
