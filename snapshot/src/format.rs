@@ -131,7 +131,7 @@ impl Checkpoint {
         let (content, footer) = bytes.split_at(total - FOOTER_BYTES);
         let mut field = Fields(footer);
         let (done, len, digest) = (field.take::<8>()?, field.u64()?, field.u64()?);
-        if done != *DONE || !crc_holds(footer) {
+        if done != *DONE || !is_sealed(footer) {
             return Err(Flaw::Sum { part: "footer" });
         }
         if len != total as u64 {
@@ -172,7 +172,7 @@ impl Head {
         if field.take::<8>()? != *MAGIC {
             return Err(Flaw::Magic);
         }
-        if !crc_holds(header) {
+        if !is_sealed(header) {
             return Err(Flaw::Sum { part: "header" });
         }
         let (version, features) = (field.u32()?, field.u32()?);
@@ -188,12 +188,19 @@ impl Head {
     }
 }
 
-fn push_crc(bytes: &mut Vec<u8>, from: usize) {
+pub(crate) fn push_crc(bytes: &mut Vec<u8>, from: usize) {
     let crc = crc32fast::hash(&bytes[from..]);
     bytes.extend(crc.to_le_bytes());
 }
 
-fn crc_holds(block: &[u8]) -> bool {
+/// Writes the CRC of the other bytes into the last four.
+pub(crate) fn seal(block: &mut [u8]) {
+    if let Some((before, sum)) = block.split_last_chunk_mut::<4>() {
+        *sum = crc32fast::hash(before).to_le_bytes();
+    }
+}
+
+pub(crate) fn is_sealed(block: &[u8]) -> bool {
     block.split_last_chunk::<4>().is_some_and(|(before, crc)| crc32fast::hash(before) == u32::from_le_bytes(*crc))
 }
 

@@ -11,7 +11,8 @@ use std::io;
 use graven_frame::Chain;
 use graven_wal::{Disk, DiskFile, LogBase, WriteMode, is_unreadable};
 
-use crate::store::{CheckpointError, failed};
+use crate::format::{is_sealed, push_crc};
+use crate::store::{CheckpointError, failed, remove_if_there, write_whole};
 
 const NAME: &str = "released";
 const UNFINISHED: &str = "released.new";
@@ -86,22 +87,13 @@ pub fn reserve<D: Disk>(disk: &D) -> Result<(), CheckpointError> {
         opened => return opened.map(drop).map_err(failed("open", NAME)),
     }
     match make(disk) {
-        Err(error) if error.is_full() => match disk.remove(UNFINISHED) {
-            Err(cause) if cause.kind() != io::ErrorKind::NotFound => Err(failed("remove", UNFINISHED)(cause)),
-            _ => Ok(()),
-        },
+        Err(error) if error.is_full() => remove_if_there(disk, UNFINISHED),
         made => made,
     }
 }
 
 fn make<D: Disk>(disk: &D) -> Result<(), CheckpointError> {
-    disk.remove_unfinished(UNFINISHED).map_err(failed("remove", UNFINISHED))?;
-    let file = disk.create(UNFINISHED, WriteMode::Buffered).map_err(failed("create", UNFINISHED))?;
-    file.allocate(2 * BLOCK_BYTES).map_err(failed("allocate space for", UNFINISHED))?;
-    file.write_at(0, &[0; 2 * BLOCK_BYTES as usize]).map_err(failed("write", UNFINISHED))?;
-    file.sync_data().map_err(failed("sync", UNFINISHED))?;
-    disk.rename(UNFINISHED, NAME).map_err(failed("rename", UNFINISHED))?;
-    disk.sync_dir().map_err(failed("sync the directory of", NAME))
+    write_whole(disk, UNFINISHED, NAME, &[0; 2 * BLOCK_BYTES as usize])
 }
 
 /// Records durably that the entries up to `index` are about to be deleted; `base` has the details
@@ -172,8 +164,7 @@ fn encode(index: u64, base: Option<LogBase>) -> Vec<u8> {
         bytes.extend(word.to_le_bytes());
     }
     bytes.extend(0u32.to_le_bytes());
-    let crc = crc32fast::hash(&bytes);
-    bytes.extend(crc.to_le_bytes());
+    push_crc(&mut bytes, 0);
     bytes
 }
 
@@ -187,11 +178,8 @@ fn decode(bytes: &[u8]) -> Option<Block> {
 
 fn decode_old(bytes: &[u8]) -> Option<Block> {
     let record = bytes.get(..OLD_BYTES)?;
-    let (said, sum) = record.split_at(OLD_BYTES - 4);
     let index = u64::from_le_bytes(record.get(16..24)?.try_into().ok()?);
-    let is_whole = said.starts_with(MAGIC)
-        && said.get(8..12)? == 1u32.to_le_bytes()
-        && crc32fast::hash(said).to_le_bytes() == *sum;
+    let is_whole = record.starts_with(MAGIC) && record.get(8..12)? == 1u32.to_le_bytes() && is_sealed(record);
     is_whole.then_some(Block::Record { index, base: None })
 }
 

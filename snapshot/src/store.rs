@@ -127,26 +127,26 @@ pub fn is_staged<D: Disk>(disk: &D, base: u64) -> Result<bool, CheckpointError> 
 }
 
 fn save_as<D: Disk>(disk: &D, checkpoint: &Checkpoint, name: &str) -> Result<(), CheckpointError> {
-    let written = write(disk, &checkpoint.encode()).and_then(|()| {
-        disk.rename(UNFINISHED, name).map_err(failed("rename", UNFINISHED))?;
-        disk.sync_dir().map_err(failed("sync the directory of", name))
-    });
+    let written = write_whole(disk, UNFINISHED, name, &checkpoint.encode());
     if written.as_ref().is_err_and(CheckpointError::is_full) {
         remove_if_there(disk, UNFINISHED)?;
     }
     written
 }
 
-fn write<D: Disk>(disk: &D, bytes: &[u8]) -> Result<(), CheckpointError> {
-    disk.remove_unfinished(UNFINISHED).map_err(failed("remove", UNFINISHED))?;
-    let file = disk.create(UNFINISHED, WriteMode::Buffered).map_err(failed("create", UNFINISHED))?;
+/// Writes a file as `temporary`, and makes it durable under `name`.
+pub(crate) fn write_whole<D: Disk>(disk: &D, temporary: &str, name: &str, bytes: &[u8]) -> Result<(), CheckpointError> {
+    disk.remove_unfinished(temporary).map_err(failed("remove", temporary))?;
+    let file = disk.create(temporary, WriteMode::Buffered).map_err(failed("create", temporary))?;
     // Allocate first, so that a full disk is noticed before a byte is written.
-    file.allocate(bytes.len() as u64).map_err(failed("allocate space for", UNFINISHED))?;
-    file.write_at(0, bytes).map_err(failed("write", UNFINISHED))?;
-    file.sync_data().map_err(failed("sync", UNFINISHED))
+    file.allocate(bytes.len() as u64).map_err(failed("allocate space for", temporary))?;
+    file.write_at(0, bytes).map_err(failed("write", temporary))?;
+    file.sync_data().map_err(failed("sync", temporary))?;
+    disk.rename(temporary, name).map_err(failed("rename", temporary))?;
+    disk.sync_dir().map_err(failed("sync the directory of", name))
 }
 
-fn remove_if_there<D: Disk>(disk: &D, name: &str) -> Result<(), CheckpointError> {
+pub(crate) fn remove_if_there<D: Disk>(disk: &D, name: &str) -> Result<(), CheckpointError> {
     match disk.remove(name) {
         Err(cause) if cause.kind() != io::ErrorKind::NotFound => Err(failed("remove", name)(cause)),
         _ => Ok(()),

@@ -6,6 +6,7 @@ use std::ops::Range;
 use xxhash_rust::xxh3::Xxh3Default;
 
 use super::error::BodyFlaw;
+use crate::format::{is_sealed, seal};
 
 /// The format version that this code writes, and the newest that it reads.
 pub const BODY_FORMAT_VERSION: u32 = 1;
@@ -361,17 +362,6 @@ fn field<const N: usize>(block: &[u8], at: usize) -> [u8; N] {
     let mut bytes = [0; N];
     bytes.copy_from_slice(&block[at..at + N]);
     bytes
-}
-
-/// Writes the CRC of the other bytes into the last four.
-fn seal(block: &mut [u8]) {
-    if let Some((before, sum)) = block.split_last_chunk_mut::<4>() {
-        *sum = crc32fast::hash(before).to_le_bytes();
-    }
-}
-
-fn is_sealed(block: &[u8]) -> bool {
-    block.split_last_chunk::<4>().is_some_and(|(before, sum)| crc32fast::hash(before) == u32::from_le_bytes(*sum))
 }
 
 pub(super) const SNAPSHOT_PREFIX: &str = "snapshot-";
