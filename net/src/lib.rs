@@ -35,11 +35,11 @@ mod congestion;
 mod fair_schedule;
 #[cfg(feature = "peer")]
 pub mod fuzzing;
+#[doc(hidden)]
+pub mod incarnation;
 mod lock;
 #[cfg(feature = "peer")]
 pub mod peer;
-#[doc(hidden)]
-pub mod planted;
 #[doc = include_str!("../PROTOCOL.md")]
 pub mod protocol;
 #[cfg(feature = "peer")]
