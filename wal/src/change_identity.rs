@@ -12,7 +12,7 @@
 
 use std::io;
 
-use crate::disk::{Disk, DiskFile, WriteMode, is_unreadable};
+use crate::disk::{Disk, DiskFile, WriteMode, is_unreadable, remove_if_there};
 use crate::error::OpenError;
 use crate::format::{IDENTITY_AT, IDENTITY_BYTES, OPENING_BYTES, OPENING_MAGIC, segment_name};
 use crate::log::{Wal, settled_options};
@@ -102,12 +102,7 @@ pub fn change_identity<D: Disk>(disk: D, options: Options, to: Identity) -> Resu
 pub fn finish<D: Disk>(wal: &mut Wal<D>) -> Result<(), OpenError> {
     wal.sync().map_err(|error| io_at("sync", 0, 0)(io::Error::other(error)))?;
     let disk = wal.disk();
-    match disk.remove(JOURNAL) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            return Err(io_at("remove the journal of", 0, 0)(error));
-        }
-        _ => {}
-    }
+    remove_if_there(disk, JOURNAL).map_err(io_at("remove the journal of", 0, 0))?;
     disk.sync_dir().map_err(io_at("sync", 0, 0))
 }
 

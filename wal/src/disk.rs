@@ -120,6 +120,14 @@ pub trait Disk: Clone + Send + Sync + 'static {
     fn random(&self) -> io::Result<u64>;
 }
 
+/// Removes a file, unless it is missing. Durable after [`Disk::sync_dir`].
+pub(crate) fn remove_if_there<D: Disk>(disk: &D, name: &str) -> io::Result<()> {
+    match disk.remove(name) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed,
+    }
+}
+
 /// An open file.
 pub trait DiskFile: Send + Sync + 'static {
     /// The length of the file.

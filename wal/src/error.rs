@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::io;
+use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 
 use crate::disk::is_unreadable;
@@ -62,6 +63,14 @@ pub struct Damage {
     pub last_index: u64,
     /// The kind of damage.
     pub what: &'static str,
+}
+
+impl Damage {
+    /// Damaged `bytes` of a segment, because of which the entries `lost` cannot be read.
+    pub(crate) fn new(segment: u64, bytes: Range<u64>, lost: RangeInclusive<u64>, what: &'static str) -> Damage {
+        let (first_index, last_index) = lost.into_inner();
+        Damage { segment: SegmentId(segment), from: bytes.start, to: bytes.end, first_index, last_index, what }
+    }
 }
 
 impl fmt::Display for Damage {

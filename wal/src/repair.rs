@@ -56,12 +56,12 @@ use crate::recovery::RecordsIn;
 use crate::types::{HardState, Identity, LogBase, Options};
 use crate::view::UNREADABLE;
 
-use build::{At, Builder, Filling, Unfit};
+use build::{At, Builder, Filling};
 use error::io_of;
 use hidden_hard_state::{Hidden, hidden_in, hides_pair};
-use plan::{Group, find_start, hole_without_loss, holes, plan};
+use plan::{find_start, hole_without_loss, holes, plan};
 use refused::{hides_records, note_refused, rewrite_prepared};
-use replacement::{keep_aside, put_in_place};
+use replacement::put_in_place;
 use sequence::Sequence;
 use survey::{Run, Segment, entry_of, lost_segment, read_segment};
 
@@ -195,26 +195,13 @@ pub struct Repaired {
 /// Repair of a closed log. Locks the directory until it is dropped or [`LogRepair::finish`] is
 /// called.
 pub struct LogRepair<D: Disk> {
-    disk: D,
     tolerant: TolerantDisk<D>,
     identity: Identity,
     base: LogBase,
     known_commit: u64,
     hard_state: HardState,
-    highest: (u64, u64),
-    holes: Vec<Hole>,
-    /// The gap in the sequence of entries that belongs to each hole, if entries are missing.
-    gap_of: Vec<Option<usize>>,
-    gaps: Vec<Filling>,
-    groups: Vec<Group>,
-    builders: Vec<Option<Builder<D>>>,
-    in_place: Vec<bool>,
-    hidden: Vec<Hidden>,
+    laid: Laid<D>,
     memberships: Vec<Frame>,
-    /// The valid entries, in order, without superseded ones.
-    readable: Vec<Run>,
-    /// Unreadable ranges of prepared segments.
-    prepared: Vec<Place>,
     options: Options,
     origin: Option<LogBase>,
     quarantine: Option<String>,
@@ -245,30 +232,19 @@ impl<D: Disk> LogRepair<D> {
         let options = settled_options(&options).map_err(|(setting, why)| OpenError::Config { setting, why })?;
         list_segments(&disk)?;
         let lock = lock(&disk)?;
-        let tolerant = TolerantDisk::new(disk.clone());
+        let tolerant = TolerantDisk::new(disk);
         let found = examine(&tolerant, &options, origin)?;
         let memberships = memberships_of(&tolerant, &found.segments);
         let (identity, base) = (found.identity, found.sequence.base);
         let (known_commit, hard_state) = (found.sequence.known_commit, found.sequence.hard_state);
-        let laid = lay_out(found, options.segment_bytes);
         Ok(LogRepair {
-            disk,
+            laid: lay_out(&tolerant, found, options.segment_bytes),
             tolerant,
             identity,
             base,
             known_commit,
             hard_state,
-            highest: laid.highest,
-            holes: laid.holes,
-            gap_of: laid.gap_of,
-            gaps: laid.gaps,
-            builders: laid.groups.iter().map(|_| None).collect(),
-            in_place: vec![false; laid.groups.len()],
-            groups: laid.groups,
-            hidden: laid.hidden,
             memberships,
-            readable: laid.readable,
-            prepared: laid.prepared,
             options,
             origin,
             quarantine: None,
@@ -280,15 +256,15 @@ impl<D: Disk> LogRepair<D> {
     /// All damage found, in the order of the files. Holes stay in this list when they are repaired.
     #[must_use]
     pub fn holes(&self) -> &[Hole] {
-        &self.holes
+        &self.laid.holes
     }
 
     /// The entries to fetch next, for the first incomplete hole. `None` if all are complete, apart
     /// from a damaged end.
     #[must_use]
     pub fn wanted(&self) -> Option<Wanted> {
-        self.gap_of.iter().enumerate().find_map(|(hole, gap)| {
-            let filling = &self.gaps[(*gap)?];
+        self.laid.gap_of.iter().enumerate().find_map(|(hole, gap)| {
+            let filling = &self.laid.gaps[(*gap)?];
             let last = filling.gap.last.filter(|_| !filling.filled)?;
             Some(Wanted { hole, first: filling.tail.index + 1, last })
         })
@@ -304,8 +280,7 @@ impl<D: Disk> LogRepair<D> {
     /// [`LogRepair::cut_tail`].
     #[must_use]
     pub fn kept_before_tail(&self) -> Option<u64> {
-        let tail = self.gaps.iter().find(|filling| filling.gap.last.is_none() && !filling.filled);
-        tail.map(|tail| tail.gap.before.index)
+        self.damaged_tail().map(|gap| self.laid.gaps[gap].gap.before.index)
     }
 
     /// The readable membership entries, newest first, at most [`MOST_MEMBERSHIPS`], including
@@ -319,7 +294,7 @@ impl<D: Disk> LogRepair<D> {
     /// final when all are complete.
     #[must_use]
     pub fn hard_state_certain(&self) -> bool {
-        self.hidden.iter().all(|hidden| hidden.ruled_out)
+        self.laid.hidden.iter().all(|hidden| hidden.ruled_out)
     }
 
     /// The cluster and node that the log belongs to.
@@ -355,15 +330,14 @@ impl<D: Disk> LogRepair<D> {
     /// kept, unless it shows that they are from a different log; then the hole starts again. The
     /// log's files are not changed by a refusal.
     pub fn fill(&mut self, hole: usize, frames: &[Frame]) -> Result<Filled, RepairError> {
-        let Some(found) = self.holes.get(hole) else { return Err(RepairError::NoSuchHole { hole }) };
+        let Some(found) = self.laid.holes.get(hole) else { return Err(RepairError::NoSuchHole { hole }) };
         let (segment, first) = (found.segment.0, found.first);
-        let group =
-            self.groups.iter().position(|group| group.holds(segment)).ok_or(RepairError::NoSuchHole { hole })?;
-        let gap = self.gap_of[hole];
-        if gap.is_some_and(|gap| self.gaps[gap].gap.last.is_none()) {
+        let group = self.group_of(segment).ok_or(RepairError::NoSuchHole { hole })?;
+        let gap = self.laid.gap_of[hole];
+        if gap.is_some_and(|gap| self.laid.gaps[gap].gap.last.is_none()) {
             return Err(RepairError::Tail);
         }
-        if self.in_place[group] {
+        if self.laid.in_place[group] {
             return frames.first().map_or(Ok(Filled { next: first, done: true }), |frame| {
                 Err(RepairError::Refused { index: frame.header().index, what: "the hole is complete" })
             });
@@ -371,9 +345,9 @@ impl<D: Disk> LogRepair<D> {
         let waits = self.advance(group)?;
         let filled = match (gap, waits) {
             (Some(gap), At::Gap(waits)) if gap == waits => self.put(group, gap, frames)?,
-            (Some(gap), _) if self.gaps[gap].filled && frames.is_empty() => self.progress(gap),
+            (Some(gap), _) if self.laid.gaps[gap].filled && frames.is_empty() => self.laid.gaps[gap].progress(),
             (Some(_), At::Gap(waits)) => {
-                let first = self.gap_of.iter().position(|gap| *gap == Some(waits)).unwrap_or(0);
+                let first = self.laid.gap_of.iter().position(|gap| *gap == Some(waits)).unwrap_or(0);
                 return Err(RepairError::Order { hole, first });
             }
             _ => match frames.first() {
@@ -397,34 +371,30 @@ impl<D: Disk> LogRepair<D> {
     /// [`RepairError::NoTail`] if the end is not damaged, or damage before it is not repaired yet;
     /// disk errors.
     pub fn cut_tail(&mut self) -> Result<Marker, RepairError> {
-        let tail = self.gaps.iter().position(|filling| filling.gap.last.is_none() && !filling.filled);
-        let (Some(gap), None) = (tail, self.wanted()) else { return Err(RepairError::NoTail) };
-        let places = &self.gaps[gap].gap.places;
-        let Some(segment) = places.first().map(|place| place.segment) else { return Err(RepairError::NoTail) };
-        let Some(group) = self.groups.iter().position(|group| group.holds(segment)) else {
-            return Err(RepairError::NoTail);
-        };
+        let (Some(gap), None) = (self.damaged_tail(), self.wanted()) else { return Err(RepairError::NoTail) };
+        let places = &self.laid.gaps[gap].gap.places;
+        let group = places.first().and_then(|place| self.group_of(place.segment)).ok_or(RepairError::NoTail)?;
         let room = places.iter().fold(0_u64, |sum, place| sum.saturating_add(place.room));
         if self.advance(group)? != At::Gap(gap) {
             return Err(RepairError::NoTail);
         }
-        for hidden in self.hidden.iter_mut().filter(|hidden| hidden.gap == Some(gap)) {
+        for hidden in self.laid.hidden.iter_mut().filter(|hidden| hidden.gap == Some(gap)) {
             hidden.ruled_out = !hides_pair(hidden.broken.from, hidden.broken.room, &[]);
         }
-        let kept = self.gaps[gap].gap.before.index;
+        let kept = self.laid.gaps[gap].gap.before.index;
         let marker = Marker {
             last_kept: kept,
-            highest_index: self.highest.0.max(kept),
+            highest_index: self.laid.highest.0.max(kept),
             possible_index: if room == NO_LAST {
                 u64::MAX
             } else {
-                (kept + room / LEAST_FRAME_RECORD).max(self.highest.0)
+                (kept + room / LEAST_FRAME_RECORD).max(self.laid.highest.0)
             },
-            highest_term: self.highest.1.max(self.hard_state.term),
+            highest_term: self.laid.highest.1.max(self.hard_state.term),
             hard_state_certain: self.hard_state_certain(),
         };
-        let marker = marker.write(&self.disk)?;
-        self.gaps[gap].filled = true;
+        let marker = marker.write(self.tolerant.inner())?;
+        self.laid.gaps[gap].filled = true;
         if self.advance(group)? == At::Done {
             self.put_in_place(group)?;
         }
@@ -436,81 +406,57 @@ impl<D: Disk> LogRepair<D> {
     /// # Errors
     /// Disk errors.
     pub fn finish(mut self) -> Result<Repaired, RepairError> {
-        for group in 0..self.groups.len() {
-            if !self.in_place[group] && self.advance(group)? == At::Done {
+        for group in 0..self.laid.builders.len() {
+            if !self.laid.in_place[group] && self.advance(group)? == At::Done {
                 self.put_in_place(group)?;
             }
         }
-        for place in &self.prepared {
-            rewrite_prepared(&self.disk, place).map_err(io_of("write", place.segment.0))?;
+        for place in &self.laid.prepared {
+            rewrite_prepared(self.tolerant.inner(), place).map_err(io_of("write", place.segment.0))?;
         }
         let left = |hole: &&Hole| {
-            let there = |group: usize| self.groups[group].holds(hole.segment.0) && self.in_place[group];
-            !(0..self.groups.len()).any(there) && !self.prepared.iter().any(|place| place.segment == hole.segment)
+            let is_replaced = self.group_of(hole.segment.0).is_some_and(|group| self.laid.in_place[group]);
+            !is_replaced && !self.laid.prepared.iter().any(|place| place.segment == hole.segment)
         };
         Ok(Repaired {
             entries: self.entries,
             quarantine: self.quarantine.clone(),
             hard_state_certain: self.hard_state_certain(),
-            left: self.holes.iter().filter(left).cloned().collect(),
+            left: self.laid.holes.iter().filter(left).cloned().collect(),
         })
     }
 
-    fn progress(&self, gap: usize) -> Filled {
-        let filling = &self.gaps[gap];
-        Filled { next: filling.tail.index + 1, done: filling.filled }
+    /// The gap at the end of the log, until it is cut.
+    fn damaged_tail(&self) -> Option<usize> {
+        self.laid.gaps.iter().position(|filling| filling.gap.last.is_none() && !filling.filled)
+    }
+
+    fn group_of(&self, segment: u64) -> Option<usize> {
+        self.laid.builders.iter().position(|builder| builder.group.holds(segment))
     }
 
     fn advance(&mut self, group: usize) -> Result<At, RepairError> {
-        let builder = self.builders[group].get_or_insert_with(|| Builder::new(&self.groups[group]));
-        builder.advance(&self.tolerant, &self.disk, self.identity, &self.groups[group], &self.gaps)
+        self.laid.builders[group].advance(&self.laid.gaps)
     }
 
     fn put(&mut self, group: usize, gap: usize, frames: &[Frame]) -> Result<Filled, RepairError> {
-        for frame in frames {
-            let index = frame.header().index;
-            match self.gaps[gap].check(frame) {
-                Ok(()) => {}
-                Err(Unfit::Batch(what)) => return Err(RepairError::Refused { index, what }),
-                Err(Unfit::Branch(what)) => {
-                    // The entries accepted so far may be from a different log, so write the whole
-                    // group again.
-                    self.start_over(group);
-                    return Err(RepairError::Refused { index, what });
-                }
-            }
-            let Some(builder) = &mut self.builders[group] else { break };
-            builder.push(frame, &self.disk, self.identity, &self.groups[group])?;
-            self.gaps[gap].took(frame);
-        }
-        if self.gaps[gap].filled {
-            let extents = &self.gaps[gap].extents;
-            for hidden in self.hidden.iter_mut().filter(|hidden| hidden.gap == Some(gap)) {
+        let filled = self.laid.builders[group].fill(&mut self.laid.gaps, gap, frames)?;
+        if filled.done {
+            let extents = &self.laid.gaps[gap].extents;
+            for hidden in self.laid.hidden.iter_mut().filter(|hidden| hidden.gap == Some(gap)) {
                 hidden.ruled_out = !hides_pair(hidden.broken.from, hidden.broken.room, extents);
             }
         }
-        Ok(self.progress(gap))
-    }
-
-    fn start_over(&mut self, group: usize) {
-        self.builders[group] = None;
-        for gap in self.groups[group].gaps() {
-            self.gaps[gap].start_over();
-        }
+        Ok(filled)
     }
 
     /// Replaces the segments of a group by their complete and durable replacements.
     fn put_in_place(&mut self, group: usize) -> Result<(), RepairError> {
-        let targets: Vec<(u64, bool)> =
-            self.groups[group].targets.iter().map(|target| (target.id, target.there)).collect();
-        let uncertain = |hidden: &&Hidden| !hidden.ruled_out && self.groups[group].holds(hidden.broken.segment);
-        if self.hidden.iter().any(|hidden| uncertain(&hidden)) {
-            let tail = self.builders[group]
-                .as_ref()
-                .and_then(|builder| builder.whole.last())
-                .map_or(0, |last| last.tail.index);
-            let highest_term = self.highest.1.max(self.hard_state.term);
-            let index = self.highest.0.max(tail);
+        let builder = &self.laid.builders[group];
+        if self.laid.hidden.iter().any(|hidden| !hidden.ruled_out && builder.group.holds(hidden.broken.segment)) {
+            let tail = builder.whole.last().map_or(0, |last| last.tail.index);
+            let highest_term = self.laid.highest.1.max(self.hard_state.term);
+            let index = self.laid.highest.0.max(tail);
             // The repaired segment will not show any more that a vote may have been lost, so write
             // the marker first.
             Marker {
@@ -520,32 +466,17 @@ impl<D: Disk> LogRepair<D> {
                 highest_term,
                 hard_state_certain: false,
             }
-            .write(&self.disk)?;
+            .write(self.tolerant.inner())?;
         }
-        self.keep(&targets)?;
-        for (id, _) in targets.iter().rev() {
-            put_in_place(&self.disk, *id).map_err(io_of("put in place", *id))?;
+        self.quarantine = Some(builder.keep_damaged(self.quarantine.clone())?);
+        for target in builder.group.targets.iter().rev() {
+            put_in_place(self.tolerant.inner(), target.id).map_err(io_of("put in place", target.id))?;
         }
-        self.in_place[group] = true;
-        self.builders[group] = None;
-        let gaps: BTreeSet<usize> = self.groups[group].gaps().collect();
-        self.entries += gaps.into_iter().map(|gap| self.gaps[gap].taken()).sum::<u64>();
+        let gaps: BTreeSet<usize> = builder.group.gaps().collect();
+        self.entries += gaps.into_iter().map(|gap| self.laid.gaps[gap].taken()).sum::<u64>();
+        self.laid.in_place[group] = true;
+        self.laid.builders[group].whole.clear();
         self.update_readable(group);
-        Ok(())
-    }
-
-    fn keep(&mut self, targets: &[(u64, bool)]) -> Result<(), RepairError> {
-        let quarantine = match &self.quarantine {
-            Some(quarantine) => quarantine.clone(),
-            None => crate::salvage::quarantine_name(&self.disk)?,
-        };
-        self.disk.create_dir(&quarantine).map_err(io_of("make a directory in", 0))?;
-        // This also makes the names of the replacements durable.
-        self.disk.sync_dir().map_err(io_of("sync", 0))?;
-        for (id, _) in targets.iter().filter(|(_, there)| *there) {
-            keep_aside(&self.tolerant, &quarantine, *id).map_err(io_of("keep a copy of", *id))?;
-        }
-        self.quarantine = Some(quarantine);
         Ok(())
     }
 }
@@ -553,8 +484,8 @@ impl<D: Disk> LogRepair<D> {
 impl<D: Disk> std::fmt::Debug for LogRepair<D> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("LogRepair")
-            .field("holes", &self.holes)
-            .field("in_place", &self.in_place)
+            .field("holes", &self.laid.holes)
+            .field("in_place", &self.laid.in_place)
             .finish_non_exhaustive()
     }
 }
@@ -566,8 +497,9 @@ impl<D: Disk> std::fmt::Debug for LogRepair<D> {
 /// As [`LogRepair::open`].
 pub fn find_holes<D: Disk>(disk: &D, origin: Option<LogBase>) -> Result<Vec<Hole>, OpenError> {
     let options = Options::default();
-    let found = examine(&TolerantDisk::new(disk.clone()), &options, origin)?;
-    Ok(lay_out(found, options.segment_bytes).holes)
+    let tolerant = TolerantDisk::new(disk.clone());
+    let found = examine(&tolerant, &options, origin)?;
+    Ok(lay_out(&tolerant, found, options.segment_bytes).holes)
 }
 
 struct Found {
@@ -579,19 +511,25 @@ struct Found {
 }
 
 /// The damage, and the segments to replace.
-struct Laid {
+struct Laid<D: Disk> {
     holes: Vec<Hole>,
+    /// The gap in the sequence of entries that belongs to each hole, if entries are missing.
     gap_of: Vec<Option<usize>>,
     gaps: Vec<Filling>,
-    groups: Vec<Group>,
+    /// One for each group of segments, like `in_place`.
+    builders: Vec<Builder<D>>,
+    in_place: Vec<bool>,
     hidden: Vec<Hidden>,
+    /// The valid entries, in order, without superseded ones.
     readable: Vec<Run>,
+    /// Unreadable ranges of prepared segments.
     prepared: Vec<Place>,
+    /// The highest index and the highest term found anywhere.
     highest: (u64, u64),
 }
 
-fn lay_out(found: Found, segment_bytes: u64) -> Laid {
-    let Found { segments, sequence, start, prepared, .. } = found;
+fn lay_out<D: Disk>(disk: &TolerantDisk<D>, found: Found, segment_bytes: u64) -> Laid<D> {
+    let Found { identity, segments, sequence, start, prepared } = found;
     let plan = plan(&sequence, &segments, start, segment_bytes);
     let of_prepared = prepared.iter().map(|place| (hole_without_loss(*place, UNREADABLE), None));
     let (holes, gap_of) = holes(&plan, &sequence.spare).into_iter().chain(of_prepared).unzip();
@@ -607,7 +545,9 @@ fn lay_out(found: Found, segment_bytes: u64) -> Laid {
         sequence::Piece::Run(run) => Some(run),
         sequence::Piece::Gap(_) => None,
     });
-    Laid { holes, gap_of, gaps, groups: plan.groups, hidden, readable: readable.collect(), prepared, highest }
+    let in_place = vec![false; plan.groups.len()];
+    let builders = plan.groups.into_iter().map(|group| Builder::new(disk, identity, group.into())).collect();
+    Laid { holes, gap_of, gaps, builders, in_place, hidden, readable: readable.collect(), prepared, highest }
 }
 
 fn examine<D: Disk>(
@@ -637,12 +577,8 @@ fn examine<D: Disk>(
         start = origin;
     }
     let mut sequence = Sequence::new(start);
-    let again = |run: &Run, index: u64| {
-        let file = tolerant.open(&segment_name(run.segment), None).map_err(io_at("open", run.segment, 0))?;
-        entry_of(&file, run, index)
-    };
     for (nth, segment) in segments.iter().enumerate() {
-        sequence.segment(segment, nth == 0, &again)?;
+        sequence.segment(segment, nth == 0, &|run, index| entry_of(tolerant, run, index))?;
     }
     sequence.close()?;
     Ok(Found { identity, segments, sequence, start, prepared })
@@ -650,11 +586,8 @@ fn examine<D: Disk>(
 
 /// Whether it is certain that a segment begins after this entry.
 fn begins_behind(segment: &Segment, start: &LogBase) -> bool {
-    let head = segment.parts.iter().find_map(|(part, _)| match part {
-        survey::Part::Run(run) => Some(run.head),
-        _ => None,
-    });
-    !segment.there || segment.opening.is_some() || head.is_some_and(|head| follows(start, &head).is_ok())
+    let continues = segment.runs().next().is_some_and(|run| follows(start, &run.head).is_ok());
+    !segment.there || segment.opening.is_some() || continues
 }
 
 /// Removes the entries up to `origin` from a segment without its opening block, because they are
@@ -665,13 +598,12 @@ fn begin_behind<D: Disk>(
     segment: &mut Segment,
     origin: &LogBase,
 ) -> Result<bool, OpenError> {
-    let file = tolerant.open(&segment_name(segment.id), None).map_err(io_at("open", segment.id, 0))?;
     for (part, _) in &mut segment.parts {
         if let survey::Part::Run(run) = part
             && run.head.index <= origin.index
             && origin.index < run.tail.index
         {
-            match survey::behind(&file, run, origin)? {
+            match survey::behind(tolerant, run, origin)? {
                 Some(rest) => *run = rest,
                 None => return Ok(false),
             }

@@ -281,11 +281,7 @@ impl Replay {
                     return Err(OpenError::NewerVersion { segment: SegmentId(id), seen, known: FORMAT_VERSION });
                 }
                 (verdict, probe) => {
-                    let what = match probe {
-                        Probe::Bad(what) => what,
-                        Probe::Zero => "zeroes where a record was",
-                        _ => "an older record where a newer one was",
-                    };
+                    let what = probe.flaw();
                     stop.broken = Some((verdict, behind, what));
                     // In a closed segment the next one shows which entries are missing, so the
                     // caller reports the damage.

@@ -17,7 +17,7 @@ use std::io;
 
 use graven_frame::{HEADER_BYTES, decode_header};
 
-use crate::disk::{Disk, DiskFile, WriteMode};
+use crate::disk::{Disk, DiskFile, WriteMode, remove_if_there};
 use crate::error::{Damage, OpenError, SegmentId};
 use crate::format::{
     BOUNDARY, Footer, OPENING_BYTES, Opening, PREFIX_BYTES, Prefix, PrefixFound, RecordKind, SMALL_PAYLOAD,
@@ -320,9 +320,7 @@ impl Work {
         disk.create_dir(quarantine).map_err(io_at("make a directory for", id, 0))?;
         disk.sync_dir().map_err(io_at("sync the directory for", id, 0))?;
         if self.there {
-            let kept_as = format!("{quarantine}/{name}");
-            copy(disk, &name, &kept_as).map_err(io_at("keep a copy of", id, 0))?;
-            disk.sync_subdir(quarantine).map_err(io_at("sync the directory for", id, 0))?;
+            keep_aside(disk, quarantine, id).map_err(io_at("keep a copy of", id, 0))?;
         }
         self.replace(disk, &name, plan.hard_state).map_err(io_at("replace", id, self.kept))?;
         // If power fails from here on, the log has its new end and hard state, but some of the
@@ -372,14 +370,19 @@ impl Work {
     }
 }
 
-fn copy<D: Disk>(disk: &D, from: &str, to: &str) -> io::Result<()> {
-    let source = disk.open(from, None)?;
-    let copy = disk.create(to, WriteMode::Buffered)?;
+/// Copies a segment's file to the quarantine, durably. A [`TolerantDisk`] fills unreadable blocks.
+pub(crate) fn keep_aside<D: Disk>(disk: &D, quarantine: &str, id: u64) -> io::Result<()> {
+    let name = segment_name(id);
+    let source = disk.open(&name, None)?;
+    let kept_as = format!("{quarantine}/{name}");
+    remove_if_there(disk, &kept_as)?;
+    let copy = disk.create(&kept_as, WriteMode::Buffered)?;
     copy_range(&source, &copy, 0, source.len()?)?;
-    copy.sync_data()
+    copy.sync_data()?;
+    disk.sync_subdir(quarantine)
 }
 
-pub(crate) fn copy_range<F: DiskFile>(source: &F, copy: &F, from: u64, to: u64) -> io::Result<()> {
+fn copy_range<F: DiskFile>(source: &F, copy: &F, from: u64, to: u64) -> io::Result<()> {
     let mut buffer = vec![0; STEP_BYTES.min((to - from) as usize)];
     let mut next = from;
     while next < to {

@@ -45,6 +45,17 @@ pub(crate) enum Probe {
     Good(Record),
 }
 
+impl Probe {
+    /// Describes bytes that are no valid record where one was written.
+    pub(crate) fn flaw(&self) -> &'static str {
+        match self {
+            Probe::Bad(what) => what,
+            Probe::Zero => "zeroes where a record was",
+            _ => "an older record where a newer one was",
+        }
+    }
+}
+
 /// A valid record.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Record {

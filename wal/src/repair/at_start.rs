@@ -8,7 +8,7 @@
 
 use std::io;
 
-use crate::disk::{Disk, WriteMode};
+use crate::disk::{Disk, WriteMode, remove_if_there};
 
 pub(crate) const REQUEST: &str = "mend-at-start";
 
@@ -35,8 +35,6 @@ pub fn is_requested<D: Disk>(disk: &D) -> bool {
 /// # Errors
 /// Disk errors; the request may still exist.
 pub fn withdraw_request<D: Disk>(disk: &D) -> io::Result<()> {
-    match disk.remove(REQUEST) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => disk.sync_dir(),
-    }
+    remove_if_there(disk, REQUEST)?;
+    disk.sync_dir()
 }

@@ -1,18 +1,21 @@
 //! Writes the replacements of a group of segments, as far as the missing entries are available.
 
+use std::sync::Arc;
+
 use graven_frame::{Frame, HEADER_BYTES};
 
 use crate::disk::{Disk, DiskFile};
 use crate::error::SegmentId;
 use crate::format::{Opening, PREFIX_BYTES, extent, segment_name};
 use crate::log::follows;
-use crate::repair::RepairError;
 use crate::repair::error::io_of;
 use crate::repair::plan::{Group, Item, Target};
 use crate::repair::replacement::Replacement;
 use crate::repair::sequence::{Gap, leads_to};
 use crate::repair::survey::Run;
 use crate::repair::tolerant_disk::TolerantDisk;
+use crate::repair::{Filled, RepairError};
+use crate::salvage::{keep_aside, quarantine_name};
 use crate::scan::{Content, Probe, Scanner};
 use crate::types::{Identity, LogBase};
 
@@ -31,7 +34,11 @@ impl Filling {
         Filling { tail: gap.before, gap, filled: false, extents: Vec::new() }
     }
 
-    pub(crate) fn start_over(&mut self) {
+    pub(crate) fn progress(&self) -> Filled {
+        Filled { next: self.tail.index + 1, done: self.filled }
+    }
+
+    fn start_over(&mut self) {
         (self.tail, self.filled) = (self.gap.before, false);
         self.extents.clear();
     }
@@ -42,7 +49,7 @@ impl Filling {
     }
 
     /// Checks whether this is the next entry of the gap.
-    pub(crate) fn check(&self, frame: &Frame) -> Result<(), Unfit> {
+    fn check(&self, frame: &Frame) -> Result<(), Unfit> {
         let header = frame.header();
         if self.filled || self.gap.last.is_none_or(|last| header.index > last) {
             return Err(Unfit::Batch("the entry with this index is not missing"));
@@ -62,7 +69,7 @@ impl Filling {
         }
     }
 
-    pub(crate) fn took(&mut self, frame: &Frame) {
+    fn took(&mut self, frame: &Frame) {
         let header = frame.header();
         self.tail = LogBase::after(header);
         self.filled = self.gap.last == Some(header.index);
@@ -74,7 +81,7 @@ impl Filling {
 
 /// Why a frame does not fit into a gap.
 #[derive(Debug)]
-pub(crate) enum Unfit {
+enum Unfit {
     /// The frame is wrong or damaged; fetch it again.
     Batch(&'static str),
     /// The frame contradicts the log or the frames before it, so those may be from a different log:
@@ -82,7 +89,11 @@ pub(crate) enum Unfit {
     Branch(&'static str),
 }
 
+/// The writer of a group's replacements, for the repair of closed and of open logs.
 pub(crate) struct Builder<D: Disk> {
+    disk: TolerantDisk<D>,
+    identity: Identity,
+    pub(crate) group: Arc<Group>,
     target: usize,
     item: usize,
     current: Option<Replacement<D::File>>,
@@ -100,21 +111,16 @@ pub(crate) enum At {
 }
 
 impl<D: Disk> Builder<D> {
-    pub(crate) fn new(group: &Group) -> Builder<D> {
-        Builder { target: 0, item: 0, current: None, tail: group.start, carried: None, whole: Vec::new() }
+    pub(crate) fn new(disk: &TolerantDisk<D>, identity: Identity, group: Arc<Group>) -> Builder<D> {
+        let (disk, tail) = (disk.clone(), group.start);
+        Builder { disk, identity, group, target: 0, item: 0, current: None, tail, carried: None, whole: Vec::new() }
     }
 
     /// Writes everything up to the next incomplete gap.
-    pub(crate) fn advance(
-        &mut self,
-        disk: &TolerantDisk<D>,
-        plain: &D,
-        identity: Identity,
-        group: &Group,
-        gaps: &[Filling],
-    ) -> Result<At, RepairError> {
+    pub(crate) fn advance(&mut self, gaps: &[Filling]) -> Result<At, RepairError> {
+        let group = Arc::clone(&self.group);
         while let Some(target) = group.targets.get(self.target) {
-            self.begin(plain, identity, target)?;
+            self.begin(target)?;
             if let Some((number, _)) = self.carried {
                 if !gaps[number].filled {
                     return Ok(At::Gap(number));
@@ -125,7 +131,7 @@ impl<D: Disk> Builder<D> {
                 Some(Item::Gap(number, _)) if !gaps[*number].filled => return Ok(At::Gap(*number)),
                 Some(Item::Gap(..)) => self.item += 1,
                 Some(Item::Run(run)) => {
-                    self.copy(disk, run)?;
+                    self.copy(run)?;
                     self.item += 1;
                 }
                 Some(Item::Reset(base)) => {
@@ -134,40 +140,74 @@ impl<D: Disk> Builder<D> {
                     }
                     self.item += 1;
                 }
-                None => self.end(target, group.log_base)?,
+                None => self.end(target)?,
             }
         }
         Ok(At::Done)
     }
 
-    fn begin(&mut self, disk: &D, identity: Identity, target: &Target) -> Result<(), RepairError> {
+    /// Writes the next entries of the gap at which [`Builder::advance`] has stopped.
+    pub(crate) fn fill(&mut self, gaps: &mut [Filling], gap: usize, frames: &[Frame]) -> Result<Filled, RepairError> {
+        for frame in frames {
+            let index = frame.header().index;
+            match gaps[gap].check(frame) {
+                Ok(()) => {}
+                Err(Unfit::Batch(what)) => return Err(RepairError::Refused { index, what }),
+                Err(Unfit::Branch(what)) => {
+                    // The entries accepted so far may be from a different log, so write the whole
+                    // group again.
+                    self.group.gaps().for_each(|gap| gaps[gap].start_over());
+                    *self = Builder::new(&self.disk, self.identity, Arc::clone(&self.group));
+                    return Err(RepairError::Refused { index, what });
+                }
+            }
+            self.push(frame)?;
+            gaps[gap].took(frame);
+        }
+        Ok(gaps[gap].progress())
+    }
+
+    /// Copies the group's damaged files durably to the directory `quarantine`, or to a new one.
+    /// Returns the directory.
+    pub(crate) fn keep_damaged(&self, quarantine: Option<String>) -> Result<String, RepairError> {
+        let quarantine = quarantine.map_or_else(|| quarantine_name(&self.disk), Ok)?;
+        self.disk.create_dir(&quarantine).map_err(io_of("make a directory in", 0))?;
+        // This also makes the names of the replacements durable.
+        self.disk.sync_dir().map_err(io_of("sync", 0))?;
+        for target in self.group.targets.iter().filter(|target| target.there) {
+            keep_aside(&self.disk, &quarantine, target.id).map_err(io_of("keep a copy of", target.id))?;
+        }
+        Ok(quarantine)
+    }
+
+    fn begin(&mut self, target: &Target) -> Result<(), RepairError> {
         if self.current.is_some() {
             return Ok(());
         }
         let salt = match target.salt {
             Some(salt) => salt,
-            None => disk.random().map_err(io_of("generate a salt for", target.id))?,
+            None => self.disk.random().map_err(io_of("generate a salt for", target.id))?,
         };
         let fresh = Opening {
             segment: target.id,
             salt,
-            identity,
+            identity: self.identity,
             capacity: target.capacity,
             hard_state: target.hard_states.0,
             base: self.tail,
             known_commit: target.known_commits.0.min(self.tail.index),
         };
         let opening = target.opening.map_or(fresh, |opening| Opening { base: self.tail, ..opening });
-        let begun = Replacement::begin(disk, opening).map_err(io_of("create the replacement of", target.id))?;
-        self.current = Some(begun);
+        let begun = Replacement::begin(self.disk.inner(), opening);
+        self.current = Some(begun.map_err(io_of("create the replacement of", target.id))?);
         Ok(())
     }
 
-    fn end(&mut self, target: &Target, log_base: LogBase) -> Result<(), RepairError> {
+    fn end(&mut self, target: &Target) -> Result<(), RepairError> {
         let Some(mut current) = self.current.take() else { return Ok(()) };
         let (hard_state, commit) = (target.hard_states.1, target.known_commits.1);
         let ended = if target.closed {
-            current.close(hard_state, commit.min(current.tail.index), log_base)
+            current.close(hard_state, commit.min(current.tail.index), self.group.log_base)
         } else {
             current.leave_open(hard_state, commit)
         };
@@ -179,10 +219,10 @@ impl<D: Disk> Builder<D> {
     }
 
     /// Copies valid entries from the damaged segment.
-    fn copy(&mut self, disk: &TolerantDisk<D>, run: &Run) -> Result<(), RepairError> {
+    fn copy(&mut self, run: &Run) -> Result<(), RepairError> {
         let Some(current) = &mut self.current else { return Ok(()) };
         let id = run.segment;
-        let file = disk.open(&segment_name(id), None).map_err(io_of("open", id))?;
+        let file = self.disk.open(&segment_name(id), None).map_err(io_of("open", id))?;
         let len = file.len().map_err(io_of("open", id))?;
         let mut scanner = Scanner::new(&file, id, Some(run.salt), len);
         let mut at = run.from;
@@ -206,13 +246,8 @@ impl<D: Disk> Builder<D> {
     }
 
     /// Writes a fetched entry, after [`Filling::check`].
-    pub(crate) fn push(
-        &mut self,
-        frame: &Frame,
-        plain: &D,
-        identity: Identity,
-        group: &Group,
-    ) -> Result<(), RepairError> {
+    fn push(&mut self, frame: &Frame) -> Result<(), RepairError> {
+        let group = Arc::clone(&self.group);
         let Some(target) = group.targets.get(self.target) else { return Ok(()) };
         let (gap, alone) = match (self.carried, target.items.get(self.item)) {
             (Some(carried), rest) => (Some(carried), rest.is_none()),
@@ -227,9 +262,9 @@ impl<D: Disk> Builder<D> {
             && current.tail.index > current.opening.base.index
             && !current.takes(frame.encoded_len())
         {
-            self.end(target, group.log_base)?;
+            self.end(target)?;
             if let Some(next) = group.targets.get(self.target) {
-                self.begin(plain, identity, next)?;
+                self.begin(next)?;
                 self.carried = Some((number, until));
             }
         }

@@ -1,19 +1,16 @@
 //! Ends a repair without all entries: gives up entries that no node has, or the whole repair.
 
 use crate::disk::Disk;
-use crate::error::OpenError;
-use crate::format::segment_name;
-use crate::open::io_at;
 use crate::repair::error::{RepairError, io_of};
-use crate::repair::survey::{Run, entry_of};
-use crate::repair::{LogRepair, examine, lay_out, remove_unfinished};
+use crate::repair::survey::entry_of;
+use crate::repair::{Laid, LogRepair, examine, lay_out, remove_unfinished};
 
 impl<D: Disk> LogRepair<D> {
     /// Notes that entries up to `index` are committed, according to a checkpoint. They will not be
     /// given up, and the marker will include them if they are lost with the end of the log.
     pub fn note_committed(&mut self, index: u64) {
         self.known_commit = self.known_commit.max(index);
-        self.highest.0 = self.highest.0.max(index);
+        self.laid.highest.0 = self.laid.highest.0.max(index);
     }
 
     /// Treats the hole returned by [`LogRepair::wanted`], and everything after it, as a damaged end
@@ -31,25 +28,18 @@ impl<D: Disk> LogRepair<D> {
     /// committed; disk errors.
     pub fn give_up(&mut self, hole: usize) -> Result<(), RepairError> {
         let Some(wanted) = self.wanted().filter(|wanted| wanted.hole == hole) else { return Err(RepairError::NoTail) };
-        let first = self.holes[wanted.hole].first;
+        let first = self.laid.holes[wanted.hole].first;
         if first <= self.known_commit || first <= self.base.index {
             return Err(RepairError::NoTail);
         }
         let tolerant = &self.tolerant;
         let mut found = examine(tolerant, &self.options, self.origin)?;
-        let again = |run: &Run, index: u64| -> Result<_, OpenError> {
-            let file = tolerant.open(&segment_name(run.segment), None).map_err(io_at("open", run.segment, 0))?;
-            entry_of(&file, run, index)
-        };
-        if !found.sequence.end_before(first, &again)? {
+        if !found.sequence.end_before(first, &|run, index| entry_of(tolerant, run, index))? {
             return Err(RepairError::NoTail);
         }
-        let laid = lay_out(found, self.options.segment_bytes);
-        self.highest = (self.highest.0.max(laid.highest.0), self.highest.1.max(laid.highest.1));
-        self.builders = laid.groups.iter().map(|_| None).collect();
-        self.in_place = vec![false; laid.groups.len()];
-        (self.holes, self.gap_of, self.gaps) = (laid.holes, laid.gap_of, laid.gaps);
-        (self.groups, self.hidden, self.readable) = (laid.groups, laid.hidden, laid.readable);
+        let laid = lay_out(tolerant, found, self.options.segment_bytes);
+        let highest = (self.laid.highest.0.max(laid.highest.0), self.laid.highest.1.max(laid.highest.1));
+        self.laid = Laid { highest, prepared: std::mem::take(&mut self.laid.prepared), ..laid };
         Ok(())
     }
 
@@ -59,8 +49,7 @@ impl<D: Disk> LogRepair<D> {
     /// # Errors
     /// Disk errors. Remaining files are removed when the log is opened.
     pub fn abandon(self) -> Result<(), RepairError> {
-        let LogRepair { disk, builders, .. } = self;
-        drop(builders);
-        remove_unfinished(&disk).map_err(io_of("remove an unfinished replacement from", 0))
+        drop(self.laid);
+        remove_unfinished(self.tolerant.inner()).map_err(io_of("remove an unfinished replacement from", 0))
     }
 }

@@ -6,7 +6,7 @@
 
 use std::io;
 
-use crate::disk::{Disk, DiskFile, WriteMode, is_unreadable};
+use crate::disk::{Disk, DiskFile, WriteMode, is_unreadable, remove_if_there};
 
 pub(crate) const MARKER: &str = "recovering";
 /// The file name of the marker until it is complete.
@@ -90,10 +90,7 @@ impl Marker {
     /// # Errors
     /// Disk errors; the marker may still exist.
     pub fn remove<D: Disk>(disk: &D) -> Result<(), MarkerError> {
-        match disk.remove(MARKER) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(io_in("remove")(error)),
-            _ => {}
-        }
+        remove_if_there(disk, MARKER).map_err(io_in("remove"))?;
         disk.sync_dir().map_err(io_in("sync the directory of"))
     }
 

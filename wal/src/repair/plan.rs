@@ -225,10 +225,7 @@ pub(crate) fn find_start(segments: &[Segment]) -> LogBase {
     if let Some(opening) = &first.opening {
         return opening.base;
     }
-    let head = first.parts.iter().find_map(|(part, _)| match part {
-        Part::Run(run) => Some(run.head),
-        _ => None,
-    });
+    let head = first.runs().next().map(|run| run.head);
     let mut named: Vec<LogBase> =
         segments.iter().filter_map(|segment| segment.footer.as_ref()).map(|footer| footer.base).collect();
     named.push(LogBase::default());

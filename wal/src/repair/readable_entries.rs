@@ -13,7 +13,7 @@ use graven_frame::Frame;
 use crate::disk::{Disk, DiskFile};
 use crate::format::{OPENING_BYTES, Opening, OpeningFound, PREFIX_BYTES, segment_name};
 use crate::repair::LogRepair;
-use crate::repair::survey::{Part, Run, read_segment};
+use crate::repair::survey::{Run, read_segment};
 use crate::scan::{Content, Probe, Scanner};
 
 /// Maximum number of remembered read positions, one per concurrent reader. They save a reader that
@@ -140,27 +140,26 @@ impl<D: Disk> LogRepair<D> {
     /// The valid entries of this log, for other nodes. Can be used on any thread during the repair.
     #[must_use]
     pub fn readable_entries(&self) -> ReadableEntries<D> {
-        let read = self.readable.last().map_or(self.base.index, |run| run.tail.index);
-        let named = self.gaps.iter().filter_map(|filling| filling.gap.last).max().unwrap_or(0);
+        let read = self.laid.readable.last().map_or(self.base.index, |run| run.tail.index);
+        let named = self.laid.gaps.iter().filter_map(|filling| filling.gap.last).max().unwrap_or(0);
         ReadableEntries {
-            disk: self.disk.clone(),
+            disk: self.tolerant.inner().clone(),
             base: self.base.index,
             end: (!self.has_damaged_tail()).then_some(read.max(named)),
-            runs: self.readable.as_slice().into(),
+            runs: self.laid.readable.as_slice().into(),
             cursors: Arc::default(),
         }
     }
 
     /// Updates the positions of valid entries after the files of a group were replaced.
     pub(super) fn update_readable(&mut self, group: usize) {
-        let targets: Vec<(u64, bool)> =
-            self.groups[group].targets.iter().map(|target| (target.id, target.closed)).collect();
-        self.readable.retain(|run| !targets.iter().any(|(id, _)| *id == run.segment));
-        for (id, closed) in targets {
+        let (group, readable) = (&self.laid.builders[group].group, &mut self.laid.readable);
+        readable.retain(|run| !group.holds(run.segment));
+        for target in &group.targets {
             // Entries that cannot be read are left out. Opening the log will report them.
-            self.readable.extend(runs_in(&self.disk, id, closed).unwrap_or_default());
+            readable.extend(runs_in(self.tolerant.inner(), target.id, target.closed).unwrap_or_default());
         }
-        self.readable.sort_by_key(|run| run.head.index);
+        readable.sort_by_key(|run| run.head.index);
     }
 }
 
@@ -171,9 +170,5 @@ fn runs_in<D: Disk>(disk: &D, id: u64, closed: bool) -> Option<Vec<Run>> {
     file.read_exact_at(0, &mut block).ok()?;
     let OpeningFound::Good(opening) = Opening::decode(&block) else { return None };
     let segment = read_segment(&file, id, Some(opening), closed, &|_| false).ok()?;
-    let runs = segment.parts.into_iter().filter_map(|(part, _)| match part {
-        Part::Run(run) => Some(run),
-        _ => None,
-    });
-    Some(runs.collect())
+    Some(segment.runs().cloned().collect())
 }

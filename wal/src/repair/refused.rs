@@ -8,7 +8,7 @@ use crate::format::{OPENING_BYTES, segment_name, segment_of};
 use crate::open::Surveyed;
 use crate::recovery::RecordsIn;
 use crate::repair::Place;
-use crate::repair::survey::{Broken, Part, Segment};
+use crate::repair::survey::{Part, Segment};
 use crate::repair::tolerant_disk::TolerantDisk;
 use crate::view::UNREADABLE;
 
@@ -27,8 +27,7 @@ pub(crate) fn note_refused<D: Disk>(tolerant: &TolerantDisk<D>, segments: &mut [
             _ => false,
         });
         if !known {
-            let broken = Broken { segment: segment.id, from, to, room: 0, frames_only: false, what };
-            segment.parts.push((Part::Spare(broken), 0));
+            segment.parts.push((Part::spare(segment.id, from, to, what), 0));
         }
     }
     prepared

@@ -266,19 +266,3 @@ pub(crate) fn remove_unfinished<D: Disk>(disk: &D) -> io::Result<()> {
     let names = disk.list()?;
     names.iter().filter(|name| name.starts_with(REPLACEMENT_PREFIX)).try_for_each(|name| disk.remove_unfinished(name))
 }
-
-/// Copies a segment's file to the quarantine, durably. Unreadable blocks are filled with
-/// [`super::tolerant_disk::REFUSED`].
-pub(crate) fn keep_aside<D: Disk>(disk: &D, quarantine: &str, id: u64) -> io::Result<()> {
-    let name = segment_name(id);
-    let source = disk.open(&name, None)?;
-    let kept_as = format!("{quarantine}/{name}");
-    match disk.remove(&kept_as) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
-    let copy = disk.create(&kept_as, WriteMode::Buffered)?;
-    crate::salvage::copy_range(&source, &copy, 0, source.len()?)?;
-    copy.sync_data()?;
-    disk.sync_subdir(quarantine)
-}

@@ -15,12 +15,11 @@ use crate::error::SegmentId;
 use crate::format::{OPENING_BYTES, Opening, OpeningFound, segment_name};
 use crate::index::{Points, PointsInFile, SegmentIndex};
 use crate::log::Wal;
-use crate::open::io_at;
 use crate::pool::Failure;
-use crate::repair::build::{At, Builder, Filling, Unfit};
+use crate::repair::build::{At, Builder, Filling};
 use crate::repair::error::io_of;
-use crate::repair::plan::{Group, plan};
-use crate::repair::replacement::{Closed, keep_aside, put_in_place, replacement_name};
+use crate::repair::plan::plan;
+use crate::repair::replacement::{Closed, put_in_place, replacement_name};
 use crate::repair::sequence::Sequence;
 use crate::repair::survey::{Run, entry_of, read_segment};
 use crate::repair::tolerant_disk::TolerantDisk;
@@ -30,7 +29,6 @@ use crate::view::View;
 
 /// Repair of one sealed segment of an open log. If it is dropped, the segment stays as it is.
 pub struct SegmentRepair<D: Disk> {
-    disk: D,
     tolerant: TolerantDisk<D>,
     identity: Identity,
     id: u64,
@@ -45,7 +43,6 @@ pub struct SegmentRepair<D: Disk> {
 }
 
 struct Work<D: Disk> {
-    group: Group,
     gaps: Vec<Filling>,
     builder: Builder<D>,
 }
@@ -86,7 +83,6 @@ impl<D: Disk> Wal<D> {
         let token = Arc::new(());
         self.repairing = Arc::downgrade(&token);
         Ok(SegmentRepair {
-            disk: self.disk.clone(),
             tolerant: TolerantDisk::new(self.disk.clone()),
             identity: self.identity,
             id: segment.0,
@@ -172,18 +168,14 @@ impl<D: Disk> SegmentRepair<D> {
             self.work = Some(self.begin()?);
             return Ok(RepairStep::More);
         };
-        match work.builder.advance(&self.tolerant, &self.disk, self.identity, &work.group, &work.gaps)? {
+        match work.builder.advance(&work.gaps)? {
             At::Gap(gap) => {
                 let filling = &work.gaps[gap];
                 let last = filling.gap.last.unwrap_or(filling.tail.index);
                 Ok(RepairStep::Wants { first: filling.tail.index + 1, last })
             }
             At::Done if self.quarantine.is_none() => {
-                let quarantine = crate::salvage::quarantine_name(&self.disk)?;
-                self.disk.create_dir(&quarantine).map_err(io_of("make a directory for", self.id))?;
-                self.disk.sync_dir().map_err(io_of("sync the directory for", self.id))?;
-                keep_aside(&self.tolerant, &quarantine, self.id).map_err(io_of("keep a copy of", self.id))?;
-                self.quarantine = Some(quarantine);
+                self.quarantine = Some(work.builder.keep_damaged(None)?);
                 Ok(RepairStep::Ready)
             }
             At::Done => Ok(RepairStep::Ready),
@@ -195,31 +187,15 @@ impl<D: Disk> SegmentRepair<D> {
     /// # Errors
     /// [`RepairError::Refused`] as for [`crate::repair::LogRepair::fill`]; disk errors.
     pub fn fill(&mut self, frames: &[Frame]) -> Result<Filled, RepairError> {
-        let unwanted =
-            |frame: &Frame| RepairError::Refused { index: frame.header().index, what: "no entry is missing" };
-        let Some(work) = &mut self.work else {
-            return frames.first().map_or(Ok(Filled { next: 0, done: true }), |frame| Err(unwanted(frame)));
-        };
-        let at = work.builder.advance(&self.tolerant, &self.disk, self.identity, &work.group, &work.gaps)?;
-        let At::Gap(gap) = at else {
-            return frames.first().map_or(Ok(Filled { next: 0, done: true }), |frame| Err(unwanted(frame)));
-        };
-        for frame in frames {
-            let index = frame.header().index;
-            match work.gaps[gap].check(frame) {
-                Ok(()) => {}
-                Err(Unfit::Batch(what)) => return Err(RepairError::Refused { index, what }),
-                Err(Unfit::Branch(what)) => {
-                    work.gaps.iter_mut().for_each(Filling::start_over);
-                    work.builder = Builder::new(&work.group);
-                    return Err(RepairError::Refused { index, what });
-                }
-            }
-            work.builder.push(frame, &self.disk, self.identity, &work.group)?;
-            work.gaps[gap].took(frame);
+        if let Some(work) = &mut self.work
+            && let At::Gap(gap) = work.builder.advance(&work.gaps)?
+        {
+            return work.builder.fill(&mut work.gaps, gap, frames);
         }
-        let filling = &work.gaps[gap];
-        Ok(Filled { next: filling.tail.index + 1, done: filling.filled })
+        match frames.first() {
+            Some(frame) => Err(RepairError::Refused { index: frame.header().index, what: "no entry is missing" }),
+            None => Ok(Filled { next: 0, done: true }),
+        }
     }
 
     /// Reads the segment and plans the content of its replacement.
@@ -237,10 +213,7 @@ impl<D: Disk> SegmentRepair<D> {
         (stub.there, stub.opening, stub.len) = (true, Some(behind), next.len().map_err(io_of("open", self.id + 1))?);
         stub.parts.clear();
         let mut sequence = Sequence::new(self.opened_at);
-        let again = |run: &Run, index: u64| {
-            let file = self.tolerant.open(&segment_name(run.segment), None).map_err(io_at("open", run.segment, 0))?;
-            entry_of(&file, run, index)
-        };
+        let again = |run: &Run, index| entry_of(&self.tolerant, run, index);
         sequence.segment(&segment, true, &again)?;
         sequence.segment(&stub, false, &again)?;
         sequence.close().map_err(|_| refuse("its first entries replace earlier ones"))?;
@@ -251,8 +224,7 @@ impl<D: Disk> SegmentRepair<D> {
             (None, _) => Err(RepairError::Whole { segment: SegmentId(self.id) }),
             (Some(group), None) if group.targets.len() == 1 => {
                 let gaps = plan.gaps.into_iter().map(Filling::new).collect();
-                let builder = Builder::new(&group);
-                Ok(Work { group, gaps, builder })
+                Ok(Work { gaps, builder: Builder::new(&self.tolerant, self.identity, Arc::new(group)) })
             }
             _ => Err(refuse("the next segment continues a superseded entry, which no other node has")),
         }
@@ -273,7 +245,7 @@ impl<D: Disk> Drop for SegmentRepair<D> {
     /// Removes the unfinished replacement. After an error it stays until the log is opened again.
     fn drop(&mut self) {
         if self.work.take().is_some() {
-            let _ = self.disk.remove_unfinished(&replacement_name(self.id));
+            let _ = self.tolerant.inner().remove_unfinished(&replacement_name(self.id));
         }
     }
 }

@@ -11,8 +11,6 @@
 //! same term that is not necessary: a leader never replaces its own entries, so the entries before
 //! the damage still count (Raft paper 5.3, Log Matching).
 
-use graven_frame::Header;
-
 use crate::error::{OpenError, SegmentId};
 use crate::log::follows;
 use crate::repair::After;
@@ -381,10 +379,6 @@ pub(crate) fn leads_to(after: &After, before: &LogBase) -> Result<(), &'static s
     match after {
         After::Base(base) if base == before => Ok(()),
         After::Base(_) => Err("it is not the entry that the next segment continues"),
-        After::Entry(head) => follows_by(before, head),
+        After::Entry(head) => follows(before, head).map_err(|_| "the next entry does not continue it"),
     }
-}
-
-fn follows_by(before: &LogBase, head: &Header) -> Result<(), &'static str> {
-    follows(before, head).map_err(|_| "the next entry does not continue it")
 }

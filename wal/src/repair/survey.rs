@@ -2,9 +2,9 @@
 
 use graven_frame::{Header, Kind};
 
-use crate::disk::DiskFile;
-use crate::error::{OpenError, SegmentId};
-use crate::format::{FORMAT_VERSION, Footer, OPENING_BYTES, Opening, PREFIX_BYTES, TRAILER_BYTES};
+use crate::disk::{Disk, DiskFile};
+use crate::error::{Damage, OpenError, SegmentId};
+use crate::format::{FORMAT_VERSION, Footer, OPENING_BYTES, Opening, PREFIX_BYTES, TRAILER_BYTES, segment_name};
 use crate::log::follows;
 use crate::open::{SHORTER, io_at};
 use crate::repair::NO_LAST;
@@ -68,6 +68,19 @@ pub(crate) struct Segment {
     pub(crate) highest: (u64, u64),
 }
 
+impl Part {
+    /// A damaged range that held no record, or none that exists only there.
+    pub(crate) fn spare(segment: u64, from: u64, to: u64, what: &'static str) -> Part {
+        Part::Spare(Broken { segment, from, to, room: 0, frames_only: false, what })
+    }
+}
+
+impl Segment {
+    pub(crate) fn runs(&self) -> impl Iterator<Item = &Run> {
+        self.parts.iter().filter_map(|(part, _)| if let Part::Run(run) = part { Some(run) } else { None })
+    }
+}
+
 const REFUSED_END: &str = "the disk cannot read the end of the log";
 
 /// A segment without any readable content.
@@ -110,9 +123,8 @@ pub(crate) fn read_segment<F: DiskFile>(
     let len = file.len().map_err(io_at("open", id, 0))?;
     let mut segment = empty(id, opening, len, closed);
     if opening.is_none() {
-        let (from, to) = (0, OPENING_BYTES);
         let what = if len < OPENING_BYTES { SHORTER } else { "the opening block is damaged" };
-        segment.parts.push((Part::Spare(Broken { segment: id, from, to, room: 0, frames_only: false, what }), 0));
+        segment.parts.push((Part::spare(id, 0, OPENING_BYTES, what), 0));
     }
     let capacity = opening.map_or(len.max(OPENING_BYTES), |opening| opening.capacity);
     let mut walk = Walk {
@@ -184,8 +196,7 @@ impl<F: DiskFile> Walk<'_, F> {
         self.segment.end = record.end;
         self.known_commit = self.known_commit.max(record.known_commit);
         if let (Some((from, to)), true) = (record.healed, self.segment.closed) {
-            let what = "one of two copies of a hard state is damaged";
-            self.push(Part::Spare(Broken { segment: id, from, to, room: 0, frames_only: false, what }));
+            self.push(Part::spare(id, from, to, "one of two copies of a hard state is damaged"));
         }
         match record.content {
             Content::Frame(header) => self.take_frame(&record.prefix, header, record.end),
@@ -237,11 +248,7 @@ impl<F: DiskFile> Walk<'_, F> {
             }
             return Ok(false);
         }
-        let what = match probe {
-            Probe::Bad(what) => what,
-            Probe::Zero => "zeroes where a record was",
-            _ => "an older record where a newer one was",
-        };
+        let what = probe.flaw();
         match next {
             Some(NextGood::Record(position)) => {
                 self.hide(at, position, what);
@@ -277,15 +284,7 @@ impl<F: DiskFile> Walk<'_, F> {
         if *probe == Probe::Zero && !more {
             // Records follow each other without gaps, and there is none at the next position, so
             // none was lost.
-            let (id, len, capacity) = (self.segment.id, self.segment.len, self.capacity);
-            self.push(Part::Spare(Broken {
-                segment: id,
-                from: len,
-                to: capacity,
-                room: 0,
-                frames_only: false,
-                what: SHORTER,
-            }));
+            self.push(Part::spare(self.segment.id, self.segment.len, self.capacity, SHORTER));
         } else {
             self.hide(at, self.capacity, SHORTER);
         }
@@ -333,17 +332,7 @@ impl<F: DiskFile> Walk<'_, F> {
         };
         match probe {
             Probe::Good(Record { content: Content::Trailer(found), .. }) if footer_at(found) => {}
-            _ => {
-                let what = "the trailer is damaged";
-                self.push(Part::Spare(Broken {
-                    segment: id,
-                    from: at,
-                    to: capacity,
-                    room: 0,
-                    frames_only: false,
-                    what,
-                }));
-            }
+            _ => self.push(Part::spare(id, at, capacity, "the trailer is damaged")),
         }
         Ok(())
     }
@@ -353,51 +342,36 @@ impl<F: DiskFile> Walk<'_, F> {
 ///
 /// # Errors
 /// Disk errors, and [`OpenError::Damaged`] if the run was damaged since it was read.
-pub(crate) fn entry_of<F: DiskFile>(file: &F, run: &Run, index: u64) -> Result<(LogBase, u64), OpenError> {
+pub(crate) fn entry_of<D: Disk>(disk: &D, run: &Run, index: u64) -> Result<(LogBase, u64), OpenError> {
+    record_of(disk, run, index).map(|(header, record)| (LogBase::after(&header), record.end))
+}
+
+fn record_of<D: Disk>(disk: &D, run: &Run, index: u64) -> Result<(Header, Record), OpenError> {
     let id = run.segment;
+    let file = disk.open(&segment_name(id), None).map_err(io_at("open", id, 0))?;
     let len = file.len().map_err(io_at("open", id, 0))?;
-    let mut scanner = Scanner::new(file, id, Some(run.salt), len);
+    let mut scanner = Scanner::new(&file, id, Some(run.salt), len);
     let mut at = run.from;
     while at < run.to {
         let Probe::Good(record) = scanner.probe(at).map_err(io_at("read", id, at))? else { break };
         at = record.end;
-        if let Content::Frame(header) = &record.content
+        if let Content::Frame(header) = record.content
             && header.index == index
         {
-            return Ok((LogBase::after(header), record.end));
+            return Ok((header, record));
         }
     }
-    Err(OpenError::Damaged(crate::error::Damage {
-        segment: SegmentId(id),
-        from: at,
-        to: run.to,
-        first_index: index,
-        last_index: index,
-        what: "the segment was damaged during the repair",
-    }))
+    Err(OpenError::Damaged(Damage::new(id, at..run.to, index..=index, "the segment was damaged during the repair")))
 }
 
 /// The part of a run after the entry `origin`; `None` if the run has another entry at that index.
 ///
 /// # Errors
 /// Disk errors, and [`OpenError::Damaged`] if the run was damaged since it was read.
-pub(crate) fn behind<F: DiskFile>(file: &F, run: &Run, origin: &LogBase) -> Result<Option<Run>, OpenError> {
-    let (base, _) = entry_of(file, run, origin.index)?;
-    if base != *origin {
+pub(crate) fn behind<D: Disk>(disk: &D, run: &Run, origin: &LogBase) -> Result<Option<Run>, OpenError> {
+    if entry_of(disk, run, origin.index)?.0 != *origin {
         return Ok(None);
     }
-    let id = run.segment;
-    let len = file.len().map_err(io_at("open", id, 0))?;
-    let mut scanner = Scanner::new(file, id, Some(run.salt), len);
-    let mut at = run.from;
-    while at < run.to {
-        let Probe::Good(record) = scanner.probe(at).map_err(io_at("read", id, at))? else { break };
-        if let Content::Frame(head) = record.content
-            && head.index == origin.index + 1
-        {
-            return Ok(Some(Run { from: at, head, ..run.clone() }));
-        }
-        at = record.end;
-    }
-    Ok(None)
+    let (head, record) = record_of(disk, run, origin.index + 1)?;
+    Ok(Some(Run { from: record.position, head, ..run.clone() }))
 }

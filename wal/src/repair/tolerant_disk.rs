@@ -34,6 +34,11 @@ impl<D: Disk> TolerantDisk<D> {
         TolerantDisk { disk, refused: Arc::default() }
     }
 
+    /// The wrapped disk, whose reads fail at unreadable blocks.
+    pub(crate) fn inner(&self) -> &D {
+        &self.disk
+    }
+
     /// Whether an unreadable block was found at or after `at` in this file.
     pub(crate) fn refuses(&self, name: &str, at: u64) -> bool {
         let refused = self.refused.lock().unwrap_or_else(PoisonError::into_inner);
