@@ -19,7 +19,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use graven_frame::{Header, Kind};
 
-use crate::error::{Damage, ReadError, SegmentId};
+use crate::error::{Damage, ReadError};
 use crate::format::{Footer, OPENING_BYTES, POINT_BYTES, POINT_SPACING, Point};
 use crate::types::{LogBase, TermRun};
 use crate::view::{Source, View, unread};
@@ -284,14 +284,8 @@ impl Lookup {
         };
         let ordered = next.is_none_or(|next| next.index > point.index && next.position > point.position);
         if after == 0 || !inside(&point) || !next.as_ref().is_none_or(inside) || !ordered || key(&point) > at_most {
-            return Err(ReadError::Damaged(Damage {
-                segment: SegmentId(id),
-                from: range.0,
-                to: range.1,
-                first_index,
-                last_index: last,
-                what: "the index in the footer has changed since it was checked; the entries may be intact",
-            }));
+            let what = "the index in the footer has changed since it was checked; the entries may be intact";
+            return Err(ReadError::Damaged(Damage::new(id, range.0..range.1, first_index..=last, what)));
         }
         Ok(located(source, point, next))
     }

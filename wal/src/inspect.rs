@@ -10,8 +10,10 @@ use graven_frame::Header;
 
 use crate::disk::{Disk, DiskFile};
 use crate::error::{Damage, OpenError, SegmentId};
-use crate::format::{OPENING_BYTES, Opening, segment_name, segment_of};
-use crate::open::{LOCK_NAME, Surveyed, check_successor, identify, io_at, judge, list_segments, refuse, survey};
+use crate::format::{FORMAT_VERSION, OPENING_BYTES, Opening, segment_name, segment_of};
+use crate::open::{
+    Surveyed, begun, check_successor, check_unlocked, identify, io_at, judge, list_segments, refuse, survey,
+};
 use crate::recovery::SegmentVerdict;
 use crate::repair::{Refused, TolerantDisk};
 use crate::replay::{Replay, Why};
@@ -111,9 +113,7 @@ pub fn scan<D: Disk>(disk: &D) -> Result<Inspection, OpenError> {
 /// [`OpenError::Locked`] if the log is open, otherwise as [`scan`].
 pub fn verify<D: Disk>(disk: &D) -> Result<Inspection, OpenError> {
     list_segments(disk)?;
-    if let Some(pid) = disk.lock_holder(LOCK_NAME).map_err(io_at("read the lock of", 0, 0))? {
-        return Err(OpenError::Locked { pid });
-    }
+    check_unlocked(disk)?;
     examine(&TolerantDisk::new(disk.clone()), true)
 }
 
@@ -121,8 +121,7 @@ fn examine<D: Disk>(disk: &TolerantDisk<D>, deep: bool) -> Result<Inspection, Op
     let surveyed = survey(disk, &list_segments(disk)?)?;
     let identity = identify(&surveyed, &Options::default())?;
     let verdicts = judge(&surveyed, &identity);
-    let begun: Vec<(&Surveyed, SegmentVerdict)> =
-        surveyed.iter().zip(verdicts.iter().copied()).filter(|(_, verdict)| verdict.is_begun()).collect();
+    let begun = begun(&surveyed, &verdicts);
     let mut replay = Replay { deep, ..Replay::new(disk) };
     let mut damage = Vec::new();
     let mut segments = Vec::new();
@@ -297,25 +296,14 @@ fn list<D: Disk>(disk: &D, opening: &Opening, batch: &mut Vec<Result<EntryInfo, 
                 }
             }
             Probe::Newer(seen) => {
-                return Err(OpenError::NewerVersion {
-                    segment: SegmentId(id),
-                    seen,
-                    known: crate::format::FORMAT_VERSION,
-                });
+                return Err(OpenError::NewerVersion { segment: SegmentId(id), seen, known: FORMAT_VERSION });
             }
             Probe::Zero | Probe::Stale | Probe::Bad(_) => {
                 let behind = scanner.behind(at).map_err(io_at("read", id, at))?;
                 let (Some(next), true) = (behind.next, behind.watermark > at) else { return Ok(()) };
                 let last_index = behind.next_entry.map_or(next_index, |next| next.index - 1);
-                let what = "no valid record";
-                batch.push(Err(OpenError::Damaged(Damage {
-                    segment: SegmentId(id),
-                    from: at,
-                    to: next,
-                    first_index: next_index,
-                    last_index,
-                    what,
-                })));
+                let damage = Damage::new(id, at..next, next_index..=last_index, "no valid record");
+                batch.push(Err(OpenError::Damaged(damage)));
                 at = next;
             }
         }

@@ -155,24 +155,13 @@ impl<D: Disk> Wal<D> {
         let span = |at: u64| twin_of(at) + SMALL_RECORD - at;
         self.make_room(span)?;
         let at = self.active.written;
-        let twin = twin_of(at);
         let payload = encode_hard_state(hard_state);
         let mut prefix = self.prefix(RecordKind::HardState, at, payload.len(), crc32fast::hash(&payload));
         // Both copies contain the position of the first one, so that the second cannot be mistaken
         // for the copy of another.
         prefix.head_crc = (at / crate::format::BOUNDARY) as u32;
-        let first = prefix.encode();
-        (prefix.copy, prefix.position) = (1, twin);
-        let second = prefix.encode();
-        let gap = &PADDING[..(twin - at - SMALL_RECORD) as usize];
-        let mut slices = [
-            IoSlice::new(&first),
-            IoSlice::new(&payload),
-            IoSlice::new(gap),
-            IoSlice::new(&second),
-            IoSlice::new(&payload),
-        ];
-        self.write(&mut slices, twin + SMALL_RECORD)?;
+        let (_, record) = prefix.both_copies(hard_state);
+        self.write(&mut [IoSlice::new(&record)], at + span(at))?;
         self.hard_state = hard_state;
         Ok(())
     }
@@ -251,7 +240,11 @@ impl<D: Disk> Wal<D> {
     /// Whether a sync point fits into the active segment. Every record leaves space for one, but
     /// each start of the node uses one.
     fn takes_sync_point(&self) -> bool {
-        Fill::of(&self.shared.read(), self.active.written, self.active.sealed, self.active.capacity).takes(0)
+        self.fill().takes(0)
+    }
+
+    pub(crate) fn fill(&self) -> Fill {
+        Fill::of(&self.shared.read(), self.active.written, self.active.sealed, self.active.capacity)
     }
 
     /// Writes and syncs a record which proves that everything before it was synced. From then on
@@ -338,9 +331,8 @@ impl<D: Disk> Wal<D> {
         if !self.pool.no_space() {
             return FreeSpace::unlimited();
         }
-        let fill = Fill::of(&self.shared.read(), self.active.written, self.active.sealed, self.active.capacity);
         let spare = self.pool.len().saturating_sub(1);
-        FreeSpace::left(fill.left(), spare as u64, self.options.segment_bytes, FULL_MARGIN_BYTES)
+        FreeSpace::left(self.fill().left(), spare as u64, self.options.segment_bytes, FULL_MARGIN_BYTES)
     }
 
     /// Whether a reserve segment exists; for the simulator.
@@ -463,11 +455,7 @@ impl<D: Disk> Wal<D> {
     fn admit(&mut self, frames: &[Frame]) -> Result<Vec<(usize, u64)>, AppendError> {
         // Cursor entries may not use the reserve either, because there may be as many as records.
         let records = frames.iter().any(|frame| matches!(frame.header().kind, Kind::Records | Kind::Cursor));
-        let cuts = {
-            let index = self.shared.read();
-            let fill = Fill::of(&index, self.active.written, self.active.sealed, self.active.capacity);
-            fill.plan(frames, self.options.segment_bytes)
-        };
+        let cuts = self.fill().plan(frames, self.options.segment_bytes);
         if !cuts.is_empty() {
             let capacities: Vec<u64> = cuts.iter().map(|(_, capacity)| *capacity).collect();
             // Entries with records must leave one segment: the reserve.
@@ -488,12 +476,7 @@ impl<D: Disk> Wal<D> {
 
     /// Begins the next segment if a control record of `span(at)` bytes does not fit into this one.
     fn make_room(&mut self, span: impl Fn(u64) -> u64) -> Result<(), AppendError> {
-        let fits = {
-            let index = self.shared.read();
-            let fill = Fill::of(&index, self.active.written, self.active.sealed, self.active.capacity);
-            fill.takes(span(self.active.written))
-        };
-        if fits {
+        if self.fill().takes(span(self.active.written)) {
             return Ok(());
         }
         self.ensure(&[self.options.segment_bytes], 0)?;

@@ -12,7 +12,6 @@ use crate::create::UNFINISHED;
 use crate::disk::{Disk, DiskFile, LockError, WriteMode, is_full, is_unreadable};
 use crate::error::{Damage, OpenError, SegmentId};
 use crate::format::{FORMAT_VERSION, OPENING_BYTES, Opening, OpeningFound, TRAILER_BYTES, segment_name, segment_of};
-use crate::index::{LogIndex, SegmentIndex};
 use crate::log::{Active, Wal, settled_options};
 use crate::map::Mirror;
 use crate::pool::{FoundPrepared, Pool};
@@ -24,7 +23,6 @@ use crate::replay::{Ended, Replay, Why};
 use crate::scan::Scanner;
 use crate::torn_tail::{self, CUT_AREA};
 use crate::types::{Counters, Identity, Options, Recovered, RecoveryReport, SyncMethod};
-use crate::view::View;
 
 /// The lock file; it contains the process id of the holder.
 pub(crate) const LOCK_NAME: &str = "LOCK";
@@ -78,6 +76,12 @@ pub(crate) fn lock<D: Disk>(disk: &D) -> Result<D::Lock, OpenError> {
     })
 }
 
+/// Fails if a process has locked the directory. Does not lock it.
+pub(crate) fn check_unlocked<D: Disk>(disk: &D) -> Result<(), OpenError> {
+    let holder = disk.lock_holder(LOCK_NAME).map_err(io_at("read the lock of", 0, 0))?;
+    holder.map_or(Ok(()), |pid| Err(OpenError::Locked { pid }))
+}
+
 /// Opens a log that is locked already, even during a change of its identity. `options` come from
 /// [`settled_options`].
 pub(crate) fn open_locked<D: Disk>(disk: D, options: Options, lock: D::Lock) -> Result<(Wal<D>, Recovered), OpenError> {
@@ -86,24 +90,9 @@ pub(crate) fn open_locked<D: Disk>(disk: D, options: Options, lock: D::Lock) -> 
     let surveyed = survey(&disk, &ids)?;
     let identity = identify(&surveyed, &options)?;
     let verdicts = judge(&surveyed, &identity);
-    let begun: Vec<&Surveyed> =
-        surveyed.iter().zip(&verdicts).filter(|(_, verdict)| verdict.is_begun()).map(|(segment, _)| segment).collect();
     let mut replay = Replay::new(&disk);
-    for (at, (segment, verdict)) in surveyed.iter().zip(&verdicts).filter(|(_, verdict)| verdict.is_begun()).enumerate()
-    {
-        let opening = match (verdict, segment.good()) {
-            (SegmentVerdict::Use, Some(opening)) => opening,
-            _ => return Err(refuse(segment, *verdict, &replay, begun.get(at + 1).copied())),
-        };
-        // If the next segment is missing, the end of this one is not recorded anywhere. The missing
-        // segment is reported next.
-        let next =
-            begun.get(at + 1).filter(|next| next.id == segment.id + 1 && next.is_own()).and_then(|next| next.good());
-        replay.segment(&disk, opening, segment.len, next)?;
-    }
+    replay_all(&disk, &surveyed, &verdicts, &mut replay)?;
     let Some(ended) = replay.ended.take() else { return Err(OpenError::Empty) };
-    check_successor(&ended, &replay, &surveyed)?;
-    replay.check_anchored()?;
     let prepared = surveyed.iter().zip(&verdicts).filter(|(_, verdict)| !verdict.is_begun());
     let prepared = prepared.map(|(segment, _)| FoundPrepared {
         id: segment.id,
@@ -113,6 +102,35 @@ pub(crate) fn open_locked<D: Disk>(disk: D, options: Options, lock: D::Lock) -> 
     });
     let prepared: Vec<_> = prepared.collect();
     settle(disk, options, lock, identity, replay, &ended, &prepared)
+}
+
+/// The segments that have, or had, records.
+pub(crate) fn begun<'a>(surveyed: &'a [Surveyed], verdicts: &[SegmentVerdict]) -> Vec<(&'a Surveyed, SegmentVerdict)> {
+    surveyed.iter().zip(verdicts.iter().copied()).filter(|(_, verdict)| verdict.is_begun()).collect()
+}
+
+/// Reads all segments into `replay`, up to the first error that keeps the log from opening.
+pub(crate) fn replay_all<D: Disk>(
+    disk: &D,
+    surveyed: &[Surveyed],
+    verdicts: &[SegmentVerdict],
+    replay: &mut Replay,
+) -> Result<(), OpenError> {
+    let begun = begun(surveyed, verdicts);
+    for (at, (segment, verdict)) in begun.iter().enumerate() {
+        let next = begun.get(at + 1).map(|(next, _)| *next);
+        let opening = match (verdict, segment.good()) {
+            (SegmentVerdict::Use, Some(opening)) => opening,
+            _ => return Err(refuse(segment, *verdict, replay, next)),
+        };
+        // If the next segment is missing, the end of this one is not recorded anywhere. The missing
+        // segment is reported next.
+        let next = next.filter(|next| next.id == segment.id + 1 && next.is_own()).and_then(Surveyed::good);
+        replay.segment(disk, opening, segment.len, next)?;
+    }
+    let Some(ended) = &replay.ended else { return Err(OpenError::Empty) };
+    check_successor(ended, replay, surveyed)?;
+    replay.check_anchored()
 }
 
 /// Refuses direct I/O if the file system does not support it, before anything is changed.
@@ -200,15 +218,8 @@ pub(crate) fn identify(surveyed: &[Surveyed], options: &Options) -> Result<Ident
         }
     }
     let Some(first) = surveyed.iter().find_map(Surveyed::good) else {
-        let first = &surveyed[0];
-        return Err(OpenError::Damaged(Damage {
-            segment: SegmentId(first.id),
-            from: 0,
-            to: first.len.min(OPENING_BYTES),
-            first_index: 1,
-            last_index: 1,
-            what: "no segment has a valid opening",
-        }));
+        let (id, to) = (surveyed[0].id, surveyed[0].len.min(OPENING_BYTES));
+        return Err(OpenError::Damaged(Damage::new(id, 0..to, 1..=1, "no segment has a valid opening")));
     };
     let found = first.identity;
     let (cluster, node) = (options.expect_cluster.unwrap_or(found.cluster), options.expect_node.unwrap_or(found.node));
@@ -281,14 +292,9 @@ pub(crate) fn check_successor(ended: &Ended, replay: &Replay, surveyed: &[Survey
     }
     match surveyed.iter().find(|segment| segment.id == id.0) {
         None => Err(OpenError::MissingSegment { segment: id, first_index }),
-        Some(found) if found.len < OPENING_BYTES && ended.successor_ready => Err(OpenError::Damaged(Damage {
-            segment: id,
-            from: found.len,
-            to: OPENING_BYTES,
-            first_index,
-            last_index: first_index,
-            what: SHORTER,
-        })),
+        Some(found) if found.len < OPENING_BYTES && ended.successor_ready => {
+            Err(OpenError::Damaged(Damage::new(id.0, found.len..OPENING_BYTES, first_index..=first_index, SHORTER)))
+        }
         Some(_) => Ok(()),
     }
 }
@@ -301,23 +307,15 @@ pub(crate) fn refuse(
     next: Option<&Surveyed>,
 ) -> OpenError {
     let first_index = replay.tail.index + 1;
-    match verdict {
-        SegmentVerdict::Missing => {
-            OpenError::MissingSegment { segment: SegmentId(replay.last_segment + 1), first_index }
-        }
-        _ => OpenError::Damaged(Damage {
-            segment: SegmentId(segment.id),
-            from: 0,
-            to: OPENING_BYTES,
-            first_index,
-            last_index: next.and_then(Surveyed::good).map_or(first_index, |next| next.base.index),
-            what: if segment.good().is_some() {
-                "the file of another segment stands here"
-            } else {
-                "the opening block is damaged"
-            },
-        }),
+    if verdict == SegmentVerdict::Missing {
+        return OpenError::MissingSegment { segment: SegmentId(replay.last_segment + 1), first_index };
     }
+    let last_index = next.and_then(Surveyed::good).map_or(first_index, |next| next.base.index);
+    let what = match segment.good() {
+        Some(_) => "the file of another segment stands here",
+        None => "the opening block is damaged",
+    };
+    OpenError::Damaged(Damage::new(segment.id, 0..OPENING_BYTES, first_index..=last_index, what))
 }
 
 /// Makes the remaining entries durable, and constructs the writer.
@@ -510,14 +508,4 @@ fn take_prepared<D: Disk>(
         }
     }
     if removed { disk.sync_dir().map_err(io_at("sync the directory for", active, 0)) } else { Ok(()) }
-}
-
-/// An index entry for a segment, without its entries.
-pub(crate) fn empty_segment(view: &Arc<View>, opening: &Opening) -> SegmentIndex {
-    SegmentIndex::new(Arc::clone(view), opening.capacity, opening.base)
-}
-
-/// An index without segments.
-pub(crate) fn empty_index() -> LogIndex {
-    LogIndex { base: crate::LogBase::default(), last: 0, segments: Vec::new() }
 }

@@ -422,14 +422,6 @@ fn frame_of(source: &Source, met: &Met) -> Result<Frame, ReadError> {
     let bytes = source.slice(met.frame_at, end);
     let bytes = bytes.map_err(|cause| unread(source.view.id, (met.frame_at, end), (index, index), &cause))?;
     Frame::parse(bytes).map(|(frame, _)| frame).map_err(|_| {
-        let what = "frame header is damaged";
-        ReadError::Damaged(Damage {
-            segment: SegmentId(source.view.id),
-            from: met.frame_at,
-            to: end,
-            first_index: index,
-            last_index: index,
-            what,
-        })
+        ReadError::Damaged(Damage::new(source.view.id, met.frame_at..end, index..=index, "frame header is damaged"))
     })
 }

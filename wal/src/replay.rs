@@ -1,6 +1,7 @@
 //! Reads the segments in order and rebuilds the index and the state of the writer.
 
 use std::io;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -11,9 +12,9 @@ use crate::error::{Damage, OpenError, ReadError, SegmentId};
 use crate::format::{
     FORMAT_VERSION, Footer, OPENING_BYTES, Opening, POINT_BYTES, POINT_SPACING, TRAILER_BYTES, segment_name,
 };
-use crate::index::LogIndex;
+use crate::index::{LogIndex, SegmentIndex};
 use crate::log::follows;
-use crate::open::{SHORTER, empty_index, empty_segment, io_at};
+use crate::open::{SHORTER, io_at};
 use crate::recovery::{AfterBoundary, AtBoundary, Found, Link, Verdict, verdict};
 use crate::scan::{Behind, Content, Probe, Record, Scanner, WINDOW_BYTES};
 use crate::types::{HardState, LogBase, RecoveryReport};
@@ -79,7 +80,7 @@ struct Stop {
 impl Replay {
     pub(crate) fn new<D: Disk>(disk: &D) -> Replay {
         Replay {
-            index: empty_index(),
+            index: LogIndex { base: LogBase::default(), last: 0, segments: Vec::new() },
             maps: Maps::new(Box::new(disk.clone())),
             tail: LogBase::default(),
             hard_state: HardState::default(),
@@ -114,14 +115,15 @@ impl Replay {
         self.hard_state = opening.hard_state;
         self.known_commit = self.known_commit.max(opening.known_commit);
         if len < opening.capacity {
-            let lost = next.map_or((self.tail.index + 1, self.tail.index + 1), |next| {
+            let lost = next.map_or(self.tail.index + 1..=self.tail.index + 1, |next| {
                 self.lost_up_to(next.base.index, next.base.term)
             });
-            return Err(self.damaged(id, len, opening.capacity, lost, SHORTER));
+            return Err(OpenError::Damaged(Damage::new(id, len..opening.capacity, lost, SHORTER)));
         }
         let file = disk.open(&segment_name(id), None).map_err(io_at("open", id, 0))?;
         let mut scanner = Scanner::new(&file, id, Some(opening.salt), opening.capacity);
         let view = Arc::new(View::new(id, opening.salt, opening.capacity, opening.capacity, &self.maps));
+        let entries = SegmentIndex::new(Arc::clone(&view), opening.capacity, opening.base);
         let known = match next {
             Some(next) => known_by_footer(&mut scanner, next)?,
             None => None,
@@ -133,11 +135,11 @@ impl Replay {
             self.known_commit = self.known_commit.max(footer.known_commit);
             self.tail = footer.tail;
             self.unanchored = self.unanchored.filter(|_| !footer.reset);
-            self.index.push_sealed(empty_segment(&view, opening), footer);
+            self.index.push_sealed(entries, footer);
             return Ok(());
         }
         self.report.scanned_segments += 1;
-        self.index.segments.push(empty_segment(&view, opening));
+        self.index.segments.push(entries);
         let stop = self.walk(disk, &mut scanner, next.is_some())?;
         self.report_healed(id, &stop, next.is_some());
         view.written.store(stop.at, Ordering::Release);
@@ -176,7 +178,7 @@ impl Replay {
                 Some(entry) => self.lost_before(&entry),
                 None => self.lost_up_to(next.base.index, next.base.term),
             };
-            return Err(self.damaged(id, stop.at, to, lost, what));
+            return Err(OpenError::Damaged(Damage::new(id, stop.at..to, lost, what)));
         }
         let (from, to) = match stop.broken {
             Some((_, behind, _)) => (stop.at, behind.used_to.max(stop.at)),
@@ -194,15 +196,7 @@ impl Replay {
         } else {
             "the footer or trailer is damaged; all records before it are there"
         };
-        let damage = Damage {
-            segment: SegmentId(id),
-            from,
-            to,
-            first_index: self.tail.index + 1,
-            last_index: self.tail.index,
-            what,
-        };
-        self.report.healed.push(damage);
+        self.report.healed.push(Damage::new(id, from..to, self.tail.index + 1..=self.tail.index, what));
         Ok(())
     }
 
@@ -253,8 +247,7 @@ impl Replay {
         loop {
             let at = stop.at;
             let probe = scanner.probe(at).map_err(io_at("read", id, at))?;
-            let found = self.found(disk, scanner, &probe, &stop, closed)?;
-            let (found, behind) = found;
+            let (found, behind) = self.found(disk, scanner, &probe, &stop, closed)?;
             match (verdict(found), probe) {
                 (Verdict::Accept | Verdict::Supersede, Probe::Good(record)) => {
                     if let (Link::Unanchored, Content::Frame(header)) = (found.link, &record.content) {
@@ -287,9 +280,9 @@ impl Replay {
                     // caller reports the damage.
                     if verdict == Verdict::Damaged && !closed {
                         let to = behind.next.unwrap_or(behind.used_to);
-                        let unknown = (self.tail.index + 1, self.tail.index + 1);
+                        let unknown = self.tail.index + 1..=self.tail.index + 1;
                         let lost = behind.next_entry.map_or(unknown, |entry| self.lost_before(&entry));
-                        return Err(self.damaged(id, at, to, lost, what));
+                        return Err(OpenError::Damaged(Damage::new(id, at..to, lost, what)));
                     }
                     return Ok(stop);
                 }
@@ -415,9 +408,9 @@ impl Replay {
     }
 
     /// The first and last entry that are missing between the last one read and `next`.
-    fn lost_before(&self, next: &Header) -> (u64, u64) {
+    fn lost_before(&self, next: &Header) -> RangeInclusive<u64> {
         if follows(&self.tail, next).is_ok() {
-            return (self.tail.index + 1, self.tail.index);
+            return self.tail.index + 1..=self.tail.index;
         }
         self.lost_up_to(next.index - 1, next.term)
     }
@@ -425,21 +418,11 @@ impl Replay {
     /// The first and last entry that are missing if the log continues in `term` after the entry
     /// `last`. If the term changed, the missing entries may have superseded entries that were read,
     /// except those known to be committed.
-    fn lost_up_to(&self, last: u64, term: u64) -> (u64, u64) {
+    fn lost_up_to(&self, last: u64, term: u64) -> RangeInclusive<u64> {
         let settled = self.known_commit.max(self.index.base.index).min(self.tail.index);
         let superseded = term != self.tail.term || last < self.tail.index;
-        (if superseded { settled + 1 } else { self.tail.index + 1 }, last)
-    }
-
-    fn damaged(
-        &self,
-        segment: u64,
-        from: u64,
-        to: u64,
-        (first_index, last_index): (u64, u64),
-        what: &'static str,
-    ) -> OpenError {
-        OpenError::Damaged(Damage { segment: SegmentId(segment), from, to, first_index, last_index, what })
+        let first = if superseded { settled + 1 } else { self.tail.index + 1 };
+        first..=last
     }
 }
 

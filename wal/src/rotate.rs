@@ -15,7 +15,6 @@ use crate::index::SegmentIndex;
 use crate::log::{Active, PADDING, Wal};
 use crate::map::Mirror;
 use crate::pool::{Failure, Prepared};
-use crate::segment_fill::Fill;
 use crate::types::{Counters, SyncMethod};
 use crate::view::View;
 
@@ -224,12 +223,7 @@ impl<D: Disk> Wal<D> {
         if self.active.sealed || self.pool.len() < 2 {
             return Ok(());
         }
-        let fits = {
-            let index = self.shared.read();
-            let fill = Fill::of(&index, self.active.written, false, self.active.capacity);
-            fill.takes(bytes.min(self.active.capacity / 16))
-        };
-        if fits {
+        if self.fill().takes(bytes.min(self.active.capacity / 16)) {
             return Ok(());
         }
         self.seal()?;

@@ -24,7 +24,7 @@ use crate::format::{
     SMALL_RECORD, TRAILER_BYTES, TWIN_BLOCK, decode_hard_state, encode_hard_state, extent, segment_name,
 };
 use crate::open::{
-    LOCK_NAME, SHORTER, Surveyed, check_successor, identify, io_at, judge, list_segments, lock, refuse, survey,
+    SHORTER, Surveyed, begun, check_unlocked, identify, io_at, judge, list_segments, lock, replay_all, survey,
 };
 use crate::recovery::SegmentVerdict;
 use crate::repair::TolerantDisk;
@@ -80,10 +80,7 @@ const STEP_BYTES: usize = 1 << 20;
 pub fn salvage<D: Disk>(disk: &D, consent: Consent) -> Result<SalvagePlan, OpenError> {
     list_segments(disk)?;
     let _lock = match consent {
-        Consent::DryRun => match disk.lock_holder(LOCK_NAME).map_err(io_at("read the lock of", 0, 0))? {
-            Some(pid) => return Err(OpenError::Locked { pid }),
-            None => None,
-        },
+        Consent::DryRun => check_unlocked(disk).map(|()| None)?,
         Consent::AcceptDataLoss => Some(lock(disk)?),
     };
     // Unreadable blocks are damage, and the readable bytes after them count.
@@ -114,20 +111,18 @@ fn plan<D: Disk>(disk: &TolerantDisk<D>) -> Result<(SalvagePlan, Option<Work>), 
     let surveyed = survey(disk, &list_segments(disk)?)?;
     let identity = identify(&surveyed, &Options::default())?;
     let verdicts = judge(&surveyed, &identity);
-    let begun: Vec<(&Surveyed, SegmentVerdict)> =
-        surveyed.iter().zip(verdicts.iter().copied()).filter(|(_, verdict)| verdict.is_begun()).collect();
     // Read every record: damage in a sealed segment does not keep the log from opening, but readers
     // would find it.
     let mut replay = Replay { deep: true, ..Replay::new(disk) };
-    let whole = read(disk, &begun, &mut replay, &surveyed).and_then(|()| check_end(disk, &replay));
+    let whole = replay_all(disk, &surveyed, &verdicts, &mut replay).and_then(|()| check_end(disk, &replay));
     let Err(reason) = whole else {
         let (base, tail) = (replay.index.base, replay.tail);
         return Ok((plan_of(None, base, tail, replay.hard_state), None));
     };
     let Some((segment, at)) = place_of(disk, &reason, &mut replay, &surveyed)? else { return Err(reason) };
     let file = surveyed.iter().find(|found| found.id == segment);
-    let opening = begun
-        .iter()
+    let opening = begun(&surveyed, &verdicts)
+        .into_iter()
         .find(|(found, verdict)| found.id == segment && *verdict == SegmentVerdict::Use && at >= OPENING_BYTES)
         .and_then(|(found, _)| found.good());
     if opening.is_none() && replay.index.segments.iter().all(|before| before.view.id >= segment) {
@@ -186,37 +181,13 @@ fn plan_of(reason: Option<String>, base: LogBase, tail: LogBase, hard_state: Har
     }
 }
 
-/// Reads the log like opening does. Returns the error that would keep it from opening.
-fn read<D: Disk>(
-    disk: &D,
-    begun: &[(&Surveyed, SegmentVerdict)],
-    replay: &mut Replay,
-    surveyed: &[Surveyed],
-) -> Result<(), OpenError> {
-    for (at, (segment, verdict)) in begun.iter().enumerate() {
-        let next = begun.get(at + 1).map(|(next, _)| *next);
-        let opening = match (verdict, segment.good()) {
-            (SegmentVerdict::Use, Some(opening)) => opening,
-            _ => return Err(refuse(segment, *verdict, replay, next)),
-        };
-        let next = next.filter(|next| next.id == segment.id + 1 && next.is_own()).and_then(Surveyed::good);
-        replay.segment(disk, opening, segment.len, next)?;
-    }
-    match &replay.ended {
-        Some(ended) => check_successor(ended, replay, surveyed)?,
-        None => return Err(OpenError::Empty),
-    }
-    replay.check_anchored()
-}
-
 /// Refuses an unreadable end of the log, which looks like an unfinished write: a crash leaves no
 /// unreadable blocks.
 fn check_end<D: Disk>(disk: &TolerantDisk<D>, replay: &Replay) -> Result<(), OpenError> {
     match &replay.ended {
         Some(ended) if !ended.sealed && disk.refuses(&segment_name(ended.view.id), ended.at) => {
-            let (segment, first_index) = (SegmentId(ended.view.id), replay.tail.index + 1);
-            let (from, to, last_index, what) = (ended.at, ended.capacity, first_index, UNREADABLE);
-            Err(OpenError::Damaged(Damage { segment, from, to, first_index, last_index, what }))
+            let next = replay.tail.index + 1;
+            Err(OpenError::Damaged(Damage::new(ended.view.id, ended.at..ended.capacity, next..=next, UNREADABLE)))
         }
         _ => Ok(()),
     }

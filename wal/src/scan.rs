@@ -171,31 +171,27 @@ impl<'a, F: DiskFile> Scanner<'a, F> {
     pub(crate) fn frames_fill(&mut self, from: u64, to: u64) -> io::Result<bool> {
         let mut at = from;
         while at < to {
-            let found = self.bytes(at, PREFIX_BYTES)?.first_chunk().map(Prefix::decode);
-            match found {
-                Some(PrefixFound::Good(prefix))
-                    if prefix.kind == RecordKind::Frame && matches!(self.place(&prefix, at), Place::Ours) =>
-                {
-                    at = prefix.end();
-                }
+            match self.own_prefix(at)? {
+                Some(prefix) if prefix.kind == RecordKind::Frame => at = prefix.end(),
                 _ => return Ok(false),
             }
         }
         Ok(at == to)
     }
 
+    /// The prefix at `at`, if it is intact and was written there in the current use of the file.
+    fn own_prefix(&mut self, at: u64) -> io::Result<Option<Prefix>> {
+        Ok(match self.bytes(at, PREFIX_BYTES)?.first_chunk().map(Prefix::decode) {
+            Some(PrefixFound::Good(prefix)) if matches!(self.place(&prefix, at), Place::Ours) => Some(prefix),
+            _ => None,
+        })
+    }
+
     /// Reads the second copy of a hard state with a damaged first copy at `at`.
     fn twin(&mut self, at: u64) -> io::Result<Option<Probe>> {
-        let second = twin_of(at);
-        let Some(PrefixFound::Good(prefix)) = self.bytes(second, PREFIX_BYTES)?.first_chunk().map(Prefix::decode)
-        else {
+        let Some(prefix) = self.own_prefix(twin_of(at))?.filter(|prefix| prefix.second_copy_of(at)) else {
             return Ok(None);
         };
-        let of_this =
-            prefix.kind == RecordKind::HardState && prefix.copy == 1 && u64::from(prefix.head_crc) * BOUNDARY == at;
-        if !of_this || !matches!(self.place(&prefix, second), Place::Ours) {
-            return Ok(None);
-        }
         let Some(hard_state) = self.small(&prefix)?.as_ref().and_then(|payload| decode_hard_state(payload)) else {
             return Ok(None);
         };
@@ -296,13 +292,8 @@ impl<'a, F: DiskFile> Scanner<'a, F> {
     }
 
     fn second_copy(&mut self, first: &Prefix) -> io::Result<bool> {
-        let second = twin_of(first.position);
-        let Some(PrefixFound::Good(prefix)) = self.bytes(second, PREFIX_BYTES)?.first_chunk().map(Prefix::decode)
-        else {
-            return Ok(false);
-        };
-        let expected = Prefix { copy: 1, position: second, ..*first };
-        Ok(prefix == expected && self.small(&prefix)?.is_some())
+        let expected = Prefix { copy: 1, position: twin_of(first.position), ..*first };
+        Ok(self.own_prefix(expected.position)? == Some(expected) && self.small(&expected)?.is_some())
     }
 
     /// Searches all boundaries from `at` to the end of the file.
@@ -410,10 +401,7 @@ impl<'a, F: DiskFile> Scanner<'a, F> {
         let behind = self.behind(start)?;
         // `behind` omits the watermark of the first record. That matters only if there is no other
         // record.
-        let first = match self.bytes(start, PREFIX_BYTES)?.first_chunk().map(Prefix::decode) {
-            Some(PrefixFound::Good(prefix)) if matches!(self.place(&prefix, start), Place::Ours) => prefix.watermark,
-            _ => 0,
-        };
+        let first = self.own_prefix(start)?.map_or(0, |prefix| prefix.watermark);
         let proven = behind.watermark.max(first) > 0;
         Ok((if proven { RecordsIn::Proven } else { RecordsIn::Unproven }, behind.cut_to(start)))
     }

@@ -271,15 +271,11 @@ impl Scrub<'_> {
             Ok(Some(next)) => next.position(),
             _ => self.sealed.written,
         };
-        let mut damage = self.damage(at, to, what);
-        damage.first_index = self.tail.index + 1;
-        damage.last_index = self.sealed.last;
-        damage
+        Damage::new(self.sealed.id, at..to, self.tail.index + 1..=self.sealed.last, what)
     }
 
     fn damage(&self, from: u64, to: u64, what: &'static str) -> Damage {
-        let (first_index, last_index) = (self.tail.index + 1, self.tail.index);
-        Damage { segment: SegmentId(self.sealed.id), from, to, first_index, last_index, what }
+        Damage::new(self.sealed.id, from..to, self.tail.index + 1..=self.tail.index, what)
     }
 }
 

@@ -12,7 +12,7 @@
 
 use graven_frame::{HEADER_BYTES, Header, decode_header};
 
-use crate::error::{Damage, ReadError, SegmentId};
+use crate::error::{Damage, ReadError};
 use crate::format::{BOUNDARY, PREFIX_BYTES, Point, Prefix, PrefixFound, RecordKind, twin_of};
 use crate::index::Located;
 use crate::view::{Source, UNREADABLE};
@@ -118,16 +118,8 @@ pub(crate) fn walk(located: &Located, mut stop: impl FnMut(&Met) -> bool) -> Res
     let written = source.written;
     let (mut at, mut index) = (located.position, located.index);
     loop {
-        let damaged = |what| {
-            Err(ReadError::Damaged(Damage {
-                segment: SegmentId(source.view.id),
-                from: at,
-                to: at + PREFIX_BYTES as u64,
-                first_index: index,
-                last_index: index,
-                what,
-            }))
-        };
+        let prefix_bytes = at..at + PREFIX_BYTES as u64;
+        let damaged = |what| Err(ReadError::Damaged(Damage::new(source.view.id, prefix_bytes, index..=index, what)));
         let mut bytes = [0; PREFIX_BYTES + HEADER_BYTES];
         if at + PREFIX_BYTES as u64 > written {
             return damaged("the segment ends before the entry");
