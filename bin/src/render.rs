@@ -3,9 +3,13 @@
 
 use std::path::Path;
 
+use crate::config::{parse_duration, parse_size};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use graven_net::client::{Change, KeyChange, LockHolder};
+use graven_net::protocol::stream_retention::Keep;
+use graven_net::protocol::streams::{StreamAttributes, StreamInfo};
+use graven_net::tls::UnixTime;
 use serde::Serialize;
 use serde_json::{Map, Value};
 
@@ -147,6 +151,51 @@ pub(crate) fn quoted(path: &Path) -> String {
         return text;
     }
     format!("'{}'", text.replace('\'', "'\\''"))
+}
+
+/// A stream in lists.
+#[derive(Serialize)]
+pub(crate) struct JsonStream<'a> {
+    pub(crate) name: &'a str,
+    pub(crate) next_offset: u64,
+    pub(crate) bytes: u64,
+    pub(crate) closed: bool,
+    #[serde(rename = "type", skip_serializing_if = "str::is_empty")]
+    pub(crate) content_type: &'a str,
+    /// In seconds.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) ttl: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) expires: Option<String>,
+}
+
+impl<'a> JsonStream<'a> {
+    pub(crate) fn of(info: &'a StreamInfo) -> JsonStream<'a> {
+        let StreamInfo { name, next_offset, bytes, is_closed, attributes, .. } = info;
+        let expires =
+            attributes.expires_ms.map(|ms| UnixTime(i64::try_from(ms / 1000).unwrap_or(i64::MAX)).to_string());
+        let StreamAttributes { content_type, ttl_seconds, .. } = attributes;
+        let (next_offset, bytes, closed) = (*next_offset, *bytes, *is_closed);
+        JsonStream { name, next_offset, bytes, closed, content_type, ttl: *ttl_seconds, expires }
+    }
+}
+
+/// Parses a stream's limit of age: a duration, `forever`, or `log` for the retention of the log.
+pub(crate) fn parse_keep(text: &str) -> Result<Keep, String> {
+    match text {
+        "forever" => Ok(Keep::Forever),
+        "log" => Ok(Keep::AsLog),
+        age => parse_duration(age).map(Keep::For).map_err(|why| format!("{why}; or forever, or log")),
+    }
+}
+
+/// A stream's limit of size; `None` for `all`.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct KeepBytes(pub(crate) Option<u64>);
+
+pub(crate) fn parse_keep_bytes(text: &str) -> Result<KeepBytes, String> {
+    let size = (text != "all").then(|| parse_size(text)).transpose();
+    size.map(KeepBytes).map_err(|why| format!("{why}; or all"))
 }
 
 #[cfg(test)]

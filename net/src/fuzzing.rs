@@ -339,7 +339,7 @@ fn known_peer() -> (Roster, Verified) {
     let entry = RosterEntry { name: "n2".to_owned(), address: "h:1".to_owned(), incarnation: 22 };
     let roster = Roster { members: BTreeMap::from([(NodeId(2), entry)]), newest: NodeId(2) };
     let identity = Identity::Node(NodeIdentity { cluster: 7, node: 2, name: "n2".to_owned() });
-    (roster, Verified { identity, not_after: UnixTime(0) })
+    (roster, Verified { scope: None, identity, not_after: UnixTime(0) })
 }
 
 fn local() -> LocalNode {

@@ -61,6 +61,13 @@ pub(crate) fn encode_prefixed<const LIMIT: usize>(value: &impl Serialize) -> Res
 pub(crate) async fn read_prefixed<const LIMIT: usize, T: DeserializeOwned>(
     stream: &mut RecvStream,
 ) -> Result<T, ReadMessageError> {
+    Ok(decode::<LIMIT, T>(&read_prefixed_bytes::<LIMIT>(stream).await?)?)
+}
+
+/// [`read_prefixed`] without decoding the message.
+pub(crate) async fn read_prefixed_bytes<const LIMIT: usize>(
+    stream: &mut RecvStream,
+) -> Result<Vec<u8>, ReadMessageError> {
     let mut size = [0; 4];
     stream.read_exact(&mut size).await?;
     let size = u32::from_le_bytes(size) as usize;
@@ -69,7 +76,7 @@ pub(crate) async fn read_prefixed<const LIMIT: usize, T: DeserializeOwned>(
     }
     let mut bytes = vec![0; size];
     stream.read_exact(&mut bytes).await?;
-    Ok(decode::<LIMIT, T>(&bytes)?)
+    Ok(bytes)
 }
 
 #[derive(Debug, thiserror::Error)]

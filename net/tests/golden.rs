@@ -130,11 +130,11 @@ fn golden_captures_of_clients() {
     message(&mut all, "call-answered", CallReply::Answered { bytes: 300 });
     message(&mut all, "call-not-leader", CallReply::NotLeader(view()));
     message(&mut all, "call-failed", CallReply::Failed(failure()));
-    for number in 1..=12 {
+    for number in 1..=13 {
         let kind = StreamKind::from_u8(number).unwrap();
         all.check(&format!("kind-{kind:?}").to_lowercase(), &[kind as u8], |golden| assert_eq!(golden, [number]));
     }
-    assert_eq!(StreamKind::from_u8(13), None, "a new kind of stream needs a capture");
+    assert_eq!(StreamKind::from_u8(14), None, "a new kind of stream needs a capture");
     all.close();
 }
 

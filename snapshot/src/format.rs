@@ -7,7 +7,7 @@ use xxhash_rust::xxh3::xxh3_64;
 /// The format version that this code writes, and the newest that it reads.
 pub const FORMAT_VERSION: u32 = 1;
 /// The largest state. A full session table takes about 12 MiB.
-pub const STATE_BYTES_MAX: usize = 64 << 20;
+pub const STATE_BYTES_MAX: usize = 128 << 20;
 pub(crate) const HEADER_BYTES: usize = 128;
 const FOOTER_BYTES: usize = 32;
 const CHUNK_BYTES: usize = 1 << 20;

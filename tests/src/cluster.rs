@@ -714,6 +714,6 @@ fn first_frame(nodes: u64) -> Frame {
 
 /// The first offset that a trim entry keeps.
 fn trimmed_by(frame: &Frame) -> Option<u64> {
-    let body = (frame.header().kind == Kind::Trim).then(|| frame.body().concat())?;
+    let body = crate::check::trims_log(frame).then(|| frame.body().concat())?;
     body.get(8..16)?.try_into().ok().map(u64::from_le_bytes)
 }

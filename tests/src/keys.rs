@@ -25,10 +25,7 @@ impl Cluster {
         let value = self.rng.chance(800).then(|| self.rng.below(1 << 20).to_string().into());
         self.ask(
             node,
-            Request::ChangeKey {
-                wanted: KeyRequest { change: KeyChange { key, value, lease: None }, expected },
-                asked: 0,
-            },
+            Request::ChangeKey { wanted: KeyRequest { change: KeyChange::new(key, value), expected }, asked: 0 },
         );
     }
 

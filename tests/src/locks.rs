@@ -190,7 +190,7 @@ impl Cluster {
     pub(crate) fn on_lock_request(&mut self, node: u64, request: u64, wanted: LockRequest) -> Checked {
         let (id, owner) = (RequestId(request), owner(wanted.client));
         self.input(node, |replica, now| match wanted.what {
-            Wanted::Change(command) => replica.submit(now, id, &owner, command),
+            Wanted::Change(command) => replica.submit(now, id, owner.as_str(), command),
             Wanted::Renew(lease) => replica.renew_leases(now, id, &owner, vec![lease]),
             Wanted::Append(group) => {
                 replica.append(id, group);

@@ -1,11 +1,16 @@
-//! Clients of a few streams. They create, fork, close and drop streams, append with an expected
-//! offset or as a producer that repeats itself, and read from any node.
+//! Clients of a few streams. They create, fork, trim, close and drop streams, append with an
+//! expected offset or as a producer that repeats itself, and read from any node. Leaders plan the
+//! trims that retention requires, as the daemon does.
+
+use std::time::Duration;
 
 use graven_frame::{Group, GroupBuilder, GroupHeaderSpec};
-use graven_net::protocol::streams::{Producer, STREAM_BIT, StreamAttributes, StreamHead, StreamSource, StreamStart};
+use graven_net::protocol::stream_retention::{Keep, StreamChanges, StreamRetention};
+use graven_net::protocol::streams::{Producer, STREAM_BIT, StreamHead, StreamSource, StreamStart};
 use graven_replica::append::idempotency_keys::KEY_BIT;
 use graven_replica::stream_cursor::{StreamCursor, StreamReadError};
-use graven_replica::tables::streams::{Stream, StreamCommand, StreamRefusal};
+use graven_replica::stream_trim::{DueStreams, PlannedTrims};
+use graven_replica::tables::streams::{NewStream, Stream, StreamCommand, StreamRefusal};
 use graven_replica::{Answer, Rejection, RequestId};
 
 use crate::check::{Checked, violated};
@@ -19,6 +24,8 @@ const NAMES: [&str; 4] = ["a", "b", "c", "d"];
 pub(crate) enum StreamRequest {
     Change(StreamCommand),
     Append { id: u64, group: Group },
+    Due,
+    Planned(PlannedTrims),
 }
 
 impl Cluster {
@@ -33,8 +40,9 @@ impl Cluster {
         let dice = self.rng.below(1000);
         let Some(stream) = known.filter(|_| dice > 20) else {
             let source = self.some_source(node);
-            let attributes = StreamAttributes::default();
-            let create = StreamCommand::Create { name: name.to_owned(), attributes, is_closed: false, source };
+            let retention = if self.rng.chance(400) { self.some_retention() } else { StreamRetention::default() };
+            let create =
+                StreamCommand::Create(NewStream { name: name.to_owned(), source, retention, ..NewStream::default() });
             self.ask(node, Request::Stream(StreamRequest::Change(create)));
             return Ok(());
         };
@@ -43,9 +51,41 @@ impl Cluster {
             0..35 => StreamRequest::Change(StreamCommand::Close { id, producer: None }),
             35..80 => StreamRequest::Change(StreamCommand::Drop(id)),
             80..120 => StreamRequest::Change(StreamCommand::Touch(id)),
+            120..160 => {
+                let before = self.rng.below(stream.info.next_offset + 2);
+                StreamRequest::Change(StreamCommand::Trim { id, before })
+            }
+            160..200 => {
+                let StreamRetention { keep, keep_bytes } = self.some_retention();
+                let changes = StreamChanges { keep: Some(keep), keep_bytes: Some(keep_bytes), ttl_seconds: None };
+                StreamRequest::Change(StreamCommand::Set { id, changes })
+            }
+            200..320 => StreamRequest::Due,
             _ => StreamRequest::Append { id, group: self.stream_group(&stream, dice) },
         };
         self.ask(node, Request::Stream(request));
+        Ok(())
+    }
+
+    fn some_retention(&mut self) -> StreamRetention {
+        let age = Keep::For(Duration::from_millis(1 + self.rng.below(2000)));
+        let keep = *self.rng.pick(&[Keep::AsLog, Keep::Forever, age, age]);
+        StreamRetention { keep, keep_bytes: self.rng.chance(600).then(|| 1 + self.rng.below(40)) }
+    }
+
+    /// Plans the trims of the streams that `node` has found due, checks the plan, and submits it.
+    fn plan_trims(&mut self, node: u64, due: &DueStreams) -> Checked {
+        let Some(process) = self.node(node).process.as_ref().filter(|it| !it.replica.view().diverged) else {
+            return Ok(());
+        };
+        let (trims, _) = due.plan(&process.reader);
+        // A later trim of the log may have removed more than the plan knows.
+        if process.replica.view().first_offset == due.log_first {
+            self.checkers.streams.planned(due, &trims)?;
+        }
+        if !trims.is_empty() {
+            self.ask(node, Request::Stream(StreamRequest::Planned(trims)));
+        }
         Ok(())
     }
 
@@ -97,6 +137,7 @@ impl Cluster {
         let (id, end) = (stream.info.id, stream.info.next_offset);
         let checker = &self.checkers.streams;
         checker.shows(node, view.readable_index, (id, end, stream.info.is_closed))?;
+        checker.begins(node, view.readable_index, id, stream.first_offset())?;
         let unread = |error: StreamReadError| match error {
             _ if self.damaged.as_ref().is_some_and(|it| it.is(node)) => Ok(()),
             error => violated("P4", format!("node {node} cannot read stream {id}: {error:?}")),
@@ -113,7 +154,7 @@ impl Cluster {
                 Err(error) => return unread(error),
             };
             let before = next;
-            next = checker.given(id, next, &step, view.first_offset)?;
+            next = checker.given(id, next, &step, (view.first_offset, stream.first_offset()))?;
             if next == before {
                 return violated(
                     "P4",
@@ -128,6 +169,8 @@ impl Cluster {
         let id = RequestId(request);
         match wanted {
             StreamRequest::Change(command) => self.input(node, |replica, now| replica.submit(now, id, "", command)),
+            StreamRequest::Due => self.input(node, |replica, now| replica.due_streams(now, id, 3)),
+            StreamRequest::Planned(trims) => self.input(node, |replica, now| replica.submit(now, id, "", trims)),
             StreamRequest::Append { group, .. } => {
                 self.checkers.called(&group);
                 self.input(node, |replica, now| {
@@ -144,6 +187,9 @@ impl Cluster {
         request: &StreamRequest,
         answer: Result<Answer, Rejection>,
     ) -> Checked {
+        if let Some(due) = answer.as_ref().ok().and_then(|answer| answer.typed::<DueStreams>().ok()) {
+            return self.plan_trims(node, &due);
+        }
         let StreamRequest::Append { id, group } = request else { return Ok(()) };
         let key = group.header().session.unwrap_or(0);
         let rejection = match answer {

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 use graven_net::text_file;
-use graven_net::tls::{self, Authority, CertReport, Issued, Role, UnixTime};
+use graven_net::tls::{self, Authority, CertReport, Issued, Role, Scope, UnixTime};
 use serde_json::{Value, json};
 
 use super::context;
@@ -47,6 +47,8 @@ enum Action {
         #[arg(long, value_name = "ROLE", value_parser = |text: &str| text.parse::<Role>().map_err(|error| error.to_string()))]
         role: Role,
         #[command(flatten)]
+        restriction: Restriction,
+        #[command(flatten)]
         cluster: Cluster,
     },
     /// Create, list and revoke access tokens for the HTTP port
@@ -62,6 +64,8 @@ enum Action {
         /// Its permissions: read, append (includes read) or admin (includes both)
         #[arg(long, required = true, value_name = "ROLE", value_parser = |text: &str| text.parse::<Role>().map_err(|error| error.to_string()))]
         role: Option<Role>,
+        #[command(flatten)]
+        restriction: Restriction,
         #[command(subcommand)]
         action: Option<TokenAction>,
     },
@@ -87,6 +91,29 @@ enum TokenAction {
     },
 }
 
+/// The names to which a client is restricted.
+#[derive(Debug, Args)]
+struct Restriction {
+    /// Allow only these streams, keys, locks and elections: a name, or a prefix that ends with /.
+    /// May be repeated
+    #[arg(long, value_name = "PREFIX")]
+    only: Vec<String>,
+    /// Like --only, for reading. May be repeated
+    #[arg(long, value_name = "PREFIX")]
+    read: Vec<String>,
+}
+
+impl Restriction {
+    fn scope(&self) -> CliResult<Option<Scope>> {
+        let scope = Scope { only: self.only.clone(), read: self.read.clone(), ..Scope::default() };
+        if scope == Scope::default() {
+            return Ok(None);
+        }
+        scope.check().map_err(Failure::usage)?;
+        Ok(Some(scope))
+    }
+}
+
 /// The directory of a cluster, with its authority.
 #[derive(Debug, Args)]
 struct Cluster {
@@ -99,18 +126,20 @@ impl Certs {
     pub(super) fn run(&self, global: &Global) -> CliResult {
         match &self.action {
             Action::Node { name, address, cluster } => cluster.issue_node(name, address, global),
-            Action::Client { name, role, cluster } => cluster.issue_client(name, *role, global),
+            Action::Client { name, role, restriction, cluster } => {
+                cluster.issue_client(name, *role, restriction.scope()?, global)
+            }
             Action::Check { files } => check(files, global),
             Action::Token { action: Some(TokenAction::List), .. } => context::block_on(global, list_tokens(global)),
             Action::Token { action: Some(TokenAction::Revoke { name }), .. } => {
                 context::block_on(global, revoke_token(name, global))
             }
-            Action::Token { name, role, .. } => {
+            Action::Token { name, role, restriction, .. } => {
                 // The parser requires both when there is no subcommand.
                 let (Some(name), Some(role)) = (name, role) else {
                     return Err(Failure::usage("name the token and its role"));
                 };
-                context::block_on(global, add_token(name, *role, global))
+                context::block_on(global, add_token(name, *role, restriction.scope()?, global))
             }
         }
     }
@@ -166,8 +195,13 @@ impl Cluster {
         })
     }
 
-    fn issue_client(&self, name: &str, role: Role, global: &Global) -> CliResult {
-        let issued = self.authority()?.issue_client(name, role).map_err(Failure::usage)?;
+    fn issue_client(&self, name: &str, role: Role, scope: Option<Scope>, global: &Global) -> CliResult {
+        let authority = self.authority()?;
+        let issued = match scope {
+            Some(scope) => authority.issue_restricted(name, role, &scope),
+            None => authority.issue_client(name, role),
+        };
+        let issued = issued.map_err(Failure::usage)?;
         let home = self.dir.join(format!("client-{name}"));
         let shown = home.display();
         let endpoints = self.endpoints()?;
@@ -252,8 +286,12 @@ fn print_files(certificate: &Path, key: &Path, client: Option<&Path>, global: &G
     }
 }
 
-async fn add_token(name: &str, role: Role, global: &Global) -> CliResult {
-    let token = context::connect(global).await?.add_token(name, role).await?;
+async fn add_token(name: &str, role: Role, scope: Option<Scope>, global: &Global) -> CliResult {
+    let client = context::connect(global).await?;
+    let token = match scope {
+        Some(scope) => client.add_restricted_token(name, role, scope).await?,
+        None => client.add_token(name, role).await?,
+    };
     out::print_result(global, &json!({"name": name, "role": role.as_str(), "token": token}), || format!("{token}\n"))
 }
 
@@ -263,14 +301,21 @@ async fn revoke_token(name: &str, global: &Global) -> CliResult {
 }
 
 async fn list_tokens(global: &Global) -> CliResult {
-    let tokens = context::connect(global).await?.tokens().await?;
-    let created = |ms: u64| UnixTime(i64::try_from(ms / 1000).unwrap_or(i64::MAX)).to_string();
-    let rows = tokens
-        .iter()
-        .map(|token| json!({"name": token.name, "role": token.role.as_str(), "created": created(token.created_ms)}));
-    out::print_result(global, &json!({"tokens": rows.collect::<Vec<_>>()}), || {
-        tokens.iter().map(|token| format!("{} {} {}\n", token.name, token.role, created(token.created_ms))).collect()
-    })
+    let client = context::connect(global).await?;
+    let (tokens, scopes) = (client.tokens().await?, client.token_scopes().await?);
+    let (mut rows, mut lines) = (Vec::new(), String::new());
+    for token in tokens {
+        let created = UnixTime(i64::try_from(token.created_ms / 1000).unwrap_or(i64::MAX)).to_string();
+        let mut row = json!({"name": token.name, "role": token.role.as_str(), "created": created});
+        lines += &format!("{} {} {created}", token.name, token.role);
+        if let Some((_, scope)) = scopes.iter().find(|(name, _)| *name == token.name) {
+            (row["only"], row["read"]) = (json!(scope.only), json!(scope.read));
+            lines += &format!(" {scope}");
+        }
+        lines.push('\n');
+        rows.push(row);
+    }
+    out::print_result(global, &json!({"tokens": rows}), || lines)
 }
 
 fn check(files: &[PathBuf], global: &Global) -> CliResult {

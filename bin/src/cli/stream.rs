@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use graven_net::client::{Client, StreamAttributes, StreamInfo};
-use graven_net::tls::UnixTime;
+use graven_net::client::{Client, Keep, StreamAttributes, StreamChanges, StreamDetails, StreamRetention};
 use serde::Serialize;
 use serde_json::json;
 
@@ -12,8 +11,9 @@ use super::error::{CliResult, ErrorCode, Failure};
 use super::{Global, context, out};
 use crate::config::parse_duration;
 use crate::range::parse_time;
+use crate::render::{JsonStream, KeepBytes, parse_keep, parse_keep_bytes};
 
-/// List, create, close and drop streams: parts of the log with offsets of their own
+/// List, create, change and drop streams: parts of the log with offsets of their own
 #[derive(Debug, Args)]
 #[command(
     after_help = "An application that appends with `--stream NAME` and reads with `--stream NAME` sees no record of another one. A reader of the whole log sees the records of all streams, in one order.\n\nExample:\n  graven append --stream orders FILE\n  graven read --stream orders --follow"
@@ -31,9 +31,10 @@ enum Action {
         #[arg(default_value = "")]
         prefix: String,
     },
-    /// Create a stream with a type or a time after which it is dropped; the first append creates
-    /// one too
-    #[command(after_help = "Example: graven stream create chat/42 --type text/plain --ttl 7d\n\nIf it exists: exit 4.")]
+    /// Create a stream with a type, a retention or a time to live; the first append creates one too
+    #[command(
+        after_help = "Example: graven stream create chat/42 --type text/plain --keep 7d\n\nIf it exists: exit 4."
+    )]
     Create {
         /// The name: parts with slashes between them
         name: String,
@@ -46,6 +47,31 @@ enum Action {
         /// Drop it at this time, as in 2027-01-31T12:00:00Z
         #[arg(long, value_name = "TIME", value_parser = parse_time)]
         expires: Option<u64>,
+        #[command(flatten)]
+        retention: Retention,
+    },
+    /// Change the retention or the time to live of a stream
+    #[command(
+        group = clap::ArgGroup::new("change").args(["keep", "keep_bytes", "ttl"]).multiple(true).required(true),
+        after_help = "Example: graven stream set clicks --keep 1d --keep-bytes 10G\n\nRecords beyond the new limits are deleted within seconds."
+    )]
+    Set {
+        /// The name
+        name: String,
+        #[command(flatten)]
+        retention: Retention,
+        /// Drop it when it was not used for this time, or `never`
+        #[arg(long, value_name = "TIME", value_parser = |text: &str| (text != "never").then(|| parse_ttl(text)).transpose().map(Ttl))]
+        ttl: Option<Ttl>,
+    },
+    /// Delete the oldest records of a stream, on all nodes
+    #[command(after_help = "Example: graven stream trim clicks --before 5000\n\nAn offset beyond the end: exit 4.")]
+    Trim {
+        /// The name
+        name: String,
+        /// The stream's new first offset
+        #[arg(long, value_name = "OFFSET")]
+        before: u64,
     },
     /// Show a stream
     Info {
@@ -64,48 +90,79 @@ enum Action {
     },
 }
 
+#[derive(Debug, Args)]
+struct Retention {
+    /// Keep records for this time, `forever`, or as long as the `log` does
+    #[arg(long, value_name = "AGE", value_parser = parse_keep)]
+    keep: Option<Keep>,
+    /// Keep the newest records up to this size, or `all`
+    #[arg(long, value_name = "SIZE", value_parser = parse_keep_bytes)]
+    keep_bytes: Option<KeepBytes>,
+}
+
 /// Parses the time without use after which a stream is dropped. Returns seconds.
 fn parse_ttl(text: &str) -> Result<u32, String> {
     let seconds = parse_duration(text)?.as_secs();
     u32::try_from(seconds).ok().filter(|seconds| *seconds > 0).ok_or_else(|| format!("{text} is not from 1s to 49710d"))
 }
 
+/// A time to live in seconds; `None` for `never`.
+#[derive(Debug, Clone, Copy)]
+struct Ttl(Option<u32>);
+
+/// The output of `stream info`.
 #[derive(Serialize)]
-struct JsonStream<'a> {
-    name: &'a str,
-    next_offset: u64,
-    bytes: u64,
-    closed: bool,
-    #[serde(rename = "type", skip_serializing_if = "str::is_empty")]
-    content_type: &'a str,
-    /// In seconds.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    ttl: Option<u32>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    expires: Option<String>,
+struct JsonDetails<'a> {
+    #[serde(flatten)]
+    stream: JsonStream<'a>,
+    first_offset: u64,
+    /// As `--keep` takes it.
+    keep: String,
+    keep_ms: Option<u64>,
+    keep_bytes: Option<u64>,
 }
 
-impl<'a> JsonStream<'a> {
-    fn of(info: &'a StreamInfo) -> JsonStream<'a> {
-        let StreamInfo { name, next_offset, bytes, is_closed, attributes, .. } = info;
-        let expires =
-            attributes.expires_ms.map(|ms| UnixTime(i64::try_from(ms / 1000).unwrap_or(i64::MAX)).to_string());
-        let StreamAttributes { content_type, ttl_seconds, .. } = attributes;
-        let (next_offset, bytes, closed) = (*next_offset, *bytes, *is_closed);
-        JsonStream { name, next_offset, bytes, closed, content_type, ttl: *ttl_seconds, expires }
+impl JsonDetails<'_> {
+    fn of(details: &StreamDetails) -> JsonDetails<'_> {
+        let StreamRetention { keep, keep_bytes } = details.retention;
+        let (keep, keep_ms) = match keep {
+            Keep::For(age) => {
+                let ms = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
+                (exact_age(ms), Some(ms))
+            }
+            Keep::AsLog if keep_bytes.is_none() => ("log".to_owned(), None),
+            _ => ("forever".to_owned(), None),
+        };
+        JsonDetails {
+            stream: JsonStream::of(&details.info),
+            first_offset: details.first_offset,
+            keep,
+            keep_ms,
+            keep_bytes,
+        }
     }
 
-    fn row(self) -> [String; 5] {
-        let unused = self.ttl.map(|ttl| format!("{:?} after its last use", Duration::from_secs(ttl.into())));
-        let expires = self.expires.or(unused).unwrap_or_else(|| "never".to_owned());
-        let closed = if self.closed { "yes" } else { "no" };
-        [out::column(self.name), self.next_offset.to_string(), self.bytes.to_string(), closed.to_owned(), expires]
+    fn table(&self) -> String {
+        let size = self.keep_bytes.map_or_else(|| "all".to_owned(), out::human_size);
+        let row = [&row(&self.stream)[..], &[self.first_offset.to_string(), self.keep.clone(), size]].concat();
+        out::table(&[&HEADINGS[..], &["first_offset", "keep", "keep_bytes"]].concat(), 1..3, [row])
     }
 }
 
-fn table<'a>(streams: impl Iterator<Item = &'a StreamInfo>) -> String {
-    let rows = streams.map(|info| JsonStream::of(info).row());
-    out::table(&["name", "next_offset", "bytes", "closed", "expires"], 1..3, rows)
+/// Formats milliseconds in the largest unit that divides them.
+fn exact_age(ms: u64) -> String {
+    let units = [(86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1000, "s")];
+    let (size, unit) = units.into_iter().find(|(size, _)| ms.is_multiple_of(*size)).unwrap_or((1, "ms"));
+    format!("{}{unit}", ms / size)
+}
+
+const HEADINGS: [&str; 5] = ["name", "next_offset", "bytes", "closed", "expires"];
+
+fn row(stream: &JsonStream<'_>) -> [String; 5] {
+    let unused = stream.ttl.map(|ttl| format!("{:?} after its last use", Duration::from_secs(ttl.into())));
+    let expires = stream.expires.clone().or(unused).unwrap_or_else(|| "never".to_owned());
+    let closed = if stream.closed { "yes" } else { "no" };
+    [out::column(stream.name), stream.next_offset.to_string(), stream.bytes.to_string(), closed.to_owned(), expires]
 }
 
 impl Stream {
@@ -120,19 +177,34 @@ impl Action {
             Action::List { prefix } => {
                 let streams = client.streams(prefix).await?;
                 let values: Vec<_> = streams.iter().map(JsonStream::of).collect();
-                out::print_result(global, &json!({"streams": values}), || table(streams.iter()))
+                out::print_result(global, &json!({"streams": values}), || {
+                    out::table(&HEADINGS, 1..3, values.iter().map(row))
+                })
             }
-            Action::Create { name, content_type, ttl, expires } => {
+            Action::Create { name, content_type, ttl, expires, retention: Retention { keep, keep_bytes } } => {
                 let attributes =
                     StreamAttributes { content_type: content_type.clone(), ttl_seconds: *ttl, expires_ms: *expires };
-                if !client.stream(name).create(attributes).await? {
+                let retention =
+                    StreamRetention { keep: keep.unwrap_or_default(), keep_bytes: keep_bytes.and_then(|it| it.0) };
+                if !client.stream(name).create_with(attributes, retention).await? {
                     return Err(Failure::new(ErrorCode::Conflict, format!("there is a stream {name:?} already")));
                 }
                 out::print_done(global, &json!({"name": name}), format_args!("{name:?} is created"))
             }
+            Action::Set { name, retention: Retention { keep, keep_bytes }, ttl } => {
+                let (keep_bytes, ttl_seconds) = (keep_bytes.map(|it| it.0), ttl.map(|it| it.0));
+                client.stream(name).set(StreamChanges { keep: *keep, keep_bytes, ttl_seconds }).await?;
+                out::print_done(global, &json!({"name": name}), format_args!("{name:?} is changed"))
+            }
+            Action::Trim { name, before } => {
+                let first = client.stream(name).trim(*before).await?;
+                let done = format_args!("the first offset of {name:?} is {first}");
+                out::print_done(global, &json!({"name": name, "first_offset": first}), done)
+            }
             Action::Info { name } => {
-                let info = client.stream(name).info().await?.ok_or_else(|| unknown(name))?;
-                out::print_result(global, &JsonStream::of(&info), || table(std::iter::once(&info)))
+                let details = client.stream(name).details().await?.ok_or_else(|| unknown(name))?;
+                let details = JsonDetails::of(&details);
+                out::print_result(global, &details, || details.table())
             }
             Action::Close { name } => {
                 client.stream(name).close().await?;

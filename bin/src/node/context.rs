@@ -64,6 +64,8 @@ pub(super) struct NodeContext {
     pub(super) key_changes: LastAnswer<u64, Result<Arc<KeyPage>, Failure>>,
     /// Cached result of the check that this node has every acknowledged append.
     pub(super) up_to_date: LastAnswer<(), Result<(), Failure>>,
+    /// The oldest record that is needed, as far as this node has searched while it led.
+    pub(super) log_front: std::sync::Mutex<super::log_front::Front>,
     pub(super) log_health: watch::Receiver<LogHealth>,
     pub(super) damage_reports: DamageReports,
     pub(super) snapshot_readers: SnapshotReaders,

@@ -88,7 +88,9 @@ async fn exchange(link: Arc<Link>, kind: StreamKind, request: Bytes) -> Result<R
     // An older node closes the connection at a kind of stream that it does not know.
     if link.feature_level < if kind == StreamKind::Call { CALLS_LEVEL } else { OPERATIONS_LEVEL } {
         let message = format!("node {} does not support this request; upgrade it first", link.name);
-        return Ok(Reply::Failed(Failure::refused(ErrorCode::Unavailable, message)));
+        // `unavailable` is retried until the timeout. Callers of operations may have a fallback.
+        let code = if kind == StreamKind::Call { ErrorCode::Unavailable } else { ErrorCode::Usage };
+        return Ok(Reply::Failed(Failure::refused(code, message).with(OLD_LEVEL, u64::from(link.feature_level))));
     }
     let stream = match link.open(kind).await {
         Ok(stream) => stream,
@@ -99,4 +101,15 @@ async fn exchange(link: Arc<Link>, kind: StreamKind, request: Bytes) -> Result<R
         (CallReply::NotLeader(view), _) => Reply::NotLeader(view),
         (CallReply::Failed(failure), _) => Reply::Failed(failure),
     })
+}
+
+/// The detail of a failure that names the feature level of a node without operations.
+const OLD_LEVEL: &str = "feature_level";
+
+/// The reply to a read; `None` if the leader runs a version without operations.
+pub(super) fn if_supported<T>(reply: Result<T, Failure>) -> Result<Option<T>, Failure> {
+    match reply {
+        Err(failure) if failure.number(OLD_LEVEL).is_some() => Ok(None),
+        reply => reply.map(Some),
+    }
 }

@@ -61,6 +61,7 @@ pub use crate::protocol::append::Ack;
 pub use crate::protocol::feed::Start;
 pub use crate::protocol::keys::KeyChange;
 pub use crate::protocol::locks::{LockHolder, LockKind};
+pub use crate::protocol::stream_retention::{Keep, StreamChanges, StreamDetails, StreamRetention};
 pub use crate::protocol::streams::{StreamAttributes, StreamInfo};
 #[allow(deprecated, reason = "former names stay")]
 pub use crate::protocol::{
@@ -69,6 +70,7 @@ pub use crate::protocol::{
     NodeState, NodeStats, NodeStatus, NodeValue, NodeValues, Outcome, SnapshotEntry, SnapshotInfo, SnapshotState,
     Spread, Stage, StageTimes,
 };
+pub use crate::tls::Scope;
 pub use crate::transport::Mtu;
 pub use graven_frame::RecordError;
 

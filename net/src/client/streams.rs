@@ -5,11 +5,15 @@ use std::sync::Arc;
 use tokio::sync::OnceCell;
 
 use super::batch::{Batch, IntoBatch};
+use super::call::if_supported;
 use super::{AppendError, AppendOptions, Appender, Client, Inner, RequestError, SubscribeError, SubscribeOptions};
 use super::{Subscription, subscription, unexpected};
 use crate::protocol::append::Ack;
 use crate::protocol::feed::Start;
 use crate::protocol::locks::LOCK_BIT;
+use crate::protocol::stream_retention::{
+    CreateStream, DescribeStream, SetStream, StreamChanges, StreamDetails, StreamRetention, TrimStream,
+};
 use crate::protocol::streams::{STREAM_BIT, StreamAttributes, StreamHead, StreamInfo, StreamStart};
 use crate::protocol::{ErrorCode, Failure, Request, Response};
 
@@ -119,6 +123,67 @@ impl NamedStream {
         // Without effect if the handle already has an id: it stays bound to that stream.
         let _ = self.shared.id.set(id);
         Ok(is_new)
+    }
+
+    /// [`NamedStream::create`] with a retention of its own. An existing stream is not changed.
+    ///
+    /// ```no_run
+    /// # use graven_net::client::{Client, Keep, StreamAttributes, StreamRetention};
+    /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
+    /// let a_day = StreamRetention { keep: Keep::For(std::time::Duration::from_secs(86_400)), keep_bytes: None };
+    /// client.stream("clicks").create_with(StreamAttributes::default(), a_day).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// As [`NamedStream::create`], below feature level 7; `usage` for a limit of zero.
+    pub async fn create_with(
+        &self,
+        attributes: StreamAttributes,
+        retention: StreamRetention,
+    ) -> Result<bool, RequestError> {
+        if retention == StreamRetention::default() {
+            return self.create(attributes).await;
+        }
+        let create =
+            CreateStream { name: self.shared.name.clone(), attributes, is_closed: false, source: None, retention };
+        let (id, is_new) = self.inner.run(&create).await?;
+        let _ = self.shared.id.set(id);
+        Ok(is_new)
+    }
+
+    /// Changes the stream's retention or time to live. Records beyond a new limit are trimmed
+    /// within seconds. Needs the role append.
+    ///
+    /// # Errors
+    /// `not_found`; otherwise as [`NamedStream::create_with`]. With the outcome *unknown* the
+    /// settings may have changed.
+    pub async fn set(&self, changes: StreamChanges) -> Result<(), RequestError> {
+        Ok(self.inner.run(&SetStream { name: self.shared.name.clone(), changes }).await?)
+    }
+
+    /// Deletes the stream's records before the offset `before`, on all nodes. This cannot be
+    /// undone. Returns the first offset: `before`, or a higher one if more was trimmed already.
+    /// Safe to repeat. Needs the role append.
+    ///
+    /// # Errors
+    /// `out_of_range` for an offset beyond the end, with the detail `next_offset`; otherwise as
+    /// [`NamedStream::set`].
+    pub async fn trim(&self, before: u64) -> Result<u64, RequestError> {
+        Ok(self.inner.run(&TrimStream { id: self.existing().await?.id, before }).await?)
+    }
+
+    /// [`NamedStream::info`] with the first offset and the retention. A cluster of an earlier
+    /// version reports 0 and the default.
+    ///
+    /// # Errors
+    /// As [`NamedStream::info`].
+    pub async fn details(&self) -> Result<Option<StreamDetails>, RequestError> {
+        match if_supported(self.inner.run(&DescribeStream(self.shared.name.clone())).await)? {
+            Some(details) => Ok(details),
+            None => Ok(self.info().await?.map(|info| StreamDetails::new(info, 0, StreamRetention::default()))),
+        }
     }
 
     async fn open(&self, attributes: StreamAttributes) -> Result<(u64, bool), Failure> {
@@ -239,12 +304,8 @@ impl NamedStream {
             )
             .into());
         }
-        let info = match self.inner.ask(None, &Request::StreamInfo { name: self.shared.name.clone() }).await? {
-            Response::StreamInfo(info) => info.filter(|info| !info.is_dropped),
-            other => return Err(unexpected(&other).into()),
-        };
-        let none = || Failure::refused(ErrorCode::NotFound, format!("there is no stream {:?}", self.shared.name));
-        options.stream = Some((self.shared.name.clone(), info.ok_or_else(none)?.id));
+        let id = self.existing().await.map_err(RequestError::into_failure)?.id;
+        options.stream = Some((self.shared.name.clone(), id));
         Ok(subscription::open(self.inner.clone(), options).await?)
     }
 }

@@ -3,9 +3,11 @@
 use std::fmt::Write as _;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use super::call::if_supported;
 use super::{Client, RequestError, unexpected};
+use crate::protocol::tokens::{AddRestrictedToken, TokenScopes};
 use crate::protocol::{Request, Response, TokenInfo};
-use crate::tls::{Role, token_digest};
+use crate::tls::{Role, Scope, token_digest};
 
 impl Client {
     /// Creates an access token, with which programs without a certificate can use the HTTP port.
@@ -17,18 +19,29 @@ impl Client {
     /// or `timeout` when there is no leader, or the cluster's feature level is below 5;
     /// `forbidden`.
     pub async fn add_token(&self, name: &str, role: Role) -> Result<String, RequestError> {
-        let secret = rand::random::<[u8; 32]>().iter().fold("graven_".to_owned(), |mut text, byte| {
-            // Writing into a string cannot fail.
-            let _ = write!(text, "{byte:02x}");
-            text
-        });
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let created_ms = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
-        let token = TokenInfo { name: name.to_owned(), role, created_ms };
+        let (token, secret) = new_token(name, role);
         match self.inner.pool.ask_leader(&Request::AddToken(token, token_digest(&secret))).await? {
             Response::TokenChanged => Ok(secret),
             other => Err(unexpected(&other).into()),
         }
+    }
+
+    /// [`Client::add_token`] for a token that may use only the names in `scope`.
+    ///
+    /// # Errors
+    /// As [`Client::add_token`], below feature level 7; `usage` if [`Scope::check`] fails.
+    pub async fn add_restricted_token(&self, name: &str, role: Role, scope: Scope) -> Result<String, RequestError> {
+        let (token, secret) = new_token(name, role);
+        self.run(&AddRestrictedToken { token, digest: token_digest(&secret), scope }).await?;
+        Ok(secret)
+    }
+
+    /// The restrictions of all restricted tokens, sorted by the token's name. Needs the role admin.
+    ///
+    /// # Errors
+    /// As [`Client::tokens`].
+    pub async fn token_scopes(&self) -> Result<Vec<(String, Scope)>, RequestError> {
+        Ok(if_supported(self.inner.run(&TokenScopes).await)?.unwrap_or_default())
     }
 
     /// Revokes an access token. Returns when that is committed; a second later no node accepts the
@@ -55,4 +68,17 @@ impl Client {
             other => Err(unexpected(&other).into()),
         }
     }
+}
+
+/// A token with a new random secret.
+fn new_token(name: &str, role: Role) -> (TokenInfo, String) {
+    let secret = rand::random::<[u8; 32]>().iter().fold("graven_".to_owned(), |mut text, byte| {
+        // Writing into a string cannot fail.
+        let _ = write!(text, "{byte:02x}");
+        text
+    });
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let created_ms = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
+    let token = TokenInfo { name: name.to_owned(), role, created_ms };
+    (token, secret)
 }

@@ -300,7 +300,7 @@ mod tests {
 
     fn node_certificate(cluster: u128, node: u64, name: &str) -> Verified {
         let identity = Identity::Node(NodeIdentity { cluster, node, name: name.into() });
-        Verified { identity, not_after: UnixTime(0) }
+        Verified { identity, not_after: UnixTime(0), scope: None }
     }
 
     fn local(node: u64) -> LocalNode {
@@ -347,7 +347,7 @@ mod tests {
     fn every_mismatch_has_its_own_refusal() {
         let own = node_certificate(CLUSTER, 2, "n2");
         let client = ClientIdentity { cluster: CLUSTER, name: "c".into(), role: Role::Admin };
-        let client = Verified { identity: Identity::Client(client), not_after: UnixTime(0) };
+        let client = Verified { identity: Identity::Client(client), not_after: UnixTime(0), scope: None };
         assert!(matches!(admit(|_| (), &client), Err(Refusal::NotANode(_))));
         assert!(matches!(admit(|h| h.cluster = 7, &own), Err(Refusal::Cluster { .. })));
         assert!(matches!(admit(|_| (), &node_certificate(7, 2, "n2")), Err(Refusal::Cluster { .. })));

@@ -24,7 +24,9 @@ pub mod operation;
 pub mod snapshot;
 mod stages;
 mod status;
+pub mod stream_retention;
 pub mod streams;
+pub mod tokens;
 mod values;
 
 #[allow(deprecated, reason = "former names stay")]
@@ -55,7 +57,7 @@ pub const OLDEST_VERSION: u16 = 1;
 /// | 4 | entries that set the fence |
 /// | 5 | idempotency keys, access tokens, keys with values |
 /// | 6 | locks, streams, calls of embedded programs |
-/// | 7 | entries that exclude time without a leader from idle time; [operations](operation) |
+/// | 7 | entries that exclude time without a leader from idle time; [operations](operation); retention of streams; restricted callers; shares of tables |
 pub const FEATURE_LEVEL: u32 = 7;
 /// Maximum size of a control message. Most have a few hundred bytes; a report on a cluster of seven
 /// has less than 4 KiB.
@@ -64,6 +66,10 @@ pub const MAX_MESSAGE_BYTES: usize = 64 << 10;
 /// two addresses, and has a few hundred bytes. A node reserves this much for each stream on which a
 /// request may still arrive.
 pub const MAX_REQUEST_BYTES: usize = 4 << 10;
+
+/// Position of the tag in a session id. The bits below it are the index of the entry that opened
+/// the session. The tag identifies a restricted client, and is 0 for others.
+pub const SESSION_TAG_SHIFT: u32 = 44;
 
 /// Close code: a regular close, without an error.
 pub const CLOSE_DONE: u32 = 0;
@@ -412,7 +418,7 @@ pub(crate) fn is_newer_request(bytes: &[u8]) -> bool {
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub enum Response {
     SessionOpened {
-        /// Index of the log entry that opened the session.
+        /// The id for the append groups; see [`SESSION_TAG_SHIFT`].
         session: u64,
     },
     NodeStatus(Box<NodeReport>),

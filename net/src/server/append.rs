@@ -27,7 +27,7 @@ use crate::protocol::streams::is_of_stream;
 /// State shared by the append streams of one connection.
 pub(super) struct AppendContext {
     pub(super) limits: Arc<ClientLimits>,
-    pub(super) name: Arc<str>,
+    pub(super) caller: Caller,
     pub(super) window: ReceiveWindow,
     /// Limits the unanswered groups of the connection.
     pub(super) connection: Arc<ByteBudget>,
@@ -55,7 +55,7 @@ impl AppendContext {
         let (number, client) = context.client_limits.appends(&caller.name);
         AppendContext {
             limits: context.client_limits.clone(),
-            name: caller.name.clone(),
+            caller: caller.clone(),
             window,
             connection: ByteBudget::new(context.connection_bytes),
             client,
@@ -68,9 +68,22 @@ impl AppendContext {
         }
     }
 
+    /// Checks the caller's right to append a group, and the size of its records.
+    fn check(&self, group: &Group) -> Result<(), Failure> {
+        self.caller.check_append(group)?;
+        // On a numbered stream, another node has derived the session field from the caller's name.
+        if !self.is_numbered {
+            self.caller.check_session(group.header().session.unwrap_or(0))?;
+        }
+        let limit = self.max_record_bytes;
+        let Some(size) = too_large(group, limit) else { return Ok(()) };
+        let message = format!("a record has {size} bytes, the limit is {limit} (max_record_bytes)");
+        Err(Failure::refused(ErrorCode::TooLarge, message).with("limit", limit as u64))
+    }
+
     /// Counts refused groups, and waits while the client exceeds the rate of refusals.
     async fn delay_after_refusals(&self, refused: u32) {
-        let wait = self.limits.delay_after_refusals(&self.name, refused);
+        let wait = self.limits.delay_after_refusals(&self.caller.name, refused);
         // Sleeping takes at least a millisecond, even for zero.
         if !wait.is_zero() {
             tokio::time::sleep(wait).await;
@@ -135,7 +148,7 @@ async fn serve<S: Service>(
     if ended.is_ok() && reads_answers {
         writer.await;
     }
-    context.limits.add_refusals(&context.name, answers.take_refused());
+    context.limits.add_refusals(&context.caller.name, answers.take_refused());
     ended
 }
 
@@ -197,16 +210,17 @@ async fn read_groups<S: Service>(
             _ => return Err("an append group has no session".to_owned().into()),
         };
         let reply = answers.reply(context.number, id, charges);
-        if let Some(size) = too_large(&group, context.max_record_bytes) {
-            let limit = context.max_record_bytes;
-            let message = format!("a record has {size} bytes, the limit is {limit} (max_record_bytes)");
-            let failure = Failure::refused(ErrorCode::TooLarge, message).with("limit", limit as u64);
+        if let Err(failure) = context.check(&group) {
             reply.done(Err(Rejection::Failed(failure)));
             continue;
         }
         let mut offer = (group, reply);
         if offer.0.header().fence.is_some_and(is_of_stream) {
-            match context.window.wait(service.check(&offer.0)).await {
+            let checked = async {
+                check_quota(service, &context.caller).await.map_err(Rejection::Failed)?;
+                service.check(&offer.0).await
+            };
+            match context.window.wait(checked).await {
                 Ok(()) => {}
                 Err(Rejection::Failed(failure)) => offer = never_stored(&offer.0, offer.1, failure),
                 Err(rejection) => {
@@ -222,12 +236,17 @@ async fn read_groups<S: Service>(
     }
 }
 
+/// Only restricted callers have a quota of the disk.
+pub(super) async fn check_quota<S: Service>(service: &S, caller: &Caller) -> Result<(), Failure> {
+    if caller.scope.is_some() { service.check_quota(caller).await } else { Ok(()) }
+}
+
 /// Replaces a group that must not be stored by one whose condition can never hold.
 ///
 /// The service looks for an earlier copy before it checks the condition. A group that an earlier
 /// version has stored is therefore acknowledged when the client retries it, and any other one is
 /// answered with `failure`.
-fn never_stored(group: &Group, reply: AppendReply, failure: Failure) -> (Group, AppendReply) {
+pub(super) fn never_stored(group: &Group, reply: AppendReply, failure: Failure) -> (Group, AppendReply) {
     let mut builder = GroupBuilder::new();
     // Cannot fail: an empty record always fits.
     let _ = builder.push(&[], &[]);

@@ -115,9 +115,10 @@ async fn is_admitted<S>(context: &ServerContext<S>, caller: &Caller, connection:
 /// The client to which the certificate belongs, and its expiry.
 pub(super) fn caller_of(verified: Verified, welcome: &Welcome) -> Result<(Caller, UnixTime), String> {
     match verified.identity {
-        Identity::Client(client) if client.cluster == welcome.cluster => {
-            Ok((Caller { name: client.name.into(), role: client.role }, verified.not_after))
-        }
+        Identity::Client(client) if client.cluster == welcome.cluster => Ok((
+            Caller { name: client.name.into(), role: client.role, scope: verified.scope.map(Arc::new) },
+            verified.not_after,
+        )),
         other => Err(format!("{other} is no client of this cluster; use a certificate made by `graven certs client`")),
     }
 }

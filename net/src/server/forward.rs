@@ -35,7 +35,7 @@ use crate::protocol::append::{decode_answer, encode_prefix};
 use crate::protocol::call::{CallReply, exchange};
 use crate::protocol::keys::{KeyWrite, Received, read_reply};
 use crate::protocol::{CLOSE_PROTOCOL, CLOSE_SHUTDOWN, MAX_MESSAGE_BYTES, MAX_REQUEST_BYTES, StreamKind};
-use crate::tls::Role;
+use crate::tls::{Role, Scope};
 use crate::wire;
 
 /// The client for which a stream is forwarded.
@@ -43,6 +43,25 @@ use crate::wire;
 struct Head {
     name: String,
     role: Role,
+}
+
+/// Encodes a caller: its [`Head`], followed by its scope if it is restricted. A leader of an
+/// earlier version refuses the bytes after the head, and so never ignores a restriction.
+fn encode_caller(caller: &Caller) -> Result<Vec<u8>, wire::WireError> {
+    let head = Head { name: caller.name.to_string(), role: caller.role };
+    match caller.scope.as_deref() {
+        None => wire::encode_prefixed::<HEAD_BYTES_MAX>(&head),
+        Some(scope) => wire::encode_prefixed::<HEAD_BYTES_MAX>(&(head, scope)),
+    }
+}
+
+async fn read_caller(recv: &mut RecvStream) -> Option<Caller> {
+    let bytes = wire::read_prefixed_bytes::<HEAD_BYTES_MAX>(recv).await.ok()?;
+    if let Ok(Head { name, role }) = wire::decode::<HEAD_BYTES_MAX, _>(&bytes) {
+        return Some(Caller::new(name, role));
+    }
+    let (Head { name, role }, scope) = wire::decode::<HEAD_BYTES_MAX, (Head, Scope)>(&bytes).ok()?;
+    Some(Caller { scope: Some(Arc::new(scope)), ..Caller::new(name, role) })
 }
 
 /// Serves streams that other nodes forward, and HTTP clients. Clones share their state. Requests
@@ -117,12 +136,11 @@ impl<S: Service> Serve for ServerContext<S> {
 async fn serve<S: Service>(context: &ServerContext<S>, stream: ForwardedStream) -> Result<(), Violation> {
     let ForwardedStream { mut send, mut recv } = stream;
     let begin = async {
-        let head = wire::read_prefixed::<HEAD_BYTES_MAX, Head>(&mut recv).await.ok()?;
+        let caller = read_caller(&mut recv).await?;
         send.write_all(&[ACCEPTED]).await.ok()?;
-        Some((head, streams::read_kind(&mut recv).await?))
+        Some((caller, streams::read_kind(&mut recv).await?))
     };
-    let Ok(Some((head, kind))) = timeout(context.handshake_timeout, begin).await else { return Ok(()) };
-    let caller = Caller { name: head.name.into(), role: head.role };
+    let Ok(Some((caller, kind))) = timeout(context.handshake_timeout, begin).await else { return Ok(()) };
     let budget = WindowBudget { limits: context.client_limits.clone(), name: caller.name.clone() };
     let mut appends = AppendContext::new(context, &caller, ReceiveWindow::of_another_connection(budget));
     appends.is_numbered = kind == StreamKind::NumberedAppend as u8;
@@ -207,7 +225,7 @@ pub async fn ask_leader(
     name: &str,
     request: &Request,
 ) -> Result<Response, String> {
-    let caller = Caller { name: name.into(), role: Role::Admin };
+    let caller = Caller::new(name, Role::Admin);
     ask_node(streams, leader, &caller, request).await
 }
 
@@ -388,8 +406,7 @@ impl AnswerReceiver {
 
 /// Sends the client's name and role, and waits until the leader accepts the stream.
 async fn open(mut stream: ForwardedStream, caller: &Caller) -> Result<ForwardedStream, String> {
-    let head = Head { name: caller.name.to_string(), role: caller.role };
-    let head = wire::encode_prefixed::<HEAD_BYTES_MAX>(&head).map_err(|cause| cause.to_string())?;
+    let head = encode_caller(caller).map_err(|cause| cause.to_string())?;
     stream.send.write_all(&head).await.map_err(|cause| cause.to_string())?;
     let mut accepted = [0];
     match timeout(ACCEPT_TIMEOUT, stream.recv.read_exact(&mut accepted)).await {
@@ -410,6 +427,6 @@ const ACCEPTED: u8 = 1;
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout of a request by this node.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Enough for a name of 40 bytes and a role.
-const HEAD_BYTES_MAX: usize = 256;
+/// Enough for a name of 64 bytes, a role and the largest scope.
+const HEAD_BYTES_MAX: usize = 2048;
 const CHUNK_BYTES: usize = 64 << 10;

@@ -121,7 +121,7 @@ async fn send_range<S: Service>(
     let _permit = if is_watch { None } else { streams::acquire_permit(context, &caller).await };
     let mut next = Some(range);
     while let Some(range) = next {
-        let page = context.service.keys(range).await?;
+        let page = context.service.keys_of(&caller, range).await?;
         let mut out = page_bytes(&page)?;
         if !matches!(timeout(READER_STALL, send.write_all_chunks(&mut out)).await, Ok(Ok(()))) {
             return Ok(());

@@ -9,7 +9,7 @@ use graven_frame::Group;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::answers::Answers;
-use super::append::GROUP_OVERHEAD_BYTES;
+use super::append::{GROUP_OVERHEAD_BYTES, check_quota, never_stored};
 use super::client_limits::LocalAppends;
 use super::context::{ServerContext, check_role};
 use super::forward::{ForwardedClients, Serve};
@@ -70,6 +70,7 @@ pub(super) async fn append<S: Service>(
     group: Group,
 ) -> Result<Ack, Rejection> {
     check_role(caller, Action::Append).map_err(Rejection::Failed)?;
+    caller.check_append(&group).map_err(Rejection::Failed)?;
     let limits = &context.client_limits;
     let answers = Arc::new(Answers::default());
     let (number, client) = limits.appends(&caller.name);
@@ -83,6 +84,9 @@ pub(super) async fn append<S: Service>(
     let len = group.body().len() + GROUP_OVERHEAD_BYTES;
     let charges = [bytes.charge(len).await, client.charge(len).await, context.appends.charge(len).await];
     let mut offer = (group, answers.reply(number, (0, 1), charges));
+    if let Err(failure) = check_quota(&context.service, caller).await {
+        offer = never_stored(&offer.0, offer.1, failure);
+    }
     while let Err(Busy(back)) = context.service.append(offer.0, offer.1) {
         offer = *back;
         context.service.ready().await;

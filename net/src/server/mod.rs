@@ -31,6 +31,7 @@ pub use crate::protocol::{
 pub use crate::tls::Role;
 pub use answers::{AppendReply, DeferredWake};
 pub use backup::OpenedBackup;
+pub use caller::Caller;
 pub use forward::{
     AnswerReceiver, ForwardedAppends, ForwardedClients, GroupSender, ask_leader, ask_node, change_key_at, operation_at,
     request_at,
@@ -41,6 +42,7 @@ mod answers;
 pub(crate) mod append;
 mod backup;
 mod call;
+mod caller;
 mod client_limits;
 mod connection;
 mod context;
@@ -80,6 +82,15 @@ pub trait Service: Send + Sync + 'static {
     /// earlier copy of the group is stored.
     fn check(&self, _group: &Group) -> impl Future<Output = Result<(), Rejection>> + Send {
         std::future::ready(Ok(()))
+    }
+
+    /// Checks a restricted caller's quota before [`Service::append`]. May wait. The default refuses
+    /// the group, because the service may not know about restrictions.
+    ///
+    /// # Errors
+    /// As [`Service::check`].
+    fn check_quota(&self, caller: &Caller) -> impl Future<Output = Result<(), Failure>> + Send {
+        std::future::ready(caller.check_unrestricted("use this node"))
     }
 
     /// Resolves when [`Service::append`] may succeed again.
@@ -161,6 +172,15 @@ pub trait Service: Send + Sync + 'static {
     /// or for a second. The default refuses it.
     fn keys(&self, _range: KeyRange) -> impl Future<Output = Result<KeyPage, Failure>> + Send {
         std::future::ready(Err(no_keys()))
+    }
+
+    /// [`Service::keys`] without the keys that `caller` may not read. The default refuses a
+    /// restricted caller.
+    fn keys_of(&self, caller: &Caller, range: KeyRange) -> impl Future<Output = Result<KeyPage, Failure>> + Send {
+        async move {
+            caller.check_unrestricted("use this node")?;
+            self.keys(range).await
+        }
     }
 
     /// Opens a stream to the leader, for a client that cannot reach the leader itself. The default
@@ -266,33 +286,6 @@ pub enum FeedItem {
     Done,
     /// The feed has failed.
     End(Failure),
-}
-
-/// The client on whose behalf a request is executed.
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[allow(missing_docs, reason = "the fields are named after their content")]
-pub struct Caller {
-    /// The name in its certificate or access token.
-    pub name: std::sync::Arc<str>,
-    pub role: Role,
-}
-
-impl Caller {
-    /// Checks that the caller has the role `needed`, or a higher one.
-    ///
-    /// # Errors
-    /// `forbidden`, with both roles as details.
-    pub fn check_role(&self, needed: Role) -> Result<(), Failure> {
-        let Caller { name, role, .. } = self;
-        if *role >= needed {
-            return Ok(());
-        }
-        let message = format!(
-            "client {name} has the role {role}, this needs {needed}; use a certificate made by \
-             `graven certs client NAME --role {needed}`, or a token with that role"
-        );
-        Err(Failure::refused(ErrorCode::Forbidden, message).with("role", role.as_str()).with("needed", needed.as_str()))
-    }
 }
 
 /// The former name of [`DeferredWake`].

@@ -15,7 +15,7 @@ use rcgen::{
 use rustls::pki_types::{CertificateDer, pem::PemObject};
 
 use super::{
-    IdentityError, Role,
+    IdentityError, Role, Scope,
     credentials::{decrypt, is_encrypted},
     identity::{ClientIdentity, Identity, NodeIdentity, check_name, server_name},
 };
@@ -40,7 +40,7 @@ impl Authority {
     pub fn create(cluster: u128) -> Result<Self, AuthorityError> {
         let key = KeyPair::generate().map_err(AuthorityError::Generate)?;
         let validity = Validity::from_now(AUTHORITY_LIFE);
-        let mut params = parameters(&Identity::Authority { cluster }, format!("graven {cluster:032x}"), validity)?;
+        let mut params = parameters(Identity::Authority { cluster }.uri(), format!("graven {cluster:032x}"), validity)?;
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::DigitalSignature];
         let certificate = params.self_signed(&key).map_err(AuthorityError::Generate)?;
@@ -140,7 +140,7 @@ impl Authority {
             }
         }
         let usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-        self.issue(name, &identity, sans, usages)
+        self.issue(name, identity.uri(), sans, usages)
     }
 
     /// Creates a key and a certificate for a client called `name` with the permissions of `role`.
@@ -149,19 +149,30 @@ impl Authority {
     /// When `name` is not a valid name.
     pub fn issue_client(&self, name: &str, role: Role) -> Result<Issued, AuthorityError> {
         let identity = Identity::Client(ClientIdentity { cluster: self.cluster, name: name.to_owned(), role });
-        self.issue(name, &identity, Vec::new(), vec![ExtendedKeyUsagePurpose::ClientAuth])
+        self.issue(name, identity.uri(), Vec::new(), vec![ExtendedKeyUsagePurpose::ClientAuth])
+    }
+
+    /// [`Authority::issue_client`] for a client that may use only the names in `scope`.
+    ///
+    /// # Errors
+    /// As [`Authority::issue_client`]; [`AuthorityError::Address`] if [`Scope::check`] fails.
+    pub fn issue_restricted(&self, name: &str, role: Role, scope: &Scope) -> Result<Issued, AuthorityError> {
+        let identity = Identity::Client(ClientIdentity { cluster: self.cluster, name: name.to_owned(), role });
+        let uri = format!("{}?{}", identity.uri(), scope.to_query());
+        scope.check().map_err(|_| AuthorityError::Address(uri.clone()))?;
+        self.issue(name, uri, Vec::new(), vec![ExtendedKeyUsagePurpose::ClientAuth])
     }
 
     fn issue(
         &self,
         name: &str,
-        identity: &Identity,
+        uri: String,
         sans: Vec<SanType>,
         usages: Vec<ExtendedKeyUsagePurpose>,
     ) -> Result<Issued, AuthorityError> {
         check_name(name)?;
         let validity = self.validity.unwrap_or_else(|| Validity::from_now(CERTIFICATE_LIFE));
-        let mut params = parameters(identity, name.to_owned(), validity)?;
+        let mut params = parameters(uri, name.to_owned(), validity)?;
         params.subject_alt_names.extend(sans);
         params.extended_key_usages = usages;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
@@ -269,17 +280,12 @@ enum Secrecy {
     Public,
 }
 
-fn parameters(
-    identity: &Identity,
-    common_name: String,
-    validity: Validity,
-) -> Result<CertificateParams, AuthorityError> {
+fn parameters(uri: String, common_name: String, validity: Validity) -> Result<CertificateParams, AuthorityError> {
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, common_name);
     params.not_before = validity.not_before.into();
     params.not_after = validity.not_after.into();
-    let uri = identity.uri();
     let uri = uri.as_str().try_into().map_err(|_| AuthorityError::Address(uri.clone()))?;
     params.subject_alt_names = vec![SanType::URI(uri)];
     Ok(params)

@@ -342,6 +342,8 @@ pub struct Verified {
     pub identity: Identity,
     /// The end of the certificate's validity.
     pub not_after: UnixTime,
+    /// The names to which a client is restricted; `None` if it may use all.
+    pub scope: Option<super::Scope>,
 }
 
 impl Verified {
@@ -379,7 +381,8 @@ impl Verified {
     pub fn of_chain(chain: &[CertificateDer<'_>]) -> Result<Self, IdentityError> {
         let leaf = chain.first().ok_or(IdentityError::NoUri)?;
         let not_after = dates(leaf)?.not_after;
-        Ok(Self { identity: Identity::of_certificate(leaf)?, not_after })
+        let (identity, scope) = Identity::with_scope(leaf)?;
+        Ok(Self { identity, not_after, scope })
     }
 }
 

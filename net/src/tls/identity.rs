@@ -4,6 +4,9 @@
 //! `graven://<cluster>/node/<id>/<name>` or `graven://<cluster>/client/<name>/<role>`, with the
 //! cluster as 32 hex digits. A certificate without such a URI, or with two, has no identity: if one
 //! of several were picked, a client could pass as a node.
+//!
+//! The URI of a restricted client ends with `?` and its [`Scope`]. Versions without restrictions
+//! read that as part of the role, and refuse the certificate.
 
 use std::fmt;
 
@@ -11,7 +14,7 @@ use rustls::pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};
 use x509_parser::{extensions::GeneralName, prelude::FromDer};
 
-use super::UnixTime;
+use super::{Scope, UnixTime};
 
 /// The holder of a certificate, as the cluster's authority signed it.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -123,6 +126,11 @@ impl Identity {
     /// # Errors
     /// When the certificate cannot be parsed, or does not carry exactly one well-formed graven URI.
     pub fn of_certificate(der: &CertificateDer<'_>) -> Result<Self, IdentityError> {
+        Self::with_scope(der).map(|(identity, _)| identity)
+    }
+
+    /// [`Identity::of_certificate`], and the restriction of a client.
+    pub(super) fn with_scope(der: &CertificateDer<'_>) -> Result<(Self, Option<Scope>), IdentityError> {
         let (_, certificate) = x509_parser::certificate::X509Certificate::from_der(der)
             .map_err(|cause| IdentityError::Certificate(cause.to_string()))?;
         let names = certificate
@@ -137,7 +145,11 @@ impl Identity {
         if uris.next().is_some() {
             return Err(IdentityError::SeveralUris);
         }
-        Self::parse(uri)
+        let Some((holder, query)) = uri.split_once('?') else { return Ok((Self::parse(uri)?, None)) };
+        match (Self::parse(holder)?, Scope::from_query(query)) {
+            (client @ Self::Client(_), Some(scope)) => Ok((client, Some(scope))),
+            _ => Err(IdentityError::Uri(uri.chars().take(NAME_BYTES_MAX * 4).collect())),
+        }
     }
 
     fn parse(uri: &str) -> Result<Self, IdentityError> {

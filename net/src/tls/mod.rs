@@ -19,6 +19,7 @@ mod authority;
 mod check;
 mod credentials;
 mod identity;
+mod scope;
 mod time;
 mod token;
 mod verifier;
@@ -30,6 +31,7 @@ pub use credentials::{
     Credentials, Reload, TlsError, TlsFiles, TlsIdentity, Verified, agreed_alpn, hide_keys, looks_like_key,
 };
 pub use identity::{ClientIdentity, Identity, IdentityError, NodeIdentity, Role, check_name, server_name};
+pub use scope::{Access, SCOPE_QUERY_BYTES_MAX, Scope};
 pub use time::UnixTime;
 pub use token::token_digest;
 #[cfg(feature = "peer")]

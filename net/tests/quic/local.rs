@@ -1,6 +1,5 @@
 //! Requests of callers without a connection to the listener, and requests that must not be retried.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use graven_frame::{Group, GroupBuilder, GroupHeaderSpec};
@@ -29,7 +28,7 @@ async fn a_caller_with_many_appends_in_flight_does_not_block_others() {
     let mut appends = JoinSet::new();
     let mut append = |name: &str, group: &Group| {
         let (clients, group) = (clients.clone(), group.clone());
-        let caller = Caller { name: Arc::from(name), role: Role::Append };
+        let caller = Caller::new(name, Role::Append);
         appends.spawn(async move { clients.append(&caller, &group).await });
     };
     // Exceeds the budget of all callers together.

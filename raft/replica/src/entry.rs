@@ -4,7 +4,7 @@ use graven_frame::{Frame, FrameError, Group, GroupHeader, Kind};
 use graven_net::protocol::streams::StreamHead;
 use graven_raft::{Entry, EntryKind, EntryMeta, Index, LogId, Membership, Term};
 
-use crate::append::sessions::{Placed, SessionEntry, Sessions, decode_session};
+use crate::append::sessions::{Placed, SessionEntry, Sessions, decode_session, session_id};
 use crate::membership::{Members, voids_sessions};
 use crate::tables::Tables;
 use crate::tables::streams::{excluded_ms, stream_of};
@@ -48,7 +48,7 @@ pub(crate) fn apply_to_sessions(sessions: &mut Sessions, frame: &Frame) -> Resul
     let header = frame.header();
     match header.kind {
         Kind::Session => match decode_session(&frame.body().concat())? {
-            SessionEntry::Open => sessions.open(header.index),
+            SessionEntry::Open(tag) => sessions.open_as(header.index, session_id(header.index, tag)),
             SessionEntry::Fence(fence) => sessions.set_fence(header.index, fence),
             SessionEntry::Tokens => {}
         },

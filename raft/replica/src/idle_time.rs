@@ -62,7 +62,7 @@ mod tests {
     use graven_wal::sim::SimDisk;
 
     use crate::effect::{Now, RequestId};
-    use crate::tables::streams::{StreamCommand, Streams, encode_commands, encode_excluded};
+    use crate::tables::streams::{NewStream, StreamCommand, Streams, encode_commands, encode_excluded};
     use crate::tables::table::LogTable as _;
     use crate::testing::{START, TestNode};
 
@@ -76,11 +76,14 @@ mod tests {
     #[test]
     fn excluded_time_does_not_count_for_a_stream_and_comes_back_when_its_entry_is_truncated() {
         let mut streams = Streams::default();
-        let create = |name: &str, ttl_seconds| StreamCommand::Create {
-            name: name.to_owned(),
-            attributes: StreamAttributes { ttl_seconds, ..StreamAttributes::default() },
-            is_closed: false,
-            source: None,
+        let create = |name: &str, ttl_seconds| {
+            StreamCommand::Create(NewStream {
+                name: name.to_owned(),
+                attributes: StreamAttributes { ttl_seconds, ..StreamAttributes::default() },
+                is_closed: false,
+                source: None,
+                ..NewStream::default()
+            })
         };
         let created = encode_commands(&[create("short", Some(5)), create("endless", None)]);
         streams.note(&entry(1, 1_000, created)).expect("good");
@@ -97,7 +100,7 @@ mod tests {
 
     fn create(node: &mut TestNode, ttl_seconds: u32) {
         let attributes = StreamAttributes { ttl_seconds: Some(ttl_seconds), ..StreamAttributes::default() };
-        let command = StreamCommand::Create { name: "chat".to_owned(), attributes, is_closed: false, source: None };
+        let command = StreamCommand::Create(NewStream { name: "chat".to_owned(), attributes, ..NewStream::default() });
         node.replica.submit(node.now, RequestId(1), "", command);
         node.settle();
     }

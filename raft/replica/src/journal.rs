@@ -53,7 +53,8 @@ impl Journal {
             match command {
                 TokenCommand::Add(name, token) => {
                     let role = token.role.as_str();
-                    self.write(now, format!("access token {name:?} was created, with the role {role}"));
+                    let scope = token.scope.as_ref().map(|scope| format!(" and {scope}")).unwrap_or_default();
+                    self.write(now, format!("access token {name:?} was created, with the role {role}{scope}"));
                 }
                 TokenCommand::Revoke(name) => self.write(now, format!("access token {name:?} was revoked")),
                 TokenCommand::Nothing => {}

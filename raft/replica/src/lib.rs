@@ -34,8 +34,10 @@ pub mod read_cursor;
 pub(crate) mod replica;
 pub mod replicate;
 pub(crate) mod requests;
+pub mod shares;
 pub(crate) mod status;
 pub mod stream_cursor;
+pub mod stream_trim;
 pub mod tables;
 #[cfg(test)]
 pub(crate) mod testing;

@@ -46,7 +46,7 @@ impl Replica {
             Some(Rejection::DiskFull) => {
                 // These answers still wait for the entries that are already in the log.
                 let refused =
-                    self.proposals.drain_requests().map(|request| (request, Err(Rejection::DiskFull))).collect();
+                    self.proposals.drain_without_room().map(|request| (request, Err(Rejection::DiskFull))).collect();
                 self.ctx.hold(now, self.ctx.log.last().index, refused);
             }
             Some(rejection) => self.ctx.replies.refuse(self.proposals.drain_requests(), &rejection),
@@ -91,9 +91,10 @@ impl Replica {
         let mut bytes = 0;
         for at in 0..self.proposals.commands.0.len() {
             let (queue, mut leader) = self.queue(at, now, time_ms);
-            let Draft { body, replies, deferred, judged } = queue.draft(&mut leader);
+            let Draft { body, uses_reserve, replies, deferred, judged } = queue.draft(&mut leader);
             let len = body.as_ref().map_or(0, Vec::len);
-            let proposed = body.map(|body| self.propose(now, ControlEntry::new(Kind::Cursor, body))).transpose();
+            let kind = if uses_reserve { Kind::Trim } else { Kind::Cursor };
+            let proposed = body.map(|body| self.propose(now, ControlEntry::new(kind, body))).transpose();
             match &proposed {
                 Ok(_) => {
                     let index = self.ctx.log.last().index;

@@ -17,9 +17,12 @@ use crate::effect::{Answer, Effect, Now, Rejection, RequestId};
 use crate::membership::Members;
 use crate::membership::change::MemberChange;
 use crate::replica::Replica;
+use crate::shares::{Owner, SHARES_LEVEL, Submitter};
+use crate::stream_trim::DueStreams;
+use crate::tables::retention::trim_time;
 use crate::tables::snapshot_catalogue::{SnapshotCommand, SnapshotMeta, is_name};
 use crate::tables::snapshot_files::needed_by_snapshot;
-use crate::tables::tokens::{TOKENS_LEVEL, TOKENS_MAX, Token, TokenCommand};
+use crate::tables::tokens::{SCOPES_LEVEL, TOKENS_LEVEL, TOKENS_MAX, Token, TokenCommand};
 use crate::tables::trims::encode_trim;
 
 impl Replica {
@@ -69,12 +72,17 @@ impl Replica {
 
     /// Requests a new session.
     pub fn open_session(&mut self, now: Now, request: RequestId) {
-        if let Some(rejection) = self.ctx.refusal() {
+        self.open_tagged_session(now, request, 0);
+    }
+
+    /// Requests a new session whose id contains `tag`, which identifies a restricted client.
+    pub fn open_tagged_session(&mut self, now: Now, request: RequestId, tag: u32) {
+        if let Some(rejection) = self.ctx.refusal().or_else(|| self.ctx.below_level(SCOPES_LEVEL).filter(|_| tag > 0)) {
             return self.ctx.answer(request, Err(rejection));
         }
         // All session requests share queue 0, so a client that opens many sessions does not delay
         // the appends of others.
-        self.proposals.push(0, Proposal::Session(request));
+        self.proposals.push(0, Proposal::Session(request, tag));
         self.settle(now);
     }
 
@@ -208,7 +216,9 @@ impl Replica {
     }
 
     fn change_tokens(&mut self, now: Now, request: RequestId, rejection: Option<Rejection>, command: &TokenCommand) {
-        if let Some(refusal) = self.ctx.refusal().or_else(|| self.ctx.below_level(TOKENS_LEVEL)) {
+        let is_restricted = matches!(command, TokenCommand::Add(_, Token { scope: Some(_), .. }));
+        let level = if is_restricted { SCOPES_LEVEL } else { TOKENS_LEVEL };
+        if let Some(refusal) = self.ctx.refusal().or_else(|| self.ctx.below_level(level)) {
             self.ctx.answer(request, Err(refusal));
         } else if let Some(rejection) = rejection {
             self.ctx.hold_one(now, request, Err(rejection));
@@ -239,14 +249,28 @@ impl Replica {
         self.settle(now);
     }
 
-    /// Submits a command of the client `owner` for a replicated table; see [`crate::commands`].
-    /// Answered when it is committed.
-    pub fn submit<C: Command>(&mut self, now: Now, request: RequestId, owner: &str, command: C) {
-        let refused = self.ctx.refusal().or_else(|| self.ctx.below_level(command.level()));
-        match refused.map_or_else(|| command.enqueue(self.proposals.commands.of::<C>(), request, owner), Err) {
+    /// Submits a client's command for a replicated table; see [`crate::commands`]. Answered when it
+    /// is committed.
+    pub fn submit<C: Command>(&mut self, now: Now, request: RequestId, by: impl Into<Submitter>, command: C) {
+        let mut by = by.into();
+        if self.ctx.feature_level() < SHARES_LEVEL {
+            by.owner = Owner::default();
+        }
+        let refused = self.ctx.refusal().filter(|why| *why != Rejection::DiskFull || !command.frees_space());
+        let refused = refused.or_else(|| self.ctx.below_level(command.level()));
+        match refused.map_or_else(|| command.enqueue(self.proposals.commands.of::<C>(), request, by), Err) {
             Err(rejection) => self.ctx.answer(request, Err(rejection)),
             Ok(()) => self.settle(now),
         }
+    }
+
+    /// Requests the streams that exceed their retention, at most `most`. The answer is a
+    /// [`DueStreams`] by this node's clock and tables; [`crate::stream_trim`] plans their trims.
+    pub fn due_streams(&mut self, now: Now, request: RequestId, most: usize) {
+        let time_ms = trim_time(&self.ctx, &self.reports, now);
+        let log_first = self.tables.trims.visible().first_offset;
+        let streams = self.tables.streams.due(time_ms.unwrap_or(0), log_first, most);
+        self.ctx.answer(request, Ok(Answer::of(DueStreams { streams, time_ms, log_first })));
     }
 
     /// Requests to renew leases of the client `owner`; see [`crate::leases`].

@@ -93,6 +93,16 @@ impl StreamCursor {
         first_offset: u64,
         start: StreamStart,
     ) -> Result<(StreamCursor, u64), StreamReadError> {
+        StreamCursor::open_from(reader, stream, (first_offset, stream.first_offset()), start)
+    }
+
+    /// [`StreamCursor::open`] as if the stream's first offset were `floor`.
+    pub(crate) fn open_from(
+        reader: &LogReader,
+        stream: &Stream,
+        (first_offset, floor): (u64, u64),
+        start: StreamStart,
+    ) -> Result<(StreamCursor, u64), StreamReadError> {
         let end = stream.info.next_offset;
         let (from, since) = match start {
             StreamStart::Beginning => (0, 0),
@@ -101,9 +111,10 @@ impl StreamCursor {
             StreamStart::Last(count) => (end.saturating_sub(count), 0),
             StreamStart::Time(ms) => (0, ms),
         };
+        let (next, from) = (from, from.max(floor));
         let passed = if from < end { 0 } else { stream.newest() };
         let mut cursor =
-            StreamCursor { limits: limits_of(stream), next: from, passed, ahead: Vec::new(), recent: VecDeque::new() };
+            StreamCursor { limits: limits_of(stream), next, passed, ahead: Vec::new(), recent: VecDeque::new() };
         let is_wanted = |part: &Part| part.frame.next_offset() > from && part.frame.header().timestamp_ms >= since;
         let begins = match cursor.seek(reader, first_offset, stream.newest(), is_wanted)? {
             Some(part) if from < end => part.begins.max(from),
@@ -170,6 +181,22 @@ impl StreamCursor {
     /// # Errors
     /// The log cannot be read.
     pub fn read(
+        &mut self,
+        reader: &LogReader,
+        stream: &Stream,
+        first_offset: u64,
+        max_bytes: usize,
+    ) -> Result<StreamStep, StreamReadError> {
+        if self.next < stream.first_offset() {
+            let from = self.next;
+            (*self, _) = StreamCursor::open(reader, stream, first_offset, StreamStart::Beginning)?;
+            return Ok(StreamStep::Trimmed { from, to: self.next });
+        }
+        self.read_on(reader, stream, first_offset, max_bytes)
+    }
+
+    /// [`StreamCursor::read`] regardless of the stream's first offset.
+    pub(crate) fn read_on(
         &mut self,
         reader: &LogReader,
         stream: &Stream,
@@ -259,7 +286,7 @@ impl StreamCursor {
 
 fn limits_of(stream: &Stream) -> Vec<Limit> {
     let own = Limit { id: stream.info.id, end: (u64::MAX, 0) };
-    std::iter::once(own).chain(stream.sources.iter().copied()).collect()
+    std::iter::once(own).chain(stream.sources().iter().copied()).collect()
 }
 
 impl Part {

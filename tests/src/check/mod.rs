@@ -552,6 +552,11 @@ fn key_of(group: &Group) -> Option<(u64, u64)> {
     Some((group.header().session?, group.header().sequence?))
 }
 
+/// Whether an entry trims the whole log. Entries of this kind also trim streams on a full disk.
+pub(crate) fn trims_log(frame: &Frame) -> bool {
+    frame.header().kind == Kind::Trim && !frame.body().concat().starts_with(&4u32.to_le_bytes())
+}
+
 #[cfg(test)]
 pub(crate) mod testing {
     //! Frames for invalid histories.

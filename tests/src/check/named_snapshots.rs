@@ -60,7 +60,7 @@ impl NamedSnapshots {
     pub fn committed(&mut self, frame: &Frame, voters: u64) -> Checked {
         let index = frame.header().index;
         let body = frame.body().concat();
-        if frame.header().kind == Kind::Trim {
+        if super::trims_log(frame) {
             let before = field(&body, 8).unwrap_or(0);
             let both = |(current, offered): Meaning| current.into_iter().chain(offered);
             let needed =

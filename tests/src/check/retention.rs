@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use graven_frame::{Frame, Kind};
+use graven_frame::Frame;
 use graven_replica::Retention;
 use graven_wal::FreeSpace;
 
@@ -44,7 +44,7 @@ impl RetentionCheck {
     /// The entry trims a record within both limits.
     pub fn committed(&mut self, frame: &Frame, now_us: u64, restarted: bool) -> Checked {
         let bytes = self.entries.last().map_or(0, |(_, bytes, _)| *bytes);
-        if frame.header().kind == Kind::Trim {
+        if super::trims_log(frame) {
             let body = frame.body().concat();
             let before = body.get(8..16).and_then(|bytes| bytes.try_into().ok()).map_or(0, u64::from_le_bytes);
             self.trims(before, bytes, now_us, restarted)?;

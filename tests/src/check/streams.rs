@@ -1,12 +1,16 @@
 //! Streams: offsets are dense, only valid appends are accepted, and the last append links to all
 //! earlier ones. The streams of every node match its log, and readers receive their records.
+//! Retention trims exactly the records that exceed it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use bytes::Bytes;
 use graven_frame::{Frame, Group, Kind};
+use graven_net::protocol::stream_retention::{Keep, StreamRetention};
 use graven_net::protocol::streams::{STREAM_BIT, StreamHead, is_of_stream};
 use graven_replica::stream_cursor::StreamStep;
+use graven_replica::stream_trim::{DueStreams, PlannedTrims};
 
 use super::{Checked, violated};
 
@@ -33,6 +37,17 @@ struct Known {
     /// The stream's source, and the number of its existing forks.
     source: Option<u64>,
     forks: u64,
+    /// Number of records that a fork has from its source.
+    inherited: usize,
+    /// The first offsets after trims, with the indexes of their entries.
+    trims: Vec<(u64, u64)>,
+}
+
+impl Known {
+    /// The first offset after the entry `index`.
+    fn first(&self, index: u64) -> u64 {
+        self.trims.iter().filter(|(at, _)| *at <= index).map(|(_, first)| *first).max().unwrap_or(0)
+    }
 }
 
 #[derive(Debug, Clone)]
@@ -41,6 +56,7 @@ struct Record {
     index: u64,
     offset: u64,
     payload: Bytes,
+    timestamp_ms: u64,
 }
 
 /// Decodes the commands of an entry.
@@ -81,7 +97,7 @@ impl Streams {
     /// An append should have been refused, or has wrong fields.
     pub fn committed(&mut self, frame: &Frame) -> Checked {
         let (header, body) = (frame.header(), frame.body().concat());
-        if header.kind == Kind::Cursor && body.starts_with(&4u32.to_le_bytes()) {
+        if matches!(header.kind, Kind::Cursor | Kind::Trim) && body.starts_with(&4u32.to_le_bytes()) {
             let mut commands = Bytewise(&body[8..]);
             while !commands.0.is_empty() {
                 if self.command(header.index, &mut commands).is_none() {
@@ -92,7 +108,7 @@ impl Streams {
         let mut offset = header.base_offset;
         for group in frame.groups().flatten() {
             if let Some(id) = group.header().fence.filter(|fence| is_of_stream(*fence)) {
-                self.append(header.index, offset, id & !STREAM_BIT, &group)?;
+                self.append((header.index, header.timestamp_ms), offset, id & !STREAM_BIT, &group)?;
             }
             offset += u64::from(group.header().count);
         }
@@ -101,7 +117,7 @@ impl Streams {
 
     fn command(&mut self, index: u64, from: &mut Bytewise<'_>) -> Option<()> {
         let what = from.number(1)?;
-        if what != 1 {
+        if what != 1 && what != 6 {
             let id = from.number(8)?;
             if what == 2 && from.number(1)? == 1 {
                 let last = (from.number(8)?, from.number(8)?);
@@ -111,6 +127,12 @@ impl Streams {
             match what {
                 2 => drop(self.streams.get_mut(&id).map(|it| it.closed.get_or_insert(index))),
                 3 => self.drop(index, id),
+                7 => drop(from.take(22)?),
+                8 | 9 => {
+                    let first = from.number(8)?;
+                    from.take(if what == 9 { 32 } else { 0 })?;
+                    self.streams.get_mut(&id)?.trims.push((index, first));
+                }
                 _ => {}
             }
             return Some(());
@@ -121,13 +143,14 @@ impl Streams {
             _ => None,
         };
         let (_ttl, _expires, _type, name) = (from.number(4)?, from.number(8)?, from.text()?, from.text()?);
+        from.take(if what == 6 { 21 } else { 0 })?;
         let is_taken = |it: &Known| it.name == name && (it.dropped.is_none() || it.forks > 0);
         if self.streams.values().any(is_taken) {
             return Some(());
         }
         let mut new = Known { name, closed: is_closed.then_some(index), ..Known::default() };
         if let Some((of, offset, place, bytes)) = source {
-            let parent = self.streams.get_mut(&of).filter(|parent| parent.dropped.is_none());
+            let parent = self.streams.get_mut(&of).filter(|it| it.dropped.is_none() && it.first(index) <= offset);
             let Some(parent) = parent.filter(|it| offset + u64::from(bytes > 0) <= it.records.len() as u64) else {
                 return Some(());
             };
@@ -137,6 +160,7 @@ impl Streams {
                 let cut = &parent.records[offset as usize];
                 Record { payload: cut.payload.slice(..(bytes as usize).min(cut.payload.len())), ..cut.clone() }
             }));
+            (new.inherited, new.trims) = (new.records.len(), vec![(0, parent.first(index))]);
             (new.source, new.places) = (Some(of), Vec::from_iter((place > 0).then_some(place)));
         }
         self.made += 1;
@@ -158,7 +182,7 @@ impl Streams {
         }
     }
 
-    fn append(&mut self, index: u64, offset: u64, id: u64, group: &Group) -> Checked {
+    fn append(&mut self, (index, timestamp_ms): (u64, u64), offset: u64, id: u64, group: &Group) -> Checked {
         let wrong = |what: String| violated("streams", format!("at offset {offset}, stream {id}: {what}"));
         let meta = group.records().next().map(|first| first.meta()).unwrap_or_default();
         let Some((head, _)) = StreamHead::decode(&meta) else { return wrong("an append without a head".to_owned()) };
@@ -193,7 +217,12 @@ impl Streams {
         it.places.push(offset + 1);
         it.closed = it.closed.or(head.closes.then_some(index));
         let records = (offset..).zip(group.records());
-        it.records.extend(records.map(|(offset, record)| Record { index, offset, payload: record.payload() }));
+        it.records.extend(records.map(|(offset, record)| Record {
+            index,
+            offset,
+            payload: record.payload(),
+            timestamp_ms,
+        }));
         Ok(())
     }
 
@@ -250,12 +279,56 @@ impl Streams {
         violated("P2", format!("node {node} at entry {readable} has {next_offset} records of stream {id}, not {known}"))
     }
 
-    /// Checks a step of a reader of stream `id` that needs the record `next`, from a node whose log
-    /// begins at offset `first_offset`. Returns the next record that the reader needs.
+    /// Checks the first offset of stream `id` on `node`, whose readable index is `readable`.
+    ///
+    /// # Errors
+    /// It does not match the log.
+    pub fn begins(&self, node: u64, readable: u64, id: u64, first_offset: u64) -> Checked {
+        let known = self.streams.get(&id).map_or(0, |it| it.first(readable));
+        if first_offset == known {
+            return Ok(());
+        }
+        violated("P2", format!("node {node} at entry {readable} begins stream {id} at {first_offset}, not {known}"))
+    }
+
+    /// Checks that a plan trims the records that exceed the retention of their stream, and no others.
+    ///
+    /// # Errors
+    /// It trims more or less.
+    pub fn planned(&self, due: &DueStreams, trims: &PlannedTrims) -> Checked {
+        for stream in &due.streams {
+            let id = stream.info.id;
+            let (Some(it), Some(planned)) = (self.streams.get(&id), trims.first_offset(id)) else { continue };
+            let Some(records) = it.records.get(..stream.info.next_offset as usize) else { continue };
+            let StreamRetention { keep, keep_bytes } = stream.retention();
+            let goes = |(at, record): &(usize, &Record)| {
+                let later: usize = records.iter().skip(it.inherited.max(at + 1)).map(|it| it.payload.len()).sum();
+                let age = Duration::from_millis(due.time_ms.unwrap_or(0).saturating_sub(record.timestamp_ms));
+                let is_gone = (*at as u64) < stream.first_offset() || record.offset < due.log_first;
+                is_gone
+                    || matches!(keep, Keep::For(most) if age > most)
+                    || keep_bytes.is_some_and(|keep| later as u64 >= keep)
+            };
+            let expected = records.iter().enumerate().take_while(goes).count() as u64;
+            if planned != expected {
+                return violated("retention", format!("stream {id} is to begin at {planned}, not at {expected}"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks a step of a reader of stream `id` that needs the record `next`. On the node, the log
+    /// begins at `first_offset` and the stream at `floor`. Returns the reader's next record.
     ///
     /// # Errors
     /// The step is not the next one.
-    pub fn given(&self, id: u64, next: u64, step: &StreamStep, first_offset: u64) -> Result<u64, super::Violation> {
+    pub fn given(
+        &self,
+        id: u64,
+        next: u64,
+        step: &StreamStep,
+        (first_offset, floor): (u64, u64),
+    ) -> Result<u64, super::Violation> {
         let wrong =
             |what: String| super::Violation { property: "P4", detail: format!("stream {id} at {next}: {what}") };
         let records = self.streams.get(&id).map(|it| &it.records[..]).unwrap_or_default();
@@ -263,10 +336,12 @@ impl Streams {
         match step {
             StreamStep::Trimmed { from, to } => {
                 let is_true = *from == next
-                    && to.checked_sub(1).and_then(at).is_some_and(|last| last.offset < first_offset)
+                    && *to >= floor.max(next + 1)
+                    && to.checked_sub(1).and_then(at).is_some_and(|last| *to == floor || last.offset < first_offset)
                     && at(*to).is_none_or(|first| first.offset >= first_offset);
                 is_true.then_some(*to).ok_or_else(|| wrong(format!("{from} to {to} were not trimmed")))
             }
+            StreamStep::Frames(_) if next < floor => Err(wrong(format!("records before {floor} are trimmed"))),
             StreamStep::Frames(frames) => {
                 let mut next = next;
                 for (number, record) in frames.iter().flat_map(Frame::records).flatten() {

@@ -1,7 +1,7 @@
 //! P2 and P4 across trims: on every node the log begins at the committed trim, and only trimmed
 //! records are deleted.
 
-use graven_frame::{Frame, Kind};
+use graven_frame::Frame;
 
 use super::{Checked, violated};
 
@@ -18,7 +18,7 @@ impl Trims {
     /// # Errors
     /// It trims records that do not exist.
     pub fn committed(&mut self, frame: &Frame) -> Checked {
-        if frame.header().kind != Kind::Trim {
+        if !super::trims_log(frame) {
             return Ok(());
         }
         let (index, end) = (frame.header().index, frame.header().base_offset);
@@ -112,7 +112,8 @@ mod tests {
         let body = Body::from_chunks(vec![[1, before].map(u64::to_le_bytes).concat().into()]);
         let (crc, header) = (body.crc(), prev.header());
         let (index, base_offset) = (header.index + 1, prev.next_offset());
-        let spec = HeaderSpec { kind: Kind::Trim, term: 1, index, base_offset, count: 0, timestamp_ms: 0 };
+        let spec =
+            HeaderSpec { kind: graven_frame::Kind::Trim, term: 1, index, base_offset, count: 0, timestamp_ms: 0 };
         Frame::seal(spec, header.chain, body, crc)
     }
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use graven_net::client::{ClusterStatus, MemberList, NodeHealth};
+use graven_net::protocol::stream_retention::LogFront;
 use graven_net::protocol::{StorageHealth, SyncHealth, Usage};
 
 #[derive(Debug, Clone, Default)]
@@ -26,6 +27,8 @@ pub(super) struct ClusterFacts {
     pub(super) nodes: BTreeMap<String, NodeFacts>,
     /// `None` without a leader.
     pub(super) members: Option<MemberList>,
+    /// The record that keeps the leader from reclaiming the space of streams.
+    pub(super) front: Option<LogFront>,
     /// The client's own certificate and key.
     pub(super) client: Credentials,
     /// Why the client or the cluster refused the other's certificate.

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use graven_net::client::{Client, ClientConfig, ClusterStatus};
 use graven_net::protocol::SyncHealth;
+use graven_net::protocol::stream_retention::DescribeFront;
 use graven_net::tls::{TlsError, TlsFiles, TlsIdentity};
 use graven_wal::{OpenError, RealDisk};
 use tokio::task::JoinSet;
@@ -44,6 +45,7 @@ async fn cluster_facts(config: &ClientConfig, global: &Global) -> CliResult<Clus
                 status: nothing,
                 nodes: [].into(),
                 members: None,
+                front: None,
                 client: credentials,
                 refused: Some(error.message),
                 refusals: [].into(),
@@ -66,6 +68,7 @@ async fn cluster_facts(config: &ClientConfig, global: &Global) -> CliResult<Clus
         status,
         nodes: [].into(),
         members: None,
+        front: None,
         client: credentials,
         refused: None,
         refusals: [].into(),
@@ -73,6 +76,7 @@ async fn cluster_facts(config: &ClientConfig, global: &Global) -> CliResult<Clus
     let Some(client) = client else { return Ok(facts) };
     if facts.status.leader.is_some() {
         facts.members = client.members().await.ok();
+        facts.front = client.run(&DescribeFront).await.ok().flatten();
     }
     let mut asked = JoinSet::new();
     for node in facts.status.nodes.iter().filter(|node| node.reachable) {

@@ -8,6 +8,7 @@
 //!   counts as same-origin, but still sends that name.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use graven_net::server::{Caller, ErrorCode, Failure};
 use graven_net::tls::{Identity, Role};
@@ -89,14 +90,17 @@ pub(super) async fn caller(
     resource: Resource,
 ) -> Result<Caller, HttpError> {
     if port.config.plain {
-        return Ok(Caller { name: PLAIN_CALLER.into(), role: Role::Admin });
+        return Ok(Caller::new(PLAIN_CALLER, Role::Admin));
     }
     if let Some(header) = parts.headers.get(header::AUTHORIZATION) {
         return Ok(port.tokens.caller(port.node()?, &digest_of(header)?, resource).await?);
     }
     let refused = |message: String| HttpError::from(Failure::refused(ErrorCode::Unauthenticated, message));
     match peer.certificate.as_ref().map(|certificate| &certificate.identity) {
-        Some(Identity::Client(client)) => Ok(Caller { name: client.name.as_str().into(), role: client.role }),
+        Some(Identity::Client(client)) => {
+            let scope = peer.certificate.as_ref().and_then(|certificate| certificate.scope.clone()).map(Arc::new);
+            Ok(Caller { scope, ..Caller::new(client.name.as_str(), client.role) })
+        }
         Some(other) => Err(refused(format!("{other} is not a client; use a certificate from `graven certs client`"))),
         None => Err(refused(
             "this request needs `Authorization: Bearer TOKEN`, with a token from `graven certs token`, \

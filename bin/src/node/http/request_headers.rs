@@ -13,7 +13,7 @@ use super::locks::LockPath;
 use super::{keys, streams};
 
 /// Headers that change what a write does.
-const OF_WRITES: [&str; 20] = [
+const OF_WRITES: [&str; 22] = [
     "if-match",
     "if-none-match",
     "if-modified-since",
@@ -30,6 +30,8 @@ const OF_WRITES: [&str; 20] = [
     "stream-fork-offset",
     "stream-fork-sub-offset",
     "stream-forked-from",
+    "stream-keep",
+    "stream-keep-bytes",
     "stream-seq",
     "stream-ttl",
     "x-http-method",
@@ -59,6 +61,8 @@ fn honoured(method: &Method, path: &str) -> &'static [&'static str] {
                 "stream-fork-offset",
                 "stream-fork-sub-offset",
                 "stream-forked-from",
+                "stream-keep",
+                "stream-keep-bytes",
                 "stream-ttl",
             ],
             Method::POST => {

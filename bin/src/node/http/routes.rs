@@ -125,6 +125,8 @@ async fn route(
     port.shares.enter(&caller.name);
     request_headers::check(parts)?;
     if path == "/metrics" {
+        // Their labels contain the names of cursors.
+        caller.check_unrestricted("read the metrics")?;
         return if reads { metrics::answer(port).await } else { Err(HttpError::method("GET, HEAD")) };
     }
     if peer.is_beyond_limit {
@@ -139,6 +141,8 @@ async fn route(
         "/v1/log" if parts.method == Method::POST => append::answer(port, &by()?, parts, body).await,
         "/v1/log" if reads => read::answer(port, &by()?, parts).await,
         "/v1/log" => Err(HttpError::method("GET, HEAD, POST")),
+        "/v1/streams" if reads => streams::list(&by()?, parts).await,
+        "/v1/streams" => Err(HttpError::method("GET, HEAD")),
         "/v1/keys" => keys::answer(port, &by()?, parts, body, "").await,
         _ if let Some(key) = path.strip_prefix(keys::PATH) => keys::answer(port, &by()?, parts, body, key).await,
         _ if let Some(name) = path.strip_prefix(streams::PATH) => {
@@ -161,7 +165,8 @@ const EXPOSED_HEADERS: &str = "graven-revision, etag, location, stream-next-offs
 const ALLOWED_HEADERS: &str = "authorization, content-encoding, content-type, idempotency-key, if-match, \
                                if-none-match, last-event-id, producer-id, producer-epoch, producer-seq, \
                                stream-closed, stream-expires-at, stream-fork-offset, \
-                               stream-fork-sub-offset, stream-forked-from, stream-seq, stream-ttl";
+                               stream-fork-sub-offset, stream-forked-from, stream-keep, \
+                               stream-keep-bytes, stream-seq, stream-ttl";
 
 /// The response to a CORS preflight. [`answer`] adds `Access-Control-Allow-Origin` for listed
 /// origins only; without it the browser blocks the request.

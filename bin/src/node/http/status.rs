@@ -129,7 +129,7 @@ async fn ask_lag(node: &NodeContext, id: u64, is_self: bool) -> Result<Answer, S
 
 async fn ask(node: &NodeContext, id: u64, request: Request) -> Result<Answer, String> {
     let streams = node.peer_streams.get().ok_or("the endpoint for peers is not open yet")?;
-    let caller = Caller { name: node.config.name.as_str().into(), role: Role::Read };
+    let caller = Caller::new(node.config.name.as_str(), Role::Read);
     let answer = timeout(NODE_TIMEOUT, ask_node(streams, NodeId(id), &caller, &request)).await;
     answer.unwrap_or_else(|_| Err(format!("no answer within {} s", NODE_TIMEOUT.as_secs())))
 }

@@ -260,7 +260,7 @@ impl Reader {
 
     /// The offset of the first message that is not trimmed.
     async fn beginning(&self, info: &StreamInfo) -> Result<u64, Failure> {
-        if info.next_offset == 0 || self.by.node.view.borrow().first_offset == 0 {
+        if info.next_offset == 0 {
             return Ok(0);
         }
         let request = SubscribeRequest { start: Start::Beginning, until: None, skip_trimmed: false, resume: false };

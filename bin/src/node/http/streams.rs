@@ -9,11 +9,12 @@
 
 use bytes::Bytes;
 use graven_frame::{GroupHeaderSpec, MAX_GROUP_BYTES};
+use graven_net::protocol::stream_retention::{CreateStream, SetStream, StreamChanges, StreamRetention};
 use graven_net::protocol::streams::{
     Producer, STREAM_BIT, STREAM_TEXT_BYTES_MAX, StreamAttributes, StreamHead, StreamInfo, StreamSource,
 };
 use graven_net::server::{ErrorCode, Failure, Request, Response as Answer};
-use graven_net::tls::UnixTime;
+use graven_net::tls::{Access, UnixTime};
 use hyper::body::Incoming;
 use hyper::header::{CONTENT_TYPE, HOST, HeaderMap, HeaderName, HeaderValue, LOCATION};
 use hyper::http::request::Parts;
@@ -23,7 +24,7 @@ use serde_json::value::RawValue;
 
 use super::HttpPort;
 use super::append::{REQUEST_LIMIT, append, group, idempotency_key, set_idempotency_key};
-use super::body::{Body, Received, empty};
+use super::body::{Body, LINES, Received, empty, full, typed};
 use super::errors::HttpError;
 use super::query::{Query, path_name};
 use super::request_headers::{charset, is_utf8};
@@ -32,6 +33,7 @@ use crate::node::service::Admitted;
 use crate::node::service::errors::client_error;
 use crate::node::service::stream_feed::fork_point;
 use crate::range::parse_time;
+use crate::render::{JsonStream, parse_keep, parse_keep_bytes};
 use crate::replica::Rejection;
 
 pub(super) const PATH: &str = "/v1/stream/";
@@ -40,6 +42,8 @@ pub(super) const NEXT_OFFSET: HeaderName = HeaderName::from_static("stream-next-
 pub(super) const CLOSED: HeaderName = HeaderName::from_static("stream-closed");
 const TTL: HeaderName = HeaderName::from_static("stream-ttl");
 const EXPIRES_AT: HeaderName = HeaderName::from_static("stream-expires-at");
+const KEEP: HeaderName = HeaderName::from_static("stream-keep");
+const KEEP_BYTES: HeaderName = HeaderName::from_static("stream-keep-bytes");
 const SEQ: HeaderName = HeaderName::from_static("stream-seq");
 const PRODUCER_ID: HeaderName = HeaderName::from_static("producer-id");
 const PRODUCER_EPOCH: HeaderName = HeaderName::from_static("producer-epoch");
@@ -75,6 +79,7 @@ pub(super) async fn answer(
         return stream_reads::answer(port, by, parts, name).await;
     }
     by.may_write()?;
+    by.caller.check_stream(&name, Access::Write)?;
     let mut conditions = Conditions::default();
     match parts.method {
         Method::POST => conditions = Conditions { offset: query.number("expect")?, lock: query.number("lock")? },
@@ -97,6 +102,25 @@ pub(super) async fn answer(
             Ok(empty(StatusCode::NO_CONTENT))
         }
         _ => Err(HttpError::method("GET, HEAD, PUT, POST, DELETE")),
+    }
+}
+
+/// `GET /v1/streams?prefix=P`: lists streams, one line of JSON each.
+pub(super) async fn list(by: &Admitted, parts: &Parts) -> Result<Response<Body>, HttpError> {
+    let mut query = Query::of(parts)?;
+    let prefix = query.take("prefix").unwrap_or_default();
+    query.finish()?;
+    let (mut lines, mut after) = (String::new(), String::new());
+    loop {
+        let (streams, more) = match by.query(&Request::Streams { prefix: prefix.clone(), after }).await? {
+            Answer::Streams { streams, more } => (streams, more),
+            other => return Err(Failure::unexpected(&other).into()),
+        };
+        lines.extend(streams.iter().map(|info| format!("{}\n", serde_json::json!(JsonStream::of(info)))));
+        after = streams.last().map(|last| last.name.clone()).unwrap_or_default();
+        if !more {
+            return Ok(typed(LINES, full(lines)));
+        }
     }
 }
 
@@ -132,21 +156,12 @@ impl StreamRequest<'_> {
     }
 
     async fn create(&self, body: &mut Option<Incoming>) -> Result<Response<Body>, HttpError> {
-        let mut attributes = self.attributes()?;
+        let (mut attributes, changes) = (self.attributes()?, self.retention()?);
         let source = self.source(&mut attributes).await?;
         let received = self.port.bodies.receive(self.parts, body, REQUEST_LIMIT).await?;
         let messages = messages(&attributes.content_type, &received.bytes)?;
         let is_closed = self.closes();
-        let create = Request::CreateStream {
-            name: self.name.clone(),
-            attributes: attributes.clone(),
-            is_closed: is_closed && messages.is_empty(),
-            source,
-        };
-        let (id, is_new) = match self.by.request(&create).await? {
-            Answer::StreamOpened { id, is_new } => (id, is_new),
-            other => return Err(Failure::unexpected(&other).into()),
-        };
+        let (id, is_new) = self.open(attributes.clone(), is_closed && messages.is_empty(), source, changes).await?;
         let begins = source.map_or(0, |source| source.next_offset());
         let mut info = self.existing().await?;
         // An earlier attempt may have created the stream without appending the messages.
@@ -163,6 +178,9 @@ impl StreamRequest<'_> {
             );
             return Err(Failure::refused(ErrorCode::Conflict, message).into());
         }
+        if !is_new && changes != StreamChanges::default() {
+            self.by.run(&SetStream { name: self.name.clone(), changes }).await?;
+        }
         if is_begun && !messages.is_empty() {
             let head = StreamHead { name: self.name.clone(), closes: is_closed, ..StreamHead::default() };
             let spec = GroupHeaderSpec { expected_offset: Some(begins), ..GroupHeaderSpec::default() };
@@ -177,6 +195,35 @@ impl StreamRequest<'_> {
         let location = format!("{scheme}://{}{}", host.unwrap_or_default(), self.parts.uri.path());
         headers.extend(HeaderValue::try_from(location).ok().map(|location| (LOCATION, location)));
         Ok(response)
+    }
+
+    /// Creates the stream unless it exists. Returns its id, and whether it is new.
+    async fn open(
+        &self,
+        attributes: StreamAttributes,
+        is_closed: bool,
+        source: Option<StreamSource>,
+        changes: StreamChanges,
+    ) -> Result<(u64, bool), Failure> {
+        let name = self.name.clone();
+        let retention =
+            StreamRetention { keep: changes.keep.unwrap_or_default(), keep_bytes: changes.keep_bytes.flatten() };
+        if retention != StreamRetention::default() {
+            return self.by.run(&CreateStream { name, attributes, is_closed, source, retention }).await;
+        }
+        // Earlier versions know this request too.
+        match self.by.request(&Request::CreateStream { name, attributes, is_closed, source }).await? {
+            Answer::StreamOpened { id, is_new } => Ok((id, is_new)),
+            other => Err(Failure::unexpected(&other)),
+        }
+    }
+
+    /// The retention that the headers ask for.
+    fn retention(&self) -> Result<StreamChanges, HttpError> {
+        let wrong = |header: &'static str| move |why| HttpError::usage(format!("{header}: {why}"));
+        let keep = self.header(&KEEP).map(parse_keep).transpose().map_err(wrong("Stream-Keep"))?;
+        let bytes = self.header(&KEEP_BYTES).map(parse_keep_bytes).transpose().map_err(wrong("Stream-Keep-Bytes"))?;
+        Ok(StreamChanges { keep, keep_bytes: bytes.map(|bytes| bytes.0), ttl_seconds: None })
     }
 
     /// The stream from which the new one is forked, if any. Attributes that the request does not

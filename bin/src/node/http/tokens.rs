@@ -125,7 +125,11 @@ impl TokenCache {
         let is_confirmed = read_index(node).await.is_ok();
         let all = |replica: &Replica| -> HashMap<Digest, Caller> {
             let tokens = replica.tokens().iter();
-            tokens.map(|(name, token)| (token.digest, Caller { name: name.into(), role: token.role })).collect()
+            tokens
+                .map(|(name, token)| {
+                    (token.digest, Caller { scope: token.scope.clone(), ..Caller::new(name, token.role) })
+                })
+                .collect()
         };
         let callers = Arc::new(look(node, all).await?);
         let confirmed = if is_confirmed { Some(began) } else { before.confirmed };

@@ -13,6 +13,7 @@ use graven_net::server::{
     Ack, Caller, Failure, KeyPage, KeyRange, KeyWrite, Opened, Request, Response, SubscribeRequest, change_key_at,
     operation_at, request_at,
 };
+use graven_net::tls::Access;
 
 use super::ask::{Execute, check_level, read_index, until_led};
 use super::forward::{self, ForwardedCallers};
@@ -120,18 +121,20 @@ impl Admitted {
 
     /// Looks up a stream in this node's state, which may be outdated.
     pub(crate) async fn cached_stream(&self, name: &str) -> Result<Option<StreamInfo>, Failure> {
+        self.caller.check_stream(name, Access::Read)?;
         streams::seen(&self.node, name.to_owned()).await
     }
 
     /// Returns a page of keys, or of their changes. A read of changes is a long poll: it takes no
     /// turn, and fails without a retry when this node falls behind.
     pub(crate) async fn keys(&self, range: &KeyRange) -> Result<KeyPage, Failure> {
-        let page = || keys::page(&self.node, range.clone());
+        let page = || keys::page(&self.node, &self.caller, range.clone());
         if matches!(range, KeyRange::Changes { .. }) { page().await } else { self.read_here(page).await }
     }
 
     /// Begins a read of the whole log. Returns the offset after all acknowledged records.
     pub(crate) async fn read_log(&self) -> Result<u64, Failure> {
+        self.caller.check_unrestricted("read the whole log")?;
         self.read_here(|| read_index(&self.node)).await
     }
 
@@ -141,7 +144,7 @@ impl Admitted {
         from: (u64, StreamStart),
         request: &SubscribeRequest,
     ) -> Result<Opened<StreamFeed>, Failure> {
-        stream_feed::open(&self.node, from, request).await
+        stream_feed::open(&self.node, &self.caller, from, request).await
     }
 
     /// Runs a linearizable read in the caller's turn. Retries while no leader confirms it.

@@ -11,10 +11,15 @@ use super::errors::{Refused, client_error};
 use crate::node::context::NodeContext;
 use crate::node::input::Input;
 use crate::node::replica_requests::ReplicaRequest;
+use crate::replica::shares::Submitter;
 use crate::replica::{Answer, Command, Now, Rejection, Replica, RequestId};
 
 /// The node's side of an operation.
 pub(crate) trait Execute: Operation + Clone {
+    /// Whether `execute` checks the names that the caller uses. Otherwise the operation is refused
+    /// to all callers that are restricted to some names.
+    const CHECKS_SCOPE: bool = false;
+
     /// Executes the operation on this node. The caller's role is checked already.
     fn execute(
         self,
@@ -44,8 +49,8 @@ pub(crate) async fn ask(
 
 /// Submits a command for a replicated table, and waits for the answer; leader only.
 pub(super) async fn submit(context: &NodeContext, caller: &Caller, command: impl Command) -> Result<Answer, Refused> {
-    let owner = caller.name.clone();
-    ask(context, move |replica, now, request| replica.submit(now, request, &owner, command)).await
+    let by = Submitter::new(caller.name.clone(), caller.role);
+    ask(context, move |replica, now, request| replica.submit(now, request, by, command)).await
 }
 
 /// The response to a unary request that the replica has answered.

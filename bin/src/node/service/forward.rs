@@ -31,7 +31,7 @@ pub(crate) struct ForwardedCallers(Mutex<HashMap<Arc<str>, Stream>>);
 #[derive(Debug)]
 struct Stream {
     leader: NodeId,
-    role: graven_net::tls::Role,
+    caller: Caller,
     appends: mpsc::Sender<Forwarded>,
 }
 
@@ -68,11 +68,11 @@ impl ForwardedCallers {
         let mut streams = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         streams.retain(|_, stream| !stream.appends.is_closed());
         match streams.get(&caller.name) {
-            Some(stream) if stream.leader == leader && stream.role == caller.role => stream.appends.clone(),
+            Some(stream) if stream.leader == leader && stream.caller == *caller => stream.appends.clone(),
             _ => {
                 let (appends, queue) = mpsc::channel(QUEUE_MAX);
                 tokio::spawn(serve(Arc::clone(node), leader, caller.clone(), queue));
-                let stream = Stream { leader, role: caller.role, appends: appends.clone() };
+                let stream = Stream { leader, caller: caller.clone(), appends: appends.clone() };
                 streams.insert(Arc::clone(&caller.name), stream);
                 appends
             }

@@ -6,10 +6,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use graven_net::protocol::keys::{ApplyChanges, Change};
 use graven_net::server::{Caller, ErrorCode, Failure, KeyChange, KeyPage, KeyRange, KeyWrite};
+use graven_net::tls::{Access, Scope};
 use tokio::time::timeout;
 
 use super::ask::{Execute, check_up_to_date, look, look_linearizable, submit};
 use super::errors::Refused;
+use super::rights::ranges;
 use crate::node::context::NodeContext;
 use crate::replica::commands::keys::{KeyBatch, KeyRequest, conflict};
 use crate::replica::tables::keys::{self, KeyValue};
@@ -24,15 +26,23 @@ const IDLE: Duration = Duration::from_secs(1);
 /// Changes a key and waits for the commit; leader only. Returns the revision of the change.
 pub(crate) async fn change(context: &NodeContext, caller: &Caller, write: KeyWrite) -> Result<u64, Refused> {
     let KeyWrite { key, value, expected, lease } = write;
-    let wanted = KeyRequest { change: keys::KeyChange { key, value, lease }, expected };
+    check_key(caller, &key)?;
+    let wanted = KeyRequest { change: keys::KeyChange { lease, ..keys::KeyChange::new(key, value) }, expected };
     revision(submit(context, caller, wanted).await?)
 }
 
+fn check_key(caller: &Caller, key: &str) -> Result<(), Failure> {
+    caller.check_name("key", key, Access::Write)
+}
+
 impl Execute for ApplyChanges {
+    const CHECKS_SCOPE: bool = true;
+
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<u64, Refused> {
+        self.0.iter().try_for_each(|change| check_key(caller, &change.key))?;
         let first = self.0.first().map(|change| change.key.clone()).unwrap_or_default();
         let request = |Change { key, value, expected, .. }| KeyRequest {
-            change: keys::KeyChange { key, value: value.map(Bytes::from), lease: None },
+            change: keys::KeyChange::new(key, value.map(Bytes::from)),
             expected,
         };
         match submit(context, caller, KeyBatch(self.0.into_iter().map(request).collect())).await {
@@ -50,10 +60,15 @@ fn revision(answer: Answer) -> Result<u64, Refused> {
     }
 }
 
-/// Returns one page of keys or of changes.
-pub(crate) async fn page(context: &NodeContext, range: KeyRange) -> Result<KeyPage, Failure> {
+/// Returns one page of the keys or changes that the caller may read.
+pub(crate) async fn page(context: &NodeContext, caller: &Caller, range: KeyRange) -> Result<KeyPage, Failure> {
+    let scope = caller.scope.clone();
     match range {
         KeyRange::Key(key) => {
+            // No key is empty: clients ask for this one to learn the revision.
+            if !key.is_empty() {
+                caller.check_name("key", &key, Access::Read)?;
+            }
             let found = move |replica: &Replica| {
                 let keys = replica.keys();
                 KeyPage {
@@ -65,11 +80,19 @@ pub(crate) async fn page(context: &NodeContext, range: KeyRange) -> Result<KeyPa
             look_linearizable(context, found).await
         }
         KeyRange::Prefix { prefix, after } => {
-            look_linearizable(context, move |replica| list(replica, prefix, &after)).await
+            look_linearizable(context, move |replica| list(replica, scope.as_deref(), prefix, &after)).await
         }
-        KeyRange::Changes { prefix, after } => changes(context, prefix, after).await,
+        KeyRange::Changes { prefix, after } => {
+            let mut page = changes(context, prefix, after).await?;
+            page.items.retain(|change| is_readable(scope.as_deref(), &change.key));
+            Ok(page)
+        }
         _ => Err(Failure::refused(ErrorCode::Usage, "this node does not know that range of keys")),
     }
+}
+
+fn is_readable(scope: Option<&Scope>, key: &str) -> bool {
+    scope.is_none_or(|scope| scope.allows(key, Access::Read))
 }
 
 fn item(key: &str, found: &KeyValue) -> KeyChange {
@@ -87,10 +110,11 @@ fn fill(items: &mut Vec<KeyChange>, mut from: impl Iterator<Item = KeyChange>) -
     true
 }
 
-fn list(replica: &Replica, prefix: String, after: &str) -> KeyPage {
+fn list(replica: &Replica, scope: Option<&Scope>, prefix: String, after: &str) -> KeyPage {
     let keys = replica.keys();
     let mut items = Vec::new();
-    let more = fill(&mut items, keys.list(&prefix, after).map(|(key, found)| item(key, found)));
+    let found = ranges(scope, &prefix).into_iter().flat_map(|range| keys.list(range, after));
+    let more = fill(&mut items, found.filter(|(key, _)| is_readable(scope, key)).map(|(key, found)| item(key, found)));
     let last = items.last().map(|last| last.key.clone()).filter(|_| more);
     let next = last.map(|after| KeyRange::Prefix { prefix, after });
     KeyPage { items, revision: keys.revision(), next }

@@ -118,7 +118,7 @@ async fn lag(context: &Arc<NodeContext>) -> Lag {
 
 /// The offset after another member's last committed record.
 async fn next_offset_of(context: Arc<NodeContext>, member: NodeId) -> Option<u64> {
-    let caller = Caller { name: context.config.name.as_str().into(), role: Role::Read };
+    let caller = Caller::new(context.config.name.as_str(), Role::Read);
     let request = Request::Bounds { linearizable: false };
     let answer = timeout(MEMBER_TIMEOUT, ask_node(context.peer_streams.get()?, member, &caller, &request)).await;
     match answer {

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use graven_net::protocol::locks::{LOCK_BIT, LOCKS_LEVEL, LockClaim, LockHolder, LockKind, LockName};
 use graven_net::server::{Caller, ErrorCode, Failure, Response};
+use graven_net::tls::Access;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::ask::{check_level, look, look_linearizable, page_of, submit};
@@ -45,11 +46,18 @@ fn has_locks(replica: &Replica) -> Result<(), Failure> {
 }
 
 /// Lists one page of the holders of locks or elections, after the name `after`.
-pub(super) async fn list(context: &NodeContext, kind: LockKind, after: String) -> Result<Response, Failure> {
+pub(super) async fn list(
+    context: &NodeContext,
+    caller: &Caller,
+    kind: LockKind,
+    after: String,
+) -> Result<Response, Failure> {
+    let scope = caller.scope.clone();
     let page = move |replica: &Replica| {
         has_locks(replica)?;
         let size = |holder: &LockHolder| holder.name.len() + holder.owner.len() + holder.value.len() + NUMBERS_BYTES;
-        let (holders, more) = page_of(replica.locks().holders(kind, &after), PAGE_BYTES, size);
+        let is_readable = |it: &LockHolder| scope.as_ref().is_none_or(|scope| scope.allows(&it.name, Access::Read));
+        let (holders, more) = page_of(replica.locks().holders(kind, &after).filter(is_readable), PAGE_BYTES, size);
         Ok(Response::Locks { holders, more })
     };
     look_linearizable(context, page).await?

@@ -25,6 +25,7 @@ pub(crate) mod locks;
 mod members;
 mod operations;
 mod requests;
+mod rights;
 mod snapshots;
 mod status;
 pub(crate) mod status_fields;
@@ -54,6 +55,7 @@ use graven_raft::Role;
 use tokio::sync::{Semaphore, mpsc, watch};
 
 use self::lag::{GuardedFeed, LagWatch};
+use self::rights::DiskShares;
 use self::snapshots::Uploads;
 use self::stream_feed::ClientFeed;
 use self::stream_types::StreamTypes;
@@ -71,6 +73,7 @@ pub(crate) struct NodeService {
     backups: Arc<Semaphore>,
     lag: LagWatch,
     stream_types: StreamTypes,
+    disk_shares: DiskShares,
 }
 
 /// Starts the listener for clients and for nodes that fetch data from this one.
@@ -91,6 +94,7 @@ pub(crate) async fn start_server(context: &Arc<NodeContext>) -> Result<Server, S
         backups: Arc::new(Semaphore::new(backup::BACKUPS_MAX)),
         lag: LagWatch::start(context),
         stream_types: StreamTypes::default(),
+        disk_shares: DiskShares::default(),
     };
     let server = Server::start_with_bulk(config, context.tls.clone(), service, bulk).await?;
     server.serve_forwarded(&context.forwarded_clients);
@@ -119,6 +123,10 @@ impl Service for NodeService {
         self.stream_types.check(&self.context, group).await
     }
 
+    async fn check_quota(&self, caller: &Caller) -> Result<(), Failure> {
+        self.disk_shares.check(&self.context, caller).await
+    }
+
     async fn ready(&self) {
         self.context.budget.room().await;
         // If the channel is closed, the next append fails permanently, as it should.
@@ -139,28 +147,32 @@ impl Service for NodeService {
         }
     }
 
-    async fn subscribe(&self, _caller: Caller, request: SubscribeRequest) -> Result<Opened<Self::Feed>, Failure> {
+    async fn subscribe(&self, caller: Caller, request: SubscribeRequest) -> Result<Opened<Self::Feed>, Failure> {
         let resumes = request.resume;
         let (from, feed) = if let Start::Stream { id, start, .. } = request.start {
-            let Opened { from, feed } = stream_feed::open(&self.context, (id, start), &request).await?;
+            let Opened { from, feed } = stream_feed::open(&self.context, &caller, (id, start), &request).await?;
             (from, ClientFeed::Stream(Box::new(feed)))
         } else {
+            caller.check_unrestricted("read the whole log")?;
             let Opened { from, feed } = subscriptions::open(&self.context, request).await?;
             (from, ClientFeed::Log(Box::new(feed)))
         };
         Ok(Opened { from, feed: self.lag.guard(feed, resumes) })
     }
 
-    async fn put_snapshot(&self, _caller: Caller, request: PutRequest) -> Result<Box<dyn SnapshotSink>, PutAnswer> {
+    async fn put_snapshot(&self, caller: Caller, request: PutRequest) -> Result<Box<dyn SnapshotSink>, PutAnswer> {
+        caller.check_unrestricted("store snapshots").map_err(PutAnswer::Failed)?;
         let put = snapshots::put(&self.context, &self.uploads, request).await;
         put.map_err(|refused| refused.redirect(&self.context).map_or_else(PutAnswer::Failed, PutAnswer::NotLeader))
     }
 
-    async fn get_snapshot(&self, _caller: Caller, request: GetRequest) -> Result<OpenedSnapshot, Failure> {
+    async fn get_snapshot(&self, caller: Caller, request: GetRequest) -> Result<OpenedSnapshot, Failure> {
+        caller.check_unrestricted("read snapshots")?;
         snapshots::get(&self.context, &request).await
     }
 
-    async fn backup(&self, _caller: Caller, request: BackupRequest) -> Result<OpenedBackup, Failure> {
+    async fn backup(&self, caller: Caller, request: BackupRequest) -> Result<OpenedBackup, Failure> {
+        caller.check_unrestricted("make a backup")?;
         backup::open(&self.context, &self.backups, request).await
     }
 
@@ -172,6 +184,7 @@ impl Service for NodeService {
     }
 
     async fn call(&self, caller: Caller, request: Bytes) -> Result<Result<Bytes, LeaderView>, Failure> {
+        caller.check_unrestricted("call the program in the nodes")?;
         let Some(answer) = self.context.calls.get() else {
             let message = "the nodes run no program that answers calls; see `Node::on_call`";
             return Err(Failure::refused(ErrorCode::Usage, message));
@@ -182,8 +195,8 @@ impl Service for NodeService {
         answer(caller, request).await.map(Ok)
     }
 
-    async fn keys(&self, range: KeyRange) -> Result<KeyPage, Failure> {
-        keys::page(&self.context, range).await
+    async fn keys_of(&self, caller: &Caller, range: KeyRange) -> Result<KeyPage, Failure> {
+        keys::page(&self.context, caller, range).await
     }
 
     async fn forward(&self) -> Result<ForwardedStream, String> {

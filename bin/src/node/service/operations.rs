@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use graven_net::protocol::{keys, operation};
+use graven_net::protocol::{keys, operation, stream_retention, tokens};
 use graven_net::server::Caller;
 
 use super::ask::Execute;
@@ -16,7 +16,16 @@ use super::requests::unknown_request;
 use crate::node::context::NodeContext;
 
 /// All operations, by name.
-const OPERATIONS: &[(&str, Handler)] = &[entry::<keys::ApplyChanges>()];
+const OPERATIONS: &[(&str, Handler)] = &[
+    entry::<keys::ApplyChanges>(),
+    entry::<stream_retention::CreateStream>(),
+    entry::<stream_retention::DescribeFront>(),
+    entry::<stream_retention::DescribeStream>(),
+    entry::<stream_retention::SetStream>(),
+    entry::<stream_retention::TrimStream>(),
+    entry::<tokens::AddRestrictedToken>(),
+    entry::<tokens::TokenScopes>(),
+];
 
 type Handler = for<'a> fn(&'a Arc<NodeContext>, &'a Caller, &'a [u8]) -> BoxFuture<'a, Result<Bytes, Refused>>;
 
@@ -36,12 +45,15 @@ pub(super) async fn dispatch(context: &Arc<NodeContext>, caller: &Caller, envelo
     handler(context, caller, body).await
 }
 
-/// Executes an operation on this node, if the caller's role allows it.
+/// Executes an operation on this node, if the caller's role and scope allow it.
 pub(super) async fn execute<O: Execute>(
     context: &Arc<NodeContext>,
     caller: &Caller,
     request: O,
 ) -> Result<O::Reply, Refused> {
     caller.check_role(O::ROLE)?;
+    if !O::CHECKS_SCOPE {
+        caller.check_unrestricted(&format!("run the operation {}", O::NAME))?;
+    }
     request.execute(context, caller).await
 }

@@ -7,15 +7,16 @@ use tracing::info;
 
 use super::ask::{ask, response, submit};
 use super::errors::Refused;
-use super::{audit, cursors, locks, members, snapshots, status, status_fields, streams, tokens};
+use super::{audit, cursors, locks, members, rights, snapshots, status, status_fields, streams, tokens};
 use crate::node::context::NodeContext;
 use crate::replica::tables::cursors::Move;
 use crate::replica::tables::locks::LockCommand;
-use crate::replica::tables::streams::StreamCommand;
+use crate::replica::tables::streams::{NewStream, StreamCommand};
 use crate::replica::{Answer, Rejection};
 
 /// Answers a request on this node. The caller's role is checked already.
 pub(super) async fn answer(context: &Arc<NodeContext>, caller: &Caller, request: Request) -> Result<Response, Refused> {
+    rights::check_request(context, caller, &request).await?;
     Ok(match request {
         Request::NodeStatus => status::report(context),
         Request::NodeStats => status::stats(context),
@@ -33,10 +34,10 @@ pub(super) async fn answer(context: &Arc<NodeContext>, caller: &Caller, request:
         Request::Cursors { after } => cursors::list(context, after).await?,
         Request::Snapshots => snapshots::list(context).await,
         Request::SnapshotHolders => snapshots::holders(context).await?,
-        Request::Locks { kind, after } => locks::list(context, kind, after).await?,
+        Request::Locks { kind, after } => locks::list(context, caller, kind, after).await?,
         Request::LockHolder { lock, known } => Response::LockHolder(locks::holder(context, lock, known).await?),
         Request::StreamInfo { name } => Response::StreamInfo(streams::info(context, name).await?),
-        Request::Streams { prefix, after } => streams::list(context, prefix, after).await?,
+        Request::Streams { prefix, after } => streams::list(context, caller, prefix, after).await?,
         request => {
             let irreversible = audit::describe(&request);
             let answer = change(context, caller, request).await?;
@@ -52,7 +53,7 @@ pub(super) async fn answer(context: &Arc<NodeContext>, caller: &Caller, request:
 async fn change(context: &Arc<NodeContext>, caller: &Caller, request: Request) -> Result<Answer, Refused> {
     let owner = caller.name.to_string();
     match request {
-        Request::OpenSession => open_session(context).await,
+        Request::OpenSession => open_session(context, caller.session_tag()).await,
         Request::ChangeMembers(change) => members::change(context, change).await,
         Request::MoveMember { name, peer_address, client_address } => {
             members::change(context, MemberChange::Move { name, peer_address, client_address }).await
@@ -62,7 +63,7 @@ async fn change(context: &Arc<NodeContext>, caller: &Caller, request: Request) -
         Request::Trim { before } => ask(context, move |replica, now, id| replica.trim(now, id, before)).await,
         Request::Fence => ask(context, |replica, now, id| replica.fence(now, id)).await,
         Request::SetFence { fence } => ask(context, move |replica, now, id| replica.set_fence(now, id, fence)).await,
-        Request::AddToken(token, digest) => tokens::add(context, token, digest).await,
+        Request::AddToken(token, digest) => tokens::add(context, token, digest, None).await,
         Request::RevokeToken { name } => ask(context, |replica, now, id| replica.revoke_token(now, id, name)).await,
         Request::DropSnapshot { name } => {
             ask(context, move |replica, now, id| replica.drop_snapshot(now, id, &name)).await
@@ -78,8 +79,8 @@ async fn change(context: &Arc<NodeContext>, caller: &Caller, request: Request) -
         Request::ClaimLock(claim) => locks::claim(context, caller, claim).await,
         Request::ReleaseLock { lease, number } => submit(context, caller, LockCommand::Release { lease, number }).await,
         Request::CreateStream { name, attributes, is_closed, source } => {
-            streams::check(&attributes)?;
-            submit(context, caller, StreamCommand::Create { name, attributes, is_closed, source }).await
+            streams::create(context, caller, NewStream { name, attributes, is_closed, source, ..NewStream::default() })
+                .await
         }
         Request::CloseStream { id, producer } => submit(context, caller, StreamCommand::Close { id, producer }).await,
         Request::DropStream { id } => submit(context, caller, StreamCommand::Drop(id)).await,
@@ -88,8 +89,8 @@ async fn change(context: &Arc<NodeContext>, caller: &Caller, request: Request) -
     }
 }
 
-async fn open_session(context: &Arc<NodeContext>) -> Result<Answer, Refused> {
-    match ask(context, |replica, now, request| replica.open_session(now, request)).await {
+async fn open_session(context: &Arc<NodeContext>, tag: u32) -> Result<Answer, Refused> {
+    match ask(context, move |replica, now, request| replica.open_tagged_session(now, request, tag)).await {
         // The session may exist, but nothing was appended in it, so the client can open another one
         // at the next leader.
         Err(Refused::Rejected(Rejection::LostLeadership { leader })) => Err(Rejection::NotLeader { leader }.into()),

@@ -5,12 +5,14 @@ use std::time::Duration;
 
 use graven_frame::Frame;
 use graven_net::protocol::streams::{StreamSource, StreamStart};
-use graven_net::server::{ErrorCode, Failure, Feed, FeedItem, Opened, SubscribeRequest};
+use graven_net::server::{Caller, ErrorCode, Failure, Feed, FeedItem, Opened, SubscribeRequest};
+use graven_net::tls::Access;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use super::ask::{look, read_index};
 use super::errors::unreadable;
+use super::rights::check_stream_id;
 use super::subscriptions::NodeFeed;
 use crate::node::context::NodeContext;
 use crate::node::disk_calls::{ended, stopping, with_permit};
@@ -61,9 +63,11 @@ type Reading = JoinHandle<Result<(StreamCursor, Result<StreamStep, StreamReadErr
 /// Starts a subscription of the stream with this id.
 pub(crate) async fn open(
     context: &Arc<NodeContext>,
+    caller: &Caller,
     (id, start): (u64, StreamStart),
     request: &SubscribeRequest,
 ) -> Result<Opened<StreamFeed>, Failure> {
+    check_stream_id(context, caller, id, Access::Read).await?;
     let mut followed = follow(context, id).await?;
     if may_be_behind(&followed, start, request.resume) {
         read_index(context).await?;
@@ -91,6 +95,16 @@ pub(crate) async fn open(
     let (view, until) = (context.view.clone(), request.until);
     let feed = StreamFeed { context: Arc::clone(context), view, followed, cursor, until, told: None, reading: None };
     Ok(Opened { from, feed })
+}
+
+/// The first offset of a stream that can be read, given its own trims and those of the log.
+pub(super) async fn first_offset(context: &NodeContext, stream: Arc<Stream>) -> Result<u64, Failure> {
+    let (reader, first_offset) = (context.reader.clone(), context.view.borrow().first_offset);
+    if first_offset == 0 {
+        return Ok(stream.first_offset());
+    }
+    let find = move || StreamCursor::open(&reader, &stream, first_offset, StreamStart::Beginning);
+    Ok(with_permit(&context.disk_reads.old, find).await?.map_err(|error| unread(context, &error))?.1)
 }
 
 /// Resolves the point at which a stream is forked: `offset`, plus `further` records if
@@ -122,7 +136,8 @@ pub(crate) async fn fork_point(
             }
         }
         if let Some(last) = source.next_offset().checked_sub(1) {
-            source.place = open(last)?.0.next_place().unwrap_or(0);
+            // The fork inherits no trimmed record, so it needs no link to one.
+            source.place = if last < stream.first_offset() { 0 } else { open(last)?.0.next_place().unwrap_or(0) };
         }
         Ok(Some(source))
     };
@@ -168,7 +183,7 @@ pub(crate) fn gone() -> Failure {
     Failure::refused(ErrorCode::NotFound, "the stream no longer exists")
 }
 
-fn unread(context: &NodeContext, error: &StreamReadError) -> Failure {
+pub(crate) fn unread(context: &NodeContext, error: &StreamReadError) -> Failure {
     let index = match error {
         StreamReadError::Log(graven_wal::ReadError::Damaged(damage)) => damage.first_index,
         StreamReadError::Log(cause) => return unreadable(cause),

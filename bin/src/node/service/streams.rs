@@ -1,11 +1,24 @@
 //! Requests about streams; their table is [`crate::replica::tables::streams`].
 
-use graven_net::protocol::streams::{STREAMS_LEVEL, StreamAttributes, StreamInfo};
-use graven_net::server::{ErrorCode, Failure, Response};
+use std::sync::Arc;
+use std::time::Duration;
 
-use super::ask::{check_level, look, look_linearizable, page_of, read_index};
+use graven_net::protocol::stream_retention::{
+    CreateStream, DescribeFront, DescribeStream, Keep, LogFront, SetStream, StreamChanges, StreamDetails,
+    StreamRetention, TrimStream,
+};
+use graven_net::protocol::streams::{STREAMS_LEVEL, StreamAttributes, StreamInfo};
+use graven_net::server::{Caller, ErrorCode, Failure, Response};
+use graven_net::tls::Access;
+
+use super::ask::{Execute, check_level, look, look_linearizable, page_of, read_index, submit};
+use super::errors::Refused;
+use super::rights::{check_create, check_stream_id, streams_of};
+use super::stream_feed::first_offset;
 use crate::node::context::NodeContext;
-use crate::replica::Replica;
+use crate::node::log_front;
+use crate::replica::tables::streams::{NewStream, StreamCommand};
+use crate::replica::{Answer, Replica};
 
 /// A page ends after the stream that exceeds this size.
 const PAGE_BYTES: usize = 32 << 10;
@@ -14,7 +27,7 @@ const NUMBERS_BYTES: usize = 64;
 
 /// Rejects attributes that HTTP headers cannot carry, and zeros, which the log uses for absent
 /// values.
-pub(super) fn check(attributes: &StreamAttributes) -> Result<(), Failure> {
+fn check(attributes: &StreamAttributes, retention: StreamRetention) -> Result<(), Failure> {
     let StreamAttributes { content_type, ttl_seconds, expires_ms } = attributes;
     let usage = |message: String| Err(Failure::refused(ErrorCode::Usage, message));
     if content_type.chars().any(char::is_control) {
@@ -26,7 +39,76 @@ pub(super) fn check(attributes: &StreamAttributes) -> Result<(), Failure> {
     if *expires_ms == Some(0) {
         return usage("the stream would expire in 1970; choose a time in the future".to_owned());
     }
+    if retention.keep_bytes == Some(0) || matches!(retention.keep, Keep::For(age) if age < Duration::from_millis(1)) {
+        return usage("a stream keeps at least a millisecond and a byte; `graven stream trim` empties it".to_owned());
+    }
     Ok(())
+}
+
+/// Creates a stream unless it exists; leader only. The caller's rights are checked already.
+pub(super) async fn create(context: &NodeContext, caller: &Caller, new: NewStream) -> Result<Answer, Refused> {
+    check(&new.attributes, new.retention)?;
+    submit(context, caller, StreamCommand::Create(new)).await
+}
+
+impl Execute for CreateStream {
+    const CHECKS_SCOPE: bool = true;
+
+    async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<(u64, bool), Refused> {
+        let CreateStream { name, attributes, is_closed, source, retention } = self;
+        check_create(context, caller, &name, source.map(|source| source.id)).await?;
+        let new = NewStream { name, attributes, is_closed, source, retention, ..NewStream::default() };
+        match create(context, caller, new).await? {
+            Answer::StreamOpened { id, is_new } => Ok((id, is_new)),
+            other => Err(Failure::unexpected(&other).into()),
+        }
+    }
+}
+
+impl Execute for SetStream {
+    const CHECKS_SCOPE: bool = true;
+
+    async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<(), Refused> {
+        let SetStream { name, changes } = self;
+        caller.check_stream(&name, Access::Write)?;
+        let StreamChanges { keep, keep_bytes, ttl_seconds } = changes;
+        let attributes = StreamAttributes { ttl_seconds: ttl_seconds.flatten(), ..StreamAttributes::default() };
+        check(&attributes, StreamRetention { keep: keep.unwrap_or_default(), keep_bytes: keep_bytes.flatten() })?;
+        let missing = Failure::refused(ErrorCode::NotFound, format!("there is no stream {name:?}"));
+        let id = info(context, name).await?.ok_or(missing)?.id;
+        submit(context, caller, StreamCommand::Set { id, changes }).await.map(drop)
+    }
+}
+
+impl Execute for TrimStream {
+    const CHECKS_SCOPE: bool = true;
+
+    async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<u64, Refused> {
+        let TrimStream { id, before } = self;
+        check_stream_id(context, caller, id, Access::Write).await?;
+        submit(context, caller, StreamCommand::Trim { id, before }).await?;
+        let first = look(context, move |replica| replica.streams().get(id).map(|stream| stream.first_offset())).await;
+        // The trim is committed, even if the stream or this node has gone since.
+        Ok(first.ok().flatten().unwrap_or(0).max(before))
+    }
+}
+
+impl Execute for DescribeStream {
+    const CHECKS_SCOPE: bool = true;
+
+    async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<Option<StreamDetails>, Refused> {
+        caller.check_stream(&self.0, Access::Read)?;
+        let found = look_linearizable(context, move |replica| replica.streams().named(&self.0).cloned()).await?;
+        let Some(stream) = found.filter(|stream| !stream.info.is_dropped) else { return Ok(None) };
+        let first = first_offset(context, Arc::clone(&stream)).await?;
+        Ok(Some(StreamDetails::new(stream.info.clone(), first, stream.retention())))
+    }
+}
+
+impl Execute for DescribeFront {
+    async fn execute(self, context: &Arc<NodeContext>, _: &Caller) -> Result<Option<LogFront>, Refused> {
+        Ok(log_front::describe(context).await?)
+    }
 }
 
 /// Information on a stream, including all changes acknowledged before the call.
@@ -44,12 +126,19 @@ pub(super) async fn seen(context: &NodeContext, name: String) -> Result<Option<S
     look(context, named).await?
 }
 
-/// Lists one page of the streams with a prefix, after the name `after`.
-pub(super) async fn list(context: &NodeContext, prefix: String, after: String) -> Result<Response, Failure> {
+/// Lists one page of the streams with a prefix that the caller may read, after the name `after`.
+pub(super) async fn list(
+    context: &NodeContext,
+    caller: &Caller,
+    prefix: String,
+    after: String,
+) -> Result<Response, Failure> {
+    let scope = caller.scope.clone();
     let page = move |replica: &Replica| {
         check_level(replica.feature_level(), STREAMS_LEVEL)?;
         let size = |info: &StreamInfo| info.name.len() + info.attributes.content_type.len() + NUMBERS_BYTES;
-        let found = replica.streams().list(&prefix, &after).map(|stream| stream.info.clone());
+        let found =
+            streams_of(replica, (scope.as_deref(), Access::Read), &prefix, &after).map(|stream| stream.info.clone());
         let (streams, more) = page_of(found, PAGE_BYTES, size);
         Ok(Response::Streams { streams, more })
     };

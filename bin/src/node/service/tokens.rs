@@ -1,18 +1,27 @@
 //! `graven certs token`: access tokens for the HTTP port.
 
-use graven_net::protocol::TokenInfo;
-use graven_net::server::Response;
+use std::sync::Arc;
 
-use super::ask::{ask, look_linearizable};
+use graven_net::protocol::TokenInfo;
+use graven_net::protocol::tokens::{AddRestrictedToken, TokenScopes};
+use graven_net::server::{Caller, ErrorCode, Failure, Response};
+use graven_net::tls::Scope;
+
+use super::ask::{Execute, ask, look_linearizable};
 use super::errors::Refused;
 use crate::node::context::NodeContext;
 use crate::replica::tables::tokens::Token;
 use crate::replica::{Answer, Replica};
 
 /// Adds a token and waits for the commit; leader only.
-pub(super) async fn add(context: &NodeContext, token: TokenInfo, digest: [u8; 32]) -> Result<Answer, Refused> {
+pub(super) async fn add(
+    context: &NodeContext,
+    token: TokenInfo,
+    digest: [u8; 32],
+    scope: Option<Scope>,
+) -> Result<Answer, Refused> {
     let TokenInfo { name, role, created_ms } = token;
-    let token = Token { role, created_ms, digest };
+    let token = Token { role, created_ms, digest, scope: scope.map(Arc::new) };
     ask(context, move |replica, now, request| replica.add_token(now, request, name, token)).await
 }
 
@@ -27,4 +36,18 @@ pub(super) async fn list(context: &NodeContext) -> Result<Response, Refused> {
         replica.tokens().iter().map(info).collect()
     };
     Ok(Response::Tokens(look_linearizable(context, found).await?))
+}
+
+impl Execute for AddRestrictedToken {
+    async fn execute(self, context: &Arc<NodeContext>, _: &Caller) -> Result<(), Refused> {
+        self.scope.check().map_err(|why| Failure::refused(ErrorCode::Usage, why))?;
+        add(context, self.token, self.digest, Some(self.scope)).await.map(drop)
+    }
+}
+
+impl Execute for TokenScopes {
+    async fn execute(self, context: &Arc<NodeContext>, _: &Caller) -> Result<Vec<(String, Scope)>, Refused> {
+        let scope = |(name, token): (&str, &Token)| Some((name.to_owned(), Scope::clone(token.scope.as_ref()?)));
+        Ok(look_linearizable(context, move |replica| replica.tokens().iter().filter_map(scope).collect()).await?)
+    }
 }

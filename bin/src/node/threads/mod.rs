@@ -44,7 +44,7 @@ use crate::node::stream_followers::StreamFollowers;
 use crate::node::transfer::fetch_entries::Fetcher;
 use crate::node::transfer::snapshot_files::{self, TASKS_MAX};
 use crate::node::transfer::{checkpoints, divergence};
-use crate::node::{certificate, dropped_streams, open, peers_file};
+use crate::node::{certificate, log_front, open, peers_file};
 use crate::replica::Replica;
 
 /// Queued peer events. Each holds an append of at most about 256 KiB, so 32 MiB in total; further
@@ -171,6 +171,7 @@ impl NodeThreads {
             stream_followers,
             key_changes: LastAnswer::default(),
             up_to_date: LastAnswer::default(),
+            log_front: std::sync::Mutex::default(),
             log_health: log_health_end,
             damage_reports: damage_reports.clone(),
             snapshot_readers: SnapshotReaders::default(),
@@ -195,7 +196,7 @@ impl NodeThreads {
         tokio::spawn(divergence::compare_all(Arc::clone(&context), comparisons_end));
         tokio::spawn(snapshot_files::keep(Arc::clone(&context), snapshot_files_end));
         tokio::spawn(snapshot_files::scrub(Arc::downgrade(&context)));
-        tokio::spawn(dropped_streams::trim(Arc::downgrade(&context)));
+        tokio::spawn(log_front::keep_trimmed(Arc::downgrade(&context)));
         if state_machine {
             // The daemon runs this check itself, because it also reloads on SIGHUP.
             tokio::spawn(certificate::keep_current(Arc::downgrade(&context)));

@@ -104,6 +104,11 @@ impl IdempotencyKeys {
         self.excluded.push_back((index, ms));
     }
 
+    /// Number of keys that have not expired at `now_ms`.
+    pub(crate) fn held(&self, now_ms: u64) -> usize {
+        self.appends.len() - self.appends.partition_point(|append| !append.holds(now_ms))
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.appends.is_empty()
     }

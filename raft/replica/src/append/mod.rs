@@ -4,6 +4,7 @@ pub(crate) mod append_window;
 pub(crate) mod fair_queue;
 pub(crate) mod group_commit;
 pub mod idempotency_keys;
+pub(crate) mod key_shares;
 pub(crate) mod low_watermark;
 pub(crate) mod pending_replies;
 pub(crate) mod placed;

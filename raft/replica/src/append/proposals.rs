@@ -12,8 +12,10 @@ use graven_raft::Tick;
 use super::append_window::AppendWindow;
 use super::fair_queue::FairQueue;
 use super::group_commit::GroupCommit;
+use super::idempotency_keys::has_key;
+use super::key_shares::KeyShares;
 use super::pending_replies::Ready;
-use super::sessions::{Sessions, Verdict};
+use super::sessions::{Sessions, Verdict, encode_open, session_id};
 use crate::commands::Queues;
 use crate::context::Context;
 use crate::effect::{Answer, Rejection, RequestId};
@@ -36,7 +38,15 @@ const TAIL_BYTES_MAX: usize = 4 << 20;
 #[derive(Debug)]
 pub(crate) enum Proposal {
     Append(RequestId, Group),
-    Session(RequestId),
+    /// A request for a session with this tag in its id.
+    Session(RequestId, u32),
+}
+
+impl Proposal {
+    fn request(self) -> RequestId {
+        let (Proposal::Append(request, _) | Proposal::Session(request, _)) = self;
+        request
+    }
 }
 
 /// Requests that are not in the log yet. The driver limits their total size.
@@ -46,6 +56,7 @@ pub(crate) struct ProposalQueue {
     /// These requests get control entries of their own, in the same write as the appends.
     pub(crate) commands: Queues,
     group_commit: GroupCommit,
+    key_shares: KeyShares,
     pub(crate) window: AppendWindow,
 }
 
@@ -57,7 +68,7 @@ impl ProposalQueue {
                 self.window.arrives(client);
                 group.body().len()
             }
-            Proposal::Session(_) => 0,
+            Proposal::Session(..) => 0,
         };
         self.queue.push(client, proposal, bytes);
     }
@@ -77,10 +88,12 @@ impl ProposalQueue {
     }
 
     pub(crate) fn drain_requests(&mut self) -> impl Iterator<Item = RequestId> + '_ {
-        let appends = self.queue.drain().map(|proposal| match proposal {
-            Proposal::Append(request, _) | Proposal::Session(request) => request,
-        });
-        appends.chain(self.commands.drain())
+        self.queue.drain().map(Proposal::request).chain(self.commands.drain())
+    }
+
+    /// Removes all requests except the commands that may use the reserve of a full disk.
+    pub(crate) fn drain_without_room(&mut self) -> impl Iterator<Item = RequestId> + '_ {
+        self.queue.drain().map(Proposal::request).chain(self.commands.drain_without_room())
     }
 
     /// Whether queued appends should wait for others to share their entry. Updates the timers, so
@@ -152,15 +165,18 @@ impl ProposalQueue {
             replies: Vec::new(),
             judged: Vec::new(),
         };
-        if let Some(Proposal::Session(_)) = self.queue.front() {
-            if let Some(Proposal::Session(request)) = self.queue.pop() {
+        if let Some(Proposal::Session(..)) = self.queue.front() {
+            if let Some(Proposal::Session(request, tag)) = self.queue.pop() {
                 draft.spec.kind = Kind::Session;
-                sessions.open(index);
-                draft.replies.push((request, Answer::SessionOpened { session: index }));
+                let (session, body) = (session_id(index, tag), encode_open(tag));
+                draft.crc = crc32fast::hash(&body);
+                draft.chunks.extend((!body.is_empty()).then(|| body.into()));
+                sessions.open_as(index, session);
+                draft.replies.push((request, Answer::SessionOpened { session }));
             }
         } else {
             let most = self.frame_bytes(now);
-            draft.gather(&mut self.queue, (sessions, streams, locks), most);
+            draft.gather((&mut self.queue, &mut self.key_shares), (sessions, streams, locks), most);
         }
         draft
     }
@@ -201,7 +217,7 @@ impl Draft {
     /// Validates queued appends in order and adds the accepted ones, up to `most` bytes.
     fn gather(
         &mut self,
-        queue: &mut FairQueue<Proposal>,
+        (queue, key_shares): (&mut FairQueue<Proposal>, &mut KeyShares),
         (sessions, streams, locks): (&mut Sessions, &mut Streams, &Locks),
         most: usize,
     ) {
@@ -209,6 +225,7 @@ impl Draft {
             if self.bytes > 0 && self.bytes + group.body().len() > most {
                 return;
             }
+            let client = queue.ahead().map_or(0, |next| next.client);
             let Some(Proposal::Append(request, group)) = queue.pop() else { return };
             let HeaderSpec { index, term, timestamp_ms, base_offset, count, .. } = self.spec;
             let at = base_offset + u64::from(count);
@@ -218,6 +235,13 @@ impl Draft {
             let first = stream.and_then(|id| streams.latest(id)).map_or(at, |stream| stream.info.next_offset);
             let answer = match sessions.judge_at(group.header(), first, timestamp_ms) {
                 Verdict::Accept if !is_held(group.header(), locks) => Err(Rejection::LockLost),
+                Verdict::Accept
+                    if has_key(group.header())
+                        && let Err(failure) =
+                            key_shares.check(client, sessions.keys().held(timestamp_ms), timestamp_ms) =>
+                {
+                    Err(failure.into())
+                }
                 Verdict::Accept => {
                     let group = match stream.map(|id| streams.admit(id, &group, locks)) {
                         None => group,
@@ -232,6 +256,9 @@ impl Draft {
                     };
                     let placed = placed(group.header(), index, first, term, timestamp_ms);
                     sessions.append(group.header(), placed);
+                    if has_key(group.header()) {
+                        key_shares.add(client, timestamp_ms);
+                    }
                     self.take(&group);
                     self.replies.push((request, Answer::Appended(placed)));
                     continue;
@@ -239,6 +266,10 @@ impl Draft {
                 Verdict::Duplicate(placed) => Ok(Answer::Appended(placed)),
                 Verdict::Expired => Err(Rejection::SessionExpired),
                 Verdict::Gap { expected } => Err(Rejection::Gap { expected }),
+                // A group with the id of a foreign stream must not reveal that stream's length.
+                Verdict::Conflict { .. } if stream.is_some_and(|id| streams.is_misnamed(id, &group)) => {
+                    Err(Rejection::Malformed)
+                }
                 Verdict::Conflict { next_offset } => Err(Rejection::Conflict { next_offset }),
                 Verdict::Fenced { fence } => Err(Rejection::Fenced { fence }),
                 Verdict::KeyReused => Err(Rejection::KeyReused),

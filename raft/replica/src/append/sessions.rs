@@ -21,6 +21,7 @@ mod codec;
 use std::collections::{BTreeSet, HashMap, VecDeque};
 
 use graven_frame::{FrameError, GroupHeader};
+use graven_net::protocol::SESSION_TAG_SHIFT;
 
 use crate::append::idempotency_keys::{IdempotencyKeys, KeyVerdict, has_key};
 use crate::append::low_watermark::LowWatermark;
@@ -51,16 +52,28 @@ fn plain_fence(group: &GroupHeader) -> Option<u64> {
 pub(crate) const FENCE_LEVEL: u32 = 4;
 
 const FENCE_VERSION: u32 = 1;
+const TAG_VERSION: u32 = 3;
+
+/// The id of the session that the entry at `index` opens for a client with this tag.
+pub(crate) fn session_id(index: u64, tag: u32) -> u64 {
+    index | u64::from(tag) << SESSION_TAG_SHIFT
+}
+
+/// Body of an entry that opens a session: empty for tag 0, else version (4: 3) and tag (4).
+pub(crate) fn encode_open(tag: u32) -> Vec<u8> {
+    if tag == 0 { Vec::new() } else { [TAG_VERSION.to_le_bytes(), tag.to_le_bytes()].concat() }
+}
 
 /// Body of an entry that sets the fence, 16 bytes: version (4: 1), zero (4), fence (8),
-/// little-endian. An entry that opens a session has an empty body.
+/// little-endian.
 pub(crate) fn encode_fence(fence: u64) -> Vec<u8> {
     [u64::from(FENCE_VERSION).to_le_bytes(), fence.to_le_bytes()].concat()
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SessionEntry {
-    Open,
+    /// Opens a session with this tag in its id; see [`session_id`].
+    Open(u32),
     Fence(u64),
     /// A change of access tokens; see [`crate::tables::tokens`].
     Tokens,
@@ -78,7 +91,10 @@ impl SessionEntry {
 pub(crate) fn decode_session(body: &[u8]) -> Result<SessionEntry, FrameError> {
     let malformed = FrameError::Malformed { what: "session entry", at: 0 };
     if body.is_empty() {
-        return Ok(SessionEntry::Open);
+        return Ok(SessionEntry::Open(0));
+    }
+    if let Some(tag) = body.strip_prefix(&TAG_VERSION.to_le_bytes()) {
+        return tag.try_into().map(|tag| SessionEntry::Open(u32::from_le_bytes(tag))).map_err(|_| malformed);
     }
     if body.starts_with(&SessionEntry::TOKENS_VERSION.to_le_bytes()) {
         return Ok(SessionEntry::Tokens);
@@ -204,9 +220,14 @@ impl Sessions {
 
     /// Opens a session. Its id is the index of the entry.
     pub fn open(&mut self, index: u64) {
-        self.table.insert(index, Session { active_at: index, ..Session::default() });
-        self.idle.note(index, index);
-        self.undo.push_back((index, Undo::Opened { id: index }));
+        self.open_as(index, index);
+    }
+
+    /// [`Sessions::open`] for a session whose id differs from the index of its entry.
+    pub(crate) fn open_as(&mut self, index: u64, id: u64) {
+        self.table.insert(id, Session { active_at: index, ..Session::default() });
+        self.idle.note(index, id);
+        self.undo.push_back((index, Undo::Opened { id }));
         while self.table.len() > SESSIONS_MAX {
             let Some(id) = self.idle.first(|id| Some(self.table.get(&id)?.active_at)) else { return };
             let Some(session) = self.table.remove(&id) else { return };
@@ -589,7 +610,7 @@ mod tests {
         assert_eq!(sessions.judge(&with(7), 0), Verdict::Fenced { fence: 900 });
 
         assert_eq!(decode_session(&encode_fence(7)), Ok(SessionEntry::Fence(7)));
-        assert_eq!(decode_session(&[]), Ok(SessionEntry::Open), "it opens a session");
+        assert_eq!(decode_session(&[]), Ok(SessionEntry::Open(0)), "it opens a session");
         for bad in [&encode_fence(7)[..15], &[0; 16], &[1]] {
             assert!(decode_session(bad).is_err(), "{bad:?}");
         }

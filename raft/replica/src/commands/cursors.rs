@@ -6,14 +6,17 @@ use graven_net::protocol::ErrorCode;
 
 use super::queue::{Command, Draft, Leader, Queue, Waiting};
 use crate::effect::{Answer, Rejection, RequestId};
-use crate::tables::cursors::{CURSORS_MAX, Cursors, MOVES_MAX, Move, encode_moves};
+use crate::shares::{Capacity, Submitter};
+use crate::tables::cursors::{CURSORS_MAX, Cursors, MOVES_MAX, Move, encode_moves, encode_owners};
 use crate::tables::snapshot_catalogue::is_name;
 use crate::tables::snapshot_files::NAMES_LEVEL;
+
+const CAPACITY: Capacity = Capacity { limit: CURSORS_MAX, of: "cursors of the log" };
 
 /// Cursor changes that are not in the log yet.
 #[derive(Debug, Default)]
 pub struct CursorQueue {
-    waiting: Waiting<Move>,
+    waiting: Waiting<(Submitter, Move)>,
 }
 
 impl Command for Move {
@@ -23,9 +26,9 @@ impl Command for Move {
         NAMES_LEVEL
     }
 
-    fn enqueue(self, queue: &mut CursorQueue, request: RequestId, _owner: &str) -> Result<(), Rejection> {
+    fn enqueue(self, queue: &mut CursorQueue, request: RequestId, by: Submitter) -> Result<(), Rejection> {
         check_name(self.name())?;
-        queue.waiting.push(request, self, "cursors")
+        queue.waiting.push(request, (by, self), "cursors")
     }
 }
 
@@ -54,10 +57,11 @@ impl CursorQueue {
     /// record gets `next_offset`.
     fn next_entry(&mut self, latest: &Cursors, next_offset: u64) -> Draft {
         let (mut draft, mut moves, mut count) = (Draft::default(), Vec::new(), latest.len());
+        let mut owners = Vec::new();
         // New offsets of the changed cursors; `None` for deleted ones.
         let mut touched: BTreeMap<String, Option<u64>> = BTreeMap::new();
         while moves.len() < MOVES_MAX
-            && let Some((request, wanted)) = self.waiting.pop()
+            && let Some((request, (by, wanted))) = self.waiting.pop()
         {
             let before = touched.get(wanted.name()).copied().unwrap_or_else(|| latest.get(wanted.name()));
             let after = wanted.of(before);
@@ -71,14 +75,22 @@ impl CursorQueue {
                     "the limit of {CURSORS_MAX} cursors is reached; drop one that nobody needs: `graven cursor list`"
                 );
                 draft.judged.push((request, Err(Rejection::refused(ErrorCode::Conflict, message))));
+            } else if before.is_none()
+                && let own = latest.owned_by(by.owner) + owners.iter().filter(|owner| **owner == by.owner).count()
+                && let Err(failure) = CAPACITY.admit(&by, count + 1, own + 1)
+            {
+                draft.judged.push((request, Err(failure.into())));
             } else {
+                owners.push(if before.is_none() { by.owner } else { Default::default() });
                 count = count + usize::from(after.is_some()) - usize::from(before.is_some());
                 touched.insert(wanted.name().to_owned(), after);
                 draft.replies.push((request, answer));
                 moves.push(wanted);
             }
         }
-        draft.body = (!moves.is_empty()).then(|| encode_moves(&moves));
+        if !moves.is_empty() {
+            encode_owners(&owners, draft.body.insert(encode_moves(&moves)));
+        }
         draft
     }
 }
@@ -105,7 +117,7 @@ mod tests {
         }
         let mut queue = CursorQueue::default();
         for (request, wanted) in (1..).zip(wanted) {
-            wanted.enqueue(&mut queue, RequestId(request), "").expect("a valid name");
+            wanted.enqueue(&mut queue, RequestId(request), "".into()).expect("a valid name");
         }
         queue.next_entry(&Cursors::decode(&mut Fields::new(&section)).expect("a valid section"), 100)
     }

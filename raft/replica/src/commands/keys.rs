@@ -8,6 +8,7 @@ use graven_net::protocol::{ErrorCode, Failure};
 use super::locks::foreign_lease;
 use super::queue::{Command, Draft, Leader, Queue, Waiting, busy};
 use crate::effect::{Answer, Rejection, RequestId};
+use crate::shares::{Capacity, Submitter, Usage};
 use crate::tables::keys::{
     KEY_BYTES_MAX, KEY_COST_BYTES, KEYS_LEVEL, KeyChange, Keys, TOTAL_BYTES_MAX, VALUE_BYTES_MAX, encode_changes,
     is_key,
@@ -21,6 +22,8 @@ const ENTRY_BYTES: usize = 256 << 10;
 const BATCH_MAX: usize = 1024;
 /// Size of the queued changes from which on more are refused.
 const WAITING_BYTES_MAX: usize = 8 << 20;
+
+const CAPACITY: Capacity = Capacity { limit: TOTAL_BYTES_MAX, of: "bytes of keys" };
 
 /// A client's request to change a key. The answer has the new revision.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -40,8 +43,7 @@ pub struct KeyBatch(pub Vec<KeyRequest>);
 /// Key changes that are not in the log yet.
 #[derive(Debug, Default)]
 pub struct KeyQueue {
-    /// Each request with the name of its client.
-    waiting: Waiting<(String, KeyBatch)>,
+    waiting: Waiting<(Submitter, KeyBatch)>,
     bytes: usize,
     orphans: Orphans,
 }
@@ -63,8 +65,8 @@ impl Command for KeyRequest {
         if self.change.lease.is_some() { LOCKS_LEVEL } else { KEYS_LEVEL }
     }
 
-    fn enqueue(self, queue: &mut KeyQueue, request: RequestId, owner: &str) -> Result<(), Rejection> {
-        KeyBatch(vec![self]).enqueue(queue, request, owner)
+    fn enqueue(self, queue: &mut KeyQueue, request: RequestId, by: Submitter) -> Result<(), Rejection> {
+        KeyBatch(vec![self]).enqueue(queue, request, by)
     }
 }
 
@@ -75,7 +77,7 @@ impl Command for KeyBatch {
         self.0.iter().map(Command::level).max().unwrap_or(KEYS_LEVEL)
     }
 
-    fn enqueue(self, queue: &mut KeyQueue, request: RequestId, owner: &str) -> Result<(), Rejection> {
+    fn enqueue(self, queue: &mut KeyQueue, request: RequestId, by: Submitter) -> Result<(), Rejection> {
         if !(1..=BATCH_MAX).contains(&self.0.len()) {
             let message = format!("a request changes 1 to {BATCH_MAX} keys, this one has {}", self.0.len());
             return Err(Rejection::refused(ErrorCode::Usage, message));
@@ -92,7 +94,7 @@ impl Command for KeyBatch {
             return Err(busy("keys"));
         }
         let bytes = self.len_bytes();
-        queue.waiting.push(request, (owner.to_owned(), self), "keys")?;
+        queue.waiting.push(request, (by, self), "keys")?;
         queue.bytes += bytes;
         Ok(())
     }
@@ -146,10 +148,10 @@ impl KeyQueue {
     fn fill(&mut self, entry: &mut Entry<'_>, locks: &Locks) -> Draft {
         let mut draft = Draft::default();
         while entry.bytes < ENTRY_BYTES
-            && let Some((request, (owner, wanted))) = self.waiting.pop()
+            && let Some((request, (by, wanted))) = self.waiting.pop()
         {
             self.bytes -= wanted.len_bytes();
-            match entry.judge(locks, &owner, wanted) {
+            match entry.judge(locks, &by, wanted) {
                 Ok(0) => draft.judged.push((request, Ok(Answer::KeyChanged { revision: 0 }))),
                 Ok(revision) => draft.replies.push((request, Answer::KeyChanged { revision })),
                 Err(rejection) => draft.judged.push((request, Err(rejection))),
@@ -169,6 +171,8 @@ struct Entry<'a> {
     revision: u64,
     /// The size of all keys after the changes.
     total: usize,
+    /// The growth of the table by each owner in this entry.
+    written: Usage,
     /// New revisions and sizes of the changed keys; revision 0 for deleted ones.
     touched: BTreeMap<String, (u64, usize)>,
 }
@@ -176,7 +180,15 @@ struct Entry<'a> {
 impl Entry<'_> {
     fn after(latest: &Keys) -> Entry<'_> {
         let (revision, total) = (latest.revision(), latest.bytes());
-        Entry { latest, changes: Vec::new(), bytes: 0, revision, total, touched: BTreeMap::new() }
+        Entry {
+            latest,
+            changes: Vec::new(),
+            bytes: 0,
+            revision,
+            total,
+            written: Usage::default(),
+            touched: BTreeMap::new(),
+        }
     }
 
     fn delete_orphans(&mut self, locks: &Locks) -> Orphans {
@@ -184,7 +196,7 @@ impl Entry<'_> {
             if self.bytes >= ENTRY_BYTES {
                 return Orphans::Left;
             }
-            self.add(KeyChange { key: key.to_owned(), value: None, lease: None });
+            self.add(KeyChange::new(key.to_owned(), None));
         }
         Orphans::Deleted
     }
@@ -215,12 +227,12 @@ impl Entry<'_> {
 
     /// Validates all changes of a batch, then adds them. Returns the last revision; 0 if no key
     /// changes.
-    fn judge(&mut self, locks: &Locks, owner: &str, KeyBatch(requests): KeyBatch) -> Result<u64, Rejection> {
+    fn judge(&mut self, locks: &Locks, by: &Submitter, KeyBatch(requests): KeyBatch) -> Result<u64, Rejection> {
         let (mut before, mut after) = (0, 0);
         for KeyRequest { change, expected } in &requests {
             match change.lease.map(|lease| locks.lease(lease)) {
                 Some(None) => return Err(Rejection::LeaseEnded),
-                Some(Some(lease)) if lease.owner != owner => return Err(foreign_lease(&lease.owner)),
+                Some(Some(lease)) if *lease.owner != *by.name => return Err(foreign_lease(&lease.owner)),
                 _ => {}
             }
             let (revision, bytes) = self.found(&change.key);
@@ -234,7 +246,16 @@ impl Entry<'_> {
             (before, after) = (before + bytes, after + size_after(change));
         }
         self.check_room(before, after)?;
-        Ok(requests.into_iter().map(|request| self.add(request.change)).max().unwrap_or(0))
+        if after > before {
+            let own = self.latest.usage.of(by.owner) + self.written.of(by.owner);
+            CAPACITY.admit(by, self.total - before + after, own + after - before)?;
+            self.written.add(by.owner, after - before);
+        }
+        Ok(requests
+            .into_iter()
+            .map(|request| self.add(KeyChange { owner: by.owner, ..request.change }))
+            .max()
+            .unwrap_or(0))
     }
 
     /// Fails if replacing keys of `before` bytes with keys of `after` bytes overfills the table.
@@ -272,11 +293,11 @@ mod tests {
     use crate::tables::table::Table as _;
 
     fn put(key: &str, value: &str) -> KeyChange {
-        KeyChange { key: key.to_owned(), value: Some(Bytes::copy_from_slice(value.as_bytes())), lease: None }
+        KeyChange::new(key.to_owned(), Some(Bytes::copy_from_slice(value.as_bytes())))
     }
 
     fn delete(key: &str) -> KeyChange {
-        KeyChange { key: key.to_owned(), value: None, lease: None }
+        KeyChange::new(key.to_owned(), None)
     }
 
     fn keys(changes: &[KeyChange]) -> Keys {
@@ -289,7 +310,7 @@ mod tests {
     fn draft<C: Command<Queue = KeyQueue>>(latest: &Keys, commands: impl IntoIterator<Item = C>) -> (Draft, Keys) {
         let (mut queue, mut entry) = (KeyQueue::default(), Entry::after(latest));
         for (request, command) in (1..).zip(commands) {
-            command.enqueue(&mut queue, RequestId(request), "").expect("valid");
+            command.enqueue(&mut queue, RequestId(request), "".into()).expect("valid");
         }
         entry.delete_orphans(&Locks::default());
         let draft = queue.fill(&mut entry, &Locks::default());

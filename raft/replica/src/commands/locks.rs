@@ -12,16 +12,17 @@ use graven_net::protocol::{ErrorCode, Failure};
 use super::queue::{Command, Draft, Leader, Queue, Waiting};
 use crate::append::pending_replies::Ready;
 use crate::effect::{Answer, Rejection, RequestId};
+use crate::shares::{Capacity, Submitter, Usage};
 use crate::tables::locks::{ClaimState, LOCKS_BYTES_MAX, LockCommand, LockEvent, Locks, encode_commands, is_lock_name};
 
 /// Maximum number of commands per entry; 800 KiB with the longest names and values.
 const COMMANDS_MAX: usize = 512;
+const CAPACITY: Capacity = Capacity { limit: LOCKS_BYTES_MAX, of: "bytes of sessions and locks" };
 
 /// Queued lock commands, and claims that wait for their locks.
 #[derive(Debug, Default)]
 pub struct LockQueue {
-    /// Each command with the name of its client.
-    waiting: Waiting<(String, LockCommand)>,
+    waiting: Waiting<(Submitter, LockCommand)>,
     /// Requests to answer when their claim gets the lock, by lease id and claim number.
     claims: BTreeMap<(u64, u64), RequestId>,
     drafted: LockDraft,
@@ -36,7 +37,10 @@ struct LockDraft {
     judged: Vec<Ready>,
     /// Retried claims that are already in the log.
     known: Vec<(RequestId, (u64, u64))>,
+    /// The size of the table after the commands.
     bytes: usize,
+    /// The growth of the table by each owner in these commands.
+    added: Usage,
 }
 
 impl Command for LockCommand {
@@ -46,9 +50,9 @@ impl Command for LockCommand {
         LOCKS_LEVEL
     }
 
-    fn enqueue(self, queue: &mut LockQueue, request: RequestId, owner: &str) -> Result<(), Rejection> {
+    fn enqueue(self, queue: &mut LockQueue, request: RequestId, by: Submitter) -> Result<(), Rejection> {
         check(&self)?;
-        queue.waiting.push(request, (owner.to_owned(), self), "locks")
+        queue.waiting.push(request, (by, self), "locks")
     }
 }
 
@@ -70,9 +74,9 @@ impl Queue for LockQueue {
             draft.requests.resize(draft.commands.len(), None);
         }
         while draft.commands.len() < COMMANDS_MAX
-            && let Some((request, (owner, command))) = self.waiting.pop()
+            && let Some((request, (by, command))) = self.waiting.pop()
         {
-            draft.judge(locks, request, &owner, command);
+            draft.judge(locks, request, &by, command);
         }
         let body = (!draft.commands.is_empty()).then(|| encode_commands(&draft.commands));
         let (deferred, judged) =
@@ -98,15 +102,15 @@ impl Queue for LockQueue {
 
 impl LockDraft {
     /// Validates a command against the leases at the end of the log.
-    fn judge(&mut self, locks: &Locks, request: RequestId, owner: &str, command: LockCommand) {
+    fn judge(&mut self, locks: &Locks, request: RequestId, by: &Submitter, command: LockCommand) {
         let (id, ended) = match &command {
-            LockCommand::Open { .. } => return self.add(request, command),
+            LockCommand::Open { .. } => return self.add(locks, request, by, command),
             LockCommand::End { lease } => (*lease, Ok(Answer::LeaseEnded)),
             LockCommand::Claim(claim) => (claim.lease, Err(Rejection::LeaseEnded)),
             LockCommand::Release { lease, .. } => (*lease, Ok(Answer::LockReleased)),
         };
         let Some(lease) = locks.lease(id) else { return self.judged.push((request, ended)) };
-        if lease.owner != owner {
+        if *lease.owner != *by.name {
             return self.judged.push((request, Err(foreign_lease(&lease.owner))));
         }
         match &command {
@@ -121,11 +125,11 @@ impl LockDraft {
             {
                 self.judged.push((request, Ok(Answer::LockReleased)));
             }
-            _ => self.add(request, command),
+            _ => self.add(locks, request, by, command),
         }
     }
 
-    fn add(&mut self, request: RequestId, command: LockCommand) {
+    fn add(&mut self, locks: &Locks, request: RequestId, by: &Submitter, command: LockCommand) {
         let bytes = command.len_bytes();
         if bytes > 0 && self.bytes + bytes > LOCKS_BYTES_MAX {
             let message = format!(
@@ -135,6 +139,13 @@ impl LockDraft {
             let full = Failure::refused(ErrorCode::Conflict, message).with("limit", LOCKS_BYTES_MAX as u64);
             return self.judged.push((request, Err(full.into())));
         }
+        let own = locks.usage.of(by.owner) + self.added.of(by.owner) + bytes;
+        if bytes > 0
+            && let Err(failure) = CAPACITY.admit(by, self.bytes + bytes, own)
+        {
+            return self.judged.push((request, Err(failure.into())));
+        }
+        self.added.add(by.owner, bytes);
         self.bytes += bytes;
         self.commands.push(command);
         self.requests.push(Some(request));

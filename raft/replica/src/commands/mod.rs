@@ -48,6 +48,10 @@ impl Queues {
         self.0.iter_mut().flat_map(|queue| queue.drain())
     }
 
+    pub(crate) fn drain_without_room(&mut self) -> impl Iterator<Item = RequestId> + '_ {
+        self.0.iter_mut().flat_map(|queue| queue.drain_without_room())
+    }
+
     pub(crate) fn deposed(&mut self) -> impl Iterator<Item = RequestId> + '_ {
         self.0.iter_mut().flat_map(|queue| queue.deposed())
     }

@@ -10,6 +10,7 @@ use crate::append::pending_replies::Ready;
 use crate::context::Context;
 use crate::effect::{Answer, Now, Rejection, RequestId};
 use crate::leases::LeaseTimers;
+use crate::shares::Submitter;
 use crate::tables::Tables;
 
 /// A client's request to change a replicated table; see [`crate::Replica::submit`].
@@ -20,11 +21,17 @@ pub trait Command: Send + 'static {
     /// The lowest feature level at which all nodes understand the command's entry.
     fn level(&self) -> u32;
 
-    /// Adds the command of the client `owner` to its queue.
+    /// Whether the command can free disk space. It is then accepted on a full disk, and its queue
+    /// must keep it in [`Queue::drain_without_room`].
+    fn frees_space(&self) -> bool {
+        false
+    }
+
+    /// Adds the command to its queue.
     ///
     /// # Errors
     /// The command is invalid whatever the table contains, or the queue is full.
-    fn enqueue(self, queue: &mut Self::Queue, request: RequestId, owner: &str) -> Result<(), Rejection>;
+    fn enqueue(self, queue: &mut Self::Queue, request: RequestId, by: Submitter) -> Result<(), Rejection>;
 }
 
 /// The commands of one feature that are not in the log yet.
@@ -33,6 +40,11 @@ pub(crate) trait Queue: Any + Debug + Send {
 
     /// Removes all queued commands, which are then refused.
     fn drain(&mut self) -> Vec<RequestId>;
+
+    /// Removes the commands that must be refused because the disk is full.
+    fn drain_without_room(&mut self) -> Vec<RequestId> {
+        self.drain()
+    }
 
     /// Validates queued commands against the tables at the end of the log, and builds the next
     /// entry from them and from changes that the leader makes by itself. Called for every write,
@@ -66,6 +78,8 @@ pub(crate) struct Leader<'a> {
 pub(crate) struct Draft {
     /// Body of a `Cursor` entry; `None` if no command changes anything.
     pub(crate) body: Option<Vec<u8>>,
+    /// Whether the entry is of the kind `Trim` instead, which may use the reserve of a full disk.
+    pub(crate) uses_reserve: bool,
     /// Answers to send when the entry is committed.
     pub(crate) replies: Vec<(RequestId, Answer)>,
     /// Requests in the entry that [`Queue::finish`] answers.
@@ -104,6 +118,13 @@ impl<T> Waiting<T> {
 
     pub(crate) fn drain(&mut self) -> Vec<RequestId> {
         self.0.drain(..).map(|(request, _)| request).collect()
+    }
+
+    /// Removes the commands for which `stays` is false.
+    pub(crate) fn drain_except(&mut self, stays: impl Fn(&T) -> bool) -> Vec<RequestId> {
+        let (kept, removed) = self.0.drain(..).partition(|(_, command)| stays(command));
+        self.0 = kept;
+        Waiting(removed).drain()
     }
 }
 

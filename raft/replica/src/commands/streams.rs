@@ -1,27 +1,42 @@
-//! Requests to create, close and drop [streams](crate::tables::streams), and expiry of idle ones.
+//! Requests to create, change, trim and drop [streams](crate::tables::streams), and expiry of idle ones.
 //!
 //! Appends to streams are handled like any other append: see [`crate::append::proposals`].
 
 use std::collections::HashSet;
 
-use graven_net::protocol::ErrorCode;
+use graven_net::protocol::stream_retention::{STREAM_RETENTION_LEVEL, StreamRetention};
 use graven_net::protocol::streams::{
     STREAM_NAME_BYTES_MAX, STREAM_TEXT_BYTES_MAX, STREAMS_LEVEL, StreamHead, is_stream_name,
 };
+use graven_net::protocol::{ErrorCode, Failure};
 
 use super::queue::{Command, Draft, Leader, Queue, Waiting, busy};
 use crate::effect::{Answer, Rejection, RequestId};
-use crate::tables::streams::{SOURCES_MAX, STREAMS_MAX, Stream, StreamCommand, Streams, encode_commands, streams_full};
+use crate::shares::{Submitter, Usage};
+use crate::stream_trim::{PlannedTrim, PlannedTrims};
+use crate::tables::streams::{
+    NewStream, SOURCES_MAX, STREAM_BYTES, STREAM_COUNT, STREAMS_MAX, Stream, StreamCommand, Streams, encode_commands,
+    streams_full,
+};
 
 /// Maximum number of commands per entry; 400 KiB with the longest names.
 const COMMANDS_MAX: usize = 512;
 /// Maximum growth of the stream table by one command.
 const COMMAND_BYTES_MAX: usize = 2 * STREAM_NAME_BYTES_MAX;
+/// The part of a full disk's reserve that stream commands may use, so that the rest is left for the
+/// trims of the log. Planned trims get half of it, and clients the rest.
+const RESERVE_BYTES: usize = 32 << 10;
+/// Size of an entry without its commands, and of a command that frees space; upper bounds.
+const ENTRY_BYTES: usize = 96;
+const FREEING_BYTES: usize = 49;
 
 /// Stream commands that are not in the log yet.
 #[derive(Debug, Default)]
 pub struct StreamQueue {
-    waiting: Waiting<StreamCommand>,
+    waiting: Waiting<(Submitter, StreamCommand)>,
+    planned: Waiting<PlannedTrims>,
+    /// Bytes of the reserve that this leader has used since its disk became full.
+    reserve_used: usize,
     /// Requests in the last draft that create a stream, with its name.
     creating: Vec<(RequestId, String)>,
     /// The highest stream id before the last draft.
@@ -32,24 +47,83 @@ impl Command for StreamCommand {
     type Queue = StreamQueue;
 
     fn level(&self) -> u32 {
-        STREAMS_LEVEL
+        match self {
+            StreamCommand::Create(new) if new.retention != StreamRetention::default() => STREAM_RETENTION_LEVEL,
+            StreamCommand::Set { .. } | StreamCommand::Trim { .. } => STREAM_RETENTION_LEVEL,
+            _ => STREAMS_LEVEL,
+        }
     }
 
-    fn enqueue(self, queue: &mut StreamQueue, request: RequestId, _owner: &str) -> Result<(), Rejection> {
+    fn frees_space(&self) -> bool {
+        matches!(self, StreamCommand::Drop(_) | StreamCommand::Set { .. } | StreamCommand::Trim { .. })
+    }
+
+    fn enqueue(mut self, queue: &mut StreamQueue, request: RequestId, by: Submitter) -> Result<(), Rejection> {
         if !is_valid(&self) {
             return Err(malformed());
         }
-        queue.waiting.push(request, self, "streams")
+        if let StreamCommand::Create(new) = &mut self {
+            new.owner = by.owner;
+        }
+        queue.waiting.push(request, (by, self), "streams")
+    }
+}
+
+impl Command for PlannedTrims {
+    type Queue = StreamQueue;
+
+    fn level(&self) -> u32 {
+        STREAM_RETENTION_LEVEL
+    }
+
+    fn frees_space(&self) -> bool {
+        true
+    }
+
+    fn enqueue(self, queue: &mut StreamQueue, request: RequestId, _: Submitter) -> Result<(), Rejection> {
+        queue.planned.push(request, self, "streams")
+    }
+}
+
+impl StreamQueue {
+    /// Takes the space for one more command from the reserve, unless more than `most` would be used.
+    fn reserve(&mut self, is_first: bool, most: usize) -> bool {
+        let used = self.reserve_used + FREEING_BYTES + if is_first { ENTRY_BYTES } else { 0 };
+        if used <= most {
+            self.reserve_used = used;
+        }
+        used <= most
+    }
+
+    /// Adds the trims of the next plan that are still valid. They come first in the entry, so that
+    /// no change of a retention precedes them.
+    fn draft_planned(&mut self, streams: &Streams, draft: &mut Draft, commands: &mut Vec<StreamCommand>) {
+        let Some((request, PlannedTrims(trims))) = self.planned.pop() else { return };
+        for PlannedTrim { id, retention, mark } in trims {
+            let is_valid = streams.latest(id).is_some_and(|row| row.retention() == retention);
+            if is_valid && (!draft.uses_reserve || self.reserve(commands.is_empty(), RESERVE_BYTES / 2)) {
+                commands.push(StreamCommand::Advance { id, mark });
+            }
+        }
+        if commands.is_empty() {
+            draft.judged.push((request, Ok(Answer::StreamChanged)));
+        } else {
+            draft.replies.push((request, Answer::StreamChanged));
+        }
     }
 }
 
 impl Queue for StreamQueue {
     fn len(&self) -> usize {
-        self.waiting.len()
+        self.waiting.len() + self.planned.len()
     }
 
     fn drain(&mut self) -> Vec<RequestId> {
-        self.waiting.drain()
+        [self.waiting.drain(), self.planned.drain()].concat()
+    }
+
+    fn drain_without_room(&mut self) -> Vec<RequestId> {
+        self.waiting.drain_except(|(_, command)| command.frees_space())
     }
 
     fn draft(&mut self, leader: &mut Leader<'_>) -> Draft {
@@ -57,27 +131,41 @@ impl Queue for StreamQueue {
         let streams = &tables.streams;
         let may_end = ctx.no_room().is_none() && ctx.knows_its_term() && *counts_idle_time;
         let ended = if may_end { streams.ended(*time_ms) } else { Vec::new() };
-        let mut draft = Draft::default();
-        if ended.is_empty() && self.waiting.len() == 0 {
+        let mut draft = Draft { uses_reserve: ctx.no_room().is_some(), ..Draft::default() };
+        if !draft.uses_reserve {
+            self.reserve_used = 0;
+        }
+        if ended.is_empty() && self.len() == 0 {
             return draft;
         }
-        let mut commands: Vec<_> = ended.iter().copied().map(StreamCommand::Drop).collect();
-        let room = STREAMS_MAX.saturating_sub(streams.latest_len());
-        let mut judge = Judge { streams, gone: ended.into_iter().collect(), closed: HashSet::new(), room, growth: 0 };
+        let mut commands = Vec::new();
+        self.draft_planned(streams, &mut draft, &mut commands);
+        commands.extend(ended.iter().copied().map(StreamCommand::Drop));
+        let mut judge = Judge::new(streams, ended);
         self.last_id = streams.last_id();
-        for (request, command) in std::iter::from_fn(|| self.waiting.pop()).take(COMMANDS_MAX) {
-            // An embedded node trims the log after its state machine's snapshots, which would
-            // delete the records of streams.
-            let judged = if ctx.config.state_machine { Err(embedded()) } else { judge.judge(&command) };
+        // Older nodes do not know stream commands in `Trim` entries.
+        let reserve = if ctx.feature_level() >= STREAM_RETENTION_LEVEL { RESERVE_BYTES } else { 0 };
+        for _ in 0..COMMANDS_MAX {
+            let Some((request, (by, command))) = self.waiting.pop() else { break };
+            let judged = if ctx.config.state_machine {
+                // An embedded node trims the log after its state machine's snapshots, which would
+                // delete the records of streams.
+                Err(embedded())
+            } else if draft.uses_reserve && !(command.frees_space() && self.reserve(commands.is_empty(), reserve)) {
+                Err(Rejection::DiskFull)
+            } else {
+                judge.judge(&by, &command)
+            };
             if let Some(answer) = judged.transpose() {
                 draft.judged.push((request, answer));
                 continue;
             }
-            if let StreamCommand::Create { name, .. } = &command {
-                self.creating.push((request, name.clone()));
-                draft.deferred.push(request);
-            } else {
-                draft.replies.push((request, Answer::StreamChanged));
+            match &command {
+                StreamCommand::Create(new) => {
+                    self.creating.push((request, new.name.clone()));
+                    draft.deferred.push(request);
+                }
+                _ => draft.replies.push((request, Answer::StreamChanged)),
             }
             commands.push(command);
         }
@@ -98,7 +186,7 @@ impl Queue for StreamQueue {
                     let is_new = id > self.last_id && told.insert(id);
                     leader.ctx.replies.on_commit(index, request, Answer::StreamOpened { id, is_new });
                 }
-                // The fork's source was dropped in the same entry.
+                // The fork's source was dropped or trimmed in the same entry.
                 None => refused.push((request, Err(Rejection::StreamGone))),
             }
         }
@@ -111,28 +199,50 @@ struct Judge<'a> {
     streams: &'a Streams,
     gone: HashSet<u64>,
     closed: HashSet<u64>,
-    /// Number of streams that may still be created.
-    room: usize,
-    /// Upper bound of the entry's growth of the table.
+    /// Upper bounds of the entry's growth of the table: in streams and bytes, in all and by owner.
+    count: usize,
     growth: usize,
+    count_by_owner: Usage,
+    growth_by_owner: Usage,
 }
 
 impl Judge<'_> {
+    fn new(streams: &Streams, ended: Vec<u64>) -> Judge<'_> {
+        let (gone, closed) = (ended.into_iter().collect(), HashSet::new());
+        let (count_by_owner, growth_by_owner) = Default::default();
+        Judge { streams, gone, closed, count: 0, growth: 0, count_by_owner, growth_by_owner }
+    }
+
     fn find(&self, id: u64) -> Result<&Stream, Rejection> {
         let found = self.streams.latest(id).filter(|found| !found.info.is_dropped && !self.gone.contains(&id));
         found.map(|found| &**found).ok_or(Rejection::StreamGone)
     }
 
-    /// Reserves table space for a command, assuming the longest names.
-    fn grow(&mut self, grows: bool) -> Result<(), Rejection> {
-        self.growth += if grows { COMMAND_BYTES_MAX } else { 0 };
-        if self.growth == 0 || self.streams.has_room(self.growth) { Ok(()) } else { Err(streams_full()) }
+    /// Reserves table space for `count` new streams and `bytes`.
+    fn grow(&mut self, by: &Submitter, count: usize, bytes: usize) -> Result<(), Rejection> {
+        let (summary, all) = (&self.streams.summary, self.streams.latest_len() + self.count + count);
+        if all > STREAMS_MAX || !self.streams.has_room(self.growth + bytes) {
+            return Err(streams_full());
+        }
+        if count > 0 {
+            STREAM_COUNT.admit(
+                by,
+                all,
+                summary.count_by_owner.of(by.owner) + self.count_by_owner.of(by.owner) + count,
+            )?;
+        }
+        let own = summary.bytes_by_owner.of(by.owner) + self.growth_by_owner.of(by.owner) + bytes;
+        STREAM_BYTES.admit(by, summary.bytes + self.growth + bytes, own)?;
+        (self.count, self.growth) = (self.count + count, self.growth + bytes);
+        self.count_by_owner.add(by.owner, count);
+        self.growth_by_owner.add(by.owner, bytes);
+        Ok(())
     }
 
     /// The answer to a command that changes nothing; `None` if the command must be logged.
-    fn judge(&mut self, command: &StreamCommand) -> Result<Option<Answer>, Rejection> {
+    fn judge(&mut self, by: &Submitter, command: &StreamCommand) -> Result<Option<Answer>, Rejection> {
         match command {
-            StreamCommand::Create { name, source, .. } => {
+            StreamCommand::Create(NewStream { name, source, .. }) => {
                 let found = self.streams.latest_named(name);
                 match found.filter(|found| found.info.is_dropped || !self.gone.contains(&found.info.id)) {
                     Some(found) if found.info.is_dropped => return Err(kept()),
@@ -141,15 +251,17 @@ impl Judge<'_> {
                 }
                 if let Some(source) = source {
                     let parent = self.find(source.id)?;
+                    if source.offset < parent.first_offset() {
+                        return Err(trimmed(parent));
+                    }
                     if !parent.has(source) {
                         return Err(Rejection::Beyond { next_offset: parent.info.next_offset });
                     }
-                    if parent.sources.len() >= SOURCES_MAX {
+                    if parent.sources().len() >= SOURCES_MAX {
                         return Err(streams_full());
                     }
                 }
-                self.room = self.room.checked_sub(1).ok_or_else(streams_full)?;
-                self.grow(true)?;
+                self.grow(by, 1, COMMAND_BYTES_MAX)?;
             }
             StreamCommand::Close { id, producer } => {
                 let found = self.find(*id)?;
@@ -163,11 +275,22 @@ impl Judge<'_> {
                 if !self.closed.insert(*id) {
                     return Err(busy("streams"));
                 }
-                self.grow(producer.is_some())?;
+                if producer.is_some() {
+                    self.grow(by, 0, COMMAND_BYTES_MAX)?;
+                }
             }
-            StreamCommand::Touch(id) => drop(self.find(*id)?),
-            // Only the leader itself writes this command.
-            StreamCommand::Exclude(_) => return Err(malformed()),
+            StreamCommand::Touch(id) | StreamCommand::Set { id, .. } => drop(self.find(*id)?),
+            StreamCommand::Trim { id, before } => {
+                let found = self.find(*id)?;
+                if *before > found.info.next_offset {
+                    return Err(Rejection::Beyond { next_offset: found.info.next_offset });
+                }
+                if *before <= found.first_offset() {
+                    return Ok(Some(Answer::StreamChanged));
+                }
+            }
+            // Only the leader itself writes these commands.
+            StreamCommand::Exclude(_) | StreamCommand::Advance { .. } => return Err(malformed()),
             StreamCommand::Drop(id) => {
                 self.find(*id)?;
                 self.gone.insert(*id);
@@ -180,14 +303,16 @@ impl Judge<'_> {
 /// Checks a command independently of the existing streams.
 fn is_valid(command: &StreamCommand) -> bool {
     match command {
-        StreamCommand::Create { name, attributes, .. } => {
+        StreamCommand::Create(NewStream { name, attributes, .. }) => {
             is_stream_name(name) && attributes.content_type.len() <= STREAM_TEXT_BYTES_MAX
         }
         StreamCommand::Close { producer, .. } => {
             producer.as_ref().is_none_or(|producer| producer.id.len() <= STREAM_TEXT_BYTES_MAX)
         }
-        StreamCommand::Drop(_) | StreamCommand::Touch(_) => true,
-        StreamCommand::Exclude(_) => false,
+        StreamCommand::Drop(_) | StreamCommand::Touch(_) | StreamCommand::Set { .. } | StreamCommand::Trim { .. } => {
+            true
+        }
+        StreamCommand::Exclude(_) | StreamCommand::Advance { .. } => false,
     }
 }
 
@@ -197,6 +322,12 @@ fn malformed() -> Rejection {
          `.` or `..` between slashes; its type has at most {STREAM_TEXT_BYTES_MAX} bytes"
     );
     Rejection::refused(ErrorCode::Usage, message)
+}
+
+fn trimmed(source: &Stream) -> Rejection {
+    let first = source.first_offset();
+    let message = format!("the fork would begin in the trimmed part of its source, whose first record is at {first}");
+    Failure::refused(ErrorCode::Trimmed, message).with("first_offset", first).into()
 }
 
 fn kept() -> Rejection {

@@ -12,7 +12,8 @@
 //!
 //! An entry's body, little-endian: version (4: 1), number of changes (4: 1 to 1,024), and for each
 //! change: type (1: 1 advance, 2 set, 3 drop), length of the name (1), offset (8; zero for a drop),
-//! name. Checkpoint format: `snapshot/FORMAT.md`.
+//! name. From feature level 7, the owner (4) of each change may follow.
+//! Checkpoint format: `snapshot/FORMAT.md`.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -24,6 +25,7 @@ use super::locks::changes_locks;
 use super::snapshot_catalogue::is_name;
 use super::streams::changes_streams;
 use crate::codec::Fields;
+use crate::shares::Owner;
 use crate::tables::table::Table;
 
 const ENTRY_VERSION: u32 = 1;
@@ -105,25 +107,42 @@ pub(crate) fn encode_moves(moves: &[Move]) -> Vec<u8> {
     out
 }
 
-fn decode_moves(body: &[u8]) -> Option<Vec<Move>> {
+fn decode_moves(body: &[u8], next_offset: u64) -> Option<Moves> {
     let mut from = Fields::new(body);
     let (version, count) = (from.u32()?, from.u32()? as usize);
     if version != ENTRY_VERSION || !(1..=MOVES_MAX).contains(&count) {
         return None;
     }
-    let moves: Option<Vec<Move>> = (0..count).map(|_| Move::decode(&mut from)).collect();
-    moves.filter(|_| from.rest().is_empty())
+    let moves = (0..count).map(|_| Move::decode(&mut from)).collect::<Option<_>>()?;
+    let owners = decode_owners(&mut from, count)?;
+    from.rest().is_empty().then_some(Moves { next_offset, moves, owners })
 }
 
-#[derive(Debug, PartialEq, Eq)]
+/// Appends an owner for each change or cursor, unless none has one.
+pub(crate) fn encode_owners(owners: &[Owner], out: &mut Vec<u8>) {
+    if owners.iter().any(|owner| owner.is_some()) {
+        for owner in owners {
+            owner.encode(out);
+        }
+    }
+}
+
+fn decode_owners(from: &mut Fields<'_>, count: usize) -> Option<Vec<Owner>> {
+    let count = if from.rest().is_empty() { 0 } else { count };
+    (0..count).map(|_| Owner::decode(from)).collect()
+}
+
+#[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Moves {
     /// Offset of the next record when the entry was written; no cursor may exceed it.
     next_offset: u64,
     pub(crate) moves: Vec<Move>,
+    /// The owner of the cursor that each change may create; empty if there is none.
+    owners: Vec<Owner>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Cursors(BTreeMap<String, u64>);
+pub(crate) struct Cursors(BTreeMap<String, (u64, Owner)>);
 
 impl Cursors {
     pub(crate) fn len(&self) -> usize {
@@ -131,14 +150,18 @@ impl Cursors {
     }
 
     pub(crate) fn get(&self, name: &str) -> Option<u64> {
-        self.0.get(name).copied()
+        self.0.get(name).map(|(offset, _)| *offset)
+    }
+
+    pub(crate) fn owned_by(&self, owner: Owner) -> usize {
+        self.0.values().filter(|(_, of)| *of == owner).count()
     }
 
     /// The cursors whose names sort after `name`, in ascending order; all cursors if `name` is
     /// empty.
     pub(crate) fn after<'a>(&'a self, name: &'a str) -> impl Iterator<Item = (&'a str, u64)> {
         let range = (Bound::Excluded(name), Bound::Unbounded);
-        self.0.range::<str, _>(range).map(|(name, offset)| (name.as_str(), *offset))
+        self.0.range::<str, _>(range).map(|(name, (offset, _))| (name.as_str(), *offset))
     }
 }
 
@@ -150,17 +173,17 @@ impl Table for Cursors {
     fn command(frame: &Frame) -> Option<Moves> {
         let body = frame.body().concat();
         let is_other = changes_keys(&body) || changes_locks(&body) || changes_streams(&body);
-        let moves = if is_other { Vec::new() } else { decode_moves(&body)? };
-        Some(Moves { next_offset: frame.header().base_offset, moves })
+        if is_other { Some(Moves::default()) } else { decode_moves(&body, frame.header().base_offset) }
     }
 
-    fn apply(&mut self, Moves { next_offset, moves }: &Moves) {
-        for it in moves {
+    fn apply(&mut self, Moves { next_offset, moves, owners }: &Moves) {
+        for (at, it) in moves.iter().enumerate() {
             let before = self.get(it.name());
             let has_room = before.is_some() || self.0.len() < CURSORS_MAX;
             match it.of(before) {
                 Some(offset) if has_room && it.offset().is_some_and(|wanted| wanted <= *next_offset) => {
-                    self.0.insert(it.name().to_owned(), offset);
+                    let owner = owners.get(at).copied().unwrap_or_default();
+                    self.0.entry(it.name().to_owned()).or_insert((offset, owner)).0 = offset;
                 }
                 Some(_) => {}
                 None => drop(self.0.remove(it.name())),
@@ -173,11 +196,12 @@ impl Table for Cursors {
             return None;
         }
         let mut out = (self.0.len() as u32).to_le_bytes().to_vec();
-        for (name, offset) in &self.0 {
+        for (name, (offset, _)) in &self.0 {
             out.push(name.len() as u8);
             out.extend(offset.to_le_bytes());
             out.extend(name.as_bytes());
         }
+        encode_owners(&self.0.values().map(|(_, owner)| *owner).collect::<Vec<_>>(), &mut out);
         Some(out)
     }
 
@@ -191,7 +215,10 @@ impl Table for Cursors {
             if cursors.last_key_value().is_some_and(|(last, _)| *last >= name) {
                 return None;
             }
-            cursors.insert(name, offset);
+            cursors.insert(name, (offset, Owner::default()));
+        }
+        for ((_, of), owner) in cursors.values_mut().zip(decode_owners(from, count)?) {
+            *of = owner;
         }
         Some(Cursors(cursors))
     }
@@ -226,7 +253,7 @@ mod tests {
     }
 
     fn table(cursors: &[(&str, u64)]) -> Cursors {
-        Cursors(cursors.iter().map(|(name, offset)| ((*name).to_owned(), *offset)).collect())
+        Cursors(cursors.iter().map(|(name, offset)| ((*name).to_owned(), (*offset, Owner::default()))).collect())
     }
 
     /// A table with entries 1, 2, .. applied, in a log whose next record gets offset 100.
@@ -242,7 +269,10 @@ mod tests {
     fn moves_are_read_back_and_others_refused() {
         let moves = vec![advance("a", 7), set("b.c", 0), gone("x-1"), advance(&"y".repeat(64), u64::MAX)];
         let body = encode_moves(&moves);
-        assert_eq!(Cursors::command(&frame(3, 9, body.clone())), Some(Moves { next_offset: 9, moves }));
+        assert_eq!(
+            Cursors::command(&frame(3, 9, body.clone())),
+            Some(Moves { next_offset: 9, moves, owners: Vec::new() })
+        );
         for end in 0..body.len() {
             assert!(Cursors::command(&frame(3, 9, body[..end].to_vec())).is_none(), "cut at {end}");
         }

@@ -14,7 +14,8 @@
 //! Changes are stored in `Cursor` entries, because older versions can read, copy and back up only
 //! entry kinds that they know. The body, little-endian: version (4: 2), number of changes (4), and
 //! for each change: type (1: 1 put, 2 delete, 3 put with a lease), length of the key (2), length of
-//! the value (4), key, value, and for type 3 the lease (8). Checkpoint format:
+//! the value (4), key, value, and for type 3 the lease (8). From feature level 7, a type with 128
+//! added is followed by the owner (4). Checkpoint format:
 //! `snapshot/FORMAT.md`.
 //!
 //! A recovery from a lost majority may lose changes whose revisions clients know. It therefore
@@ -29,11 +30,13 @@ use graven_frame::{Frame, Kind};
 
 use crate::codec::Fields;
 use crate::membership::{Members, voids_sessions};
+use crate::shares::{Owner, Usage};
 use crate::tables::table::Table;
 
 /// The lowest feature level at which all nodes support keys.
 pub(crate) const KEYS_LEVEL: u32 = 5;
 const ENTRY_VERSION: u32 = 2;
+const HAS_OWNER: u8 = 128;
 /// Maximum length of a key in bytes.
 pub const KEY_BYTES_MAX: usize = 512;
 /// Maximum size of a value in bytes.
@@ -62,9 +65,17 @@ pub struct KeyChange {
     pub value: Option<Bytes>,
     /// The lease that the key is bound to from now on.
     pub lease: Option<u64>,
+    /// Set by the leader, to the client that asked for the change.
+    pub owner: Owner,
 }
 
 impl KeyChange {
+    /// A change without a lease or an owner.
+    #[must_use]
+    pub fn new(key: String, value: Option<Bytes>) -> KeyChange {
+        KeyChange { key, value, lease: None, owner: Owner::default() }
+    }
+
     pub(crate) fn len_bytes(&self) -> usize {
         KEY_COST_BYTES + self.key.len() + self.value.as_ref().map_or(0, Bytes::len)
     }
@@ -79,6 +90,8 @@ pub struct KeyValue {
     pub revision: u64,
     /// The lease that the key is bound to.
     pub lease: Option<u64>,
+    /// The client that wrote the value.
+    pub owner: Owner,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -97,12 +110,18 @@ pub(crate) fn changes_keys(body: &[u8]) -> bool {
 pub(crate) fn encode_changes(changes: &[KeyChange]) -> Vec<u8> {
     let mut out = ENTRY_VERSION.to_le_bytes().to_vec();
     out.extend((changes.len() as u32).to_le_bytes());
-    for KeyChange { key, value, lease } in changes {
-        out.push(match (value, lease) {
+    for KeyChange { key, value, lease, owner } in changes {
+        let what = match (value, lease) {
             (None, _) => 2,
             (Some(_), None) => 1,
             (Some(_), Some(_)) => 3,
-        });
+        };
+        if owner.is_some() {
+            out.push(what | HAS_OWNER);
+            owner.encode(&mut out);
+        } else {
+            out.push(what);
+        }
         put_key(key, value.as_deref().unwrap_or_default(), &mut out);
         if let (Some(_), Some(lease)) = (value, lease) {
             out.extend(lease.to_le_bytes());
@@ -136,11 +155,12 @@ fn decode_changes(body: &[u8]) -> Option<Vec<KeyChange>> {
     let mut changes = Vec::new();
     for _ in 0..count {
         let [what] = *from.bytes(1)?.first_chunk::<1>()?;
+        let owner = if what & HAS_OWNER == 0 { Owner::default() } else { Owner::decode(&mut from)? };
         let (key, value) = read_key(&mut from)?;
-        changes.push(match what {
-            1 => KeyChange { key, value: Some(value), lease: None },
-            2 if value.is_empty() => KeyChange { key, value: None, lease: None },
-            3 => KeyChange { key, value: Some(value), lease: Some(from.u64()?) },
+        changes.push(match what & !HAS_OWNER {
+            1 => KeyChange { key, value: Some(value), lease: None, owner },
+            2 if value.is_empty() => KeyChange { key, value: None, lease: None, owner },
+            3 => KeyChange { key, value: Some(value), lease: Some(from.u64()?), owner },
             _ => return None,
         });
     }
@@ -155,6 +175,7 @@ pub struct Keys {
     /// Keys that are bound to leases, ordered by lease.
     leased: BTreeSet<(u64, String)>,
     bytes: usize,
+    pub(crate) usage: Usage,
     changes: VecDeque<(u64, KeyChange)>,
     changes_bytes: usize,
     /// The newest revision whose change is no longer kept.
@@ -215,16 +236,19 @@ impl Keys {
 
     fn change(&mut self, change: &KeyChange) {
         self.revision += 1;
-        let (revision, lease) = (self.revision, change.lease);
+        let (revision, lease, owner) = (self.revision, change.lease, change.owner);
         let before = match &change.value {
             Some(value) => {
                 self.bytes += change.len_bytes();
-                self.by_name.insert(change.key.clone(), KeyValue { value: value.clone(), revision, lease })
+                self.usage.add(owner, change.len_bytes());
+                self.by_name.insert(change.key.clone(), KeyValue { value: value.clone(), revision, lease, owner })
             }
             None => self.by_name.remove(&change.key),
         };
         if let Some(before) = before {
-            self.bytes -= KEY_COST_BYTES + change.key.len() + before.value.len();
+            let bytes = KEY_COST_BYTES + change.key.len() + before.value.len();
+            self.bytes -= bytes;
+            self.usage.remove(before.owner, bytes);
             if let Some(lease) = before.lease {
                 self.leased.remove(&(lease, change.key.clone()));
             }
@@ -290,13 +314,17 @@ impl Table for Keys {
             put_key(key, value, &mut out);
         }
         // Omitted if empty, because members without support for leases could not read it.
-        if !self.leased.is_empty() {
+        let has_owners = self.usage != Usage::default();
+        if !self.leased.is_empty() || has_owners {
             out.extend((self.leased.len() as u32).to_le_bytes());
         }
         for (lease, key) in &self.leased {
             out.extend(lease.to_le_bytes());
             out.extend((key.len() as u16).to_le_bytes());
             out.extend(key.as_bytes());
+        }
+        for found in self.by_name.values().filter(|_| has_owners) {
+            found.owner.encode(&mut out);
         }
         Some(out)
     }
@@ -311,10 +339,16 @@ impl Table for Keys {
                 return None;
             }
             keys.bytes += KEY_COST_BYTES + key.len() + value.len();
-            keys.by_name.insert(key, KeyValue { value, revision, lease: None });
+            keys.by_name.insert(key, KeyValue { value, revision, lease: None, owner: Owner::default() });
         }
         if !from.rest().is_empty() {
             keys.read_leased(from)?;
+        }
+        if !from.rest().is_empty() {
+            for (key, found) in &mut keys.by_name {
+                found.owner = Owner::decode(from)?;
+                keys.usage.add(found.owner, KEY_COST_BYTES + key.len() + found.value.len());
+            }
         }
         (keys.bytes <= TOTAL_BYTES_MAX).then_some(keys)
     }
@@ -323,7 +357,7 @@ impl Table for Keys {
 impl Keys {
     /// Decodes the part of a checkpoint section that binds keys to leases.
     fn read_leased(&mut self, from: &mut Fields<'_>) -> Option<()> {
-        for _ in 0..from.u32().filter(|count| *count > 0)? {
+        for _ in 0..from.u32().filter(|count| *count > 0 || !from.rest().is_empty())? {
             let lease = from.u64()?;
             let len = u16::from_le_bytes(*from.bytes(2)?.first_chunk::<2>()?);
             let key = std::str::from_utf8(from.bytes(len.into())?).ok()?.to_owned();
@@ -345,11 +379,11 @@ mod tests {
     use super::*;
 
     fn put(key: &str, value: &str) -> KeyChange {
-        KeyChange { key: key.to_owned(), value: Some(Bytes::copy_from_slice(value.as_bytes())), lease: None }
+        KeyChange::new(key.to_owned(), Some(Bytes::copy_from_slice(value.as_bytes())))
     }
 
     fn delete(key: &str) -> KeyChange {
-        KeyChange { key: key.to_owned(), value: None, lease: None }
+        KeyChange::new(key.to_owned(), None)
     }
 
     fn keys(changes: &[KeyChange]) -> Keys {

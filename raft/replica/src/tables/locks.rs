@@ -33,6 +33,7 @@ use graven_net::protocol::locks::{LOCK_NAME_BYTES_MAX, LOCKS_LEVEL, LockClaim, L
 
 use crate::codec::Fields;
 use crate::membership::{Members, voids_sessions};
+use crate::shares::{Owner, Usage};
 use crate::tables::keys::lifted_revision;
 use crate::tables::table::Table;
 
@@ -236,6 +237,7 @@ pub struct Locks {
     /// The fencing tokens of all held locks.
     fences: BTreeSet<u64>,
     bytes: usize,
+    pub(crate) usage: Usage,
     /// Events of the last entry.
     events: Vec<LockEvent>,
 }
@@ -317,7 +319,24 @@ impl Locks {
         self.counter
     }
 
+    /// Executes a command, and charges the change in size to the owner of its lease.
     fn run(&mut self, at_ms: u64, command: &LockCommand) {
+        let owner = match command {
+            LockCommand::Open { owner, .. } => Some(Owner::of(owner)),
+            LockCommand::End { lease }
+            | LockCommand::Release { lease, .. }
+            | LockCommand::Claim(LockClaim { lease, .. }) => self.lease(*lease).map(|lease| Owner::of(&lease.owner)),
+        };
+        let before = self.bytes;
+        self.execute(at_ms, command);
+        match owner {
+            Some(owner) if self.bytes > before => self.usage.add(owner, self.bytes - before),
+            Some(owner) => self.usage.remove(owner, before - self.bytes),
+            None => {}
+        }
+    }
+
+    fn execute(&mut self, at_ms: u64, command: &LockCommand) {
         match command {
             LockCommand::Open { owner, ttl_ms } => {
                 let id = self.next_number();
@@ -468,6 +487,7 @@ impl Table for Locks {
             let (ttl_ms, last_claim) = (from.u32()?, from.u64()?);
             let lease = Lease { owner: read_text(from)?, ttl_ms, last_claim, claims: BTreeMap::new() };
             locks.bytes += LEASE_BYTES + lease.owner.len();
+            locks.usage.add(Owner::of(&lease.owner), LEASE_BYTES + lease.owner.len());
             locks.leases.insert(id, lease);
         }
         for _ in 0..from.u32()? {
@@ -500,7 +520,9 @@ impl Locks {
             if lease.claims.insert(claim.number, (name.clone(), place)).is_some() {
                 return None;
             }
-            self.bytes += CLAIM_BYTES + name.name.len() + claim.value.len();
+            let bytes = CLAIM_BYTES + name.name.len() + claim.value.len();
+            self.usage.add(Owner::of(&lease.owner), bytes);
+            self.bytes += bytes;
             lock.queue.insert(place, claim);
         }
         Some(lock)

@@ -12,6 +12,8 @@ pub mod locks;
 pub mod retention;
 pub mod snapshot_catalogue;
 pub mod snapshot_files;
+pub(crate) mod stream_entry;
+pub(crate) mod stream_front;
 pub(crate) mod stream_row;
 pub mod streams;
 pub(crate) mod table;

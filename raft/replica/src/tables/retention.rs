@@ -21,7 +21,9 @@
 //! after its election ([`cluster_time`]). Otherwise a clock that is an hour ahead would make
 //! everything that depends on the log's time expire early.
 //!
-//! Retention never trims records that a named snapshot needs. It is disabled on nodes with an
+//! Retention stops at the first record that a named snapshot needs, or a stream with a retention of
+//! its own.
+//! It is disabled on nodes with an
 //! embedded state machine, whose snapshots determine the trims.
 
 use std::collections::VecDeque;
@@ -221,12 +223,11 @@ impl RetentionMarks {
             return None;
         }
         let may_age = self.paused_until.is_none_or(|until| until <= now.tick);
-        let time_ms = time_to_trim_by(ctx.core.membership(), now.wall_ms, |node| {
-            clock_of(ctx, reports, now, node, CLOCK_HEARD_US)
-        });
+        let time_ms = trim_time(ctx, reports, now);
         let aged = time_ms.filter(|_| may_age).and_then(|time_ms| self.too_old_within_share(first, time_ms));
         let wanted = self.too_much().max(aged.map(|(before, _)| before))?;
         let before = wanted.min(needed_by_snapshot(tables).map_or(u64::MAX, |(_, offset)| offset));
+        let before = before.min(tables.streams.first_kept().unwrap_or(u64::MAX));
         if before <= first {
             return None;
         }
@@ -269,6 +270,12 @@ pub(crate) fn cluster_time(ctx: &Context, reports: &FollowerReports, now: Now) -
     }
     // Any report of this term is valid, because monotonic clocks run at the same speed.
     majority_time(ctx.core.membership(), |node| clock_of(ctx, reports, now, node, u64::MAX))
+}
+
+/// The time by which records count as too old; `None` while a majority of the clocks disagrees with
+/// this node's.
+pub(crate) fn trim_time(ctx: &Context, reports: &FollowerReports, now: Now) -> Option<u64> {
+    time_to_trim_by(ctx.core.membership(), now.wall_ms, |node| clock_of(ctx, reports, now, node, CLOCK_HEARD_US))
 }
 
 /// The timestamp of the next entry; see the module's documentation.

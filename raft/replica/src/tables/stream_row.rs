@@ -5,9 +5,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use graven_net::protocol::stream_retention::{StreamChanges, StreamRetention};
 use graven_net::protocol::streams::{Producer, StreamAttributes, StreamHead, StreamInfo, StreamSource, is_stream_name};
 
 use crate::codec::{Fields, put_varint};
+use crate::shares::Owner;
+use crate::tables::stream_entry::{put_text, read_text};
+use crate::tables::stream_front::{Front, Mark};
 
 /// Maximum number of producers of a stream. New ones are then refused; none is evicted.
 pub const PRODUCERS_MAX: usize = 1024;
@@ -42,18 +46,30 @@ pub struct Stream {
     /// Number (from 1) and place of the groups that later ones may link to: the newest group, and
     /// those whose numbers result from clearing its lowest bits. The newest one is last.
     places: Vec<(u64, u64)>,
+    /// The creator, whose share of the table the stream counts against.
+    pub(crate) owner: Owner,
+    /// Number of existing forks of this stream.
+    pub(super) forks: u32,
+    rare: Option<Box<Rare>>,
+    /// `None` until the stream is trimmed or gets a retention.
+    front: Option<Box<Front>>,
+}
+
+/// The fields that most streams do not use.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+struct Rare {
     producers: Option<Arc<Producers>>,
     /// Size of the producers in a checkpoint.
     producer_bytes: usize,
     /// The producer whose append closed the stream.
-    pub closed_by: Option<Producer>,
+    closed_by: Option<Producer>,
     /// The last order string of an append.
-    pub order: String,
-    /// The source of a fork, followed by that stream's own sources.
-    pub sources: Vec<Limit>,
-    /// Number of existing forks of this stream.
-    pub(super) forks: u32,
+    order: String,
+    sources: Vec<Limit>,
 }
+
+static UNUSED: Rare =
+    Rare { producers: None, producer_bytes: 0, closed_by: None, order: String::new(), sources: Vec::new() };
 
 impl Stream {
     pub(super) fn new(id: u64, name: &str, attributes: &StreamAttributes, is_closed: bool, now_ms: u64) -> Stream {
@@ -68,34 +84,100 @@ impl Stream {
             source: None,
             is_dropped: false,
         };
-        Stream {
-            name: name.into(),
-            info,
-            groups: 0,
-            places: Vec::new(),
-            producers: None,
-            producer_bytes: 0,
-            closed_by: None,
-            order: String::new(),
-            sources: Vec::new(),
-            forks: 0,
+        let owner = Owner::default();
+        Stream { name: name.into(), info, groups: 0, places: Vec::new(), owner, forks: 0, rare: None, front: None }
+    }
+
+    fn rare(&self) -> &Rare {
+        self.rare.as_deref().unwrap_or(&UNUSED)
+    }
+
+    /// The source of a fork, followed by that stream's own sources.
+    pub(crate) fn sources(&self) -> &[Limit] {
+        &self.rare().sources
+    }
+
+    /// The first offset that no trim of this stream has removed. A trim of the whole log may have
+    /// removed more.
+    #[must_use]
+    pub fn first_offset(&self) -> u64 {
+        self.front.as_ref().map_or(0, |front| front.first_offset)
+    }
+
+    /// The stream's own retention.
+    #[must_use]
+    pub fn retention(&self) -> StreamRetention {
+        self.front.as_ref().map(|front| front.retention).unwrap_or_default()
+    }
+
+    pub(crate) fn mark(&self) -> Mark {
+        self.front.as_ref().map(|front| front.mark).unwrap_or_default()
+    }
+
+    /// Size of the stream's own records that it has not trimmed.
+    #[must_use]
+    pub fn kept_bytes(&self) -> u64 {
+        self.info.bytes.saturating_sub(self.mark().bytes_before)
+    }
+
+    /// See [`Front::due_ms`].
+    pub(super) fn due_ms(&self) -> Option<u64> {
+        self.front.as_ref()?.due_ms(&self.info)
+    }
+
+    /// See [`Front::pin`].
+    pub(super) fn pin(&self) -> Option<u64> {
+        self.front.as_ref()?.pin(&self.info)
+    }
+
+    pub(super) fn set_retention(&mut self, retention: StreamRetention) {
+        if retention != self.retention() {
+            self.front.get_or_insert_default().retention = retention;
+        }
+    }
+
+    pub(super) fn change(&mut self, changes: &StreamChanges, now_ms: u64) {
+        let StreamRetention { keep, keep_bytes } = self.retention();
+        let (keep, keep_bytes) = (changes.keep.unwrap_or(keep), changes.keep_bytes.unwrap_or(keep_bytes));
+        self.set_retention(StreamRetention { keep, keep_bytes });
+        if let Some(ttl_seconds) = changes.ttl_seconds {
+            (self.info.attributes.ttl_seconds, self.info.attributes.expires_ms) = (ttl_seconds, None);
+            self.info.used_ms = now_ms;
+        }
+    }
+
+    /// Removes the records before `offset`.
+    pub(super) fn trim(&mut self, offset: u64) {
+        if offset > self.first_offset() && offset <= self.info.next_offset {
+            self.front.get_or_insert_default().trim(offset, &self.info);
+        }
+    }
+
+    /// Removes the records before `mark`, and stores it.
+    pub(super) fn advance(&mut self, mark: Mark) {
+        if mark != self.mark() && (self.mark().offset..=self.info.next_offset).contains(&mark.offset) {
+            self.trim(mark.offset);
+            self.front.get_or_insert_default().mark = mark;
         }
     }
 
     /// Makes this new stream a fork of `parent`, starting with its records.
     pub(super) fn fork(&mut self, source: StreamSource, parent: &Stream) {
         let end = (source.offset, source.bytes);
-        let earlier = parent.sources.iter().map(|limit| Limit { end: limit.end.min(end), ..*limit });
-        self.sources = std::iter::once(Limit { id: source.id, end }).chain(earlier).collect();
+        let earlier = parent.sources().iter().map(|limit| Limit { end: limit.end.min(end), ..*limit });
+        self.rare.get_or_insert_default().sources =
+            std::iter::once(Limit { id: source.id, end }).chain(earlier).collect();
         self.info.next_offset = source.next_offset();
         self.info.source = Some(source);
         // A virtual group 0, so that the first groups link to the source.
         self.places.extend((source.place > 0).then_some((0, source.place)));
+        self.advance(Mark { offset: parent.first_offset(), ..Mark::default() });
     }
 
     /// Whether `source` is a valid fork position in this stream.
     pub(crate) fn has(&self, source: &StreamSource) -> bool {
-        source.next_offset() <= self.info.next_offset && source.place <= self.newest()
+        let is_kept = source.offset >= self.first_offset();
+        is_kept && source.next_offset() <= self.info.next_offset && source.place <= self.newest()
     }
 
     /// The place of the newest group; 0 if there is none.
@@ -115,8 +197,13 @@ impl Stream {
         by_use.into_iter().chain(*expires_ms).min()
     }
 
-    /// Adds a group whose first record has the log offset `at`.
-    pub(super) fn append(&mut self, head: &StreamHead, (count, bytes): (u32, usize), at: u64, now_ms: u64) {
+    /// Adds a group of `count` records with `bytes` in all. Its first record has `first_bytes` and
+    /// the log offset `at`.
+    pub(super) fn append(&mut self, head: &StreamHead, sizes: (u32, usize, usize), at: u64, now_ms: u64) {
+        let (count, bytes, first_bytes) = sizes;
+        if let Some(front) = self.front.as_mut().filter(|front| front.mark.offset == self.info.next_offset) {
+            front.mark = Mark { place: at + 1, timestamp_ms: now_ms, record_bytes: first_bytes as u64, ..front.mark };
+        }
         self.groups += 1;
         let further = self.groups & (self.groups - 1);
         while self.places.last().is_some_and(|(number, _)| *number > further) {
@@ -130,27 +217,30 @@ impl Stream {
         self.info.used_ms = now_ms;
         self.take(head.producer.as_ref(), head.closes);
         if !head.order.is_empty() {
-            self.order.clone_from(&head.order);
+            self.rare.get_or_insert_default().order.clone_from(&head.order);
         }
     }
 
     /// The last epoch and sequence number of a producer.
     #[must_use]
     pub fn producer(&self, id: &str) -> Option<(u64, u64)> {
-        self.producers.as_ref()?.get(id).copied()
+        self.rare().producers.as_ref()?.get(id).copied()
     }
 
     /// Records the producer's position, and closes the stream if `closes`.
     pub(super) fn take(&mut self, producer: Option<&Producer>, closes: bool) {
         if let Some(producer) = producer {
-            let producers = Arc::make_mut(self.producers.get_or_insert_default());
+            let rare = self.rare.get_or_insert_default();
+            let producers = Arc::make_mut(rare.producers.get_or_insert_default());
             if producers.insert(producer.id.clone(), (producer.epoch, producer.sequence)).is_none() {
-                self.producer_bytes += producer.id.len() + PRODUCER_BYTES;
+                rare.producer_bytes += producer.id.len() + PRODUCER_BYTES;
             }
         }
         if closes && !self.info.is_closed {
             self.info.is_closed = true;
-            self.closed_by = producer.cloned();
+            if let Some(rare) = &mut self.rare {
+                rare.closed_by = producer.cloned();
+            }
         }
     }
 
@@ -162,9 +252,10 @@ impl Stream {
         (self.newest(), jump)
     }
 
-    /// Approximate size in a checkpoint.
+    /// Approximate size in a checkpoint, without the owner and the [`Front`]: a full table must not
+    /// prevent a trim.
     pub(super) fn cost(&self) -> usize {
-        let Stream { info, order, sources, producer_bytes, closed_by, .. } = self;
+        let (info, Rare { order, sources, producer_bytes, closed_by, .. }) = (&self.info, self.rare());
         let texts = info.name.len() + info.attributes.content_type.len() + order.len();
         let closer = closed_by.as_ref().map_or(0, |by| by.id.len() + PRODUCER_BYTES);
         ROW_BYTES + texts + producer_bytes + closer + LIMIT_BYTES * sources.len()
@@ -176,16 +267,24 @@ impl Stream {
             let is_new = self.producer(&producer.id).is_none();
             (producer.id.len() + PRODUCER_BYTES) * (usize::from(is_new) + usize::from(head.closes))
         };
-        head.order.len().saturating_sub(self.order.len()) + head.producer.as_ref().map_or(0, producer)
+        head.order.len().saturating_sub(self.rare().order.len()) + head.producer.as_ref().map_or(0, producer)
     }
 
     /// Encodes the stream for a checkpoint; see `snapshot/FORMAT.md`.
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        let Stream { info, groups, places, producers, closed_by, order, sources, forks, .. } = self;
+        let Stream { info, groups, places, owner, forks, front, .. } = self;
+        let Rare { producers, closed_by, order, sources, .. } = self.rare();
         put_text(&info.name, out);
         put_text(&info.attributes.content_type, out);
         put_text(order, out);
-        let flags = [info.is_closed, info.is_dropped, closed_by.is_some(), info.source.is_some()];
+        let flags = [
+            info.is_closed,
+            info.is_dropped,
+            closed_by.is_some(),
+            info.source.is_some(),
+            owner.is_some(),
+            front.is_some(),
+        ];
         out.push(flags.iter().rev().fold(0, |flags, flag| flags << 1 | u8::from(*flag)));
         let (ttl, expires) = (info.attributes.ttl_seconds.unwrap_or(0), info.attributes.expires_ms.unwrap_or(0));
         for number in
@@ -215,14 +314,21 @@ impl Stream {
             }
             put_varint(out, source.place);
         }
+        if owner.is_some() {
+            owner.encode(out);
+        }
+        if let Some(front) = front {
+            front.encode(out);
+        }
     }
 
     /// Decodes the output of [`Stream::encode`].
     pub(super) fn decode(from: &mut Fields<'_>) -> Option<Stream> {
         let name = read_text(from).filter(|name| is_stream_name(name))?;
         let (content_type, order) = (read_text(from)?, read_text(from)?);
-        let [flags @ 0..16] = *from.bytes(1)?.first_chunk::<1>()? else { return None };
-        let [is_closed, is_dropped, has_closer, is_fork] = [1, 2, 4, 8].map(|flag| flags & flag > 0);
+        let [flags @ 0..64] = *from.bytes(1)?.first_chunk::<1>()? else { return None };
+        let [is_closed, is_dropped, has_closer, is_fork, has_owner, has_front] =
+            [1, 2, 4, 8, 16, 32].map(|flag| flags & flag > 0);
         let (id, next_offset, bytes) = (from.varint_u64()?, from.varint_u64()?, from.varint_u64()?);
         let (used_ms, ttl, expires) = (from.varint_u64()?, from.varint_u64()?, from.varint_u64()?);
         let (forks, groups) = (u32::try_from(from.varint_u64()?).ok()?, from.varint_u64()?);
@@ -259,7 +365,10 @@ impl Stream {
         let closed_by = closer.map(|(id, (epoch, sequence))| Producer { id, epoch, sequence });
         let producers = (!producers.is_empty()).then(|| Arc::new(producers));
         let name = info.name.as_str().into();
-        Some(Stream { name, info, groups, places, producers, producer_bytes, closed_by, order, sources, forks })
+        let rare = Some(Rare { producers, producer_bytes, closed_by, order, sources }).filter(|rare| *rare != UNUSED);
+        let owner = if has_owner { Owner::decode(from)? } else { Owner::default() };
+        let front = if has_front { Some(Box::new(Front::decode(from, next_offset)?)) } else { None };
+        Some(Stream { name, info, groups, places, owner, forks, rare: rare.map(Box::new), front })
     }
 
     /// Checks whether the stream accepts an append.
@@ -286,13 +395,13 @@ impl Stream {
                     return Err(StreamRefusal::EpochBegins);
                 }
                 None if producer.sequence > 0 => return Err(StreamRefusal::Gap { expected: 0 }),
-                None if self.producers.as_ref().is_some_and(|known| known.len() >= PRODUCERS_MAX) => {
+                None if self.rare().producers.as_ref().is_some_and(|known| known.len() >= PRODUCERS_MAX) => {
                     return Err(StreamRefusal::TooManyProducers);
                 }
                 _ => {}
             }
         }
-        if !head.order.is_empty() && !self.order.is_empty() && head.order.as_bytes() <= self.order.as_bytes() {
+        if !head.order.is_empty() && head.order <= self.rare().order {
             return Err(StreamRefusal::Order);
         }
         Ok(())
@@ -327,69 +436,6 @@ pub enum StreamRefusal {
     Order,
 }
 
-pub(super) fn read_flag(from: &mut Fields<'_>) -> Option<bool> {
-    match *from.bytes(1)?.first_chunk::<1>()? {
-        [0] => Some(false),
-        [1] => Some(true),
-        _ => None,
-    }
-}
-
-pub(super) fn put_source(source: Option<&StreamSource>, out: &mut Vec<u8>) {
-    out.push(u8::from(source.is_some()));
-    if let Some(StreamSource { id, offset, bytes, place }) = source {
-        [id, offset, place].into_iter().for_each(|number| out.extend(number.to_le_bytes()));
-        out.extend(bytes.to_le_bytes());
-    }
-}
-
-pub(super) fn read_source(from: &mut Fields<'_>) -> Option<Option<StreamSource>> {
-    if !read_flag(from)? {
-        return Some(None);
-    }
-    let (id, offset, place) = (from.u64()?, from.u64()?, from.u64()?);
-    Some(Some(StreamSource { id, offset, bytes: from.u32()?, place }))
-}
-
-pub(super) fn put_producer(producer: Option<&Producer>, out: &mut Vec<u8>) {
-    out.push(u8::from(producer.is_some()));
-    if let Some(Producer { id, epoch, sequence }) = producer {
-        out.extend(epoch.to_le_bytes());
-        out.extend(sequence.to_le_bytes());
-        put_text(id, out);
-    }
-}
-
-pub(super) fn read_producer(from: &mut Fields<'_>) -> Option<Option<Producer>> {
-    if !read_flag(from)? {
-        return Some(None);
-    }
-    let (epoch, sequence) = (from.u64()?, from.u64()?);
-    Some(Some(Producer { id: read_text(from)?, epoch, sequence }))
-}
-
-pub(super) fn put_text(text: &str, out: &mut Vec<u8>) {
-    out.extend((text.len() as u16).to_le_bytes());
-    out.extend(text.as_bytes());
-}
-
-pub(super) fn read_text(from: &mut Fields<'_>) -> Option<String> {
-    let len = u16::from_le_bytes(*from.bytes(2)?.first_chunk::<2>()?);
-    std::str::from_utf8(from.bytes(len.into())?).ok().map(str::to_owned)
-}
-
-pub(super) fn put_attributes(attributes: &StreamAttributes, out: &mut Vec<u8>) {
-    out.extend(attributes.ttl_seconds.unwrap_or(0).to_le_bytes());
-    out.extend(attributes.expires_ms.unwrap_or(0).to_le_bytes());
-    put_text(&attributes.content_type, out);
-}
-
-pub(super) fn read_attributes(from: &mut Fields<'_>) -> Option<StreamAttributes> {
-    let ttl_seconds = Some(from.u32()?).filter(|ttl| *ttl > 0);
-    let expires_ms = Some(from.u64()?).filter(|at| *at > 0);
-    Some(StreamAttributes { content_type: read_text(from)?, ttl_seconds, expires_ms })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -401,7 +447,7 @@ mod tests {
             let producer = Some(Producer { id: "p".to_owned(), epoch, sequence });
             StreamHead { producer, ..StreamHead::default() }
         };
-        let take = |row: &mut Stream, head: StreamHead| row.judge(&head).map(|()| row.append(&head, (1, 1), 0, 0));
+        let take = |row: &mut Stream, head: StreamHead| row.judge(&head).map(|()| row.append(&head, (1, 1, 1), 0, 0));
         assert_eq!(take(&mut row, head(3, 1)), Err(StreamRefusal::Gap { expected: 0 }));
         assert_eq!(take(&mut row, head(3, 0)), Ok(()));
         assert_eq!(take(&mut row, head(3, 0)), Err(StreamRefusal::Repeated { sequence: 0 }));

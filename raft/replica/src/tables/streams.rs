@@ -10,50 +10,36 @@
 //! must be contiguous. So the table exists in two versions: at the end of the log, and at the last
 //! readable entry. They share unchanged rows.
 //!
-//! Commands are stored in `Cursor` entries. The body, little-endian: version (4: 4), number of
-//! commands (4), and for each command its type (1), followed by:
-//!
-//! 1. Create, unless the name exists: whether the stream is created closed (1), whether it is a
-//!    fork (1), and then its source: id (8), offset (8), place (8), bytes (4). Then the time to
-//!    live without use in seconds (4), the expiry time (8), the content type and the name.
-//! 2. Close: id (8), whether a producer closes it (1), and then the producer's epoch (8), sequence
-//!    number (8) and id.
-//! 3. Drop: id (8).
-//! 4. Touch: id (8).
-//! 5. Exclude time without a leader from idle time: milliseconds (8).
-//!
-//! Strings are prefixed with their length (2). Checkpoint format: `snapshot/FORMAT.md`.
+//! Commands: [`super::stream_entry`]. Checkpoint format: `snapshot/FORMAT.md`.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
-use std::ops::Bound;
+use std::ops::{Bound, Range};
 use std::sync::Arc;
 
 use graven_frame::{Frame, FrameError, GROUP_HEADER_BYTES, Group, Kind, RECORD_HEADER_BYTES};
-use graven_net::protocol::streams::{
-    Producer, STREAM_BIT, STREAM_TEXT_BYTES_MAX, STREAMS_LEVEL, StreamAttributes, StreamHead, StreamSource,
-    is_of_stream, is_stream_name,
-};
+use graven_net::protocol::streams::{STREAM_BIT, STREAM_TEXT_BYTES_MAX, STREAMS_LEVEL, StreamHead, is_of_stream};
 use graven_net::protocol::{ErrorCode, Failure};
 
 use crate::codec::Fields;
 use crate::effect::Rejection;
 use crate::membership::{Members, voids_sessions};
+use crate::shares::{Capacity, Usage};
 use crate::tables::keys::lifted_revision;
 use crate::tables::locks::Locks;
+use crate::tables::stream_entry::commands_of;
+pub use crate::tables::stream_entry::{NewStream, StreamCommand, encode_excluded};
+pub(crate) use crate::tables::stream_entry::{changes_streams, encode_commands, excluded_ms};
 pub use crate::tables::stream_row::{Limit, PRODUCERS_MAX, SOURCES_MAX, Stream, StreamRefusal};
-use crate::tables::stream_row::{
-    put_attributes, put_producer, put_source, put_text, read_attributes, read_flag, read_producer, read_source,
-    read_text,
-};
 use crate::tables::table::LogTable;
 
-const ENTRY_VERSION: u32 = 4;
 const SECTION: u32 = 7;
 /// Maximum number of streams, including dropped ones with forks.
 pub const STREAMS_MAX: usize = 100_000;
-/// Maximum size of all streams in a checkpoint, including names and producers. Together with keys
-/// and locks it stays within the size limit of a checkpoint.
+/// Maximum size of all streams in a checkpoint, including names and producers.
 pub const STREAMS_BYTES_MAX: usize = 12 << 20;
+pub(crate) const STREAM_COUNT: Capacity = Capacity { limit: STREAMS_MAX, of: "streams" };
+pub(crate) const STREAM_BYTES: Capacity =
+    Capacity { limit: STREAMS_BYTES_MAX, of: "bytes of stream names and producers" };
 
 /// The stream id in a group's fence field, if it contains one.
 #[must_use]
@@ -71,122 +57,23 @@ pub(crate) fn streams_full() -> Rejection {
     Failure::refused(ErrorCode::Conflict, message).with("limit", STREAMS_MAX as u64).into()
 }
 
-/// A change of streams other than an append.
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[allow(missing_docs, reason = "the fields are named after their content")]
-pub enum StreamCommand {
-    /// Create a stream, unless the name exists.
-    Create {
-        name: String,
-        attributes: StreamAttributes,
-        is_closed: bool,
-        /// The source stream and position, if the new stream is a fork.
-        source: Option<StreamSource>,
-    },
-    Close {
-        id: u64,
-        /// The producer that closes the stream, if it numbers its appends. The close counts as one
-        /// of them.
-        producer: Option<Producer>,
-    },
-    /// Drop a stream. Its records stay in the log.
-    Drop(u64),
-    /// Restart a stream's time to live.
-    Touch(u64),
-    /// Exclude this many milliseconds from the idle time of streams and idempotency keys, because
-    /// the cluster was unavailable. Only leaders propose it ([`crate::idle_time`]).
-    Exclude(u64),
-}
-
-impl StreamCommand {
-    fn encode(&self, out: &mut Vec<u8>) {
-        let (what, id) = match self {
-            StreamCommand::Create { name, attributes, is_closed, source } => {
-                out.extend([1, u8::from(*is_closed)]);
-                put_source(source.as_ref(), out);
-                put_attributes(attributes, out);
-                return put_text(name, out);
-            }
-            StreamCommand::Close { id, .. } => (2, id),
-            StreamCommand::Drop(id) => (3, id),
-            StreamCommand::Touch(id) => (4, id),
-            StreamCommand::Exclude(ms) => (5, ms),
-        };
-        out.push(what);
-        out.extend(id.to_le_bytes());
-        if let StreamCommand::Close { producer, .. } = self {
-            put_producer(producer.as_ref(), out);
-        }
-    }
-
-    fn decode(from: &mut Fields<'_>) -> Option<StreamCommand> {
-        let [what] = *from.bytes(1)?.first_chunk::<1>()?;
-        Some(match what {
-            1 => {
-                let (is_closed, source) = (read_flag(from)?, read_source(from)?);
-                let attributes = read_attributes(from)?;
-                StreamCommand::Create {
-                    name: read_text(from).filter(|name| is_stream_name(name))?,
-                    attributes,
-                    is_closed,
-                    source,
-                }
-            }
-            2 => StreamCommand::Close { id: from.u64()?, producer: read_producer(from)? },
-            3 => StreamCommand::Drop(from.u64()?),
-            4 => StreamCommand::Touch(from.u64()?),
-            5 => StreamCommand::Exclude(from.u64()?),
-            _ => return None,
-        })
-    }
-}
-
-pub(crate) fn changes_streams(body: &[u8]) -> bool {
-    body.starts_with(&ENTRY_VERSION.to_le_bytes())
-}
-
-pub(crate) fn encode_commands(commands: &[StreamCommand]) -> Vec<u8> {
-    let mut out = [ENTRY_VERSION.to_le_bytes(), (commands.len() as u32).to_le_bytes()].concat();
-    commands.iter().for_each(|command| command.encode(&mut out));
-    out
-}
-
-/// Body of the `Cursor` entry that excludes `ms` milliseconds from idle time
-/// ([`crate::idle_time`]).
-#[must_use]
-pub fn encode_excluded(ms: u64) -> Vec<u8> {
-    encode_commands(&[StreamCommand::Exclude(ms)])
-}
-
-/// The milliseconds that a `Cursor` entry excludes from idle time; `None` for other entries. Such
-/// an entry has no other commands.
-pub(crate) fn excluded_ms(body: &[u8]) -> Option<u64> {
-    let ms = <[u8; 8]>::try_from(body.get(9..)?).ok()?;
-    let ms = u64::from_le_bytes(ms);
-    (body == encode_excluded(ms)).then_some(ms)
-}
-
-fn decode_commands(body: &[u8]) -> Option<Vec<StreamCommand>> {
-    let mut from = Fields::new(body);
-    let (_version, count) = (from.u32()?, from.u32()?);
-    let mut commands = Vec::new();
-    for _ in 0..count {
-        commands.push(StreamCommand::decode(&mut from)?);
-    }
-    Some(commands).filter(|commands| from.rest().is_empty() && !commands.is_empty())
-}
-
 /// Streams by id and by name, as of one log entry.
 #[derive(Debug, Clone, Default)]
 struct Rows {
     by_id: HashMap<u64, Arc<Stream>>,
     by_name: BTreeMap<Arc<str>, u64>,
     last_id: u64,
+    /// Ids of the streams that are forks.
+    forks: BTreeSet<u64>,
 }
 
 impl Rows {
     fn set(&mut self, id: u64, row: Option<Arc<Stream>>) {
         self.last_id = self.last_id.max(id);
+        match &row {
+            Some(row) => self.forks.extend(row.info.source.map(|_| id)),
+            None => drop(self.forks.remove(&id)),
+        }
         let before = match row {
             Some(row) => {
                 if !self.by_id.contains_key(&id) {
@@ -208,6 +95,45 @@ impl Rows {
     }
 }
 
+/// Sums and orders of the streams at the end of the log.
+#[derive(Debug, Default)]
+pub(crate) struct Summary {
+    /// Size in a checkpoint: of all streams, and of those of each owner.
+    pub(crate) bytes: usize,
+    pub(crate) bytes_by_owner: Usage,
+    pub(crate) count_by_owner: Usage,
+    /// Ids by [`Stream::end_ms`], by [`Stream::due_ms`], and by [`Stream::pin`].
+    ending: BTreeSet<(u64, u64)>,
+    due: BTreeSet<(u64, u64)>,
+    pins: BTreeSet<(u64, u64)>,
+}
+
+impl Summary {
+    /// Accounts for the replacement of a row.
+    fn replace(&mut self, id: u64, before: Option<&Stream>, after: Option<&Stream>) {
+        if let Some(row) = after {
+            self.bytes += row.cost();
+            self.bytes_by_owner.add(row.owner, row.cost());
+            self.count_by_owner.add(row.owner, 1);
+        }
+        if let Some(row) = before {
+            self.bytes -= row.cost();
+            self.bytes_by_owner.remove(row.owner, row.cost());
+            self.count_by_owner.remove(row.owner, 1);
+        }
+        let reorder = |order: &mut BTreeSet<(u64, u64)>, key: fn(&Stream) -> Option<u64>| {
+            let (old, new) = (before.and_then(key), after.and_then(key));
+            if old != new {
+                old.map(|old| order.remove(&(old, id)));
+                order.extend(new.map(|new| (new, id)));
+            }
+        };
+        reorder(&mut self.ending, Stream::end_ms);
+        reorder(&mut self.due, Stream::due_ms);
+        reorder(&mut self.pins, Stream::pin);
+    }
+}
+
 /// The stream table; see the module's documentation.
 #[derive(Debug)]
 pub struct Streams {
@@ -217,12 +143,9 @@ pub struct Streams {
     pending: VecDeque<(u64, u64, Option<Arc<Stream>>)>,
     /// Entries that raised the last id and are not visible yet, with the new value.
     lifted: VecDeque<(u64, u64)>,
-    /// Checkpoint size of the streams in `latest`.
-    bytes: usize,
+    pub(crate) summary: Summary,
     /// The last entry applied to `latest`.
     noted: u64,
-    /// Streams that expire, ordered by expiry time.
-    ending: BTreeSet<(u64, u64)>,
     /// Streams whose visible state changed since the last [`Streams::take_changed`]; `None` if any
     /// stream may have changed.
     changed: Option<HashSet<u64>>,
@@ -249,9 +172,8 @@ impl Default for Streams {
             visible: Rows::default(),
             pending: VecDeque::new(),
             lifted: VecDeque::new(),
-            bytes: 0,
+            summary: Summary::default(),
             noted: 0,
-            ending: BTreeSet::new(),
             changed: Some(HashSet::new()),
             dropped: Dropped::default(),
             version: 0,
@@ -272,10 +194,48 @@ impl Streams {
         self.visible.by_id.get(&id)
     }
 
-    /// Whether a stream with this id existed and has been removed.
+    /// The offsets of the records appended to stream `id` that it or a fork can still return, now
+    /// or after entries that are not visible yet.
     #[must_use]
-    pub fn is_gone(&self, id: u64) -> bool {
-        id <= self.visible.last_id && !self.visible.by_id.contains_key(&id)
+    pub fn wanted(&self, id: u64) -> Vec<Range<u64>> {
+        if id > self.visible.last_id {
+            return vec![Range { start: 0, end: u64::MAX }];
+        }
+        let Some(row) = self.get(id) else { return Vec::new() };
+        let own = (!row.info.is_dropped).then(|| row.first_offset()..u64::MAX);
+        // A new fork starts within its source's range, so it needs no look at later entries.
+        let forks = self.visible.forks.iter().take_while(|_| row.forks > 0).filter_map(|fork| self.get(*fork));
+        let inherited = forks.filter(|fork| !fork.info.is_dropped).filter_map(|fork| {
+            let (offset, bytes) = fork.sources().iter().find(|limit| limit.id == id)?.end;
+            Some(fork.first_offset()..offset + u64::from(bytes > 0))
+        });
+        own.into_iter().chain(inherited).collect()
+    }
+
+    /// Whether any stream was dropped or trimmed. Takes time in proportion to the table's size.
+    #[must_use]
+    pub fn has_dead_records(&self) -> bool {
+        let Rows { by_id, last_id, .. } = &self.visible;
+        *last_id > by_id.len() as u64 || by_id.values().any(|row| row.info.is_dropped || row.first_offset() > 0)
+    }
+
+    /// The log offset from which streams with their own retention need the log.
+    #[must_use]
+    pub fn first_kept(&self) -> Option<u64> {
+        self.summary.pins.first().map(|(place, _)| place.saturating_sub(1))
+    }
+
+    /// At most `most` streams that need a [plan](crate::stream_trim) at `time_ms`, if the log
+    /// starts at `log_first`. Those with the oldest records come first.
+    pub(crate) fn due(&self, time_ms: u64, log_first: u64, most: usize) -> Vec<Arc<Stream>> {
+        let Summary { due, pins, .. } = &self.summary;
+        let ids = due.range(..=(time_ms, u64::MAX)).chain(pins.range(..=(log_first, u64::MAX)));
+        // Plans use the visible row, so they wait while a change of its mark is in flight.
+        let settled = |id: u64| self.get(id).filter(|row| self.latest(id).is_some_and(|it| it.mark() == row.mark()));
+        let mut found: Vec<_> = ids.filter_map(|(_, id)| settled(*id)).collect();
+        found.sort_unstable_by_key(|row| (row.mark().place, row.info.id));
+        found.dedup_by_key(|row| row.info.id);
+        found.into_iter().take(most).cloned().collect()
     }
 
     /// The visible streams with this prefix whose names sort after `after`, in ascending order.
@@ -307,13 +267,13 @@ impl Streams {
 
     /// Expired streams, at most [`ENDED_AT_ONCE`].
     pub(crate) fn ended(&self, now_ms: u64) -> Vec<u64> {
-        let ended = self.ending.iter().take_while(|(end, _)| *end <= now_ms);
+        let ended = self.summary.ending.iter().take_while(|(end, _)| *end <= now_ms);
         ended.take(ENDED_AT_ONCE).map(|(_, id)| *id).collect()
     }
 
     /// Expiry time of the next stream, at the end of the log.
     pub(crate) fn next_end(&self) -> Option<u64> {
-        self.ending.first().map(|(end, _)| *end)
+        self.summary.ending.first().map(|(end, _)| *end)
     }
 
     /// Ids of the streams whose visible state changed since the last call; `None` if any stream may
@@ -345,21 +305,18 @@ impl Streams {
     }
 
     fn set_latest(&mut self, id: u64, row: Option<Arc<Stream>>) {
-        if let Some(before) = self.latest.by_id.get(&id) {
-            self.bytes -= before.cost();
-            if let Some(end) = before.end_ms() {
-                self.ending.remove(&(end, id));
-            }
-        }
-        if let Some(row) = &row {
-            self.bytes += row.cost();
-            self.ending.extend(row.end_ms().map(|end| (end, id)));
-        }
+        self.summary.replace(id, self.latest.by_id.get(&id).map(Arc::as_ref), row.as_deref());
         self.latest.set(id, row);
     }
 
     pub(crate) fn has_room(&self, bytes: usize) -> bool {
-        self.bytes + bytes <= STREAMS_BYTES_MAX
+        self.summary.bytes + bytes <= STREAMS_BYTES_MAX
+    }
+
+    /// Whether the head of an append names another stream than `id`.
+    pub(crate) fn is_misnamed(&self, id: u64, group: &Group) -> bool {
+        let head = group.records().next().and_then(|first| StreamHead::decode(&first.meta()));
+        self.latest(id).is_some_and(|row| head.is_none_or(|(head, _)| head.name != row.info.name))
     }
 
     /// Validates an append as the next one in the log and assigns its position in the stream.
@@ -384,6 +341,10 @@ impl Streams {
         if growth > 0 && !self.has_room(growth) {
             return Err(streams_full());
         }
+        if growth > 0 && stream.owner.is_some() {
+            let (used, own) = (self.summary.bytes, self.summary.bytes_by_owner.of(stream.owner));
+            STREAM_BYTES.check(&format!("the creator of stream {}", head.name), used + growth, own + growth)?;
+        }
         head.number = stream.info.next_offset;
         (head.previous, head.jump) = stream.next_places();
         let meta = [&head.encode()[..], &meta[len..]].concat();
@@ -396,20 +357,25 @@ impl Streams {
         self.noted = self.noted.max(index);
         let Some(row) = stream_of(group.header().fence).and_then(|id| self.latest(id)) else { return };
         let (mut row, count) = (Stream::clone(row), group.header().count);
-        let headers = GROUP_HEADER_BYTES + count as usize * RECORD_HEADER_BYTES + head.encode().len();
-        row.append(head, (count, group.body().len().saturating_sub(headers)), at, now_ms);
+        let head_bytes = head.encode().len();
+        let headers = GROUP_HEADER_BYTES + count as usize * RECORD_HEADER_BYTES + head_bytes;
+        let first = group.records().next().map_or(0, |first| first.meta().len() + first.payload_len());
+        let sizes = (count, group.body().len().saturating_sub(headers), first.saturating_sub(head_bytes));
+        row.append(head, sizes, at, now_ms);
         let id = row.info.id;
         self.set(index, id, Some(Arc::new(row)));
     }
 
     fn run(&mut self, index: u64, command: &StreamCommand, now_ms: u64) {
         match command {
-            StreamCommand::Create { name, attributes, is_closed, source } => {
+            StreamCommand::Create(NewStream { name, attributes, is_closed, source, retention, owner }) => {
                 if self.latest_named(name).is_some() || self.latest_len() >= STREAMS_MAX {
                     return;
                 }
                 let id = self.latest.last_id + 1;
                 let mut row = Stream::new(id, name, attributes, *is_closed, now_ms);
+                row.owner = *owner;
+                row.set_retention(*retention);
                 if let Some(source) = source {
                     let parent = self.latest(source.id).filter(|parent| !parent.info.is_dropped && parent.has(source));
                     let Some(mut parent) = parent.map(|parent| Stream::clone(parent)) else { return };
@@ -421,7 +387,7 @@ impl Streams {
             }
             StreamCommand::Drop(id) => self.remove(index, *id),
             StreamCommand::Exclude(ms) => {
-                let ending: Vec<u64> = self.ending.iter().map(|(_, id)| *id).collect();
+                let ending: Vec<u64> = self.summary.ending.iter().map(|(_, id)| *id).collect();
                 for id in ending {
                     let Some(row) = self.latest(id).filter(|row| row.info.attributes.ttl_seconds.is_some()) else {
                         continue;
@@ -431,16 +397,21 @@ impl Streams {
                     self.set(index, id, Some(Arc::new(row)));
                 }
             }
-            StreamCommand::Close { id, .. } | StreamCommand::Touch(id) => {
-                let Some(row) = self.latest(*id) else { return };
-                let mut row = Stream::clone(row);
-                if let StreamCommand::Close { producer, .. } = command {
-                    row.take(producer.as_ref(), true);
-                }
+            StreamCommand::Close { id, producer } => self.update(index, *id, |row| {
+                row.take(producer.as_ref(), true);
                 row.info.used_ms = now_ms;
-                self.set(index, *id, Some(Arc::new(row)));
-            }
+            }),
+            StreamCommand::Touch(id) => self.update(index, *id, |row| row.info.used_ms = now_ms),
+            StreamCommand::Set { id, changes } => self.update(index, *id, |row| row.change(changes, now_ms)),
+            StreamCommand::Trim { id, before } => self.update(index, *id, |row| row.trim(*before)),
+            StreamCommand::Advance { id, mark } => self.update(index, *id, |row| row.advance(*mark)),
         }
+    }
+
+    fn update(&mut self, index: u64, id: u64, change: impl FnOnce(&mut Stream)) {
+        let Some(mut row) = self.latest(id).map(|row| Stream::clone(row)) else { return };
+        change(&mut row);
+        self.set(index, id, Some(Arc::new(row)));
     }
 
     /// Removes a stream, or marks it as dropped while it has forks. Removing the last fork also
@@ -472,17 +443,6 @@ impl Streams {
 
 /// Maximum number of streams that expire in one entry.
 const ENDED_AT_ONCE: usize = 512;
-
-fn commands_of(frame: &Frame) -> Result<Option<Vec<StreamCommand>>, FrameError> {
-    if frame.header().kind != Kind::Cursor {
-        return Ok(None);
-    }
-    let body = frame.body().concat();
-    if !changes_streams(&body) {
-        return Ok(None);
-    }
-    decode_commands(&body).map(Some).ok_or(FrameError::Malformed { what: "stream entry", at: 0 })
-}
 
 impl LogTable for Streams {
     fn check(&self, frame: &Frame) -> Result<(), FrameError> {
@@ -571,7 +531,7 @@ impl LogTable for Streams {
     }
 
     fn section(&self) -> Option<(u32, Vec<u8>)> {
-        let Rows { by_id, by_name, last_id } = &self.visible;
+        let Rows { by_id, by_name, last_id, .. } = &self.visible;
         if *last_id == 0 {
             return None;
         }
@@ -595,13 +555,13 @@ impl LogTable for Streams {
                 return None;
             }
             rows.by_name.insert(Arc::clone(&row.name), id);
+            rows.forks.extend(row.info.source.map(|_| id));
             if rows.by_id.insert(id, Arc::new(row)).is_some() {
                 return None;
             }
         }
-        let ends = rows.by_id.values().filter_map(|row| Some((row.end_ms()?, row.info.id)));
-        self.ending = ends.collect();
-        self.bytes = rows.by_id.values().map(|row| row.cost()).sum();
+        self.summary = Summary::default();
+        rows.by_id.iter().for_each(|(id, row)| self.summary.replace(*id, None, Some(row)));
         (self.latest, self.visible) = (rows.clone(), rows);
         Some(())
     }
@@ -611,7 +571,11 @@ impl LogTable for Streams {
 mod tests {
     use graven_frame::{Body, Chain, GroupBuilder, GroupHeaderSpec, HeaderSpec};
 
+    use graven_net::protocol::stream_retention::{Keep, StreamRetention};
+    use graven_net::protocol::streams::{Producer, StreamAttributes, StreamSource};
+
     use super::*;
+    use crate::shares::Owner;
 
     fn entry(index: u64, base_offset: u64, groups: &[Group]) -> Frame {
         let body = Body::from_chunks(groups.iter().flat_map(|group| group.body().chunks().to_vec()).collect());
@@ -629,12 +593,7 @@ mod tests {
     }
 
     fn create(name: &str) -> StreamCommand {
-        StreamCommand::Create {
-            name: name.to_owned(),
-            attributes: StreamAttributes::default(),
-            is_closed: false,
-            source: None,
-        }
+        StreamCommand::Create(NewStream { name: name.to_owned(), ..NewStream::default() })
     }
 
     fn control(index: u64, commands: &[StreamCommand]) -> Frame {
@@ -701,7 +660,14 @@ mod tests {
     fn a_table_comes_back_from_its_bytes_and_from_no_others() {
         let mut streams = Streams::default();
         let attributes = StreamAttributes { ttl_seconds: Some(5), ..StreamAttributes::default() };
-        let short = StreamCommand::Create { name: "b".to_owned(), attributes, is_closed: true, source: None };
+        let short = StreamCommand::Create(NewStream {
+            name: "b".to_owned(),
+            attributes,
+            is_closed: true,
+            retention: StreamRetention { keep: Keep::Forever, keep_bytes: Some(9) },
+            owner: Owner::of("app"),
+            source: None,
+        });
         streams.note(&control(1, &[create("a"), short])).expect("good");
         let producer = Some(Producer { id: "p".to_owned(), epoch: 1, sequence: 0 });
         let head = StreamHead { producer, closes: true, order: "x".to_owned(), ..named("a") };
@@ -723,15 +689,14 @@ mod tests {
         let mut streams = Streams::default();
         let fork = |name: &str, id| {
             let source = Some(StreamSource { id, offset: 1, bytes: 2, place: 1 });
-            let attributes = StreamAttributes::default();
-            StreamCommand::Create { name: name.to_owned(), attributes, is_closed: false, source }
+            StreamCommand::Create(NewStream { name: name.to_owned(), source, ..NewStream::default() })
         };
         streams.note(&control(1, &[create("a")])).expect("good");
         let (head, placed) = streams.admit(1, &group(1, &named("a")), &Locks::default()).expect("open");
         streams.append(2, &placed, &head, 0, 2);
         streams.note(&control(3, &[fork("b", 1), fork("c", 2), fork("d", 7)])).expect("good");
         assert_eq!(streams.latest_named("d"), None, "there is no stream 7");
-        let forked = streams.latest_named("c").map(|row| (row.info.next_offset, row.newest(), row.sources.len()));
+        let forked = streams.latest_named("c").map(|row| (row.info.next_offset, row.newest(), row.sources().len()));
         assert_eq!(forked, Some((2, 1, 2)));
         streams.note(&control(4, &[StreamCommand::Drop(1), StreamCommand::Drop(2), create("a")])).expect("good");
         assert!([1, 2].into_iter().all(|id| streams.latest(id).is_some_and(|row| row.info.is_dropped)));

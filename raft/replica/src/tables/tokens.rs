@@ -5,14 +5,16 @@
 //!
 //! Tokens are stored in `Session` entries, like the fence, because older backup software can read
 //! that kind. The body, little-endian: version (4: 2), command (1: 1 add, 2 revoke), role (1: 1
-//! read, 2 append, 3 admin), zero (2), creation time in milliseconds since the epoch (8), SHA-256
-//! of the token (32), name. The fields between command and name are zero for a revocation.
+//! read, 2 append, 3 admin), length of the scope (2), creation time in milliseconds since the epoch
+//! (8), SHA-256 of the token (32), the scope as in a certificate's URI, name. The fields between
+//! command and name are zero for a revocation.
 //! Checkpoint format: `snapshot/FORMAT.md`.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use graven_frame::{Frame, Kind};
-use graven_net::tls::Role;
+use graven_net::tls::{Role, Scope};
 
 use super::snapshot_catalogue::is_name;
 use crate::append::sessions::{SessionEntry, decode_session};
@@ -21,11 +23,13 @@ use crate::tables::table::Table;
 
 /// The lowest feature level at which all nodes support access tokens.
 pub(crate) const TOKENS_LEVEL: u32 = 5;
+/// The lowest feature level at which all nodes obey the restriction of a token or session.
+pub(crate) const SCOPES_LEVEL: u32 = 7;
 /// Maximum number of tokens; a list of them must fit into a message.
 pub const TOKENS_MAX: usize = 512;
 
 /// An access token as stored by the cluster.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct Token {
     pub role: Role,
@@ -33,6 +37,8 @@ pub struct Token {
     pub created_ms: u64,
     /// SHA-256 of the token.
     pub digest: [u8; 32],
+    /// The names to which the token is restricted; `None` if it may use all.
+    pub scope: Option<Arc<Scope>>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -46,15 +52,23 @@ const ROLES: [Role; 3] = [Role::Read, Role::Append, Role::Admin];
 
 fn encode_token(token: &Token, out: &mut Vec<u8>) {
     let role = ROLES.iter().position(|role| *role == token.role).unwrap_or_default() as u8 + 1;
-    out.extend([role, 0, 0]);
+    let scope = token.scope.as_deref().map(Scope::to_query).unwrap_or_default();
+    out.push(role);
+    out.extend((scope.len() as u16).to_le_bytes());
     out.extend(token.created_ms.to_le_bytes());
     out.extend(token.digest);
+    out.extend(scope.as_bytes());
 }
 
 fn decode_token(from: &mut Fields<'_>) -> Option<Token> {
-    let [role, 0, 0] = *from.bytes(3)?.first_chunk::<3>()? else { return None };
+    let [role, len @ ..] = *from.bytes(3)?.first_chunk::<3>()?;
     let role = *ROLES.get(usize::from(role.checked_sub(1)?))?;
-    Some(Token { role, created_ms: from.u64()?, digest: *from.bytes(32)?.first_chunk::<32>()? })
+    let (created_ms, digest) = (from.u64()?, *from.bytes(32)?.first_chunk::<32>()?);
+    let scope = match std::str::from_utf8(from.bytes(u16::from_le_bytes(len).into())?).ok()? {
+        "" => None,
+        query => Some(Arc::new(Scope::from_query(query)?)),
+    };
+    Some(Token { role, created_ms, digest, scope })
 }
 
 impl TokenCommand {
@@ -119,14 +133,14 @@ impl Table for Tokens {
         let body = frame.body().concat();
         match decode_session(&body).ok()? {
             SessionEntry::Tokens => TokenCommand::decode(&body),
-            SessionEntry::Open | SessionEntry::Fence(_) => Some(TokenCommand::Nothing),
+            SessionEntry::Open(_) | SessionEntry::Fence(_) => Some(TokenCommand::Nothing),
         }
     }
 
     fn apply(&mut self, command: &TokenCommand) {
         match command {
             TokenCommand::Add(name, token) if !self.is_full() && !self.0.contains_key(name) => {
-                self.0.insert(name.clone(), *token);
+                self.0.insert(name.clone(), token.clone());
             }
             TokenCommand::Revoke(name) => drop(self.0.remove(name)),
             TokenCommand::Add(..) | TokenCommand::Nothing => {}
@@ -167,7 +181,7 @@ mod tests {
     use super::*;
 
     fn token(role: Role, byte: u8) -> Token {
-        Token { role, created_ms: 1_700_000_000_000, digest: [byte; 32] }
+        Token { role, created_ms: 1_700_000_000_000, digest: [byte; 32], scope: None }
     }
 
     #[test]

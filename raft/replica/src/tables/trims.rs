@@ -8,6 +8,7 @@
 use graven_frame::{Frame, Kind};
 
 use crate::codec::Fields;
+use crate::tables::stream_entry::changes_streams;
 use crate::tables::table::Table;
 
 const TRIM_VERSION: u32 = 1;
@@ -23,6 +24,10 @@ impl Table for Trims {
     type Command = u64;
     const KIND: Kind = Kind::Trim;
     const SECTION: Option<u32> = None;
+
+    fn concerns(frame: &Frame) -> bool {
+        frame.header().kind == Kind::Trim && !changes_streams(&frame.body().concat())
+    }
 
     fn command(frame: &Frame) -> Option<u64> {
         let body = frame.body().concat();

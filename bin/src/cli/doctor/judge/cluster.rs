@@ -7,7 +7,9 @@ use graven_net::client::{MemberRole, NodeState, NodeStatus};
 use super::super::facts::{ClusterFacts, NodeFacts};
 use super::node::judge_node;
 use super::{Found, Level};
+use crate::cli::out::human_size;
 use crate::cli::status::{CERTIFICATE_PROBLEM, UNREACHABLE_PEERS, describe_lag, is_no_member, text_of};
+use graven_net::protocol::stream_retention::LogFront;
 
 pub(super) fn judge(cluster: &ClusterFacts, now_ms: u64, found: &mut Found) {
     let cluster = &only_members(cluster, found);
@@ -35,6 +37,32 @@ pub(super) fn judge(cluster: &ClusterFacts, now_ms: u64, found: &mut Found) {
     clocks(cluster, found);
     differences(cluster, found);
     peers(cluster, found);
+    if let Some(front) = &cluster.front {
+        log_front(front, found);
+    }
+}
+
+/// Names the record that keeps the space of dropped and trimmed streams in use.
+fn log_front(front: &LogFront, found: &mut Found) {
+    let LogFront { stream, offset, age_ms, log_bytes, stream_bytes } = front;
+    let (of, advice) = match stream {
+        Some(name) => (
+            format!("of stream {name:?}"),
+            "to free the space, trim or drop that stream, or shorten its retention: `graven stream set`",
+        ),
+        None => ("outside of streams".to_owned(), "to free the space, trim the log: `graven trim --before OFFSET`"),
+    };
+    let age = match age_ms / 1000 {
+        seconds @ ..120 => format!("{seconds} s"),
+        seconds @ ..7200 => format!("{} min", seconds / 60),
+        seconds @ ..172_800 => format!("{} h", seconds / 3600),
+        seconds => format!("{} days", seconds / 86_400),
+    };
+    let (log, kept) = (human_size(*log_bytes), human_size(*stream_bytes));
+    let what = format!(
+        "the log is kept from offset {offset} on for a record {of} that is {age} old; the log has {log}, of which streams keep {kept}"
+    );
+    found.add(Level::Note, "log_front", None, what, advice);
 }
 
 /// Removes nodes that are no members: their reachability, lag and version do not matter.

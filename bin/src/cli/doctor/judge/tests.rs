@@ -76,6 +76,7 @@ fn well() -> ClusterFacts {
         nodes: (1..=3).map(|id| (format!("n{id}"), node(id))).collect::<BTreeMap<_, _>>(),
         members: Some(MemberList { members: (1..=3).map(voter).collect(), changing: false }),
         client: Credentials { certificate_expires: far.clone(), ca_expires: far, readable_keys: Vec::new() },
+        front: None,
         refused: None,
         refusals: [].into(),
     }

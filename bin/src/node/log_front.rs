@@ -1,0 +1,180 @@
+//! The leader's trims: of streams by their retention, and of the log up to the first record that
+//! is still needed.
+//!
+//! A record is needed unless its stream has trimmed it or is dropped, and no fork has it. The search
+//! for that record reads the log once from its front. Both kinds of trims together add at most one
+//! entry a second to the log.
+
+use std::collections::HashMap;
+use std::ops::Range;
+use std::sync::{Arc, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
+
+use graven_frame::{Frame, Kind};
+use graven_net::protocol::stream_retention::{LogFront, STREAM_RETENTION_LEVEL};
+use graven_net::protocol::streams::StreamHead;
+use graven_net::server::{ErrorCode, Failure, Feed as _, FeedItem};
+use graven_raft::Role;
+use tracing::debug;
+
+use super::context::NodeContext;
+use super::disk_calls::with_permit;
+use super::service::ask::{ask, look};
+use super::service::stream_feed::unread;
+use super::service::subscriptions::NodeFeed;
+use crate::range::now_ms;
+use crate::replica::Replica;
+use crate::replica::stream_trim::DueStreams;
+use crate::replica::tables::streams::stream_of;
+
+/// Pause between two rounds. Every second round checks the front of the log first.
+const PAUSE: Duration = Duration::from_secs(1);
+/// Maximum number of streams that one entry trims; about 200 KB.
+const STREAMS_AT_ONCE: usize = 4096;
+const READ_BYTES: usize = 1 << 20;
+
+/// The first record that may be needed, as far as the search has come.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Front {
+    offset: u64,
+    /// The append at `offset`, if it was needed at the last check.
+    append: Option<Append>,
+}
+
+#[derive(Debug, Clone)]
+struct Append {
+    offset: u64,
+    timestamp_ms: u64,
+    /// The id of its stream, and its offsets there; `None` outside of streams.
+    stream: Option<(u64, Range<u64>)>,
+}
+
+/// Trims streams and the log while this node leads, until it stops.
+pub(super) async fn keep_trimmed(context: Weak<NodeContext>) {
+    for checks_front in [false, true].into_iter().cycle() {
+        tokio::time::sleep(PAUSE).await;
+        let Some(context) = context.upgrade() else { return };
+        // Logs of embedded state machines have no streams.
+        if context.view.borrow().role != Role::Leader || context.is_embedded {
+            continue;
+        }
+        // An error means that a snapshot needs the records, or that another node leads now.
+        let failed = |failure| debug!("cannot trim now: {failure}");
+        if !(checks_front && trim_log(&context).await.map_err(failed).unwrap_or(false)) {
+            let _ = trim_streams(&context).await.map_err(failed);
+        }
+    }
+}
+
+/// Trims the streams that exceed their retention.
+async fn trim_streams(context: &NodeContext) -> Result<(), Failure> {
+    if context.members.borrow().feature_level < STREAM_RETENTION_LEVEL {
+        return Ok(());
+    }
+    let due = ask(context, |replica, now, request| replica.due_streams(now, request, STREAMS_AT_ONCE)).await?;
+    let (due, reader) = (due.typed::<DueStreams>()?, context.reader.clone());
+    if due.streams.is_empty() {
+        return Ok(());
+    }
+    let (trims, error) = with_permit(&context.disk_reads.old, move || due.plan(&reader)).await?;
+    if !trims.is_empty() {
+        ask(context, move |replica, now, request| replica.submit(now, request, "", trims)).await?;
+    }
+    error.map_or(Ok(()), |error| Err(unread(context, &error)))
+}
+
+/// Trims the log up to the first record that is needed. Returns whether there was anything to trim.
+async fn trim_log(context: &Arc<NodeContext>) -> Result<bool, Failure> {
+    let view = *context.view.borrow();
+    let mut front = stored(context).clone();
+    if front.offset < view.first_offset {
+        front = Front { offset: view.first_offset, append: None };
+    }
+    let searched = advance(context, &mut front, view.next_offset).await;
+    let found = front.offset;
+    *stored(context) = front;
+    searched?;
+    if found <= view.first_offset {
+        return Ok(false);
+    }
+    let before = look(context, |replica| replica.streams().first_kept()).await?.map_or(found, |kept| kept.min(found));
+    if before > view.first_offset {
+        ask(context, move |replica, now, request| replica.trim(now, request, before)).await?;
+        debug!("trimmed the log before offset {before}: no stream needs those records");
+    }
+    Ok(before > view.first_offset)
+}
+
+fn stored(context: &NodeContext) -> MutexGuard<'_, Front> {
+    context.log_front.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Moves the front to the first record before `end` that is needed.
+async fn advance(context: &Arc<NodeContext>, front: &mut Front, end: u64) -> Result<(), Failure> {
+    if let Some(append) = front.append.clone() {
+        front.append = look(context, move |replica| first_needed(replica, vec![append])).await?;
+    }
+    if front.append.is_some() {
+        return Ok(());
+    }
+    let mut feed = NodeFeed::new(context, front.offset, Some(end));
+    while front.offset < end && front.append.is_none() {
+        let frames = match feed.next(READ_BYTES).await {
+            FeedItem::Frames(frames) => frames,
+            FeedItem::End(failure) => return Err(failure),
+            FeedItem::Trimmed { .. } | FeedItem::Done => break,
+            FeedItem::Progress { .. } | FeedItem::CaughtUp { .. } => continue,
+        };
+        let (appends, next) = appends_in(&frames, front.offset)?;
+        let append = look(context, move |replica| first_needed(replica, appends)).await?;
+        *front = Front { offset: append.as_ref().map_or(next, |append| append.offset.max(front.offset)), append };
+    }
+    Ok(())
+}
+
+/// The appends with records from offset `from` on, and the offset after them.
+fn appends_in(frames: &[Frame], from: u64) -> Result<(Vec<Append>, u64), Failure> {
+    let (mut appends, mut next) = (Vec::new(), from);
+    for frame in frames.iter().filter(|frame| frame.header().kind == Kind::Records) {
+        next = frame.header().base_offset;
+        for group in frame.groups() {
+            let group = group.map_err(|cause| Failure::unknown(ErrorCode::Damaged, cause.to_string()))?;
+            let count = u64::from(group.header().count);
+            // Appends from before streams existed may have a fence that looks like a stream's, so the
+            // head is required too.
+            let head = group.records().next().and_then(|record| StreamHead::decode(&record.meta()));
+            let offsets = head.map(|(head, _)| head.number..head.number.saturating_add(count));
+            let stream = stream_of(group.header().fence).zip(offsets);
+            if next + count > from {
+                appends.push(Append { offset: next, timestamp_ms: frame.header().timestamp_ms, stream });
+            }
+            next += count;
+        }
+    }
+    Ok((appends, next))
+}
+
+fn first_needed(replica: &Replica, appends: Vec<Append>) -> Option<Append> {
+    let mut wanted = HashMap::new();
+    appends.into_iter().find(|append| {
+        let Some((id, offsets)) = &append.stream else { return true };
+        let ranges = wanted.entry(*id).or_insert_with(|| replica.streams().wanted(*id));
+        ranges.iter().any(|range| range.start.max(offsets.start) < range.end.min(offsets.end))
+    })
+}
+
+/// The record that keeps the leader from reclaiming the space of dropped and trimmed streams.
+pub(super) async fn describe(context: &NodeContext) -> Result<Option<LogFront>, Failure> {
+    let Some(Append { offset, timestamp_ms, stream }) = stored(context).append.clone() else { return Ok(None) };
+    let (age_ms, log_bytes) = (now_ms().saturating_sub(timestamp_ms), context.reader.stats().bytes);
+    let describe = move |replica: &Replica| {
+        let streams = replica.streams();
+        let stream = match stream {
+            Some((id, _)) => Some(streams.get(id)?.info.name.clone()),
+            None => None,
+        };
+        let stream_bytes = streams.list("", "").map(|stream| stream.kept_bytes()).sum();
+        streams.has_dead_records().then_some(LogFront { stream, offset, age_ms, log_bytes, stream_bytes })
+    };
+    look(context, describe).await
+}

@@ -1,0 +1,156 @@
+//! Retention and trims of single streams.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::operation::{Operation, Semantics};
+use super::streams::{StreamAttributes, StreamInfo, StreamSource};
+use crate::tls::Role;
+
+/// The lowest feature level at which a stream can have its own retention and first offset.
+pub const STREAM_RETENTION_LEVEL: u32 = 7;
+
+/// How long a stream keeps its records.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum Keep {
+    /// As long as the retention of the whole log does, unless the stream has a size limit.
+    #[default]
+    AsLog,
+    /// Without a limit of age.
+    Forever,
+    /// At least this long. Rounded down to milliseconds.
+    For(Duration),
+}
+
+/// The limits beyond which the oldest records of a stream are trimmed. A record goes when it
+/// exceeds either one. With any other value than the default, the retention of the whole log spares
+/// the stream.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StreamRetention {
+    /// The limit of age.
+    pub keep: Keep,
+    /// The newest records that add up to at least this many bytes, with their metadata, are kept.
+    pub keep_bytes: Option<u64>,
+}
+
+/// Changes of a stream's settings; `None` leaves a setting as it is.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StreamChanges {
+    /// A new limit of age.
+    pub keep: Option<Keep>,
+    /// A new limit of size; `Some(None)` removes the limit.
+    pub keep_bytes: Option<Option<u64>>,
+    /// A new time without use after which the stream is dropped; `Some(None)` for never. It
+    /// replaces a fixed time of expiry.
+    pub ttl_seconds: Option<Option<u32>>,
+}
+
+/// [`StreamInfo`] with the stream's retention.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the fields are named after their content")]
+#[non_exhaustive]
+pub struct StreamDetails {
+    pub info: StreamInfo,
+    /// The first record that can be read; the next offset if there is none.
+    pub first_offset: u64,
+    pub retention: StreamRetention,
+}
+
+impl StreamDetails {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn new(info: StreamInfo, first_offset: u64, retention: StreamRetention) -> StreamDetails {
+        StreamDetails { info, first_offset, retention }
+    }
+}
+
+/// [`Request::CreateStream`](super::Request::CreateStream) with a retention. The reply has the
+/// stream's id, and whether this request created it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the fields are named after their content")]
+pub struct CreateStream {
+    pub name: String,
+    pub attributes: StreamAttributes,
+    pub is_closed: bool,
+    pub source: Option<StreamSource>,
+    pub retention: StreamRetention,
+}
+
+impl Operation for CreateStream {
+    const NAME: &'static str = "streams.create";
+    const ROLE: Role = Role::Append;
+    const SEMANTICS: Semantics = Semantics::Idempotent;
+    type Reply = (u64, bool);
+}
+
+/// Changes the settings of a stream. Not retried, because that could undo a later change.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the fields are named after their content")]
+pub struct SetStream {
+    pub name: String,
+    pub changes: StreamChanges,
+}
+
+impl Operation for SetStream {
+    const NAME: &'static str = "streams.set";
+    const ROLE: Role = Role::Append;
+    const SEMANTICS: Semantics = Semantics::AtMostOnce;
+    type Reply = ();
+}
+
+/// Deletes the records of a stream before an offset. The reply is the stream's first offset, which
+/// is higher if more was trimmed before.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the fields are named after their content")]
+pub struct TrimStream {
+    /// Not the name, so that a retry cannot reach a new stream with the same name.
+    pub id: u64,
+    pub before: u64,
+}
+
+impl Operation for TrimStream {
+    const NAME: &'static str = "streams.trim";
+    const ROLE: Role = Role::Append;
+    const SEMANTICS: Semantics = Semantics::Idempotent;
+    type Reply = u64;
+}
+
+/// Looks up the stream with this name. Linearizable.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DescribeStream(pub String);
+
+impl Operation for DescribeStream {
+    const NAME: &'static str = "streams.describe";
+    const ROLE: Role = Role::Read;
+    const SEMANTICS: Semantics = Semantics::Read;
+    type Reply = Option<StreamDetails>;
+}
+
+/// Asks the leader what keeps it from trimming the front of the log. The reply is `None` unless
+/// streams have been dropped or trimmed, and the first record that is still needed is known.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DescribeFront;
+
+impl Operation for DescribeFront {
+    const NAME: &'static str = "log.front";
+    const ROLE: Role = Role::Read;
+    const SEMANTICS: Semantics = Semantics::Read;
+    type Reply = Option<LogFront>;
+}
+
+/// The oldest record of the log that is still needed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LogFront {
+    /// Its stream; `None` for a record outside of streams.
+    pub stream: Option<String>,
+    /// Its offset in the log.
+    pub offset: u64,
+    /// Milliseconds since it was appended.
+    pub age_ms: u64,
+    /// Size of the log's files on the leader.
+    pub log_bytes: u64,
+    /// Size of the records that all streams keep.
+    pub stream_bytes: u64,
+}

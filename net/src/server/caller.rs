@@ -1,0 +1,118 @@
+//! An authenticated client, and the checks of its rights that need no replicated state.
+
+use std::sync::Arc;
+
+use graven_frame::Group;
+
+use crate::protocol::streams::{StreamHead, is_of_stream};
+use crate::protocol::{ErrorCode, Failure, SESSION_TAG_SHIFT};
+use crate::tls::{Access, Role, Scope};
+
+/// The client on whose behalf a request is executed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[allow(missing_docs, reason = "the fields are named after their content")]
+pub struct Caller {
+    /// The name in its certificate or access token.
+    pub name: Arc<str>,
+    pub role: Role,
+    /// The names to which the client is restricted; `None` if it may use all.
+    pub scope: Option<Arc<Scope>>,
+}
+
+impl Caller {
+    /// A caller that may use all names.
+    pub fn new(name: impl Into<Arc<str>>, role: Role) -> Caller {
+        Caller { name: name.into(), role, scope: None }
+    }
+
+    /// Checks that the caller has the role `needed`, or a higher one.
+    ///
+    /// # Errors
+    /// `forbidden`, with both roles as details.
+    pub fn check_role(&self, needed: Role) -> Result<(), Failure> {
+        let Caller { name, role, .. } = self;
+        if *role >= needed {
+            return Ok(());
+        }
+        let message = format!(
+            "client {name} has the role {role}, this needs {needed}; use a certificate made by \
+             `graven certs client NAME --role {needed}`, or a token with that role"
+        );
+        Err(Failure::refused(ErrorCode::Forbidden, message).with("role", role.as_str()).with("needed", needed.as_str()))
+    }
+
+    /// Checks that the caller may use the whole cluster. `what` completes "may not ..".
+    ///
+    /// # Errors
+    /// `forbidden`, naming the allowed prefixes.
+    pub fn check_unrestricted(&self, what: &str) -> Result<(), Failure> {
+        self.check_scope(|_| false, || what.to_owned())
+    }
+
+    /// Checks the right to a key, lock or election. `kind` says which of these it is.
+    ///
+    /// # Errors
+    /// `forbidden`, naming the allowed prefixes.
+    pub fn check_name(&self, kind: &str, name: &str, access: Access) -> Result<(), Failure> {
+        self.check_scope(|scope| scope.allows(name, access), || format!("{} the {kind} {name:?}", verb(access)))
+    }
+
+    /// Checks the right to a stream.
+    ///
+    /// # Errors
+    /// `forbidden`, naming the allowed prefixes.
+    pub fn check_stream(&self, name: &str, access: Access) -> Result<(), Failure> {
+        self.check_scope(|scope| scope.allows_stream(name, access), || format!("{} the stream {name:?}", verb(access)))
+    }
+
+    /// Checks that the caller is unrestricted, or that `allows` holds for its scope. `what`
+    /// completes "may not ..".
+    ///
+    /// # Errors
+    /// `forbidden`, naming the allowed prefixes.
+    pub fn check_scope(
+        &self,
+        allows: impl FnOnce(&Scope) -> bool,
+        what: impl FnOnce() -> String,
+    ) -> Result<(), Failure> {
+        let Some(scope) = self.scope.as_deref().filter(|scope| !allows(scope)) else { return Ok(()) };
+        let message = format!("client {} may not {}: it is restricted to {scope}", self.name, what());
+        Err(Failure::refused(ErrorCode::Forbidden, message).with("allowed", scope.to_string()))
+    }
+
+    /// The number in the high bits of this caller's session ids: a hash of its name if it is
+    /// restricted, else 0.
+    #[must_use]
+    pub fn session_tag(&self) -> u32 {
+        // The top bit of a session field marks an idempotency key.
+        const TAGS: u32 = (1 << (63 - SESSION_TAG_SHIFT)) - 1;
+        if self.scope.is_some() { crc32fast::hash(self.name.as_bytes()) % TAGS + 1 } else { 0 }
+    }
+
+    /// Checks the right to append this group. The name in its stream head suffices, because the
+    /// leader refuses a group whose name does not belong to its stream id.
+    pub(super) fn check_append(&self, group: &Group) -> Result<(), Failure> {
+        if self.scope.is_none() {
+            return Ok(());
+        }
+        let first = group.records().next().filter(|_| group.header().fence.is_some_and(is_of_stream));
+        match first.and_then(|record| StreamHead::decode(&record.meta())) {
+            Some((head, _)) => self.check_stream(&head.name, Access::Write),
+            None => self.check_unrestricted("append to the log outside of a stream"),
+        }
+    }
+
+    /// Checks that a restricted caller opened this session. An append in a foreign session would
+    /// take a sequence number, and the owner's next append would be dropped as a duplicate.
+    pub(super) fn check_session(&self, session: u64) -> Result<(), Failure> {
+        let is_own = |_: &Scope| session >> SESSION_TAG_SHIFT == u64::from(self.session_tag());
+        self.check_scope(is_own, || "append in the session of another client".to_owned())
+    }
+}
+
+fn verb(access: Access) -> &'static str {
+    match access {
+        Access::Read => "read",
+        Access::Write => "change",
+    }
+}

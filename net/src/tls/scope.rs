@@ -1,0 +1,183 @@
+//! Restriction of a certificate or token to some names.
+
+use std::fmt::{self, Write as _};
+
+use serde::{Deserialize, Serialize};
+
+/// The names that a restricted caller may use, for streams, keys, locks and elections alike.
+///
+/// A prefix that ends with `/` covers all names that begin with it; any other one is a single name.
+/// A scope only takes rights away: the caller's role still applies.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Scope {
+    /// Prefixes that the caller may read and change.
+    pub only: Vec<String>,
+    /// Prefixes that the caller may read.
+    pub read: Vec<String>,
+    /// Names of the cursors that the caller may use in the streams of `read`.
+    pub cursors: Vec<String>,
+}
+
+/// What a request does with a name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[allow(missing_docs, reason = "the variants are named after their meaning")]
+pub enum Access {
+    Read,
+    Write,
+}
+
+impl Scope {
+    /// Checks the limits, which keep a scope small enough for a certificate.
+    ///
+    /// # Errors
+    /// A sentence about the limit that is exceeded.
+    pub fn check(&self) -> Result<(), String> {
+        let items = || self.items().map(|(_, text)| text);
+        if self.only.is_empty() && self.read.is_empty() {
+            return Err("a restriction needs at least one prefix, with --only or --read".to_owned());
+        }
+        if let Some(wrong) = items().find(|text| text.is_empty() || text.chars().any(char::is_control)) {
+            return Err(format!("the prefix {wrong:?} is empty or has control characters"));
+        }
+        if let Some(pattern) = items().find(|text| text.ends_with('*')) {
+            return Err(format!("{pattern:?} is not a pattern; a prefix that ends with / covers all names below it"));
+        }
+        if items().count() > ITEMS_MAX || items().map(str::len).sum::<usize>() > BYTES_MAX {
+            return Err(format!(
+                "a restriction has at most {ITEMS_MAX} prefixes and cursors, with {BYTES_MAX} bytes in all"
+            ));
+        }
+        Ok(())
+    }
+
+    /// Whether the scope covers a key, lock or election.
+    #[must_use]
+    pub fn allows(&self, name: &str, access: Access) -> bool {
+        let covers = |prefix: &String| if prefix.ends_with('/') { name.starts_with(prefix) } else { name == prefix };
+        self.only.iter().any(covers) || (access == Access::Read && self.read.iter().any(covers))
+    }
+
+    /// Whether the scope covers a stream. The right to `S` includes its partitions `S/1`, `S/2`, ..
+    /// and the dead letters of all of these, such as `S/failed`.
+    #[must_use]
+    pub fn allows_stream(&self, name: &str, access: Access) -> bool {
+        let source = name.strip_suffix("/failed").unwrap_or(name);
+        let is_partition = |last: &str| !last.starts_with('0') && last.bytes().all(|byte| byte.is_ascii_digit());
+        let topic = source.rsplit_once('/').filter(|(_, last)| is_partition(last)).map_or(source, |(topic, _)| topic);
+        [name, source, topic].into_iter().any(|name| self.allows(name, access))
+    }
+
+    /// Prefixes in ascending order, none of which begins with another, that contain all readable
+    /// names beginning with `prefix`. A list searches these instead of the whole table.
+    #[must_use]
+    pub fn ranges<'a>(&'a self, prefix: &'a str) -> Vec<&'a str> {
+        let narrower = |own: &'a String| {
+            if own.starts_with(prefix) { Some(own.as_str()) } else { prefix.starts_with(own).then_some(prefix) }
+        };
+        let mut ranges: Vec<&str> = self.only.iter().chain(&self.read).filter_map(narrower).collect();
+        ranges.sort_unstable();
+        ranges.dedup_by(|later, earlier| later.starts_with(*earlier));
+        ranges
+    }
+
+    fn items(&self) -> impl Iterator<Item = (&'static str, &str)> {
+        let lists = [("only", &self.only), ("read", &self.read), ("cursor", &self.cursors)];
+        lists.into_iter().flat_map(|(option, list)| list.iter().map(move |text| (option, text.as_str())))
+    }
+
+    /// Encodes the scope as the query of a URI, such as `only=billing%2F&read=prices`.
+    #[must_use]
+    pub fn to_query(&self) -> String {
+        let escape = |mut out: String, byte: u8| {
+            if byte.is_ascii_alphanumeric() || b"-._".contains(&byte) {
+                out.push(byte.into());
+            } else {
+                // Writing into a string cannot fail.
+                let _ = write!(out, "%{byte:02X}");
+            }
+            out
+        };
+        let pairs = self.items().map(|(option, text)| text.bytes().fold(format!("{option}="), escape));
+        pairs.collect::<Vec<_>>().join("&")
+    }
+
+    /// Decodes the output of [`Scope::to_query`]; `None` for any other text, so that a restriction
+    /// that a later version adds is never ignored.
+    #[must_use]
+    pub fn from_query(query: &str) -> Option<Scope> {
+        let mut scope = Scope::default();
+        for pair in query.split('&') {
+            let (option, escaped) = pair.split_once('=')?;
+            let mut parts = escaped.split('%');
+            let mut text = parts.next()?.as_bytes().to_vec();
+            for part in parts {
+                let (hex, rest) = part.split_at_checked(2)?;
+                text.push(u8::from_str_radix(hex, 16).ok()?);
+                text.extend(rest.as_bytes());
+            }
+            let list = match option {
+                "only" => &mut scope.only,
+                "read" => &mut scope.read,
+                "cursor" => &mut scope.cursors,
+                _ => return None,
+            };
+            list.push(String::from_utf8(text).ok()?);
+        }
+        (scope.check().is_ok() && scope.to_query() == query).then_some(scope)
+    }
+}
+
+/// The options of `graven certs` that make this scope.
+impl fmt::Display for Scope {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let options: Vec<_> = self.items().map(|(option, text)| format!("--{option} {text}")).collect();
+        f.write_str(&options.join(" "))
+    }
+}
+
+const ITEMS_MAX: usize = 32;
+const BYTES_MAX: usize = 1024;
+/// Upper bound of the length of [`Scope::to_query`].
+pub const SCOPE_QUERY_BYTES_MAX: usize = 3 * BYTES_MAX + ITEMS_MAX * "&cursor=".len();
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn scope(only: &[&str], read: &[&str]) -> Scope {
+        let owned = |list: &[&str]| list.iter().map(|text| (*text).to_owned()).collect();
+        Scope { only: owned(only), read: owned(read), cursors: Vec::new() }
+    }
+
+    #[test]
+    fn a_prefix_without_a_slash_is_one_name_and_the_streams_derived_from_it() {
+        let scope = scope(&["billing/", "orders"], &["prices"]);
+        for name in ["billing/a", "billing/a/b", "orders", "orders/1", "orders/failed", "orders/12/failed"] {
+            assert!(scope.allows_stream(name, Access::Write), "{name}");
+        }
+        for name in
+            ["billing", "billing2/a", "orders2", "orders/a", "orders/0", "orders/1/2", "orders/failed/1", "prices"]
+        {
+            assert!(!scope.allows_stream(name, Access::Write), "{name}");
+        }
+        assert!(scope.allows("prices", Access::Read) && !scope.allows("orders/1", Access::Read));
+    }
+
+    #[test]
+    fn ranges_do_not_overlap() {
+        let scope = scope(&["b/", "a"], &["b/c/", "a/x"]);
+        assert_eq!(
+            (scope.ranges(""), scope.ranges("b/c/d"), scope.ranges("c")),
+            (vec!["a", "b/"], vec!["b/c/d"], vec![])
+        );
+    }
+
+    #[test]
+    fn a_query_has_one_spelling_and_no_unknown_parts() {
+        let scope = Scope { cursors: vec!["c".to_owned()], ..scope(&["ä &=%/"], &["x"]) };
+        assert_eq!(Scope::from_query(&scope.to_query()), Some(scope));
+        for query in ["", "only=", "only=a&deny=b", "only=a/", "only=%2f", "read=a&only=b", "cursor=c", "only=%F"] {
+            assert_eq!(Scope::from_query(query), None, "{query}");
+        }
+    }
+}

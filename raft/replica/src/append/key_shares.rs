@@ -1,0 +1,63 @@
+//! Each client's [share](crate::shares) of the idempotency keys.
+//!
+//! The leader counts the keys that it accepts. The counts are not replicated, so a client gets one
+//! more share from each new leader. That is harmless, because keys expire after five minutes.
+
+use std::collections::{HashMap, VecDeque};
+
+use graven_net::protocol::{ErrorCode, Failure};
+
+use super::idempotency_keys::{KEY_MS, KEYS_MAX};
+use crate::shares::Capacity;
+
+const CAPACITY: Capacity = Capacity { limit: KEYS_MAX, of: "idempotency keys" };
+
+/// The unexpired idempotency keys that this leader has accepted.
+#[derive(Debug, Default)]
+pub(crate) struct KeyShares {
+    /// Timestamp and client of each key, oldest first; at most [`KEYS_MAX`].
+    accepted: VecDeque<(u64, u64)>,
+    by_client: HashMap<u64, usize>,
+}
+
+impl KeyShares {
+    /// Checks that `client` may add a key to the `held` ones of all clients.
+    pub(crate) fn check(&mut self, client: u64, held: usize, now_ms: u64) -> Result<(), Failure> {
+        while self.accepted.front().is_some_and(|(at_ms, _)| at_ms + KEY_MS <= now_ms)
+            && let Some((_, expired)) = self.accepted.pop_front()
+        {
+            let left = self.by_client.remove(&expired).unwrap_or(1) - 1;
+            self.by_client.extend((left > 0).then_some((expired, left)));
+        }
+        let own = self.by_client.get(&client).copied().unwrap_or(0);
+        CAPACITY.check("this client", held + 1, own + 1).map_err(|failure| {
+            let share = failure.number("share").unwrap_or(0);
+            let message = format!(
+                "this client has used up its share of {share} idempotency keys within five minutes; append more \
+                 records per request"
+            );
+            Failure::refused(ErrorCode::Unavailable, message).with("limit", share)
+        })
+    }
+
+    pub(crate) fn add(&mut self, client: u64, now_ms: u64) {
+        self.accepted.push_back((now_ms, client));
+        *self.by_client.entry(client).or_default() += 1;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_last_quarter_of_the_keys_is_left_for_other_clients_until_keys_expire() {
+        let (mut shares, scarce) = (KeyShares::default(), KEYS_MAX / 4 * 3);
+        for held in 0..scarce {
+            shares.check(1, held, 0).expect("the table has room");
+            shares.add(1, 0);
+        }
+        assert!(shares.check(1, scarce, 0).is_err() && shares.check(2, scarce, 0).is_ok());
+        assert!(shares.check(1, scarce, KEY_MS).is_ok());
+    }
+}

@@ -1,0 +1,119 @@
+//! The front of a stream: its retention, its first offset, and what is known of its first record.
+//!
+//! The table cannot read the log, so the leader's [plan](crate::stream_trim) stores the time and
+//! size of the first record with each trim. They determine when the next trim is due, so that
+//! streams cost nothing until then, also after an election.
+
+use std::time::Duration;
+
+use graven_net::protocol::stream_retention::{Keep, StreamRetention};
+use graven_net::protocol::streams::StreamInfo;
+
+use crate::codec::{Fields, put_varint};
+
+/// A stream exceeds its limits by this fraction before it is trimmed, so that trims are rare.
+const SLACK_PARTS: u64 = 16;
+const SLACK_MS_MAX: u64 = 3_600_000;
+
+/// A position in a stream, with what is known of the record there.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Mark {
+    pub(crate) offset: u64,
+    /// The part of [`StreamInfo::bytes`] that belongs to earlier records.
+    pub(crate) bytes_before: u64,
+    /// At most the record's log offset plus one.
+    pub(crate) place: u64,
+    /// The record's timestamp; 0 if the record has not been looked up.
+    pub(crate) timestamp_ms: u64,
+    pub(crate) record_bytes: u64,
+}
+
+impl Mark {
+    pub(super) fn numbers(&self) -> [u64; 5] {
+        [self.offset, self.bytes_before, self.place, self.timestamp_ms, self.record_bytes]
+    }
+
+    /// The inverse of [`Mark::numbers`].
+    pub(super) fn read(mut number: impl FnMut() -> Option<u64>) -> Option<Mark> {
+        let (offset, bytes_before) = (number()?, number()?);
+        Some(Mark { offset, bytes_before, place: number()?, timestamp_ms: number()?, record_bytes: number()? })
+    }
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Front {
+    pub(super) retention: StreamRetention,
+    pub(super) first_offset: u64,
+    /// At `first_offset`, or before it from a client's trim until the next plan.
+    pub(super) mark: Mark,
+}
+
+impl Front {
+    pub(super) fn trim(&mut self, offset: u64, info: &StreamInfo) {
+        self.first_offset = offset;
+        if offset == info.next_offset {
+            self.mark = Mark { offset, bytes_before: info.bytes, ..Mark::default() };
+        }
+    }
+
+    /// A place from which the log must be kept for this stream: for its retention, or to count the
+    /// bytes that a client has trimmed.
+    pub(super) fn pin(&self, info: &StreamInfo) -> Option<u64> {
+        let is_needed = self.retention != StreamRetention::default() || self.mark.offset < self.first_offset;
+        (is_needed && !info.is_dropped && self.mark.offset < info.next_offset).then_some(self.mark.place)
+    }
+
+    /// The time from which the stream needs a plan; 0 for at once, `None` for not yet known.
+    pub(super) fn due_ms(&self, info: &StreamInfo) -> Option<u64> {
+        self.pin(info)?;
+        let Front { retention, first_offset, mark } = self;
+        let after_first = info.bytes.saturating_sub(mark.bytes_before + mark.record_bytes);
+        let is_too_large =
+            retention.keep_bytes.is_some_and(|keep| after_first >= keep.saturating_add(keep / SLACK_PARTS));
+        if is_too_large || mark.timestamp_ms == 0 || mark.offset < *first_offset {
+            return Some(0);
+        }
+        let age = age_ms(retention)?;
+        Some(mark.timestamp_ms.saturating_add(age).saturating_add((age / SLACK_PARTS).clamp(1, SLACK_MS_MAX)))
+    }
+
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        put_retention(&self.retention, out);
+        put_varint(out, self.first_offset);
+        self.mark.numbers().into_iter().for_each(|number| put_varint(out, number));
+    }
+
+    pub(super) fn decode(from: &mut Fields<'_>, next_offset: u64) -> Option<Front> {
+        let (retention, first_offset) = (read_retention(from)?, from.varint_u64()?);
+        let mark = Mark::read(|| from.varint_u64())?;
+        (mark.offset..=next_offset).contains(&first_offset).then_some(Front { retention, first_offset, mark })
+    }
+}
+
+/// The age beyond which records are trimmed, if there is one.
+pub(crate) fn age_ms(retention: &StreamRetention) -> Option<u64> {
+    match retention.keep {
+        Keep::For(age) => Some(u64::try_from(age.as_millis()).unwrap_or(u64::MAX)),
+        _ => None,
+    }
+}
+
+pub(super) fn put_retention(retention: &StreamRetention, out: &mut Vec<u8>) {
+    out.push(match retention.keep {
+        Keep::AsLog => 0,
+        Keep::For(_) => 2,
+        _ => 1,
+    });
+    out.extend(age_ms(retention).unwrap_or(0).to_le_bytes());
+    out.extend(retention.keep_bytes.unwrap_or(0).to_le_bytes());
+}
+
+pub(super) fn read_retention(from: &mut Fields<'_>) -> Option<StreamRetention> {
+    let keep = match (from.bytes(1)?, from.u64()?) {
+        ([0], 0) => Keep::AsLog,
+        ([1], 0) => Keep::Forever,
+        ([2], ms) => Keep::For(Duration::from_millis(ms)),
+        _ => return None,
+    };
+    Some(StreamRetention { keep, keep_bytes: Some(from.u64()?).filter(|bytes| *bytes > 0) })
+}
