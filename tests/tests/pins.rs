@@ -51,7 +51,8 @@ fn a_slow_one_comes_back(lab: &mut Lab) -> Checked {
 
 #[test]
 fn a_slow_follower_that_comes_back_is_given_one_checkpoint() {
-    run("a_slow_follower_that_comes_back", SETTING, a_slow_one_comes_back);
+    // Without the pin, only one seed in six needs a second checkpoint.
+    run("a_slow_follower_that_comes_back", Setting { seeds: 40, ..SETTING }, a_slow_one_comes_back);
 }
 
 /// More commands than there are between two checkpoints.
