@@ -77,7 +77,8 @@ impl Append {
         if is_interrupted {
             running.stop();
         }
-        // The clients count calls until `end`, which may be earlier than now.
+        // Capped at --seconds, because the clients stop counting then, even if this task wakes
+        // later.
         let seconds = begin.elapsed().as_secs_f64().min(self.seconds as f64);
         let cpu_seconds = own_cpu_seconds() - cpu_before;
         let after = Counters::read(client).await;

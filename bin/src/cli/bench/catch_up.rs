@@ -34,12 +34,13 @@ fn parse_missed(text: &str) -> Result<u64, String> {
     (1 << 20..=64 << 30).contains(&missed).then_some(missed).ok_or_else(|| "from 1M to 64G can be missed".to_owned())
 }
 
-/// Duration of the latency measurement without a catch-up, after a warm-up of the same length.
+/// How long append latency is measured before the follower is killed, for comparison. A warm-up of
+/// the same length comes first.
 const BASELINE: Duration = Duration::from_secs(3);
-/// The disk is still busy with the missed records for a while, which would count as the follower's
-/// work.
+/// Pause before the follower is restarted. The disk is still busy with the preceding bulk load, and
+/// that work must not count as catch-up time.
 const DISK_SETTLES: Duration = Duration::from_secs(3);
-/// A node without progress for this long has failed.
+/// The benchmark fails if a node's next offset does not advance for this long.
 const STUCK_AFTER: Duration = Duration::from_secs(30);
 const POLL_EVERY: Duration = Duration::from_millis(10);
 
@@ -76,8 +77,8 @@ impl CatchUp {
             cluster.restart(&follower).await?;
             let began = Instant::now();
             let until = next_offset(&client, &leader).await?;
-            // The first client remembers that the follower was down, and would back off before it
-            // connects again.
+            // Uses a new client: the existing one remembers that the follower was down, and would
+            // back off before it reconnects.
             reaches(&Client::connect(config.clone()).await?, &follower, until).await?;
             Ok((began.elapsed().as_secs_f64(), (until - from) * RECORD_BYTES as u64))
         };

@@ -23,7 +23,7 @@ pub(super) struct Target {
 }
 
 impl Target {
-    /// Runs `work` with the selected cluster.
+    /// Runs `work` against a temporary cluster with `--dev`, otherwise against the configured one.
     pub(super) async fn run<T>(
         &self,
         global: &Global,
@@ -48,16 +48,15 @@ pub(super) async fn on_temporary_cluster<T>(
     Cluster::run(home, global, work).await
 }
 
-/// The counters of all nodes at one time, by name.
+/// A sample of every node's counters, by node name.
 pub(super) struct Counters(BTreeMap<String, NodeStats>);
 
 impl Counters {
-    /// Queries all nodes. Omits those that do not answer.
+    /// Reads the counters of all nodes. Omits nodes that do not answer.
     pub(super) async fn read(client: &Client) -> Counters {
         Counters(ask_all(client, async |name| client.node_stats(&name).await.ok()).await)
     }
 
-    /// The increase of a node's counter since `before`.
     fn since(&self, before: &Counters, name: &str, counter: fn(&NodeStats) -> u64) -> u64 {
         let now = self.0.get(name).map_or(0, counter);
         now.saturating_sub(before.0.get(name).map_or(0, counter))
@@ -68,7 +67,8 @@ impl Counters {
         self.0.keys().map(|name| self.since(before, name, counter)).max().unwrap_or(0)
     }
 
-    /// The work of each node since `before`, in which `records` were appended or read.
+    /// Each node's CPU time, syncs and frames since `before`, and its memory use, as JSON.
+    /// `records` is the number of records appended or read in that time.
     pub(super) fn to_json(&self, before: &Counters, records: u64) -> Value {
         let node = |(name, stats): (&String, &NodeStats)| {
             let cpu_seconds = self.since(before, name, |stats| stats.cpu_us) as f64 / 1e6;
@@ -98,6 +98,6 @@ pub(super) async fn ask_all<T>(client: &Client, ask: impl AsyncFn(String) -> Opt
     futures_util::future::join_all(asked).await.into_iter().flatten().collect()
 }
 
-/// A running node answers within milliseconds, and one that is down must not prolong the
-/// measurement.
+/// Timeout for a node's statistics. A running node answers within milliseconds, and a node that is
+/// down must not prolong the measurement.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);

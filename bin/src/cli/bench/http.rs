@@ -1,9 +1,9 @@
-//! `graven bench http`: appends and followers over HTTP. `graven bench append` measures the same
-//! with the client library.
+//! `graven bench http`: measures appends and live subscribers over HTTP. `graven bench append`
+//! measures appends through the client library.
 //!
 //! Each connection sends a request when the previous one is answered, as the load generator wrk
-//! does. With a rate, requests are due at even intervals and their latency counts from then, as in
-//! wrk2.
+//! does. With `--rate`, requests are scheduled at even intervals, and latency counts from the
+//! scheduled time, as in wrk2.
 
 use std::time::{Duration, Instant};
 
@@ -53,13 +53,13 @@ pub(super) struct Http {
     seconds: u64,
 }
 
-/// Followers may take this long to receive the last records.
+/// How long subscribers keep reading after the measurement has ended, to receive the last records.
 const LAST_EVENTS: Duration = Duration::from_secs(1);
-/// Each record begins with the time of its request in this many hexadecimal digits, for the
-/// followers.
+/// Length of the hexadecimal timestamp at the start of each record, from which subscribers compute
+/// the delivery latency.
 const TIME_DIGITS: usize = 16;
 
-/// The measured time span. Times are in microseconds since `epoch`.
+/// The measured interval, `begin..end`. The timestamps in records are microseconds since `epoch`.
 #[derive(Debug, Clone, Copy)]
 struct Span {
     epoch: Instant,
@@ -138,7 +138,7 @@ impl Http {
         Ok(latencies)
     }
 
-    /// The records of one request, one per line.
+    /// A request body of `--batch` lines. Each line is a record that begins with the current time.
     fn body(&self, epoch: Instant) -> Bytes {
         let mut line = format!("{:0TIME_DIGITS$x}", epoch.elapsed().as_micros()).into_bytes();
         line.resize(self.calls.size, b'x');
@@ -190,14 +190,14 @@ async fn leader_address(client: &Client) -> CliResult<String> {
 async fn connect(address: &str) -> CliResult<SendRequest<Full<Bytes>>> {
     let stream =
         TcpStream::connect(address).await.map_err(|error| Failure::io(format!("connect to {address}"), &error))?;
-    // Otherwise the kernel delays small requests (Nagle's algorithm).
+    // Disables Nagle's algorithm, which would delay small requests.
     let _ = stream.set_nodelay(true);
     let (sender, connection) = handshake(TokioIo::new(stream)).await.map_err(lost)?;
     tokio::spawn(connection);
     Ok(sender)
 }
 
-/// Follows the log from its end.
+/// Subscribes to new records as server-sent events.
 async fn follow(address: &str) -> CliResult<Response<Incoming>> {
     let mut sender = connect(address).await?;
     let request = Request::get("/v1/log?from=end&live=sse").header("host", address);
@@ -205,7 +205,8 @@ async fn follow(address: &str) -> CliResult<Response<Incoming>> {
     accepted(sender.send_request(request).await.map_err(lost)?).await
 }
 
-/// Measures the age of the records when their events arrive.
+/// Reads server-sent events, and measures the time from each record's append request to its
+/// arrival.
 async fn measure_events(events: Response<Incoming>, span: Span) -> CliResult<Latencies> {
     let mut latencies = Latencies::new()?;
     let (mut body, text) = (events.into_body(), memmem::Finder::new("\"text\":\""));
@@ -215,7 +216,7 @@ async fn measure_events(events: Response<Incoming>, span: Span) -> CliResult<Lat
         let Ok(data) = frame.map_err(lost)?.into_data() else { continue };
         let now = Instant::now();
         let now_us = u64::try_from((now - span.epoch).as_micros()).unwrap_or(u64::MAX);
-        // Skips an event that is split between two frames.
+        // An event whose timestamp is split between two chunks of the HTTP body is not counted.
         for at in text.find_iter(&data) {
             let digits = data.get(at + 8..at + 8 + TIME_DIGITS).and_then(|digits| std::str::from_utf8(digits).ok());
             let Some(sent_us) = digits.and_then(|digits| u64::from_str_radix(digits, 16).ok()) else { continue };

@@ -22,7 +22,6 @@ impl Latencies {
         self.record_n(took, 1);
     }
 
-    /// Records the same latency `count` times.
     pub(super) fn record_n(&mut self, took: Duration, count: u64) {
         // The histogram grows as needed. Only a latency of centuries would not fit.
         let _ = self.0.record_n(u64::try_from(took.as_nanos()).unwrap_or(u64::MAX).max(1), count);
@@ -40,12 +39,12 @@ impl Latencies {
         self.0.mean() / 1000.0
     }
 
-    /// At least one microsecond.
+    /// The latency at `quantile` (0 to 1) in microseconds, at least 1.
     pub(super) fn quantile_us(&self, quantile: f64) -> u64 {
         (self.0.value_at_quantile(quantile) / 1000).max(1)
     }
 
-    /// In nanoseconds.
+    /// The underlying histogram, whose values are nanoseconds.
     pub(super) fn histogram(&self) -> &Histogram<u64> {
         &self.0
     }
@@ -59,7 +58,6 @@ impl Latencies {
         figures
     }
 
-    /// Adds `p50_us`, `p99_us`, `p999_us` and `max_us` to a JSON object.
     pub(super) fn add_to(&self, figures: &mut Value) {
         for (key, quantile) in [("p50_us", 0.5), ("p99_us", 0.99), ("p999_us", 0.999), ("max_us", 1.0)] {
             figures[key] = json!(self.quantile_us(quantile));

@@ -36,14 +36,14 @@ pub(super) struct Load {
     rate: Option<u64>,
 }
 
-/// Clients with open connections and sessions.
+/// Benchmark clients that are connected and have opened their sessions, but do not append yet.
 pub(super) struct Clients {
     load: Load,
     pub(super) connections: Vec<Client>,
     appenders: Vec<Appender>,
 }
 
-/// Appending clients.
+/// A handle to the running client tasks, to stop them and collect their results.
 pub(super) struct Running {
     tasks: JoinSet<CliResult<Outcome>>,
     stop: Arc<AtomicBool>,
@@ -51,7 +51,7 @@ pub(super) struct Running {
 
 /// The results of all clients within the measured time.
 pub(super) struct Outcome {
-    /// From the time at which each call was due to its acknowledgement.
+    /// For each append, the time from when it was due to be sent until its acknowledgement.
     pub(super) latencies: Latencies,
     pub(super) records: u64,
     /// Number of clients that an error ended early.
@@ -69,8 +69,8 @@ impl Load {
         for _ in 0..self.connections() {
             connections.push(Client::connect(config.clone()).await?);
         }
-        // A node opens some hundred sessions of a client at once, then 64 a second. A thousand
-        // sessions take some seconds.
+        // With many clients this loop takes seconds: a node rate-limits new sessions to 64 a second
+        // after a burst of some hundred.
         let mut appenders = Vec::new();
         for number in 0..self.clients {
             appenders.push(connections[number as usize % connections.len()].appender().await?);
@@ -98,7 +98,7 @@ impl Clients {
         if let Some(rate) = self.load.rate {
             let stop = Arc::clone(&stop);
             tokio::task::spawn_blocking(move || {
-                // The clients take turns. The calls of a client that ended early are skipped.
+                // Hands out the calls round robin. A client that has failed loses its turns.
                 pace(rate, Instant::now(), end, PACE_STEP, |number, at| {
                     let _ = calls[number as usize % calls.len()].blocking_send(at);
                     if stop.load(Ordering::Relaxed) { Err(Failure::interrupted()) } else { Ok(()) }
@@ -110,7 +110,6 @@ impl Clients {
 }
 
 impl Running {
-    /// Tells the clients to stop sending.
     pub(super) fn stop(&self) {
         self.stop.store(true, Ordering::Relaxed);
     }
@@ -131,14 +130,14 @@ impl Running {
     }
 }
 
-/// Size of a record of [`beside`].
+/// Size in bytes of each record of the background load that [`beside`] generates.
 pub(super) const RECORD_BYTES: usize = 256;
-/// Records per call of [`beside`], with a rate and without.
+/// Records per append of the background load when its rate is limited.
 const RATED_BATCH: u32 = 16;
 const BULK_BATCH: u32 = 1000;
 
-/// Runs `work` while clients append this many records per second or, with `None`, as many as
-/// possible. Returns the result and the latencies of the calls. Fails if an append fails.
+/// Runs `work` under a background load of appends, unthrottled if `records_per_second` is `None`.
+/// Returns the result of `work` and the append latencies. Fails if an append fails.
 pub(super) async fn beside<T>(
     records_per_second: Option<u64>,
     config: &ClientConfig,
@@ -152,7 +151,7 @@ pub(super) async fn beside<T>(
     let mut running = clients.start(begin, begin + Duration::from_secs(86_400));
     let result = tokio::select! {
         result = work => result?,
-        // The work may wait for appended records, so it cannot continue without them.
+        // A client has failed. `work` may be waiting for its records, so it is abandoned.
         Some(ended) = running.tasks.join_next() => {
             let error = ended.map_err(Failure::internal)??.first_error;
             return Err(Failure::internal(format!("an append failed: {}", error.unwrap_or_default())));
@@ -162,12 +161,11 @@ pub(super) async fn beside<T>(
     Ok((result, running.finish(global).await?.latencies))
 }
 
-/// With a rate: maximum number of due calls that wait in each client. With more, the benchmark
-/// falls behind the rate.
+/// With `--rate`: how many scheduled calls may queue up for one client. When a queue is full, the
+/// benchmark falls behind the rate.
 const WAITING_CALLS: usize = 4096;
-/// With a rate, the clients are woken once for all calls that became due in this time. A wake-up
-/// for each call would double the CPU time of this process, which is a third of a core at 16,000
-/// calls a second.
+/// With `--rate`: minimum sleep of the pacing thread, which then issues all due calls at once.
+/// Waking for each call would double this process's CPU time (a third of a core at 16,000 calls/s).
 const PACE_STEP: Duration = Duration::from_micros(250);
 
 struct Appending {
@@ -180,8 +178,8 @@ struct Appending {
 }
 
 impl Appending {
-    /// Waits for the next call, and returns the time from which its latency counts. `None` at the
-    /// end.
+    /// Waits until the next call is due, and returns the time from which its latency counts. `None`
+    /// when the benchmark is over.
     async fn next_call(&mut self) -> Option<Instant> {
         let at = match &mut self.due {
             Some(due) => due.recv().await?,

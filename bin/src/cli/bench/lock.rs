@@ -32,9 +32,9 @@ pub(super) struct Lock {
 }
 
 const TTL: Duration = Duration::from_secs(10);
-/// Number of sessions that are opened concurrently.
 const BEGUN_AT_ONCE: usize = 64;
-/// After this time a lock request waits at the leader.
+/// How long the holder delays its release, so that the competing lock request is already waiting at
+/// the leader.
 const PARKED: Duration = Duration::from_millis(5);
 
 impl Lock {

@@ -5,12 +5,11 @@ use std::path::Path;
 use graven_frame::{Body, Frame, HeaderSpec, Kind};
 use graven_wal::{CreateError, Identity, LogBase, Options, RealDisk, Wal};
 
-/// Creates a log without entries in an empty directory.
 pub(super) fn create_log(dir: &Path, options: &Options) -> Result<(), CreateError> {
     Wal::create(RealDisk::open(dir), Identity { cluster: 1, node: 1, incarnation: 1 }, options.clone(), &[])
 }
 
-/// The entry after `before`, with `count` records in `body`.
+/// Builds the log entry that follows the entry `before`. `body` holds `count` encoded records.
 pub(super) fn records_after(before: &LogBase, count: u32, body: Body, crc: u32) -> Frame {
     let (index, base_offset) = (before.index + 1, before.next_offset);
     let spec = HeaderSpec { kind: Kind::Records, term: 1, index, base_offset, count, timestamp_ms: 0 };

@@ -37,8 +37,8 @@ pub(super) struct Bench {
 }
 
 subcommands! {
-    /// All benchmarks, in the order of `graven bench --help`. The last two are worker processes of
-    /// others, and hidden.
+    /// All benchmarks, in the order of `graven bench --help`. `QuicListener` and `FloorNode` are
+    /// hidden: they are worker processes that other benchmarks start.
     Benchmark {
         Fsync(fsync::Fsync),
         Quic(quic::Quic),
@@ -73,7 +73,8 @@ struct Calls {
     batch: u32,
 }
 
-/// Connections, caches and the leader's batching settle in this time, which is not counted.
+/// Unmeasured time at the start of a benchmark, in which connections, caches and the leader's
+/// batching settle.
 const WARM_UP: Duration = Duration::from_secs(1);
 
 fn parse_record_size(text: &str) -> Result<usize, String> {
@@ -87,7 +88,6 @@ fn parse_seconds(text: &str) -> Result<f64, String> {
     seconds.ok_or_else(|| format!("{text:?} is not a number of seconds from 0.001 to 3600"))
 }
 
-/// The results of all tasks, or the first error.
 async fn join_all<T: 'static>(mut tasks: JoinSet<CliResult<T>>) -> CliResult<Vec<T>> {
     let mut all = Vec::new();
     while let Some(done) = tasks.join_next().await {
@@ -96,13 +96,12 @@ async fn join_all<T: 'static>(mut tasks: JoinSet<CliResult<T>>) -> CliResult<Vec
     Ok(all)
 }
 
-/// The processor time that this process has used.
 fn own_cpu_seconds() -> f64 {
     let used = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
     used.tv_sec as f64 + used.tv_nsec as f64 / 1e9
 }
 
-/// The number at a JSON pointer, or 0.
+/// The number at the JSON pointer `pointer`, or 0 if there is none.
 fn number(figures: &Value, pointer: &str) -> f64 {
     figures.pointer(pointer).and_then(Value::as_f64).unwrap_or_default()
 }

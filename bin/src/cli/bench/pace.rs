@@ -7,9 +7,9 @@ use crate::cli::error::CliResult;
 /// Runs `call` for each call that is due between `begin` and `end`, at `rate` calls per second.
 /// Blocks the thread.
 ///
-/// `call` receives the number of the call and the time from which its latency counts: when it was
-/// due or, if later, when this thread woke up. So a delay by an earlier call counts as latency, and
-/// a late wake-up does not. The thread sleeps for at least `step`, and then makes all due calls.
+/// `call` receives a sequence number and the time from which to measure latency. That is the due
+/// time, so a delay caused by an earlier call counts as latency. If this thread overslept, it is
+/// the wake-up time instead. Each sleep lasts at least `step`.
 pub(super) fn pace(
     rate: u64,
     begin: Instant,
@@ -24,7 +24,8 @@ pub(super) fn pace(
             break;
         }
         if let Some(early) = due.checked_duration_since(Instant::now()) {
-            // Tokio's timers have a resolution of a millisecond, in which several calls can be due.
+            // Sleeps the thread: Tokio's timers have a resolution of a millisecond, which is too
+            // coarse for high rates.
             std::thread::sleep(early.max(step));
             awake = Instant::now();
         }

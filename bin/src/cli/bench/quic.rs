@@ -1,5 +1,5 @@
-//! `graven bench quic`: QUIC between two processes on this machine, with graven's sockets,
-//! certificates and settings. These figures limit all traffic of a cluster.
+//! `graven bench quic`: measures QUIC between two processes on this machine, with graven's sockets,
+//! certificates and settings. No traffic of a cluster can be faster than these figures.
 
 use std::ffi::OsString;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -62,9 +62,10 @@ fn parse_window(text: &str) -> Result<u64, String> {
     if (64 << 10..=64 << 20).contains(&bytes) { Ok(bytes) } else { Err("a window is 64K to 64M".to_owned()) }
 }
 
-/// The size of a Raft message without entries.
+/// Message size for measuring round trips: the size of a Raft message without entries.
 const ECHO_BYTES: usize = 64;
-/// Sent before the measurement, until the datagram size and the congestion window have settled.
+/// Bytes sent in each direction before measuring, so that the datagram size and the congestion
+/// window can settle.
 const WARM_UP_BYTES: u64 = 32 << 20;
 const HEAD: [&str; 6] = ["DATAGRAMS", "WINDOW", "64 B THERE AND BACK", "P99", "SENT", "RECEIVED"];
 
@@ -90,7 +91,8 @@ impl Quic {
         })
     }
 
-    /// Measures all settings in each round.
+    /// Measures every combination of datagram size and flow-control window that [`settings`] lists,
+    /// once per round.
     async fn measure(&self, dir: &Path) -> CliResult<Vec<Rounds>> {
         let tls = create_identity(dir)?;
         let mut all: Vec<Rounds> = settings(self).into_iter().map(|setting| (setting, Vec::new())).collect();
@@ -148,8 +150,8 @@ fn raw_settings(mtu: u16, window_bytes: u64) -> RawSettings {
     RawSettings { lane: Lane::Peer, mtu: Mtu::AtMost(mtu), window_bytes }
 }
 
-/// The settings to measure: all datagram sizes with the first window, then all windows with the
-/// first datagram size.
+/// The pairs of datagram size and flow-control window to measure: each `--mtu` with the first
+/// `--window`, then each other `--window` with the first `--mtu`.
 fn settings(bench: &Quic) -> Vec<(u16, u64)> {
     let first = |all: &[u64]| all.first().copied().unwrap_or(WINDOW_BYTES);
     let (window, mtu) = (first(&bench.window), bench.mtu.first().copied().unwrap_or(MTU_MAX));
@@ -157,7 +159,7 @@ fn settings(bench: &Quic) -> Vec<(u16, u64)> {
     mtus.chain(bench.window.iter().skip(1).map(|window| (mtu, *window))).collect()
 }
 
-/// The datagram size and window of a setting, and the figures of its rounds.
+/// A pair of datagram size and flow-control window, with its results from each round.
 type Rounds = ((u16, u64), Vec<Figures>);
 
 fn to_json(((mtu, window), rounds): &Rounds) -> Value {

@@ -49,12 +49,13 @@ pub(super) struct Read {
     seconds: u64,
 }
 
-/// Size of the calls that append the records to read.
+/// Payload bytes per append while the log is filled before the read benchmark.
 const FILL_BYTES: usize = 256 << 10;
-/// Number of sessions that append while subscribers follow. One session has at most 256 calls in
-/// flight, which at 20,000 calls a second take 13 ms.
+/// Number of sessions that append while subscribers follow. One session allows only 256 appends in
+/// flight, which a delay of 13 ms uses up at 20,000 appends a second.
 const APPENDERS: usize = 8;
-/// A followed record begins with the id of the run and the time of its call.
+/// With `--rate`: length of the prefix of each record, which holds the run's id and the append
+/// time.
 const STAMP_BYTES: usize = 16;
 
 impl Read {
@@ -110,7 +111,6 @@ impl Read {
     }
 }
 
-/// The records that a subscriber received, and the elapsed time.
 #[derive(Debug, Clone, Copy, Default)]
 struct Received {
     records: u64,
@@ -170,7 +170,7 @@ async fn read(
     }))
 }
 
-/// Appends the records to read. Returns the offset after them.
+/// Appends `records` random records for the subscribers to read. Returns the offset after the last.
 async fn fill(bench: &Read, writer: &Client, records: u64) -> CliResult<u64> {
     let payload: Vec<u8> = (0..bench.size).map(|_| rand::random()).collect();
     let mut appender = writer.appender().await?;
@@ -249,13 +249,13 @@ async fn follow(
     Ok(figures)
 }
 
-/// Writes the time of each call into its record, and reads it back.
+/// Stamps records with their append time, and reads the stamp back when a subscriber gets them.
 #[derive(Debug, Clone, Copy)]
 struct Clock {
     /// A random id that distinguishes the records of this run from older ones.
     run: u64,
     start: Instant,
-    /// Relative to `start`, like the next field.
+    /// The end of the warm-up, relative to `start`.
     measured_from: Duration,
     measured_until: Duration,
 }
@@ -265,8 +265,8 @@ impl Clock {
         (self.measured_from..self.measured_until).contains(&called)
     }
 
-    /// A record that is appended at this time. The last record of a run has the time
-    /// `Duration::MAX`.
+    /// Builds a payload of `size` bytes, stamped with the append time `called`. `Duration::MAX`
+    /// marks the last record of a run.
     fn record(&self, called: Duration, size: usize) -> Vec<u8> {
         let nanos = u64::try_from(called.as_nanos()).unwrap_or(u64::MAX);
         let mut payload = [self.run.to_le_bytes(), nanos.to_le_bytes()].concat();
@@ -274,7 +274,7 @@ impl Clock {
         payload
     }
 
-    /// The time in a record, or `None` for a record of another run.
+    /// Reads the append time from a payload. `None` for a record that this run did not append.
     fn called(&self, payload: &[u8]) -> Option<Duration> {
         let (run, rest) = payload.split_first_chunk()?;
         let nanos = u64::from_le_bytes(*rest.first_chunk()?);

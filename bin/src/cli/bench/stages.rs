@@ -11,7 +11,7 @@ use super::cluster::ask_all;
 use super::number;
 use crate::cli::out::table;
 
-/// The times that the nodes measured between [`Stages::begin`] and [`Stages::end`].
+/// The stage durations that the nodes measured between [`Stages::begin`] and [`Stages::end`].
 #[derive(Default)]
 pub(super) struct Stages {
     before: BTreeMap<String, StageTimes>,
@@ -19,7 +19,7 @@ pub(super) struct Stages {
     followers: StageTimes,
 }
 
-/// The stages that make up the time in the leader, each with its parts.
+/// The consecutive stages of an append in the leader, each with its sub-stages.
 const LEADERS: [(Stage, &[Stage]); 3] = [
     (Stage::Queue, &[]),
     (Stage::Commit, &[Stage::HandOver, Stage::LogWait, Stage::Log, Stage::Report, Stage::Follower]),
@@ -36,7 +36,8 @@ impl Stages {
         for (name, after) in read(client).await {
             let Some(before) = self.before.get(&name) else { continue };
             let times = after.since(before);
-            // Only a leader commits entries. After an election, two nodes have done so.
+            // A node counts as leader if it has timed commits. After an election during the run,
+            // two nodes count as leaders.
             let leads = times.of(Stage::Commit).count() > 0;
             let sum = if leads { &mut self.leader } else { &mut self.followers };
             sum.spreads.resize(Stage::ALL.len(), LatencyHistogram::default());
@@ -44,7 +45,7 @@ impl Stages {
         }
     }
 
-    /// The rows of the table. `call_us` is the mean time of a call.
+    /// One JSON row per stage. `call_us` is the mean append latency that the clients measured.
     pub(super) fn rows(&self, call_us: f64) -> Vec<Value> {
         if self.leader.spreads.is_empty() {
             return Vec::new();
@@ -84,7 +85,7 @@ impl Stages {
     }
 }
 
-/// Formats the rows as a table. `call_us` is the mean time of a call.
+/// Formats the stages as a table. `call_us` is the mean append latency that the clients measured.
 pub(super) fn text(rows: &[Value], call_us: f64) -> String {
     if rows.is_empty() {
         return "no node reported its stages; nodes of an earlier version do not measure them\n".to_owned();

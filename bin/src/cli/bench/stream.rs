@@ -31,12 +31,9 @@ pub(super) struct Stream {
     seconds: f64,
 }
 
-/// Number of streams that are created concurrently.
 const CREATED_AT_ONCE: usize = 256;
-/// Number of concurrent appends.
 const CALLERS: u32 = 64;
-/// The measured time is divided into this many parts, which alternate between appends to one stream
-/// and to any.
+/// How often the benchmark alternates between appending to a single stream and to all streams.
 const TURNS: u32 = 4;
 
 impl Stream {
@@ -85,7 +82,8 @@ impl Stream {
         }))
     }
 
-    /// Appends to these streams for one part of the time. Returns the number of appends.
+    /// Appends to `streams` from concurrent callers for `1 / TURNS` of `--seconds`. Returns the
+    /// number of appends.
     async fn append(&self, streams: &[NamedStream]) -> CliResult<u64> {
         let end = Instant::now() + Duration::from_secs_f64(self.seconds / f64::from(TURNS));
         let callers = (0..CALLERS as usize).map(async |caller| -> CliResult<u64> {
@@ -101,11 +99,11 @@ impl Stream {
     }
 }
 
-/// Distance between consecutively used streams: a prime, so that all streams are used.
+/// Stride through the list of streams. It is a prime, so that every stream gets its turn.
 const STEP: usize = 7919;
 const RECORD: &[u8] = &[b'x'; 256];
 
-/// Memory use of the largest node.
+/// The highest anonymous resident memory among the nodes, in bytes.
 async fn memory(client: &Client) -> u64 {
     let nodes = ask_all(client, async |name| client.node_stats(&name).await.ok()).await;
     nodes.values().map(|stats| stats.rss_anon_bytes).max().unwrap_or(0)

@@ -17,15 +17,15 @@ use crate::cli::error::{CliResult, Failure};
 
 /// The name in the certificate that all workers share.
 pub(super) const NAME: &str = "n1";
-/// A worker prints its port immediately after its start.
+/// How long to wait for a new worker to print its port, which normally happens at once.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
-/// Some workers remove gigabytes before they end.
+/// How long a worker may take to exit before it is killed. Some workers first delete gigabytes.
 const END_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A running worker. Dropping it kills the process.
 pub(super) struct Worker {
     child: Child,
-    /// On 127.0.0.1.
+    /// The UDP port on which the worker listens, on 127.0.0.1.
     pub(super) port: u16,
 }
 
@@ -34,8 +34,8 @@ impl Worker {
     pub(super) async fn start(command: &str, options: impl IntoIterator<Item = OsString>) -> CliResult<Worker> {
         let mut process = Command::new(std::env::current_exe().map_err(Failure::internal)?);
         process.args(["bench", command]).args(options);
-        // In its own process group, so that Ctrl-C reaches only this process, which then ends the
-        // worker.
+        // Gives the worker its own process group, so that Ctrl-C reaches only this process, which
+        // then ends the worker.
         process.stdin(Stdio::piped()).stdout(Stdio::piped()).process_group(0).kill_on_drop(true);
         let mut child = process.spawn().map_err(Failure::internal)?;
         let Some(stdout) = child.stdout.take() else { return Err(Failure::internal("the worker has no stdout")) };
@@ -70,7 +70,6 @@ pub(super) fn create_identity(dir: &Path) -> CliResult<TlsIdentity> {
     load_identity(dir)
 }
 
-/// Loads the identity that [`create_identity`] created in `dir`.
 pub(super) fn load_identity(dir: &Path) -> CliResult<TlsIdentity> {
     TlsIdentity::load(tls_files(dir)).map_err(Failure::internal)
 }

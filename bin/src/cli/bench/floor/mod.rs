@@ -1,7 +1,7 @@
 //! `graven bench floor`: the minimum cost of an append on this machine.
 //!
-//! The bytes take the same path as in `graven bench append`: over QUIC to a first node, from there
-//! to two others, and into three logs. But no node runs Raft. This process is the client, and each
+//! The bytes take the same path as in `graven bench append`: over QUIC to a leader, from there to
+//! two followers, and into three logs. But no node runs Raft. This process is the client, and each
 //! node is a worker process ([`node`]).
 
 mod node;
@@ -51,12 +51,13 @@ pub(super) struct Floor {
 
 /// Maximum number of bytes that a graven client has in flight.
 const CLIENT_WINDOW_BYTES: usize = 4 << 20;
-/// Without progress for this long, a process or the disk has failed.
+/// The benchmark fails if no acknowledgement arrives for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Floor {
     pub(super) fn run(&self, global: &Global) -> CliResult {
-        // More threads would not help beside the three other processes.
+        // The client runs on one thread: it shares the machine with three node processes, so more
+        // threads would not help.
         let figures = block_on_this_thread(global, async {
             let mut signals = Signals::install()?;
             let scratch = Scratch::create_here()?;
@@ -88,7 +89,7 @@ impl Floor {
         self.append(&call, sender, receiver).await
     }
 
-    /// An encoded call, as a client sends it.
+    /// Encodes one append request of `--batch` random records, as a real client sends it.
     fn call(&self) -> CliResult<Bytes> {
         let payload: Vec<u8> = (0..self.calls.size).map(|_| rand::random()).collect();
         let mut builder = GroupBuilder::new();
@@ -98,7 +99,7 @@ impl Floor {
         Ok(builder.finish(GroupHeaderSpec::default()).body().concat())
     }
 
-    /// Starts two followers, then the node that forwards the calls to them.
+    /// Starts two followers, then the leader, which needs their ports.
     async fn start_nodes(&self, nodes: &mut Vec<Worker>, dir: &Path, call_bytes: usize) -> CliResult {
         for at in 1..=3 {
             let numbers = [("--at", at), ("--call-bytes", call_bytes), ("--call-records", self.calls.batch as usize)];
@@ -146,7 +147,8 @@ impl Floor {
     }
 }
 
-/// The settings of a node's connections, with the window that peers have.
+/// The QUIC settings of the benchmark's connections. The flow-control window is the one that real
+/// nodes use between each other.
 fn settings(lane: Lane) -> RawSettings {
     RawSettings { lane, mtu: Mtu::Auto, window_bytes: graven_net::peer::WINDOW_BYTES }
 }
@@ -156,7 +158,8 @@ async fn dial(port: u16, lane: Lane, tls: &TlsIdentity) -> CliResult<RawConnecti
     RawConnection::dial(address, NAME, settings(lane), tls).await.map_err(Failure::internal)
 }
 
-/// Calls in flight: the number of calls sent after each write, and its time.
+/// The unacknowledged writes to the QUIC stream. Each has the total number of calls sent up to and
+/// including that write, and the time of the write.
 type Sent = RefCell<VecDeque<(u64, Instant)>>;
 
 /// Sends calls, with at most `window` of them in flight, until an error.
@@ -167,7 +170,7 @@ async fn send(
     mut done: watch::Receiver<u64>,
     sent: &Sent,
 ) -> io::Error {
-    // A client also combines small calls in one write.
+    // Combines small calls in one write, as the real client does.
     let together = (WRITE_CHUNK_BYTES / call.len()).max(1);
     let calls = Bytes::from(call.repeat(together));
     let mut next = 0;
@@ -184,8 +187,8 @@ async fn send(
     }
 }
 
-/// Receives the number of completed calls, and passes it to `on_done` and then to `done`. Ends when
-/// `on_done` returns `false`.
+/// Reads acknowledgements, each the total number of completed calls. Passes the newest total to
+/// `on_done`, then publishes it in `done`. Ends when `on_done` returns `false`.
 async fn receive(
     mut receiver: RawReceiver,
     done: &watch::Sender<u64>,
@@ -198,7 +201,7 @@ async fn receive(
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         bytes.extend(chunks.iter().flatten());
-        // The number only increases, so the last complete one is enough.
+        // Acknowledgements are cumulative 8-byte counts, so only the last complete one matters.
         let whole = bytes.len() / 8 * 8;
         if let Some(last) = bytes[..whole].last_chunk() {
             let calls = u64::from_le_bytes(*last);

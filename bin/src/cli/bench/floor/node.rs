@@ -1,5 +1,5 @@
-//! A worker process that replaces a node. It writes the received calls to its log, forwards them to
-//! its followers, and reports how many calls a majority has synced.
+//! A worker process that stands in for a node, without Raft. It writes the received appends to its
+//! log, forwards them to its followers, and reports how many a majority has synced.
 
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{SyncSender, sync_channel};
@@ -44,17 +44,16 @@ pub(in super::super) struct FloorNode {
     follower: Vec<u16>,
 }
 
-/// The number of synced calls: of this node, then of each follower.
+/// How many calls each node has synced: this node at index 0, then its followers.
 type Synced = watch::Sender<Vec<u64>>;
 
-/// Maximum lag of the slowest node in bytes. Below it, the other two nodes continue without
-/// waiting.
+/// Maximum lag of the slowest node in bytes. Beyond it, the leader stops reading from the client.
 const BEHIND_BYTES: u64 = 64 << 20;
-/// The log thread gets one job at a time.
+/// Capacity of the channels to and from the log thread, which gets one write at a time.
 const JOBS: usize = 1;
 
 impl FloorNode {
-    /// Runs until the benchmark or its process has ended.
+    /// Serves until the client disconnects or the parent process ends.
     pub(in super::super) fn run(&self, global: &Global) -> CliResult {
         let ended = block_on_this_thread(global, async {
             let log = Log::create(&self.dir.join(format!("n{}", self.at)))?;
@@ -63,12 +62,12 @@ impl FloorNode {
                 served = serve(self, frames, log.jobs, log.reports) => served,
                 () = stdin_closed() => Ok(()),
             };
-            // The log thread ends because its channel is closed.
+            // The log thread ends by itself, because its job channel has been dropped.
             let _ = log.thread.join();
             served
         });
-        // The main process removes the directory too, unless it was killed. The last node removes
-        // the rest.
+        // Cleans up in case the parent process was killed and cannot: each node removes its own
+        // log, and the last node removes the benchmark's directory.
         let log = |at: u64| self.dir.join(format!("n{at}"));
         let _ = std::fs::remove_dir_all(log(self.at));
         if !(1..=3).any(|at| log(at).exists()) {
@@ -105,7 +104,8 @@ async fn serve(
             let body = Body::from_chunks(chunks);
             received += body.len() as u64;
             queues.iter().for_each(|queue| drop(queue.send(body.clone())));
-            // Backpressure: this wait bounds the queues.
+            // Backpressure: stops reading while the slowest node is too far behind, which keeps the
+            // unbounded queues small.
             let slowest = |synced: &Vec<u64>| synced.iter().min().map_or(0, |calls| calls * node.call_bytes as u64);
             let _ = seen.wait_for(|synced| received - slowest(synced) <= BEHIND_BYTES).await;
         }
@@ -130,14 +130,15 @@ async fn serve(
     }
 }
 
-/// The number that more than half of the nodes have reached.
+/// The highest count of synced calls that a majority of the nodes has reached.
 fn majority(synced: &[u64]) -> u64 {
     let mut sorted = synced.to_vec();
     sorted.sort_unstable();
     sorted[(sorted.len() - 1) / 2]
 }
 
-/// Forwards the calls to a follower, with at most a peer's window of unsynced bytes.
+/// Forwards the calls to one follower. Keeps at most [`WINDOW_BYTES`] in flight that the follower
+/// has not synced.
 async fn forward(
     node: &FloorNode,
     port: u16,
@@ -153,7 +154,7 @@ async fn forward(
         while let Some(body) = queue.recv().await {
             let bytes = body.len() as u64;
             let in_flight = |synced: &Vec<u64>| sent - (synced[at] * node.call_bytes as u64).min(sent);
-            // A call that is larger than the window is sent when nothing else is in flight.
+            // A call larger than the flow-control window is sent when nothing else is in flight.
             let has_room = |left: u64| left < node.call_bytes as u64 || left + bytes <= WINDOW_BYTES;
             let _ = seen.wait_for(|synced| has_room(in_flight(synced))).await;
             sender.send(&mut body.chunks().to_vec()).await?;
@@ -169,7 +170,8 @@ async fn forward(
     tokio::try_join!(send, told).map(|_| ()).map_err(Failure::internal)
 }
 
-/// Writes the calls to the log. All calls that arrive during a write are combined in the next one.
+/// Writes the calls to the log with group commit: all calls that arrive during a write go into the
+/// next one.
 async fn write(
     mut frames: Frames<'_>,
     mut queue: mpsc::UnboundedReceiver<Body>,
@@ -206,7 +208,7 @@ async fn write(
     }
 }
 
-/// Converts the received bytes to frames.
+/// Collects the received bytes and cuts them into log entries at call boundaries.
 struct Frames<'a> {
     node: &'a FloorNode,
     waiting: Vec<Bytes>,
@@ -214,7 +216,8 @@ struct Frames<'a> {
 }
 
 impl Frames<'_> {
-    /// Returns a frame with all complete calls, and their number.
+    /// Builds a log entry from the calls that have fully arrived. Returns it with the number of
+    /// calls, or `None` if no call is complete.
     fn next(&mut self) -> Option<(Frame, u64)> {
         let have: usize = self.waiting.iter().map(Bytes::len).sum();
         let calls = have.min(MAX_BODY_BYTES) / self.node.call_bytes;
@@ -232,7 +235,7 @@ impl Frames<'_> {
     }
 }
 
-/// A log with its own thread, as in a node.
+/// A write-ahead log that is written by a thread of its own, as in a real node.
 struct Log {
     jobs: SyncSender<LogInput>,
     reports: mpsc::Receiver<LogReport>,

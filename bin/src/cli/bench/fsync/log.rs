@@ -17,7 +17,7 @@ pub(super) struct LogTarget {
     stop: Stop,
 }
 
-/// The corresponding setting of the log, if there is one.
+/// The log's sync setting that corresponds to `method`. `None` for msync, which the log lacks.
 pub(super) fn sync_method(method: Method) -> Option<SyncMethod> {
     match method {
         Method::Fdatasync => Some(SyncMethod::Fdatasync),
@@ -43,7 +43,8 @@ impl LogTarget {
         let (wal, _) = Wal::open(RealDisk::open(dir), options).map_err(|error| failure(&error))?;
         let stop = stop.clone();
         let mut log = LogTarget { wal, body: Body::default(), body_crc: 0, stop };
-        // The first segment of a log is not zero-filled. It is filled without a sync per batch.
+        // A log's first segment is not zero-filled like the later ones. Fills it now, with a single
+        // sync, so that the measurement starts in a zero-filled segment.
         log.begin(super::LARGEST_BATCH)?;
         log.rest()?;
         while log.wal.stats().rotations == 0 {
@@ -60,7 +61,8 @@ impl LogTarget {
         let mut builder = GroupBuilder::new();
         builder.push(&[], &payload).map_err(|error| failure(&error))?;
         let group = builder.finish(GroupHeaderSpec::default());
-        // As in a node, the checksum of the group is known before the frame is sealed.
+        // Computes the body's checksum outside the measured time. In a real node too, it is known
+        // before the entry is built.
         (self.body, self.body_crc) = (group.body().clone(), group.crc());
         Ok(())
     }
@@ -81,7 +83,7 @@ impl Target for LogTarget {
         self.wal.sync().map_err(append_failure)
     }
 
-    /// Releases old segments and prepares new ones, as an idle node does.
+    /// Deletes or recycles old segments and zero-fills the next ones, as an idle node does.
     fn rest(&mut self) -> CliResult {
         self.wal.release_before(self.wal.last_index()).map_err(append_failure)?;
         while self.wal.prepare(STEP_BYTES).map_err(append_failure)? == PrepareState::More {

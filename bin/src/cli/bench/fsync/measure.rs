@@ -1,5 +1,5 @@
-//! Measures in short slices, so that other load on the machine affects both sides of a comparison
-//! alike.
+//! Measures write latency in short time slices. Two targets can thus take turns, and other load on
+//! the machine affects both alike.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -31,23 +31,21 @@ pub(super) fn interrupted() -> Failure {
     Failure::new(ErrorCode::Unavailable, "interrupted; the files of the measurement were removed")
 }
 
-/// A file or log that is measured.
 pub(super) trait Target {
-    /// Makes space for the next batch. Not measured. Returns `false` at the end of the file, where
-    /// the slice ends.
+    /// Prepares for the next write, outside the measured time. Returns `false` if the file was full
+    /// and has been rewound, which ends the current time slice.
     fn ready(&mut self) -> CliResult<bool>;
 
-    /// Writes one batch durably.
     fn write_synced(&mut self) -> CliResult;
 
-    /// Work between two slices. Not measured.
+    /// Does housekeeping between two time slices, outside the measured time.
     fn rest(&mut self) -> CliResult;
 }
 
-/// The figures of a target with one batch size.
+/// The measured latencies and sync rates of one file or log at one batch size.
 pub(super) struct Figures {
     pub(super) latencies: Latencies,
-    /// Syncs per second of each slice.
+    /// Syncs per second, one value for each measured time slice.
     rates: Vec<f64>,
 }
 
@@ -56,18 +54,18 @@ impl Figures {
         Ok(Figures { latencies: Latencies::new()?, rates: Vec::new() })
     }
 
-    /// Adds the figures of another writer.
     pub(super) fn add(&mut self, other: &Figures) {
         self.latencies.add(&other.latencies);
         self.rates.extend(&other.rates);
     }
 
-    /// The median of all slices.
+    /// The median of the sync rates of all time slices.
     pub(super) fn syncs_per_second(&self) -> f64 {
         median(self.rates.clone())
     }
 
-    /// Measures until the writes have taken `time`, or for at most `most` batches.
+    /// Measures one time slice: writes until the writes have taken `time`, or `most` batches are
+    /// written.
     pub(super) fn slice(&mut self, target: &mut impl Target, time: Duration, most: u64, stop: &Stop) -> CliResult {
         let (mut spent, mut done) = (Duration::ZERO, 0_u64);
         while spent < time && done < most {

@@ -1,9 +1,8 @@
 //! `graven bench fsync`: compares the ways to make bytes durable on this disk with graven's log.
 //!
 //! All files are in a new directory under `--dir`, which is removed afterwards unless the process
-//! is killed. The log and a raw file are measured alternately, in short slices on equally prepared
-//! files. The figures are medians of the slices, so that other load on the machine affects both
-//! alike.
+//! is killed. The log and a raw file take turns in short time slices, so that other load on the
+//! machine affects both alike. The reported rates are medians over the slices.
 
 use std::path::{Path, PathBuf};
 use std::pin::pin;
@@ -57,22 +56,24 @@ pub(super) struct Fsync {
     seconds: f64,
 }
 
-/// From a single record to the batches of a bulk load.
+/// The measured write sizes in bytes, from a single record to a batch of a bulk load.
 const BATCHES: [usize; 4] = [512, 4 << 10, 64 << 10, LARGEST_BATCH];
 const LARGEST_BATCH: usize = 1 << 20;
-/// In a smaller file, all batches would be written to the same blocks.
+/// Minimum size of the measured file. In a smaller one, all batches would go to the same blocks.
 const MIN_SIZE_BYTES: u64 = 4 << 20;
-/// As in a node, unless the measured file is small.
+/// Segment size of the measured log: a node's default. A small `--size` reduces it.
 const SEGMENT_BYTES: u64 = 64 << 20;
-/// The active segment, those written in a slice, and those prepared ahead.
+/// Number of segments for which the measured log needs disk space: the active one, those written in
+/// one time slice, and those prepared ahead.
 const LOG_SEGMENTS: u64 = 6;
 /// Duration of a run without `--full`, including preparation and removal.
 const QUICK: Duration = Duration::from_secs(16);
-/// Short, so that both sides of a comparison see the same load on the machine.
+/// How long the raw file or the log is measured before the other takes its turn. Short, so that
+/// both see the same load on the machine.
 const SLICE: Duration = Duration::from_millis(100);
-/// A median of fewer slices says little.
+/// Minimum number of time slices per measurement. A median of fewer says little.
 const MIN_SLICES: usize = 3;
-/// Syncs per second. No disk with real durability is faster.
+/// Syncs per second above which the report warns: no disk that really syncs is this fast.
 const TOO_GOOD: f64 = 100_000.0;
 
 impl Fsync {
@@ -111,7 +112,7 @@ pub(super) fn medium(dir: &Path) -> (String, Vec<String>) {
     (place.to_string(), place.warnings())
 }
 
-/// A run of the benchmark, on its own thread.
+/// The state of one run of the benchmark, which runs on a blocking thread.
 struct Session {
     dir: PathBuf,
     place: Place,
@@ -125,7 +126,7 @@ struct Session {
     stop: Stop,
     plan: Vec<(Method, Prepared)>,
     progress: Progress,
-    /// Shares of the total time, and the unused ones.
+    /// The total amount of work, in the units of [`weight()`]. Scales the progress bar.
     weight: u32,
     weight_left: u32,
 }
@@ -245,7 +246,8 @@ impl Session {
         }
     }
 
-    /// The log to compare with a raw method. `None` if it does not support the method.
+    /// Creates the log that is compared with a raw file. `None` unless the file is zero-filled and
+    /// the log supports the sync method.
     fn log(&self, method: Method, prepared: Prepared) -> CliResult<Option<LogTarget>> {
         let (Some(sync), Prepared::ZeroFill) = (log::sync_method(method), prepared) else { return Ok(None) };
         let dir = self.dir.join("log");
@@ -253,8 +255,8 @@ impl Session {
         LogTarget::make(&dir, sync, self.segment_bytes, &self.stop)
     }
 
-    /// The time for the next batch size: with `--full` the requested time, otherwise a share of the
-    /// remaining time.
+    /// How long to measure the next batch size: `share` times `--seconds`. Without `--full`, at
+    /// most a proportional part of the time left until the deadline.
     fn time_for(&self, share: u32) -> Duration {
         let wanted = self.each * share;
         if self.full {
@@ -264,7 +266,7 @@ impl Session {
         wanted.min(left * share / self.weight_left.max(1))
     }
 
-    /// Measures concurrent writers.
+    /// Measures `writers` threads that write and sync at the same time, each to its own file.
     fn together(&self, writers: u32) -> CliResult<Vec<Row>> {
         let (method, prepared) = (Method::Fdatasync, Prepared::ZeroFill);
         let make = |writer| {
@@ -298,7 +300,7 @@ impl Session {
         Ok(rows)
     }
 
-    /// Measures a raw file and the log alternately.
+    /// Measures a raw file and the log in alternating time slices. Returns the figures of each.
     fn in_turns(
         &self,
         raw: &mut RawFile,
@@ -307,7 +309,7 @@ impl Session {
         time: Duration,
     ) -> CliResult<(Figures, Option<Figures>)> {
         let (mut of_raw, mut of_log) = (Figures::new()?, Figures::new()?);
-        // The log has segments prepared for this many batches.
+        // Limits a time slice to half a segment, so that the log writes only to prepared segments.
         let most = (self.segment_bytes / 2 / batch_bytes as u64).max(1);
         let slice = SLICE.min(time / (2 * MIN_SLICES as u32));
         if let Some(log) = &mut log {
@@ -318,7 +320,7 @@ impl Session {
             if done >= MIN_SLICES && begin.elapsed() >= time {
                 break;
             }
-            // The two alternate in going first.
+            // The raw file goes first in even rounds, and the log in odd rounds.
             if done % 2 == 0 {
                 of_raw.slice(raw, slice, most, &self.stop)?;
             }
@@ -332,7 +334,7 @@ impl Session {
         Ok((of_raw, log.map(|_| of_log)))
     }
 
-    /// Warns if the result is impossible for a real disk.
+    /// Warns if the sync rate at 4 KiB is higher than a real disk can reach.
     fn warn_too_fast(&mut self, rows: &[Row]) {
         let fastest = rows
             .iter()
@@ -359,7 +361,7 @@ fn segment_bytes(size: u64) -> u64 {
     (size / 4).clamp(MIN_SIZE_BYTES, SEGMENT_BYTES)
 }
 
-/// A comparison with the log takes twice the time.
+/// The relative measuring time of a method: 2 if the log is measured beside the raw file, else 1.
 fn weight((method, prepared): (Method, Prepared)) -> u32 {
     if prepared == Prepared::ZeroFill && log::sync_method(method).is_some() { 2 } else { 1 }
 }

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// The storage of a directory.
+/// The file system and device that hold a directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Place {
     pub(super) filesystem: String,
@@ -15,7 +15,8 @@ pub(super) struct Place {
 const UNKNOWN: &str = "unknown";
 
 impl Place {
-    /// Queries the system. `dir` must exist.
+    /// Looks up the mount of `dir` in `/proc`. `dir` must exist. Fields that cannot be determined
+    /// are `unknown`.
     pub(super) fn of(dir: &Path) -> Place {
         let dir = dir.canonicalize().unwrap_or_else(|_| dir.to_owned());
         let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
@@ -31,7 +32,7 @@ impl Place {
         }
     }
 
-    /// Warnings about syncs in this directory.
+    /// Warnings for file systems on which a sync may not reach a local disk, such as tmpfs or NFS.
     pub(super) fn warnings(&self) -> Vec<String> {
         match self.filesystem.as_str() {
             "tmpfs" | "ramfs" => vec![format!(
@@ -55,7 +56,8 @@ impl std::fmt::Display for Place {
     }
 }
 
-/// Warns if the machine is busy: a process then waits for a processor after each sync.
+/// Returns a warning if the load average exceeds the number of cores. The benchmark would then wait
+/// for a processor after each sync.
 pub(super) fn busy() -> Option<String> {
     let load = fs::read_to_string("/proc/loadavg").ok()?;
     let load: f64 = load.split(' ').next()?.parse().ok()?;
@@ -64,7 +66,7 @@ pub(super) fn busy() -> Option<String> {
         .then(|| format!("this machine is busy (load {load} on {cores} cores): other processes slow the disk down"))
 }
 
-/// A line of mountinfo.
+/// A parsed line of `/proc/self/mountinfo`.
 #[derive(Debug, PartialEq, Eq)]
 struct Mount {
     number: String,
@@ -73,8 +75,8 @@ struct Mount {
     options: String,
 }
 
-/// The mount of `dir`: the longest mount point that is a prefix of it. Of several equal ones the
-/// last, which hides the others.
+/// Finds the mount that holds `dir`: the one with the longest mount point that is a prefix of
+/// `dir`. If a point is mounted several times, the last mount hides the others and wins.
 fn mount_of(mounts: &str, dir: &Path) -> Option<Mount> {
     let mut best: Option<(usize, Mount)> = None;
     for line in mounts.lines() {
@@ -126,7 +128,8 @@ fn unescape(text: &str) -> String {
     plain
 }
 
-/// A queue setting of the block device with this number. A partition has the settings of its disk.
+/// Reads `queue/SETTING` in sysfs for the block device `number` (`MAJOR:MINOR`). A partition has
+/// the settings of its disk.
 fn queue_setting(number: &str, setting: &str) -> Option<String> {
     let device = fs::canonicalize(Path::new("/sys/dev/block").join(number)).ok()?;
     [device.as_path(), device.parent()?]
@@ -135,7 +138,7 @@ fn queue_setting(number: &str, setting: &str) -> Option<String> {
         .map(|text| text.trim().to_owned())
 }
 
-/// The block size for unbuffered writes to `file`.
+/// The alignment in bytes that `O_DIRECT` writes to `file` need.
 #[cfg(target_os = "linux")]
 pub(super) fn direct_unit(file: &fs::File) -> usize {
     use std::os::linux::fs::MetadataExt;
@@ -152,7 +155,7 @@ pub(super) fn direct_unit(file: &fs::File) -> usize {
     queue_setting(&number, "logical_block_size").and_then(|text| text.parse().ok()).unwrap_or(DIRECT_UNIT)
 }
 
-/// No common device has larger blocks.
+/// The `O_DIRECT` alignment to assume if the system reports none. No common device needs more.
 #[cfg(target_os = "linux")]
 const DIRECT_UNIT: usize = 4096;
 

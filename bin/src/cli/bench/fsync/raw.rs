@@ -1,4 +1,4 @@
-//! A file that is written and synced with the methods of the operating system.
+//! The baseline for the log: a plain file that is written and synced directly with system calls.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -13,7 +13,6 @@ use rustix::fs::OFlags;
 use super::measure::{Stop, Target};
 use crate::cli::error::{CliResult, Failure};
 
-/// The method that makes bytes durable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Method {
     Fdatasync,
@@ -38,13 +37,14 @@ impl Method {
 /// The state of the file before the measurement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Prepared {
-    /// Empty and growing. With msync it is a single hole, because a map needs a length.
+    /// The file starts empty and grows. For msync it is a sparse file, because a memory map needs a
+    /// length.
     Nothing,
-    /// Allocated, unwritten blocks.
+    /// The blocks are allocated with `fallocate`, but never written.
     Fallocate,
-    /// Blocks that contain zeroes.
+    /// The blocks were written once, with zeroes.
     ZeroFill,
-    /// Blocks that contain other data.
+    /// The blocks were written once with non-zero data, like those of a reused segment.
     Recycled,
 }
 
@@ -61,13 +61,14 @@ impl Prepared {
         }
     }
 
-    /// Whether the first pass over the file changes the conditions of a second one.
+    /// Whether writing the file once destroys this initial state, so that the file must be
+    /// recreated before it is written again.
     fn is_used_up(self) -> bool {
         matches!(self, Prepared::Nothing | Prepared::Fallocate)
     }
 }
 
-/// A prepared file for batches.
+/// A plain file to which the benchmark writes batches sequentially, wrapping around at its end.
 pub(super) struct RawFile {
     disk: RealDisk,
     method: Method,
@@ -75,7 +76,7 @@ pub(super) struct RawFile {
     size: u64,
     at: u64,
     buffer: Aligned,
-    /// The batch size, rounded up to `unit`.
+    /// Bytes per write: the batch size, rounded up to the block size for `O_DIRECT`.
     len: usize,
     unit: usize,
     open: Option<Open>,
@@ -83,7 +84,8 @@ pub(super) struct RawFile {
 }
 
 enum Open {
-    /// The file and its map, as the log maps its segments.
+    /// A file that is written with `pwrite`. It may also be memory-mapped, to match the log, which
+    /// maps its segments.
     Plain(File, Option<Arc<dyn DiskMap>>),
     Mapped(MappedFile),
 }
@@ -131,7 +133,7 @@ impl RawFile {
         self.len
     }
 
-    /// Returns to the start of the file, and prepares it again if a pass has used it up.
+    /// Returns to the start of the file. Recreates the file if it must be empty or unwritten again.
     fn rewind(&mut self) -> CliResult {
         if self.prepared.is_used_up() {
             self.open = None;
@@ -192,7 +194,7 @@ impl RawFile {
                 }
                 Open::Mapped(MappedFile::map(&file, self.size)?)
             }
-            // With a map, each unbuffered write would have to evict the mapped pages.
+            // Not memory-mapped: each `O_DIRECT` write would have to evict the mapped pages.
             Method::DirectDsync => Open::Plain(file, None),
             _ if self.prepared == Prepared::Nothing => Open::Plain(file, None),
             _ => Open::Plain(file, Some(self.disk.open(NAME, None)?.map(self.size)?)),
@@ -219,7 +221,7 @@ impl Target for RawFile {
         let done = match &mut self.open {
             Some(Open::Plain(file, _map)) => {
                 let written = file.write_all_at(bytes, self.at);
-                // The other methods are durable when the write returns.
+                // Only fdatasync needs a second call: with `O_DSYNC`, the write itself is durable.
                 if self.method == Method::Fdatasync { written.and_then(|()| file.sync_data()) } else { written }
             }
             Some(Open::Mapped(map)) => {
@@ -238,25 +240,25 @@ impl Target for RawFile {
     }
 }
 
-/// Whether a file system refused `O_DIRECT`.
 fn is_refusal(errno: i32) -> bool {
     [rustix::io::Errno::INVAL, rustix::io::Errno::OPNOTSUPP].iter().any(|known| known.raw_os_error() == errno)
 }
 
-/// A buffer that begins at a page boundary, as required by unbuffered writes.
+/// A buffer that begins at a page boundary, as `O_DIRECT` requires.
 struct Aligned {
     bytes: Vec<u8>,
     from: usize,
 }
 
-/// At least the memory alignment that any device requires.
+/// Buffer alignment in bytes, enough for `O_DIRECT` on any device.
 const PAGE: usize = 4096;
 
 impl Aligned {
-    /// `len` incompressible bytes.
+    /// An aligned buffer of at least `len` random bytes, which the disk cannot compress.
     fn filled(len: usize) -> Aligned {
         let mut bytes = vec![0; len + PAGE];
-        // If `align_offset` fails, unbuffered writes fail with an error.
+        // `align_offset` may return `usize::MAX`. The buffer is then misaligned, and `O_DIRECT`
+        // writes fail with an error.
         let from = bytes.as_ptr().align_offset(PAGE).min(PAGE);
         rand::fill(&mut bytes[..]);
         Aligned { bytes, from }

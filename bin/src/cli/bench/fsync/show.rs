@@ -15,7 +15,7 @@ pub(super) struct Report {
     pub(super) wal: Vec<Pair>,
 }
 
-/// The figures for a method, a preparation and a batch size.
+/// The results for one combination of sync method, initial file state and batch size.
 pub(super) struct Row {
     pub(super) method: Method,
     pub(super) prepared: Prepared,
@@ -23,10 +23,10 @@ pub(super) struct Row {
     pub(super) figures: Figures,
 }
 
-/// The figures of the log, and of the raw file that was measured alternately with it.
+/// A result of the log, paired with the result of the raw file for the same sync method.
 pub(super) struct Pair {
     pub(super) log: Row,
-    /// Index of the raw row in the report.
+    /// Index of the raw file's result in [`Report::raw`].
     pub(super) raw_row: usize,
 }
 
@@ -65,13 +65,13 @@ fn rounded(value: f64, places: f64) -> f64 {
 }
 
 impl Report {
-    /// The throughput of the log relative to the raw method.
+    /// The log's sync rate divided by that of the raw file.
     fn share(&self, pair: &Pair) -> f64 {
         let (log, raw) = (pair.log.figures.syncs_per_second(), self.raw[pair.raw_row].figures.syncs_per_second());
         if raw > 0.0 { log / raw } else { 0.0 }
     }
 
-    /// The documented output of `--json`.
+    /// The report for `--json`. Its fields are documented, so scripts may rely on them.
     pub(super) fn json(&self) -> Value {
         let wal = self.wal.iter().map(|pair| {
             let mut row = pair.log.json();
@@ -90,7 +90,6 @@ impl Report {
         })
     }
 
-    /// Tables and histograms.
     pub(super) fn text(&self) -> String {
         let mut text = format!("{}\n", self.place);
         for warning in &self.warnings {
@@ -148,17 +147,17 @@ impl Report {
 
 const HEAD: [&str; 9] = ["METHOD", "PREPARED", "BATCH", "SYNCS/S", "MB/S", "P50", "P99", "P99.9", "MAX"];
 
-/// The histogram column of a duration. Column 0 ends at a microsecond, each other one at 1.5 times
-/// the end of the previous one.
+/// The histogram column of a duration, on a logarithmic scale: column `n` ends at 1.5^n
+/// microseconds.
 fn column_of(nanoseconds: u64) -> usize {
     let microseconds = nanoseconds as f64 / 1000.0;
     if microseconds <= 1.0 { 0 } else { (microseconds.ln() / COLUMN_RATIO.ln()).ceil() as usize }
 }
 
-/// Six columns are a little more than a power of ten.
+/// Growth factor from one histogram column to the next. Six columns span about a power of ten.
 const COLUMN_RATIO: f64 = 1.5;
 
-/// The labels 10us, 100us, 1ms and so on, each at its column.
+/// The histogram's axis from column `first` to `last`, with labels such as 10us, 100us and 1ms.
 fn axis(first: usize, last: usize) -> String {
     let marks = [
         (1, "1us"),
@@ -181,8 +180,8 @@ fn axis(first: usize, last: usize) -> String {
     line
 }
 
-/// A character for each column. Even a single sync is visible, because the rare long ones matter
-/// most.
+/// Draws a histogram as one character per column, darker for a higher count. Even a count of one is
+/// visible, because the rare long syncs matter most.
 fn shades(counts: &[u64]) -> String {
     const DARKER: &[u8] = b".:-=+*#%@";
     let total: u64 = counts.iter().sum();

@@ -1,9 +1,9 @@
-//! `graven bench report`: a page with the figures of all benchmarks, each beside its limit on this
-//! machine.
+//! `graven bench report`: writes a page that compares each benchmark result with the best that this
+//! machine's disk and network stack allow.
 //!
-//! Each figure comes from a `graven bench` command that runs as a separate process, so the page
-//! names the command that reproduces it. The commands run alternately for some rounds, and the page
-//! has the medians: other load on the machine affects all of them alike.
+//! Each result comes from a `graven bench` command that runs as a separate process, so the page can
+//! name the command that reproduces it. The commands take turns for several rounds, so that other
+//! load on the machine affects them alike. The page shows the medians.
 
 mod page;
 mod plots;
@@ -54,7 +54,7 @@ impl Figure {
     }
 }
 
-/// The JSON output of each command, by the command in [`ROWS`].
+/// The JSON output of each benchmark command, keyed by its [`Row::command`].
 type Found = BTreeMap<&'static str, Value>;
 
 impl Report {
@@ -93,14 +93,16 @@ impl Report {
         out::print_result(global, &value, || format!("{}\n", page.display()))
     }
 
-    /// The complete command line for a command in [`ROWS`].
+    /// Expands a row's command to a full command line, filling in the placeholders `TIME` and
+    /// `MISSED`.
     fn command_line(&self, command: &str) -> String {
         let (seconds, missed) = if self.quick { ("1", "128M") } else { ("4", "1G") };
         format!("graven bench {}", command.replace("TIME", seconds).replace("MISSED", missed))
     }
 }
 
-/// Runs all commands that the rows need, alternately. Returns the medians of their output.
+/// Runs every benchmark command that `rows` need, once per round. Returns each command's median
+/// results.
 async fn measure(report: &Report, rows: &[&'static Row], global: &Global) -> CliResult<Found> {
     let mut signals = Signals::install()?;
     let mut commands: Vec<&'static str> = Vec::new();
@@ -124,8 +126,8 @@ async fn measure(report: &Report, rows: &[&'static Row], global: &Global) -> Cli
 
 async fn run(command_line: &str, signals: &mut Signals) -> CliResult<Value> {
     let mut command = Command::new(std::env::current_exe().map_err(Failure::internal)?);
-    // In its own process group, so that Ctrl-C reaches only this process, which then ends the
-    // command.
+    // Gives the child its own process group, so that Ctrl-C reaches only this process, which then
+    // ends the child.
     command.args(command_line.split(' ').skip(1)).args(["--json", "--quiet"]).process_group(0);
     let child = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().map_err(Failure::internal)?;
     let pid = child.id().and_then(|pid| i32::try_from(pid).ok()).and_then(Pid::from_raw);
@@ -133,8 +135,8 @@ async fn run(command_line: &str, signals: &mut Signals) -> CliResult<Value> {
     let output = tokio::select! {
         output = &mut ended => output.map_err(Failure::internal)?,
         () = signals.recv() => {
-            // The command removes its files at this signal. The process id cannot be reused before
-            // the child is waited for.
+            // SIGTERM lets the child remove its files. Its process id cannot have been reused,
+            // because it has not been waited for yet.
             let _ = pid.map(|pid| kill_process(pid, Signal::TERM));
             let _ = ended.await;
             return Err(Failure::interrupted());

@@ -66,7 +66,7 @@ fn line(figure: &Figure) -> String {
     format!("| {} | {} | {beside} | {ratio} | `{}` |", figure.row.what, unit.show(figure.figure), figure.command)
 }
 
-/// The numbers in a command's output, without lists of nodes.
+/// Formats the numeric fields of a benchmark's JSON output as `key value, ..`. Omits per-node data.
 fn numbers(found: &serde_json::Value) -> String {
     let rows = ["raw", "settings"].iter().find_map(|list| found[list].as_array());
     let all = rows.map_or(vec![found], |rows| rows.iter().collect());
@@ -80,7 +80,7 @@ fn numbers(found: &serde_json::Value) -> String {
     all.into_iter().map(of_row).collect::<Vec<_>>().join("; ")
 }
 
-/// Draws the charts for which there are figures. Returns the name and the title of each.
+/// Draws the charts for which there are results. Returns the file name and the title of each.
 fn charts(dir: &Path, figures: &[Figure], found: &Found) -> CliResult<Vec<(&'static str, &'static str)>> {
     let mut drawn = Vec::new();
     let rates = figures.iter().filter(|figure| figure.row.unit.is_rate());

@@ -1,4 +1,4 @@
-//! The charts of the report.
+//! Draws the SVG charts of `graven bench report` with the crate plotters.
 
 use std::error::Error;
 use std::path::Path;
@@ -8,15 +8,16 @@ use plotters::prelude::*;
 type Drawn = Result<(), Box<dyn Error>>;
 
 const WIDTH: u32 = 960;
-/// Width of the labels beside a chart.
+/// Width in pixels of the labels left of the bar chart.
 const LABELS: u32 = 430;
-/// Distance between two bars or quantiles. Plotters puts labels only at integers, and one is needed
-/// in the middle.
+/// Axis units per bar or quantile. More than 1, because plotters puts labels only at integers, and
+/// a bar's label belongs at its middle.
 const STEP: i32 = 100;
 const FONT: (&str, i32) = ("sans-serif", 14);
 const TITLE: (&str, i32) = ("sans-serif", 18);
 
-/// Draws a bar for each share of a limit.
+/// Draws a horizontal bar chart. Each bar is a benchmark's throughput as a fraction of the best
+/// possible throughput.
 pub(super) fn shares(file: &Path, title: &str, bars: &[(&str, f64)]) -> Drawn {
     let root = SVGBackend::new(file, (WIDTH, 80 + 36 * bars.len() as u32)).into_drawing_area();
     root.fill(&WHITE)?;
@@ -29,7 +30,7 @@ pub(super) fn shares(file: &Path, title: &str, bars: &[(&str, f64)]) -> Drawn {
         .x_label_area_size(24)
         .y_label_area_size(LABELS)
         .build_cartesian_2d(0.0..longest, (0..STEP * bars.len() as i32).with_key_points(middles))?;
-    // From top to bottom, as in the table.
+    // Reversed, so that the bars run from top to bottom in the order of the report's table.
     let of = |at: i32| bars.iter().rev().nth((at / STEP) as usize);
     chart
         .configure_mesh()
@@ -48,7 +49,7 @@ pub(super) fn shares(file: &Path, title: &str, bars: &[(&str, f64)]) -> Drawn {
 pub(super) const QUANTILES: [(&str, &str); 4] =
     [("p50", "/p50_us"), ("p99", "/p99_us"), ("p99.9", "/p999_us"), ("max", "/max_us")];
 
-/// Draws a line for each latency from its median to its maximum, in milliseconds.
+/// Draws one line per benchmark through its p50, p99, p99.9 and maximum latency, in milliseconds.
 pub(super) fn latencies(file: &Path, title: &str, lines: &[(&str, [f64; 4])]) -> Drawn {
     let root = SVGBackend::new(file, (WIDTH, 420)).into_drawing_area();
     root.fill(&WHITE)?;

@@ -1,4 +1,5 @@
-//! The rows of the report: the measured figures and their limits.
+//! The rows of the benchmark report: what each measures, and the best possible value to compare
+//! with.
 
 use serde_json::Value;
 
@@ -23,17 +24,18 @@ pub(super) enum Unit {
     Bytes,
 }
 
-/// The best possible figure on this machine.
+/// The best possible result on this machine, with which a row's measured result is compared.
 pub(super) enum Limit {
-    /// The figure has no known limit.
+    /// The row has nothing to compare with.
     None,
-    /// A value of the configuration.
+    /// A description, and a value from the default configuration.
     Fixed(&'static str, fn() -> f64),
-    /// The sum of the figures of these commands.
+    /// A description, and the benchmarks whose results add up to the limit.
     Measured(&'static str, &'static [Part]),
 }
 
-/// A command, and the figure to take from its JSON output.
+/// The arguments of a `graven bench` command, and a function that extracts one number from its JSON
+/// output.
 type Part = (&'static str, fn(&Value) -> f64);
 
 const DISK: &str = "fsync --writers 3 --size 192M --seconds 0.5";
@@ -51,17 +53,18 @@ fn megabytes(found: &Value) -> f64 {
     number(found, "/mb_per_second")
 }
 
-/// A sync of a small batch, while two other writers sync too.
+/// Extracts the median sync latency of the smallest batch from the output of `graven bench fsync`.
 const SYNC: fn(&Value) -> f64 = |found| number(found, "/raw/0/p50_us");
 const SYNC_P99: fn(&Value) -> f64 = |found| number(found, "/raw/0/p99_us");
 
-/// An append takes two round trips, from the client to the leader and from there to a follower, and
-/// a sync.
+/// The lower bound of append latency: a round trip from client to leader, a round trip from leader
+/// to follower, and one sync.
 const APPEND: Limit = Limit::Measured(
     "2 QUIC round trips and a sync, three writers on the disk",
     &[(QUIC, |found| 2.0 * number(found, "/settings/0/p50_us")), (DISK, SYNC)],
 );
-/// A record reaches the subscriber while the acknowledgement returns to the client.
+/// The lower bound of the time from an append to its arrival at a subscriber. It equals that of an
+/// append, because the record and the acknowledgement travel at the same time.
 const ARRIVAL: Limit = Limit::Measured(
     "the same: a record goes to the subscriber while the acknowledgement returns",
     &[(QUIC, |found| 2.0 * number(found, "/settings/0/p50_us")), (DISK, SYNC)],
@@ -186,7 +189,7 @@ fn largest_node(found: &Value) -> f64 {
 }
 
 impl Row {
-    /// The commands that measure the row's limit.
+    /// The `graven bench` commands that measure the best possible value for this row.
     pub(super) fn limit_commands(&self) -> impl Iterator<Item = &'static str> {
         let parts = match self.limit {
             Limit::Measured(_, parts) => parts,
