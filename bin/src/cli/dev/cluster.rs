@@ -29,11 +29,11 @@ struct NodeProcess {
     /// `None` for a node that has ended or was not started by this process.
     pid: Option<Pid>,
     ready: bool,
-    /// The node stops when this closes, so it never outlives this process.
+    /// The pipe to the node's stdin. The node stops when it closes, so it never outlives this
+    /// process.
     stdin: Option<ChildStdin>,
 }
 
-/// An event of a node process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Event {
     /// Recovery is complete and the node listens.
@@ -41,13 +41,15 @@ pub(crate) enum Event {
     Exited(ExitStatus),
 }
 
-/// Recovery reads little more than the active segment. The margin is for slow machines.
+/// Timeout for a node's startup. Recovery reads little more than the active segment, so most of
+/// this is margin for slow machines.
 const READY_WITHIN: Duration = Duration::from_secs(60);
-/// An election takes a fraction of a second. The margin is for slow machines.
+/// Timeout for finding a leader. An election takes a fraction of a second, so most of this is
+/// margin for slow machines.
 const LEADER_WITHIN: Duration = Duration::from_secs(30);
-/// A node stops within 10 s. The margin is for slow machines.
+/// How long to wait for a node to stop: its own limit of 10 s, plus a margin for slow machines.
 const STOPPED_WITHIN: Duration = Duration::from_secs(12);
-/// Each of at most seven nodes sends two events, so senders never block.
+/// Capacity of the event channel. At most seven nodes send two events each, so senders never block.
 const EVENTS: usize = 32;
 
 impl Cluster {
@@ -109,7 +111,8 @@ impl Cluster {
         self.home.note_started(&started)
     }
 
-    /// Waits for the nodes of a killed `graven dev`, which stop by themselves.
+    /// Waits until the nodes of an earlier, killed `graven dev` have exited. They stop by
+    /// themselves, because their stdin has closed.
     async fn wait_for_earlier(&self) {
         let deadline = Instant::now() + STOPPED_WITHIN;
         let draining = |at: u16| {
@@ -127,8 +130,8 @@ impl Cluster {
         let program = std::env::current_exe().map_err(failed)?;
         let mut command = Command::new(program);
         command.arg("start").arg("--config").arg(self.home.config_file(at)).arg("--exit-with-stdin");
-        // In its own process group, so that Ctrl-C reaches only this process, which then stops the
-        // nodes.
+        // Gives the node its own process group, so that Ctrl-C reaches only this process, which
+        // then stops the nodes.
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).process_group(0);
         command.env(STDERR_FILE, self.log_file(at));
         let mut child = command.spawn().map_err(failed)?;
@@ -241,15 +244,16 @@ impl Cluster {
 
     /// Stops every node that this process started, by closing its stdin.
     ///
-    /// Not by a signal: a node ends at once at a second signal, and a service manager may already
-    /// have sent one to all processes.
+    /// A signal is avoided: a service manager may already have sent one to all processes, and a
+    /// second signal makes a node exit without a clean shutdown.
     pub(crate) fn terminate(&mut self) {
         for node in &mut self.nodes {
             node.stdin = None;
         }
     }
 
-    /// Ends every node that this process started at once, with two signals.
+    /// Ends every node that this process started, without a clean shutdown. A node exits at once at
+    /// its second signal, so this sends two.
     pub(crate) fn terminate_at_once(&mut self) {
         self.signal(Signal::TERM);
         self.signal(Signal::INT);
@@ -294,7 +298,7 @@ impl NodeProcess {
     }
 }
 
-/// Forwards the events of a node process until it has ended.
+/// Sends `Ready` when the node prints `ready` on its stdout, and `Exited` when its process ends.
 async fn watch(at: u16, mut child: Child, events: mpsc::Sender<(u16, Event)>) {
     if let Some(stdout) = child.stdout.take() {
         let events = events.clone();

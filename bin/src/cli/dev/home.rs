@@ -20,8 +20,8 @@ use super::super::init;
 use crate::config::NodeConfig;
 use crate::init::{NewCluster, NewNode, Setting, restore_client_files};
 
-/// The options of the command line. `None` stands for the value of the existing cluster, or the
-/// default for a new one.
+/// The options of `graven dev`. An option that is `None` takes the value of the existing cluster,
+/// or the default for a new one.
 #[derive(Debug, Clone)]
 pub(crate) struct Request {
     pub(crate) dir: PathBuf,
@@ -36,13 +36,14 @@ pub(crate) struct Home {
     pub(crate) dir: PathBuf,
     pub(crate) record: Record,
     lock: File,
-    /// The node processes of the previous `graven dev`, by name.
+    /// The process ids of the nodes that the previous `graven dev` started, by node name.
     pub(crate) earlier: BTreeMap<String, i32>,
-    /// Whether missing client files were created again.
+    /// Whether opening the directory had to recreate missing client files.
     pub(crate) restored: bool,
 }
 
-/// The options with which the cluster was created.
+/// The contents of `dev.json`: the options with which the cluster was created, and whether its
+/// creation finished.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Record {
     version: u32,
@@ -61,7 +62,7 @@ const RECORD_FILE: &str = "dev.json";
 const LOCK_FILE: &str = "dev.lock";
 const DEFAULT_NODES: u16 = 3;
 const DEFAULT_BASE_PORT: u16 = 5470;
-/// Distance between the first ports of two nodes.
+/// Distance between the base ports of consecutive nodes: n1 uses 5470, n2 5480, and so on.
 const PORT_STEP: u16 = 10;
 
 impl Home {
@@ -95,7 +96,8 @@ impl Home {
         Home { record: Record::wanted(request)?, ..home }.make(request)
     }
 
-    /// Opens the directory that `graven restore` created, of a cluster of one node on this port.
+    /// Opens a one-node cluster that was restored from a backup into `dir` as a development
+    /// cluster.
     pub(crate) fn of_one_node(dir: &Path, base_port: u16) -> CliResult<Home> {
         Record { version: 1, nodes: 1, base_port, complete: true }.write(dir)?;
         Home::open(&Request { dir: dir.to_owned(), nodes: None, base_port: None, settings: Vec::new() })
@@ -123,7 +125,7 @@ impl Home {
         Ok(home)
     }
 
-    /// Lists the started node processes in the lock file.
+    /// Writes the process ids of the started nodes to the lock file, for the next `graven dev`.
     pub(crate) fn note_started(&mut self, nodes: &BTreeMap<String, i32>) -> CliResult {
         let holder = Holder { pid: std::process::id(), nodes: nodes.clone() };
         let text = serde_json::to_string(&holder).map_err(|error| Failure::internal(error.to_string()))?;
@@ -156,8 +158,8 @@ impl Home {
         fs::write(&ignore, "*\n").map_err(|error| cannot("write", &ignore, &error))?;
         self.record.write(&self.dir)?;
         let nodes = self.record.new_nodes()?;
-        // Without TLS, the first requests need no certificate. Settings of the user come later and
-        // take precedence.
+        // Turns off TLS on the HTTP port, so that a newcomer's requests need no certificate. The
+        // user's --set values are added after this default and override it.
         let mut settings = vec![Setting { key: "http.plain".to_owned(), value: true.into() }];
         settings.extend(request.settings.iter().cloned());
         let cluster = NewCluster { dir: self.dir.clone(), nodes, settings };
@@ -227,7 +229,7 @@ impl Home {
         self.dir.join(node_name(at)).join("graven.toml")
     }
 
-    /// `None` if the node's configuration has no HTTP port.
+    /// The HTTP port of node `at`. `None` if its configuration has none or cannot be read.
     pub(crate) fn http_port(&self, at: u16) -> Option<u16> {
         Some(NodeConfig::load(self.config_file(at)).ok()?.http.listen?.port())
     }
@@ -247,19 +249,18 @@ impl Home {
 fn running_pid(file: &Path) -> Option<i32> {
     let number: i32 = fs::read_to_string(file).ok()?.trim().parse().ok()?;
     let alive = Pid::from_raw(number).is_some_and(|pid| test_kill_process(pid) != Err(Errno::SRCH));
-    // After a reboot, another program may have this process id.
+    // Checks the command line, because after a reboot another program may have this process id.
     let named = fs::read_to_string(format!("/proc/{number}/cmdline")).map_or(true, |line| line.contains("start"));
     (alive && named && !is_zombie(number)).then_some(number)
 }
 
-/// Whether a process has ended and its parent has not yet read its exit status.
 fn is_zombie(pid: i32) -> bool {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     stat.rsplit_once(") ").is_some_and(|(_, rest)| rest.starts_with('Z'))
 }
 
 impl Record {
-    /// The record of a new cluster. Fails unless its ports are free.
+    /// The settings of a new cluster, with defaults filled in. Fails unless its ports are free.
     fn wanted(request: &Request) -> CliResult<Record> {
         Record::on_free_ports(request.nodes.unwrap_or(DEFAULT_NODES), request.base_port.unwrap_or(DEFAULT_BASE_PORT))
     }
@@ -278,7 +279,8 @@ impl Record {
     fn read(dir: &Path) -> CliResult<Record> {
         let path = dir.join(RECORD_FILE);
         let text = fs::read_to_string(&path).map_err(|error| cannot("read", &path, &error))?;
-        // After a power failure the file may be empty. No node has been created then.
+        // A power failure may have left the file empty. That happens only before any node is
+        // created, so the cluster counts as incomplete.
         if text.trim().is_empty() {
             return Ok(Record { version: 1, nodes: DEFAULT_NODES, base_port: DEFAULT_BASE_PORT, complete: false });
         }
@@ -308,13 +310,13 @@ impl Record {
         (0..self.nodes).map(node).collect::<Result<_, _>>().map_err(Failure::usage)
     }
 
-    /// The first port of a node.
+    /// The port of node `at` for its peers. The next two ports are for clients and for HTTP.
     pub(crate) fn port(&self, at: u16) -> u16 {
         self.base_port + PORT_STEP * at
     }
 
-    /// Fails if a port is in use that one of these nodes needs. `http` returns the HTTP port of a
-    /// node that has one.
+    /// Fails if a node that is about to start needs a port that is in use. `starts` selects those
+    /// nodes by index, and `http` returns a node's HTTP port if it has one.
     pub(crate) fn check_ports(&self, starts: impl Fn(u16) -> bool, http: impl Fn(u16) -> Option<u16>) -> CliResult {
         let taken = |at, port: u16, protocol: &str, error: io::Error| {
             let node = node_name(at);
@@ -334,7 +336,8 @@ impl Record {
     }
 }
 
-/// Returns the first port of a temporary cluster, whose ports are free at the moment.
+/// Picks a random base port for a temporary cluster. All ports of its nodes are free at the time of
+/// the call, but are not reserved.
 pub(crate) fn free_base_port(nodes: u16) -> CliResult<u16> {
     let mut attempts = 0;
     loop {
@@ -347,10 +350,10 @@ pub(crate) fn free_base_port(nodes: u16) -> CliResult<u16> {
     }
 }
 
-/// The first attempt nearly always succeeds.
+/// How many random base ports are tried. The first nearly always works.
 const PORT_ATTEMPTS: u32 = 20;
 
-/// The name of the node with this index, from 0.
+/// The name of the node with the zero-based index `at`: `n1` for 0.
 pub(crate) fn node_name(at: u16) -> String {
     format!("n{}", at + 1)
 }

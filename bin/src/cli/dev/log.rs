@@ -14,13 +14,13 @@ pub(crate) struct RotatingLog {
     limit: u64,
 }
 
-/// Three files of this size cover some days, or some hours with many errors.
+/// Size at which a log file is rotated. The three kept files cover some days, or some hours with
+/// many errors.
 const FILE_BYTES: u64 = 16 << 20;
-/// `graven.log`, `graven.log.1`, `graven.log.2`.
+/// Number of kept files: `graven.log`, `graven.log.1` and `graven.log.2`.
 const FILES: u32 = 3;
 
 impl RotatingLog {
-    /// Opens the log for appending.
     pub(crate) fn open(path: &Path) -> io::Result<RotatingLog> {
         RotatingLog::with_limit(path, FILE_BYTES)
     }
@@ -31,7 +31,8 @@ impl RotatingLog {
         Ok(RotatingLog { path: path.to_owned(), file, written, limit })
     }
 
-    /// Appends to the log. Rotates only between two calls.
+    /// Appends `bytes`, after rotating the file if they do not fit. One write is never split across
+    /// files.
     pub(crate) fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         if self.written > 0 && self.written + bytes.len() as u64 > self.limit {
             self.rotate()?;
@@ -69,7 +70,7 @@ pub(crate) async fn pump(mut from: impl AsyncRead + Unpin, mut log: RotatingLog)
     }
 }
 
-/// The last line of a log that is not empty.
+/// The last non-blank line of the file at `path`.
 pub(crate) fn last_line(path: &Path) -> Option<String> {
     let text = fs::read(path).ok()?;
     let text = String::from_utf8_lossy(&text[text.len().saturating_sub(4096)..]).into_owned();

@@ -40,7 +40,7 @@ pub(crate) struct Dev {
     settings: Vec<Setting>,
 }
 
-/// Clients find a cluster in this directory without an option.
+/// The default of `--dir`. Client commands find a cluster here without `--client`.
 const DEFAULT_DIR: &str = "./graven-dev";
 
 impl Dev {
@@ -52,7 +52,8 @@ impl Dev {
 }
 
 async fn dev(request: &Request, global: &Global) -> CliResult {
-    // Installed first, because a signal during the start must stop the started nodes too.
+    // Installs the signal handlers first, so that a signal during startup also stops the nodes that
+    // already run.
     let mut signals = Signals::install()?;
     let home = Home::open(request)?;
     if home.restored {
@@ -71,8 +72,8 @@ async fn dev(request: &Request, global: &Global) -> CliResult {
         }
     }
     match ended {
-        // stdout was closed before `ready` was printed. The nodes are stopped, and that is not an
-        // error.
+        // A signal is the normal way to end. A stdout that was closed before `ready` could be
+        // printed is not an error either.
         None | Some(Err(Failure::StdoutClosed)) => Ok(()),
         Some(result) => result,
     }
@@ -103,7 +104,8 @@ async fn serve(cluster: &mut Cluster, request: &Request, global: &Global) -> Cli
     }
 }
 
-/// Commands to paste into a second terminal, and the URLs of the nodes' status pages.
+/// The hints printed once the cluster is ready: commands to try in a second terminal, and the URL
+/// of the first node's status page.
 fn first_commands(request: &Request, home: &Home) -> String {
     let option = if request.dir == Path::new(DEFAULT_DIR) {
         String::new()

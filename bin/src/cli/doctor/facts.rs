@@ -9,28 +9,28 @@ use graven_net::protocol::{StorageHealth, SyncHealth, Usage};
 pub(super) struct Facts {
     /// This host's clock, in milliseconds since 1970.
     pub(super) now_ms: u64,
-    /// Collected through a client.
+    /// The cluster's state, queried over the network. `None` with `--config`.
     pub(super) cluster: Option<ClusterFacts>,
-    /// Collected from a node's files on this host.
+    /// The state of one node's files on this host. `None` without `--config`.
     pub(super) files: Option<FileFacts>,
 }
 
-/// The reported state of the cluster.
 #[derive(Debug, Clone)]
 pub(super) struct ClusterFacts {
-    /// The first of two status reports.
+    /// A status report taken at least [`super::LAG_INTERVAL`] before `status`, to detect lagging
+    /// nodes.
     pub(super) earlier: ClusterStatus,
-    /// The second status report, [`super::LAG_INTERVAL`] later.
+    /// The most recent status report.
     pub(super) status: ClusterStatus,
     /// The health reports of the reachable nodes, by name.
     pub(super) nodes: BTreeMap<String, NodeFacts>,
-    /// `None` without a leader.
+    /// The membership as the leader reports it. `None` if there is no leader or it did not answer.
     pub(super) members: Option<MemberList>,
-    /// The client's own certificate and key.
+    /// The expiry dates and key permissions of this client's own credentials.
     pub(super) client: Credentials,
-    /// Why the client or the cluster refused the other's certificate.
+    /// The error message if connecting failed because a certificate was refused, by either side.
     pub(super) refused: Option<String>,
-    /// As `refused`, for single nodes by name.
+    /// The certificate errors of connections to individual nodes, by node name.
     pub(super) refusals: BTreeMap<String, String>,
 }
 
@@ -51,18 +51,18 @@ impl NodeFacts {
     }
 }
 
-/// The certificates and keys of a client or a node.
+/// The expiry dates and key permissions of a client's or a node's TLS files.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Credentials {
-    /// RFC 3339.
+    /// When the client's or node's own certificate expires, in RFC 3339 format.
     pub(super) certificate_expires: Option<String>,
-    /// RFC 3339.
+    /// When the certificate authority's certificate expires, in RFC 3339 format.
     pub(super) ca_expires: Option<String>,
     /// Private keys that every user of the host can read.
     pub(super) readable_keys: Vec<String>,
 }
 
-/// The files of a node, running or stopped.
+/// What `graven doctor --config` found in the files of a running or stopped node.
 #[derive(Debug, Clone)]
 pub(super) struct FileFacts {
     pub(super) name: String,
@@ -76,7 +76,7 @@ pub(super) struct FileFacts {
     pub(super) log: LogIs,
     /// Why the node must not start, even with an undamaged log.
     pub(super) barred: Option<Barred>,
-    /// Open files of the running process.
+    /// The number of open files of the node's process, and its limit. `None` for a stopped node.
     pub(super) open_files: Option<Usage>,
 }
 
@@ -84,27 +84,28 @@ pub(super) struct FileFacts {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum CertificateIs {
     Usable,
-    /// Some programs refuse the certificate.
+    /// The node can use the certificate, but some programs refuse it, for example because it lacks
+    /// the node's address.
     Incomplete(String),
-    /// The node does not start with this certificate, or continues with an older one.
+    /// The certificate cannot be loaded: a stopped node does not start, and a running node keeps
+    /// its older one.
     Unusable(String),
 }
 
 /// Why an earlier run has marked the node as unfit to start.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Barred {
-    /// Its log differs from another node's.
+    /// The node's log was found to differ from another node's.
     Diverged(String),
-    /// It may have lost a vote.
+    /// The node may have lost the record of a vote, and could vote twice in a term.
     InDoubt(String),
 }
 
-/// A damaged part of the data directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Damaged {
-    /// The place and the kind of the damage.
+    /// A description of the damage and of where it is.
     pub(super) what: String,
-    /// The advice for the user.
+    /// How the user can repair the damage.
     pub(super) next: String,
 }
 
@@ -112,7 +113,7 @@ pub(super) struct Damaged {
 pub(super) enum LogIs {
     /// A process uses the log, so it was not read.
     Running,
-    /// Every byte was verified.
+    /// Every byte of the log was verified, and none is damaged.
     Whole {
         /// Size of an incomplete write at the end of the log.
         torn_bytes: u64,
@@ -122,6 +123,6 @@ pub(super) enum LogIs {
     NotOurs(String),
     /// A newer version wrote the log.
     Newer(String),
-    /// An I/O error.
+    /// Reading the data directory failed with an I/O error.
     Unreadable(String),
 }

@@ -53,7 +53,8 @@ async fn cluster_facts(config: &ClientConfig, global: &Global) -> CliResult<Clus
     };
     tokio::time::sleep(LAG_INTERVAL).await;
     let mut status = cluster_status(global, &mut client).await?;
-    // Longer than an election takes. Without an answering node there is no election to wait for.
+    // If there is no leader, polls for longer than an election takes before reporting that. Does
+    // not wait if no node answers at all.
     for _ in 0..LEADER_ATTEMPTS {
         if status.leader.is_some() || client.is_none() {
             break;
@@ -92,7 +93,8 @@ async fn cluster_facts(config: &ClientConfig, global: &Global) -> CliResult<Clus
     Ok(facts)
 }
 
-/// Returns the reason if a node does not answer because one side refuses the other's certificate.
+/// Tests whether an unreachable node is unreachable because a certificate is refused. If so,
+/// returns the node's name and the error message.
 async fn refusal(client: Client, name: String) -> Option<(String, String)> {
     let report = tokio::time::timeout(REFUSAL_TIMEOUT, client.node_report(&name)).await.ok()?;
     let failure = report.err()?.into_failure();
@@ -118,19 +120,19 @@ pub(super) fn files(file: &Path) -> CliResult<Facts> {
     let pid = fs::read_to_string(config.pid_file()).ok().and_then(|text| text.trim().parse().ok());
     let open_files = pid.filter(|_| log == LogIs::Running).and_then(health::open_files);
     let syncs = measured(&config.data_dir);
-    // If the directory cannot be read, that is the only finding about it.
+    // The checks that may bar the node from starting are skipped for a log that could not be read.
     let is_readable = matches!(log, LogIs::Whole { .. } | LogIs::Damaged(_));
     let files = FileFacts {
         name: config.name.clone(),
         config: quoted(file),
         data_dir: config.data_dir.display().to_string(),
-        // Checked after the syncs were measured, when their temporary file has been removed.
+        // Runs after the sync measurement, whose temporary file is gone by now.
         place: health::place(&config),
         syncs,
         credentials: Credentials {
             certificate_expires: health::expires(&config.tls.certificate),
             ca_expires: health::expires(&config.tls.ca),
-            // `place` includes the node's key.
+            // Left empty, because `health::place` already checks the node's key.
             readable_keys: Vec::new(),
         },
         certificate: certificate_of(&config),
@@ -146,7 +148,7 @@ fn certificate_of(config: &NodeConfig) -> CertificateIs {
     let files = TlsFiles { ca: tls.ca.clone(), certificate: tls.certificate.clone(), key: tls.key.clone() };
     match TlsIdentity::load(files) {
         Ok(tls) => certificate::problem(config, &tls).map_or(CertificateIs::Usable, CertificateIs::Incomplete),
-        // Expiry is a finding of its own.
+        // An expired certificate is reported separately, from its expiry date.
         Err(TlsError::Expired { .. }) => CertificateIs::Usable,
         Err(cause) => CertificateIs::Unusable(cause.to_string()),
     }
@@ -170,7 +172,7 @@ fn log_of(config: &NodeConfig) -> LogIs {
     if let Some(foreign) = checked.log.as_ref().and_then(|log| foreign(config, &log.identity)) {
         return LogIs::NotOurs(foreign);
     }
-    // `barred` reports a damaged marker, because the node does not start with one.
+    // Skips damage to the file `recovering`: `barred` reports it, because it prevents a start.
     let flaws = checked.flaws.iter().filter(|flaw| !matches!(flaw, Flaw::Marker));
     let damaged: Vec<Damaged> = flaws.map(|flaw| Damaged { what: flaw.to_string(), next: flaw.next(dir) }).collect();
     if damaged.is_empty() {
@@ -187,7 +189,8 @@ fn barred(config: &NodeConfig) -> Option<Barred> {
     }
 }
 
-/// Describes the owner of the log, if the certificate is another node's.
+/// Returns an error message if the log's node id or cluster id differs from that in the configured
+/// certificate.
 fn foreign(config: &NodeConfig, identity: &graven_wal::Identity) -> Option<String> {
     let reports = graven_net::tls::check([&config.tls.certificate]).ok()?;
     let own = reports.iter().find(|report| report.node().is_some())?;
@@ -223,12 +226,13 @@ fn sync_times(file: &mut fs::File) -> std::io::Result<Vec<u64>> {
     Ok(took)
 }
 
-/// Status requests before a missing leader is reported: two seconds, which are several election
-/// timeouts.
+/// How often the status is polled before a missing leader is reported. This takes two seconds, or
+/// several election timeouts.
 const LEADER_ATTEMPTS: usize = 4;
-/// A refusal takes one round trip. A node that is down would delay the command much longer.
+/// How long to wait for a node to refuse a certificate. A refusal takes one round trip, and a node
+/// that is down must not delay the command.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
-/// A healthy disk needs milliseconds for this many syncs.
+/// Number of syncs that are timed. A healthy disk needs milliseconds for all of them.
 const SYNCS: usize = 16;
-/// Bounds the delay by a slow disk.
+/// Time limit of the sync measurement, so that a slow disk does not hold up the command.
 const SYNCS_MAX: Duration = Duration::from_secs(3);

@@ -59,7 +59,7 @@ impl Level {
     }
 }
 
-/// A present or expected problem.
+/// A problem that `graven doctor` reports, with advice on what to do.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(super) struct Finding {
     pub(super) level: Level,
@@ -84,7 +84,8 @@ pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
     findings
 }
 
-/// The exit status: that of the first error kind among the findings.
+/// The exit status of `graven doctor`: 0 without errors. If errors of several kinds were found, the
+/// kind listed first in `KINDS` decides.
 pub(super) fn exit_code(findings: &[Finding]) -> u8 {
     const KINDS: [(u8, &[&str]); 4] = [
         (6, &["damaged", "diverged", "vote_in_doubt"]),
@@ -96,18 +97,17 @@ pub(super) fn exit_code(findings: &[Finding]) -> u8 {
     let of_kind = |codes: &[&str]| errors.iter().any(|finding| codes.contains(&finding.code));
     match KINDS.iter().find(|(_, codes)| of_kind(codes)) {
         Some((status, _)) => *status,
-        // All other errors are errors of the configuration.
+        // Errors that are not in `KINDS` count as configuration errors, with exit status 2.
         None => u8::from(!errors.is_empty()) * 2,
     }
 }
 
-/// Bytes that were written to the log within some milliseconds.
+/// The write rate of a log: `bytes` were written in `ms` milliseconds.
 struct Growth {
     bytes: u64,
     ms: u64,
 }
 
-/// Collects findings.
 #[derive(Debug, Default)]
 struct Found {
     findings: Vec<Finding>,
@@ -126,7 +126,7 @@ impl Found {
         self.findings.push(Finding { level, code, node, what: what.into(), advice: advice.into() });
     }
 
-    /// Checks the expiry of a certificate.
+    /// Adds an error if the certificate has expired, or a warning if it expires within `near_days`.
     fn certificate(
         &mut self,
         node: Option<&str>,
@@ -147,8 +147,8 @@ impl Found {
         }
     }
 
-    /// Checks the expiry of the authority's certificate. Nodes and clients continue after it,
-    /// because they check only the dates of the certificates that it signed.
+    /// Adds a note if the certificate authority's certificate expires soon or has expired. It is
+    /// only a note, because nodes and clients do not check the authority's own dates.
     fn authority(&mut self, node: Option<&str>, expires: Option<&str>, now_ms: u64) {
         let mut near = Found::default();
         let advice = "nothing for graven; other programs that verify nodes by ca.crt may refuse them from then on";
@@ -251,24 +251,28 @@ impl Found {
     }
 }
 
-/// The advice for a new node certificate.
+/// Tells the user how to install a new node certificate.
 const COPY_CERTIFICATE: &str = "copy the new node.key and then node.crt to the node's directory; it loads them without a restart (docs/certificates.md)";
 const DAY_SECONDS: i64 = 86_400;
-/// As in the warnings in the nodes' logs.
+/// A certificate is reported this many days before it expires. Nodes warn in their logs from the
+/// same day on.
 const NEAR_DAYS: i64 = 30;
-/// Less than ten minutes of writing do not predict the next day.
+/// Minimum uptime before a node's write rate is used to predict when its disk will be full.
 const GROWTH_SEEN_MS: u64 = 600_000;
-/// With space for less than a day, the operator must act today.
+/// A warning is given if the free disk space lasts fewer hours than this at the node's write rate.
 const SPACE_HOURS: u64 = 24;
-/// A file system with less than 1/20 free is slow, and soon full.
+/// A warning is given if less than `1 / SPACE_PART` of the file system is free: it is then slow,
+/// and soon full.
 const SPACE_PART: u64 = 20;
-/// A third of the minimum election timeout. Longer syncs cause elections.
+/// The p99 sync latency that causes a warning: a third of the default minimum election timeout.
+/// Slow syncs cause elections.
 const SLOW_SYNC_US: u64 = 50_000;
-/// Fewer syncs do not show the slowest percent.
+/// Minimum number of measured syncs before their p99 latency is judged.
 const SYNCS_SEEN: u64 = 10;
-/// The default of most shells, enough for a node with a few clients.
+/// An open-file limit below this causes a warning. It is the default of most shells, and enough for
+/// a node with a few clients.
 const FILES_MIN: u64 = 1024;
-/// As in the unit in docs/operations.md.
+/// The recommended open-file limit, as in the systemd unit in docs/operations.md.
 const FILES_WANTED: u64 = 65_536;
 
 #[cfg(test)]

@@ -31,8 +31,8 @@ pub(super) struct Doctor {
     config: Option<PathBuf>,
 }
 
-/// The time between two status reports of the cluster. A healthy node receives the entries of the
-/// first one within this time.
+/// The time between two status queries. A healthy node receives every committed entry within this
+/// time, so a node that takes longer is reported as lagging.
 pub(super) const LAG_INTERVAL: Duration = Duration::from_millis(500);
 
 impl Doctor {
@@ -63,7 +63,7 @@ fn line(finding: &Finding) -> String {
     format!("{:<7}  {node}  {}: {}; to do: {}\n", finding.level.as_str(), finding.code, finding.what, finding.advice)
 }
 
-/// The parts of the cluster or node that were checked.
+/// Lists what was checked, for the summary line of the output.
 fn checked(facts: &Facts) -> Vec<String> {
     let mut checked = Vec::new();
     if let Some(cluster) = &facts.cluster {

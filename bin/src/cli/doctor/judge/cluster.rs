@@ -37,7 +37,8 @@ pub(super) fn judge(cluster: &ClusterFacts, now_ms: u64, found: &mut Found) {
     peers(cluster, found);
 }
 
-/// Removes nodes that are no members: their reachability, lag and version do not matter.
+/// Returns the facts without the nodes that are not members, and adds a note for each such node.
+/// Their reachability, lag and version do not matter.
 fn only_members(cluster: &ClusterFacts, found: &mut Found) -> ClusterFacts {
     let mut cluster = cluster.clone();
     let (others, members): (Vec<_>, Vec<_>) = cluster.status.nodes.into_iter().partition(is_no_member);
@@ -82,11 +83,12 @@ fn no_leader(nodes: &[NodeStatus], found: &mut Found) {
     );
 }
 
-/// The reason why a peer is unreachable, as another node reports it.
+/// Finds another node's explanation of why it cannot reach the node `name`, formatted as a suffix
+/// for a message.
 fn said_of(name: &str, nodes: &[NodeStatus]) -> Option<String> {
     nodes.iter().find_map(|node| {
-        // A reason may contain the separator, so an item ends only where another node's name
-        // follows.
+        // The list has the form "n2 at ADDRESS: REASON; n3 at ..". A reason may itself contain ";
+        // ", so an item ends only where a node's name follows.
         let text = format!("; {}", text_of(node, UNREACHABLE_PEERS)?);
         let start = text.find(&format!("; {name} at "))? + 2;
         let rest = text.get(start..)?;
@@ -95,10 +97,11 @@ fn said_of(name: &str, nodes: &[NodeStatus]) -> Option<String> {
     })
 }
 
-/// The command that shows the log of the node `name` on its host, in parentheses.
+/// The shell command that shows the log output of the node `name`, in parentheses. Empty if
+/// unknown.
 ///
-/// A node that has ended reports no command. The command of another node is then used with the name
-/// replaced, because the nodes of a cluster are usually started the same way.
+/// Running nodes report this command in their status. For a node that is down, another node's
+/// command is used with the name replaced, because nodes are usually started the same way.
 fn log_of(name: &str, nodes: &[NodeStatus]) -> String {
     let command_of = |node: &'_ NodeStatus| Some((node.name.clone(), text_of(node, "log_command")?.to_owned()));
     let own = nodes.iter().filter(|node| node.name == name).find_map(command_of);
@@ -170,8 +173,8 @@ fn judge_status(cluster: &ClusterFacts, node: &NodeStatus, now_ms: u64, found: &
     }
 }
 
-/// Finds a node that lacks entries which were committed at the first status. The lag at a single
-/// moment says little under load.
+/// Warns if `node` still lacks entries that were already committed in the earlier status report.
+/// Under load every follower is briefly behind, so a single report would not show real lag.
 fn lag(cluster: &ClusterFacts, node: &NodeStatus, found: &mut Found) {
     let committed = cluster.earlier.nodes.iter().filter_map(|node| node.commit_index).max();
     let (Some(committed), Some(durable)) = (committed, node.durable_index) else { return };
@@ -210,7 +213,8 @@ fn clocks(cluster: &ClusterFacts, found: &mut Found) {
     let (low, high) = (offsets().min().unwrap_or(0), offsets().max().unwrap_or(0));
     let level = |by: i64| if by.abs() >= CLOCK_ERROR_MS { Level::Error } else { Level::Warning };
     let advice = "set up time synchronisation (chrony, systemd-timesyncd): certificates and the timestamps of records depend on it";
-    // If all nodes agree, this host's clock is wrong, which is not an error of the cluster.
+    // If all nodes agree with each other but not with this host, this host's clock is the wrong
+    // one.
     if clocks.len() > 1 && clocks.iter().filter(is_off).count() == clocks.len() && high - low < CLOCK_WARNING_MS {
         let what = format!("this host's clock is {} the nodes' clocks", apart(-low));
         found.add(Level::Warning, "clock", None, what, advice);
@@ -274,11 +278,11 @@ fn peers(cluster: &ClusterFacts, found: &mut Found) {
     }
 }
 
-/// With fewer voters, the loss of one stops the cluster.
 const VOTERS_MIN: usize = 3;
-/// Far above the error of a synchronised clock, and harmless for certificates.
+/// Clock offset that causes a warning. It is far above the error of a synchronised clock, but still
+/// harmless for certificates.
 const CLOCK_WARNING_MS: i64 = 500;
-/// Trims by age are refused above this difference.
+/// Clock offset that counts as an error. Above it, the cluster refuses to trim records by age.
 const CLOCK_ERROR_MS: i64 = 5000;
-/// Uptime after which a node is connected to all peers.
+/// Uptime after which a node is expected to have connected to all of its peers.
 const SETTLED_MS: u64 = 10_000;

@@ -24,7 +24,8 @@ pub(super) fn judge_node(name: &str, node: &NodeFacts, found: &mut Found) {
             human_size(socket.send),
             human_size(socket.wanted)
         );
-        // Reports only insufficient limits, because the other one may be larger than graven needs.
+        // Advises raising only the sysctl that is too low. The other may already be larger than
+        // graven needs, and must not be lowered.
         let limits = [("rmem_max", socket.receive), ("wmem_max", socket.send)];
         let small = limits.iter().filter(|(_, granted)| *granted < socket.wanted);
         let raise: String = small.map(|(key, _)| format!(" net.core.{key}={}", socket.wanted)).collect();
@@ -60,7 +61,7 @@ pub(super) fn judge_files(files: &FileFacts, now_ms: u64, found: &mut Found) {
     }
     match &files.log {
         LogIs::Running => {}
-        // A node that must not start has another finding.
+        // No advice to start the node: it has been reported above as unfit to start.
         LogIs::Whole { .. } if files.barred.is_some() => {}
         LogIs::Whole { torn_bytes } => {
             let start = format!("graven start --config {}", files.config);
@@ -108,7 +109,7 @@ pub(super) fn judge_files(files: &FileFacts, now_ms: u64, found: &mut Found) {
     found.open_files(name, files.open_files);
 }
 
-/// A restart and an upgrade cause a few elections. More, at a rate above two an hour, mean an
-/// unstable leadership.
+/// Minimum number of won elections for a warning of unstable leadership. Restarts and upgrades
+/// cause a few, which is normal.
 const ELECTIONS_MIN: u64 = 5;
 const ELECTIONS_PER_HOUR: u64 = 2;

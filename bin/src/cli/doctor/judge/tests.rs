@@ -7,7 +7,7 @@ use super::super::facts::{Barred, CertificateIs, ClusterFacts, Damaged, FileFact
 use super::*;
 use crate::cli::status::{CERTIFICATE_PROBLEM, UNREACHABLE_PEERS};
 
-/// 2030-01-01.
+/// The fixed time of the tests: 2030-01-01.
 const NOW_MS: u64 = 1_893_456_000_000;
 
 fn place() -> StorageHealth {
@@ -87,7 +87,7 @@ fn found(change: impl FnOnce(&mut ClusterFacts)) -> Vec<Finding> {
     judge(&Facts { now_ms: NOW_MS, cluster: Some(cluster), files: None })
 }
 
-/// The only finding, as level, code and node.
+/// Asserts that there is exactly one finding, and returns its level, code and node.
 #[track_caller]
 fn one(findings: &[Finding]) -> (Level, &'static str, Option<&str>) {
     assert_eq!(findings.len(), 1, "{findings:#?}");
@@ -297,7 +297,7 @@ fn disks_are_judged_by_kind_room_and_speed() {
     assert_eq!(disk(|place| place.readable_keys = vec!["node.key".into()]), (Level::Warning, "readable_keys"));
     assert_eq!(health(|health| health.place = None), (Level::Warning, "disk_stalled"));
     assert_eq!(health(|health| health.syncs.p99_us = 80_000), (Level::Warning, "slow_sync"));
-    // 50 GiB free, and 10 GiB written in an hour.
+    // 50 GiB are free and 10 GiB were written in an hour, so the disk is full in five hours.
     assert_eq!(health(|health| health.written_bytes = 10 << 30), (Level::Warning, "disk_space"));
     let young = found(|cluster| {
         let health = &mut cluster.nodes.get_mut("n2").expect("there").health;
