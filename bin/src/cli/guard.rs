@@ -1,9 +1,9 @@
-//! Runs a command only while a session lives.
+//! Runs a user's command only while a client session, and thus its lock, is alive.
 //!
 //! The command must not outlive its lock, even if this process is killed or stopped, or cannot
-//! reach the cluster. It is therefore started by a guard: a second process, which is the leader of
-//! a Unix session (see `setsid`) and of a process group that the command shares. This process sends
-//! the guard the deadline of the lock through a socket.
+//! reach the cluster. A second process, the guard, therefore starts the command and watches the
+//! session's deadline, which this process sends it through a socket. The guard calls `setsid`, and
+//! the command shares its process group.
 //!
 //! | event | reaction of the guard |
 //! |---|---|
@@ -63,8 +63,8 @@ pub(super) async fn run(
             _ = guard.wait() => break,
             Ok(()) = deadline.changed() => {
                 let until = *deadline.borrow_and_update();
-                // Fails if the guard has ended. If the guard is stopped, a later deadline reaches
-                // it.
+                // A failed send is harmless: either the guard has exited, or it is suspended and a
+                // later deadline will reach it.
                 let _ = link.send(Notice::Until(until));
                 continue;
             }
@@ -91,7 +91,7 @@ fn start_guard(
     command: &[OsString],
     socket: UnixStream,
 ) -> std::io::Result<Child> {
-    // Refers to the running program, even if its file was replaced.
+    // /proc/self/exe refers to the running program, even if its file has been replaced since.
     let program = if cfg!(target_os = "linux") { "/proc/self/exe".into() } else { std::env::current_exe()? };
     let mut guard = Command::new(program);
     guard.arg0("graven").args(["guard", "--ttl-ms", &ttl.as_millis().to_string(), "--session", &session.to_string()]);
@@ -100,12 +100,12 @@ fn start_guard(
     }
     guard.arg("--").args(command);
     guard.envs(fence.map(|fence| ("GRAVEN_FENCE", fence.to_string())));
-    // Dropping `Command` closes this process's copy of the socket.
+    // Returning drops the `Command`, which closes this process's copy of the guard's socket end.
     guard.stdin(Stdio::from(OwnedFd::from(socket))).spawn()
 }
 
-/// Kills the processes that a killed guard has left behind. The caller keeps the session alive
-/// meanwhile.
+/// Kills the user's command and its descendants after the guard process was killed. The caller
+/// keeps the session, and thus the lock, alive until they are gone.
 async fn end_unguarded(group: Pid, reports: &[Report]) {
     let mut members = Members::of(group);
     for report in reports {
@@ -141,13 +141,13 @@ fn outcome(reports: &[Report], command: &[OsString]) -> CliResult<ExitCode> {
     }
 }
 
-/// Strips a leading `--`. It remains when an earlier `--` precedes a lock name that begins with a
-/// dash.
+/// Strips a leading `--` from the command. clap leaves it there in `graven lock -- -name -- cmd`,
+/// where the first `--` protects a lock name that begins with a dash.
 pub(super) fn without_escape(command: &[OsString]) -> &[OsString] {
     command.strip_prefix(&[OsString::from("--")]).unwrap_or(command)
 }
 
-/// Refuses a missing program before waiting for the lock.
+/// Checks that the command's program exists, so that a typo fails before the wait for the lock.
 ///
 /// # Errors
 /// There is no such program.

@@ -21,7 +21,6 @@ pub(super) struct Hold {
 }
 
 impl Hold {
-    /// Starts to renew the session with this id.
     pub(super) fn begin(global: &Global, session: u64, ttl: Duration) -> Hold {
         let (ending, wants_end) = watch::channel(false);
         let is_over = Arc::new(AtomicBool::new(false));
@@ -36,7 +35,8 @@ impl Hold {
         self.is_over.load(Ordering::Relaxed)
     }
 
-    /// Ends the session, so that the next holder need not wait until it expires.
+    /// Stops renewing and ends the session, so that the next lock holder need not wait for its
+    /// expiry.
     pub(super) async fn end(self) {
         self.ending.send_replace(true);
         let _ = tokio::time::timeout(END_WITHIN, self.task).await;
@@ -73,9 +73,11 @@ async fn keep(
     }
 }
 
-/// Connecting takes this long on a busy machine.
+/// Lower bound of the client timeout that is derived from the session's time to live. Connecting
+/// can take this long on a busy machine.
 const LEAST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause between two attempts to reach the cluster.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
-/// Maximum wait for the end of the session, which otherwise expires after its time to live.
+/// Maximum wait for the cluster to confirm the end of the session. An unconfirmed session simply
+/// expires.
 const END_WITHIN: Duration = Duration::from_secs(3);

@@ -1,4 +1,4 @@
-//! The socket between `graven lock` and its guard.
+//! The socket between `graven lock` and its guard, the child process that supervises the command.
 //!
 //! Both ends run the same executable, so the format may change between versions. `graven lock`
 //! sends [`Notice`]s, the guard [`Report`]s.
@@ -18,7 +18,7 @@ use rustix::process::Signal;
 
 use super::members::Identity;
 
-/// A message to the guard.
+/// A message from `graven lock` to the guard process that supervises its command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Notice {
     /// The deadline of the session, on the clock of [`graven_net::client::since_boot`].
@@ -27,21 +27,23 @@ pub(super) enum Notice {
     Got(Signal, Sent),
 }
 
-/// The processes to which a signal was sent that `graven lock` received.
+/// What is known about who else got a signal that `graven lock` received.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Sent {
-    /// The foreground process group of a terminal, which does not include the command.
+    /// A terminal sent the signal to its foreground process group, which does not include the
+    /// guarded command.
     ByTerminal,
-    /// Either `graven lock` alone, or all processes of a service.
+    /// The signal went either to `graven lock` alone, or to all processes of a service including
+    /// the guarded command.
     Unknown,
 }
 
-/// A message from the guard.
+/// A message from the guard process that supervises the command to `graven lock`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Report {
-    /// The process of the command.
+    /// The command has been started as this process.
     Started(Identity),
-    /// The exit status of the command, of which no process is left.
+    /// The command has exited with this status, and none of its processes is left.
     Ended(u8),
     /// The command could not be started, with this `errno`.
     NotStarted(u8),
@@ -104,7 +106,7 @@ impl Report {
     }
 }
 
-/// The socket end of `graven lock`.
+/// The end of the socket that `graven lock` uses to talk to its guard process.
 #[derive(Debug)]
 pub(super) struct Master(UnixStream);
 
@@ -121,12 +123,13 @@ impl Master {
         Ok(Master(socket))
     }
 
-    /// Fails if the guard has ended, or was stopped so long that the socket is full.
+    /// Sends a notice without blocking. Fails if the guard has exited, or has been suspended for so
+    /// long that the socket's buffer is full.
     pub(super) fn send(&mut self, notice: Notice) -> std::io::Result<()> {
         self.0.write_all(&notice.encode())
     }
 
-    /// All reports. To be called after the guard has ended.
+    /// Reads everything that the guard has reported. Call it after the guard has exited.
     pub(super) fn reports(&mut self) -> Vec<Report> {
         let mut bytes = Vec::new();
         let _ = self.0.read_to_end(&mut bytes);
@@ -134,7 +137,7 @@ impl Master {
     }
 }
 
-/// The socket end of the guard.
+/// The end of the socket that the guard process uses to talk to `graven lock`.
 #[derive(Debug)]
 pub(super) struct GuardEnd {
     socket: UnixStream,
@@ -144,7 +147,8 @@ pub(super) struct GuardEnd {
 }
 
 impl GuardEnd {
-    /// Receives the stdin of the command, and the first deadline.
+    /// Receives the first message of `graven lock`: the stdin to give to the command, and the
+    /// session's deadline.
     pub(super) fn begin(socket: UnixStream) -> std::io::Result<(GuardEnd, OwnedFd, Duration)> {
         let mut bytes = [0; NOTICE_BYTES];
         let mut space = [MaybeUninit::uninit(); cmsg_space!(ScmRights(1))];
@@ -161,7 +165,7 @@ impl GuardEnd {
         Ok((GuardEnd { socket, unread: Vec::new(), is_alone: false }, stdin, until))
     }
 
-    /// All messages that have arrived so far.
+    /// Returns the notices that have arrived since the last call, without blocking.
     pub(super) fn receive(&mut self) -> Vec<Notice> {
         let mut bytes = [0; 64 * NOTICE_BYTES];
         while !self.is_alone {

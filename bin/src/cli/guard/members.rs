@@ -1,7 +1,7 @@
-//! The processes of a guarded command, from `/proc`.
+//! Finds the processes of a command that runs under a lock, by scanning `/proc`.
 //!
-//! The members are the guard's process group, the command itself, and all descendants of either. A
-//! daemon is not a member: its parent has ended, and it has left the group.
+//! These *members* are the command, the processes in its process group, and all their descendants.
+//! A daemon is not a member: its parent has ended, and it has left the group.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -11,9 +11,11 @@ use rustix::process::{Pid, Signal, getpid, kill_process};
 /// Finds and kills the processes of one command.
 #[derive(Debug)]
 pub(super) struct Members {
-    /// The process group, which has the process id of the guard.
+    /// The id of the command's process group, which equals the process id of the guard that leads
+    /// it.
     group: i32,
-    /// Members that were found earlier. They remain members when their parent ends.
+    /// The command's processes from earlier scans. They stay tracked even after their parent has
+    /// exited.
     found: BTreeSet<Identity>,
     killed: BTreeSet<Identity>,
 }
@@ -25,7 +27,8 @@ pub(super) struct Identity {
     pub(super) started: u64,
 }
 
-/// A selection of the members.
+/// Which processes of the command are meant: only its process group, or also descendants that have
+/// left the group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Scope {
     Group,
@@ -45,12 +48,13 @@ impl Members {
         Members { group: group.as_raw_nonzero().get(), found: BTreeSet::new(), killed: BTreeSet::new() }
     }
 
-    /// Adds a process that is known to be a member.
+    /// Tracks `process` as one of the command's, even if it leaves the process group.
     pub(super) fn add(&mut self, process: Identity) {
         self.found.insert(process);
     }
 
-    /// The live members, without the guard. `None` without `/proc`.
+    /// The command's live processes, excluding the guard and the calling process. `None` if there
+    /// is no `/proc`.
     pub(super) fn alive(&mut self, scope: Scope) -> Option<Vec<Process>> {
         let processes = processes()?;
         let guard = self.group;
@@ -79,7 +83,7 @@ impl Members {
         Some(alive)
     }
 
-    /// Sends a signal to the members outside of the process group.
+    /// Signals those of the command's processes that have left its process group.
     pub(super) fn signal_outside(&mut self, signal: Signal) {
         let guard = self.group;
         for member in self.alive(Scope::All).unwrap_or_default().iter().filter(|it| it.group != guard) {
@@ -87,8 +91,8 @@ impl Members {
         }
     }
 
-    /// Kills the members, including new ones that they fork meanwhile. Returns those that are still
-    /// alive: they are ending, or this process is not permitted to kill them. `None` without
+    /// Sends SIGKILL to the command's processes, including any that they fork meanwhile. Returns
+    /// the survivors, which are still exiting or which this process may not kill. `None` without
     /// `/proc`.
     pub(super) fn kill(&mut self, scope: Scope) -> Option<Vec<Process>> {
         for _ in 0..KILL_PASSES {
@@ -110,11 +114,12 @@ const KILL_PASSES: usize = 16;
 
 impl Process {
     fn signal(&self, signal: Signal) {
-        // After an error the process is still alive, which the next scan shows.
+        // Errors are ignored: a process that was not signalled shows up again in the next scan.
         let _ = Pid::from_raw(self.id.pid).map(|pid| kill_process(pid, signal));
     }
 
-    /// Whether this process lacks the permission to signal it.
+    /// Whether the calling process lacks the permission to signal this one, typically because it
+    /// belongs to another user.
     pub(super) fn is_protected(&self) -> bool {
         let tested = Pid::from_raw(self.id.pid).map(rustix::process::test_kill_process);
         tested == Some(Err(rustix::io::Errno::PERM))
@@ -129,7 +134,7 @@ fn processes() -> Option<Vec<Process>> {
     let entries = fs::read_dir("/proc").ok()?.flatten();
     let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
     let found: Vec<Process> = pids.filter_map(Process::read).collect();
-    // Without an entry for this process, it is not the /proc of Linux.
+    // Linux lists at least the calling process, so an empty result means that /proc is unusable.
     (!found.is_empty()).then_some(found)
 }
 
@@ -146,14 +151,14 @@ impl Process {
         let name = start.split_once(" (")?.1.to_owned();
         let fields: Vec<&str> = rest.split(' ').collect();
         let number = |at: usize| fields.get(at)?.parse::<u64>().ok();
-        // The main thread may have ended before the others.
+        // A zombie main thread does not mean that the process is gone: other threads may still run.
         let is_gone = ["Z", "X"].contains(fields.first()?) && number(THREADS)? <= 1;
         let (parent, group) = (fields.get(PARENT)?.parse().ok()?, fields.get(GROUP)?.parse().ok()?);
         (!is_gone).then_some(Process { id: Identity { pid, started: number(STARTED)? }, name, parent, group })
     }
 }
 
-// Fields of /proc/PID/stat, counted from the state.
+// Field indexes in /proc/PID/stat, where 0 is the state that follows the process name.
 const PARENT: usize = 1;
 const GROUP: usize = 2;
 const THREADS: usize = 17;

@@ -1,37 +1,40 @@
 //! Forwards signals to the command, unless it has received them already.
 //!
 //! A service manager may send a signal to every process of a service, or only to `graven lock`. The
-//! guard can tell which: it leads the process group of the command, and nobody else has a reason to
-//! signal it. If the guard receives a signal, all processes did, including the command.
+//! guard process can tell which, because nobody has a reason to signal the guard alone. If the
+//! guard receives a signal, all processes did, including the command.
 
 use std::time::Duration;
 
 use rustix::process::Signal;
 
-/// Signals that `graven lock` or the guard has received, and that are not matched yet.
+/// Decides which signals of `graven lock` to forward to the command. A signal that the guard
+/// process received too went to all processes, and is not forwarded.
 #[derive(Debug, Default)]
 pub(super) struct Relay {
-    /// Signals that the guard received, with the time of each.
+    /// Signals that the guard process received itself, each with its arrival time.
     witnessed: Vec<(Signal, Duration)>,
     /// Signals that `graven lock` received, with the time at which each is forwarded.
     pending: Vec<(Signal, Duration)>,
-    /// The last signal that `graven lock` received.
+    /// The last signal that `graven lock` received and its arrival time, to detect duplicates.
     last: Option<(Signal, Duration)>,
 }
 
-/// How long a signal waits for its copy to reach the guard. A service manager needs microseconds, a
-/// script that signals one process after the other a fraction of this.
+/// How long forwarding a signal is delayed, to see whether the guard process receives it too. That
+/// is ample for a service manager, and for a script that signals one process after another.
 pub(super) const WITNESS_WITHIN: Duration = Duration::from_millis(500);
-/// How long a signal of the guard can match one that `graven lock` receives later.
+/// How long the guard process remembers a signal that it received, to match it with the same signal
+/// reported by `graven lock`.
 const WITNESSED_FOR: Duration = Duration::from_secs(5);
-/// The same signal within this time belongs to the same event: `timeout` signals its child, and
-/// then the process group of its child.
+/// A signal that repeats within this time counts as one. For example, `timeout` signals its child
+/// and then the child's process group.
 const SAME_WITHIN: Duration = Duration::from_millis(100);
-/// Bounds both lists. Further signals are not recorded.
+/// Maximum length of each list of signals in [`Relay`]. Further signals are dropped.
 const WAITING_MAX: usize = 16;
 
 impl Relay {
-    /// Records a signal that the guard received.
+    /// Records a signal that the guard process received itself. The command has then got it too, so
+    /// a pending forward of the same signal is cancelled.
     pub(super) fn witness(&mut self, signal: Signal, now: Duration) {
         if let Some(at) = self.pending.iter().position(|(pending, _)| *pending == signal) {
             self.pending.remove(at);
@@ -49,15 +52,15 @@ impl Relay {
         }
     }
 
-    /// Whether the sender of this signal has also signalled the command recently. Each recorded
-    /// signal matches only once.
+    /// Whether the guard process recently received `signal`, which implies that the command did
+    /// too. Consumes the record of that signal.
     pub(super) fn has_reached_command(&mut self, signal: Signal, now: Duration) -> bool {
         self.witnessed.retain(|(_, at)| now < *at + WITNESSED_FOR);
         let found = self.witnessed.iter().position(|(witnessed, _)| *witnessed == signal);
         found.map(|at| self.witnessed.remove(at)).is_some()
     }
 
-    /// The next signal that is due for forwarding.
+    /// Removes and returns a signal whose forwarding delay has passed.
     pub(super) fn due(&mut self, now: Duration) -> Option<Signal> {
         let at = self.pending.iter().position(|(_, due)| *due <= now)?;
         Some(self.pending.remove(at).0)

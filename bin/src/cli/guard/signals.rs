@@ -19,7 +19,7 @@ pub(super) struct CaughtSignals {
 }
 
 impl CaughtSignals {
-    /// Must be called inside a runtime.
+    /// Installs the signal handlers. Must be called inside a Tokio runtime.
     pub(super) fn install() -> CliResult<CaughtSignals> {
         Ok(CaughtSignals {
             interrupt: listen(SignalKind::interrupt())?,
@@ -28,7 +28,7 @@ impl CaughtSignals {
         })
     }
 
-    /// The next signal.
+    /// Waits for the next SIGINT, SIGTERM or SIGHUP.
     ///
     /// # Cancel safety
     /// Cancel-safe.
@@ -77,7 +77,7 @@ pub(super) fn is_in_foreground() -> bool {
     let stat = fs::read("/proc/self/stat").unwrap_or_default();
     let stat = String::from_utf8_lossy(&stat);
     let mut fields = stat.rsplit_once(") ").map(|(_, rest)| rest.split(' ').skip(2)).into_iter().flatten();
-    // The process group, the session, the terminal, and the terminal's foreground process group.
+    // The fields from here on are: process group, session, terminal, foreground process group.
     let (group, foreground) = (fields.next(), fields.nth(2));
     group.is_some() && group == foreground
 }

@@ -49,8 +49,8 @@ impl Guard {
     }
 
     async fn guard(&self, global: &Global, mut link: GuardEnd, stdin: OwnedFd, until: Duration) -> CliResult<ExitCode> {
-        // Signals to the group are meant for the command. Handlers let this process survive them,
-        // and do not carry over to the command.
+        // Signals to the process group are meant for the command, so the guard catches them to
+        // survive. The command does not inherit these handlers.
         let signals = CaughtSignals::install()?;
         let _others = [SignalKind::quit(), SignalKind::user_defined1(), SignalKind::user_defined2()].map(signal);
         let ttl = Duration::from_millis(self.ttl_ms);
@@ -86,7 +86,8 @@ impl Guard {
         if let Some(hold) = hold {
             hold.end().await;
         }
-        // Without /proc, this kills the rest of the group, including this process.
+        // Without /proc, leftover processes cannot be listed. Kills the whole process group
+        // instead, including this process.
         if watch.members.alive(Scope::Group).is_none() {
             end_group(Signal::KILL);
         }
@@ -94,7 +95,7 @@ impl Guard {
     }
 }
 
-/// The command and the state of its lock.
+/// The guard's state while it supervises the command and the deadline of its lock.
 struct Watch {
     ttl: Duration,
     /// The deadline of the session, as last reported by `graven lock`.
@@ -103,13 +104,14 @@ struct Watch {
     signals: CaughtSignals,
     relay: Relay,
     members: Members,
-    /// Whether the command was told to end because of its lock.
+    /// Whether the command was told to end because its lock is about to be lost.
     is_lost: bool,
     warning: LockWarning,
 }
 
 impl Watch {
-    /// Returns the exit status of the command, once no process is left that needs the lock.
+    /// Supervises the command until none of its processes is left. Returns its exit status, and the
+    /// task that renews the session if the guard had to start one.
     async fn run(&mut self, command: &mut Child, hold: impl Fn() -> Hold) -> (u8, Option<Hold>) {
         let (mut status, mut held) = (None, None);
         loop {
@@ -118,8 +120,9 @@ impl Watch {
                 signal = self.signals.next() => self.relay.witness(signal, since_boot()),
                 () = tokio::time::sleep(POLL_INTERVAL) => {}
             }
-            // Reads the clock before the deadline. If this process is stopped in between, the
-            // deadline may be newer than `now`, and the command lives on until the next iteration.
+            // Reads the clock before receiving the newest deadline. In the other order, a
+            // suspension between the two steps could pair a stale deadline with a fresh time and
+            // kill the command.
             let now = since_boot();
             self.receive(now);
             let left = self.until.saturating_sub(now);
@@ -129,7 +132,7 @@ impl Watch {
                     self.lose(now).await;
                 }
             } else {
-                // The session was renewed after all.
+                // Enough time is left. A renewal that was overdue may have arrived after all.
                 self.is_lost = false;
             }
             if status.is_none() {
@@ -137,7 +140,8 @@ impl Watch {
                     self.pass_on(signal).await;
                 }
             }
-            // Processes that the command left in its group would continue without the lock.
+            // Kills when the lock is about to expire. Also kills when the command has exited,
+            // because processes that it left behind would otherwise run on without the lock.
             if status.is_some() || left < self.ttl / KILLED_AT {
                 let scope = if self.is_lost { Scope::All } else { Scope::Group };
                 match (self.members.kill(scope), status) {
@@ -164,7 +168,8 @@ impl Watch {
     async fn lose(&mut self, now: Duration) {
         self.is_lost = true;
         self.link.report(Report::Lost);
-        // `graven lock` may have ended because all processes received a signal to end.
+        // Avoids a second SIGTERM: `graven lock` may have died from one that went to all processes,
+        // including the command.
         if !self.relay.has_reached_command(Signal::TERM, now) {
             self.members.signal_outside(Signal::TERM);
             self.signal_group(Signal::TERM).await;
@@ -183,21 +188,22 @@ impl Watch {
 
     async fn signal_group(&mut self, signal: Signal) {
         end_group(signal);
-        // This process is in the group too, and must not count its own copy.
+        // The guard is in the signalled group too. Consumes its own copy of the signal, which would
+        // otherwise look like one from outside.
         let _ = tokio::time::timeout(POLL_INTERVAL, self.signals.next_of(signal)).await;
     }
 
-    /// The members that this process is not permitted to signal.
+    /// The command's processes that the guard is not permitted to signal.
     fn protected(&mut self) -> Vec<Process> {
         let members = self.members.alive(Scope::All).unwrap_or_default();
         members.into_iter().filter(Process::is_protected).collect()
     }
 }
 
-/// Warns the user at intervals why a lock is still held.
+/// Prints rate-limited warnings about processes that cannot be killed and so keep the lock held.
 #[derive(Debug, Default)]
 pub(super) struct LockWarning {
-    /// When the first of the processes should have ended.
+    /// When a surviving process was first noticed.
     since: Option<Duration>,
     told: Option<(Duration, bool)>,
 }
@@ -207,7 +213,7 @@ impl LockWarning {
         let Some(first) = processes.iter().find(|it| it.is_protected()).or(processes.first()) else { return };
         let since = *self.since.get_or_insert(now);
         let is_told = self.told.is_some_and(|(at, told_over)| told_over == is_over && now < at + WARNING_INTERVAL);
-        // A killed process needs a moment to end.
+        // Does not warn right away about a killed process, which needs a moment to exit.
         if is_told || !first.is_protected() && now < since + ENDS_WITHIN {
             return;
         }
@@ -243,13 +249,15 @@ fn exit_code(status: ExitStatus) -> u8 {
     code.and_then(|code| u8::try_from(code).ok()).unwrap_or(1)
 }
 
-/// The command is told to end when a quarter of the session's time is left, and killed when a tenth
-/// is left. The last tenth is the margin until all of its processes have ended.
+/// The command gets SIGTERM when `1 / WARNED_AT` of the session's time to live is left, and SIGKILL
+/// at `1 / KILLED_AT`. The remainder gives its processes time to exit.
 const WARNED_AT: u32 = 4;
 const KILLED_AT: u32 = 10;
-/// The clock is read at this interval, because a timer does not notice that the host was suspended.
+/// Interval at which the session's deadline is checked. A single long timer would not notice that
+/// the host was suspended.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// A killed process ends within this time, unless the kernel blocks it.
+/// How long a killed process gets to exit before the user is warned. It takes longer only if it is
+/// blocked in the kernel.
 const ENDS_WITHIN: Duration = Duration::from_secs(2);
 /// Interval between two warnings about the same command.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
