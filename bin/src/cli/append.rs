@@ -1,8 +1,8 @@
 //! `graven append`: appends lines of files or of stdin as records.
 //!
-//! The reading thread of `input` fills a queue, a task sends the queued batches, and [`Run`]
-//! receives the acknowledgements, in input order. However the command ends, the log contains a
-//! prefix of the input, and the acknowledged part is reported.
+//! A reading thread fills a [`Queue`] with batches of records, a task sends them, and [`Run`]
+//! receives the acknowledgements in input order. However the command ends, the log contains a
+//! prefix of the input, and the command reports which records were acknowledged.
 
 use std::io::IsTerminal;
 use std::path::PathBuf;
@@ -67,7 +67,8 @@ fn parse_chunk(text: &str) -> Result<usize, String> {
 
 impl Append {
     pub(super) fn run(&self, global: &Global) -> CliResult {
-        // Opens all files before connecting, so that nothing is sent after a mistyped name.
+        // Opens all files before connecting, so that a mistyped file name fails before any record
+        // is sent.
         let sources = input::open_all(&self.files)?;
         if (self.files.is_empty() || self.files == [PathBuf::from("-")]) && std::io::stdin().is_terminal() {
             out::note(global, "each line typed is a record; Ctrl-D ends");
@@ -118,9 +119,10 @@ impl Append {
         let Run { mut out, acknowledged, progress, .. } = run;
         drop(progress);
         match result {
-            // With --acks each call was already printed when it was acknowledged.
+            // With --acks, each offset range was already printed when it was acknowledged.
             Ok(()) if self.acks => Ok(()),
-            // The records are stored even if this line cannot be printed.
+            // The records are stored even if the summary cannot be printed, so such an error must
+            // not report the append as refused.
             Ok(()) => acknowledged.print(&mut out, global.json).map_err(|failure| match failure {
                 Failure::StdoutClosed => Failure::StdoutClosed,
                 failure => acknowledged.add_to(failure.with_outcome(Outcome::Unknown)),
@@ -131,7 +133,6 @@ impl Append {
     }
 }
 
-/// Sends the batches of the queue until the input ends.
 async fn send(queue: Arc<Queue>, mut sender: AppendSender, mut options: AppendOptions) -> Result<(), Halted> {
     while let Some(batch) = queue.take().await.map_err(Halted::Input)? {
         let sent = sender.send_with(batch, options).await;
@@ -144,7 +145,6 @@ async fn send(queue: Arc<Queue>, mut sender: AppendSender, mut options: AppendOp
     Ok(())
 }
 
-/// Why the sending task ended early.
 enum Halted {
     Input(Failure),
     Sending(AppendError),
@@ -159,7 +159,8 @@ struct Run {
 }
 
 impl Run {
-    /// Receives acknowledgements until all sent calls have one, or until an error or a signal.
+    /// Receives acknowledgements until every sent batch has one. After a signal, waits at most
+    /// `grace` for the outstanding ones.
     async fn follow(
         &mut self,
         mut acks: AckStream,
@@ -170,8 +171,8 @@ impl Run {
     ) -> CliResult {
         let mut stopping = false;
         let mut deadline = pin!(tokio::time::sleep(Duration::MAX));
-        // With --acks, a closed stdout ends the command. Otherwise only the last line is lost, and
-        // the whole input is appended.
+        // With --acks, a closed stdout ends the command. Without --acks, the whole input is still
+        // appended, and only the final summary is lost.
         let watch = if self.acks { self.out.watch() } else { None };
         loop {
             tokio::select! {
@@ -188,7 +189,8 @@ impl Run {
                     if stopping {
                         return Err(Failure::interrupted().with_outcome(Outcome::Unknown));
                     }
-                    // Stops sending, but waits for the outstanding acknowledgements.
+                    // At the first signal, stops sending but waits for the outstanding
+                    // acknowledgements.
                     stopping = true;
                     queue.stop();
                     deadline.set(tokio::time::sleep(grace));
@@ -222,7 +224,7 @@ impl Run {
     }
 }
 
-/// The acknowledged part of the input, or of one call.
+/// The offsets and number of acknowledged records, of one batch or of the whole input so far.
 #[derive(Default, Serialize)]
 struct Acknowledged {
     first: Option<u64>,
@@ -239,7 +241,8 @@ impl Acknowledged {
         self.term = Some(ack.term);
     }
 
-    /// Prints the range of offsets, unless it is empty.
+    /// Prints the acknowledged offsets as `FIRST..LAST` or as JSON. The text form prints nothing if
+    /// no record was acknowledged.
     fn print(&self, out: &mut Out, json: bool) -> CliResult {
         match (self.first, self.last) {
             _ if json => out.json(self),
@@ -248,7 +251,8 @@ impl Acknowledged {
         }
     }
 
-    /// Adds the acknowledged part to the failure that ended the command.
+    /// Adds the acknowledged offsets to the error that ended the command, so that the user knows
+    /// which records are stored.
     fn add_to(&self, failure: Failure) -> Failure {
         let (value, text) = match (self.first, self.last) {
             (Some(first), Some(last)) => (

@@ -1,8 +1,8 @@
 //! Parses the command line, whose values may begin with a dash: `graven key put zone -05:00`.
 //!
 //! clap takes such a value for an option. A command line that clap refuses is therefore parsed
-//! again with dashes allowed in all values. Values that look like an option are still refused, so
-//! that a misspelt option never becomes a name.
+//! again with leading dashes allowed. A value that looks like an option, such as `--iff`, is still
+//! refused, so that a misspelt option is never taken for a name.
 
 use std::ffi::{OsStr, OsString};
 
@@ -11,7 +11,7 @@ use clap::{Arg, ArgAction, ArgMatches, Command, CommandFactory, FromArgMatches, 
 
 use super::Cli;
 
-/// Parses the arguments, of which the first is the program.
+/// Parses the command line. `arguments[0]` is the program name.
 ///
 /// # Errors
 /// Invalid arguments, or a request for help or the version.
@@ -25,13 +25,14 @@ pub(super) fn parse(arguments: &[OsString]) -> Result<Cli, clap::Error> {
         return Err(refused);
     }
     let mut forms = vec![Escape::BeginsCommand];
-    // In `key put KEY -- VALUE`, the first argument after `--` is the missing value and not a
-    // command.
+    // `--` usually precedes a program to run. In `key put KEY -- VALUE` it only ends the options,
+    // so that reading is tried too.
     forms.extend(arguments.iter().any(|it| it == "--").then_some(Escape::EndsOptions));
     for escape in forms {
         match with_dashes(arguments, escape) {
             Ok(Some(cli)) => return Ok(cli),
-            // The parser has recognised the value, so this error is more precise than `refused`.
+            // The second parse accepted the dash and found the value invalid. That error is more
+            // precise than the one of the first parse.
             Err(error) if error.kind() == ErrorKind::ValueValidation => return Err(error),
             Ok(None) | Err(_) => {}
         }
@@ -46,7 +47,8 @@ enum Escape {
     EndsOptions,
 }
 
-/// Parses with dashes allowed in all values. Returns `None` if a value looks like an option.
+/// Parses the command line with leading dashes allowed in values. Returns `None` if no value has a
+/// dash, or if a positional value looks like an option.
 fn with_dashes(arguments: &[OsString], escape: Escape) -> Result<Option<Cli>, clap::Error> {
     let command = allow_dashes(Cli::command(), escape);
     let mut matches = command.clone().try_get_matches_from(arguments)?;
@@ -85,7 +87,7 @@ fn allow_dashes(command: Command, escape: Escape) -> Command {
         if arg.is_last_set() && escape == Escape::EndsOptions {
             return arg.last(false).trailing_var_arg(true);
         }
-        // Not for file names: one that begins with a dash can be written as ./-name.
+        // File names may not begin with a dash: the user can write ./-name instead.
         let is_file =
             arg.is_positional() && arg.get_value_parser().type_id() == std::any::TypeId::of::<std::path::PathBuf>();
         let is_single = takes_value(&arg) && !arg.is_last_set() && !arg.is_trailing_var_arg_set() && !is_file;
@@ -109,7 +111,7 @@ fn is_dashed(value: &OsStr) -> bool {
     value.as_encoded_bytes().starts_with(b"-") && value != "-"
 }
 
-/// Whether a value is an option or a misspelt one.
+/// Whether `value` begins with `--` or is one of the short options of `command`.
 fn looks_like_option(value: &OsStr, command: &Command) -> bool {
     match value.as_encoded_bytes() {
         [b'-', b'-', ..] => true,

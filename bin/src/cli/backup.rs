@@ -49,12 +49,12 @@ impl Backup {
             trial::run(&backup, replayed, global)?;
             return print_summary(&self.dir, &manifest, "is complete and undamaged", global);
         }
-        // Locks before the backup is read, and until the command ends.
+        // With --update, locks the backup directory before reading it, and until the command ends.
         let _lock = if self.update { Some(backup::lock(&self.dir).map_err(failure)?) } else { None };
         let old = if self.update { Some(verified(&self.dir, global)?) } else { None };
         let manifest = context::block_on(global, async {
             let mut signals = Signals::install()?;
-            // Dropping `work` removes the unfinished backup.
+            // A signal drops the `make` future, which removes the unfinished backup.
             tokio::select! {
                 made = make(self, old, global) => made,
                 () = signals.recv() => {
@@ -83,8 +83,8 @@ pub(super) fn verified(dir: &Path, global: &Global) -> CliResult<(backup::Backup
     Ok((backup, replayed))
 }
 
-/// A trim may delete entries that are not copied yet. The copy then starts again from the new
-/// beginning of the log.
+/// Maximum number of attempts at a copy. For example, a trim may delete entries that are not copied
+/// yet, and the copy must then restart from the log's new first entry.
 const ATTEMPTS: usize = 3;
 
 async fn make(args: &Backup, old: Option<(backup::Backup, ReplayedState)>, global: &Global) -> CliResult<Manifest> {
@@ -148,7 +148,8 @@ async fn update(
     complete(client, args, stream, writer, global).await
 }
 
-/// Copies everything that the backup lacks.
+/// Copies the entries, named snapshots and state machine snapshot that the backup still lacks, and
+/// finishes the backup.
 async fn complete(
     client: &Client,
     args: &Backup,
@@ -165,22 +166,22 @@ async fn complete(
                 retrying(&codes, global, async || newest_state(client, node, &mut writer, global).await).await?;
                 has_state = true;
             }
-            // A state that was saved during the copy may include newer records than the log in the
-            // backup.
+            // A state machine snapshot that was saved during the copy may be ahead of the copied
+            // log. The backup is complete only when the log has caught up with it.
             if writer.reaches_state() {
                 let head = stream.head();
                 return writer.finish(head.last, head.first_offset, head.next_offset).map_err(failure);
             }
         }
-        // A snapshot was replaced during the copy. Copies the log up to the replacing entry, which
-        // names the new snapshot.
+        // A snapshot changed during the copy. Extends the log stream, so that the next round copies
+        // the entries that the new snapshot needs.
         stream.extend().await?;
     }
     let message = "snapshots are replaced faster than they are copied; the unfinished backup was removed, try again when fewer are stored";
     Err(Failure::new(ErrorCode::Unavailable, message))
 }
 
-/// Copies the remaining entries of the stream.
+/// Writes the remaining log entries of `stream` to the backup.
 async fn fill(stream: &mut BackupStream, writer: &mut Writer, global: &Global) -> CliResult {
     let (first, last) = (writer.at().index + 1, stream.head().last);
     let bar = Progress::new(global, (last + 1).saturating_sub(first), "{bar:30} {percent} % {msg} {elapsed}");
@@ -193,17 +194,16 @@ async fn fill(stream: &mut BackupStream, writer: &mut Writer, global: &Global) -
     Ok(())
 }
 
-/// Bounds how often the copy of the log is extended because snapshots were replaced. All missing
-/// snapshots are opened at once, so a second round is needed only if one is replaced at that
-/// moment, or a node is lost.
+/// Maximum number of rounds of copying the log and then its snapshots. Another round is needed only
+/// if a snapshot is replaced just before it is opened, or a node is lost.
 const ROUNDS: usize = 8;
-/// Number of concurrent snapshot copies. An open snapshot cannot be replaced, so more are better; a
-/// node serves 12 to a client.
+/// Number of snapshots that are copied concurrently. More is better, because a snapshot cannot be
+/// replaced once it is open. A node serves at most 12 to one client.
 const BODIES_AT_ONCE: usize = 8;
 const PIECE_BYTES: usize = 256 << 10;
 
-/// Copies the named snapshots that the backup lacks. Returns `false` if one was replaced, so that
-/// no node has it any more.
+/// Copies the named snapshots that the backup lacks. Returns `false` if any of them has been
+/// replaced by a newer version and is gone from all nodes.
 async fn bodies(client: &Client, node: Option<&str>, writer: &mut Writer, global: &Global) -> CliResult<bool> {
     let wanted = writer.wanted().map_err(failure)?;
     let (dir, size) = (writer.dir().to_owned(), wanted.iter().map(|(_, meta)| meta.bytes).sum::<u64>());
@@ -221,12 +221,13 @@ async fn bodies(client: &Client, node: Option<&str>, writer: &mut Writer, global
     }
 }
 
-/// Copies the newest saved state of embedded state machines, if there is one. The log before it may
-/// be trimmed.
+/// Copies the newest snapshot of the embedded state machine, if there is one. The backup needs it
+/// because the records that it covers may be trimmed from the log.
 async fn newest_state(client: &Client, node: Option<&str>, writer: &mut Writer, global: &Global) -> CliResult {
     let least = writer.begins_at();
     let found = match client.own_state(node, least).await? {
-        // A node that has just installed a checkpoint may not have the state yet.
+        // The chosen node may have just installed a checkpoint and not have the state machine
+        // snapshot yet. Asks any node instead.
         None if node.is_some() && least > 0 => client.own_state(None, least).await?,
         found => found,
     };
@@ -250,7 +251,6 @@ async fn with_progress<T>(bar: &Progress, shown: &Cell<u64>, work: impl Future<O
     }
 }
 
-/// Update interval of the progress bar.
 const SHOW_EVERY: Duration = Duration::from_millis(100);
 
 async fn body(
@@ -308,7 +308,7 @@ fn contents(manifest: &Manifest) -> String {
     format!("{records}{snapshots}{state_file}, {bytes} bytes, of cluster {cluster_id:032x}")
 }
 
-/// Names the snapshots that a backup does not contain.
+/// Warns the user of the named snapshots that a backup lacks, if there are any.
 pub(super) fn note_skipped(names: &[String], global: &Global) {
     let names = names.join(", ");
     if !names.is_empty() {
@@ -344,8 +344,8 @@ pub(super) fn to_json(dir: &Path, manifest: &Manifest) -> Value {
     })
 }
 
-/// Exit status 2 for a request that the user can correct, 6 for a damaged backup, 4 for a full
-/// disk.
+/// Converts a backup error to a command error: exit status 2 for a request that the user can
+/// correct, 6 for a damaged backup, 4 for a full disk.
 pub(super) fn failure(error: BackupError) -> Failure {
     let sentence = error.to_string();
     match error {

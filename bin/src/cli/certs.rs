@@ -106,7 +106,7 @@ impl Certs {
                 context::block_on(global, revoke_token(name, global))
             }
             Action::Token { name, role, .. } => {
-                // The parser requires both when there is no subcommand.
+                // clap already requires the name and the role when there is no subcommand.
                 let (Some(name), Some(role)) = (name, role) else {
                     return Err(Failure::usage("name the token and its role"));
                 };
@@ -125,7 +125,7 @@ impl Cluster {
         Authority::load(self.dir.join("ca")).map_err(Failure::usage)
     }
 
-    /// The configurations of the nodes whose directories are here, by name.
+    /// Loads `*/graven.toml` in the cluster's directory, sorted by node name. Skips invalid files.
     fn nodes(&self) -> Vec<NodeConfig> {
         let entries = fs::read_dir(&self.dir).into_iter().flatten().flatten();
         let mut configs: Vec<_> =
@@ -185,8 +185,8 @@ impl Cluster {
         print_files(&certificate, &key, Some(&file), global)
     }
 
-    /// The endpoints of the cluster as a line of TOML: from the admin's client file or, without
-    /// one, from the nodes' configurations.
+    /// The line `endpoints = ..` for a new client.toml. It is copied from the cluster's
+    /// client.toml, or built from the nodes' configurations if that file is missing.
     fn endpoints(&self) -> CliResult<String> {
         let file = self.dir.join("client.toml");
         let failed = |why: &str| Failure::usage(format!("cannot read the endpoints from {}: {why}", file.display()));
@@ -211,7 +211,7 @@ impl Cluster {
 
 const NAME_THE_DIR: &str = "name the directory that `graven init` or `graven dev` made with --dir";
 
-/// Appends an unused port to an address without one.
+/// Appends a dummy port to an address without one, so that it parses as `HOST:PORT`.
 fn with_port(address: &str) -> String {
     let host = address.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(address);
     match host.parse::<std::net::Ipv6Addr>() {
@@ -221,8 +221,8 @@ fn with_port(address: &str) -> String {
     }
 }
 
-/// Replaces a node's certificate and key. The key comes first: a node that reads the files in
-/// between finds a mismatched pair, and keeps the pair that it has loaded.
+/// Replaces a node's key and then its certificate, each by an atomic rename. A running node that
+/// reloads between the two renames finds a mismatched pair, and keeps its old one.
 fn replace(issued: &Issued, certificate: &Path, key: &Path) -> CliResult {
     let pair = [(key, &issued.key_pem, 0o600), (certificate, &issued.certificate_pem, 0o644)];
     for (path, pem, mode) in pair {

@@ -17,8 +17,8 @@ pub(crate) use crate::render::quoted;
 /// The client file that `graven dev` creates in the working directory.
 const DEV_CLIENT_FILE: &str = "graven-dev/client.toml";
 
-/// Finds the client file: `--client`, `$GRAVEN_CLIENT`, `./graven-dev/client.toml`,
-/// `$XDG_CONFIG_HOME/graven/client.toml`.
+/// Finds the client's configuration file. Tries in this order: `--client`, `$GRAVEN_CLIENT`,
+/// `./graven-dev/client.toml`, `$XDG_CONFIG_HOME/graven/client.toml`.
 pub(crate) fn client_file(given: Option<&Path>) -> CliResult<PathBuf> {
     if let Some(file) = given {
         return existing(file, "--client");
@@ -57,7 +57,7 @@ fn user_config_dir() -> Option<PathBuf> {
     set("XDG_CONFIG_HOME").or_else(|| set("HOME").map(|home| home.join(".config")))
 }
 
-/// Reads the client file that [`client_file`] finds, and applies the global options.
+/// Loads the client's configuration file, and overrides its timeout with `--timeout`.
 pub(crate) fn client_config(global: &Global) -> CliResult<ClientConfig> {
     let file = client_file(global.client.as_deref())?;
     let mut config = ClientConfig::load(&file).map_err(Failure::config)?;
@@ -69,16 +69,15 @@ pub(crate) async fn connect(global: &Global) -> CliResult<Client> {
     Ok(Client::connect(client_config(global)?).await?)
 }
 
-/// Connects to the cluster and runs `work` with the client.
 pub(crate) fn with_client<T>(global: &Global, work: impl AsyncFnOnce(Client) -> CliResult<T>) -> CliResult<T> {
     block_on(global, async { work(connect(global).await?).await })
 }
 
-/// Runs a client command. Does not wait for background threads, because the command has waited for
-/// all that matters.
+/// Runs `work` on a new Tokio runtime. Returns as soon as `work` ends, without waiting for
+/// background tasks.
 ///
-/// The command runs on this thread, its connections and tasks on a second one. With a third thread,
-/// tasks would move between threads, and reading a log would be a sixth slower.
+/// `work` runs on this thread, and connections and spawned tasks on a single worker thread. With
+/// two workers, tasks would move between threads, and reading a log would be a sixth slower.
 pub(crate) fn block_on<T>(global: &Global, work: impl Future<Output = CliResult<T>>) -> CliResult<T> {
     run(global, Builder::new_multi_thread().worker_threads(1), Box::pin(work))
 }
@@ -90,7 +89,8 @@ pub(crate) fn block_on_this_thread<T>(global: &Global, work: impl Future<Output 
 
 /// [`block_on`] for a benchmark with this many connections.
 ///
-/// The nodes need the machine too, so everything runs on this thread unless the load needs more.
+/// The nodes under test share this machine, so everything runs on the calling thread unless
+/// [`load_threads`] asks for more.
 pub(crate) fn block_on_load<T>(
     global: &Global,
     connections: u32,
@@ -103,18 +103,20 @@ pub(crate) fn block_on_load<T>(
     }
 }
 
-/// Half of the cores, but at most one thread per connection, because one thread at a time serves a
-/// connection. Many connections always get two threads: with a hundred subscribers on two cores,
-/// one thread doubles the p99 latency.
+/// The number of threads for a benchmark's clients: half of the cores, but at most one per
+/// connection, because a connection cannot use more. With many connections it is at least two: for
+/// 100 subscribers on two cores, a single thread doubles the p99 latency.
 fn load_threads(cores: usize, connections: u32) -> usize {
     let least = if connections >= MANY_CONNECTIONS { 2 } else { 1 };
     (cores / 2).min(connections as usize).max(least)
 }
 
-/// One thread is as good as two with 10 connections, and worse with 100.
+/// From this many connections on, a benchmark gets at least two threads. Measured: a second thread
+/// does not help with 10 connections, and does with 100.
 const MANY_CONNECTIONS: u32 = 32;
 
-/// Takes boxed work, so that the runtime is compiled only once and not for each command.
+/// Builds the runtime and runs `work` on it. `work` is boxed so that this function is not compiled
+/// anew for each command.
 fn run<T>(global: &Global, runtime: &mut Builder, work: BoxedWork<'_, T>) -> CliResult<T> {
     if global.verbose {
         log_to_stderr();
@@ -151,12 +153,11 @@ impl Signals {
         Ok(Signals { interrupt: listen(SignalKind::interrupt())?, terminate: listen(SignalKind::terminate())? })
     }
 
-    /// Waits for either signal.
     pub(crate) async fn recv(&mut self) {
         self.next().await;
     }
 
-    /// Waits for either signal and returns it.
+    /// Waits for SIGINT or SIGTERM, and returns which one arrived.
     pub(crate) async fn next(&mut self) -> rustix::process::Signal {
         tokio::select! {
             _ = self.interrupt.recv() => rustix::process::Signal::INT,
@@ -178,7 +179,6 @@ pub(crate) fn listen(kind: SignalKind) -> CliResult<Signal> {
     signal(kind).map_err(|error| Failure::internal(format!("cannot listen for signals: {error}")))
 }
 
-/// The error for a node name that is not in the cluster.
 pub(crate) fn unknown_node(name: &str, known: &[String]) -> Failure {
     Failure::usage(format!("there is no node {name:?} in this cluster; its nodes are {}", known.join(", ")))
 }
@@ -190,7 +190,8 @@ pub(crate) fn node_config(file: &Path) -> CliResult<NodeConfig> {
     NodeConfig::load(file).map_err(Failure::config)
 }
 
-/// The error for a data directory that is locked by a running node.
+/// The error for a data directory that the running process `pid` has locked. `next` is the advice
+/// to the user.
 pub(crate) fn in_use(dir: &Path, pid: u32, next: &str) -> Failure {
     Failure::usage(format!("{} is in use by process {pid}; {next}", dir.display())).with("pid", pid)
 }

@@ -11,14 +11,14 @@ use graven_wal::{Disk, LogBase, OpenError, SegmentId};
 
 use crate::replica::disk::restore::origin;
 
-/// The result of [`check`].
+/// What [`check`] found in a data directory.
 #[derive(Debug)]
 pub(super) struct Checked {
-    /// `None` if the log could not be read to its end.
+    /// The structure of the log. `None` if damage prevented reading the log to its end.
     pub(super) log: Option<Inspection>,
     /// Number of undamaged snapshots.
     pub(super) snapshots: usize,
-    /// Damage of the log comes first.
+    /// All damage that was found: first in the log, then in the other files.
     pub(super) flaws: Vec<Flaw>,
 }
 
@@ -28,7 +28,8 @@ pub(super) enum CheckError {
     /// The log is missing or in use, or the disk failed.
     #[error(transparent)]
     Log(#[from] OpenError),
-    /// A checkpoint, or the record of released segments.
+    /// A checkpoint, or the file `released` that records the log's deleted prefix, could not be
+    /// read.
     #[error(transparent)]
     Checkpoint(#[from] CheckpointError),
     #[error(transparent)]
@@ -36,7 +37,7 @@ pub(super) enum CheckError {
 }
 
 impl CheckError {
-    /// Whether a newer version wrote the file.
+    /// Whether the check failed because a newer version of graven wrote a file.
     pub(super) fn is_newer(&self) -> bool {
         match self {
             CheckError::Log(cause) => matches!(cause, OpenError::NewerVersion { .. }),
@@ -51,32 +52,34 @@ impl CheckError {
 /// A damaged part of the directory.
 #[derive(Debug)]
 pub(super) enum Flaw {
-    /// A part of the log.
+    /// A damaged byte range in the log's segments.
     Hole(Hole),
-    /// Damage at an unknown place in the log.
+    /// Damage in the log that could not be narrowed down to a byte range.
     Log(OpenError),
     /// A damaged checkpoint. `spare`: the node can start from another one, or needs none.
     Checkpoint { file: String, cause: CheckpointError, spare: bool },
-    /// The newest checkpoint does not belong to this log.
+    /// The newest checkpoint is intact, but does not belong to this log.
     Misplaced { file: String, why: Misplaced },
-    /// The log begins at this entry, and the checkpoint of the entries before it is missing.
+    /// The log begins at entry `first`, and the checkpoint that covers the earlier entries is
+    /// missing.
     Headless { first: u64 },
-    /// Number of damaged copies of the record of released segments, which has two copies.
+    /// Damage in the file `released`, which records the log's deleted prefix in two copies.
+    /// `blocks` is the number of damaged copies.
     Released { blocks: usize },
-    /// The marker for a lost tail of the log.
+    /// Damage in the file `recovering`, which records that the log has lost its tail.
     Marker,
-    /// A snapshot of an application, or of the node's own state machine.
+    /// A damaged snapshot, of an application or of the embedded state machine.
     Snapshot { file: String, chunk: Option<Chunk>, flaw: BodyFlaw },
 }
 
 /// Why an undamaged checkpoint does not belong to the log.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Misplaced {
-    /// It belongs to another cluster.
+    /// The checkpoint was written by another cluster.
     Foreign,
     /// The log ends before the last entry of the checkpoint.
     Beyond { index: u64, last: u64 },
-    /// The log has a different entry at this index.
+    /// The checkpoint ends at entry `index`, and the log has a different entry there.
     Contradicted { index: u64 },
 }
 
@@ -84,7 +87,7 @@ pub(super) enum Misplaced {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Chunk {
     pub(super) number: u64,
-    /// First byte in the file, and the byte after the last one.
+    /// Offset of the chunk's first byte in the file.
     pub(super) from: u64,
     pub(super) to: u64,
 }
@@ -120,7 +123,7 @@ impl std::fmt::Display for Flaw {
 }
 
 impl Flaw {
-    /// The file in the data directory; `None` for the log.
+    /// The name of the damaged file in the data directory. `None` for damage in the log itself.
     pub(super) fn file(&self) -> Option<&str> {
         match self {
             Flaw::Hole(_) | Flaw::Log(_) | Flaw::Headless { .. } => None,
@@ -130,7 +133,7 @@ impl Flaw {
         }
     }
 
-    /// The advice for the user.
+    /// The sentence that tells the user how to repair this damage.
     pub(super) fn next(&self, dir: &Path) -> String {
         match self {
             Flaw::Released { blocks: 1 } => "`graven start` writes that record again".to_owned(),
@@ -157,7 +160,7 @@ impl Flaw {
     }
 }
 
-/// The advice for a damaged log.
+/// The sentence that tells the user how to repair a damaged log in `dir`.
 pub(super) fn next_step(dir: &Path) -> String {
     format!(
         "`graven start` fetches what is missing from the other nodes; a single node cuts its log before the damage with `graven wal repair --accept-data-loss {}`",
@@ -188,10 +191,10 @@ pub(super) fn check<D: Disk>(open: impl Fn() -> D) -> Result<Checked, CheckError
     let beside = checked.files(&disk, begins.into_iter().chain(due).min().unwrap_or(0), cause.is_none());
     drop(disk);
     if let Some(cause) = cause {
-        // The first pass ended at the first damage. This one finds all of it.
+        // `inspect::verify` stopped at the first damage. A second pass finds all damaged ranges.
         let holes = match find_holes(&open(), origin) {
             Ok(holes) => holes,
-            // The beginning of the log cannot be read either.
+            // Even the start of the log is unreadable, so no byte ranges can be reported.
             Err(cause) if cause.is_damage() => Vec::new(),
             Err(cause) => return Err(cause.into()),
         };
@@ -204,13 +207,15 @@ pub(super) fn check<D: Disk>(open: impl Fn() -> D) -> Result<Checked, CheckError
     }
 }
 
-/// The error for a log that lacks its first files: it must begin right after entry `due`.
+/// Returns an error if the log's first segments are missing: the log must begin right after entry
+/// `due`, but begins later.
 fn lost_beginning(log: &Inspection, due: u64) -> Option<OpenError> {
     let segment = SegmentId(log.segments.first().map_or(1, |first| first.id.0.saturating_sub(1)));
     (due < log.base.index).then_some(OpenError::MissingSegment { segment, first_index: due + 1 })
 }
 
-/// Checks that a checkpoint matches the first and the last entry of the log.
+/// Returns why the checkpoint `found` does not belong to `log`, or `None` if it fits. Hash chains
+/// are compared only if the checkpoint is at the start or the end of the log.
 fn misplaced(log: &Inspection, found: &Checkpoint) -> Option<Misplaced> {
     let (index, last) = (found.base.index, log.tail.index);
     let is_other = |end: &LogBase| end.index == index && end.chain != found.base.chain;
@@ -224,8 +229,9 @@ fn misplaced(log: &Inspection, found: &Checkpoint) -> Option<Misplaced> {
 }
 
 impl Checked {
-    /// Checks the files beside the log, which begins after entry `first`. Reports contradictions
-    /// with the log only if the log is undamaged.
+    /// Checks the checkpoints, snapshots and other files beside the log. `first` is the index just
+    /// before the log's first entry. The files are compared with the log only if `is_whole` says
+    /// that the log is undamaged.
     fn files<D: Disk>(&mut self, disk: &D, first: u64, is_whole: bool) -> Result<(), CheckError> {
         let (mut newest, mut damaged, mut failed) = (None, Vec::new(), None);
         for index in graven_snapshot::stored(disk)?.into_iter().filter(|index| *index >= first) {
@@ -276,7 +282,8 @@ impl Checked {
             };
             match verified {
                 Ok(_) => self.snapshots += 1,
-                // A newer version wrote the file. This version starts without it.
+                // Not damage: a newer version of graven wrote the file, and this version starts
+                // without it.
                 Err((BodyError::Flawed { flaw: BodyFlaw::Newer { .. }, .. }, _)) => {}
                 Err((BodyError::Flawed { file, flaw }, info)) => {
                     let chunk = info.and_then(|info| chunk_of(&info, &flaw));

@@ -1,4 +1,5 @@
-//! Errors of commands: a code with its exit status, and one sentence or, with `--json`, an object.
+//! Errors of commands. Each has a code that determines the exit status, and is printed as one
+//! sentence, or as an object with `--json`.
 
 use std::fmt;
 use std::io;
@@ -52,8 +53,8 @@ impl Failure {
         Failure::new(ErrorCode::Internal, message)
     }
 
-    /// A failed system call. The kind of error decides whether the arguments, a full disk or
-    /// something else is the cause.
+    /// The error for a failed system call: "cannot `operation`: ..". A full disk gets `DiskFull`, a
+    /// missing or forbidden file `Usage`, and anything else `Internal`.
     pub(crate) fn io(operation: impl fmt::Display, error: &io::Error) -> Failure {
         let code = match error.kind() {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => ErrorCode::DiskFull,
@@ -70,7 +71,7 @@ impl Failure {
         Failure::new(ErrorCode::Unavailable, "interrupted")
     }
 
-    /// Adds a detail.
+    /// Adds a field to the error's `details`, which `--json` prints.
     pub(crate) fn with(mut self, key: &str, value: impl Into<Value>) -> Failure {
         if let Failure::Error(error) = &mut self {
             error.details.insert(key.to_owned(), value.into());
@@ -78,7 +79,7 @@ impl Failure {
         self
     }
 
-    /// Changes the outcome.
+    /// Sets whether the request was certainly refused, or may have taken effect.
     pub(crate) fn with_outcome(mut self, outcome: Outcome) -> Failure {
         if let Failure::Error(error) = &mut self {
             error.outcome = outcome;
@@ -95,7 +96,7 @@ impl Failure {
 }
 
 impl CliError {
-    /// The documented output of `--json`.
+    /// The error as `--json` prints it. Its fields are documented, so scripts may rely on them.
     pub(crate) fn to_json(&self) -> Value {
         let outcome = match self.outcome {
             Outcome::Unknown => "unknown",
@@ -140,7 +141,7 @@ macro_rules! from_client_error {
 
 from_client_error!(ConnectError, AppendError, SubscribeError, StreamError, RequestError);
 
-/// A write to stdout failed.
+/// Converts a failed write to stdout. A broken pipe ends the command silently and successfully.
 pub(crate) fn stdout_failed(error: &io::Error) -> Failure {
     if error.kind() == io::ErrorKind::BrokenPipe {
         return Failure::StdoutClosed;
@@ -154,9 +155,9 @@ pub(crate) fn report(error: &CliError, as_json: bool) {
     let _ = writeln!(io::stderr(), "{}", line_of(error, as_json));
 }
 
-/// The line that reports an error.
+/// Formats an error as one line of text or JSON, with control characters escaped.
 pub(crate) fn line_of(error: &CliError, as_json: bool) -> String {
-    // The message may quote an argument that contains a key.
+    // The message may quote an argument into which the user has pasted a private key.
     hide_keys(&if as_json {
         printable_json(&error.to_json().to_string()).into_owned()
     } else {

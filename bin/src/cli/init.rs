@@ -55,7 +55,6 @@ impl Init {
         next_steps(global, &cluster, &created, format_args!("created cluster {:032x}", created.cluster))
     }
 
-    /// Creates the directory of a new node for an existing cluster.
     fn join(&self, node: &str, global: &Global) -> CliResult {
         let node = NewNode::parse(node).map_err(|why| Failure::usage(format!("--join: {why}")))?;
         let (name, address, is_local) = (node.name.clone(), node.peer_address(), node.is_local());
@@ -75,7 +74,8 @@ impl Init {
 }
 
 impl ClusterFiles {
-    /// The description of the cluster. With an address there is one node, given by its name.
+    /// Builds the new cluster's description from the options. `address` is `--address`, which is
+    /// valid only with a single `--node NAME`.
     pub(super) fn cluster(&self, address: Option<&str>) -> CliResult<NewCluster> {
         let usage = |why: String| Failure::usage(format!("--node: {why}"));
         let nodes = match (address, self.nodes.as_slice()) {
@@ -121,7 +121,8 @@ const NO_COPY: &str = "never start a copy of a data directory: two nodes with on
 const ONE_PLACE: &str =
     "never start a node's data in two places: once the directories are copied, remove the `data` directories here";
 
-/// Exit status 2 for a request that the user can correct, 1 for a failed write.
+/// Converts an error of `graven init` to a command error: exit status 2 for a request that the user
+/// can correct, 1 for a failed write.
 pub(super) fn failure(error: InitError) -> Failure {
     match &error {
         InitError::Io { cause, .. } if cause.kind() != std::io::ErrorKind::NotADirectory => Failure::internal(error),

@@ -32,18 +32,19 @@ pub(crate) enum Split {
 pub(crate) struct Source {
     name: String,
     reader: Box<dyn Read + Send>,
-    /// For the progress bar. `None` for a pipe or a terminal.
+    /// The size in bytes, for the progress bar. `None` for stdin and anything but a regular file.
     pub(crate) size: Option<u64>,
 }
 
-/// Opens all inputs. Without a file, or for `-`, that is stdin.
+/// Opens all input files. `-` stands for stdin, which is also used if `files` is empty.
 pub(crate) fn open_all(files: &[PathBuf]) -> CliResult<Vec<Source>> {
     let stdin = || Source { name: "stdin".to_owned(), reader: Box::new(io::stdin()), size: None };
     if files.is_empty() {
         return Ok(vec![stdin()]);
     }
     raise_open_files_limit();
-    // Reserves file descriptors for the connection, which is made later.
+    // Holds some file descriptors while the inputs are opened, so that enough remain for connecting
+    // to the cluster afterwards.
     let _reserved: Vec<_> = (0..CONNECTION_FILES).map(|_| File::open("/dev/null")).collect();
     files
         .iter()
@@ -66,17 +67,16 @@ pub(crate) fn open_all(files: &[PathBuf]) -> CliResult<Vec<Source>> {
         .collect()
 }
 
-/// File descriptors of a client with connections to seven nodes, and a reserve.
+/// File descriptors kept free for the client: enough for connections to seven nodes, with a margin.
 const CONNECTION_FILES: usize = 24;
 
-/// Raises the soft limit of open files to the hard limit.
 pub(super) fn raise_open_files_limit() {
     let limit = getrlimit(Resource::Nofile);
-    // If the system refuses, opening the files shows whether the limit suffices.
+    // A failure is ignored: if the old limit is too low, opening a file will report that.
     let _refused = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
 }
 
-/// Explains a failure to open a file because of a limit of open files.
+/// Advice for the user if `error` says that the process or the host has too many open files.
 fn too_many_open(error: &io::Error) -> Option<String> {
     match Errno::from_io_error(error)? {
         Errno::MFILE => {
@@ -95,16 +95,16 @@ fn too_many_open(error: &io::Error) -> Option<String> {
 pub(crate) struct Grouping {
     /// Records per call (`--batch`).
     pub(crate) records: Option<u32>,
-    /// The cluster's limit.
+    /// The largest record that the cluster accepts.
     pub(crate) max_record_bytes: usize,
 }
 
 /// The batches between the reading thread and the sender.
 pub(crate) struct Queue {
     state: Mutex<State>,
-    /// Signalled when batches are taken.
+    /// Wakes the reading thread when the sender has made room in the queue.
     room: Condvar,
-    /// Signalled when records arrive and when the input ends.
+    /// Wakes the sender when records arrive or the input ends.
     arrived: Notify,
     bytes_read: AtomicU64,
     grouping: Grouping,
@@ -118,7 +118,7 @@ struct State {
     stopped: bool,
 }
 
-/// A batch. The last one in the queue may still grow.
+/// A queued batch of records. The newest batch in the queue may still receive records.
 struct Open {
     batch: Batch,
     records: u32,
@@ -126,15 +126,17 @@ struct Open {
     since: Instant,
 }
 
-/// Maximum size of a call without `--batch`: enough for full disk and network speed, and cheap to
-/// retry.
+/// Maximum bytes per append request without `--batch`: enough for full disk and network speed, and
+/// cheap to retry.
 const CALL_BYTES: usize = 1 << 20;
-/// Maximum size of a call with `--batch`: the limit of an append group without its headers.
+/// Maximum bytes per append request with `--batch`: the most that one atomic append may contain.
 const LARGE_CALL_BYTES: usize = 16 << 20;
-/// Maximum size of the queue: enough to keep the sender busy while the disk is read.
+/// The reading thread pauses when this many bytes are queued. They keep the sender busy while the
+/// next input is read.
 const WAITING_BYTES: usize = 4 << 20;
 const RECORD_OVERHEAD: usize = graven_frame::RECORD_HEADER_BYTES;
-/// How long an incomplete call of `--batch` waits for more records. The documented limit is 20 ms.
+/// With `--batch`: how long a batch that is not full waits for more records. The documentation
+/// promises at most 20 ms.
 const LINGER: Duration = Duration::from_millis(10);
 
 impl Queue {
@@ -190,7 +192,7 @@ impl Queue {
         }
     }
 
-    /// When the first batch may be sent, or `None` if there is none.
+    /// When the oldest queued batch may be sent. `None` if the queue is empty.
     fn ready_at(&self, state: &State) -> Option<Instant> {
         let first = state.batches.front()?;
         let waits = match self.grouping.records {
@@ -213,7 +215,6 @@ impl Queue {
         self.arrived.notify_one();
     }
 
-    /// Input bytes read so far.
     pub(crate) fn bytes_read(&self) -> u64 {
         self.bytes_read.load(Ordering::Relaxed)
     }
@@ -292,7 +293,7 @@ fn too_large(name: &str, size: usize, limit: usize) -> Failure {
     Failure::new(ErrorCode::TooLarge, message).with("limit", limit).with("size_at_least", size)
 }
 
-/// A record above the size limit. All records before it have been returned.
+/// The error for a record above the size limit. All earlier records have been passed on.
 #[derive(Debug, PartialEq, Eq)]
 struct TooLarge {
     size: usize,
@@ -304,11 +305,11 @@ struct Splitter {
     limit: usize,
     buffer: Vec<u8>,
     filled: usize,
-    /// The first byte that was not yet searched for a newline.
+    /// Index of the first byte in `buffer` that has not been searched for a newline yet.
     searched: usize,
 }
 
-/// Size of one read. A pipe returns at most 64 KiB, a file fills it.
+/// Initial size of the read buffer. A file fills it in one read, and a pipe returns at most 64 KiB.
 const READ_BYTES: usize = 256 << 10;
 
 impl Splitter {
@@ -319,14 +320,15 @@ impl Splitter {
     /// The free part of the buffer, to read into. Never empty.
     fn room(&mut self) -> &mut [u8] {
         if self.filled == self.buffer.len() {
-            // Bounded, because a record above the limit is refused before the buffer has doubled
-            // twice beyond it.
+            // The growth is bounded: `advance` fails as soon as an unfinished record exceeds the
+            // size limit.
             self.buffer.resize(self.buffer.len() * 2, 0);
         }
         &mut self.buffer[self.filled..]
     }
 
-    /// Passes the records that the last `read` bytes complete to `each`.
+    /// Accounts for `read` new bytes in the buffer, and calls `each` for every record that is now
+    /// complete.
     fn advance(&mut self, read: usize, mut each: impl FnMut(&[u8]) -> Result<(), TooLarge>) -> Result<(), TooLarge> {
         self.filled += read;
         let mut start = 0;
@@ -364,7 +366,6 @@ impl Splitter {
         Ok(())
     }
 
-    /// Passes one record to `each`, unless it is too large.
     fn emit(
         &self,
         start: usize,
@@ -382,7 +383,8 @@ impl Splitter {
 mod tests {
     use super::*;
 
-    /// Splits `input`, which arrives in pieces of `step` bytes.
+    /// Runs a splitter over `input`, fed in pieces of `step` bytes. Returns the records and the
+    /// result.
     fn split(how: Split, limit: usize, input: &[u8], step: usize) -> (Vec<Vec<u8>>, Result<(), TooLarge>) {
         let mut splitter = Splitter::new(how, limit);
         let mut found = Vec::new();

@@ -66,7 +66,7 @@ impl Lock {
         if self.name == "list" && self.options.command.is_empty() {
             return list(global, LockKind::Lock).map(Termination::report);
         }
-        // Identifies the process that holds a lock, for operators.
+        // Stores HOST:PID with the lock, so that operators can see which process holds it.
         let process = format!("{}:{}", uname().nodename().to_string_lossy(), std::process::id());
         self.options.run(global, LockKind::Lock, &self.name, &process)
     }
@@ -146,11 +146,11 @@ async fn within<T>(until: Option<tokio::time::Instant>, work: impl Future<Output
     }
 }
 
-/// Bounds the search for the holder's name, which is only for an error message.
+/// Timeout for looking up who holds a lock. The answer only improves an error message.
 const HOLDER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Ends the session of a command that has ended, so that the next holder need not wait until it
-/// expires.
+/// Ends the session after the user's command has exited, so that the next lock holder need not wait
+/// for its expiry.
 pub(super) async fn end(global: &Global, session: Session, ttl: Duration) {
     let is_live = !session.deadline().borrow().is_zero();
     if tokio::time::timeout(END_MAX, session.end()).await.is_err() && is_live {
@@ -196,7 +196,8 @@ async fn observe(global: &Global, client: &Client, election: &str) -> CliResult 
         if global.json {
             out.json(&json!({"value": value, "fence": fence}))?;
         } else {
-            // A newline in the value would look like another leader.
+            // Each leader is one line of output, so a newline in the value would look like another
+            // leader.
             let value = value.unwrap_or_default().replace(['\n', '\r'], " ");
             let value = if is_terminal { out::printable(&value) } else { value.as_str().into() };
             out.buffer().extend_from_slice(value.as_bytes());

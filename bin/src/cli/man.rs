@@ -18,8 +18,8 @@ pub(super) struct Man {
 
 impl Man {
     pub(super) fn run(&self, _: &Global) -> CliResult {
-        // The title of a page has only the program's version, without the formats and protocols of
-        // `--version`.
+        // A manual page's title shows only the version number, not the format and protocol versions
+        // that `--version` adds.
         let command = Cli::command().version(env!("CARGO_PKG_VERSION"));
         clap_mangen::generate_to(command, &self.dir)
             .map_err(|cause| Failure::usage(format!("cannot write into {}: {cause}", self.dir.display())))

@@ -96,7 +96,8 @@ impl Member {
             }
             Action::Add { name, address } => {
                 let id = add(&client, name, address, None, global).await?;
-                // A node that is added again keeps its role.
+                // Looks up the role, because the node may have been a member already and kept its
+                // old role.
                 let members = client.members().await?.members;
                 let role = find(&members, name).map_or("learner", |member| role_name(member.role));
                 let next = match role {
@@ -165,10 +166,11 @@ fn table(members: &MemberList) -> String {
     out::table(&["NAME", "ID", "ROLE", "PEERS", "CLIENTS"], 5.., rows)
 }
 
-/// Adds a node and returns its id. With `old`, the new node runs at the address of that member and
-/// replaces it.
+/// Adds a node as a learner and returns its id. With `old`, the new node takes over the address of
+/// the member `old`, which it is going to replace.
 ///
-/// The node itself reports its id and incarnation. Its certificate proves its cluster and name.
+/// The id and incarnation are fetched from the new node itself. Its certificate proves its cluster
+/// and name.
 async fn add(client: &Client, name: &str, address: &str, old: Option<&str>, global: &Global) -> CliResult<u64> {
     let node = NewNode::at(name, address).map_err(Failure::usage)?;
     let report = report(&node, global).await?;
@@ -191,7 +193,8 @@ async fn add(client: &Client, name: &str, address: &str, old: Option<&str>, glob
     Ok(id)
 }
 
-/// Notes that two members have swapped their addresses. `members` are the ones before the change.
+/// Tells the user if `moved` took another member's address, in which case the two have swapped
+/// addresses. `members` is the membership before the change.
 fn note_swapped(members: &[MemberEntry], moved: &NewNode, global: &Global) {
     let other = members.iter().find(|other| other.name != moved.name && other.peer_address == moved.peer_address());
     if let (Some(other), Some(moved)) = (other, find(members, &moved.name)) {
@@ -205,7 +208,7 @@ fn note_swapped(members: &[MemberEntry], moved: &NewNode, global: &Global) {
     }
 }
 
-/// Advises to add the node to the client file, unless it is there.
+/// Advises the user to add the node to the endpoints in client.toml, unless it is listed already.
 fn note_endpoint(node: &NewNode, global: &Global) -> CliResult {
     let (name, at) = (&node.name, node.client_address());
     if !context::client_config(global)?.endpoints.iter().any(|(known, address)| known == name && *address == at) {
@@ -237,8 +240,8 @@ async fn report(node: &NewNode, global: &Global) -> CliResult<NodeReport> {
     })
 }
 
-/// Retries `change` until its learner has caught up. Fails if the learner makes no progress within
-/// the timeout.
+/// Retries a promotion or replacement until the learner has caught up. Fails if the learner's lag
+/// does not shrink for `--timeout`.
 async fn when_caught_up(client: &Client, change: &MemberChange, global: &Global) -> CliResult {
     let mut least = u64::MAX;
     let mut since = Instant::now();
@@ -275,7 +278,7 @@ async fn remove(client: &Client, name: &str) -> CliResult {
     }
 }
 
-/// Whether this call made the replacement, or an earlier one.
+/// Whether this command replaced the member, or found that an earlier run already had.
 enum Replaced {
     Now,
     Before,
@@ -289,8 +292,8 @@ async fn replace(client: &Client, old: &str, new: &str, address: &str, global: &
     }
     let members = client.members().await?.members;
     match (find(&members, old), find(&members, new)) {
-        // An earlier replacement was interrupted, or is complete. The leader refuses everything
-        // else.
+        // The new node is already a member at this address: an earlier replacement was interrupted
+        // or has completed. The leader refuses the request if that is not the case.
         (_, Some(known)) if known.peer_address == at => {}
         (_, Some(known)) => {
             let next = format!("`graven member update {new} --address {address}` changes that");

@@ -1,8 +1,8 @@
 //! The `graven` command.
 //!
-//! A subcommand is a file and a line in the list of [`Command`]. The doc comment of its arguments
-//! is its help. stdout is for data, stderr for notes and errors. Only this module and `error`
-//! decide how errors are printed, and the exit status.
+//! To add a subcommand, add a file and a line in [`Command`]. The doc comments of its arguments
+//! become its help. stdout is for data, stderr for notes and errors. Only this module and `error`
+//! decide how errors are printed and which exit status they get.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -16,8 +16,8 @@ use error::{CliResult, Failure};
 pub use version::Commit;
 use version::VERSION;
 
-/// Declares an enum of subcommands, and a method `run` that runs the selected one. Each type of
-/// arguments has a method `run` too.
+/// Declares an enum of subcommands with a method `run`, which calls `run` on the arguments of the
+/// selected subcommand.
 macro_rules! subcommands {
     ($(#[$doc:meta])* $list:ident { $($name:ident($arguments:ty),)* }) => {
         $(#[$doc])*
@@ -161,8 +161,8 @@ pub fn main(commit: &Commit) -> ExitCode {
     })
 }
 
-/// Prints help and the version as data. Condenses all other messages of clap to a usage error of
-/// one sentence.
+/// Handles a command line that clap did not parse. Prints requested help or the version to stdout,
+/// and condenses a real error to one sentence.
 fn parse_failed(error: &clap::Error, commit: &Commit) -> CliResult<ExitCode> {
     let text = error.render().to_string();
     match error.kind() {
@@ -200,8 +200,8 @@ mod tests {
         Cli::command().debug_assert();
     }
 
-    /// Help lists the first line of each command, and a second paragraph would change the layout of
-    /// all options.
+    /// `--help` lists each command with one line. A second paragraph in a command's doc comment
+    /// would make clap switch all of its options to the long layout.
     #[test]
     fn every_command_says_what_it_does_in_one_line() {
         let mut commands: Vec<clap::Command> = Cli::command().get_subcommands().cloned().collect();

@@ -1,5 +1,5 @@
-//! The log of a running node. A bounded queue passes its lines to a thread that writes them to
-//! stderr or to a file.
+//! The diagnostic log of a running node. A bounded queue passes the lines to a thread that writes
+//! them to stderr or to a file.
 //!
 //! stderr is often a pipe. A write blocks while nothing reads the pipe, or while the disk of the
 //! log file hangs, and a thread that serves the cluster must not wait for that. If the queue is
@@ -17,7 +17,7 @@ use tracing::warn;
 
 use crate::node::Counter;
 
-/// Many times the lines that an election logs.
+/// Capacity of the queue in lines, many times what an election logs.
 const LINES_MAX: usize = 1024;
 /// Longer lines are truncated, so that the queue holds at most 16 MiB.
 const LINE_BYTES_MAX: usize = 16 << 10;
@@ -26,7 +26,7 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 /// Pause before the next write to a full pipe that another process has made non-blocking.
 const FULL_PIPE_PAUSE: Duration = Duration::from_millis(10);
 
-/// The queue of the writing thread. Clones share it.
+/// A handle that queues log lines for the writing thread. Clones share the queue.
 #[derive(Clone)]
 pub(crate) struct NodeLog {
     queue: SyncSender<Entry>,
@@ -37,13 +37,13 @@ enum Entry {
     Line(Vec<u8>),
     /// A line for stderr, even if the log goes to a file.
     Stderr(Vec<u8>),
-    /// Switches to this file, or reopens the present one.
+    /// Switches the log to this file. `None` reopens the current file.
     Open(Option<PathBuf>),
-    /// Reports that everything before it is written.
+    /// Asks the writing thread to reply once all earlier entries are written.
     Flush(SyncSender<()>),
 }
 
-/// The log of this process, for [`reopen`].
+/// The process-wide log, through which the SIGHUP handler reopens the log file.
 static OF_PROCESS: OnceLock<NodeLog> = OnceLock::new();
 
 /// Reopens the log file, after log rotation has moved it away.
@@ -60,7 +60,7 @@ pub(crate) fn dropped() -> Counter {
 impl NodeLog {
     /// Starts the writing thread, which writes to stderr until [`NodeLog::use_file`].
     pub(crate) fn start() -> io::Result<NodeLog> {
-        // Duplicates the descriptor. The standard library's handle has a lock, which a blocked
+        // Writes to a duplicate of the descriptor, not to `io::stderr()`, whose lock a blocked
         // write would hold for ever.
         let stderr = File::from(io::stderr().as_fd().try_clone_to_owned()?);
         let log = NodeLog::writing_to(stderr)?;
@@ -75,7 +75,7 @@ impl NodeLog {
         Ok(NodeLog { queue, dropped })
     }
 
-    /// Switches to this file.
+    /// Sends all further log lines to the file at `path` instead of stderr.
     ///
     /// # Errors
     /// The file cannot be opened.
@@ -92,11 +92,11 @@ impl NodeLog {
         }
         let (written, is_written) = sync_channel(1);
         self.send(Entry::Flush(written));
-        // An error means that nothing reads the log, and that the queue may be full.
+        // A timeout is ignored: the process must exit even if nothing reads its log.
         let _ = is_written.recv_timeout(FLUSH_TIMEOUT);
     }
 
-    /// Never blocks.
+    /// Queues `entry` without blocking. If the queue is full, drops the entry and counts it.
     fn send(&self, entry: Entry) {
         if self.queue.try_send(entry).is_err() {
             self.dropped.add(1);
@@ -105,7 +105,7 @@ impl NodeLog {
 }
 
 impl Write for NodeLog {
-    /// Receives a whole line, because the formatter writes each with one call.
+    /// Queues `bytes` as one log line. The tracing formatter writes each line with a single call.
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let mut line = bytes[..bytes.len().min(LINE_BYTES_MAX)].to_vec();
         if line.len() < bytes.len() {
@@ -124,7 +124,7 @@ struct Writer {
     stderr: File,
     file: Option<(PathBuf, File)>,
     dropped: Counter,
-    /// Number of dropped lines that the log has reported.
+    /// How many of the dropped lines have already been reported in a warning.
     told: u64,
 }
 
@@ -141,14 +141,14 @@ impl Writer {
                 }
                 Entry::Stderr(line) => drop(write_line(&self.stderr, &line)),
                 Entry::Open(path) => self.open(path),
-                // An error means that the process no longer waits.
+                // The reply fails if the waiting thread has timed out, which is harmless.
                 Entry::Flush(written) => drop(written.send(())),
             }
             let dropped = self.dropped.now();
             if dropped > self.told {
                 let lines = dropped - self.told;
                 self.told = dropped;
-                // This line goes through the queue too, which has space again.
+                // This warning is queued like any other line. The queue has room again by now.
                 warn!(lines, "lines of this log were dropped because it could not be written for a while");
             }
         }
@@ -167,8 +167,8 @@ fn open(path: &Path) -> io::Result<File> {
     File::options().append(true).create(true).open(path)
 }
 
-/// Writes all of `line`. Returns `false` if the reader is gone, the disk is full, or for similar
-/// errors.
+/// Writes all of `line`, waiting while a pipe is full. Returns `false` on an error such as a closed
+/// pipe or a full disk.
 fn write_line(mut to: &File, mut line: &[u8]) -> bool {
     while !line.is_empty() {
         match to.write(line) {
@@ -193,7 +193,7 @@ mod tests {
         let (mut reader, writer) = io::pipe().expect("a pipe");
         let mut log = NodeLog::writing_to(File::from(std::os::fd::OwnedFd::from(writer))).expect("a thread");
         let line = [b'x'; 1000];
-        // More than the pipe and the queue hold.
+        // Writes more lines than the pipe and the queue can hold together.
         for _ in 0..2 * LINES_MAX {
             log.write_all(&line).expect("never fails");
         }

@@ -1,8 +1,8 @@
 //! Output: buffered stdout, results as JSON or text, tables.
 //!
-//! Names, values and messages of others may contain control characters, which would colour or
-//! garble a terminal. All functions here that take text print it through [`printable`]. Only
-//! [`Out::buffer`] takes raw bytes: the data that a command was asked for.
+//! Names, values and messages from the cluster may contain control characters, which would colour
+//! or garble a terminal. All functions here that take text print it through [`printable`]. Only
+//! [`Out::buffer`] takes raw bytes, for payloads that the user asked for.
 //!
 //! The standard library's handle searches all output for newlines. `graven read` writes millions of
 //! records a second, so [`Out`] writes to the file descriptor directly. If the reader of stdout has
@@ -31,8 +31,8 @@ pub(crate) struct Out {
     file: File,
 }
 
-/// Large enough to make the cost of a write call per record negligible, small enough for the CPU
-/// cache.
+/// The output buffer is flushed at this size: large enough to make system calls negligible, small
+/// enough for the CPU cache.
 const BUFFER_BYTES: usize = 256 << 10;
 
 impl Out {
@@ -46,7 +46,6 @@ impl Out {
         &mut self.buffer
     }
 
-    /// Writes the buffer out when it is large.
     pub(crate) fn maybe_flush(&mut self) -> CliResult {
         if self.buffer.len() >= BUFFER_BYTES { self.flush() } else { Ok(()) }
     }
@@ -58,8 +57,8 @@ impl Out {
                 Ok(0) => return Err(Failure::StdoutClosed),
                 Ok(written) => rest = &rest[written..],
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                // Another process that shares this pipe made it non-blocking. It has space again
-                // within milliseconds.
+                // Another process that shares this pipe made it non-blocking, and the pipe is full.
+                // Retries until the reader has made room.
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => std::thread::sleep(Duration::from_millis(1)),
                 Err(error) => return Err(stdout_failed(&error)),
             }
@@ -68,20 +67,19 @@ impl Out {
         Ok(())
     }
 
-    /// Writes text, and flushes.
+    /// Writes `text` with control characters escaped, and flushes.
     pub(crate) fn text(&mut self, text: &str) -> CliResult {
         self.buffer.extend_from_slice(printable(text).as_bytes());
         self.flush()
     }
 
-    /// Writes one line, and flushes.
+    /// Writes `line` with control characters escaped, adds a newline, and flushes.
     pub(crate) fn line(&mut self, line: &str) -> CliResult {
         self.buffer.extend_from_slice(printable(line).as_bytes());
         self.buffer.push(b'\n');
         self.flush()
     }
 
-    /// Writes one line of JSON, and flushes.
     pub(crate) fn json(&mut self, value: &impl Serialize) -> CliResult {
         let text = serde_json::to_string(value).map_err(Failure::internal)?;
         self.buffer.extend_from_slice(printable_json(&text).as_bytes());
@@ -94,7 +92,8 @@ impl Out {
         let gone = Arc::new(Notify::new());
         let tell = Arc::clone(&gone);
         let wait = move || {
-            // The kernel always reports errors and hang-ups. A file or a terminal never has one.
+            // No events are requested: poll always reports errors and hang-ups, such as a pipe
+            // whose reader is gone.
             let mut fds = [PollFd::new(&fd, PollFlags::empty())];
             while let Ok(0) | Err(Errno::INTR) = poll(&mut fds, None) {}
             tell.notify_one();
@@ -108,7 +107,7 @@ pub(crate) struct ClosedWatch {
     gone: Arc<Notify>,
 }
 
-/// Resolves when the reader of stdout has gone. Never resolves without a watch.
+/// Resolves when the reader of stdout has closed it. Never resolves if `watch` is `None`.
 pub(crate) async fn closed(watch: Option<&ClosedWatch>) {
     match watch {
         Some(watch) => watch.gone.notified().await,
@@ -121,15 +120,16 @@ pub(crate) fn print(text: &str) -> CliResult {
     Out::stdout()?.text(text)
 }
 
-/// Escapes control characters and those that change the direction of text, except newlines and
-/// tabs.
+/// Escapes characters that could garble a terminal: control characters and Unicode direction marks.
+/// Newlines and tabs are kept.
 pub(crate) fn printable(text: &str) -> Cow<'_, str> {
     escaped(text, |c| !matches!(c, '\n' | '\t') && is_control(c), |out, c| write!(out, "{}", c.escape_debug()))
 }
 
-/// [`printable`] for JSON, whose encoder escapes only the control characters below the space.
+/// Escapes the characters in encoded JSON that could garble a terminal. The JSON encoder itself
+/// escapes only those below U+0020.
 pub(crate) fn printable_json(json: &str) -> Cow<'_, str> {
-    // All these characters have at most four hexadecimal digits.
+    // Every escaped character is below U+10000, so none needs a surrogate pair.
     escaped(json, is_control, |out, c| write!(out, "\\u{:04x}", u32::from(c)))
 }
 
@@ -176,7 +176,7 @@ pub(crate) fn print_result(global: &Global, value: &impl Serialize, text: impl F
 /// note on stderr.
 pub(crate) fn print_done(global: &Global, value: &impl Serialize, text: impl Display) -> CliResult {
     if global.json {
-        // The change is made even if this line cannot be printed.
+        // The change is made even if printing fails, so the error must not report it as refused.
         return print_json(value).map_err(|failure| failure.with_outcome(Outcome::Unknown));
     }
     note(global, text);
@@ -198,7 +198,7 @@ pub(crate) fn table<Row: Into<comfy_table::Row>>(
 ) -> String {
     let mut table = Table::new();
     let rows = rows.into_iter().map(|row| {
-        // Newlines and tabs would break the columns.
+        // Escapes newlines and tabs too, because they would break the columns.
         let escape =
             |text: String| escaped(&text, is_control, |out, c| write!(out, "{}", c.escape_debug())).into_owned();
         row.into().cell_iter().map(|cell| escape(cell.content())).collect::<Vec<_>>()

@@ -16,12 +16,12 @@ pub(crate) struct Progress {
 
 /// Template for work that is counted in bytes.
 pub(crate) const BYTES: &str = "{bar:30} {bytes}/{total_bytes} {bytes_per_sec} {msg}";
-/// Shorter work needs no bar.
+/// The bar appears only after the work has taken this long.
 const LONG: Duration = Duration::from_secs(1);
 
 impl Progress {
-    /// A bar for `total` steps, with a template of the crate indicatif. Without a total, as for
-    /// typed input, no bar is shown.
+    /// A bar for `total` steps, styled by an indicatif template. No bar is shown if `total` is
+    /// `None`, as for input from a pipe.
     pub(crate) fn new(global: &Global, total: impl Into<Option<u64>>, template: &str) -> Progress {
         let total = total.into();
         let is_wanted = !global.quiet && !global.json && total.is_some() && std::io::stderr().is_terminal();
@@ -32,7 +32,6 @@ impl Progress {
         Progress { bar, started: Instant::now(), is_wanted }
     }
 
-    /// Moves the bar to `position`, with `message` beside it.
     pub(crate) fn show(&self, position: u64, message: impl Display) {
         if self.is_due() {
             self.bar.set_position(position);
@@ -40,7 +39,6 @@ impl Progress {
         }
     }
 
-    /// Advances the bar by `steps`.
     pub(crate) fn add(&self, steps: u64) {
         if self.is_wanted {
             self.bar.inc(steps);
@@ -48,7 +46,7 @@ impl Progress {
         }
     }
 
-    /// Whether the bar is visible by now. Shows it the first time.
+    /// Whether the bar should be visible by now. Makes it visible the first time that this is true.
     fn is_due(&self) -> bool {
         let is_due = self.is_wanted && self.started.elapsed() >= LONG;
         if is_due && self.bar.is_hidden() {

@@ -34,7 +34,8 @@ pub(super) struct Restore {
 impl Restore {
     pub(super) fn run(&self, global: &Global) -> CliResult {
         let cluster = self.files.cluster(None)?;
-        // Reports a wrong name or an existing directory before reading gigabytes.
+        // Checks node names and the target directory first, because verifying the backup may read
+        // gigabytes.
         let restoration = Restoration::prepare(cluster.clone()).map_err(failure)?;
         let (backup, replayed) = backup::verified(&self.backup, global)?;
         let manifest = backup.manifest();
@@ -85,8 +86,8 @@ impl Restore {
     }
 }
 
-/// Notes which security-relevant changes after the restored part stay in force, and which are
-/// undone.
+/// Tells the user what `--until` did to later changes: token revocations and the fence stay in
+/// force, while trimmed records and dropped streams are back.
 fn note_undone(undone: &Undone, first: u64, global: &Global) {
     let Undone { revoked, fence, trimmed, dropped } = undone;
     if !revoked.is_empty() {

@@ -1,4 +1,4 @@
-//! Temporary directories for benchmarks and for the trial start of a backup.
+//! Temporary directories, for benchmarks and for the node that `graven backup --verify` starts.
 
 use std::fs::DirBuilder;
 use std::io::{self, Write};
@@ -24,8 +24,8 @@ impl Scratch {
         Ok(Scratch { path })
     }
 
-    /// Creates a directory in the working directory. `/tmp` is often in memory, where a sync does
-    /// nothing.
+    /// Creates the temporary directory under the working directory. `/tmp` is avoided because it is
+    /// often in memory, where a sync does nothing.
     pub(crate) fn create_here() -> CliResult<Scratch> {
         let here = std::env::current_dir().map_err(|error| Failure::io("use the working directory", &error))?;
         Scratch::create(&here)
@@ -34,7 +34,8 @@ impl Scratch {
 
 impl Drop for Scratch {
     fn drop(&mut self) {
-        // An interrupted measurement may create a file during the first attempt.
+        // Tries twice, because an interrupted benchmark may still create a file during the first
+        // removal.
         let removed = std::fs::remove_dir_all(&self.path).or_else(|_| std::fs::remove_dir_all(&self.path));
         if let Err(error) = removed
             && error.kind() != io::ErrorKind::NotFound

@@ -61,7 +61,8 @@ enum Action {
     },
 }
 
-/// Number of attempts to send a file if leaders are lost during the transfer.
+/// Maximum number of attempts to upload a snapshot file. An upload fails if the leader is lost
+/// meanwhile.
 const PUT_TRIES: usize = 3;
 const WRITE_BYTES: usize = 256 << 10;
 
@@ -70,7 +71,8 @@ impl Snapshot {
         match &self.action {
             Action::Put { name, offset, file } => {
                 let file = file.as_deref().filter(|file| *file != Path::new("-"));
-                // Checked before connecting, so that a mistyped name is reported at once.
+                // Checks the file before connecting, so that a mistyped file name is reported at
+                // once.
                 let size = file.map(regular).transpose()?.flatten();
                 context::block_on(global, put(name, *offset, file, size, global))
             }
@@ -87,7 +89,8 @@ impl Snapshot {
     }
 }
 
-/// The size of a regular file, which can be read again after a failed transfer.
+/// The size of `file` if it is a regular file, which can be read again after a failed upload.
+/// `None` for a pipe or a device.
 fn regular(file: &Path) -> CliResult<Option<u64>> {
     let found = std::fs::metadata(file).map_err(|cause| unreadable(file, &cause))?;
     if found.is_dir() {
@@ -178,7 +181,6 @@ async fn get(name: &str, output: Option<&Path>, global: &Global) -> CliResult {
     Ok(())
 }
 
-/// Passes the snapshot to `write` in pieces.
 async fn copy(body: &mut Counted<SnapshotReader>, mut write: impl FnMut(&[u8]) -> CliResult) -> CliResult {
     let mut bytes = vec![0; WRITE_BYTES];
     loop {
@@ -189,13 +191,15 @@ async fn copy(body: &mut Counted<SnapshotReader>, mut write: impl FnMut(&[u8]) -
     }
 }
 
-/// The error that ended the transfer of a snapshot, as the cluster sent it.
+/// Converts an error from reading a snapshot. Unwraps the cluster's own error if `cause` carries
+/// one.
 pub(super) fn read_failed(cause: io::Error) -> Failure {
     let failure = cause.get_ref().and_then(|inner| inner.downcast_ref::<graven_net::protocol::Failure>()).cloned();
     failure.map_or_else(|| Failure::internal(format!("cannot read the snapshot: {cause}")), Failure::from)
 }
 
-/// A file that gets its name when it is complete. Dropping it earlier removes the file.
+/// An output file that is written under a temporary name and renamed when complete. Dropping it
+/// before then removes it.
 struct PartialFile<'a> {
     path: &'a Path,
     temporary: PathBuf,
@@ -234,7 +238,7 @@ impl<'a> PartialFile<'a> {
 
 impl Drop for PartialFile<'_> {
     fn drop(&mut self) {
-        // Does nothing for a complete file, which was renamed.
+        // After `publish`, the temporary name no longer exists, and this does nothing.
         let _ = std::fs::remove_file(&self.temporary);
     }
 }

@@ -34,8 +34,8 @@ pub(super) struct Start {
 }
 
 impl Start {
-    /// Reports the last error through the node's log, because stderr may be a pipe that nothing
-    /// reads, and must not block the exit.
+    /// Runs the node until it stops. A fatal error is printed through the log's writing thread, so
+    /// that a full stderr pipe cannot block the exit.
     pub(super) fn run(&self, global: &Global) -> CliResult<ExitCode> {
         let log = NodeLog::start().map_err(|cause| Failure::internal(format!("cannot start a thread: {cause}")))?;
         let ended = self.run_node(global, &log);
@@ -50,8 +50,8 @@ impl Start {
     fn run_node(&self, global: &Global, log: &NodeLog) -> CliResult {
         let config = node_config(&self.config)?;
         write_log(&config.log, global, log)?;
-        // Checked first, because an interrupted recovery may have replaced only some of the
-        // certificates.
+        // Checks for an interrupted `graven recover` before loading the certificates, because it
+        // may have replaced only some of them.
         if matches!(change_identity::pending(&RealDisk::open(&config.data_dir)), Ok(Some(_))) {
             let again = format!("graven recover --config {} --accept-data-loss", quoted(&self.config));
             let dir = config.data_dir.display();
@@ -77,8 +77,8 @@ fn failure(error: &DaemonError, data_dir: &Path, replacement: &Replacement) -> F
             let dir = data_dir.display();
             replacement.of_missing(format!("{error}; if {dir} is the foreign one of the two"))
         }
-        // A restart does not help against a copied data directory or old software. Supervisors do
-        // not restart after exit status 2.
+        // A restart cannot fix outdated software or a copied data directory. These errors get exit
+        // status 2, after which supervisors do not restart the node.
         DaemonError::Start(StartError::FeatureLevel { .. }) => Failure::config(error),
         DaemonError::Fatal(Fatal::FeatureLevel { .. } | Fatal::Disowned { .. }) => Failure::config(error),
         // A socket cannot be bound: the address is in use, or not one of this host's. Both may be
@@ -94,8 +94,8 @@ fn failure(error: &DaemonError, data_dir: &Path, replacement: &Replacement) -> F
             );
             Failure::new(ErrorCode::Damaged, format!("{error}; {next}"))
         }
-        // A restarted node would find the difference again, and until then serve records that no
-        // other node has.
+        // The node's log differs from another node's. The node must stay down: after a restart it
+        // would serve records that no other node has.
         DaemonError::Fatal(Fatal::Alarm(Alarm::Diverged { .. })) | DaemonError::Start(StartError::Diverged { .. }) => {
             replacement.of_damaged(error, "if this node's log is the wrong one, ")
         }
@@ -106,16 +106,18 @@ fn failure(error: &DaemonError, data_dir: &Path, replacement: &Replacement) -> F
     }
 }
 
-/// Commands that replace this node by a new one, when its data directory is lost or damaged.
+/// The shell commands, shown in error messages, that replace this node by a new one when its data
+/// directory is lost or damaged.
 ///
 /// They can be pasted unchanged if the certificate authority is beside the node's directory, as
-/// after `graven init` and `graven dev`.
+/// `graven init` and `graven dev` leave it.
 struct Replacement {
     commands: [String; 3],
-    /// Whether the commands contain the placeholder `DIR` for a directory that was not found.
+    /// Whether the commands contain the placeholder `DIR`, because the directory with the
+    /// certificate authority was not found.
     needs_dir: bool,
-    /// The required directory of the new node, if the systemd service runs the nodes of this host.
-    /// It must belong to the service's user.
+    /// Where the new node's directory must be if this node runs as a systemd service, else `None`.
+    /// The directory must belong to the service's user.
     service_dir: Option<PathBuf>,
 }
 
@@ -125,7 +127,8 @@ impl Replacement {
     }
 
     fn on_host(config: &NodeConfig, has_systemd: bool) -> Replacement {
-        // After a recovery, the authority beside the node's directory is that of the old cluster.
+        // Prefers the certificate authority that `graven recover` created, if any. The one beside
+        // the node's directory then belongs to the old cluster.
         let recovered = config.file.parent().and_then(newest_place);
         let beside = || config.file.parent().and_then(Path::parent).map(Path::to_owned);
         let cluster = recovered.or_else(beside).filter(|dir| dir.join("ca").is_dir());
@@ -163,7 +166,8 @@ impl Replacement {
         Failure::config(message).with("commands", self.commands.to_vec())
     }
 
-    /// The error for a damaged data directory of this node. `condition` precedes the advice.
+    /// The error for a damaged data directory, with the advice to replace the node. `condition` is
+    /// put before that advice: an "if .., " clause, or empty.
     fn of_damaged(&self, what: impl Display, condition: &str) -> Failure {
         let message = format!("{what}; {condition}{}", self.next_step());
         Failure::new(ErrorCode::Damaged, message).with("commands", self.commands.to_vec())
@@ -192,10 +196,10 @@ impl Replacement {
     }
 }
 
-/// The parent of the node directories of the unit `graven@NAME`.
+/// The directory in which the systemd unit `graven@NAME` expects the node's directory `NAME`.
 const SERVICE_DIR: &str = "/var/lib/graven";
 
-/// Derives a free name from `old`: `n2-2`, then `n2-3`.
+/// Derives an unused node name from `old`: `n2` becomes `n2-2`, and `n2-2` becomes `n2-3`.
 fn fresh_name(old: &str, is_taken: impl Fn(&str) -> bool) -> String {
     let (stem, number) = match old.rsplit_once('-') {
         Some((stem, number)) if !stem.is_empty() => match number.parse::<u32>() {
@@ -204,13 +208,14 @@ fn fresh_name(old: &str, is_taken: impl Fn(&str) -> bool) -> String {
         },
         _ => (old, 1),
     };
-    // Names are ASCII and at most 40 bytes, so this leaves space for any number.
+    // Shortens the name so that any numeric suffix fits. Names are ASCII, so any cut is valid.
     let stem = stem.get(..NAME_STEM_MAX).unwrap_or(stem).trim_end_matches(['-', '_']);
     let names = (number.saturating_add(1)..=u32::MAX).map(|number| format!("{stem}-{number}"));
     names.into_iter().find(|name| !is_taken(name)).unwrap_or_else(|| "NEW".to_owned())
 }
 
-/// 40 bytes minus a hyphen and ten digits.
+/// Maximum length of a node name before its numeric suffix: the limit of 40 bytes, minus a hyphen
+/// and ten digits.
 const NAME_STEM_MAX: usize = 29;
 
 fn log_failure(error: &OpenError, data_dir: &Path, replacement: &Replacement) -> Failure {
@@ -256,7 +261,7 @@ fn log_file_failure(file: &Path, cause: &std::io::Error) -> Failure {
     Failure::config(format!("log.file: cannot open {}: {cause}; {advice}", file.display()))
 }
 
-/// Sends the log messages and panics of the node to `log`.
+/// Installs the tracing subscriber and a panic hook, which both write to `log`.
 fn write_log(section: &LogSection, global: &Global, log: &NodeLog) -> CliResult {
     if let Some(file) = &section.file {
         log.use_file(file).map_err(|cause| log_file_failure(file, &cause))?;

@@ -74,7 +74,7 @@ async fn watch(global: &Global) -> CliResult {
     }
 }
 
-/// Queries the status of all nodes. Connects first if `client` is empty. If no node answers, all
+/// Queries the status of all nodes. Connects first if `client` is `None`. If no node answers, all
 /// are reported as unreachable.
 pub(super) async fn cluster_status(global: &Global, client: &mut Option<Client>) -> CliResult<ClusterStatus> {
     let mut status = reported_status(global, client).await?;
@@ -84,15 +84,14 @@ pub(super) async fn cluster_status(global: &Global, client: &mut Option<Client>)
     Ok(status)
 }
 
-/// Keeps the `fields` that this command knows, and those of the client. A missing field becomes
-/// `null`, and fields of later versions are removed.
+/// Makes a node's extra status fields independent of its version: adds missing known fields as
+/// `null`, and removes unknown ones. Known are `fields` and those that the client library sets.
 fn only_known(node: &mut NodeStatus, fields: &[StatusField]) {
     let mut reported = std::mem::take(&mut node.more);
     let names = fields.iter().map(|field| field.name).chain([NodeStatus::MEMBER, NodeStatus::UNREACHABLE_REASON]);
     node.more = names.map(|name| (name.to_owned(), reported.remove(name).flatten())).collect();
 }
 
-/// The value of a text field.
 pub(super) fn text_of<'a>(node: &'a NodeStatus, field: &str) -> Option<&'a str> {
     match node.more.get(field)? {
         Some(NodeValue::Text(text)) => Some(text),
@@ -100,7 +99,7 @@ pub(super) fn text_of<'a>(node: &'a NodeStatus, field: &str) -> Option<&'a str> 
     }
 }
 
-/// Whether the leader reports that the node is no member: it was removed, or not added yet.
+/// Whether the leader reports that the node is not a member: it was removed, or not added yet.
 pub(super) fn is_no_member(node: &NodeStatus) -> bool {
     node.more.get(NodeStatus::MEMBER) == Some(&Some(NodeValue::Flag(false)))
 }
@@ -118,8 +117,8 @@ async fn reported_status(global: &Global, client: &mut Option<Client>) -> CliRes
     config.timeout = config.timeout.min(NODE_TIMEOUT);
     match Client::connect(config.clone()).await.map_err(Failure::from) {
         Ok(connected) => Ok(client.insert(connected).status().await),
-        // Queries each node separately, so that the output has the reason for each one that does
-        // not answer.
+        // No node answered. A client that connects lazily still returns a status, with the reason
+        // why each node is unreachable.
         Err(Failure::Error(error)) if matches!(error.code, ErrorCode::Unavailable | ErrorCode::Timeout) => {
             Ok(Client::lazy(config)?.status().await)
         }
@@ -152,13 +151,12 @@ fn no_member(node: &NodeStatus) -> Option<String> {
     is_no_member(node).then(|| format!("{} is no member of the cluster; {next}", node.name))
 }
 
-/// Explains why a member does not answer.
+/// Explains why a member does not answer. `None` if another warning already covers the node.
 fn unreachable(node: &NodeStatus) -> Option<String> {
     let is_expected = is_no_member(node) || node.trouble.is_some();
     text_of(node, NodeStatus::UNREACHABLE_REASON).filter(|_| !is_expected).map(str::to_owned)
 }
 
-/// Lists the peers that a node cannot reach.
 fn unreachable_peers(node: &NodeStatus) -> Option<String> {
     Some(format!("{} does not reach {}", node.name, text_of(node, UNREACHABLE_PEERS)?))
 }
@@ -173,19 +171,18 @@ fn stopped(node: &NodeStatus) -> Option<String> {
     Some(format!("{} has stopped for good: {why}; see \"Divergence\" in docs/operations.md", node.name))
 }
 
-/// Warns of a disk that does not complete a write.
 fn disk_stalled(node: &NodeStatus) -> Option<String> {
     let stalled = node.disk_stalled_ms.filter(|ms| *ms >= DISK_STALLED_MS)?;
     let waits = human_time(stalled);
     Some(format!("disk of {} has not finished a write for {waits}; check it before the node stops", node.name))
 }
 
-/// Shorter writes are normal. After this time a leader transfers its leadership.
+/// A write that is pending for this long causes a warning. By default, a leader transfers its
+/// leadership after the same time.
 const DISK_STALLED_MS: u64 = 1000;
 
-/// Warns of a follower that keeps falling behind.
 fn falling_behind(node: &NodeStatus) -> Option<String> {
-    // A node that is down lags more and more, which needs no separate warning.
+    // Skips a node that is down: its lag grows as a matter of course.
     let how = node.behind.as_ref().filter(|_| node.reachable).and_then(describe_lag)?;
     Some(format!("{} keeps falling behind: {how}; `graven doctor` says what to check", node.name))
 }
@@ -211,7 +208,8 @@ fn certificate_expires(node: &NodeStatus, now: OffsetDateTime) -> Option<String>
     })
 }
 
-/// 30 days, as in the warnings in the nodes' logs.
+/// How long before its expiry a certificate is reported. Nodes warn in their logs from the same day
+/// on.
 const EXPIRES_SOON: time::Duration = time::Duration::days(30);
 
 fn table(nodes: &[NodeStatus], fields: &[StatusField]) -> String {
@@ -256,7 +254,7 @@ fn plain(value: &NodeValue) -> String {
     }
 }
 
-/// The JSON representation without quotes, `-` for `null`.
+/// The name of an enum value as it appears in JSON, without quotes. `-` for `None`.
 fn word(value: &impl Serialize) -> String {
     json!(value).as_str().unwrap_or("-").to_owned()
 }

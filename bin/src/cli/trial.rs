@@ -1,4 +1,4 @@
-//! The last check of a backup: starts a node from a copy of it.
+//! The final step of `graven backup --verify`: starts a node from a copy of the backup.
 
 use graven_net::client::{Client, Consistency};
 
@@ -14,8 +14,8 @@ use crate::init::{NewCluster, NewNode, Setting};
 use crate::node::free_bytes;
 use crate::replica::disk::replay::ReplayedState;
 
-/// Restores a verified backup into a temporary directory, starts a node there and reads its
-/// records. Skips this with a note if the disk lacks the space.
+/// Restores a verified backup into a temporary directory, starts a node there, and checks its range
+/// of offsets. Skips all this with a note if the disk lacks the space.
 pub(super) fn run(backup: &Backup, replayed: ReplayedState, global: &Global) -> CliResult {
     let parent = std::env::temp_dir();
     let needed = backup.manifest().bytes + ROOM_BYTES;
@@ -42,7 +42,8 @@ pub(super) fn run(backup: &Backup, replayed: ReplayedState, global: &Global) -> 
     })
 }
 
-/// Space that a node needs beside the log: prepared segments and reserved space.
+/// Disk space that a node needs in addition to its log entries, for preallocated segments and
+/// reserves.
 const ROOM_BYTES: u64 = 128 << 20;
 const SEGMENT_BYTES: &str = "16M";
 

@@ -1,7 +1,7 @@
 //! `graven --version`: the version of the program and its commit, then the versions of its formats
 //! and protocols.
 
-/// The output without the commit.
+/// The text of `--version`, before the commit hash is inserted.
 pub(super) const VERSION: &str = concat!(
     env!("CARGO_PKG_VERSION"),
     "\nlog format 1, client protocol graven-client/1, peer protocol graven-peer/1, configuration 1"
@@ -11,14 +11,16 @@ pub(super) const VERSION: &str = concat!(
 #[derive(Debug)]
 pub struct Commit([u8; DIGITS]);
 
-/// Digits of a SHA-1. The same number of digits of a longer hash identifies a commit as well.
+/// Number of stored hexadecimal digits of a commit hash: a whole SHA-1, or a prefix of a longer
+/// hash.
 const DIGITS: usize = 40;
 
 impl Commit {
-    /// The commit in the last line of a reflog: `OLD NEW NAME <ADDRESS> TIME ZONE<tab>ACTION`.
+    /// Extracts the checked-out commit from git's reflog. It is `NEW` in the last line, which has
+    /// the form `OLD NEW NAME <ADDRESS> TIME ZONE<tab>ACTION`.
     ///
-    /// Evaluated at compile time, so that the program contains the digits and not the reflog with
-    /// its names.
+    /// Evaluated at compile time, so that the program contains only the hash, and not the reflog
+    /// with its authors' names.
     #[must_use]
     pub const fn last_in(reflog: &[u8]) -> Commit {
         let mut at = reflog.len().saturating_sub(1);
@@ -37,7 +39,8 @@ impl Commit {
         Commit(digits)
     }
 
-    /// Inserts the commit into the first line of `version`.
+    /// Appends the commit hash to the first line of `version`. Changes nothing if the commit is
+    /// unknown.
     pub(super) fn add_to(&self, version: &str) -> String {
         match std::str::from_utf8(&self.0) {
             Ok(digits) if digits.bytes().all(|b| b.is_ascii_hexdigit()) => {

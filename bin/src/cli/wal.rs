@@ -1,7 +1,7 @@
 //! `graven wal`: inspects, verifies and repairs the log in a data directory.
 //!
-//! `inspect`, `verify`, and `repair` without consent read through [`ReadOnlyDisk`], which cannot
-//! change a byte.
+//! `inspect` and `verify` read through [`ReadOnlyDisk`], which cannot change a byte. So does
+//! `repair` without `--accept-data-loss`.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -130,10 +130,11 @@ fn unread(error: &CheckError, dir: &Path) -> Failure {
     }
 }
 
-/// The error for a damaged directory, with all damaged places in its details.
+/// The error for a damaged data directory. Its message names a few of the flaws, and its JSON
+/// details list all damaged ranges and files.
 fn with_flaws(flaws: &[Flaw], dir: &Path) -> Failure {
     let holes = || flaws.iter().filter_map(|flaw| if let Flaw::Hole(hole) = flaw { Some(hole) } else { None });
-    // If entries are missing, the message omits harmless damage.
+    // If some damage has cost entries, the message omits damaged ranges that have cost none.
     let is_costly = holes().any(Hole::needs_frames);
     let is_named = |flaw: &&Flaw| !matches!(flaw, Flaw::Hole(hole) if is_costly && !hole.needs_frames());
     let (files, log): (Vec<&Flaw>, Vec<&Flaw>) = flaws.iter().filter(is_named).partition(|flaw| flaw.file().is_some());
@@ -162,8 +163,8 @@ fn with_flaws(flaws: &[Flaw], dir: &Path) -> Failure {
     }
 }
 
-/// Maximum number of damaged places in the log, and of other damaged files, in the error message.
-/// The output above it lists all.
+/// How many damaged log ranges the error message names, and how many other damaged files. The
+/// command's regular output lists all of them.
 const MOST_NAMED: usize = 3;
 
 fn file_json(flaw: &Flaw) -> Value {
@@ -202,8 +203,8 @@ fn repair(dir: &Path, accept_data_loss: bool, global: &Global) -> CliResult {
     };
     let plan = plan.map_err(|error| failure(&error, dir))?;
     if accept_data_loss && let Some((_, last)) = plan.keeps {
-        // The next start would trust a checkpoint of entries that were cut. After a crash before
-        // this move, a second repair makes it.
+        // Moves away checkpoints that cover truncated entries, which the next start would trust. If
+        // the process crashes before this, running the repair again moves them.
         let aside = plan.quarantine.clone().unwrap_or_else(|| CUT_CHECKPOINTS.to_owned());
         graven_snapshot::move_above(&RealDisk::open(dir), last, &aside)
             .map_err(|error| Failure::internal(format!("{}: {error}", dir.display())))?;
@@ -270,8 +271,8 @@ fn scan(disk: &ReadOnlyDisk) -> Result<Inspection, OpenError> {
             Ok(found) if found.damage.is_empty() || found.damage == before || scans == MAX_SCANS => return Ok(found),
             Ok(found) => (before, scans) = (found.damage, scans + 1),
             Err(error @ (OpenError::Missing | OpenError::Empty | OpenError::NotALog { .. })) => return Err(error),
-            // A trim deletes one segment after the other, faster than the remaining ones can be
-            // read.
+            // A running node is trimming its log, and deleted a segment during the scan. Retries as
+            // long as a different segment is missing each time.
             Err(error) if is_gone(&error) && trims < MAX_SCANS_DURING_TRIM && error.to_string() != gone => {
                 (gone, trims) = (error.to_string(), trims + 1);
             }
@@ -287,11 +288,13 @@ fn is_gone(error: &OpenError) -> bool {
     matches!(error, OpenError::Io { cause, .. } if cause.kind() == std::io::ErrorKind::NotFound)
 }
 
-/// This many consecutive reads do not find an incomplete entry at the same place.
+/// Maximum number of scans of a log that keeps changing. An entry that is merely being written does
+/// not look damaged in this many scans in a row.
 const MAX_SCANS: u32 = 5;
-/// About ten seconds: a trim of a few thousand segments on a slow disk.
+/// Maximum number of scans while a trim deletes segments. They take about ten seconds, enough to
+/// delete a few thousand segments on a slow disk.
 const MAX_SCANS_DURING_TRIM: u32 = 1000;
-/// An incomplete entry is completed within this time.
+/// Pause between two scans, in which a running node finishes the entry that it is writing.
 const SCAN_INTERVAL: Duration = Duration::from_millis(10);
 
 fn show(found: &Inspection, global: &Global) -> CliResult {
@@ -322,7 +325,8 @@ fn kind(entry: &EntryInfo) -> String {
     format!("{:?}", entry.header.kind).to_lowercase()
 }
 
-/// The hash chain up to the entry. Two logs with the same chain at an entry are equal up to there.
+/// The entry's chained hash in hexadecimal. Two logs with the same hash at an entry are equal up to
+/// that entry.
 fn chain(entry: &EntryInfo) -> String {
     format!("{:016x}", entry.header.chain.0)
 }
@@ -400,7 +404,8 @@ fn state(segment: &SegmentInfo) -> &'static str {
     }
 }
 
-/// The offsets of the records in each segment. A segment ends where the next one begins.
+/// The range of record offsets in each segment, with an exclusive end. `None` for a preallocated
+/// segment that is not in use yet.
 fn offsets(found: &Inspection) -> Vec<Option<(u64, u64)>> {
     let begun = |segment: &&SegmentInfo| segment.state != SegmentState::Prepared;
     let nexts = found.segments.iter().filter(begun).skip(1).map(|segment| segment.opened_at.next_offset);
