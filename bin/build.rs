@@ -1,9 +1,8 @@
 //! Passes the path of git's reflog to `main.rs`, so that `graven --version` can name the last
 //! commit.
 //!
-//! The compiler reads the file when it compiles `main.rs`, and cargo compiles `main.rs` again when
-//! the file has changed. So a commit costs the linking of one program, and does not recompile this
-//! crate and its dependents.
+//! `main.rs` includes the reflog, so cargo recompiles only `main.rs` when the reflog changes. A new
+//! commit thus relinks one program, and does not recompile the library or its dependents.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -16,8 +15,8 @@ fn main() {
         return;
     };
     let reflog = git.join("logs/HEAD");
-    // A file that commits do not change, and that is missing when the sources are moved out of
-    // their checkout. Cargo then runs this script again.
+    // Picks a file in git's directory that commits do not change. If the sources are moved out of
+    // their checkout, the file is missing, and cargo runs this script again.
     let Some(lasting) =
         ["commondir", "description", "config"].map(|name| git.join(name)).into_iter().find(|it| it.exists())
     else {

@@ -27,7 +27,7 @@ use self::http::RawHttp;
 pub struct NodeConfig {
     /// Absolute path of the configuration file. `graven.pid` is written beside it.
     pub file: PathBuf,
-    /// Unique in the cluster.
+    /// The node's name, unique in the cluster.
     pub name: String,
     /// Directory of the log. `graven init` creates it, `graven start` never does.
     pub data_dir: PathBuf,
@@ -40,14 +40,14 @@ pub struct NodeConfig {
     pub retention: Retention,
     pub snapshot: SnapshotSection,
     pub log: LogSection,
-    /// The HTTP port.
+    /// The settings of the HTTP port, from `listen.http` and `[http]`.
     pub http: HttpSection,
     /// The highest cluster feature level that this node supports. Not a key of the file: a program
     /// that embeds nodes lowers it to test clusters of mixed versions.
     #[doc(hidden)]
     pub feature_level: u32,
-    /// How long the cluster waits before it raises its feature level by itself. Not a key of the
-    /// file.
+    /// How long after all members are upgraded the cluster raises its feature level by itself. Not
+    /// a key of the file.
     #[doc(hidden)]
     pub feature_level_wait: Duration,
 }
@@ -69,7 +69,7 @@ pub struct Advertise {
     pub client: String,
 }
 
-/// `[tls]`: PEM files.
+/// `[tls]`: the paths of the node's certificate, key and certificate authority, all in PEM format.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct TlsFiles {
@@ -96,8 +96,8 @@ pub struct RaftSection {
 pub struct WalSection {
     pub segment_bytes: u64,
     pub sync: SyncMode,
-    /// Rate at which a running node re-reads its sealed segments to detect bit rot; a quarter of it
-    /// after the first pass since the start. 0 turns this off.
+    /// Rate at which a running node re-reads its sealed segments to detect bit rot. After the first
+    /// full pass, the node uses a quarter of this rate. 0 turns scrubbing off.
     pub scrub_bytes_per_second: u64,
 }
 
@@ -109,8 +109,8 @@ pub enum SyncMode {
     Fdatasync,
     /// Every write returns when durable (`O_DSYNC`).
     Dsync,
-    /// Write around the page cache (`O_DIRECT`), then `fdatasync`; Linux only. Keeps the active
-    /// segment in memory.
+    /// Bypasses the page cache (`O_DIRECT`), then calls `fdatasync`. The node keeps a copy of the
+    /// active segment in memory. Linux only.
     Direct,
     /// No sync: a power failure loses acknowledged records. Requires `unsafe_no_sync = true`.
     None,
@@ -124,26 +124,28 @@ pub struct Limits {
     pub max_record_bytes: usize,
     /// Clients are slowed down when this many bytes of appends wait in the node.
     pub queue_bytes: usize,
-    /// Maximum number of open client connections.
+    /// Maximum number of open client connections, from 1 to 65,536. The default is 1024.
     pub connections: usize,
 }
 
-/// `[snapshot]`: when the state of an embedded state machine is saved, and how fast snapshots are
-/// transferred. The first limit that is reached triggers a save.
+/// `[snapshot]`: when an embedded state machine is saved, and how fast snapshots are transferred. A
+/// save is triggered by whichever of `bytes`, `entries` and `age` is reached first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SnapshotSection {
-    /// Log written since the last save; at least 64K.
+    /// Saves the state machine after this many bytes of log since the last save. At least 64K.
     pub bytes: u64,
-    /// Entries since the last save.
+    /// Saves the state machine after this many entries since the last save. `None` sets no such
+    /// limit.
     pub entries: Option<u64>,
-    /// Time since the last save, if there was an entry.
+    /// Saves the state machine this long after the last save, provided that there is a new entry.
+    /// `None` sets no such limit.
     pub age: Option<Duration>,
     /// Maximum bytes per second at which this node receives snapshots, from clients and from other
     /// nodes. 0 is unlimited.
     pub transfer_rate: u64,
 }
 
-/// `[log]`: what is logged, and where.
+/// `[log]`: the node's diagnostic output, as opposed to the replicated log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 #[allow(missing_docs, reason = "the fields are named after their content")]
@@ -155,17 +157,18 @@ pub struct LogSection {
     pub file: Option<PathBuf>,
 }
 
-/// Format of the log lines.
+/// The value of `log.format`: how the node's diagnostic messages are written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum LogFormat {
-    /// One line of text.
+    /// One line of plain text per message. The default.
     Text,
-    /// One JSON object a line.
+    /// One JSON object per line, for log collectors.
     Json,
 }
 
-/// Error in a configuration file.
+/// Why a node's `graven.toml` was refused. The message names the file, and the line or key if
+/// known.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 #[allow(missing_docs, reason = "the messages and the names of the fields say it")]
@@ -180,7 +183,7 @@ pub enum ConfigError {
     #[error("{}: line {line}: {message}", path.display())]
     Syntax {
         path: PathBuf,
-        /// Counted from 1.
+        /// The line of the error, counted from 1.
         line: usize,
         message: String,
     },
@@ -188,18 +191,19 @@ pub enum ConfigError {
     #[error("{}: {key} {reason}", path.display())]
     Value {
         path: PathBuf,
-        /// With its section: `wal.segment_bytes`.
+        /// The invalid key with its section, such as `wal.segment_bytes`.
         key: &'static str,
-        /// The present value, and which values are valid.
+        /// The rest of the message after the key, such as `is 63K, it must be 64K to 4G`.
         reason: String,
     },
 }
 
 impl NodeConfig {
-    /// Validates `text`, the contents of `file`.
+    /// Parses and validates `text`, the contents of `file`. Relative paths are resolved against the
+    /// directory of `file`.
     ///
     /// # Errors
-    /// As [`NodeConfig::load`].
+    /// [`ConfigError::Syntax`] or [`ConfigError::Value`].
     pub fn parse(text: &str, file: &Path) -> Result<NodeConfig, ConfigError> {
         let raw: RawConfig = toml::from_str(text).map_err(|error| ConfigError::Syntax {
             path: file.to_owned(),
@@ -334,7 +338,7 @@ impl NodeConfig {
     }
 }
 
-/// The supported version of the configuration file.
+/// The only value of the key `version` that this graven accepts in `graven.toml`.
 pub const CONFIG_VERSION: u32 = 1;
 
 const LOG_LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
@@ -343,7 +347,7 @@ const LOG_LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"]
 /// certificates.
 ///
 /// # Errors
-/// A message without its subject, such as `is "ca", ..`.
+/// Why the name is invalid, worded to follow the name of a key or option: `is "ca", ..`.
 pub fn check_name(name: &str) -> Result<(), String> {
     if graven_net::tls::check_name(name).is_err() {
         return Err(format!(
@@ -359,7 +363,7 @@ pub fn check_name(name: &str) -> Result<(), String> {
 /// Splits `HOST:PORT`. An IPv6 host is in brackets.
 ///
 /// # Errors
-/// A message without its subject, such as `is "a", ..`.
+/// Why the address is invalid, worded to follow the name of a key or option: `is "a", ..`.
 pub fn split_address(address: &str) -> Result<(&str, u16), String> {
     let wrong = || format!("is {address:?}, it must be HOST:PORT");
     let (host, port) = address.rsplit_once(':').ok_or_else(wrong)?;
@@ -478,8 +482,8 @@ impl Default for RawWal {
     }
 }
 
-/// Roughly the capacity of a 1 Gbit/s network. Faster networks and disks keep most of theirs for
-/// other traffic.
+/// The default of `snapshot.transfer_rate` in bytes per second: roughly a 1 Gbit/s network. Faster
+/// networks and disks keep most of their bandwidth for other traffic.
 const TRANSFER_RATE: u64 = 100 << 20;
 
 #[derive(Deserialize)]
@@ -505,7 +509,8 @@ struct RawRetention {
 }
 
 impl RawRetention {
-    /// Fails with a message about `retention.share`.
+    /// Validates the section. Only `retention.share` can be invalid here, so the message omits the
+    /// key.
     fn checked(self) -> Result<Retention, String> {
         let mut retention =
             Retention { bytes: self.bytes.map(|it| it.0), age: self.age.map(|it| it.0), ..Retention::default() };
@@ -533,7 +538,8 @@ struct RawSnapshot {
 
 impl Default for RawSnapshot {
     fn default() -> RawSnapshot {
-        // Four segments. Bounds what a restart replays, without writing a large state too often.
+        // Saves after 256 MiB of log, or four default segments. That bounds what a restart replays,
+        // without writing a large state too often.
         RawSnapshot { bytes: Size(256 << 20), entries: None, age: None, transfer_rate: Size(TRANSFER_RATE) }
     }
 }
@@ -555,7 +561,7 @@ impl Default for RawLog {
 /// Parses a size: digits, optionally followed by K, M or G (1024).
 ///
 /// # Errors
-/// The message is a whole sentence.
+/// A complete sentence for the user if `text` is not a size, or overflows.
 pub fn parse_size(text: &str) -> Result<u64, String> {
     let wrong = || format!("{text:?} is not a size: digits, then nothing or one of K, M, G");
     let (digits, shift) = match text.as_bytes().last() {
@@ -584,7 +590,7 @@ pub(crate) fn parse_ttl(text: &str) -> Result<Duration, String> {
 /// Parses a duration: digits and one of ms, s, m, h, d.
 ///
 /// # Errors
-/// The message is a whole sentence.
+/// A complete sentence for the user if `text` is not a duration, or overflows.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
     let wrong = || format!("{text:?} is not a duration: digits and one of ms, s, m, h, d");
     let at = text.find(|c: char| !c.is_ascii_digit()).ok_or_else(wrong)?;

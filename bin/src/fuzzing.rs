@@ -7,13 +7,15 @@ use std::path::Path;
 
 use crate::backup::Manifest;
 
-/// The state in a checkpoint.
+/// Decodes `bytes` as the replica state in a checkpoint. If they are valid, asserts that the state
+/// survives another encoding and decoding.
 pub fn state(bytes: &[u8]) {
     let Some(again) = crate::replica::state_again(bytes) else { return };
     assert_eq!(crate::replica::state_again(&again).as_ref(), Some(&again), "read as it was written");
 }
 
-/// The manifest of a backup, with the given bytes and with a valid digest added.
+/// Decodes `bytes` as a backup manifest, both as they are and with a valid digest added. Asserts
+/// that a decoded manifest survives a round trip.
 pub fn manifest(bytes: &[u8]) {
     for bytes in [bytes.to_vec(), Manifest::seal(bytes)] {
         let Ok(found) = Manifest::decode(&bytes, Path::new("backup")) else { continue };
@@ -27,10 +29,10 @@ mod tests {
     use proptest::prelude::*;
     use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
 
-    /// An entry point, and valid bytes for it.
+    /// A fuzzing entry point, and a valid input for it.
     type Target = (fn(&[u8]), &'static [u8]);
 
-    /// Valid bytes with a few changes, and possibly truncated.
+    /// Generates copies of `valid` with up to five changed bytes, and possibly truncated.
     fn changed(valid: &'static [u8]) -> impl Strategy<Value = Vec<u8>> {
         let len = valid.len();
         (prop::collection::vec((0..len, any::<u8>()), 0..6), 0..=2 * len).prop_map(move |(edits, cut)| {
@@ -41,7 +43,7 @@ mod tests {
         })
     }
 
-    /// `GRAVEN_LONG=1` runs a hundred times as many.
+    /// With `GRAVEN_LONG=1`, this test runs a hundred times as many cases.
     #[test]
     fn randomly_changed_states_and_manifests_are_decoded_or_refused() {
         let cases = if std::env::var_os("GRAVEN_LONG").is_some() { 300_000 } else { 3000 };

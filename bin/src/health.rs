@@ -12,7 +12,8 @@ use crate::config::{NodeConfig, SyncMode};
 /// Segments that the log prepares ahead of the active one. One of them is the reserve for a full
 /// disk.
 const PREPARED_SEGMENTS: u64 = 2;
-/// Space reserved for a tail that recovery may cut off the log.
+/// Bytes that are preallocated in the file `cut`, where startup saves a torn tail that it cuts off
+/// the log.
 const CUT_AREA_BYTES: u64 = 1 << 20;
 
 /// Checks the node's files and the file system of its data directory. Reads from the disk, so it
@@ -45,14 +46,15 @@ fn sync_word(mode: SyncMode) -> &'static str {
     }
 }
 
-/// Files that recovery and repairs have set aside: the number and bytes of cut tails, and the names
-/// of quarantine directories.
+/// Finds what startup and repairs have set aside in `dir`. Returns the number of files with
+/// truncated log tails, their total bytes, and the names of the quarantine directories.
 fn left_over(dir: &Path) -> (u64, u64, Vec<String>) {
     let (mut files, mut bytes, mut quarantined) = (0, 0, Vec::new());
     for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
         let name = entry.file_name().to_string_lossy().into_owned();
         let len = entry.metadata().map_or(0, |meta| meta.len());
-        // The file `cut` always exists, with reserved space. It contains data if it is longer.
+        // The file `cut` is always there and preallocated. It counts only if it has grown beyond
+        // that.
         let kept = match name.as_str() {
             "cut" => len.saturating_sub(CUT_AREA_BYTES),
             name if name.starts_with("cut-") => len,
@@ -69,14 +71,15 @@ fn left_over(dir: &Path) -> (u64, u64, Vec<String>) {
     (files, bytes, quarantined)
 }
 
-/// Returns the keys that users other than the owner and the group may read.
+/// Returns the paths of the private key files that are accessible to every user of the host.
 #[must_use]
 pub fn readable_keys<'a>(keys: impl IntoIterator<Item = &'a Path>) -> Vec<String> {
     let is_readable = |key: &&Path| fs::metadata(key).is_ok_and(|meta| meta.permissions().mode() & 0o007 != 0);
     keys.into_iter().filter(is_readable).map(|key| key.display().to_string()).collect()
 }
 
-/// When the first certificate in `file` expires, RFC 3339. `None` if there is none.
+/// The earliest expiry date of the certificates in `file`, in RFC 3339 format. `None` if no
+/// certificate can be read.
 #[must_use]
 pub fn expires(file: &Path) -> Option<String> {
     let reports = tls::check([file]).ok()?;
@@ -115,7 +118,7 @@ fn filesystem(dir: &Path) -> String {
         (0x00c3_6400, "ceph"),
     ];
     let Ok(stat) = rustix::fs::statfs(dir) else { return "unknown".to_owned() };
-    // The width of the field depends on the architecture, the numbers have 32 bits.
+    // The width of `f_type` depends on the architecture, but the magic numbers have 32 bits.
     let number = (stat.f_type as u64) & 0xffff_ffff;
     KINDS
         .iter()
@@ -123,7 +126,7 @@ fn filesystem(dir: &Path) -> String {
         .map_or_else(|| format!("{number:#x}"), |(_, name)| (*name).to_owned())
 }
 
-/// The type of the file system of `dir`, or `unknown`.
+/// Always `unknown`: the file system type is detected only on Linux.
 #[cfg(not(target_os = "linux"))]
 fn filesystem(_dir: &Path) -> String {
     "unknown".to_owned()

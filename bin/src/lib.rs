@@ -1,8 +1,8 @@
 //! graven: a persistent replicated log.
 //!
 //! Nodes agree by Raft on one append-only sequence of records, write it to checksummed,
-//! memory-mapped segments, and hand the committed records to clients that follow the stream. A
-//! program uses this crate:
+//! memory-mapped segments, and hand the committed records to clients that follow the stream. There
+//! are three ways to use this crate:
 //!
 //! - [`Client`] appends to a cluster and follows its records (feature `client`);
 //! - [`Node`](node::Node) embeds a node with a state machine of your own (feature `node`);

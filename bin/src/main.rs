@@ -2,11 +2,12 @@
 
 use graven::cli::Commit;
 
-/// See `docs/decisions/dependencies.md`.
+/// mimalloc takes a tenth less processor time per record than glibc's allocator. See
+/// `docs/decisions/dependencies.md`.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// The checked-out commit. `build.rs` finds the file.
+/// The commit that this program was built from. `build.rs` supplies the path of git's reflog.
 #[cfg(in_checkout)]
 const COMMIT: Commit = Commit::last_in(include_bytes!(env!("GRAVEN_REFLOG")));
 #[cfg(not(in_checkout))]

@@ -63,7 +63,7 @@ pub(crate) fn parse_time(text: &str) -> Result<u64, String> {
     if !iso.contains('T') {
         iso = iso.replacen(' ', "T", 1);
     }
-    // In the query of a URL, `+01:00` stands for ` 01:00`.
+    // URL decoding turns the `+` of an offset such as `+01:00` into a space. Turns it back.
     let iso = iso.replacen(' ', "+", 1);
     let time = OffsetDateTime::parse(&iso, &Iso8601::PARSING).map_err(|_| {
         format!("@{text} is not a time; write it as @2026-01-31T12:00:00Z, with Z or an offset, or as @-1h")

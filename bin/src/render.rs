@@ -32,8 +32,8 @@ enum Meta<'a> {
     Bytes { base64: String },
 }
 
-/// Appends a record as a line of JSON. The stream is given only if the output may contain records
-/// of several streams.
+/// Appends a record to `out` as a line of JSON. Callers pass the stream's name only if the output
+/// may mix records of several streams.
 pub(crate) fn json_record(
     out: &mut Vec<u8>,
     (offset, timestamp, stream): (u64, u64, Option<&str>),
@@ -52,8 +52,8 @@ pub(crate) fn json_record(
     out.push(b'\n');
 }
 
-/// A key as JSON. `base64` replaces `value` if the value is not UTF-8. Neither is present after a
-/// deletion.
+/// A key-value pair as JSON. `base64` replaces `value` if the value is not UTF-8. A deleted key has
+/// neither field.
 #[derive(Serialize)]
 pub(crate) struct JsonKey<'a> {
     key: &'a str,
@@ -82,7 +82,7 @@ pub(crate) const CHANGES_BYTES_MAX: usize = 4 << 20;
 /// Parses changes of keys, a JSON object in each line. Blank lines are skipped.
 ///
 /// # Errors
-/// The number of the first invalid line, and what is wrong with it.
+/// A message with the line number of the first invalid line, and what is wrong with it.
 pub(crate) fn parse_changes(lines: &[u8]) -> Result<Vec<Change>, String> {
     let lines = lines.strip_prefix("\u{feff}".as_bytes()).unwrap_or(lines).split(|byte| *byte == b'\n');
     let numbered = (1..).zip(lines).filter(|(_, line)| !line.trim_ascii().is_empty());
@@ -118,7 +118,7 @@ pub(crate) struct JsonLock<'a> {
     #[serde(skip_serializing_if = "str::is_empty")]
     value: &'a str,
     fence: u64,
-    /// In milliseconds since 1970.
+    /// When the holder acquired the lock, in milliseconds since 1970.
     since: u64,
     waiting: u64,
 }

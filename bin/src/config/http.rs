@@ -8,18 +8,19 @@ use serde::Deserialize;
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct HttpSection {
-    /// TCP address. There is no HTTP port without it.
+    /// The TCP address to bind. `None` turns the HTTP port off.
     pub listen: Option<SocketAddr>,
-    /// No TLS, and every caller may do everything. Valid for a loopback address only.
+    /// Turns off TLS and authentication, so every caller may do everything. Allowed only on a
+    /// loopback address.
     pub plain: bool,
     /// Origins of web pages that may call the port (CORS), such as `https://example.org`.
     pub origins: Vec<String>,
-    /// Maximum number of open connections.
+    /// Maximum number of open HTTP connections, from 1 to 1,000,000. The default is 10,000.
     pub connections: usize,
 }
 
 impl HttpSection {
-    /// Fails with the invalid key and a message.
+    /// Validates the section. Fails with the name of the invalid key and a message.
     pub(super) fn check(&self) -> Result<(), (&'static str, String)> {
         if !(1..=1_000_000).contains(&self.connections) {
             return Err(("http.connections", format!("is {}, it must be 1 to 1000000", self.connections)));

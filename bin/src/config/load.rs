@@ -10,11 +10,11 @@ use super::{ConfigError, NodeConfig};
 impl NodeConfig {
     /// Reads and validates `path`.
     ///
-    /// If `path` is a symbolic link, and the node's files are beside its target and not beside the
-    /// link, relative paths are relative to the target.
+    /// Relative paths in the file are resolved against its directory. If `path` is a symbolic link
+    /// and the node's files exist only beside the link's target, the target's directory is used.
     ///
     /// # Errors
-    /// [`ConfigError`], each a sentence that names the file and the line or key.
+    /// A [`ConfigError`], whose message names the file and the line or key.
     pub fn load(path: impl AsRef<Path>) -> Result<NodeConfig, ConfigError> {
         let path = path.as_ref();
         let read = |cause| ConfigError::Read { path: path.to_owned(), cause };
@@ -28,11 +28,11 @@ impl NodeConfig {
         NodeConfig::parse(&text, &file)?.or_where_linked(&text)
     }
 
-    /// Returns this configuration, or the same text relative to the target of the symbolic link, if
-    /// the node's files exist only there.
+    /// If the configuration file is a symbolic link, chooses the base directory of its relative
+    /// paths: the link's directory, or the target's if the node's files exist only there.
     ///
-    /// A single file beside the link decides for the link: a node whose data directory is missing
-    /// must never start with another one.
+    /// If even one of the node's files is beside the link, the link's directory wins. A node whose
+    /// data directory is missing must never start with another node's.
     fn or_where_linked(self, text: &str) -> Result<NodeConfig, ConfigError> {
         if WRITTEN.iter().any(|name| self.file.with_file_name(name).exists()) {
             return Ok(self);
@@ -41,7 +41,8 @@ impl NodeConfig {
             let there = NodeConfig::parse(text, &target)?;
             let (mut is_here, mut is_there) = (false, false);
             for (ours, others) in self.named_files().into_iter().zip(there.named_files()) {
-                // An absolute path is the same in both cases, so it decides nothing.
+                // Only relative paths count: an absolute path is the same from the link and from
+                // its target.
                 let is_relative = ours != others;
                 is_here |= is_relative && ours.exists();
                 is_there |= is_relative && others.exists();
@@ -101,8 +102,8 @@ key = "/etc/graven/node.key"
         assert!(is_in("etc"), "there are no files: the link counts, as it always did");
         fs::create_dir(at("n1/data")).expect("made");
         assert!(is_in("n1"));
-        // `peers.toml` shows that a node ran here. Its data directory is gone, and the existing one
-        // belongs to another node.
+        // `peers.toml` shows that a node ran in `etc`. That node has lost its data directory, and
+        // must not use the one in `n1`.
         fs::write(at("etc/peers.toml"), "").expect("written");
         assert!(is_in("etc"));
         fs::remove_file(at("etc/peers.toml")).expect("removed");
