@@ -14,12 +14,13 @@
 //! | all | yes | yes | evict and accept, if possible; else ignore |
 //! | - | no | yes | ignore: the sender's own retransmission tries again |
 //!
-//! With a QUIC Retry the sender must prove its address first, which takes no memory here. Eviction
-//! takes the oldest handshake of the source that holds most slots, if it had [`HANDSHAKE_TIME`].
+//! A QUIC Retry makes the sender prove its address first, and takes no memory on this node.
+//! Eviction aborts the oldest handshake of the source that holds the most slots, if that handshake
+//! has run for [`HANDSHAKE_TIME`].
 //!
-//! The rate is bounded for all sources together and for each source, which gets half of it, so that
-//! one host cannot use up what the others need. A host that fills the slots with handshakes it
-//! never completes loses those first, long after an honest handshake would have been complete.
+//! The rate is limited for all sources together. One source gets at most half of the total, so that
+//! it cannot starve the others. A host that fills the slots with handshakes that it never completes
+//! is the first to be evicted.
 
 use std::collections::hash_map::RandomState;
 use std::hash::BuildHasher;
@@ -32,15 +33,14 @@ use tokio::sync::Notify;
 use crate::lock::lock;
 use crate::rate_limit::TokenBucket;
 
-/// Bounds on handshakes.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct HandshakeLimits {
-    /// Handshakes at the same time.
+    /// Maximum number of handshakes in progress at the same time.
     pub(crate) slots: usize,
-    /// Handshakes that begin in each second, after a burst.
+    /// Sustained rate of new handshakes, once the burst allowance is used up.
     pub(crate) per_second: u32,
-    /// Handshakes that begin at once after a quiet time: all clients reconnect together when a node
-    /// returns.
+    /// Number of handshakes that may begin at once after a quiet time. All clients reconnect
+    /// together when a node restarts.
     pub(crate) burst: u32,
 }
 
@@ -49,18 +49,19 @@ pub(crate) struct HandshakeLimits {
 pub(crate) struct Admission {
     limits: HandshakeLimits,
     state: Mutex<State>,
-    /// When the last handshake began. The handshake that holds the lock begins next.
+    /// When the most recent handshake began. Handshakes queue for this lock, and its holder begins
+    /// next.
     queue: tokio::sync::Mutex<Option<Instant>>,
 }
 
 #[derive(Debug)]
 struct State {
-    /// Oldest first.
+    /// The handshakes that hold a slot, oldest first.
     pending: Vec<Pending>,
     next: u64,
     all: TokenBucket,
-    /// Rate limits of the sources. Each source uses two cells, chosen by a hash with a random key;
-    /// two sources that share one cell rarely share both.
+    /// Per-source rate limits. A source address is hashed, with a random key, to two of these
+    /// buckets and may draw from either. Two sources rarely share both.
     cells: Vec<TokenBucket>,
     hasher: RandomState,
 }
@@ -69,7 +70,7 @@ struct State {
 struct Pending {
     number: u64,
     source: Source,
-    /// When the handshake left the queue and began; `None` while it waits there.
+    /// When the handshake began to run; `None` while it still waits for its turn.
     begun: Option<Instant>,
     evicted: Arc<Notify>,
 }
@@ -97,11 +98,11 @@ impl Source {
 /// What to do with the first packet of a handshake.
 #[derive(Debug)]
 pub(crate) enum Decision {
-    /// Run the handshake, in this slot.
+    /// Run the handshake. It counts against the limit until the slot is dropped.
     Accept(HandshakeSlot),
-    /// Answer with a QUIC Retry.
+    /// Answer with a QUIC Retry, which makes the sender prove its address.
     Retry,
-    /// Drop the packet.
+    /// Drop the packet without an answer. The sender will retransmit it.
     Ignore,
 }
 
@@ -119,7 +120,8 @@ impl Admission {
         Arc::new(Admission { limits, state: Mutex::new(state), queue: tokio::sync::Mutex::default() })
     }
 
-    /// Decides about a first packet from `address`. `proven`: a Retry has validated the address.
+    /// Decides whether the handshake that `address` has requested may begin. `proven` is true if a
+    /// QUIC Retry has validated the address.
     pub(crate) fn decide(self: &Arc<Self>, address: SocketAddr, proven: bool, now: Instant) -> Decision {
         let source = Source::of(address);
         let mut state = lock(&self.state);
@@ -176,7 +178,7 @@ pub(crate) struct HandshakeSlot {
 }
 
 impl HandshakeSlot {
-    /// Waits in the queue until this handshake may begin, [`INTERVAL`] after the one before.
+    /// Waits until this handshake may begin, at least [`INTERVAL`] after the previous one began.
     ///
     /// # Cancel safety
     /// When the future is dropped, the next handshake in the queue moves up.
@@ -211,15 +213,15 @@ impl Drop for HandshakeSlot {
     }
 }
 
-/// Time between the beginnings of two handshakes. Each takes half a millisecond of the thread that
-/// serves all connections. With this gap established connections are served in between, and a
-/// thousand clients can reconnect within two seconds.
+/// Minimum time between the starts of two handshakes. A handshake occupies the thread that serves
+/// all connections for 0.5 ms, so the gap leaves time for established connections. A thousand
+/// clients can still reconnect within two seconds.
 const INTERVAL: Duration = Duration::from_millis(2);
-/// An honest handshake is complete within this time, even on the slowest path that a cluster's
-/// clients have.
+/// How long a running handshake is protected from eviction. An honest client completes its
+/// handshake in this time, even over a slow network.
 const HANDSHAKE_TIME: Duration = Duration::from_millis(500);
-/// Rate limit cells of 40 bytes. Two sources share both cells with a probability of one in a
-/// million.
+/// Number of token buckets (40 bytes each) for per-source rate limits. Each source is hashed to two
+/// buckets, so two sources share both with a probability of one in a million.
 const CELLS: usize = 1024;
 
 #[cfg(test)]
@@ -271,7 +273,7 @@ mod tests {
         let newcomer = begin(&admission, 3, true, now);
         assert_eq!(greedy.iter().map(is_evicted).collect::<Vec<_>>(), [true, false, false, false, false, false, false]);
         assert!(!is_evicted(&honest) && !is_evicted(&newcomer));
-        // The source that holds most slots evicts a handshake of its own.
+        // When the host with the most slots begins another handshake, it evicts one of its own.
         let _again = begin(&admission, 2, true, now);
         assert!(is_evicted(&greedy[1]) && !is_evicted(&honest));
         assert_eq!(admission.pending(), 8);
@@ -283,7 +285,8 @@ mod tests {
     fn one_source_cannot_use_up_the_rate_of_others() {
         let (admission, start) = (admission(1000, 8, 40), Instant::now());
         let begun = |now| matches!(admission.decide(at(1), true, now), Decision::Accept(_));
-        // Half of the rate, or a quarter when both cells of the source are the same.
+        // One host gets half of the burst of 40, or a quarter if both of its hashes select the same
+        // token bucket.
         let at_once = (0..100).filter(|_| begun(start)).count();
         assert!(at_once == 20 || at_once == 10, "{at_once}");
         assert!(matches!(admission.decide(at(1), false, start), Decision::Retry));
@@ -308,7 +311,7 @@ mod tests {
         let left = tokio::time::timeout(Duration::ZERO, crowd[1].wait_in_queue()).await;
         assert!(left.is_err());
         drop(queue);
-        // A handshake that was given up does not block the queue.
+        // The cancelled wait of `crowd[1]` does not block the handshakes queued after it.
         crowd[2].wait_in_queue().await;
         crowd[3].wait_in_queue().await;
         let _newcomer = begin(&admission, 1, true, Instant::now() + HANDSHAKE_TIME);

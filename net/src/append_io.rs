@@ -1,10 +1,10 @@
 //! The two directions of an append stream, over QUIC or over TCP.
 //!
 //! A client with a connection of its own sends one packet for each append and receives one for each
-//! answer. Most of the cost is then that of the packets. TCP packets cost less, because the kernel
-//! does what quinn does for QUIC (`docs/decisions/transport.md`). So a client that keeps appending
-//! moves its stream to a TCP connection to the same port number. Everything else stays on QUIC, and
-//! so do appends where a firewall blocks TCP.
+//! answer, so handling packets is most of its cost. TCP packets cost less, because the kernel does
+//! the work that quinn does for QUIC (`docs/decisions/transport.md`). So a client that keeps
+//! appending moves its append stream to a TCP connection to the same port number. All other traffic
+//! stays on QUIC, and so do appends where a firewall blocks TCP.
 
 use std::future::poll_fn;
 use std::io;
@@ -19,14 +19,14 @@ use tokio::io::{AsyncRead as _, AsyncWriteExt as _, ReadBuf, ReadHalf, WriteHalf
 use tokio::net::TcpStream;
 use tokio_rustls::TlsStream;
 
-/// The receiving half of an append stream.
+/// The receiving half of a client's append stream, over QUIC or TCP.
 pub(crate) trait StreamReader: Send {
-    /// Waits for more bytes and stores them in the first elements of `parts`. Returns the number of
-    /// these elements; 0 when the stream has ended or was lost.
+    /// Waits for more bytes and stores them as chunks at the start of `parts`. Returns the number
+    /// of chunks; 0 when the stream has ended or was lost.
     fn read(&mut self, parts: &mut [Bytes]) -> impl Future<Output = usize> + Send;
 }
 
-/// The sending half of an append stream.
+/// The sending half of a client's append stream, over QUIC or TCP.
 pub(crate) trait StreamWriter: Send {
     /// Writes all chunks. Returns `false` when the stream was lost.
     fn write(&mut self, chunks: &mut [Bytes]) -> impl Future<Output = bool> + Send;
@@ -59,7 +59,8 @@ impl StreamWriter for quinn::SendStream {
 
     #[cfg(feature = "peer")]
     async fn finish(&mut self) {
-        // Closing the connection earlier would discard what is still in flight.
+        // Wait until the receiver has all data: closing the connection earlier would discard the
+        // bytes in flight.
         if quinn::SendStream::finish(self).is_ok() {
             let _ = quinn::SendStream::stopped(self).await;
         }
@@ -72,20 +73,17 @@ impl StreamWriter for quinn::SendStream {
     }
 
     fn reset(&mut self) {
-        // Without effect on a stream whose end was received.
+        // The reset has no effect if the other side has already received the whole stream.
         let _ = quinn::SendStream::reset(self, 0u32.into());
     }
 }
 
-/// The receiving half of a TCP connection.
 #[derive(Debug)]
 pub(crate) struct TcpReader(ReadHalf<TlsStream<TcpStream>>);
 
-/// The sending half of a TCP connection.
 #[derive(Debug)]
 pub(crate) struct TcpWriter(WriteHalf<TlsStream<TcpStream>>);
 
-/// Splits a connection whose handshake is done.
 pub(crate) fn split(stream: impl Into<TlsStream<TcpStream>>) -> (TcpWriter, TcpReader) {
     let (read, write) = tokio::io::split(stream.into());
     (TcpWriter(write), TcpReader(read))
@@ -93,9 +91,9 @@ pub(crate) fn split(stream: impl Into<TlsStream<TcpStream>>) -> (TcpWriter, TcpR
 
 /// Disables Nagle's algorithm and enables keep-alive probes.
 ///
-/// With a user timeout Linux ignores the number of probes: it closes a connection at the first
-/// unanswered probe after that time without a packet. So probing begins early enough for several
-/// probes.
+/// With `TCP_USER_TIMEOUT` set, Linux ignores the probe count: once the timeout has passed in
+/// silence, one unanswered probe closes the connection. So probing starts early enough for several
+/// probes to fit into the timeout.
 pub(crate) fn prepare(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let socket = SockRef::from(stream);
@@ -111,7 +109,8 @@ pub(crate) fn prepare(stream: &TcpStream) -> io::Result<()> {
 impl StreamReader for TcpReader {
     async fn read(&mut self, parts: &mut [Bytes]) -> usize {
         let read = poll_fn(|context| {
-            // On the stack: as a field, the buffers of a thousand connections would take 16 MiB.
+            // The buffer is on the stack: one buffer for each connection would take 16 MiB for a
+            // thousand connections.
             let mut buffer = [const { MaybeUninit::uninit() }; TLS_RECORD_BYTES];
             let mut buffer = ReadBuf::uninit(&mut buffer);
             ready!(Pin::new(&mut self.0).poll_read(context, &mut buffer))?;
@@ -144,21 +143,22 @@ impl StreamWriter for TcpWriter {
 
     #[cfg(feature = "peer")]
     fn stopped(&self) -> impl Future<Output = ()> + Send + use<> {
-        // Not needed: the reading half is always being read, and notices the end of the connection.
+        // Never resolves: over TCP the task that reads the connection notices its end.
         std::future::pending()
     }
 
     fn reset(&mut self) {
-        // Not needed: an append begins with its length, so the receiver detects an incomplete one.
+        // TCP needs no reset: an append begins with its length, so the receiver detects an
+        // incomplete append.
     }
 }
 
-/// An idle connection is probed after this time.
+/// Idle time before the first TCP keep-alive probe.
 const PROBE_AFTER: Duration = Duration::from_secs(3);
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// A connection is lost after this many unanswered probes, or when sent data stays unacknowledged
-/// for as long: 8 s. An append may take 10 s by default, so the client can still retry it over
-/// QUIC.
+/// Unanswered keep-alive probes after which a TCP connection counts as lost, 8 s after its last
+/// packet. Unacknowledged data has the same 8 s limit. Appends time out after 10 s by default, so
+/// the client still has time to retry over QUIC.
 const PROBES: u32 = 5;
 /// The largest plaintext of a TLS record (RFC 8446, 5.1).
 const TLS_RECORD_BYTES: usize = 16 << 10;

@@ -1,4 +1,4 @@
-//! A bound on the bytes that a node or client holds: received and not yet answered or read.
+//! A memory budget for received bytes that a node or client has not processed yet.
 
 use std::sync::{Arc, Mutex};
 

@@ -13,7 +13,8 @@ use graven_frame::Body;
 #[derive(Debug, Default)]
 pub(crate) struct ChunkQueue {
     queue: VecDeque<Bytes>,
-    /// Copies of the last small chunks. They come after `queue`.
+    /// Buffer into which the most recent small chunks were copied. Its bytes follow those in
+    /// `queue`.
     tail: BytesMut,
     len: usize,
 }
@@ -33,7 +34,8 @@ impl ChunkQueue {
         self.len
     }
 
-    /// Takes the next `N` bytes; `None`, and takes nothing, when there are fewer.
+    /// Removes and returns the next `N` bytes. Returns `None` and removes nothing if fewer are
+    /// queued.
     pub(crate) fn take_array<const N: usize>(&mut self) -> Option<[u8; N]> {
         if self.len < N {
             return None;
@@ -48,7 +50,8 @@ impl ChunkQueue {
         Some(out)
     }
 
-    /// Takes the next `len` bytes in their chunks; `None`, and takes nothing, when there are fewer.
+    /// Removes and returns the next `len` bytes without copying them. Returns `None` and removes
+    /// nothing if fewer are queued.
     pub(crate) fn take(&mut self, len: usize) -> Option<Vec<Bytes>> {
         if self.len < len {
             return None;
@@ -73,7 +76,7 @@ impl ChunkQueue {
         };
         self.len -= part.len();
         if self.len == 0 {
-            // An empty queue holds no buffer.
+            // Frees the buffers, so that an empty queue holds no memory.
             *self = ChunkQueue::default();
         }
         Some(part)
@@ -83,8 +86,7 @@ impl ChunkQueue {
         while !piece.is_empty() {
             let room = self.tail.capacity() - self.tail.len();
             if room == 0 {
-                // The first buffer has the size of the chunk, each later one twice the size of the
-                // one before.
+                // Copy buffers grow by doubling, starting at the size of the chunk to copy.
                 let next = (self.tail.len() * 2).clamp(piece.len(), COPY_BUFFER_BYTES);
                 self.flush();
                 self.tail = BytesMut::with_capacity(next);
@@ -96,7 +98,8 @@ impl ChunkQueue {
         }
     }
 
-    /// Moves the copied bytes to the queue. The next copies use the rest of their buffer.
+    /// Moves the contents of `tail`, the buffer for small chunks, to the end of `queue`. `tail`
+    /// keeps its spare capacity.
     fn flush(&mut self) {
         if !self.tail.is_empty() {
             self.queue.push_back(self.tail.split().freeze());
@@ -104,17 +107,19 @@ impl ChunkQueue {
     }
 }
 
-/// Smaller chunks are copied. Copying 4 KiB costs less than keeping the buffers of small chunks
-/// alive, and no more than forwarding them one by one (`docs/decisions/transport.md`).
+/// Received chunks of at least this size are kept without a copy; smaller ones are copied together.
+/// The copy costs less than keeping their receive buffers alive, and no more than forwarding them
+/// one by one (`docs/decisions/transport.md`).
 pub(crate) const KEEP_FROM_BYTES: usize = 4 << 10;
-/// Largest buffer for copies, and so the most memory that one small group can keep alive.
+/// Maximum size of a buffer into which small chunks are copied. It bounds the memory that one small
+/// append can keep alive.
 const COPY_BUFFER_BYTES: usize = 32 << 10;
 
-/// Makes a frame body of these chunks. Joins them when the body has many small records (`items`) in
-/// many chunks.
+/// Builds the body of a log entry from `chunks`, which hold `items` records. Copies the chunks into
+/// one buffer if the records are many and small.
 ///
-/// Reading the records costs about a nanosecond for each record and chunk, in which a copy moves
-/// ten bytes. So joining pays off for small records, but not for large ones.
+/// Reading the records of a split body costs about `items * chunks.len()` nanoseconds. Copying
+/// costs about one nanosecond per ten bytes. The cheaper way is chosen.
 pub(crate) fn body_for(chunks: Vec<Bytes>, items: usize) -> Body {
     let len: usize = chunks.iter().map(Bytes::len).sum();
     if chunks.len() < 2 || items.saturating_mul(chunks.len()) < len / 10 {

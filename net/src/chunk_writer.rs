@@ -15,7 +15,8 @@ use crate::transport::WRITE_CHUNK_BYTES;
 #[derive(Debug, Default)]
 pub(crate) struct ChunkBuffer {
     chunks: Vec<Bytes>,
-    /// Copies of the last small chunks.
+    /// Buffer into which the most recent small chunks were copied. Its bytes follow those in
+    /// `chunks`.
     small: BytesMut,
 }
 
@@ -46,7 +47,8 @@ impl ChunkBuffer {
     fn flush(&mut self) {
         if !self.small.is_empty() {
             let chunk = self.small.split();
-            // A mostly empty buffer would stay allocated until its few bytes are acknowledged.
+            // Copy a few bytes out of the large buffer: they would keep all of it allocated until
+            // they are acknowledged.
             let is_wasteful = chunk.len() * 2 < WRITE_CHUNK_BYTES;
             self.chunks.push(if is_wasteful { Bytes::copy_from_slice(&chunk) } else { chunk.freeze() });
         }

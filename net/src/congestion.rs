@@ -1,12 +1,12 @@
 //! Congestion control: Cubic, but losses before the first acknowledgement do not count.
 //!
-//! Peers keep dialling a node while it is down. When it comes back, one attempt is under way whose
-//! first packets were lost. Cubic would take this loss for congestion and leave slow start for
-//! good. A follower 50 ms away that had missed 8 s of a bulk load got 5 MB/s for its first ten
-//! seconds (`docs/decisions/transport.md`).
+//! Peers keep dialling a node while it is down. So the connection attempt that succeeds after a
+//! restart has usually lost its first packets. Cubic would take this loss for congestion and leave
+//! slow start for good. With plain Cubic, a follower 50 ms away that had missed 8 s of a bulk load
+//! caught up at only 5 MB/s for ten seconds (`docs/decisions/transport.md`).
 //!
-//! The first acknowledgements also measure the round trip. A large initial window is safe only
-//! within a data centre; a distant client begins with that of RFC 9002, 7.2.
+//! The first acknowledgements also measure the round trip. A large initial congestion window is
+//! safe only within a data centre, so a distant client gets the small one of RFC 9002, 7.2.
 
 use std::{
     any::Any,
@@ -26,7 +26,8 @@ pub(crate) fn min_rtt(connection: &quinn::Connection) -> Duration {
 
 pub(crate) struct CubicFactory {
     config: Arc<CubicConfig>,
-    /// Initial window in bytes for round trips of [`DISTANT_RTT`] and more, if it differs.
+    /// Initial congestion window in bytes if the round trip is at least [`DISTANT_RTT`]. `None`:
+    /// the window does not depend on the round trip.
     distant: Option<u64>,
 }
 
@@ -37,8 +38,8 @@ fn cubic_config(window: u64) -> Arc<CubicConfig> {
 }
 
 impl CubicFactory {
-    /// `window`: the initial congestion window in bytes. `distant`: the one for a round trip of
-    /// [`DISTANT_RTT`] and more.
+    /// `window` is the initial congestion window in bytes. `distant`, if set, replaces it on
+    /// connections whose round trip is at least [`DISTANT_RTT`].
     pub(crate) fn new(window: u64, distant: Option<u64>) -> Self {
         Self { config: cubic_config(window), distant }
     }
@@ -59,7 +60,8 @@ impl ControllerFactory for CubicFactory {
 #[derive(Clone)]
 struct CubicAfterFirstAck {
     cubic: Cubic,
-    /// See [`CubicFactory`]; `None` once the round trip is known.
+    /// The initial congestion window to switch to if the round trip turns out to be long. Reset to
+    /// `None` once the round trip is known.
     distant: Option<u64>,
     mtu: u16,
     /// When the first acknowledgement arrived. Only the few packets of the handshake were sent
@@ -75,13 +77,14 @@ impl Controller for CubicAfterFirstAck {
 
     fn on_ack(&mut self, now: Instant, sent: Instant, bytes: u64, app_limited: bool, rtt: &RttEstimator) {
         self.min_rtt = rtt.min();
-        // quinn measures the first round trip after this call, so the second call decides. Only
-        // hellos are sent in between.
+        // Choose the initial congestion window at the second acknowledgement: at the first, quinn
+        // has not measured the round trip yet. Only the small opening messages (hellos) are sent in
+        // between.
         if *self.first_ack.get_or_insert(now) != now
             && let Some(window) = self.distant.take()
             && self.min_rtt >= DISTANT_RTT
         {
-            // RFC 9002, 7.2: at least two datagrams.
+            // The congestion window must hold at least two datagrams (RFC 9002, 7.2).
             self.cubic = Cubic::new(cubic_config(window.max(2 * u64::from(self.mtu))), now, self.mtu);
         }
         self.cubic.on_ack(now, sent, bytes, app_limited, rtt);
@@ -123,7 +126,7 @@ impl Controller for CubicAfterFirstAck {
     }
 }
 
-/// Shortest round trip to another data centre.
+/// A round trip of at least this length is taken to mean another data centre.
 const DISTANT_RTT: Duration = Duration::from_millis(5);
 
 #[cfg(test)]

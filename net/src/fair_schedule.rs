@@ -1,12 +1,12 @@
 //! Fair scheduling of connection tasks on a shared thread: one long-running task at a time.
 //!
-//! Each run of a connection's task sends up to 130 KB, which takes 100 us and more. The task of a
-//! client that appends one record must run several times before its answer is sent, each time after
-//! all other ready tasks. Next to fifty connections that read the log at full speed, an append took
-//! 30 ms. So a task whose last run was long needs a permit for the next one. There is one permit,
-//! released after all other ready tasks have run and the socket was polled. An append then waits
-//! for one long run at a time, however many connections are busy, and their total throughput stays
-//! the same.
+//! One poll (a "run") of a connection's task sends up to 130 KB, which takes 100 us and more. To
+//! answer one append, a task must run several times, each time after all other ready tasks. Without
+//! this module, an append took 30 ms next to fifty connections that read the log at full speed.
+//!
+//! So a task whose last run was long needs a permit for its next run. There is one permit. It is
+//! released after all other ready tasks have run and the socket was polled. A short task then waits
+//! for at most one long run, however many connections are busy. Total throughput stays the same.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -17,14 +17,14 @@ use std::time::{Duration, Instant};
 
 use crate::lock::lock;
 
-/// The permit for long runs, and the tasks that wait for it.
+/// A single permit that tasks with slow polls take in turn, so that they do not delay quick tasks.
 #[derive(Debug, Default)]
 pub(crate) struct FairSchedule(Mutex<State>);
 
 #[derive(Debug, Default)]
 struct State {
     permit: Permit,
-    /// Tasks that wait for the permit, by number. Bounded by the number of connections.
+    /// The id and waker of each task that waits for the permit. At most one for each connection.
     waiting: VecDeque<(u64, Waker)>,
     last_number: u64,
 }
@@ -33,9 +33,9 @@ struct State {
 enum Permit {
     #[default]
     Free,
-    /// In use until all other ready tasks have run.
+    /// A task has used the permit. It is released once all other ready tasks have run.
     Taken,
-    /// Reserved for the task of this number, which was woken to take it.
+    /// Reserved for the task with this id, which has been woken to take the permit.
     Given(u64),
 }
 
@@ -82,7 +82,8 @@ impl Wake for FairSchedule {
     }
 }
 
-/// A task that needs a permit for its next run when its last run was long.
+/// Wraps a task. After a poll that took longer than [`LONG`], the task must acquire the permit of
+/// its [`FairSchedule`] before it is polled again.
 pub(crate) struct FairTask {
     task: Pin<Box<dyn Future<Output = ()> + Send>>,
     schedule: Arc<FairSchedule>,
@@ -109,9 +110,9 @@ impl Future for FairTask {
             return Poll::Pending;
         }
         if in_turn {
-            // `yield_now` wakes its waker after all other ready tasks have run and the socket was
-            // polled: this waker releases the permit then. It is registered before the task runs,
-            // so that the permit is released even when the task panics.
+            // Schedule the release of the permit. `yield_now` wakes this waker after all other
+            // ready tasks have run and the socket was polled, and waking it releases the permit.
+            // This comes before the task is polled, so that a panic cannot leak the permit.
             let permit = Waker::from(self.schedule.clone());
             let _ = pin!(tokio::task::yield_now()).poll(&mut Context::from_waker(&permit));
         }
@@ -128,8 +129,8 @@ impl Drop for FairTask {
     }
 }
 
-/// A single append or answer takes a connection's task 10 to 20 us, a full batch of packets 60 us
-/// and more.
+/// A poll of a connection's task that takes longer than this counts as long. Handling one append
+/// takes 10 to 20 us; sending a full batch of packets takes 60 us and more.
 const LONG: Duration = Duration::from_micros(40);
 
 #[cfg(test)]
@@ -138,7 +139,8 @@ mod tests {
 
     use super::*;
 
-    /// A task with `times` long runs.
+    /// A task that is polled `times` times for longer than [`LONG`], and counts these polls in
+    /// `done`.
     async fn work(times: usize, done: Arc<AtomicUsize>) {
         for _ in 0..times {
             let begun = Instant::now();
@@ -207,7 +209,8 @@ mod tests {
             aborted.abort();
         }
         while tasks.join_next().await.is_some() {}
-        // The last permit, too, is released after the other tasks have run.
+        // Let the scheduler run: the permit is released only some time after the last task has used
+        // it.
         tokio::task::yield_now().await;
         tokio::task::yield_now().await;
         assert_eq!(lock(&schedule.0).permit, Permit::Free);

@@ -47,7 +47,7 @@ pub use messages::messages;
 pub(crate) mod bulk;
 mod messages;
 
-/// A client's stream: a byte for the kind of the stream, then the request.
+/// Fuzz target for a stream from a client: one byte for the kind of stream, then the request.
 pub fn client_request(bytes: &[u8]) {
     let Some((kind, rest)) = bytes.split_first() else { return };
     match StreamKind::from_u8(*kind) {
@@ -62,12 +62,13 @@ pub fn client_request(bytes: &[u8]) {
         Some(StreamKind::Operation) => drop(rest.get(4..).and_then(crate::protocol::operation::open)),
         // A forwarded stream contains a stream of another kind.
         Some(StreamKind::Forward) if rest.first() != Some(kind) => client_request(rest),
-        // Only the program that embeds the node interprets a call.
+        // The body of a `Call` stream is opaque to this crate: the embedding program decodes it.
         Some(StreamKind::Forward | StreamKind::Leader | StreamKind::Call) | None => {}
     }
 }
 
-/// A client's append stream. The first byte sets the size of the pieces in which the rest arrives.
+/// Fuzz target for a client's append stream. The first byte sets the size of the pieces in which
+/// the rest arrives.
 pub fn client_append(bytes: &[u8]) {
     let Some((cut, rest)) = bytes.split_first() else { return };
     groups(rest, *cut);
@@ -85,7 +86,8 @@ fn groups(rest: &[u8], cut: u8) {
         let whole = parse(vec![Bytes::from(joined.clone())], crc);
         let Ok(group) = parse(parts, crc) else {
             assert!(whole.is_err(), "the chunk boundaries changed the result");
-            // With a correct checksum, the lengths inside the group are checked, too.
+            // Parse again with a correct checksum, so that the input also reaches the checks of the
+            // record lengths.
             let _ = parse(vec![Bytes::from(joined.clone())], crc32fast::hash(&joined));
             return;
         };
@@ -95,8 +97,7 @@ fn groups(rest: &[u8], cut: u8) {
     }
 }
 
-/// A node's answers to a client. The first byte chooses append answers, a subscription, a stream
-/// with a snapshot or a backup, or one of the messages.
+/// Fuzz target for the bytes that a node sends to a client. The first byte selects the decoder.
 pub fn node_answer(bytes: &[u8]) {
     let Some((kind, rest)) = bytes.split_first() else { return };
     match kind % 10 {
@@ -113,7 +114,8 @@ pub fn node_answer(bytes: &[u8]) {
     }
 }
 
-/// A peer's hello and its reply, checked by a node that knows one peer.
+/// Fuzz target for the first message on a connection between nodes (the hello), and for its reply.
+/// A hello that decodes is also checked against a membership with one peer.
 pub fn peer_hello(bytes: &[u8]) {
     assert_round_trip::<HELLO_BYTES_MAX, Reply>(bytes);
     let Some((preamble, rest)) = bytes.split_first_chunk::<PREAMBLE_BYTES>() else { return };
@@ -128,7 +130,7 @@ pub fn peer_hello(bytes: &[u8]) {
     }
 }
 
-/// A stream of control messages from a peer.
+/// Fuzz target for a stream of length-prefixed Raft messages from a peer.
 pub fn peer_control(mut bytes: &[u8]) {
     while let Some((len, rest)) = bytes.split_first_chunk::<4>() {
         let len = u32::from_le_bytes(*len) as usize;
@@ -141,7 +143,8 @@ pub fn peer_control(mut bytes: &[u8]) {
     }
 }
 
-/// A peer's append lane. The first byte sets the size of the pieces in which the rest arrives.
+/// Fuzz target for a stream of Raft appends from a peer. The first byte sets the size of the pieces
+/// in which the rest arrives.
 pub fn peer_append(bytes: &[u8]) {
     let Some((cut, rest)) = bytes.split_first() else { return };
     let mut reader = ChunkReader::new(Memory(pieces(rest, *cut)));
@@ -166,7 +169,7 @@ pub fn peer_append(bytes: &[u8]) {
 /// A fuzz target, which must accept any bytes.
 pub type Target = fn(&[u8]);
 
-/// All targets by name.
+/// All fuzz targets, each with the name under which [`seeds`] returns its valid inputs.
 pub const TARGETS: [(&str, Target); 8] = [
     ("client_request", client_request),
     ("client_append", client_append),
@@ -178,7 +181,7 @@ pub const TARGETS: [(&str, Target); 8] = [
     ("bulk_answer", bulk_answer),
 ];
 
-/// Well-formed bytes for the target of this name.
+/// Valid inputs for the fuzz target named `target`; none for an unknown name.
 #[must_use]
 pub fn seeds(target: &str) -> Vec<Vec<u8>> {
     let tagged = |tag: u8, bytes: Vec<u8>| [vec![tag], bytes].concat();
@@ -221,13 +224,14 @@ where
     wire::decode::<LIMIT, T>(message).ok()
 }
 
-/// The blocks of a snapshot stream. `T` is the type of the messages among them.
+/// Decodes the blocks of a snapshot upload or download. Blocks that hold a message are decoded as
+/// `T`.
 fn blocks<const LIMIT: usize, T: DeserializeOwned + Serialize + PartialEq + Debug>(mut bytes: &[u8]) {
     while let Some((head, rest)) = bytes.split_first_chunk::<BLOCK_BYTES>() {
         let Ok(found) = BlockHead::decode(*head) else { return };
         assert!((1..=CHUNK_BYTES).contains(&found.len()), "the length of a block exceeds its limit");
         let Some((block, rest)) = rest.split_at_checked(found.len()) else { return };
-        // A wrong checksum ends a real stream. Here the block is checked all the same.
+        // A real receiver stops at a wrong checksum. The fuzzer decodes the block anyway.
         let again = match found {
             BlockHead::Message { .. } => {
                 assert_round_trip::<LIMIT, T>(block);
@@ -255,8 +259,8 @@ fn answers(bytes: &[u8]) {
     }
 }
 
-/// Whether the encoding changes the answer: it cuts long texts and limits numbers at the end of
-/// their range.
+/// Whether `answer` may change when it is encoded and decoded again. The encoding truncates long
+/// texts and clamps numbers near `u64::MAX`.
 fn is_lossy(answer: &Answer) -> bool {
     match &answer.result {
         Ok(_) => false,
@@ -297,7 +301,7 @@ fn feed(bytes: &[u8], cut: u8) {
     }
 }
 
-/// Copies `bytes` in pieces of about `cut` bytes, each with memory of its own; in one piece for 0.
+/// Splits `bytes` into separately allocated pieces of `cut` bytes. A `cut` of 0 gives one piece.
 fn pieces(bytes: &[u8], cut: u8) -> Vec<Bytes> {
     if cut == 0 {
         return vec![Bytes::copy_from_slice(bytes)];
@@ -305,7 +309,6 @@ fn pieces(bytes: &[u8], cut: u8) -> Vec<Bytes> {
     bytes.chunks(usize::from(cut)).map(Bytes::copy_from_slice).collect()
 }
 
-/// A stream that is completely in memory.
 struct Memory(Vec<Bytes>);
 
 impl ChunkSource for Memory {
@@ -334,7 +337,7 @@ fn block_on<T>(ready: impl Future<Output = T>) -> T {
     })
 }
 
-/// A roster with node 2, and the certificate of that node.
+/// A membership whose only member is node 2, and that node's verified certificate.
 fn known_peer() -> (Roster, Verified) {
     let entry = RosterEntry { name: "n2".to_owned(), address: "h:1".to_owned(), incarnation: 22 };
     let roster = Roster { members: BTreeMap::from([(NodeId(2), entry)]), newest: NodeId(2) };
@@ -463,7 +466,7 @@ fn peer_hellos() -> Vec<Vec<u8>> {
     [bytes, encoded(&Reply::Welcome(welcome))].into_iter().chain(refused).collect()
 }
 
-/// These targets assume that the largest body fits into an append.
+/// The fuzz targets assume that the largest log entry fits into one Raft append.
 const _: () = assert!(MAX_BODY_BYTES <= APPEND_BYTES_MAX);
 
 #[cfg(test)]
@@ -496,8 +499,8 @@ mod tests {
         }
     }
 
-    /// One of the seeds with a few changes, determined by `round`: bits, bytes, lengths far too
-    /// large, cuts, repetitions.
+    /// Picks one of `seeds` and mutates it a few times, pseudo-randomly by `round`. A mutation
+    /// flips a bit, replaces a byte, writes a huge length, truncates the input or repeats its end.
     fn changed(seeds: &[Vec<u8>], round: u64) -> Vec<u8> {
         let mut state = round.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
         let mut below = |limit: usize| {

@@ -1,9 +1,11 @@
-//! The comparison of incarnations, shared by the peer handshake and the simulator's network.
+//! Compares incarnations, the random ids of data directories. Both the handshake between nodes and
+//! the simulator use this.
 //!
-//! It is outside of the `peer` feature, because the simulator is built without that.
+//! The module is not behind the `peer` feature, because the simulator is built without that
+//! feature.
 
-/// Whether a node has the data directory that the membership names. `expected` is 0 while it is not
-/// known.
+/// Whether the id of a node's data directory (`seen`) is the id recorded in the membership
+/// (`expected`). An `expected` of 0 means not recorded yet, and matches any id.
 #[must_use]
 pub fn matches(expected: u128, seen: u128) -> bool {
     expected == 0 || expected == seen

@@ -20,7 +20,7 @@ impl TokenBucket {
         TokenBucket { per_second: f64::from(per_second), burst, level: burst, at: now }
     }
 
-    /// Whether a token is available.
+    /// Refills the bucket for the time that has passed, and returns whether it holds a token.
     pub(crate) fn has_one(&mut self, now: Instant) -> bool {
         let passed = now.saturating_duration_since(self.at).as_secs_f64();
         self.level = (self.level + passed * self.per_second).min(self.burst);
@@ -28,7 +28,6 @@ impl TokenBucket {
         self.level >= 1.0
     }
 
-    /// Takes a token. Returns `false` when none is available.
     pub(crate) fn take(&mut self, now: Instant) -> bool {
         if !self.has_one(now) {
             return false;
@@ -37,8 +36,9 @@ impl TokenBucket {
         true
     }
 
-    /// Takes `count` tokens for events that have already happened. The level may become negative,
-    /// by at most one second's tokens, because all users of a bucket wait for its debt.
+    /// Takes `count` tokens even if the bucket has fewer, for events that have already happened.
+    /// The debt is capped at one second's worth of tokens, because every user of the bucket must
+    /// wait until it is repaid.
     pub(crate) fn force_take(&mut self, count: u32, now: Instant) {
         self.has_one(now);
         self.level = (self.level - f64::from(count)).max(-self.per_second);
@@ -49,7 +49,6 @@ impl TokenBucket {
         self.level >= self.burst / 2.0
     }
 
-    /// Time until a token is available.
     pub(crate) fn wait(&mut self, now: Instant) -> Duration {
         if self.has_one(now) {
             return Duration::ZERO;
@@ -66,21 +65,23 @@ impl TokenBucket {
 #[derive(Debug)]
 pub struct RateLimit {
     bytes_per_second: u64,
-    /// When the bytes taken so far will have passed.
+    /// The time at which all bytes counted so far are paid for at the configured rate. The next
+    /// caller waits until then.
     busy_until: Mutex<Instant>,
 }
 
 impl RateLimit {
-    /// A rate of `bytes_per_second`; 0 sets no bound.
+    /// A limit of `bytes_per_second`; 0 means unlimited.
     #[must_use]
     pub fn new(bytes_per_second: u64) -> RateLimit {
         RateLimit { bytes_per_second, busy_until: Mutex::new(Instant::now()) }
     }
 
-    /// Waits until `bytes` may pass. Unused capacity does not accumulate.
+    /// Waits until the rate allows `bytes` more to be transferred. Idle time earns no credit for a
+    /// later burst.
     ///
     /// # Cancel safety
-    /// When the future is dropped, the bytes count as passed.
+    /// If the future is dropped, the bytes still count against the rate.
     pub async fn pass(&self, bytes: usize) {
         let wait = self.take(bytes, Instant::now());
         if !wait.is_zero() {
@@ -88,8 +89,8 @@ impl RateLimit {
         }
     }
 
-    /// Counts `bytes` as passed, and returns how long the caller must wait before they may pass.
-    /// For callers outside of tokio.
+    /// Counts `bytes` against the rate, and returns how long the caller must wait before it
+    /// transfers them. For callers outside of tokio.
     #[must_use]
     pub fn take(&self, bytes: usize, now: Instant) -> Duration {
         if self.bytes_per_second == 0 {
@@ -130,7 +131,8 @@ impl LogLimiter {
     }
 }
 
-/// The first lines tell an operator what is wrong; repetitions must not fill the disk.
+/// Sustained rate of log lines that remote hosts can cause. The first few tell an operator what is
+/// wrong; repetitions must not fill the disk.
 const LINES_PER_SECOND: u32 = 1;
 const LINES_AT_ONCE: u32 = 20;
 

@@ -1,8 +1,8 @@
 //! Plain QUIC for measurements: graven's sockets, profiles and certificates without its protocols.
 //!
 //! The dialling side asks the listener to echo messages, to discard bytes or to generate them. The
-//! results are the upper bound for graven's own protocols. [`RawConnection::open`] and
-//! [`RawListener::accept`] give a stream in each direction for measurements that process the bytes.
+//! measured speed is an upper bound for graven's own protocols. Benchmarks that process the bytes
+//! themselves get a stream from [`RawConnection::open`] and [`RawListener::accept`].
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -16,17 +16,19 @@ use crate::tls::{TlsIdentity, server_name};
 use crate::transport::{self, Mtu, Profile, WRITE_CHUNK_BYTES};
 
 const ALPN_RAW: &[u8] = b"graven-raw/1";
-/// Longest message to echo. Larger ones would measure copying, not the path.
+/// Maximum size of a message that the round-trip benchmark echoes. Larger messages would measure
+/// copying, not network latency.
 pub const ECHO_BYTES_MAX: usize = 1 << 10;
 /// A measurement without progress for this long has failed.
 const STALL: Duration = Duration::from_secs(10);
 
-/// Requests to the listener: one of these bytes, then a u64, little-endian.
+/// Request code. A request to the benchmark listener is one code byte, then a byte count as a
+/// little-endian u64.
 const ECHO: u8 = 1;
 const DISCARD: u8 = 2;
 const GENERATE: u8 = 3;
 
-/// The kind of connection to imitate.
+/// Selects whose QUIC settings a benchmark connection uses: those of peers or those of clients.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Lane {
     /// The connections on which nodes send appends to each other.
@@ -35,13 +37,13 @@ pub enum Lane {
     Client,
 }
 
-/// Settings of one connection, the same on both sides.
+/// Settings of a benchmark connection. Both sides must use the same.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct RawSettings {
     pub lane: Lane,
     pub mtu: Mtu,
-    /// The most bytes in flight, as on the append lanes of peers.
+    /// Maximum bytes in flight. QUIC's flow-control windows are sized for it.
     pub window_bytes: u64,
 }
 
@@ -57,7 +59,7 @@ impl RawSettings {
     }
 }
 
-/// Accepts connections, one at a time.
+/// The serving side of a plain QUIC benchmark. It serves one connection at a time.
 #[derive(Debug)]
 pub struct RawListener {
     endpoint: quinn::Endpoint,
@@ -79,7 +81,7 @@ impl RawListener {
         Ok(RawListener { endpoint })
     }
 
-    /// The listener's address.
+    /// The loopback address and port to pass to [`RawConnection::dial`].
     ///
     /// # Errors
     /// The system's error.
@@ -103,8 +105,8 @@ impl RawListener {
 }
 
 impl RawListener {
-    /// The first stream of the next connection, once its first bytes have arrived. The connection
-    /// stays open as long as either half.
+    /// Accepts the next connection and returns its first stream, once bytes have arrived on it. The
+    /// connection stays open until both halves of the stream are dropped.
     ///
     /// # Errors
     /// The connection is lost, or this listener was closed.
@@ -118,24 +120,24 @@ impl RawListener {
     }
 }
 
-/// The sending half of a stream.
+/// The sending half of a benchmark's QUIC stream. It adds no framing to the bytes.
 #[derive(Debug)]
 pub struct RawSender(SendStream);
 
 impl RawSender {
-    /// Sends these chunks without copying them; waits while the window is full.
+    /// Sends `chunks` without copying them. Waits while QUIC's flow-control window is full.
     ///
     /// # Errors
     /// The connection is lost.
     ///
     /// # Cancel safety
-    /// None: when the future is dropped, a part may have been sent.
+    /// Not cancel-safe: if the future is dropped, some of the bytes may have been sent.
     pub async fn send(&mut self, chunks: &mut [Bytes]) -> io::Result<()> {
         Ok(self.0.write_all_chunks(chunks).await?)
     }
 }
 
-/// The receiving half of a stream.
+/// The receiving half of a benchmark's QUIC stream. It returns quinn's chunks without copying them.
 #[derive(Debug)]
 pub struct RawReceiver(RecvStream);
 
@@ -194,7 +196,7 @@ async fn discard(recv: &mut RecvStream, count: u64) -> Option<()> {
 }
 
 async fn generate(send: &mut SendStream, count: u64) -> Option<()> {
-    // The content does not matter: only the cipher reads it.
+    // Any filler byte will do: the receiver discards the data.
     let piece = Bytes::from(vec![0x5a; WRITE_CHUNK_BYTES]);
     let mut left = count;
     while left > 0 {
@@ -205,7 +207,7 @@ async fn generate(send: &mut SendStream, count: u64) -> Option<()> {
     Some(())
 }
 
-/// The dialling side.
+/// The dialling side of a plain QUIC benchmark, connected to a [`RawListener`].
 #[derive(Debug)]
 pub struct RawConnection {
     connection: quinn::Connection,
@@ -216,7 +218,7 @@ impl RawConnection {
     /// Dials the listener of the node `name` at `address`.
     ///
     /// # Errors
-    /// The system's, TLS's or the listener's error.
+    /// The socket cannot be opened, or the handshake fails or times out.
     ///
     /// # Cancel safety
     /// Dropping the future closes the connection.
@@ -234,8 +236,8 @@ impl RawConnection {
         Ok(RawConnection { connection, _endpoint: endpoint })
     }
 
-    /// Opens a stream, which [`RawListener::accept`] returns on the other side. It ends with this
-    /// connection.
+    /// Opens a stream, which [`RawListener::accept`] returns on the other side. The stream ends
+    /// when this connection is closed.
     ///
     /// # Errors
     /// The connection is lost.

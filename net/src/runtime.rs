@@ -1,10 +1,10 @@
 //! The tokio tasks of one QUIC endpoint, and a shutdown that frees its port.
 //!
-//! An endpoint's task holds the socket until the last of its connections has waited for late
-//! packets: three probe timeouts after it was closed (RFC 9000, 10.2). That is more than a second
-//! for a connection that was closed during its handshake on a busy machine. Each connection and
-//! each stream holds the socket as well, also on another runtime that drops its tasks later. A node
-//! that restarts in the same process listens on the same port at once, and would find it in use.
+//! quinn keeps an endpoint's socket open until its last connection has drained, which takes three
+//! probe timeouts after the close (RFC 9000, 10.2). That can be more than a second. Every
+//! connection and stream also holds the socket, even on another tokio runtime that drops its tasks
+//! later. So without an explicit shutdown, a node that restarts in the same process would find its
+//! port still in use.
 
 use std::future::Future;
 use std::io;
@@ -23,13 +23,15 @@ use crate::fair_schedule::{FairSchedule, FairTask};
 use crate::lock::lock;
 use crate::socket::QuicSocket;
 
-/// quinn's interface to tokio, with [`QuicSocket`]s.
+/// quinn's runtime for one endpoint. It runs on tokio, and tracks the endpoint's tasks and socket
+/// so that a shutdown can free the port.
 #[derive(Debug, Default)]
 pub(crate) struct EndpointRuntime {
     tasks: Mutex<JoinSet<()>>,
-    /// The socket holds the sender, so the channel closes with it.
+    /// A channel that closes when the UDP socket is closed, because the socket owns its sender.
     socket: Mutex<Option<watch::Receiver<()>>>,
-    /// Set when a busy connection must not delay the others.
+    /// If set, the connections' tasks are scheduled fairly, so that a busy connection does not
+    /// delay the others.
     #[cfg(feature = "peer")]
     schedule: Option<Arc<FairSchedule>>,
 }
@@ -42,7 +44,8 @@ impl EndpointRuntime {
         EndpointRuntime { schedule: Some(Arc::default()), ..EndpointRuntime::default() }
     }
 
-    /// Schedules a task fairly with those of the connections.
+    /// Wraps `task`, so that it takes turns with the endpoint's connections when its polls are
+    /// slow.
     #[cfg(feature = "peer")]
     pub(crate) fn fairly(&self, task: impl Future<Output = ()> + Send + 'static) -> FairTask {
         FairTask::new(self.schedule.clone().unwrap_or_default(), Box::pin(task))
@@ -50,8 +53,8 @@ impl EndpointRuntime {
 
     /// Ends every task, and waits until the socket is closed and its port is free.
     ///
-    /// The caller must have dropped its handles of the endpoint. Streams that are still held
-    /// elsewhere delay the end by at most [`SOCKET_CLOSE_MAX`].
+    /// The caller must have dropped its handles of the endpoint. If a stream elsewhere still holds
+    /// the socket, this waits for at most [`SOCKET_CLOSE_MAX`].
     ///
     /// # Cancel safety
     /// When the future is dropped, the tasks still end, some time later.
@@ -60,7 +63,8 @@ impl EndpointRuntime {
         let mut tasks = std::mem::take(&mut *self.tasks());
         tasks.shutdown().await;
         let Some(mut socket) = lock(&self.socket).take() else { return };
-        // Returns when the sender is dropped: nothing is ever sent.
+        // Nothing is ever sent on this channel: `changed` returns when the socket, which owns the
+        // sender, is dropped.
         if tokio::time::timeout(SOCKET_CLOSE_MAX, socket.changed()).await.is_err() {
             tracing::warn!(
                 "a connection still holds the socket of a closed port, which stays in use until the connection ends"
@@ -84,8 +88,8 @@ impl Runtime for EndpointRuntime {
         while tasks.try_join_next().is_some() {}
         #[cfg(feature = "peer")]
         if let Some(schedule) = &self.schedule
-            // The first task is the endpoint's own, which reads packets for all connections and
-            // must not wait.
+            // quinn first spawns the endpoint's own task. That task reads packets for all
+            // connections, so it is exempt from fair scheduling.
             && !tasks.is_empty()
         {
             tasks.spawn(FairTask::new(schedule.clone(), future));
@@ -101,8 +105,8 @@ impl Runtime for EndpointRuntime {
     }
 }
 
-/// How long a closed endpoint waits for the last holder of its socket. Streams end with their
-/// connections, within milliseconds. A stopping node has nine seconds for everything.
+/// How long a shutdown waits for the last stream or connection to release the UDP socket. This
+/// normally takes milliseconds. The limit must fit into the nine seconds that a node has to stop.
 #[cfg(feature = "peer")]
 const SOCKET_CLOSE_MAX: Duration = Duration::from_secs(2);
 

@@ -1,8 +1,9 @@
 //! Opens the sockets of all ports, and implements quinn's UDP socket on tokio.
 //!
-//! [`QuicSocket`] saves one system call for each wake-up. quinn reads until the socket is empty,
-//! but a read that returned fewer packets than there was room for has already emptied it. Half of
-//! all reads found nothing. It also splits batches that are too large for one system call.
+//! [`QuicSocket`] saves one system call for each wake-up. quinn's own socket reads until a read
+//! finds nothing, so half of its reads are wasted. [`QuicSocket`] stops after a read that returned
+//! fewer packets than there was room for. It also splits outgoing batches that are too large for
+//! one system call.
 
 use std::fmt;
 use std::future::Future;
@@ -19,7 +20,7 @@ use tokio::io::Interest;
 use tokio::net::UdpSocket;
 use tokio::sync::watch;
 
-/// A bound UDP socket and the sizes of its buffers.
+/// The result of [`bind`]: a non-blocking UDP socket, and the buffer sizes that the system granted.
 #[derive(Debug)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct BoundSocket {
@@ -38,8 +39,8 @@ pub struct SocketBuffers {
 }
 
 impl SocketBuffers {
-    /// Whether the system granted less than requested. It then drops bursts, which looks like a
-    /// lossy network.
+    /// Whether the system granted smaller buffers than requested. Small buffers drop bursts of
+    /// packets, which looks like a lossy network.
     #[must_use]
     pub fn capped(&self) -> bool {
         self.receive < self.wanted || self.send < self.wanted
@@ -60,8 +61,8 @@ pub fn bind(address: SocketAddr, buffer_bytes: usize) -> io::Result<BoundSocket>
         if is_ipv6_wildcard(address) {
             socket.set_only_v6(false)?;
         }
-        // The sizes are read back below: Linux silently grants at most net.core.rmem_max, other
-        // systems return an error.
+        // Errors are ignored, because the granted sizes are read back afterwards. For too large a
+        // request, Linux silently grants its maximum, and other systems return an error.
         let _refused_receive = socket.set_recv_buffer_size(buffer_bytes);
         let _refused_send = socket.set_send_buffer_size(buffer_bytes);
         socket.bind(&address.into())?;
@@ -89,8 +90,8 @@ pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
         if is_ipv6_wildcard(address) {
             socket.set_only_v6(false)?;
         }
-        // Lingering connections of an earlier process do not hold the port; a listener of another
-        // process does.
+        // Allows binding while connections of an earlier process linger. The bind still fails if
+        // another process listens on the port.
         socket.set_reuse_address(true)?;
         socket.bind(&address.into())?;
         socket.listen(TCP_BACKLOG)?;
@@ -100,7 +101,7 @@ pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     Ok(socket.into())
 }
 
-/// Length of the accept queue: a burst of reconnecting clients.
+/// Length of the accept queue, large enough for a burst of reconnecting clients.
 const TCP_BACKLOG: i32 = 1024;
 
 fn is_ipv6_wildcard(address: SocketAddr) -> bool {
@@ -109,8 +110,9 @@ fn is_ipv6_wildcard(address: SocketAddr) -> bool {
 
 /// Calls `open` with `address`. If that is the IPv6 wildcard and fails, tries the IPv4 wildcard.
 ///
-/// Systems without IPv6 fail with various errors. `AddrInUse` is not among them: beside the process
-/// that holds the port, an IPv4 socket would receive only a part of the packets.
+/// The fallback is for systems without IPv6, which fail with various errors. There is no fallback
+/// after `AddrInUse`: an IPv4 socket would share the port with another process and receive only
+/// some of the packets.
 fn open_or_ipv4<T>(address: SocketAddr, open: impl Fn(SocketAddr) -> io::Result<T>) -> io::Result<T> {
     open(address).or_else(|cause| {
         if !is_ipv6_wildcard(address) || cause.kind() == ErrorKind::AddrInUse {
@@ -125,7 +127,8 @@ pub(crate) fn receive_buffer(socket: &socket2::Socket) -> io::Result<usize> {
     Ok(socket.recv_buffer_size()? / DOUBLED)
 }
 
-/// Linux reports twice the usable size: the other half is for its bookkeeping.
+/// Divisor for reported socket buffer sizes. Linux reports twice the usable size, because it counts
+/// its own bookkeeping.
 const DOUBLED: usize = if cfg!(target_os = "linux") { 2 } else { 1 };
 
 /// The largest UDP payload that an endpoint with a receive buffer of this size accepts.
@@ -133,14 +136,14 @@ pub(crate) fn datagram_max(receive_buffer: usize) -> u16 {
     if receive_buffer < ROOM_FOR_LARGE { MTU_MAX_BETWEEN_HOSTS } else { UDP_PAYLOAD_MAX }
 }
 
-/// A UDP socket on tokio, as quinn uses it.
 #[derive(Debug)]
 pub(crate) struct QuicSocket {
     io: UdpSocket,
     state: UdpSocketState,
     /// The largest datagram that the endpoint of this socket accepts.
     datagram_max: u16,
-    /// Dropped after `io`, so that its receivers learn that the port is free.
+    /// Closing this channel signals that the port is free. Declared after `io`, so that it is
+    /// dropped after the socket.
     _open: watch::Sender<()>,
 }
 
@@ -165,8 +168,9 @@ impl AsyncUdpSocket for QuicSocket {
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
         let contents = transmit.contents;
         let datagram = transmit.segment_size.unwrap_or(contents.len()).max(1);
-        // This is one system call, except for large datagrams on loopback. There the system accepts
-        // every batch whole, so no part is sent twice.
+        // Split the batch into parts that fit into one system call. Only large loopback datagrams
+        // need several parts. On loopback a send never blocks halfway through a batch, so quinn
+        // never retries parts that were already sent.
         for contents in contents.chunks((SEND_MAX / datagram).max(1) * datagram) {
             let part = Transmit { contents, ..transmit.clone() };
             self.io.try_io(Interest::WRITABLE, || self.state.send((&self.io).into(), &part))?;
@@ -189,10 +193,10 @@ impl AsyncUdpSocket for QuicSocket {
                 if count == buffers.len().min(BATCH_SIZE) || is_burst || !cfg!(target_os = "linux") {
                     return Ok(count);
                 }
-                // Linux returned fewer packets than there was room for, so the socket is empty
-                // (other systems may return one packet at a time). `WouldBlock` makes tokio wait
-                // for readiness before the next read. An error, too, could have ended the read
-                // early, but unconnected sockets report none.
+                // On Linux, a read that returns fewer packets than there was room for has emptied
+                // the socket. Report `WouldBlock`, so that tokio waits for readiness instead of
+                // reading again. A socket error could also cut a read short, but unconnected
+                // sockets report none.
                 last = count;
                 Err(ErrorKind::WouldBlock.into())
             });
@@ -217,35 +221,37 @@ impl AsyncUdpSocket for QuicSocket {
     }
 
     fn max_receive_segments(&self) -> usize {
-        // quinn multiplies this by the largest datagram that the endpoint accepts to get the buffer
-        // size of one read. The system joins at most one IP packet's worth of datagrams, so this is
-        // enough for all of them.
+        // quinn sizes each read buffer as this count times the largest accepted datagram. The
+        // kernel coalesces (GRO) at most 64 KiB of datagrams into one read, so a larger count would
+        // only waste memory.
         self.state.gro_segments().min(usize::from(UDP_PAYLOAD_MAX.div_ceil(self.datagram_max)))
     }
 }
 
-/// The largest UDP payload on loopback: an IP packet without its headers.
+/// The largest UDP payload sent over loopback: a maximal IP packet, less room for its headers.
 pub const MTU_MAX: u16 = 65_000;
 /// The largest UDP payload that IP allows.
 pub(crate) const UDP_PAYLOAD_MAX: u16 = 65_527;
-/// The largest UDP payload between hosts. Ten datagrams of this size, quinn's largest batch, fit
-/// into one system call. With two calls the socket could be full before the second one.
+/// The largest UDP payload sent between hosts. quinn sends up to ten datagrams at once, and ten of
+/// this size fit into one system call. If a batch took two calls, the socket could fill up between
+/// them.
 pub const MTU_MAX_BETWEEN_HOSTS: u16 = 6500;
-/// A receive buffer of at least this size holds bursts of [`MTU_MAX`] datagrams from a few senders:
-/// quinn sends ten and more at once.
+/// Minimum socket receive buffer for accepting datagrams of [`MTU_MAX`] bytes. It holds bursts from
+/// a few senders, each of which sends ten or more datagrams at once.
 const ROOM_FOR_LARGE: usize = 2 << 20;
-/// Requested size of socket buffers: bursts of all peers over a few round trips. The Linux default
-/// of 208 KiB drops single bursts.
+/// Requested size of socket buffers. It holds what all peers send in a few round trips. With the
+/// Linux default of 208 KiB, even a single burst loses packets.
 pub const SOCKET_BUFFER_BYTES: usize = 4 << 20;
-/// Bytes sent with one system call. The system treats a batch as one datagram until it splits it,
-/// so the batch must fit into an IP packet.
+/// Maximum bytes sent with one system call. With segmentation offload the kernel first treats a
+/// batch as one datagram, so the batch must fit into an IP packet.
 const SEND_MAX: usize = MTU_MAX as usize;
 
-/// After a read of this size more packets are likely: another read costs less than another wake-up.
+/// After a read of at least this many bytes the socket is read again at once. More packets are
+/// likely, and an extra read costs less than an extra wake-up.
 const BURST_BYTES: usize = 32 << 10;
 
-/// Waits until the socket is writable. Each connection has one, because tokio remembers a single
-/// task for [`UdpSocket::poll_send_ready`].
+/// Waits until the socket is writable. Each connection has its own waiter, because
+/// [`UdpSocket::poll_send_ready`] would wake only one of the waiting tasks.
 struct Writable {
     socket: Arc<QuicSocket>,
     wait: Option<Pin<Box<dyn Future<Output = io::Result<()>> + Send + Sync>>>,
@@ -336,8 +342,8 @@ mod tests {
         drop((client, accepted));
     }
 
-    /// A packet that arrives between the last read and the registration for readiness must wake the
-    /// reader: this sender does not retransmit.
+    /// A packet that arrives between the reader's last read and its wait for readiness must wake
+    /// it. The test's sender never retransmits, so a missed wake-up makes the test time out.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_packet_after_a_short_read_wakes_the_reader() {
         let receiver = std::net::UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
@@ -350,8 +356,8 @@ mod tests {
             let (sent, read) = (sent.clone(), read.clone());
             std::thread::spawn(move || {
                 for round in 0..rounds {
-                    // Sometimes more packets than one read takes, mostly fewer, and never more than
-                    // the socket buffer holds.
+                    // Each burst has 1 to `ROOM + 3` packets: usually fewer than one read can
+                    // return, sometimes more. The socket buffer never overflows.
                     for _ in 0..=round % (ROOM + 3) {
                         sent.fetch_add(1, Ordering::SeqCst);
                         sender.send_to(&[7; 32], address).unwrap();
@@ -382,15 +388,15 @@ mod tests {
         sender.send(&[7; 32]).unwrap();
         assert_eq!(poll_fn(|cx| poll_once(&*socket, cx)).await, 1);
         sender.send(&[7; 32]).unwrap();
-        // The runtime has not polled the socket yet, so it returns `WouldBlock` without a system
-        // call.
+        // The short read has cleared tokio's readiness flag. So this poll is pending without a
+        // system call, although a packet is waiting.
         assert!(poll_fn(|cx| Poll::Ready(poll_once(&*socket, cx))).await.is_pending());
         assert_eq!(direct.peek(&mut [0; 64]).unwrap(), 32);
         assert_eq!(poll_fn(|cx| poll_once(&*socket, cx)).await, 1);
     }
 
-    /// quinn allocates 32 buffers of this many datagrams of the largest accepted size. A joined
-    /// packet that does not fit would be truncated.
+    /// The kernel coalesces datagrams into reads of up to 64 KiB. A smaller read buffer would
+    /// truncate them; a much larger one wastes memory, because quinn allocates 32 buffers.
     #[cfg(target_os = "linux")]
     #[tokio::test]
     async fn a_read_has_room_for_coalesced_datagrams() {
@@ -402,8 +408,8 @@ mod tests {
         }
     }
 
-    /// quinn sends up to ten datagrams at once. A batch of loopback-sized ones is too large for one
-    /// system call, which would drop all of it, every time.
+    /// quinn sends up to ten datagrams in one batch. With large loopback datagrams the batch
+    /// exceeds what one system call takes, so without splitting it would be dropped every time.
     #[cfg(target_os = "linux")]
     #[tokio::test]
     async fn a_batch_beyond_one_system_call_is_split() {

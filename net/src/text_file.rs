@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 /// Decodes a UTF-8 file, and removes a byte order mark.
 ///
 /// # Errors
-/// The number of the line, from 1, and what is wrong there.
+/// The bytes are not UTF-8. The error holds the line number, from 1, and a message.
 pub fn decode(bytes: Vec<u8>) -> Result<String, (usize, String)> {
     if let Some(encoding) = wide_encoding(&bytes) {
         return Err((1, format!("the file is {encoding}; save it as UTF-8")));
@@ -41,13 +41,13 @@ pub(crate) fn wide_encoding(bytes: &[u8]) -> Option<&'static str> {
     }
 }
 
-/// `path`, followed by the targets of its chain of symbolic links.
+/// Yields `path` and, while the last path is a symbolic link, that link's target.
 pub fn linked_paths(path: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     let next = |link: &PathBuf| Some(link.parent()?.join(fs::read_link(link).ok()?));
     std::iter::successors(Some(path.to_owned()), next).take(LINKS_MAX)
 }
 
-/// The same limit as Linux's.
+/// Bound on a chain of symbolic links, the same as Linux's. It ends cycles.
 const LINKS_MAX: usize = 40;
 
 #[cfg(test)]

@@ -19,20 +19,20 @@ pub use crate::socket::{
     BoundSocket, MTU_MAX, MTU_MAX_BETWEEN_HOSTS, SOCKET_BUFFER_BYTES, SocketBuffers, bind, listen,
 };
 
-/// The largest datagrams to try.
+/// Upper bound on the size of the UDP datagrams that this side sends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Mtu {
     /// As large as the path allows: known from the system on loopback, found by probing elsewhere.
     /// At most [`MTU_MAX_BETWEEN_HOSTS`]; on Linux up to [`MTU_MAX`] for bulk data over loopback.
     #[default]
     Auto,
-    /// At most this many bytes of UDP payload in datagrams that this side sends, clamped to 1200
-    /// and to the bound of `Auto`.
+    /// At most this many bytes of UDP payload. Values below 1200 or above the limit of `Auto` are
+    /// clamped.
     AtMost(u16),
 }
 
 impl Mtu {
-    /// The bound in bytes of UDP payload; `most` is that of `Auto`.
+    /// The limit in bytes of UDP payload. `most` is the limit for `Auto`, and also caps `AtMost`.
     fn bytes(self, most: u16) -> u16 {
         match self {
             Self::Auto => most,
@@ -45,10 +45,10 @@ impl Mtu {
 /// change single fields.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Profile {
-    /// The largest datagrams to try.
+    /// Upper bound for path MTU discovery.
     pub mtu: Mtu,
-    /// Bytes that must fit in flight: bandwidth times the round trip and the reader's pauses. All
-    /// windows are derived from it.
+    /// Bytes that the connection must be able to keep in flight: the bandwidth times the sum of the
+    /// round trip and the reader's pauses. QUIC's send and receive windows are derived from it.
     pub window_bytes: u64,
     /// The connection is lost after this time without a packet.
     pub idle_timeout: Duration,
@@ -57,10 +57,10 @@ pub struct Profile {
     /// Longest delay of the other side's acknowledgements; `None`: QUIC's default of 25 ms. A short
     /// delay frees the sender's window sooner.
     pub ack_delay: Option<Duration>,
-    /// Limits on the streams that the other side may open.
+    /// Limits on concurrent streams that the other side opens. At the limit, opening another waits.
     pub streams: Streams,
-    /// Initial congestion window in bytes when the other side is in another data centre; `None`: as
-    /// for a nearby one.
+    /// Initial congestion window in bytes if the round trip shows that the other side is in another
+    /// data centre. `None`: the window does not depend on the round trip.
     pub distant_window: Option<u64>,
 }
 
@@ -73,7 +73,7 @@ pub struct Streams {
 }
 
 impl Profile {
-    /// The control lane between peers: small messages that must not wait.
+    /// Settings for the connection that carries votes, heartbeats and replies between nodes.
     #[must_use]
     pub fn peer_control() -> Self {
         Self {
@@ -87,13 +87,14 @@ impl Profile {
         }
     }
 
-    /// The append lane between peers, with `window_bytes` of appends in flight.
+    /// Settings for the connection that carries Raft appends between nodes, with `window_bytes` in
+    /// flight.
     #[must_use]
     pub fn peer_append(window_bytes: u64) -> Self {
         Self { window_bytes, ack_delay: Some(BULK_ACK_DELAY), ..Self::peer_control() }
     }
 
-    /// A connection between a client and a node, on either side.
+    /// Settings for either side of a client's connection to a node, with `window_bytes` in flight.
     #[must_use]
     pub fn client(window_bytes: u64) -> Self {
         Self {
@@ -111,8 +112,9 @@ impl Profile {
     #[must_use]
     pub(crate) fn send_window_bytes(&self) -> u64 {
         let window = self.window_bytes.max(WINDOW_MIN);
-        // quinn counts a chunk until all of it is acknowledged: one window is in flight, one is
-        // being acknowledged, and one chunk is on top.
+        // quinn counts a written chunk against the send window until all of it is acknowledged. So
+        // allow `window` bytes in flight, as many again whose acknowledgements are on the way, and
+        // one partly acknowledged chunk.
         window.saturating_mul(2).saturating_add(WRITE_CHUNK_BYTES as u64)
     }
 
@@ -130,21 +132,23 @@ impl Profile {
         self.window_bytes.max(WINDOW_MIN).saturating_mul(2).saturating_add(RECEIVE_RESERVE)
     }
 
-    /// The settings for a connection with `remote`. A listener passes its own address.
+    /// Builds quinn's configuration for a connection with `remote`. The address only tells whether
+    /// the path is loopback, so a listener passes its own.
     #[must_use]
     pub fn build(&self, remote: IpAddr) -> Arc<TransportConfig> {
         self.build_for(MTU_MAX_BETWEEN_HOSTS, loopback_payload(remote))
     }
 
-    /// As [`Profile::build`], for a connection on which this side sends bulk data: over loopback in
-    /// datagrams of up to [`MTU_MAX`].
+    /// Like [`Profile::build`], but allows datagrams of up to [`MTU_MAX`] bytes over loopback. For
+    /// connections on which this side sends much data.
     #[must_use]
     pub fn build_bulk(&self, remote: IpAddr) -> Arc<TransportConfig> {
         let carried = loopback_payload(remote);
         self.build_for(if carried.is_some() { MTU_MAX } else { MTU_MAX_BETWEEN_HOSTS }, carried)
     }
 
-    /// `carried`: the largest UDP payload that the path carries, if it is known.
+    /// `largest` caps the datagram size. `carried` is the largest UDP payload that the network path
+    /// supports, if that is known without probing.
     fn build_for(&self, largest: u16, carried: Option<u16>) -> Arc<TransportConfig> {
         let mtu = self.mtu.bytes(largest).min(carried.unwrap_or(u16::MAX)).max(MTU_MIN);
         let mut config = TransportConfig::default();
@@ -174,13 +178,14 @@ impl Profile {
     }
 }
 
-/// The largest UDP payload that the path to `remote` carries; `None` unless it is a loopback path
-/// whose MTU the system reports.
+/// The largest UDP payload on the loopback path to `remote`. `None` if `remote` is not a loopback
+/// address, or the system does not report the MTU.
 ///
-/// Finding it with probes would cost the receiver 0.5 ms for each probe of [`MTU_MAX`] bytes. The
-/// result is also bounded by the receive buffer that the system grants this process, because the
-/// receiving process gets the same one: quinn's congestion window starts with this size and does
-/// not shrink when the receiver accepts less.
+/// Asking the system avoids MTU probes, which cost the receiver 0.5 ms each at this size.
+///
+/// A receiver with a small socket buffer accepts only small datagrams. It runs on this host, so the
+/// result is capped by the buffer that this process is granted. The cap matters because quinn sizes
+/// its congestion window by the initial MTU, and does not shrink it later.
 #[cfg(target_os = "linux")]
 fn loopback_payload(remote: IpAddr) -> Option<u16> {
     use rustix::net::sockopt::{ip_mtu, ipv6_mtu};
@@ -201,10 +206,10 @@ fn loopback_payload(_: IpAddr) -> Option<u16> {
     None
 }
 
-/// Headers of IPv6 and UDP. IPv4 needs less.
+/// Size of the IPv6 and UDP headers together. With IPv4 they are smaller.
 #[cfg(target_os = "linux")]
 const HEADERS_BYTES: u32 = 48;
-/// The discard port; nothing is sent there.
+/// The port to which a UDP socket is connected only to look up the route's MTU. Nothing is sent.
 #[cfg(target_os = "linux")]
 const DISCARD_PORT: u16 = 9;
 
@@ -219,16 +224,16 @@ fn wildcard_of(address: IpAddr) -> IpAddr {
 /// Bursts of loopback-sized datagrams can exceed the receive buffer that Linux grants by default,
 /// and packets that do not fit are lost. So only an endpoint with large `buffers` accepts them.
 ///
-/// With a `reset_key` that survives restarts, the new process answers packets for connections of
-/// the old one with a reset that their senders recognise. They dial again without waiting for the
+/// With a `reset_key` that survives restarts, a restarted process can send valid stateless resets
+/// for the connections of its predecessor. The other sides then reconnect without waiting for the
 /// idle timeout.
 #[must_use]
 pub fn endpoint(buffers: SocketBuffers, reset_key: Option<&ResetKey>) -> EndpointConfig {
     let mut config = match reset_key {
         Some(key) => {
             let mut config = EndpointConfig::new(Arc::new(*key));
-            // An endpoint answers with a reset only when the packet's connection id could be its
-            // own, so all processes of a node must generate ids of the same form.
+            // quinn sends a stateless reset only for connection ids that it could have generated.
+            // So the id generator is keyed in the same way after every restart.
             let seal = key.connection_id_seal();
             config.cid_generator(move || Box::new(HashedConnectionIdGenerator::from_key(seal)));
             config
@@ -254,8 +259,8 @@ impl fmt::Debug for ResetKey {
 }
 
 impl ResetKey {
-    /// Derives the key of another port: a reset that one port sends must not end a connection of
-    /// the other (RFC 9000, 21.11).
+    /// Derives a separate key for the listener labelled `port`. With a shared key, a stateless
+    /// reset from one port could end a connection on another (RFC 9000, 21.11).
     #[cfg(feature = "peer")]
     pub(crate) fn derived(&self, port: &[u8]) -> ResetKey {
         let tag = self.tag(port);
@@ -314,47 +319,49 @@ const MTU_INITIAL: u16 = 1200;
 /// Largest chunk handed to quinn. quinn keeps a chunk until all of it is acknowledged, and searches
 /// its chunks linearly for every packet: much larger and much smaller chunks cost more.
 pub const WRITE_CHUNK_BYTES: usize = 64 << 10;
-/// Largest window on a long path: 80 MB/s at a round trip of 50 ms. A leader has at most this much
-/// uncommitted, so a larger window would only help followers that catch up.
+/// Largest flow-control window, used for distant hosts. It allows 80 MB/s at a round trip of 50 ms.
+/// A leader never has more than this uncommitted, so a larger window would only help followers that
+/// catch up.
 pub const WINDOW_BYTES_MAX: u64 = 4 << 20;
-/// Bandwidth-delay product from which a connection with larger windows pays off: a round trip of 5
-/// ms.
+/// Bandwidth-delay product from which it pays to reconnect with larger flow-control windows. It
+/// corresponds to a round trip of 5 ms.
 pub(crate) const LONG_PATH_BYTES: u64 = 1 << 20;
-/// A reader that received this much without reaching the end of the log is catching up. From here
-/// on a new connection with larger windows pays off.
+/// A subscriber that has received this many bytes without reaching the end of the log is catching
+/// up. If its node is far away, it then reconnects with larger flow-control windows.
 pub(crate) const CATCH_UP_BYTES: usize = 4 << 20;
-/// Assumed round trip before the first measurement: lost first packets are retransmitted after
-/// three of these. With the default of 333 ms a restarted node would wait a second for its peers.
+/// Round trip assumed before the first measurement. A lost handshake packet is retransmitted after
+/// three times this value. With quinn's default of 333 ms, a restarted node would wait a second for
+/// its peers.
 const INITIAL_RTT: Duration = Duration::from_millis(30);
 /// Initial congestion window towards distant clients, whose network is not known (RFC 9002, 7.2).
 const DISTANT_CONGESTION_WINDOW: u64 = 14_720;
-/// Initial congestion window in bytes: the network between hosts of one cluster carries this.
+/// Initial congestion window in bytes. The network within a cluster can take a burst of this size.
 const INITIAL_CONGESTION_WINDOW: u64 = 256 << 10;
-/// With a smaller window every packet would wait for an acknowledgement.
+/// Lower bound of flow-control windows. With less, every packet would wait for an acknowledgement.
 const WINDOW_MIN: u64 = 64 << 10;
-/// Bytes that may arrive while the reader processes earlier ones.
+/// Extra room in receive windows, for bytes that arrive while the reader processes earlier ones.
 const RECEIVE_RESERVE: u64 = 256 << 10;
-/// A dead peer is detected after this time, even if the driver has nothing to send. Raft's own
-/// timeouts are shorter.
+/// Idle timeout between nodes. It detects a dead peer even when there is nothing to send. Raft's
+/// own timeouts are shorter.
 const PEER_IDLE: Duration = Duration::from_secs(3);
 const PEER_KEEP_ALIVE: Duration = Duration::from_secs(1);
-/// Unidirectional: a lane uses one stream, and two during a reset. Bidirectional: the hello uses
-/// one, and so does each forwarded client stream. A client has one for its appends and one for each
-/// request.
+/// Stream limits between nodes. Raft traffic uses one unidirectional stream, or two while a reset
+/// stream is replaced. Bidirectional streams carry the opening handshake and client traffic that a
+/// follower forwards to the leader: one stream for a client's appends, and one for each request.
 const PEER_STREAMS: Streams = Streams { bidirectional: 64, unidirectional: 4 };
 const CLIENT_IDLE: Duration = Duration::from_secs(5);
 const CLIENT_KEEP_ALIVE: Duration = Duration::from_millis(1500);
-/// An acknowledgement is sent after this many packets, and at once after a gap. Acknowledging every
-/// second packet would cost an extra packet, a wake-up of the sender, and a scan of its packets in
-/// flight.
+/// A receiver acknowledges after this many packets, and at once after a gap. QUIC's default, every
+/// second packet, costs more: each acknowledgement wakes the sender, which then scans its packets
+/// in flight.
 const ACK_EVERY: u32 = 10;
-/// Longest delay of the last acknowledgement of a burst, and so of the retransmission of a lost
-/// last packet. With 2 ms each append of a few packets was acknowledged on its own, at the cost of
-/// one packet, one timer and two wake-ups.
+/// Maximum acknowledgement delay for bulk data between nodes. It also delays the retransmission of
+/// a lost last packet. With 2 ms, every small append got its own acknowledgement, which cost a
+/// packet, a timer and two wake-ups.
 const BULK_ACK_DELAY: Duration = Duration::from_millis(8);
-/// As [`BULK_ACK_DELAY`], for data from a node to a client. Clients may be far away and on bad
-/// networks, and with fewer than [`ACK_EVERY`] packets in flight every round trip is longer by this
-/// delay.
+/// Maximum time for which a client delays its acknowledgements. It is short because on a bad
+/// network fewer than [`ACK_EVERY`] packets may be in flight, and then every round trip includes
+/// this delay.
 const CLIENT_ACK_DELAY: Duration = Duration::from_millis(5);
 
 /// The bandwidth-delay product of a path in bytes, at most [`WINDOW_BYTES_MAX`].
@@ -363,7 +370,8 @@ pub(crate) fn bandwidth_delay_bytes(round_trip: Duration) -> u64 {
     micros.saturating_mul(BYTES_PER_MICROSECOND).min(WINDOW_BYTES_MAX)
 }
 
-/// 200 MB/s, about what one connection carries between hosts: 1 MiB in flight is enough for 5 ms.
+/// Assumed bandwidth for sizing flow-control windows: 200 MB/s, about what one connection achieves
+/// between hosts.
 const BYTES_PER_MICROSECOND: u64 = 200;
 
 pub(crate) fn var_int(value: u64) -> VarInt {

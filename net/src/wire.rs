@@ -48,7 +48,7 @@ pub fn decode<const LIMIT: usize, T: DeserializeOwned>(bytes: &[u8]) -> Result<T
 /// As [`encode`].
 pub(crate) fn encode_prefixed<const LIMIT: usize>(value: &impl Serialize) -> Result<Vec<u8>, WireError> {
     let message = encode::<LIMIT>(value)?;
-    // Every limit is far below 4 GiB.
+    // The cast cannot truncate: every `LIMIT` in use is far below 4 GiB.
     let mut bytes = (message.len() as u32).to_le_bytes().to_vec();
     bytes.extend_from_slice(&message);
     Ok(bytes)
@@ -80,21 +80,18 @@ pub(crate) enum ReadMessageError {
     Message(#[from] WireError),
 }
 
-/// Why a control message could not be encoded or decoded.
+/// An error from [`encode`] or [`decode`]. Its text is meant for operators.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub enum WireError {
-    /// The message exceeds the limit both sides agreed on.
     #[error("control message has {size} bytes, the limit is {limit}")]
     TooLarge { size: usize, limit: usize },
-    /// The value cannot be encoded.
     #[error("control message cannot be encoded: {0}")]
     Encode(String),
-    /// The bytes do not decode.
     #[error("control message is malformed: {0}; the other side may run another version of graven")]
     Malformed(String),
-    /// Bytes follow the end of the message.
+    /// The message decoded, but more bytes follow it. They may be fields of a newer version.
     #[error("control message of {size} bytes ends at byte {used}; the other side may run a newer version of graven")]
     Trailing {
         /// Length of the message in bytes.
