@@ -1,4 +1,5 @@
-//! The connections that peers have dialled, one for each peer and lane.
+//! The connections that peers have dialled to this node. Each peer has at most one for control
+//! messages and one for appends.
 
 use std::collections::HashMap;
 use std::sync::Mutex;
@@ -24,15 +25,16 @@ pub(super) struct AcceptedConnections {
 
 pub(super) struct Accepted {
     pub(super) connection: Connection,
-    /// The process of the peer that dialled the connection.
+    /// The random id that the peer's process drew at startup. It changes when the peer restarts.
     pub(super) boot: u64,
-    /// The peer's entry in the roster when it connected.
+    /// The peer's name, address and data directory id in the membership at the time it connected.
     pub(super) entry: RosterEntry,
     pub(super) reader: JoinHandle<()>,
 }
 
 impl Accepted {
-    /// Closes the connection. None of its messages is delivered once the returned task has ended.
+    /// Closes the connection and aborts the task that reads it. Await the returned handle to be
+    /// sure that no more of its messages are delivered.
     pub(super) fn close(self, code: VarInt, reason: &str) -> JoinHandle<()> {
         self.reader.abort();
         close(&self.connection, code, reason);
@@ -66,8 +68,8 @@ impl AcceptedConnections {
         of_node.map(|(_, accepted)| connection(accepted)).collect()
     }
 
-    /// Closes the connections of all processes of `node` except `boot`. Returns the tasks that read
-    /// from them.
+    /// Closes the connections from `node`, except those of the process whose startup id is `boot`.
+    /// Returns their aborted reader tasks.
     pub(super) fn close_other_processes(&self, node: NodeId, boot: u64) -> Vec<JoinHandle<()>> {
         let other = |(from, _): &(NodeId, Lane), accepted: &mut Accepted| *from == node && accepted.boot != boot;
         let closed = lock(&self.connections).extract_if(other).collect::<Vec<_>>();
@@ -75,8 +77,8 @@ impl AcceptedConnections {
         closed.into_iter().map(|(_, accepted)| accepted.close(CLOSE_REFUSED, reason)).collect()
     }
 
-    /// Closes the connections of nodes that are no longer members, or whose entries name another
-    /// node now.
+    /// Closes the connections of nodes that are no longer members, or whose name or data directory
+    /// id in the membership has changed.
     pub(super) fn retain_members(&self, roster: &Roster) {
         let is_stale = |(node, _): &(NodeId, Lane), accepted: &mut Accepted| {
             roster.members.get(node).is_none_or(|entry| {

@@ -1,5 +1,5 @@
-//! The encoding of an append. Its fixed layout lets record bytes pass without being serialized or
-//! copied.
+//! The wire format of a Raft append. Its fixed layout lets record bytes pass without being
+//! serialized or copied. A frame is one log entry, as it is stored on disk.
 //!
 //! ```text
 //! u32 length of the head | head (bincode AppendHead) | u32 number of frames | frames
@@ -20,8 +20,8 @@ use super::{
 };
 use crate::wire;
 
-/// Encodes the bytes before the frames, and checks that a receiver accepts the whole append.
-/// Returns these bytes and the size of the append.
+/// Encodes the part of a Raft append that precedes its log entries (`frames`). Returns that part
+/// and the size of the whole append. Fails if the append exceeds a receiver's limits.
 pub(crate) fn encode_head(head: &AppendHead, frames: &[Frame]) -> Result<(Bytes, usize), SendError> {
     let body = wire::encode::<APPEND_HEAD_BYTES_MAX>(head)?;
     let too_many = SendError::TooLarge { size: frames.len(), limit: APPEND_FRAMES_MAX };
@@ -50,7 +50,7 @@ pub(crate) async fn read_append<S: ChunkSource>(
     let head = reader.bytes(head_len).await?;
     let head: AppendHead = wire::decode::<APPEND_HEAD_BYTES_MAX, _>(&head)?;
     let count = bounded(reader.u32().await?, APPEND_FRAMES_MAX, "number of frames")?;
-    // Not allocated by `count`: a sender can announce frames without sending one.
+    // No capacity is reserved for `count` frames: the sender could announce many and send none.
     let mut frames = Vec::new();
     let mut total = 0_usize;
     for _ in 0..count {
@@ -91,8 +91,9 @@ pub(crate) enum AppendReadError {
 /// Limit of an encoded [`AppendHead`]: seven integers of at most ten bytes, and room for later
 /// versions.
 pub const APPEND_HEAD_BYTES_MAX: usize = 256;
-/// Limit of the frames in one append. A leader sends a handful of new frames, or hundreds of small
-/// old ones to a follower that catches up.
+/// Maximum number of log entries (frames) in one Raft append. A leader usually sends a handful, but
+/// hundreds of small ones to a follower that catches up.
 pub const APPEND_FRAMES_MAX: usize = 4096;
-/// Size of all frames in one append: the largest frame, or a batch of 1 MiB and one more frame.
+/// Maximum total size of the log entries in one Raft append. It leaves room for a batch of 1 MiB
+/// plus one entry of the largest size.
 pub const APPEND_BYTES_MAX: usize = MAX_BODY_BYTES + (1 << 20);

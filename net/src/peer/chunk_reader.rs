@@ -70,8 +70,8 @@ impl<S: ChunkSource> ChunkReader<S> {
         Ok(joined.freeze())
     }
 
-    /// Reads `len` bytes in their chunks. The chunks of a small body are joined. The caller must
-    /// bound `len`.
+    /// Reads `len` bytes as the body of a log entry. A large body keeps the chunks in which it
+    /// arrived; a small one is copied into one chunk. The caller must bound `len`.
     pub(super) async fn body(&mut self, len: usize) -> Result<Body, ChunkError> {
         self.wait_for(len).await?;
         let mut chunks = self.ready.take(len).unwrap_or_default();
@@ -115,10 +115,12 @@ pub(crate) enum ChunkError {
     Stalled { missing: usize },
 }
 
-/// A peer passes a whole message to its transport at once. If the rest does not arrive for this
-/// long, the connection is closed and the memory of the received part freed.
+/// Longest pause in the middle of a received message. Peers write whole messages at once, so a
+/// longer pause is a fault: the connection is closed and the partial message freed.
 const MESSAGE_STALL: Duration = Duration::from_secs(10);
-/// Chunks taken from quinn at once: a small part of the stream's window.
+/// Maximum number of chunks taken from quinn in one read. They are a small part of the stream's
+/// receive window.
 const FETCH_CHUNKS: usize = 16;
-/// Chunks of smaller bodies are joined: processing a chunk costs more than copying this many bytes.
+/// The body of a log entry below this size is copied into one chunk: handling an extra chunk would
+/// cost more than the copy.
 const JOIN_BELOW_BYTES: usize = 4 << 10;

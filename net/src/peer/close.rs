@@ -4,11 +4,11 @@ use quinn::{Connection, VarInt};
 
 pub(super) const CLOSE_NORMAL: VarInt = VarInt::from_u32(0);
 pub(super) const CLOSE_REFUSED: VarInt = VarInt::from_u32(1);
-/// A newer connection replaces this one.
+/// Close code: a newer connection with the same peer replaces this one.
 pub(super) const CLOSE_RETIRED: VarInt = VarInt::from_u32(2);
 pub(super) const CLOSE_PROTOCOL: VarInt = VarInt::from_u32(3);
 pub(super) const CLOSE_EXPIRED: VarInt = VarInt::from_u32(4);
-/// The node has stopped for good.
+/// Close code: the node has stopped permanently.
 pub(super) const CLOSE_STOPPED: VarInt = VarInt::from_u32(5);
 
 /// Closes a connection. The reason is shortened to fit into the packet.
@@ -20,7 +20,7 @@ pub(super) fn shorten(reason: &str) -> &[u8] {
     reason.as_bytes().get(..REASON_BYTES_MAX).unwrap_or(reason.as_bytes())
 }
 
-/// Fits into one small packet with the other fields.
+/// Maximum length of a close reason, so that the close frame fits into one small packet.
 const REASON_BYTES_MAX: usize = 300;
 
 /// Closes a connection when dropped, unless the connection was taken out. A handshake that fails

@@ -1,4 +1,4 @@
-//! Settings of the peer plane, and the state that its tasks share.
+//! Settings of the transport between nodes, and the state that its tasks share.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -25,7 +25,8 @@ use crate::lock::lock;
 use crate::tls::TlsIdentity;
 use crate::transport::{Mtu, ResetKey, SOCKET_BUFFER_BYTES, SocketBuffers, WINDOW_BYTES_MAX};
 
-/// Settings of the peer plane.
+/// Settings of the transport between nodes, passed to
+/// [`PeerPlane::start`](super::PeerPlane::start).
 #[derive(Debug, Clone)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct PeerConfig {
@@ -33,29 +34,31 @@ pub struct PeerConfig {
     pub listen: SocketAddr,
     pub cluster: u128,
     pub node: NodeId,
-    /// The incarnation of this node's data directory.
+    /// The random id of this node's data directory. Peers use it to detect a replaced directory.
     pub incarnation: u128,
-    /// The highest cluster feature level that this build supports.
+    /// The highest feature level that this build supports. Feature levels are version numbers that
+    /// gate new messages and log entries during upgrades.
     pub feature_level: u32,
-    /// This node's address for peers, `host:port`, sent to nodes whose logs do not name it yet.
-    /// Empty: the bound address.
+    /// The `host:port` that this node announces to its peers. A peer whose membership does not list
+    /// this node yet dials it there. If empty, the bound address is announced.
     pub advertised: String,
     /// The key for stateless resets, kept in the data directory so that peers notice a restart at
     /// once.
     pub reset_key: Option<ResetKey>,
     pub mtu: Mtu,
-    /// The most bytes of appends in flight to one peer. Raft's flow control enforces it, and
-    /// quinn's windows are sized for it.
+    /// Maximum bytes of appends in flight to one peer. Raft's flow control enforces this limit, and
+    /// QUIC's flow-control windows are sized for it.
     pub window_bytes: u64,
-    /// The most bytes of appends queued for one peer, besides those that quinn has accepted. At
-    /// least `window_bytes`.
+    /// Maximum bytes of appends that wait to be handed to quinn, for each peer. Must be at least
+    /// `window_bytes`.
     pub queue_bytes: usize,
-    /// Requested size of the socket buffers.
+    /// Requested size of the UDP send and receive buffers. The system may grant less.
     pub socket_buffer_bytes: usize,
 }
 
 impl PeerConfig {
-    /// The configuration with default values.
+    /// Default settings: automatic MTU, the largest flow-control window, and no key for stateless
+    /// resets.
     #[must_use]
     pub fn new(listen: SocketAddr, cluster: u128, node: NodeId, incarnation: u128) -> Self {
         Self {
@@ -83,14 +86,15 @@ pub(super) struct PeerContext {
     pub(super) events: mpsc::Sender<PeerEvent>,
     /// Budget for the memory of received appends.
     pub(super) received: Arc<ByteBudget>,
-    /// Members and unknown members.
+    /// The nodes that may connect: the members in this node's log, and connected nodes that joined
+    /// too recently to appear in that log.
     pub(super) roster: watch::Sender<Arc<Roster>>,
     pub(super) unknown_members: Mutex<UnknownMembers>,
     pub(super) peers: Mutex<HashMap<NodeId, Arc<PeerLinks>>>,
     pub(super) accepted: AcceptedConnections,
     pub(super) refusals: RefusalLog,
     pub(super) final_refusal: FinalRefusal,
-    /// Handshakes that were ignored or evicted.
+    /// Number of incoming handshakes that were dropped or aborted because of overload.
     pub(super) turned_away: Counter,
     pub(super) runtime: Handle,
 }
@@ -100,8 +104,8 @@ impl PeerContext {
         lock(&self.peers).get(&node).cloned().ok_or(SendError::Unknown { node })
     }
 
-    /// The address of `node` in the membership. A host name stands for the address to which it
-    /// resolved last.
+    /// The address of `node` in the membership. If that is a host name, returns the socket address
+    /// that was dialled last.
     pub(super) fn member_address(&self, node: NodeId) -> Option<SocketAddr> {
         let address = self.roster.borrow().members.get(&node).and_then(|entry| entry.address.parse().ok());
         address.or_else(|| self.peer(node).ok()?.dialled())
@@ -116,13 +120,13 @@ impl PeerContext {
         all
     }
 
-    /// Sends an event to the driver. Waits while the channel is full.
+    /// Sends an event to the Raft driver. Waits while the channel is full.
     pub(super) async fn send_event(&self, event: PeerEvent) {
         let _driver_ended = self.events.send(event).await;
     }
 
-    /// Counts a refusal, and sends it to the driver unless it was reported already. The driver
-    /// writes the log line.
+    /// Counts a refused connection, and reports it to the Raft driver, which logs it. Repetitions
+    /// of the same refusal are not reported.
     pub(super) async fn report_refusal(
         &self,
         node: Option<NodeId>,

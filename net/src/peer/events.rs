@@ -1,4 +1,5 @@
-//! Events that the peer plane sends to its driver, and errors of its send functions.
+//! Events that the transport between nodes sends to the Raft driver, and errors of its send
+//! functions.
 
 use std::net::SocketAddr;
 
@@ -9,47 +10,50 @@ use super::forward::ForwardedStream;
 use super::refusals::{Refusal, RefusedBy};
 use crate::{byte_budget::Charge, wire};
 
-/// An event of the peer plane. The events of one connection arrive in order.
+/// An event from the transport between nodes to the Raft driver. The events of one connection
+/// arrive in order.
 #[derive(Debug)]
 #[non_exhaustive]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub enum PeerEvent {
-    /// Both lanes to `node` are up: messages may be sent.
+    /// Both connections to `node` (control and append) are established, so messages may be sent.
     Up { node: NodeId },
-    /// A lane to `node` was lost with everything in flight on it. The plane dials it again.
+    /// One of the two connections to `node` was lost, with all messages in flight on it. It is
+    /// dialled again automatically.
     Down {
         node: NodeId,
         /// The cause, for a log line.
         reason: String,
     },
-    /// `node` closed its connections because it has stopped for good. Sent for each lane, before
-    /// its [`PeerEvent::Down`].
+    /// `node` has stopped permanently and closed its connections. Sent once for each of the two
+    /// connections, before the [`PeerEvent::Down`] that its loss causes.
     Stopped {
         node: NodeId,
         /// The reason that the peer gave, a sentence.
         reason: String,
     },
-    /// A control message was received.
+    /// A Raft message other than an append has arrived.
     Message {
-        /// The sender, by its certificate.
+        /// The sender, as authenticated by its TLS certificate.
         from: NodeId,
         message: Message,
     },
-    /// An append was received. Frame headers were decoded and body checksums verified, but not the
-    /// chain values.
+    /// A Raft append has arrived. The checksum of each entry is verified. The hash chain that links
+    /// each entry to the previous one is not verified yet.
     Append {
-        /// The sender, by its certificate.
+        /// The sender, as authenticated by its TLS certificate.
         from: NodeId,
         head: AppendHead,
-        /// The frames, in the chunks they arrived in.
+        /// The log entries. They share quinn's receive buffers where possible, to avoid copies.
         frames: Vec<Frame>,
-        /// The frames' share of [`RECEIVED_BYTES_MAX`](super::RECEIVED_BYTES_MAX). The driver drops
-        /// it when the frames are on disk or discarded.
+        /// Counts the entries' memory against [`RECEIVED_BYTES_MAX`](super::RECEIVED_BYTES_MAX).
+        /// Drop it when the entries are on disk or discarded.
         held: Held,
     },
-    /// One side refused a connection. Sent once for each reason until that peer connects.
+    /// This node or a peer refused a connection. The same reason is not reported again until that
+    /// peer has connected successfully.
     Refused {
-        /// The peer, if it is known.
+        /// `None` if the other side was not identified as a member.
         node: Option<NodeId>,
         address: SocketAddr,
         by: RefusedBy,
@@ -61,53 +65,56 @@ pub enum PeerEvent {
         /// The dialled address, and the error.
         reason: String,
     },
-    /// A lane to `node` is up at an address other than the membership's.
+    /// `node` was reached at a different address than the membership lists for it, so it may have
+    /// moved.
     ReachedAt {
         node: NodeId,
-        /// The address of the peer, `host:port`.
+        /// The `host:port` at which the peer answered.
         address: String,
     },
-    /// A peer forwards a client's stream to this node.
+    /// A follower has opened a stream to relay the traffic of a client that cannot reach this node
+    /// directly.
     Forwarded(ForwardedStream),
-    /// A peer has refused every attempt of this process for several seconds, because it is not the
-    /// node that it claims to be. Sent once. The peer will not accept this process any more.
+    /// A peer has refused this process for several seconds, because its data directory is a copy or
+    /// a replacement of the member's. The peer will not accept this process any more. Sent once.
     Disowned {
-        /// The peer that refused.
+        /// The peer that keeps refusing this process's connections.
         by: NodeId,
         refusal: Refusal,
     },
 }
 
-/// The memory charge of a received append, released on drop. Append lanes are not read while the
-/// budget for all of them is exhausted.
+/// Counts a received append against the memory budget until it is dropped. While the budget is
+/// exhausted, no appends are read from any peer.
 #[derive(Debug)]
 pub struct Held(#[expect(dead_code, reason = "kept for its drop")] pub(super) Charge);
 
-/// The result of a send. `Ok` means queued: the message is lost if its lane goes down.
+/// The result of a send. `Ok` only means queued: the message is lost if the connection breaks.
 pub type SendResult = Result<(), SendError>;
 
-/// Why a message was not queued.
+/// Why a message to a peer was dropped instead of queued.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub enum SendError {
-    /// The node is not in the roster.
+    /// The node is not a member, as far as this node knows.
     #[error("node {} is not in the roster", node.0)]
     Unknown { node: NodeId },
-    /// The lane is down until [`PeerEvent::Up`].
+    /// The connection to the node is down. Sending works again after [`PeerEvent::Up`].
     #[error("node {} is not connected", node.0)]
     Disconnected { node: NodeId },
     /// The queue is full: the peer does not read, or the path is slow.
     #[error("the queue for node {} is full: {queued} bytes", node.0)]
     Full {
         node: NodeId,
-        /// Bytes in the queue.
+        /// Bytes that were already waiting in the queue.
         queued: usize,
     },
     /// The append exceeds the limits of a receiver.
     #[error("append of {size}, the limit is {limit}")]
     TooLarge {
-        /// Bytes of the append's frames, or their number.
+        /// The total bytes of the append's entries, or the number of entries if that limit was
+        /// exceeded.
         size: usize,
         limit: usize,
     },

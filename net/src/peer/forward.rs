@@ -1,8 +1,8 @@
 //! Client streams that a follower forwards to the leader, on its connection for appends.
 //!
-//! A client may reach other nodes but not the leader, because of a firewall or because the leader's
-//! clock says that the client's certificate is not valid yet. It then uses another node, which
-//! opens one of these streams for each stream of the client.
+//! A client may be able to reach a follower but not the leader. The cause can be a firewall, or a
+//! leader whose clock says that the client's certificate is not valid yet. The follower then opens
+//! one stream to the leader for each stream of the client.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -26,8 +26,8 @@ impl std::fmt::Debug for ForwardedStream {
     }
 }
 
-/// Opens streams to other nodes. It holds a weak reference, so it does not keep the peer plane
-/// running.
+/// A handle for opening streams to other nodes, to forward client traffic. It holds a weak
+/// reference, so it does not keep the transport running.
 #[derive(Clone)]
 pub struct PeerStreams(Weak<PeerContext>);
 
@@ -42,10 +42,11 @@ impl PeerStreams {
         PeerStreams(Arc::downgrade(context))
     }
 
-    /// Opens a stream to `node`.
+    /// Opens a stream on the connection that carries appends to `node`. That node receives it as
+    /// [`PeerEvent::Forwarded`].
     ///
     /// # Errors
-    /// A sentence: the node is not connected, or accepts no more streams.
+    /// A message for people: the node is not connected, or accepts no more streams.
     pub async fn open(&self, node: NodeId) -> Result<ForwardedStream, String> {
         let connection = self.0.upgrade().and_then(|context| context.peer(node).ok()?.append_connection());
         let connection = connection.ok_or_else(|| format!("node {} is not connected", node.0))?;
@@ -57,8 +58,8 @@ impl PeerStreams {
     }
 }
 
-/// Passes the streams that a peer opens to the driver. Never returns: the task that reads the lane
-/// handles the end of the connection.
+/// Passes each client stream that a peer forwards on `connection` to the Raft driver. Never
+/// returns: the caller's read loop handles the end of the connection.
 pub(super) async fn accept(context: &PeerContext, connection: &Connection) {
     while let Ok((send, recv)) = connection.accept_bi().await {
         context.send_event(PeerEvent::Forwarded(ForwardedStream { send, recv })).await;

@@ -1,4 +1,5 @@
-//! Captures of the peer protocol, version 1: later builds must read these bytes and send the same.
+//! Golden-file tests of the peer protocol, version 1. Later builds must read and write the same
+//! bytes.
 
 use std::fmt::Debug;
 
@@ -118,7 +119,8 @@ fn appends(all: &mut Captures) {
         epoch: 2,
     };
     check::<{ append::APPEND_HEAD_BYTES_MAX }, _>(all, "append-head", head);
-    // The head with its length prefix, followed by the number of frames.
+    // Captures the bytes that precede an append's entries: the length-prefixed `AppendHead`, then
+    // the number of entries.
     let body = Body::from_chunks(vec![bytes::Bytes::from_static(b"voters 1 2 3")]);
     let crc = body.crc();
     let spec = HeaderSpec { kind: Kind::Membership, term: 7, index: 301, base_offset: 9, count: 0, timestamp_ms: 1 };

@@ -2,8 +2,8 @@
 //!
 //! The dialling node sends a hello on the first bidirectional stream, and the accepting node
 //! answers it. TLS has already verified both certificates. The accepting node compares the hello
-//! with the certificate and with the roster. Each kind of mismatch has its own [`Refusal`], which
-//! tells an operator what to correct.
+//! with the certificate and with its list of members. Each kind of mismatch has its own
+//! [`Refusal`], which tells an operator what to correct.
 //!
 //! The bulk protocol ([`crate::bulk`]) begins in the same way, with a hello of its own.
 
@@ -21,17 +21,18 @@ use crate::{
     wire::{self, ReadMessageError, WireError},
 };
 
-/// The purpose of a connection between peers. Each node dials each other node once for each lane.
+/// The kind of traffic on a connection between nodes. Each node dials two connections to each peer,
+/// one of each kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Lane {
     /// Votes, heartbeats and replies: small messages that never wait behind large ones.
     Control,
-    /// Appends with their frames.
+    /// Raft appends with their log entries, which may be large.
     Append,
 }
 
 impl Lane {
-    /// The lane's name in messages.
+    /// `control` or `append`, for log lines and error messages.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -41,23 +42,24 @@ impl Lane {
     }
 }
 
-/// The hello of a peer that opens a lane.
+/// The first message on a connection between nodes, in which the dialling node introduces itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Hello {
     pub(crate) cluster: u128,
     pub(crate) from: NodeId,
     pub(crate) to: NodeId,
     pub(crate) incarnation: u128,
-    /// A random number for each start of the process. It tells a restarted peer from one that lost
-    /// a connection.
+    /// A random id that the sender's process draws at startup. It shows whether a reconnecting peer
+    /// has restarted.
     pub(crate) boot: u64,
     pub(crate) lane: Lane,
     pub(crate) feature_level: u32,
-    /// The sender's address for peers. Used when the receiver's log does not name the sender yet.
+    /// The `host:port` at which the sender accepts peers. The receiver dials it if its own
+    /// membership does not list the sender yet.
     pub(crate) advertised: String,
 }
 
-/// The answer to a [`Hello`].
+/// The accepting node's answer to the first message on a connection ([`Hello`]).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Reply {
     Welcome(Welcome),
@@ -73,7 +75,7 @@ pub(crate) struct Welcome {
     pub(crate) feature_level: u32,
 }
 
-/// The fields with which this node introduces itself in hellos and their answers.
+/// What this node tells a peer about itself when a connection is opened, in either direction.
 #[derive(Debug, Clone)]
 pub(crate) struct LocalNode {
     pub(crate) cluster: u128,
@@ -84,11 +86,11 @@ pub(crate) struct LocalNode {
     pub(crate) advertised: String,
 }
 
-/// The decision to accept a peer.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Admitted {
     pub(crate) welcome: Welcome,
-    /// The peer's entry, if the roster does not name it yet.
+    /// Set if the peer joined too recently to appear in this node's log. Holds the name and address
+    /// under which to add it provisionally.
     pub(crate) unknown_member: Option<RosterEntry>,
 }
 
@@ -106,7 +108,8 @@ impl LocalNode {
         }
     }
 
-    /// Decides whether the sender of `hello` may connect.
+    /// Decides whether the sender of `hello` may connect, by its certificate and the current
+    /// members.
     pub(crate) fn admit(&self, hello: &Hello, verified: &Verified, roster: &Roster) -> Result<Admitted, Refusal> {
         let Hello { cluster, from, to, incarnation, .. } = *hello;
         let sender = Claims { cluster, from, to, incarnation }.check(self.cluster, self.node, verified, roster)?;
@@ -125,7 +128,8 @@ impl LocalNode {
     }
 }
 
-/// The sender and the receiver that a hello names, in the peer protocol and in the bulk protocol.
+/// What a dialling node claims about itself and about the node that it wants to reach. Both the
+/// peer and the bulk protocol check these fields.
 pub(crate) struct Claims {
     pub(crate) cluster: u128,
     pub(crate) from: NodeId,
@@ -133,17 +137,18 @@ pub(crate) struct Claims {
     pub(crate) incarnation: u128,
 }
 
-/// The sender of a hello that was accepted.
+/// How an accepted dialling node relates to this node's membership.
 pub(crate) enum Sender {
-    /// A member of the roster.
+    /// A member that this node's log lists.
     Member,
-    /// A node that joined later than the end of this node's log, with the name in its certificate.
+    /// A node that joined too recently to appear in this node's log. `name` is from its
+    /// certificate.
     Unknown { name: String },
 }
 
 impl Claims {
-    /// Compares the claims with the sender's certificate, with the receiving node, and with its
-    /// roster, in this order.
+    /// Checks the dialling node's claims against its certificate (`verified`), then against this
+    /// node's own `cluster` and `node` id, then against the members in `roster`.
     pub(crate) fn check(
         &self,
         cluster: u128,
@@ -165,8 +170,9 @@ impl Claims {
             return Err(Refusal::WrongNode { expected: node.0, seen: self.to.0 });
         }
         if self.from > roster.newest && self.from != node {
-            // The roster may hold an entry from an earlier hello of this node. It is ignored: only
-            // entries from the log are authoritative.
+            // The sender joined too recently to appear in this node's log. `roster` may hold a
+            // provisional entry from its last connection, but that entry is not checked: only the
+            // log is authoritative.
             return Ok(Sender::Unknown { name: certificate.name.clone() });
         }
         let member = roster.members.get(&self.from).filter(|member| member.name == certificate.name);
@@ -178,9 +184,9 @@ impl Claims {
     }
 }
 
-/// The bytes before every hello: the protocol's magic number and the range of versions that the
-/// sender speaks. They precede the part that may change between versions, so that a newer node is
-/// refused for its version and not for a malformed hello.
+/// The first bytes that a dialling node sends: the protocol's magic number and the range of
+/// versions that it speaks. Their layout never changes, so an incompatible node is refused for its
+/// version and not for a malformed message.
 pub(crate) struct Preamble {
     pub(crate) magic: &'static [u8; 8],
     pub(crate) oldest: u16,
@@ -191,7 +197,6 @@ pub(crate) const PREAMBLE: Preamble = Preamble { magic: b"GRVPEER\0", oldest: 1,
 pub(crate) const PREAMBLE_BYTES: usize = 12;
 
 impl Preamble {
-    /// Encodes the preamble and the hello.
     pub(crate) fn encode(&self, hello: &impl Serialize) -> Result<Vec<u8>, WireError> {
         let mut bytes = self.magic.to_vec();
         bytes.extend_from_slice(&self.oldest.to_le_bytes());
@@ -200,8 +205,8 @@ impl Preamble {
         Ok(bytes)
     }
 
-    /// Checks that a received preamble has the right magic number and a version in common with this
-    /// one.
+    /// Checks that the received `bytes` have this protocol's magic number, and a version range that
+    /// overlaps this node's.
     pub(crate) fn check(&self, bytes: [u8; PREAMBLE_BYTES]) -> Result<(), Refusal> {
         let [magic @ .., a, b, c, d] = bytes;
         if magic != *self.magic {
@@ -220,7 +225,8 @@ impl Preamble {
         finish_with(stream, &self.encode(hello)?).await
     }
 
-    /// Reads the preamble and a hello. The caller sends the inner error as the answer.
+    /// Reads the preamble and the message after it. The outer error is a broken stream. The inner
+    /// error is a refusal, which the caller sends back to the dialling node.
     pub(crate) async fn read<T: DeserializeOwned>(
         &self,
         stream: &mut RecvStream,
@@ -251,7 +257,7 @@ async fn finish_with(stream: &mut SendStream, bytes: &[u8]) -> Result<(), HelloE
     stream.finish().map_err(|_| HelloError::Closed)
 }
 
-/// An error in the exchange of hellos, other than a refusal.
+/// An I/O or encoding error in the opening exchange of a connection between nodes.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum HelloError {
     #[error("{0}")]
@@ -287,8 +293,8 @@ impl HelloError {
     }
 }
 
-/// Limit of a hello and of its answer. Names have at most 40 bytes, and a refusal is a sentence or
-/// two.
+/// Maximum encoded size of the first message between nodes, and of its answer. Node names have at
+/// most 40 bytes, and a refusal is a sentence or two.
 pub(crate) const HELLO_BYTES_MAX: usize = 2048;
 
 #[cfg(test)]
@@ -315,7 +321,8 @@ mod tests {
         Roster { members: [entry(1, 11), entry(2, 22), entry(3, 0)].into(), newest: NodeId(9) }
     }
 
-    /// Sends node 2's hello, after `change`, to node 1.
+    /// Builds the opening message from node 2 to node 1, applies `change` to it, and returns node
+    /// 1's decision.
     fn admit(change: impl FnOnce(&mut Hello), certificate: &Verified) -> Result<Admitted, Refusal> {
         let mut hello = LocalNode { incarnation: 22, ..local(2) }.hello(NodeId(1), Lane::Control);
         change(&mut hello);

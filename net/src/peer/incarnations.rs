@@ -1,10 +1,12 @@
-//! Decides which process is a node after its data directory was replaced or copied.
+//! Detects a node whose data directory was replaced or copied, and decides which of two processes
+//! with the same node id may stay connected.
 //!
-//! A replaced directory has another incarnation than the membership names ([`check_incarnation`]).
-//! A copied one has the same incarnation and the same certificate. Two processes of one node then
-//! differ only in the random number that each process draws at its start (`boot` in the hello). A
-//! restarted node has a new number, too, and must be accepted at once. So the decision about a
-//! hello depends on what is known about the node's other processes:
+//! Each data directory has a random id, its incarnation, which the membership records. A replaced
+//! directory has a different one ([`check_incarnation`]). A copied directory has the same
+//! incarnation and the same certificate. The two processes then differ only in a random number
+//! drawn at startup (`boot` in the hello, a connection's first message). But a restarted node has a
+//! new number, too, and must be accepted at once. So the decision depends on what is known about
+//! other processes with that node id:
 //!
 //! | the process that sends the hello | accepted |
 //! |---|---|
@@ -14,9 +16,9 @@
 //! | the other process is silent for [`SILENT_AFTER`], or its connections end in that time | yes |
 //! | else: a packet of the other process arrived after this hello | no, [`Refusal::OtherLife`] |
 //!
-//! An accepted process replaces all others of its node. A wrong decision corrects itself: a refused
-//! node dials again within two seconds, and a process that stays silent for the idle timeout has no
-//! connection left. A process that a peer refuses for [`FINAL_AFTER`] gives up: see
+//! Accepting a process closes the connections of all others with its node id. A wrong decision
+//! corrects itself: a refused process dials again within two seconds, and a dead one loses its
+//! connections after the idle timeout. A process that is refused for [`FINAL_AFTER`] stops: see
 //! [`FinalRefusal`].
 
 use std::net::SocketAddr;
@@ -28,8 +30,8 @@ use quinn::Connection;
 
 use super::refusals::Refusal;
 
-/// Checks that a member has the data directory that the membership names. `expected` is 0 while it
-/// is not known.
+/// Checks that the id of a member's data directory (`seen`) is the id recorded in the membership
+/// (`expected`). An `expected` of 0 means not recorded yet, and matches any id.
 ///
 /// # Errors
 /// [`Refusal::Incarnation`].
@@ -40,11 +42,11 @@ pub fn check_incarnation(node: NodeId, expected: u128, seen: u128) -> Result<(),
     Err(Refusal::Incarnation { node: node.0, expected: format!("{expected:032x}"), seen: format!("{seen:032x}") })
 }
 
-/// A connection with a process of a peer.
+/// A connection with a peer, and the random id (`boot`) that the peer's process drew at startup.
 pub(super) struct ProcessConnection {
     pub(super) connection: Connection,
     pub(super) boot: u64,
-    /// Whether this node dialled it, at the member's address.
+    /// True if this node dialled the connection, false if the peer did.
     pub(super) dialled: bool,
 }
 
@@ -66,12 +68,14 @@ impl ProcessConnection {
     }
 }
 
-/// Decides whether the process `boot`, whose hello came from `address`, is the node. Returns the
-/// other processes of the node, which it replaces; `Err` with the connection of the process that
-/// stays.
+/// Decides whether a connecting process is the real node, when other processes with the same node
+/// id may be connected. `boot` is its random startup id, and `address` its source address.
 ///
-/// `connections` returns all connections with the node, `member_address` its address in the
-/// membership.
+/// Returns the startup ids of the processes that it replaces. If it is refused, `Err` holds a
+/// connection of the process that stays.
+///
+/// `connections` returns all connections with that node id. `member_address` returns the node's
+/// address in the membership.
 pub(super) async fn decide(
     boot: u64,
     address: SocketAddr,
@@ -107,7 +111,7 @@ pub(super) async fn decide(
     }
 }
 
-/// A process of the node with a live connection.
+/// A process that claims a peer's node id and has an open connection with this node.
 #[derive(Debug, Clone, Copy)]
 struct Process {
     boot: u64,
@@ -115,7 +119,9 @@ struct Process {
     address: SocketAddr,
 }
 
-/// Applies the first three rows of the module's table.
+/// Whether the connecting process `boot` can be accepted without waiting to see if a rival with the
+/// same node id is alive. It can if it is at the member's address, or if every rival in `known` has
+/// ended. A rival whose address the new process now uses has ended.
 fn is_accepted_at_once(known: &[Process], boot: u64, address: SocketAddr, member_address: Option<SocketAddr>) -> bool {
     let is_dialled = known.iter().any(|it| it.dialled && it.boot == boot);
     let has_ended = |other: u64| known.iter().any(|it| it.boot == other && it.address == address);
@@ -123,16 +129,16 @@ fn is_accepted_at_once(known: &[Process], boot: u64, address: SocketAddr, member
     is_dialled || is_alone || member_address == Some(address)
 }
 
-/// Decides when this process gives up, because a peer keeps refusing it in favour of another
-/// process of the node.
+/// Decides when this process must stop, because a peer keeps refusing it as a copy or replacement
+/// of the real node.
 #[derive(Debug, Default)]
 pub(super) struct FinalRefusal {
     reported: AtomicBool,
 }
 
 impl FinalRefusal {
-    /// Records such a refusal by a peer. Returns whether to report it as final, which happens at
-    /// most once.
+    /// Records that a peer has refused this process as not being the real node. `peer` tracks that
+    /// peer's refusals. Returns `true`, at most once, when they have lasted for [`FINAL_AFTER`].
     pub(super) fn add(&self, peer: &mut Option<Disowned>) -> bool {
         let now = Instant::now();
         let known = peer.filter(|known| now.duration_since(known.last) < FINAL_AFTER);
@@ -142,18 +148,21 @@ impl FinalRefusal {
     }
 }
 
-/// The time span in which a peer has refused this process. Attempts that failed for other reasons
-/// in between are ignored.
+/// The first and the latest time at which a peer refused this process as not being the real node.
+/// Attempts that failed for other reasons in between are ignored.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Disowned {
     since: Instant,
     last: Instant,
 }
 
-/// A live peer sends at least one keep-alive a second on each connection.
+/// A peer's process that sends nothing for this long counts as dead. A live one sends a keep-alive
+/// every second.
 const SILENT_AFTER: Duration = Duration::from_millis(1300);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Two idle timeouts and a dial: until then a peer may take a dead process for a live one.
+/// How long a peer must keep refusing this process before the refusal counts as final. For two idle
+/// timeouts plus one dial, the peer may still mistake this node's dead predecessor for a live
+/// process.
 pub(super) const FINAL_AFTER: Duration = Duration::from_secs(8);
 
 #[cfg(test)]
@@ -168,7 +177,8 @@ mod tests {
         Process { boot, dialled, address: at(port) }
     }
 
-    /// Process 2 sends a hello from port 2. The member's address has port 1.
+    /// Whether process 2, connecting from port 2, is accepted at once. The membership lists port 1
+    /// for its node.
     fn is_accepted(known: &[Process]) -> bool {
         is_accepted_at_once(known, 2, at(2), Some(at(1)))
     }

@@ -1,9 +1,9 @@
 //! The accepting side: decides which peers may connect, and reads what they send.
 //!
-//! Before its handshake is complete a sender is not authenticated: all it can hold is one of the
-//! slots of [`HANDSHAKES`], for [`HANDSHAKE_TIMEOUT`] ([`crate::admission`]). After it a peer has
-//! at most one connection for each lane; a newer one replaces the older. The memory of received
-//! appends that the driver has not processed is bounded.
+//! Until its handshake is complete, a sender is not authenticated. All it can occupy is one
+//! handshake slot ([`HANDSHAKES`]), for at most [`HANDSHAKE_TIMEOUT`]. An authenticated peer has at
+//! most one control and one append connection; a newer one replaces the older. The memory of
+//! received appends that are not yet processed is bounded.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -35,7 +35,7 @@ use crate::{
     wire,
 };
 
-/// Accepts connections until the plane stops.
+/// Accepts connections from peers, with admission control, until the endpoint is closed.
 pub(super) async fn accept(context: Arc<PeerContext>) {
     let admission = Admission::new(HANDSHAKES);
     let mut handshakes = JoinSet::new();
@@ -55,7 +55,8 @@ pub(super) async fn accept(context: Arc<PeerContext>) {
                     }
                 });
             }
-            // An error means that the address is validated already, which `decide` excludes.
+            // `retry` fails only for an address that is already validated, and `decide` never asks
+            // to retry such an address.
             Decision::Retry => drop(incoming.retry()),
             Decision::Ignore => {
                 context.turned_away.add(1);
@@ -65,7 +66,7 @@ pub(super) async fn accept(context: Arc<PeerContext>) {
     }
 }
 
-/// Closes accepted connections of nodes that the roster no longer names.
+/// Watches the membership, and closes the incoming connections of nodes that have left it.
 pub(super) async fn follow_roster(context: Arc<PeerContext>) {
     let mut roster = context.roster.subscribe();
     while roster.changed().await.is_ok() {
@@ -97,11 +98,11 @@ async fn shake_hands(context: &Arc<PeerContext>, incoming: Incoming) {
 struct AdmittedPeer {
     hello: Hello,
     certificate_expires: UnixTime,
-    /// Other processes of the same node, whose connections are to be closed.
+    /// Startup ids of other processes with the same node id. Their connections must be closed.
     replaced: Vec<u64>,
 }
 
-/// Reads the hello and answers it. `None`: the peer was refused.
+/// Reads the dialling node's first message and answers it. Returns `None` if the node was refused.
 async fn answer_hello(
     context: &Arc<PeerContext>,
     connection: &Connection,
@@ -120,13 +121,13 @@ async fn answer_hello(
             Ok(Some(admitted))
         }
         Err(refusal) => {
-            // The sender is not authenticated as this node. Its id is reported only if it is a
-            // peer's.
+            // A refused sender can claim any node id, so the id is reported only if it belongs to a
+            // member.
             let known = from.filter(|from| context.roster.borrow().members.contains_key(from));
             context.report_refusal(known, address, RefusedBy::Us, refusal.clone()).await;
             write_message::<HELLO_BYTES_MAX>(&mut send, &Reply::Refused(refusal.clone())).await?;
-            // Closing the connection now could discard the refusal in flight, so the other side
-            // closes first.
+            // Wait for the other side to close first: closing now could discard the refusal before
+            // it is delivered.
             let _closed_by_them = timeout(REFUSAL_WAIT, connection.closed()).await;
             close(connection, CLOSE_REFUSED, &refusal.to_string());
             Ok(None)
@@ -168,8 +169,8 @@ async fn take_over(context: &Arc<PeerContext>, admitted: AdmittedPeer, connectio
     };
     let is_undecided = |boot: u64| boot != hello.boot && !replaced.contains(&boot);
     if let Some(other) = accepted.of(hello.from).into_iter().find(|it| it.is_live() && is_undecided(it.boot)) {
-        // Two processes of the node sent their hellos at the same time. Which of them stays is
-        // decided when the later one dials again.
+        // Another process with this node id was accepted during this handshake. Refuse this one for
+        // now: the conflict is resolved when it dials again.
         close(&connection, CLOSE_REFUSED, &other.refusal(hello.from).to_string());
         return;
     }
@@ -178,13 +179,14 @@ async fn take_over(context: &Arc<PeerContext>, admitted: AdmittedPeer, connectio
     }
     let key = (hello.from, hello.lane);
     if let Some(older) = accepted.remove(key) {
-        // The old reader ends before the new one starts, so that messages are delivered in the
-        // order of the connections.
+        // Wait for the old connection's reader to end, so that its messages are all delivered
+        // before those of the new connection.
         let _aborted = older.close(CLOSE_RETIRED, "a newer connection took over").await;
     }
     context.refusals.forget(hello.from, RefusedBy::Us);
     if !hello.advertised.is_empty() && hello.advertised != entry.address {
-        // The peer may have moved. Its certificate will be verified when this address is dialled.
+        // The peer announces a different address than the membership lists, so it may have moved.
+        // Trying that address is safe, because every dial verifies the certificate.
         let announced = OtherAddress { address: hello.advertised.clone(), source: AddressSource::Announcement };
         peer.set_other_address(&entry.address, announced);
     }
@@ -205,8 +207,8 @@ async fn read_lane(
 ) {
     let read = async {
         loop {
-            // Streams are read one after the other: after a reset the sender continues on the next
-            // one.
+            // Read the peer's streams one after the other: when it resets a stream, it continues on
+            // a new one.
             let mut reader = ChunkReader::new(connection.accept_uni().await?);
             let ended = match lane {
                 Lane::Control => read_messages(&context, &peer, from, &mut reader).await,
@@ -311,15 +313,17 @@ impl ReadLaneError {
     }
 }
 
-/// Room for two restarts of six peers with two lanes each. A handshake takes about a millisecond of
-/// the thread that also sends heartbeats: at this rate unauthenticated senders take a few percent
-/// of its time at most.
+/// Handshake limits on the port for peers. The 24 slots let six peers restart twice, with two
+/// connections each. A handshake takes about 1 ms of the thread that also sends heartbeats, so at
+/// this rate unauthenticated senders use only a few percent of that thread.
 const HANDSHAKES: HandshakeLimits = HandshakeLimits { slots: 24, per_second: 24, burst: 48 };
-/// A handshake and a hello between continents take less than a second.
+/// Limit for the TLS handshake plus the first message. Even between continents they take less than
+/// a second.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a refused peer has to read the refusal and close the connection.
 const REFUSAL_WAIT: Duration = Duration::from_millis(500);
-/// Number of first packets that quinn buffers until [`accept`] decides about them.
+/// Maximum number of connection attempts that quinn buffers until [`accept`] admits or drops them.
 pub(super) const WAITING_MAX: usize = 32;
-/// Bytes that quinn buffers for each handshake: a first flight with a certificate chain.
+/// Bytes that quinn buffers for each waiting connection attempt. Enough for the first handshake
+/// packets with a certificate chain.
 pub(super) const WAITING_BYTES_MAX: u64 = 16 << 10;

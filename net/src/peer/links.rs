@@ -1,4 +1,5 @@
-//! The state of both lanes to one peer: queues, connections and counters.
+//! The state of the two outgoing connections to one peer (its control and append "lanes"): queues,
+//! addresses and counters.
 
 use std::net::SocketAddr;
 use std::sync::Mutex;
@@ -24,17 +25,19 @@ pub(super) struct PeerLinks {
     pub(super) append: AppendQueue,
     pub(super) counters: Counters,
     lanes: Mutex<Lanes>,
-    /// The address that was dialled last.
+    /// The peer's socket address in the most recent dial attempt.
     dialled: Mutex<Option<SocketAddr>>,
     /// An alternative to the peer's address in the membership.
     other_address: Mutex<Option<OtherAddress>>,
-    /// Ends the wait before the next attempt. One for each lane.
+    /// Notified to cut the reconnect backoff short. Index 0 is for the control connection, index 1
+    /// for the append connection.
     redial: [Notify; 2],
     tasks: Mutex<Vec<JoinHandle<()>>>,
 }
 
-/// Unanswered attempts in a row after which a live peer counts as moved. Odd, because
-/// [`PeerLinks::address_for`] dials the other address after odd numbers of them.
+/// Number of failed dials in a row after which a live peer is assumed to have moved, and the
+/// address that it announced is tried. Must be odd: [`PeerLinks::address_for`] tries that address
+/// only at odd counts.
 const MOVED_AFTER: u32 = 3;
 
 /// An address of a peer other than the one in the membership.
@@ -44,18 +47,20 @@ pub(super) struct OtherAddress {
     pub(super) source: AddressSource,
 }
 
-/// The source of an alternative address, the most reliable one first.
+/// How this node learnt an alternative address of a peer. Ordered from most to least reliable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum AddressSource {
-    /// An operator configured it. It is dialled first.
+    /// An operator configured the address. It is dialled before the address in the membership.
     Operator,
-    /// The peer's certificate was presented there. It is dialled after the one in the membership.
+    /// The peer answered at this address when another node was dialled there. It is dialled after
+    /// the address in the membership.
     Answer,
-    /// The peer announced it. It may be valid for some nodes only, as behind a NAT, so it is
-    /// dialled only after the one in the membership has failed.
+    /// The peer announced the address itself. Behind a NAT it may work for some nodes only, so it
+    /// is dialled only after the address in the membership has failed.
     Announcement,
-    /// It was this node's, and this node now has the peer's: the two may have been swapped. It is
-    /// dialled after the one in the membership, unless a better source is known.
+    /// A guess that the two nodes have swapped addresses: this node found itself at the peer's
+    /// address, so the peer may be at this node's old one. Dialled after the address in the
+    /// membership, and only if no other alternative is known.
     Swap,
 }
 
@@ -103,7 +108,8 @@ impl PeerLinks {
         *lock(&self.tasks) = tasks;
     }
 
-    /// Closes both lanes for good. Returns their aborted tasks.
+    /// Permanently closes both connections to the peer. Returns the aborted tasks that maintained
+    /// them.
     pub(super) fn stop(&self) -> Vec<JoinHandle<()>> {
         let tasks = std::mem::take(&mut *lock(&self.tasks));
         tasks.iter().for_each(JoinHandle::abort);
@@ -116,8 +122,9 @@ impl PeerLinks {
         tasks
     }
 
-    /// Called when process `boot` of the peer has connected to this node. Dials lanes that are down
-    /// at once, and closes connections to an earlier process, which has ended.
+    /// Handles an incoming connection from the peer, whose process has the startup id `boot`.
+    /// Closes outgoing connections to an earlier process of the peer, and redials lost connections
+    /// at once.
     pub(super) fn connected_to_us(&self, boot: u64) {
         let mut lanes = lock(&self.lanes);
         for lane in [Lane::Control, Lane::Append] {
@@ -128,7 +135,8 @@ impl PeerLinks {
         self.redial.iter().for_each(Notify::notify_one);
     }
 
-    /// Waits until `lane` is to be dialled without further delay.
+    /// Resolves when the connection for `lane` should be redialled at once, without the rest of its
+    /// backoff.
     pub(super) async fn redial(&self, lane: Lane) {
         let [control, append] = &self.redial;
         if lane == Lane::Control { control } else { append }.notified().await;
@@ -138,14 +146,16 @@ impl PeerLinks {
         *lock(&self.dialled)
     }
 
-    /// Sets the alternative address, unless a known one has priority.
+    /// Stores an alternative address for the peer, unless the stored one has priority.
+    /// `in_membership` is the address that the membership lists.
     pub(super) fn set_other_address(&self, in_membership: &str, address: OtherAddress) {
         let mut known = lock(&self.other_address);
         let is_kept = |known: &OtherAddress| {
             if known.address == address.address {
                 return known.source <= address.source;
             }
-            // An operator's address has priority until the membership contains it.
+            // Only an operator can replace an address that an operator set, until the membership
+            // lists that address.
             let is_edit = |address: &OtherAddress| address.source == AddressSource::Operator;
             let is_edited = is_edit(known) && !is_edit(&address) && known.address != in_membership;
             is_edited || address.source == AddressSource::Swap
@@ -155,9 +165,11 @@ impl PeerLinks {
         }
     }
 
-    /// The address to dial: the one in the membership, or the alternative one in turn.
-    /// `unanswered`: attempts in a row that the peer did not answer although it was connected to
-    /// this node.
+    /// Chooses the address for this dial attempt. Attempts alternate between the peer's address in
+    /// the membership and its alternative address, if there is one.
+    ///
+    /// `unanswered` counts the dials in a row that failed while the peer had a connection to this
+    /// node.
     pub(super) fn address_for(&self, in_membership: &str, attempt: u32, unanswered: u32) -> String {
         let is_next = |other: &&OtherAddress| match other.source {
             AddressSource::Operator => attempt.is_multiple_of(2),
@@ -195,7 +207,8 @@ impl PeerLinks {
         result
     }
 
-    /// Marks `lane` as up. Returns whether both lanes are.
+    /// Records that the connection for `lane` is established. Returns whether both the control and
+    /// the append connection are up now.
     pub(super) fn lane_up(&self, lane: Lane, connection: &Connection, welcome: &Welcome) -> bool {
         self.counters.connections.add(1);
         self.set_queue_up(lane, true);
@@ -205,7 +218,8 @@ impl PeerLinks {
         lanes.both_up()
     }
 
-    /// Marks `lane` as down. Returns whether both lanes were up.
+    /// Records that the connection for `lane` is lost, and empties its queue. Returns whether both
+    /// connections to the peer were up until now.
     pub(super) fn lane_down(&self, lane: Lane) -> bool {
         self.set_queue_up(lane, false);
         let mut lanes = lock(&self.lanes);

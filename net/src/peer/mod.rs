@@ -1,17 +1,18 @@
 //! The peer plane: Raft messages and appends between nodes, over QUIC.
 //!
-//! Each node dials each other node twice, once for each [`Lane`], and sends only on connections
-//! that it dialled. What it receives arrives on connections that it accepted. So nodes need not
-//! agree on one of two connections, and a control message never waits behind an append: quinn's
-//! send window is per connection, whatever the priority of a stream.
+//! Each node dials two connections ("lanes") to each other node: one for control messages and one
+//! for appends ([`Lane`]). With a single connection a control message could wait behind an append,
+//! because quinn's send window is shared by all streams. A node sends only on connections that it
+//! dialled, and receives only on those that it accepted. So two nodes that dial each other need not
+//! agree on which connection to keep.
 //!
 //! - [`PeerPlane::send`] and [`PeerPlane::send_append`] never wait for the network: they queue a
 //!   message or refuse it.
-//! - Queues are bounded in bytes per peer. Received messages go to the driver over a bounded
-//!   channel; while that is full, the lane is not read, until the sender's own queue is full and
-//!   its driver notices.
+//! - Send queues are bounded in bytes per peer. Received messages go to the Raft driver over a
+//!   bounded channel. While that channel is full the lane is not read, so the sender's queue
+//!   fills up.
 //! - A lane that is lost discards its queue and sends [`PeerEvent::Down`]. It is dialled again
-//!   until the peer leaves the roster.
+//!   until the peer leaves the member list ([`Roster`]).
 //! - The sender of a message is known from the certificate of its connection, never from the
 //!   message.
 //!
@@ -24,7 +25,7 @@
 //! | `outgoing`, `links`, `queue` | dialling peers and sending to them |
 //! | `hello`, `refusals` | the first exchange on a connection, and the reasons to refuse it |
 //! | `roster`, `unknown_members` | which nodes may connect |
-//! | `incarnations` | which process is a node |
+//! | `incarnations` | detecting copied or replaced data directories |
 //! | `append`, `chunk_reader` | the bytes of an append |
 //! | `forward` | streams of clients on their way to the leader |
 
@@ -85,7 +86,7 @@ use links::{AddressSource, OtherAddress};
 use refusals::RefusalLog;
 use stats::Counter;
 
-/// The running peer plane. Dropping it closes every connection.
+/// The running transport between this node and its peers. Dropping it closes every connection.
 pub struct PeerPlane {
     context: Arc<PeerContext>,
     tasks: Vec<JoinHandle<()>>,
@@ -95,8 +96,8 @@ pub struct PeerPlane {
 impl PeerPlane {
     /// Binds the socket, listens, and dials all nodes in `roster`.
     ///
-    /// The capacity of `events` bounds the number of received messages that the driver has not
-    /// processed. A driver that stops reading events stops the lanes and nothing else.
+    /// The capacity of `events` bounds the number of received messages that wait to be processed.
+    /// While that channel is full, nothing more is read from peers.
     ///
     /// # Errors
     /// The address is in use, or the certificate is not this node's.
@@ -106,7 +107,8 @@ impl PeerPlane {
         roster: Roster,
         events: mpsc::Sender<PeerEvent>,
     ) -> Result<Self, StartError> {
-        // Subscribed before the first use, so that no replacement is missed.
+        // Subscribe to certificate renewals before reading the current certificate, so that no
+        // renewal is missed.
         let renewals = tls.watch();
         let credentials = tls.current();
         match credentials.identity() {
@@ -168,8 +170,9 @@ impl PeerPlane {
         Ok(plane)
     }
 
-    /// Replaces the members. New members are dialled at once, and changed ones again. Connections
-    /// to removed members are closed without a [`PeerEvent::Down`].
+    /// Replaces the list of members. New members are dialled at once, and members whose entry has
+    /// changed are redialled. Connections to removed members are closed without a
+    /// [`PeerEvent::Down`].
     pub fn set_roster(&self, roster: Roster) {
         outgoing::set_members(&self.context, roster);
     }
@@ -199,23 +202,24 @@ impl PeerPlane {
         peer.count_full(peer.append.push(to, self.context.config.queue_bytes, append))
     }
 
-    /// Discards all appends to `to` that are queued or in flight: those of a former leader are
-    /// useless. Later appends use a new stream.
+    /// Discards all appends to node `to` that are queued or in flight, because they are useless
+    /// once this node has lost its leadership. Later appends use a new stream.
     pub fn reset_append(&self, to: NodeId) {
         if let Ok(peer) = self.context.peer(to) {
             peer.append.reset();
         }
     }
 
-    /// Dials `node` at this address before the one in the roster. An operator sets it for a node
-    /// that has moved.
+    /// Makes `address` the first choice for dialling `node`, ahead of its address in the
+    /// membership. An operator sets it for a node that has moved.
     pub fn set_address(&self, node: NodeId, address: String) {
         if let Ok(peer) = self.context.peer(node) {
             peer.set_other_address("", OtherAddress { address, source: AddressSource::Operator });
         }
     }
 
-    /// Opens streams to other nodes, from any thread.
+    /// Returns a handle with which any thread can open streams to other nodes, to forward client
+    /// traffic.
     #[must_use]
     pub fn streams(&self) -> PeerStreams {
         PeerStreams::new(&self.context)
@@ -227,13 +231,15 @@ impl PeerPlane {
         self.context.endpoint.local_addr().unwrap_or(self.context.config.listen)
     }
 
-    /// The feature level that `node` announced when it was last connected.
+    /// The highest feature level (version of messages and log entries) that `node` supports, as
+    /// announced on its latest connection. `None` if it has not been connected.
     #[must_use]
     pub fn feature_level(&self, node: NodeId) -> Option<u32> {
         self.context.peer(node).ok()?.feature_level()
     }
 
-    /// The entry of a connected node that this node's log does not name yet.
+    /// The name and address of `node`, if it has connected but joined the cluster too recently to
+    /// appear in this node's log.
     #[must_use]
     pub fn unknown_member(&self, node: NodeId) -> Option<RosterEntry> {
         lock(&self.context.unknown_members).get(node).cloned()
@@ -246,7 +252,7 @@ impl PeerPlane {
         self.unknown_member(node)
     }
 
-    /// Counters and measurements.
+    /// A snapshot of the traffic counters and QUIC measurements for every peer.
     #[must_use]
     pub fn stats(&self) -> PeerStats {
         let peers = lock(&self.context.peers);
@@ -258,11 +264,12 @@ impl PeerPlane {
         }
     }
 
-    /// As [`PeerPlane::close`], for a node that has stopped for good. The peers receive the reason.
+    /// Like [`PeerPlane::close`], but tells the peers that this node has stopped permanently, and
+    /// why.
     pub async fn close_for_good(self, reason: &str) {
         self.context.endpoint.close(CLOSE_STOPPED, shorten(reason));
-        // The first close of a connection determines its reason, so this one must be processed
-        // before the close below.
+        // Wait until the close has been sent. A connection reports only its first close reason, and
+        // `self.close()` would give an ordinary one.
         let _silent_peers = timeout(CLOSE_WAIT, self.context.endpoint.wait_idle()).await;
         self.close().await;
     }
@@ -279,8 +286,8 @@ impl PeerPlane {
         runtime.shutdown().await;
     }
 
-    /// Aborts every task and closes every connection. The tasks have ended when the returned
-    /// handles are awaited.
+    /// Aborts every task and closes every connection. Await the returned handles to be sure that
+    /// the tasks have ended.
     fn stop(&mut self) -> Vec<JoinHandle<()>> {
         let mut tasks = std::mem::take(&mut self.tasks);
         tasks.iter().for_each(JoinHandle::abort);
@@ -326,33 +333,32 @@ fn server_config(config: &PeerConfig, tls: &TlsIdentity) -> Result<quinn::Server
 #[non_exhaustive]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub enum StartError {
-    /// The address cannot be bound.
     #[error("cannot listen for peers on {address}: {cause}; free the port or change `listen.peer`")]
     Bind {
         address: SocketAddr,
         #[source]
         cause: io::Error,
     },
-    /// The certificate cannot be used.
+    /// This node's TLS credentials cannot be used for QUIC.
     #[error(transparent)]
     Tls(#[from] TlsError),
-    /// The certificate is not this node's.
     #[error("the certificate belongs to {found}, but this is node {} of cluster {cluster:032x}; check [tls] certificate", node.0)]
     WrongCertificate {
-        /// The holder of the certificate.
+        /// The node or client to which the configured certificate was issued.
         found: Identity,
         node: NodeId,
         cluster: u128,
     },
 }
 
-/// Window for one follower in benchmarks.
+/// Bytes of appends in flight to one follower, as used in benchmarks.
 pub const WINDOW_BYTES: u64 = 1 << 20;
-/// Default queue for one peer: a window of appends, and half a window of retransmissions.
+/// Default limit of the appends queued for one peer. It holds the most that Raft keeps in flight,
+/// plus half as much for retransmissions.
 pub const QUEUE_BYTES: usize = (WINDOW_BYTES_MAX + WINDOW_BYTES_MAX / 2) as usize;
-/// Bound on received appends of all peers that are neither on disk nor refused yet. A leader has at
-/// most [`WINDOW_BYTES_MAX`] in flight, and the appends of two leaders may overlap. The largest
-/// possible append fits three times.
+/// Memory budget for appends that were received from any peer and are not yet written or discarded.
+/// A leader has at most [`WINDOW_BYTES_MAX`] in flight, but the appends of an old and a new leader
+/// may overlap. The largest possible append fits three times.
 pub const RECEIVED_BYTES_MAX: usize = 64 << 20;
 /// The largest control message. Even a membership of seven nodes with long names takes only a few
 /// hundred bytes.

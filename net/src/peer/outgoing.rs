@@ -1,9 +1,10 @@
-//! The dialling side: keeps both lanes to each peer up, and sends queued messages.
+//! The dialling side: keeps the control and append connections ("lanes") to each peer open, and
+//! sends queued messages.
 //!
-//! Each lane has a task that repeats four steps: dial, send the hello, send queued messages until
-//! the connection is lost, wait. The wait grows from 50 ms to two seconds. It ends early when the
-//! roster changes and when the peer connects to this node, so a restarted node is reached within a
-//! round trip.
+//! Each connection has a task that repeats four steps: dial, introduce this node, send queued
+//! messages until the connection is lost, back off. The backoff grows from 50 ms to two seconds. It
+//! ends early when the membership changes or the peer connects to this node, so a restarted node is
+//! reached within a round trip.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock, Weak};
@@ -41,8 +42,8 @@ pub(super) fn set_members(context: &Arc<PeerContext>, members: Roster) {
     follow_roster(context, roster);
 }
 
-/// Adds a node that the log does not name yet, and dials it. `false` when there are too many such
-/// nodes.
+/// Provisionally adds a node that joined too recently to appear in this node's log, and dials it.
+/// Returns `false` if there are too many such nodes.
 pub(super) fn add_unknown_member(context: &Arc<PeerContext>, node: NodeId, entry: RosterEntry) -> bool {
     let mut unknown_members = lock(&context.unknown_members);
     let Some(roster) = unknown_members.add(node, entry) else { return false };
@@ -50,8 +51,8 @@ pub(super) fn add_unknown_member(context: &Arc<PeerContext>, node: NodeId, entry
     true
 }
 
-/// Stops the lanes to nodes that are not in `roster`, and starts lanes to new ones. The caller
-/// holds the lock of the unknown members, so that rosters take effect in order.
+/// Closes the connections to nodes that are not in `roster`, and dials the new ones. The caller
+/// must hold the `unknown_members` lock, so that membership changes take effect in order.
 fn follow_roster(context: &Arc<PeerContext>, roster: Roster) {
     let mut peers = lock(&context.peers);
     for (_, peer) in peers.extract_if(|node, _| !roster.members.contains_key(node)) {
@@ -89,7 +90,8 @@ async fn keep_lane_up(context: Weak<PeerContext>, peer: Arc<PeerLinks>, lane: La
             }
             Err(cause) => {
                 tracing::debug!(node = peer.node.0, lane = lane.as_str(), "cannot dial: {cause}");
-                // Only one lane reports the failure, because both fail for the same reason.
+                // Only the control connection's task reports the failure: the append connection
+                // fails for the same reason.
                 if lane == Lane::Control && failures.record(&cause) {
                     let event = PeerEvent::Unreachable { node: peer.node, reason: cause.to_string() };
                     context.send_event(event).await;
@@ -122,13 +124,14 @@ async fn keep_lane_up(context: Weak<PeerContext>, peer: Arc<PeerLinks>, lane: La
 #[derive(Default)]
 struct FailedAttempts {
     since: Option<Instant>,
-    /// Reasons that were reported. A peer may fail for another reason at each of its addresses.
+    /// Failure reasons that were already reported. There can be several, because each address of
+    /// the peer may fail differently.
     reported: Vec<String>,
 }
 
 impl FailedAttempts {
-    /// Records a failed attempt. Returns whether to report it: the failures of the first seconds
-    /// are normal at a start, and each reason is reported once.
+    /// Records a failed dial, and returns whether to report it. Each reason is reported once.
+    /// Failures in the first seconds are not reported, because they are normal while nodes start.
     fn record(&mut self, cause: &DialError) -> bool {
         let begun = *self.since.get_or_insert_with(Instant::now);
         let cause = cause.to_string();
@@ -141,7 +144,7 @@ impl FailedAttempts {
     }
 }
 
-/// A connection after the welcome.
+/// An outgoing connection that the peer has accepted.
 struct Dialled {
     /// The address at which the peer answered.
     address: String,
@@ -150,14 +153,15 @@ struct Dialled {
     certificate_expires: UnixTime,
 }
 
-/// Sends the queued messages of a lane until its connection ends.
+/// Sends queued messages on a newly dialled connection until it ends. Reports to the Raft driver
+/// when the peer becomes reachable and when it is lost.
 async fn serve(context: &PeerContext, peer: &Arc<PeerLinks>, lane: Lane, dialled: Dialled, entry: &RosterEntry) {
     let Dialled { address, connection, welcome, certificate_expires } = dialled;
     context.refusals.forget(peer.node, RefusedBy::Us);
     context.refusals.forget(peer.node, RefusedBy::Them);
     let both_up = peer.lane_up(lane, &connection, &welcome);
-    // The process at the member's address is the node. Others were accepted only while this one did
-    // not answer.
+    // The process that answered at the member's address is the real node. Close incoming
+    // connections from any other process with that node id.
     let _not_awaited = context.accepted.close_other_processes(peer.node, welcome.boot);
     let guard = DownGuard { peer, lane, connection: &connection };
     if both_up {
@@ -199,7 +203,8 @@ async fn serve(context: &PeerContext, peer: &Arc<PeerLinks>, lane: Lane, dialled
     }
 }
 
-/// Marks the lane as down when its task ends or is aborted.
+/// Marks a connection to a peer as down and closes it when dropped, so that this also happens when
+/// its task is aborted.
 struct DownGuard<'a> {
     peer: &'a PeerLinks,
     lane: Lane,
@@ -264,8 +269,8 @@ async fn write_appends(peer: &PeerLinks, connection: &Connection) -> Result<std:
                 }
             }
         };
-        // Both sides discard the data in flight. The receiver sees the reset, never a partial
-        // message.
+        // The appends on this stream are obsolete. The reset makes both sides discard the data in
+        // flight, and the receiver never delivers a partial append.
         let _already_closed = stream.reset(STREAM_RESET);
     }
 }
@@ -320,11 +325,12 @@ async fn dial(
     }
 }
 
-/// Notes where a node may have moved, after node `other` answered at the address of `peer`.
+/// Handles a dial for `peer` that node `other` answered at `address`, by noting where a node may
+/// have moved.
 ///
-/// Node `other` will be dialled at this address, too. If this node itself answered, the two may
-/// have swapped their addresses, so `peer` will be dialled at this node's old one. A wrong guess
-/// costs one attempt: every answer is verified.
+/// Normally `address` becomes an alternative address of `other`. If `other` is this node itself,
+/// the two may have swapped addresses, so this node's old address becomes an alternative for
+/// `peer`. A wrong guess costs only one attempt, because every dial verifies the certificate.
 fn learn_address(context: &PeerContext, peer: NodeId, address: &str, other: &NodeIdentity) {
     let roster = context.roster.borrow().clone();
     let (moved, address, source) = match (NodeId(other.node), roster.members.get(&context.local.node)) {
@@ -337,8 +343,8 @@ fn learn_address(context: &PeerContext, peer: NodeId, address: &str, other: &Nod
     }
 }
 
-/// Sends the hello, and compares the certificate and the answer with the peer's entry in the
-/// roster.
+/// Introduces this node on a new connection. Checks that the other side's certificate and answer
+/// match `entry`, the peer's entry in the membership.
 async fn send_hello(
     context: &PeerContext,
     peer: &PeerLinks,
@@ -385,7 +391,8 @@ async fn resolve(context: &PeerContext, address: &str, attempt: u32) -> Result<S
             .map_err(|cause| failed(cause.to_string()))?
             .collect(),
     };
-    // The bound address, not the configured one: on a host without IPv6 the socket uses IPv4.
+    // Use the bound address, not the configured one: on a host without IPv6 the socket falls back
+    // to IPv4.
     let ours = context.endpoint.local_addr().unwrap_or(context.config.listen);
     choose_address(found, ours, attempt).map_err(|other_kind| {
         if context.config.listen.is_ipv6() && ours.is_ipv4() {
@@ -396,8 +403,8 @@ async fn resolve(context: &PeerContext, address: &str, attempt: u32) -> Result<S
     })
 }
 
-/// Chooses the address to dial in this attempt from a socket at `ours`. Only a socket at the IPv6
-/// wildcard address reaches both address families.
+/// Picks the address for this `attempt`, rotating through those in `found` that a socket bound to
+/// `ours` can reach. Only a socket at the IPv6 wildcard address reaches both IPv4 and IPv6.
 fn choose_address(mut found: Vec<SocketAddr>, ours: SocketAddr, attempt: u32) -> Result<SocketAddr, &'static str> {
     found.sort_by_key(SocketAddr::is_ipv6);
     let is_ipv4 = ours.ip().to_canonical().is_ipv4();
@@ -409,7 +416,8 @@ fn choose_address(mut found: Vec<SocketAddr>, ours: SocketAddr, attempt: u32) ->
     turn.and_then(|turn| found.get(turn).copied()).ok_or(only)
 }
 
-/// The reason that a peer gave when it stopped for good, if that ended the connection.
+/// If the peer closed the connection because it has stopped permanently, returns the reason that it
+/// gave.
 fn stop_reason(connection: &Connection) -> Option<String> {
     match connection.close_reason()? {
         ConnectionError::ApplicationClosed(close) if close.error_code == CLOSE_STOPPED => {
@@ -444,8 +452,8 @@ struct Backoff {
 
 impl Backoff {
     fn connected_for(&mut self, time: Duration) {
-        // Two processes of one node may keep replacing each other's connections: the wait must grow
-        // then.
+        // Only a lasting connection resets the backoff. Two processes with the same node id may
+        // keep displacing each other's connections, and must not do so at full speed.
         if time >= STABLE_AFTER {
             self.attempts = 0;
         }
@@ -499,19 +507,20 @@ impl<E: Into<HelloError>> From<E> for HandshakeError {
 }
 
 const STREAM_RESET: VarInt = VarInt::from_u32(1);
-/// A handshake and a hello take three round trips. A slower host is dialled again.
+/// Limit for one dial attempt. The TLS handshake and the opening exchange take three round trips.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time after which an unreachable peer is reported.
 const REPORTED_AFTER: Duration = Duration::from_secs(3);
-/// Room for two addresses with two reasons each.
+/// Number of failure reasons remembered for a peer: enough for two addresses with two reasons each.
 const REASONS_MAX: usize = 4;
-/// Longest time without progress of a write, after which the connection is replaced: quinn has had
-/// stalls that only a new connection ends.
+/// A connection is replaced when a write takes longer than this. quinn has had stalls that only a
+/// new connection ended.
 const WRITE_STALL: Duration = Duration::from_secs(15);
 const BACKOFF_FIRST: Duration = Duration::from_millis(50);
 const BACKOFF_LONGEST: Duration = Duration::from_secs(2);
-/// Attempts with the shortest wait. A restarting node is usually back by then.
+/// Number of retries before the backoff begins to double. A restarting node is usually back by
+/// then.
 const QUICK_ATTEMPTS: u32 = 4;
 const STABLE_AFTER: Duration = Duration::from_secs(2);
 

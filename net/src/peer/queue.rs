@@ -1,7 +1,7 @@
 //! Bounded queues of messages to one peer. Adding a message never waits.
 //!
-//! A queue is empty while its lane is down, because old messages would be useless when the lane is
-//! up again. The driver learns that the lane was lost, and Raft sends the current state.
+//! A queue accepts nothing while its connection is down, because the messages would be stale after
+//! a reconnect. The Raft driver is told of the loss, and then sends the current state.
 
 use std::{collections::VecDeque, sync::Mutex};
 
@@ -46,12 +46,13 @@ impl ControlQueue {
         Ok(())
     }
 
-    /// Opens or closes the queue, and empties it.
+    /// Empties the queue. Afterwards it accepts messages only if `up` is true.
     pub(super) fn set_up(&self, up: bool) {
         *lock(&self.state) = Control { up, ..Control::default() };
     }
 
-    /// Takes all queued messages, and returns their number. Waits for at least one.
+    /// Waits for at least one message, then takes all that are queued. Returns their bytes and
+    /// their number.
     pub(super) async fn next(&self) -> (Bytes, u64) {
         loop {
             {
@@ -77,7 +78,8 @@ struct Appends {
     waiting: VecDeque<Append>,
     /// Bytes that quinn has not accepted yet, including the appends that are being written.
     bytes: usize,
-    /// Incremented by every reset. Appends of an earlier generation must not be written.
+    /// Incremented whenever the queue is cleared. The writer compares it to notice that the appends
+    /// it has taken are obsolete.
     generation: u64,
 }
 
@@ -101,7 +103,8 @@ impl Append {
 pub(super) enum Next {
     /// Write these appends, then call [`AppendQueue::written`].
     Write { appends: Vec<Append>, generation: u64 },
-    /// Reset the stream, and continue on a new one.
+    /// The queue was cleared: reset the QUIC stream to discard the appends in flight, and open a
+    /// new one.
     Reset { generation: u64 },
 }
 
@@ -111,8 +114,9 @@ impl AppendQueue {
         if !state.up {
             return Err(SendError::Disconnected { node: to });
         }
-        // The size of this append does not count. Raft sends one more append while its window is
-        // not full, and takes a refusal for a lost connection.
+        // An append is accepted whenever the queue is below its limit, however large the append is.
+        // Raft's flow control overshoots its own limit by one append in the same way, and would
+        // treat a refusal as a lost connection.
         if state.bytes >= limit || state.waiting.len() >= APPEND_QUEUE_MESSAGES {
             return Err(SendError::Full { node: to, queued: state.bytes });
         }
@@ -146,7 +150,8 @@ impl AppendQueue {
         lock(&self.state).bytes
     }
 
-    /// The next step for a stream of `generation`.
+    /// Waits for appends to write. Returns [`Next::Reset`] instead if the queue has been cleared
+    /// since the writer read `generation`.
     pub(super) async fn next(&self, generation: u64) -> Next {
         loop {
             if let Some(next) = self.try_next(generation) {
@@ -173,14 +178,15 @@ impl AppendQueue {
         (!appends.is_empty()).then_some(Next::Write { appends, generation })
     }
 
-    /// Waits until a reset has ended `generation`.
+    /// Waits until the queue is cleared, which makes the appends taken in `generation` obsolete.
     pub(super) async fn outdated(&self, generation: u64) {
         while self.generation() == generation {
             self.more.notified().await;
         }
     }
 
-    /// Subtracts `bytes` of `generation`, which quinn has accepted.
+    /// Frees the queue space of `bytes` that quinn has accepted. Does nothing if the queue has been
+    /// cleared since they were taken in `generation`.
     pub(super) fn written(&self, generation: u64, bytes: usize) {
         let mut state = lock(&self.state);
         if state.generation == generation {
@@ -189,10 +195,11 @@ impl AppendQueue {
     }
 }
 
-/// Room for some thousand replies and heartbeats. A longer queue means that the peer has not read
-/// for seconds.
+/// Room for a few thousand replies and heartbeats. If it fills up, the peer has not read for
+/// seconds.
 const CONTROL_QUEUE_BYTES: usize = 256 << 10;
-/// Bounds the overhead of queued appends, which comes on top of their bytes.
+/// Maximum number of queued appends. It bounds their bookkeeping memory, which the byte limit does
+/// not count.
 const APPEND_QUEUE_MESSAGES: usize = 1024;
 /// Small appends are written together up to this many bytes.
 const WRITE_TOGETHER_BYTES: usize = 256 << 10;
@@ -206,7 +213,7 @@ mod tests {
         let queue = AppendQueue::default();
         queue.set_up(true);
         let push = |bytes| queue.push(NodeId(2), 1500, Append { head: Bytes::new(), frames: Vec::new(), bytes });
-        // Raft sends both appends when its window is 1001 bytes.
+        // Raft would send both of these appends with an in-flight limit of only 1001 bytes.
         push(1000).unwrap();
         push(1000).unwrap();
         assert!(matches!(push(1), Err(SendError::Full { queued: 2000, .. })));

@@ -20,18 +20,16 @@ pub enum Refusal {
     /// A certificate was refused in the TLS handshake.
     #[error("{0}")]
     Certificate(String),
-    /// A client used the port for peers.
     #[error("{0} is on the port for peers; clients use the client port")]
     NotANode(String),
-    /// The hello names another node than the certificate.
+    /// The node id that the other side claims, or was dialled as, is not the id in its certificate.
     #[error("certificate is of node {certificate}, the hello says node {hello}")]
     CertificateOfOther {
-        /// The id in the certificate.
+        /// The node id for which the certificate was issued.
         certificate: u64,
-        /// The id in the hello.
+        /// The node id that the other side claimed, or was dialled as.
         hello: u64,
     },
-    /// The refused node belongs to another cluster.
     #[error("node of cluster {seen}, this is cluster {expected}; check the address in the membership")]
     Cluster {
         /// The refusing node's cluster, in hex.
@@ -39,19 +37,18 @@ pub enum Refusal {
         /// The refused node's cluster, in hex.
         seen: String,
     },
-    /// The hello is meant for another node.
+    /// The dialling node has reached a different node than it intended to.
     #[error("this is node {expected}, not node {seen}; check the address in the membership")]
     WrongNode {
-        /// The id of the accepting node.
+        /// The id of the node that refuses the connection.
         expected: u64,
-        /// The id in the hello.
+        /// The id that the dialling node wanted to reach.
         seen: u64,
     },
-    /// The node is not a member, or not under this name.
     #[error("node {node} ({name}) is not a member under that name here; if it was removed, stop it")]
     NotMember {
         node: u64,
-        /// The name in its certificate.
+        /// The name in the refused node's certificate.
         name: String,
     },
     /// The member's data directory was wiped, copied or restored.
@@ -60,42 +57,43 @@ pub enum Refusal {
     )]
     Incarnation {
         node: u64,
-        /// The incarnation in the membership, in hex.
+        /// The data directory id that the membership records for the node, in hex.
         expected: String,
-        /// The node's incarnation, in hex.
+        /// The id of the data directory that the node runs on, in hex.
         seen: String,
     },
-    /// The two nodes have no protocol version in common.
     #[error(
         "peer protocol versions {seen_min} to {seen_max} have nothing in common with {known_min} to {known_max}; upgrade one version at a time"
     )]
     Version {
-        /// The refused side's oldest version.
+        /// The oldest protocol version that the refused node speaks.
         seen_min: u16,
-        /// The refused side's newest version.
+        /// The newest protocol version that the refused node speaks.
         seen_max: u16,
-        /// The refusing side's oldest version.
+        /// The oldest protocol version that the refusing node speaks.
         known_min: u16,
-        /// The refusing side's newest version.
+        /// The newest protocol version that the refusing node speaks.
         known_max: u16,
     },
-    /// The hello does not decode.
+    /// The first message on the connection does not decode, or the other side speaks another
+    /// protocol.
     #[error("hello is malformed: {0}")]
     Malformed(String),
-    /// Another process of the node is running, and this one uses a copy of its data directory.
+    /// A process with the same node id is already connected. One of the two runs on a copy of the
+    /// data directory.
     #[error(
         "node {node} runs already, in another process that is heard at {address}: this one was started from a copy of its directory; stop it and remove the copy, or, if the other is the copy, stop that one"
     )]
     OtherLife {
         node: u64,
-        /// The address of the other process.
+        /// The address of the process that is already connected.
         address: String,
     },
 }
 
 impl Refusal {
-    /// Whether the refused process is not the node it claims to be, so that further attempts are
-    /// useless.
+    /// Whether the refusal says that the process runs on a copied or replaced data directory.
+    /// Retrying is then useless.
     #[must_use]
     pub fn disowns(&self) -> bool {
         matches!(self, Self::OtherLife { .. } | Self::Incarnation { .. })
@@ -118,17 +116,17 @@ impl Refusal {
     }
 }
 
-/// The side that refused a connection.
+/// Which end of a connection refused it, seen from this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum RefusedBy {
-    /// This node.
+    /// This node refused the other side's certificate or first message.
     Us,
-    /// The other side.
+    /// The other side refused this node's certificate or first message.
     Them,
 }
 
-/// Decides which refusals are reported: each reason once until its node connects, at a bounded
-/// rate.
+/// Deduplicates and rate-limits reports of refused connections. A reason is reported once for each
+/// node, until that node connects successfully.
 #[derive(Default)]
 pub(super) struct RefusalLog {
     reported: Mutex<VecDeque<Reported>>,
@@ -138,7 +136,8 @@ pub(super) struct RefusalLog {
 
 #[derive(PartialEq, Eq)]
 struct Reported {
-    /// A known node, or the host of an unknown one. The port would differ at each attempt.
+    /// The other side's node id, or its IP address if the id is not known. The port is left out
+    /// because it would differ at each attempt.
     peer: Result<NodeId, IpAddr>,
     by: RefusedBy,
     refusal: Refusal,
@@ -165,8 +164,8 @@ impl RefusalLog {
         lock(&self.reported).retain(|entry| entry.peer != Ok(node) || entry.by != by);
     }
 
-    /// Whether to write a line about a peer's protocol violation. `Some` holds the number of lines
-    /// suppressed since the last one.
+    /// Rate-limits log lines about protocol violations by peers. `None`: do not log. `Some` holds
+    /// the number of lines suppressed since the last one.
     pub(super) fn allow_line(&self) -> Option<u64> {
         self.lines.allow()
     }
@@ -176,5 +175,5 @@ impl RefusalLog {
     }
 }
 
-/// Room for a few reasons of each of six peers.
+/// Number of refusals remembered for deduplication: enough for a few reasons for each of six peers.
 const REPORTED_MAX: usize = 64;

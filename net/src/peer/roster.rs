@@ -1,4 +1,4 @@
-//! The other nodes of the cluster, as this node's log names them.
+//! The other members of the cluster, according to this node's log.
 
 use std::collections::BTreeMap;
 
@@ -9,19 +9,19 @@ use graven_raft::NodeId;
 pub struct Roster {
     /// Every other node. An entry for this node is ignored.
     pub members: BTreeMap<NodeId, RosterEntry>,
-    /// The highest node id that this node's log names. Ids are assigned in order and never reused:
-    /// a node with a higher id joined later, and a node with a lower one that is not a member was
-    /// removed.
+    /// The highest node id in this node's log. Ids are assigned in order and never reused. So a
+    /// node with a higher id has joined recently, and a non-member with a lower id was removed.
     pub newest: NodeId,
 }
 
-/// One node of a [`Roster`].
+/// What the membership records about a node, used to dial it and to authenticate it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RosterEntry {
     /// The node's name, which its certificate must carry.
     pub name: String,
     /// The node's address for peers, `host:port`.
     pub address: String,
-    /// The incarnation of the node's data directory; 0 while it is not known.
+    /// The random id of the node's data directory, used to detect a replaced directory; 0 while it
+    /// is not known.
     pub incarnation: u128,
 }

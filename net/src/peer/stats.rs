@@ -1,4 +1,4 @@
-//! Counters and measurements of the peer plane.
+//! Counters and measurements of the connections between nodes.
 
 use std::{
     collections::BTreeMap,
@@ -13,7 +13,8 @@ use crate::{
     transport::{SocketBuffers, bandwidth_delay_bytes},
 };
 
-/// The state of the peer plane at one moment. Counters start at zero when the plane starts.
+/// Statistics of this node's connections with its peers. Counters start at zero when the transport
+/// starts.
 #[derive(Debug, Clone, Default)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct PeerStats {
@@ -22,46 +23,48 @@ pub struct PeerStats {
     pub refused: u64,
     /// Handshakes that were ignored or evicted because there were too many.
     pub turned_away: u64,
-    /// One entry for each peer in the roster.
+    /// Statistics for each other member, whether or not it is connected.
     pub peers: BTreeMap<NodeId, LinkStats>,
 }
 
-/// What this node and one peer have exchanged.
+/// Traffic counters and connection state between this node and one peer.
 #[derive(Debug, Clone, Default)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct LinkStats {
-    /// Whether both lanes to the peer are up.
+    /// Whether both the control and the append connection to the peer are established.
     pub up: bool,
-    /// The feature level that the peer announced when it was last connected.
+    /// The highest feature level (version of messages and log entries) that the peer supports; 0
+    /// until it has been connected.
     pub feature_level: u32,
-    /// Control messages accepted by quinn.
+    /// Control messages handed to QUIC. They may not have arrived.
     pub messages_sent: u64,
     pub messages_received: u64,
-    /// Appends accepted by quinn.
+    /// Appends handed to QUIC. They may not have arrived.
     pub appends_sent: u64,
     pub appends_received: u64,
-    /// Bytes accepted by quinn, on both lanes.
+    /// Bytes of control messages and appends handed to QUIC.
     pub bytes_sent: u64,
-    /// Bytes received on both lanes.
+    /// Bytes of control messages and appends received, without QUIC's overhead.
     pub bytes_received: u64,
-    /// Messages that were refused because their queue was full.
+    /// Outgoing messages and appends that were dropped because their send queue was full.
     pub queue_full: u64,
-    /// Bytes of queued appends.
+    /// Bytes of appends that wait to be handed to QUIC.
     pub queued_bytes: u64,
-    /// Connections dialled after the first one of each lane.
+    /// Successful dials to the peer, not counting the two initial connections.
     pub reconnects: u64,
-    /// The control lane, while it is up.
+    /// Measurements of the connection for control messages; `None` while it is down.
     pub control: Option<LaneStats>,
-    /// The append lane, while it is up.
+    /// Measurements of the connection for appends; `None` while it is down.
     pub append: Option<LaneStats>,
 }
 
 impl LinkStats {
-    /// The window that fills the path to the peer, in bytes of appends; 0 when it is not known.
+    /// How many bytes of appends should be in flight to use the full bandwidth to the peer; 0 while
+    /// it is not connected.
     ///
-    /// A follower receives one window of appends in each round trip: 1 MiB in 50 ms is 20 MB/s,
-    /// whatever the network could carry. The result is bounded by the measured capacity of the
-    /// network. Appends beyond it would wait in queues and be taken for lost.
+    /// This is the bandwidth-delay product, capped at twice QUIC's congestion window. With less in
+    /// flight the round trip limits throughput: 1 MiB per 50 ms is only 20 MB/s. With more, appends
+    /// would wait in queues and be mistaken for lost.
     #[must_use]
     pub fn window_bytes(&self) -> u64 {
         let (Some(control), Some(append)) = (self.control, self.append) else { return 0 };
@@ -75,14 +78,14 @@ impl LinkStats {
 pub struct LaneStats {
     /// Smoothed round trip.
     pub rtt: Duration,
-    /// Shortest round trip of the connection: that of an idle path between idle nodes.
+    /// Shortest round trip measured on the connection, which approximates the latency without load.
     pub shortest_rtt: Duration,
     /// Congestion window in bytes.
     pub congestion_window: u64,
     pub lost_packets: u64,
     pub sent_packets: u64,
-    /// Number of times that packets were lost or marked for congestion. Includes losses before the
-    /// first acknowledgement, which do not reduce the window.
+    /// Number of times that packets were lost or ECN-marked. Includes losses before the first
+    /// acknowledgement, although those do not reduce the congestion window.
     pub congestion_events: u64,
     /// UDP payload of a full packet in bytes.
     pub mtu: u16,

@@ -1,11 +1,13 @@
-//! Nodes that joined the cluster after the end of this node's log.
+//! Unknown members: nodes that joined the cluster too recently to appear in this node's log.
 //!
 //! A node learns the members from its log, which it receives from other members. A new node knows
 //! none, and a node that was down for long may know only members that were replaced since. So a
 //! node is accepted when its certificate belongs to this cluster and its id is above every id in
 //! the log (Raft paper, section 6: servers accept requests from servers outside of their
-//! configuration). Its address is the one in its hello. It is never asked for a vote. When the log
-//! names its id, it becomes a member or is dropped.
+//! configuration).
+//!
+//! Such a node is dialled at the address that it announces, and is never asked for a vote. Once the
+//! log has caught up to its id, it becomes an ordinary member or is dropped.
 
 use std::collections::BTreeMap;
 
@@ -13,10 +15,12 @@ use graven_raft::NodeId;
 
 use super::roster::{Roster, RosterEntry};
 
-/// Room for as many nodes as the largest cluster has voters, if all were replaced.
+/// Limit on connected nodes that this node's log does not list yet. It suffices even if all voters
+/// of the largest cluster were replaced.
 pub(super) const UNKNOWN_MEMBERS_MAX: usize = 7;
 
-/// The members in the log, and the unknown members that have connected.
+/// The members according to this node's log, and the connected nodes that joined too recently to
+/// appear in that log.
 #[derive(Debug, Default)]
 pub(super) struct UnknownMembers {
     members: Roster,
@@ -24,16 +28,17 @@ pub(super) struct UnknownMembers {
 }
 
 impl UnknownMembers {
-    /// Replaces the members. Returns the new roster, which includes the nodes that are still
-    /// unknown.
+    /// Replaces the members from the log. Returns them together with the connected nodes that are
+    /// still too new to appear in the log.
     pub(super) fn set_members(&mut self, members: Roster) -> Roster {
         self.entries.retain(|node, _| *node > members.newest && !members.members.contains_key(node));
         self.members = members;
         self.roster()
     }
 
-    /// Adds an unknown member, or replaces its entry. Returns the new roster; `None` when the log
-    /// names the id, or when there are too many unknown members.
+    /// Adds or updates a node that is too new to appear in the log. Returns all nodes that may
+    /// connect now. Returns `None` if the log already covers the node's id, or there are too many
+    /// such nodes.
     pub(super) fn add(&mut self, node: NodeId, entry: RosterEntry) -> Option<Roster> {
         let is_full = self.entries.len() >= UNKNOWN_MEMBERS_MAX && !self.entries.contains_key(&node);
         if node <= self.members.newest || is_full {
