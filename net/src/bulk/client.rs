@@ -1,5 +1,5 @@
-//! The fetching side: requests frames, checkpoints and snapshots from one node, and verifies the
-//! answers.
+//! The fetching side of the bulk protocol: requests log entries (frames), checkpoints and snapshots
+//! from one node, and verifies the answers.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -31,25 +31,27 @@ use crate::wire;
 #[non_exhaustive]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct BulkConfig {
-    /// The node's address for clients, `HOST:PORT`.
+    /// The serving node's `HOST:PORT` for clients. Fetches use that port, not the one for peers.
     pub address: String,
     /// The name that the node's certificate must carry.
     pub name: String,
-    /// The node's id, which its answer to the hello must confirm.
+    /// The serving node's id. Connecting fails if the node that answers reports another.
     pub node: u64,
-    /// The identity of the fetching node.
+    /// This node's own identity, which the serving node checks against its membership.
     pub local: BulkIdentity,
     pub mtu: Mtu,
-    /// Limit of received bytes a second; 0 sets none.
+    /// Download rate limit; 0 means unlimited.
     pub bytes_per_second: u64,
-    /// Timeout of the connection attempt, including the hello.
+    /// Timeout of one connection attempt, including the TLS handshake and the exchange of
+    /// identities.
     pub dial_timeout: Duration,
     /// A fetch fails after this time without data.
     pub stall_timeout: Duration,
 }
 
 impl BulkConfig {
-    /// The default configuration for node `node`, called `name`, at `address`.
+    /// A configuration for fetching from node `node`, called `name`, at `address`. It has no rate
+    /// limit, a dial timeout of 3 s and a stall timeout of 10 s.
     #[must_use]
     pub fn new(address: impl Into<String>, name: impl Into<String>, node: u64, local: BulkIdentity) -> BulkConfig {
         BulkConfig {
@@ -65,7 +67,7 @@ impl BulkConfig {
     }
 }
 
-/// The reason for which a fetch failed.
+/// Why fetching log entries, a checkpoint or a snapshot from another node failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 #[allow(missing_docs, reason = "the fields are named after their content")]
@@ -73,18 +75,19 @@ pub enum BulkError {
     /// The node did not answer, or the connection was lost. Another attempt may succeed.
     #[error("node {name} at {address} cannot be reached: {reason}")]
     Unreachable { name: String, address: String, reason: String },
-    /// One side refused the other's certificate or hello.
+    /// One side refused the other's certificate, identity or protocol version.
     #[error("node {name} at {address} and this node refuse each other: {reason}")]
     Unwelcome { name: String, address: String, reason: String },
-    /// The node refused the request.
     #[error("node {name} refused the request: {refusal}")]
     Refused { name: String, refusal: Refusal },
-    /// The answer is incomplete, or not what was requested. None of the wrong data was returned.
+    /// The node's answer is incomplete, or not what was requested. The invalid part was not passed
+    /// to the caller.
     #[error("node {name} sent an invalid answer: {reason}")]
     Malformed { name: String, reason: String },
 }
 
-/// A connection to one node. Dropping it ends all fetches on it.
+/// A connection for fetching log entries, checkpoints and snapshots from one node. Dropping it ends
+/// all its fetches.
 pub struct BulkClient {
     name: Arc<str>,
     address: Arc<str>,
@@ -97,7 +100,7 @@ pub struct BulkClient {
 hide_connections!(BulkClient);
 
 impl BulkClient {
-    /// Connects to the node. Both sides verify each other's certificate and hello.
+    /// Connects to the node. Both sides verify each other's certificate and node id.
     ///
     /// # Errors
     /// [`BulkError::Unreachable`], [`BulkError::Unwelcome`].
@@ -131,8 +134,9 @@ impl BulkClient {
         Err(last)
     }
 
-    /// Requests frames. The stream returns them verified and in order, each continuing the chain of
-    /// the previous one. It ends after about `max_bytes`, or after the last frame.
+    /// Requests a range of log entries (frames). The stream returns them in order, with checksums
+    /// and hash chain verified. It ends after the last entry of the range, or earlier after about
+    /// `max_bytes`.
     ///
     /// # Errors
     /// [`BulkError::Unreachable`]. A refusal of the request is the first item of the stream.
@@ -141,9 +145,9 @@ impl BulkClient {
         Ok(FrameStream { blocks, next: wanted.first, last: wanted.last, chain: None })
     }
 
-    /// Requests the newest checkpoint. `resume` holds the metadata of a partly fetched checkpoint
-    /// and the number of bytes fetched. If that checkpoint is still the newest, only the rest is
-    /// sent.
+    /// Requests the newest checkpoint. To continue an interrupted fetch, pass that checkpoint's
+    /// metadata and the number of bytes received as `resume`. If the node serves the same
+    /// checkpoint again, it sends only the rest.
     ///
     /// # Errors
     /// As [`CheckpointStream::next`].
@@ -161,7 +165,7 @@ impl BulkClient {
         Ok(CheckpointStream { blocks, meta: head.meta, size: head.size, at: head.at })
     }
 
-    /// Requests the heads of all snapshots on the node.
+    /// Requests the metadata (file header and footer) of every snapshot on the node.
     ///
     /// # Errors
     /// Any [`BulkError`].
@@ -177,8 +181,9 @@ impl BulkClient {
         Ok(heads)
     }
 
-    /// Requests a snapshot: its head and up to `max_chunks` of its chunks. With `resume` they begin
-    /// at the first missing chunk if the node has the same snapshot, else at the first chunk.
+    /// Requests a snapshot's metadata and up to `max_chunks` of its chunks. With `resume`, the
+    /// transfer continues at the first missing chunk if the node still has that snapshot. Otherwise
+    /// it starts at chunk 0.
     ///
     /// # Errors
     /// As [`SnapshotStream::next`].
@@ -203,7 +208,7 @@ impl BulkClient {
         Ok(SnapshotStream { blocks, head: head.head.into(), chunks: head.chunks, next: head.chunk, end })
     }
 
-    /// The node's name.
+    /// The serving node's name, which its certificate has confirmed.
     #[must_use]
     pub fn name(&self) -> &str {
         &self.name
@@ -239,22 +244,22 @@ impl Drop for BulkClient {
     }
 }
 
-/// The frames of one request.
+/// The log entries (frames) that a node sends in answer to [`BulkClient::frames`].
 #[derive(Debug)]
 pub struct FrameStream {
     blocks: Blocks,
     next: u64,
     last: u64,
-    /// The chain value of the previous frame.
+    /// The hash-chain value of the previously received entry, which the next entry must continue.
     chain: Option<Chain>,
 }
 
 impl FrameStream {
-    /// Waits for the next frame: intact, with the next index, and continuing the chain of the
-    /// previous one. `None` at the end.
+    /// Waits for the next log entry; `None` at the end. Verifies its checksum, its index, and that
+    /// it continues the hash chain of the previous entry.
     ///
     /// # Errors
-    /// Any [`BulkError`], after which the stream has ended. Earlier frames are good.
+    /// Any [`BulkError`], after which the stream has ended. Entries returned earlier remain valid.
     ///
     /// # Cancel safety
     /// Dropping the future loses nothing.
@@ -288,7 +293,7 @@ impl FrameStream {
     }
 }
 
-/// A checkpoint as it arrives.
+/// A checkpoint file that is being downloaded, returned by [`BulkClient::checkpoint`].
 #[derive(Debug)]
 pub struct CheckpointStream {
     blocks: Blocks,
@@ -298,19 +303,20 @@ pub struct CheckpointStream {
 }
 
 impl CheckpointStream {
-    /// The metadata of the checkpoint.
+    /// The metadata that identifies the checkpoint. Pass it to [`BulkClient::checkpoint`] to resume
+    /// an interrupted fetch.
     #[must_use]
     pub fn meta(&self) -> &[u8] {
         &self.meta
     }
 
-    /// The size of the whole file in bytes.
+    /// The size of the whole checkpoint file in bytes, including any part fetched before a resume.
     #[must_use]
     pub fn size(&self) -> u64 {
         self.size
     }
 
-    /// The position of the next piece in the file. The first one is 0 unless the fetch was resumed.
+    /// The byte offset in the file of the next piece. It starts at 0 unless the fetch was resumed.
     #[must_use]
     pub fn at(&self) -> u64 {
         self.at
@@ -338,7 +344,7 @@ impl CheckpointStream {
     }
 }
 
-/// A snapshot as it arrives.
+/// A snapshot that is being downloaded in chunks, returned by [`BulkClient::snapshot`].
 #[derive(Debug)]
 pub struct SnapshotStream {
     blocks: Blocks,
@@ -349,19 +355,20 @@ pub struct SnapshotStream {
 }
 
 impl SnapshotStream {
-    /// The metadata of the snapshot.
+    /// The snapshot's metadata: the header and footer of its file. It identifies the snapshot when
+    /// a fetch is resumed.
     #[must_use]
     pub fn head(&self) -> &Bytes {
         &self.head
     }
 
-    /// The number of chunks in the whole snapshot.
+    /// The number of chunks in the whole snapshot, which may be more than this request returns.
     #[must_use]
     pub fn chunks(&self) -> u64 {
         self.chunks
     }
 
-    /// The number of the next chunk.
+    /// The index, from 0, of the chunk that [`SnapshotStream::next`] returns next.
     #[must_use]
     pub fn at(&self) -> u64 {
         self.next
@@ -395,8 +402,8 @@ struct Blocks {
     name: Arc<str>,
     address: Arc<str>,
     receive: RecvStream,
-    /// Received bytes that were not returned yet: at most one block, and the bytes that arrived
-    /// with its end.
+    /// Received bytes that were not returned yet: at most one block of the answer, plus whatever
+    /// arrived together with its last bytes.
     buffer: BytesMut,
     ended: bool,
     rate_limit: Arc<RateLimit>,
@@ -406,7 +413,8 @@ struct Blocks {
 }
 
 impl Blocks {
-    /// Waits for the next block; `None` after the last one and after an error. Cancel-safe.
+    /// Waits for the next tagged block of the node's answer; `None` after the last one and after an
+    /// error. Cancel-safe.
     async fn next(&mut self) -> Result<Option<(Tag, Bytes)>, BulkError> {
         if self.ended {
             return Ok(None);
@@ -419,9 +427,9 @@ impl Blocks {
                     let block = self.buffer.split_to(BLOCK_HEAD_BYTES + len).freeze();
                     return self.take(tag, block.slice(BLOCK_HEAD_BYTES..));
                 }
-                // Allocated at once, because a growing buffer would be copied repeatedly.
-                // `decode_block_head` has bounded the length. The bytes that arrive with the end of
-                // the block are fewer than a window.
+                // Reserve room for the whole block now, to avoid repeated copies; its length was
+                // checked against a limit. The extra receive window is for bytes of later blocks
+                // that arrive in the same read.
                 self.buffer.reserve(BLOCK_HEAD_BYTES + len - self.buffer.len() + STREAM_WINDOW_BYTES as usize);
             }
             self.fill().await?;
@@ -469,7 +477,8 @@ impl Blocks {
         BulkError::Unreachable { name: self.name.to_string(), address: self.address.to_string(), reason }
     }
 
-    /// Ends the answer because of a protocol violation.
+    /// Stops reading the node's answer because it violates the protocol, and returns the error for
+    /// that.
     fn malformed(&mut self, reason: &str) -> BulkError {
         self.ended = true;
         // Fails only when the stream is closed already.
@@ -509,7 +518,8 @@ fn crypto(tls: &TlsIdentity) -> Result<Arc<QuicClientConfig>, Dial> {
     tls.current().quic_client(ALPN_BULK).map_err(|cause| Dial::Unwelcome(cause.to_string()))
 }
 
-/// `window`: the receive window of one answer in bytes.
+/// Builds the QUIC settings for fetching. `window` is the flow-control window of each stream, in
+/// bytes.
 fn quic_config(
     config: &BulkConfig,
     tls: &TlsIdentity,
@@ -523,18 +533,18 @@ fn quic_config(
     (profile.streams.bidirectional, profile.streams.unidirectional) = (0, 0);
     let mut transport = profile.build(remote);
     if let Some(transport) = Arc::get_mut(&mut transport) {
-        // Room for every answer, and for the refusal of one request too many: an unread answer must
-        // not block the others.
+        // The connection's receive window covers all streams at once, so that an unread stream
+        // cannot block the others. One extra stream is counted for a `Busy` refusal.
         transport.stream_receive_window(var_int(window)).receive_window(var_int(window * (STREAMS_MAX as u64 + 1)));
     }
     quic.transport_config(transport);
     Ok(quic)
 }
 
-/// Dials the node, and dials it again with larger windows if it is far away.
+/// Dials the node. If the round trip turns out to be long, dials again with larger receive windows.
 ///
-/// The receive window is fixed in the first packet, before the round trip is known. With the window
-/// for a nearby node, a node 50 ms away sends only 10 MB/s.
+/// A second connection is needed because a stream's receive window is fixed in the handshake,
+/// before the round trip is known. With the default window, a node 50 ms away sends only 10 MB/s.
 async fn dial_with_fitting_window(
     config: &BulkConfig,
     tls: &TlsIdentity,
@@ -547,7 +557,7 @@ async fn dial_with_fitting_window(
         return Ok((endpoint, near));
     }
     let far = dial(config, &endpoint, quic_config(config, tls, window, address.ip())?, address);
-    // If the second attempt fails, the first connection is used, which is only slower.
+    // If the connection with the larger window fails, keep `near`: it works, only more slowly.
     let Ok(Ok(far)) = tokio::time::timeout(config.dial_timeout / 2, far).await else { return Ok((endpoint, near)) };
     near.close(CLOSE_DONE.into(), b"dialled again with a larger window");
     Ok((endpoint, far))
@@ -587,10 +597,10 @@ async fn exchange_hellos(config: &BulkConfig, connection: &quinn::Connection) ->
 
 /// The most addresses of one host name that are tried.
 const ADDRESSES_MAX: usize = 8;
-/// Send window for requests, which have a few bytes.
+/// Flow-control window for the sending direction, which carries only small requests.
 const REQUEST_WINDOW_BYTES: u64 = 64 << 10;
-/// Receive window of one answer from a nearby node: several times the bandwidth-delay product of a
-/// data centre. All answers together hold at most 2.5 MiB.
+/// Receive window of each stream from a nearby node: several times the bandwidth-delay product
+/// within a data centre. All streams of a connection together buffer at most 2.5 MiB.
 const STREAM_WINDOW_BYTES: u64 = 512 << 10;
 /// Chunks taken from quinn at once. Each comes from one datagram.
 const READ_CHUNKS: usize = 32;

@@ -22,8 +22,8 @@ fn word(value: &impl Debug) -> String {
     text.split(|letter: char| !letter.is_alphanumeric()).next().unwrap_or_default().to_owned()
 }
 
-/// Checks the length-prefixed encoding of each message. A capture is named after the position and
-/// the variant of its message.
+/// Compares the length-prefixed encoding of each message in `all` with its golden capture. The
+/// capture's name is `what`, the message's index in `all`, and its variant.
 fn messages<const LIMIT: usize, T>(captures: &mut Captures, what: &str, all: Vec<T>)
 where
     T: Serialize + DeserializeOwned + PartialEq + Debug,

@@ -1,4 +1,4 @@
-//! The bulk protocol: fetching frames, checkpoints and snapshots from another node.
+//! The bulk protocol: fetching log entries (frames), checkpoints and snapshots from another node.
 //!
 //! A node uses it to repair its log, or to obtain one. These fetches do not use the connections
 //! between peers, because gigabytes must not delay a heartbeat, and because a node without a
@@ -8,14 +8,16 @@
 //! - [`BulkSource`] is the data that a node serves. The listener calls it on threads that may wait
 //!   for a disk.
 //! - [`BulkClient`] fetches from one node. It verifies the lengths and checksums of all received
-//!   data, and that the frames are consecutive in index and chain. The caller checks whether they
-//!   fit its log.
+//!   data, and that the entries have consecutive indexes and an unbroken hash chain. The caller
+//!   checks whether they fit its log.
 //!
-//! Bounds: [`CONNECTIONS_MAX`] connections; [`STREAMS_MAX`] requests on each; for each request
-//! [`BATCH_BYTES`], one frame or two snapshot chunks in memory. A reader that stops reading is
-//! dropped after [`WRITE_STALL`]. The fetching node holds QUIC's receive windows (512 KiB for each
-//! request, up to 4 MiB when the other node is far away) and one frame or chunk. The section "Bulk"
-//! of `PROTOCOL.md` describes the bytes.
+//! A node serves at most [`CONNECTIONS_MAX`] connections, with [`STREAMS_MAX`] requests each. For
+//! each request it holds [`BATCH_BYTES`], one entry or two snapshot chunks in memory. It drops a
+//! reader that stops reading for [`WRITE_STALL`].
+//!
+//! The fetching node holds one entry or chunk, plus QUIC's receive window: 512 KiB for each
+//! request, or up to 4 MiB if the other node is far away. The section "Bulk" of `PROTOCOL.md`
+//! describes the bytes.
 
 use std::io;
 use std::time::Duration;
@@ -39,29 +41,32 @@ pub(crate) mod wire;
 
 /// The data that a node serves to other nodes. The methods may wait for a disk.
 pub trait BulkSource: Send + Sync + 'static {
-    /// The serving node.
+    /// The serving node's own identity, to check that a fetching node has reached the node that it
+    /// wanted.
     fn local(&self) -> BulkIdentity;
 
-    /// The members, which may fetch. So may nodes that joined after the end of this node's log.
+    /// The current members, who are allowed to fetch. Nodes that joined too recently to appear in
+    /// this list are allowed, too.
     fn roster(&self) -> Roster;
 
-    /// The frames from `wanted.first` on: at least one, as many as fit into `max_bytes`, and none
-    /// after `wanted.last`. The source has verified them: a node sends no damaged data.
+    /// Reads log entries (frames) from `wanted.first` up to at most `wanted.last`. Returns as many
+    /// as fit into `max_bytes`, but at least one. The implementation must verify them: a node sends
+    /// no damaged data.
     ///
     /// # Errors
-    /// The first frame cannot be served.
+    /// The entry `wanted.first` cannot be served.
     fn frames(&self, wanted: FrameRange, max_bytes: usize) -> Result<Vec<Frame>, Refusal>;
 
-    /// The checkpoint before the first entry of the log.
+    /// Opens the checkpoint that covers the entries trimmed from the start of the log.
     ///
     /// # Errors
-    /// There is none.
+    /// The node has no checkpoint.
     fn checkpoint(&self) -> Result<Box<dyn CheckpointReader>, Refusal> {
         Err(Refusal::NoCheckpoint)
     }
 
-    /// The checkpoint for a request with the meta `place`. If `place` is a position in the log that
-    /// this node can read, the checkpoint is one of this position or a later one.
+    /// Opens a checkpoint for a request whose metadata field is `place`. If `place` encodes a log
+    /// index, the checkpoint must be at that index or a later one.
     ///
     /// # Errors
     /// As [`BulkSource::checkpoint`].
@@ -69,17 +74,18 @@ pub trait BulkSource: Send + Sync + 'static {
         self.checkpoint()
     }
 
-    /// The heads of the node's snapshots: at most [`SNAPSHOTS_MAX`], each of at most
-    /// [`SNAPSHOT_HEAD_BYTES_MAX`] bytes.
+    /// The metadata (file header and footer) of the node's snapshots. Returns at most
+    /// [`SNAPSHOTS_MAX`] items of at most [`SNAPSHOT_HEAD_BYTES_MAX`] bytes each.
     ///
     /// # Errors
-    /// They cannot be read.
+    /// The snapshots cannot be read.
     fn snapshots(&self) -> Result<Vec<Bytes>, Refusal> {
         Ok(Vec::new())
     }
 
-    /// Opens a snapshot that matches `wanted`. `begun` is the head of a snapshot that the fetching
-    /// node has in part, or empty. That snapshot is preferred if several match.
+    /// Opens a snapshot that matches `wanted`. If the fetching node has already received part of a
+    /// snapshot, `begun` holds that snapshot's metadata, and that snapshot is preferred. Otherwise
+    /// `begun` is empty.
     ///
     /// # Errors
     /// No snapshot matches.
@@ -95,7 +101,7 @@ pub trait CheckpointReader: Send + 'static {
     /// and different for each checkpoint.
     fn meta(&self) -> &[u8];
 
-    /// The size of the file in bytes.
+    /// The size of the file in bytes. The server sends it ahead of the content.
     fn size(&self) -> u64;
 
     /// Fills `into` with the bytes from `at` on. The range must lie within
@@ -106,80 +112,85 @@ pub trait CheckpointReader: Send + 'static {
     fn read_at(&self, at: u64, into: &mut [u8]) -> io::Result<()>;
 }
 
-/// An open snapshot. It stays readable until it is dropped, even after its name was deleted.
+/// An open snapshot file. It stays readable until it is dropped, even if the snapshot is deleted
+/// meanwhile.
 pub trait SnapshotReader: Send + 'static {
     /// Metadata of the snapshot, for the node that receives it. At most [`SNAPSHOT_HEAD_BYTES_MAX`]
     /// bytes, and different for each snapshot.
     fn head(&self) -> &[u8];
 
-    /// The number of chunks.
+    /// The number of chunks in the snapshot. They are numbered from 0.
     fn chunks(&self) -> u64;
 
-    /// Reads the chunk `number`, which is below [`SnapshotReader::chunks`]. It has at most
-    /// [`SNAPSHOT_CHUNK_BYTES_MAX`] bytes. The reader has verified it: a node sends no damaged
-    /// data.
+    /// Reads chunk `number`, which must be below [`SnapshotReader::chunks`]. A chunk has at most
+    /// [`SNAPSHOT_CHUNK_BYTES_MAX`] bytes. The implementation must verify it: a node sends no
+    /// damaged data.
     ///
     /// # Errors
     /// The chunk cannot be served.
     fn chunk(&mut self, number: u64) -> Result<Bytes, Refusal>;
 }
 
-/// The identity of a node on either side of a fetch.
+/// The ids with which the fetching and the serving node introduce themselves to each other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct BulkIdentity {
     pub cluster: u128,
     pub node: u64,
-    /// The incarnation of the node's data directory.
+    /// The random id of the node's data directory, used to detect a replaced directory.
     pub incarnation: u128,
 }
 
-/// A request for frames.
+/// A range of log entries (frames) to fetch from another node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct FrameRange {
-    /// The index of the first entry, from 1.
+    /// The log index of the first entry to fetch. Indexes start at 1.
     pub first: u64,
-    /// The index of the last entry.
+    /// The log index of the last entry to fetch, inclusive.
     pub last: u64,
     pub only: FrameFilter,
 }
 
-/// Which frames a node may serve.
+/// Which of its log entries (frames) the serving node may send in answer to a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FrameFilter {
-    /// Committed frames that are on stable storage.
+    /// Only entries that are committed and on stable storage.
     Committed,
-    /// All frames that are on stable storage. The fetching node knows the chain values on both
-    /// sides of the range, and only the committed frames match them.
+    /// Any entry on stable storage, committed or not. For a fetching node that knows the hash-chain
+    /// values before and after the range, and so can itself reject entries that are not the
+    /// committed ones.
     Durable,
-    /// As [`FrameFilter::Durable`], but also from a node whose log may be damaged. The fetching
-    /// node compares the frames with its own, and stores none.
+    /// Any entry on stable storage, even if the serving node's log may be damaged. The fetching
+    /// node only compares these entries with its own, and does not store them.
     Compared,
 }
 
-/// Which snapshot to fetch.
+/// Selects the snapshot to fetch: one that a client has stored, or one of an embedded state
+/// machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SnapshotWanted {
-    /// The named snapshot with this id.
+    /// The snapshot with this id, among those that clients have stored under a name.
     Id(u64),
-    /// The newest state of the node's own state machine, if it is at `offset` or above.
+    /// The newest snapshot of the state machine embedded in the node, if it is at log offset
+    /// `offset` or later.
     Own {
-        /// The lowest useful offset.
+        /// The lowest log offset at which a snapshot is of use to the fetching node.
         offset: u64,
     },
 }
 
-/// The part of a snapshot that an earlier fetch has received.
+/// Where to continue an interrupted snapshot download. `head` is the metadata that identifies the
+/// snapshot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct SnapshotResume {
     pub head: Bytes,
-    /// The first missing chunk.
+    /// The index of the first chunk that has not been received.
     pub chunk: u64,
 }
 
-/// The reason for which a node does not serve a request.
+/// Why a node refuses a request for log entries, a checkpoint or a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[non_exhaustive]
 #[allow(missing_docs, reason = "the fields are named after their content")]
@@ -187,57 +198,54 @@ pub enum Refusal {
     /// The requested entries were trimmed.
     #[error("its log begins at entry {first}")]
     Trimmed {
-        /// The first entry of the node's log.
+        /// The index of the oldest entry that the serving node still has.
         first: u64,
     },
     /// The requested entries are missing, not durable, or not known to be committed.
     #[error("it can serve entries up to {last} only")]
     NotYet {
-        /// The last entry that the node can serve.
+        /// The highest log index that the node can serve at present.
         last: u64,
     },
-    /// The node's own log is damaged at the requested entries.
     #[error("its own log is damaged at entry {index}")]
     Damaged { index: u64 },
     /// The node already serves the maximum number of requests, or is repairing its log.
     #[error("it is busy; ask again later")]
     Busy,
-    /// The node has no checkpoint.
     #[error("it has no checkpoint")]
     NoCheckpoint,
     /// The request does not decode, or contradicts itself.
     #[error("it does not understand the request: {0}")]
     Malformed(String),
-    /// The node has no such snapshot.
     #[error("it has no such snapshot")]
     NoSnapshot,
-    /// The node's own copy of the snapshot is damaged.
     #[error("its own copy of the snapshot is damaged in chunk {chunk}")]
     SnapshotDamaged {
-        /// The first damaged chunk.
+        /// The index, from 0, of the first damaged chunk.
         chunk: u64,
     },
 }
 
-/// The most connections at the same time: six peers, each twice around a restart, and some new
-/// nodes.
+/// Maximum number of connections that a node serves at one time. Enough for six peers with an old
+/// and a new connection each after a restart, plus a few joining nodes.
 pub const CONNECTIONS_MAX: usize = 16;
-/// The most requests at the same time on one connection. Another one is refused as
+/// Maximum number of concurrent requests on one connection. Further requests are refused as
 /// [`Refusal::Busy`].
 pub const STREAMS_MAX: usize = 4;
-/// Size of the batches in which frames are read: large enough to amortise the switch to another
-/// thread, small compared with the window.
+/// Bytes of log entries read from disk at a time. Large enough to amortise the switch to a blocking
+/// thread, and small compared with QUIC's send window.
 pub const BATCH_BYTES: usize = 256 << 10;
-/// A reader that accepts less than 64 KiB in this time is dropped, which frees its batch.
+/// The server aborts a fetch whose receiver accepts less than 64 KiB in this time. This frees the
+/// memory held for it.
 pub const WRITE_STALL: Duration = Duration::from_secs(30);
-/// Limit of a checkpoint's metadata: the membership, the position of a session table, a few
-/// numbers.
+/// Maximum size of a checkpoint's metadata. Ample room for the membership, the position of the
+/// table of client sessions, and a few numbers.
 pub const META_BYTES_MAX: usize = 64 << 10;
 /// Limit of a snapshot's metadata: its header and footer.
 pub const SNAPSHOT_HEAD_BYTES_MAX: usize = 1024;
 /// Limit of a snapshot chunk with its header.
 pub const SNAPSHOT_CHUNK_BYTES_MAX: usize = (1 << 20) + 64;
-/// Limit of the snapshots in one list. A cluster has far fewer names.
+/// Maximum number of snapshots in the list that a node returns. A cluster has far fewer.
 pub const SNAPSHOTS_MAX: usize = 4096;
 
 /// Close code: the fetching side has finished.

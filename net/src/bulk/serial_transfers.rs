@@ -1,11 +1,12 @@
 //! Sends snapshots to one receiver after the other.
 //!
 //! When the sender or a shared disk is the bottleneck, two concurrent transfers take as long as two
-//! consecutive ones. But a majority then has the snapshot later, and both transfers slow down
-//! appends. So the active transfer sends all of its chunks before the next one. Waiting transfers
-//! send a chunk now and then, so that their receivers do not time out. A transfer that is slow for
-//! another reason, such as a long path or a configured rate, neither delays the others nor waits
-//! for them.
+//! consecutive ones. But with concurrent transfers a majority has the snapshot later, and both slow
+//! down appends. So only one transfer is active at a time. Waiting transfers send a chunk now and
+//! then, so that their receivers do not time out.
+//!
+//! A transfer that is slow for another reason, such as a distant receiver or a rate limit, is
+//! exempt: it neither delays the others nor waits for them.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -13,14 +14,15 @@ use std::time::Duration;
 use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::{Instant, timeout};
 
-/// The snapshot transfers from this node.
+/// Makes the snapshot transfers from this node take turns, so that only one sends at full speed.
 #[derive(Debug)]
 pub(super) struct SerialTransfers {
     /// Held by the transfer that sends at full speed.
     active: Mutex<()>,
-    /// A transfer is no longer the active one when a chunk takes longer than this.
+    /// A transfer gives up its turn to the next one when sending a chunk takes longer than this.
     stall: Duration,
-    /// A waiting transfer sends a chunk after this time.
+    /// A transfer that waits for its turn still sends one chunk after this time, so that its
+    /// receiver does not time out.
     wait_max: Duration,
 }
 
@@ -36,7 +38,7 @@ impl SerialTransfers {
     }
 }
 
-/// The transfer of one snapshot. Dropping it lets the next one become active.
+/// The transfer of one snapshot. Dropping it passes the turn to the next waiting transfer.
 #[derive(Debug)]
 pub(super) struct Transfer<'a> {
     all: &'a SerialTransfers,
@@ -47,10 +49,11 @@ pub(super) struct Transfer<'a> {
 }
 
 impl Transfer<'_> {
-    /// Sends a chunk by running `send`, once this transfer is active or has waited long enough.
+    /// Sends a chunk by running `send`, once it is this transfer's turn or it has waited for
+    /// `wait_max`.
     ///
     /// # Cancel safety
-    /// That of `send`.
+    /// Cancel-safe if `send` is.
     pub(super) async fn send<T>(&mut self, send: impl Future<Output = T>) -> T {
         if self.is_slow() {
             self.active = None;
@@ -75,13 +78,17 @@ impl Transfer<'_> {
     }
 }
 
-/// A busy disk reads a chunk in less time.
+/// A snapshot transfer loses its turn when one chunk takes this long. Even a busy disk reads a
+/// chunk faster.
 const STALL: Duration = Duration::from_secs(1);
-/// Well below the timeout of a receiver.
+/// Longest pause between two chunks of a transfer that waits for its turn. Well below the
+/// receiver's timeout.
 const WAIT_MAX: Duration = Duration::from_secs(2);
-/// Time for a chunk of 1 MiB at 20 MB/s. Several transfers at this speed hardly slow down appends.
+/// A transfer that averages more than this per 1 MiB chunk (under 20 MB/s) need not take turns with
+/// others. Several such transfers hardly slow down appends.
 const SLOW: Duration = Duration::from_millis(50);
-/// The duration of fewer chunks depends more on the start of the connection than on the path.
+/// Number of chunks sent before a transfer's speed is judged. The first few mostly measure the
+/// connection's slow start.
 const CHUNKS_MEASURED: u32 = 8;
 
 #[cfg(test)]

@@ -53,7 +53,8 @@ impl Bulk {
     }
 }
 
-/// Serves a connection of the bulk protocol from the end of its TLS handshake on.
+/// Serves one fetching node's connection, whose TLS handshake is complete, until it closes or this
+/// node shuts down.
 pub(crate) async fn serve(bulk: Arc<Bulk>, connection: Connection) {
     let Ok(_slot) = bulk.connections.try_acquire() else {
         connection.close(CLOSE_BUSY.into(), b"the node serves as many other nodes as it can; ask again later");
@@ -71,8 +72,8 @@ pub(crate) async fn serve(bulk: Arc<Bulk>, connection: Connection) {
         Ok(Ok(())) => {}
         Ok(Err(sentence)) => {
             tracing::info!(from = %verified.identity, "fetch refused: {sentence}");
-            // Closing the connection now could discard the refusal in flight, so the other side
-            // closes first.
+            // Wait for the other side to close first: closing now could discard the refusal before
+            // it is delivered.
             let _ = tokio::time::timeout(REFUSAL_WAIT, connection.closed()).await;
             connection.close(CLOSE_PROTOCOL.into(), sentence.as_bytes());
             return;
@@ -83,15 +84,16 @@ pub(crate) async fn serve(bulk: Arc<Bulk>, connection: Connection) {
         }
     }
     tracing::debug!(from = %verified.identity, "node connected for a fetch");
-    // A quarter more than the path holds, for partly acknowledged chunks.
+    // The send window is the bandwidth-delay product plus a quarter, because quinn counts a chunk
+    // until all of it is acknowledged.
     let path = bandwidth_delay_bytes(min_rtt(&connection));
     connection.set_send_window(SEND_WINDOW_BYTES.max(path + path / 4));
     let mut draining = bulk.draining.clone();
     tokio::select! {
         () = accept_streams(&bulk, &connection) => {}
         _ = draining.wait_for(|draining| *draining) => {
-            // The other node will fetch the rest from another node, or from this one after its
-            // restart.
+            // Fetches in progress are cut off. The fetching node gets the rest from another node,
+            // or from this one after its restart.
             connection.close(CLOSE_SHUTDOWN.into(), b"the node is shutting down");
         }
     }
@@ -120,8 +122,8 @@ async fn answer_hello(bulk: &Bulk, connection: &Connection, verified: &Verified)
     admitted.map_err(|refusal| refusal.to_string())
 }
 
-/// Checks that the sender of `hello` may fetch: a member, or a node that joined after the end of
-/// this node's log.
+/// Checks that the sender of `hello` may fetch. It must be a member, or have joined too recently to
+/// appear in this node's log.
 pub(crate) fn admit(
     hello: &Hello,
     verified: &Verified,
@@ -135,7 +137,8 @@ pub(crate) fn admit(
 
 async fn accept_streams(bulk: &Arc<Bulk>, connection: &Connection) {
     let slots = Arc::new(Semaphore::new(STREAMS_MAX));
-    // Dropping the set ends its tasks. Their number is bounded by QUIC's limit on streams.
+    // One task for each request; QUIC's stream limit bounds their number. Dropping the set aborts
+    // them.
     let mut streams = JoinSet::new();
     loop {
         tokio::select! {
@@ -185,7 +188,8 @@ async fn answer(bulk: &Bulk, send: &mut SendStream, mut receive: RecvStream) -> 
     }
 }
 
-/// Sends frames until the request is satisfied or the source refuses to serve more.
+/// Sends the log entries in `wanted`, stopping after about `max_bytes`. Returns the refusal if an
+/// entry cannot be served.
 async fn send_frames(
     bulk: &Bulk,
     send: &mut SendStream,
@@ -257,8 +261,8 @@ async fn send_snapshot_list(bulk: &Bulk, send: &mut SendStream) -> Result<Option
     Ok(None)
 }
 
-/// Sends the head of a snapshot, and chunks until the request is satisfied or a chunk cannot be
-/// read. `head` and `chunk` are the position at which an earlier fetch ended.
+/// Sends a snapshot's metadata, then up to `max_chunks` chunks. If `head` matches the metadata, the
+/// transfer resumes at index `chunk`; otherwise it starts at 0.
 async fn send_snapshot(
     bulk: &Bulk,
     send: &mut SendStream,
@@ -279,7 +283,7 @@ async fn send_snapshot(
     write(send, block(Tag::Snapshot, &head).into()).await?;
     let reader = Arc::new(Mutex::new(reader));
     let end = chunks.min(first.saturating_add(max_chunks));
-    // The next chunk is read from the disk while this one is sent.
+    // Reads run one chunk ahead, so that reading from the disk overlaps with sending.
     let mut next = (first < end).then(|| read_chunk(&reader, first));
     let mut transfer = bulk.transfers.begin();
     for number in first..end {
@@ -318,7 +322,7 @@ async fn write(send: &mut SendStream, bytes: Bytes) -> Result<(), String> {
     write_all(send, bytes, WRITE_STALL).await.map_err(|cause| cause.to_string())
 }
 
-/// Send window of a connection with a nearby node: the windows of [`STREAMS_MAX`] answers.
+/// Send window of a connection with a nearby node: 512 KiB for each of [`STREAMS_MAX`] requests.
 const SEND_WINDOW_BYTES: u64 = 2 << 20;
 /// How long a refused node has to read the refusal and close the connection.
 const REFUSAL_WAIT: Duration = Duration::from_millis(500);

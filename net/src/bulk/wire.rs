@@ -1,4 +1,5 @@
-//! The messages and blocks of the bulk protocol.
+//! The wire format of the bulk protocol. A request is one message; its answer is a sequence of
+//! tagged, length-prefixed blocks.
 
 use serde::{Deserialize, Serialize};
 
@@ -8,10 +9,10 @@ use super::{
 use crate::peer::{self, hello::Preamble};
 use crate::wire;
 
-/// The bytes before the hello of the bulk protocol.
+/// The magic number and version range with which a connection of the bulk protocol begins.
 pub(crate) const PREAMBLE: Preamble = Preamble { magic: b"GRVBULK\0", oldest: 1, newest: 1 };
 
-/// The hello of the fetching node.
+/// The first message on a connection, in which the fetching node introduces itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Hello {
     pub(crate) cluster: u128,
@@ -20,7 +21,7 @@ pub(crate) struct Hello {
     pub(crate) incarnation: u128,
 }
 
-/// The answer to a [`Hello`].
+/// The serving node's answer to the fetching node's first message ([`Hello`]).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Reply {
     Welcome(Welcome),
@@ -34,18 +35,19 @@ pub(crate) struct Welcome {
     pub(crate) incarnation: u128,
 }
 
-/// The request on a stream. New requests are added at the end.
+/// A fetch request, one for each stream. New variants go at the end, because the encoding numbers
+/// them by position.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Request {
-    /// Requests frames: at least one, and about `max_bytes` in all.
+    /// Requests log entries (frames): at least one, and about `max_bytes` in all.
     Frames { wanted: FrameRange, max_bytes: u64 },
-    /// Requests the newest checkpoint. It begins at byte `at` if it is still the one with this
-    /// `meta`, else at its beginning.
+    /// Requests the newest checkpoint. If its metadata equals `meta`, the transfer resumes at byte
+    /// `at`; otherwise it starts at 0.
     Checkpoint { meta: Vec<u8>, at: u64 },
-    /// Requests the heads of all snapshots.
+    /// Requests the metadata of all snapshots on the node.
     Snapshots,
-    /// Requests at most `max_chunks` chunks of a snapshot. They begin at `chunk` if the snapshot
-    /// has this `head`, else at the first one.
+    /// Requests at most `max_chunks` chunks of a snapshot. If its metadata equals `head`, the
+    /// transfer resumes at index `chunk`; otherwise it starts at 0.
     Snapshot { wanted: SnapshotWanted, head: Vec<u8>, chunk: u64, max_chunks: u64 },
 }
 
@@ -54,7 +56,7 @@ pub(crate) enum Request {
 pub(crate) struct SnapshotHead {
     pub(crate) head: Vec<u8>,
     pub(crate) chunks: u64,
-    /// The number of the first chunk that follows.
+    /// The index of the first chunk that will be sent; 0 unless the fetch is resumed.
     pub(crate) chunk: u64,
 }
 
@@ -63,29 +65,28 @@ pub(crate) struct SnapshotHead {
 pub(crate) struct CheckpointHead {
     pub(crate) meta: Vec<u8>,
     pub(crate) size: u64,
-    /// The position of the first byte that follows.
+    /// The file offset of the first byte that will be sent; 0 unless the fetch is resumed.
     pub(crate) at: u64,
 }
 
-/// The kind of a block in an answer.
+/// The type byte of a block. The answer to a fetch request is a sequence of length-prefixed blocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum Tag {
-    /// A frame as stored on disk.
+    /// One log entry, in its on-disk format.
     Frame = 1,
     /// The end of a complete answer. It has no content.
     End = 2,
     /// A [`Refusal`] to send more, which ends the answer.
     Refused = 3,
-    /// A [`CheckpointHead`].
+    /// A [`CheckpointHead`], which precedes the bytes of the checkpoint file.
     Checkpoint = 4,
     /// A part of the checkpoint file.
     Bytes = 5,
-    /// The head of one snapshot in a list.
+    /// The metadata of one snapshot, in the answer to [`Request::Snapshots`].
     Listed = 6,
-    /// A [`SnapshotHead`].
+    /// A [`SnapshotHead`], which precedes the snapshot's chunks.
     Snapshot = 7,
-    /// A chunk of a snapshot.
     Chunk = 8,
 }
 
@@ -97,7 +98,6 @@ impl Tag {
     pub(crate) const ALL: [Tag; 8] =
         [Tag::Frame, Tag::End, Tag::Refused, Tag::Checkpoint, Tag::Bytes, Tag::Listed, Tag::Snapshot, Tag::Chunk];
 
-    /// The largest content of a block of this kind.
     pub(crate) fn limit(self) -> usize {
         match self {
             Tag::Frame => graven_frame::HEADER_BYTES + graven_frame::MAX_BODY_BYTES,
@@ -121,7 +121,8 @@ pub(crate) fn block(tag: Tag, bytes: &[u8]) -> Vec<u8> {
     [&block_head(tag, bytes.len())[..], bytes].concat()
 }
 
-/// Decodes the head of a block. The error is a sentence.
+/// Decodes a block's type and content length, and checks the length against the limit for that
+/// type.
 pub(crate) fn decode_block_head(bytes: [u8; BLOCK_HEAD_BYTES]) -> Result<(Tag, usize), String> {
     let [tag, len @ ..] = bytes;
     let tag = Tag::of(tag).ok_or_else(|| format!("a block of the unknown kind {tag}"))?;
@@ -143,12 +144,13 @@ pub(crate) fn refusal_block(refusal: &Refusal) -> Vec<u8> {
 }
 
 pub(crate) const BLOCK_HEAD_BYTES: usize = 5;
-/// Room for the meta of a checkpoint to resume, and for a few numbers.
+/// Maximum encoded request: the metadata of a checkpoint to resume, plus a few numbers.
 pub(crate) const REQUEST_BYTES_MAX: usize = META_BYTES_MAX + 64;
 pub(crate) const REFUSAL_BYTES_MAX: usize = 1024;
-/// Room for the meta, its length and two numbers.
+/// Maximum encoded [`CheckpointHead`]: the checkpoint's metadata, its length prefix and two
+/// numbers.
 pub(crate) const CHECKPOINT_HEAD_BYTES_MAX: usize = META_BYTES_MAX + 32;
-/// Room for the head, its length and two numbers.
+/// Maximum encoded [`SnapshotHead`]: the snapshot's metadata, its length prefix and two numbers.
 pub(crate) const SNAPSHOT_BLOCK_BYTES_MAX: usize = SNAPSHOT_HEAD_BYTES_MAX + 32;
 const QUOTE_CHARS_MAX: usize = 200;
 
