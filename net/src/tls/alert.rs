@@ -27,7 +27,7 @@ impl Alert {
         Some(Alert { number, is_ours, sentence })
     }
 
-    /// Whether the alert refuses its receiver's certificate.
+    /// Whether the sender of the alert refused the other side's certificate.
     pub(crate) fn is_about_certificate(&self) -> bool {
         CERTIFICATE_ALERTS.contains(&self.number)
     }
@@ -39,7 +39,7 @@ impl Alert {
     }
 }
 
-/// The alerts bad, unsupported, revoked, expired and unknown certificate, unknown_ca,
-/// access_denied, decrypt_error (the signature does not match the certificate) and
-/// certificate_required.
+/// The TLS alert numbers that mean a refused certificate. In order: bad, unsupported, revoked,
+/// expired and unknown certificate; unknown_ca; access_denied; decrypt_error (a signature that does
+/// not match the certificate); certificate_required.
 const CERTIFICATE_ALERTS: [u64; 9] = [42, 43, 44, 45, 46, 48, 49, 51, 116];

@@ -21,10 +21,10 @@ use super::{
 };
 use crate::text_file;
 
-/// A cluster's authority: its certificate and its private key.
+/// A cluster's certificate authority (CA): its certificate and its private key.
 ///
-/// The private key can create nodes and clients. Only `graven certs` and `graven init --join` need
-/// it; no node does.
+/// Whoever has the private key can issue certificates for nodes and clients. Only `graven certs`
+/// and `graven init --join` need the key; running nodes do not.
 pub struct Authority {
     cluster: u128,
     certificate_pem: String,
@@ -94,7 +94,7 @@ impl Authority {
         write_new(&dir.join(AUTHORITY_CERTIFICATE), self.certificate_pem.as_bytes(), Secrecy::Public)
     }
 
-    /// The cluster of the authority.
+    /// The id of the cluster. Every certificate that this authority issues carries it.
     #[must_use]
     pub fn cluster(&self) -> u128 {
         self.cluster
@@ -173,7 +173,8 @@ impl Authority {
     }
 }
 
-/// A new certificate and its private key, both in PEM form.
+/// A newly issued certificate and its private key, both in PEM form. They exist only in memory
+/// until [`Issued::save`].
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct Issued {
     pub certificate_pem: String,
@@ -192,7 +193,7 @@ impl Issued {
     }
 }
 
-/// The period in which a certificate is valid.
+/// The period in which a certificate is valid, including both ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct Validity {
@@ -201,7 +202,8 @@ pub struct Validity {
 }
 
 impl Validity {
-    /// Begins one hour ago, because the clocks of hosts differ, and ends `life` from now.
+    /// A period that ends `life` from now. It begins one hour ago, because the clocks of hosts
+    /// differ.
     #[must_use]
     pub fn from_now(life: Duration) -> Self {
         let now = SystemTime::now();
@@ -217,32 +219,25 @@ pub enum AuthorityError {
     /// The name or the identity for a certificate is not valid.
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    /// The node id is 0.
     #[error("node id 0 is not valid; ids start at 1")]
     NodeZero,
-    /// An address is neither a host name nor an IP address.
     #[error("{0:?} is neither a host name nor an IP address")]
     Address(String),
-    /// A key or a certificate could not be generated.
     #[error("cannot generate a key or certificate: {0}")]
     Generate(#[source] rcgen::Error),
-    /// A file of the authority cannot be read.
     #[error("cannot read {}: {cause}; point at the directory in which `graven init` made ca.crt and ca.key", file.display())]
     Read {
         file: PathBuf,
         #[source]
         cause: io::Error,
     },
-    /// A file of the authority has the wrong content.
+    /// `ca.crt` or `ca.key` does not parse, or `ca.crt` is not an authority's certificate.
     #[error("{} is not the authority's: {what}; restore it from where `graven init` was run", file.display())]
     Damaged { file: PathBuf, what: String },
-    /// The private key is encrypted.
     #[error("{} is encrypted, and graven cannot ask for its passphrase; {}", file.display(), decrypt(file))]
     Encrypted { file: PathBuf },
-    /// The certificate and the key belong to two different authorities.
     #[error("{} and {} do not belong together; restore both from where `graven init` was run", certificate.display(), key.display())]
     Mismatch { certificate: PathBuf, key: PathBuf },
-    /// A file cannot be written.
     #[error("cannot write {}: {cause}; existing keys and certificates are never overwritten; move the file away first", file.display())]
     Write {
         file: PathBuf,
@@ -251,9 +246,11 @@ pub enum AuthorityError {
     },
 }
 
-/// File name of the authority's certificate.
+/// File name of the authority's certificate, in the directory of [`Authority::save`] and
+/// [`Authority::load`].
 pub const AUTHORITY_CERTIFICATE: &str = "ca.crt";
-/// File name of the authority's private key.
+/// File name of the authority's private key, which [`Authority::save`] makes readable by its owner
+/// only.
 pub const AUTHORITY_KEY: &str = "ca.key";
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);

@@ -12,19 +12,21 @@ use super::{
     verifier,
 };
 
-/// The result of checking one certificate.
+/// What [`check`] found out about one certificate, as shown by `graven certs check`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct CertReport {
-    /// The file that contains the certificate.
+    /// The file that contains the certificate. A file with several certificates gives several
+    /// reports.
     pub file: PathBuf,
     /// The holder, or the reason for which the certificate has no valid identity.
     pub identity: Result<Identity, String>,
     pub not_before: UnixTime,
     pub not_after: UnixTime,
     pub expired: bool,
-    /// Whether a node or client accepts the certificate when one of the authority files is its
-    /// `ca`, with the reason if not; `None` when there was no authority file.
+    /// The result of verifying this node or client certificate against the CA certificates among
+    /// the checked files. `None` if there were none, or if this is not a node or client
+    /// certificate.
     pub chain: Option<Result<(), String>>,
 }
 
@@ -35,13 +37,13 @@ impl CertReport {
         self.identity.as_ref().map_or("unknown", Identity::kind)
     }
 
-    /// The cluster in the certificate's identity.
+    /// The cluster id in the certificate; `None` if it has no valid identity.
     #[must_use]
     pub fn cluster(&self) -> Option<u128> {
         self.identity.as_ref().ok().map(Identity::cluster)
     }
 
-    /// The node's or client's name.
+    /// The node's or client's name; `None` for an authority or an invalid identity.
     #[must_use]
     pub fn name(&self) -> Option<&str> {
         match self.identity.as_ref().ok()? {
@@ -51,7 +53,7 @@ impl CertReport {
         }
     }
 
-    /// The client's role.
+    /// The client's role; `None` unless this is a client's certificate.
     #[must_use]
     pub fn role(&self) -> Option<Role> {
         match self.identity.as_ref().ok()? {
@@ -60,7 +62,7 @@ impl CertReport {
         }
     }
 
-    /// The node's id.
+    /// The node's id; `None` unless this is a node's certificate.
     #[must_use]
     pub fn node(&self) -> Option<u64> {
         match self.identity.as_ref().ok()? {
@@ -69,8 +71,9 @@ impl CertReport {
         }
     }
 
-    /// Whether the certificate can be used at the time `now`: it has an identity, is valid, and was
-    /// signed by an authority among the files, if there was one.
+    /// Whether the certificate can be used at the time `now`. It must have an identity and be
+    /// within its validity period. If a CA certificate was among the checked files, it must also
+    /// have been signed by one.
     #[must_use]
     pub fn usable(&self, now: UnixTime) -> bool {
         let vouched = self.chain.as_ref().is_none_or(Result::is_ok);
@@ -81,8 +84,9 @@ impl CertReport {
 /// Reads every certificate in `files` and reports its identity, its validity, and whether an
 /// authority among the files signed it. Private keys are ignored.
 ///
-/// Like nodes, this does not build certificate chains. An intermediate authority is not trusted
-/// because a root authority signed it, or because it follows a certificate in the same file.
+/// Like a running node, this function does not build certificate chains. An intermediate authority
+/// is not trusted merely because a root authority signed it, or because it is appended to a
+/// certificate's file.
 ///
 /// # Errors
 /// When a file cannot be read or contains no certificate. A problem of a certificate is part of its
@@ -120,16 +124,16 @@ pub fn check<P: AsRef<Path>>(files: impl IntoIterator<Item = P>) -> Result<Vec<C
     Ok(judged.collect())
 }
 
-/// The trust anchors of a node whose `ca` is one of these authority files: all certificates in it.
-/// If one of the files has a root authority, files with intermediate authorities only are ignored.
+/// Builds the trust store from all certificates in the given CA files. If any file contains a
+/// self-signed root, files with only intermediate authorities are ignored.
 fn roots(mut files: Vec<Vec<CertificateDer<'static>>>) -> RootCertStore {
     let has_root = |file: &Vec<CertificateDer<'static>>| file.iter().any(is_self_issued);
     if files.iter().any(has_root) {
         files.retain(has_root);
     }
     let mut roots = RootCertStore::empty();
-    // Certificates that rustls rejects as authorities are skipped. Reports of certificates that
-    // they signed then say so.
+    // Certificates that rustls rejects as trust anchors are skipped. Certificates signed by them
+    // are then reported as not verifiable.
     roots.add_parsable_certificates(files.into_iter().flatten());
     roots
 }
@@ -138,7 +142,7 @@ fn is_self_issued(der: &CertificateDer<'static>) -> bool {
     X509Certificate::from_der(der).is_ok_and(|(_, parsed)| parsed.subject() == parsed.issuer())
 }
 
-/// An error in reading certificate files.
+/// The error of [`check`]: a file cannot be read, or contains no certificate.
 pub type CheckError = TlsError;
 
 fn vouched(

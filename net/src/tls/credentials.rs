@@ -33,7 +33,8 @@ use crate::text_file::wide_encoding;
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct TlsFiles {
-    /// The authority's certificate.
+    /// The certificate of the cluster's authority in PEM form, against which the other side is
+    /// verified.
     pub ca: PathBuf,
     /// The certificate of the node or client, signed by the authority.
     pub certificate: PathBuf,
@@ -53,18 +54,20 @@ struct Shared {
     seen: Mutex<Seen>,
 }
 
-/// The result of the last look at the files.
+/// What the most recent reload found in the certificate and key files.
 struct Seen {
-    /// The latest content, valid or not, so that an invalid pair is reported only once.
+    /// The files' latest contents, valid or not, so that the same invalid contents are reported
+    /// only once.
     contents: Contents,
-    /// The reason for which this content is not in use.
+    /// Why the files' latest contents were rejected; `None` if they are in use.
     invalid: Option<String>,
-    /// The reason for which the files could not be read.
+    /// Why the files could not be read at the last attempt; `None` if they could.
     unreadable: Option<String>,
 }
 
 impl TlsIdentity {
-    /// Loads and checks the three files.
+    /// Loads the CA certificate, this side's certificate and its key, and checks that they fit
+    /// together.
     ///
     /// # Errors
     /// When a file cannot be read or parsed, certificate and key do not match, the certificate was
@@ -112,15 +115,15 @@ impl TlsIdentity {
         Ok(())
     }
 
-    /// The reason for which the files are not in use, as found by the last call of
-    /// [`TlsIdentity::reload_if_changed`].
+    /// Why the last [`TlsIdentity::reload_if_changed`] could not use the files on disk; `None` if
+    /// they are in use.
     #[must_use]
     pub fn reload_error(&self) -> Option<String> {
         let seen = lock(&self.shared.seen);
         seen.unreadable.clone().or_else(|| seen.invalid.clone())
     }
 
-    /// The credentials in use.
+    /// The credentials for new handshakes. A later reload does not change the returned value.
     #[must_use]
     pub fn current(&self) -> Arc<Credentials> {
         self.shared.current.borrow().clone()
@@ -132,7 +135,7 @@ impl TlsIdentity {
         self.shared.current.subscribe()
     }
 
-    /// The files that the credentials are loaded from.
+    /// The paths that [`TlsIdentity::reload_if_changed`] reads again.
     #[must_use]
     pub fn files(&self) -> &TlsFiles {
         &self.shared.files
@@ -145,7 +148,7 @@ impl fmt::Debug for TlsIdentity {
     }
 }
 
-/// The result of [`TlsIdentity::reload_if_changed`].
+/// Whether [`TlsIdentity::reload_if_changed`] has switched to new credentials.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reload {
     /// The files have not changed, and the credentials stay in use.
@@ -163,13 +166,13 @@ pub struct Credentials {
 }
 
 impl Credentials {
-    /// The identity in the certificate.
+    /// The node or client to which the certificate was issued.
     #[must_use]
     pub fn identity(&self) -> &Identity {
         &self.identity
     }
 
-    /// The end of the certificate's validity.
+    /// When the certificate expires: the last second in which it is valid.
     #[must_use]
     pub fn not_after(&self) -> UnixTime {
         self.not_after
@@ -194,8 +197,8 @@ impl Credentials {
         self.quic_server_of(&[alpn])
     }
 
-    /// As [`Credentials::quic_server`], for a port that several protocols share. [`agreed_alpn`]
-    /// returns the protocol of a connection.
+    /// Like [`Credentials::quic_server`], for a port that several protocols share. [`agreed_alpn`]
+    /// tells which of them a connection has negotiated.
     ///
     /// # Errors
     /// As [`Credentials::quic_server`].
@@ -254,9 +257,9 @@ impl Credentials {
         self.quic_client_noting(alpn, Arc::default())
     }
 
-    /// As [`Credentials::quic_client`]. When the handshake fails because another node answers,
-    /// `answered` receives its identity. The identity is only a hint: the handshake ends before the
-    /// other side proves that it has the certificate's key.
+    /// Like [`Credentials::quic_client`], but if the handshake fails because a different node
+    /// answers, stores that node's identity in `answered`. The identity is only a hint: the
+    /// handshake ends before the other side proves that it has the certificate's key.
     pub(crate) fn quic_client_noting(
         &self,
         alpn: &[u8],
@@ -328,7 +331,8 @@ impl Credentials {
     }
 }
 
-/// The protocol name that the two sides of a connection negotiated.
+/// The application protocol (ALPN name) that a connection has negotiated; `None` if there is none
+/// yet.
 #[must_use]
 pub fn agreed_alpn(connection: &quinn::Connection) -> Option<Vec<u8>> {
     let data = connection.handshake_data()?.downcast::<quinn::crypto::rustls::HandshakeData>().ok()?;
@@ -340,7 +344,7 @@ pub fn agreed_alpn(connection: &quinn::Connection) -> Option<Vec<u8>> {
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct Verified {
     pub identity: Identity,
-    /// The end of the certificate's validity.
+    /// When the certificate expires: the last second in which it is valid.
     pub not_after: UnixTime,
 }
 
@@ -354,7 +358,7 @@ impl Verified {
         Self::of_peer_identity(connection.peer_identity())
     }
 
-    /// The identity of a client.
+    /// Returns the client's identity, and fails if the certificate is not a client's.
     ///
     /// # Errors
     /// [`IdentityError::NotAClient`] for a node's certificate, which the port for clients refuses.
@@ -371,8 +375,8 @@ impl Verified {
         Self::of_chain(&chain)
     }
 
-    /// Reads the certificate chain of the other side of a TLS connection. The handshake has
-    /// verified it.
+    /// Reads the identity and expiry from the certificate chain that the other side presented. The
+    /// TLS handshake must already have verified the chain.
     ///
     /// # Errors
     /// As [`Verified::of`].
@@ -388,61 +392,52 @@ impl Verified {
 #[non_exhaustive]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub enum TlsError {
-    /// A file cannot be read.
     #[error("cannot read {}: {cause}", file.display())]
     Read {
         file: PathBuf,
         #[source]
         cause: io::Error,
     },
-    /// A file is larger than any certificate or key.
     #[error("{} has more than {FILE_BYTES_MAX} bytes, so it is not a certificate or key", file.display())]
     TooLarge { file: PathBuf },
-    /// A file holds no certificate.
     #[error("{} holds no PEM certificate; make one with `graven certs`", file.display())]
     Empty { file: PathBuf },
-    /// A file cannot be parsed.
     #[error("{} cannot be parsed: {what}; make a new pair with `graven certs`", file.display())]
     Parse { file: PathBuf, what: String },
-    /// A private key is encrypted.
     #[error("{} is encrypted, and graven cannot ask for its passphrase; {}", file.display(), decrypt(file))]
     Encrypted { file: PathBuf },
-    /// A certificate carries no valid identity.
+    /// The certificate has no valid `graven://` URI that names its holder.
     #[error("{}: {cause}", file.display())]
     Identity {
         file: PathBuf,
         #[source]
         cause: IdentityError,
     },
-    /// The file that is configured as `ca` holds the certificate of a node or a client.
     #[error("{} is the certificate of a {found}, not of an authority; `ca` must be the ca.crt that `graven init` made", file.display())]
     NotAuthority {
         file: PathBuf,
         /// The kind of holder: `node` or `client`.
         found: &'static str,
     },
-    /// The certificate has expired.
     #[error("{}: the certificate of {identity} expired at {not_after}; issue a new one with `graven certs {}`", file.display(), identity.kind())]
     Expired { file: PathBuf, identity: Identity, not_after: UnixTime },
-    /// The certificate is not valid yet.
     #[error("{} is valid from {not_before} on; set this host's clock, or issue a new one with `graven certs`", file.display())]
     NotYetValid { file: PathBuf, not_before: UnixTime },
-    /// The authority did not sign the certificate.
+    /// The certificate fails verification against the CA file, usually because another authority
+    /// signed it.
     #[error("{} cannot be verified with {}: {reason}", certificate.display(), ca.display())]
     NotSigned { certificate: PathBuf, ca: PathBuf, reason: String },
-    /// The key does not belong to the certificate.
     #[error("{} is not the key of {}; use the pair `graven certs` made together", key.display(), certificate.display())]
     KeyMismatch { certificate: PathBuf, key: PathBuf },
-    /// The changed files belong to another node or client.
+    /// On a reload, the new certificate belongs to a different node or client than the one in use.
     #[error("{} now belongs to {theirs}, but this is {ours}, which keeps its old certificate; restart it if the change is intended", file.display())]
     OtherIdentity {
         file: PathBuf,
-        /// The identity in use.
+        /// The holder of the certificate that stays in use.
         ours: Box<Identity>,
-        /// The identity in the new certificate.
+        /// The holder of the rejected new certificate.
         theirs: Box<Identity>,
     },
-    /// rustls refuses the configuration.
     #[error("TLS cannot be configured: {0}; please report this")]
     Config(#[source] rustls::Error),
 }
@@ -464,7 +459,8 @@ impl Contents {
     }
 }
 
-/// Room for a chain of several certificates. The limit protects against a path to a huge file.
+/// Maximum size of a certificate or key file, enough for a chain of several certificates. It
+/// protects against a mistaken path to a huge file.
 const FILE_BYTES_MAX: usize = 256 << 10;
 
 pub(super) fn read_small(file: &Path) -> Result<Vec<u8>, TlsError> {
@@ -482,8 +478,8 @@ pub(super) fn read_small(file: &Path) -> Result<Vec<u8>, TlsError> {
         let what = format!("it is {encoding}, save it as UTF-8");
         return Err(TlsError::Parse { file: file.to_owned(), what });
     }
-    // The parser expects PEM labels in the first column, so a byte order mark would hide the first
-    // one.
+    // Strip a UTF-8 byte order mark: the PEM parser would not recognise a `-----BEGIN` line that
+    // follows it.
     Ok(bytes.strip_prefix(b"\xef\xbb\xbf").map(<[u8]>::to_vec).unwrap_or(bytes))
 }
 
@@ -524,19 +520,19 @@ fn pem_flaw(cause: &pem::Error, text: &[u8]) -> String {
     flaw.to_owned()
 }
 
-/// Whether a value in place of a file name is itself a private key, which must not appear in a
-/// message.
+/// Whether `value`, given where a file name was expected, looks like a pasted private key. Such a
+/// value must not be quoted in messages.
 #[must_use]
 pub fn looks_like_key(value: &str) -> bool {
     let is_key_text = |c: char| c.is_ascii_alphanumeric() || "+/=\\ \n\r".contains(c);
-    // In DER a key begins with a long sequence: `MI..`, `MH..` or `MC..` in base64, `30` in
-    // hexadecimal.
+    // A DER-encoded key begins with an ASN.1 SEQUENCE. That reads `MI`, `MH` or `MC` in base64, and
+    // `30` in hexadecimal.
     let begins = ["MI", "MH", "MC", "30"].iter().any(|start| value.trim_start().starts_with(start));
     value.contains("PRIVATE KEY") || (value.len() >= KEY_CHARS_MIN && begins && value.chars().all(is_key_text))
 }
 
-/// Replaces private keys in a message. People paste them in place of a file name, and parsers quote
-/// what they refuse.
+/// Redacts anything in `message` that looks like a private key. People paste keys in place of a
+/// file name, and parse errors then quote them.
 #[must_use]
 pub fn hide_keys(message: &str) -> String {
     let is_between = |c: char| !c.is_ascii_alphanumeric() && !"+/".contains(c);
@@ -547,7 +543,7 @@ pub fn hide_keys(message: &str) -> String {
     message.split_inclusive(is_between).map(hide).collect()
 }
 
-/// The shortest private key that TLS uses, in base64.
+/// Shorter text is not taken for a private key: every key that TLS uses is longer in base64.
 const KEY_CHARS_MIN: usize = 60;
 
 fn parse_roots(file: &Path, pem: &[u8]) -> Result<RootCertStore, TlsError> {

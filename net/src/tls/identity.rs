@@ -17,7 +17,7 @@ use super::UnixTime;
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub enum Identity {
-    /// The cluster's authority.
+    /// The cluster's certificate authority, which signs the certificates of nodes and clients.
     Authority {
         cluster: u128,
     },
@@ -25,7 +25,7 @@ pub enum Identity {
     Client(ClientIdentity),
 }
 
-/// A node, as its certificate describes it.
+/// The identity in a node's certificate, read from the URI `graven://<cluster>/node/<id>/<name>`.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct NodeIdentity {
@@ -35,7 +35,8 @@ pub struct NodeIdentity {
     pub name: String,
 }
 
-/// A client, as its certificate describes it.
+/// The identity in a client's certificate, read from the URI
+/// `graven://<cluster>/client/<name>/<role>`.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct ClientIdentity {
@@ -50,9 +51,10 @@ pub struct ClientIdentity {
 pub enum Role {
     /// Read and follow the log, ask for status.
     Read,
-    /// Also append to the log.
+    /// Everything that `Read` allows, and appending to the log.
     Append,
-    /// Also trim, transfer the leadership and change the members.
+    /// Everything that `Append` allows, and trimming the log, transferring the leadership and
+    /// changing the members.
     Admin,
 }
 
@@ -108,7 +110,8 @@ impl Identity {
         }
     }
 
-    /// The URI in the certificate.
+    /// The `graven://` URI that encodes this identity among a certificate's subject alternative
+    /// names.
     #[must_use]
     pub fn uri(&self) -> String {
         match self {
@@ -162,7 +165,8 @@ impl Identity {
             }
             _ => return Err(malformed()),
         };
-        // Each identity has exactly one spelling: "007" and "+7" are refused.
+        // Accept only the canonical spelling of the URI, so that node ids such as "007" and "+7"
+        // are refused. Node id 0 is not valid either.
         if identity.uri() != uri || matches!(&identity, Self::Node(it) if it.node == 0) {
             return Err(malformed());
         }
@@ -218,29 +222,30 @@ pub fn server_name(node_name: &str) -> String {
     format!("{node_name}{NODE_DOMAIN}")
 }
 
-/// Why a certificate has no valid identity.
+/// Why a certificate, name or role does not yield a valid identity of a node, client or authority.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum IdentityError {
-    /// The bytes are not a certificate.
+    /// The bytes are not a valid DER-encoded X.509 certificate.
     #[error("certificate cannot be parsed: {0}")]
     Certificate(String),
-    /// The certificate contains no graven URI.
+    /// The certificate has no `graven://` URI among its subject alternative names.
     #[error("certificate was not made by graven: it carries no {SCHEME} name; make one with `graven certs`")]
     NoUri,
-    /// The certificate contains several identities.
+    /// The certificate has several `graven://` URIs. Picking one could let a client pass as a node.
     #[error("certificate carries several {SCHEME} names; make one for each with `graven certs`")]
     SeveralUris,
-    /// This version cannot read the graven URI.
+    /// The certificate's `graven://` URI has a form that this version does not know. Holds the
+    /// start of the URI.
     #[error("certificate contains {0:?}, which is not a valid graven identity")]
     Uri(String),
-    /// This version does not know the role.
+    /// The role in a certificate or on the command line is unknown to this version.
     #[error("{0:?} is not a role; the roles are read, append and admin")]
     Role(String),
-    /// A node's certificate on the port for clients.
+    /// A client's certificate was required, but a node or an authority presented its own.
     #[error("{0} is on the port for clients; use a client's certificate, made with `graven certs client`")]
     NotAClient(String),
-    /// The name is not valid for a node or a client.
+    /// The name of a node or client fails [`check_name`]. Holds its first 40 characters.
     #[error(
         "{0:?} is not a valid name; use 1 to {NAME_BYTES_MAX} of a-z, A-Z, 0-9, '-' and '_', beginning and ending with a letter or digit"
     )]
@@ -251,8 +256,8 @@ const SCHEME: &str = "graven://";
 /// The domain of the host names in node certificates. `.internal` is reserved: the public DNS never
 /// resolves it.
 const NODE_DOMAIN: &str = ".node.graven.internal";
-/// Leaves room for prefixes and suffixes in a host name label of 63 bytes and in a socket path of
-/// 108 bytes.
+/// Maximum length of a node or client name. With prefixes and suffixes it must still fit into a DNS
+/// label (63 bytes) and a Unix socket path (108 bytes).
 const NAME_BYTES_MAX: usize = 40;
 
 #[cfg(test)]

@@ -35,12 +35,12 @@ pub use token::token_digest;
 #[cfg(feature = "peer")]
 pub(crate) use verifier::sentence;
 
-/// The protocol name (ALPN) between peers.
+/// The protocol name (ALPN) of the QUIC connections that carry Raft traffic between nodes.
 pub const ALPN_PEER: &[u8] = b"graven-peer/1";
 /// The protocol name (ALPN) between clients and nodes.
 pub const ALPN_CLIENT: &[u8] = b"graven-client/1";
 /// The protocol name (ALPN) of a client's append stream over TCP.
 pub const ALPN_APPEND: &[u8] = b"graven-append/1";
-/// The protocol name (ALPN) of the bulk protocol, by which a node fetches frames and checkpoints
-/// from another node's port for clients.
+/// The protocol name (ALPN) with which a node fetches log entries and checkpoints from another
+/// node's port for clients.
 pub const ALPN_BULK: &[u8] = b"graven-bulk/1";

@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 pub struct UnixTime(pub i64);
 
 impl UnixTime {
-    /// The current time, by this host's clock.
+    /// The current time by this host's clock, rounded down to whole seconds.
     #[must_use]
     pub fn now() -> Self {
         let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -20,8 +20,8 @@ impl UnixTime {
     pub async fn passed(self) {
         while UnixTime::now() <= self {
             let left = u64::try_from(self.0.saturating_sub(UnixTime::now().0)).unwrap_or(0);
-            // A timer does not notice when the clock is set, so the clock is read at least once a
-            // minute.
+            // Sleep for at most a minute, then read the wall clock again: a timer does not notice
+            // when the clock is changed.
             tokio::time::sleep(Duration::from_secs(left.saturating_add(1).min(60))).await;
         }
     }

@@ -1,9 +1,9 @@
 //! Certificate verification with readable errors, on top of rustls' own verifiers.
 //!
-//! rustls' error for a refused certificate ("UnknownIssuer", a time in seconds) becomes the close
-//! reason of the connection, and is all that an operator of the other side sees. These wrappers add
-//! the certificate's holder, the date and the next step. Their only check of their own is that the
-//! certificate carries an identity of this cluster.
+//! When rustls refuses a certificate, its error becomes the close reason of the connection. That is
+//! all that an operator of the other side sees, and it is terse ("UnknownIssuer"). These wrappers
+//! add the certificate's holder, readable dates and advice. They add only one check: the
+//! certificate must carry an identity of this cluster.
 
 use std::sync::{Arc, OnceLock};
 
@@ -26,14 +26,14 @@ use super::{
     identity::{Dates, dates},
 };
 
-/// Verifies certificates of dialling clients and nodes: signed by the authority for use as a
-/// client, valid now, of this cluster.
+/// Builds the verifier for incoming connections. The dialling client or node must present a
+/// currently valid client-auth certificate of `cluster`, signed by one of `roots`.
 pub(super) fn of_clients(roots: &Arc<RootCertStore>, cluster: u128) -> Result<Arc<dyn ClientCertVerifier>, Error> {
     Ok(Arc::new(Clients { inner: verifier_of(roots)?, cluster, is_mandatory: true }))
 }
 
-/// As [`of_clients`], for callers that may come without a certificate and authenticate in another
-/// way.
+/// Builds the verifier for HTTPS callers. A certificate is optional, because a caller may use an
+/// access token. If one is presented, it is checked as in [`of_clients`].
 #[cfg(feature = "peer")]
 pub(super) fn of_callers(roots: &Arc<RootCertStore>, cluster: u128) -> Result<Arc<dyn ClientCertVerifier>, Error> {
     Ok(Arc::new(Clients { inner: verifier_of(roots)?, cluster, is_mandatory: false }))
@@ -45,8 +45,8 @@ fn verifier_of(roots: &Arc<RootCertStore>) -> Result<Arc<dyn ClientCertVerifier>
         .map_err(|cause| Error::General(cause.to_string()))
 }
 
-/// Verifies certificates of dialled nodes: signed by the authority for use as a server, valid now,
-/// of this cluster, and with the name of the dialled node.
+/// Builds the verifier for outgoing connections. The dialled node must present a currently valid
+/// server certificate of `cluster`, signed by one of `roots` and bearing the expected name.
 pub(super) fn of_servers(
     roots: &Arc<RootCertStore>,
     cluster: u128,
@@ -58,9 +58,9 @@ pub(super) fn of_servers(
     Ok(Arc::new(Servers { inner, cluster, answered }))
 }
 
-/// The provider ring, named explicitly: with two providers in one build rustls cannot choose one
-/// and panics. AES-128-GCM comes first, because it costs least per byte on machines with AES
-/// instructions and is secure enough.
+/// The `ring` crypto provider. It is chosen explicitly, because rustls panics when a build contains
+/// two providers and none is chosen. AES-128-GCM is preferred: it is the cheapest cipher on CPUs
+/// with AES instructions, and secure enough.
 pub(super) fn provider() -> Arc<CryptoProvider> {
     use ring::cipher_suite::{TLS13_AES_128_GCM_SHA256, TLS13_AES_256_GCM_SHA384, TLS13_CHACHA20_POLY1305_SHA256};
     Arc::new(CryptoProvider {
@@ -69,7 +69,8 @@ pub(super) fn provider() -> Arc<CryptoProvider> {
     })
 }
 
-/// The text of an error of these verifiers.
+/// The readable message of a certificate error, without the wrapping that rustls adds to errors of
+/// custom verifiers.
 pub(super) fn reason(error: &Error) -> String {
     match error {
         Error::InvalidCertificate(CertificateError::Other(OtherError(cause))) => cause.to_string(),
@@ -77,22 +78,23 @@ pub(super) fn reason(error: &Error) -> String {
     }
 }
 
-/// Extracts the sentence from the close reason of a connection that ended because of a certificate.
-/// The result has one line, because it is written to logs and terminals.
+/// Extracts the readable message from the close reason of a connection whose certificate was
+/// refused. The result is a single line, because it is written to logs and terminals.
 ///
-/// QUIC sends the printed error, in which rustls wraps the errors of custom verifiers.
+/// The close reason is rustls' printed error, which wraps the message in `Other(OtherError(..))`.
 pub(crate) fn sentence(reason: &str) -> String {
     let line: String = reason.chars().map(|c| if c.is_control() { ' ' } else { c }).take(REASON_CHARS_MAX).collect();
     let line = line.strip_prefix("invalid peer certificate: ").unwrap_or(&line);
-    // The closing part is missing when the reason was cut to fit into a packet.
+    // The closing `))` is missing if the reason was truncated to fit into a packet.
     let unwrapped = line.strip_prefix(WRAPPED.0).map(|rest| rest.strip_suffix(WRAPPED.1).unwrap_or(rest));
     let line = unwrapped.unwrap_or(line).trim();
     if line.is_empty() { "certificate refused without a reason".to_owned() } else { line.to_owned() }
 }
 
-/// What rustls prints before and after [`Refused`].
+/// The prefix and suffix that rustls prints around the message of a custom verifier's error.
 const WRAPPED: (&str, &str) = ("Other(OtherError(", "))");
-/// Longer than the sentences of this module, to leave room for those of other software.
+/// Close reasons are truncated to this length. It exceeds this module's own messages, to leave room
+/// for those of other software.
 const REASON_CHARS_MAX: usize = 300;
 
 #[derive(Debug)]
@@ -156,8 +158,9 @@ struct Servers {
 }
 
 impl Servers {
-    /// Stores the identity of another node that answered. rustls compares the name last, so the
-    /// certificate is otherwise valid.
+    /// If the handshake failed because a different node of this cluster answered, stores that
+    /// node's identity in `answered`. rustls checks the name last, so the certificate has passed
+    /// all other checks.
     fn note_other_node(&self, cause: &Error, der: &CertificateDer<'_>) {
         let is_other_name = matches!(
             cause,
@@ -227,8 +230,9 @@ fn check_cluster(der: &CertificateDer<'_>, cluster: u128) -> Result<(), Error> {
     }
 }
 
-/// Adds the certificate's holder, the date and the next step to the refusal `cause`. The
-/// certificate is not verified, so its content may only appear in the message.
+/// Turns rustls' error `cause` into a message that names the certificate's holder, the relevant
+/// date and a remedy. The certificate is unverified, so its content must be used for nothing but
+/// this message.
 fn explain(cause: Error, der: &CertificateDer<'_>, cluster: u128) -> Error {
     let Error::InvalidCertificate(kind) = &cause else { return cause };
     let identity = match Identity::of_certificate(der) {
@@ -275,8 +279,8 @@ fn refused(sentence: String) -> Error {
 #[error("{0}")]
 struct Refused(String);
 
-/// rustls prints this form into the close reason, which [`sentence`] reads. It has no quotes and
-/// escapes.
+/// Prints the bare message, without quotes or escapes. rustls puts this `Debug` output into the
+/// connection's close reason, from which [`sentence`] extracts it on the other side.
 impl std::fmt::Debug for Refused {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(&self.0)
@@ -293,7 +297,8 @@ mod tests {
     use super::super::{Authority, Validity, server_name};
     use super::*;
 
-    /// `graven doctor` and docs/certificates.md state this.
+    /// A certificate stays valid after its authority's own certificate has expired. `graven doctor`
+    /// and docs/certificates.md promise this.
     #[test]
     fn certificates_outlive_the_authority_that_signed_them() {
         const YEAR: Duration = Duration::from_secs(365 * 86_400);
