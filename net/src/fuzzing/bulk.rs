@@ -1,4 +1,5 @@
-//! Decoders of the bulk protocol, and an example of each message.
+//! Fuzz targets for the bulk protocol, by which nodes fetch data from each other, and an example of
+//! each message.
 //!
 //! Each list of messages is built by a `match` over all variants, so that a new variant does not
 //! compile without an example.
@@ -18,7 +19,8 @@ use crate::bulk::{BulkIdentity, FrameFilter, FrameRange, Refusal, SnapshotWanted
 use crate::peer;
 use crate::peer::hello::{HELLO_BYTES_MAX, PREAMBLE_BYTES};
 
-/// Decodes bytes from the fetching node. The first byte chooses between hello and request.
+/// Fuzz target for the bytes that a fetching node sends. An even first byte selects the
+/// connection's opening message, an odd one a request.
 pub fn bulk_request(bytes: &[u8]) {
     let Some((kind, rest)) = bytes.split_first() else { return };
     if kind % 2 == 1 {
@@ -35,8 +37,8 @@ pub fn bulk_request(bytes: &[u8]) {
     }
 }
 
-/// Decodes bytes from the serving node. The first byte chooses between the answers to a hello and
-/// to a request.
+/// Fuzz target for the bytes that a serving node sends. An even first byte selects the reply to the
+/// connection's opening message, an odd one the answer to a request.
 pub fn bulk_answer(bytes: &[u8]) {
     let Some((kind, mut rest)) = bytes.split_first() else { return };
     if kind % 2 == 0 {
@@ -56,7 +58,7 @@ pub fn bulk_answer(bytes: &[u8]) {
             Tag::Refused => assert_round_trip::<REFUSAL_BYTES_MAX, Refusal>(block),
             Tag::Checkpoint => assert_round_trip::<CHECKPOINT_HEAD_BYTES_MAX, CheckpointHead>(block),
             Tag::Snapshot => assert_round_trip::<SNAPSHOT_BLOCK_BYTES_MAX, SnapshotHead>(block),
-            // The caller interprets their bytes.
+            // These blocks are empty or opaque to the protocol, so there is nothing to decode.
             Tag::End | Tag::Bytes | Tag::Listed | Tag::Chunk => {}
         }
         rest = behind;
@@ -80,7 +82,6 @@ pub(super) fn answer_seeds() -> Vec<Vec<u8>> {
     replies.map(|reply| tagged(0, reply)).chain(refusals.chain(blocks).map(|block| tagged(1, block))).collect()
 }
 
-/// A hello from node 2 to node 1.
 pub(crate) fn hello() -> Hello {
     Hello { cluster: 7, from: 2, to: 1, incarnation: 22 }
 }

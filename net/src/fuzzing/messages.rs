@@ -22,7 +22,7 @@ use crate::protocol::{
 };
 use crate::tls::Role;
 
-/// One example of each message of the control lane.
+/// One example of each variant of Raft's [`Message`], used as fuzzing seeds.
 #[must_use]
 pub fn messages() -> Vec<Message> {
     let (term, index) = (Term(7), Index(9));
@@ -60,8 +60,8 @@ pub fn messages() -> Vec<Message> {
     successors(Some(Message::PreVote { term, campaign: Term(8), last }), next).collect()
 }
 
-/// An example of each client stream, including one of each request, with the byte for the kind of
-/// the stream.
+/// Example bytes for each kind of client stream and each request. Every example begins with the
+/// byte that gives the kind of stream.
 pub(super) fn streams() -> Vec<Vec<u8>> {
     let examples = |kind: StreamKind| match kind {
         StreamKind::Hello => {
@@ -70,7 +70,7 @@ pub(super) fn streams() -> Vec<Vec<u8>> {
         StreamKind::Unary => requests().iter().map(encoded).collect(),
         StreamKind::Append | StreamKind::NumberedAppend => vec![group_on_stream(1, 5)],
         StreamKind::Subscribe => subscriptions().iter().map(encoded).collect(),
-        // Only the node writes to this stream.
+        // No example: only the node writes to a `Leader` stream.
         StreamKind::Leader => Vec::new(),
         StreamKind::PutSnapshot => vec![put_stream()],
         StreamKind::GetSnapshot => vec![encoded(&GetRequest { name: "orders".to_owned(), id: Some(5), chunk: 3 })],
@@ -245,7 +245,7 @@ fn subscriptions() -> Vec<SubscribeRequest> {
     successors(Some(Start::Beginning), next).map(request).collect()
 }
 
-/// The upload of a small snapshot.
+/// The bytes that a client sends to upload a small snapshot.
 fn put_stream() -> Vec<u8> {
     let body = b"all orders below offset 300";
     let request = PutRequest { name: "orders".to_owned(), offset: 300, bytes: Some(body.len() as u64) };
@@ -267,7 +267,6 @@ pub(super) fn snapshot() -> SnapshotInfo {
     SnapshotInfo { name: "orders".to_owned(), id: 5, offset: 300, bytes: 27, digest: 9, timestamp: 1_700_000_000_000 }
 }
 
-/// One example of each answer to a request.
 pub(super) fn responses() -> Vec<Response> {
     let (name, offset) = (|| "orders".to_owned(), Some(300));
     let next = |response: &Response| {
