@@ -13,14 +13,14 @@ use graven_net::bulk;
 use graven_snapshot::body::{self, BodyError};
 use graven_wal::{DIRECT_BYTES, RealDisk};
 
-/// When the log was last written to, for other users of its disk.
+/// Tracks when the log writes to its disk, so that snapshot I/O on the same disk can yield to it.
 #[derive(Debug)]
 pub(super) struct LogActivity {
     started: Instant,
     /// Start of the write and sync in progress, in microseconds since `started`; 0 if there is
     /// none.
     begun_us: AtomicU64,
-    /// End of the last write and sync; 0 if there was none.
+    /// End of the last write and sync, in microseconds since `started`; 0 if there was none.
     ended_us: AtomicU64,
 }
 
@@ -31,12 +31,10 @@ impl Default for LogActivity {
 }
 
 impl LogActivity {
-    /// Marks the start of a write.
     pub(super) fn begin(&self) {
         self.begun_us.store(self.now_us(), Ordering::Relaxed);
     }
 
-    /// Marks the end of a sync.
     pub(super) fn end(&self) {
         self.ended_us.store(self.now_us(), Ordering::Relaxed);
         self.begun_us.store(0, Ordering::Relaxed);
@@ -68,12 +66,12 @@ impl LogActivity {
     }
 }
 
-/// Paces the write of one snapshot.
+/// Slows down the write of one snapshot file while the log is writing to the same disk.
 pub(super) struct BackgroundPace {
     log: Arc<LogActivity>,
     rate: bulk::RateLimit,
     admitted: Instant,
-    /// Pause before the next piece.
+    /// Time to sleep before writing the next piece of the snapshot.
     rest: Duration,
 }
 
@@ -88,7 +86,7 @@ impl BackgroundPace {
 impl body::Pace for BackgroundPace {
     fn admit(&mut self, bytes: usize) -> usize {
         let mut piece = bytes;
-        // A write smaller than a block costs the disk next to nothing.
+        // Small writes are not paced: less than a disk block costs the disk next to nothing.
         if bytes as u64 >= DIRECT_BYTES && self.log.is_in_use() {
             piece = bytes.min(PIECE_BYTES);
             sleep(std::mem::take(&mut self.rest));
@@ -109,18 +107,21 @@ impl body::Pace for BackgroundPace {
 
 /// The log counts as idle this long after its last sync.
 const IDLE_AFTER_US: u64 = 200_000;
-/// Small enough to delay an append by less than a millisecond on an SSD.
+/// Size of one snapshot write while the log is in use: small enough to delay an append by less than
+/// a millisecond on an SSD.
 const PIECE_BYTES: usize = 256 << 10;
-/// Length of the pause as a multiple of the time that the piece took: snapshots get at most a
-/// quarter of the disk's time.
+/// After writing a piece of a snapshot, the writer pauses for this many times as long as the write
+/// took. Snapshots thus get at most a quarter of the disk's time.
 const REST: u32 = 3;
-/// Limits the pause after a piece that met a stalled disk.
+/// Longest pause between two snapshot writes, in case one write was very slow on a stalled disk.
 const REST_MAX: Duration = Duration::from_millis(100);
-/// Longest wait for a sync, so that a snapshot makes progress even if the log syncs continuously.
+/// Longest time that a snapshot write waits for the log's sync to finish, so that the snapshot
+/// makes progress even if the log syncs continuously.
 const SYNC_WAIT_MAX: Duration = Duration::from_millis(10);
-/// Polling interval while a sync is in flight; shorter than the fastest sync.
+/// How often a waiting snapshot write checks whether the log's sync has finished; shorter than the
+/// fastest sync.
 const SYNC_LOOK: Duration = Duration::from_micros(50);
-/// Pause between two steps of removing a file.
+/// Pause between the steps in which a large snapshot file is removed while the log is in use.
 const REMOVE_PAUSE: Duration = Duration::from_millis(10);
 
 #[cfg(test)]

@@ -54,8 +54,8 @@ impl CertificateCheck {
     /// Reloads changed files; if the new pair is invalid, the old one stays in use. Warns once a
     /// day of a certificate that expires soon or does not name this host.
     pub(super) async fn run(&mut self, context: &NodeContext) {
-        // Blocking, because the files may be on a hung disk, and signals and timers share this
-        // thread.
+        // Runs on the blocking pool: the certificate files may be on a hung disk, which must not
+        // stall the signals and timers of this thread.
         let tls = context.tls.clone();
         match tokio::task::spawn_blocking(move || tls.reload_if_changed()).await {
             Ok(Ok(Reload::Replaced)) => {

@@ -37,16 +37,16 @@ pub(super) struct NodeContext {
     pub(super) config: NodeConfig,
     pub(super) identity: graven_wal::Identity,
     pub(super) tls: TlsIdentity,
-    /// When the node began to start. All [`Tick`](graven_raft::Tick)s count from here.
+    /// When the node's startup began. All [`Tick`](graven_raft::Tick)s count from this instant.
     pub(super) started: Instant,
     pub(super) reader: LogReader,
     pub(super) metrics: Metrics,
-    /// Latency of the stages of appends.
+    /// Latencies of the stages that an append passes through, from arrival to acknowledgement.
     pub(super) stages: Arc<Stages>,
     pub(super) write_times: Arc<WriteTimes>,
     pub(super) peer_status: Arc<PeerStatus>,
     pub(super) log_activity: Arc<LogActivity>,
-    /// Limits the bytes of unanswered appends.
+    /// Limits the total size of the appends that this node has received but not answered yet.
     pub(super) budget: Arc<Budget>,
     /// State of the replica: role, term, commit and other positions.
     pub(super) view: watch::Receiver<View>,
@@ -56,11 +56,12 @@ pub(super) struct NodeContext {
     pub(super) snapshot_names: watch::Receiver<Arc<SnapshotCatalogue>>,
     /// Highest revision of the key-value table that is visible to readers of this node.
     pub(super) keys_revision: watch::Receiver<u64>,
-    /// Changes whenever a lock changes hands, as visible to readers of this node.
+    /// Changes whenever readers of this node can see that a lock has a different holder.
     pub(super) lock_changes: watch::Receiver<u64>,
-    /// Subscribers to the state of single streams.
+    /// Wakes the readers that wait for a change of one particular stream.
     pub(super) stream_followers: Arc<StreamFollowers>,
-    /// Cached page of key changes after a revision, because most watchers ask for the same one.
+    /// The most recently read page of key changes, cached by the revision that it starts after.
+    /// Most watchers ask for the same page.
     pub(super) key_changes: LastAnswer<u64, Result<Arc<KeyPage>, Failure>>,
     /// Cached result of the check that this node has every acknowledged append.
     pub(super) up_to_date: LastAnswer<(), Result<(), Failure>>,
@@ -68,13 +69,11 @@ pub(super) struct NodeContext {
     pub(super) damage_reports: DamageReports,
     pub(super) snapshot_readers: SnapshotReaders,
     pub(super) disk_reads: DiskReads,
-    /// Queue of the protocol thread.
     pub(super) inputs: mpsc::Sender<Input>,
     pub(super) reset_key: Option<ResetKey>,
     /// Opens streams to other nodes; set when the peers' endpoint runs.
     pub(super) peer_streams: OnceLock<PeerStreams>,
-    /// Serves clients that other nodes forward to this one; ready when the listener for clients
-    /// runs.
+    /// Serves clients that other nodes forward to this node. Usable once the client listener runs.
     pub(super) forwarded_clients: ForwardedClients,
     /// Handler of client calls; set by the program that embeds this node.
     pub(super) calls: OnceLock<Box<CallHandler>>,

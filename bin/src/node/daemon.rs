@@ -27,30 +27,32 @@ use crate::node::signals::Signals;
 use crate::node::threads::{NodeThreads, STOP_MAX};
 use crate::node::transfer::startup_repair;
 
-/// Limit for writing or removing the pid file, whose disk may hang. A node must end within ten
-/// seconds of a signal, and [`STOP_MAX`] uses most of that.
+/// Timeout for writing or removing the pid file, whose disk may hang. Short, because a node must
+/// exit within ten seconds of a signal, and the shutdown ([`STOP_MAX`]) may take most of them.
 const PID_FILE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Limit for printing `ready`: a full pipe that nobody reads would block.
 const READY_TIMEOUT: Duration = Duration::from_millis(500);
-/// Interval between attempts to start while the cause of a failure may go away by itself.
+/// Pause before retrying a startup that failed for a temporary reason, such as a port in use.
 const START_AGAIN: Duration = Duration::from_millis(500);
 const SAY_AGAIN: Duration = Duration::from_secs(60);
-/// How long the start waits for another process to unlock the data directory; longer than any
-/// command holds the lock.
+/// How long startup waits for another process to unlock the data directory; longer than any CLI
+/// command holds that lock.
 const LOCK_WAIT: Duration = Duration::from_secs(2);
-/// How long the start waits for a missing address or a port in use. After that the process ends,
-/// and a supervisor restarts it.
+/// How long startup retries while a listen address is unavailable or its port is in use. After that
+/// the process exits, for a supervisor to restart it.
 const ADDRESS_WAIT: Duration = Duration::from_secs(10);
 
-/// Options of `graven start`.
+/// Settings for running a node in the foreground that do not come from its configuration file.
 #[derive(Debug, Clone, Copy, Default)]
 #[non_exhaustive]
 pub struct Options {
-    /// Shut down when stdin is closed. `graven dev` holds the other end.
+    /// Shut down when stdin is closed. `graven dev` gives its nodes a pipe as stdin, so that they
+    /// exit when it does.
     pub exit_with_stdin: bool,
     /// Called on SIGHUP to reopen the log file.
     pub on_hangup: Option<fn()>,
-    /// Returns the counter of dropped log lines.
+    /// Returns the counter of diagnostic lines that could not be written. The node exports it as
+    /// the metric `log_lines_dropped_total`.
     pub lines_dropped: Option<fn() -> Counter>,
 }
 
@@ -64,7 +66,7 @@ const LINES_DROPPED: Metric = Metric {
 #[non_exhaustive]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub enum DaemonError {
-    /// The node did not start.
+    /// Startup failed, and retrying did not or could not help.
     #[error(transparent)]
     Start(#[from] StartError),
     /// The runtime or a signal handler could not be set up.
@@ -107,8 +109,8 @@ pub fn run(config: NodeConfig, options: Options) -> Result<(), DaemonError> {
         .map_err(DaemonError::System)?;
     let result = runtime.block_on(serve(config, options, signals, &ready));
     ready.take_back();
-    // Helper threads may still read stdin, wait for a page fault or resolve a name. The log is
-    // closed, so no data is lost with them.
+    // Does not wait for the runtime's threads, which may be blocked on stdin, a page fault or a DNS
+    // lookup. The log is already closed, so they hold no unwritten data.
     runtime.shutdown_background();
     result
 }
@@ -156,7 +158,8 @@ async fn serve(
     }
     info!("stopping");
     ready.manager.stopping();
-    // The watchdog asks the protocol thread, which ends before the process does.
+    // Stops the watchdog keep-alives. Each one needs an answer from the protocol thread, which is
+    // about to end.
     signs.abort();
     let in_order = async {
         threads.step_down().await;
@@ -209,8 +212,8 @@ async fn start_once(config: NodeConfig, ready: Arc<Ready>) -> Result<Started, St
         Ok(opened) => opened?,
         Err(cause) => return Err(StartError::Thread(std::io::Error::other(cause))),
     };
-    // Retried, because an earlier process of this node may have held the port. That process also
-    // held the lock of the data directory, so it has ended by now.
+    // Binds the HTTP port again if the first attempt failed: a previous process of this node may
+    // have held it. That process is gone now, since we hold the data directory's lock.
     let http = early.or_else(|_| HttpServer::start(&threads.context.config));
     let started = match http {
         Ok(http) => service::start_server(&threads.context).await.map(|server| (server, http)),
@@ -232,12 +235,12 @@ async fn start_once(config: NodeConfig, ready: Arc<Ready>) -> Result<Started, St
     }
 }
 
-/// How long to wait for the cause to go away by itself; `None` if it cannot.
+/// How long to keep retrying a startup that fails with `cause`; `None` if the error is permanent.
 fn passes_within(cause: &StartError) -> Option<Duration> {
     match cause {
         // The host's clock may not be set yet, or the operator is about to renew the certificate.
         StartError::Tls(TlsError::NotYetValid { .. } | TlsError::Expired { .. }) => Some(Duration::MAX),
-        // A killed process of this node still waits for its disk.
+        // The directory is locked by a process that was killed but is still blocked in disk I/O.
         StartError::Log { source: OpenError::Locked { pid }, .. } if is_ending(*pid) => Some(Duration::MAX),
         // Commands that inspect a data directory lock it briefly.
         StartError::Log { source: OpenError::Locked { .. }, .. } => Some(LOCK_WAIT),
@@ -261,8 +264,8 @@ fn is_ending(pid: u32) -> bool {
 /// SIGKILL, which is signal 9, in a mask of pending signals.
 const SIGKILL_BIT: u64 = 1 << 8;
 
-/// Announces once that the listener answers: with the pid file, a line on stdout and a message to
-/// the service manager.
+/// Announces, at most once, that the node is ready: writes the pid file, prints `ready` on stdout
+/// and notifies the service manager.
 struct Ready {
     pid_file: PidFile,
     said: AtomicBool,
@@ -326,7 +329,7 @@ impl PidFile {
             Some(Ok(())) => {}
             Some(Err(cause)) => {
                 warn!("cannot write {}: {cause}; the node runs without it", self.0.display());
-                // An empty file or the pid of an earlier process would mislead.
+                // Removes any leftover pid file, which would be empty or name an earlier process.
                 let _ = std::fs::remove_file(&self.0);
             }
             None => warn!("cannot write {}: its disk does not answer", self.0.display()),

@@ -10,7 +10,7 @@ use tokio::sync::mpsc;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct LogHealth {
     pub(super) state: NodeState,
-    /// The first damaged range.
+    /// The first damaged range of log entries; `None` if no damage is known.
     pub(super) range: Option<DamagedRange>,
 }
 
@@ -34,7 +34,8 @@ fn range_of(damage: &Damage) -> DamagedRange {
     }
 }
 
-/// The frames before the first damaged one, and the index of the damaged one.
+/// Cuts `frames` off at the first one that fails verification. Returns the intact frames before it,
+/// and the log index of the damaged frame if there is one.
 pub(super) fn intact(mut frames: Vec<Frame>) -> (Vec<Frame>, Option<u64>) {
     let Some(at) = frames.iter().position(|frame| frame.verify(None).is_err()) else { return (frames, None) };
     let index = frames[at].header().index;
@@ -47,7 +48,6 @@ pub(super) fn intact(mut frames: Vec<Frame>) -> (Vec<Frame>, Option<u64>) {
 pub(super) struct DamageReports(mpsc::Sender<u64>);
 
 impl DamageReports {
-    /// Returns the sender and the scrubber's receiver.
     pub(super) fn new() -> (DamageReports, mpsc::Receiver<u64>) {
         let (sender, receiver) = mpsc::channel(REPORTS_MAX);
         (DamageReports(sender), receiver)
@@ -60,6 +60,6 @@ impl DamageReports {
     }
 }
 
-/// Few are enough: readers report the same damage repeatedly, and report other damage again after
-/// the first is repaired.
+/// Capacity of the queue of damage reports. Dropping reports is harmless, because a reader reports
+/// the damage again at its next attempt.
 const REPORTS_MAX: usize = 16;

@@ -8,16 +8,16 @@ use graven_net::server::{ErrorCode, Failure};
 use tokio::sync::Semaphore;
 use tokio::task::JoinError;
 
-/// Concurrent reads, each of which occupies a thread. As many as keep a disk busy; further reads
-/// queue.
+/// Maximum number of concurrent disk reads, each of which occupies a thread. Enough to keep a disk
+/// busy; further reads queue.
 pub(super) const READS_MAX: usize = 16;
 
 #[derive(Debug, Clone)]
 pub(super) struct DiskReads {
-    /// For older segments.
+    /// Permits for reading log segments older than the most recently sealed one.
     pub(super) old: Arc<Semaphore>,
-    /// For the segment sealed last, so that subscriptions close to the log's end do not queue
-    /// behind those that read old data.
+    /// Separate permits for reading the most recently sealed log segment, so that subscribers near
+    /// the log's end do not queue behind readers of old data.
     pub(super) recent: Arc<Semaphore>,
 }
 
@@ -31,7 +31,7 @@ impl Default for DiskReads {
 /// Runs blocking `work` on another thread, once one of `permits` is free.
 ///
 /// # Cancel safety
-/// Work that has started continues, and its result is lost.
+/// If the future is dropped after `work` has started, `work` runs on and its result is lost.
 pub(super) async fn with_permit<T: Send + 'static>(
     permits: &Arc<Semaphore>,
     work: impl FnOnce() -> T + Send + 'static,
@@ -52,7 +52,7 @@ pub(super) fn ended(cause: JoinError) -> Failure {
     }
 }
 
-/// The failure of a subscription when the node stops.
+/// The error that ends a subscription because the node is stopping.
 pub(super) fn stopping() -> Failure {
     Failure::refused(ErrorCode::Unavailable, "the node is stopping; continue at another one")
 }

@@ -17,7 +17,7 @@ pub enum StartError {
     /// The certificate names another node, or is not a node's.
     #[error("{file}: {reason}; `graven certs check {file}` describes it", file = file.display())]
     WrongCertificate { file: PathBuf, reason: String },
-    /// The log cannot be opened.
+    /// Opening or recovering the write-ahead log in the data directory `dir` failed.
     #[error("{source}")]
     Log {
         dir: PathBuf,
@@ -27,7 +27,7 @@ pub enum StartError {
     /// The log was opened, but its entries cannot be read.
     #[error("the log in {} cannot be read: {cause}", dir.display())]
     Read { dir: PathBuf, cause: String },
-    /// The checkpoints do not match the log.
+    /// The replica's state cannot be restored, because the stored checkpoints do not match the log.
     #[error("{}: {source}", dir.display())]
     Restore {
         dir: PathBuf,
@@ -40,7 +40,7 @@ pub enum StartError {
         here"
     )]
     FeatureLevel {
-        /// The level in force according to this node's log.
+        /// The cluster's current feature level, according to this node's log.
         in_force: u32,
         /// The highest level that this version supports.
         known: u32,
@@ -49,9 +49,9 @@ pub enum StartError {
     #[error("the log in {} is damaged: {damage}; nothing was deleted, and {why}", dir.display())]
     Unmendable {
         dir: PathBuf,
-        /// List of the damaged ranges.
+        /// The damaged ranges of the log, as text for the error message.
         damage: String,
-        /// Why they could not be repaired.
+        /// Why the damaged entries could not be repaired.
         why: String,
         /// Whether the cluster has no other node.
         alone: bool,
@@ -60,32 +60,32 @@ pub enum StartError {
     #[error("the log in {} was damaged: {why}", dir.display())]
     InDoubt {
         dir: PathBuf,
-        /// What may have been lost.
+        /// What the damage may have destroyed, as text for the error message.
         why: String,
     },
     /// An earlier run of this node found that its log differs from the other members'.
     #[error("{} is no longer used: {why} (recorded in its file `diverged`)", dir.display())]
     Diverged {
         dir: PathBuf,
-        /// The difference that was found.
+        /// How this node's log differs, as recorded in the file `diverged`.
         why: String,
     },
     /// The disk failed during the repair of the log.
     #[error("the log in {} is damaged and cannot be repaired: {cause}", dir.display())]
     Mending { dir: PathBuf, cause: String },
-    /// `[retention]` is set for a node with a state machine.
+    /// The configuration has a `[retention]` section, which is not allowed on a node with a state
+    /// machine: snapshots decide how far its log is trimmed.
     #[error("[retention] in {} has no effect on a log with a state machine: remove it and see [snapshot]", file.display())]
     Retention {
-        /// The configuration file.
         file: PathBuf,
     },
     /// A socket cannot be bound, or the peers' endpoint does not start.
     #[error(transparent)]
     Peers(#[from] graven_net::peer::StartError),
-    /// The listener for clients does not start.
+    /// The QUIC listener for clients does not start, for example because its port is in use.
     #[error(transparent)]
     Clients(#[from] graven_net::server::StartError),
-    /// The HTTP port cannot be opened.
+    /// The address in `listen.http` cannot be bound.
     #[error("cannot listen on {address} for HTTP: {cause}; change listen.http, or remove it to have no HTTP port")]
     Http {
         address: std::net::SocketAddr,

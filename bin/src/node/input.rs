@@ -14,27 +14,29 @@ use crate::replica::append::sessions::Placed;
 use crate::replica::replicate::divergence::Said;
 use crate::replica::{Rejection, Replica, StatesKept};
 
-/// Capacity of the protocol thread's queue. Appends are limited by bytes before they get here. In
-/// number, small appends of 256 clients with full windows fit four times.
+/// Capacity of the protocol thread's queue, in messages: four times what 256 clients can have in
+/// flight. The bytes of queued appends are limited separately.
 pub(super) const INPUTS_MAX: usize = 16_384;
 
 pub(super) enum Input {
     Append(Group, PendingAppend),
     /// A client's request, answered by the replica at once or when an entry is committed.
     Request(ReplicaRequest),
-    /// Read access to the replica. The closure sends its own answer.
+    /// Runs a closure with read access to the replica. The closure itself sends any result back.
     Look(Look),
-    /// The file of this snapshot was fetched, or fetching it failed.
+    /// The download of a named snapshot's file has ended: the snapshot's id, and whether it
+    /// succeeded.
     SnapshotFetched(u64, bool),
-    /// The file of this snapshot is missing or damaged.
+    /// The local file of the named snapshot with this id is missing or damaged.
     SnapshotLost(u64),
-    /// These snapshots of this node's state machine are durable.
+    /// Reports the offsets of the state machine snapshots that this node has on disk.
     StatesKept(StatesKept),
-    /// A checkpoint was fetched, or fetching it failed.
+    /// The download of a checkpoint from another node has ended; `None` if it failed.
     Fetched(u64, Option<Box<Checkpoint>>),
     /// The checkpoint at this index was damaged and has been removed.
     CheckpointLost(u64),
-    /// Which members' logs agree with this node's log, where it differs from the leader's.
+    /// This node's log differs from the leader's; these are the other members' answers on whether
+    /// their logs match this node's.
     Compared(Vec<Said>),
     /// Whether the log has known damage.
     Damaged(bool),
@@ -48,10 +50,11 @@ pub(super) enum Input {
     Stop,
 }
 
-/// See [`Input::Look`].
+/// A closure that the protocol thread runs with read access to the replica.
 pub(super) type Look = Box<dyn FnOnce(&Replica) + Send>;
 
-/// An unanswered append, with its share of the budget.
+/// An append that has not been answered yet. Its bytes count against the node's memory limit for
+/// appends until it is dropped.
 #[derive(Debug)]
 pub(super) struct PendingAppend {
     pub(super) reply_to: ReplyTo,
@@ -73,7 +76,6 @@ impl PendingAppend {
     }
 }
 
-/// Recipient of the answer to an append.
 #[derive(Debug)]
 pub(super) enum ReplyTo {
     /// A client of this cluster, over the network.
@@ -83,7 +85,8 @@ pub(super) enum ReplyTo {
 }
 
 impl ReplyTo {
-    /// The client's id in the fair queue; 0 for callers in this process.
+    /// The id under which the append is queued for fair scheduling among clients; 0 for callers in
+    /// this process.
     pub(super) fn client(&self) -> u64 {
         match self {
             ReplyTo::Client(reply) => reply.client(),
@@ -97,7 +100,7 @@ pub(super) trait LocalReply: Send + std::fmt::Debug {
     fn done(self: Box<Self>, answer: Result<Placed, Rejection>);
 }
 
-/// Limits the bytes of appends that this node holds, from arrival to answer (P11).
+/// Limits the total bytes of the appends that this node has received but not answered yet.
 #[derive(Debug)]
 pub(super) struct Budget {
     held: AtomicUsize,
@@ -117,7 +120,8 @@ impl Budget {
         Arc::new(Budget { held: AtomicUsize::new(0), limit, room: Notify::new() })
     }
 
-    /// Takes `bytes` if the budget is not used up yet. The last share may exceed the limit.
+    /// Reserves `bytes`; `None` if the limit is already reached. A reservation that starts below
+    /// the limit succeeds even if it ends above it.
     pub(super) fn take(self: &Arc<Budget>, bytes: usize) -> Option<Permit> {
         let before = self.held.fetch_add(bytes, Ordering::AcqRel);
         if before >= self.limit {

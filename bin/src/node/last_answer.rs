@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-/// The last question, the time of its answer, and the answer.
+/// A cache of one entry: the most recent question, when it was answered, and the answer.
 #[derive(Debug)]
 pub(super) struct LastAnswer<Q, A>(Mutex<Option<(Q, Instant, A)>>);
 

@@ -1,5 +1,5 @@
-//! The command that shows this node's log on its host, for error messages about a node that has
-//! ended.
+//! Builds the shell command that shows this node's diagnostic output on its host. Error messages
+//! about a node that has exited suggest this command.
 
 use std::fs::{self, File};
 use std::os::fd::AsFd;
@@ -12,7 +12,8 @@ use crate::render::quoted;
 /// Environment variable with the file that receives the node's stderr; set by `graven dev`.
 pub(crate) const STDERR_FILE: &str = "GRAVEN_STDERR_FILE";
 
-/// The command that prints the last lines; `None` if they go to a terminal or an unknown reader.
+/// A shell command that prints the last lines of this node's diagnostic output; `None` if the
+/// output goes to a terminal or an unknown destination.
 pub(super) fn command(config: &NodeConfig) -> Option<String> {
     let tail = |file: &Path| format!("tail -n 5 {}", quoted(file));
     if let Some(file) = &config.log.file {
@@ -23,17 +24,19 @@ pub(super) fn command(config: &NodeConfig) -> Option<String> {
     }
     let journal = std::env::var("JOURNAL_STREAM").ok()?;
     let stderr = File::from(std::io::stderr().as_fd().try_clone_to_owned().ok()?).metadata().ok()?;
-    // Child processes inherit the variable even if their stderr goes elsewhere.
+    // Checks that stderr really is the journal: a child process inherits `JOURNAL_STREAM` even if
+    // its stderr goes elsewhere.
     if journal != format!("{}:{}", stderr.dev(), stderr.ino()) {
         return None;
     }
     of_unit(&fs::read_to_string("/proc/self/cgroup").ok()?)
 }
 
-/// `journalctl` for the systemd unit in the process's `/proc/self/cgroup`.
+/// The `journalctl` command for this process's systemd unit, given the contents of
+/// `/proc/self/cgroup`. `None` if the process is not in a service.
 fn of_unit(cgroups: &str) -> Option<String> {
-    // cgroup v2 has one hierarchy, `0::PATH`. v1 has a separate one for systemd, and may have an
-    // empty `0::` beside it.
+    // The unit's path is in the `name=systemd` line under cgroup v1, and in the `0::` line under
+    // v2. v1 is tried first, because a v1 host may also have a `0::` line without the unit.
     let of_systemd = cgroups.lines().find_map(|line| Some(line.split_once(":name=systemd:")?.1));
     let group = of_systemd.or_else(|| cgroups.lines().find_map(|line| line.strip_prefix("0::")));
     let (above, unit) = group?.rsplit_once('/')?;

@@ -13,7 +13,7 @@ use graven_net::protocol::{BUCKETS, LatencyHistogram, NodeValue, bucket_of};
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Metric {
-    /// In `lower_case` as Prometheus wants it; for durations without a unit.
+    /// The name in `snake_case`, as Prometheus wants it. Names of durations have no unit suffix.
     pub(super) name: &'static str,
     /// Help text of one sentence.
     pub(super) help: &'static str,
@@ -32,7 +32,7 @@ impl Metrics {
         lock(&self.counters).entry(metric.name).or_insert_with(|| (metric.help, Counter::default())).1.clone()
     }
 
-    /// Registers an existing counter.
+    /// Registers a counter that was created elsewhere, replacing any counter of the same name.
     pub(super) fn adopt(&self, metric: Metric, counter: Counter) {
         lock(&self.counters).insert(metric.name, (metric.help, counter));
     }
@@ -62,7 +62,7 @@ fn lock<T>(of: &Mutex<T>) -> MutexGuard<'_, T> {
     of.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// A metric and its value.
+/// One metric of a node, with its value at the time it was read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 #[allow(missing_docs, reason = "the fields are named after their content")]
@@ -78,7 +78,7 @@ pub struct Stat {
 pub struct Counter(Arc<AtomicU64>);
 
 impl Counter {
-    /// Adds `more` to the counter.
+    /// Adds `more` atomically; all clones of the counter see the new value.
     pub fn add(&self, more: u64) {
         self.0.fetch_add(more, Ordering::Relaxed);
     }
@@ -88,7 +88,7 @@ impl Counter {
         self.0.store(now, Ordering::Relaxed);
     }
 
-    /// The current value.
+    /// The current value. The load is relaxed, so it is not ordered with reads of other counters.
     #[must_use]
     pub fn now(&self) -> u64 {
         self.0.load(Ordering::Relaxed)

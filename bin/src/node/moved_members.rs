@@ -17,10 +17,11 @@ use super::context::NodeContext;
 use super::peers_file::{MovedPeers, moved_alike};
 use super::service::change_members;
 
-/// Queue capacity; a cluster never has more members.
+/// Capacity of the queue of members that were reached at a new address; a cluster never has more
+/// members than this.
 pub(super) const REACHED_MAX: usize = 16;
-/// Retries of the request to the leader, which fails during an election or another membership
-/// change.
+/// Pause before asking the leader again to record a member's new address. The request fails during
+/// an election or another membership change.
 const ASK_AGAIN: Duration = Duration::from_secs(1);
 const ASKED_MAX: usize = 60;
 
@@ -56,7 +57,8 @@ pub(super) async fn write_addresses(
     }
 }
 
-/// The change that updates the log; `None` if the log is up to date.
+/// The membership change that records the new addresses of member `id`; `None` if the log already
+/// has `peer_address`.
 fn change_of(context: &NodeContext, id: u64, peer_address: &str, moved: &MovedPeers) -> Option<MemberChange> {
     let members = context.members.borrow();
     let member = members.by_id(id).filter(|member| member.peer_address != peer_address)?;

@@ -32,8 +32,8 @@ pub(super) fn load_tls(config: &NodeConfig) -> Result<TlsIdentity, StartError> {
 }
 
 pub(super) fn log_options(config: &NodeConfig, tls: &TlsIdentity) -> graven_wal::Options {
-    // The log must belong to the cluster and node in the certificate: another node's directory is
-    // refused before anything in it changes.
+    // The log must belong to the cluster and node that the certificate names. Another node's data
+    // directory is then refused before it is modified.
     let (expect_cluster, expect_node) = match tls.current().identity() {
         Certified::Node(node) => (Some(node.cluster), Some(node.node)),
         _ => (None, None),
@@ -82,8 +82,8 @@ pub(super) fn open_log(
     Ok((wal, recovered))
 }
 
-/// Reads the marker that a repair leaves beside a log that may have lost votes or acknowledgements.
-/// Returns the last entry that this node must have again before it may vote.
+/// Reads the marker file that a log repair leaves if votes or acknowledged entries may be lost.
+/// Returns the log position that this node must reach again before it may vote.
 fn read_marker<D: Disk>(disk: &D, config: &NodeConfig) -> Result<Option<LostEnd>, StartError> {
     let doubt = |why: String| Err(StartError::InDoubt { dir: config.data_dir.clone(), why });
     match Marker::read(disk) {
@@ -209,9 +209,9 @@ impl Iterator for Frames<'_> {
     }
 }
 
-/// The key of QUIC's stateless resets, by which a restarted node tells peers and clients at once
-/// that their connections are gone. Created at the first start, beside the configuration. Without
-/// the key, peers and clients wait for their idle timeouts.
+/// Loads or creates the key for QUIC stateless resets (`reset.key` beside the configuration file).
+/// With it, a restarted node tells peers and clients at once that their old connections are gone.
+/// Without it, they wait for their idle timeouts.
 pub(super) fn reset_key(config: &NodeConfig) -> Option<ResetKey> {
     let path = config.file.with_file_name("reset.key");
     if let Ok(bytes) = std::fs::read(&path)
@@ -230,11 +230,12 @@ pub(super) fn reset_key(config: &NodeConfig) -> Option<ResetKey> {
     }
 }
 
-/// Space preallocated ahead of the log: three times what a leader may have uncommitted, so that a
-/// full disk is reported before an append fails. Equal to the free space below which the log calls
-/// the disk full.
+/// Disk space preallocated ahead of the log's end, so that a full disk is noticed before an append
+/// fails. It is three times the limit on a leader's uncommitted bytes. The log also reports the
+/// disk as full below this much free space.
 const READY_BYTES: u64 = 16 << 20;
 const START_READ_BYTES: usize = 4 << 20;
-/// Why a node does not start after a repair of log space that may have held a vote.
+/// Error text for a node that refuses to start because the damaged part of its log may have held
+/// its Raft term or vote.
 pub(super) const VOTE_IN_DOUBT: &str =
     "its entries are complete again, but a term or a vote may have stood in the damaged part: it could vote twice";

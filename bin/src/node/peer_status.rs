@@ -5,11 +5,10 @@ use std::sync::{Mutex, PoisonError};
 
 use graven_net::protocol::{FollowerLag, PeerHealth, SocketHealth};
 
-/// The latest state of all peers.
 #[derive(Debug, Default)]
 pub(super) struct PeerStatus(Mutex<Peers>);
 
-/// See [`PeerStatus`].
+/// The state of this node's connections to its peers, as last published by the protocol thread.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Peers {
     pub(super) socket: SocketHealth,

@@ -1,10 +1,12 @@
 //! `peers.toml` beside `graven.toml`: the last known addresses of the other nodes, for a node that
-//! cannot read them in its own log.
+//! cannot read them from its own log.
 //!
-//! The file is only a hint. Certificates prove which node answers at an address, and the chain
-//! proves the entries fetched from it, so a missing or wrong file merely costs a damaged node the
-//! help of its peers. When all nodes have moved at once, the log has only old addresses, and an
-//! operator edits this file.
+//! The file is only a hint: certificates authenticate the peers, and the log's checksum chain
+//! verifies the entries fetched from them. At worst, a missing or wrong file keeps a damaged node
+//! from finding its peers.
+//!
+//! If all nodes move at once, the log has only their old addresses. An operator then writes the new
+//! ones into this file.
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
@@ -18,35 +20,33 @@ use tracing::warn;
 use crate::config::NodeConfig;
 use crate::members::{Member, Members};
 
-/// Another node and its addresses.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Peer {
     pub(super) name: String,
     pub(super) id: u64,
-    /// The listener for clients.
+    /// Address on which the node listens for clients.
     pub(super) address: String,
-    /// The listener for peers; absent in files of earlier versions.
+    /// Address on which the node listens for peers; empty if an earlier version wrote the file.
     #[serde(default)]
     pub(super) peer_address: String,
 }
 
-/// Members whose addresses in the file differed from the log at startup, because an operator has
-/// moved them.
+/// Members that an operator has moved by editing `peers.toml`: at startup, their addresses in that
+/// file differed from those in the log.
 ///
-/// For each of them the file takes precedence until a leader has written new addresses into the
-/// log.
+/// The file's addresses take precedence until a leader has written new ones into the log.
 #[derive(Debug, Clone, Default)]
 pub(super) struct MovedPeers(Vec<MovedPeer>);
 
 #[derive(Debug, Clone)]
 struct MovedPeer {
     to: Peer,
-    /// The addresses in the log at startup, for peers and for clients.
+    /// The member's old (peer, client) addresses, as the log had them at startup.
     from: (String, String),
 }
 
 impl MovedPeers {
-    /// Compares the file with the members in the log.
+    /// Finds the members whose addresses in `peers.toml` (`file`) differ from those in the log.
     pub(super) fn find(file: Vec<Peer>, members: &Members) -> MovedPeers {
         let moved = file.into_iter().filter_map(|mut peer| {
             let member = members.by_id(peer.id).filter(|member| member.name == peer.name)?;
@@ -59,7 +59,7 @@ impl MovedPeers {
         MovedPeers(moved.collect())
     }
 
-    /// The new addresses of members whose addresses in the log have not changed since startup.
+    /// The moved members, with their new addresses, for which the log still has the old addresses.
     pub(super) fn still_moved<'a>(&'a self, members: &'a Members) -> impl Iterator<Item = &'a Peer> {
         let is_old = |moved: &&MovedPeer| {
             let now = members.by_id(moved.to.id).map(|member| (&member.peer_address, &member.client_address));
@@ -69,8 +69,8 @@ impl MovedPeers {
     }
 }
 
-/// The new address of a node's second listener, `other`, derived from the first one's move from
-/// `from` to `to`: on the same host, with the same distance between the ports.
+/// Guesses the new address of a node's listener `other`, given that its sibling listener moved from
+/// `from` to `to`. Assumes the same host and an unchanged distance between the two ports.
 pub(super) fn moved_alike(from: &str, to: &str, other: &str) -> Option<String> {
     let port = |address: &str| address.rsplit_once(':')?.1.parse::<i32>().ok();
     let (host, _) = to.rsplit_once(':')?;
@@ -84,7 +84,7 @@ struct File {
     node: Vec<Peer>,
 }
 
-/// The present members except node `id`.
+/// The cluster's current members, except node `id`.
 pub(super) fn others(members: &Members, id: u64) -> Vec<Peer> {
     let peer = |member: &Member| Peer {
         name: member.name.clone(),
@@ -95,7 +95,7 @@ pub(super) fn others(members: &Members, id: u64) -> Vec<Peer> {
     members.present().filter(|member| member.id != id).map(peer).collect()
 }
 
-/// The present members in the form that the peers' endpoint takes.
+/// Converts the current members to the roster that the peer transport uses.
 pub(super) fn roster_of(members: &Members) -> Roster {
     let entry = |member: &Member| {
         let entry = RosterEntry {
@@ -108,7 +108,7 @@ pub(super) fn roster_of(members: &Members) -> Roster {
     Roster { members: members.present().map(entry).collect(), newest: NodeId(members.newest_id()) }
 }
 
-/// The nodes in the file; none if it is missing or invalid.
+/// The nodes listed in `peers.toml`; none if the file is missing or invalid.
 pub(super) fn read(config: &NodeConfig) -> Vec<Peer> {
     let path = path(config);
     let text = match std::fs::read_to_string(&path) {
@@ -122,7 +122,7 @@ pub(super) fn read(config: &NodeConfig) -> Vec<Peer> {
     file.node.into_iter().take(PEERS_MAX).collect()
 }
 
-/// Writes the file now and after each membership change, until the node stops.
+/// Writes `peers.toml` now and after each membership change, until the node stops.
 pub(super) async fn keep(mut members: watch::Receiver<Members>, config: NodeConfig, id: u64, moved: MovedPeers) {
     loop {
         let peers = {
@@ -136,7 +136,7 @@ pub(super) async fn keep(mut members: watch::Receiver<Members>, config: NodeConf
             peers
         };
         let path = path(&config);
-        // Blocking, because the disk may hang.
+        // Runs on the blocking pool, because the disk may hang.
         let written = tokio::task::spawn_blocking(move || write(&path, peers).map_err(|cause| (path, cause)));
         if let Ok(Err((path, cause))) = written.await {
             warn!("cannot write {}: {cause}; a node with a damaged log needs it to find the others", path.display());
@@ -166,7 +166,8 @@ fn path(config: &NodeConfig) -> PathBuf {
 
 const HEAD: &str =
     "# Last known addresses of the other nodes, written by graven. If they have moved, put their new addresses here.\n";
-/// Generous: a cluster has at most seven voters and a few learners.
+/// Maximum number of nodes read from `peers.toml`. Generous: a cluster has at most seven voters and
+/// a few learners.
 const PEERS_MAX: usize = 64;
 const FILE_BYTES_MAX: usize = 64 << 10;
 
@@ -206,7 +207,7 @@ mod tests {
             role: crate::members::MemberRole::Voter,
         };
         let members = |host: &str| Members { nodes: vec![member(host)], ..Members::default() };
-        // Files of earlier versions lack the address for peers.
+        // A `peers.toml` written by an earlier version has no `peer_address`.
         let edited = |host: &str| vec![Peer { peer_address: String::new(), ..peer(host) }];
         fn peer(host: &str) -> Peer {
             let (name, address, peer_address) = ("n2".to_owned(), format!("{host}:5471"), format!("{host}:5470"));

@@ -8,7 +8,7 @@ use crate::replica::{Answer, Now, Rejection, Replica, RequestId};
 
 /// A request that the replica answers at once, or when an entry is committed.
 pub(super) struct ReplicaRequest {
-    /// Passes the request to the replica.
+    /// Run by the protocol thread to submit the request to the replica.
     pub(super) start: Box<Start>,
     pub(super) reply: oneshot::Sender<Result<Answer, Rejection>>,
 }
@@ -16,7 +16,6 @@ pub(super) struct ReplicaRequest {
 type Start = dyn FnOnce(&mut Replica, Now, RequestId) + Send;
 
 impl ReplicaRequest {
-    /// Returns the request and the receiver of its answer.
     pub(super) fn new(
         start: impl FnOnce(&mut Replica, Now, RequestId) + Send + 'static,
     ) -> (ReplicaRequest, oneshot::Receiver<Result<Answer, Rejection>>) {

@@ -39,7 +39,8 @@ impl ServiceManager {
         ServiceManager { socket, watchdog }
     }
 
-    /// Sent when the node answers clients, or repairs its log and reports that in its status.
+    /// Tells the service manager that the node is up. A node that is repairing its log counts as
+    /// up, because it already answers status requests.
     pub(super) fn ready(&self) {
         self.say("READY=1");
     }
@@ -69,10 +70,11 @@ impl ServiceManager {
     }
 }
 
-/// Keep-alives per watchdog timeout, so that one may be late or lost.
+/// Number of keep-alives sent per watchdog timeout; several, so that one may be late or lost.
 const SIGNS_IN_TIME: u32 = 3;
 
-/// The watchdog timeout for the process `me`. `pid` restricts the watchdog to one process.
+/// The watchdog timeout from `WATCHDOG_USEC`. `None` if it is unset or 0, or if `WATCHDOG_PID`
+/// (`pid`) names a process other than `me`.
 fn watchdog(microseconds: Option<u64>, pid: Option<u64>, me: u32) -> Option<Duration> {
     let is_meant = pid.is_none_or(|pid| pid == u64::from(me));
     microseconds.filter(|time| *time > 0 && is_meant).map(Duration::from_micros)

@@ -7,11 +7,9 @@ use std::sync::Arc;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{Notify, watch};
 
-/// Signals received by the process.
 #[derive(Debug, Clone)]
 pub(super) struct Signals {
     stop: watch::Receiver<bool>,
-    /// Notified on SIGHUP.
     pub(super) hangup: Arc<Notify>,
 }
 

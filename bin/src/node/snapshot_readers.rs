@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// Files that other nodes are fetching or fetched recently. They are kept for a while after a
-/// disconnect, because a node resumes its download and only this node has the same file.
+/// Snapshot files that other nodes are downloading, or were until recently. Such a file is kept for
+/// a while after a disconnect, because the download can be resumed only from this node.
 #[derive(Debug, Clone, Default)]
 pub(super) struct SnapshotReaders(Arc<Mutex<BTreeMap<String, Readers>>>);
 
@@ -17,7 +17,7 @@ struct Readers {
     last: Instant,
 }
 
-/// Registration of one reader, until dropped.
+/// Marks a snapshot file as being downloaded, until the guard is dropped.
 pub(super) struct SnapshotReaderGuard {
     of: SnapshotReaders,
     file: String,
@@ -58,8 +58,9 @@ impl Drop for SnapshotReaderGuard {
     }
 }
 
-/// Time for a restarted node to resume, even if it has to repair its log first. Equal to the time
-/// for which a leader keeps its log for a follower.
+/// How long a snapshot file is kept after its download was interrupted. Enough for the downloading
+/// node to restart and repair its log. A leader keeps log entries for an absent follower equally
+/// long.
 const RETURN_MAX: Duration = Duration::from_secs(300);
 
 #[cfg(test)]

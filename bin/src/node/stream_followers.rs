@@ -1,4 +1,4 @@
-//! Per-stream notifications: a write to a stream wakes only that stream's followers.
+//! Per-stream notifications: a write to a stream wakes only the readers waiting on that stream.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -10,7 +10,7 @@ use crate::replica::tables::streams::Stream;
 /// A stream's state as visible to readers of this node; `None` if the stream is gone.
 pub(super) type Seen = Option<Arc<Stream>>;
 
-/// Senders by stream id; see the module documentation.
+/// One watch channel for each stream that has waiting readers, by stream id.
 #[derive(Debug, Default)]
 pub(super) struct StreamFollowers(Mutex<HashMap<u64, Followed>>);
 
@@ -33,8 +33,8 @@ impl StreamFollowers {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Subscribes to a stream whose current state is `seen`. Called on the protocol thread, so that
-    /// no change is missed in between.
+    /// Subscribes to stream `id`, whose current state is `seen`. Must run on the protocol thread,
+    /// so that the stream cannot change between reading `seen` and subscribing.
     pub(super) fn follow(self: &Arc<StreamFollowers>, id: u64, seen: Seen) -> Following {
         let mut all = self.lock();
         let followed = all.entry(id).or_insert_with(|| Followed { stream: watch::Sender::new(None), followers: 0 });
@@ -43,8 +43,8 @@ impl StreamFollowers {
         Following { id, stream: followed.stream.subscribe(), all: Arc::clone(self) }
     }
 
-    /// Sends the followers of the `changed` streams their new state; `None` means that any stream
-    /// may have changed.
+    /// Sends the subscribers of the `changed` streams their new state. If `changed` is `None`, all
+    /// subscribers are notified.
     pub(super) fn publish(&self, changed: Option<HashSet<u64>>, see: impl Fn(u64) -> Seen) {
         if changed.as_ref().is_some_and(HashSet::is_empty) {
             return;

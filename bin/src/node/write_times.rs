@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use graven_net::protocol::SyncHealth;
 
-/// The latest durations, in microseconds.
+/// Durations of the log's most recent write-and-sync rounds, in microseconds.
 #[derive(Debug, Default)]
 pub(super) struct WriteTimes(Mutex<VecDeque<u64>>);
 
-/// Enough for a 99th percentile that ten samples exceed.
+/// Number of write durations kept; enough for ten samples to lie above the 99th percentile.
 const ROUNDS_KEPT: usize = 1024;
 
 impl WriteTimes {
