@@ -5,9 +5,9 @@
 //! apply records. The log is trimmed up to the snapshot, so a restart applies only the records
 //! after the newest one.
 //!
-//! The log may lack records that the machine needs: after a long absence a checkpoint has replaced
-//! the node's log, or the machine has lost its own store. The machine then restores a snapshot: one
-//! of this node if it reaches the log's first record, otherwise one of another node.
+//! The log may no longer hold the records that the machine needs, for example after a long absence
+//! of the node. The machine then restores a snapshot that is recent enough for the log to continue
+//! from. Local snapshots are tried first, then those of other nodes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,7 +30,7 @@ use crate::node::service::subscriptions::NodeFeed;
 
 /// Approximate number of bytes per `apply` call.
 const APPLY_BYTES: usize = 256 << 10;
-/// Interval between retries after a damaged entry, or while no snapshot is available.
+/// Pause before the state machine retries after reading a damaged entry or finding no snapshot.
 const RETRY: Duration = Duration::from_secs(1);
 
 struct MachineThread<'a, M: StateMachine> {
@@ -45,7 +45,7 @@ struct MachineThread<'a, M: StateMachine> {
     since: Since,
 }
 
-/// Progress since the last snapshot.
+/// What the state machine has applied since its last snapshot; decides when the next one is due.
 struct Since {
     bytes: u64,
     entries: u64,
@@ -59,7 +59,6 @@ impl Since {
         Since { bytes: 0, entries: 0, at: Instant::now(), timestamp_ms }
     }
 
-    /// Whether any threshold for a snapshot is reached.
     fn is_due(&self, when: &SnapshotSection, now: Instant) -> bool {
         self.bytes >= when.bytes
             || when.entries.is_some_and(|entries| self.entries >= entries)
@@ -67,11 +66,8 @@ impl Since {
     }
 }
 
-/// Why the thread ends.
 enum Stop {
-    /// The node stops.
     Node,
-    /// The state machine failed.
     Failed(String),
 }
 
@@ -92,7 +88,8 @@ pub(crate) fn run<M: StateMachine>(
         let (expected, queries, since) = (BTreeMap::new(), BTreeMap::new(), Since::nothing(0));
         let thread = MachineThread { machine, context, feed, next, expected, queries, out: Vec::new(), saver, since };
         let result = runtime.block_on(thread.run(commands));
-        // Does not wait for a read from a hung disk, which would delay the report of the failure.
+        // Does not wait for the runtime's threads: one may be stuck reading a hung disk, which
+        // would delay reporting the state machine's failure.
         runtime.shutdown_background();
         result
     });
@@ -119,7 +116,8 @@ impl<M: StateMachine> MachineThread<'_, M> {
                 },
                 item = self.feed.next(APPLY_BYTES) => item,
             };
-            // Proposals must be registered before their records are applied.
+            // Drains the commands first: a proposer must be registered before its record is
+            // applied, or it would miss the response.
             while let Ok(command) = commands.try_recv() {
                 self.on_command(command);
             }
@@ -193,8 +191,8 @@ impl<M: StateMachine> MachineThread<'_, M> {
         }
     }
 
-    /// Reports progress to the replica. Best effort: if the queue is full, the next report replaces
-    /// this one.
+    /// Tells the replica how far the state machine has applied the log. Best effort: a report
+    /// dropped on a full queue is superseded by the next one.
     fn report(&self) {
         let _ = self.context.inputs.try_send(Input::Applied(self.feed.passed()));
     }
@@ -231,8 +229,8 @@ impl<M: StateMachine> MachineThread<'_, M> {
             let mut reader = BodyReader::open(disk, file)?;
             let timestamp_ms = reader.info().header.timestamp_ms;
             let machine = self.machine.restored(&mut reader)?;
-            // Verifies the rest of the file as well, because a machine that stops reading early
-            // would not notice that it is truncated.
+            // Reads the file to its end, which verifies it. A state machine that stops reading
+            // early would not notice a truncated file.
             std::io::copy(&mut reader, &mut std::io::sink())?;
             std::io::Result::Ok((machine, timestamp_ms))
         };
@@ -243,8 +241,8 @@ impl<M: StateMachine> MachineThread<'_, M> {
                 Ok(())
             }
             Err(cause) => {
-                // Set aside only if the file itself is damaged. A machine that cannot decode intact
-                // bytes has another problem.
+                // Renames the snapshot out of the way only if the file is damaged. If it is intact,
+                // the fault lies with the state machine's decoding.
                 let kept = match body::verify(disk, file) {
                     Err(flaw) if flaw.is_damage() => body::set_aside(disk, file).ok(),
                     _ => None,
@@ -255,23 +253,22 @@ impl<M: StateMachine> MachineThread<'_, M> {
         }
     }
 
-    /// Continues at `offset` after a restore.
+    /// Resumes applying at `offset`, after a snapshot taken at that offset was restored.
     fn skip_to(&mut self, offset: Offset, timestamp_ms: u64) {
         self.next = offset;
         self.feed = NodeFeed::of_machine(self.context, offset);
         self.since = Since::nothing(timestamp_ms);
         let later = self.expected.split_off(&offset);
         for (_, waiting) in std::mem::replace(&mut self.expected, later) {
-            // The snapshot includes the record, but not the response that another node's machine
-            // returned.
+            // The restored snapshot covers the proposed record, so this node never applies it and
+            // has no response for the proposer.
             let _ = waiting.send(Err(NodeError::Skipped));
         }
         self.answer_queries();
     }
 
-    /// Restores a snapshot because the log starts after the machine's position. Tries this node's
-    /// snapshots first, which help a machine that has lost its own store, then those of other
-    /// nodes.
+    /// Restores a snapshot when the records that the state machine needs next are no longer in the
+    /// log. Tries this node's snapshots first, then downloads one from another node.
     async fn begin_with_later_state(&mut self) -> Result<(), Stop> {
         let mut looked_here = false;
         loop {
@@ -279,7 +276,7 @@ impl<M: StateMachine> MachineThread<'_, M> {
                 return Err(Stop::Node);
             }
             let Some(first) = machine_snapshots::first_offset(self.context) else {
-                // The log is still empty after a checkpoint.
+                // The log was just replaced by a checkpoint and has no entries yet.
                 tokio::time::sleep(RETRY).await;
                 continue;
             };
@@ -287,8 +284,8 @@ impl<M: StateMachine> MachineThread<'_, M> {
                 self.feed = NodeFeed::of_machine(self.context, self.next);
                 return Ok(());
             }
-            // Not retried: an unreadable snapshot stays unreadable, and no new one is written
-            // meanwhile.
+            // Local snapshots are tried only once: an unreadable one stays unreadable, and no new
+            // one is written while this loop runs.
             if !looked_here {
                 looked_here = true;
                 if self.begin_with_own_state(first) {

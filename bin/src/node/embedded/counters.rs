@@ -8,28 +8,28 @@ use crate::node::metrics::Counter;
 use crate::node::threads::{log, protocol};
 use crate::replica::Stages;
 
-/// Counters of one node since its start.
+/// Selected counters of one node. All start at 0 when the node starts; none is persisted.
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct Counters {
-    /// Syncs of the log.
+    /// Syncs of the log to disk. One sync may cover many entries.
     pub syncs: Counter,
-    /// Entries written to the log.
+    /// Raft entries written to this node's log. One entry may hold many records.
     pub frames: Counter,
-    /// Bytes written to the log.
+    /// Bytes of the entries written to this node's log, as leader or as follower.
     pub written_bytes: Counter,
-    /// Elections this node won.
+    /// Elections that this node has won since it started.
     pub elections: Counter,
     /// Appends acknowledged by this node as leader.
     pub appends_acked: Counter,
-    /// Records in the acknowledged appends.
+    /// Records in the appends that this node acknowledged as leader.
     pub records_acked: Counter,
     /// Disk reads for followers that lag behind the entries cached in memory.
     pub cold_loads: Counter,
     /// Replication messages that were not sent because the connection to the follower was full or
     /// down.
     pub appends_dropped: Counter,
-    /// Latency of the stages of appends.
+    /// Latencies of the stages that an append passes through, from arrival to acknowledgement.
     pub stages: Arc<Stages>,
 }
 

@@ -21,15 +21,15 @@ use crate::node::snapshot_readers::SnapshotReaders;
 use crate::node::transfer::fetch_snapshot::{FetchError, SnapshotFetcher};
 use crate::replica::StatesKept;
 
-/// Prefix of the files' names.
+/// File name prefix of the state machine's snapshots.
 const PREFIX: &str = "state-";
 /// Snapshots kept: the newest, and its predecessor in case the newest turns out to be unreadable.
 const KEPT: usize = 2;
-/// Older snapshots kept for nodes that are fetching them; enough for two followers that return at
-/// once and need different ones. A third has to restart its transfer, which bounds the disk space.
+/// Maximum number of outdated snapshots kept because other nodes are downloading them. The limit
+/// bounds the disk space; a node that needs yet another one has to restart its download.
 const IN_USE_MAX: usize = 2;
-/// Interval between checks whether those are still needed; a fraction of the time for which a node
-/// may resume.
+/// How often to check whether other nodes still need the outdated snapshots kept for their
+/// downloads.
 const IN_USE_LOOK: Duration = Duration::from_secs(30);
 
 /// Writes snapshots on a thread of its own, one at a time.
@@ -66,8 +66,8 @@ impl<S: WriteSnapshot> Saver<S> {
     pub(crate) fn save(&self, offset: Offset, timestamp_ms: u64, snapshot: S) {
         self.busy.store(true, Ordering::Release);
         if let Some(tasks) = &self.tasks {
-            // The channel is closed if the thread panicked, which was printed. The log is not
-            // trimmed then.
+            // Sending fails only if the writer thread has panicked. No more snapshots are written
+            // then, so the log is no longer trimmed.
             let _ = tasks.try_send(Save { offset, timestamp_ms, snapshot });
         }
     }
@@ -78,7 +78,7 @@ impl<S> Drop for Saver<S> {
         self.stop.store(true, Ordering::Relaxed);
         self.tasks = None;
         if let Some(thread) = self.thread.take() {
-            // A panic was printed already.
+            // If the thread panicked, its message has been printed already.
             let _ = thread.join();
         }
     }
@@ -86,7 +86,7 @@ impl<S> Drop for Saver<S> {
 
 fn write_all<S: WriteSnapshot>(context: &NodeContext, queue: &Receiver<Save<S>>, busy: &AtomicBool, stop: &AtomicBool) {
     let disk = RealDisk::open(&context.config.data_dir);
-    // An earlier run may have left some.
+    // Starts as true, because an earlier run may have left outdated snapshots to remove.
     let mut kept_for_readers = true;
     while let Some(save) = next(context, &disk, queue, &mut kept_for_readers) {
         let offset = save.offset;
@@ -95,9 +95,11 @@ fn write_all<S: WriteSnapshot>(context: &NodeContext, queue: &Receiver<Save<S>>,
                 info!(offset, bytes, "wrote a snapshot of the state machine");
                 // Fails only if the node is stopping. The next start lists the files anyway.
                 let _ = context.inputs.blocking_send(Input::StatesKept(kept(&disk)));
-                // Removing a large file takes a while; no other task of this thread is urgent.
+                // Removing a large snapshot file takes a while, but this thread has nothing urgent
+                // to do.
                 kept_for_readers = tidy(context, &disk);
-                // The machine has passed these offsets, so it would restore a later snapshot.
+                // Partial downloads of snapshots up to `offset` are useless now that the state
+                // machine is past them.
                 remove_received(&disk, |of| of <= offset);
             }
             Err(_) if stop.load(Ordering::Relaxed) => {}
@@ -107,8 +109,8 @@ fn write_all<S: WriteSnapshot>(context: &NodeContext, queue: &Receiver<Save<S>>,
     }
 }
 
-/// Waits for the next snapshot to write; `None` when the saver is dropped. Meanwhile removes
-/// snapshots that were kept for other nodes, if `kept_for_readers` is set.
+/// Waits for the next snapshot to write; `None` when the saver is dropped. While waiting, removes
+/// outdated snapshots once no other node is downloading them.
 fn next<S>(
     context: &NodeContext,
     disk: &RealDisk,
@@ -182,8 +184,8 @@ pub(crate) fn set_damaged_aside(disk: &RealDisk) {
     }
 }
 
-/// Removes all but the newest [`KEPT`] snapshots. Returns whether others remain because nodes are
-/// fetching them.
+/// Removes all but the newest [`KEPT`] snapshots. Returns whether some older ones had to stay
+/// because other nodes are downloading them.
 pub(crate) fn remove_older(log: &LogActivity, readers: &SnapshotReaders, disk: &RealDisk) -> Result<bool, BodyError> {
     let mut staying = 0;
     for (_, file) in stored(disk).iter().rev().skip(KEPT) {
@@ -219,10 +221,11 @@ pub(crate) fn first_offset(context: &NodeContext) -> Option<Offset> {
 /// Offsets of the newest and the oldest snapshot that is kept.
 pub(crate) fn kept(disk: &RealDisk) -> StatesKept {
     let mut own = stored(disk);
-    // Older ones are about to be removed.
+    // Ignores all but the newest `KEPT` snapshots, because the others are about to be removed.
     own.drain(..own.len().saturating_sub(KEPT));
     let offset = |state: Option<&(Offset, String)>| state.map_or(0, |(offset, _)| *offset);
-    // The log is not trimmed up to the only snapshot, in case it is unreadable.
+    // With only one snapshot, `oldest` is 0 so that the log is not trimmed: that snapshot might
+    // turn out to be unreadable.
     let oldest = if own.len() < KEPT { 0 } else { offset(own.first()) };
     StatesKept { newest: offset(own.last()), oldest }
 }
@@ -234,8 +237,8 @@ pub(crate) async fn fetch(context: &NodeContext, least: Offset) -> Result<(Offse
     let fits = move |found: &body::Info| found.header.name.is_own() && found.header.offset >= least;
     let wanted = SnapshotWanted::Own { offset: least };
     let fetcher = SnapshotFetcher::of(context);
-    // Frees the space of partial transfers that are useless now, because this node's log starts
-    // after them.
+    // Removes partial downloads of snapshots older than `least`. They are useless, because the log
+    // no longer has the records that follow them.
     remove_received(&fetcher.disk, |of| of < least);
     let found = fetcher.fetch(wanted, &peers, &fits).await?;
     remove_received(&fetcher.disk, |_| true);

@@ -46,7 +46,7 @@ use crate::replica::{Rejection, View};
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ClientError {
-    /// The `client.toml` is missing or invalid.
+    /// The `client.toml` beside the node's directory is missing or invalid.
     #[error(transparent)]
     Config(#[from] ConfigError),
     /// No node answers, or the certificate is rejected.
@@ -66,11 +66,11 @@ struct Inner<M: StateMachine> {
     context: Arc<NodeContext>,
     counters: Counters,
     commands: mpsc::Sender<Command<M>>,
-    /// `None` after [`Node::shutdown`].
+    /// The node's threads and listeners; `None` after [`Node::shutdown`].
     running: Mutex<Option<Running>>,
-    /// Receives the reason if the node has to stop.
+    /// Receives the fatal error that stops the node, if one occurs.
     fatal: AsyncMutex<mpsc::Receiver<Fatal>>,
-    /// Whether [`Node::failed`] has received the reason.
+    /// Whether [`Node::failed`] has already taken a fatal error out of the `fatal` channel.
     has_failed: AtomicBool,
 }
 
@@ -88,10 +88,10 @@ impl<M: StateMachine> Clone for Node<M> {
     }
 }
 
-/// Proposals and queries queued for the state machine's thread. When the queue is full, queries
+/// Capacity of the state machine thread's queue of proposals and queries. When it is full, queries
 /// wait.
 const COMMANDS_MAX: usize = 65_536;
-/// Lower limit of the time for which a read waits for a leader.
+/// During an election, a read waits at least this long for a leader before it fails.
 const LEADER_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 impl<M: StateMachine> Node<M> {
     /// Starts the node from the directory that `graven init` created. Returns when the log is
@@ -160,9 +160,11 @@ impl<M: StateMachine> Node<M> {
         Ok(Proposal { offset, responded })
     }
 
-    /// Runs `look` on the state machine. With [`Consistency::Linearizable`] the machine has applied
-    /// everything acknowledged before the call. Such a query waits for a leader during an election,
-    /// as after a start: for 2 seconds or four times `raft.election_ms`, whichever is longer.
+    /// Runs `look` on the state machine. With [`Consistency::Linearizable`], the machine first
+    /// applies everything that was acknowledged before the call.
+    ///
+    /// If there is no leader, a linearizable query waits for one: for 2 seconds or four times
+    /// `raft.election_ms`, whichever is longer.
     ///
     /// # Errors
     /// No leader confirmed the read, or the node stopped.
@@ -224,7 +226,7 @@ impl<M: StateMachine> Node<M> {
         *self.0.context.view.borrow()
     }
 
-    /// Whether this node believes that it leads. Otherwise [`Node::propose`] fails.
+    /// Whether this node believes that it is the leader. [`Node::propose`] fails on any other node.
     #[must_use]
     pub fn leads(&self) -> bool {
         self.status().role == graven_raft::Role::Leader
@@ -248,8 +250,9 @@ impl<M: StateMachine> Node<M> {
         self.0.context.metrics.read()
     }
 
-    /// Streams the committed records from `start` on, read from this node's own log. A start
-    /// relative to the end waits for a leader, as [`Node::query`] does.
+    /// Streams the committed records from `start` on, read from this node's own log. If `start` is
+    /// relative to the log's end, a leader is needed; the call waits for one as [`Node::query`]
+    /// does.
     ///
     /// # Errors
     /// The start is trimmed or out of range, or requires a leader and there is none.
@@ -269,10 +272,11 @@ impl<M: StateMachine> Node<M> {
         Ok(Client::connect(ClientConfig::load(file)?).await?)
     }
 
-    /// Watches the leader as this node knows it, for programs that run a task on the leader only.
+    /// Watches who the leader is, for programs that run a task on the leader only. Membership
+    /// changes also wake the receiver.
     ///
-    /// The value also changes with the membership. Two nodes may briefly both believe that they
-    /// lead, so anything that must not happen twice has to be decided by a record.
+    /// Two nodes may briefly both believe that they lead. To make sure that something happens only
+    /// once, decide it through a record in the log.
     #[must_use]
     pub fn leadership(&self) -> watch::Receiver<LeaderView> {
         self.0.context.leader.clone()
@@ -304,7 +308,8 @@ impl<M: StateMachine> Node<M> {
         let Some(Running { threads, server, http, machine }) = running else {
             return Err(NodeError::Stopped);
         };
-        // If a pending call of `failed` holds the lock, no failure has been received.
+        // `try_lock` fails only while a call of `failed` is still waiting, which means that no
+        // fatal error has arrived.
         let has_failed = self.0.fatal.try_lock().is_ok_and(|mut fatal| fatal.try_recv().is_ok());
         let had_stopped = has_failed || self.0.has_failed.load(Ordering::Relaxed) || self.0.context.inputs.is_closed();
         threads.step_down().await;
@@ -316,9 +321,9 @@ impl<M: StateMachine> Node<M> {
     }
 }
 
-/// Starts the node as soon as its ports are free, within [`PORT_WAIT`]. The sockets of an earlier
-/// node in this process may still be open: a program that another thread starts holds copies of them
-/// until its `exec`.
+/// Starts the node, retrying for up to [`PORT_WAIT`] while a port is in use. A node that this
+/// process stopped earlier may still occupy the port: a forked child keeps copies of its sockets
+/// until `exec`.
 async fn start_when_ports_are_free(
     config: NodeConfig,
 ) -> Result<(NodeThreads, Server, Option<HttpServer>), StartError> {
@@ -333,7 +338,8 @@ async fn start_when_ports_are_free(
     }
 }
 
-/// A busy host takes some hundred milliseconds from `fork` to `exec`.
+/// How long startup waits for a port in use. A forked child holds inherited sockets until `exec`,
+/// which can take some hundred milliseconds on a busy host.
 const PORT_WAIT: Duration = Duration::from_secs(5);
 const PORT_RETRY: Duration = Duration::from_millis(100);
 
@@ -376,8 +382,8 @@ async fn close(http: Option<HttpServer>) {
 impl<M: StateMachine> Drop for Inner<M> {
     fn drop(&mut self) {
         if self.running.get_mut().unwrap_or_else(PoisonError::into_inner).is_some() {
-            // If the queue is full, dropping the last sender ends the thread. If it is closed, the
-            // thread has ended.
+            // A failed send is fine. If the queue is full, the protocol thread ends once its last
+            // sender is dropped. If the queue is closed, the thread has ended already.
             let _ = self.context.inputs.try_send(Input::Stop);
         }
     }
@@ -417,7 +423,8 @@ impl<R> Future for Proposal<R> {
     }
 }
 
-/// Registers a committed proposal with the state machine's thread.
+/// Receives the commit result of a proposal. On success, asks the state machine's thread to send
+/// the record's response to the proposer.
 struct Proposed<M: StateMachine> {
     commands: mpsc::Sender<Command<M>>,
     offset: Arc<OnceLock<Offset>>,
@@ -431,9 +438,8 @@ impl<M: StateMachine> std::fmt::Debug for Proposed<M> {
 }
 
 impl<M: StateMachine> LocalReply for Proposed<M> {
-    /// Runs on the protocol thread before the entry becomes visible to the state machine's thread.
-    /// That thread drains its commands before it applies visible entries, so it knows every
-    /// proposal before it applies the record.
+    /// Runs on the protocol thread, before the state machine's thread can see the committed entry.
+    /// The proposer is therefore always registered before its record is applied.
     fn done(self: Box<Self>, answer: Result<Placed, Rejection>) {
         match answer {
             Ok(placed) => {
@@ -441,7 +447,8 @@ impl<M: StateMachine> LocalReply for Proposed<M> {
                 if let Err(error) = self.commands.try_send(Command::Expect(placed.first, self.response))
                     && let Command::Expect(_, response) = error.into_inner()
                 {
-                    // The record is committed, but its response cannot be delivered.
+                    // The record is committed, but the state machine's queue did not accept the
+                    // proposer's registration, so no response will come.
                     let _ = response.send(Err(NodeError::Busy));
                 }
             }
@@ -455,7 +462,7 @@ impl<M: StateMachine> LocalReply for Proposed<M> {
 /// A stream of committed records from a node in this process; see [`Node::subscribe`].
 #[derive(Debug)]
 pub struct LocalStream {
-    /// Range of trimmed records, returned first.
+    /// A notice that the records before the log's start were trimmed; returned as the first item.
     trimmed: Option<Item>,
     feed: NodeFeed,
     from: Offset,

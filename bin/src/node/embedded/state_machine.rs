@@ -79,7 +79,7 @@ pub trait WriteSnapshot: Send + 'static {
     fn write(self, out: &mut dyn std::io::Write) -> std::io::Result<()>;
 }
 
-/// The state machine cannot continue; the text is the reason.
+/// Returned by a state machine that cannot continue; stops the node. The text is the reason.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct ApplyError(pub String);
@@ -88,26 +88,27 @@ pub struct ApplyError(pub String);
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum NodeError {
-    /// Refused or unknown, according to the failure's `outcome`.
+    /// The cluster returned an error. Its `outcome` tells whether the operation certainly had no
+    /// effect (refused) or may have had one (unknown).
     #[error(transparent)]
     Failed(#[from] Failure),
-    /// Refused: the unanswered proposals of this node exceed `limits.queue_bytes`. Retry after some
-    /// are answered.
+    /// The proposals waiting for an answer on this node exceed `limits.queue_bytes`. Retry after
+    /// some are answered.
     #[error("too many proposals are waiting; await some of them first")]
     Busy,
-    /// Refused: the record is larger than `limits.max_record_bytes`.
+    /// The record is larger than `limits.max_record_bytes`, and was not appended.
     #[error("record has {size} bytes, the limit is {limit} (max_record_bytes)")]
     RecordTooLarge {
-        /// Size of the record in bytes.
+        /// Size of the rejected record, in bytes.
         size: usize,
-        /// The limit in bytes.
+        /// The configured `limits.max_record_bytes`.
         limit: usize,
     },
     /// The record is committed and applied, but this node restored a snapshot that includes it, so
     /// the response is unknown.
     #[error("the record is committed, but this node restored a snapshot that includes it, so the response is unknown")]
     Skipped,
-    /// Unknown: the node has stopped.
+    /// The node has stopped. A pending proposal may or may not have been committed.
     #[error("the node has stopped")]
     Stopped,
 }
@@ -124,7 +125,7 @@ impl From<NodeError> for Failure {
     }
 }
 
-/// Read access to the state machine. The closure sends its own answer.
+/// A closure that runs on the state machine's thread. It sends its result to the caller itself.
 pub(crate) type Query<M> = Box<dyn FnOnce(&M) + Send>;
 
 pub(crate) enum Command<M: StateMachine> {
