@@ -23,11 +23,12 @@ use crate::config::HttpSection;
 /// The origin of the web page that sent a request.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Origin {
-    /// No page, or a page of this port.
+    /// The request has no `Origin` header, or comes from a page that this node's HTTP port served.
     Own,
     /// A page that `http.origins` names.
     Listed(HeaderValue),
-    /// Any other page.
+    /// A page that is neither served by this node nor listed in `http.origins`; its requests are
+    /// refused.
     Foreign(String),
 }
 
@@ -46,7 +47,7 @@ pub(super) fn origin(config: &HttpSection, parts: &Parts) -> Origin {
 }
 
 impl Origin {
-    /// Refuses requests of foreign pages.
+    /// Refuses requests from web pages whose origin is not allowed.
     pub(super) fn check(&self) -> Result<(), HttpError> {
         let Origin::Foreign(page) = self else { return Ok(()) };
         let message =
@@ -63,7 +64,8 @@ fn host(parts: &Parts) -> Option<&str> {
     }
 }
 
-/// Refuses requests to a port without credentials, unless their host is a loopback name or address.
+/// If the HTTP port runs without authentication (`plain`), refuses requests whose `Host` is not a
+/// loopback name or address. This prevents DNS rebinding.
 pub(super) fn check_host(config: &HttpSection, parts: &Parts) -> Result<(), HttpError> {
     if !config.plain || host(parts).is_some_and(is_loopback) {
         return Ok(());
@@ -106,7 +108,7 @@ pub(super) async fn caller(
     }
 }
 
-/// The name of all callers on a port without credentials.
+/// The name given to every caller when the HTTP port runs without authentication.
 const PLAIN_CALLER: &str = "local";
 
 #[cfg(test)]

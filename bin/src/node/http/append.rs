@@ -73,8 +73,9 @@ pub(super) fn idempotency_key(parts: &Parts) -> Result<Option<&[u8]>, HttpError>
 
 const KEY_BYTES_MAX: usize = 128;
 
-/// Identifies an append by its idempotency key. The session is a digest of stream, caller and key,
-/// the sequence number a digest of the records.
+/// Sets the session and sequence number by which the leader detects a retry of this append. The
+/// session is a hash of stream, caller and idempotency key. The sequence number is a hash of the
+/// body.
 pub(super) fn set_idempotency_key(
     spec: &mut GroupHeaderSpec,
     caller: &Caller,
@@ -83,8 +84,8 @@ pub(super) fn set_idempotency_key(
     body: &[u8],
     is_lines: bool,
 ) {
-    // For the log itself, the digest begins with the length of the caller's name, which is never
-    // `u64::MAX`.
+    // A stream's id is prefixed with `u64::MAX`, so that its hash input differs from that of any
+    // append without a stream, which begins with the length of the caller's name.
     let stream = stream.map_or(Vec::new(), |id| [u64::MAX.to_le_bytes(), id.to_le_bytes()].concat());
     let digest = digest(&[&stream, &caller.name.len().to_le_bytes(), caller.name.as_bytes(), key]);
     spec.session = Some(digest | KEY_BIT);
@@ -107,8 +108,8 @@ fn digest_of_records(body: &[u8], is_lines: bool) -> u64 {
     digest(&[&[u8::from(is_lines)], body])
 }
 
-/// Appends a group. `is_numbered`: the group has producer headers, by which the leader detects
-/// duplicates.
+/// Appends a group of records atomically. `is_numbered` says that the request has producer sequence
+/// headers: the leader then detects duplicates, so a retry is safe.
 pub(super) async fn append(by: &Admitted, group: &Group, is_numbered: bool) -> Result<Ack, HttpError> {
     let again = if has_key(group.header()) || is_numbered { Again::Always } else { Again::IfRefused };
     by.append(group, again).await.map_err(|failure| {
@@ -120,11 +121,10 @@ pub(super) async fn append(by: &Admitted, group: &Group, is_numbered: bool) -> R
 /// `Retry-After` when the table of idempotency keys is full. Some keys expire in this time.
 const KEYS_WAIT_SECONDS: u32 = 30;
 
-/// Limit for a body with several records.
+/// Size limit for a request body that holds several records.
 pub(super) const REQUEST_LIMIT: BodyLimit = BodyLimit { bytes: MAX_GROUP_BYTES, of: "one request may append" };
 const RECORD_LIMIT_OF: &str =
     "a record may have (max_record_bytes); with Content-Type application/x-ndjson each line is a record";
-/// Characters that must be escaped in the path of a URL.
 const PATH_ESCAPES: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/').remove(b'-').remove(b'_').remove(b'.').remove(b'~');
 
 /// Splits a body into lines. Only LF ends a line, and the last line may lack it.

@@ -33,24 +33,20 @@ pub(super) type Body = http_body_util::combinators::UnsyncBoxBody<Bytes, BodyErr
 #[error("{0}")]
 pub(super) struct BodyError(pub(super) String);
 
-/// A body whose length is known.
 pub(super) fn full(bytes: impl Into<Bytes>) -> Body {
     Full::new(bytes.into()).map_err(|never| match never {}).boxed_unsync()
 }
 
-/// A response with this `Content-Type`.
 pub(super) fn typed(content_type: &'static str, body: Body) -> Response<Body> {
     let mut response = Response::new(body);
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     response
 }
 
-/// A response with one line of JSON.
 pub(super) fn json_response(value: &impl Display) -> Response<Body> {
     typed("application/json", full(format!("{value}\n")))
 }
 
-/// A response without a body.
 pub(super) fn empty(status: StatusCode) -> Response<Body> {
     let mut response = Response::new(full(""));
     *response.status_mut() = status;
@@ -82,7 +78,8 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Debug, Clone, Copy)]
 pub(super) struct BodyLimit {
     pub(super) bytes: usize,
-    /// Completes the error message: "the most that ..".
+    /// What the limit applies to, as the end of the error message "the body has more than N bytes,
+    /// the most that ...".
     pub(super) of: &'static str,
 }
 
@@ -98,7 +95,7 @@ impl BodyLimit {
 #[derive(Debug)]
 pub(super) struct BodyBudget(Arc<Semaphore>);
 
-/// A complete request body. Dropping it returns its part of the budget.
+/// A fully received request body. Its memory counts against the node's limit until it is dropped.
 #[derive(Debug)]
 pub(super) struct Received {
     pub(super) bytes: Bytes,
@@ -107,7 +104,8 @@ pub(super) struct Received {
 
 impl BodyBudget {
     pub(super) fn new(bytes: usize) -> BodyBudget {
-        // The largest body must fit in compressed and decompressed form together.
+        // The budget must hold at least the largest body twice: once compressed and once
+        // decompressed.
         BodyBudget(Arc::new(Semaphore::new(bytes.max(2 * graven_frame::MAX_GROUP_BYTES) / UNIT_BYTES)))
     }
 
@@ -130,7 +128,7 @@ impl BodyBudget {
         Ok(Received { bytes, _room: room })
     }
 
-    /// Receives a body without decompressing it. `room` is its part of the budget.
+    /// Receives a body without decompressing it, and reserves memory for it in `room`.
     async fn receive_encoded(
         &self,
         body: &mut Incoming,
@@ -203,7 +201,8 @@ impl BodyBudget {
                 }
                 self.reserve(room, compressed.len() + out.len() + read).await?;
                 out.extend_from_slice(&piece[..read]);
-                // Other requests run on the same thread.
+                // Yields, so that a long decompression does not stall the other requests on this
+                // thread.
                 yield_now().await;
             }
             rest = member.into_inner();
@@ -212,7 +211,7 @@ impl BodyBudget {
         Ok(out.freeze())
     }
 
-    /// Extends `room` to `bytes`. Waits until the budget has enough left.
+    /// Grows the memory reservation `room` to cover `bytes`, waiting for free memory if necessary.
     async fn reserve(&self, room: &mut Option<OwnedSemaphorePermit>, bytes: usize) -> Result<(), HttpError> {
         let has = room.as_ref().map_or(0, OwnedSemaphorePermit::num_permits);
         let missing = bytes.div_ceil(UNIT_BYTES).saturating_sub(has);
@@ -253,9 +252,9 @@ fn is_gzip(parts: &Parts) -> Result<bool, HttpError> {
 
 /// Bytes decompressed before the task yields.
 const DECOMPRESSED_AT_ONCE: usize = 64 << 10;
-/// Granularity of the memory budget.
+/// Memory for request bodies is reserved in units of this size, one semaphore permit each.
 pub(super) const UNIT_BYTES: usize = 4 << 10;
-/// The longest pause within a body, and the longest wait for memory.
+/// A request fails if its body stalls for this long, or if it waits this long for memory.
 const STALL_MAX: Duration = Duration::from_secs(10);
 /// Minimum upload rate after the first [`STALL_MAX`]: 512 kbit/s.
 const BYTES_PER_SECOND_MIN: usize = 64 << 10;

@@ -1,8 +1,7 @@
-//! Limits the memory for bodies that one caller may use, so that the requests of other callers need
-//! not wait for it.
+//! Per-caller limits on the memory for request bodies, so that one caller cannot starve the others.
 //!
-//! The share is in a task-local variable, because the code that receives a body does not know the
-//! caller.
+//! A request finds its caller's limit in a task-local variable, because the code that receives a
+//! body does not know the caller.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -14,11 +13,12 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 #[derive(Debug)]
 pub(super) struct CallerShares {
     units: usize,
-    /// Free units by caller name. Adding a caller removes the entries that no request uses.
+    /// Each caller's remaining memory for request bodies, by name. Unused entries are removed
+    /// whenever a caller is added.
     callers: Mutex<HashMap<Arc<str>, Arc<Semaphore>>>,
 }
 
-/// Units that a request has acquired from its caller's share.
+/// The memory that one request has reserved from its caller's limit.
 #[derive(Debug, Default)]
 struct Acquired {
     share: Option<Arc<Semaphore>>,
@@ -37,7 +37,7 @@ impl CallerShares {
         CallerShares { units: share / unit_bytes, callers: Mutex::default() }
     }
 
-    /// Assigns the request of the current task to `caller`.
+    /// Charges the request bodies that the current task receives to `caller`'s memory limit.
     pub(super) fn enter(&self, caller: &Arc<str>) {
         let mut callers = self.callers.lock().unwrap_or_else(PoisonError::into_inner);
         if !callers.contains_key(caller) {
@@ -49,12 +49,13 @@ impl CallerShares {
     }
 }
 
-/// Runs a request, and releases its units at the end.
+/// Runs a request, and releases the memory reserved for its body when it ends.
 pub(super) async fn scope<T>(request: impl Future<Output = T>) -> T {
     ACQUIRED.scope(RefCell::default(), request).await
 }
 
-/// Acquires units of the caller's share until the request ends. Waits until enough are free.
+/// Reserves `units` of body memory from the current caller's limit, until the request ends. Waits
+/// until enough are free.
 pub(super) async fn acquire(units: u32) {
     let share = ACQUIRED.try_with(|acquired| acquired.borrow().share.clone());
     if let Ok(Some(share)) = share

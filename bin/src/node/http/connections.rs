@@ -29,11 +29,11 @@ use super::body::Body;
 use super::stall_guard::{StallGuard, Unfinished};
 use super::{HttpPort, routes};
 
-/// The remote side of a connection.
 #[derive(Debug, Default)]
 pub(super) struct Peer {
     pub(super) certificate: Option<Verified>,
-    /// Whether this is a reserved connection: see the module documentation.
+    /// Whether the connection was accepted beyond the limit `http.connections`. It then serves only
+    /// health checks and metrics.
     pub(super) is_beyond_limit: bool,
     unfinished: Unfinished,
 }
@@ -54,7 +54,7 @@ pub(super) async fn accept(listener: TcpListener, port: Arc<HttpPort>, mut stop:
     loop {
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
-            // Fails only if the server was dropped.
+            // Also resolves, with an error, if the `HttpServer` that holds the sender was dropped.
             _ = stop.wait_for(|stop| *stop) => break,
         };
         let stream = match accepted {
@@ -83,7 +83,6 @@ pub(super) async fn accept(listener: TcpListener, port: Arc<HttpPort>, mut stop:
 #[derive(Clone, Default)]
 struct Acceptor(Arc<Mutex<Option<CachedAcceptor>>>);
 
-/// A cached acceptor, and the certificate that it presents.
 type CachedAcceptor = (Arc<Credentials>, TlsAcceptor);
 
 impl Acceptor {
@@ -190,15 +189,17 @@ where
     }
 }
 
-/// Sets `unfinished` until the connection has received the whole body.
+/// Wraps `body` so that the flag `unfinished` is set until all of the body has been handed to the
+/// connection. While it is set, closing the connection resets it, which tells an HTTP/1.0 client
+/// that the body is truncated.
 fn ends_with_connection(body: Body, unfinished: Unfinished) -> Body {
     unfinished.store(true, Ordering::Release);
     let finish = futures_util::stream::once(async move { unfinished.store(false, Ordering::Release) });
     StreamBody::new(BodyStream::new(body).chain(finish.filter_map(async |()| None))).boxed_unsync()
 }
 
-/// Counts the requests of a connection. There is no notification, so that requests do not wake the
-/// idle check.
+/// Counts the requests begun and ended on a connection, to detect when it is idle. The idle check
+/// polls the counters, so that a request costs no wake-up.
 #[derive(Default)]
 struct Requests {
     begun: AtomicUsize,
@@ -234,9 +235,8 @@ impl Drop for ActiveRequest {
     }
 }
 
-/// Connections beyond the limit, for health checks and metrics.
+/// Extra connections accepted beyond `http.connections`, for health checks and metrics only.
 const RESERVED_CONNECTIONS: usize = 64;
-/// Pause after a failed accept.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 /// Time limit for a TLS handshake, and for the answer to an HTTP/2 ping.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -244,8 +244,7 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long requests in flight may take after the port was stopped.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(1);
-/// Buffer size in each direction. The headers of a request must fit.
+/// Size of an HTTP connection's read buffer and of its write buffer. A request's headers must fit.
 const BUFFER_BYTES: usize = 64 << 10;
 const HEADER_BYTES: u32 = 16 << 10;
-/// Concurrent requests on one HTTP/2 connection.
 const HTTP2_STREAMS: u32 = 128;

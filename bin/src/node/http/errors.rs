@@ -28,7 +28,7 @@ impl From<Failure> for HttpError {
             ErrorCode::Trimmed => StatusCode::GONE,
             ErrorCode::TooLarge => StatusCode::PAYLOAD_TOO_LARGE,
             ErrorCode::DiskFull => StatusCode::INSUFFICIENT_STORAGE,
-            // Damage is retryable: another node has an intact copy.
+            // Damaged data maps to 503, because a retry at another node finds an intact copy.
             ErrorCode::Unavailable | ErrorCode::Timeout | ErrorCode::Damaged => StatusCode::SERVICE_UNAVAILABLE,
             _ => StatusCode::INTERNAL_SERVER_ERROR,
         };
@@ -42,7 +42,7 @@ impl From<Failure> for HttpError {
 }
 
 impl HttpError {
-    /// The request is invalid, whatever the state of the cluster.
+    /// A 400 error, for a request that is invalid regardless of the cluster's state.
     pub(super) fn usage(message: impl Into<String>) -> HttpError {
         Failure::refused(ErrorCode::Usage, message).into()
     }
@@ -52,7 +52,6 @@ impl HttpError {
         Failure::refused(ErrorCode::Unavailable, message).into()
     }
 
-    /// No route has this path.
     pub(super) fn not_found(path: &str) -> HttpError {
         let message = format!("there is nothing at {path}; / shows the state of the cluster, /v1/log its records");
         HttpError { status: StatusCode::NOT_FOUND, code: "not_found", ..HttpError::usage(message) }
@@ -105,7 +104,7 @@ impl HttpError {
         self
     }
 
-    /// Extracts the failure.
+    /// Converts the error to the `Failure` that it wraps.
     ///
     /// # Errors
     /// Returns the error itself if it has headers, which a [`Failure`] cannot carry.
@@ -121,7 +120,7 @@ impl HttpError {
         self.failure.code == ErrorCode::Trimmed
     }
 
-    /// A JSON object on a single line.
+    /// The error as one line of JSON, in the format that the CLI prints with `--json`.
     pub(super) fn to_json(&self) -> String {
         let outcome = match self.failure.outcome {
             Outcome::Refused => "refused",

@@ -1,11 +1,12 @@
 //! Server-sent events: the parts that all routes with events share.
 //!
 //! The client is the browser's `EventSource` or works like it (HTML standard, 9.2). It reconnects
-//! after the end of a response with status 200 and after a lost connection, and then sends the last
-//! event id that it received. After any other status it gives up for good. So:
+//! when a response with status 200 ends or the connection is lost, and sends the last event id that
+//! it received. After any other status it gives up for good. Therefore:
 //!
-//! - a request that may succeed later is answered with 200 and an early end, see [`refusal`];
-//! - a reader receives an id also before its first record, see [`position`].
+//! - a temporary error is answered with 200 and a response that ends early, see [`refusal`];
+//! - an event id is sent even before the first record, so that the client can resume, see
+//!   [`position`].
 
 use std::time::Duration;
 
@@ -28,23 +29,24 @@ pub(super) const EVENTS: &str = "text/event-stream";
 const UNBUFFERED: (HeaderName, HeaderValue) =
     (HeaderName::from_static("x-accel-buffering"), HeaderValue::from_static("no"));
 
-/// The reconnection delay for a refused client. The response stays open for as long, for clients
-/// that ignore the delay.
+/// How long an event stream client is told to wait before it reconnects after a temporary error.
+/// The response also stays open this long, to slow down clients that ignore the hint.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// An event without data: `EventSource` stores its id and delivers nothing. The id is the offset
-/// before `next`, or -1 before the first record.
+/// A server-sent event with only an id, which gives the client a point to resume from. The id is
+/// `next - 1`, or -1 if `next` is 0.
 pub(super) fn position(next: u64) -> Bytes {
     next.checked_sub(1).map_or_else(|| "id: -1\n\n".to_owned(), |last| format!("id: {last}\n\n")).into()
 }
 
-/// The offset after the one in a `Last-Event-ID`.
+/// The offset at which to resume, given the `Last-Event-ID` of a reconnecting client.
 pub(super) fn offset_after(id: &str) -> Option<u64> {
     if id == "-1" { Some(0) } else { id.parse::<u64>().ok()?.checked_add(1) }
 }
 
-/// The response to a refused request. If the client wants events and a retry may succeed, it gets
-/// an event stream that ends soon, with the error in a comment.
+/// Turns an error into a response. A temporary error on a request for server-sent events becomes a
+/// short event stream with status 200, because `EventSource` does not reconnect after an error
+/// status.
 pub(super) fn refusal(parts: &Parts, error: HttpError) -> Response<Body> {
     let comment = error.to_json();
     let response = error.into_response();
@@ -78,8 +80,9 @@ pub(super) fn unbuffered(response: &mut Response<Body>) {
     }
 }
 
-/// Truncates a response when `revoked` resolves. Event streams end normally, and the client
-/// reconnects. Any other body ends with an error, so that it does not look complete.
+/// Ends a response body early when the future `revoked` resolves, that is, when the caller's token
+/// is revoked. An event stream ends normally. Any other body ends with an error, so that it does
+/// not look complete.
 pub(super) fn cut_off(response: Response<Body>, revoked: impl Future<Output = ()> + Send + 'static) -> Response<Body> {
     let ends_cleanly = has_events(&response);
     response.map(|body| {

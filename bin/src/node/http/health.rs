@@ -18,13 +18,14 @@ use crate::node::context::NodeContext;
 use crate::node::service::ask;
 use crate::node::service::stalled_ms;
 
-/// Time limit for an answer of the protocol thread.
+/// `/livez` fails if the protocol thread does not answer within this time.
 const ALIVE_TIMEOUT: Duration = Duration::from_secs(10);
-/// A write that has been waiting for this long fails the disk check.
+/// `/readyz` fails if a log write has been waiting for the disk this long.
 const DISK_STALL_MS: u64 = 5_000;
 
 pub(super) async fn livez(port: &HttpPort) -> Response<Body> {
-    // Alive: reading or repairing the log at startup may take long.
+    // A node that is still starting counts as alive, because reading or repairing its log may take
+    // long.
     let Some(node) = port.node.get() else { return text(StatusCode::OK, "ok\n".to_owned()) };
     if ask::answers(node, ALIVE_TIMEOUT).await {
         text(StatusCode::OK, "ok\n".to_owned())
@@ -59,7 +60,6 @@ pub(super) fn readyz(port: &HttpPort, parts: &Parts) -> Response<Body> {
 
 type Check = (&'static str, Result<(), String>);
 
-/// Runs all readiness checks.
 fn checks(node: &NodeContext) -> Vec<Check> {
     let view = *node.view.borrow();
     let health = node.log_health.borrow().state;

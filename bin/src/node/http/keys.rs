@@ -38,10 +38,11 @@ use crate::replica::Rejection;
 use crate::replica::tables::keys::VALUE_BYTES_MAX;
 
 pub(super) const PATH: &str = "/v1/keys/";
-/// The revision of a key or of a list.
+/// Response header with the revision of the returned key or key listing.
 pub(super) const REVISION: HeaderName = HeaderName::from_static("graven-revision");
 
-/// Answers a request. `name` is a key, or a prefix for lists and watches, as it stands in the URL.
+/// Handles a request under `/v1/keys`. `name` is the rest of the path, still percent-encoded: a
+/// key, or a key prefix for lists and watches.
 pub(super) async fn answer(
     port: &Arc<HttpPort>,
     by: &Admitted,
@@ -141,7 +142,8 @@ async fn change_if(by: &Admitted, write: KeyWrite, conditions: &Preconditions) -
     Err(Failure::refused(ErrorCode::Unavailable, message).into())
 }
 
-/// Attempts at a conditional change while other writers keep changing the key.
+/// Maximum number of compare-and-swap attempts for a conditional write, if other writers keep
+/// changing the key.
 const ATTEMPTS_MAX: usize = 16;
 
 async fn get(by: &Admitted, key: String, conditions: &Preconditions) -> Result<Response<Body>, HttpError> {
@@ -205,15 +207,15 @@ struct Watch {
     live: Arc<LiveEvents>,
     by: Admitted,
     range: KeyRange,
-    /// The last revision that was sent as an event id.
     last_id: u64,
-    /// Time of the last output.
+    /// When the last event or keep-alive was sent.
     sent: Instant,
 }
 
 impl Watch {
-    /// The next events. `None` ends the response, and the caller reconnects. If it was too slow to
-    /// get all changes, it receives an error then.
+    /// Waits for the next key changes and encodes them as server-sent events. `None` ends the
+    /// response, and the client reconnects. A client that has missed changes gets its error on that
+    /// reconnect.
     async fn next(&mut self) -> Option<Bytes> {
         loop {
             if self.live.is_stopped() {
@@ -240,8 +242,9 @@ impl Watch {
     }
 }
 
-/// Interval of events without data while only other keys change. They keep the caller's revision
-/// from falling behind the changes that nodes remember: 8 MiB, which last at least a second.
+/// How often a watch sends an id-only event while only unwatched keys change. This keeps the
+/// client's resume revision within the change history that nodes retain (8 MiB, at least a second's
+/// worth).
 const POSITION_INTERVAL: Duration = Duration::from_secs(1);
 
 /// An event without data, from which `EventSource` stores only the id.

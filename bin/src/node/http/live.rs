@@ -1,11 +1,11 @@
-//! Fan-out of new records to all callers that follow the log.
+//! Fan-out of new records to all HTTP clients that follow the log live ("followers" in this
+//! module).
 //!
-//! One task reads new records and encodes their events once, for all followers. A follower that
-//! starts further back or reads slowly catches up by itself from the log. So a new record costs
-//! each follower one copy and no read of the log.
+//! One task reads new records and encodes them as server-sent events, once for all followers. A
+//! follower that starts further back or reads slowly catches up by reading the log itself.
 //!
-//! If a node is cut off from the others or falls behind them, it ends its live events after a
-//! while, and followers reconnect to another node.
+//! If the node is partitioned or lags behind the cluster, it ends these responses after a while, so
+//! that the clients reconnect to another node.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -26,40 +26,42 @@ use crate::node::context::NodeContext;
 use crate::node::service::ask::check_up_to_date;
 use crate::node::service::subscriptions::NodeFeed;
 
-/// Size of the ring, from which slightly lagging followers can still read.
+/// Capacity of the buffer of recently encoded events, which serves slightly lagging HTTP clients
+/// without a read of the log.
 const RING_BYTES_MAX: usize = 4 << 20;
-/// Pause after each chunk, multiplied by the number of followers. A write to one follower takes
-/// about 8 us. So all followers together use a quarter of the thread's time, whatever their number
-/// and the rate of records.
+/// After each batch of events, the fan-out task pauses this long for every connected client. A
+/// write to one client takes about 8 us, so fan-out uses about a quarter of the HTTP thread's time.
 const PAUSE_PER_FOLLOWER: Duration = Duration::from_micros(30);
-/// Interval of comments while there are no events. They let both sides notice a dead connection.
+/// How often an idle event stream sends an SSE comment, so that both sides notice a dead
+/// connection.
 pub(super) const KEEP_ALIVE: Duration = Duration::from_secs(15);
 
-/// Sent at once, to confirm the connection. Tells browsers to reconnect after a second.
+/// The first bytes of an event stream, sent at once. They set the browser's reconnection delay to
+/// one second.
 pub(super) const BEGIN: &[u8] = b"retry: 1000\n\n";
-/// A keep-alive, which clients ignore.
+/// An empty SSE comment, sent as a keep-alive. Clients ignore it.
 pub(super) const COMMENT: &[u8] = b":\n\n";
 
-/// State shared by all followers.
+/// State shared by all HTTP clients that follow the log through server-sent events.
 #[derive(Debug)]
 pub(super) struct LiveEvents {
     ring: Mutex<Ring>,
-    /// Notifies followers of new events and of a stop.
+    /// Wakes the HTTP clients that follow the log, when there are new events or the port stops.
     changed: watch::Sender<()>,
     followers: AtomicUsize,
     is_stopped: AtomicBool,
 }
 
-/// The newest events.
+/// The log's newest records, already encoded as server-sent events.
 #[derive(Debug, Default)]
 struct Ring {
     chunks: VecDeque<Chunk>,
     bytes: usize,
-    /// The offset after the last event. `None` while no task reads the log.
+    /// The log offset after the last buffered record. `None` while the fan-out task is not running.
     next: Option<u64>,
 }
 
-/// Encoded events of the records `from..to`.
+/// The records with the offsets `from..to`, encoded as server-sent events.
 #[derive(Debug, Clone)]
 struct Chunk {
     from: u64,
@@ -75,13 +77,12 @@ impl Default for LiveEvents {
 }
 
 impl LiveEvents {
-    /// Ends the responses of all followers.
+    /// Ends all live responses, because the HTTP port is shutting down.
     pub(super) fn stop(&self) {
         self.is_stopped.store(true, Ordering::Release);
         self.changed.send_replace(());
     }
 
-    /// Resolves after [`LiveEvents::stop`].
     pub(super) async fn stopped(&self) {
         let mut changed = self.changed.subscribe();
         while !self.is_stopped() && changed.changed().await.is_ok() {}
@@ -99,13 +100,15 @@ impl LiveEvents {
         self.ring.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Reads new records for all followers, until there are none left.
+    /// The fan-out task: reads new records and encodes them once for all subscribed HTTP clients.
+    /// Ends when the last client has left.
     async fn run(self: Arc<LiveEvents>, node: Arc<NodeContext>, mut next: u64) {
         let mut feed = NodeFeed::new(&node, next, None);
         while !self.is_stopped() {
             if self.followers() == 0 {
-                // Checked again under the lock. A new follower is counted before it takes the lock,
-                // so either this task sees it, or it starts another task.
+                // Checks the client count again under the lock. A new client increments the count
+                // before it locks the ring, so it either keeps this task running or starts a new
+                // one.
                 let mut ring = self.ring();
                 if self.followers() == 0 {
                     *ring = Ring::default();
@@ -151,7 +154,8 @@ impl Ring {
         }
     }
 
-    /// The next step of a follower that needs the record at `next`.
+    /// Decides how to serve a client that needs the record at offset `next`: from the buffered
+    /// events, from the log, or by waiting.
     fn step(&self, next: u64) -> Step {
         let Some(end) = self.next else { return Step::Ended };
         let at = self.chunks.partition_point(|chunk| chunk.to <= next);
@@ -168,10 +172,10 @@ impl Ring {
 #[derive(Debug)]
 enum Step {
     Send(Chunk),
-    /// Read the log up to this offset.
+    /// The client must read the log itself up to this offset, to reach the buffered events.
     CatchUp(u64),
     Wait,
-    /// The shared task has ended.
+    /// The fan-out task has ended, so no more events will come.
     Ended,
 }
 
@@ -180,7 +184,8 @@ pub(super) struct Follower {
     node: Arc<NodeContext>,
     changed: watch::Receiver<()>,
     next: u64,
-    /// The follower's own read of the log, while it catches up.
+    /// This client's own reader of the log, used until it has caught up with the shared event
+    /// buffer.
     catch_up: Option<NodeFeed>,
     has_begun: bool,
     /// Whether an event id was sent, from which the caller can resume.
@@ -188,7 +193,8 @@ pub(super) struct Follower {
 }
 
 impl Follower {
-    /// Follows the log from offset `next` on. Starts the shared task if it is not running.
+    /// Subscribes an HTTP client to the log from offset `next`. Starts the fan-out task if it is
+    /// not running.
     pub(super) fn new(live: &Arc<LiveEvents>, node: &Arc<NodeContext>, next: u64) -> Follower {
         let changed = live.changed.subscribe();
         live.followers.fetch_add(1, Ordering::AcqRel);

@@ -24,7 +24,8 @@ use crate::render::JsonLock;
 
 const DEFAULT_TTL: Duration = Duration::from_secs(10);
 
-/// The resource that a path names. The name or id is empty in the path of a collection.
+/// The lock, election or session that a URL path names. An empty name or id stands for the whole
+/// collection, as in `/v1/locks`.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum LockPath<'a> {
     Lock(LockKind, &'a str),
@@ -118,16 +119,16 @@ async fn renew(by: &Admitted, lease: u64) -> Result<(), HttpError> {
     }
 }
 
-/// A session whose id was not sent to the caller yet. Dropping this ends the session, for example
-/// when the caller disconnects.
+/// Guards a new session until its id is sent to the HTTP client. Dropping the guard ends the
+/// session, for example when the client disconnects.
 struct UnsentSession {
     by: Admitted,
     lease: Option<u64>,
 }
 
 impl UnsentSession {
-    /// Ends the session. Its lock requests are withdrawn when this returns, unless no leader was
-    /// reached.
+    /// Ends the session and waits for the leader to confirm it, which also withdraws the session's
+    /// pending lock requests. If that fails, `drop` tries once more.
     async fn end(mut self) {
         let Some(lease) = self.lease else { return };
         if self.by.request(&Request::EndLease { lease }).await.is_ok() {
@@ -146,9 +147,7 @@ impl Drop for UnsentSession {
 }
 
 struct Durations {
-    /// Time to live of the session without a renewal.
     ttl: Duration,
-    /// How long the request waits for the lock.
     wait: Duration,
 }
 
@@ -169,7 +168,8 @@ async fn take(
             other => return Err(Failure::unexpected(&other).into()),
         };
         while fence.is_none() && Instant::now() < until {
-            // Short enough to renew the session in time, however long the lock is held by others.
+            // Waits for the lock at most a quarter of the session's TTL at a time, so that the
+            // session is renewed before it expires.
             let pause = (ttl / 4).min(until.saturating_duration_since(Instant::now()));
             if let Ok(answered) = timeout(pause, by.request(&claim)).await
                 && let Answer::LockClaimed { fence: Some(granted) } = answered?
@@ -185,8 +185,8 @@ async fn take(
         unused.lease = None;
         return Ok(json_response(&json!({"session": lease, "fence": fence})));
     }
-    // Ended before the response is sent: a caller that was refused must not get the lock
-    // afterwards.
+    // Ends the session before the error is sent, so that a refused client cannot be granted the
+    // lock afterwards.
     unused.end().await;
     claimed?;
     let holder = holder(by, &lock).await?;

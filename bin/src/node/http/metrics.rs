@@ -27,7 +27,8 @@ use crate::node::service::{process_usage, stalled_ms};
 pub(super) async fn answer(port: &HttpPort) -> Result<Response<Body>, HttpError> {
     let node = port.node()?;
     let for_disk = Arc::clone(node);
-    // A hanging disk must not block this response, which reports it.
+    // Queries the disk space on another thread, with a timeout: metrics must still be served when
+    // the disk hangs.
     let disk = tokio::task::spawn_blocking(move || {
         let place = place(&for_disk.config);
         DiskSpace { total_bytes: place.total_bytes, free_bytes: place.free_bytes }
@@ -51,7 +52,7 @@ pub(super) async fn answer(port: &HttpPort) -> Result<Response<Body>, HttpError>
     Ok(response)
 }
 
-/// Time limit for the query of free space.
+/// How long `/metrics` waits for the disk's free space before it leaves that metric out.
 const DISK_TIMEOUT: Duration = Duration::from_millis(500);
 
 struct NodeMetrics {
@@ -97,7 +98,7 @@ impl Collector for NodeMetrics {
 }
 
 impl NodeMetrics {
-    /// Version, elections and log positions.
+    /// Writes the metrics for the software version, leadership and log positions.
     fn position(&self, out: &mut Out<'_>) -> fmt::Result {
         let view = *self.node.view.borrow();
         let has_leader = self.node.leader.borrow().leader.is_some();
@@ -127,7 +128,7 @@ impl NodeMetrics {
         out.counters("http_requests_total", "HTTP requests by status class.", "code", &self.requests)
     }
 
-    /// Health of log, disk and certificate.
+    /// Writes the health metrics of the log, the disk and the certificate.
     fn host(&self, out: &mut Out<'_>) -> fmt::Result {
         let view = *self.node.view.borrow();
         let state = self.node.log_health.borrow().state;
@@ -154,7 +155,7 @@ impl NodeMetrics {
         )
     }
 
-    /// Connections to the other nodes, and the lag of followers.
+    /// Writes the metrics for peer connectivity and replication lag.
     fn peers(&self, out: &mut Out<'_>) -> fmt::Result {
         let (seen, members) = (self.node.peer_status.read(), self.node.members.borrow().clone());
         let name = |id: u64| members.by_id(id).map_or("", |member| &member.name);
@@ -201,7 +202,7 @@ fn resident_bytes() -> Option<u64> {
 struct Out<'a>(DescriptorEncoder<'a>);
 
 impl Out<'_> {
-    /// Strips `_total` from the name, because the encoder adds it.
+    /// Writes a counter. Strips `_total` from the name, because the encoder adds it.
     fn counter(&mut self, name: &str, help: &str, value: f64) -> fmt::Result {
         let name = name.strip_suffix("_total").unwrap_or(name);
         let mut metric = self.describe(name, help, MetricType::Counter)?;
@@ -212,7 +213,7 @@ impl Out<'_> {
         self.describe(name, help, MetricType::Gauge)?.encode_gauge(&value)
     }
 
-    /// A counter for each value of a label.
+    /// Writes a counter with one sample for each (label value, count) pair in `values`.
     fn counters(&mut self, name: &str, help: &str, label: &str, values: &[(&str, u64)]) -> fmt::Result {
         let name = name.strip_suffix("_total").unwrap_or(name);
         let mut metric = self.describe(name, help, MetricType::Counter)?;
@@ -222,7 +223,8 @@ impl Out<'_> {
         Ok(())
     }
 
-    /// A gauge for each label. Without values, no line is written.
+    /// Writes a gauge with one sample for each (label, label value, number) in `values`. Writes
+    /// nothing if `values` is empty.
     fn labelled(&mut self, name: &str, help: &str, values: &[(&str, &str, f64)]) -> fmt::Result {
         if values.is_empty() {
             return Ok(());
@@ -253,8 +255,9 @@ impl Out<'_> {
 
 type Exemplars = std::collections::HashMap<usize, Exemplar<NoLabelSet, f64>>;
 
-/// Merges the recorded buckets into those for Prometheus, from 16 microseconds to 17 seconds in
-/// powers of two. Each of these bounds is also a bound of recorded buckets.
+/// Converts a latency histogram to coarser buckets for Prometheus, with powers of two from 16
+/// microseconds to 17 seconds as bounds. The conversion is exact, because no source bucket spans
+/// such a bound.
 fn buckets(durations: &LatencyHistogram) -> Vec<(f64, u64)> {
     let mut counts = durations.counts.iter().peekable();
     let bounds = (4..=24).map(|power| 1_u64 << power);

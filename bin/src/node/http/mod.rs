@@ -75,7 +75,6 @@ pub(crate) struct HttpServer {
     thread: Option<JoinHandle<()>>,
 }
 
-/// State shared by all requests.
 #[derive(Debug)]
 struct HttpPort {
     config: HttpSection,
@@ -90,7 +89,7 @@ struct HttpPort {
     last_status: LastAnswer<(), Arc<str>>,
     tokens: TokenCache,
     requests: RequestCounts,
-    /// A copy of [`STARTED`].
+    /// When the process started, for the metric `process_start_time_seconds`.
     started: SystemTime,
 }
 
@@ -99,9 +98,9 @@ struct HttpPort {
 static STARTED: OnceLock<SystemTime> = OnceLock::new();
 
 impl HttpServer {
-    /// Opens the port, if the configuration has one. `/livez` succeeds from then on, other requests
-    /// only after [`HttpServer::serve`]: repairing a log at startup may take long, and a liveness
-    /// probe must not kill the node meanwhile.
+    /// Opens the HTTP port, if one is configured. Only `/livez` succeeds until
+    /// [`HttpServer::serve`] is called. The port opens early so that a liveness probe does not kill
+    /// the node during a long log repair.
     ///
     /// # Errors
     /// [`StartError`]: the address cannot be bound, the certificate cannot be used, or the thread
@@ -139,9 +138,9 @@ impl HttpServer {
         Ok(Some(HttpServer { port, stop, thread: Some(thread) }))
     }
 
-    /// Lets the port answer requests that need the node.
+    /// Hands the started node to the HTTP port, which can serve all routes from now on.
     pub(crate) fn serve(&self, node: &Arc<NodeContext>) {
-        // Never set twice: each start of a node opens a port of its own.
+        // `set` cannot fail: each startup of a node creates a new HTTP port and calls this once.
         let _ = self.port.node.set(Arc::clone(node));
     }
 
@@ -150,7 +149,7 @@ impl HttpServer {
         self.stop.send_replace(true);
         let Some(thread) = self.thread.take() else { return };
         let joined = tokio::task::spawn_blocking(move || thread.join());
-        // After a timeout the thread still ends by itself.
+        // If this times out, the HTTP thread is left to end by itself.
         let _ = tokio::time::timeout(CLOSE_MAX, joined).await;
     }
 }
@@ -167,25 +166,28 @@ impl HttpPort {
         self.node.get().ok_or_else(HttpError::starting)
     }
 
-    /// Waits for the node to start, because callers behind a proxy cannot choose another node.
+    /// Waits a limited time for the node to finish starting. This is better than refusing the
+    /// request, because a client behind a proxy cannot choose another node.
     async fn started(&self) {
-        // After a timeout, `HttpPort::node` refuses the request.
+        // The timeout is ignored here: `HttpPort::node` will refuse the request if the node has
+        // still not started.
         let _ = tokio::time::timeout(LEADER_WAIT, self.node.wait()).await;
     }
 
-    /// The certificate to present. The node reloads its certificate, so that one is used once the
-    /// node has started.
+    /// The TLS identity to present; `None` without TLS. Once the node has started, this is the
+    /// node's identity, which picks up renewed certificates.
     fn tls(&self) -> Option<&TlsIdentity> {
         let early = self.tls.as_ref()?;
         Some(self.node.get().map_or(early, |node| &node.tls))
     }
 }
 
-/// Gives the log's threads priority when CPUs are scarce. With 5,000 followers on two busy cores,
-/// the p99 of native clients is 1.6 times its value without followers; with equal priority it is
-/// 2.5 times. Appends over HTTP lose less than a tenth of their rate.
+/// Niceness of the HTTP thread, so that the log's threads win when CPUs are scarce.
+///
+/// Measured on two busy cores: 5,000 HTTP subscribers raise the p99 latency of native clients
+/// 1.6-fold with this setting, and 2.5-fold without. HTTP appends lose under a tenth of their rate.
 #[cfg(target_os = "linux")]
 const NICE: i32 = 10;
-/// Time limit for [`HttpServer::close`]. Longer than the port gives its requests, so that the
-/// thread can end in time also on a busy host. A node restarted in this process needs the port.
+/// How long [`HttpServer::close`] waits for the HTTP thread to end. Generous, because a node that
+/// is restarted in the same process needs the port to be free.
 const CLOSE_MAX: Duration = Duration::from_secs(5);

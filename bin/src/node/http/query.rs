@@ -9,12 +9,11 @@ use super::body::BodyLimit;
 use super::errors::HttpError;
 use super::request_headers::media_type;
 
-/// Parameters that the request's handler has not taken yet.
+/// The request's parameters that its handler has not consumed yet.
 #[derive(Debug)]
 pub(super) struct Query(Vec<(String, String)>);
 
 impl Query {
-    /// Parses the query of the URL.
     pub(super) fn of(parts: &Parts) -> Result<Query, HttpError> {
         parse_pairs(parts.uri.query().unwrap_or_default()).map(Query)
     }
@@ -44,7 +43,6 @@ impl Query {
         Ok(())
     }
 
-    /// Removes a parameter and returns its value.
     pub(super) fn take(&mut self, name: &str) -> Option<String> {
         let at = self.0.iter().position(|(found, _)| found == name)?;
         Some(self.0.remove(at).1)
@@ -64,8 +62,8 @@ impl Query {
         self.parsed(name, |text| text.parse().map_err(|_| format!("{text:?} is not a number")))
     }
 
-    /// Refuses the request if parameters are left. Ignored parameters would look as if they had
-    /// worked.
+    /// Refuses the request if any parameter was not consumed. Silently ignoring one would let the
+    /// client believe that it took effect.
     pub(super) fn finish(self) -> Result<(), HttpError> {
         match self.0.first() {
             None => Ok(()),
@@ -76,7 +74,7 @@ impl Query {
     }
 }
 
-/// The same limit as for parameters in a URL.
+/// Size limit for parameters sent as a form in the body; the same as for parameters in the URL.
 const FORM_LIMIT: BodyLimit = BodyLimit { bytes: 64 << 10, of: "a form may have" };
 
 /// Parses `name=value&..`. A space is written as `+` or `%20`, a plus as `%2B`.
@@ -92,7 +90,7 @@ fn parse_pairs(text: &str) -> Result<Vec<(String, String)>, HttpError> {
     pairs.collect::<Result<_, std::str::Utf8Error>>().map_err(|_| not_utf8())
 }
 
-/// Decodes a name as it stands in the path of a URL.
+/// Percent-decodes a name taken from the path of a URL.
 pub(super) fn path_name(text: &str) -> Result<String, HttpError> {
     percent_decode_str(text).decode_utf8().map(String::from).map_err(|_| HttpError::usage("the name is not UTF-8"))
 }

@@ -31,10 +31,9 @@ use crate::node::service::subscriptions::{NodeFeed, start_offset};
 use crate::range::{From, Until, parse_from, parse_until};
 use crate::render::json_record;
 
-/// Amount of log data read at once.
 pub(super) const READ_BYTES: usize = 64 << 10;
 
-/// The parameters of a read.
+/// The query parameters of `GET /v1/log`.
 struct Range {
     from: From,
     until: Option<Until>,
@@ -42,7 +41,8 @@ struct Range {
     is_live: bool,
     /// Whether `from` comes from a `Last-Event-ID`.
     resumes: bool,
-    /// Restricts the read to one stream. All offsets are then those of the stream.
+    /// Restricts the read to the stream with this name. Offsets then count the stream's records,
+    /// not the log's.
     stream: Option<String>,
 }
 
@@ -115,7 +115,8 @@ pub(super) async fn answer(port: &HttpPort, by: &Admitted, parts: &Parts) -> Res
     Ok(typed(kind, body))
 }
 
-/// Opens a stream for reading. Returns the offset of the first record, and the records.
+/// Opens stream `id` for reading. Returns the offset at which the read starts, and a feed of the
+/// records.
 async fn stream_feed(by: &Admitted, range: &Range, id: u64, until: Option<u64>) -> Result<(u64, ClientFeed), Failure> {
     let start = match range.from {
         From::Start => StreamStart::Beginning,
@@ -141,8 +142,8 @@ async fn first_offset(node: &Arc<NodeContext>, range: &Range, next: u64) -> Resu
             let message = format!("offset {offset} is beyond the end; the next record gets offset {next}");
             Err(Failure::refused(ErrorCode::OutOfRange, message).with("next_offset", next))
         }
-        // A resuming reader gets an event about the trimmed range instead. After an error a browser
-        // would not reconnect.
+        // A trimmed offset is an error, except for a reconnecting browser, which would give up
+        // after an error. It gets an event about the trimmed range instead.
         From::Offset(offset) if offset < first && !range.resumes => {
             let message = format!("offset {offset} was trimmed; the first record is at {first}");
             Err(Failure::refused(ErrorCode::Trimmed, message).with("first_offset", first))
@@ -151,14 +152,12 @@ async fn first_offset(node: &Arc<NodeContext>, range: &Range, next: u64) -> Resu
     }
 }
 
-/// End conditions of a read.
 #[derive(Debug, Clone, Copy)]
 struct Limits {
     /// Exclusive end offset.
     until: Option<u64>,
     /// The read ends before the first record with this timestamp or a later one.
     until_ms: Option<u64>,
-    /// Number of records still to read.
     left: u64,
 }
 
@@ -167,8 +166,8 @@ impl Limits {
         self.until.is_none() && self.until_ms.is_none() && self.left == u64::MAX
     }
 
-    /// Counts a record and returns true, if it is within the limits. The first record beyond them
-    /// ends the read.
+    /// Returns whether a record is within the read's limits, and if so counts it. The first record
+    /// outside the limits ends the read.
     fn take(&mut self, offset: u64, timestamp_ms: u64) -> bool {
         let is_within = self.left > 0
             && self.until.is_none_or(|until| offset < until)
@@ -213,7 +212,6 @@ pub(super) struct RecordRef<'a> {
 }
 
 impl RecordRef<'_> {
-    /// Appends the record to `out` as a line of JSON.
     fn write(&self, out: &mut Vec<u8>) {
         json_record(out, (self.offset, self.timestamp, self.stream), self.meta, self.payload);
     }
@@ -265,7 +263,7 @@ struct RangeBody {
     from: u64,
     limits: Limits,
     format: Format,
-    /// Time of the last output.
+    /// When the last data or keep-alive was sent.
     sent: Instant,
     /// Whether the reader has received an event id, from which it can resume.
     has_id: bool,
@@ -285,7 +283,6 @@ fn body(node: &Arc<NodeContext>, feed: ClientFeed, from: u64, limits: Limits, fo
 }
 
 impl RangeBody {
-    /// The next piece of the body; `None` at the end.
     async fn next(&mut self) -> Option<Result<Bytes, BodyError>> {
         let mut out = Vec::new();
         while out.is_empty() {

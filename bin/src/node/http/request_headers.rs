@@ -12,7 +12,7 @@ use super::errors::HttpError;
 use super::locks::LockPath;
 use super::{keys, streams};
 
-/// Headers that change what a write does.
+/// Request headers that change the meaning of a write, and so must never be silently ignored.
 const OF_WRITES: [&str; 20] = [
     "if-match",
     "if-none-match",
@@ -35,13 +35,15 @@ const OF_WRITES: [&str; 20] = [
     "x-http-method",
     "x-http-method-override",
 ];
-/// Headers that change what a read does. Ranges, dates and `If-None-Match` are missing here,
-/// because RFC 9110 allows a full answer to a read that has them.
+/// Request headers that change the meaning of a read, and so must never be silently ignored. Range
+/// and cache validation headers are not listed: RFC 9110 allows a server to ignore them and send
+/// the full response.
 const OF_READS: [&str; 3] = ["if-match", "x-http-method", "x-http-method-override"];
 /// Headers that may occur several times.
 const LISTS: [&str; 2] = ["if-match", "if-none-match"];
 
-/// The headers of [`OF_WRITES`] and [`OF_READS`] that a route supports. The default is none.
+/// Which of the headers that change a request's meaning ([`OF_WRITES`], [`OF_READS`]) a route
+/// supports. Routes not listed here support none.
 fn honoured(method: &Method, path: &str) -> &'static [&'static str] {
     if path == "/v1/log" && *method == Method::POST {
         return &["idempotency-key"];
@@ -51,7 +53,8 @@ fn honoured(method: &Method, path: &str) -> &'static [&'static str] {
     }
     if path.starts_with(streams::PATH) {
         return match *method {
-            // `idempotency-key` needs no code: a repeated `PUT` finds the stream that it created.
+            // `idempotency-key` is accepted but unused, because creating a stream is idempotent
+            // anyway.
             Method::PUT => &[
                 "idempotency-key",
                 "stream-closed",
@@ -109,8 +112,8 @@ pub(super) fn check(parts: &Parts) -> Result<(), HttpError> {
     Ok(())
 }
 
-/// Refuses repeated headers, of which only one would be used, and values that are not ASCII, which
-/// would be ignored.
+/// Refuses the header `name` if it is repeated or has a non-ASCII value. In both cases a value
+/// would otherwise be silently ignored.
 fn check_value(headers: &HeaderMap, name: &str) -> Result<(), HttpError> {
     let values = headers.get_all(name);
     if !LISTS.contains(&name) && values.iter().count() > 1 {
@@ -136,7 +139,6 @@ pub(super) fn is_utf8(content_type: &str) -> bool {
     charset(content_type).is_none_or(|charset| ["utf-8", "utf8", "us-ascii"].contains(&charset.as_str()))
 }
 
-/// The parameter `charset` of a media type, in lower case.
 pub(super) fn charset(content_type: &str) -> Option<String> {
     content_type.split(';').skip(1).find_map(|parameter| {
         let (name, value) = parameter.split_once('=')?;
@@ -144,7 +146,8 @@ pub(super) fn charset(content_type: &str) -> Option<String> {
     })
 }
 
-/// Refuses bodies that are unreadable without their `Content-Type`, because it is not stored.
+/// Refuses bodies that could not be decoded later without their `Content-Type`, which is not
+/// stored: multipart bodies, and NDJSON that is not UTF-8.
 pub(super) fn check_storable(parts: &Parts) -> Result<(), HttpError> {
     let media_type = media_type(parts);
     let message = if media_type.starts_with("multipart/") {
@@ -202,7 +205,6 @@ pub(super) fn entity_tag(revision: u64) -> String {
     format!("\"{revision}\"")
 }
 
-/// Parses an entity tag or `*`.
 fn tag(text: &str) -> Option<String> {
     let text = text.trim();
     let quoted = text.strip_prefix("W/").unwrap_or(text);
@@ -245,7 +247,8 @@ mod tests {
             conditions.matches(revision) && conditions.none_match(revision)
         };
         let cases = [
-            // header, value, expected result: without the key, at revision 7, at revision 8
+            // Each case is (header, value, whether the request is allowed). The three results are
+            // for a missing key, a key at revision 7, and a key at revision 8.
             ("if-match", "*", [false, true, true]),
             ("if-match", "\"7\"", [false, true, false]),
             ("if-match", "\"7\", \"8\"", [false, true, true]),

@@ -19,7 +19,8 @@ use super::tokens::{Resource, digest_of};
 use super::{append, caller_share, events, health, keys, metrics, read, request_headers, status, streams};
 use crate::node::service::Admitted;
 
-/// Answers a request. Errors become responses.
+/// Entry point for every HTTP request: checks host and origin, routes the request, and adds the
+/// common response headers.
 pub(super) async fn answer(port: &Arc<HttpPort>, peer: &Peer, request: Request<Incoming>) -> Response<Body> {
     let (parts, body) = request.into_parts();
     let mut body = Some(body);
@@ -61,8 +62,8 @@ fn until_revoked(port: &Arc<HttpPort>, parts: &Parts, response: Response<Body>) 
     }
     let port = Arc::clone(port);
     let (mut tell, revoked) = oneshot::channel::<()>();
-    // A task, because the body is not polled while its caller does not read. A refresh of the
-    // tokens that stalled with it would block all other callers.
+    // Watches for revocation in its own task, because a response body is not polled while its
+    // client does not read. A token cache refresh stalled there would block all other requests.
     tokio::spawn(async move {
         tokio::select! {
             () = port.tokens.revoked(&node, &token) => {}
@@ -93,8 +94,8 @@ impl RequestCounts {
     }
 }
 
-/// Headers of every response that does not set them itself. They keep stored data from running as a
-/// script in the status page's origin, and other sites from reading it.
+/// Default security and caching headers of every response. They stop browsers from running stored
+/// data as a script, and other sites from reading it.
 const DEFAULT_HEADERS: [(HeaderName, &str); 5] = [
     (header::CONTENT_SECURITY_POLICY, "sandbox"),
     (HeaderName::from_static("cross-origin-resource-policy"), "same-origin"),

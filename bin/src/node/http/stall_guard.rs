@@ -2,9 +2,10 @@
 //!
 //! Without it, a peer that stops reading would hold its connection and the buffered data for ever.
 //!
-//! While a response is [`Unfinished`], the connection is reset instead of closed. In HTTP/1.0 a
-//! body without `Content-Length` ends where the connection ends, so a normal close would make a
-//! truncated body look complete. nginx speaks HTTP/1.0 to servers by default.
+//! This module also makes truncation visible to HTTP/1.0 clients, such as nginx with its default
+//! settings. In HTTP/1.0 a body without `Content-Length` ends with the connection, so a normal
+//! close would make a truncated body look complete. While such a response is [`Unfinished`], the
+//! connection is reset instead of closed.
 
 use std::io;
 use std::pin::Pin;
@@ -20,13 +21,14 @@ use tokio::time::{Instant, Sleep, sleep};
 /// How long the peer may read nothing while data waits for it.
 const STALL_MAX: Duration = Duration::from_secs(30);
 
-/// Whether a response is in flight whose end is the end of the connection.
+/// Set while an HTTP/1.0 response without `Content-Length` is being sent. Closing the connection
+/// normally at that time would make the truncated body look complete.
 pub(super) type Unfinished = Arc<AtomicBool>;
 
-/// A stream that can be reset instead of closed.
+/// A socket whose close can be turned into a TCP reset.
 pub(super) trait Reset {
-    /// Selects whether the peer sees an error or a normal end when the stream is closed. This also
-    /// holds if the process is killed.
+    /// With `is_reset`, closing the socket sends a TCP reset, so that the peer sees an error
+    /// instead of a normal end. This also applies if the process is killed.
     fn reset_on_close(&self, is_reset: bool);
 }
 
@@ -38,16 +40,15 @@ impl Reset for TcpStream {
     }
 }
 
-/// A stream with a write timeout: see the module documentation.
+/// Wraps a socket so that writes fail if the peer reads nothing for too long.
 #[derive(Debug)]
 pub(super) struct StallGuard<S: Reset> {
     stream: S,
     unfinished: Unfinished,
     /// The last value passed to [`Reset::reset_on_close`].
     is_reset: bool,
-    /// The write timeout.
     limit: Duration,
-    /// The timer of a pending write.
+    /// The timeout of the write that is currently blocked, if any.
     stalled: Option<Pin<Box<Sleep>>>,
 }
 
@@ -56,8 +57,8 @@ impl<S: Reset> StallGuard<S> {
         StallGuard { stream, unfinished, is_reset: false, limit: STALL_MAX, stalled: None }
     }
 
-    /// Passes a change of `unfinished` on to the stream. Called before each write and before a
-    /// shutdown.
+    /// Makes the socket reset on close exactly while the flag `unfinished` is set. Called before
+    /// each write and before a shutdown.
     fn mark_unfinished(&mut self) {
         let is_unfinished = self.unfinished.load(Ordering::Acquire);
         if self.is_reset != is_unfinished {

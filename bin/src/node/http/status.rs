@@ -27,9 +27,9 @@ use crate::node::context::NodeContext;
 use crate::node::service::status_fields::FIELDS;
 use crate::node::service::{own_report, own_values};
 
-/// How long another node may take to answer.
 const NODE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Lifetime of a cached status. It bounds the load on the nodes, however many pages are open.
+/// How long the collected cluster status is cached. This bounds the load on the nodes, however many
+/// status pages are open.
 const FRESH: Duration = Duration::from_millis(250);
 
 #[derive(Serialize)]
@@ -76,7 +76,8 @@ async fn cluster_status(node: &Arc<NodeContext>) -> ClusterStatus {
         }
     }
     for node in nodes.values_mut() {
-        // Unknown values are `null`, so that every key is present.
+        // Fills in missing status fields as `null`, so that the JSON has the same keys for every
+        // node.
         for name in FIELDS.iter().map(|field| field.name).chain([NodeStatus::UNREACHABLE_REASON]) {
             node.more.entry(name.to_owned()).or_default();
         }
@@ -85,7 +86,8 @@ async fn cluster_status(node: &Arc<NodeContext>) -> ClusterStatus {
     ClusterStatus { cluster_id, leader: leader.map(|(_, name)| name), nodes: nodes.into_values().collect() }
 }
 
-/// The status of one member, the leader that it reports, and the lag of its followers.
+/// Asks one member for its status. Also returns whom it considers the leader and, if it leads, the
+/// lag of its followers.
 async fn status_of(node: &Arc<NodeContext>, member: Member) -> (NodeStatus, Option<String>, Vec<(u64, FollowerLag)>) {
     let is_self = member.id == node.identity.node;
     let report = if is_self { Ok(own_report(node)) } else { ask(node, member.id, Request::NodeStatus).await };

@@ -1,12 +1,12 @@
 //! `GET /v1/stream/NAME?live=sse`: the messages of a stream as server-sent events.
 //!
-//! The messages of a text stream are sent as text. An event is UTF-8, but a message may end within
-//! a character, or may not be UTF-8 at all. So:
+//! The messages of a text stream are sent as text. An event must be valid UTF-8, but a message may
+//! end in the middle of a character, or not be UTF-8 at all. Therefore:
 //!
-//! - messages that end within a character wait for the next ones, and are sent in the same event;
-//! - text that is not UTF-8, or whose last character stays incomplete, is sent in base64, like
-//!   binary streams. The response header names the encoding, so a response in plain text ends
-//!   before such a message. The client reconnects and gets base64.
+//! - a message that ends in mid-character is held back and sent together with the following ones;
+//! - invalid or permanently incomplete text is sent in base64, like binary streams. A response
+//!   cannot change its encoding, so a plain text response ends before such a message. The client
+//!   reconnects and gets base64.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,12 +28,14 @@ use super::streams::offset_text;
 use crate::node::service::ask::check_up_to_date;
 use crate::node::service::stream_feed::StreamFeed;
 
-/// Maximum duration of an event stream, so that caches between callers and nodes can share it.
+/// An event stream is ended after this long and the client reconnects. Bounded responses can be
+/// shared by HTTP caches.
 const DURATION_MAX: Duration = Duration::from_secs(60);
-/// How long messages that end within a character wait for the rest of it.
+/// How long text that ends in the middle of a UTF-8 character is held back, waiting for the
+/// remaining bytes.
 pub(super) const REST_WAIT: Duration = Duration::from_secs(2);
-/// Limit for messages that wait for the rest of a character. It bounds the memory for a writer that
-/// splits a character in every message.
+/// Maximum amount of text held back because it ends in the middle of a UTF-8 character. Bounds the
+/// memory if a writer splits a character in every message.
 pub(super) const WAITING_BYTES_MAX: usize = 1 << 20;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,7 +44,7 @@ pub(super) enum Encoding {
     Base64,
 }
 
-/// A response that follows a stream.
+/// State of a response that sends a stream's messages as server-sent events.
 pub(super) struct Events {
     reader: Reader,
     live: Arc<LiveEvents>,
@@ -50,7 +52,7 @@ pub(super) struct Events {
     encoding: Encoding,
     /// Messages that were read but not sent yet.
     waiting: Messages,
-    /// When `waiting` received its first message.
+    /// When the oldest message that is still unsent was read.
     since: Instant,
     /// The offset after the last message that was sent.
     next: u64,
@@ -58,7 +60,7 @@ pub(super) struct Events {
     /// line break.
     after_cr: bool,
     cursor: Option<u64>,
-    /// The content of the last control event.
+    /// The stream position that the client was last told in an SSE `control` event.
     last_control: Option<Position>,
     until: Instant,
 }
@@ -71,11 +73,10 @@ struct Position {
     is_closed: bool,
 }
 
-/// Whether bytes are valid UTF-8.
 #[derive(Debug, PartialEq, Eq)]
 enum Text {
     Whole,
-    /// The last character is incomplete.
+    /// Valid UTF-8, except that the last character is incomplete.
     Split,
     Invalid,
 }
@@ -90,7 +91,7 @@ impl Text {
     }
 }
 
-/// Whether text ends within a character.
+/// Whether `text` ends in the middle of a UTF-8 character.
 pub(super) fn is_split(text: &[u8]) -> bool {
     // A character has up to four bytes, so an incomplete one begins in the last three.
     let start = text.len().saturating_sub(3);
@@ -98,8 +99,8 @@ pub(super) fn is_split(text: &[u8]) -> bool {
 }
 
 impl Events {
-    /// Follows the stream from `next` on. For a text stream, the first messages are read to choose
-    /// the encoding.
+    /// Starts following a stream at offset `next`. For a text stream, reads the first messages to
+    /// choose between plain text and base64.
     ///
     /// # Errors
     /// The first messages cannot be read.
@@ -140,7 +141,8 @@ impl Events {
                     self.waiting.add(frames).map_err(|cause| Failure::refused(ErrorCode::Damaged, cause.0))?;
                 }
                 FeedItem::Trimmed { to, .. } => return Err(trimmed(to)),
-                // The stream is closed, so the last character stays incomplete.
+                // The stream is closed, so an incomplete last UTF-8 character will never be
+                // completed.
                 FeedItem::End(failure) if failure.code == ErrorCode::Closed => self.encoding = Encoding::Base64,
                 FeedItem::End(failure) => return Err(failure),
                 FeedItem::Progress { .. } | FeedItem::CaughtUp { .. } | FeedItem::Done => {}
@@ -156,7 +158,8 @@ impl Events {
         Ok(())
     }
 
-    /// Whether messages that end within a character have waited long enough.
+    /// Whether to stop holding back text that ends in the middle of a UTF-8 character, because the
+    /// time or size limit is reached.
     fn has_waited(&self) -> bool {
         self.since.elapsed() >= REST_WAIT || self.waiting.bytes.len() > WAITING_BYTES_MAX
     }
@@ -169,7 +172,7 @@ impl Events {
         StreamBody::new(events).boxed_unsync()
     }
 
-    /// The next events. `None` ends the response, and the caller reconnects.
+    /// Waits for the next server-sent events. `None` ends the response, and the client reconnects.
     async fn next(&mut self) -> Option<Result<Bytes, BodyError>> {
         let quiet_until = Instant::now() + KEEP_ALIVE;
         loop {
@@ -210,8 +213,8 @@ impl Events {
                         }
                         return Some(Ok(Bytes::from_static(COMMENT)));
                     }
-                    // The stream was closed within a character. The next response sends it in
-                    // base64.
+                    // The stream was closed in the middle of a UTF-8 character. Ends this response;
+                    // the client reconnects and gets the remaining bytes in base64.
                     FeedItem::End(failure) if failure.code == ErrorCode::Closed && self.waiting.next > self.next => {
                         return None;
                     }
@@ -232,7 +235,7 @@ impl Events {
         }
     }
 
-    /// Writes the waiting messages as an event.
+    /// Appends the unsent messages to `out` as one server-sent event.
     fn send(&mut self, out: &mut Vec<u8>) {
         let Messages { kind, next, .. } = self.waiting;
         let messages = std::mem::replace(&mut self.waiting, Messages::new(kind, next)).finish();
@@ -262,8 +265,8 @@ impl Events {
     }
 }
 
-/// Writes the id of an event: the next offset, at which an `EventSource` continues when it
-/// reconnects.
+/// Writes an event's `id:` line. The id is the next offset, so that a reconnecting `EventSource`
+/// resumes there.
 fn id_line(next: u64, out: &mut Vec<u8>) {
     out.extend_from_slice(b"id: ");
     out.extend_from_slice(offset_text(next).as_bytes());
@@ -279,7 +282,8 @@ fn data_event(encoding: Encoding, messages: &[u8], out: &mut Vec<u8>) {
     };
     out.extend_from_slice(b"event: data\n");
     for line in text.replace("\r\n", "\n").split(['\n', '\r']) {
-        // Clients remove one space after the colon.
+        // SSE clients strip one space after `data:`, so a line that starts with a space needs an
+        // extra one.
         out.extend_from_slice(if line.starts_with(' ') { b"data: " } else { b"data:" });
         out.extend_from_slice(line.as_bytes());
         out.push(b'\n');

@@ -40,7 +40,7 @@ const ENCODING: HeaderName = HeaderName::from_static("stream-sse-data-encoding")
 /// How long a long poll waits for new messages.
 const LONG_POLL_MAX: Duration = Duration::from_secs(20);
 
-/// How messages are encoded, by the media type of the stream.
+/// How a stream's messages are encoded in responses; derived from the stream's `Content-Type`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
     Json,
@@ -59,7 +59,8 @@ impl Kind {
     }
 }
 
-/// Concatenated messages. Those of a JSON stream form an array.
+/// A stream's messages, joined into a response body: as an array for a JSON stream, otherwise
+/// concatenated.
 pub(super) struct Messages {
     pub(super) kind: Kind,
     /// Encoded messages that were not sent yet.
@@ -108,7 +109,7 @@ enum Live {
     Events,
 }
 
-/// The parameters of a read.
+/// The query parameters of `GET /v1/stream/NAME`.
 struct ReadParameters {
     start: StreamStart,
     live: Live,
@@ -146,7 +147,8 @@ impl ReadParameters {
             Some("now") => StreamStart::End,
             Some(text) => at(text)?,
         };
-        // Other parameters and cursors are ignored: caches use them to tell responses apart.
+        // Unknown parameters and malformed cursors are ignored, because they only serve to make
+        // URLs distinct for HTTP caches.
         let cursor = query.take("cursor").and_then(|cursor| cursor.parse().ok());
         Ok(ReadParameters { start, live, resumes: last.is_some(), cursor })
     }
@@ -202,24 +204,26 @@ pub(super) async fn answer(
         };
         attempts -= 1;
         match answered {
-            // The first message was trimmed between its lookup and the read.
+            // Retries: the stream's first message was trimmed between looking up its offset and
+            // reading it.
             Err(error) if error.is_trimmed() && parameters.start == StreamStart::Beginning && attempts > 0 => {}
             answered => return answered,
         }
     }
 }
 
-/// Lookups of the first message, if it is trimmed each time before it can be read.
+/// Maximum attempts to read a stream from its beginning. An attempt fails if a concurrent trim
+/// removes the first message.
 const BEGINNING_ATTEMPTS: u32 = 10;
 
-/// Whether `If-None-Match` has the entity tag of this response.
 fn is_known(parts: &Parts, tag: &str) -> bool {
     parts.headers.get(IF_NONE_MATCH).and_then(|value| value.to_str().ok()).is_some_and(|known| {
         known.split(',').any(|one| one.trim().trim_start_matches("W/") == tag || one.trim() == "*")
     })
 }
 
-/// Adds the headers with the position after a response.
+/// Adds the response headers that tell the client where to continue, whether it has reached the
+/// stream's end, and whether the stream is closed.
 fn place(headers: &mut hyper::HeaderMap, next: u64, is_at_end: bool, is_closed: bool) {
     headers.insert(NEXT_OFFSET, offset_text(next));
     if is_at_end {
@@ -236,19 +240,20 @@ pub(super) struct Reader {
     live: Arc<LiveEvents>,
     id: u64,
     ttl: Option<u32>,
-    /// Last use of the stream, as known to this reader.
+    /// When the stream was last used, as far as this reader knows, in milliseconds since 1970.
     used_ms: u64,
 }
 
 impl Reader {
-    /// Extends the life of a stream that expires when it is unused. At most one request is sent in
-    /// a tenth of its time to live.
+    /// Restarts the stream's idle timeout (TTL), if it has one. Sends at most one request per tenth
+    /// of the TTL.
     pub(super) async fn touch(&mut self) {
         let Some(ttl) = self.ttl else { return };
         let now = now_ms();
         if now.saturating_sub(self.used_ms) >= u64::from(ttl) * 100 {
             self.used_ms = now;
-            // Best effort: the next call after another tenth tries again.
+            // Best effort: a failure is made up for by a later `touch`, well before the stream
+            // expires.
             let _ = self.by.request(&Request::TouchStream { id: self.id }).await;
         }
     }
@@ -267,8 +272,8 @@ impl Reader {
         Ok(self.by.read_stream((self.id, StreamStart::Beginning), &request).await?.from)
     }
 
-    /// Answers with the messages up to the current end. `is_cacheable`: the response gets an entity
-    /// tag.
+    /// Answers a non-live read with the messages from `from` to the stream's current end. If
+    /// `is_cacheable`, the response gets an `ETag`.
     async fn once(
         &self,
         parts: &Parts,
@@ -320,7 +325,8 @@ impl Reader {
     async fn read(&self, info: &StreamInfo, from: u64) -> Result<Body, HttpError> {
         let feed = self.open(from, Some(info.next_offset)).await?;
         let mut rest = Rest { feed, messages: Messages::new(Kind::of(info), from), until: info.next_offset };
-        // Read before the response begins, so that an error can still set its status.
+        // Reads the first piece before the response begins, so that a failure can still become an
+        // HTTP error status.
         let first = rest.next().await?;
         if rest.is_read() {
             return Ok(full(first));
@@ -335,8 +341,8 @@ impl Reader {
         Ok(StreamBody::new(pieces.map_ok(BodyFrame::data)).boxed_unsync())
     }
 
-    /// Answers a long poll. Text that ends within a character waits a little longer for the rest of
-    /// it.
+    /// Answers a long poll. If the text read so far ends in the middle of a UTF-8 character, waits
+    /// briefly for the remaining bytes.
     async fn wait(&mut self, info: &StreamInfo, from: u64, cursor: Option<u64>) -> Result<Response<Body>, HttpError> {
         let mut feed = self.open(from, None).await?;
         let mut until = Instant::now() + LONG_POLL_MAX;
@@ -361,7 +367,8 @@ impl Reader {
                     messages.add(frames).map_err(|cause| HttpError::usage(cause.0))?;
                 }
                 Ok(FeedItem::End(failure)) if failure.code == ErrorCode::Closed => has_closed = true,
-                // Send the messages that were read. The next request gets the error.
+                // Returns the messages read so far instead of the error, which the client's next
+                // request will get.
                 Ok(FeedItem::Trimmed { .. } | FeedItem::End(_)) if messages.next > from => break,
                 Ok(FeedItem::Trimmed { to, .. }) => return Err(trimmed(to).into()),
                 Ok(FeedItem::End(failure)) => return Err(failure.into()),
@@ -390,7 +397,7 @@ impl Reader {
     }
 }
 
-/// The unread part of a response.
+/// Reads the remaining messages of a response piece by piece, up to offset `until`.
 struct Rest {
     feed: StreamFeed,
     messages: Messages,
@@ -427,9 +434,9 @@ pub(super) fn trimmed(to: u64) -> Failure {
         .with("first_offset", to)
 }
 
-/// A new `Stream-Cursor`: the number of the current 20-second interval, or a later one if the
-/// caller has that already. Clients send it with the next poll, so that a cache does not answer
-/// with the same response again.
+/// The value of the `Stream-Cursor` header, which clients put into their next poll's URL so that
+/// HTTP caches do not repeat a response. It is the number of the current 20-second interval, but
+/// always greater than the client's previous cursor `known`.
 pub(super) fn next_cursor(known: Option<u64>) -> u64 {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let interval = now.as_secs().saturating_sub(CURSOR_EPOCH) / 20;
@@ -439,7 +446,7 @@ pub(super) fn next_cursor(known: Option<u64>) -> u64 {
     }
 }
 
-/// Start of the first interval, in seconds since 1970: 2024-10-09.
+/// The time from which `Stream-Cursor` values count, in seconds since 1970: 2024-10-09.
 const CURSOR_EPOCH: u64 = 1_728_432_000;
 
 #[cfg(test)]

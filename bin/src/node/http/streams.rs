@@ -52,10 +52,10 @@ const FORK_SUB_OFFSET: HeaderName = HeaderName::from_static("stream-fork-sub-off
 
 /// The largest integer that JavaScript represents exactly.
 const NUMBER_MAX: u64 = (1 << 53) - 1;
-/// The type of a stream that was created without one.
+/// The `Content-Type` of a stream that was created without one.
 const DEFAULT_TYPE: &str = "application/octet-stream";
 
-/// Answers a request. `name` is the name of the stream as it stands in the URL.
+/// Handles a request for `/v1/stream/NAME`. `name` is still percent-encoded.
 pub(super) async fn answer(
     port: &HttpPort,
     by: &Admitted,
@@ -66,7 +66,8 @@ pub(super) async fn answer(
     let name = path_name(name)?;
     let mut query = Query::of(parts)?;
     if matches!(parts.method, Method::GET | Method::HEAD) {
-        // Other unknown parameters are ignored, because caches may add some.
+        // Refuses the parameters of `/v1/log`, a likely mistake. Other unknown parameters are
+        // ignored, because caches may add some.
         if let Some(of_log) = ["from", "until", "count"].into_iter().find(|name| query.take(name).is_some()) {
             let message =
                 format!("the parameter {of_log} belongs to /v1/log?stream=NAME; this path takes offset and live");
@@ -90,7 +91,8 @@ pub(super) async fn answer(
             let id = request.existing().await?.id;
             match by.request(&Request::DropStream { id }).await {
                 Ok(answer) => changed(&answer)?,
-                // An earlier attempt dropped the stream, but its answer was lost.
+                // The stream existed a moment ago, so an earlier attempt of this request may have
+                // dropped it and lost the answer. Counts as success.
                 Err(failure) if failure.code == ErrorCode::NotFound => {}
                 Err(failure) => return Err(failure.into()),
             }
@@ -108,12 +110,11 @@ struct StreamRequest<'a> {
     conditions: Conditions,
 }
 
-/// Preconditions of an append.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct Conditions {
-    /// The offset that its first record must get.
+    /// The offset that the first appended record must get, or else the append is refused.
     offset: Option<u64>,
-    /// The fencing token of a lock that must be held.
+    /// The fencing token of a lock that must still be held, or else the append is refused.
     lock: Option<u64>,
 }
 
@@ -126,7 +127,6 @@ impl StreamRequest<'_> {
         existing(self.by, &self.name).await
     }
 
-    /// Whether the request closes the stream.
     fn closes(&self) -> bool {
         self.header(&CLOSED).is_some_and(|value| value.eq_ignore_ascii_case("true"))
     }
@@ -149,7 +149,8 @@ impl StreamRequest<'_> {
         };
         let begins = source.map_or(0, |source| source.next_offset());
         let mut info = self.existing().await?;
-        // An earlier attempt may have created the stream without appending the messages.
+        // The initial messages are appended to a new stream, and also to one that is still empty:
+        // an earlier attempt may have created it and then failed.
         let is_begun = is_new || info.next_offset == begins && !info.is_closed;
         let is_alike = is_same_type(&info.attributes.content_type, &attributes.content_type)
             && (info.attributes.ttl_seconds, info.attributes.expires_ms)
@@ -179,8 +180,8 @@ impl StreamRequest<'_> {
         Ok(response)
     }
 
-    /// The stream from which the new one is forked, if any. Attributes that the request does not
-    /// set are taken from it.
+    /// Resolves the fork headers to the parent stream and the position in it; `None` if the request
+    /// is not a fork. Fills in unset `attributes` from the parent.
     async fn source(&self, attributes: &mut StreamAttributes) -> Result<Option<StreamSource>, HttpError> {
         let further = self.header(&FORK_SUB_OFFSET);
         let Some(path) = self.header(&FORKED_FROM) else {
@@ -222,7 +223,8 @@ impl StreamRequest<'_> {
         Ok(Some(fork_point(&self.by.node, parent.id, offset, (further, is_json)).await?))
     }
 
-    /// Whether an existing stream has the source that the request asks for.
+    /// Whether the existing stream `info` was forked from the requested `source`, or neither is a
+    /// fork.
     fn is_fork_of(&self, info: &StreamInfo, source: Option<StreamSource>) -> bool {
         match (info.source, source) {
             (None, None) => true,
@@ -260,9 +262,9 @@ impl StreamRequest<'_> {
     }
 
     async fn append(&self, body: &mut Option<Incoming>) -> Result<Response<Body>, HttpError> {
-        // This node's state may be stale, which is safe because the leader checks the append. The
-        // id is outdated only if the stream was dropped and created again. The append then fails,
-        // and is repeated with a confirmed id.
+        // Looks up the stream in this node's possibly stale state, to save a round trip. If the
+        // stream was dropped and recreated, the leader rejects the old id, and the append is
+        // retried after a linearizable lookup.
         let known = self.by.cached_stream(&self.name).await?.filter(|info| self.suits(info));
         let is_sure = known.is_none();
         let info = match known {
@@ -287,15 +289,16 @@ impl StreamRequest<'_> {
         let closes = self.closes();
         let is_close_only = closes && received.bytes.is_empty();
         self.check_conditions(producer.is_some(), is_close_only)?;
-        // An append with a key may be a retry, which only the leader can detect.
+        // An append with an idempotency key goes to the leader even if the stream is closed: it may
+        // be a retry of an append that succeeded.
         let key = idempotency_key(self.parts)?;
         let is_closed = info.is_closed && (key.is_none() || received.bytes.is_empty());
         if is_closed && producer.is_none() && !is_close_only {
             return Err(self.refused(closed(), None).await);
         }
         if is_closed || is_close_only {
-            // A closed stream does not change. The leader tells whether this is a retry of the
-            // request that closed it.
+            // Sends only a close request, because there is nothing to append or the stream is
+            // already closed. The leader detects a retry of the request that closed it.
             let close = Request::CloseStream { id: info.id, producer: producer.clone() };
             return match self.by.request(&close).await {
                 Ok(answer) => {
@@ -346,16 +349,17 @@ impl StreamRequest<'_> {
             return Err(HttpError::usage(message));
         }
         if has_producer {
-            // The leader checks preconditions before it detects duplicates. It would report a retry
-            // as refused although its records are in the stream.
+            // The leader checks preconditions before it detects duplicates. A producer's retry
+            // would therefore be refused although its records are already in the stream.
             let message = "`expect` and `lock` cannot be combined with Producer-Id; use an Idempotency-Key";
             return Err(HttpError::usage(message));
         }
-        // In the log, zero means that there is no lock.
+        // `lock=0` is refused here, because the log encodes "no lock" as 0 and the leader would
+        // skip the check.
         if self.conditions.lock == Some(0) { Err(client_error(Rejection::LockLost).into()) } else { Ok(()) }
     }
 
-    /// Appends the messages. Returns the next offset.
+    /// Appends `messages` to stream `id` atomically. Returns the offset after the last one.
     async fn send(
         &self,
         id: u64,
@@ -377,7 +381,6 @@ impl StreamRequest<'_> {
         Ok(ack.last + 1)
     }
 
-    /// Parses the producer headers, if there are any.
     fn producer(&self) -> Result<Option<Producer>, HttpError> {
         let names = [&PRODUCER_ID, &PRODUCER_EPOCH, &PRODUCER_SEQ];
         let [id, epoch, sequence] = match names.map(|name| self.header(name)) {
@@ -419,7 +422,8 @@ impl StreamRequest<'_> {
         Ok(response)
     }
 
-    /// The response to a refused append. A duplicate from a producer is a success.
+    /// Handles an append that the leader refused. If the refusal shows that the producer's append
+    /// is a duplicate, the response is a success.
     async fn repeated(&self, failure: Failure, producer: Option<&Producer>) -> Result<Response<Body>, HttpError> {
         let last = failure.number("limit").filter(|_| failure.code == ErrorCode::Conflict);
         match (producer, last) {
@@ -476,7 +480,6 @@ fn missing(name: &str) -> Failure {
     Failure::refused(ErrorCode::NotFound, format!("there is no stream {name:?}"))
 }
 
-/// Adds the headers that describe a stream.
 pub(super) fn describe(info: &StreamInfo, headers: &mut HeaderMap) {
     let StreamAttributes { content_type, ttl_seconds, expires_ms } = &info.attributes;
     let content_type = if content_type.is_empty() { DEFAULT_TYPE } else { content_type };
@@ -490,8 +493,8 @@ pub(super) fn describe(info: &StreamInfo, headers: &mut HeaderMap) {
     }
 }
 
-/// An offset in the format of the protocol: the number of a message, and a byte within it. Both
-/// have leading zeros, because clients compare offsets as text.
+/// Formats an offset for the Durable Streams protocol as `MESSAGE_BYTE`, with the byte part always
+/// 0. Both parts are zero-padded, because clients compare offsets as text.
 pub(super) fn offset_text(offset: u64) -> HeaderValue {
     HeaderValue::try_from(format!("{offset:016}_{:016}", 0)).unwrap_or_else(|_| HeaderValue::from_static(""))
 }
@@ -526,7 +529,8 @@ fn messages(content_type: &str, body: &Bytes) -> Result<Vec<Bytes>, HttpError> {
     Ok(values.into_iter().map(|value| body.slice_ref(value.get().as_bytes())).collect())
 }
 
-/// Parses a number in the format of the protocol: digits only, without leading zeros.
+/// Parses a header's number as the Durable Streams protocol requires: digits only, without leading
+/// zeros.
 fn number(text: &str) -> Option<u64> {
     let is_plain = text.bytes().all(|byte| byte.is_ascii_digit()) && (text == "0" || !text.starts_with('0'));
     text.parse().ok().filter(|_| is_plain)

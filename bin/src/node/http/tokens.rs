@@ -1,9 +1,8 @@
 //! Access tokens of callers without a client certificate.
 //!
-//! The replicated state has a digest of each token. Each node caches the digests for a second, so
-//! that requests do not load the protocol thread, and a revoked token is refused everywhere after a
-//! second. The cache is filled after a read index. A token that it lacks may be new, and causes a
-//! refresh.
+//! The replicated state holds a digest of each token. Each node caches the digests for one second,
+//! so a revocation takes effect everywhere within that time. The cache is refreshed by a
+//! linearizable read. An unknown token triggers an early refresh, because it may be new.
 //!
 //! A node without a leader may have missed a revocation. After [`LEADERLESS_MAX`] it refuses data
 //! requests that use a token. Status and metrics stay available, because operators need them then.
@@ -24,14 +23,15 @@ use crate::node::context::NodeContext;
 use crate::node::service::ask::{look, read_index};
 use crate::replica::Replica;
 
-/// Lifetime of the cached digests.
+/// How long access tokens are cached; a revoked token may be accepted for this long.
 const CACHE_LIFETIME: Duration = Duration::from_secs(1);
-/// Minimum interval between refreshes. It bounds the load that unknown tokens can cause.
+/// Minimum interval between refreshes of the token cache. Each unknown token triggers a refresh, so
+/// this bounds the load that bad tokens can cause.
 const REFRESH_PAUSE: Duration = Duration::from_millis(50);
-/// How long tokens are accepted without a leader.
+/// How long a node without a leader still accepts tokens for data requests. It cannot learn of
+/// revocations in that state.
 const LEADERLESS_MAX: Duration = Duration::from_secs(10);
 
-/// The kind of data that a request accesses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Resource {
     /// The log, streams, keys and locks.
@@ -43,13 +43,12 @@ pub(super) enum Resource {
 /// The SHA-256 of a token.
 pub(super) type Digest = [u8; 32];
 
-/// A cache of token digests.
 #[derive(Debug, Default)]
 pub(super) struct TokenCache {
     cached: Mutex<CachedTokens>,
     /// Held during a refresh, so that there is one at a time.
     refreshing: tokio::sync::Mutex<()>,
-    /// Notified when a refresh has removed a token.
+    /// Notified when a cache refresh finds that a token was revoked.
     removed: Notify,
 }
 
@@ -111,7 +110,8 @@ impl TokenCache {
         self.cached.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Digests that were read at `wanted` or later. Refreshes the cache if it is older.
+    /// Returns the cached tokens, after refreshing them if they were last read before the instant
+    /// `wanted`.
     async fn tokens_since(&self, node: &NodeContext, wanted: Instant) -> Result<CachedTokens, Failure> {
         let _one = self.refreshing.lock().await;
         let before = self.cached().clone();
