@@ -13,7 +13,7 @@ use crate::node::input::Input;
 use crate::node::replica_requests::ReplicaRequest;
 use crate::replica::{Answer, Command, Now, Rejection, Replica, RequestId};
 
-/// The node's side of an operation.
+/// The server-side implementation of a client operation.
 pub(crate) trait Execute: Operation + Clone {
     /// Executes the operation on this node. The caller's role is checked already.
     fn execute(
@@ -23,8 +23,8 @@ pub(crate) trait Execute: Operation + Clone {
     ) -> impl Future<Output = Result<Self::Reply, Refused>> + Send;
 }
 
-/// Runs `start` on the protocol thread, which submits a request to the replica, and waits for the
-/// answer.
+/// Runs the closure `start` on the protocol thread, where it submits a request to the replica.
+/// Waits for the replica's answer.
 ///
 /// # Errors
 /// The replica rejected the request, or the node is stopping.
@@ -42,13 +42,14 @@ pub(crate) async fn ask(
     Ok(reply.await.map_err(|_| Failure::unknown(ErrorCode::Unavailable, stopping))??)
 }
 
-/// Submits a command for a replicated table, and waits for the answer; leader only.
+/// Proposes a command that changes replicated state, such as keys or locks, and waits for the
+/// result. Fails unless this node is the leader.
 pub(super) async fn submit(context: &NodeContext, caller: &Caller, command: impl Command) -> Result<Answer, Refused> {
     let owner = caller.name.clone();
     ask(context, move |replica, now, request| replica.submit(now, request, &owner, command)).await
 }
 
-/// The response to a unary request that the replica has answered.
+/// Converts the replica's answer to the response that is sent to the client.
 pub(super) fn response(answer: Answer) -> Response {
     match answer {
         Answer::SessionOpened { session } => Response::SessionOpened { session },
@@ -88,13 +89,14 @@ pub(crate) async fn look<T: Send + 'static>(
     seen.await.map_err(|_| stopping())
 }
 
-/// Whether the protocol thread responds within this time. The thread never blocks, so a second is a
-/// long time for it.
+/// Liveness check: whether the protocol thread handles a no-op within `within`. That thread never
+/// blocks, so even a second's delay is abnormal.
 pub(crate) async fn answers(context: &NodeContext, within: Duration) -> bool {
     matches!(tokio::time::timeout(within, look(context, |_| ())).await, Ok(Ok(())))
 }
 
-/// As [`look`], after this node has caught up with everything acknowledged before the call.
+/// Runs `at` on the replica's state, once this node has caught up with everything that was
+/// acknowledged before the call.
 pub(crate) async fn look_linearizable<T: Send + 'static>(
     context: &NodeContext,
     at: impl FnOnce(&Replica) -> T + Send + 'static,
@@ -103,8 +105,8 @@ pub(crate) async fn look_linearizable<T: Send + 'static>(
     look(context, at).await
 }
 
-/// Waits until everything acknowledged before the call is readable on this node. Returns an offset
-/// after all of it.
+/// Waits until everything acknowledged before the call is readable on this node. Returns a log
+/// offset beyond all of those records.
 ///
 /// # Errors
 /// No leader confirmed the read, this node lags too far behind, or it is stopping.
@@ -113,7 +115,8 @@ pub(crate) async fn read_index(context: &NodeContext) -> Result<u64, Failure> {
         // The replica replies when this node has applied everything below the read index.
         let answer = ask(context, |replica, now, request| replica.read_index(now, request)).await?;
         let Answer::ReadIndex { next_offset } = answer else { return Err(Failure::unexpected(&answer)) };
-        // The reply may arrive before the protocol thread has published the new view.
+        // Waits until the shared `view` also shows that offset, because the protocol thread may
+        // reply before it publishes the view.
         let mut view = context.view.clone();
         let _ = view.wait_for(|view| view.next_offset >= next_offset).await;
         Ok(next_offset)
@@ -126,7 +129,8 @@ pub(crate) async fn read_index(context: &NodeContext) -> Result<u64, Failure> {
     tokio::time::timeout(BEHIND_MAX, reached).await.unwrap_or_else(|_| behind())
 }
 
-/// Longest wait for a lagging node, whose disk may be full or which may have just returned.
+/// How long a linearizable read waits for this node to catch up. The node may lag because its disk
+/// is full or it has just restarted.
 const BEHIND_MAX: Duration = Duration::from_secs(3);
 
 /// Fails if this node lacks records that were acknowledged a second ago, so that its subscribers
@@ -137,7 +141,8 @@ pub(crate) async fn check_up_to_date(context: &NodeContext) -> Result<(), Failur
 }
 
 const CHECK_AGAIN: Duration = Duration::from_secs(1);
-/// Enough for several elections.
+/// How long a node may be without a leader before it ends its subscriptions; enough for several
+/// elections.
 const LEADERLESS_MAX: Duration = Duration::from_secs(3);
 
 /// Retries `ask` while there is no leader, for at most `timeout`.
@@ -164,7 +169,7 @@ where
     }
 }
 
-/// Interval between retries, unless the leader changes earlier.
+/// Pause before retrying a request that found no leader. A leader change ends the pause early.
 const ASK_AGAIN: Duration = Duration::from_millis(50);
 
 /// Collects one page of a list: items until their sizes exceed `max_bytes`. Also returns whether

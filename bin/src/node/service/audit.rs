@@ -3,8 +3,8 @@
 
 use graven_net::server::{MemberChange, Request};
 
-/// The request in words that complete "NAME asked"; `None` for requests that are reversible or
-/// routine.
+/// Describes an irreversible request for the audit log, as in "NAME asked to trim the log ...".
+/// `None` for requests that are reversible or routine.
 pub(super) fn describe(request: &Request) -> Option<String> {
     Some(match request {
         Request::Trim { before } => format!("to trim the log before offset {before}"),

@@ -20,12 +20,13 @@ use crate::replica::View;
 /// Limit of concurrent backups. Each has a thread and two batches in memory, and reads at the
 /// disk's full speed.
 pub(crate) const BACKUPS_MAX: usize = 2;
-/// Batches read ahead of the client.
+/// Number of batches of log entries that a backup reads ahead of its client.
 const BATCHES: usize = 2;
-/// Large enough to amortise the handover between threads.
+/// Size of the batches in which a backup reads the log; large enough to amortise the handover
+/// between threads.
 const BATCH_BYTES: usize = 256 << 10;
 
-/// Begins or resumes a backup if `backups` has a free permit.
+/// Begins or resumes a backup. Fails if the node is already sending [`BACKUPS_MAX`] backups.
 pub(super) async fn open(
     context: &Arc<NodeContext>,
     backups: &Arc<Semaphore>,
@@ -70,7 +71,8 @@ pub(super) async fn open(
     Ok(OpenedBackup { head, checkpoint: checkpoint.into(), frames })
 }
 
-/// Rejects backups while the log is diverged or recovering, because other nodes have a better one.
+/// Refuses a backup while this node's log has diverged or is being recovered; the client should use
+/// another node.
 fn check(view: &View) -> Result<(), Failure> {
     let what = match view {
         View { diverged: true, .. } => "differs from the others'",
@@ -80,14 +82,16 @@ fn check(view: &View) -> Result<(), Failure> {
     Err(Failure::refused(ErrorCode::Unavailable, format!("this node's log {what}; ask another one")))
 }
 
-/// Determines the first and last entry of the backup, and the checkpoint before them.
+/// Returns the backup's first and last entry index, and the encoded checkpoint with the state
+/// before the first entry. The checkpoint is empty if the log was never trimmed.
 fn begin(context: &NodeContext, view: &View) -> Result<(u64, u64, Vec<u8>), Failure> {
     let (base, last) = (context.reader.first_index() - 1, view.readable_index);
     if base == 0 {
         return Ok((1, last, Vec::new()));
     }
     let disk = RealDisk::open(&context.config.data_dir);
-    // The checkpoint is damaged or was removed meanwhile. The client retries, here or elsewhere.
+    // Fails if the checkpoint is damaged or was just removed. The error is `Unavailable`, so that
+    // the client retries.
     let found = backup::beginning(&disk, base, view.first_offset, last).map_err(|cause| {
         let message = format!("this node cannot read the checkpoint at the start of its log: {cause}; ask another one");
         Failure::refused(ErrorCode::Unavailable, message)
@@ -99,7 +103,6 @@ fn begin(context: &NodeContext, view: &View) -> Result<(u64, u64, Vec<u8>), Fail
     Err(Failure::refused(ErrorCode::Unavailable, message))
 }
 
-/// Reads entries `first` to `last` and sends them to the client.
 fn give(
     context: &NodeContext,
     first: u64,
@@ -118,7 +121,8 @@ fn give(
     }
 }
 
-/// Reads the next frames, at least one.
+/// Reads and verifies the next batch of a backup, starting at entry `next`. Returns at least one
+/// frame or an error.
 fn read(context: &NodeContext, next: u64, last: u64) -> Result<Vec<Frame>, Failure> {
     check(&context.view.borrow())?;
     let frames = context.reader.frames(next, last, BATCH_BYTES).map_err(|cause| {

@@ -7,7 +7,8 @@ use super::errors::Refused;
 use crate::node::context::NodeContext;
 use crate::replica::Replica;
 
-/// Cursors per response. With the longest names they take 38 of the 64 KiB that a message may have.
+/// Maximum number of cursors in one response. Even with the longest names, they take only 38 KiB of
+/// the 64 KiB message limit.
 const PAGE: usize = 512;
 
 pub(super) async fn get(context: &NodeContext, name: String) -> Result<Response, Refused> {
@@ -15,7 +16,7 @@ pub(super) async fn get(context: &NodeContext, name: String) -> Result<Response,
     Ok(Response::Cursor { offset })
 }
 
-/// Lists the cursors after the name `after`, at most [`PAGE`].
+/// Lists one page of cursors, starting with the first name that sorts after `after`.
 pub(super) async fn list(context: &NodeContext, after: String) -> Result<Response, Refused> {
     let found = move |replica: &Replica| -> Vec<(String, u64)> {
         let cursors = replica.cursors_after(&after).take(PAGE + 1);

@@ -15,15 +15,14 @@ use crate::replica::tables::streams::{PRODUCERS_MAX, StreamRefusal};
 /// Why a client's request failed, or may have failed.
 #[derive(Debug)]
 pub(crate) enum Refused {
-    /// The replica rejected the request.
     Rejected(Rejection),
     /// The request failed outside the replica.
     Failed(Failure),
 }
 
 impl Refused {
-    /// The leader at which a native client should retry: another node, or this one once a
-    /// leadership transfer has failed.
+    /// If the request failed because this node is not the leader or is transferring leadership,
+    /// returns the leader at which the client should retry.
     ///
     /// # Errors
     /// The request failed for another reason.
@@ -58,7 +57,6 @@ impl From<Refused> for Failure {
     }
 }
 
-/// Converts a rejection to an error with a code, a message and details for clients.
 pub(crate) fn client_error(rejection: Rejection) -> Failure {
     match rejection {
         Rejection::Failed(failure) => *failure,
@@ -200,8 +198,9 @@ pub(crate) fn client_error(rejection: Rejection) -> Failure {
     }
 }
 
-/// Converts the refusal of an append to a stream. Numbers travel in the details `fence` and
-/// `limit`, because responses to appends have room for these two only.
+/// Converts the reason why a stream refused an append to a client error. Epochs and sequence
+/// numbers are stored in the details `fence` and `limit`, the only ones that an append response can
+/// carry.
 fn stream_refused(why: StreamRefusal) -> Failure {
     let conflict = |message: String| Failure::refused(ErrorCode::Conflict, message);
     match why {
@@ -233,7 +232,7 @@ fn change_refused(why: &ChangeRefused) -> Failure {
         ChangeRefused::Behind { entries, .. } => {
             Failure::refused(ErrorCode::Conflict, why.to_string()).with("behind_entries", *entries)
         }
-        // Tells commands that the client may wait and retry.
+        // The detail `behind_entries` tells the CLI that it may wait and retry.
         ChangeRefused::NotHeard { entries_max, .. } => {
             Failure::refused(ErrorCode::Conflict, why.to_string()).with("behind_entries", *entries_max)
         }
@@ -241,7 +240,7 @@ fn change_refused(why: &ChangeRefused) -> Failure {
     }
 }
 
-/// The error for a request whose entry this node cannot read.
+/// The client error for a failed read of this node's log.
 pub(crate) fn unreadable(cause: &ReadError) -> Failure {
     Failure::refused(ErrorCode::Damaged, format!("this node cannot read its log: {cause}; read from another node"))
 }

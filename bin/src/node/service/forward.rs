@@ -1,8 +1,8 @@
 //! Forwards appends to the leader, for callers that cannot follow a redirect.
 //!
-//! Each caller has one stream to the leader, on which its appends are pipelined. The stream ends
-//! when it is idle, when another node becomes leader, and when the connection breaks. Appends that
-//! were sent but not answered then have an unknown outcome.
+//! Each caller has one network stream to the leader, on which its appends are pipelined. The stream
+//! ends when it is idle, when the leader changes, or when the connection breaks. Appends that were
+//! sent but not answered then have an unknown outcome.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -15,16 +15,16 @@ use tokio::sync::{Notify, mpsc, oneshot};
 
 use crate::node::context::NodeContext;
 
-/// Feature level from which on all nodes accept forwarded appends.
+/// The lowest cluster feature level at which every node accepts appends forwarded by another node.
 const FORWARD_LEVEL: u32 = 5;
-/// Length of a caller's send queue. Its memory is bounded by the budget for bodies.
+/// Maximum number of one caller's appends that wait to be forwarded to the leader. Their bytes are
+/// bounded by the memory limit for HTTP request bodies.
 const QUEUE_MAX: usize = 1024;
-/// The most appends sent in one batch.
 const BATCH_MAX: usize = 64;
-/// Idle timeout of a stream.
+/// A network stream that forwards appends to the leader is closed after this long without appends.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Streams to the leader by caller name.
+/// The network streams on which this node forwards appends to the leader, one per caller name.
 #[derive(Debug, Default)]
 pub(crate) struct ForwardedCallers(Mutex<HashMap<Arc<str>, Stream>>);
 
@@ -42,7 +42,7 @@ struct Forwarded {
 }
 
 impl ForwardedCallers {
-    /// Appends at `leader` on behalf of `caller`.
+    /// Forwards an append to `leader` on behalf of `caller`, and waits for the answer.
     pub(super) async fn append(
         &self,
         node: &Arc<NodeContext>,
@@ -59,8 +59,8 @@ impl ForwardedCallers {
         let stream = self.stream(node, leader, caller);
         let lost = || Failure::refused(ErrorCode::Unavailable, "the connection to the leader is lost");
         stream.send(Forwarded { group: group.clone(), reply }).await.map_err(|_| lost())?;
-        // An append that was sent always gets an answer, if need be from `Sent::drop`. So this one
-        // was not sent.
+        // A dropped sender means that the append was never sent, so it is reported as refused. An
+        // append that was sent always gets an answer, at the latest from `Sent::drop`.
         answered.await.unwrap_or_else(|_| Err(lost()))
     }
 
@@ -101,7 +101,8 @@ async fn serve(node: Arc<NodeContext>, leader: NodeId, caller: Caller, mut queue
     tokio::select! {
         () = read => {}
         () = write(&mut groups, &mut queue, &sent) => {}
-        // The new leader may or may not have the appends sent to the old one.
+        // Stops forwarding when the leader changes. Unanswered appends then have an unknown
+        // outcome.
         _ = leadership.wait_for(|_| node.view.borrow().leader.is_some_and(|other| other != leader)) => {}
     }
 }
@@ -113,7 +114,8 @@ async fn write(groups: &mut GroupSender, queue: &mut mpsc::Receiver<Forwarded>, 
             Ok(0) => return sent.answered().await,
             Ok(_) => {}
             Err(_) if sent.is_empty() => {
-                // Refuses new appends. Those queued since the timeout are still sent.
+                // The stream is idle, so it accepts no more appends. Any that were queued just
+                // before the close are still sent.
                 queue.close();
                 continue;
             }
@@ -128,7 +130,7 @@ async fn write(groups: &mut GroupSender, queue: &mut mpsc::Receiver<Forwarded>, 
 
 type Waiter = oneshot::Sender<Result<Ack, Failure>>;
 
-/// Appends that were sent, until they are answered.
+/// The appends that were forwarded to the leader and are not answered yet.
 #[derive(Default)]
 struct Sent {
     in_flight: Mutex<InFlight>,
@@ -138,7 +140,8 @@ struct Sent {
 
 #[derive(Default)]
 struct InFlight {
-    /// Number of the last append in the stream.
+    /// Sequence number of the most recently forwarded append; the leader's answers refer to these
+    /// numbers.
     last: u64,
     /// Callers that wait for an answer, by the numbers of their appends.
     waiters: HashMap<u64, Waiter>,
@@ -169,19 +172,20 @@ impl Sent {
         self.in_flight().waiters.is_empty()
     }
 
-    /// Resolves when no append is in flight.
     async fn answered(&self) {
         while !self.is_empty() {
             self.all_answered.notified().await;
         }
     }
 
-    /// Passes an answer to its caller. Returns whether the stream is still usable.
+    /// Delivers the leader's answer for append `number` to the waiting caller. Returns `false` if
+    /// the stream to the leader must be abandoned.
     fn answer(&self, number: u64, result: Result<Ack, Rejection>) -> bool {
         let mut in_flight = self.in_flight();
         let result = result.map_err(failure);
         let Some(reply) = in_flight.waiters.remove(&number) else {
-            // An answer with an unknown number refuses the whole stream.
+            // An answer that matches no pending append means that the leader rejects the whole
+            // stream.
             in_flight.fail_all(&result.err().unwrap_or_else(lost));
             return false;
         };

@@ -15,10 +15,11 @@ use crate::replica::commands::keys::{KeyBatch, KeyRequest, conflict};
 use crate::replica::tables::keys::{self, KeyValue};
 use crate::replica::{Answer, Rejection, Replica};
 
-/// Limits of a page, in items and in bytes.
+/// Maximum number of keys or key changes in one response.
 const PAGE: usize = 1024;
 const PAGE_BYTES: usize = 256 << 10;
-/// Longest wait for changes. An empty response then shows the client that the node is alive.
+/// How long a watch request waits for key changes. An empty response then shows the client that the
+/// node is alive.
 const IDLE: Duration = Duration::from_secs(1);
 
 /// Changes a key and waits for the commit; leader only. Returns the revision of the change.
@@ -36,7 +37,8 @@ impl Execute for ApplyChanges {
             expected,
         };
         match submit(context, caller, KeyBatch(self.0.into_iter().map(request).collect())).await {
-            // The replica does not name the key of a single change.
+            // For a batch of one change, the replica's conflict error lacks the key's name, so it
+            // is added here.
             Err(Refused::Rejected(Rejection::KeyConflict { revision })) => Err(conflict(&first, revision).into()),
             answered => revision(answered?),
         }
@@ -50,7 +52,6 @@ fn revision(answer: Answer) -> Result<u64, Refused> {
     }
 }
 
-/// Returns one page of keys or of changes.
 pub(crate) async fn page(context: &NodeContext, range: KeyRange) -> Result<KeyPage, Failure> {
     match range {
         KeyRange::Key(key) => {
@@ -76,7 +77,8 @@ fn item(key: &str, found: &KeyValue) -> KeyChange {
     KeyChange { key: key.to_owned(), value: Some(found.value.clone()), revision: found.revision }
 }
 
-/// Adds items until the page is full. Returns whether there may be more.
+/// Moves items from `from` to `items` until the count or byte limit of a response is reached.
+/// Returns whether `from` may have more.
 fn fill(items: &mut Vec<KeyChange>, mut from: impl Iterator<Item = KeyChange>) -> bool {
     let mut bytes = 0;
     while items.len() < PAGE && bytes < PAGE_BYTES {
@@ -98,8 +100,8 @@ fn list(replica: &Replica, prefix: String, after: &str) -> KeyPage {
 
 /// Returns the changes after revision `after`, or an empty page if there are none within [`IDLE`].
 async fn changes(context: &NodeContext, prefix: String, after: u64) -> Result<KeyPage, Failure> {
-    // This receiver registers the watch as a reader. The leader sends commits without delay to
-    // nodes that have readers.
+    // Holding a clone of `view` marks this node as having readers, which makes the leader send it
+    // new commits without delay.
     let _reader = context.view.clone();
     let mut revision = context.keys_revision.clone();
     let has_changes = timeout(IDLE, revision.wait_for(|revision| *revision > after)).await.is_ok();
@@ -124,7 +126,8 @@ fn forgotten(upto: u64) -> Failure {
     Failure::refused(ErrorCode::Trimmed, message).with("revision", upto)
 }
 
-/// Returns a page with the changes of all keys after `after`, complete up to the page's revision.
+/// Returns the changes of all keys after revision `after`, as many as fit in a page. The page's
+/// `revision` tells up to where the list is complete.
 fn changes_after(replica: &Replica, after: u64) -> Result<KeyPage, u64> {
     let keys = replica.keys();
     let mut items = Vec::new();

@@ -29,15 +29,15 @@ use super::ask::check_up_to_date;
 use crate::node::context::NodeContext;
 
 const CHECK_EVERY: Duration = Duration::from_secs(1);
-/// How long another member may take to answer.
+/// How long to wait for another member to report the end of its log.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a client that reconnects in the same outage may stay before it is disconnected again.
+/// How long a lagging node keeps a subscriber that it disconnected and that came back. Such a
+/// client has found no better node.
 const CAME_BACK_FOR: Duration = Duration::from_secs(15);
 
-/// This node's log compared with the other members'.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Lag {
-    /// No member that answers has more records.
+    /// This node is up to date, or no reachable member has more records.
     None,
     /// Another member has more records.
     Behind,
@@ -49,23 +49,27 @@ enum Lag {
 struct Checked {
     lag: Lag,
     at: Instant,
-    /// Number of outages so far.
+    /// Counts how often this node has begun to lag or lost contact, and so identifies the current
+    /// outage.
     outage: u64,
 }
 
-/// Starts guards for subscriptions; see the module documentation.
+/// Handle to the background task that detects when this node lags behind the cluster. Subscriptions
+/// use it to end themselves, so that their clients switch nodes.
 #[derive(Debug)]
 pub(super) struct LagWatch(watch::Receiver<Checked>);
 
 impl LagWatch {
-    /// Starts the task, which ends when this and all guarded feeds are dropped.
+    /// Starts the task that checks for lag. It ends when this `LagWatch` and all feeds that it
+    /// guards are dropped.
     pub(super) fn start(context: &Arc<NodeContext>) -> LagWatch {
         let (checked, results) = watch::channel(Checked { lag: Lag::None, at: Instant::now(), outage: 0 });
         tokio::spawn(run(Arc::clone(context), checked));
         LagWatch(results)
     }
 
-    /// Guards a subscription. `resumes` means that its client had a subscription before.
+    /// Wraps a subscription's `feed` so that it ends when this node lags. `resumes` says that the
+    /// client is reconnecting.
     pub(super) fn guard<F>(&self, feed: F, resumes: bool) -> GuardedFeed<F> {
         let results = self.0.clone();
         let Checked { lag, outage, .. } = *results.borrow();
@@ -80,7 +84,8 @@ async fn run(context: Arc<NodeContext>, checked: watch::Sender<Checked>) {
             () = checked.closed() => return,
             () = sleep(CHECK_EVERY) => {}
         }
-        // `LagWatch` itself holds one receiver.
+        // Checks for lag only while there are subscriptions. Each holds a receiver, and `LagWatch`
+        // holds one more.
         if checked.receiver_count() > 1 {
             let lag = lag(&context).await;
             checked.send_if_modified(|last| last.update(lag));
@@ -89,7 +94,8 @@ async fn run(context: Arc<NodeContext>, checked: watch::Sender<Checked>) {
 }
 
 impl Checked {
-    /// Returns whether subscriptions must be woken.
+    /// Stores the result of a lag check. Returns whether subscriptions must be woken, which is
+    /// unnecessary while the node stays healthy.
     fn update(&mut self, lag: Lag) -> bool {
         let was_well = self.lag == Lag::None;
         self.outage += u64::from(was_well && lag != Lag::None);
@@ -135,16 +141,17 @@ pub(crate) struct GuardedFeed<F> {
     client: Client,
 }
 
-/// Client state that determines when its subscription ends.
+/// What is known about a subscriber, to decide when a lagging node disconnects it.
 #[derive(Debug, Clone, Copy)]
 struct Client {
     began: Instant,
-    /// The outage during which the client reconnected.
+    /// If the client reconnected while this node was lagging or isolated: the number of that
+    /// outage.
     came_back_in: Option<u64>,
 }
 
 impl Client {
-    /// When the subscription ends, if at all.
+    /// When to disconnect this client, given the latest lag check; `None` if it may stay.
     fn ends(&self, checked: &Checked) -> Option<Instant> {
         if checked.at < self.began {
             return None;
@@ -159,7 +166,7 @@ impl Client {
     }
 }
 
-/// Resolves when the subscription has to end.
+/// Resolves when the client must be disconnected because this node lags or is isolated.
 async fn ended(client: Client, results: &mut watch::Receiver<Checked>) {
     loop {
         let checked = *results.borrow_and_update();
@@ -172,7 +179,8 @@ async fn ended(client: Client, results: &mut watch::Receiver<Checked>) {
         tokio::select! {
             () = ends => return,
             changed = results.changed() => if changed.is_err() {
-                // The node is stopping, which the feed reports itself.
+                // The lag check has ended because the node is stopping. Waits forever here and lets
+                // the inner feed report the stop.
                 std::future::pending::<()>().await;
             },
         }

@@ -1,7 +1,7 @@
-//! Routing to the leader, for protocols whose callers cannot follow a redirect.
+//! Routes requests to the leader, for protocols whose callers cannot follow a redirect.
 //!
-//! This file alone decides whether such a request is retried, and whether its failure is *refused*
-//! or *unknown* (P10).
+//! Only this file decides whether such a request is retried, and whether a failure is reported as
+//! *refused* (certainly no effect) or *unknown* (may have taken effect).
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -14,30 +14,30 @@ use tokio::sync::watch;
 use super::ask::until_led;
 use crate::node::context::NodeContext;
 
-/// How long a request waits for a leader.
+/// How long a request is retried while the cluster has no leader, before it fails.
 pub(crate) const LEADER_WAIT: Duration = Duration::from_secs(10);
 
-/// When a request is sent again.
+/// The retry policy of a request to the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Again {
-    /// Only if it was certainly not executed.
+    /// Retry only if the previous attempt was certainly not executed.
     IfRefused,
-    /// Also after a lost answer, because the leader recognises a repetition.
+    /// Retry even if the previous attempt's outcome is unknown. Only for requests whose duplicates
+    /// the leader detects.
     Always,
 }
 
-/// The leader, as seen from this node.
 pub(super) enum Leader<'a> {
     Here,
     There(&'a PeerStreams, NodeId),
 }
 
-/// Runs `attempt` against the current leader, and retries it for up to [`LEADER_WAIT`] while there
-/// is none.
+/// Runs `attempt` against the current leader, retrying for up to [`LEADER_WAIT`] while there is
+/// none.
 ///
 /// # Errors
-/// The outcome is *unknown* after a lost answer, unless the leader refused the retry because of the
-/// replicated state: see [`was_checked`].
+/// The last attempt's error. If an earlier attempt's answer was lost, the outcome is reported as
+/// *unknown*, unless the error proves that the attempt had no effect: see [`was_checked`].
 pub(super) async fn at_leader<'a, T, F: Future<Output = Result<T, Failure>>>(
     node: &'a NodeContext,
     again: Again,
@@ -64,9 +64,11 @@ async fn until_answered<T, F: Future<Output = Result<T, Failure>>>(
 ) -> Result<T, Failure> {
     // Whether an earlier attempt may have succeeded.
     let is_unsure = AtomicBool::new(false);
-    // `until_led` retries after an outer error. An inner result is final.
+    // Classifies each attempt for `until_led`: `Err(_)` is retried, while `Ok(Err(_))` is a final
+    // failure.
     let classified = async || match attempt().await {
-        // A failure with a limit means that a table is full, which a retry does not change.
+        // Only `Unavailable` is retried, and not if it has the detail `limit`: that means a
+        // replicated table is full.
         Err(failure) if failure.code != ErrorCode::Unavailable || failure.number("limit").is_some() => Ok(Err(failure)),
         Err(failure) if failure.outcome == Outcome::Refused => Err(failure),
         Err(failure) if again == Again::Always => {
@@ -83,8 +85,8 @@ async fn until_answered<T, F: Future<Output = Result<T, Failure>>>(
     }
 }
 
-/// Whether the leader refused a request after it checked the replicated state, where it would have
-/// found an earlier attempt.
+/// Whether this error comes from the leader's check of the replicated state. That check would have
+/// detected a successful earlier attempt, so the request certainly had no effect.
 fn was_checked(failure: &Failure) -> bool {
     let is_full = failure.code == ErrorCode::Unavailable && failure.number("limit").is_some();
     is_full || matches!(failure.code, ErrorCode::Conflict | ErrorCode::Fenced | ErrorCode::NotFound | ErrorCode::Closed)

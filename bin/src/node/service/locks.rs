@@ -12,23 +12,27 @@ use crate::node::context::NodeContext;
 use crate::replica::tables::locks::LockCommand;
 use crate::replica::{Answer, Replica};
 
-/// A waiting claim is answered after this time, and the client repeats it. Shorter than the timeout
-/// of requests between nodes.
+/// How long a lock request waits for the lock before it is answered with "not yet", and the client
+/// asks again. Shorter than the timeout of requests between nodes.
 const CLAIM_WAIT: Duration = Duration::from_secs(3);
-/// Longest wait for a lock's next holder. Short, so that an observer soon notices a dead node.
+/// How long a request that observes a lock waits for its holder to change. Short, so that the
+/// observer soon notices if this node dies.
 const HOLDER_WAIT: Duration = Duration::from_secs(1);
-/// Approximate size of a page of holders: half of what a message may have.
+/// Approximate size of one response in a listing of lock holders: half of the message size limit.
 const PAGE_BYTES: usize = 32 << 10;
 
-/// The fencing token to store with an append under a lock. Fails below the feature level for locks:
-/// an earlier leader would treat the token as an ordinary fence, and reject all other appends from
-/// then on.
+/// Tags the fencing token `fence` as belonging to a lock, for an append that requires the lock to
+/// be held.
+///
+/// Fails if the cluster's feature level predates locks. An older leader would take the tagged token
+/// for a very high ordinary one, and reject all other appends from then on.
 pub(crate) async fn under_lock(context: &NodeContext, fence: u64) -> Result<u64, Failure> {
     look(context, has_locks).await??;
     Ok(fence | LOCK_BIT)
 }
 
-/// Submits a claim. The answer has no fencing token if the claim still waits after [`CLAIM_WAIT`].
+/// Requests a lock. If it is not granted within [`CLAIM_WAIT`], the request stays queued and the
+/// answer has no fencing token.
 pub(super) async fn claim(context: &NodeContext, caller: &Caller, claim: LockClaim) -> Result<Answer, Refused> {
     let (lease, number) = (claim.lease, claim.number);
     if let Ok(claimed) = timeout(CLAIM_WAIT, submit(context, caller, LockCommand::Claim(claim))).await {
@@ -44,7 +48,8 @@ fn has_locks(replica: &Replica) -> Result<(), Failure> {
     check_level(replica.feature_level(), LOCKS_LEVEL)
 }
 
-/// Lists one page of the holders of locks or elections, after the name `after`.
+/// Lists one page of the holders of locks or elections, starting with the first name that sorts
+/// after `after`.
 pub(super) async fn list(context: &NodeContext, kind: LockKind, after: String) -> Result<Response, Failure> {
     let page = move |replica: &Replica| {
         has_locks(replica)?;
@@ -55,19 +60,19 @@ pub(super) async fn list(context: &NodeContext, kind: LockKind, after: String) -
     look_linearizable(context, page).await?
 }
 
-/// Size of a holder's numbers and lengths.
+/// Estimated encoded size of one lock holder in a response, not counting its strings.
 const NUMBERS_BYTES: usize = 64;
 
-/// The holder of a lock. With `known`, waits up to [`HOLDER_WAIT`] until the fencing token differs
-/// from it.
+/// Returns the current holder of a lock. If the caller passes the fencing token that it already
+/// knows, waits up to [`HOLDER_WAIT`] for the holder to change.
 pub(super) async fn holder(
     context: &NodeContext,
     lock: LockName,
     known: Option<u64>,
 ) -> Result<Option<LockHolder>, Failure> {
     let find = move |replica: &Replica| has_locks(replica).map(|()| replica.locks().holder(&lock));
-    // This receiver registers the observer as a reader. The leader sends commits without delay to
-    // nodes that have readers.
+    // Holding a clone of `view` marks this node as having readers, which makes the leader send it
+    // new commits without delay.
     let _reader = context.view.clone();
     let mut changes = context.lock_changes.clone();
     // Linearizable, because a lagging node would return an earlier holder.

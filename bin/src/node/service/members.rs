@@ -11,8 +11,8 @@ use crate::members::{Member, MemberRole};
 use crate::node::context::NodeContext;
 use crate::replica::{Answer, Rejection};
 
-/// Time for retries of a leadership transfer to a node that is alive but does not take over.
-/// Shorter than clients wait for a response.
+/// How long a leadership transfer is retried if the target is alive but does not take over. Shorter
+/// than the clients' request timeout.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Transfers the leadership to the node of this name; leader only. Returns when that node leads.
@@ -22,7 +22,8 @@ pub(super) async fn transfer(context: &NodeContext, node: &str) -> Result<Answer
         let message = format!("no node is named {node}; `graven status` lists them");
         return Err(Failure::refused(ErrorCode::Usage, message).into());
     };
-    // Appends are refused during a transfer, so they get a chance between two attempts.
+    // The pause between two transfer attempts lets appends through, which are refused during a
+    // transfer.
     let pause = 2 * Duration::from_millis(context.config.raft.election_ms);
     let until = Instant::now() + TRANSFER_TIMEOUT;
     loop {
@@ -35,7 +36,8 @@ pub(super) async fn transfer(context: &NodeContext, node: &str) -> Result<Answer
     }
 }
 
-/// As [`change`], for callers on this node.
+/// Changes the membership on this node's own initiative and waits for the commit. Fails unless this
+/// node is the leader.
 pub(crate) async fn change_members(context: &NodeContext, change: MemberChange) -> Result<(), Failure> {
     self::change(context, change).await.map(drop).map_err(Failure::from)
 }

@@ -62,7 +62,7 @@ use crate::node::errors::StartError;
 use crate::node::input::{Input, PendingAppend, ReplyTo};
 use crate::node::transfer::bulk::NodeBulk;
 
-/// The node's implementation of [`Service`]; see the module documentation.
+/// Handles the requests of native (non-HTTP) clients on this node.
 #[derive(Debug)]
 pub(crate) struct NodeService {
     context: Arc<NodeContext>,
@@ -80,8 +80,8 @@ pub(crate) async fn start_server(context: &Arc<NodeContext>) -> Result<Server, S
     config.max_record_bytes = context.config.limits.max_record_bytes;
     config.max_connections = context.config.limits.connections;
     config.max_subscriptions = 2 * config.max_connections;
-    // The replica's queue has its own limit. These allow as much again for requests and responses
-    // in transit.
+    // Memory limits for requests and responses in transit, per client and in total. They scale with
+    // `queue_bytes`, which itself limits only the appends queued for the replica.
     config.client_bytes = context.config.limits.queue_bytes / 4 * 3;
     config.total_bytes = (2 * context.config.limits.queue_bytes).max(4 * graven_frame::MAX_GROUP_BYTES);
     let bulk = Arc::new(NodeBulk::new(Arc::clone(context)));
@@ -110,7 +110,8 @@ impl Service for NodeService {
                 group,
                 PendingAppend { reply_to: ReplyTo::Client(reply), .. },
             ))) => Err(Busy(Box::new((group, reply)))),
-            // A closed channel drops the reply, which reports an unknown outcome to the client.
+            // Sent, or the protocol thread has ended. In the latter case `reply` is dropped, which
+            // reports an unknown outcome to the client.
             _ => Ok(()),
         }
     }
@@ -121,7 +122,8 @@ impl Service for NodeService {
 
     async fn ready(&self) {
         self.context.budget.room().await;
-        // If the channel is closed, the next append fails permanently, as it should.
+        // Waits for room in the protocol thread's queue. If the queue is closed, the next append
+        // reports the error.
         let _ = self.context.inputs.reserve().await;
     }
 

@@ -15,7 +15,7 @@ use super::errors::Refused;
 use super::requests::unknown_request;
 use crate::node::context::NodeContext;
 
-/// All operations, by name.
+/// The handler of each client operation, by the name that identifies it on the wire.
 const OPERATIONS: &[(&str, Handler)] = &[entry::<keys::ApplyChanges>()];
 
 type Handler = for<'a> fn(&'a Arc<NodeContext>, &'a Caller, &'a [u8]) -> BoxFuture<'a, Result<Bytes, Refused>>;
@@ -29,7 +29,8 @@ const fn entry<O: Execute>() -> (&'static str, Handler) {
     })
 }
 
-/// Executes the operation in an envelope on this node, and returns its encoded reply.
+/// Decodes an operation (its name and arguments) from `envelope`, executes it on this node, and
+/// returns the encoded reply.
 pub(super) async fn dispatch(context: &Arc<NodeContext>, caller: &Caller, envelope: &[u8]) -> Result<Bytes, Refused> {
     let (name, body) = operation::open(envelope).ok_or_else(unknown_request)?;
     let (_, handler) = OPERATIONS.iter().find(|(known, _)| *known == name).ok_or_else(unknown_request)?;

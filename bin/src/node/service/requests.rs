@@ -1,4 +1,5 @@
-//! Dispatches unary requests. The set is closed: new requests are [operations](super::operations).
+//! Dispatches the single-response requests of the `Request` enum. That enum is frozen: add new
+//! requests as [operations](super::operations).
 
 use std::sync::Arc;
 
@@ -90,8 +91,8 @@ async fn change(context: &Arc<NodeContext>, caller: &Caller, request: Request) -
 
 async fn open_session(context: &Arc<NodeContext>) -> Result<Answer, Refused> {
     match ask(context, |replica, now, request| replica.open_session(now, request)).await {
-        // The session may exist, but nothing was appended in it, so the client can open another one
-        // at the next leader.
+        // Reports lost leadership as a plain redirect. Even if the session was created, it is
+        // unused, so the client can safely open another one at the new leader.
         Err(Refused::Rejected(Rejection::LostLeadership { leader })) => Err(Rejection::NotLeader { leader }.into()),
         answered => answered,
     }

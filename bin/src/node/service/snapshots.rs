@@ -33,7 +33,7 @@ use crate::replica::{Rejection, Replica};
 #[derive(Debug, Default)]
 pub(super) struct Uploads(Mutex<BTreeSet<String>>);
 
-/// One entry of [`Uploads`], removed on drop.
+/// Reserves a snapshot name for one upload, until dropped.
 #[derive(Debug)]
 struct UploadSlot {
     uploads: Arc<Uploads>,
@@ -64,7 +64,8 @@ impl Drop for UploadSlot {
     }
 }
 
-/// Begins an upload if the leader would accept the snapshot; leader only.
+/// Begins the upload of a named snapshot, after checking that its name and offset are acceptable.
+/// Fails unless this node is the leader.
 pub(super) async fn put(
     context: &Arc<NodeContext>,
     uploads: &Arc<Uploads>,
@@ -77,7 +78,8 @@ pub(super) async fn put(
     if context.view.borrow().role != Role::Leader {
         return Err(Rejection::NotLeader { leader: None }.into());
     }
-    // Makes every acknowledged offset known here, so that none is rejected as too high.
+    // Catches up with all acknowledged appends first, so that a valid snapshot offset is not
+    // rejected as beyond the log's end.
     read_index(context).await?;
     let offered = name.clone();
     look(context, move |replica| replica.may_offer(&offered, offset)).await??;
@@ -122,7 +124,7 @@ async fn timestamp_before(context: &NodeContext, offset: u64) -> u64 {
     with_permit(&context.disk_reads.old, find).await.ok().flatten().unwrap_or(0)
 }
 
-/// Converts an error of writing a snapshot for its client.
+/// Converts a failure to write an uploaded snapshot to the error that the client gets.
 fn not_written(context: &NodeContext, error: &BodyError) -> Failure {
     let node = &context.config.name;
     if error.is_full() {
@@ -146,11 +148,10 @@ fn not_written(context: &NodeContext, error: &BodyError) -> Failure {
     }
 }
 
-/// A snapshot that is being uploaded.
 struct Upload {
     context: Arc<NodeContext>,
     slot: UploadSlot,
-    /// `None` once finished.
+    /// Writes the snapshot's file; `None` once the upload is finished.
     writer: Option<BodyWriter<RealDisk>>,
 }
 
@@ -177,14 +178,16 @@ impl SnapshotSink for Upload {
 
 impl Drop for Upload {
     fn drop(&mut self) {
-        // Deleting a file of gigabytes takes a while.
+        // Drops the writer on the blocking pool: that deletes the unfinished file, which takes a
+        // while if it has gigabytes.
         if let (Some(writer), Ok(runtime)) = (self.writer.take(), tokio::runtime::Handle::try_current()) {
             drop(runtime.spawn_blocking(move || drop(writer)));
         }
     }
 }
 
-/// Syncs the file, offers the snapshot to the cluster, and waits for the commit.
+/// Finishes an upload: syncs the snapshot's file, proposes the snapshot to the cluster, and waits
+/// until it is committed.
 async fn commit(mut upload: Box<Upload>) -> Result<SnapshotInfo, Refused> {
     let context = Arc::clone(&upload.context);
     let name = upload.slot.name.clone();
@@ -199,7 +202,7 @@ async fn commit(mut upload: Box<Upload>) -> Result<SnapshotInfo, Refused> {
     let snapshot = SnapshotMeta { id, offset, bytes, digest: u128::from(digest), timestamp_ms };
     let timeout = SPREAD_MIN + Duration::from_secs(bytes / SPREAD_RATE);
     let offered = name.clone();
-    // From here on the replica rejects other snapshots of this name.
+    // Once the snapshot is offered, the replica rejects other uploads of the same name.
     let offer = move |replica: &mut Replica, now, request| replica.offer(now, request, offered, snapshot);
     match tokio::time::timeout(timeout, ask(&context, offer)).await {
         Ok(named) => drop(named?),
@@ -221,13 +224,13 @@ async fn commit(mut upload: Box<Upload>) -> Result<SnapshotInfo, Refused> {
 
 fn info_of(name: &str, snapshot: &SnapshotMeta) -> SnapshotInfo {
     let SnapshotMeta { id, offset, bytes, digest, timestamp_ms } = *snapshot;
-    // The log has room for 128 bits, but the digest of a snapshot has 64.
+    // The cast loses nothing: the log stores the digest in 128 bits, but only 64 are used.
     SnapshotInfo { name: name.to_owned(), id, offset, bytes, digest: digest as u64, timestamp: timestamp_ms }
 }
 
-/// The catalogue as of now; without a leader, the catalogue that this node has.
+/// The list of named snapshots. Up to date if a leader is reachable, otherwise possibly stale.
 async fn names(context: &NodeContext) -> Arc<SnapshotCatalogue> {
-    // Best effort: a partitioned node serves the names that it has, as it serves records.
+    // Best effort: a partitioned node answers from its possibly stale list of snapshots.
     let _ = tokio::time::timeout(READ_INDEX_TIMEOUT, read_index(context)).await;
     context.snapshot_names.borrow().clone()
 }
@@ -243,7 +246,8 @@ pub(super) async fn list(context: &NodeContext) -> Response {
     Response::Snapshots(entries.collect())
 }
 
-/// The snapshots that each member has reported to this leader; leader only.
+/// Lists which members hold which snapshots, as they have reported it. Fails unless this node is
+/// the leader.
 pub(super) async fn holders(context: &NodeContext) -> Result<Response, Refused> {
     if context.view.borrow().role != Role::Leader {
         return Err(Rejection::NotLeader { leader: None }.into());
@@ -251,7 +255,6 @@ pub(super) async fn holders(context: &NodeContext) -> Result<Response, Refused> 
     Ok(Response::SnapshotHolders(look(context, Replica::snapshot_holders).await?))
 }
 
-/// Opens a snapshot for download.
 pub(super) async fn get(context: &Arc<NodeContext>, request: &GetRequest) -> Result<OpenedSnapshot, Failure> {
     let GetRequest { name, id, .. } = request;
     if name.is_empty() {
@@ -292,7 +295,8 @@ async fn own_state(context: &Arc<NodeContext>, id: Option<u64>) -> Result<Opened
                     format!("no state machine has saved a snapshot on node {node}"),
                 )
                 .with(STATE_MACHINES, u64::from(context.is_embedded)),
-                // An interrupted client may have started the download at another node.
+                // `Unavailable` makes the client try elsewhere: it may be resuming a download that
+                // it began at another node.
                 Some(_) => {
                     let message =
                         format!("node {node} does not have that snapshot of the state machine; ask another node");
@@ -307,7 +311,7 @@ async fn own_state(context: &Arc<NodeContext>, id: Option<u64>) -> Result<Opened
     blocking(find).await
 }
 
-/// Opens a stored snapshot. Blocks.
+/// Opens a snapshot's file for a client's download. Does blocking I/O.
 fn open(context: &Arc<NodeContext>, file: String, info: SnapshotInfo) -> Result<OpenedSnapshot, Failure> {
     let id = info.id;
     match BodyReader::open(&RealDisk::open(&context.config.data_dir), &file) {
@@ -331,7 +335,6 @@ fn replaced(name: &str, id: u64) -> Failure {
     Failure::refused(ErrorCode::Conflict, message).with("id", id)
 }
 
-/// A stored snapshot that a client is downloading.
 struct Stored {
     context: Arc<NodeContext>,
     reader: BodyReader<RealDisk>,
@@ -345,11 +348,12 @@ impl SnapshotBody for Stored {
     }
 }
 
-/// Converts an error of reading a snapshot for its client, and sets a damaged file aside. Blocks.
+/// Converts a failure to read a snapshot to the error that the client gets. Renames the file out of
+/// the way if it is damaged. Does blocking I/O.
 pub(super) fn unreadable(context: &NodeContext, file: &str, id: u64, cause: &BodyError) -> Failure {
     let node = &context.config.name;
     if cause.is_missing() {
-        // The file is not fetched yet, or was removed after the catalogue was read.
+        // This node has not downloaded the snapshot's file yet, or has just removed it.
         let message = format!("node {node} does not have the snapshot yet; ask another node");
         return Failure::refused(ErrorCode::Unavailable, message).with("node", node.as_str());
     }
@@ -358,9 +362,12 @@ pub(super) fn unreadable(context: &NodeContext, file: &str, id: u64, cause: &Bod
     Failure::refused(ErrorCode::Damaged, message).with("node", node.as_str())
 }
 
-/// Minimum time for a majority of the nodes to receive a snapshot.
+/// Base timeout for replicating an uploaded snapshot to a majority of the nodes; larger snapshots
+/// get more time.
 const SPREAD_MIN: Duration = Duration::from_secs(60);
-/// Adds a second per this many bytes; far below the bandwidth between nodes.
+/// Assumed replication speed in bytes per second, which scales an upload's timeout with the
+/// snapshot's size. Far below the real bandwidth between nodes.
 const SPREAD_RATE: u64 = 1 << 20;
-/// Longest wait for the current catalogue.
+/// How long a snapshot request waits for a read index before it uses this node's possibly stale
+/// list of snapshots.
 const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(2);

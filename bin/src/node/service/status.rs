@@ -19,7 +19,8 @@ use crate::node::threads::log::{ENTRIES, SYNCS, WRITTEN_BYTES};
 use crate::node::threads::protocol::{APPENDS_ACKED, ELECTIONS, RECORDS_ACKED};
 use crate::replica::View;
 
-/// Bounds of the committed log.
+/// Returns the first and next offset of the committed log. With `linearizable`, the result covers
+/// every append acknowledged before the call.
 pub(super) async fn bounds(context: &NodeContext, linearizable: bool) -> Result<Response, Refused> {
     let confirmed = if linearizable { Some(read_index(context).await?) } else { None };
     let view = *context.view.borrow();
@@ -118,7 +119,6 @@ pub(super) async fn health(context: &Arc<NodeContext>) -> Response {
     }))
 }
 
-/// Counters of this process.
 pub(super) fn stats(context: &NodeContext) -> Response {
     let count = |metric| context.metrics.counter(metric).now();
     let (rss_anon_bytes, cpu_us) = process_usage();
@@ -134,7 +134,8 @@ pub(super) fn stats(context: &NodeContext) -> Response {
     })
 }
 
-/// The role to report. Nodes that are not members are `unknown`.
+/// The role that `graven status` shows, from the Raft role and the membership. A non-member is
+/// `Unknown` unless it leads.
 fn role_of(role: Role, member: Option<MemberRole>) -> NodeRole {
     match role {
         Role::Leader => NodeRole::Leader,
@@ -145,7 +146,7 @@ fn role_of(role: Role, member: Option<MemberRole>) -> NodeRole {
     }
 }
 
-/// The most severe state that applies.
+/// The node's state for `graven status`; if several problems apply, the most severe one.
 fn state_of(view: &View) -> NodeState {
     match view {
         View { diverged: true, .. } => NodeState::Damaged,
@@ -155,14 +156,15 @@ fn state_of(view: &View) -> NodeState {
     }
 }
 
-/// Age of the oldest unfinished write, at `now` since the node's start.
+/// How many milliseconds the oldest unsynced log write has been waiting; 0 if there is none. `now`
+/// is the time since the node's start.
 pub(crate) fn stalled_ms(view: &View, now: Duration) -> u64 {
     let now_us = u64::try_from(now.as_micros()).unwrap_or(u64::MAX);
     view.unsynced_since.map_or(0, |since| now_us.saturating_sub(since.0) / 1000)
 }
 
-/// Anonymous resident memory in bytes and CPU time in microseconds of this process. Memory is 0
-/// where `/proc` lacks it.
+/// This process's anonymous resident memory in bytes (0 if `/proc` does not report it), and its CPU
+/// time in microseconds.
 pub(crate) fn process_usage() -> (u64, u64) {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let anon = status
@@ -176,7 +178,8 @@ pub(crate) fn process_usage() -> (u64, u64) {
     (anon * 1024, cpu_us)
 }
 
-/// Limit for disk calls, so that a node with a hung disk still reports everything else.
+/// Timeout for the disk queries of a health report, so that a node with a hung disk still reports
+/// everything else.
 const DISK_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// This host's clock, in milliseconds since 1970.

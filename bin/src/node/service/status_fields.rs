@@ -1,9 +1,10 @@
 //! Status fields that nodes report by name.
 //!
-//! Declare a new field in [`FIELDS`] only. The node evaluates it, and `graven status` prints it in
-//! JSON and, if it has a heading, in the table. It is `null` for nodes of earlier versions. The
-//! older fields are members of [`NodeStatus`](graven_net::protocol::NodeStatus), whose wire format
-//! cannot change.
+//! To add a field, declare it in [`FIELDS`]; nothing else is needed. `graven status` prints it in
+//! JSON and, if it has a heading, in the table. It is `null` for nodes of earlier versions.
+//!
+//! Fields that predate this mechanism are members of
+//! [`NodeStatus`](graven_net::protocol::NodeStatus), whose wire format cannot change.
 
 use graven_net::protocol::{NodeValue, NodeValues, VALUES_MAX};
 use graven_net::server::Response;
@@ -16,7 +17,7 @@ use crate::node::threads::log::SYNC_DURATION;
 pub(crate) struct StatusField {
     /// Key in `graven status --json`.
     pub(crate) name: &'static str,
-    /// Column heading, if the table shows the field.
+    /// Column heading in the table of `graven status`; `None` if the field appears only in JSON.
     #[cfg_attr(not(feature = "cli"), allow(dead_code, reason = "only the command has a table"))]
     pub(crate) heading: Option<&'static str>,
     /// Evaluates the field on the node; `None` becomes `null`.
@@ -25,18 +26,18 @@ pub(crate) struct StatusField {
 
 #[cfg(all(test, feature = "cli"))]
 impl StatusField {
-    /// A field without a value.
     pub(crate) fn for_test(name: &'static str, heading: Option<&'static str>) -> StatusField {
         StatusField { name, heading, read: |_| None }
     }
 }
 
-/// All fields, in the order of the table.
+/// All named status fields, in the order of their columns in `graven status`.
 pub(crate) const FIELDS: &[StatusField] = &[
     StatusField {
         name: "sync_p99_us",
         heading: None,
-        // 99th percentile of the log's sync latency, excluding the writes before the syncs.
+        // 99th percentile of the log's sync latency. Measures only the sync call, not the preceding
+        // writes.
         read: |context| {
             let syncs = context.metrics.histogram(SYNC_DURATION).read();
             (syncs.count() > 0).then(|| NodeValue::Number(syncs.quantile_us(0.99)))
@@ -64,7 +65,7 @@ pub(crate) const FIELDS: &[StatusField] = &[
     StatusField {
         name: "log_command",
         heading: None,
-        // Command that prints the end of the node's log on its host.
+        // A shell command that prints the node's latest diagnostic output on its host.
         read: |context| log_place::command(&context.config).map(NodeValue::Text),
     },
     StatusField {

@@ -1,4 +1,4 @@
-//! Subscriptions of a single stream.
+//! Subscriptions to a single named stream, as opposed to the whole log.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,9 +25,7 @@ const PROGRESS_EVERY: Duration = Duration::from_secs(1);
 /// The source of a client's subscription.
 #[derive(Debug)]
 pub(crate) enum ClientFeed {
-    /// The whole log.
     Log(Box<NodeFeed>),
-    /// A single stream.
     Stream(Box<StreamFeed>),
 }
 
@@ -40,25 +38,24 @@ impl Feed for ClientFeed {
     }
 }
 
-/// The records of one stream; see the module documentation.
+/// Delivers the committed records of one stream to a subscriber.
 #[derive(Debug)]
 pub(crate) struct StreamFeed {
     context: Arc<NodeContext>,
-    /// Registers the subscription as a reader. The leader sends commits without delay to nodes that
-    /// have readers.
+    /// The replica's state. Holding it also marks this node as having readers, which makes the
+    /// leader send it new commits without delay.
     view: watch::Receiver<View>,
     followed: Following,
     cursor: StreamCursor,
     until: Option<u64>,
-    /// The offset of the last `CaughtUp` message.
+    /// The offset at which the subscriber was last told `CaughtUp`, so that it is told only once.
     told: Option<u64>,
     reading: Option<Reading>,
 }
 
-/// A read on a thread that may block.
+/// A stream read that is in progress on the blocking pool.
 type Reading = JoinHandle<Result<(StreamCursor, Result<StreamStep, StreamReadError>), Failure>>;
 
-/// Starts a subscription of the stream with this id.
 pub(crate) async fn open(
     context: &Arc<NodeContext>,
     (id, start): (u64, StreamStart),
@@ -93,8 +90,9 @@ pub(crate) async fn open(
     Ok(Opened { from, feed })
 }
 
-/// Resolves the point at which a stream is forked: `offset`, plus `further` records if
-/// `counts_records`, otherwise bytes. It must not be beyond the end of the append at `offset`.
+/// Resolves the position at which stream `id` is forked: `further` units after `offset`. The unit
+/// is records if `counts_records`, otherwise bytes. Fails if the position lies beyond the append
+/// that contains `offset`.
 pub(crate) async fn fork_point(
     context: &NodeContext,
     id: u64,
@@ -132,8 +130,8 @@ pub(crate) async fn fork_point(
     found.ok_or_else(beyond)
 }
 
-/// Number of records from `offset` to the end of its append, and the size of the first one in
-/// bytes.
+/// Finds the append in `frame` that contains the record at `offset`. Returns how many records the
+/// append has from there on, and that record's size in bytes.
 fn behind(frame: &Frame, offset: u64) -> Option<(u64, u32)> {
     let mut number = frame.header().base_offset;
     for group in frame.groups().map_while(Result::ok) {
@@ -152,7 +150,8 @@ async fn follow(context: &NodeContext, id: u64) -> Result<Following, Failure> {
     look(context, move |replica| followers.follow(id, replica.streams().get(id).cloned())).await
 }
 
-/// Whether this node may lag behind and `start` depends on the latest records.
+/// Whether a subscription needs a read index first, because a lagging node could resolve `start`
+/// wrongly or not know the stream yet.
 fn may_be_behind(followed: &Following, start: StreamStart, resumes: bool) -> bool {
     let seen = followed.stream.borrow();
     let Some(stream) = &*seen else { return true };
@@ -163,7 +162,6 @@ fn may_be_behind(followed: &Following, start: StreamStart, resumes: bool) -> boo
     }
 }
 
-/// The error for a dropped stream.
 pub(crate) fn gone() -> Failure {
     Failure::refused(ErrorCode::NotFound, "the stream no longer exists")
 }
@@ -185,8 +183,8 @@ impl StreamFeed {
         self.followed.stream.borrow().as_ref().map(|stream| (stream.info.next_offset, stream.info.is_closed))
     }
 
-    /// Reads the next records: on this thread if they are certainly in memory, otherwise on one
-    /// that may block.
+    /// Reads the stream's next records: inline if they are certainly in memory, otherwise on the
+    /// blocking pool.
     async fn read(&mut self, stream: Arc<Stream>, max_bytes: usize) -> Result<StreamStep, Failure> {
         let first_offset = self.view.borrow().first_offset;
         if self.reading.is_none() && self.cursor.is_near_end(&self.context.reader) {
@@ -229,8 +227,8 @@ impl Feed for StreamFeed {
                     Ok(Ok(StreamStep::Frames(frames))) => FeedItem::Frames(frames),
                     Ok(Ok(StreamStep::Trimmed { from, to })) => FeedItem::Trimmed { from, to },
                     Ok(Err(failure)) => FeedItem::End(failure),
-                    // The disk is slow, or other reads are queued. The next call continues to wait
-                    // for the same read.
+                    // The read is slow, so the client gets a progress message meanwhile. The next
+                    // call resumes waiting for the same read.
                     Err(_) => FeedItem::Progress { next_offset: next },
                 };
             }
@@ -253,7 +251,8 @@ impl Feed for StreamFeed {
 
 impl Drop for StreamFeed {
     fn drop(&mut self) {
-        // Cancels a read that waits for its permit. A read that has started runs to its end.
+        // Cancels the read if it is still queued for the disk. A read that has started runs to its
+        // end.
         if let Some(reading) = &self.reading {
             reading.abort();
         }

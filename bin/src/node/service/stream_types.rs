@@ -15,12 +15,12 @@ use crate::node::context::NodeContext;
 use crate::node::disk_calls::with_permit;
 use crate::replica::tables::streams::{STREAMS_MAX, stream_of};
 
-/// Whether each stream holds JSON, by id. Never outdated, because types are immutable and ids are
-/// not reused.
+/// Caches, by stream id, whether a stream's content type is JSON. Entries never go stale, because
+/// types are immutable and ids are not reused.
 #[derive(Debug)]
 pub(super) struct StreamTypes {
     holds_json: Mutex<HashMap<u64, bool>>,
-    /// Permits for checks of large groups, each of which occupies a thread.
+    /// Limits how many large appends are validated as JSON at once; each occupies a thread.
     checks: Arc<Semaphore>,
 }
 
@@ -54,7 +54,7 @@ impl StreamTypes {
         checked.map_err(Rejection::Failed)
     }
 
-    /// Looks up and caches the type of a stream.
+    /// Looks up whether stream `id` has the JSON content type, and caches the answer.
     async fn find(&self, context: &NodeContext, id: u64) -> Result<bool, Failure> {
         let find = |context| {
             look(context, move |replica| {
@@ -67,7 +67,8 @@ impl StreamTypes {
             read_index(context).await?;
             found = find(context).await?;
         }
-        // The replica rejects appends to a dropped stream.
+        // An unknown stream needs no JSON check: it was dropped, and the replica will reject the
+        // append.
         let Some(holds_json) = found else { return Ok(false) };
         let mut known = self.holds_json.lock().unwrap_or_else(PoisonError::into_inner);
         if known.len() >= STREAMS_MAX {
@@ -102,8 +103,8 @@ fn is_json(payload: &[u8]) -> bool {
     serde_json::from_slice::<&RawValue>(payload).is_ok()
 }
 
-/// Formats a record of a JSON stream as an array element. Earlier versions stored records that are
-/// not JSON, which become strings.
+/// Formats a record of a JSON stream as an array element. A record that is not valid JSON, which
+/// earlier versions allowed, becomes a JSON string.
 pub(crate) fn json_element(payload: &[u8]) -> Cow<'_, [u8]> {
     if is_json(payload) {
         return Cow::Borrowed(payload);
@@ -111,9 +112,11 @@ pub(crate) fn json_element(payload: &[u8]) -> Cow<'_, [u8]> {
     Cow::Owned(serde_json::Value::from(String::from_utf8_lossy(payload)).to_string().into_bytes())
 }
 
-/// Groups up to this size are checked inline, in a fraction of a millisecond.
+/// Appends up to this size are validated as JSON on the calling thread, which takes a fraction of a
+/// millisecond.
 const INLINE_BYTES: usize = 64 << 10;
-/// Concurrent checks of larger groups, which are CPU-bound.
+/// Maximum number of large appends that are validated as JSON at once. Low, because the work is
+/// CPU-bound.
 const CHECKS_MAX: usize = 2;
 /// Length of the quotation from an invalid record in the error message.
 const QUOTED_BYTES: usize = 40;

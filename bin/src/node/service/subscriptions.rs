@@ -1,9 +1,9 @@
-//! Subscriptions of the whole log.
+//! Subscriptions to the whole log.
 //!
-//! Records of the active segment are in memory and are read directly. Older records are read
-//! directly as well while they are in the page cache, except the first ones of a subscription. All
-//! other reads go to threads that may block, with one read ahead of the subscriber. The calling
-//! thread serves all clients, so a blocking read on it would delay everybody's appends.
+//! One thread serves all clients, so a blocking read on it would delay everybody's appends. Records
+//! are therefore read inline only if they are known to be in memory: in the active segment or in
+//! the page cache. All other reads run on the blocking pool, one read ahead of the subscriber. So
+//! does a subscription's first read from an older segment.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,8 +25,8 @@ use crate::replica::read_cursor::{ReadCursor, Step};
 /// Interval between progress messages to an idle subscriber.
 const PROGRESS_EVERY: Duration = Duration::from_secs(1);
 
-/// Reading ahead stops after this many consecutive bytes were in the page cache. With common
-/// settings the kernel's own readahead is smaller.
+/// A subscription stops reading ahead once this many consecutive bytes were found in the page
+/// cache. Larger than the kernel's usual readahead.
 const ENOUGH_IN_MEMORY: usize = 8 << 20;
 
 /// Reads committed frames for a subscription.
@@ -36,17 +36,19 @@ pub(crate) struct NodeFeed {
     view: watch::Receiver<View>,
     feed: ReadCursor,
     until: Option<u64>,
-    /// Whether to return trimmed records too, while their files exist.
+    /// Whether to return records below the log's first offset too, as long as their segment files
+    /// still exist.
     trimmed_too: bool,
-    /// Damage after the last returned frames: the index before it, and the error to return.
+    /// Set when a damaged entry was found: the index of the last intact entry, and the error that
+    /// ends the subscription.
     broken: Option<(u64, Failure)>,
-    /// A read of older records in progress, possibly ahead of the subscriber.
+    /// A read from an older segment that is running on the blocking pool, possibly as read-ahead.
     old: Option<OldRead>,
-    /// Bytes returned from the page cache since the last miss, up to [`ENOUGH_IN_MEMORY`].
+    /// Consecutive bytes found in the page cache. Read-ahead is off while this is at its maximum,
+    /// [`ENOUGH_IN_MEMORY`].
     in_memory: usize,
 }
 
-/// Access to the log, shared by all feeds.
 #[derive(Debug, Clone)]
 struct Log {
     reader: LogReader,
@@ -54,29 +56,29 @@ struct Log {
     disk_reads: DiskReads,
 }
 
-/// The result of one read.
 #[derive(Debug)]
 struct Found {
     frames: Vec<Frame>,
     /// Index of the damaged entry after `frames`, if any.
     broken: Option<u64>,
-    /// Position after `frames`.
+    /// The subscription's read position, advanced past `frames`.
     feed: ReadCursor,
 }
 
 #[derive(Debug)]
 struct OldRead {
-    /// The next offset at the start of the read.
+    /// The log offset at which this read starts.
     from: u64,
-    /// Whether the read started ahead of the request. A failure is retried then, because its cause
-    /// may be gone.
+    /// Whether this is a read-ahead, started before the subscriber asked. A failed read-ahead is
+    /// repeated, because the cause may be gone by then.
     ahead: bool,
     reading: JoinHandle<Result<Result<Found, ReadError>, Failure>>,
 }
 
 impl Drop for OldRead {
     fn drop(&mut self) {
-        // Cancels a read that waits for its permit. A read that has started runs to its end.
+        // Cancels the read if it is still queued for the disk. A read that has started runs to its
+        // end.
         self.reading.abort();
     }
 }
@@ -88,13 +90,13 @@ fn read(reader: &LogReader, mut feed: ReadCursor, view: &View, max_bytes: usize)
     Ok(Found { frames, broken, feed })
 }
 
-/// Starts a subscription.
 pub(super) async fn open(context: &Arc<NodeContext>, request: SubscribeRequest) -> Result<Opened<NodeFeed>, Failure> {
     let from = start_offset(context, &request.start, request.skip_trimmed || request.resume).await?;
-    // An offset beyond this node's end may exist on other nodes.
+    // An offset beyond this node's log end is not yet an error, because this node may be lagging.
     let next_offset = context.view.borrow().next_offset;
     if from > next_offset && !request.resume {
-        // Fails on a partitioned node, so that the client tries another one.
+        // Asks the leader for the true end of the log. On a partitioned node this fails, and the
+        // client tries another node.
         let next_offset = read_index(context).await?.max(next_offset);
         if from > next_offset {
             let message = format!("offset {from} is beyond the end; the next record gets offset {next_offset}");
@@ -105,7 +107,8 @@ pub(super) async fn open(context: &Arc<NodeContext>, request: SubscribeRequest) 
     Ok(Opened { from, feed })
 }
 
-/// Resolves the first offset of a subscription. `below_first` permits a trimmed one.
+/// Resolves `start` to a log offset. An offset that was already trimmed is an error, unless
+/// `below_first` is set.
 pub(crate) async fn start_offset(context: &NodeContext, start: &Start, below_first: bool) -> Result<u64, Failure> {
     let end = match start {
         Start::End | Start::Last(_) => read_index(context).await?,
@@ -165,7 +168,7 @@ impl NodeFeed {
         NodeFeed { trimmed_too: true, ..NodeFeed::new(context, from, None) }
     }
 
-    /// The last index up to which all records were returned.
+    /// The index of the last log entry whose records this feed has returned completely.
     pub(crate) fn passed(&self) -> u64 {
         self.broken.as_ref().map_or(self.feed.passed(), |(before, _)| *before)
     }
@@ -210,7 +213,7 @@ impl NodeFeed {
         self.feed.entry().map_or_else(|| reader.age_at(self.feed.next_offset()), |index| reader.age(index))
     }
 
-    /// As [`read`], but only if the frames are intact and in the page cache.
+    /// Reads the next frames without blocking. `None` unless they are intact and in the page cache.
     fn read_in_memory(&self, view: &View, max_bytes: usize) -> Option<Found> {
         if self.old.is_some() {
             return None;
@@ -220,7 +223,8 @@ impl NodeFeed {
         (broken.is_none() && !frames.is_empty()).then_some(Found { frames, broken, feed })
     }
 
-    /// As [`read`], on a thread that may block. The outer error means that the node is stopping.
+    /// Reads the next frames on the blocking pool, reusing a read-ahead if one is in progress. The
+    /// outer error means that the node is stopping.
     async fn read_elsewhere(
         &mut self,
         age: Age,
@@ -231,8 +235,8 @@ impl NodeFeed {
             let from = self.feed.next_offset();
             let begun = self.old.take().filter(|old| old.from == from);
             let old = self.old.insert(begun.unwrap_or_else(|| self.begin(age, false, view, max_bytes)));
-            // Kept in `self.old` while waiting. If this call is cancelled, as a state machine's
-            // thread does for each query, the next one continues with the same read.
+            // The read stays in `self.old` while it is awaited. If this future is dropped, the next
+            // call resumes the same read.
             let (found, ahead) = ((&mut old.reading).await, old.ahead);
             self.old = None;
             let found = found.map_err(ended)??;
@@ -242,8 +246,8 @@ impl NodeFeed {
         }
     }
 
-    /// Starts to read the next old records while the current ones are being sent, if the page cache
-    /// missed recently. An earlier read also triggers the kernel's readahead earlier.
+    /// Starts reading the next records in the background while `given` is being sent. Does so only
+    /// in older segments, and only if a recent read missed the page cache.
     fn read_ahead(&mut self, given: &[Frame], view: &View, max_bytes: usize) {
         let next = self.feed.next_offset();
         if next < view.next_offset && self.until.is_none_or(|until| next < until) {
@@ -288,7 +292,8 @@ impl Feed for NodeFeed {
             match self.feed.step(&view) {
                 Step::Read => match tokio::time::timeout(PROGRESS_EVERY, self.read(&view, max_bytes)).await {
                     Ok(Ok(frames)) if frames.is_empty() => {}
-                    // Trimmed after `view` was read; the next step reports that.
+                    // The log was trimmed during the read. Loops, so that the subscriber gets a
+                    // `Trimmed` item instead of an error.
                     Ok(Err(failure))
                         if failure.code == ErrorCode::Trimmed
                             && !self.trimmed_too
@@ -303,7 +308,8 @@ impl Feed for NodeFeed {
                     Err(_) => return FeedItem::Progress { next_offset: self.feed.next_offset() },
                 },
                 Step::Trimmed { from, to } => {
-                    // Frames that were read ahead occupy the disk space of removed segments.
+                    // Drops any read-ahead, whose frames would keep the disk space of deleted
+                    // segments in use.
                     self.old = None;
                     return FeedItem::Trimmed { from, to };
                 }
@@ -383,7 +389,8 @@ mod tests {
         }
     }
 
-    /// The test's single thread stands for the thread that serves all clients.
+    /// The test runs on a single thread, like the node's client handling, so one blocking read
+    /// would stall the other subscriber.
     #[tokio::test]
     async fn who_reads_old_records_from_a_slow_disk_holds_up_nobody() {
         let (disk, _wal, log, view) = log();
@@ -401,8 +408,8 @@ mod tests {
             "its client hears that the node lives: {item:?}"
         );
         drop(permits);
-        // Cancelled and repeated calls make progress and return every record once, across all
-        // segments.
+        // Polls each `next` call only once and then drops it. Every record must still arrive
+        // exactly once.
         let mut next = 0;
         while next < RECORDS {
             let _impatient = old.next(4096).now_or_never().map(|item| {
@@ -424,7 +431,8 @@ mod tests {
         let _recent = Arc::clone(&log.disk_reads.recent).acquire_many_owned(READS_MAX as u32).await.expect("open");
         let mut next = 1;
         while next < RECORDS {
-            // Maps the segment, as another reader would. The first access to a segment may block.
+            // Touches the entry so that its segment is memory-mapped. The feed does not map
+            // segments inline, because that may block.
             log.reader.header(2 + 2 * next).expect("readable");
             let got = offsets(feed.next(1).now_or_never().expect("all of it is in memory"));
             assert_eq!(got, (next..next + got.len() as u64).collect::<Vec<_>>());
