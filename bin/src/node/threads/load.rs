@@ -11,7 +11,8 @@ use crate::node::damage::{DamageReports, intact};
 use crate::node::input::Input;
 use crate::replica::Load;
 
-/// Runs until the channel is closed.
+/// The load thread's main loop: reads the requested entries from disk for lagging followers. Ends
+/// when `loads` is closed.
 pub(crate) fn run(reader: &LogReader, loads: &Receiver<Load>, inputs: &Sender<Input>, damage_reports: &DamageReports) {
     while let Ok(load) = loads.recv() {
         let frames = match reader.frames(load.first, load.last, load.max_bytes) {

@@ -21,16 +21,16 @@ use crate::node::write_times::WriteTimes;
 use crate::replica::disk::jobs::{self, DiskError, DiskReport};
 use crate::replica::{DiskJob, Stages};
 
-/// Messages to the log thread.
 #[derive(Debug)]
 pub(crate) enum LogInput {
-    /// A job and the time at which it was queued.
+    /// A write for the log, and the time at which it was queued.
     Job(DiskJob, Instant),
-    /// Other work on the log, done between two jobs.
+    /// A closure that needs exclusive access to the log; runs between two writes.
     Errand(Errand),
 }
 
-/// A short operation that needs exclusive access to the log. The closure sends its own answer.
+/// A short closure that the log thread runs with exclusive access to the log. The closure itself
+/// sends any result back.
 pub(crate) struct Errand(Box<Work>);
 
 type Work = dyn FnOnce(&mut Wal<RealDisk>) + Send;
@@ -47,10 +47,9 @@ impl std::fmt::Debug for Errand {
     }
 }
 
-/// Messages from the log thread.
 #[derive(Debug)]
 pub(crate) enum LogReport {
-    /// All jobs up to this one are durable.
+    /// All disk jobs up to the report's sequence number are durable.
     Done(DiskReport, Synced),
     /// The log failed and is closed.
     Failed(DiskError),
@@ -60,31 +59,32 @@ pub(crate) enum LogReport {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Synced {
     pub(crate) at: Instant,
-    /// Number of records in the batch.
+    /// Number of records that this sync made durable.
     pub(crate) records: u64,
 }
 
-/// Maximum size of a batch, which bounds the memory held per sync and the time until the next
-/// report.
+/// Maximum bytes written per sync. Bounds the memory held by a batch, and how long its first job
+/// waits to be reported durable.
 const BATCH_BYTES: usize = 8 << 20;
-/// Delay between a sync and the sync-point record that follows if nothing is queued. Corruption of
-/// the last entries can be mistaken for a torn tail only in this window of about 10 ms.
+/// If the log is idle this long after a sync, a sync-point record is written to prove that the
+/// preceding entries were durable. Until then, recovery could mistake their corruption for a torn
+/// write.
 const SYNC_POINT_AFTER: Duration = Duration::from_millis(8);
-/// Size of one preallocation step, and thus the longest delay that preallocation adds to a job.
+/// Bytes of segment space preallocated in one step. Small, because an arriving write has to wait
+/// for the current step.
 const PREPARE_STEP_BYTES: u64 = 256 << 10;
-/// Pause between preallocation steps while the log is idle. The resulting 4 MB/s leave disk and CPU
-/// to the log's readers. Under load, preallocation keeps pace with the log's growth instead.
+/// Pause between segment preallocation steps while the log is idle. It limits preallocation to 4
+/// MB/s, leaving disk and CPU to readers.
 const PREPARE_PAUSE: Duration = Duration::from_millis(64);
-/// Batches from this size on go into space that is allocated but not zeroed. Their syncs take
-/// longer, but by less than writing the zeroes first would take (docs/decisions/write-path.md). The
-/// rest of the segment is zeroed while the log is idle.
+/// Write batches of at least this size go into segment space that was not zeroed beforehand. That
+/// makes their syncs slower, but costs less than writing the zeroes (docs/decisions/write-path.md).
 const BULK_BYTES: usize = 64 << 10;
-/// Interval between retries while the disk is full.
+/// How often the log thread checks whether a full disk has room again.
 const FULL_RETRY: Duration = Duration::from_millis(200);
-/// A write that takes this long is logged. By default leaders transfer their leadership after the
-/// same time.
+/// A log write that takes this long causes a warning. By default, a leader whose disk stalls this
+/// long also gives up its leadership.
 const SLOW: Duration = Duration::from_secs(1);
-/// Limits the log lines about a disk that is always slow.
+/// Minimum interval between warnings about a slow disk.
 const SLOW_TOLD_EVERY: Duration = Duration::from_secs(10);
 /// Longest wait for a job before the thread looks for maintenance work.
 const IDLE: Duration = Duration::from_secs(1);
@@ -97,7 +97,6 @@ pub(in crate::node) const WRITTEN_BYTES: Metric =
 pub(in crate::node) const SYNC_DURATION: Metric =
     Metric { name: "disk_wal_fsync_duration", help: "How long syncs of the log took, without the writes before them." };
 
-/// Metrics of the log thread.
 #[derive(Debug, Default)]
 pub(crate) struct LogMeasures {
     syncs: Counter,
@@ -123,7 +122,8 @@ impl LogMeasures {
     }
 }
 
-/// Runs until the log fails, or until the channel is closed, which closes the log gracefully.
+/// The log thread's main loop. Ends when the log fails, or when `jobs` is closed; the latter closes
+/// the log cleanly.
 pub(crate) fn run(wal: Wal<RealDisk>, jobs: &Receiver<LogInput>, reports: &Sender<LogReport>, measures: &LogMeasures) {
     let mut thread = LogThread {
         wal,
@@ -138,8 +138,8 @@ pub(crate) fn run(wal: Wal<RealDisk>, jobs: &Receiver<LogInput>, reports: &Sende
         slow_told: None,
     };
     if let Err(error) = thread.work(jobs, reports, measures).and_then(|()| Ok(thread.wal.close()?)) {
-        // Fails only if the protocol thread has ended. The process is ending then, and nothing was
-        // acknowledged.
+        // Sending fails only if the protocol thread has ended, and then nobody can acknowledge the
+        // failed writes anyway.
         let _ = reports.blocking_send(LogReport::Failed(error));
     }
 }
@@ -147,18 +147,20 @@ pub(crate) fn run(wal: Wal<RealDisk>, jobs: &Receiver<LogInput>, reports: &Sende
 struct LogThread {
     wal: Wal<RealDisk>,
     queue: VecDeque<DiskJob>,
-    /// Queueing time and number of records of each job in this batch.
+    /// For each job in the current batch: when it was queued, and its number of records. Used for
+    /// latency metrics.
     handed: Vec<(Instant, u64)>,
     done: u64,
     full: bool,
     preparing: bool,
-    /// Bytes appended since preallocation last kept up.
+    /// Appended bytes for which no replacement space has been preallocated yet.
     behind_bytes: u64,
-    /// Entries up to here are released, but some of their files still exist.
+    /// If set, the entries up to this index are no longer needed, and some of their segment files
+    /// have yet to be deleted.
     released: Option<u64>,
     /// Time of the last preallocation step.
     prepared: Instant,
-    /// Time of the last log line about a slow disk.
+    /// When the last warning about a slow disk was printed.
     slow_told: Option<Instant>,
 }
 
@@ -176,12 +178,13 @@ impl LogThread {
                 Err(RecvTimeoutError::Timeout) => self.idle()?,
                 Err(RecvTimeoutError::Disconnected) => return Ok(()),
             }
-            // Under a steady load of small appends there may be no idle moment in which free space
-            // is noticed.
+            // Checks here whether a full disk has room again. The idle path does so too, but may
+            // never run under steady load.
             if self.full && self.prepared.elapsed() >= FULL_RETRY {
                 self.prepare()?;
             }
-            // Also reports a disk that was found full while idle.
+            // Runs even with an empty queue if the disk is full, so that the protocol thread is
+            // told.
             if !self.queue.is_empty() || self.full || self.wal.disk_full() {
                 let appended: usize = self.queue.iter().map(bytes_of).sum();
                 let began = Instant::now();
@@ -216,11 +219,11 @@ impl LogThread {
                 }
                 self.keep_ahead(appended)?;
             }
-            // One file per batch: each removal costs a sync of the directory, and a trim may
-            // release a thousand files.
+            // Deletes at most one trimmed segment file per batch: each deletion costs a directory
+            // sync, and one trim may free a thousand files.
             jobs::let_go_step(&mut self.wal, &mut self.released)?;
-            // Under steady load there is no idle moment, so preallocation keeps pace with the log's
-            // growth here.
+            // Preallocates as much space as was just appended. The idle path, which also
+            // preallocates, may never run under steady load.
             while self.preparing && self.behind_bytes >= PREPARE_STEP_BYTES {
                 self.prepare()?;
             }
@@ -270,7 +273,8 @@ impl LogThread {
 
     fn idle(&mut self) -> Result<(), DiskError> {
         if self.released.is_some() {
-            // Removing released files has priority.
+            // Skips idle work while trimmed segment files remain to be deleted; the main loop
+            // deletes them first.
             return Ok(());
         }
         if self.wal.sync_point_due() {
@@ -290,7 +294,7 @@ impl LogThread {
         Ok(())
     }
 
-    /// Schedules the preallocation that makes up for `appended` bytes.
+    /// Schedules or performs the preallocation that replaces the space used by `appended` bytes.
     fn keep_ahead(&mut self, appended: usize) -> Result<(), DiskError> {
         self.preparing |= appended > 0;
         if appended < BULK_BYTES {
@@ -301,7 +305,7 @@ impl LogThread {
         Ok(())
     }
 
-    /// Logs a write that took at least [`SLOW`].
+    /// Warns if a disk operation took at least [`SLOW`], unless a warning was printed recently.
     fn note_slow(&mut self, took: Duration) {
         let told_lately = self.slow_told.is_some_and(|told| told.elapsed() < SLOW_TOLD_EVERY);
         if took >= SLOW && !told_lately {

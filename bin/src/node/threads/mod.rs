@@ -47,28 +47,29 @@ use crate::node::transfer::{checkpoints, divergence};
 use crate::node::{certificate, dropped_streams, open, peers_file};
 use crate::replica::Replica;
 
-/// Queued peer events. Each holds an append of at most about 256 KiB, so 32 MiB in total; further
-/// messages wait in the connections.
+/// Capacity of the queue of events from peers. An event holds at most about 256 KiB of entries, so
+/// the queue holds at most 32 MiB.
 const PEER_EVENTS_MAX: usize = 128;
-/// Queued disk jobs. The replica accepts no more entries while 256 are pending. The rest is for
-/// votes, at most one per election timeout, and is never used up: a disk that hangs for half a
-/// minute ends the process.
+/// Capacity of the log thread's job queue, sized so that it never fills. The replica stops
+/// accepting entries at 256 pending jobs. Beyond that it adds only votes, and a disk that hangs for
+/// half a minute ends the process.
 const JOBS_MAX: usize = 1024;
-/// Queued reads: a few for each of at most six followers.
+/// Capacity of the queue of disk reads for lagging followers: a few for each of at most six
+/// followers.
 const LOADS_MAX: usize = 64;
-/// Queued fetches of checkpoints; a replica has one in progress.
+/// Capacity of the queue of checkpoint downloads; the replica requests only one at a time.
 const FETCHES_MAX: usize = 2;
-/// Queued comparisons of logs; a replica has one in progress.
+/// Capacity of the queue of requests to compare this log with the peers' logs; the replica makes
+/// only one at a time.
 const COMPARISONS_MAX: usize = 2;
-/// Queued fatal errors; the first one stops the node, and later ones are ignored.
+/// Capacity of the queue of fatal errors. Small, because the first one stops the node.
 const FATALS_MAX: usize = 4;
 
-/// A node's running threads.
 #[derive(Debug)]
 pub(crate) struct NodeThreads {
     pub(crate) context: Arc<NodeContext>,
     pub(crate) fatal: mpsc::Receiver<Fatal>,
-    /// For the state machine's thread, which starts later.
+    /// Lets the state machine's thread, which starts later, report a fatal error.
     pub(crate) fatal_sender: mpsc::Sender<Fatal>,
     handles: Vec<JoinHandle<()>>,
     stop_scrub: watch::Sender<bool>,
@@ -94,7 +95,8 @@ impl NodeThreads {
             .map_err(|cause| StartError::Restore { dir: config.data_dir.clone(), source: cause.into() })?;
         let members = replica.members().cloned().unwrap_or_default();
         let roster = peers_file::roster_of(&replica.all_members());
-        // Must be read before [`peers_file::keep`] overwrites it.
+        // Reads `peers.toml` for an operator's edits now, before `peers_file::keep` overwrites the
+        // file.
         let moved = MovedPeers::find(peers_file::read(&config), &members);
         let moved_to = moved.still_moved(&members).map(|peer| (NodeId(peer.id), peer.peer_address.clone())).collect();
         let (reached, reached_end) = mpsc::channel(REACHED_MAX);
@@ -197,7 +199,8 @@ impl NodeThreads {
         tokio::spawn(snapshot_files::scrub(Arc::downgrade(&context)));
         tokio::spawn(dropped_streams::trim(Arc::downgrade(&context)));
         if state_machine {
-            // The daemon runs this check itself, because it also reloads on SIGHUP.
+            // Only an embedded node needs this task. The daemon reloads certificates itself, also
+            // on SIGHUP.
             tokio::spawn(certificate::keep_current(Arc::downgrade(&context)));
         }
         Ok(NodeThreads { context, fatal, fatal_sender, handles, stop_scrub })
@@ -208,8 +211,8 @@ impl NodeThreads {
     pub(crate) async fn step_down(&self) {
         let (done, handed) = oneshot::channel();
         if self.context.inputs.send(Input::StepDown(done)).await.is_ok() {
-            // The sender is dropped if the protocol thread has ended, which also ends the
-            // leadership.
+            // An error means that the protocol thread has ended, so this node no longer leads
+            // anyway.
             let _ = handed.await;
         }
     }
@@ -223,14 +226,15 @@ impl NodeThreads {
 
     fn join(self) {
         let NodeThreads { context, handles, stop_scrub, .. } = self;
-        // Must come first: the log closes when all senders to its thread are gone, and the scrubber
-        // holds one.
+        // Stops the scrubber first: it holds a sender to the log thread, which ends only when all
+        // senders are gone.
         stop_scrub.send_replace(true);
-        // Waits if the queue is full. If it is closed, the thread has ended already.
+        // Blocks while the protocol thread's queue is full. An error means that the thread has
+        // already ended.
         let _ = context.inputs.blocking_send(Input::Stop);
         drop(context);
         for thread in handles {
-            // A panic was printed already.
+            // If the thread panicked, its message has been printed already.
             let _ = thread.join();
         }
     }
@@ -240,10 +244,11 @@ fn spawn(name: &str, run: impl FnOnce() + Send + 'static) -> Result<JoinHandle<(
     std::thread::Builder::new().name(name.to_owned()).spawn(run).map_err(StartError::Thread)
 }
 
-/// Initial state of the peers' endpoint.
+/// What the transport between nodes needs at startup.
 struct Peers {
     roster: Roster,
-    /// Members' new addresses according to the operator.
+    /// Peer addresses that an operator has changed in `peers.toml`; they override those in
+    /// `roster`.
     moved_to: Vec<(NodeId, String)>,
     events: mpsc::Sender<graven_net::peer::PeerEvent>,
 }
@@ -265,15 +270,15 @@ async fn start_protocol(
             match PeerPlane::start(peer_config(&context), context.tls.clone(), peers.roster, peers.events).await {
                 Ok(plane) => {
                     warn_of_small_buffers(&plane);
-                    // Set only here, because the endpoint starts once per context.
+                    // `set` cannot fail: the peer transport starts only once per node context.
                     let _ = context.peer_streams.set(plane.streams());
                     peers.moved_to.into_iter().for_each(|(node, address)| plane.set_address(node, address));
                     let _ = ready.send(Ok(()));
-                    // In a task of its own, because tokio polls for I/O each time the future of
-                    // `block_on` is woken. A panic was printed already.
+                    // `Protocol` runs in a spawned task, not directly in `block_on`: tokio polls
+                    // for I/O each time the future of `block_on` is woken.
                     let protocol = Protocol::new(replica, plane, channels, &context);
-                    // The context holds a sender to this thread, which must end when all other
-                    // senders are gone.
+                    // Drops this reference to the context, which holds a sender to this thread's
+                    // queue. Keeping it would prevent the queue from ever closing.
                     drop(context);
                     let _ = tokio::spawn(protocol.run()).await;
                 }
@@ -313,5 +318,6 @@ fn peer_config(context: &NodeContext) -> PeerConfig {
     config
 }
 
-/// Longest duration of a graceful shutdown.
+/// Time limit for a graceful shutdown. If it is exceeded, the node exits anyway, and the log
+/// recovers at the next start.
 pub(crate) const STOP_MAX: Duration = Duration::from_secs(9);

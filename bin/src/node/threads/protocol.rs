@@ -1,8 +1,8 @@
-//! The protocol thread: owns the replica and the peers' endpoint.
+//! The protocol thread: owns the replica and the transport to the other nodes.
 //!
-//! Each turn takes the queued inputs, passes them to the replica, carries out its effects and
-//! publishes its state. The thread never calls the disk and never faults on a page of the log:
-//! entries for followers are in memory, or are loaded by another thread.
+//! Each iteration of its loop, called a turn, passes the queued inputs to the replica, carries out
+//! the resulting effects and publishes the new state. The thread never waits for the disk, not even
+//! through a page fault: entries for followers are in memory, or are loaded by another thread.
 
 use std::collections::{HashMap, VecDeque};
 use std::path::PathBuf;
@@ -39,16 +39,16 @@ use crate::replica::replicate::follower_lag::Lag;
 use crate::replica::tables::snapshot_catalogue::SnapshotCatalogue;
 use crate::replica::{Alarm, Answer, Compare, DiskJob, Effect, Load, Now, Rejection, Replica, RequestId, Stages, View};
 
-/// Interval between updates of the peers' state for `graven status`. Half the interval at which a
-/// follower must tell the leader that it has readers.
+/// How often the protocol thread publishes the peers' state for `graven status`. At the same
+/// interval, a follower with readers renews its request to be sent commits without delay.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 /// How long a stopping leader waits for a successor.
 const STEP_DOWN_MAX: Duration = Duration::from_secs(3);
 
-/// How long a node that stops for good waits for its peers to receive the reason.
+/// How long a node that stops permanently, because its log has diverged, waits for its peers to
+/// receive the reason.
 const CLOSE_REASON_MAX: Duration = Duration::from_secs(1);
 
-/// Metrics of the protocol thread.
 struct ProtocolMetrics {
     elections: Counter,
     appends_acked: Counter,
@@ -98,7 +98,6 @@ impl ProtocolMetrics {
     }
 }
 
-/// The protocol thread's ends of its channels.
 pub(crate) struct Channels {
     pub(crate) inputs: mpsc::Receiver<Input>,
     pub(crate) peers: mpsc::Receiver<PeerEvent>,
@@ -116,13 +115,14 @@ pub(crate) struct Channels {
     pub(crate) lock_changes: watch::Sender<u64>,
     pub(crate) stream_followers: Arc<StreamFollowers>,
     pub(crate) fatal: mpsc::Sender<Fatal>,
-    /// Members that answered at another address than the one in the log.
+    /// Reports the id and new address of a member that answered at an address other than the one in
+    /// the log.
     pub(crate) reached: mpsc::Sender<(u64, String)>,
-    /// Where a divergence from the other members' logs is recorded for the next start.
+    /// The node's data directory, in which a marker file is written if its log turns out to have
+    /// diverged.
     pub(crate) data_dir: PathBuf,
 }
 
-/// State of the protocol thread; see the module documentation.
 pub(crate) struct Protocol {
     replica: Replica,
     plane: PeerPlane,
@@ -139,35 +139,41 @@ pub(crate) struct Protocol {
     names_version: u64,
     stepping_down: Option<SteppingDown>,
     led_in: u64,
-    /// Records acknowledged in this turn.
+    /// Records acknowledged in the current iteration of the protocol loop.
     answered: u64,
-    /// Client streams with new answers. They are woken at the end of the turn, so that all their
-    /// answers go out together.
+    /// Wakers of the client connections that have new answers. They fire at the end of the loop
+    /// iteration, so that each client's answers are sent together.
     answered_streams: Vec<DeferredWake>,
-    /// Memory of appends received in this turn, counted against the peers' limit.
+    /// Memory reservations for the replication messages received in this loop iteration. They count
+    /// against the limit for data from peers.
     arrived: Vec<Held>,
-    /// Memory of earlier appends, held until the disk job that was the last one then is done.
+    /// Memory reservations for received entries that are not durable yet. Each is released when the
+    /// disk job with the given sequence number is done.
     unsynced: VecDeque<(u64, Vec<Held>)>,
     /// Sequence number of the last job sent to the log thread.
     last_job: u64,
-    /// Sequence number of the last job that the log thread reported.
+    /// Sequence number of the last job that the log thread has reported as durable.
     last_job_done: u64,
-    /// Time of the last update of the peers' state.
+    /// When the peers' state was last published for `graven status`.
     looked: Option<Instant>,
     /// Term, leader and membership version as last published.
     leadership: Option<(u64, Option<NodeId>, u64)>,
-    /// Alarm that stops this node for good, and the reason to send to its peers.
+    /// Set when this node must stop permanently: the alarm that caused it, and the reason to send
+    /// to the peers.
     closing: Option<(Alarm, String)>,
 }
 
-/// A runtime for clients that other nodes forward, started on first use. Requests may block on the
-/// disk, so they must not run on the protocol thread. They do not run on the clients' thread
-/// either: if that hangs, it may be the reason for the forwarding.
+/// A separate thread, started on first use, that serves clients whose connections other nodes
+/// forward to this one.
+///
+/// The protocol thread is unsuitable, because requests may block on the disk. So is the regular
+/// client thread: its hanging may be the reason for the forwarding.
 #[derive(Default)]
 struct ForwardingThread(Option<Runtime>);
 
 impl ForwardingThread {
-    /// Drops the stream if no thread can be started; its client retries.
+    /// Runs `serve` on the forwarding thread, starting that if necessary. If the thread cannot be
+    /// started, `serve` is dropped and its client retries.
     fn spawn(&mut self, serve: impl Future<Output = ()> + Send + 'static) {
         if self.0.is_none() {
             let started =
@@ -188,19 +194,20 @@ impl Drop for ForwardingThread {
     }
 }
 
-/// A leadership transfer before the node stops.
+/// A leadership transfer in progress, started because the node is shutting down.
 struct SteppingDown {
     until: Instant,
     answer: oneshot::Receiver<Result<Answer, Rejection>>,
     done: oneshot::Sender<()>,
 }
 
-/// Effects that failed in this turn.
+/// Sends and disk reads that the replica requested but that could not be started; they are reported
+/// back to it as failures.
 #[derive(Default)]
 struct Undone {
     /// Peers to which an append could not be sent.
     lost: Vec<NodeId>,
-    /// Reads that found the load thread's queue full.
+    /// Ids of the disk reads that were dropped because the load thread's queue was full.
     loads: Vec<u64>,
 }
 
@@ -209,7 +216,6 @@ enum Pending {
     Other(oneshot::Sender<Result<Answer, Rejection>>),
 }
 
-/// Whether the thread continues.
 #[derive(PartialEq, Eq)]
 enum Go {
     On,
@@ -246,7 +252,6 @@ impl Protocol {
         }
     }
 
-    /// Runs until the node stops or a fatal error occurs.
     pub(crate) async fn run(mut self) {
         let mut inputs = Vec::with_capacity(TURN_INPUTS);
         let mut events = Vec::with_capacity(TURN_INPUTS);
@@ -271,19 +276,22 @@ impl Protocol {
             }
             self.turn_end();
             if let Some((alarm, reason)) = self.closing.take() {
-                // Recorded before the peers learn the reason, because an operator or supervisor may
-                // restart this node at that moment.
+                // Writes the `diverged` marker file before telling the peers. Once they report the
+                // stop, an operator or supervisor may restart this node, and the marker must
+                // prevent that.
                 let (data_dir, why) = (self.channels.data_dir.clone(), alarm.clone());
-                // Blocking, while this thread keeps the connections alive. A panic was printed
-                // already.
+                // Runs on the blocking pool, so that this thread keeps the peer connections alive
+                // meanwhile.
                 let _ = tokio::task::spawn_blocking(move || divergence::note(&data_dir, &why)).await;
-                // The peers report the reason in their status after this process has ended.
+                // Sends the peers the reason for stopping, so that their status can show it after
+                // this process has exited.
                 let _ = tokio::time::timeout(CLOSE_REASON_MAX, self.plane.close_for_good(&reason)).await;
                 let _ = self.channels.fatal.try_send(Fatal::Alarm(alarm));
                 return;
             }
         }
-        // Streams keep connections of the endpoint open, and unread events contain streams.
+        // Drops forwarded client streams first, including those in unread peer events: they would
+        // keep the peer connections from closing.
         drop(self.forwarding);
         drop(self.channels.peers);
         self.plane.close().await;
@@ -446,7 +454,8 @@ impl Protocol {
         self.stepping_down = Some(SteppingDown { until: Instant::now() + STEP_DOWN_MAX, answer, done });
     }
 
-    /// Completes the shutdown's transfer when another node leads or the time is up.
+    /// Ends the wait for a shutdown's leadership transfer, once the transfer is over or has timed
+    /// out.
     fn maybe_stepped_down(&mut self) {
         let Some(stepping) = &mut self.stepping_down else { return };
         let answered = !matches!(stepping.answer.try_recv(), Err(oneshot::error::TryRecvError::Empty));
@@ -457,15 +466,16 @@ impl Protocol {
         }
     }
 
-    /// Carries out the effects of this turn's inputs and publishes the new state.
+    /// Ends one iteration of the protocol loop: carries out the replica's pending effects and
+    /// publishes its new state.
     fn turn_end(&mut self) {
         let now = self.now();
         self.look_at_peers();
         self.replica.flush(now);
         let mut undone = Undone::default();
         loop {
-            // Before any answer is sent: everything covered by a read index must be visible when
-            // the client receives it.
+            // Publishes snapshots, keys, locks and streams before any answer is sent. A client that
+            // receives a read index must already find the state that it covers.
             self.publish_names();
             let revision = self.replica.keys().revision();
             let counter = self.replica.locks().counter();
@@ -523,8 +533,8 @@ impl Protocol {
             }
             Effect::Load(load) => self.load(load, undone),
             Effect::Fetch(fetch) => {
-                // The fetching task reports the result later. A full or closed queue counts as a
-                // failed fetch.
+                // The download task reports its result later. If its queue is full or closed, the
+                // download is reported as failed at once.
                 let guest = self.plane.unknown_member(fetch.from);
                 if self.channels.fetches.try_send((fetch, guest)).is_err() {
                     let now = self.now();
@@ -537,10 +547,11 @@ impl Protocol {
                     self.replica.snapshot_fetched(now, snapshot.id, false);
                 }
             }
-            // Only one comparison runs at a time, so the queue has room. It is closed if the node
-            // is stopping.
+            // `try_send` fails only if the node is stopping: only one log comparison runs at a
+            // time, so the queue has room.
             Effect::Compare(wanted) => drop(self.channels.comparisons.try_send(wanted)),
-            // If the queue is full, the next start removes the file.
+            // Best effort: if the queue is full, the snapshot's file is removed at the next
+            // startup.
             Effect::DeleteSnapshot(id) => drop(self.channels.snapshot_files.try_send(SnapshotFileTask::Remove(id))),
             Effect::Recovered => info!("this node has again all entries that it may have acknowledged, and votes"),
             Effect::Answer { request, answer } => self.answer(request, answer),
@@ -560,7 +571,8 @@ impl Protocol {
         }
     }
 
-    /// Never blocks, because heartbeats must continue while the disk hangs.
+    /// Queues a job for the log thread. Never blocks, because heartbeats must continue while the
+    /// disk hangs.
     fn hand_to_disk(&mut self, job: DiskJob) {
         let handed = Instant::now();
         self.replica.note_handed(&job, self.tick_of(handed));
@@ -570,8 +582,8 @@ impl Protocol {
         }
     }
 
-    /// Never blocks. A read that finds the queue full is reported as failed, and the replica
-    /// retries it.
+    /// Queues a disk read for a lagging follower, without blocking. If the queue is full, the read
+    /// is reported as failed and the replica retries it.
     fn load(&mut self, load: Load, undone: &mut Undone) {
         self.metrics.cold_loads.add(1);
         if let Err(TrySendError::Full(load)) = self.channels.loads.try_send(load) {
@@ -694,7 +706,8 @@ impl Protocol {
         }
         self.publish_names();
         let view = self.replica.view();
-        // Wakes readers only if a field that they use has changed.
+        // Always stores the new view, but wakes subscribers only if a field that matters to reading
+        // the log has changed.
         self.channels.view.send_if_modified(|published| {
             let readers = |view: &View| (view.readable_index, view.first_offset, view.diverged);
             let changed = readers(published) != readers(&view);
@@ -712,14 +725,15 @@ impl Protocol {
 }
 
 impl Protocol {
-    /// Publishes the state of the peers every [`LOOK_EVERY`], and tells the leader whether this
-    /// node has readers.
+    /// Every [`LOOK_EVERY`], publishes the state of the peers. Also tells the leader if this node
+    /// has readers, so that it sends commits without delay.
     fn look_at_peers(&mut self) {
         if self.looked.is_some_and(|at| at.elapsed() < LOOK_EVERY) {
             return;
         }
         self.looked = Some(Instant::now());
-        // `NodeContext` holds one receiver of the view, and each reader another.
+        // True if this node has active readers: each holds a receiver of `view`, and `NodeContext`
+        // holds one more.
         if self.channels.view.receiver_count() > 1 {
             let now = self.now();
             self.replica.tell_of_readers(now);

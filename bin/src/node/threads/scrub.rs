@@ -1,14 +1,15 @@
-//! The scrubber: verifies sealed segments at a limited rate, and repairs damage with entries of
+//! The scrubber: verifies sealed segments at a limited rate, and repairs damage with entries from
 //! other nodes.
 //!
-//! It reads with `pread` on its own thread. Steps that need the log thread, registering a
-//! replacement file and swapping it in, are sent there as an [`Errand`] and run between two jobs.
-//! Readers report damage that they find ([`DamageReports`]), and the scrubber repairs it next. The
-//! active segment is not scrubbed: its damage is found at the next start.
+//! It reads with `pread` on its own thread. The steps of a repair that modify the log are sent to
+//! the log thread as an [`Errand`]. Damage that readers report ([`DamageReports`]) is repaired at
+//! once. The active segment is not scrubbed: its damage is found at the next start.
 //!
-//! Opening a log reads little more than footers, so damage from before a restart is found only by
-//! the first pass. That pass uses half of the disk's throughput while the log is idle. While
-//! repairable damage is known, the node neither votes nor leads
+//! Opening a log reads little more than segment footers, so older damage is found only by the
+//! scrubber's first pass. That pass is faster: it uses half of the disk's throughput while the log
+//! is idle.
+//!
+//! While repairable damage is known, the node neither votes nor leads
 //! ([`crate::replica::Replica::note_damage`]).
 //!
 //! [`DamageReports`]: crate::node::damage::DamageReports
@@ -35,28 +36,32 @@ use crate::node::threads::log::{Errand, LogInput};
 use crate::node::transfer::checkpoints;
 use crate::node::transfer::fetch_entries::{Fetcher, Hole, Round};
 
-/// Bytes per read; small enough not to delay a concurrent write noticeably.
+/// Bytes that the scrubber reads at once; small enough not to delay a concurrent log write
+/// noticeably.
 const STEP_BYTES: u64 = 256 << 10;
-/// Bytes per read in the first pass while the log is idle. The pause after each read is as long as
-/// the read.
+/// Bytes that the scrubber reads at once during its first pass over the log, while nothing is being
+/// appended.
 const IDLE_STEP_BYTES: u64 = 1 << 20;
 /// The log counts as idle this long after the last write.
 const IDLE_AFTER: Duration = Duration::from_millis(200);
-/// How long damage keeps this node from voting and leading. A repair takes seconds once a node with
-/// the missing entries is reachable. If all nodes lack the same entries, abstaining for longer
-/// would block the cluster for nothing, because elections depend only on the ends of the logs,
-/// which are intact.
+/// Longest time for which unrepaired log damage keeps this node from voting and leading. A repair
+/// normally takes seconds. The limit matters if all nodes have the same damage: without it, they
+/// could never elect a leader.
+///
+/// Voting is safe despite the damage, because elections compare only the logs' ends, which are
+/// intact.
 const ABSTAIN_MAX: Duration = Duration::from_secs(60);
-/// Later passes are slower by this factor: segments that were intact at startup decay over weeks.
+/// After its first pass over the log, the scrubber slows down by this factor, because new damage
+/// develops only over weeks.
 const LATER_SLOWER: u64 = 4;
-/// Minimum pause between two passes, which matters for small logs.
+/// Pause between two scrub passes over the log, so that a small log is not reread continuously.
 const PASS_PAUSE: Duration = Duration::from_secs(60);
 /// Interval between repair attempts while no node has the missing entries.
 const RETRY: Duration = Duration::from_secs(5);
-/// Pause between steps of a repair, which shares the disk with the log.
+/// Pause between the steps of a segment repair, which leaves the disk time for appends.
 const REPAIR_PAUSE: Duration = Duration::from_millis(2);
 
-/// Configuration and connections of the scrubber; see the module documentation.
+/// Settings and channels of the thread that verifies the log in the background and repairs damage.
 pub(crate) struct Scrubber {
     pub(crate) reader: LogReader,
     pub(crate) fetcher: Fetcher,
@@ -68,7 +73,7 @@ pub(crate) struct Scrubber {
     pub(crate) inputs: mpsc::Sender<Input>,
     pub(crate) data_dir: PathBuf,
     pub(crate) written_bytes: Counter,
-    /// 0 disables scrubbing; damage that readers report is still repaired.
+    /// Rate limit for scrubbing. 0 disables it; damage that readers report is still repaired.
     pub(crate) bytes_per_second: u64,
 }
 
@@ -88,16 +93,18 @@ enum NotRepaired {
 }
 
 impl NotRepaired {
-    /// Whether a repair at the next start may succeed. With the log closed, the entries after the
-    /// damage can be replaced too, and the log can start at its checkpoint.
+    /// Whether an offline repair at the next startup may succeed where this online one failed. An
+    /// offline repair can also replace the entries after the damage, or restart the log from its
+    /// checkpoint.
     fn may_end_with_the_log_closed(&self) -> bool {
         matches!(self, NotRepaired::Nobody(_) | NotRepaired::Repair(RepairError::NotSealed { .. }))
     }
 }
 
-/// Runs until `stopped` is true.
+/// The scrubber thread's main loop; runs until `stopped` becomes true.
 pub(crate) fn run(scrubber: Scrubber, mut stopped: watch::Receiver<bool>) {
-    // Has its own runtime, so that fetches do not depend on one that may be shutting down.
+    // The scrubber has its own runtime, so that its downloads do not depend on one that may be
+    // shutting down.
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(cause) => return error!("cannot scrub the log while this node runs: {cause}"),
@@ -122,25 +129,26 @@ pub(crate) fn run(scrubber: Scrubber, mut stopped: watch::Receiver<bool>) {
 
 struct State {
     scrubber: Scrubber,
-    /// Unrepaired damage.
+    /// The damaged segments that are not repaired yet.
     broken: BTreeMap<SegmentId, Broken>,
-    /// Index of the peer to ask first.
+    /// Position in the peer list of the node to ask first for missing entries: the one that helped
+    /// last.
     turn: usize,
     position: ScrubPosition,
     first_pass: bool,
-    /// Bytes written to the log, and when that number last changed.
+    /// The log's written-bytes counter as last seen, and when it last changed. Used to detect an
+    /// idle log.
     written: (u64, Instant),
-    /// Whether the protocol thread was last told of damage.
+    /// The damage flag as last sent to the protocol thread; while true, the node does not vote.
     told: bool,
 }
 
 struct Broken {
     damage: Damage,
     since: Instant,
-    /// Time of the next attempt.
+    /// When to retry the repair.
     again: Instant,
-    /// Whether every possible source has answered and none has the missing entries, or there is no
-    /// other node.
+    /// Whether the last attempt showed that no other node has the missing entries.
     hopeless: bool,
 }
 
@@ -182,7 +190,7 @@ impl State {
         }
     }
 
-    /// Verifies the next piece. Returns the pause before the next step.
+    /// Verifies the next piece of the log. Returns how long to pause before the following one.
     async fn step(&mut self, pace: &mut RateLimit) -> Duration {
         let began = Instant::now();
         let idle = self.first_pass && self.is_idle(began);
@@ -223,7 +231,8 @@ impl State {
         }
     }
 
-    /// Verifies all checkpoints. The replica replaces a damaged one, which is set aside.
+    /// Verifies all checkpoint files. A damaged one is renamed and reported to the replica, which
+    /// replaces it.
     async fn check_checkpoints(&self, pace: &mut RateLimit) {
         let dir = &self.scrubber.data_dir;
         let Ok(stored) = graven_snapshot::stored(&RealDisk::open(dir)) else { return };
@@ -237,7 +246,8 @@ impl State {
         }
     }
 
-    /// Handles a report that entry `index` is damaged.
+    /// Handles a reader's report that entry `index` is damaged: starts repairing its segment,
+    /// unless that is already known to be damaged.
     async fn look_at(&mut self, index: u64) {
         let Some(segment) = self.scrubber.reader.segment_of(index) else { return };
         if self.broken.contains_key(&segment) {
@@ -306,8 +316,9 @@ impl State {
         }
     }
 
-    /// Tells the protocol thread whether damage keeps this node from voting. Repeated while it
-    /// does, so that a leader whose leadership transfer failed retries.
+    /// Tells the protocol thread whether log damage keeps this node from voting and leading. The
+    /// message is repeated while the damage lasts, so that a damaged leader retries a failed
+    /// leadership transfer.
     async fn tell_protocol(&mut self) {
         let now = Instant::now();
         let damaged = self.broken.values().any(|broken| broken.keeps_from_voting(now));
@@ -375,7 +386,7 @@ impl State {
         }
     }
 
-    /// Runs `work` on the log thread, between two jobs.
+    /// Runs `work` on the log thread, with exclusive access to the log, and returns its result.
     async fn on_log_thread<T: Send + 'static>(
         &self,
         work: impl FnOnce(&mut Wal<RealDisk>) -> T + Send + 'static,
@@ -387,7 +398,7 @@ impl State {
     }
 }
 
-/// A sealed segment that is being replaced.
+/// Adapts the repair of a sealed segment to the code that fetches missing entries from peers.
 struct SegmentHole {
     repair: SegmentRepair<RealDisk>,
 }

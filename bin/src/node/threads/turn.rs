@@ -1,26 +1,26 @@
-//! Collects the protocol thread's inputs for one turn.
+//! Collects the inputs for one iteration ("turn") of the protocol thread's loop.
 
 use std::time::Instant;
 
 use tokio::sync::mpsc::Receiver;
 
-/// Maximum number of inputs taken from each queue per turn, so that timers are checked between
-/// bursts.
+/// Maximum number of inputs taken from each queue in one iteration of the protocol loop, so that
+/// timers are checked between bursts.
 pub(super) const TURN_INPUTS: usize = 1024;
 
-/// A turn's inputs from the log thread and the timer.
+/// What one iteration of the protocol loop has to handle besides messages from peers and clients.
 pub(super) struct Turn<R> {
     /// The log thread's oldest unread report.
     pub(super) report: Option<R>,
-    /// Whether the deadline has passed.
+    /// Whether the replica's next timer has expired.
     pub(super) is_due: bool,
 }
 
 /// Waits for an input or the deadline, then takes what is ready in every queue. `None` means that a
-/// queue is closed because the node is ending.
+/// queue is closed because the node is stopping.
 ///
-/// Under full load no queue is ever empty. No queue starves another one or the deadline, so a busy
-/// leader still sends heartbeats, and steps down when it has lost its followers.
+/// A queue that is never empty starves neither the other queues nor the deadline. An overloaded
+/// leader therefore still sends heartbeats.
 pub(super) async fn next<R, P, I>(
     reports: &mut Receiver<R>,
     (peers, events): (&mut Receiver<P>, &mut Vec<P>),
