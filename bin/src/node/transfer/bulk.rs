@@ -20,21 +20,21 @@ use crate::node::peers_file::roster_of;
 use crate::node::transfer::checkpoints::open_checkpoint;
 use crate::node::transfer::snapshot_source::SnapshotSource;
 
-/// The bulk source of a running node.
+/// Serves this node's log entries, checkpoints and snapshots to other nodes that download them.
 #[derive(Debug)]
 pub(crate) struct NodeBulk {
     context: Arc<NodeContext>,
     snapshots: SnapshotSource,
-    /// Highest entry that another node has compared. Limits the log to one line per divergence,
-    /// because the other node repeats its requests, also for earlier entries.
+    /// Highest entry index that a peer has requested to check for log divergence. Used to warn only
+    /// once, although the peer repeats its requests.
     compared: AtomicU64,
 }
 
 impl NodeBulk {
     pub(crate) fn new(context: Arc<NodeContext>) -> NodeBulk {
         let inputs = context.inputs.clone();
-        // Called on threads that may block. Fails only if the node is stopping; the next start
-        // detects the damage itself.
+        // Reports a damaged snapshot file to the replica; runs on threads that may block. Sending
+        // fails only if the node is stopping.
         let lost = move |id| drop(inputs.blocking_send(Input::SnapshotLost(id)));
         let disk = RealDisk::open(&context.config.data_dir);
         let snapshots = SnapshotSource::new(disk, context.snapshot_readers.clone(), Box::new(lost));
@@ -71,7 +71,8 @@ impl BulkSource for NodeBulk {
             FrameFilter::Durable | FrameFilter::Compared => view.durable_index,
         };
         if wanted.first > last {
-            // A log that lost its end does not know which entries it had.
+            // While recovering a lost log tail, this node answers `Busy`: `NotYet` would wrongly
+            // claim that it never had the entries.
             return Err(if view.recovering { Refusal::Busy } else { Refusal::NotYet { last } });
         }
         let frames = match context.reader.frames(wanted.first, wanted.last.min(last), max_bytes) {
@@ -94,7 +95,8 @@ impl BulkSource for NodeBulk {
 
     fn checkpoint_from(&self, place: &[u8]) -> Result<Box<dyn CheckpointReader>, Refusal> {
         let base = self.context.reader.first_index() - 1;
-        // Best effort: if the queue is full, the next start finds the file missing.
+        // Reports a damaged checkpoint to the replica. Best effort: if the queue is full, the next
+        // startup notices that the file is gone.
         let lost = |index| drop(self.context.inputs.try_send(Input::CheckpointLost(index)));
         open_checkpoint(&self.context.config.data_dir, place, base, lost)
     }

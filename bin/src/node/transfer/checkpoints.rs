@@ -22,7 +22,7 @@ use crate::replica::Fetch;
 struct OpenCheckpoint {
     file: File,
     size: u64,
-    /// Index of the last entry that the checkpoint covers.
+    /// Index of the last entry that the checkpoint covers, in little-endian.
     meta: [u8; 8],
 }
 
@@ -40,9 +40,11 @@ impl CheckpointReader for OpenCheckpoint {
     }
 }
 
-/// Opens the oldest intact checkpoint at or after both the entry in a request's `place` and `base`,
-/// after which this log begins. Each file is verified completely before any of it is sent. Damaged
-/// ones are set aside, and their indexes passed to `lost`.
+/// Opens the oldest intact checkpoint that a peer can use. Its index must be at least the requested
+/// one (`place`, little-endian) and at least `base`, the index before this log's first entry.
+///
+/// The file is verified completely before any of it is sent. Damaged checkpoints are renamed, and
+/// their indexes passed to `lost`.
 pub(crate) fn open_checkpoint(
     dir: &Path,
     place: &[u8],
@@ -67,7 +69,8 @@ pub(crate) fn open_checkpoint(
     Err(refusal)
 }
 
-/// Verifies a checkpoint, and sets it aside if it is damaged.
+/// Verifies the checkpoint at `index`. If it is damaged, renames the file so that it is no longer
+/// used.
 pub(crate) fn is_damaged(dir: &Path, index: u64) -> bool {
     let disk = RealDisk::open(dir);
     let Err(error) = graven_snapshot::load(&disk, index) else { return false };
@@ -89,8 +92,8 @@ fn set_aside(disk: &RealDisk, index: u64, error: &CheckpointError) {
     }
 }
 
-/// Opens the file before it verifies the content, so that the verified file is the one that is
-/// served.
+/// Opens and verifies a checkpoint file. Opens it first, so that the file that is served is the one
+/// that was verified.
 fn open_whole(disk: &RealDisk, dir: &Path, index: u64) -> Result<Box<dyn CheckpointReader>, CheckpointError> {
     let name = graven_snapshot::name_of(index);
     let failed = |cause| CheckpointError::Io { operation: "open", name: name.clone(), cause };
@@ -135,7 +138,8 @@ pub(crate) enum FetchError {
 }
 
 impl FetchError {
-    /// Whether the same request would fail again.
+    /// Whether retrying at the same peer is pointless, as opposed to the peer being busy or
+    /// unreachable.
     pub(crate) fn is_final(&self) -> bool {
         !matches!(
             self,
@@ -151,10 +155,11 @@ impl FetchError {
 /// A checkpoint to fetch, and the offering node's address if it is not a known member.
 pub(crate) type Wanted = (Fetch, Option<RosterEntry>);
 
-/// Name and client address of the node that offers a checkpoint. A new node does not know the
-/// members yet, because their entry comes after this checkpoint. It then tries the port after the
-/// peer port, which is the one that `graven init` assigns. The certificate proves which node
-/// answers.
+/// Name and client address of the node that offers a checkpoint.
+///
+/// A new node does not know the members yet, only the sender's peer address (`guest`). It guesses
+/// the client port as the peer port plus one, as `graven init` assigns it. A wrong guess is safe,
+/// because the certificate is checked.
 fn offering_node(context: &NodeContext, from: u64, guest: Option<RosterEntry>) -> Option<(String, String)> {
     if let Some(member) = context.members.borrow().by_id(from) {
         return Some((member.name.clone(), member.client_address.clone()));
@@ -171,7 +176,7 @@ async fn fetch(context: &NodeContext, wanted: &Fetch, guest: Option<RosterEntry>
     fetch_from(config, &context.tls, wanted.base.index.0).await
 }
 
-/// Fetches the oldest checkpoint that a node has at or after entry `from`.
+/// Downloads a peer's oldest checkpoint whose index is at least `from`.
 pub(crate) async fn fetch_from(config: BulkConfig, tls: &TlsIdentity, from: u64) -> Result<Checkpoint, FetchError> {
     let client = BulkClient::connect(config, tls).await?;
     let mut stream = client.checkpoint(Some((&from.to_le_bytes(), 0))).await?;

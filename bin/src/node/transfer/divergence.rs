@@ -2,8 +2,8 @@
 //! marks the data directory as unusable with a file named `diverged`.
 //!
 //! [`crate::replica::replicate::divergence`] decides what follows from the comparison. A node whose
-//! log is wrong, or may be wrong, stops. The file then prevents a restart, because the node would
-//! serve wrong entries until it meets a leader. Only an operator removes the file; no code does.
+//! log is wrong, or may be wrong, stops. The marker file then prevents a restart, during which the
+//! node would serve wrong entries until it meets a leader. Only an operator removes the file.
 
 use std::io::Write as _;
 use std::path::Path;
@@ -26,17 +26,19 @@ use crate::node::transfer::fetch_entries::Fetcher;
 use crate::replica::replicate::divergence::Said;
 use crate::replica::{Alarm, Compare, Standing};
 
-/// Time limit for writing the file. Enough for a busy disk; with a hung disk the node must still
-/// end and report why.
+/// Timeout for writing the `diverged` marker file. Long enough for a busy disk, but lets the node
+/// exit and report the divergence if the disk hangs.
 const MARK_TIMEOUT: Duration = Duration::from_secs(5);
 const MARK: &str = "diverged";
-/// More than the longest message that graven writes into the file.
+/// Maximum number of bytes read from the `diverged` marker file; more than graven ever writes
+/// there.
 const MARK_BYTES_MAX: u64 = 4096;
 
-/// Pause between two rounds of comparisons.
+/// Pause before this node's log is compared with its peers' logs again, after an inconclusive
+/// comparison.
 const ASK_EVERY: Duration = Duration::from_millis(250);
-/// Time limit per round, so that an unreachable node does not delay the other nodes' answers. A
-/// comparison reads about ten entries from each of two nodes, which takes far less.
+/// Timeout for comparing logs with one peer, so that an unreachable peer does not hold up the other
+/// results. A comparison reads only about twenty entries.
 const ASK_MAX: Duration = Duration::from_secs(3);
 
 /// Compares this node's log with the other members' on the replica's request, until the node stops.
@@ -73,8 +75,9 @@ pub(crate) async fn compare_all(context: Arc<NodeContext>, mut wanted: mpsc::Rec
     }
 }
 
-/// Whether `peer` has the same log as `own` where the leader's differs. `Some(false)` means that it
-/// has another one, and `None` that the available entries do not decide it.
+/// Asks a third node to arbitrate, when the logs `own` and `leader` differ at `index`. Returns
+/// `Some(true)` if `peer`'s log supports `own`, `Some(false)` if it contradicts it, and `None` if
+/// its entries do not tell.
 async fn agrees(own: &Log, peer: &Log, leader: &Log, index: u64) -> Result<Option<bool>, BulkError> {
     let (there, last) = match peer.at(index).await? {
         Found::Entry(entry) => (Some(entry), index),
@@ -88,15 +91,17 @@ async fn agrees(own: &Log, peer: &Log, leader: &Log, index: u64) -> Result<Optio
     if at == index || matches!(leader.at(at).await?, Found::Entry(leaders) if leaders != mine) {
         return Ok(Some(true));
     }
-    // All three logs agree up to `at`. After it, `peer` may agree with the leader.
+    // The three logs agree up to `at`, which decides nothing. The peer still contradicts `own` if
+    // its entry at `index` equals the leader's.
     let Some(theirs) = there else { return Ok(None) };
     Ok(matches!(leader.at(index).await?, Found::Entry(leaders) if leaders == theirs).then_some(false))
 }
 
-/// The last entry, up to `last`, that has the same term in both logs, and each log's version of it.
-/// Raft guarantees that the logs are equal up to that entry, so a difference there means that one
-/// is wrong. Later entries may differ because they were never committed. The search goes backwards
-/// in doubling steps, then bisects.
+/// Finds the highest index up to `last` at which both logs have the same term. Returns it with each
+/// log's entry there. By Raft's log matching property the two entries must be equal, so a
+/// difference proves that one log is corrupt.
+///
+/// Searches backwards in doubling steps, then bisects.
 async fn common(own: &Log, peer: &Log, last: u64) -> Result<Option<(u64, Entry, Entry)>, BulkError> {
     let (first, mut found, mut above, mut step) = (own.first(), None::<(u64, Entry, Entry)>, last + 1, 1);
     loop {
@@ -115,11 +120,11 @@ async fn common(own: &Log, peer: &Log, last: u64) -> Result<Option<(u64, Entry, 
     }
 }
 
-/// One of the compared logs.
+/// A log that takes part in a divergence check: this node's, or a peer's over the network.
 enum Log {
     Own(LogReader),
     Other(Box<Remote>),
-    /// Entries starting at index 1.
+    /// A log for tests, whose first entry has index 1.
     #[cfg(test)]
     Given(Vec<Entry>),
 }
@@ -131,16 +136,16 @@ struct Remote {
     client: OnceCell<BulkClient>,
 }
 
-/// The result of looking up an index in a log.
 enum Found {
     Entry(Entry),
-    /// The log ends earlier, with this entry.
+    /// The log ends before the requested index; this is its last index.
     EndsAt(u64),
-    /// The log starts later, or the entry is unreadable.
+    /// The requested entry was trimmed or cannot be read.
     Nothing,
 }
 
-/// Identifies an entry together with its whole prefix.
+/// A log entry's fingerprint. Its hash chain value covers all earlier entries, so equal
+/// fingerprints mean equal logs up to there.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Entry {
     term: u64,
@@ -158,8 +163,8 @@ impl Log {
         Log::Other(Box::new(Remote { fetcher: fetcher.clone(), peer, client: OnceCell::new() }))
     }
 
-    /// The first index that can be compared: that of the entry before the first stored one, if
-    /// there is one.
+    /// The lowest index at which this log can be compared. That is the last trimmed entry, whose
+    /// term and hash are retained, or else 1.
     fn first(&self) -> u64 {
         match self {
             Log::Own(reader) => reader.base().index.max(1),
@@ -185,7 +190,7 @@ async fn own_entry(reader: &LogReader, index: u64) -> Found {
         return Found::Entry(Entry { term: base.term, chain: base.chain });
     }
     let reader = reader.clone();
-    // Blocking, because the entry may have to come from disk.
+    // Runs on the blocking pool, because the entry may have to be read from disk.
     match tokio::task::spawn_blocking(move || reader.header(index)).await {
         Ok(Ok(header)) => Found::Entry(Entry::from(&header)),
         Ok(Err(ReadError::NotYet { last, .. })) => Found::EndsAt(last),
@@ -218,7 +223,8 @@ pub(crate) fn stop_reason(alarm: &Alarm) -> Option<String> {
     Some(format!("its log differs from that of node {} at entry {index}, {among}", peer.0))
 }
 
-/// Writes the file if `alarm` is a divergence. Blocks for at most [`MARK_TIMEOUT`].
+/// If `alarm` reports a diverged log, writes the `diverged` marker file, which prevents a restart.
+/// Blocks for at most [`MARK_TIMEOUT`].
 pub(crate) fn note(data_dir: &Path, alarm: &Alarm) {
     let Alarm::Diverged { .. } = alarm else { return };
     let (dir, words) = (data_dir.to_owned(), alarm.to_string());
@@ -234,12 +240,12 @@ pub(crate) fn note(data_dir: &Path, alarm: &Alarm) {
     }
 }
 
-/// The text of the file, if an earlier run of this node wrote one.
+/// The text of the `diverged` marker file, if an earlier run of this node wrote one.
 pub(crate) fn found(data_dir: &Path) -> Option<String> {
     use std::io::Read as _;
     let file = std::fs::File::open(data_dir.join(MARK)).ok()?;
     let mut text = String::new();
-    // The file's existence counts, even if its text is damaged.
+    // Read errors are ignored: the marker file prevents a start even if its text is damaged.
     let _ = file.take(MARK_BYTES_MAX).read_to_string(&mut text);
     Some(text.trim_end().to_owned())
 }
@@ -248,8 +254,9 @@ pub(crate) fn found(data_dir: &Path) -> Option<String> {
 mod tests {
     use super::*;
 
-    /// Builds a log from letters: each is an entry whose term is the letter's position in the
-    /// alphabet. An apostrophe replaces the entry before it by a different one of the same term.
+    /// Builds a log from a string with one letter per entry. The letter gives the term: `a` is 0,
+    /// `b` is 1. An apostrophe after a letter gives that entry different content, so `b` and `b'`
+    /// conflict.
     fn log(entries: &str) -> Log {
         let mut all: Vec<Entry> = Vec::new();
         for letter in entries.bytes() {
@@ -271,19 +278,20 @@ mod tests {
             ("aab", "aab'", "aab", 3, Some(true)),
             ("aab", "aab'", "aab'", 3, Some(false)),
             ("aab", "aab'", "aab''", 3, Some(false)),
-            // `peer` has a shorter log.
+            // Cases in which the peer's log ends before the disputed index.
             ("aabb", "a'abb", "aab", 4, Some(true)),
             ("aabb", "a'abb", "a'a", 4, Some(false)),
             ("aabb", "aabb'", "aa", 4, None),
-            // The logs end in uncommitted entries, which may have been replaced.
+            // Cases in which the peer's last entries have other terms, as uncommitted entries may.
             ("aabbbbbb", "a'abbbbbb", "aaaa", 8, Some(true)),
             ("aabbbbbbbbbb", "a'abbbbbbbbbb", "aaaaaaaaaaaa", 12, Some(true)),
             ("aabb", "a'abb", "aabc", 4, Some(true)),
             ("aabb", "a'abb", "a'abc", 4, Some(false)),
-            // A majority has other entries where this node's were committed.
+            // Cases in which this node's entry at the disputed index has another term than the
+            // leader's.
             ("aabb", "aabc", "aabc", 4, Some(false)),
             ("aabb", "aabc", "aabd", 4, None),
-            // No common prefix.
+            // The peer's log has no entry in common with this node's, so it decides nothing.
             ("bb", "bb'", "cc", 2, None),
         ] {
             let found = agrees(&log(own), &log(peer), &log(leader), index).await.expect("nobody is asked");

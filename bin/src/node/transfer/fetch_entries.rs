@@ -1,8 +1,8 @@
 //! Fetches missing log entries from other nodes.
 //!
-//! Entries are verified twice: on arrival, by checksum, index and chain, and by the receiving log,
-//! which accepts only entries that fit the chain at both ends of the hole. Therefore any node may
-//! be the source, even one that does not know whether the entries are committed.
+//! Entries are verified on arrival, by checksum, index and hash chain. The log under repair then
+//! accepts them only if their hash chain connects to its entries on both sides of the gap. Any node
+//! may therefore be the source, even one that does not know whether the entries are committed.
 
 use graven_frame::Frame;
 use graven_net::bulk::{BulkClient, BulkConfig, BulkError, BulkIdentity, FrameFilter, FrameRange, Refusal};
@@ -11,58 +11,62 @@ use graven_wal::repair::{Filled, RepairError};
 
 use crate::node::peers_file::Peer;
 
-/// A hole in a log, filled in order.
+/// A range of missing or damaged log entries, to be refilled in index order with entries from
+/// peers.
 pub(crate) trait Hole: Send {
-    /// First and last missing entry; `None` when the hole is filled.
+    /// Indexes of the first and last entry that are still missing; `None` when all have been
+    /// supplied.
     fn wanted(&mut self) -> Result<Option<(u64, u64)>, RepairError>;
 
-    /// Adds the next entries.
+    /// Supplies the next missing entries, in index order.
     fn fill(&mut self, frames: &[Frame]) -> Result<Filled, RepairError>;
 }
 
-/// The result of asking all peers.
+/// The result of asking all peers for missing log entries.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Round {
-    /// The hole is filled.
+    /// All missing entries were fetched.
     Closed,
     /// Every peer has answered, and none has the missing entries.
     Nobody {
-        /// One sentence per peer.
+        /// Each peer's reason, for the error message.
         sentences: Vec<String>,
-        /// Whether every peer has an intact log that ends before the missing entries or differs
-        /// there. The entries were then never on a majority.
+        /// Whether every peer's intact log shows that it never had the missing entries. If so, they
+        /// were never committed.
         never: bool,
     },
-    /// A peer is unreachable or busy. One sentence per peer.
+    /// Some peer was unreachable or busy, so a retry may succeed. Holds each peer's reason, for
+    /// messages.
     Later(Vec<String>),
 }
 
-/// This node's identity for fetching entries.
+/// Downloads missing log entries from peers, authenticated as this node.
 #[derive(Debug, Clone)]
 pub(crate) struct Fetcher {
     pub(crate) local: BulkIdentity,
     pub(crate) tls: TlsIdentity,
 }
 
-/// The result of asking one peer.
+/// The result of asking one peer for missing log entries.
 enum Asked {
     Closed,
     /// The peer does not have the missing entries.
     Lacks(String),
-    /// As `Lacks`, and the peer's intact log shows that it never had them.
+    /// The peer never had the missing entries: its intact log ends before them, or has different
+    /// ones.
     Never(String),
     /// The peer is unreachable or busy.
     Away(String),
 }
 
-/// Size of a batch: large enough for efficient writes, far below what a hole accepts at once.
+/// Fetched entries are written to the log under repair in batches of this size: large enough to be
+/// efficient, and far below the repair's limit per call.
 const BATCH_BYTES: usize = 1 << 20;
 
 impl Fetcher {
-    /// Asks `peers` one after the other, starting at index `turn`, until the hole is filled. Each
-    /// peer is asked for the entries still missing. The round is repeated as long as it makes
-    /// progress, because each peer may have another part. Sets `turn` to the peer that filled the
-    /// hole.
+    /// Fetches the entries that `hole` lacks, asking `peers` in order from position `turn`. Goes
+    /// through the peers again as long as that makes progress, because each may have a different
+    /// part. Sets `turn` to the peer that supplied the last entries.
     ///
     /// # Errors
     /// An I/O error of this node's own disk.
@@ -72,8 +76,8 @@ impl Fetcher {
         turn: &mut usize,
         hole: &mut dyn Hole,
     ) -> Result<Round, RepairError> {
-        // Measured against the furthest position so far, because a hole may have to restart from
-        // its beginning, and refilling that part is no progress.
+        // The highest index that the repair has reached so far. Only passing it counts as progress,
+        // because a repair may have to restart and refetch earlier entries.
         let mut furthest = hole.wanted()?.map_or(0, |(first, _)| first);
         loop {
             let round = self.ask_each(peers, turn, hole).await?;
@@ -108,7 +112,6 @@ impl Fetcher {
         Ok(if all_answered { Round::Nobody { sentences, never } } else { Round::Later(sentences) })
     }
 
-    /// Connection settings for a peer.
     pub(crate) fn config_for(&self, peer: &Peer) -> BulkConfig {
         BulkConfig::new(peer.address.as_str(), peer.name.as_str(), peer.id, self.local)
     }
@@ -155,13 +158,13 @@ impl Fetcher {
 impl Asked {
     fn of(error: &BulkError) -> Asked {
         match error {
-            // Another node may have taken over the peer's address if it has another name or rejects
-            // this one. Its answer says nothing about the peer's log.
+            // These errors say nothing about the peer's log, so it is asked again later. Even a
+            // rejection may come from another node that now has the peer's address.
             BulkError::Refused { refusal: Refusal::Busy, .. }
             | BulkError::Unreachable { .. }
             | BulkError::Unwelcome { .. } => Asked::Away(error.to_string()),
             BulkError::Refused { refusal: Refusal::NotYet { .. }, .. } => Asked::Never(error.to_string()),
-            // Includes peers that violate the protocol, for which retries are useless.
+            // All other errors, including protocol violations, are final: a retry would not help.
             _ => Asked::Lacks(error.to_string()),
         }
     }

@@ -1,13 +1,12 @@
 //! Fetches a snapshot from other nodes, resuming partial transfers.
 //!
-//! Peers are asked in turn. Received chunks are verified and stay in the partial file, so the
-//! transfer continues with the next missing chunk after a disconnect, at another peer, or after a
-//! restart of this node. A peer that disconnects after sending something is asked again at once. If
-//! no peer sends anything, the round is repeated a few times after a pause.
+//! Peers are asked in turn. Received chunks are verified and kept in a partial file, so a transfer
+//! can resume after a disconnect or a restart, even at another peer. If no peer sends anything, all
+//! are asked again a few times, with pauses.
 //!
-//! Snapshots of state machines differ between nodes. A partial transfer from one node is kept while
-//! that node may return. If the node no longer has the snapshot or stays away, the transfer starts
-//! over with another node's.
+//! Snapshots of the embedded state machine differ between nodes, so only the original sender can
+//! complete such a transfer. If that node no longer has the snapshot or stays unreachable, the
+//! transfer starts over with another node's snapshot.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -34,13 +33,13 @@ pub(crate) struct SnapshotFetcher {
     pub(crate) local: BulkIdentity,
     pub(crate) tls: TlsIdentity,
     pub(crate) disk: RealDisk,
-    /// Rate limit; 0 means no limit.
+    /// Download rate limit; 0 means no limit.
     pub(crate) bytes_per_second: u64,
     /// Disk space to leave free for the log.
     pub(crate) keep_free_bytes: u64,
-    /// The first pause between two rounds without progress; doubles with each further one.
+    /// Initial backoff before all peers are asked again; doubles while no data arrives.
     pub(crate) pause: Duration,
-    /// Used to give priority to the log on the same disk.
+    /// Tells when the log is writing, so that the download can yield the disk to it.
     pub(crate) log_activity: Arc<LogActivity>,
 }
 
@@ -49,7 +48,8 @@ pub(crate) enum FetchError {
     /// Every peer has answered, and none has the snapshot.
     #[error("no other node has it: {}", .0.join("; "))]
     Nobody(Vec<String>),
-    /// A peer could not be asked. Received chunks are kept.
+    /// Some peer was unreachable or busy, so a retry may succeed. The chunks received so far are
+    /// kept.
     #[error("it cannot be fetched yet: {}", .0.join("; "))]
     Later(Vec<String>),
     /// An error of this node's own disk.
@@ -61,24 +61,25 @@ pub(crate) enum FetchError {
 enum Ended {
     /// The peer does not have a matching snapshot.
     Lacks(String),
-    /// The peer has a matching snapshot, but not the one whose transfer has begun.
+    /// The peer has a suitable snapshot, but not the one that is already partly downloaded.
     Another(String),
     /// The peer is busy or unreachable, or the connection was lost.
     Away(String),
     Own(BodyError),
 }
 
-/// The combined result of asking all peers once.
+/// The combined result of asking every peer once for a snapshot.
 #[derive(Default)]
 struct Round {
     sentences: Vec<String>,
     /// Whether a peer sent new chunks.
     progress: bool,
-    /// Whether a peer could not be asked.
+    /// Whether some peer was unreachable or busy.
     away: bool,
-    /// Whether a peer has another matching snapshot than the one whose transfer has begun.
+    /// Whether some peer offers a suitable snapshot other than the partly downloaded one.
     another: bool,
-    /// Peers that neither completed the transfer nor have another matching snapshot.
+    /// Ids of the peers that failed without offering an alternative snapshot. They are asked last
+    /// if the download starts over.
     failed: BTreeSet<u64>,
 }
 
@@ -99,7 +100,6 @@ impl Round {
 
 type Received = Option<Partial<RealDisk>>;
 
-/// Criteria for the snapshot to fetch.
 #[derive(Clone, Copy)]
 struct Goal<'a> {
     wanted: SnapshotWanted,
@@ -124,16 +124,16 @@ impl SnapshotFetcher {
             tls: context.tls.clone(),
             disk: RealDisk::open(&context.config.data_dir),
             bytes_per_second: context.config.snapshot.transfer_rate,
-            // Room for the active segment, the next one, and the margin below which the log calls
-            // its disk full.
+            // Leaves room for two log segments, plus the margin below which the log considers the
+            // disk full.
             keep_free_bytes: 2 * context.config.wal.segment_bytes + LOG_MARGIN_BYTES,
             pause: PAUSE,
             log_activity: Arc::clone(&context.log_activity),
         }
     }
 
-    /// Fetches a snapshot that satisfies `fits`. It is durable under its final name when this
-    /// returns.
+    /// Downloads the `wanted` snapshot from one of `peers`, accepting only one for which `fits`
+    /// returns true. On success the file is durable under its final name.
     ///
     /// # Errors
     /// [`FetchError`]. Received chunks are kept for the next attempt, unless this node's disk
@@ -149,8 +149,8 @@ impl SnapshotFetcher {
     ) -> Result<Info, FetchError> {
         let goal = Goal { wanted, fits };
         let mut received = self.begun(goal).await?;
-        // Peers that failed before a restart of the transfer are asked last; otherwise the transfer
-        // would begin with the same snapshot again.
+        // `failed` collects the peers that could not complete a download. They are asked last after
+        // starting over, so that the same snapshot is not picked again.
         let (mut idle, mut pause, mut failed) = (0, self.pause, BTreeSet::new());
         loop {
             let mut round = Round::default();
@@ -190,7 +190,7 @@ impl SnapshotFetcher {
         }
     }
 
-    /// The partial transfer that an earlier run of this node left, if it matches `goal`.
+    /// Reopens a partial download that an earlier attempt left on disk, if one matches `goal`.
     async fn begun(&self, goal: Goal<'_>) -> Result<Received, BodyError> {
         let disk = self.disk.clone();
         let found = blocking(move || body::partials(&disk)).await?;
@@ -215,8 +215,8 @@ impl SnapshotFetcher {
         let mut config = BulkConfig::new(peer.address.as_str(), peer.name.as_str(), peer.id, self.local);
         config.bytes_per_second = self.bytes_per_second;
         let client = BulkClient::connect(config, &self.tls).await?;
-        // With a partial transfer, requests only the header first, so that the peer sends no chunks
-        // of another snapshot.
+        // When resuming, first requests only the snapshot's header, to check that the peer has the
+        // same snapshot before it sends any chunks.
         let max_chunks = if received.is_some() { 0 } else { u64::MAX };
         let mut stream = client.snapshot(goal.wanted, resume(received), max_chunks).await?;
         let info =
@@ -237,7 +237,8 @@ impl SnapshotFetcher {
             None => *received = Some(self.open(info.clone()).await?),
         }
         if max_chunks == 0 || stream.at() != next(received) {
-            // The next missing chunk is known now.
+            // Requests the snapshot again, this time starting at the first chunk that is missing
+            // locally.
             stream = client.snapshot(goal.wanted, resume(received), u64::MAX).await?;
             if *stream.head() != info.encode().as_slice() || stream.at() != next(received) {
                 return Err(Ended::Away(format!(
@@ -272,8 +273,8 @@ async fn start_over(received: &mut Received, sentences: &[String]) -> Result<(),
     .await
 }
 
-/// Writes received chunks on a thread that may block, until the stream ends. Returns the partial
-/// transfer, except after a disk error.
+/// Writes the chunks from `stream` to the partial snapshot file, on the blocking pool. Returns that
+/// file and how the stream ended, or an error if the local disk failed.
 async fn receive(
     peer: &Peer,
     mut stream: SnapshotStream,
@@ -289,10 +290,10 @@ async fn receive(
         (partial, Ok(()))
     });
     let ended = loop {
-        // Reserves a place before it asks for a chunk. A chunk that has arrived but waits for a
-        // place would be lost if this process is killed, and sent again.
+        // Waits for room in the writer's queue before reading the next chunk. This minimises the
+        // received but unwritten data that must be resent if the process is killed.
         let Ok(place) = sender.reserve().await else {
-            // The writer has stopped; its error is returned below.
+            // The task that writes the chunks has stopped. Its error is collected after this loop.
             break Ok(());
         };
         match stream.next().await {
@@ -319,7 +320,8 @@ fn next(received: &Received) -> u64 {
     received.as_ref().map_or(0, |partial| partial.wanted().unwrap_or(partial.info().chunks()))
 }
 
-/// Received bytes, to detect progress.
+/// Bytes of the snapshot downloaded so far; compared before and after an attempt to detect
+/// progress.
 fn count(received: &Received) -> u64 {
     received.as_ref().map_or(0, Partial::received_bytes)
 }
@@ -349,8 +351,8 @@ impl From<BulkError> for Ended {
             BulkError::Refused { refusal: Refusal::Busy, .. } | BulkError::Unreachable { .. } => {
                 Ended::Away(error.to_string())
             }
-            // The peer rejects this node, violates the protocol, or has an earlier version that
-            // does not know the request. None of these goes away soon.
+            // Any other error is treated as permanent for this peer: it rejects this node, violates
+            // the protocol, or is too old to know the request.
             _ => Ended::Lacks(error.to_string()),
         }
     }
@@ -364,12 +366,12 @@ impl From<BodyError> for Ended {
 
 /// Received chunks waiting for the disk, in addition to the one being written.
 const CHUNKS_AHEAD: usize = 1;
-/// About as long as a node takes to restart.
+/// Initial backoff when no peer delivers a snapshot; about as long as a node takes to restart.
 const PAUSE: Duration = Duration::from_millis(500);
-/// Longest pause between two rounds without progress.
+/// Maximum backoff when no peer delivers a snapshot.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
-/// About half a minute without progress. After that the transfer starts over with another snapshot,
-/// or fails.
+/// How many times in a row all peers are asked for a snapshot without progress (about half a
+/// minute). The download then starts over with another snapshot, or fails.
 const IDLE_ROUNDS_MAX: u32 = 8;
 /// Free space below which the log calls the disk full.
 const LOG_MARGIN_BYTES: u64 = 16 << 20;

@@ -23,20 +23,21 @@ use crate::node::disk_calls::free_bytes;
 use crate::node::peers_file::Peer;
 use crate::node::transfer::checkpoints::open_checkpoint;
 
-/// Progress of the repair.
+/// The state of a log repair at startup, shared with the listener that answers requests meanwhile.
 #[derive(Debug, Clone)]
 pub(crate) struct Phase {
     pub(crate) health: LogHealth,
     pub(crate) peers: Vec<Peer>,
-    /// 0 until the log has been read.
+    /// The random id of this node's data directory, as stored in its log; 0 until the log has been
+    /// read.
     pub(crate) incarnation: u128,
-    /// Intact entries for other nodes; `None` until the log has been read.
+    /// The log's intact entries, which other nodes may fetch; `None` until the log has been read.
     pub(crate) sound: Option<ReadableEntries<RealDisk>>,
     /// Index of the entry before the first one in the log.
     pub(crate) base: u64,
 }
 
-/// The service for clients and other nodes.
+/// Answers clients and other nodes while this node repairs its log at startup.
 #[derive(Debug, Clone)]
 pub(crate) struct RecoveringService {
     me: NodeIdentity,
@@ -120,8 +121,8 @@ impl Service for RecoveringService {
     type Feed = NoFeed;
 
     fn append(&self, _group: Group, reply: AppendReply) -> Result<(), Busy> {
-        // Nothing was written and another node leads, so the client can safely repeat the append
-        // there.
+        // Answers `NotLeader`, so that the client retries at another node. That is safe, because
+        // nothing was written.
         reply.done(Err(Rejection::NotLeader(LeaderView::default())));
         Ok(())
     }
@@ -145,7 +146,8 @@ impl Service for RecoveringService {
     }
 }
 
-/// A placeholder, because no subscription is accepted.
+/// A placeholder for the `Feed` type that `Service` requires. Never created: subscriptions are
+/// refused during a log repair.
 #[derive(Debug)]
 pub(crate) struct NoFeed;
 
@@ -162,8 +164,8 @@ impl BulkSource for RecoveringService {
     }
 
     fn roster(&self) -> Roster {
-        // The current membership may be unknown, so any node of the cluster is served. The
-        // certificate proves its cluster and id.
+        // An empty roster admits any node with a certificate of this cluster. The damaged log may
+        // not tell the current membership.
         Roster { newest: NodeId(0), ..Roster::default() }
     }
 

@@ -18,31 +18,31 @@ use crate::node::peers_file;
 use crate::node::transfer::fetch_snapshot::SnapshotFetcher;
 use crate::replica::tables::snapshot_catalogue::{SnapshotCatalogue, SnapshotMeta};
 
-/// Queue capacity. One fetch is in progress at a time, and dropping a name removes two files at
-/// most.
+/// Capacity of the queue of snapshot file operations. Ample: only one download runs at a time, and
+/// dropping a snapshot name removes at most two files.
 pub(crate) const TASKS_MAX: usize = 256;
 
 /// A file operation on a named snapshot.
 #[derive(Debug)]
 pub(crate) enum SnapshotFileTask {
-    /// Fetch the file from another node.
     Fetch { name: String, snapshot: SnapshotMeta },
-    /// Remove the file of the snapshot with this id.
     Remove(u64),
 }
 
-/// A fetch in progress. Resolves when the file is durable on this node, or with an error.
+/// A snapshot download in progress. Resolves when the file is durable on this node, or with an
+/// error.
 type Fetching = Pin<Box<dyn Future<Output = Result<(), String>> + Send>>;
 
-/// A removal in progress. Separate from fetches, because removing a large file takes many steps.
+/// The removal of a snapshot file, in progress. It runs concurrently with a download, because
+/// removing a large file is slow.
 type Removing = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// Limits log lines about a failing fetch, which is retried twice a second while a disk is full or
-/// a node is down.
+/// Minimum interval between warnings about a failing snapshot download, which is retried twice a
+/// second.
 const TOLD_EVERY: Duration = Duration::from_secs(60);
 
-/// Executes the replica's file operations until the channel is closed. A removal may run beside a
-/// fetch.
+/// Downloads and removes snapshot files as the replica requests, until `tasks` is closed. One
+/// removal and one download may run concurrently.
 pub(crate) async fn keep(context: Arc<NodeContext>, mut tasks: mpsc::Receiver<SnapshotFileTask>) {
     let mut fetching: Option<(u64, Fetching)> = None;
     let mut removing: Option<Removing> = None;
@@ -69,7 +69,8 @@ pub(crate) async fn keep(context: Arc<NodeContext>, mut tasks: mpsc::Receiver<Sn
                 continue;
             }
             (id, ended) = under_way(&mut fetching) => (id, ended.err()),
-            // The result does not matter, because the file is removed below.
+            // The snapshot was dropped during its download. Counts as a failure, whose empty
+            // message is never shown.
             id = unwanted(&mut names, wanted) => (id, Some(String::new())),
         };
         fetching = None;
@@ -77,7 +78,7 @@ pub(crate) async fn keep(context: Arc<NodeContext>, mut tasks: mpsc::Receiver<Sn
         let fetched = failed.is_none();
         let is_named = is_named(&names.borrow(), id);
         if !fetched && !is_named {
-            // Also removes a partial transfer.
+            // The snapshot is no longer wanted, so whatever was downloaded of it is removed.
             forget(&context, id).await;
         }
         if let Some(words) = failed.filter(|_| is_named && !is_told) {
@@ -98,7 +99,7 @@ async fn under_way(fetching: &mut Option<(u64, Fetching)>) -> (u64, Result<(), S
     }
 }
 
-/// Resolves when the log no longer refers to the snapshot that is being fetched.
+/// Resolves when the log no longer refers to snapshot `id`; never if `id` is `None`.
 async fn unwanted(names: &mut watch::Receiver<Arc<SnapshotCatalogue>>, id: Option<u64>) -> u64 {
     match id {
         Some(id) if names.wait_for(|names| !is_named(names, id)).await.is_ok() => id,
@@ -144,9 +145,11 @@ async fn forget(context: &NodeContext, id: u64) {
     }
 }
 
-/// Removes unfinished files at startup, unless the log refers to their snapshots. Complete files
-/// stay, because entries that refer to them may exist on other nodes. Partial snapshots of state
-/// machines stay if the node has a `state_machine`, because no entry refers to those.
+/// Removes unfinished snapshot files at startup, except partial downloads that are worth resuming:
+/// those of the snapshots in `named` and, if the node has a `state_machine`, those of its
+/// snapshots.
+///
+/// Complete files always stay, because log entries that refer to them may exist on other nodes.
 ///
 /// # Errors
 /// The directory cannot be read or changed.
@@ -177,10 +180,10 @@ pub(crate) async fn scrub(context: std::sync::Weak<NodeContext>) {
     }
 }
 
-/// Ids of the named snapshots with a file in the directory. The catalogue is not used, because a
-/// node that has just started may not know the latest commits.
+/// Ids of the named snapshots that have a file in the data directory. Lists the directory instead
+/// of asking the replica, whose list may be incomplete just after startup.
 fn files_of(cluster: u128, disk: &RealDisk) -> Vec<u64> {
-    // If listing fails, the next round tries again.
+    // If the directory cannot be listed, this scrub pass is skipped; the next one tries again.
     let stored = body::stored(disk).unwrap_or_default();
     // Ignores files that were copied here from another cluster.
     let is_own = |stored: &body::Stored| stored.info.as_ref().map_or(true, |info| info.header.cluster == cluster);
@@ -217,13 +220,15 @@ async fn scrub_one(context: &std::sync::Weak<NodeContext>, id: u64) {
         number += 1;
     };
     let Some(running) = context.upgrade() else { return };
-    // A missing file is still being fetched, or was removed meanwhile.
+    // A missing file is not damage: the snapshot is still being downloaded, or was removed
+    // meanwhile.
     if !cause.is_missing() {
         drop(tokio::task::spawn_blocking(move || set_damaged_aside(&running, &file, id, &cause)).await);
     }
 }
 
-/// Sets a damaged snapshot file aside and requests a new copy. Blocks.
+/// If a snapshot file is damaged, renames it out of the way and requests a new copy from a peer.
+/// Does blocking I/O.
 pub(crate) fn set_damaged_aside(context: &NodeContext, file: &str, id: u64, cause: &BodyError) {
     let disk = RealDisk::open(&context.config.data_dir);
     warn!("cannot read a snapshot: {cause}");
@@ -249,5 +254,6 @@ pub(crate) fn set_damaged_aside(context: &NodeContext, file: &str, id: u64, caus
 
 /// Suffix of partially received files.
 const PARTIAL: &str = ".part";
-/// Pause between two rounds. Rare, because serving a copy to another node also detects damage.
+/// Pause between two passes of verifying all snapshot files. Long, because damage is also detected
+/// whenever a snapshot is served.
 const SCRUB_EVERY: Duration = Duration::from_secs(15 * 60);

@@ -34,14 +34,15 @@ impl SnapshotSource {
         Ok(heads.take(SNAPSHOTS_MAX).collect())
     }
 
-    /// Opens the wanted snapshot. `begun` is the header of the requester's partial transfer, or
-    /// empty.
+    /// Opens the `wanted` snapshot for a peer to download. `begun` is the header of the snapshot
+    /// that the peer has partly downloaded, or empty.
     pub(crate) fn open(&self, wanted: SnapshotWanted, begun: &[u8]) -> Result<Box<dyn SnapshotReader>, Refusal> {
         let (file, guard) = match wanted {
             SnapshotWanted::Id(id) => (body::file_of(id), None),
             SnapshotWanted::Own { offset } => {
                 let file = self.own(offset, begun)?;
-                // Registered before the file is opened, so that it is not removed in between.
+                // Marks the file as in use before opening it, so that the cleanup of old snapshots
+                // does not remove it.
                 let guard = self.readers.register(&file);
                 (file, Some(guard))
             }
@@ -55,8 +56,8 @@ impl SnapshotSource {
         }
     }
 
-    /// The state machine snapshot whose transfer has begun, if it still exists; otherwise the
-    /// newest.
+    /// Chooses the state machine snapshot to send, at or after `offset`: the one that the peer has
+    /// partly downloaded (`begun`) if it still exists, otherwise the newest.
     fn own(&self, offset: u64, begun: &[u8]) -> Result<String, Refusal> {
         let stored = body::stored(&self.disk).map_err(|_| Refusal::Busy)?;
         let infos = stored.into_iter().filter_map(|stored| stored.info.ok());
@@ -65,7 +66,8 @@ impl SnapshotSource {
         best.map(|info| info.header.file_name()).ok_or(Refusal::NoSnapshot)
     }
 
-    /// Converts a read error to a refusal. Sets a damaged file aside first.
+    /// Converts a failure to read a snapshot to the refusal that the peer gets. If the file is
+    /// damaged, also renames it out of the way.
     fn judge(&self, file: &str, chunk: u64, error: &BodyError) -> Refusal {
         if error.is_missing() {
             return Refusal::NoSnapshot;
@@ -94,7 +96,6 @@ impl std::fmt::Debug for SnapshotSource {
     }
 }
 
-/// A snapshot that is being sent.
 struct Given {
     source: SnapshotSource,
     reader: BodyReader<RealDisk>,

@@ -1,16 +1,15 @@
-//! Repairs a damaged log with entries of other nodes before the node starts.
+//! Repairs a damaged log with entries from other nodes, before the node starts.
 //!
-//! During the repair there is no replica and no peers' endpoint: the node neither votes nor
-//! acknowledges, and serves no records. Its status is `recovering`. It serves its intact entries to
-//! other nodes that repair theirs, so that several damaged nodes can repair each other. Each hole
-//! is replaced only when all its entries are available; until then the log is unchanged.
+//! During the repair the node takes no part in Raft and serves no records; its status is
+//! `recovering`. It does serve its intact entries to peers, so that several damaged nodes can
+//! repair each other. A damaged range (a "hole") is replaced only once all of its entries have been
+//! fetched.
 //!
-//! The repair fails if all other nodes have answered and none has the missing entries. While a node
-//! is unreachable, the repair continues to ask. There is one exception: entries beyond the known
-//! commit index that every other node's intact log never contained are given up, and the log is cut
-//! before them.
+//! The repair keeps retrying while some peer is unreachable. It fails if all peers have answered
+//! and none has the missing entries. The exception is entries that cannot have been committed,
+//! because no peer ever had them: the log is truncated before those.
 //!
-//! A damaged checkpoint at the start of a trimmed log is replaced in the same way.
+//! A damaged checkpoint at the start of a trimmed log is also replaced by a peer's copy.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,12 +36,12 @@ use crate::node::transfer::fetch_entries::{Fetcher, Hole, Round};
 use crate::node::transfer::repair_service::{Phase, RecoveringService};
 use crate::replica::disk::restore::{self, CUT_CHECKPOINTS, RestoreError};
 
-/// First and longest pause between two rounds of asking all peers.
+/// Initial backoff while a log repair waits for a peer that has the missing data.
 const PAUSE_MIN: Duration = Duration::from_millis(250);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 
-/// Starts a node, repairing a damaged log first. Calls `announce` when the listener answers during
-/// the repair.
+/// Starts a node, first repairing its log if that is damaged. If the node opens its client listener
+/// during a repair, calls `announce`.
 ///
 /// # Errors
 /// [`StartError`].
@@ -65,9 +64,9 @@ pub(crate) async fn start(
     NodeThreads::start(config, state_machine).await
 }
 
-/// Attempts a repair that the last run of this node requested because it could not do it while
-/// running. The node starts even if the repair fails, since the last run was able to continue with
-/// the damage as well.
+/// Runs a log repair if the previous run of this node requested one, for damage that it could not
+/// repair online. The node starts even if damage remains, because it was already running with that
+/// damage.
 ///
 /// # Errors
 /// Any error other than remaining damage.
@@ -82,7 +81,8 @@ async fn run_requested_repair(config: &NodeConfig, announce: &mut impl FnMut()) 
         Err(cause @ StartError::Unmendable { .. }) => warn!("the node starts without a repair: {cause}"),
         Err(cause) => return Err(cause),
     }
-    // Damage that remains will be found again, with a new request.
+    // Removes the repair request even if damage remains. The scrubber will find that damage again
+    // and make a new request.
     blocking(|| repair::withdraw_request(&disk))
         .map_err(|cause| mending(config, format_args!("the request to repair it cannot be removed: {cause}")))
 }
@@ -90,22 +90,22 @@ async fn run_requested_repair(config: &NodeConfig, announce: &mut impl FnMut()) 
 /// When to give up a repair.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum RepairUntil {
-    /// The node must not start with the damage: continue until it is repaired, or until no node can
-    /// have the missing entries.
+    /// For damage that prevents a start: keep trying until the log is repaired, or until every peer
+    /// has answered that it lacks the entries.
     Repaired,
-    /// The node can start with the damage: ask every reachable peer once.
+    /// For damage that the node can run with: ask every reachable peer once, then give up.
     AllAsked,
 }
 
-/// One repair covers all damage found. The second is for damage that appears meanwhile; further
-/// ones would not help.
+/// Maximum number of log repairs per startup. The first covers all damage found; the second is for
+/// damage that appears meanwhile.
 const REPAIRS_MAX: usize = 2;
 
-/// How long a node that gives up continues to serve others. Longer than their longest pause between
-/// two rounds, including the time to detect unreachable nodes.
+/// How long a node whose log repair has failed keeps answering its peers before it exits. Long
+/// enough for every peer that is also repairing to ask it once more.
 const LINGER: Duration = Duration::from_secs(12);
 
-/// Whether a repair of the log may remove this cause.
+/// Whether this startup error indicates log damage that a repair may fix.
 fn may_help(cause: &StartError) -> bool {
     match cause {
         StartError::Log { source, .. } => source.is_damage(),
@@ -117,7 +117,8 @@ fn may_help(cause: &StartError) -> bool {
     }
 }
 
-/// Repairs the log of the node that `config` describes. Calls `announce` when its listener answers.
+/// Repairs this node's log with entries from its peers. Calls `announce` once the client listener
+/// is open.
 ///
 /// # Errors
 /// [`StartError::Unmendable`] and [`StartError::InDoubt`] if the repair is impossible or not
@@ -138,8 +139,8 @@ async fn repair_log(config: &NodeConfig, until: RepairUntil, announce: impl FnMu
         && startup_repair.server.is_some()
         && until == RepairUntil::Repaired
     {
-        // Other nodes may lack the same entries. They give up only after this node has answered
-        // them.
+        // Keeps answering for a while. Peers with the same damage give up only after every node has
+        // answered them, and would otherwise wait for this one forever.
         error!("{cause}; this node serves the others for another {} s, then ends", LINGER.as_secs());
         tokio::time::sleep(LINGER).await;
     }
@@ -162,9 +163,8 @@ struct StartupRepair<'a, F: FnMut()> {
 
 impl<F: FnMut()> StartupRepair<'_, F> {
     async fn run(&mut self) -> Result<(), StartError> {
-        // Verifying a whole log takes a while. A node that knows other nodes answers during that
-        // time. A node that may be alone must not announce that it is ready, because the repair may
-        // be impossible.
+        // Opens the listener before the slow scan of the log, but only if peers are known. A node
+        // without peers must not announce that it is ready, because its repair may be impossible.
         self.maybe_listen().await?;
         let mut log_repair = self.survey().await?;
         if let Some(members) = newest_members(log_repair.memberships()) {
@@ -192,13 +192,14 @@ impl<F: FnMut()> StartupRepair<'_, F> {
         }
         self.maybe_fetch_checkpoint(&fetcher, &log_repair).await?;
         if let Some(kept) = log_repair.kept_before_tail() {
-            // Must happen before the cut: a restart would treat a log that is shorter than its
-            // checkpoint as truncated, and refuse to start.
+            // Moves away the checkpoints beyond the new end of the log, before truncating it. After
+            // a crash in the opposite order, the node would find a checkpoint beyond its log and
+            // refuse to start.
             let disk = RealDisk::open(&self.config.data_dir);
             blocking(|| graven_snapshot::move_above(&disk, kept, CUT_CHECKPOINTS))
                 .map_err(|cause| mending(self.config, cause))?;
-            // Some of the removed entries may have been acknowledged. The marker keeps this node
-            // from voting until it has them again.
+            // Truncates the damaged tail, which may have held acknowledged entries. `cut_tail`
+            // leaves a marker file that keeps this node from voting until it has them again.
             let marker = blocking(|| log_repair.cut_tail()).map_err(|cause| self.failed(&cause))?;
             warn!(
                 "the damage reaches the end of the log: it now ends at entry {}, and this node does not vote until a \
@@ -209,7 +210,8 @@ impl<F: FnMut()> StartupRepair<'_, F> {
         self.finish(log_repair).await
     }
 
-    /// Opens the listener if another node is known that can help.
+    /// Opens the client listener for use during the repair, unless it is open already or no peers
+    /// are known.
     async fn maybe_listen(&mut self) -> Result<(), StartError> {
         if self.server.is_some() || self.peers.is_empty() {
             return Ok(());
@@ -286,8 +288,8 @@ impl<F: FnMut()> StartupRepair<'_, F> {
         Ok(())
     }
 
-    /// Ensures that a trimmed log has an intact checkpoint to start from: this node's own, or one
-    /// of another node.
+    /// If the log is trimmed and has no intact checkpoint to start from, downloads a matching one
+    /// from a peer.
     async fn maybe_fetch_checkpoint(
         &self,
         fetcher: &Fetcher,
@@ -361,7 +363,7 @@ impl<F: FnMut()> StartupRepair<'_, F> {
         Ok(())
     }
 
-    /// Publishes the intact entries for other nodes.
+    /// Makes the log's currently intact entries available for peers to fetch.
     fn show(&self, log_repair: &LogRepair<RealDisk>) {
         self.phase.send_modify(|phase| phase.sound = Some(log_repair.readable_entries()));
     }
@@ -382,7 +384,8 @@ fn mending(config: &NodeConfig, cause: impl std::fmt::Display) -> StartError {
     StartError::Mending { dir: config.data_dir.clone(), cause: cause.to_string() }
 }
 
-/// One hole of the log under repair.
+/// Adapts one damaged range of the log under repair to the code that fetches missing entries from
+/// peers.
 struct Open<'a> {
     log_repair: &'a mut LogRepair<RealDisk>,
     number: usize,
@@ -399,7 +402,8 @@ impl Hole for Open<'_> {
     }
 }
 
-/// Requirements for the checkpoint at the start of the log.
+/// What is known about the start of the log under repair; used to check whether a checkpoint
+/// matches that log.
 struct Beginning {
     cluster: u128,
     base: LogBase,
@@ -450,7 +454,7 @@ fn blocking<T>(work: impl FnOnce() -> T) -> T {
     }
 }
 
-/// The first membership that can be decoded; `frames` starts with the newest.
+/// Decodes the newest readable cluster membership from `frames`, which are ordered newest first.
 fn newest_members(frames: &[Frame]) -> Option<Members> {
     frames.iter().find_map(|frame| Members::decode(&frame.body().concat()).ok())
 }
@@ -472,7 +476,7 @@ fn unrepairable(config: &NodeConfig, holes: Vec<Found>, why: String, alone: Alon
     }
 }
 
-/// Maximum number of holes listed in an error message.
+/// Maximum number of damaged log ranges listed in an error message.
 const HOLES_TOLD: usize = 4;
 
 fn range_of(hole: &Found) -> DamagedRange {

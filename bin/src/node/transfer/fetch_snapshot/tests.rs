@@ -109,7 +109,8 @@ impl BulkSource for Giver {
 
 struct Counted(Box<dyn SnapshotReader>, Arc<AtomicU64>);
 
-/// From this count on, the node offers its snapshots but fails to read them.
+/// A test sets a serving node's sent-chunks counter to this value to make all of that node's chunk
+/// reads fail.
 const UNREADABLE: u64 = 1 << 60;
 
 impl SnapshotReader for Counted {
@@ -188,8 +189,8 @@ impl House {
         written[0].clone()
     }
 
-    /// Saves an empty state machine snapshot at this offset, then removes older ones as a node
-    /// does.
+    /// Saves an empty state machine snapshot at `offset` on `node`. Then removes outdated snapshots
+    /// there, as a real node would.
     fn save(&self, node: u64, offset: u64) -> Info {
         let disk = self.disk(node);
         let header = Header { cluster: CLUSTER, id: offset, name: Name::OWN, offset, timestamp_ms: 4 };
@@ -228,7 +229,8 @@ fn name() -> Name {
 
 const ANY: &(dyn Fn(&Info) -> bool + Send + Sync) = &|_| true;
 
-/// Each kill may cost a few chunks in flight, but the transfer never starts over.
+/// Aborts a download ten times. Each abort may lose the few chunks in flight, but the download must
+/// resume, never start over.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_receiver_killed_ten_times_goes_on_where_it_stood() {
     let house = House::new();
@@ -252,13 +254,13 @@ async fn a_receiver_killed_ten_times_goes_on_where_it_stood() {
     house.check(&info);
     let given = given.load(Ordering::SeqCst);
     println!("{given} chunks read by the sender for a snapshot of {}", info.chunks());
-    // Chunks in flight at a kill: one read ahead, one in the window, one on its way to the
-    // receiver's disk, one in its buffer.
+    // Each of the ten aborts may lose four chunks: one in the sender's read-ahead, one in the
+    // flow-control window, and two not yet written by the receiver.
     assert!(given <= info.chunks() + 10 * 4, "{given} chunks");
     server.close().await;
 }
 
-/// The sender goes away five times during the transfer and returns at the same address.
+/// The sending node is restarted five times during a download, at the same address.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lost_connection_goes_on_at_the_chunk_that_is_missing() {
     let house = House::new();
@@ -285,7 +287,8 @@ async fn a_lost_connection_goes_on_at_the_chunk_that_is_missing() {
     server.close().await;
 }
 
-/// No damaged byte is sent, and the remaining chunks come from another peer.
+/// One peer's snapshot file has a damaged chunk. That chunk must not be sent, and the rest of the
+/// snapshot must come from the other peer.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn damage_at_the_sender_is_set_aside_and_another_peer_is_asked() {
     let house = House::new();
@@ -324,8 +327,8 @@ async fn a_state_of_a_machine_is_the_newest_at_or_above_an_offset() {
     server.close().await;
 }
 
-/// A partial transfer is continued although another node has a newer snapshot, until no node has
-/// the old one.
+/// A partial download is resumed even if another node has a newer snapshot. The newer one is
+/// fetched only once no node has the old one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_state_that_was_begun_is_gone_on_with_while_anybody_has_it() {
     let house = House::new();
@@ -400,8 +403,8 @@ async fn what_nobody_has_or_what_does_not_fit_is_told_in_a_sentence() {
     fetcher.pause = Duration::from_millis(1);
     drop(info);
     let later = tokio::time::timeout(Duration::from_secs(60), async {
-        // Nothing listens at this address. Each attempt to connect takes a few seconds, so the test
-        // asks only once.
+        // The peer's address has no listener. Calls `ask` once instead of the retrying `fetch`,
+        // because each failed connection attempt takes seconds.
         let mut received = None;
         let goal = Goal { wanted: SnapshotWanted::Id(77), fits: ANY };
         matches!(fetcher.ask(&gone, goal, &mut received).await, Err(Ended::Away(_)))
@@ -422,7 +425,8 @@ async fn a_rate_and_the_room_of_the_log_are_kept() {
     assert_eq!(std::fs::read_dir(house.disk(SELF).path()).unwrap().count(), 0);
     let start = std::time::Instant::now();
     house.fetcher(6 * MIB).fetch(SnapshotWanted::Id(77), &peers, ANY).await.unwrap();
-    // Only a lower bound, because a busy machine may be slower. The last piece is not delayed.
+    // 3 MiB at 6 MiB/s take about half a second. Only a lower bound is checked, because a busy
+    // machine may be slower.
     assert!(start.elapsed() > Duration::from_millis(400), "{:?}", start.elapsed());
     house.check(&info);
     server.close().await;

@@ -12,14 +12,15 @@ use std::time::Instant;
 use super::*;
 use crate::node::transfer::snapshot_files;
 
-/// Environment of [`a_receiver_in_a_process_of_its_own`]: the test directory, the relay's address,
-/// and whether to fetch a state machine snapshot.
+/// Environment variables for the child process [`a_receiver_in_a_process_of_its_own`]: the test
+/// directory, the address to download from, and whether to fetch a state machine snapshot.
 const DIRECTORY: &str = "GRAVEN_TEST_RECEIVER_DIR";
 const ADDRESS: &str = "GRAVEN_TEST_RECEIVER_FROM";
 const STATE: &str = "GRAVEN_TEST_RECEIVER_STATE";
 const KILLS: u64 = 10;
-/// Upper limit of the bytes lost per kill: one chunk being written, one waiting for the disk, and
-/// QUIC's window of half a chunk, plus a tenth for headers and retransmissions.
+/// Maximum bytes resent per kill of the receiver: one 1 MiB chunk being written, one queued for the
+/// disk, and half a chunk in QUIC's flow-control window. A tenth is added for headers and
+/// retransmissions.
 const LOST_BYTES_MAX: u64 = 5 * MIB / 2 + MIB / 4;
 
 /// Forwards datagrams between a listener and one client, and counts the bytes that the listener
@@ -30,7 +31,8 @@ struct Relay {
 }
 
 impl Relay {
-    /// Starts a relay for one run of the receiver.
+    /// Starts a UDP relay to `listener` for one receiver process. Adds the bytes that the listener
+    /// sends to `sent`.
     fn start(listener: SocketAddr, sent: Arc<AtomicU64>) -> Relay {
         let (front, back) = (UdpSocket::bind("127.0.0.1:0").unwrap(), UdpSocket::bind("127.0.0.1:0").unwrap());
         back.connect(listener).unwrap();
@@ -93,7 +95,8 @@ impl Drop for Receiver {
     }
 }
 
-/// The receiving process of the tests below; does nothing without their environment variables.
+/// Not a test by itself: the other tests run it as a child process that downloads a snapshot. Does
+/// nothing without their environment variables.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_receiver_in_a_process_of_its_own() {
     let (Some(dir), Ok(address)) = (std::env::var_os(DIRECTORY), std::env::var(ADDRESS)) else { return };
@@ -106,19 +109,21 @@ async fn a_receiver_in_a_process_of_its_own() {
         Some(_) => (SnapshotWanted::Own { offset: 1 }, BTreeSet::new()),
         None => (SnapshotWanted::Id(77), BTreeSet::from([77])),
     };
-    // As a node does at startup.
+    // Cleans up unfinished snapshot files as a node does at startup, which must keep the partial
+    // download.
     snapshot_files::sweep(&fetcher.disk, &named, wanted != SnapshotWanted::Id(77)).unwrap();
     fetcher.fetch(wanted, &peers, ANY).await.unwrap();
 }
 
-/// The sender's total traffic, including headers and retransmissions, is the snapshot's size plus a
-/// bounded loss per kill. For a snapshot of 256 MiB or more that is less than 1.1 times the size.
+/// Kills the receiver ten times during one download. The sender's total traffic must not exceed the
+/// snapshot's size plus a fixed allowance per kill.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_process_killed_ten_times_in_a_transfer_is_sent_little_twice() {
     kill_ten_times(name()).await;
 }
 
-/// The sender saves newer snapshots of its state machine during the transfer.
+/// Kills the receiver ten times while the sender keeps saving newer state machine snapshots. The
+/// download must still finish with the snapshot that it began with.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_process_killed_ten_times_is_given_the_state_that_it_began_with() {
     kill_ten_times(Name::OWN).await;
@@ -129,7 +134,7 @@ async fn kill_ten_times(name: Name) {
     let size = if long { 256 * MIB } else { 44 * MIB } + 17;
     let house = House::new();
     let info = house.put(&[1], name.clone(), size);
-    // Creates the certificate and the empty directory for the other process.
+    // These calls create the receiver process's certificate and its empty data directory.
     house.tls(SELF);
     house.disk(SELF);
     let (server, _) = house.serve(1, None, &Arc::default()).await;
@@ -137,7 +142,8 @@ async fn kill_ten_times(name: Name) {
     let listener = server.local_address();
     for life in 1..=KILLS {
         let relay = Relay::start(listener, sent.clone());
-        // Equal shares, so that the last run has something left to fetch.
+        // Kills the receiver after it was sent a twelfth of the snapshot, so that something is left
+        // to fetch after all ten kills.
         let target = sent.load(Ordering::SeqCst) + size / (KILLS + 2);
         let mut receiver = Receiver::start(&house, relay.address, &name);
         let until = Instant::now() + Duration::from_secs(120);

@@ -12,17 +12,19 @@ use graven_wal::{DIRECT_BYTES, Disk as _, DiskFile as _, WriteMode};
 
 use super::*;
 
-/// Environment of [`a_receiver_that_is_timed`]: the test directory, the address to connect to, and
-/// the number of bytes to receive over plain QUIC, or 0 to fetch the snapshot.
+/// Environment variables for the child process [`a_receiver_that_is_timed`]: the test directory,
+/// the address to connect to, and the bytes to receive over plain QUIC (0: fetch the snapshot
+/// instead).
 const DIRECTORY: &str = "GRAVEN_TEST_TIMED_DIR";
 const ADDRESS: &str = "GRAVEN_TEST_TIMED_FROM";
 const RAW_BYTES: &str = "GRAVEN_TEST_TIMED_RAW";
-/// Prefix of the output line with the result.
+/// Prefix of the line on which the child process prints its elapsed time.
 const TOOK: &str = "microseconds taken: ";
-/// The settings of connections between nodes.
+/// QUIC settings for the baseline measurement; the same as on connections between nodes.
 const RAW: RawSettings = RawSettings { lane: Lane::Peer, mtu: Mtu::Auto, window_bytes: 1 << 20 };
 
-/// The receiving process of the test below; does nothing without its environment variables.
+/// Not a test by itself: the speed test runs it as a child process that times one download. Does
+/// nothing without that test's environment variables.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_receiver_that_is_timed() {
     let (Some(dir), Ok(address)) = (std::env::var_os(DIRECTORY), std::env::var(ADDRESS)) else { return };
