@@ -8,20 +8,21 @@ use graven_raft::NodeId;
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub enum Alarm {
-    /// This node's log and that of `peer` have different entries with the same index and term. This
-    /// node accepts and serves nothing until the other members have been asked.
+    /// This node and `peer` have different log entries with the same index and term. This node
+    /// stops accepting entries and serving requests until it has asked the other members which
+    /// entry they have.
     Differs { index: u64, peer: NodeId },
-    /// As [`Alarm::Differs`], and this node's log is not confirmed by a majority: it must stop.
+    /// This node's log differs from the log of `peer` at `index`, and no majority of the voters
+    /// confirms this node's entry. This node must stop.
     Diverged { index: u64, peer: NodeId, standing: Standing },
-    /// As [`Alarm::Differs`], and a majority has this node's entry: it continues and ignores the
-    /// leader `peer`.
+    /// This node's log differs from the log of its leader `peer` at `index`, and a majority of the
+    /// voters has this node's entry. This node continues and ignores that leader.
     OddLeader { index: u64, peer: NodeId },
     /// A peer sent frames that are not contiguous; they were dropped.
     BadAppend { peer: NodeId, reason: &'static str },
-    /// A peer sent a message that is inconsistent in itself or with this node's state; it was
-    /// dropped.
+    /// A message from `peer` was dropped, because it contradicts itself or this node's state.
     BadMessage { peer: NodeId, reason: &'static str },
-    /// Another node claims to lead the term that this node leads, or follows a third node in it.
+    /// `peer` claims to lead `term`, but this node knows that a different node leads that term.
     TwoLeaders { peer: NodeId, term: u64 },
     /// A follower lost entries that it had acknowledged. It does not count towards commits until it
     /// has them again.
@@ -29,42 +30,44 @@ pub enum Alarm {
         peer: NodeId,
         /// The last entry that the follower had acknowledged.
         acknowledged: u64,
-        /// The last entry of its log.
+        /// The last entry that the follower's log has now.
         last: u64,
     },
-    /// The checkpoint that `peer` offered could not be fetched. It will be offered again.
+    /// The checkpoint that `peer` offered could not be fetched. The leader will repeat its offer.
     NotFetched { peer: NodeId, index: u64 },
-    /// This node's disk has no space for the checkpoint that it needs. It first releases the
-    /// trimmed part of its log.
+    /// This node's disk has no space for the checkpoint that it needs to catch up. To make space,
+    /// the node deletes the trimmed part of its log.
     NoRoomForCheckpoint { index: u64 },
-    /// This node abandons the checkpoint it was fetching for a newer one, because a new leader has
-    /// released the entries that follow the old one.
+    /// This node abandons the checkpoint that it was fetching, and fetches a newer one. A new
+    /// leader has already deleted the entries that follow the old checkpoint.
     FetchStartsOver {
-        /// The node that offered the old checkpoint, and the last entry covered.
+        /// The node that offered the old checkpoint, and that checkpoint's last index.
         from: (NodeId, u64),
-        /// The same for the new checkpoint.
+        /// The node that offers the new checkpoint, and that checkpoint's last index.
         to: (NodeId, u64),
     },
-    /// A follower is offered a newer checkpoint, because this leader no longer keeps the entries
-    /// that follow the old one.
+    /// This leader offers a follower a newer checkpoint, because it no longer keeps the entries
+    /// that follow the checkpoint offered before.
     TransferStartsOver {
         peer: NodeId,
         index: u64,
-        /// Why the entries are not kept.
+        /// Why the leader stopped keeping the entries after the old checkpoint, for the log
+        /// message.
         why: &'static str,
     },
-    /// A write has been in flight for this long. A leader hands over leadership.
+    /// A write to the log has been pending for `for_ms`. If this node leads, it hands over
+    /// leadership.
     DiskSlow { for_ms: u64 },
     /// A write has been in flight for so long that the process must exit.
     DiskStalled,
 }
 
-/// How a diverged node compares with the other voters.
+/// What a node learned from the other voters after finding that its log differs from the leader's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Standing {
-    /// A majority of the voters has a different entry.
+    /// A majority of the voters has a different entry than this node, so this node's log is wrong.
     Odd,
-    /// No majority could be determined.
+    /// No majority confirmed either log, so an operator must find out which one is wrong.
     Untold,
 }
 

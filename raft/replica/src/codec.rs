@@ -49,7 +49,7 @@ impl<'a> Fields<'a> {
     }
 }
 
-/// Enough for 67 bits: a 64-bit number and three flags.
+/// The longest varint. Ten bytes hold 70 bits: enough for a 64-bit number and three flag bits.
 const VARINT_BYTES_MAX: usize = 10;
 
 /// Appends a variable-length integer of at most 70 bits, seven bits per byte.

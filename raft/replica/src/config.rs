@@ -1,15 +1,15 @@
-//! Configuration of a replica.
+//! Settings of a replica, including the retention policy for automatic trims.
 
 use std::time::Duration;
 
 use crate::disk::found::LostEnd;
 
-/// Configuration of a replica.
+/// Settings of a replica, fixed when it is created.
 #[derive(Debug, Clone)]
 pub struct ReplicaConfig {
     /// Configuration of the Raft core, including this node's id.
     pub raft: graven_raft::Config,
-    /// Size limit of the cache of recent frames.
+    /// Size limit of the in-memory cache of recent log entries, from which followers are served.
     pub ring_bytes: usize,
     /// Whether a state machine reports its progress through [`Replica::applied`]. Without one,
     /// readable entries count as applied.
@@ -18,26 +18,28 @@ pub struct ReplicaConfig {
     pub cluster: u128,
     /// Log growth in bytes after which a new checkpoint is made.
     pub checkpoint_bytes: u64,
-    /// The lost end of this node's log, if any. The node neither votes nor campaigns until it has
-    /// every entry again that it may have acknowledged.
+    /// Set if the end of this node's log was lost to disk damage. The node then neither votes nor
+    /// campaigns until it has regained every entry that it may have acknowledged.
     pub recovering: Option<LostEnd>,
     /// Retention policy, applied while this node leads.
     pub retention: Retention,
-    /// How long all members must have supported a higher feature level before the leader raises it
-    /// automatically: [`LEVEL_WAIT`], shorter in tests.
+    /// How long the leader waits before it raises the cluster's feature level, once all members
+    /// support a higher one. Normally [`LEVEL_WAIT`]; shorter in tests.
     pub level_wait: Duration,
 }
 
-/// Time to notice a problem with a new version and downgrade before the feature level rises.
+/// Default delay before an upgraded cluster enables new features. It gives the operator time to
+/// notice a problem with the new version and downgrade.
 pub const LEVEL_WAIT: Duration = Duration::from_secs(3600);
 
 /// The `[retention]` settings for automatic trims; off by default. Only the leader's settings
 /// count.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Retention {
-    /// Log size to keep: the log stays at least this large, and not much larger.
+    /// Log size to keep. Older records are trimmed, but never so many that the log gets smaller
+    /// than this.
     pub bytes: Option<u64>,
-    /// Maximum age of records.
+    /// Records older than this are trimmed; `None` for no age limit.
     pub age: Option<Duration>,
     /// Maximum share of the log's records, in thousandths, that one trim by age removes.
     pub share_thousandths: u32,
@@ -45,8 +47,8 @@ pub struct Retention {
 
 impl Default for Retention {
     fn default() -> Retention {
-        // A quarter at most, so that a wrong clock or setting is noticed before all records are
-        // gone.
+        // One trim by age removes at most a quarter of the records, so that a wrong clock or
+        // setting is noticed before all records are gone.
         Retention { bytes: None, age: None, share_thousandths: 250 }
     }
 }

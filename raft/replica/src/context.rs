@@ -1,5 +1,5 @@
-//! State that all parts of a replica share: configuration, Raft core, log view, disk queue and
-//! outputs.
+//! State that all components of a replica share: configuration, Raft core, in-memory log, disk
+//! queue and pending effects.
 //!
 //! This module does not depend on the parts that use it.
 
@@ -23,27 +23,29 @@ pub(crate) struct Context {
     pub(crate) disk: DiskQueue,
     pub(crate) members: MemberHistory,
     pub(crate) replies: PendingReplies,
-    /// Commit index up to the last drained output. The core's own commit index may already cover
-    /// entries that a later output adds to the log view and the disk queue.
+    /// The commit index according to the Raft core's outputs processed so far. The core's own
+    /// commit index may be ahead, and cover entries that are not in `log` yet.
     pub(crate) committed: u64,
-    /// The last entry that the state machine has applied; the last readable entry if there is none.
+    /// The last index that the embedded state machine has applied. Without a state machine: the
+    /// last index that is committed and durable here.
     pub(crate) applied: u64,
-    /// This node's log conflicts with its leader's: it accepts no entries, serves no requests and
-    /// does not vote.
+    /// Whether this node's log conflicts with its leader's. While set, the node accepts no entries,
+    /// serves no requests and does not vote.
     pub(crate) diverged: bool,
     pub(crate) effects: VecDeque<Effect>,
-    /// The last token assigned to a load or fetch.
+    /// The last id given to an `Effect::Load` or `Effect::Fetch`, to match it with its result.
     pub(crate) last_token: u64,
-    /// The id of the last read-index round.
+    /// The id of the last heartbeat round that was started to confirm leadership (Raft's
+    /// ReadIndex).
     pub(crate) last_round: u64,
 }
 
-/// An entry without records, written by the replica itself.
+/// A log entry that carries no client records, such as a trim or a membership change.
 #[derive(Debug)]
 pub(crate) struct ControlEntry {
     pub(crate) kind: Kind,
     pub(crate) body: Vec<u8>,
-    /// The voters and learners from this entry on; only in membership entries.
+    /// The new voters and learners, if this is a membership entry.
     pub(crate) membership: Option<Membership>,
 }
 
@@ -72,8 +74,8 @@ impl Context {
         (self.feature_level() < needed).then_some(Rejection::Level { needed })
     }
 
-    /// Whether an entry of the current term is readable here. A leader then knows every committed
-    /// entry (Raft paper 5.4.3).
+    /// Whether an entry of the current term is committed and durable on this node. Only then does a
+    /// leader know all committed entries (Raft paper 5.4.3).
     pub(crate) fn knows_its_term(&self) -> bool {
         let readable = self.log.readable();
         readable.term == self.core.term().0 && readable.index > 0
@@ -101,17 +103,19 @@ impl Context {
         Rejection::NotLeader { leader: self.core.leader() }
     }
 
-    /// Why this node cannot process a client's control entry; `None` if it can.
+    /// The rejection for a request that only the leader may handle; `None` if this node leads and
+    /// its log has not diverged.
     pub(crate) fn not_serving(&self) -> Option<Rejection> {
         (!self.leads() || self.diverged).then(|| self.not_leader())
     }
 
-    /// Why this node cannot accept records; `None` if it can.
+    /// The rejection for an append if this node does not lead or lacks disk space; otherwise
+    /// `None`.
     pub(crate) fn refusal(&self) -> Option<Rejection> {
         self.not_serving().or_else(|| self.no_room())
     }
 
-    /// Why there is no disk space for an append; `None` if there is.
+    /// The rejection for an append if disk space is lacking; `None` if there is enough.
     pub(crate) fn no_room(&self) -> Option<Rejection> {
         match self.core.cluster_space() {
             ClusterSpace::Here => None,
@@ -121,7 +125,7 @@ impl Context {
         }
     }
 
-    /// The rejection of a request whose entry the core did not accept.
+    /// Maps the Raft core's refusal of a proposal to the rejection that the client gets.
     pub(crate) fn not_proposed(&self, error: &ProposeError) -> Rejection {
         match error {
             ProposeError::Transferring { .. } => Rejection::Transferring,
@@ -129,9 +133,11 @@ impl Context {
         }
     }
 
-    /// Holds answers that depend on the log up to `index` until those entries are committed, and a
-    /// heartbeat round that starts now confirms this leader. The commit alone is not enough:
-    /// acknowledgements that were in flight may complete it after another leader was elected.
+    /// Delays the answers in `judged` until the log is committed up to `index` and a new heartbeat
+    /// round has confirmed that this node still leads.
+    ///
+    /// The commit alone is not enough: delayed acknowledgements can complete it after another
+    /// leader was elected.
     pub(crate) fn hold(&mut self, now: Now, index: u64, judged: Vec<Ready>) {
         if judged.is_empty() {
             return;
@@ -146,7 +152,7 @@ impl Context {
         }
     }
 
-    /// Holds one answer that depends on the current end of the log.
+    /// Delays one answer until the whole current log is committed and leadership is confirmed.
     pub(crate) fn hold_one(&mut self, now: Now, request: RequestId, answer: Result<Answer, Rejection>) {
         self.hold(now, self.log.last().index, vec![(request, answer)]);
     }

@@ -15,33 +15,34 @@ use crate::membership::change::ChangeRefused;
 use crate::tables::snapshot_catalogue::SnapshotMeta;
 use crate::tables::stream_row::StreamRefusal;
 
-/// The time of an input, read by the driver. The replica reads no clock itself.
+/// The time at which an input arrives. The caller passes it in, because the replica reads no clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Now {
-    /// Monotonic clock.
+    /// Monotonic clock in microseconds, used for all timeouts.
     pub tick: Tick,
     /// Wall clock in milliseconds since the epoch. It timestamps entries and is never used for
     /// consensus.
     pub wall_ms: u64,
 }
 
-/// An id that the driver chooses for a request; the answer carries it.
+/// An id that the caller chooses for a request. The [`Effect::Answer`] to the request repeats it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RequestId(pub u64);
 
-/// An action for the driver. Effects must be started in the order in which they are returned.
+/// An action that the replica asks its host (the daemon or the simulator) to perform. Effects must
+/// be started in the order in which they are returned.
 #[derive(Debug)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub enum Effect {
-    /// Send a control message.
+    /// Send a Raft message that carries no log entries, such as a vote or an acknowledgement.
     Send { to: NodeId, message: Message },
-    /// Send frames to a follower; `frames` may be empty.
+    /// Send log entries to a follower (Raft's AppendEntries); `frames` may be empty.
     SendAppend { to: NodeId, head: AppendHead, frames: Vec<Frame> },
     /// Run this job on the log after all earlier jobs, then call
     /// [`crate::replica::Replica::disk_done`].
     Disk(DiskJob),
-    /// Read frames for a follower that needs entries older than the cached ones, then call
-    /// [`crate::replica::Replica::loaded`].
+    /// Read log entries from disk for a follower that needs entries older than the cached ones,
+    /// then call [`crate::replica::Replica::loaded`].
     Load(Load),
     /// Fetch a checkpoint from a peer, then call [`crate::replica::Replica::fetched`], also on
     /// failure.
@@ -54,33 +55,35 @@ pub enum Effect {
     /// Ask the other members for their entry at an index, then call
     /// [`crate::replica::Replica::compared`], also on failure.
     Compare(Compare),
-    /// Answer a request.
+    /// Send the client the outcome of the request that was submitted with the id `request`.
     Answer { request: RequestId, answer: Result<Answer, Rejection> },
-    /// The role, term or leader changed. Append streams of an earlier leadership may be reset.
+    /// This node's role, term or known leader changed. The host may reset replication streams that
+    /// belong to an earlier leader.
     Role {
         role: Role,
         term: Term,
-        /// `None` while unknown.
+        /// The current leader; `None` if this node does not know it.
         leader: Option<NodeId>,
     },
     /// Report a condition that needs an operator's attention.
     Alarm(Alarm),
-    /// Recovery is complete: this node again has every entry that it may have acknowledged. It
-    /// votes from now on, also after a restart.
+    /// This node, which had lost the end of its log, has regained every entry that it may have
+    /// acknowledged. It votes again from now on, also after a restart.
     Recovered,
 }
 
-/// Writes to the log. The log thread may sync several queued jobs at once.
+/// A batch of writes for the thread that owns the log's files. That thread may cover several queued
+/// jobs with one sync.
 #[derive(Debug, Clone)]
 pub struct DiskJob {
-    /// Number of the job; completions refer to it and arrive in order.
+    /// Number of the job, counted from 1. Completions are reported by this number, in order.
     pub sequence: u64,
-    /// Commit index when the job was created; a hint for recovery.
+    /// Commit index when the job was created. It is stored as a hint for the next start.
     pub commit: u64,
     /// Term and vote to write before the frames.
     pub hard_state: Option<HardState>,
-    /// Frames to append. If the first index is not above the log's last one, the frames replace the
-    /// entries from there on.
+    /// Log entries to append. If the first one's index is already in the log, the log is truncated
+    /// there first.
     pub frames: Vec<Frame>,
     /// A file operation to run once the rest of the job is durable.
     pub chore: Option<Chore>,
@@ -91,17 +94,18 @@ pub struct DiskJob {
 pub enum Chore {
     /// Save a checkpoint of this node. On a full disk it is skipped, and the job still completes.
     Save(Arc<Checkpoint>),
-    /// Save a checkpoint from a peer and restart the log after it. On a full disk both are skipped.
+    /// Save a checkpoint from a peer, and replace the log with an empty one that begins after the
+    /// checkpoint. On a full disk nothing is changed.
     Install(Arc<Checkpoint>),
-    /// Release the log up to this entry, which a durable checkpoint covers, and remove older
+    /// Delete the log up to this index, which a durable checkpoint covers, and delete older
     /// checkpoints.
     Release(u64),
-    /// Clear the record that the end of the log was lost: all entries that may have been
-    /// acknowledged there are durable again.
+    /// Remove the on-disk marker that says the end of the log was lost. Runs once all entries that
+    /// this node may have acknowledged are durable again.
     Recovered,
 }
 
-/// A request for a checkpoint from a peer.
+/// A request to download the checkpoint that the leader has offered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Fetch {
     /// Identifies the fetch in [`crate::replica::Replica::fetched`].
@@ -115,11 +119,11 @@ pub struct Fetch {
 /// A request to compare one entry with the other members' logs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Compare {
-    /// Index of the entry.
+    /// The index at which this node's log differs from the leader's.
     pub index: u64,
-    /// The leader whose log differs there; it need not be asked.
+    /// The leader whose entry differs from this node's. It need not be asked.
     pub leader: NodeId,
-    /// Whether this repeats a recent comparison.
+    /// Whether the last comparison gave too few answers. The host then pauses before asking again.
     pub again: bool,
 }
 
@@ -128,9 +132,9 @@ pub struct Compare {
 pub struct Load {
     /// Identifies the read in [`crate::replica::Replica::loaded`].
     pub token: u64,
-    /// The first index to read.
+    /// The first index to read: the next entry that the follower needs.
     pub first: u64,
-    /// The last index to read.
+    /// The last index to read, inclusive. `max_bytes` may end the read earlier.
     pub last: u64,
     /// Size limit of the result; at least one frame is returned.
     pub max_bytes: usize,
@@ -144,78 +148,79 @@ pub enum Answer {
     Typed(Typed),
     /// The append is committed, and durable on a majority.
     Appended(Placed),
-    /// The session is open.
+    /// A session was opened. Its id is the index of the log entry that opened it.
     SessionOpened { session: u64 },
-    /// Every append acknowledged before the request has an offset below `next_offset`, and is
-    /// readable on this node.
+    /// The result of a linearizable read. Every append acknowledged before the request has an
+    /// offset below `next_offset`, and can be read on this node.
     ReadIndex { next_offset: u64 },
-    /// The requested node is the leader.
+    /// The target of the leader transfer now leads, or already did.
     Transferred,
-    /// The cluster has the requested members.
+    /// The membership change is committed, or the cluster already had the requested members.
     MembersChanged,
     /// The cluster is at the highest feature level that all members support.
     UpgradeFinished { feature_level: u32 },
-    /// The current fence.
+    /// The fence, after a request to read or set it. Appends with a lower fencing token are
+    /// refused.
     Fence {
-        /// The lowest fence that an append may carry; 0 if there is no fence.
+        /// The lowest fencing token that an append may carry; 0 if none was set.
         fence: u64,
     },
-    /// The records are trimmed.
+    /// The trim is committed, or the records were already trimmed.
     Trimmed {
-        /// The first offset after the trim.
+        /// Offset of the oldest record that the log still has.
         first_offset: u64,
     },
-    /// A majority of the voters stores the snapshot, and the name refers to it.
+    /// A majority of the voters stores the uploaded snapshot, and readers of its name now get it.
     SnapshotNamed { offset: u64 },
-    /// The name no longer refers to a snapshot.
+    /// The snapshot's name was deleted. Each node then deletes its copy of the file.
     SnapshotDropped,
-    /// The access token is added or revoked.
+    /// The entry that adds or revokes the access token is committed.
     TokenChanged,
-    /// The key is changed or deleted.
+    /// A put or delete in the key-value table is committed.
     KeyChanged {
         /// The revision of the change; 0 if there was no key to delete.
         revision: u64,
     },
-    /// The lease is open.
+    /// A lease was opened. The client must keep renewing it by the id `lease`.
     LeaseOpened { lease: u64 },
     /// The leases are renewed for their full duration from now on.
     LeasesRenewed {
         /// Leases that had already ended and were not renewed.
         ended: Vec<u64>,
     },
-    /// The lease has ended.
+    /// The lease has ended, which releases all locks held with it.
     LeaseEnded,
-    /// The claim is in the queue of its lock.
+    /// The client's claim on a lock is queued: it either holds the lock or waits for it.
     LockClaimed {
         /// The fencing token if the claim holds the lock; `None` while it waits.
         fence: Option<u64>,
     },
-    /// The claim is released.
+    /// The client's claim no longer holds its lock or waits for it.
     LockReleased,
-    /// The stream exists.
+    /// The stream was created by this request, or existed already.
     StreamOpened {
         id: u64,
         /// Whether this request created the stream.
         is_new: bool,
     },
-    /// The stream is changed as requested.
+    /// The command that changes the stream is committed.
     StreamChanged,
-    /// The client may upload the snapshot.
+    /// The checks before a snapshot upload passed, so the client may send the data.
     Welcome,
-    /// The cursor is at `offset`.
+    /// The position of a named cursor after a request to move it.
     CursorAt {
         /// The offset of the next record to read.
         offset: u64,
     },
-    /// The cursor does not exist any more.
+    /// The named cursor was deleted, or did not exist.
     CursorDropped {
-        /// Its last offset; `None` if it did not exist.
+        /// The cursor's offset before the deletion; `None` if it did not exist.
         offset: Option<u64>,
     },
 }
 
 impl Answer {
-    /// An answer with a result of any type, so that a new feature needs no variant here.
+    /// Wraps a result of any type, so that a new feature needs no variant of its own in [`Answer`].
     pub fn of(result: impl Any + Debug + Send + Sync) -> Answer {
         Answer::Typed(Typed(Arc::new(result)))
     }
@@ -231,7 +236,7 @@ impl Answer {
     }
 }
 
-/// A result of any type. It is equal to its clones only.
+/// A type-erased result. Two values are equal only if one is a clone of the other.
 #[derive(Debug, Clone)]
 pub struct Typed(Arc<dyn AnyResult>);
 
@@ -254,77 +259,82 @@ impl Eq for Typed {}
 pub enum Rejection {
     /// An error that the client receives as it is; see [`Rejection::refused`].
     Failed(Box<Failure>),
-    /// Refused: this node is not the leader.
+    /// Refused: only the leader handles this request. The client should retry at `leader`.
     NotLeader {
-        /// `None` while unknown.
+        /// The current leader; `None` if this node does not know it.
         leader: Option<NodeId>,
     },
     /// Unknown: this node lost leadership before the append was committed. The entry may still be
     /// committed by the next leader.
     LostLeadership {
-        /// `None` while unknown.
+        /// The new leader; `None` if this node does not know it.
         leader: Option<NodeId>,
     },
-    /// Refused: the first record would not get the expected offset.
+    /// Refused: the append is conditional on an expected offset, and the log ends at a different
+    /// one.
     Conflict {
-        /// Offset that the next record gets.
+        /// The offset that the next appended record will get.
         next_offset: u64,
     },
     /// Refused: the trim offset is beyond the end of the log.
     TrimBeyond {
-        /// Offset that the next record gets.
+        /// The end of the log, which is the highest offset that a trim may name.
         next_offset: u64,
     },
-    /// Refused: a named snapshot needs the records that follow it.
+    /// Refused: the trim would remove records after the named snapshot `name`, which its readers
+    /// need to catch up.
     NeededBySnapshot { name: String, offset: u64 },
-    /// Refused: the offset is not committed yet.
+    /// Refused: the request names an offset beyond the end of the log, or of the stream that it
+    /// refers to.
     Beyond {
-        /// Offset that the next record gets.
+        /// The highest offset that the request could have named.
         next_offset: u64,
     },
     /// Refused: records after the snapshot's offset are trimmed, so a reader could not continue
     /// from it.
     TrimmedAway {
-        /// The first offset that is not trimmed.
+        /// Offset of the oldest record that the log still has.
         first_offset: u64,
     },
     /// Refused: the name already refers to a snapshot at a later offset.
     OlderSnapshot {
-        /// The offset of that snapshot.
+        /// The offset of the snapshot that the name refers to now.
         current: u64,
     },
     /// Refused: another snapshot with this name is being uploaded.
     SnapshotComing,
     /// Refused: the limit of snapshot names or concurrent uploads is reached.
     TooManySnapshots,
-    /// Refused: the name was deleted, or got a later snapshot, before this one was committed.
+    /// Refused: before the uploaded snapshot was committed, its name was deleted or given to a
+    /// later snapshot.
     SnapshotReplaced,
-    /// Refused: there is no snapshot with this name.
+    /// Refused: the snapshot name does not exist, counting entries that are not committed yet.
     NoSuchSnapshot,
     /// Refused: the cluster's feature level is too low for the request.
     Level {
-        /// The required feature level.
+        /// The lowest feature level that supports the request.
         needed: u32,
     },
-    /// Refused: a higher fencing token is in force.
+    /// Refused: the append's fencing token is too low, because a newer writer has taken over.
     Fenced {
-        /// The fencing token in force.
+        /// The lowest fencing token that is accepted now.
         fence: u64,
     },
-    /// Refused: the key has a different revision.
+    /// Refused: the change is conditional on a revision of the key, and the key has a different
+    /// one.
     KeyConflict {
         /// The key's revision; 0 if it does not exist.
         revision: u64,
     },
-    /// Refused: the lease has ended.
+    /// Refused: the lease that the request names has expired or was ended by its client.
     LeaseEnded,
-    /// Refused: the claim was released.
+    /// Refused: the client has already released this claim on the lock.
     ClaimGivenUp,
     /// Refused: the append's fencing token does not belong to a held lock.
     LockLost,
     /// Refused: the stream does not exist or was dropped.
     StreamGone,
-    /// Refused: the stream does not accept the append.
+    /// Refused by a check of the stream itself, for example because the stream is closed.
     Stream(StreamRefusal),
     /// Refused: the idempotency key was used for different records.
     KeyReused,
@@ -332,16 +342,17 @@ pub enum Rejection {
     KeyUndecided,
     /// Refused: the limit of remembered idempotency keys is reached; retry later.
     TooManyKeys,
-    /// Unknown: the session or its result has expired, so the outcome cannot be determined.
+    /// Unknown: the session, or its stored result for this append, was evicted. So the leader
+    /// cannot tell whether an earlier attempt was written.
     SessionExpired,
     /// Refused: an earlier append of the session is missing.
     Gap {
         /// The sequence number that the session must send next.
         expected: u64,
     },
-    /// Refused: this node's disk is full.
+    /// Refused: there is no disk space for new records. A trim can free some.
     DiskFull,
-    /// Refused: a leader transfer is in progress.
+    /// Refused: leadership is moving to another node; retry there.
     Transferring,
     /// Refused: the target of the leader transfer is unknown or unreachable.
     TransferFailed,
@@ -353,15 +364,16 @@ pub enum Rejection {
     /// Refused: another membership change is in progress, or the leader has not committed an entry
     /// of its term yet; retry later.
     MembersChanging,
-    /// Refused: the membership change is not allowed.
+    /// Refused: the membership change breaks a rule, such as removing the last voter.
     Change(Box<ChangeRefused>),
-    /// Refused: the append group is invalid: it is empty, or has a session without a sequence
-    /// number or the reverse.
+    /// Refused: the request is invalid. For example, an append has no records, or has only one of
+    /// session and sequence number.
     Malformed,
 }
 
 impl Rejection {
-    /// A refusal with a message for the client, so that a new feature needs no variant here.
+    /// Builds a refusal from an error code and a message for the client, so that a new feature
+    /// needs no variant of its own in [`Rejection`].
     pub fn refused(code: ErrorCode, message: impl Into<String>) -> Rejection {
         Failure::refused(code, message).into()
     }
@@ -379,7 +391,7 @@ impl From<Failure> for Rejection {
 pub struct View {
     pub term: Term,
     pub role: Role,
-    /// `None` while unknown.
+    /// The current leader; `None` if this node does not know it.
     pub leader: Option<NodeId>,
     /// The highest committed index known to this node.
     pub commit_index: u64,
@@ -389,11 +401,12 @@ pub struct View {
     pub durable_index: u64,
     /// The highest index that readers may see: committed, and synced on this node.
     pub readable_index: u64,
-    /// The highest index applied by the state machine; the readable index if there is none.
+    /// The highest index applied by the embedded state machine; equal to `readable_index` if the
+    /// node has no state machine.
     pub applied_index: u64,
-    /// The first offset that is not trimmed.
+    /// Offset of the oldest record that is not trimmed.
     pub first_offset: u64,
-    /// The offset after the last readable record.
+    /// The offset after the last record that readers may see.
     pub next_offset: u64,
     /// Whether this node's log conflicts with its leader's. It serves no requests until the
     /// conflict is resolved.

@@ -9,8 +9,8 @@ use crate::membership::{Members, voids_sessions};
 use crate::tables::Tables;
 use crate::tables::streams::{excluded_ms, stream_of};
 
-/// The core's description of a frame. Decodes the body too, so that an invalid entry is never
-/// stored.
+/// Converts a frame to the entry metadata that the Raft core works with. Also decodes the body, so
+/// that an invalid entry is rejected before it is stored.
 pub(crate) fn entry_of(frame: &Frame) -> Result<Entry, FrameError> {
     let header = frame.header();
     frame.check_groups()?;
@@ -42,7 +42,7 @@ pub(crate) fn members_of(frame: &Frame) -> Result<Option<Members>, FrameError> {
     Members::decode(&frame.body().concat()).map(Some).map_err(|_| FrameError::Malformed { what: "membership", at: 0 })
 }
 
-/// Applies an entry to the session table: one received from another node, or read from disk at
+/// Updates the session table with an entry that was received from another node or read from disk at
 /// startup.
 pub(crate) fn apply_to_sessions(sessions: &mut Sessions, frame: &Frame) -> Result<(), FrameError> {
     let header = frame.header();
@@ -73,7 +73,8 @@ pub(crate) fn apply_to_sessions(sessions: &mut Sessions, frame: &Frame) -> Resul
     Ok(())
 }
 
-/// The stream offset of a group's first record; `None` outside streams.
+/// The offset of an append's first record within its stream; `None` if the append does not go to a
+/// stream.
 fn own_number(group: &Group) -> Option<u64> {
     stream_of(group.header().fence)?;
     let meta = group.records().next()?.meta();

@@ -1,49 +1,55 @@
 //! Idle time: how long a stream or key was unused while the cluster was available.
 //!
 //! Streams with a time to live expire, and idempotency keys are forgotten, after a period without
-//! use. Time during which nobody could use them does not count: without a leader, with all nodes
-//! stopped, or before a backup was restored. So the first entry of a new leader excludes the time
-//! since the previous entry
-//! ([`StreamCommand::Exclude`](crate::tables::streams::StreamCommand::Exclude)). The exclusion is
-//! in the log, so all nodes compute the same expiry times, and checkpoints contain the result.
+//! use. Outages must not count towards that period: time without a leader, with all nodes stopped,
+//! or before a backup was restored. So a new leader writes an entry that excludes the time since
+//! the log's last entry
+//! ([`StreamCommand::Exclude`](crate::tables::streams::StreamCommand::Exclude)). Because the
+//! exclusion is in the log, all nodes compute the same expiry times.
 //!
-//! An idle cluster writes no entries, so its next leader could not distinguish idle time from an
-//! outage. While streams have a time to live, the leader therefore writes an entry whenever a
-//! quarter of the time between the last entry and the next expiry has passed. Each election extends
-//! a stream's life by at most that quarter.
+//! An idle cluster writes no entries, so its next leader would mistake the idle time for an outage.
+//! To limit that error, the leader writes timestamp entries while any stream has a time to live.
+//! One is due when a quarter of the time from the last entry to the next expiry has passed. So each
+//! election extends a stream's life by at most that quarter.
 //!
 //! Other expiry works differently: the leader alone times leases ([`crate::leases`]), sessions
 //! expire by log position, and records by their timestamps.
 
-/// The lowest feature level at which all nodes understand entries that exclude time.
+/// The lowest feature level at which all nodes understand the entries that exclude an outage from
+/// the time to live of streams and idempotency keys.
 pub const IDLE_TIME_LEVEL: u32 = 7;
-/// A timestamp entry is due after 1/`TIME_PARTS` of the time until the next expiry: about forty
-/// entries for a stream that lives a week.
+/// An idle leader writes an entry that only records the time, after 1/`TIME_PARTS` of the wait for
+/// the next stream expiry. That makes about forty entries for a stream that lives a week.
 const TIME_PARTS: u64 = 4;
-/// Minimum time between timestamp entries.
+/// Minimum interval between the entries that an idle leader writes only to record the time.
 const TIME_EVERY_MS: u64 = 1_000;
 
-/// Time before this leader's election that is not excluded yet.
+/// Tracks the outage before this leader's election, until a log entry excludes it from the time to
+/// live of streams and idempotency keys.
 #[derive(Debug, Default)]
 pub(crate) struct IdleTime {
-    /// The last timestamp in the log at the election; `None` once the time since then is excluded.
+    /// Start of the outage: the log's last timestamp at the election. `None` once the outage has
+    /// been excluded from expiry times.
     uncounted_since: Option<u64>,
 }
 
 impl IdleTime {
-    /// Starts a leadership over a log whose last entry has this timestamp.
+    /// Called when this node becomes leader. `last_ms` is the timestamp of the log's last entry.
     pub(crate) fn begins(&mut self, last_ms: u64) {
         self.uncounted_since = Some(last_ms);
     }
 
-    /// Whether the time before the election is not excluded yet, so that nothing may expire.
+    /// Whether the outage before this leader's election still has to be excluded from expiry times.
+    /// Nothing may expire until then.
     pub(crate) fn is_uncounted(&self) -> bool {
         self.uncounted_since.is_some()
     }
 
-    /// The milliseconds that the next entry must exclude, or 0 if only a timestamp entry is due;
-    /// `None` if no entry is due. `time_ms` is the cluster's clock, `last_ms` the log's last
-    /// timestamp, `next_end` the expiry time of the next stream.
+    /// Whether the leader must write an entry about time now. Returns the length of the outage to
+    /// exclude from expiry times, or 0 if the entry only records the time; `None` if none is due.
+    ///
+    /// `time_ms` is the cluster's clock, `last_ms` the log's last timestamp, and `next_end` the
+    /// time at which the next stream expires.
     pub(crate) fn due(&self, time_ms: u64, last_ms: u64, next_end: Option<u64>, has_keys: bool) -> Option<u64> {
         let since = self.uncounted_since.filter(|_| next_end.is_some() || has_keys);
         let excluded = since.map_or(0, |since| time_ms.saturating_sub(since));
@@ -85,7 +91,7 @@ mod tests {
         let created = encode_commands(&[create("short", Some(5)), create("endless", None)]);
         streams.note(&entry(1, 1_000, created)).expect("good");
         assert_eq!((streams.ended(6_000), streams.next_end()), (vec![1], Some(6_000)));
-        // An outage from 3,000 to 90,000.
+        // The cluster was down from 3,000 ms to 90,000 ms.
         streams.note(&entry(2, 90_000, encode_excluded(87_000))).expect("good");
         assert_eq!((streams.ended(92_999), streams.ended(93_000)), (vec![], vec![1]));
         streams.truncate(2);
@@ -113,8 +119,8 @@ mod tests {
         let mut node = TestNode::open(&disk, Now { wall_ms: stopped_at.wall_ms + 3_600_000, ..stopped_at });
         node.pass(500);
         assert!(node.replica.streams().named("chat").is_some(), "nobody could use it for an hour");
-        // A timestamp entry was written before the stop; otherwise the stream has up to two more
-        // seconds.
+        // The stream has three to five seconds left: its two idle seconds before the stop count
+        // only as far as an entry recorded the time.
         for _ in 0..5 {
             node.pass(1_000);
         }

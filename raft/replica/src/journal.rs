@@ -1,12 +1,12 @@
 //! Log messages about committed changes that cannot be undone.
 //!
-//! Every node writes them when the change becomes readable there, so that an operator can find the
-//! time for `graven restore --until`. A node that installs a checkpoint skips the changes before
-//! it.
+//! Every node logs a change when it is committed and durable there, so that an operator can find
+//! the time for `graven restore --until`. A node that installs a checkpoint does not log the
+//! changes that the checkpoint covers.
 //!
-//! Retention may trim many times a second, and thousands of streams may expire together. Both are
-//! summarized once per [`WINDOW_US`]; of all other changes at most [`LINES_MAX`] are logged in that
-//! time.
+//! Retention may trim many times a second, and thousands of streams may expire together. So trims
+//! and expiries are summarized once per [`WINDOW_US`]. Other changes get at most [`LINES_MAX`]
+//! messages in that time.
 
 use std::sync::Arc;
 
@@ -19,21 +19,22 @@ use crate::tables::snapshot_catalogue::SnapshotCommand;
 use crate::tables::streams::Dropped;
 use crate::tables::tokens::TokenCommand;
 
-/// One minute: the precision with which a trim by retention can be dated.
+/// The rate-limit period for log messages: one minute. Automatic trims are logged once per period,
+/// so they can be dated to the minute.
 const WINDOW_US: u64 = 60_000_000;
-/// Limit of messages per window: enough for manual changes, not for a program that drops streams
-/// continuously.
+/// Maximum number of log messages per minute. Enough for changes made by hand, but not for a
+/// program that drops streams continuously.
 const LINES_MAX: usize = 200;
 
-/// Pending log messages; see the module's documentation.
+/// Rate-limited log messages about irreversible changes, such as trims and deletions.
 #[derive(Debug, Default)]
 pub(crate) struct Journal {
     lines: Vec<String>,
-    /// Start of the window that `written` and `left_out` count.
+    /// Start of the current rate-limit period.
     since: Tick,
     written: usize,
     left_out: usize,
-    /// First offsets before and after the trims that are not logged yet.
+    /// The log's first offset before and after the trims that have no log message yet.
     trimmed: Option<(u64, u64)>,
     trim_told: Option<Tick>,
     /// Number of expired streams that are not logged yet, and the name of the last one.
@@ -42,8 +43,8 @@ pub(crate) struct Journal {
 }
 
 impl Journal {
-    /// Records the changes of entries up to `index`. Must be called before the tables make them
-    /// readable.
+    /// Logs the trims, token changes and deletions in the entries up to `index`. Call it before
+    /// `Tables::pass`, which discards the pending commands that it reads.
     pub(crate) fn note(&mut self, tables: &Tables, index: u64, now: Tick) {
         let first = tables.trims.visible().first_offset;
         if let Some(to) = tables.trims.pending_up_to(index).copied().max().filter(|to| *to > first) {
@@ -71,12 +72,12 @@ impl Journal {
         }
     }
 
-    /// Records that the log's first offset moved from `from` to `to`.
     pub(crate) fn note_trim(&mut self, from: u64, to: u64) {
         self.trimmed = Some((self.trimmed.map_or(from, |(first, _)| first), to));
     }
 
-    /// Records dropped streams. `time_ms` is the last timestamp in the log.
+    /// Logs dropped streams. Those that had expired by `time_ms`, the log's last timestamp, are
+    /// only counted for a summary.
     pub(crate) fn note_streams(&mut self, dropped: Dropped, time_ms: u64, now: Tick) {
         for (name, end_ms) in dropped.streams {
             if end_ms.is_some_and(|end| end <= time_ms) {
@@ -91,8 +92,8 @@ impl Journal {
         }
     }
 
-    /// Records removed members up to the entry `commit`. Must be called before the history forgets
-    /// earlier memberships.
+    /// Logs the members that were removed by entries up to `commit`. Call it before
+    /// `MemberHistory::commit`, which discards the earlier memberships.
     pub(crate) fn note_members(&mut self, members: &MemberHistory, commit: u64, now: Tick) {
         let committed = members.entries().partition_point(|(index, _)| *index <= commit);
         for pair in members.entries()[..committed].windows(2) {
@@ -103,7 +104,8 @@ impl Journal {
         }
     }
 
-    /// Writes the summaries that are due.
+    /// Logs the summaries of trims, expired streams and suppressed messages, each at most once a
+    /// minute.
     pub(crate) fn look(&mut self, now: Tick) {
         let is_due = |told: Option<Tick>| told.is_none_or(|told| now.since(told) >= WINDOW_US);
         if is_due(self.trim_told)

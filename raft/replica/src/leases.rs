@@ -1,11 +1,14 @@
 //! Lease expiry, which the leader controls.
 //!
-//! The leader measures leases on its monotonic clock and writes an entry to end one that was not
-//! renewed in time. A renewal needs no entry. It is answered after a heartbeat round that started
-//! after it arrived, which proves that no other leader could have started its own timers before the
-//! client sent the renewal; the client counts the lease from the moment of sending. A new leader
-//! restarts all leases when an entry of its term is committed, so a lease may end late but never
-//! early. A lease whose end is in the log, committed or not, cannot be renewed.
+//! The leader times leases on its monotonic clock, and writes an entry to end a lease that was not
+//! renewed in time. A lease whose end is in the log, committed or not, cannot be renewed.
+//!
+//! A renewal needs no log entry. The leader answers it after a new heartbeat round has confirmed
+//! its leadership. That proves that no later leader had started timing the lease when the client
+//! sent the renewal, which is the moment from which the client counts.
+//!
+//! A new leader gives every lease its full duration again, once an entry of its term is committed.
+//! So a lease may end late, but never early.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,15 +24,17 @@ pub(crate) struct LeaseTimers {
     /// Whether the timers run: this node leads, and has committed an entry of its term.
     counts: bool,
     ends: BTreeMap<u64, Tick>,
-    /// The entries of `ends`, ordered by time.
+    /// The contents of `ends` as (expiry time, lease id), so that the next lease to expire is
+    /// first.
     by_end: BTreeSet<(Tick, u64)>,
     renewals: BTreeMap<u64, Renewal>,
     last_look: Tick,
-    /// Whether there may be keys that are bound to ended leases.
+    /// Whether the key-value table may still contain keys whose lease has ended. The leader deletes
+    /// such keys.
     pub(crate) has_orphans: bool,
 }
 
-/// A renewal request that waits for its heartbeat round.
+/// A request to renew leases, waiting for a heartbeat round to confirm that this node still leads.
 #[derive(Debug)]
 struct Renewal {
     request: RequestId,
@@ -74,14 +79,14 @@ impl LeaseTimers {
         }
     }
 
-    /// Expired leases, at most [`ENDED_AT_ONCE`].
+    /// Ids of the leases that have expired, oldest first; at most [`ENDED_AT_ONCE`].
     pub(crate) fn due(&self, now: Tick) -> Vec<u64> {
         let due = self.by_end.iter().take_while(|(end, _)| *end <= now);
         due.take(ENDED_AT_ONCE).map(|(_, lease)| *lease).collect()
     }
 
-    /// Records the time of the last check. If the log accepts no entries, expired leases are
-    /// checked again after [`LOOK_AGAIN_US`].
+    /// Records when expiry was last checked. The next check is at least [`LOOK_AGAIN_US`] later,
+    /// which avoids busy looping while an expired lease cannot be ended in the log.
     pub(crate) fn look(&mut self, now: Tick) {
         self.last_look = now;
     }
@@ -96,7 +101,8 @@ impl LeaseTimers {
         self.renewals.insert(round, Renewal { request, owner, leases });
     }
 
-    /// Completes the renewal that waits for `round`.
+    /// Renews the leases that waited for heartbeat round `round`, which has confirmed this leader.
+    /// The answer lists those that had already ended.
     pub(crate) fn round_confirmed(&mut self, ctx: &mut Context, locks: &Locks, now: Tick, round: u64) {
         let Some(Renewal { request, owner, leases }) = self.renewals.remove(&round) else { return };
         let mut ended = Vec::new();
@@ -109,7 +115,8 @@ impl LeaseTimers {
         ctx.replies.ready.push((request, Ok(Answer::LeasesRenewed { ended })));
     }
 
-    /// Refuses the renewal that waits for `round`, which failed.
+    /// Refuses the lease renewal that waited for heartbeat round `round`, which did not confirm
+    /// this leader.
     pub(crate) fn round_failed(&mut self, ctx: &mut Context, round: u64) {
         if let Some(renewal) = self.renewals.remove(&round) {
             ctx.replies.ready.push((renewal.request, Err(Rejection::ReadFailed)));
@@ -121,6 +128,7 @@ impl LeaseTimers {
     }
 }
 
-/// Maximum number of leases that one entry ends. The entry also passes their locks on.
+/// Maximum number of leases that one log entry ends. The same entry grants their locks to the next
+/// waiters.
 const ENDED_AT_ONCE: usize = 512;
 const LOOK_AGAIN_US: u64 = 10_000;

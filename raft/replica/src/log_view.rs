@@ -1,8 +1,8 @@
 //! In-memory view of the log, used without disk reads.
 //!
-//! It holds a [`Mark`] for each entry above the readable index, to validate new entries and undo
-//! truncated ones, and a bounded ring buffer of recent frames for followers. Another thread reads
-//! older frames from the log's files.
+//! The view holds a [`Mark`] (index, term, hash and offset) for each entry that readers may not see
+//! yet, to validate new entries and undo truncated ones. It also holds a bounded ring buffer of
+//! recent frames for followers. Another thread reads older frames from the log's files.
 //!
 //! Invariants, checked by [`LogView::check`]: marks are contiguous from `readable + 1` to `last`;
 //! the ring is contiguous and ends at `last`; every frame that is not durable yet is in the ring,
@@ -14,23 +14,23 @@ use graven_frame::{Chain, Frame};
 use graven_raft::Tick;
 use graven_wal::LogBase;
 
-/// Position and hash chain of the log after one entry.
+/// The state of the log just after one entry: its index, term, running hash and next record offset.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Mark {
-    /// Index of the entry; 0 for the empty log.
+    /// Index of the entry; 0 for the empty log, whose first entry gets index 1.
     pub index: u64,
-    /// Term of the entry.
+    /// Raft term in which the entry was proposed.
     pub term: u64,
-    /// Chain value of the entry, which covers all entries up to it.
+    /// Running hash of the log, which covers this entry and all entries before it.
     pub chain: Chain,
-    /// Offset that the next record gets.
+    /// Offset of the first record after this entry.
     pub next_offset: u64,
     /// The leader's timestamp of the entry, in milliseconds since the epoch.
     pub timestamp_ms: u64,
 }
 
 impl Mark {
-    /// The mark after `frame`.
+    /// The state of the log just after `frame`, taken from the frame's header.
     #[must_use]
     pub fn of(frame: &Frame) -> Mark {
         let header = frame.header();
@@ -58,27 +58,27 @@ impl From<LogBase> for Mark {
     }
 }
 
-/// In-memory view of the log; see the module's documentation.
+/// The recent part of the log, kept in memory so that the replica never reads from disk.
 #[derive(Debug)]
 pub struct LogView {
     /// The newest entry that readers may see: committed, and durable on this node.
     readable: Mark,
-    /// Marks of the entries after `readable`, oldest first.
+    /// Position and hash of each entry that readers may not see yet, oldest first.
     tail: VecDeque<Mark>,
     ring: VecDeque<Frame>,
     ring_bytes: usize,
     ring_bytes_max: usize,
     tail_bytes: usize,
-    /// The last index, and the time at which it was first seen.
+    /// The log's last index, and since when it has been unchanged.
     idle: (u64, Tick),
 }
 
-/// Idle time after which the ring of recent frames is emptied.
+/// The cache of recent frames is emptied after the log has not grown for this long.
 const IDLE_US: u64 = 1_000_000;
 
 impl LogView {
-    /// A view whose newest readable entry is `readable`. The caller then pushes the entries after
-    /// it.
+    /// Creates a view of a log that ends at `readable`, an entry that is committed and durable. The
+    /// caller then pushes any later entries.
     #[must_use]
     pub fn new(readable: Mark, ring_bytes_max: usize) -> LogView {
         LogView {
@@ -92,26 +92,26 @@ impl LogView {
         }
     }
 
-    /// The mark after the last entry.
+    /// Position and hash of the log's last entry, committed or not.
     #[must_use]
     pub fn last(&self) -> Mark {
         self.tail.back().copied().unwrap_or(self.readable)
     }
 
-    /// The mark after the last readable entry.
+    /// Position and hash of the newest entry that readers may see: committed, and durable here.
     #[must_use]
     pub fn readable(&self) -> Mark {
         self.readable
     }
 
-    /// Size of the ring's frames above the readable index.
+    /// Total size of the entries that are not yet both committed and durable on this node.
     #[must_use]
     pub fn tail_bytes(&self) -> usize {
         self.tail_bytes
     }
 
-    /// The mark of entry `index`; `None` if the entry is older than the ring and below the readable
-    /// index.
+    /// Position and hash of entry `index`; `None` if the entry is beyond the end of the log or no
+    /// longer in memory.
     #[must_use]
     pub fn mark(&self, index: u64) -> Option<Mark> {
         if index == self.readable.index {
@@ -123,14 +123,14 @@ impl LogView {
         self.frame(index).map(Mark::of)
     }
 
-    /// The frame of entry `index`, if it is in the ring.
+    /// The frame of entry `index`; `None` if it is not in the cache of recent frames.
     #[must_use]
     pub fn frame(&self, index: u64) -> Option<&Frame> {
         let first = self.ring.front()?.header().index;
         self.ring.get(usize::try_from(index.checked_sub(first)?).ok()?)
     }
 
-    /// Appends a frame.
+    /// Appends a frame in memory. Readers see it only after [`LogView::advance_readable`].
     ///
     /// # Panics
     /// If the frame does not continue the log: a log with a gap must never reach the disk.
@@ -144,10 +144,10 @@ impl LogView {
         self.ring.push_back(frame);
     }
 
-    /// Removes all entries from `index` on.
+    /// Removes the entries from `index` on, which a new leader has overwritten.
     ///
     /// # Panics
-    /// If one of them is readable.
+    /// If `index` is already visible to readers: committed entries must never be truncated.
     pub fn truncate(&mut self, index: u64) {
         assert!(index > self.readable.index, "truncation at {index} of entries that were committed");
         while self.tail.back().is_some_and(|mark| mark.index >= index) {
@@ -163,7 +163,7 @@ impl LogView {
         }
     }
 
-    /// Advances the readable index up to `index`; returns whether it changed.
+    /// Lets readers see the entries up to `index`. Returns whether any became visible.
     pub fn advance_readable(&mut self, index: u64) -> bool {
         let before = self.readable.index;
         while let Some(mark) = self.tail.front().copied()
@@ -178,8 +178,8 @@ impl LogView {
         self.readable.index != before
     }
 
-    /// Evicts old frames until the ring is within its size limit. Frames above `durable` stay,
-    /// because the files may not contain them.
+    /// Evicts the oldest frames until the cache is within its size limit. Frames above index
+    /// `durable` stay, because they may not be on disk yet.
     pub fn shrink(&mut self, durable: u64) {
         while self.ring_bytes > self.ring_bytes_max
             && let Some(front) = self.ring.front()
@@ -190,8 +190,9 @@ impl LogView {
         }
     }
 
-    /// Evicts all durable, readable frames if the log has not grown for [`IDLE_US`]. Each frame
-    /// pins the network buffers that it arrived in, which are several times its size.
+    /// Evicts all committed, durable frames from the cache if the log has not grown for
+    /// [`IDLE_US`]. A cached frame keeps alive the network buffers that it arrived in, which are
+    /// several times its size.
     pub(crate) fn maybe_release(&mut self, durable: u64, now: Tick) {
         let last = self.last().index;
         if self.idle.0 != last {
@@ -206,8 +207,8 @@ impl LogView {
         }
     }
 
-    /// Frames from `first` to `last`, limited to about `max_bytes` but at least one; empty if
-    /// `first` is not in the ring.
+    /// The cached frames from index `first` to `last`, up to `max_bytes` but at least one. Empty if
+    /// `first` is not cached.
     #[must_use]
     pub fn frames(&self, first: u64, last: u64, max_bytes: usize) -> Vec<Frame> {
         let mut found = Vec::new();
@@ -223,18 +224,20 @@ impl LogView {
         found
     }
 
-    /// Index of the oldest frame in the ring; `last + 1` if the ring is empty.
+    /// Index of the oldest cached frame; one past the log's last index if the cache is empty.
     #[must_use]
     pub fn ring_first(&self) -> u64 {
         self.ring.front().map_or(self.last().index + 1, |frame| frame.header().index)
     }
 
-    /// Bytes in the ring, bytes of its frames above the readable index, and the number of marks.
+    /// Memory use: bytes of all cached frames, bytes of the entries that readers may not see yet,
+    /// and the number of those entries.
     pub(crate) fn footprint(&self) -> (usize, usize, usize) {
         (self.ring_bytes, self.tail_bytes, self.tail.len())
     }
 
-    /// Asserts the invariants in the module's documentation.
+    /// Asserts that the entries in memory have no gaps, and that every entry above index `durable`
+    /// is still cached.
     ///
     /// # Panics
     /// If one is violated.

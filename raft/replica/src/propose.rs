@@ -22,11 +22,11 @@ impl Replica {
             return false;
         }
         let Some(time_ms) = cluster_time(&self.ctx, &self.reports, now) else { return false };
-        // Must come first: time without a leader must not count as idle time for anything validated
-        // or timestamped below.
+        // This must be the first proposal. It excludes the outage before the election from expiry
+        // times, which the requests below are checked against.
         let counted = self.propose_time(now, time_ms);
-        // Control entries go into the same write as appends: otherwise one kind would delay the
-        // other by a write each time.
+        // Table commands share a disk write with the appends. Otherwise each kind would have to
+        // wait for the other's write.
         let moved = counted + self.propose_commands(now, time_ms);
         let mut proposed = moved;
         while self.proposals.is_next_due(&self.ctx, now.tick, proposed, proposed - moved) {
@@ -36,7 +36,6 @@ impl Replica {
         proposed > 0
     }
 
-    /// Refuses queued requests if there is no disk space for them.
     fn refuse_without_room(&mut self, now: Now) {
         if !self.ctx.leads() || self.proposals.len() == 0 {
             return;
@@ -44,7 +43,7 @@ impl Replica {
         match self.ctx.no_room() {
             None => {}
             Some(Rejection::DiskFull) => {
-                // These answers still wait for the entries that are already in the log.
+                // The refusals are delayed until the entries already in the log are committed.
                 let refused =
                     self.proposals.drain_requests().map(|request| (request, Err(Rejection::DiskFull))).collect();
                 self.ctx.hold(now, self.ctx.log.last().index, refused);
@@ -53,8 +52,8 @@ impl Replica {
         }
     }
 
-    /// Proposes one entry with queued appends or one session. Returns its size; 0 if no request
-    /// needs an entry.
+    /// Proposes one entry, which either holds queued appends or opens a session. Returns its size
+    /// in bytes; 0 if no request needed an entry.
     fn propose_one(&mut self, now: Now) -> usize {
         let timestamp_ms = timestamp(&self.ctx, &self.reports, now);
         let mut draft = {
@@ -86,7 +85,8 @@ impl Replica {
         bytes
     }
 
-    /// Proposes the next entry of each queue of commands. Returns their size.
+    /// Proposes at most one entry for each table with queued commands. Returns the total size in
+    /// bytes.
     fn propose_commands(&mut self, now: Now, time_ms: u64) -> usize {
         let mut bytes = 0;
         for at in 0..self.proposals.commands.0.len() {
@@ -117,8 +117,8 @@ impl Replica {
         (&mut *proposals.commands.0[at], leader)
     }
 
-    /// Proposes an entry that excludes the time before this leader's election, or a timestamp
-    /// entry: see [`crate::idle_time`]. Returns the entry's size; 0 if none is due.
+    /// Proposes an entry that excludes the outage before the election from expiry times, or one
+    /// that only records the time; see [`crate::idle_time`]. Returns its size; 0 if none is due.
     fn propose_time(&mut self, now: Now, time_ms: u64) -> usize {
         let last = self.ctx.log.last();
         let has_keys = !self.sessions.keys().is_empty();
@@ -143,7 +143,8 @@ impl Replica {
         bytes
     }
 
-    /// Refuses all requests of an entry that the core did not accept, including those in `judged`.
+    /// Refuses the requests of an entry that the Raft core did not accept. The answers in `judged`
+    /// are replaced by refusals too, because they may depend on that entry.
     fn refuse_all(&mut self, error: &ProposeError, requests: impl Iterator<Item = RequestId>, judged: Vec<Ready>) {
         let rejection = self.ctx.not_proposed(error);
         self.ctx.replies.refuse(requests.chain(judged.into_iter().map(|(request, _)| request)), &rejection);

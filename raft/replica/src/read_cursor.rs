@@ -1,45 +1,45 @@
 //! A reader's position in the log.
 //!
-//! A read cursor returns the committed records in order and never skips one silently (P4): it
-//! reports trimmed records as [`Step::Trimmed`], and never reads above the readable index. The
-//! driver calls [`ReadCursor::step`] and carries out the result.
+//! A read cursor returns the committed records in order and never skips one silently: it reports
+//! trimmed records as [`Step::Trimmed`]. It reads only entries that are committed and durable on
+//! this node. The caller calls [`ReadCursor::step`] and carries out the result.
 
 use graven_frame::{Frame, Kind};
 use graven_wal::{LogReader, ReadError};
 
 use crate::effect::View;
 
-/// A reader's position in the log; see the module's documentation.
+/// A reader's position in the log. It yields committed records in order, and reports any that were
+/// trimmed before they could be read.
 #[derive(Debug, Clone)]
 pub struct ReadCursor {
-    /// Offset of the next record to return.
     next: u64,
-    /// Index of the next entry to read, if known.
+    /// Index of the next log entry to read; `None` if it must be looked up from the offset `next`.
     entry: Option<u64>,
-    /// The offset of the last [`Step::CaughtUp`].
+    /// The offset of the last [`Step::CaughtUp`], so that each offset is reported only once.
     told: Option<u64>,
-    /// All records up to this index were returned.
+    /// All records in the log entries up to this index have been returned to the reader.
     passed: u64,
 }
 
-/// The next action for a reader.
+/// What the owner of a [`ReadCursor`] must do next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Step {
     /// Read records with [`ReadCursor::read`].
     Read,
     /// Tell the reader that the records `from..to` were trimmed. Reading continues at `to`.
     Trimmed {
-        /// The first trimmed offset.
+        /// The first offset that the reader misses.
         from: u64,
         /// The first offset that still exists.
         to: u64,
     },
     /// Tell the reader that it has all committed records.
     CaughtUp {
-        /// Offset that the next record gets.
+        /// The end of the committed log, where the reader now stands.
         next_offset: u64,
     },
-    /// Wait until the view changes.
+    /// There is nothing to read. Wait until the replica publishes a new [`View`].
     Wait,
 }
 
@@ -50,19 +50,20 @@ impl ReadCursor {
         ReadCursor { next, entry: None, told: None, passed: 0 }
     }
 
-    /// Offset of the next record to return.
+    /// Offset of the next record to return. It jumps forward when records are trimmed unread.
     #[must_use]
     pub fn next_offset(&self) -> u64 {
         self.next
     }
 
-    /// Index of the next entry to read, if known.
+    /// Index of the next log entry to read; `None` before the first read, and after the cursor has
+    /// skipped trimmed records.
     #[must_use]
     pub fn entry(&self) -> Option<u64> {
         self.entry
     }
 
-    /// The index up to which all records were returned.
+    /// The log index up to which the reader has received all records.
     #[must_use]
     pub fn passed(&self) -> u64 {
         self.passed
@@ -80,8 +81,8 @@ impl ReadCursor {
         if self.next < view.next_offset {
             return Step::Read;
         }
-        // `next` may exceed the view's: a state machine restored from a snapshot may be ahead of
-        // the commit index that this node knows.
+        // The cursor may be beyond the end of the view: a state machine restored from a snapshot
+        // can be ahead of the commit index that this node knows.
         if self.next >= view.next_offset {
             self.passed = self.passed.max(view.readable_index);
         }
@@ -92,9 +93,9 @@ impl ReadCursor {
         Step::Wait
     }
 
-    /// Reads the next frames with records, up to about `max_bytes` and the readable index of
-    /// `view`. The first frame may start before [`ReadCursor::next_offset`]; the reader discards
-    /// those records.
+    /// Reads the next frames that contain records, up to about `max_bytes` and no further than
+    /// `view` lets readers see. The first frame may begin with records before
+    /// [`ReadCursor::next_offset`], which the caller must skip.
     ///
     /// # Errors
     /// The log's files cannot be read.
@@ -112,8 +113,8 @@ impl ReadCursor {
                 return Ok(found);
             }
             let frames = match reader.frames(from, view.readable_index, max_bytes) {
-                // The trimmed entries may contain no records. Look up the next record's entry
-                // again, which may still exist.
+                // The cached entry index was trimmed, but the next record may still exist in a
+                // later entry. Look its index up again by offset.
                 Err(ReadError::Trimmed { .. }) if self.entry.take().is_some() => continue,
                 read => read?,
             };

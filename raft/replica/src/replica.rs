@@ -1,7 +1,8 @@
-//! The replica: dispatches inputs to its parts and drains their outputs.
+//! The replica: dispatches inputs to its components and collects their outputs.
 //!
-//! This file only wires the parts together; decisions are made in the parts. Client requests are in
-//! [`crate::requests`], their entries in [`crate::propose`], read-only views in [`crate::status`].
+//! This file only wires the components together; they make the decisions. Client requests are
+//! handled in [`crate::requests`] and turned into log entries in [`crate::propose`]. Read-only
+//! accessors are in [`crate::status`].
 
 use std::collections::VecDeque;
 
@@ -42,12 +43,14 @@ use crate::tables::Tables;
 use crate::tables::retention::{RetentionMarks, timestamp};
 use crate::tables::snapshot_files::{SnapshotFiles, trim_behind_states};
 
-/// Size of the cache of recent frames: four replication windows of a nearby follower, so that a
-/// follower that pauses briefly is served without disk reads. A frame pins the network buffers that
-/// it arrived in, so the real memory use is several times this size.
+/// Size of the cache of recent frames. It is four times the bytes that may be in flight to a nearby
+/// follower, so a follower that pauses briefly is served without disk reads.
+///
+/// Real memory use is several times higher, because a frame keeps its network buffers alive.
 pub const RING_BYTES: usize = 4 << 20;
 
-/// One cluster node; see the crate's documentation.
+/// One cluster node as a deterministic state machine. It does no I/O: methods feed it inputs, and
+/// [`Replica::poll`] returns the actions to perform.
 #[derive(Debug)]
 pub struct Replica {
     pub(crate) ctx: Context,
@@ -58,7 +61,8 @@ pub struct Replica {
     pub(crate) idle_time: IdleTime,
     pub(crate) journal: Journal,
     pub(crate) stage_timer: StageTimer,
-    /// Frames of the current input, until the core decides which of them are new.
+    /// Frames just received or proposed. The Raft core sees only their metadata, so they wait here
+    /// until it asks for them to be persisted.
     pub(crate) stash: VecDeque<Frame>,
     pub(crate) checkpoints: Checkpoints,
     pub(crate) recovery: Recovery,
@@ -117,7 +121,7 @@ impl Replica {
         }
         let commit = log.readable().index;
         tables.pass(commit);
-        // These streams were already logged as dropped before the restart.
+        // Discard the list of dropped streams: their log messages were written before the restart.
         drop(tables.streams.take_dropped());
         sessions.commit(commit);
         members.commit(commit);
@@ -210,8 +214,8 @@ impl Replica {
         self.settle(now);
     }
 
-    /// Handles frames from the leader. The caller has verified their header and body checksums;
-    /// this method checks that they are contiguous and match this node's log.
+    /// Handles log entries from the leader. The caller must have verified their checksums; this
+    /// method checks that they are contiguous and match this node's log.
     pub fn receive_append(&mut self, now: Now, from: NodeId, head: AppendHead, frames: Vec<Frame>) {
         if self.divergence.ignores(&self.ctx, now.tick, from) || self.installs.is_installing() {
             return;
@@ -285,22 +289,22 @@ impl Replica {
         self.ctx.core.set_window(peer, bytes);
     }
 
-    /// Records the feature level that `peer` announced.
+    /// Records the highest feature level that the software of `peer` supports.
     pub fn announced(&mut self, now: Now, peer: NodeId, level: u32) {
         self.feature_levels.announced(peer, level);
         self.settle(now);
     }
 
-    /// Reports whether this node's log has known damage. Call it repeatedly while the damage lasts:
-    /// each call lets a leader that found no successor retry the transfer.
+    /// Reports whether this node's log has known damage. A damaged leader tries to hand over
+    /// leadership on each call, so keep calling while the damage lasts.
     pub fn note_damage(&mut self, now: Now, damaged: bool) {
         self.recovery.note_damage(&mut self.ctx, now.tick, damaged);
         self.update_abstention(now);
         self.settle(now);
     }
 
-    /// Handles the replies to [`Effect::Compare`]. Members that did not reply, or whose log does
-    /// not contain the entry, are left out.
+    /// Handles the replies to [`Effect::Compare`]. `said` must leave out members that did not reply
+    /// or do not have the entry.
     pub fn compared(&mut self, now: Now, said: &[Said]) {
         self.divergence.compared(&mut self.ctx, now, said);
         self.update_abstention(now);
@@ -339,7 +343,8 @@ impl Replica {
         self.settle(now);
     }
 
-    /// Reports which snapshots of this node's state machine are durable.
+    /// Reports which snapshots of the embedded state machine are durable. They determine how far
+    /// the log may be trimmed.
     pub fn states_kept(&mut self, now: Now, kept: StatesKept) {
         self.snapshot_files.states_kept(&mut self.reports, kept);
         self.settle(now);
@@ -357,8 +362,8 @@ impl Replica {
         self.ctx.effects.pop_front()
     }
 
-    /// Drains the core's outputs and proposes waiting requests while the disk is free, until
-    /// neither makes progress.
+    /// Processes the Raft core's outputs and proposes waiting requests, until neither makes
+    /// progress. Then emits the answers that are ready.
     pub(crate) fn settle(&mut self, now: Now) {
         loop {
             self.drain_core(now);
@@ -422,7 +427,8 @@ impl Replica {
                 ctx.replies.round_failed(id);
                 self.leases.round_failed(ctx, id);
             }
-            // The following `Persist` output creates and seals the no-op's frame.
+            // Nothing to do: the new leader's no-op frame is built when its `Persist` output
+            // arrives.
             Output::Noop { .. } => {}
             Output::Truncated { from } => self.truncate(from.0),
             Output::TransferDone { to, ok } => {
@@ -490,25 +496,25 @@ impl Replica {
         self.ctx.disk.durable = self.ctx.disk.durable.min(from - 1);
         self.tables.truncate(from);
         self.sessions.truncate(from);
-        // The leader that overwrites these entries may fail before it has a majority, and a node
-        // that still has them may lead again. So snapshot files that they refer to are not deleted
-        // yet.
+        // Keep the snapshot files that the truncated entries refer to. Those entries can come back:
+        // the new leader may fail, and a node that still has them may be elected.
         self.snapshot_files.doubt();
     }
 
-    /// Turns a write of the core into a disk job, and adds its frames to the in-memory log.
+    /// Turns a write request of the Raft core into a disk job. Also applies the new entries to the
+    /// in-memory log, the sessions and the tables.
     fn persist(&mut self, now: Now, write: &Write) {
         let mut frames = Vec::new();
         if let Some(range) = &write.entries {
             for index in range.start().0..=range.end().0 {
                 let (frame, fresh) = self.frame_for(index, write.term, now);
                 if fresh {
-                    // The groups were verified on receipt. A frame that still does not decode comes
-                    // from a faulty peer and changes no session.
+                    // The error is ignored: the frame was validated on receipt. If it still does
+                    // not decode, it comes from a faulty peer and changes no session.
                     let _ = apply_to_sessions(&mut self.sessions, &frame);
                 }
-                // The same holds here: network frames were validated before the core processed
-                // them.
+                // The error is ignored: received frames were validated before the Raft core
+                // accepted them.
                 let _ = self.tables.note(&frame);
                 if let Ok(Some(members)) = members_of(&frame) {
                     self.ctx.members.push(index, members);
@@ -532,8 +538,8 @@ impl Replica {
         }));
     }
 
-    /// The frame of a new entry, and whether it must still be applied to the session table. An
-    /// entry that is not in `stash` is the no-op that opens this leader's term.
+    /// The frame of the new entry `index`: taken from `stash`, or else built as a new leader's
+    /// no-op. The flag tells whether the frame must still be applied to the session table.
     fn frame_for(&mut self, index: u64, term: Term, now: Now) -> (Frame, bool) {
         if let Some(first) = self.stash.front().map(|frame| frame.header().index)
             && let Some(frame) = index.checked_sub(first).and_then(|at| self.stash.get(usize::try_from(at).ok()?))
@@ -548,7 +554,8 @@ impl Replica {
         (Frame::seal(spec, last.chain, Body::default(), 0), true)
     }
 
-    /// Proposes a control entry and adds it to the log. Returns its index.
+    /// Proposes an entry without client records, and adds it to the in-memory log. Returns its
+    /// index.
     pub(crate) fn propose(&mut self, now: Now, entry: ControlEntry) -> Result<u64, ProposeError> {
         let last = self.ctx.log.last();
         let spec = HeaderSpec {
@@ -566,8 +573,8 @@ impl Replica {
         Ok(index)
     }
 
-    /// Proposes `frame` as the next entry. The caller must call [`Replica::drain_core`] before it
-    /// validates another request, because that adds the frame to the log.
+    /// Proposes `frame` as the next entry. The frame reaches the in-memory log only in
+    /// [`Replica::drain_core`], so call that before validating another request.
     pub(crate) fn propose_frame(
         &mut self,
         now: Now,
@@ -583,8 +590,9 @@ impl Replica {
         Ok(index)
     }
 
-    /// Proposes the next entry that the leader itself has to write, if any. Returns whether it
-    /// proposed one.
+    /// Proposes one entry that no client request is queued for: the end of a joint membership, a
+    /// higher feature level, a snapshot's commit or an automatic trim. Returns whether there was
+    /// one.
     fn propose_own(&mut self, now: Now) -> bool {
         if let Some(members) = self.membership_change.settled(&self.ctx) {
             let Ok(index) = self.propose_members(now, &members) else { return false };
@@ -624,8 +632,9 @@ impl Replica {
         }
         ctx.log.shrink(ctx.disk.durable);
         let at = ctx.log.readable();
-        // Sessions advance to the readable index, not to the commit index, which may be ahead: a
-        // checkpoint at the readable index needs the session table of that index.
+        // Discard the sessions' undo records only up to the readable index, although the commit
+        // index may be higher. A checkpoint must be able to roll the sessions back to the readable
+        // index.
         self.sessions.commit(at.index);
         self.journal.note(&self.tables, at.index, now.tick);
         self.tables.pass(at.index);
@@ -647,8 +656,8 @@ impl Replica {
         self.installs.make_offers(&mut self.ctx, &self.checkpoints, followers, now.tick);
     }
 
-    /// Handles the end of a checkpoint install: the log now durably starts after the checkpoint, or
-    /// is unchanged because the disk was full.
+    /// Handles the end of the disk job that installs a leader's checkpoint. Either the log now
+    /// starts after the checkpoint, or the disk was full and the log is unchanged.
     fn on_installed(&mut self, now: Now, saved: Saved) {
         let Some(Installing { from, checkpoint, state }) = self.installs.take_installing() else { return };
         let base = base_of(&checkpoint);
@@ -663,17 +672,17 @@ impl Replica {
         self.ctx.core.answer_install(now.tick, from, base, saved);
     }
 
-    /// Frees space on a full disk for the checkpoint at `base` that the leader offers: adopts the
-    /// trim that the offer implies, so that the log before this node's newest checkpoint is
-    /// released as after any trim.
+    /// Frees space on a full disk for the checkpoint at `base` that the leader offers, by treating
+    /// all records committed on this node as trimmed.
     ///
-    /// A leader offers a checkpoint only if it has released the entry that this node needs next,
-    /// and it releases only records that a committed trim removed. So all records committed on this
-    /// node are trimmed. The uncommitted end of the log is kept until the install replaces it,
-    /// because it holds entries that this node has acknowledged, and its votes depend on them.
+    /// They are in fact trimmed: a leader offers a checkpoint only after deleting the entry that
+    /// this node needs next, and it deletes only trimmed records.
+    ///
+    /// The uncommitted end of the log stays until the checkpoint replaces it. This node has
+    /// acknowledged those entries, and its votes depend on them.
     fn trim_for_install(&mut self, base: LogId) {
         if base.index <= self.ctx.core.commit() {
-            // The offer is stale: this node received the entries in the meantime.
+            // The checkpoint offer is stale: this node has received the entries in the meantime.
             return;
         }
         let here = self.ctx.log.readable().next_offset;
@@ -706,14 +715,13 @@ impl Replica {
         let members = ctx.members.entries().iter().map(|(index, members)| (Index(*index), members.membership()));
         ctx.core.installed(now.tick, base, members.collect());
         while let Some(output) = self.ctx.core.poll() {
-            // Truncated entries are already gone from the new in-memory log.
+            // Skip truncations: the in-memory log was just replaced and has no entries to remove.
             if !matches!(output, Output::Truncated { .. }) {
                 self.on_output(now, output);
             }
         }
     }
 
-    /// Whether this node currently neither votes nor campaigns.
     fn abstains(&self) -> bool {
         self.recovery.abstains(&self.ctx) || self.installs.is_installing() || self.ctx.diverged
     }

@@ -48,10 +48,10 @@ impl Replica {
         self.proposals.push(client, Proposal::Append(request, group));
     }
 
-    /// Answers an append with an idempotency key when the disk is full: an earlier attempt may
-    /// already be in the log.
+    /// Answers an append with an idempotency key while the disk is full. If an earlier attempt is
+    /// in the log, the client gets that result instead of a refusal.
     fn answer_without_room(&self, header: &GroupHeader) -> Result<Answer, Rejection> {
-        // The log's clock, which stands still while no entry can be written.
+        // Check key expiry against the log's last timestamp, which does not advance on a full disk.
         let now_ms = self.ctx.log.last().timestamp_ms;
         match self.sessions.judge_at(header, u64::MAX, now_ms) {
             Verdict::Duplicate(placed) if placed.index > self.ctx.log.readable().index => Err(Rejection::KeyUndecided),
@@ -61,13 +61,14 @@ impl Replica {
         }
     }
 
-    /// Proposes the queued appends if the disk is free. Call it once after a batch of appends, so
-    /// that they share an entry.
+    /// Proposes the queued appends, unless a disk write is still in flight. Call it once after a
+    /// batch of appends, so that they share a log entry.
     pub fn flush(&mut self, now: Now) {
         self.settle(now);
     }
 
-    /// Requests a new session.
+    /// Requests a new session, within which retried appends are deduplicated. Answered with the
+    /// session's id once it is committed.
     pub fn open_session(&mut self, now: Now, request: RequestId) {
         if let Some(rejection) = self.ctx.refusal() {
             return self.ctx.answer(request, Err(rejection));
@@ -89,20 +90,20 @@ impl Replica {
         self.settle(now);
     }
 
-    /// Tells the leader that readers wait on this node, so that it sends new commit indexes
-    /// immediately. Call it at least every half second while they wait.
+    /// Tells the leader that readers are waiting for new records on this node. The leader then
+    /// sends each new commit index at once. Call it at least every half second while readers wait.
     pub fn tell_of_readers(&mut self, now: Now) {
         self.ctx.core.report_readers(now.tick);
         self.settle(now);
     }
 
-    /// Requests a leader transfer to `to`.
+    /// Requests a leader transfer to `to`. Answered when the transfer has succeeded or failed.
     pub fn transfer(&mut self, now: Now, request: RequestId, to: NodeId) {
         self.transfers.begin(&mut self.ctx, now, request, to);
         self.settle(now);
     }
 
-    /// Requests a membership change.
+    /// Requests a membership change. Answered when the change's last log entry is committed.
     pub fn change_members(&mut self, now: Now, request: RequestId, change: &MemberChange) {
         if let Some(members) = self.membership_change.request(&mut self.ctx, now, request, change) {
             self.begin_change(now, request, &members);
@@ -122,8 +123,8 @@ impl Replica {
         self.ctx.replies.on_commit(index, request, Answer::MembersChanged);
     }
 
-    /// Requests to raise the feature level immediately. Answered with the level in force once it is
-    /// committed.
+    /// Requests to raise the feature level now, without the usual wait after an upgrade. Answered
+    /// with the resulting level once it is committed.
     pub fn finish_upgrade(&mut self, now: Now, request: RequestId) {
         if let Some(rejection) = self.ctx.not_serving() {
             return self.ctx.answer(request, Err(rejection));
@@ -150,7 +151,7 @@ impl Replica {
         self.settle(now);
     }
 
-    /// Requests the current fence: the highest fencing token used so far.
+    /// Requests the current fence: the lowest fencing token that an append may still carry.
     pub fn fence(&mut self, now: Now, request: RequestId) {
         match self.ctx.not_serving() {
             Some(rejection) => self.ctx.answer(request, Err(rejection)),
@@ -159,7 +160,8 @@ impl Replica {
         self.settle(now);
     }
 
-    /// Requests to set the fence, also to a lower value. Answered when it is committed.
+    /// Requests to set the fence, the lowest fencing token that an append may carry. The new value
+    /// may be lower than the old one. Answered when it is committed.
     pub fn set_fence(&mut self, now: Now, request: RequestId, fence: u64) {
         if let Some(rejection) = self.ctx.refusal().or_else(|| self.ctx.below_level(FENCE_LEVEL)) {
             return self.ctx.answer(request, Err(rejection));
@@ -180,7 +182,7 @@ impl Replica {
     pub fn add_token(&mut self, now: Now, request: RequestId, name: String, token: Token) {
         let tokens = self.tables.tokens.latest();
         let rejection = match tokens.get(&name) {
-            // A retry of a request whose answer was lost.
+            // The same token exists already, so this is a retry of a request whose answer was lost.
             Some(found) if *found == token && self.ctx.leads() => {
                 self.ctx.hold_one(now, request, Ok(Answer::TokenChanged));
                 return self.settle(now);
@@ -218,8 +220,8 @@ impl Replica {
         self.settle(now);
     }
 
-    /// Requests to trim all records before offset `before`. Answered with the first offset when the
-    /// trim is committed.
+    /// Requests to trim all records before offset `before`. Answered with the log's new first
+    /// offset when the trim is committed.
     pub fn trim(&mut self, now: Now, request: RequestId, before: u64) {
         if let Some(rejection) = self.ctx.not_serving() {
             return self.ctx.answer(request, Err(rejection));
@@ -262,17 +264,17 @@ impl Replica {
         self.settle(now);
     }
 
-    /// Whether a snapshot of `name` at `offset` may be uploaded. Checked before the upload, and
-    /// again after it.
+    /// Checks whether a snapshot of `name` at `offset` may be uploaded. Called both before and
+    /// after the upload.
     ///
     /// # Errors
-    /// Why it is refused.
+    /// The rejection to send to the client.
     pub fn may_offer(&self, name: &str, offset: u64) -> Result<(), Rejection> {
         self.snapshot_files.may_offer(&self.ctx, &self.tables, name, offset)
     }
 
-    /// Offers a snapshot whose file is durable on this node. Answered when a majority of the voters
-    /// stores the file and the name refers to it.
+    /// Proposes an uploaded snapshot, whose file is durable on this node, as the new version of
+    /// `name`. Answered once a majority of the voters stores the file and the change is committed.
     pub fn offer(&mut self, now: Now, request: RequestId, name: String, snapshot: SnapshotMeta) {
         let command = SnapshotCommand::Offer(name.clone(), snapshot).encode();
         let offered = self.may_offer(&name, snapshot.offset).and_then(|()| {

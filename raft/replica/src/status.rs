@@ -28,32 +28,31 @@ pub struct Footprint {
     pub intake: usize,
     /// Requests waiting for a commit, a heartbeat round or an index.
     pub waiting: usize,
-    /// Disk jobs in flight.
     pub jobs: usize,
     /// Messages held until a disk job completes.
     pub held: usize,
     pub loads: usize,
     pub transfers: usize,
-    /// Effects and answers that the driver has not fetched.
+    /// Effects and answers that [`Replica::poll`] has not returned yet.
     pub undrained: usize,
-    /// Frames of the current input.
+    /// Frames that were received or proposed, and wait for the Raft core to persist them.
     pub stash: usize,
     /// Size of the cache of recent frames.
     pub ring_bytes: usize,
-    /// Size of the cached frames above the readable index.
+    /// Size of the entries that are not yet both committed and durable here.
     pub tail_bytes: usize,
-    /// Log marks above the readable index.
+    /// Number of entries that are not yet both committed and durable here.
     pub marks: usize,
     pub sessions: usize,
-    /// Results stored in all sessions.
+    /// Append results that sessions keep to answer retries.
     pub results: usize,
-    /// Idempotency keys.
+    /// Idempotency keys that are remembered to answer retries.
     pub keys: usize,
-    /// Entries that the session table can undo.
+    /// Log entries for which the session table still keeps undo records.
     pub undo: usize,
     /// Followers that are offered a checkpoint.
     pub offers: usize,
-    /// Pending snapshot commands, uploads in progress, and files to fetch.
+    /// Work on named snapshots: pending commands, uploads in progress, and files to fetch.
     pub names: usize,
 }
 
@@ -81,25 +80,25 @@ impl Replica {
         }
     }
 
-    /// This node's id.
+    /// This node's id, as listed in the cluster's membership.
     #[must_use]
     pub fn id(&self) -> NodeId {
         self.ctx.id()
     }
 
-    /// Whether this node is the leader.
+    /// Whether this node believes that it leads. A newer leader may exist without its knowledge.
     #[must_use]
     pub fn leads(&self) -> bool {
         self.ctx.leads()
     }
 
-    /// The Raft core.
+    /// Read-only access to the Raft core, for details that [`Replica::view`] leaves out.
     #[must_use]
     pub fn core(&self) -> &Core {
         &self.ctx.core
     }
 
-    /// The newest members, committed or not.
+    /// The members according to the newest membership entry, committed or not.
     #[must_use]
     pub fn members(&self) -> Option<&Members> {
         self.ctx.members.newest()
@@ -130,13 +129,14 @@ impl Replica {
         self.ctx.feature_level()
     }
 
-    /// Overrides the highest feature level that this node supports.
+    /// Sets the highest feature level that this node claims to support. The default is the highest
+    /// one that this software implements.
     pub fn knows_level(&mut self, known: u32) {
         self.feature_levels.known = known;
     }
 
-    /// If the cluster's feature level is higher than this node supports: the level in force and the
-    /// supported one. The node must then stop.
+    /// Detects that the cluster uses features that this software lacks, in which case the node must
+    /// stop. Returns the cluster's feature level and the highest supported one.
     #[must_use]
     pub fn outgrown(&self) -> Option<(u32, u32)> {
         let (in_force, known) = (self.feature_level(), self.feature_levels.known);
@@ -148,55 +148,55 @@ impl Replica {
         self.lags.iter()
     }
 
-    /// The stream table.
+    /// The table of streams, with both its committed state and its state at the end of the log.
     #[must_use]
     pub fn streams(&self) -> &Streams {
         &self.tables.streams
     }
 
-    /// Ids of the streams whose readable state changed since the last call; `None` if any stream
-    /// may have changed.
+    /// Ids of the streams that changed for readers since the last call; `None` if any stream may
+    /// have changed.
     pub fn take_changed_streams(&mut self) -> Option<std::collections::HashSet<u64>> {
         self.tables.streams.take_changed()
     }
 
-    /// Leases and locks in their readable state.
+    /// Leases and locks, as of the last entry that is committed and durable here.
     #[must_use]
     pub fn locks(&self) -> &Locks {
         self.tables.locks.visible()
     }
 
-    /// The readable offset of a cursor.
+    /// The committed offset of the cursor `name`; `None` if there is no such cursor.
     #[must_use]
     pub fn cursor(&self, name: &str) -> Option<u64> {
         self.tables.cursors.visible().get(name)
     }
 
-    /// Readable cursors whose names sort after `name`, in ascending order; all cursors if `name` is
-    /// empty.
+    /// The committed cursors whose names sort after `name`, in ascending order; all cursors if
+    /// `name` is empty.
     pub fn cursors_after<'a>(&'a self, name: &'a str) -> impl Iterator<Item = (&'a str, u64)> {
         self.tables.cursors.visible().after(name)
     }
 
-    /// A counter that increases whenever the readable cursors change.
+    /// A counter that increases whenever the committed cursors change.
     #[must_use]
     pub fn cursors_version(&self) -> u64 {
         self.tables.cursors.version()
     }
 
-    /// Named snapshots in their readable state.
+    /// Named snapshots, as of the last entry that is committed and durable here.
     #[must_use]
     pub fn names(&self) -> &SnapshotCatalogue {
         self.tables.snapshots.visible()
     }
 
-    /// Access tokens in their readable state.
+    /// Access tokens, as of the last entry that is committed and durable here.
     #[must_use]
     pub fn tokens(&self) -> &Tokens {
         self.tables.tokens.visible()
     }
 
-    /// Keys in their readable state.
+    /// The key-value table, as of the last entry that is committed and durable here.
     #[must_use]
     pub fn keys(&self) -> &Keys {
         self.tables.keys.visible()
@@ -220,9 +220,9 @@ impl Replica {
         self.tables.snapshots.all_ids()
     }
 
-    /// For each member, by name, the snapshots of [`Replica::names`] whose files are durable there.
-    /// Members that have not reported to this leader yet are left out; they report after every
-    /// change, and when the leader changes.
+    /// For each member, its name and the ids of the named snapshots that it stores durably. Members
+    /// that have not reported to this leader yet are left out. Members report after every change,
+    /// and to every new leader.
     #[must_use]
     pub fn snapshot_holders(&self) -> Vec<(String, Vec<u64>)> {
         let named = self.names().ids();
@@ -237,34 +237,36 @@ impl Replica {
             .collect()
     }
 
-    /// Latency of each stage of an append.
+    /// Latency histograms for each stage of an append, which other threads may read.
     #[must_use]
     pub fn stages(&self) -> &Arc<Stages> {
         self.stage_timer.stages()
     }
 
-    /// Records the time at which the log thread received `job`.
+    /// For latency statistics: records when the thread that writes the log received `job`.
     pub fn note_handed(&self, job: &DiskJob, now: Tick) {
         self.stage_timer.handed(job, now);
     }
 
-    /// Records the arrival time of an append that is now committed.
+    /// For latency statistics: records when an append arrived. Called once the append is committed.
     pub fn note_arrived(&self, placed: &Placed, arrived: Tick) {
         self.stage_timer.arrived(placed, arrived);
     }
 
-    /// Records the time at which the answers for `records` records were sent.
+    /// For latency statistics: records when the acknowledgements for `records` records were sent.
     pub fn note_answered(&self, records: u64, now: Tick) {
         self.stage_timer.answered(records, now);
     }
 
-    /// Number of requests waiting for a log entry, and number waiting for an answer.
+    /// The number of requests that are not in the log yet, and the number that wait for a commit or
+    /// a leadership check.
     #[must_use]
     pub fn waiting(&self) -> (usize, usize) {
         (self.proposals.len(), self.ctx.replies.waiting())
     }
 
-    /// Index, chain value and offset of the newest readable entry, for comparing nodes.
+    /// Position and running hash of the last entry that is committed and durable here. Nodes with
+    /// the same index must have the same hash.
     #[must_use]
     pub fn readable_mark(&self) -> Mark {
         self.ctx.log.readable()
@@ -314,7 +316,7 @@ impl Replica {
         }
     }
 
-    /// Whether the node must stop after this alarm.
+    /// Whether the node must stop after this alarm: its log has diverged, or its disk hangs.
     #[must_use]
     pub fn must_stop(alarm: &Alarm) -> bool {
         matches!(alarm, Alarm::Diverged { .. } | Alarm::DiskStalled)

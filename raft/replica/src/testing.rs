@@ -14,7 +14,7 @@ use crate::effect::{Answer, DiskJob, Effect, Now, Rejection, RequestId};
 use crate::membership::{Member, MemberRole, Members, NEWEST_LEVEL};
 use crate::replica::Replica;
 
-/// Size of a segment, and log growth between two checkpoints.
+/// Size of a log segment in tests. A checkpoint is made each time the log grows by this much.
 pub(crate) const SEGMENT_BYTES: u64 = 64 << 10;
 
 /// Node 1 of a cluster, with a disk that completes jobs synchronously. The other nodes only grant
@@ -79,7 +79,6 @@ impl TestNode {
         node
     }
 
-    /// Shuts the node down cleanly.
     pub(crate) fn stop(self) {
         self.wal.close().expect("no fault");
     }
@@ -90,7 +89,8 @@ impl TestNode {
         self.settle();
     }
 
-    /// Carries out effects until there are none left.
+    /// Runs the replica's disk jobs, grants its vote requests and collects its answers, until it is
+    /// idle.
     pub(crate) fn settle(&mut self) {
         loop {
             let mut replies = Vec::new();
@@ -144,7 +144,7 @@ impl TestNode {
         matches!(self.answers.pop(), Some(Ok(Answer::Appended(_))))
     }
 
-    /// Offsets of the stored checkpoints.
+    /// For each stored checkpoint, the offset of the first record after it.
     pub(crate) fn checkpoints(&self) -> Vec<u64> {
         self.replica.checkpoints.kept.iter().map(|kept| kept.next_offset).collect()
     }
