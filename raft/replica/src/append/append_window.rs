@@ -1,12 +1,12 @@
-//! The append window: a limit on the bytes in flight, from proposal to commit.
+//! The append window: a limit on the bytes that are proposed but not committed yet.
 //!
 //! Entries are written, sent and acknowledged in order, so one client's bytes in flight delay the
-//! next append of every other client. A single client may fill the replication windows of all
-//! followers; if several clients append, only [`SHARED_BYTES`] may be in flight.
+//! next append of every other client. A single client may therefore use all that replication
+//! allows, but several clients share a limit of [`SHARED_BYTES`].
 //!
-//! An entry larger than a client's turn delays everything that arrives after it. Clients that
-//! exceeded their turn then pause for as long as the entry took, so that half of the other clients'
-//! appends are not delayed.
+//! Clients are served round-robin, [`TURN_BYTES`] per turn. A larger entry delays everything that
+//! arrives after it. So once it is committed, clients that exceeded their turn pause for as long as
+//! the entry took. This leaves the log free for the other clients half of the time.
 
 use std::collections::VecDeque;
 
@@ -14,26 +14,30 @@ use graven_raft::Tick;
 
 use crate::append::fair_queue::{Ahead, TURN_BYTES};
 
-/// Time after the last change of client during which several clients count as active. Long enough
-/// to include a client that appends once a second.
+/// After appends from two different clients, the log counts as shared for this long. Long enough to
+/// notice a client that appends once a second.
 const SHARED_US: u64 = 2_000_000;
-/// The window while several clients append: the maximum size of an entry with several appends.
+/// Limit on the uncommitted bytes while several clients append. It equals the maximum size of an
+/// entry that batches several appends.
 const SHARED_BYTES: usize = 256 << 10;
-/// Maximum pause after a large entry, in case the disk hung for seconds.
+/// A client pauses after a large entry for as long as the entry took to commit, but at most this
+/// long. The cap matters if the disk hung for seconds.
 const REST_MAX_US: u64 = 20_000;
 /// Maximum number of in-flight entries that are timed. There are rarely more than a few.
 const UNDER_WAY_MAX: usize = 64;
 
-/// Limits the bytes in flight; see the module's documentation.
+/// Limits the uncommitted bytes while several clients append, so that no client delays the others
+/// much.
 #[derive(Debug, Default)]
 pub(crate) struct AppendWindow {
     last_client: Option<u64>,
-    /// Whether the client changed since the last [`AppendWindow::look`].
+    /// Whether an append came from a different client than the previous one, since the last
+    /// [`AppendWindow::look`].
     another: bool,
     shared_until: Tick,
-    /// Entries that are proposed but not readable yet.
+    /// Entries that are proposed but not yet committed and durable here.
     under_way: VecDeque<UnderWay>,
-    /// End of the pause for clients that exceeded their turn.
+    /// Until this time, clients that sent more than their round-robin share must wait.
     rest_until: Option<Tick>,
 }
 
@@ -41,7 +45,8 @@ pub(crate) struct AppendWindow {
 struct UnderWay {
     index: u64,
     since: Tick,
-    /// The client whose turn it was; the entry may also contain appends of others.
+    /// The client that the entry is charged to. The entry may also contain appends of other
+    /// clients.
     client: u64,
     bytes: usize,
 }
@@ -51,7 +56,8 @@ impl AppendWindow {
         self.another |= self.last_client.replace(client).is_some_and(|last| last != client);
     }
 
-    /// Updates the window's state. Must be called before [`AppendWindow::limit`].
+    /// Ends an expired pause, and notes whether several clients are appending. Call it before
+    /// [`AppendWindow::limit`].
     pub(crate) fn look(&mut self, now: Tick) {
         self.rest_until = self.rest_until.filter(|until| now < *until);
         if std::mem::take(&mut self.another) {
@@ -59,26 +65,28 @@ impl AppendWindow {
         }
     }
 
-    /// The window if several clients append; `None` if only one does.
+    /// The limit on uncommitted bytes if several clients are appending; `None` if only one is.
     pub(crate) fn limit(&self, now: Tick) -> Option<usize> {
         (now < self.shared_until).then_some(SHARED_BYTES)
     }
 
-    /// End of the pause for clients that exceeded their turn; `None` if there is no pause.
+    /// The time until which clients that sent more than their round-robin share must wait, if any.
     pub(crate) fn rests_until(&self) -> Option<Tick> {
         self.rest_until
     }
 
-    /// The window for the append `next`. A client with less than a turn in flight has no limit: it
-    /// does not delay others, and waiting for their entries as well as its own would double its
-    /// latency.
+    /// The limit on uncommitted bytes that applies to the append `next`, if any.
+    ///
+    /// A client with less than [`TURN_BYTES`] in flight is exempt. It delays nobody, and waiting
+    /// for other clients' entries would double its latency.
     pub(crate) fn limit_for(&self, now: Tick, next: Option<Ahead>) -> Option<usize> {
         let is_light = |next: Ahead| self.under_way_of(next.client) + next.bytes < TURN_BYTES;
         self.limit(now).filter(|_| !next.is_some_and(is_light))
     }
 
-    /// Whether `next` may be proposed now, after `proposed` bytes of appends in the same write: its
-    /// client must not be pausing, and the write must stay within the window.
+    /// Whether the append `next` may join the current disk write, which has `proposed` bytes so
+    /// far. The first append of a write must not come from a pausing client; later ones must fit
+    /// the byte limit.
     pub(crate) fn is_due(&self, now: Tick, next: Ahead, proposed: usize) -> bool {
         match proposed {
             0 => self.rest_until.is_none() || !next.owes,
@@ -86,19 +94,20 @@ impl AppendWindow {
         }
     }
 
-    /// Bytes that were proposed in turns of `client` and are not readable yet.
+    /// Total size of the entries in flight that are charged to `client`.
     fn under_way_of(&self, client: u64) -> usize {
         self.under_way.iter().filter(|entry| entry.client == client).map(|entry| entry.bytes).sum()
     }
 
-    /// Records that the entry at `index` was proposed in a turn of `client`.
+    /// Records that the entry at `index` is in flight, and charges its bytes to `client`.
     pub(crate) fn proposed(&mut self, index: u64, (client, bytes): (u64, usize), now: Tick) {
         if self.under_way.len() < UNDER_WAY_MAX {
             self.under_way.push_back(UnderWay { index, since: now, client, bytes });
         }
     }
 
-    /// Removes entries up to `index`, which are readable now.
+    /// Removes the entries up to `index`, which are now committed and durable. A large entry starts
+    /// a pause if several clients are appending.
     pub(crate) fn readable(&mut self, index: u64, now: Tick) {
         while let Some(entry) = self.under_way.front().copied().filter(|entry| entry.index <= index) {
             self.under_way.pop_front();
@@ -167,7 +176,7 @@ mod tests {
             (window.limit_for(now, Some(greedy)), window.limit_for(now, Some(small))),
             (Some(SHARED_BYTES), None)
         );
-        // Many small appends count like a large one.
+        // A client whose small appends add up to `TURN_BYTES` is limited too.
         window.proposed(2, (2, TURN_BYTES), now);
         assert_eq!(window.limit_for(now, Some(small)), Some(SHARED_BYTES));
         // After the large append, only its client pauses.

@@ -8,14 +8,16 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-/// Size of a turn. Small appends of many clients share an entry; a large append uses up many turns.
+/// Bytes that a client may send in one round-robin turn. Small appends of many clients share an
+/// entry; a large append uses up many turns.
 pub(crate) const TURN_BYTES: usize = 16 << 10;
 const TURN: i64 = TURN_BYTES as i64;
-/// Cost of an item in addition to its size, for queueing, validation and the answer. Without it,
-/// empty appends would be free.
+/// Bytes charged for each item on top of its size, for the work of queueing, validating and
+/// answering it. Otherwise empty appends would be free.
 const OVERHEAD_BYTES: i64 = 512;
 
-/// A fair queue; see the module's documentation.
+/// A queue that serves clients round-robin, about the same number of bytes each, and keeps each
+/// client's items in order.
 #[derive(Debug)]
 pub(crate) struct FairQueue<T> {
     lanes: BTreeMap<u64, Lane<T>>,
@@ -28,7 +30,7 @@ pub(crate) struct FairQueue<T> {
 #[derive(Debug)]
 struct Lane<T> {
     queue: VecDeque<(T, usize)>,
-    /// Remaining bytes of the client's turn; negative if it exceeded the turn.
+    /// Bytes that the client may still send in its round-robin turn; negative if it sent more.
     credit: i64,
 }
 
@@ -36,7 +38,8 @@ struct Lane<T> {
 pub(crate) struct Ahead {
     pub(crate) client: u64,
     pub(crate) bytes: usize,
-    /// Whether the client has used up its turn, and is served only because it is alone.
+    /// Whether the client has exceeded its round-robin share, and is next only because no other
+    /// client is waiting.
     pub(crate) owes: bool,
 }
 
@@ -47,7 +50,6 @@ impl<T> Default for FairQueue<T> {
 }
 
 impl<T> FairQueue<T> {
-    /// Adds an item of `bytes` at the end of the client's queue.
     pub(crate) fn push(&mut self, client: u64, thing: T, bytes: usize) {
         let lane = self.lanes.entry(client).or_insert_with(|| {
             self.order.push_back(client);
@@ -78,13 +80,14 @@ impl<T> FairQueue<T> {
         self.len -= 1;
         self.bytes -= bytes;
         if lane.credit <= 0 {
-            // The client is alone. Only its last item remains as a debt, not everything it took.
+            // No other client is waiting. Cancel this client's earlier debt, so that a newcomer
+            // finds it charged only for this item.
             lane.credit = TURN;
         }
         lane.credit -= i64::try_from(bytes).unwrap_or(i64::MAX / 2) + OVERHEAD_BYTES;
         if lane.queue.is_empty() {
-            // The debt of a client without items is dropped: its next item is queued after those of
-            // other clients.
+            // Forget the client, including any debt. Its next item will queue behind the other
+            // clients anyway.
             self.lanes.remove(&client);
             self.order.pop_front();
         } else if lane.credit <= 0 {
@@ -94,8 +97,8 @@ impl<T> FairQueue<T> {
         Some(thing)
     }
 
-    /// Advances the turns until the first client has credit. Takes a thousand turns for a debt of
-    /// 16 MiB, each only a few instructions.
+    /// Rotates through the clients, crediting each with one turn, until the first one has a
+    /// positive credit. A debt of 16 MiB takes a thousand cheap iterations.
     fn settle(&mut self) {
         while self.order.len() > 1
             && let Some(lane) = self.order.front().and_then(|client| self.lanes.get_mut(client))
@@ -180,7 +183,7 @@ mod tests {
             assert_eq!(queue.front(), Some(&"now and then"));
             assert_eq!(queue.pop(), Some("now and then"));
         }
-        // Only the last append is charged, not all earlier ones.
+        // Client 1 is charged only for its last append, not for all that it sent while alone.
         (0..200).for_each(|_| queue.push(2, "as greedy", 16 << 10));
         let before = std::iter::from_fn(|| queue.pop()).position(|who| who == "greedy");
         assert!(before.is_some_and(|before| (25..=40).contains(&before)), "{before:?} went before it");

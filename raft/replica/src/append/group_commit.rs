@@ -1,116 +1,128 @@
-//! Group commit: puts concurrent appends into one log entry, because each entry costs every node a
-//! sync, several thread switches and a packet per follower, however few records it has.
+//! Group commit: batches concurrent appends into one log entry. Each entry costs every node a sync,
+//! several thread switches and a packet per follower, however few records it has.
 //!
-//! Three policies determine when an entry is closed; see [`Policy`]. If CPU time is scarce,
-//! `Gathered` answers up to twice as many appends as `Immediate`; if clients append at random
-//! times, `Paced` does. With spare CPU time, `Immediate` is best. No property of the machine
-//! predicts the best policy, so another one is tried from time to time. It is kept if it answers
-//! clearly more appends in the same time. At an equal rate, the lower mean latency wins. The
-//! latency follows from the number of appends in progress and the answer rate (Little 1961), so
-//! individual appends are not timed.
+//! Three policies decide how long appends wait for others; see [`Policy`]. With spare CPU time,
+//! `Immediate` is best. If CPU time is scarce, `Gathered` answers up to twice as many appends, or
+//! `Paced` does if clients append at random times.
+//!
+//! No property of the machine predicts the best policy, so the leader runs a trial of another
+//! policy from time to time. It switches if the throughput is clearly higher, or if the throughput
+//! is equal and the mean latency is lower. The latency is computed by Little's law (Little 1961),
+//! so individual appends are not timed.
 
 use std::collections::VecDeque;
 
 use graven_raft::Tick;
 
-/// The pause between two entries with `Paced`. On an idle node the driver's clock may stretch it to
-/// a millisecond or two.
+/// With the `Paced` policy: the pause between one entry's commit and the next proposal. On an idle
+/// node, coarse timers may stretch it to a millisecond or two.
 const PAUSE_US: u64 = 300;
-/// With `Paced`, an entry that is not committed after this time does not delay the next one.
+/// With the `Paced` policy: the longest that the next proposal waits for the previous entry's
+/// commit.
 const PAUSE_MAX_US: u64 = 3_000;
-/// With `Paced`, entries of at most this many appends are followed by no pause: it would only delay
-/// clients that append one record at a time.
+/// With the `Paced` policy: no pause follows an entry with at most this many appends. A pause would
+/// only delay clients that append one record at a time.
 const FEW: usize = 2;
-/// With `Gathered`, the next entry is closed when no append has arrived for this time.
+/// With the `Gathered` policy: the queued appends are proposed once no further append has arrived
+/// for this long.
 const AWAIT_US: u64 = 2_000;
-/// With `Gathered`, an entry waits for appends at most this long. The next appends of a thousand
-/// clients on two processors arrive within it.
+/// With the `Gathered` policy: the longest total wait for more appends. It is long enough for a
+/// thousand clients on two processors to send their next appends.
 const AWAIT_MAX_US: u64 = 5_000;
-/// After more than this many empty waits in a row, `Gathered` is given up: the clients do not
-/// append again at once.
+/// The `Gathered` policy waits for just-answered clients to append again. It is abandoned after
+/// more than this many waits in a row in which hardly any did.
 const EMPTY_WAITS_MAX: u32 = 2;
-/// Time to the next trial while the policy is not settled: the last trial may have measured only
-/// the beginning of a load.
+/// Time until the next trial of another batching policy, while the choice is not stable yet. It is
+/// short because the last trial may have seen only the start of a load.
 const TRY_SOON_US: u64 = 500_000;
-/// After this many trials in a row without a change the policy is settled. Both other policies were
-/// tried then, one of them twice.
+/// The batching policy counts as stable after this many trials in a row without a clear
+/// improvement. By then both alternatives have been tried.
 const SETTLED: u32 = 3;
-/// Time to the next trial of a settled policy: this many times the length of the last one, within
-/// the two bounds below. So at most one append in two hundred meets a worse policy, which does not
-/// move the p99.
+/// Once the batching policy is stable, the pause between trials of another policy is this many
+/// times the length of a trial. So only about one append in 200 meets a worse policy, which does
+/// not move the p99.
 const TRY_EVERY_TIMES: u64 = 200;
 const TRY_EVERY_US: u64 = 1_000_000;
 const TRY_EVERY_MAX_US: u64 = TRY_EVERY_TIMES * TRIAL_MAX_US;
-/// A longer trial has too few appends, or a distant majority. It ends without a decision, and the
-/// earlier policy returns.
+/// Time limit for the trial of a batching policy. A trial that has too few entries by then is
+/// abandoned, and the previous policy returns.
 const TRIAL_MAX_US: u64 = 1_000_000;
-/// Appends after an idle time of this length are a new load, for which all measurements begin
-/// again.
+/// After this long without appends, all measurements are discarded, because the next load may be
+/// different.
 const FORGET_US: u64 = 1_000_000;
-/// Entries in a complete measurement.
+/// Minimum number of entries over which a batching policy is measured.
 const TRIAL_ENTRIES: u32 = 32;
-/// The shortest measurement: hosts share processors out by tenths of a second, and each of many
-/// clients has to append at least once.
+/// Minimum time over which a batching policy is measured. Hosts allot CPU time in tenths of a
+/// second, and each of many clients must get to append at least once.
 const TRIAL_US: u64 = 100_000;
-/// After this many entries a trial ends early if appends take twice as long.
+/// After this many entries, the trial of a batching policy ends early if it has doubled the latency
+/// without raising the throughput.
 const GLANCE_ENTRIES: u32 = 8;
-/// Entries after a change of policy that are not measured, besides those in flight at the change.
+/// Warm-up after a change of batching policy: this many new entries are left out of the
+/// measurement.
 const CHANGE_ENTRIES: u32 = 8;
-/// When the rate of answers is this many times that of the last trial, the policy is no longer
-/// settled.
+/// If throughput grows by this factor since the last trial, the batching policy is tested again at
+/// once.
 const GROWN: u128 = 4;
-/// After this many entries the measurements so far are halved, so that recent ones weigh more.
+/// After this many entries, the accumulated measurements are halved, so that recent entries weigh
+/// more.
 const RECENT_ENTRIES: u32 = 256;
 
-/// When an entry is closed. Each policy makes fewer entries than the one above it.
+/// When the leader proposes its queued appends as an entry. The variants are ordered from the most
+/// entries to the fewest.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Policy {
-    /// As soon as the leader's disk is free. Several entries are in flight, each with the appends
-    /// that arrived during one write.
+    /// Propose as soon as the leader's previous disk write is done. Several entries may be in
+    /// flight, each with the appends that arrived during one write.
     Immediate,
-    /// [`PAUSE_US`] after the entry before it was committed, if that had more than a [`FEW`]
-    /// appends; at the latest after [`PAUSE_MAX_US`], because a majority may be far away.
+    /// Propose [`PAUSE_US`] after the previous entry's commit, or at the commit if there are only a
+    /// [`FEW`] appends. Wait at most [`PAUSE_MAX_US`] for the commit, because the majority may be
+    /// far away.
     #[default]
     Paced,
-    /// When the entry before it is committed, and the clients of that entry have appended again or
-    /// [`AWAIT_US`] has passed.
+    /// Propose once the previous entry is committed and its clients have appended again. Stop
+    /// waiting for them after [`AWAIT_US`] without a new append.
     Gathered,
 }
 
-/// Decides when the leader closes the next entry; see the module's documentation.
+/// Decides how long queued appends wait for others to share their log entry. It measures three
+/// policies in turn and keeps the best.
 #[derive(Debug, Default)]
 pub(crate) struct GroupCommit {
     policy: Policy,
-    /// During a trial: the policy before it, what was measured with that, and when the trial began.
+    /// Set while another policy is on trial: the previous policy, its measurement, and the start of
+    /// the trial.
     before: Option<(Policy, Measured, Tick)>,
     next_trial: Tick,
-    /// What was measured before the last trial; `None` when the load has grown since.
+    /// The measurement from just before the last trial, to detect growing load. `None` once growth
+    /// was detected.
     judged: Option<Measured>,
     /// Trials in a row that did not change the policy.
     unchanged: u32,
     measured: Measured,
-    /// Entries left that are not measured, after a change of policy.
+    /// How many more entries to leave out of the measurement, as warm-up after a change of policy.
     changing: u32,
     /// Index and number of appends of each entry that is not committed yet.
     in_flight: VecDeque<(u64, usize)>,
     appends_in_flight: usize,
-    /// Appends in progress, queued or in an entry, and when they were counted. While there are
-    /// none: when the last one ended.
+    /// The number of unanswered appends (queued or uncommitted), and when they were counted. While
+    /// the number is 0, the time is when the last append was answered.
     in_progress: (usize, Tick),
-    /// Appends answered since the last entry was closed, less those that arrived since.
+    /// Estimated number of clients that were answered since the last proposal and have not appended
+    /// again yet.
     answered: usize,
     awaited: Option<Awaited>,
-    /// With `Paced`: no entry is closed before this time.
+    /// With the `Paced` policy: no entry is proposed before this time.
     paused_until: Option<Tick>,
     empty_waits: u32,
 }
 
-/// With `Gathered`: the wait for appends of clients that were just answered.
+/// With the `Gathered` policy: a wait for the clients that were just answered to append again.
 #[derive(Debug, Clone, Copy)]
 struct Awaited {
     /// The number of appends expected in the next entry.
     appends: usize,
-    /// How many of these are expected because an append was just answered.
+    /// How many of the expected appends should come from clients that were just answered.
     answered: usize,
     since: Tick,
     until: Tick,
@@ -118,25 +130,25 @@ struct Awaited {
 
 impl Awaited {
     fn lacks(self, waiting: usize) -> bool {
-        // One in sixteen may be missing, so that clients that append rarely do not delay the
-        // others.
+        // A sixteenth of the expected appends may be missing, so that clients that append rarely do
+        // not delay the others.
         waiting < self.appends - self.appends / 16
     }
 
-    /// Whether at most one in eight of the answered clients appended again. With more, the clients
-    /// may only be slow, and the measurements decide.
+    /// Whether the wait was useless: at most an eighth of the answered clients appended again. If
+    /// more did, the rest may just be slow.
     fn is_empty(self, waiting: usize) -> bool {
         let came = (waiting + self.answered).saturating_sub(self.appends);
         8 * came <= self.answered
     }
 }
 
-/// A measurement: how many appends were answered, and how long they took.
+/// Throughput and latency, measured under one batching policy.
 #[derive(Debug, Default, Clone, Copy)]
 struct Measured {
-    /// The time of all appends, added up.
+    /// Sum of the latencies of all appends, in microseconds.
     us: u64,
-    /// The length of the measurement.
+    /// Duration of the measurement, in microseconds.
     watched_us: u64,
     appends: u64,
     entries: u32,
@@ -152,12 +164,13 @@ impl Measured {
         }
     }
 
-    /// The rate of answers, times both lengths: comparable with `other.answered_beside(self)`.
+    /// This measurement's throughput, scaled so that it can be compared with
+    /// `other.answered_beside(self)` without a division.
     fn answered_beside(self, other: Measured) -> u128 {
         u128::from(self.appends) * u128::from(other.watched_us)
     }
 
-    /// Whether the rate of answers is more than an eighth higher.
+    /// Whether this throughput exceeds that of `other` by more than an eighth.
     fn is_faster(self, other: Measured) -> bool {
         self.answered_beside(other) * 8 > other.answered_beside(self) * 9
     }
@@ -166,7 +179,7 @@ impl Measured {
         self.answered_beside(other) > other.answered_beside(self) * GROWN
     }
 
-    /// Whether the mean time of an append is below `eighths` eighths of that in `other`.
+    /// Whether this mean latency is below `eighths / 8` times that of `other`.
     fn is_less(self, eighths: u128, other: Measured) -> bool {
         let cross = |one: Measured, two: Measured| u128::from(one.us) * u128::from(two.appends);
         cross(self, other) * 8 < cross(other, self) * eighths
@@ -183,7 +196,7 @@ impl GroupCommit {
                 if passed >= FORGET_US {
                     *self = GroupCommit { next_trial: now, ..GroupCommit::default() };
                 }
-                // An idle time says nothing about the policy.
+                // Count little of an idle period: it says nothing about the batching policy.
                 passed = passed.min(AWAIT_MAX_US);
             }
             self.measured.us = self.measured.us.saturating_add(passed.saturating_mul(before as u64));
@@ -203,7 +216,7 @@ impl GroupCommit {
         }
     }
 
-    /// Whether queued appends stay queued, although the disk is free.
+    /// Whether the queued appends should wait for more to arrive, although the disk is free.
     pub(crate) fn holds(&self, waiting: usize) -> bool {
         match self.policy {
             Policy::Immediate => false,
@@ -214,12 +227,12 @@ impl GroupCommit {
         }
     }
 
-    /// When the next entry is closed at the latest.
+    /// The time at which queued appends stop waiting for more, if a timer is running.
     pub(crate) fn deadline(&self) -> Option<Tick> {
         self.paused_until.or(self.awaited.map(|awaited| awaited.until))
     }
 
-    /// Records that the entry at `index` was closed, with this number of appends.
+    /// Records that the entry at `index` was proposed with this number of appends.
     pub(crate) fn closed(&mut self, index: u64, appends: usize) {
         self.in_flight.push_back((index, appends));
         self.appends_in_flight += appends;
@@ -287,8 +300,8 @@ impl GroupCommit {
             && !self.measured.is_faster(before);
         if is_known || is_worse || is_empty_wait || is_undecided {
             let unchanged = is_undecided || is_empty_wait || !self.is_better_than(policy, before);
-            // A small difference counts as no change. Otherwise the three policies could replace
-            // each other for ever.
+            // Only a clear improvement resets the count of unchanged trials. Otherwise three
+            // equally good policies could replace each other forever.
             let is_clear = self.measured.is_faster(before) || self.measured.is_less(6, before);
             self.unchanged = if unchanged || !is_clear { self.unchanged + 1 } else { 0 };
             if unchanged {
@@ -299,7 +312,7 @@ impl GroupCommit {
         }
     }
 
-    /// The policy to try next: the two others in turn.
+    /// The policy to try next, alternating between the two that are not in use.
     fn next_policy(&self) -> Policy {
         match (self.policy, self.unchanged.is_multiple_of(2)) {
             (Policy::Paced | Policy::Gathered, true) => Policy::Immediate,
@@ -308,9 +321,10 @@ impl GroupCommit {
         }
     }
 
-    /// Whether the policy on trial is better than `policy`, by more than chance. At an equal rate
-    /// of answers, the policy with fewer entries may take an eighth longer for an append: it leaves
-    /// processor time to the clients.
+    /// Whether the policy on trial is clearly better than `policy`, which was measured as `before`.
+    ///
+    /// Throughput decides first, then latency. A policy that makes fewer entries may have slightly
+    /// higher latency, because it leaves more CPU time to the clients.
     fn is_better_than(&self, policy: Policy, before: Measured) -> bool {
         if self.measured.is_faster(before) || before.is_faster(self.measured) {
             return self.measured.is_faster(before);
@@ -318,7 +332,8 @@ impl GroupCommit {
         if self.policy > policy { !before.is_less(7, self.measured) } else { self.measured.is_less(6, before) }
     }
 
-    /// Sets the time of the next trial, after one of `took` microseconds.
+    /// Schedules the next trial of another policy. `took` is the length of the last trial in
+    /// microseconds.
     fn settle(&mut self, now: Tick, took: u64) {
         let pause = took.saturating_mul(TRY_EVERY_TIMES).clamp(TRY_EVERY_US, TRY_EVERY_MAX_US);
         self.next_trial = now.after(if self.unchanged < SETTLED { TRY_SOON_US } else { pause });
@@ -337,9 +352,10 @@ impl GroupCommit {
 mod tests {
     use super::*;
 
-    /// A leader whose disk takes 100 us per write, and a majority served by one processor.
+    /// A simulated cluster: the leader's disk takes 100 us per write, and all replication shares
+    /// one processor.
     struct Model {
-        /// CPU time and network time of an entry.
+        /// CPU time that replicating one entry takes.
         entry_us: u64,
         network_us: u64,
         /// Delay between an answer and the client's next append; `None` for a random delay of up to
@@ -353,9 +369,8 @@ mod tests {
     const START_US: u64 = 6_000_000;
 
     impl Model {
-        /// Simulates fourteen seconds and measures the last eight, after the first trials. Returns
-        /// how many per mille of that time `policy` was active, and the answered appends per
-        /// second.
+        /// Simulates fourteen seconds and measures the last eight. Returns the share of that time
+        /// in which `policy` was active, in thousandths, and the answered appends per second.
         fn run(&self, policy: Policy) -> (u64, usize) {
             let mut commit = GroupCommit::default();
             let mut arrivals: Vec<u64> = (0..CLIENTS as u64).collect();
@@ -394,7 +409,7 @@ mod tests {
         for (entry_us, network_us) in [(700, 200), (5, 20_000)] {
             let (gathered, answered) = Model { entry_us, network_us, return_us: Some(200) }.run(Policy::Gathered);
             assert!(gathered >= 970, "{gathered} per mille of the time with {entry_us}, {network_us}");
-            // Nearly all clients share each entry.
+            // Expect nearly all clients to get one append answered per round trip.
             let round_us = usize::try_from(entry_us + network_us).expect("small") + 400;
             assert!(
                 answered >= CLIENTS * 1_000_000 / round_us * 9 / 10,
@@ -432,8 +447,8 @@ mod tests {
         assert!(tried.is_some_and(|index| index * 100 >= TRIAL_US), "{tried:?}");
     }
 
-    /// Makes one append every `every_us`, each committed after 500 us, with the idle calls that
-    /// heartbeats cause in between.
+    /// Simulates one append every `every_us`, each committed after 500 us. In between, it calls
+    /// `count` with an empty queue, as heartbeats do.
     fn single_appends(commit: &mut GroupCommit, every_us: u64, appends: u64) {
         for index in 1..=appends {
             let left = commit.in_progress.1;

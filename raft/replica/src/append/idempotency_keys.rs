@@ -1,14 +1,13 @@
-//! Idempotency keys, which deduplicate retried appends without a session, on any node (P7).
+//! Idempotency keys, which deduplicate retried appends that have no session, on any node.
 //!
-//! Such an append stores a digest of its key in the session field, and a digest of its records in
-//! the sequence field. So older software can store and read it too. Session ids are entry indexes
-//! and never reach [`KEY_BIT`].
+//! An append with a key stores a digest of the key in its session field, and a digest of its
+//! records in its sequence field. So older software can store and read it too. [`KEY_BIT`]
+//! distinguishes a key from a session id, which is an entry index and never that large.
 //!
-//! Like the session table, the key table is a deterministic function of the log. The leader checks
-//! appends against it. A key is valid for [`KEY_MS`], measured by the log's timestamps. When
-//! [`KEYS_MAX`] keys are valid, new ones are refused; none expires early. Time during which the
-//! cluster was unavailable does not count: it is added to the timestamps in this table
-//! ([`crate::idle_time`]).
+//! The table of keys is a deterministic function of the log, and the leader checks appends against
+//! it. A key is valid for [`KEY_MS`], measured by the log's timestamps. When [`KEYS_MAX`] keys are
+//! valid, new ones are refused; none expires early. Outages of the cluster do not count towards a
+//! key's lifetime ([`crate::idle_time`]).
 
 use std::collections::{HashMap, VecDeque};
 
@@ -17,17 +16,18 @@ use graven_frame::GroupHeader;
 use super::placed::Placed;
 use crate::codec::{Fields, put_varint};
 
-/// Set in a group's session field if it contains a key.
+/// The bit of an append's session field that marks the value as an idempotency key instead of a
+/// session id.
 pub const KEY_BIT: u64 = 1 << 63;
 /// The lowest feature level at which all nodes support idempotency keys.
 pub(crate) const KEYS_LEVEL: u32 = 5;
 /// Lifetime of a key, which exceeds any client's timeout.
 pub const KEY_MS: u64 = 5 * 60 * 1000;
-/// Maximum number of valid keys, which allows about 400 new ones a second. A key takes 80 bytes in
-/// memory and about 20 in a checkpoint.
+/// Maximum number of unexpired idempotency keys, which allows about 400 new ones a second. A key
+/// takes 80 bytes in memory and about 20 in a checkpoint.
 pub const KEYS_MAX: usize = 131_072;
 
-/// Whether a group has an idempotency key.
+/// Whether an append carries an idempotency key in its session field.
 #[must_use]
 pub fn has_key(group: &GroupHeader) -> bool {
     group.session.is_some_and(|session| session & KEY_BIT != 0)
@@ -48,18 +48,20 @@ pub(crate) enum KeyVerdict {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct IdempotencyKeys {
     appends: VecDeque<KeyedAppend>,
-    /// The sequence number of the newest append for each key. [`IdempotencyKeys::first`] is the
-    /// number of the first element of `appends`.
+    /// For each key, the number of its newest append. Appends are numbered consecutively, and
+    /// `appends[0]` has the number `first`.
     numbers: HashMap<u64, u64>,
     first: u64,
-    /// Uncommitted entries that excluded time, with the number of milliseconds.
+    /// Uncommitted entries that extended the keys' lifetime, as (index, milliseconds). Kept to undo
+    /// them on truncation.
     excluded: VecDeque<(u64, u64)>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct KeyedAppend {
     key: u64,
-    /// Its `sequence` field contains the digest of the records.
+    /// The append's result. `placed.sequence` holds the digest of the records instead of a sequence
+    /// number.
     placed: Placed,
 }
 
@@ -70,7 +72,8 @@ impl KeyedAppend {
 }
 
 impl IdempotencyKeys {
-    /// Checks an append with this key, for an entry with timestamp `now_ms`.
+    /// Checks whether an append is a retry. `key` and `records` are digests of its idempotency key
+    /// and its records; `now_ms` is the timestamp of the entry that would hold it.
     pub(crate) fn judge(&self, key: u64, records: u64, now_ms: u64) -> KeyVerdict {
         match self.find(key).filter(|append| append.holds(now_ms)) {
             Some(append) if append.placed.sequence == records => KeyVerdict::Duplicate(append.placed),
@@ -93,12 +96,12 @@ impl IdempotencyKeys {
         self.appends.push_back(KeyedAppend { key, placed });
     }
 
-    /// Extends the lifetime of all keys by `ms`, as the entry at `index` with timestamp `now_ms`
-    /// says.
+    /// Extends the lifetime of all keys by `ms`, the length of an outage. `index` and `now_ms` are
+    /// the index and timestamp of the entry that records the outage.
     pub(crate) fn exclude(&mut self, index: u64, ms: u64, now_ms: u64) {
         let Some(newest) = self.appends.back() else { return };
-        // Limited so that timestamps stay in ascending order: later appends are not older than this
-        // entry.
+        // No key's timestamp may move past `now_ms`, or later appends would break the ascending
+        // order.
         let ms = ms.min(now_ms.saturating_sub(newest.placed.timestamp_ms));
         self.appends.iter_mut().for_each(|append| append.placed.timestamp_ms += ms);
         self.excluded.push_back((index, ms));
@@ -108,7 +111,8 @@ impl IdempotencyKeys {
         self.appends.is_empty()
     }
 
-    /// Removes expired keys whose entries are committed, up to `index`.
+    /// Handles the commit of the entries up to `index`: forgets the keys that had expired by the
+    /// newest committed append with a key.
     pub(crate) fn commit(&mut self, index: u64) {
         while self.excluded.front().is_some_and(|(at, _)| *at <= index) {
             self.excluded.pop_front();
@@ -125,7 +129,6 @@ impl IdempotencyKeys {
         }
     }
 
-    /// Undoes all entries from `index` on.
     pub(crate) fn truncate(&mut self, index: u64) {
         while self.excluded.back().is_some_and(|(at, _)| *at >= index)
             && let Some((at, ms)) = self.excluded.pop_back()
@@ -136,7 +139,8 @@ impl IdempotencyKeys {
         let kept = self.appends.partition_point(|append| append.placed.index < index);
         if kept < self.appends.len() {
             self.appends.truncate(kept);
-            // Rebuilt, because an earlier append with the same key may be the newest one again.
+            // Rebuild the lookup map: a key of a removed append may also belong to an earlier
+            // append.
             self.numbers = (self.first..).zip(&self.appends).map(|(number, append)| (append.key, number)).collect();
         }
     }
@@ -178,7 +182,8 @@ impl IdempotencyKeys {
         for _ in 0..count {
             let (key, sequence) = (from.u64()?, from.u64()?);
             let index = before.index.checked_add(from.varint_u64()?)?;
-            // Stream appends have offsets of their own stream, so offsets may decrease.
+            // This delta may wrap: an append to a stream stores the stream's own offset, so offsets
+            // can decrease.
             let first = before.first.wrapping_add(from.varint_u64()?);
             let count = u32::try_from(from.varint_u64()?).ok()?;
             let term = before.term.checked_add(from.varint_u64()?)?;

@@ -1,20 +1,22 @@
-//! A lazily updated minimum over many positions that mostly increase.
+//! A lazily updated min-heap, used to find the session or result to evict.
 //!
-//! An ordered set would need an update for every change: with hundreds of busy sessions, two
-//! removals and two insertions per append, although the minimum is needed only when the table is
-//! full. Here, increases are not reported. The recorded position is then too low, and is corrected
-//! when it reaches the top of the heap.
+//! Each id has a log position that mostly increases. An ordered set would need two removals and two
+//! insertions per append, although the minimum is needed only when the session table is full. This
+//! heap is not told of increases. A stored position may thus be too low, and is corrected when it
+//! reaches the top.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::collections::binary_heap::PeekMut;
 
-/// A heap of positions and their ids. For each id it contains the current position or a lower one.
+/// A min-heap of (position, id) pairs. A stored position may be lower than the id's current one,
+/// and is corrected lazily.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct LowWatermark(BinaryHeap<Reverse<(u64, u64)>>);
 
 impl LowWatermark {
-    /// Adds the position of `id`: a new id, or one whose position may have decreased.
+    /// Adds `id` at position `place`. Needed only for a new id, or if its position may have
+    /// decreased.
     pub(crate) fn note(&mut self, place: u64, id: u64) {
         self.0.push(Reverse((place, id)));
     }
@@ -60,7 +62,8 @@ mod tests {
     use super::*;
 
     proptest! {
-        /// Matches a linear search, for any sequence of increases, removals and insertions.
+        /// The heap finds the same minimum as a linear search, after any sequence of increases,
+        /// removals and insertions.
         #[test]
         fn the_first_one_is_the_least_of_all(steps in proptest::collection::vec((0u64..8, 0u64..20, 0u8..4), 0..200)) {
             let mut places: BTreeMap<u64, u64> = BTreeMap::new();

@@ -1,12 +1,13 @@
-//! Pending replies: appends that wait for their commit, verdicts that wait for confirmation, and
-//! reads that wait for their index.
+//! Replies that cannot be sent yet, because they wait for a commit or for a confirmation of
+//! leadership.
 //!
-//! An append is acknowledged only after its entry is committed. Any other answer that depends on
-//! the session table or the end of the log (duplicate, conflict, fenced, expired, gap) is held
-//! until everything up to the checked index is committed in this leader's term, and a quorum has
-//! confirmed the leader in a heartbeat round that started after the check. Otherwise a deposed
-//! leader could answer based on entries that were never committed, or without the entries of its
-//! successor. If leadership is lost first, the outcome is unknown.
+//! An append is acknowledged only after its entry is committed.
+//!
+//! Other answers (duplicate, conflict, fenced, expired, gap) write no entry, but depend on the log
+//! as it was when the request was checked. Such an answer waits until that part of the log is
+//! committed, and a later heartbeat round has confirmed the leader. Otherwise a deposed leader
+//! could answer from entries that never commit, or miss its successor's entries. If leadership is
+//! lost first, the client is told that the outcome is unknown.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 
@@ -14,19 +15,20 @@ use crate::effect::{Answer, Rejection, RequestId};
 
 pub(crate) type Ready = (RequestId, Result<Answer, Rejection>);
 
-/// Pending replies; see the module's documentation.
+/// Replies that wait for a commit or for a heartbeat round that confirms the leader.
 #[derive(Debug, Default)]
 pub(crate) struct PendingReplies {
-    /// Answers to send at the end of the current input.
+    /// Answers that wait for nothing more. They are sent when the replica has processed its current
+    /// input.
     pub(crate) ready: Vec<Ready>,
     /// Answers to send on commit, by the index of their entry.
     placed: VecDeque<(u64, Vec<(RequestId, Answer)>)>,
     /// Answers held until the log is committed up to an index.
     held: VecDeque<(u64, Ready)>,
-    /// Answers held until a heartbeat round ends, by its id, with the index that they depend on. A
-    /// `BTreeMap`, so that draining it is deterministic.
+    /// Answers that wait for a heartbeat round, by round id. Each comes with the log index that
+    /// must be committed too. A `BTreeMap`, so that draining it is deterministic.
     rounds: BTreeMap<u64, Vec<(u64, Ready)>>,
-    /// Linearizable reads, first by their heartbeat round, then by their read index.
+    /// Linearizable reads that wait for a heartbeat round to confirm the leader, by round id.
     reads: HashMap<u64, RequestId>,
     reads_at: VecDeque<(u64, RequestId)>,
 }
@@ -46,12 +48,12 @@ impl PendingReplies {
         self.rounds.entry(id).or_default().push((index, ready));
     }
 
-    /// Registers a linearizable read, whose index heartbeat round `id` will return.
+    /// Registers a linearizable read that waits for heartbeat round `id` to determine its read
+    /// index.
     pub(crate) fn read(&mut self, id: u64, request: RequestId) {
         self.reads.insert(id, request);
     }
 
-    /// Refuses requests at the end of the current input.
     pub(crate) fn refuse(&mut self, requests: impl Iterator<Item = RequestId>, rejection: &Rejection) {
         self.ready.extend(requests.map(|request| (request, Err(rejection.clone()))));
     }
@@ -70,9 +72,9 @@ impl PendingReplies {
         }
     }
 
-    /// Handles the end of heartbeat round `id`, which confirmed the leader at `index`. Answers that
-    /// depend on entries after `committed` continue to wait. They are queued in order, because
-    /// rounds end in order and indexes never decrease.
+    /// Handles heartbeat round `id`, which confirmed the leader with the read index `index`.
+    /// Answers that depend on entries after `committed` move to `held`. That queue stays sorted,
+    /// because rounds end in order.
     pub(crate) fn round_confirmed(&mut self, id: u64, index: u64, committed: u64) {
         for (at, ready) in self.rounds.remove(&id).into_iter().flatten() {
             if at <= committed {
@@ -96,7 +98,8 @@ impl PendingReplies {
         }
     }
 
-    /// Answers confirmed reads up to `index`, which is now readable on this node.
+    /// Answers the linearizable reads whose read index is at most `index`, which this node can now
+    /// serve.
     pub(crate) fn readable(&mut self, index: u64, next_offset: u64) {
         let ready = &mut self.ready;
         self.reads_at.retain(|(at, request)| {

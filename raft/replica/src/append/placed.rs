@@ -1,6 +1,6 @@
-//! The result of an append.
+//! The result of an append: where its records are in the log.
 
-/// Position of an append in the log, which is also its stored result.
+/// Where an append's records are in the log. Sessions store this to answer retries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct Placed {

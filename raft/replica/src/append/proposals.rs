@@ -21,15 +21,17 @@ use crate::entry::placed;
 use crate::tables::locks::Locks;
 use crate::tables::streams::{Streams, stream_of};
 
-/// Size limit of an entry with several appends: a quarter of the replication window, so that
-/// several entries can be in flight to a follower.
+/// Size limit of an entry that batches several appends. It is a quarter of the bytes that may be in
+/// flight to a follower, so that several entries can be pipelined.
 const FRAME_BYTES: usize = 256 << 10;
 /// Size limit of the entries in one write. Larger writes would delay the next appends more than
 /// necessary.
 const ROUND_BYTES: usize = 1 << 20;
-/// Limit of proposed but not yet readable bytes. It is reached when the other nodes or this node's
-/// disk are slow. Four writes keep the windows of all followers full. A higher limit would cost
-/// memory, and reserved disk space: on a disk that fills up, the following trim must still fit.
+/// Limit on the bytes that are proposed but not yet committed and durable here. It is reached when
+/// followers or the local disk are slow.
+///
+/// Four full writes keep all followers busy. A higher limit would cost memory and reserved disk
+/// space: on a disk that fills up, a trim entry must still fit after these bytes.
 const TAIL_BYTES_MAX: usize = 4 << 20;
 
 /// A request that may become part of a log entry.
@@ -39,18 +41,19 @@ pub(crate) enum Proposal {
     Session(RequestId),
 }
 
-/// Requests that are not in the log yet. The driver limits their total size.
+/// Requests that are not in the log yet. The queue has no limit of its own; the replica's caller
+/// bounds the total size.
 #[derive(Debug, Default)]
 pub(crate) struct ProposalQueue {
     queue: FairQueue<Proposal>,
-    /// These requests get control entries of their own, in the same write as the appends.
+    /// Queued commands for the replicated tables. They get log entries of their own, in the same
+    /// disk write as the appends.
     pub(crate) commands: Queues,
     group_commit: GroupCommit,
     pub(crate) window: AppendWindow,
 }
 
 impl ProposalQueue {
-    /// Adds a proposal at the end of the client's queue.
     pub(crate) fn push(&mut self, client: u64, proposal: Proposal) {
         let bytes = match &proposal {
             Proposal::Append(_, group) => {
@@ -70,7 +73,6 @@ impl ProposalQueue {
         self.group_commit.committed(now, index, self.queue.len());
     }
 
-    /// Resets the state after a loss of leadership.
     pub(crate) fn deposed(&mut self) {
         self.window.forget();
         self.group_commit = GroupCommit::default();
@@ -93,7 +95,7 @@ impl ProposalQueue {
         waiting > 0 && self.queue.bytes() < self.frame_bytes(now) && self.group_commit.holds(waiting)
     }
 
-    /// The time at which the next entry is closed even if no append arrives.
+    /// The time at which the queued appends are proposed even if no further one arrives.
     pub(crate) fn deadline(&self) -> Option<Tick> {
         let deadlines = [self.window.rests_until(), self.group_commit.deadline()];
         deadlines.into_iter().flatten().min().filter(|_| self.queue.len() > 0)
@@ -107,15 +109,16 @@ impl ProposalQueue {
         self.window.limit(now).map_or(ROUND_BYTES, |limit| limit.min(ROUND_BYTES))
     }
 
-    /// Whether the next proposal belongs to the current write, which already has `proposed` bytes,
-    /// `appended` of them from appends.
+    /// Whether the next queued request may join the current disk write. The write has `proposed`
+    /// bytes so far, of which `appended` are from appends.
     pub(crate) fn is_next_due(&self, ctx: &Context, now: Tick, proposed: usize, appended: usize) -> bool {
         proposed < self.round_bytes(now)
             && self.queue.ahead().is_some_and(|next| self.window.is_due(now, next, appended))
             && self.may_propose(ctx, now, proposed)
     }
 
-    /// Whether an entry may be proposed after `proposed` bytes in the current write.
+    /// Whether leadership, disk and flow control allow another entry. `proposed` is the size of the
+    /// current disk write so far.
     pub(crate) fn may_propose(&self, ctx: &Context, now: Tick, proposed: usize) -> bool {
         let writing = proposed == 0 && ctx.disk.is_writing();
         let tail_max = self.window.limit_for(now, self.queue.ahead()).unwrap_or(TAIL_BYTES_MAX);
@@ -165,7 +168,8 @@ impl ProposalQueue {
         draft
     }
 
-    /// Records that the entry at `index` was proposed in a turn of `client`.
+    /// Tells flow control and group commit about the entry just proposed at `index`. Its bytes are
+    /// charged to `client`.
     pub(crate) fn proposed(&mut self, index: u64, (client, bytes): (u64, usize), appends: usize, now: Tick) {
         self.window.proposed(index, (client, bytes), now);
         self.group_commit.closed(index, appends);
@@ -174,19 +178,20 @@ impl ProposalQueue {
 
 pub(crate) struct Draft {
     pub(crate) spec: HeaderSpec,
-    /// The client whose turn it is.
+    /// The client at the front of the fair queue, to which the entry's bytes are charged.
     pub(crate) client: u64,
     chunks: Vec<bytes::Bytes>,
     bytes: usize,
     crc: u32,
     /// Answers to send when the entry is committed.
     pub(crate) replies: Vec<(RequestId, Answer)>,
-    /// Answers to requests that are not part of the entry.
+    /// Answers to requests that were checked but add nothing to the entry: duplicates and
+    /// rejections.
     pub(crate) judged: Vec<Ready>,
 }
 
 impl Draft {
-    /// Completes the entry's frame, given the chain value of the previous entry.
+    /// Builds the entry's frame. `chain` is the log's running hash after the previous entry.
     pub(crate) fn seal(&mut self, chain: graven_frame::Chain) -> Frame {
         Frame::seal(self.spec, chain, Body::from_chunks(std::mem::take(&mut self.chunks)), self.crc)
     }
@@ -249,7 +254,8 @@ impl Draft {
     }
 }
 
-/// Whether the lock that protects this append is still held; `true` for appends without a lock.
+/// Whether the lock whose fencing token the append carries is still held; `true` if the append
+/// names no lock.
 fn is_held(group: &GroupHeader, locks: &Locks) -> bool {
     let fence = group.fence.filter(|fence| fence & LOCK_BIT != 0);
     fence.is_none_or(|fence| locks.is_held(fence & !LOCK_BIT))

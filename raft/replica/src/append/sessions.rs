@@ -1,4 +1,4 @@
-//! The session table, which deduplicates retried appends (P7).
+//! The session table, which deduplicates retried appends.
 //!
 //! The table is a deterministic function of the log, so every node computes the same one. It
 //! includes uncommitted entries, and keeps undo records for them: a truncation applies the records
@@ -26,34 +26,35 @@ use crate::append::idempotency_keys::{IdempotencyKeys, KeyVerdict, has_key};
 use crate::append::low_watermark::LowWatermark;
 pub use crate::append::placed::Placed;
 
-/// Maximum number of sessions. A client uses one or a few, a CLI command one, so the limit is
-/// reached only with thousands of concurrent processes.
+/// Maximum number of sessions. A client uses only one or a few, so the limit is reached only with
+/// thousands of concurrent processes.
 pub const SESSIONS_MAX: usize = 4096;
-/// Results kept per session: twice the appends that a client may have in flight, so that every
-/// retry finds its result.
+/// Number of append results that a session keeps to answer retries. It is twice the appends that a
+/// client may have in flight, so every retry finds its result.
 pub const RESULTS_PER_SESSION: usize = 512;
-/// Results kept in all sessions, about 10 MiB at 40 bytes each. Enough for the maximum in flight of
-/// a thousand clients.
+/// Maximum number of append results in all sessions together: about 10 MiB. Enough for a thousand
+/// clients with all their appends in flight.
 pub const RESULTS_MAX: usize = 262_144;
 
-/// Results per session that are never evicted in favour of other sessions. So a client that appends
-/// rarely can still learn the outcome of its last appends after a lost connection. For all sessions
-/// together this is a quarter of [`RESULTS_MAX`].
+/// Number of append results per session that are never evicted to make room for other sessions. So
+/// a client that appends rarely can still learn the outcome of its last appends after a lost
+/// connection. These results take at most a quarter of [`RESULTS_MAX`].
 const RESULTS_KEPT: usize = 16;
 
-/// The user's own fencing token of an append; `None` if the field refers to a lock or a stream.
+/// The fencing token that the client chose for an append. `None` if there is none, or if the top
+/// two bits mark the field as a lock's token or a stream id.
 fn plain_fence(group: &GroupHeader) -> Option<u64> {
     group.fence.filter(|fence| fence >> 62 == 0)
 }
 
-/// The lowest feature level at which a `Session` entry may set the fence instead of opening a
-/// session.
+/// The lowest feature level that allows an explicit request to set the fence, the minimum fencing
+/// token for appends.
 pub(crate) const FENCE_LEVEL: u32 = 4;
 
 const FENCE_VERSION: u32 = 1;
 
-/// Body of an entry that sets the fence, 16 bytes: version (4: 1), zero (4), fence (8),
-/// little-endian. An entry that opens a session has an empty body.
+/// Encodes the body of an entry that sets the minimum fencing token. It has 16 bytes,
+/// little-endian: version 1 (`u32`), zero (`u32`), token (`u64`).
 pub(crate) fn encode_fence(fence: u64) -> Vec<u8> {
     [u64::from(FENCE_VERSION).to_le_bytes(), fence.to_le_bytes()].concat()
 }
@@ -95,40 +96,42 @@ pub(crate) fn decode_session(body: &[u8]) -> Result<SessionEntry, FrameError> {
 /// Result of checking an append against the session table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
-    /// The append can be written.
+    /// The append is not a retry and meets all its conditions, so it can be written.
     Accept,
-    /// The append is already in the log at this position.
+    /// The append is a retry: an earlier attempt is already in the log at this position.
     Duplicate(Placed),
     /// The session is unknown or has expired, or the result of this sequence number was evicted.
     Expired,
-    /// A sequence number was skipped.
+    /// An earlier append of the session is missing: the sequence number is too high.
     Gap {
         /// The sequence number that the session must use next.
         expected: u64,
     },
-    /// The first record would not get the expected offset.
+    /// The append is conditional on an expected offset, and its first record would get a different
+    /// one.
     Conflict {
-        /// The offset that it would get.
+        /// The offset that the append's first record would get.
         next_offset: u64,
     },
-    /// A higher fencing token is in force.
+    /// The append's fencing token is too low, because a newer writer has taken over.
     Fenced {
-        /// The fencing token in force.
+        /// The lowest fencing token that is accepted now.
         fence: u64,
     },
     /// The idempotency key was used for different records.
     KeyReused,
-    /// The limit of idempotency keys is reached.
+    /// The append has a new idempotency key, but the table of unexpired keys is full.
     TooManyKeys,
 }
 
-/// The session table; see the module's documentation.
+/// The state that detects retried appends: sessions with their recent results, idempotency keys,
+/// and the highest fencing token. It includes uncommitted entries, and can undo them.
 #[derive(Debug, Clone, Default)]
 pub struct Sessions {
     table: HashMap<u64, Session>,
-    /// Sessions ordered by their last append.
+    /// Sessions by the index of their last append, to find the least recently used one.
     idle: LowWatermark,
-    /// Sessions ordered by [`Session::offer`].
+    /// Sessions by the index of their oldest evictable result, to find the next result to evict.
     offers: LowWatermark,
     results: usize,
     fence: u64,
@@ -137,7 +140,8 @@ pub struct Sessions {
     undo: VecDeque<(u64, Undo)>,
 }
 
-/// Size at which stale entries are removed from [`Sessions::offers`].
+/// When the heap [`Sessions::offers`] grows beyond this size, it is rebuilt without its stale
+/// entries.
 const OFFERS_MAX: usize = 2 * SESSIONS_MAX;
 
 #[derive(Debug, Clone, Default)]
@@ -148,8 +152,8 @@ struct Session {
 }
 
 impl Session {
-    /// Index of the oldest result that may be evicted; `None` if the session has only its
-    /// guaranteed results.
+    /// Log index of this session's oldest result; `None` if the session has no more than the
+    /// [`RESULTS_KEPT`] results that are safe from eviction.
     fn offer(&self) -> Option<u64> {
         self.results.front().filter(|_| self.results.len() > RESULTS_KEPT).map(|oldest| oldest.index)
     }
@@ -165,7 +169,8 @@ enum Undo {
 }
 
 impl Sessions {
-    /// Checks an append as the next one in the log, in an entry with timestamp `now_ms`.
+    /// Checks whether an append may be written next. `next_offset` is the offset that its first
+    /// record would get, and `now_ms` the timestamp of its entry.
     #[must_use]
     pub fn judge_at(&self, group: &GroupHeader, next_offset: u64, now_ms: u64) -> Verdict {
         if let (Some(key), Some(records)) = (group.session.filter(|_| has_key(group)), group.sequence) {
@@ -215,8 +220,9 @@ impl Sessions {
         }
     }
 
-    /// Removes all sessions when the entry at `index` voids them. The fence stays in force, so that
-    /// fenced-off writers remain blocked.
+    /// Removes all sessions, because the entry at `index` starts a recovered cluster that may have
+    /// lost their appends. The minimum fencing token stays, so that fenced-off writers remain
+    /// blocked.
     pub fn void(&mut self, index: u64) {
         self.undo.extend(self.table.drain().map(|(id, session)| (index, Undo::Evicted { id, session })));
         self.results = 0;
@@ -233,13 +239,14 @@ impl Sessions {
         self.fence = fence;
     }
 
-    /// Extends the lifetime of idempotency keys by `ms`, as the entry at `index` with timestamp
-    /// `now_ms` says.
+    /// Extends the lifetime of idempotency keys by `ms`, the length of an outage. `index` and
+    /// `now_ms` are the index and timestamp of the entry that records the outage.
     pub(crate) fn exclude_time(&mut self, index: u64, ms: u64, now_ms: u64) {
         self.keys.exclude(index, ms, now_ms);
     }
 
-    /// Records that `group` is in the log at `placed`.
+    /// Records that the append `group` was written at `placed`, so that a retry gets the same
+    /// result. May evict the oldest results.
     pub fn append(&mut self, group: &GroupHeader, placed: Placed) {
         let index = placed.index;
         if let Some(fence) = plain_fence(group).filter(|fence| *fence > self.fence) {
@@ -296,12 +303,13 @@ impl Sessions {
             self.take_back(step);
         }
         if self.undo.len() < before {
-            // The undone appends lowered some positions, which the heaps do not support.
+            // Rebuild the eviction heaps: they assume that indexes only grow, and the undo lowered
+            // some.
             self.order();
         }
     }
 
-    /// The table after the committed entry at `index`.
+    /// A copy of the table as it was after entry `index`, with later entries undone.
     #[must_use]
     pub fn as_of(&self, index: u64) -> Sessions {
         let mut then = self.clone();
@@ -319,25 +327,25 @@ impl Sessions {
         Sessions { keys, ..self }
     }
 
-    /// Number of open sessions.
+    /// Number of open sessions; at most [`SESSIONS_MAX`].
     #[must_use]
     pub fn len(&self) -> usize {
         self.table.len()
     }
 
-    /// Number of sessions, of all results, and of entries with undo records.
+    /// Memory use: the numbers of sessions, of stored results, and of entries with undo records.
     pub(crate) fn footprint(&self) -> (usize, usize, usize) {
         let entries: BTreeSet<u64> = self.undo.iter().map(|(at, _)| *at).collect();
         (self.table.len(), self.results, entries.len())
     }
 
-    /// Whether there are no open sessions.
+    /// Whether there are no open sessions. Idempotency keys do not count.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.table.is_empty()
     }
 
-    /// Rebuilds both heaps.
+    /// Rebuilds the two eviction heaps, `idle` and `offers`, from the table.
     fn order(&mut self) {
         let sessions = || self.table.iter();
         self.idle = sessions().map(|(id, session)| (session.active_at, *id)).collect();
@@ -347,7 +355,8 @@ impl Sessions {
     /// Applies an undo record. The caller must then call [`Sessions::order`].
     fn take_back(&mut self, step: Undo) {
         match step {
-            // The session's results were removed by later undo records.
+            // The session has no results left to subtract: its appends were undone before this
+            // step.
             Undo::Opened { id } => _ = self.table.remove(&id),
             Undo::Evicted { id, session } => {
                 self.results += session.results.len();
@@ -487,7 +496,8 @@ mod tests {
         assert!(matches!(sessions.judge(&group(1, 2), 0), Verdict::Duplicate(_)));
     }
 
-    /// Appends once in each of these sessions, each time in a new entry.
+    /// Appends once in each session of `open`, a list of (id, last sequence number). Each append
+    /// gets its own entry.
     fn append_in(sessions: &mut Sessions, open: &mut [(u64, u64)], index: &mut u64) {
         for (id, sequence) in open {
             (*index, *sequence) = (*index + 1, *sequence + 1);
@@ -498,9 +508,8 @@ mod tests {
         sessions.commit(*index);
     }
 
-    /// Regression test: once, whole sessions were evicted when there were too many results,
-    /// including recently active ones. Their clients could not learn the outcome of an append in
-    /// flight.
+    /// Regression test: too many results used to evict whole sessions, even recently active ones.
+    /// Their clients then could not learn the outcome of an append in flight.
     #[test]
     fn many_busy_sessions_share_the_results_and_none_is_evicted() {
         let mut sessions = Sessions::default();
@@ -515,7 +524,8 @@ mod tests {
             }
             (0..=RESULTS_PER_SESSION).for_each(|_| append_in(&mut sessions, &mut open, &mut index));
             assert!(sessions.footprint().1 <= RESULTS_MAX);
-            // One result less, because the idle session also has one.
+            // Results that each busy session must still have. The `- 1` leaves room for the result
+            // of the idle session.
             let each = (RESULTS_MAX / open.len() - 1).min(RESULTS_PER_SESSION - 1) as u64;
             for (id, sequence) in [open[0], open[open.len() - 1]] {
                 assert!(matches!(sessions.judge(&group(id, sequence + 1 - each), 0), Verdict::Duplicate(_)));
@@ -563,7 +573,8 @@ mod tests {
         before.encode(&mut expected);
         sessions.encode(&mut found);
         assert!(expected == found);
-        // From now on all three tables must evict the same results.
+        // The original, the rolled-back and the decoded table must all evict the same results from
+        // now on.
         let back = Sessions::decode(&mut Fields::new(&found)).expect("whole");
         let later = [before, sessions, back].map(|mut sessions| {
             let (mut open, mut index) = (open_before.clone(), index);
@@ -608,7 +619,7 @@ mod tests {
         assert_eq!(sessions.judge(&header, 8), Verdict::Fenced { fence: 3 });
     }
 
-    /// Typical values of a log, and arbitrary ones.
+    /// Mostly small numbers and timestamps as in a real log, sometimes arbitrary or extreme ones.
     fn number() -> impl Strategy<Value = u64> {
         prop_oneof![4 => 0u64..300, 2 => Just(1_700_000_000_000u64), 1 => any::<u64>(), 1 => Just(u64::MAX)]
     }

@@ -1,7 +1,7 @@
 //! Latency of each stage of an append. The stages are described at [`Stage`].
 //!
-//! The replica has no clock, so each step is timed by the input that caused it. Times are taken per
-//! frame, not per record, and do not influence any decision.
+//! The replica has no clock, so each stage ends at the time of the input that completed it. Times
+//! are taken per frame, not per record, and serve only as statistics.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -13,8 +13,8 @@ use graven_raft::{Message, NodeId, Tick};
 use crate::append::sessions::Placed;
 use crate::effect::DiskJob;
 
-/// Number of recent frames that are timed: more than a healthy follower has outstanding. For slower
-/// followers, the oldest frames are not timed.
+/// Number of recent frames whose proposal time is kept: more than a healthy follower has
+/// outstanding. Acknowledgements of older frames are left out of the statistics.
 const FRAMES_MAX: usize = 256;
 
 /// Latency histograms of all stages since startup. Lock-free: written where a stage ends, read by
@@ -35,7 +35,7 @@ impl Default for Histogram {
 }
 
 impl Stages {
-    /// Adds a duration of `stage` for `records` records.
+    /// Adds one sample of `took_us` to the histogram of `stage`, weighted by the number of records.
     pub fn note(&self, stage: Stage, took_us: u64, records: u64) {
         if records > 0 {
             let histogram = &self.0[stage as usize];
@@ -44,7 +44,8 @@ impl Stages {
         }
     }
 
-    /// The current histograms. Concurrent updates may be in a sum but not yet in the counts.
+    /// A copy of the histograms. It is not atomic: a concurrent sample may be in a histogram's sum
+    /// but not yet in its buckets.
     #[must_use]
     pub fn read(&self) -> StageTimes {
         let spread = |histogram: &Histogram| {
@@ -56,7 +57,7 @@ impl Stages {
     }
 }
 
-/// Times the frames that this leader sealed last.
+/// Measures how long this leader's recent entries take from their proposal to each later stage.
 #[derive(Debug, Default)]
 pub(crate) struct StageTimer {
     stages: Arc<Stages>,
@@ -74,7 +75,7 @@ struct Closed {
 }
 
 impl StageTimer {
-    /// Records the time at which the frame of entry `index` was sealed.
+    /// Records when the entry `index` was proposed, which is the start time of its later stages.
     pub(crate) fn closed(&mut self, index: u64, records: u32, now: Tick) {
         if self.closed.len() == FRAMES_MAX {
             self.closed.pop_front();
@@ -102,13 +103,13 @@ impl StageTimer {
         self.note(Stage::Follower, before, matched.0, now);
     }
 
-    /// Discards all frames after a loss of leadership.
+    /// Discards the recorded proposal times after a loss of leadership.
     pub(crate) fn forget(&mut self) {
         self.closed.clear();
         self.acked.clear();
     }
 
-    /// Adds the durations of the frames in `before + 1..=index`, which end now.
+    /// Records that the entries after index `before`, up to `index`, have just completed `stage`.
     fn note(&self, stage: Stage, before: u64, index: u64, now: Tick) {
         let first = self.closed.partition_point(|frame| frame.index <= before);
         for frame in self.closed.range(first..).take_while(|frame| frame.index <= index) {
@@ -133,9 +134,9 @@ impl StageTimer {
         }
     }
 
-    /// Records the arrival time of an append that is now committed.
+    /// Records how long a committed append waited in the queue, from `arrived` to its proposal.
     pub(crate) fn arrived(&self, placed: &Placed, arrived: Tick) {
-        // The frame of a retried append may have been sealed before the retry arrived.
+        // Skip retries that arrived after the original append was proposed.
         if let Some(closed) = self.closed_at(placed.index).filter(|closed| *closed >= arrived) {
             self.stages.note(Stage::Queue, closed.since(arrived), placed.count.into());
         }
