@@ -1,14 +1,14 @@
-//! Checkpoints: the replicated state after one entry, which allows the log before it to be
-//! released.
+//! Checkpoints: snapshots of the replicated state after one entry, which allow the log before that
+//! entry to be deleted ("released").
 //!
-//! A checkpoint covers entries that are committed and durable on this node. One is made for each
-//! segment's worth of log growth. The session table is at the end of the log, but its undo records
-//! are kept until an entry is readable, so it can be rolled back to the checkpoint's index. A disk
-//! job saves the checkpoint. When the log is trimmed past a durable checkpoint, the segments before
-//! it are released. Records that are not trimmed are never released.
+//! A checkpoint covers entries that are committed and durable on this node. One is made each time
+//! the log grows by a segment, and a disk job saves it. The session table includes later entries,
+//! so a copy is rolled back to the checkpoint's index. When the log is trimmed past a durable
+//! checkpoint, the segments before that checkpoint are released. Records that are not trimmed are
+//! never released.
 //!
-//! The format is described in `snapshot/FORMAT.md`. Checkpoints are sent to other nodes unchanged.
-//! The format version depends on the feature level in the same state, so every member can read it.
+//! The format is described in `snapshot/FORMAT.md`. Checkpoints are sent to other nodes unchanged,
+//! so each uses a format version that the cluster's feature level allows.
 
 use std::sync::Arc;
 
@@ -25,22 +25,23 @@ use crate::membership::Members;
 use crate::replicate::log_pins::{LogPins, PIN_CHECKPOINTS_MAX};
 use crate::tables::Tables;
 
-/// Version without tables, for software of feature level 1.
+/// The oldest checkpoint format, which has no sections for tables. Software of feature level 1
+/// reads only this one.
 const STATE_WITHOUT_TABLES: u32 = 1;
 const STATE_WITH_TABLES: u32 = 2;
-/// Version with delta-encoded sessions. With full integers, the four busiest sessions took 97 KiB,
-/// more than a thousandth of a segment.
+/// The current checkpoint format, with delta-encoded sessions. In the older formats, four busy
+/// sessions took 97 KiB, more than a thousandth of a log segment.
 const STATE_VERSION: u32 = 3;
 /// The lowest feature level at which all members can read [`STATE_VERSION`].
 const DELTAS_LEVEL: u32 = 3;
-/// Maximum number of checkpoint saves in flight, each of which holds a session table. Under load
-/// the next checkpoint is due before the last one is durable.
+/// Maximum number of checkpoint saves in flight; each holds a copy of the state in memory. Several
+/// are allowed because under load the next checkpoint is due before the last one is durable.
 pub(crate) const SAVING_MAX: usize = 4;
-/// Delay before the next checkpoint after one that did not fit on the disk: encoding the largest
-/// tables takes about ten milliseconds.
+/// Delay before retrying a checkpoint that did not fit on the disk. Each attempt encodes all
+/// tables, which can take ten milliseconds.
 const ROOM_US: u64 = 1_000_000;
-/// The log must grow by this multiple of the key table's size before the next checkpoint, so that
-/// large key tables do not dominate disk use.
+/// Between two checkpoints, the log must grow by at least this many times the size of the key-value
+/// table. Otherwise copies of a large table would dominate disk use.
 const KEYS_SPACING: u64 = 16;
 
 #[derive(Debug)]
@@ -57,7 +58,7 @@ pub(crate) struct State {
 #[error("the state in a checkpoint cannot be read: {0}")]
 pub struct StateError(&'static str);
 
-/// Encodes a state; `None` if the members are too large.
+/// Encodes the replicated state for a checkpoint; `None` if the membership exceeds its size limit.
 pub(crate) fn encode_state(
     (members_index, members): (u64, &Members),
     sessions: &Sessions,
@@ -118,7 +119,7 @@ impl State {
     }
 }
 
-/// Decodes and re-encodes a state, for [`crate::fuzzing`].
+/// Decodes and re-encodes a checkpoint's state, for fuzzing; `None` if it is malformed.
 #[doc(hidden)]
 #[must_use]
 pub fn state_again(bytes: &[u8]) -> Option<Vec<u8>> {
@@ -129,20 +130,20 @@ pub fn state_again(bytes: &[u8]) -> Option<Vec<u8>> {
 /// A replica's checkpoints, and when to make the next one.
 #[derive(Debug, Default)]
 pub(crate) struct Checkpoints {
-    /// Durable checkpoints, oldest first. The first one is offered to followers that need released
-    /// entries.
+    /// Durable checkpoints, oldest first. The oldest is offered to followers that need entries
+    /// which were already deleted.
     pub(crate) kept: Vec<Kept>,
     /// Log growth in bytes since the last checkpoint.
     pub(crate) grown: u64,
     saving: usize,
-    /// Time of the last save, if the disk was full.
+    /// When the last save failed because the disk was full; `None` if it succeeded.
     refused: Option<Tick>,
     released: u64,
 }
 
 impl Checkpoints {
-    /// The state at startup: the checkpoints found, the bytes of log after the newest one, and the
-    /// last entry before the log.
+    /// Creates the state at startup. `kept` are the checkpoints on disk, `grown` is the size of the
+    /// log after the newest one, and `base` is the index before the log's first entry.
     pub(crate) fn found(kept: Vec<Kept>, grown: u64, base: u64) -> Checkpoints {
         Checkpoints { kept, grown, saving: 0, refused: None, released: base }
     }
@@ -152,7 +153,8 @@ impl Checkpoints {
         *self = Checkpoints { kept: vec![kept], grown: 0, saving: self.saving, refused: None, released: kept.index };
     }
 
-    /// Saves a checkpoint at the readable index if one is due.
+    /// Queues the save of a checkpoint at the last committed, durable entry, if the log has grown
+    /// enough since the previous checkpoint.
     pub(crate) fn maybe_make(&mut self, ctx: &mut Context, sessions: &Sessions, tables: &Tables, now: Tick) {
         let at = ctx.log.readable();
         if self.refused.is_some_and(|refused| now.since(refused) < ROOM_US) || self.saving >= SAVING_MAX {
@@ -173,9 +175,10 @@ impl Checkpoints {
         ctx.chore(Chore::Save(Arc::clone(&checkpoint)), After::Saved(Kept::of(&checkpoint.base), grown));
     }
 
-    /// Handles the end of a save that covers `grown` bytes of log. If it failed because the disk
-    /// was full, a checkpoint is still due: a trim frees space only up to a checkpoint, and the
-    /// full log cannot grow to make the next one due.
+    /// Handles the end of a checkpoint save. `grown` is the log growth that made it due.
+    ///
+    /// If the disk was full, the checkpoint stays due. A full log cannot grow to trigger another
+    /// one, and a trim can free space only up to a checkpoint.
     pub(crate) fn on_saved(&mut self, now: Tick, kept: Kept, grown: u64, saved: bool) {
         self.saving -= 1;
         self.refused = (!saved).then_some(now);
@@ -192,11 +195,11 @@ impl Checkpoints {
         self.grown = self.grown.max(ctx.config.checkpoint_bytes);
     }
 
-    /// Releases the log before the newest checkpoint that is fully trimmed. `needed` is the first
-    /// offset that this node still needs.
+    /// Deletes the log up to the newest checkpoint that covers only records before `needed`, the
+    /// first offset that this node still needs. `pins` may hold entries back for followers.
     pub(crate) fn maybe_release(&mut self, ctx: &mut Context, pins: &mut LogPins, needed: u64, now: Tick) {
-        // Nothing after the applied index is released: the state machine's newest snapshot may be
-        // ahead of what it has reported, and the core would offer followers entries that are gone.
+        // Never delete beyond the applied index, even if the state machine's newest snapshot is
+        // ahead of it. The Raft core would still try to send followers the deleted entries.
         let most = ctx.log.readable().index.min(ctx.applied);
         let trimmed = |kept: &&Kept| kept.next_offset <= needed;
         let released = self.released;
@@ -209,7 +212,8 @@ impl Checkpoints {
         let Some(at) = last(&self.kept, unpinned) else { return };
         self.released = at.index;
         self.kept.retain(|kept| kept.index >= at.index);
-        // The core must not send followers any earlier entries from now on.
+        // Tell the Raft core first, so that it stops sending the entries that are about to be
+        // deleted.
         ctx.core.trimmed(now, graven_raft::Index(at.index));
         ctx.chore(Chore::Release(at.index), After::Nothing);
     }
@@ -285,8 +289,8 @@ mod tests {
         assert!(State::decode(&bytes).expect_err("version 4").to_string().contains("newer"));
     }
 
-    /// Written by an independent program based on `snapshot/FORMAT.md`. Any change to these bytes
-    /// needs a new version.
+    /// Encoded states of versions 1 to 3, written by an independent program from
+    /// `snapshot/FORMAT.md`. Any change to these bytes needs a new format version.
     const GOLDEN: [&[u8]; 3] =
         [include_bytes!("golden/state-v1"), include_bytes!("golden/state-v2"), include_bytes!("golden/state-v3")];
 
@@ -328,14 +332,14 @@ mod tests {
 
     const SEGMENT: u64 = 64 << 20;
 
-    /// `each` sessions that append continuously, several to a frame, as during a disk write.
+    /// A table of `each` sessions that append continuously, with several appends in each log entry.
     fn busy(each: u64) -> Sessions {
         let mut sessions = Sessions::default();
         (1..=each).for_each(|id| sessions.open(id));
         let (mut index, mut first, mut timestamp_ms) = (each, 0, 1_700_000_000_000);
         for round in 0..2 * RESULTS_PER_SESSION as u64 {
             for id in 1..=each {
-                // Some appends miss the current frame or contain more records.
+                // Vary the data: about one append in five starts a new log entry.
                 let is_late = (round * 7 + id * 13).is_multiple_of(5);
                 (index, timestamp_ms) = (index + u64::from(is_late), timestamp_ms + u64::from(is_late));
                 let count = 1 + (round + id) as u32 % 100;
@@ -384,7 +388,7 @@ mod tests {
         let disk = SimDisk::new(1);
         let mut alone = TestNode::start(&disk, 1, START);
         (0..40).for_each(|_| assert!(alone.append()));
-        // Release everything before the newest checkpoint.
+        // Trim up to the newest checkpoint, so that all log before it is deleted.
         let newest = alone.checkpoints().last().copied().expect("some");
         alone.replica.trim(alone.now, RequestId(2), newest);
         alone.settle();
@@ -395,7 +399,7 @@ mod tests {
         alone.replica.trim(alone.now, RequestId(2), next);
         alone.settle();
         assert!(!alone.append(), "a trim needs a checkpoint behind what it lets go of, and that needs room");
-        // Less than one segment.
+        // Free 16 KiB: enough for a checkpoint, but less than a log segment.
         disk.full(Some(disk.used_bytes() + (16 << 10)));
         alone.now.tick = alone.now.tick.after(2_000_000);
         alone.replica.tick(alone.now);

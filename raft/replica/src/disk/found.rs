@@ -1,4 +1,4 @@
-//! Data that a node reads from its disk at startup.
+//! Types that describe what a node finds on its disk at startup.
 
 use graven_raft::{Index, Term};
 use graven_snapshot::Checkpoint;
@@ -6,23 +6,24 @@ use graven_wal::{LogBase, Waypoint};
 
 use crate::log_view::Mark;
 
-/// Data that a node reads from its disk at startup.
+/// What a node found on its disk at startup; the input of [`Replica::new`](crate::Replica::new).
 #[derive(Debug, Clone)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct Restored {
     pub hard_state: graven_raft::HardState,
-    /// The entry before the first one in the log; index 0 unless the log was trimmed.
+    /// The entry just before the log's first entry; its index is 0 unless the log was trimmed.
     pub base: Mark,
     /// The terms in the log, each with its first index.
     pub term_runs: Vec<(Term, Index)>,
     /// The highest index known to be committed.
     pub known_commit: u64,
     pub last_index: u64,
-    /// The newest usable checkpoint.
+    /// The newest usable checkpoint; `None` if the state must be rebuilt from the whole log.
     pub checkpoint: Option<Checkpoint>,
     /// All durable checkpoints, oldest first.
     pub kept: Vec<Kept>,
-    /// Positions in the part of the log that is not read at startup.
+    /// Sampled offsets, sizes and timestamps of the log before the checkpoint. Retention needs
+    /// them, because that part of the log is not read at startup.
     pub waypoints: Vec<Waypoint>,
     /// Ids of the named snapshots whose files are durable.
     pub snapshots: Vec<u64>,
@@ -42,25 +43,26 @@ pub struct Kept {
 }
 
 impl Kept {
-    /// The description of a checkpoint at `base`.
+    /// Describes a checkpoint whose last covered entry is `base`.
     #[must_use]
     pub fn of(base: &LogBase) -> Kept {
         Kept { index: base.index, term: base.term, next_offset: base.next_offset }
     }
 }
 
-/// Durable snapshots of a node's own state machine, identified by the offset of the first record
-/// after each. 0 means none.
+/// The durable snapshots of a node's embedded state machine. Each is given as the offset of the
+/// first record that it does not cover; 0 means that there is none.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct StatesKept {
-    /// The newest snapshot. The log is trimmed up to what a majority of the nodes has.
+    /// Offset of the newest snapshot. The leader trims the log up to the offset that the snapshots
+    /// of a majority of the voters have reached.
     pub newest: u64,
-    /// The oldest usable snapshot. The node keeps its log from there on, in case the newest one is
-    /// unreadable.
+    /// Offset of the oldest usable snapshot. The node keeps its log from there on, in case the
+    /// newest snapshot turns out to be unreadable.
     pub oldest: u64,
 }
 
-/// What is known about the lost end of a log.
+/// How far a node's log may have reached before disk damage cut off its end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct LostEnd {

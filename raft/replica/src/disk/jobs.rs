@@ -9,7 +9,7 @@ use graven_wal::{AppendError, Disk, FreeSpace, HardState, Wal};
 use crate::disk::checkpoint::SAVING_MAX;
 use crate::effect::{Chore, DiskJob};
 
-/// The log thread's report of completed jobs.
+/// The report of completed disk jobs that the thread writing the log sends to the replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DiskReport {
     /// All jobs up to this sequence number are durable.
@@ -18,20 +18,22 @@ pub struct DiskReport {
     pub room: FreeSpace,
     /// Whether the next job is blocked by a full disk.
     pub waits: bool,
-    /// The checkpoints that these jobs made durable.
+    /// The checkpoints that the completed jobs made durable. A save that found the disk full is
+    /// missing here.
     pub saved: Saved,
 }
 
-/// The result of running queued jobs.
+/// The outcome of one call of [`run`]: how far the queued disk jobs got.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Ran {
     /// Sequence number of the last durable job, if any.
     pub done: Option<u64>,
     /// Whether the remaining jobs wait for disk space.
     pub disk_full: bool,
-    /// The checkpoints that were saved or installed.
+    /// The checkpoints that became durable, whether made here or installed from a peer.
     pub saved: Saved,
-    /// The index up to which the log is released; [`let_go_step`] deletes the files.
+    /// The index up to which the log may now be deleted. Pass it to [`let_go_step`], which deletes
+    /// the files.
     pub released: Option<u64>,
 }
 
@@ -40,7 +42,8 @@ pub struct Ran {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Saved([u64; SAVED_MAX]);
 
-/// The maximum number of checkpoints in flight, including one that is being installed.
+/// Maximum number of checkpoints in one report: all local saves in flight, plus one install from a
+/// peer.
 const SAVED_MAX: usize = SAVING_MAX + 1;
 
 impl Saved {
@@ -61,13 +64,13 @@ impl Saved {
 /// Why a job failed. The log accepts no further writes.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum DiskError {
-    /// The log could not be written.
+    /// Appending to the log's files or syncing them failed.
     #[error(transparent)]
     Log(#[from] AppendError),
-    /// A checkpoint could not be written.
+    /// A checkpoint operation failed for a reason other than a full disk.
     #[error("{0}; pending writes are not acknowledged: check the disk, then start this node again")]
     Checkpoint(std::sync::Arc<CheckpointError>),
-    /// The marker of a lost log end could not be removed.
+    /// The marker file that says the end of the log was lost could not be removed.
     #[error("{0}; check the disk, then start this node again")]
     Marker(std::sync::Arc<MarkerError>),
 }
@@ -88,7 +91,7 @@ impl From<CheckpointError> for DiskError {
 /// disk is full, the jobs written so far are synced and the rest stay queued.
 ///
 /// # Errors
-/// The log's first error. The log is then closed, and none of these jobs may be reported as done.
+/// The first disk error. The log is then closed, and none of the jobs may be reported as done.
 pub fn run<D: Disk>(wal: &mut Wal<D>, queue: &mut VecDeque<DiskJob>) -> Result<Ran, DiskError> {
     run_with(wal, queue, Wal::sync)
 }
@@ -96,7 +99,7 @@ pub fn run<D: Disk>(wal: &mut Wal<D>, queue: &mut VecDeque<DiskJob>) -> Result<R
 /// Like [`run`], but calls `sync` for the final sync, for example to measure it.
 ///
 /// # Errors
-/// As for [`run`].
+/// The first disk error. The log is then closed, and none of the jobs may be reported as done.
 pub fn run_with<D: Disk>(
     wal: &mut Wal<D>,
     queue: &mut VecDeque<DiskJob>,
@@ -109,8 +112,8 @@ pub fn run_with<D: Disk>(
             let vote = hard_state.vote.map(|node| node.0);
             match wal.set_hard_state(HardState { term: hard_state.term.0, vote }) {
                 Ok(()) => {}
-                // Even the reserve is used up, as after a crash on a full disk. The vote, and all
-                // messages that depend on it, wait.
+                // Even the space reserved for votes is used up, which can happen after a crash on a
+                // full disk. The job stays queued, and so do the messages that depend on it.
                 Err(AppendError::DiskFull { .. }) => {
                     ran.disk_full = true;
                     break;
@@ -131,8 +134,8 @@ pub fn run_with<D: Disk>(
                 Err(error) => return Err(error.into()),
             }
         }
-        // Must follow the append: until then, the commit index may refer to entries that these
-        // frames replace.
+        // Record the commit index only after the append. Before it, that index could refer to old
+        // entries that the job's frames overwrite.
         wal.note_commit(job.commit);
         if let Some(chore) = job.chore.take() {
             do_chore(wal, &chore, &mut ran)?;
@@ -150,11 +153,11 @@ pub fn run_with<D: Disk>(
     Ok(ran)
 }
 
-/// Runs the queued release jobs early, because the first job in the queue needs the space that they
-/// free.
+/// Runs the queued deletions of trimmed log ahead of their turn, because the first job in the queue
+/// is waiting for disk space.
 ///
-/// This is safe: a release does not depend on earlier jobs. Its checkpoint and all entries up to it
-/// are durable, and the trim is committed.
+/// This is safe: a deletion is queued only when its trim is committed and its checkpoint is
+/// durable, so it depends on no other queued job.
 fn release_early<D: Disk>(wal: &mut Wal<D>, queue: &mut VecDeque<DiskJob>, ran: &mut Ran) -> Result<(), DiskError> {
     for job in queue {
         if let Some(chore) = job.chore.take_if(|chore| matches!(chore, Chore::Release(_))) {
@@ -164,12 +167,14 @@ fn release_early<D: Disk>(wal: &mut Wal<D>, queue: &mut VecDeque<DiskJob>, ran: 
     Ok(())
 }
 
-/// Deletes one released segment, or a few checkpoints before `released` once no segments are left;
-/// sets `released` to `None` when finished. Called between batches of jobs, because a trim may
-/// release a thousand files and appends must not wait for them.
+/// Takes one step in deleting the log up to index `released`: one segment, or a few old checkpoints
+/// once no segments are left. Sets `released` to `None` when finished.
+///
+/// Call it between batches of jobs: a trim may free a thousand files, and appends must not wait for
+/// all of them.
 ///
 /// # Errors
-/// As for [`run`].
+/// A file could not be deleted.
 pub fn let_go_step<D: Disk>(wal: &mut Wal<D>, released: &mut Option<u64>) -> Result<(), DiskError> {
     let Some(index) = *released else { return Ok(()) };
     if !wal.is_releasing() && !graven_snapshot::forget(wal.disk(), index, FORGOTTEN_AT_ONCE)? {
@@ -180,10 +185,10 @@ pub fn let_go_step<D: Disk>(wal: &mut Wal<D>, released: &mut Option<u64>) -> Res
     Ok(())
 }
 
-/// Number of checkpoints deleted per step, which takes about as long as a sync.
+/// Number of old checkpoints deleted in one step. Deleting this many takes about as long as a sync.
 const FORGOTTEN_AT_ONCE: usize = 8;
 
-/// Runs a file operation, and records saved checkpoints and released entries in `ran`.
+/// Saves or installs a checkpoint, or runs another file operation. Records the outcome in `ran`.
 fn do_chore<D: Disk>(wal: &mut Wal<D>, chore: &Chore, ran: &mut Ran) -> Result<(), DiskError> {
     // Entries must be durable before a checkpoint that covers them.
     wal.sync()?;
@@ -195,14 +200,15 @@ fn do_chore<D: Disk>(wal: &mut Wal<D>, chore: &Chore, ran: &mut Ran) -> Result<(
         }
         Chore::Install(checkpoint) => {
             match wal.prepare_reset() {
-                // Even the reserve is used up. The log is left unchanged, so that queued releases
-                // can free space.
+                // Even the reserved disk space is used up. Skip the install and leave the log
+                // unchanged, so that queued deletions can free space.
                 Err(AppendError::DiskFull { .. }) => return Ok(()),
                 prepared => prepared?,
             }
             let Some(index) = save(checkpoint, |it| graven_snapshot::stage(wal.disk(), it))? else { return Ok(()) };
             match graven_snapshot::note_released(wal.disk(), index, Some(checkpoint.base)) {
-                // Here too the log is left unchanged; the staged checkpoint is ignored at startup.
+                // Skip the install and leave the log unchanged. The checkpoint written under its
+                // temporary name is ignored at startup.
                 Err(error) if error.is_full() => return Ok(()),
                 noted => noted?,
             }
@@ -215,11 +221,12 @@ fn do_chore<D: Disk>(wal: &mut Wal<D>, chore: &Chore, ran: &mut Ran) -> Result<(
         }
         Chore::Recovered => Marker::remove(wal.disk())?,
         Chore::Release(index) => {
-            // The base is optional information, so a damaged checkpoint does not block the release.
-            // The scrubber repairs it.
+            // Ignore a read error: the checkpoint's position is optional in the release record. A
+            // damaged checkpoint is repaired by the scrubber, and must not block freeing space.
             let base = graven_snapshot::read_base(wal.disk(), *index).ok();
             match graven_snapshot::note_released(wal.disk(), *index, base) {
-                // Segments and checkpoints can only be deleted after the release is recorded.
+                // Delete nothing: files may be deleted only after the log's new start is recorded
+                // on disk.
                 Err(error) if error.is_full() => return Ok(()),
                 noted => noted?,
             }
@@ -236,7 +243,7 @@ fn save(
 ) -> Result<Option<u64>, DiskError> {
     match with(checkpoint) {
         Ok(()) => Ok(Some(checkpoint.base.index)),
-        // The partial file was removed, and nothing depends on it.
+        // A full disk is not an error: the partial file was removed, and nothing depends on it.
         Err(error) if error.is_full() => Ok(None),
         Err(error) => Err(error.into()),
     }
@@ -275,8 +282,8 @@ mod tests {
         (1..).zip(chores).map(job).collect()
     }
 
-    /// If a release cannot be recorded, the checkpoints before it are kept: the next start needs
-    /// the one at the start of the log.
+    /// If the log's new start cannot be recorded, old checkpoints must stay: a restart needs the
+    /// checkpoint at which the log still begins.
     #[test]
     fn checkpoints_go_only_when_it_is_noted_that_the_log_before_them_may() {
         for room in [0, 1 << 20] {
@@ -312,9 +319,9 @@ mod tests {
         Ok((recovered.base, recovered.last_index, restored.checkpoint))
     }
 
-    /// Power fails after each disk call of an install, and again after each call of the following
-    /// start. The log must then be either unchanged, with its old checkpoint, or start after the
-    /// new checkpoint.
+    /// Cuts the power after each disk call of a checkpoint install, and again after each call of
+    /// the following restart. The log must then either be unchanged, or start after the new
+    /// checkpoint.
     #[test]
     fn an_install_that_loses_power_anywhere_is_whole_or_was_not() {
         let (earlier, new) = (checkpoint(5, 3_000), checkpoint(9, 9_000));
@@ -391,8 +398,8 @@ mod tests {
         Frame::seal(spec, tail.chain, group.body().clone(), group.crc())
     }
 
-    /// The blocked job may be an append that a follower accepted before it knew that its disk was
-    /// full.
+    /// A job can be blocked by a full disk if a follower accepted an append before it knew that the
+    /// disk was full.
     #[test]
     fn a_release_makes_room_for_the_job_that_waits_before_it() {
         let disk = SimDisk::new(1);

@@ -1,11 +1,12 @@
 //! Disk jobs in flight, the messages that wait for them, and the free disk space.
 //!
 //! A follower accepts only entries that fit on its disk, because a blocked job would also block the
-//! votes and trims queued after it. It drops the first new frame that does not fit and all later
-//! ones of an append, and the leader sends them again. Control entries are always accepted and use
-//! the reserve, except `Cursor` entries, which may be as frequent as appends. A leader proposes
-//! records while a quorum has space, and hands over leadership if its own disk is full
-//! ([`graven_raft::ClusterSpace`]).
+//! votes and trims queued after it. It drops the first frame that does not fit and all later ones;
+//! the leader sends them again. Entries without records are always accepted, and use reserved
+//! space. The exception is `Cursor` entries, which may be as frequent as appends.
+//!
+//! A leader proposes records while a quorum has space, and hands over leadership if its own disk is
+//! full ([`graven_raft::ClusterSpace`]).
 //!
 //! With [`JOBS_MAX`] jobs in flight, as when the disk hangs, no entries are accepted or proposed.
 
@@ -18,14 +19,15 @@ use graven_wal::FreeSpace;
 use crate::disk::found::Kept;
 use crate::log_view::LogView;
 
-/// Maximum number of jobs with entries in flight: two replication windows of messages. Only votes
-/// may be queued beyond it, at most one per election timeout.
+/// With this many disk jobs in flight, the node takes no more entries. It is twice the number of
+/// append messages that a leader may have in flight. Votes may still be queued, at most one per
+/// election timeout.
 pub(crate) const JOBS_MAX: usize = 256;
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Job {
     sequence: u64,
-    /// The term and last entry to report to the core on completion.
+    /// The term and last index to report to the Raft core as durable when the job completes.
     pub(crate) persist: Option<(Term, Index)>,
     /// First index written; `None` if the job writes no entries.
     first: Option<u64>,
@@ -36,22 +38,23 @@ pub(crate) struct Job {
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum After {
     Nothing,
-    /// A checkpoint save has ended. The number is the log growth in bytes that it covers.
+    /// The job saves this checkpoint. The number is the log growth in bytes since the previous one.
     Saved(Kept, u64),
-    /// The install of a peer's checkpoint has ended.
+    /// The job installs a checkpoint received from a peer.
     Installed,
 }
 
-/// Disk jobs in flight; see the module's documentation.
+/// The disk jobs in flight, the messages that must wait until they are durable, and the remaining
+/// disk space.
 #[derive(Debug)]
 pub(crate) struct DiskQueue {
     jobs: VecDeque<Job>,
     sequence: u64,
     pub(crate) durable: u64,
-    /// Messages waiting for the job with this sequence number.
+    /// Outgoing messages, each with the sequence number of the disk job that must complete first.
     messages: VecDeque<(u64, NodeId, Message)>,
     pub(crate) is_full: bool,
-    /// Free space after all queued jobs.
+    /// The free disk space that will remain once all queued jobs are written.
     room: FreeSpace,
 }
 
@@ -74,8 +77,8 @@ impl DiskQueue {
         self.sequence
     }
 
-    /// Adds a write of the core, with `bytes` of frames starting at entry `first`; returns its
-    /// sequence number.
+    /// Adds a job that persists Raft state, with `bytes` of entries from index `first` on. Returns
+    /// its sequence number.
     pub(crate) fn push_write(&mut self, persist: (Term, Index), first: Option<u64>, bytes: usize) -> u64 {
         self.sequence += 1;
         self.room.reserve(bytes);
@@ -84,7 +87,8 @@ impl DiskQueue {
         self.sequence
     }
 
-    /// Holds a message until all current jobs are durable; returns it if there are none.
+    /// Holds a message until all queued disk jobs are durable. If none is queued, returns the
+    /// message for sending at once.
     pub(crate) fn hold(&mut self, to: NodeId, message: Message) -> Option<Message> {
         match self.jobs.back() {
             Some(job) => {
@@ -95,7 +99,7 @@ impl DiskQueue {
         }
     }
 
-    /// Removes the next completed job, up to `sequence`.
+    /// Pops the oldest job if it is complete, given that all jobs up to `sequence` are.
     pub(crate) fn next_done(&mut self, sequence: u64) -> Option<Job> {
         if self.jobs.front()?.sequence > sequence {
             return None;
@@ -103,7 +107,8 @@ impl DiskQueue {
         self.jobs.pop_front()
     }
 
-    /// Removes the next message whose job has completed, up to `sequence`.
+    /// Pops the oldest held message if it may be sent, given that all jobs up to `sequence` are
+    /// complete.
     pub(crate) fn next_message(&mut self, sequence: u64) -> Option<(NodeId, Message)> {
         if self.messages.front()?.0 > sequence {
             return None;
@@ -111,13 +116,14 @@ impl DiskQueue {
         self.messages.pop_front().map(|(_, to, message)| (to, message))
     }
 
-    /// Lowers the durable index to exclude entries that queued jobs replace or that were truncated.
+    /// Lowers the durable index so that it covers neither entries that queued jobs will overwrite,
+    /// nor entries after `last`, the end of the log.
     pub(crate) fn settle_durable(&mut self, last: u64) {
         let superseded = self.jobs.iter().filter_map(|job| job.first).min().unwrap_or(u64::MAX);
         self.durable = self.durable.min(superseded - 1).min(last);
     }
 
-    /// Updates the free space after the completed jobs.
+    /// Sets the free space to the measured `room`, minus what the queued jobs will write.
     pub(crate) fn set_room(&mut self, room: FreeSpace) {
         self.room = room;
         for job in &self.jobs {
@@ -133,7 +139,8 @@ impl DiskQueue {
         self.jobs.len() >= JOBS_MAX
     }
 
-    /// Number of frames of an append to accept: all before the first new one that does not fit.
+    /// How many of the leader's `frames` to accept: all before the first new one that does not fit
+    /// on the disk or in the job queue.
     pub(crate) fn frames_with_room(&self, log: &LogView, frames: &[Frame]) -> usize {
         let mut room = self.room;
         let is_held = |frame: &Frame| {

@@ -4,9 +4,9 @@
 //! elections depend on the voters' logs (Raft paper 5.4.1). Such a node accepts and acknowledges
 //! entries, but votes again only when it has every entry that it may have acknowledged.
 //!
-//! A node with damage before the end repairs it while running. If it leads, it hands over
-//! leadership, because it cannot send the damaged entries to a follower that is far behind. It
-//! still accepts and acknowledges new entries, which it has written and synced itself.
+//! A node with damage in the middle of its log repairs it while running. If it leads, it hands over
+//! leadership, because it could not send the damaged entries to a lagging follower. It still
+//! accepts and acknowledges new entries, which the damage does not affect.
 
 use graven_raft::{AppendHead, Follower, NodeId, Role, Tick};
 
@@ -15,12 +15,13 @@ use crate::disk::found::LostEnd;
 use crate::disk::queue::After;
 use crate::effect::{Chore, Effect};
 
-/// Recovery of a lost end of the log.
+/// The progress of a node that lost the end of its log and is getting those entries back from the
+/// leader.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Recovering {
     lost: LostEnd,
-    /// The last entry that the leader of term `told` assumed to be on this node or committed, since
-    /// startup.
+    /// The index that this node must reach before it votes again: the highest previous-entry or
+    /// commit index in the appends of term `told`.
     until: u64,
     /// The highest term whose leader has sent an append since startup.
     told: u64,
@@ -31,37 +32,40 @@ impl Recovering {
         Recovering { lost, until: 0, told: 0 }
     }
 
-    /// Whether the log is complete again. `index` and `term` are those of the last committed entry
-    /// here, written by the current leader.
+    /// Whether this node has regained all entries that it may have acknowledged. `index` and `term`
+    /// belong to its last committed entry, which must be from the current leader's term.
     fn is_over(&self, index: u64, term: u64) -> bool {
-        // In a later term every committed entry is here, and lost entries that were not committed
-        // never return, so the log may stay shorter than it was.
+        // If a later term has committed an entry, all older committed entries are here too. The
+        // other lost entries will never return, so the log need not reach its old length.
         let whole = term > self.lost.term || index >= self.lost.index;
         self.told == term && whole && index >= self.until
     }
 
-    /// Handles an append: the leader assumes that this node has all entries up to `head.prev`. The
-    /// leader may have lowered that position, because it learned of the loss before a restart of
-    /// this node; the entries above it were either committed by then or never counted.
+    /// Raises the index that this node must reach, using an append's header: the leader assumes
+    /// that this node has all entries up to `head.prev`.
+    ///
+    /// The commit index counts too, because the leader may have lowered `prev` after learning of
+    /// the loss. Entries above `prev` were then either committed already, or never counted for a
+    /// commit.
     pub(crate) fn counted_on(&mut self, head: &AppendHead) {
         if head.term.0 < self.told {
             return;
         }
-        // A later leader has every entry that an earlier one committed by counting this node,
-        // because a majority of the other nodes elected it (Raft paper 5.4.3).
+        // A new term resets the target index. The new leader was elected without this node's vote,
+        // so it has every entry that earlier leaders committed (Raft paper 5.4.3).
         let before = if head.term.0 == self.told { self.until } else { 0 };
         self.until = before.max(head.prev.index.0).max(head.commit.0);
         self.told = head.term.0;
     }
 }
 
-/// Known damage to this node's log.
+/// Known damage to this node's log, which keeps the node from voting and campaigning.
 #[derive(Debug, Default)]
 pub(crate) struct Recovery {
     lost_end: Option<Recovering>,
-    /// Whether there is known damage before the end.
+    /// Whether the log has known damage in its middle, as opposed to a lost end.
     damaged: bool,
-    /// Target of a leader transfer that was started because of damage, until the transfer ends.
+    /// The node to which this damaged leader is handing over leadership, while the transfer lasts.
     heir: Option<NodeId>,
 }
 
@@ -75,24 +79,25 @@ impl Recovery {
         self.lost_end.is_some()
     }
 
-    /// Whether this node currently neither votes nor campaigns.
+    /// Whether damage to the log currently forbids this node to vote or campaign.
     pub(crate) fn abstains(&self, ctx: &Context) -> bool {
-        // A damaged leader still votes for the node that it hands over to: with another node down
-        // there would be no majority. This node may learn of the new term, and step down, before
-        // the vote request arrives.
+        // A damaged node still votes while it hands over leadership: with another node down, its
+        // successor needs that vote. Checking `leads()` is not enough, because this node may step
+        // down before the vote request arrives.
         let damaged = self.damaged && !ctx.leads() && self.heir.is_none();
         damaged || self.lacks_end()
     }
 
-    /// Handles the header of a leader's append.
+    /// Learns from an append's header how far this node must catch up, if it lost the end of its
+    /// log.
     pub(crate) fn on_append(&mut self, head: &AppendHead) {
         if let Some(recovering) = &mut self.lost_end {
             recovering.counted_on(head);
         }
     }
 
-    /// Reports whether damage is known. Repeated reports let a leader that found no successor retry
-    /// the transfer.
+    /// Records whether the log has known damage. A damaged leader tries to hand over leadership on
+    /// each call.
     pub(crate) fn note_damage(&mut self, ctx: &mut Context, now: Tick, damaged: bool) {
         self.damaged = damaged;
         if damaged && ctx.leads() && ctx.core.transferring().is_none() {
@@ -104,11 +109,13 @@ impl Recovery {
         self.heir = None;
     }
 
-    /// Ends recovery mode once this node has a committed entry of its leader's term, and every
-    /// entry that the leader assumed to be here. Then each entry that this node acknowledged before
-    /// the loss is either back or was never committed (Raft paper 5.4.3). The leader's own
-    /// statement is required: if the remaining log ends with entries of the current term, the log
-    /// alone could satisfy the other conditions.
+    /// Lets a node that lost the end of its log vote again, once it has caught up. Returns whether
+    /// that happened now.
+    ///
+    /// The node needs a committed entry of the current term, and every entry that the leader
+    /// assumed it to have. Then each entry that it acknowledged before the loss is either back or
+    /// was never committed (Raft paper 5.4.3). It must have heard from the leader: its shortened
+    /// log alone may already end with a committed entry of the current term.
     pub(crate) fn maybe_end(&mut self, ctx: &mut Context) -> bool {
         let readable = ctx.log.readable();
         let follows = readable.term == ctx.core.term().0 && ctx.core.role() == Role::Follower;
@@ -123,9 +130,10 @@ impl Recovery {
     }
 }
 
-/// Transfers leadership to the most up-to-date live voter. Without a successor this node continues
-/// to lead: the damage affects only followers that need the damaged entries, which is better than a
-/// cluster without a leader.
+/// Starts a leader transfer to the most up-to-date live voter, and returns that voter.
+///
+/// If there is none, this node keeps leading despite its damaged log. That harms only followers
+/// that need the damaged entries, and is better than having no leader.
 fn hand_over(ctx: &mut Context, now: Tick) -> Option<NodeId> {
     let membership = ctx.core.membership();
     let may_lead = |follower: &Follower| {

@@ -26,12 +26,13 @@ pub struct ReplayedState {
     members: Option<(u64, Members)>,
     sessions: Sessions,
     tables: Tables,
-    /// See [`ReplayedState::prohibitions`].
+    /// Encoded entries that revoke tokens and raise the fence again after a restore; set by
+    /// [`ReplayedState::keep_prohibitions`].
     prohibitions: Vec<Vec<u8>>,
 }
 
 impl ReplayedState {
-    /// The initial state: that of the log's checkpoint, or an empty one.
+    /// Starts from the state in `checkpoint`, or from the empty state if there is none.
     ///
     /// # Errors
     /// The checkpoint's state cannot be decoded.
@@ -70,19 +71,19 @@ impl ReplayedState {
         Ok(())
     }
 
-    /// Position of the last applied entry.
+    /// Index, term and running hash of the last applied entry, and the offset after it.
     #[must_use]
     pub fn at(&self) -> &LogBase {
         &self.at
     }
 
-    /// The first offset that is not trimmed.
+    /// Offset of the oldest record that is not trimmed.
     #[must_use]
     pub fn first_offset(&self) -> u64 {
         self.tables.trims.visible().first_offset
     }
 
-    /// The newest members.
+    /// The members according to the newest membership entry; `None` if none was applied yet.
     #[must_use]
     pub fn members(&self) -> Option<&Members> {
         self.members.as_ref().map(|(_, members)| members)
@@ -101,15 +102,16 @@ impl ReplayedState {
         names.filter_map(|(name, named)| Some((name.to_owned(), named.current?))).collect()
     }
 
-    /// Bodies of the entries that reduce the snapshot names to files in `held`: names of other
-    /// snapshots are dropped, and uncommitted uploads are cancelled.
+    /// Encodes the log entries that make the snapshot catalogue refer only to the files whose ids
+    /// are in `held`. They drop the names of all other snapshots, and cancel unfinished uploads.
     #[must_use]
     pub fn words_to_hold(&self, held: &BTreeSet<u64>) -> Vec<Vec<u8>> {
         let commands = self.tables.snapshots.visible().iter().flat_map(|(name, named)| {
             let name = name.to_owned();
             match (named.current.filter(|current| held.contains(&current.id)), named.offered) {
                 (Some(_), None) => vec![],
-                // Offering the current snapshot again replaces the uncommitted upload.
+                // Cancel the unfinished upload by offering and committing the current snapshot
+                // again.
                 (Some(current), Some(_)) => {
                     vec![SnapshotCommand::Offer(name.clone(), current), SnapshotCommand::Commit(name, current.id)]
                 }
@@ -119,8 +121,9 @@ impl ReplayedState {
         commands.map(|command| command.encode()).collect()
     }
 
-    /// Body of the `Cursor` entry that excludes the time from the last entry to `now_ms` from idle
-    /// time. `None` if nothing can expire, or if the feature level is too low.
+    /// Encodes an entry that keeps the time between the last entry and `now_ms` from counting
+    /// towards the expiry of streams and idempotency keys. `None` if nothing can expire, or if the
+    /// feature level is too low.
     #[must_use]
     pub fn excluded_until(&self, now_ms: u64, feature_level: u32) -> Option<Vec<u8>> {
         let ends_something = self.tables.streams.next_end().is_some() || !self.sessions.keys().is_empty();
@@ -128,7 +131,8 @@ impl ReplayedState {
         (ends_something && ms > 0 && feature_level >= IDLE_TIME_LEVEL).then(|| encode_excluded(ms))
     }
 
-    /// A checkpoint of this state; `None` if there are no members, or too many to encode.
+    /// A checkpoint of this state; `None` if there is no membership yet, or it is too large to
+    /// encode.
     #[must_use]
     pub fn checkpoint(&self, cluster: u128) -> Option<Checkpoint> {
         let (index, members) = self.members.as_ref()?;

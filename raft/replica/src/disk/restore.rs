@@ -11,7 +11,7 @@ use crate::disk::found::Restored;
 use crate::disk::found::StatesKept;
 use crate::membership::Members;
 
-/// Why a node cannot start from a log that opened. Nothing was changed.
+/// Why a node cannot start although its log files opened. Nothing was changed on disk.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 #[allow(missing_docs, reason = "the fields are named after their content")]
@@ -24,13 +24,12 @@ pub enum RestoreError {
     State { index: u64, cause: StateError },
     #[error("the membership in entry {index} cannot be read: a newer version wrote it; upgrade first")]
     Members { index: u64 },
-    /// The log does not start at its first entry, and there is no usable checkpoint of the entries
-    /// before it.
+    /// The log's early entries were deleted, and no usable checkpoint covers them.
     #[error(
         "the log begins at entry {first}, and there is no usable checkpoint of the entries before it: files are missing or damaged"
     )]
     Headless { first: u64 },
-    /// Entries are missing from the start of the log that were never released.
+    /// The log begins later than its recorded start, so segment files have gone missing.
     #[error(
         "the log begins at entry {first}, but only the entries up to {released} were released: files are missing; put them back"
     )]
@@ -40,15 +39,15 @@ pub enum RestoreError {
         "the log ends at entry {last}, but a checkpoint covers entry {index}: its end was lost, and perhaps a vote; put the files back, or replace this node with `graven member replace`"
     )]
     Shortened {
-        /// The last entry in the log.
+        /// Index of the last entry that the log still has.
         last: u64,
         /// The last entry that the checkpoint covers.
         index: u64,
     },
-    /// A checkpoint was made from a different log.
+    /// The checkpoint's running hash does not match the log's at the same index.
     #[error("the checkpoint at entry {index} was made from a different log: the entries differ")]
     Contradicted { index: u64 },
-    /// The checkpoint belongs to another cluster.
+    /// The cluster id in the checkpoint is not the one in the log.
     #[error("the checkpoint at entry {index} belongs to another cluster; it was copied here")]
     Foreign { index: u64 },
     #[error(transparent)]
@@ -113,8 +112,9 @@ pub fn restore<D: Disk>(
     Ok((restored, aside))
 }
 
-/// The base of the log, even if its first segments are lost: the start if nothing was released,
-/// otherwise the recorded release or the checkpoint at that entry. `None` if both are unreadable.
+/// The position at which the log should begin, even if its first segments are lost. It is the zero
+/// position if no entries were ever deleted. Otherwise it comes from the record of the last
+/// deletion, or from the checkpoint at that index; `None` if both are unreadable.
 pub fn origin<D: Disk>(disk: &D) -> Option<graven_wal::LogBase> {
     let released = graven_snapshot::released(disk).ok()?;
     match released.index {
@@ -123,11 +123,11 @@ pub fn origin<D: Disk>(disk: &D) -> Option<graven_wal::LogBase> {
     }
 }
 
-/// Directory for checkpoints that cover entries lost with the end of the log.
+/// The directory into which a repair moves checkpoints that lie beyond the end of a shortened log.
 pub const CUT_CHECKPOINTS: &str = "quarantine-checkpoints";
 
-/// The last entry covered by any readable checkpoint, which proves that it is committed; 0 if there
-/// is none.
+/// The highest index that a readable checkpoint covers, and that is therefore known to be
+/// committed; 0 if there is no such checkpoint.
 #[must_use]
 pub fn committed_by_checkpoints<D: Disk>(disk: &D) -> u64 {
     let stored = graven_snapshot::stored(disk).unwrap_or_default();
@@ -153,7 +153,8 @@ fn snapshots<D: Disk>(disk: &D, recovered: &Recovered, aside: &mut SetAside) -> 
     Ok(ids)
 }
 
-/// The newest members in the log or its checkpoint, committed or not.
+/// The members according to the newest membership entry in the log, committed or not. Falls back to
+/// the checkpoint if the log has no such entry.
 ///
 /// # Errors
 /// The membership entry or the checkpoint's state cannot be read.
@@ -190,8 +191,8 @@ fn check(found: &Checkpoint, recovered: &Recovered, reader: &LogReader) -> Resul
 }
 
 impl Restored {
-    /// Combines the recovered log with `checkpoint`, the one to start from, and `kept`, all durable
-    /// checkpoints, oldest first.
+    /// Builds the startup data from the opened log. `checkpoint` is the one to start from, and
+    /// `kept` lists all durable checkpoints, oldest first.
     #[must_use]
     pub fn of(recovered: &Recovered, checkpoint: Option<Checkpoint>, kept: Vec<Kept>) -> Restored {
         Restored {

@@ -4,24 +4,25 @@ use super::ReplayedState;
 use crate::append::sessions::{FENCE_LEVEL, encode_fence};
 use crate::tables::tokens::TokenCommand;
 
-/// Irreversible changes between an earlier and a later state of a log.
+/// The irreversible changes made after a restore point, which a restore to that point would undo.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct Undone {
     pub revoked: Vec<String>,
-    /// The new fence, if it was raised.
+    /// The later minimum fencing token for appends, if it was raised.
     pub fence: Option<u64>,
-    /// The new first offset, if the log was trimmed.
+    /// The later first offset of the log, if records were trimmed.
     pub trimmed: Option<u64>,
     pub dropped: Vec<String>,
 }
 
 impl ReplayedState {
-    /// Preserves the restrictions of `later`, a later state of the same log: revoked access tokens
-    /// stay revoked, and the fence still blocks older writers. [`ReplayedState::prohibitions`]
-    /// returns the entries to write.
+    /// Carries security restrictions over from `later`, a later state of the same log: revoked
+    /// access tokens stay revoked, and fenced-off writers stay blocked. Afterwards,
+    /// [`ReplayedState::prohibitions`] returns the entries to write.
     ///
-    /// Returns all irreversible changes. Trims and dropped streams are reported but not repeated.
+    /// Returns all irreversible changes between the two states. Trims and dropped streams are only
+    /// reported, not carried over.
     pub fn keep_prohibitions(&mut self, later: &ReplayedState) -> Undone {
         let valid = later.tables.tokens.visible();
         let tokens = self.tables.tokens.visible().iter();
@@ -42,13 +43,14 @@ impl ReplayedState {
         }
     }
 
-    /// Bodies of the `Session` entries that restore the later restrictions.
+    /// Bodies of the `Session` entries that revoke tokens and raise the fence again after a
+    /// restore. Empty before [`ReplayedState::keep_prohibitions`] is called.
     #[must_use]
     pub fn prohibitions(&self) -> &[Vec<u8>] {
         &self.prohibitions
     }
 
-    /// Names of the valid access tokens.
+    /// Names of the access tokens that exist in this state, even if a later state revokes them.
     #[must_use]
     pub fn tokens(&self) -> Vec<String> {
         self.tables.tokens.visible().iter().map(|(name, _)| name.to_owned()).collect()
