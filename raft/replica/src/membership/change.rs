@@ -26,20 +26,20 @@ pub enum ChangeRefused {
         "id {id} is not above {newest}, the newest id of this cluster; make the node's directory again with `graven init --join`"
     )]
     IdUsed { id: u64, newest: u64 },
-    /// The node is already a member with a different address.
     #[error("{name} is a member already, at {address}; `graven member update {name}` gives it another address")]
     MemberElsewhere {
         name: String,
         /// Its current address for the other nodes.
         address: String,
     },
-    /// The replacement would add or remove a vote instead of moving one.
+    /// A replacement must move a vote from a voter to a learner, and `old` and `new` are not such a
+    /// pair.
     #[error("{new} cannot take the place of {old}: {reason}")]
     CannotReplace {
         old: String,
-        /// The member to take over its vote.
+        /// The member that was to take over the vote of `old`.
         new: String,
-        /// Why not, and the command that was probably meant.
+        /// Why the replacement is impossible, and which command the operator probably meant.
         reason: &'static str,
     },
     #[error("not every member is known to understand feature level {level}; upgrade and start, or remove: {}", .names.join(", "))]
@@ -48,10 +48,8 @@ pub enum ChangeRefused {
         names: Vec<String>,
         level: u32,
     },
-    /// Only learners can become voters.
     #[error("{name} is {role} and not a learner; add a new node first with `graven member add`")]
     NotALearner { name: String, role: &'static str },
-    /// A cluster needs at least one voter.
     #[error("{name} is the only voter; promote another member first")]
     LastVoter { name: String },
     /// The learner lacks too many entries; as a voter it would delay appends.
@@ -59,35 +57,35 @@ pub enum ChangeRefused {
     Behind {
         name: String,
         entries: u64,
-        /// Whether it answered recently.
+        /// Whether the learner answered the leader within the last election timeout.
         alive: bool,
     },
-    /// As [`ChangeRefused::Behind`], but this leader does not know the learner's position yet.
+    /// The learner cannot be promoted yet, because this leader does not know how far its log
+    /// reaches.
     #[error("{name} has not answered this leader yet; it gets a vote when it has caught up")]
     NotHeard {
         name: String,
-        /// Upper bound of the missing entries: the leader's whole log.
+        /// Upper bound on the entries that the learner lacks: the leader's last index.
         entries_max: u64,
     },
-    /// Too few of the new voters are alive for a majority.
     #[error(
         "only {alive} of the {voters} voters after the change are alive, {needed} are needed; start or remove a dead one first"
     )]
     NoQuorum {
-        /// Voters that answered recently.
+        /// How many of the new voters answered a heartbeat sent after the request.
         alive: usize,
         voters: usize,
         needed: usize,
     },
     #[error("the members cannot be stored: {reason}")]
     Encoding { reason: String },
-    /// A newer version's kind of change.
+    /// The request is a kind of membership change that only a newer version knows.
     #[error("this node does not know that change; upgrade it first")]
     NotKnown,
     /// The cluster would exceed [`VOTERS_MAX`] or [`MEMBERS_MAX`].
     #[error("the cluster would have {count} {what}, the limit is {limit}; remove a member first")]
     TooMany {
-        /// `voters` or `members`.
+        /// Which limit is exceeded: `"voters"` or `"members"`.
         what: &'static str,
         count: usize,
         limit: usize,
@@ -100,8 +98,9 @@ pub const VOTERS_MAX: usize = 7;
 pub const MEMBERS_MAX: usize = 2 * VOTERS_MAX;
 
 impl Members {
-    /// The members after `change`, or after its first step if it needs a joint membership. Equal to
-    /// `self` if the change is already made. `self` must not be joint.
+    /// The members after `change`. For a change of voters this is the joint membership, which
+    /// [`Members::settled`] completes. Equal to `self` if the change is already made. `self` must
+    /// not be joint.
     ///
     /// # Errors
     /// [`ChangeRefused`].
@@ -112,8 +111,8 @@ impl Members {
             MemberChange::AddInPlace { old, new } => next.add(new, Some(old))?,
             MemberChange::Promote { name } => next.promote(name)?,
             MemberChange::Remove { name } => {
-                // A retry of a removal whose answer was lost cannot be distinguished from a wrong
-                // name.
+                // An unknown name is an error, even though the request may be a retry of a removal
+                // that succeeded: the two cases look the same.
                 let Some(member) = self.by_name(name) else { return Err(self.unknown(name)) };
                 next.remove(member)?;
             }
@@ -142,8 +141,8 @@ impl Members {
         next
     }
 
-    /// Adds a learner. It may share addresses with the member `in_place_of`, which runs on the same
-    /// host.
+    /// Adds a learner. It may reuse the addresses of the member `in_place_of`, which it is going to
+    /// replace on the same host.
     fn add(&mut self, new: &NewMember, in_place_of: Option<&str>) -> Result<(), ChangeRefused> {
         if let Some(known) = self.by_id(new.id) {
             if known.is(new) {
@@ -177,8 +176,8 @@ impl Members {
     }
 
     /// Changes a member's addresses. If another member has the new peer address, the two swap
-    /// addresses. So after two nodes swapped hosts one change corrects both, and no two members
-    /// ever share an address.
+    /// addresses. So a single change handles two nodes that swapped hosts, without a moment in
+    /// which they share an address.
     fn move_to(&mut self, name: &str, peer_address: &str, client_address: &str) -> Result<(), ChangeRefused> {
         let Some(moved) = self.by_name(name).cloned() else { return Err(self.unknown(name)) };
         let mut others = self.nodes.iter_mut().filter(|it| it.id != moved.id && it.role != MemberRole::Removed);
@@ -194,7 +193,6 @@ impl Members {
         Ok(())
     }
 
-    /// Checks that no member other than `except` has one of these addresses.
     fn check_addresses(&self, addresses: [&str; 2], except: Option<&str>) -> Result<(), ChangeRefused> {
         for address in addresses {
             let mut others = self.present().filter(|other| except != Some(other.name.as_str()));
@@ -222,7 +220,7 @@ impl Members {
     /// Moves the vote of `old` to the learner `new`, and removes `old`.
     fn replace(&mut self, old: &str, new: &str) -> Result<(), ChangeRefused> {
         let Some(leaving) = self.by_name(old).cloned() else {
-            // A retry of a completed replacement whose answer was lost.
+            // If `old` is gone and `new` votes, this is a retry of a replacement that succeeded.
             let is_done = self.by_name(new).is_some_and(Member::votes);
             return if is_done { Ok(()) } else { Err(self.unknown(old)) };
         };
@@ -254,7 +252,8 @@ impl Members {
         Ok(())
     }
 
-    /// Deletes removed members from the list, except the one with the highest id.
+    /// Deletes removed members from the list. One stays if it has the highest id, so that the id is
+    /// never reused.
     fn forget_removed(&mut self) {
         let newest = self.newest_id();
         self.nodes.retain(|member| member.role != MemberRole::Removed || member.id == newest);
@@ -279,7 +278,7 @@ impl Members {
 }
 
 impl Member {
-    /// Whether the member is a voter and stays one.
+    /// Whether the member will vote once any joint membership is completed.
     #[must_use]
     pub fn votes(&self) -> bool {
         matches!(self.role, MemberRole::Voter | MemberRole::Joining)
@@ -451,8 +450,8 @@ mod tests {
     }
 
     proptest! {
-        /// Thesis 4.1, 4.3: every majority of a membership overlaps with every majority of the last
-        /// one.
+        /// Every change of voters goes through a joint membership, so that consecutive majorities
+        /// overlap (Raft thesis 4.1, 4.3).
         #[test]
         fn every_step_is_one_that_the_core_allows(wishes in proptest::collection::vec((0u8..4, 1u64..9, 1u64..9), 0..40)) {
             let mut members = voters(3);

@@ -21,12 +21,13 @@ use crate::membership::change::{ChangeRefused, MemberChange};
 use crate::membership::{MemberRole, Members};
 use crate::replicate::follower_lag::entries_lacking;
 
-/// Maximum lag at which a learner may become a voter: one replication window, which is normally in
-/// flight anyway.
+/// Maximum lag at which a learner may become a voter. This much is normally in flight to a healthy
+/// follower anyway.
 pub(crate) const PROMOTE_LAG_BYTES: u64 = 1 << 20;
 /// Interval between samples of the log's growth: a tenth of the shortest sensible election timeout.
 const SAMPLE_EVERY_US: u64 = 10_000;
-/// Maximum number of samples; they cover more than a second, which is many election timeouts.
+/// Maximum number of samples of the log's growth. They cover more than a second, which is many
+/// election timeouts.
 const SAMPLES_MAX: usize = 128;
 
 /// Samples of this leader's log growth, to express a follower's lag in bytes and time.
@@ -56,7 +57,7 @@ impl Growth {
         self.bytes += bytes as u64;
     }
 
-    /// Discards the samples at the start of a leadership, because they may refer to truncated
+    /// Discards the samples when this node becomes leader, because old ones may refer to truncated
     /// entries.
     pub(crate) fn forget(&mut self) {
         self.notes.clear();
@@ -73,8 +74,8 @@ impl Growth {
         self.notes.push_back(Note { at, last, bytes: self.bytes });
     }
 
-    /// The lag of a follower that has all entries up to `matched`, if the log ends at `last`.
-    /// `None` if it is behind the oldest sample.
+    /// The lag of a follower that has all entries up to `matched`, while the leader's log ends at
+    /// `last`. `None` if the follower is further behind than the oldest sample.
     fn lag(&self, now: Tick, matched: u64, last: u64) -> Option<Lag> {
         if matched >= last {
             return Some(Lag { bytes: 0, us: 0 });
@@ -88,7 +89,7 @@ impl Growth {
 pub(crate) struct MembershipChange {
     /// A change of voters that waits for a majority of the new voters to answer a heartbeat.
     asking: Option<Asking>,
-    /// The request whose joint membership is not completed yet.
+    /// The request to answer once the current joint membership is completed.
     pub(crate) joint: Option<RequestId>,
     pub(crate) growth: Growth,
 }
@@ -97,7 +98,8 @@ pub(crate) struct MembershipChange {
 struct Asking {
     request: RequestId,
     change: MemberChange,
-    /// Only answers to later heartbeat rounds count.
+    /// The heartbeat round at the time of the request. A voter counts as alive only if it answers a
+    /// later round.
     round: u64,
     until: Tick,
 }
@@ -128,8 +130,8 @@ impl MembershipChange {
             ctx.answer(request, Err(Rejection::MembersChanging));
             return None;
         }
-        // Both answers depend on this leader's view of the members, so its leadership must be
-        // confirmed.
+        // For answers that write no entry: they rely on this leader's view of the members, so they
+        // wait until its leadership is confirmed.
         let hold = |ctx: &mut Context, answer| ctx.hold(now, ctx.members.index(), vec![(request, answer)]);
         match self.judge(ctx, now, change) {
             Ok(Some(next)) if ctx.core.membership().voters == next.membership().voters => return Some(next),
@@ -141,7 +143,7 @@ impl MembershipChange {
         None
     }
 
-    /// The next members on the way to the requested change; `None` if it is already made.
+    /// Validates `change` and returns the members to propose; `None` if the change is already made.
     fn judge(&self, ctx: &Context, now: Now, change: &MemberChange) -> Result<Option<Members>, Rejection> {
         let Some(members) = ctx.members.newest() else { return Err(Rejection::MembersChanging) };
         if members.is_joint() || !ctx.core.may_change_membership() {
@@ -160,14 +162,14 @@ impl MembershipChange {
         let until = now.tick.after(ctx.config.raft.election_us);
         let round = ctx.core.heartbeat_round();
         self.asking = Some(Asking { request, change: change.clone(), round, until });
-        // A read without a request starts a heartbeat round immediately. If it fails, the next
-        // regular heartbeat serves the purpose.
+        // Start a ReadIndex only to trigger a heartbeat round at once. If that fails, the next
+        // regular heartbeat will do.
         let id = ctx.next_round();
         let _ = ctx.core.read(now.tick, id);
     }
 
-    /// Returns the waiting change once a majority of its voters has answered. Refuses the request
-    /// after the time limit.
+    /// Returns the pending change of voters once a majority of the new voters has answered a
+    /// heartbeat. Refuses the request if that takes longer than an election timeout.
     pub(crate) fn next_asked(&mut self, ctx: &mut Context, now: Now) -> Option<(RequestId, Members)> {
         let asking = self.asking.take()?;
         let rejection = match self.judge(ctx, now, &asking.change) {
@@ -208,8 +210,8 @@ impl MembershipChange {
         Ok(())
     }
 
-    /// The members after a joint membership that is committed in this leader's term, even if an
-    /// earlier leader started it.
+    /// If the newest membership is joint and committed, returns the final members that this leader
+    /// must propose next. An earlier leader may have started the change.
     pub(crate) fn settled(&self, ctx: &Context) -> Option<Members> {
         if !ctx.core.may_change_membership() {
             return None;
@@ -217,7 +219,8 @@ impl MembershipChange {
         ctx.members.newest().filter(|members| members.is_joint()).map(Members::settled)
     }
 
-    /// Handles loss of leadership: the next leader may complete or undo a change in progress.
+    /// Fails the pending membership request after a loss of leadership. The next leader may still
+    /// complete or undo a change that is in the log.
     pub(crate) fn deposed(&mut self, ctx: &mut Context, rejection: &Rejection) {
         if let Some(asking) = self.asking.take() {
             let not_leader = ctx.not_leader();
@@ -228,7 +231,7 @@ impl MembershipChange {
         }
     }
 
-    /// Samples the log's growth while there are learners.
+    /// Samples the log's growth while there are learners, to judge later whether one has caught up.
     pub(crate) fn note_growth(&mut self, ctx: &Context, now: Tick) {
         if ctx.leads() && !ctx.core.membership().learners.is_empty() {
             self.growth.note(now, ctx.log.last().index);
@@ -236,8 +239,9 @@ impl MembershipChange {
     }
 }
 
-/// Checks that a majority of the new voters is alive. Otherwise removing the last spare node while
-/// another is dead would stop the cluster.
+/// Checks that a majority of the new voters has answered a heartbeat round after `asked_in`.
+/// Otherwise the change could leave the cluster without a quorum, for example by removing a live
+/// node while another is dead.
 fn check_alive(ctx: &Context, asked_in: u64, next: &Members) -> Result<(), ChangeRefused> {
     let voters = next.membership().voters;
     let is_alive =
@@ -260,7 +264,7 @@ pub(crate) fn member_entry(next: &Members) -> Result<ControlEntry, Rejection> {
     Ok(ControlEntry { kind: Kind::Membership, body, membership: Some(next.membership()) })
 }
 
-/// The rejection of a request whose membership entry the core did not accept.
+/// Maps the Raft core's refusal of a membership entry to the rejection that the client gets.
 pub(crate) fn not_changed(error: &ProposeError) -> Rejection {
     match error {
         ProposeError::Transferring { .. } => Rejection::Transferring,

@@ -25,7 +25,7 @@ use crate::effect::Rejection;
 
 #[derive(Debug)]
 pub(crate) struct FeatureLevels {
-    /// The level supported by this node.
+    /// The highest feature level that this node's software supports.
     pub(crate) known: u32,
     announced: BTreeMap<NodeId, u32>,
     wait: Wait,
@@ -42,7 +42,8 @@ impl FeatureLevels {
         self.announced.insert(peer, level);
     }
 
-    /// Resets the wait after a loss of leadership.
+    /// Restarts the delay before the feature level is raised automatically. Called after a loss of
+    /// leadership.
     pub(crate) fn forget_wait(&mut self) {
         self.wait = Wait::default();
     }
@@ -54,20 +55,22 @@ impl FeatureLevels {
         }
     }
 
-    /// The highest level that all members support; `None` if any has not announced one.
+    /// The highest feature level that all members support; `None` if a member has not announced its
+    /// level yet.
     fn common(&self, ctx: &Context) -> Option<u32> {
         ctx.members.newest()?.present().map(|member| self.known_by(ctx, member.id)).min().flatten()
     }
 
-    /// The members with a higher feature level, if this leader should raise it now.
+    /// The membership entry that raises the feature level, if all members have supported a higher
+    /// level for long enough and this node leads.
     pub(crate) fn raised(&mut self, ctx: &Context, now: Tick) -> Option<Members> {
         let higher = self.common(ctx).filter(|level| ctx.leads() && *level > ctx.feature_level());
         let level = self.wait.over(now, higher, ctx.config.level_wait)?;
         with_level(ctx, level)
     }
 
-    /// The members with the highest feature level that any of them supports; `None` if it is
-    /// already in force.
+    /// The membership entry that raises the feature level to the highest one that any member
+    /// supports; `None` if that level is already in force.
     ///
     /// # Errors
     /// A member is not known to support that level, or a membership change is in progress.
@@ -87,23 +90,24 @@ impl FeatureLevels {
     }
 }
 
-/// The members with the given feature level; `None` during another membership change.
+/// A copy of the current members with the given feature level; `None` while a membership change is
+/// in progress.
 fn with_level(ctx: &Context, level: u32) -> Option<Members> {
     let members = ctx.members.newest().filter(|members| !members.is_joint() && ctx.core.may_change_membership())?;
     Some(Members { feature_level: level, ..members.clone() })
 }
 
-/// The time since all members were first seen to support a higher level.
+/// Times how long all members have supported the same higher feature level.
 #[derive(Debug, Default)]
 struct Wait {
     since: Option<(u32, Tick)>,
 }
 
 impl Wait {
-    /// Updates the wait with the higher level that all members now support, if any. Returns the
-    /// level once it has been the same for `wait`.
+    /// Updates the timer. `higher` is the feature level above the current one that all members now
+    /// support, if any. Returns that level once it has been unchanged for `wait`.
     fn over(&mut self, now: Tick, higher: Option<u32>, wait: Duration) -> Option<u32> {
-        // A different level means that a node was just upgraded or downgraded.
+        // Restart the timer if the level differs: a node was just upgraded or downgraded.
         let before = self.since.filter(|(level, _)| higher == Some(*level));
         self.since = before.or_else(|| Some((higher?, now)));
         let (level, since) = self.since?;

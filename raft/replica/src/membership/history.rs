@@ -2,7 +2,8 @@
 
 use super::Members;
 
-/// Membership entries, by index, that are in force or may be again after a truncation.
+/// The newest committed membership entry and all later ones, with their indexes. A truncation can
+/// put an earlier one back in force.
 #[derive(Debug, Default)]
 pub(crate) struct MemberHistory {
     entries: Vec<(u64, Members)>,
@@ -45,22 +46,22 @@ impl MemberHistory {
         }
     }
 
-    /// Removes entries before the newest committed one, which no truncation can restore.
+    /// Drops the membership entries before the newest committed one: no truncation can put them
+    /// back in force.
     pub(crate) fn commit(&mut self, commit: u64) {
         let committed = self.entries.partition_point(|(index, _)| *index <= commit);
         let dropped = self.entries.drain(..committed.saturating_sub(1)).count();
         self.version += u64::from(dropped > 0);
     }
 
-    /// Replaces the history after a checkpoint install.
+    /// Replaces all membership entries with the one from an installed checkpoint.
     pub(crate) fn replace(&mut self, index: u64, members: Members) {
         self.entries = vec![(index, members)];
         self.version += 1;
     }
 
     /// All nodes to stay connected with: the members, and nodes whose removal is not committed yet.
-    /// A leader that removes itself must stay reachable until the others have that entry and it has
-    /// their acknowledgements.
+    /// A leader that removes itself must stay reachable until it has committed that entry.
     pub(crate) fn all_to_reach(&self) -> Members {
         let mut all = self.newest().cloned().unwrap_or_default();
         for member in self.entries.iter().rev().skip(1).flat_map(|(_, members)| members.present()) {

@@ -5,8 +5,8 @@ use graven_raft::{NodeId, Tick, TransferError};
 use crate::context::Context;
 use crate::effect::{Answer, Now, Rejection, RequestId};
 
-/// Silence after which a node counts as dead, unless the election timeout is longer. A node with a
-/// busy CPU can miss a few election timeouts.
+/// After a failed transfer, the target counts as dead if it was silent for this long, or for an
+/// election timeout if that is longer. A node with a busy CPU can miss a few election timeouts.
 const DEAD_US: u64 = 1_000_000;
 
 /// Requests waiting for a transfer, with the target node.

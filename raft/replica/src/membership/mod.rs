@@ -1,7 +1,7 @@
 //! Cluster membership as stored in the log: the nodes and their addresses.
 //!
-//! [`Members`] is the body of a membership entry. `graven init` writes the first one, identical in
-//! every byte, into each node's log, so that all nodes start with the same entry 1. The leader
+//! [`Members`] is the body of a membership entry. `graven init` writes a byte-identical first
+//! membership entry into each node's log, so that all nodes start with the same entry 1. The leader
 //! proposes later ones; see [`change`].
 
 pub mod change;
@@ -34,12 +34,12 @@ impl Default for Members {
 /// The highest feature level that this software supports, and the initial level of new clusters.
 pub const NEWEST_LEVEL: u32 = graven_net::protocol::FEATURE_LEVEL;
 
-/// The level of a membership entry that does not contain one.
+/// The feature level implied by a membership entry that stores none.
 fn first_level() -> u32 {
     1
 }
 
-/// A node of the cluster.
+/// One node in a membership entry: its identity, addresses and role.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct Member {
@@ -50,13 +50,13 @@ pub struct Member {
     pub peer_address: String,
     /// `HOST:PORT` for clients.
     pub client_address: String,
-    /// Random id of the node's data directory. A wiped or copied directory has a different one, and
-    /// may not vote.
+    /// Random id of the node's data directory. A node whose directory has a different id, for
+    /// example a wiped one or a copy of another node's, may not vote.
     pub incarnation: [u8; 16],
     pub role: MemberRole,
 }
 
-/// A member's role. Encoded as one byte; 0 and 1 are compatible with logs from before membership
+/// A member's role, encoded as one byte. The values 0 and 1 match logs written before membership
 /// changes were supported.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[repr(u8)]
@@ -122,11 +122,13 @@ pub enum MembersError {
     Malformed(String),
 }
 
-/// Flag after the feature level that voids all sessions.
+/// Flag that may follow the feature level in an encoded membership entry. It makes the entry
+/// invalidate all client sessions.
 const SESSIONS_VOID: u32 = 1;
 
-/// Whether a membership entry voids all earlier sessions. This is the case if it turns a surviving
-/// node into a new cluster, because records acknowledged in those sessions may be lost.
+/// Whether this membership entry invalidates all earlier client sessions. Disaster recovery writes
+/// such an entry when it makes a new cluster from a surviving node, because acknowledged records
+/// may be lost.
 #[must_use]
 pub fn voids_sessions(body: &[u8]) -> bool {
     Members::read(body).is_ok_and(|(_, voids)| voids)
@@ -137,7 +139,7 @@ pub fn voids_sessions(body: &[u8]) -> bool {
 pub const MAX_MEMBERS_BYTES: usize = 64 << 10;
 
 impl Members {
-    /// Encodes the membership.
+    /// Encodes the body of a membership entry: the nodes, then the feature level if it is above 1.
     ///
     /// # Errors
     /// [`MembersError::TooLarge`].
@@ -155,8 +157,8 @@ impl Members {
         Ok(bytes)
     }
 
-    /// Encodes the membership in an entry that also voids all sessions ([`voids_sessions`]). The
-    /// flag is not part of the decoded [`Members`], so later entries do not repeat it.
+    /// Encodes a membership entry that also invalidates all client sessions ([`voids_sessions`]).
+    /// The flag is not part of the decoded [`Members`], so later entries do not repeat it.
     ///
     /// # Errors
     /// [`MembersError::TooLarge`].
@@ -165,8 +167,8 @@ impl Members {
         if self.feature_level == first_level() {
             bytes.extend_from_slice(&self.feature_level.to_le_bytes());
         }
-        // Older software rejects an entry with this flag. Otherwise it would answer retries with
-        // voided results.
+        // Older software fails to decode an entry with this flag. That is intended: it would
+        // otherwise answer retries from sessions that are no longer valid.
         bytes.extend_from_slice(&SESSIONS_VOID.to_le_bytes());
         if bytes.len() > MAX_MEMBERS_BYTES {
             return Err(MembersError::TooLarge { bytes: bytes.len() });
@@ -183,7 +185,8 @@ impl Members {
         Members::read(bytes).map(|(members, _)| members)
     }
 
-    /// Decodes the members, and whether the entry voids the sessions.
+    /// Decodes a membership entry. The flag tells whether the entry invalidates all client
+    /// sessions.
     fn read(bytes: &[u8]) -> Result<(Members, bool), MembersError> {
         if bytes.len() > MAX_MEMBERS_BYTES {
             return Err(MembersError::TooLarge { bytes: bytes.len() });
@@ -194,7 +197,7 @@ impl Members {
         let words: Vec<u32> =
             rest.chunks_exact(4).filter_map(|word| word.try_into().ok().map(u32::from_le_bytes)).collect();
         let whole = rest.len().is_multiple_of(4);
-        // Each membership has exactly one encoding, so default values must be omitted.
+        // Accept only the canonical encoding: level 1 is omitted unless the sessions flag follows.
         let voids = match words.as_slice() {
             [] if whole => false,
             [level] if whole && *level > first_level() => false,
@@ -205,18 +208,18 @@ impl Members {
         Ok((members, voids))
     }
 
-    /// All current members.
+    /// The current members, including learners. Skips removed nodes that are still in the list.
     pub fn present(&self) -> impl Iterator<Item = &Member> {
         self.nodes.iter().filter(|member| member.role != MemberRole::Removed)
     }
 
-    /// The current member with this id.
+    /// The member with this id; `None` if it is unknown or was removed.
     #[must_use]
     pub fn by_id(&self, id: u64) -> Option<&Member> {
         self.present().find(|member| member.id == id)
     }
 
-    /// The current member with this name.
+    /// The member with this name; `None` if it is unknown or was removed.
     #[must_use]
     pub fn by_name(&self, name: &str) -> Option<&Member> {
         self.present().find(|member| member.name == name)
@@ -234,7 +237,7 @@ impl Members {
         self.nodes.iter().any(|member| matches!(member.role, MemberRole::Joining | MemberRole::Leaving))
     }
 
-    /// The voters and learners in the core's representation.
+    /// The sets of voter and learner ids that the Raft core works with.
     #[must_use]
     pub fn membership(&self) -> Membership {
         let of = |roles: &[MemberRole]| {
@@ -251,15 +254,15 @@ impl Members {
 }
 
 impl Member {
-    /// The incarnation as an integer.
+    /// The random id of the node's data directory, read as a little-endian integer.
     #[must_use]
     pub fn incarnation(&self) -> u128 {
         u128::from_le_bytes(self.incarnation)
     }
 }
 
-/// Fixed-width little-endian integers, like all on-disk formats. The limit prevents a corrupt
-/// length field from allocating too much memory.
+/// The bincode settings: fixed-width little-endian integers, like all on-disk formats. The size
+/// limit keeps a corrupt length field from causing a huge allocation.
 fn layout() -> impl bincode::config::Config {
     bincode::config::standard().with_little_endian().with_fixed_int_encoding().with_limit::<MAX_MEMBERS_BYTES>()
 }
