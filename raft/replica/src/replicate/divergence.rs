@@ -2,8 +2,8 @@
 //! the two is wrong, and neither node can tell which.
 //!
 //! The follower that finds the difference immediately stops serving requests, accepting entries,
-//! voting and campaigning. It then asks the other members for their entry. An entry's chain value
-//! covers everything before it, so comparing a single entry compares the whole logs.
+//! voting and campaigning. It then asks the other members for their entry at that index. Each entry
+//! has a running hash of the log before it, so comparing one entry compares the whole logs.
 //!
 //! | entry of the voters | this node |
 //! |---|---|
@@ -23,14 +23,15 @@ use graven_raft::{Membership, NodeId, Tick};
 use crate::context::Context;
 use crate::effect::{Alarm, Compare, Effect, Now, Standing};
 
-/// Time limit for the answers; a node that is restarting answers well within it.
+/// How long a node whose log conflicts with the leader's waits for the other members to report
+/// their entry. A member that is restarting answers well within this time.
 const ASK_US: u64 = 30_000_000;
-/// How long to ignore a leader with a wrong log, in election timeouts: enough to elect another
-/// leader, whose first append stops the old one. The period is limited because the old leader may
-/// be repaired, or a majority may have adopted its log.
+/// How long to ignore a leader whose log differs from the majority's, in election timeouts. This is
+/// enough to elect another leader. It is not forever, because the old leader may be repaired, or a
+/// majority may adopt its log.
 const IGNORE_ELECTIONS: u64 = 20;
 
-/// The answer of one member.
+/// One member's reply when asked for the entry at which this node's log differs from the leader's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct Said {
@@ -39,11 +40,12 @@ pub struct Said {
     pub agrees: bool,
 }
 
-/// The comparison in progress, and the result of the last one.
+/// Finds out whether this node or its leader has the wrong log when the two conflict, by asking the
+/// other members.
 #[derive(Debug, Default)]
 pub(crate) struct DivergenceCheck {
     open: Option<Difference>,
-    /// The ignored leader, and the end of that period.
+    /// A leader whose log was found to be wrong, and until when its messages are ignored.
     ignored: Option<(NodeId, Tick)>,
 }
 
@@ -56,7 +58,8 @@ struct Difference {
 }
 
 impl Difference {
-    /// Whether `node` has the same entry as `own`, this node; `None` if it has not answered.
+    /// Whether `node` has the same entry as this node, whose id is `own`; `None` if `node` has not
+    /// answered.
     fn agrees(&self, own: NodeId, said: &[Said], node: NodeId) -> Option<bool> {
         if node == own || node == self.leader {
             return Some(node == own);
@@ -64,7 +67,8 @@ impl Difference {
         said.iter().find(|said| said.node == node).map(|said| said.agrees)
     }
 
-    /// Whether this node's log is confirmed; `None` while the outcome depends on missing answers.
+    /// `Ok` if a majority of the voters has this node's entry, `Err` if that is no longer possible,
+    /// and `None` while it depends on missing answers.
     fn judge(&self, own: NodeId, voters: &Membership, said: &[Said]) -> Option<Result<(), Standing>> {
         match quorum::verdict(voters, |node| self.agrees(own, said, node)) {
             Some(Verdict::Won) => Some(Ok(())),
@@ -78,7 +82,8 @@ impl Difference {
 }
 
 impl DivergenceCheck {
-    /// Handles a conflict with the log of `leader` at entry `index`.
+    /// Suspends this node because its log conflicts with that of `leader` at `index`, and asks the
+    /// other members which entry they have.
     pub(crate) fn begin(&mut self, ctx: &mut Context, now: Tick, index: u64, leader: NodeId) {
         ctx.diverged = true;
         ctx.core.abstain(now, true);
@@ -91,8 +96,8 @@ impl DivergenceCheck {
         ctx.effects.push_back(Effect::Compare(Compare { index, leader, again: false }));
     }
 
-    /// Handles the replies to [`Effect::Compare`]. Members that did not reply, or whose log does
-    /// not contain the entry, are left out.
+    /// Handles the replies to [`Effect::Compare`]. `said` must leave out members that did not reply
+    /// or do not have the entry.
     pub(crate) fn compared(&mut self, ctx: &mut Context, now: Now, said: &[Said]) {
         let Some(difference) = self.open else { return };
         let (index, leader) = (difference.index, difference.leader);
@@ -111,7 +116,8 @@ impl DivergenceCheck {
         ctx.alarm(alarm);
     }
 
-    /// Whether messages from `from` are dropped.
+    /// Whether to drop messages from `from`, because this node's log is in doubt or the sender's
+    /// was found to be wrong.
     pub(crate) fn ignores(&self, ctx: &Context, now: Tick, from: NodeId) -> bool {
         ctx.diverged || self.ignored.is_some_and(|(node, until)| node == from && now < until)
     }
@@ -124,8 +130,8 @@ mod tests {
     const MINE: bool = true;
     const OTHER: bool = false;
 
-    /// The verdict of node 1 among `voters` voters, if it differs from the leader, node 2, and the
-    /// members in `said` have answered.
+    /// The verdict that node 1 reaches when its log differs from that of the leader, node 2. The
+    /// cluster has `voters` voters, and those in `said` have answered.
     fn judged(voters: u64, said: &[(u64, bool)]) -> Option<Result<(), Standing>> {
         let doubt = Difference { index: 9, leader: NodeId(2), since: Tick(0) };
         let voters = Membership { voters: (1..=voters).map(NodeId).collect(), ..Membership::default() };

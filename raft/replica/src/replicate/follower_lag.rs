@@ -1,8 +1,9 @@
 //! Replication lag of followers, measured by the leader.
 //!
-//! A momentary number of missing entries is meaningless under load. A follower has a problem if the
-//! number keeps growing, or if it needed checkpoints because its next entries were released. A new
-//! leader reports no lag for followers that have not answered it yet.
+//! Under load, a follower always lacks some entries, so that number alone says little. A follower
+//! has a problem if the number keeps growing, or if it needed a checkpoint because the leader had
+//! deleted its next entries. A new leader reports no lag for followers that have not answered it
+//! yet.
 
 use std::collections::BTreeMap;
 
@@ -12,24 +13,26 @@ use crate::context::Context;
 
 const LOOK_US: u64 = 500_000;
 
-/// Replication lag of one follower.
+/// How far one follower is behind, as measured by its leader twice a second.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Lag {
     /// Entries in the leader's log that the follower has not confirmed as durable.
     pub entries: u64,
-    /// Checkpoints offered in this leadership because the follower's next entries were released.
+    /// How many checkpoints this leader has offered the follower, because it had already deleted
+    /// the entries that the follower needed.
     pub checkpoints: u64,
     /// For how long the lag has been growing, in microseconds; 0 if it is not.
     pub growing_us: u64,
 }
 
-/// Number of entries that a follower lacks, if the log ends at `last`. `None` until the first
-/// replies to this leader have located the follower's position.
+/// Number of entries that a follower lacks, while the leader's log ends at `last`. `None` until the
+/// leader knows where the follower's log ends.
 pub(crate) fn entries_lacking(follower: &Follower, last: u64) -> Option<u64> {
     let has = match follower.state {
         _ if follower.round == 0 => return None,
         ProgressState::Probe if follower.matched.0 == 0 => return None,
-        // The follower's log ends before `next`, and the entries from there on are released.
+        // The follower waits for a checkpoint, so `matched` may be unknown. Its log ends just
+        // before `next`.
         ProgressState::Snapshot => follower.next.0.saturating_sub(1),
         _ => follower.matched.0,
     };
@@ -45,10 +48,10 @@ pub(crate) struct FollowerLags {
 #[derive(Debug, Clone, Copy, Default)]
 struct Watched {
     lag: Lag,
-    /// Since when the lag has been above `low`; `None` before the first measurement.
+    /// When the lag began to grow from the value `low`; `None` before the first measurement.
     since: Option<Tick>,
     low: u64,
-    /// The highest lag since then.
+    /// The highest lag, in entries, since the lag began to grow.
     peak: u64,
 }
 
@@ -56,7 +59,8 @@ impl Watched {
     fn look(&mut self, now: Tick, entries: u64) {
         self.lag.entries = entries;
         self.peak = self.peak.max(entries);
-        // The growth has ended if the lag is back at `low`, or a quarter below its peak.
+        // The lag counts as growing until it is back at its starting value `low`, or more than a
+        // quarter below its peak.
         let since = match self.since {
             Some(since) if entries > self.low && entries >= self.peak - self.peak / 4 => since,
             _ => {
@@ -70,12 +74,10 @@ impl Watched {
 }
 
 impl FollowerLags {
-    /// Resets the measurements after a loss of leadership.
     pub(crate) fn forget(&mut self) {
         *self = FollowerLags::default();
     }
 
-    /// Counts a new checkpoint offered to a follower.
     pub(crate) fn offered(&mut self, to: NodeId) {
         self.followers.entry(to).or_default().lag.checkpoints += 1;
     }

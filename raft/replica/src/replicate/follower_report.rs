@@ -1,8 +1,8 @@
 //! Status reports from followers to the leader: their clocks and their snapshots.
 //!
-//! Consensus does not depend on reports. The leader uses them to decide which log entries the
-//! others no longer need, and which clocks are plausible; both only affect entries that it then
-//! proposes. Reports are periodic, so a lost one does not matter.
+//! Consensus does not depend on reports. The leader uses them only to choose what to propose: how
+//! far to trim the log, and which timestamps are plausible. Reports are periodic, so a lost one
+//! does not matter.
 
 use std::collections::BTreeMap;
 
@@ -11,13 +11,15 @@ use graven_raft::{Message, NodeId, Report, Tick};
 use crate::context::Context;
 use crate::effect::{Effect, Now};
 
-/// Interval between reports. The decisions based on them, trims and retention, are not urgent.
+/// Interval between a follower's status reports to the leader. It can be long, because the trims
+/// that depend on the reports are not urgent.
 const REPORT_EVERY_US: u64 = 1_000_000;
-/// Minimum interval between reports when the content has changed.
+/// Interval between a follower's status reports while their content keeps changing.
 const NEWS_EVERY_US: u64 = 50_000;
 /// The lowest feature level at which every node can read a report.
 const REPORTS_LEVEL: u32 = 2;
-/// Maximum number of snapshot ids read from a report, which is the size limit of the catalogue.
+/// Maximum number of snapshot ids that the leader accepts from one follower's report. The snapshot
+/// catalogue never has more.
 pub(crate) const HELD_MAX: usize = 256;
 
 #[derive(Debug, Clone)]
@@ -29,7 +31,7 @@ pub(crate) struct Heard {
 /// This node's own report, and those of its followers.
 #[derive(Debug, Default)]
 pub(crate) struct FollowerReports {
-    /// This node's snapshots, as reported.
+    /// What this node reports to its leader about the snapshots that it stores.
     own: Report,
     has_news: bool,
     sent: Option<Tick>,
@@ -38,7 +40,8 @@ pub(crate) struct FollowerReports {
 }
 
 impl FollowerReports {
-    /// The report at startup.
+    /// Creates the state at startup. `held` are the ids of the stored named snapshots, and
+    /// `snapshot` is the offset of the state machine's newest snapshot.
     pub(crate) fn found(held: &[u64], snapshot: u64) -> FollowerReports {
         let own = Report { wall_ms: 0, snapshot, held: held.to_vec() };
         FollowerReports { own, ..FollowerReports::default() }
@@ -59,21 +62,20 @@ impl FollowerReports {
         &self.heard
     }
 
-    /// The time of the next report; immediately for a new leader.
+    /// When the next report is due; at once if the current leader has not been sent one yet.
     fn due(&self) -> Tick {
         let every = if self.has_news { NEWS_EVERY_US } else { REPORT_EVERY_US };
         self.sent.map_or(Tick(0), |sent| sent.after(every))
     }
 
-    /// Sends a new leader the first report immediately, because it accepts no appends until it
-    /// knows the clocks of a majority.
+    /// Sends the first report to a new leader at once, because a leader accepts no appends until a
+    /// majority has reported its clock.
     pub(crate) fn maybe_greet(&mut self, ctx: &mut Context, now: Now) {
         if self.sent.is_none() {
             self.maybe_send(ctx, now);
         }
     }
 
-    /// Sends a report to the leader if one is due.
     pub(crate) fn maybe_send(&mut self, ctx: &mut Context, now: Now) {
         let Some(leader) = ctx.core.leader().filter(|leader| *leader != ctx.id()) else { return };
         if self.deadline(ctx).is_none_or(|due| due > now.tick) {

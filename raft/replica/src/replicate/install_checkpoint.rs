@@ -1,4 +1,5 @@
-//! Checkpoint installation for followers whose next entries were released (Raft paper 7).
+//! Checkpoint installation, for followers that need entries which the leader has deleted
+//! (InstallSnapshot, Raft paper 7).
 //!
 //! The leader offers its oldest checkpoint repeatedly until the follower answers. The follower
 //! fetches it in the background, verifies it completely, and lets the log thread replace its log.
@@ -23,24 +24,25 @@ use crate::effect::{Alarm, Chore, Effect, Fetch, Now};
 use crate::replicate::follower_lag::FollowerLags;
 use crate::replicate::log_pins::LogPins;
 
-/// Interval at which an unanswered offer is repeated. A follower ignores repeated offers while it
-/// is fetching.
+/// Interval at which the leader repeats its offer of a checkpoint until the follower answers. A
+/// follower ignores the repeats while it is fetching.
 const OFFER_EVERY_US: u64 = 500_000;
-/// How long offers are ignored after a checkpoint did not fit on the disk, because each attempt
-/// transfers the whole checkpoint.
+/// After a checkpoint did not fit on the disk, the leader's offers are ignored for this long. Each
+/// attempt would download the whole checkpoint again.
 const ROOM_US: u64 = 3_000_000;
 
-/// Checkpoint installations on this node and its followers.
+/// Checkpoint transfers: those that this node offers as a leader, and the one that it receives as a
+/// follower.
 #[derive(Debug, Default)]
 pub(crate) struct Installs {
     /// Followers that need a checkpoint, and the time of the next offer.
     offers: BTreeMap<NodeId, Tick>,
     fetching: Option<Fetch>,
-    /// The last checkpoint that this node started to fetch, until it has caught up with the
-    /// leader's commit index.
+    /// The last checkpoint that this node started to fetch. Cleared once the node has caught up
+    /// with the leader's commit index.
     catching_up: Option<Fetch>,
     installing: Option<Installing>,
-    /// Time of the last install, if the disk was full.
+    /// When the last install failed because the disk was full; `None` if it succeeded.
     no_room: Option<Tick>,
 }
 
@@ -61,7 +63,7 @@ impl Installs {
         self.offers.values().min().copied()
     }
 
-    /// Withdraws all offers after a loss of leadership.
+    /// Stops offering checkpoints to followers, after a loss of leadership.
     pub(crate) fn forget_offers(&mut self) {
         self.offers.clear();
     }
@@ -70,9 +72,9 @@ impl Installs {
         self.offers.len()
     }
 
-    /// Starts a fetch. Returns an alarm if it restarts a transfer that another leader had begun:
-    /// only that leader pinned the entries after its checkpoint ([`crate::replicate::log_pins`]),
-    /// and the new one may have released them.
+    /// Records the start of a checkpoint fetch. Returns an alarm if a change of leader makes the
+    /// catch-up start over with a newer checkpoint. That can happen because only the old leader
+    /// kept the entries after its checkpoint ([`crate::replicate::log_pins`]).
     fn begins(&mut self, fetch: Fetch) -> Option<Alarm> {
         let before = self.catching_up.replace(fetch)?;
         (before.from != fetch.from && before.base.index < fetch.base.index).then_some(Alarm::FetchStartsOver {
@@ -81,13 +83,14 @@ impl Installs {
         })
     }
 
-    /// Compares this node's commit index with its leader's, to detect that it has caught up.
+    /// Ends the catch-up after a checkpoint fetch, once this node's `commit` index has reached the
+    /// leader's.
     pub(crate) fn follows(&mut self, commit: Index, leaders: Index) {
         self.catching_up.take_if(|_| commit >= leaders);
     }
 
-    /// Schedules an offer to a follower whose next entries were released. An existing schedule is
-    /// kept, so a follower that could not install a checkpoint gets no earlier offer.
+    /// Schedules a checkpoint offer to a follower that needs deleted entries. If an offer is
+    /// already scheduled, its time stays, so that a failed install is not retried early.
     pub(crate) fn needed_by(&mut self, to: NodeId, now: Tick) {
         self.offers.entry(to).or_insert(now);
     }
@@ -104,7 +107,8 @@ impl Installs {
         let kept = checkpoints.kept.iter().find(|kept| kept.index >= base).copied();
         let due: Vec<NodeId> = self.offers.iter().filter(|(_, at)| **at <= now).map(|(to, _)| *to).collect();
         for to in due {
-            // Without a durable checkpoint, wait for the one that is being saved.
+            // Whether the follower still waits for a checkpoint. If none is durable yet, it waits
+            // for the one that is being saved.
             let waits = kept.is_none_or(|Kept { index, term, .. }| {
                 ctx.core.offer_install(now, to, LogId { term: Term(term), index: Index(index) })
             });
@@ -119,7 +123,8 @@ impl Installs {
         }
     }
 
-    /// Handles the leader's offer of the checkpoint at `base`.
+    /// Starts fetching the checkpoint at `base` that the leader offers, unless a transfer is in
+    /// progress or the disk was just found to be full.
     pub(crate) fn on_offer(&mut self, ctx: &mut Context, from: NodeId, base: LogId, now: Tick) {
         let lacks_room = self.no_room.is_some_and(|at| now.since(at) < ROOM_US);
         if self.is_installing() || self.fetching.is_some() || lacks_room {
@@ -140,7 +145,8 @@ impl Installs {
             |checkpoint: &Checkpoint| checkpoint.cluster == ctx.config.cluster && base_of(checkpoint) == fetch.base;
         let usable =
             checkpoint.filter(fits).and_then(|checkpoint| Some((State::decode(&checkpoint.state).ok()?, checkpoint)));
-        // Another leader may have sent the entries themselves in the meantime.
+        // The checkpoint may be obsolete: another leader may have sent the missing entries during
+        // the fetch.
         let wanted = ctx.core.role() == Role::Follower && fetch.base.index > ctx.core.commit();
         match usable {
             Some((state, checkpoint)) if wanted && ctx.core.term_at(fetch.base.index) != Some(fetch.base.term) => {
@@ -157,7 +163,7 @@ impl Installs {
         }
     }
 
-    /// Returns the install that the log thread has completed.
+    /// Takes the state of the install in progress. Called when its disk job has completed.
     pub(crate) fn take_installing(&mut self) -> Option<Installing> {
         self.installing.take()
     }

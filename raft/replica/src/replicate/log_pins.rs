@@ -1,15 +1,17 @@
 //! Log pins: the leader keeps trimmed entries that a follower needs after a checkpoint.
 //!
-//! A follower that needs released entries gets a checkpoint, and then the entries after it. Trims
-//! continue during the transfer, and readers see them at once, but the leader delays the release of
-//! its files. Without pins, a cluster that trims faster than a follower catches up would send it
-//! one checkpoint after another forever.
+//! A follower that needs deleted entries gets a checkpoint, and then the entries after it. Trims
+//! continue during the transfer, and readers see them at once, but the leader delays deleting the
+//! files. Without pins, a cluster that trims faster than a follower catches up would send it one
+//! checkpoint after another forever.
 //!
-//! A pin is limited by [`PIN_CHECKPOINTS_MAX`] and [`PIN_US_MAX`]. It ends early if the follower is
-//! silent for [`PIN_SILENT_US`], if this node's disk is full, or if leadership is lost: the next
-//! leader may have released those entries, and the follower then reports that it starts over
-//! ([`super::install_checkpoint`]). When a limit is exceeded, the leader raises an alarm, releases
-//! the log, and offers the follower the checkpoint at the new start of the log.
+//! A pin is limited by [`PIN_CHECKPOINTS_MAX`] and [`PIN_US_MAX`], and ends if this node's disk is
+//! full. The leader then raises an alarm, deletes the entries, and offers the follower a newer
+//! checkpoint.
+//!
+//! A pin also ends if the follower is silent for [`PIN_SILENT_US`], or if leadership is lost. The
+//! next leader may have deleted the entries, so the follower may have to start over
+//! ([`super::install_checkpoint`]).
 
 use std::collections::BTreeMap;
 
@@ -19,13 +21,15 @@ use crate::context::Context;
 use crate::disk::found::Kept;
 use crate::effect::Alarm;
 
-/// Maximum length of log kept for a transfer, in checkpoints, one per segment. With 64 MiB segments
-/// this is 1 GiB, or ten seconds of appends at full speed, which is enough to fetch any checkpoint.
+/// How much trimmed log the leader keeps for a follower that is catching up, counted in
+/// checkpoints, of which there is one per segment. With 64 MiB segments this is 1 GiB: ten seconds
+/// of appends at full speed, enough to fetch any checkpoint.
 pub(crate) const PIN_CHECKPOINTS_MAX: usize = 16;
-/// Maximum duration of a pin. A follower that has not caught up after five minutes will not.
+/// The longest that the leader keeps trimmed entries for a follower. A follower that has not caught
+/// up after five minutes is not expected to.
 pub(crate) const PIN_US_MAX: u64 = 300_000_000;
-/// Silence after which a pin ends. A restarting follower is back sooner; one that stays away longer
-/// gets a new checkpoint.
+/// The leader stops keeping trimmed entries for a follower that has been silent for this long. A
+/// restart takes less; a follower that returns later gets a new checkpoint.
 pub(crate) const PIN_SILENT_US: u64 = 30_000_000;
 
 #[derive(Debug, Default)]
@@ -33,7 +37,7 @@ pub(crate) struct LogPins(BTreeMap<NodeId, Pin>);
 
 #[derive(Debug, Clone, Copy)]
 struct Pin {
-    /// The last entry of the offered checkpoint; the entries after it are kept.
+    /// The last index that the offered checkpoint covers. The leader keeps the entries after it.
     index: u64,
     since: Tick,
 }
@@ -42,12 +46,12 @@ struct Pin {
 enum Over {
     /// The follower no longer needs the pinned entries, or is unreachable.
     Quietly,
-    /// The transfer must start over, for this reason.
+    /// The follower's checkpoint transfer must start over. The string is the reason, for the alarm.
     Loudly(&'static str),
 }
 
 impl Pin {
-    /// The last entry that may be released.
+    /// The highest index that the leader may delete without harming this follower's catch-up.
     fn position(&self, follower: &Follower) -> u64 {
         match follower.state {
             ProgressState::Snapshot => self.index,
@@ -55,8 +59,9 @@ impl Pin {
         }
     }
 
-    /// Whether the pin ends, if the log is to be released up to `until` and at most `most`
-    /// checkpoints may be kept.
+    /// Whether the leader should stop keeping entries for this follower, and why. It wants to
+    /// delete the log up to `until`, and lets a follower hold back at most `most` of the
+    /// checkpoints `kept`.
     fn judge(&self, follower: &Follower, now: Tick, (kept, most): (&[Kept], usize), until: u64) -> Option<Over> {
         let position = self.position(follower);
         let newest = kept.last().map_or(until, |kept| kept.index);
@@ -74,8 +79,8 @@ impl Pin {
 }
 
 impl LogPins {
-    /// Pins the log after the checkpoint at `index`, which is offered to a follower. Repeating the
-    /// same offer does not extend the pin. Returns whether the checkpoint is a new one.
+    /// Keeps the entries after the checkpoint at `index` for the follower `to`, which was offered
+    /// that checkpoint. Returns `false` for a repeated offer, which does not extend the time limit.
     pub(crate) fn offered(&mut self, to: NodeId, index: u64, now: Tick) -> bool {
         let new = self.0.get(&to).is_none_or(|pin| pin.index != index);
         if new {
@@ -84,13 +89,13 @@ impl LogPins {
         new
     }
 
-    /// Removes all pins after a loss of leadership.
     pub(crate) fn forget(&mut self) {
         self.0.clear();
     }
 
-    /// The last entry up to `until` that may be released. `kept` are all checkpoints, of which each
-    /// pin may hold back at most `most`. Removes pins that exceed a limit.
+    /// How far the log may be deleted, at most up to `until`, given the followers that are catching
+    /// up. Each follower may hold back at most `most` of the checkpoints `kept`; pins that exceed a
+    /// limit are removed.
     pub(crate) fn release_up_to(
         &mut self,
         ctx: &mut Context,

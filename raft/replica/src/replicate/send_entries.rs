@@ -17,7 +17,8 @@ pub(crate) struct Append {
     pub(crate) max_bytes: usize,
 }
 
-/// Appends whose frames are being read from disk, by token; at most a few per follower.
+/// Appends to followers that wait for their frames to be read from disk, keyed by the read's id.
+/// There are at most a few per follower.
 #[derive(Debug, Default)]
 pub(crate) struct EntrySender(HashMap<u64, Append>);
 
@@ -50,7 +51,7 @@ impl EntrySender {
         }
     }
 
-    /// Drops pending appends after a loss of leadership.
+    /// Drops the appends that wait for a disk read, after a loss of leadership.
     pub(crate) fn forget(&mut self) {
         self.0.clear();
     }

@@ -35,8 +35,8 @@ pub(crate) fn check_append(log: &LogView, head: &AppendHead, frames: &[Frame]) -
             }
         }
         let mark = Mark::of(frame);
-        // The chain value covers the whole log, so entries with equal index and term must have
-        // equal chains.
+        // `chain` is a running hash of the whole log. By Raft's Log Matching property, entries with
+        // the same index and term must have the same hash.
         if let Some(mine) = log.mark(index).filter(|mine| mine.term == mark.term)
             && mine.chain != mark.chain
         {
