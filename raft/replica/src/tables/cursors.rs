@@ -10,9 +10,9 @@
 //! node applies the same rules again: advances never go backwards, there are at most
 //! [`CURSORS_MAX`] cursors, and none is beyond the last record.
 //!
-//! An entry's body, little-endian: version (4: 1), number of changes (4: 1 to 1,024), and for each
-//! change: type (1: 1 advance, 2 set, 3 drop), length of the name (1), offset (8; zero for a drop),
-//! name. Checkpoint format: `snapshot/FORMAT.md`.
+//! An entry's body, little-endian: version 1 (`u32`), number of changes (`u32`, 1 to 1,024), then
+//! the changes. Each has a type (`u8`: 1 advance, 2 set, 3 drop), the length of the name (`u8`), an
+//! offset (`u64`, zero for a drop), and the name. Checkpoint format: `snapshot/FORMAT.md`.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -30,23 +30,23 @@ const ENTRY_VERSION: u32 = 1;
 /// Maximum number of cursors. Every checkpoint contains all of them; with the longest names they
 /// take 75 KiB.
 pub const CURSORS_MAX: usize = 1024;
-/// Maximum number of changes per entry. With the longest names they take 75 KiB, less than an entry
-/// of records.
+/// Maximum number of cursor changes in one log entry. With the longest names they take 75 KiB, less
+/// than a full entry of records.
 pub(crate) const MOVES_MAX: usize = 1024;
 
-/// A client's change of a cursor.
+/// A change of a named cursor, which stores a consumer's position in the log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Move {
     /// Move the cursor forward to an offset, or leave it if it is already past it.
     Advance(String, u64),
     /// Move the cursor to an offset in either direction.
     Set(String, u64),
-    /// Delete the cursor.
+    /// Delete the cursor. Has no effect if it does not exist.
     Drop(String),
 }
 
 impl Move {
-    /// The cursor's name.
+    /// The name of the cursor that this change applies to.
     #[must_use]
     pub fn name(&self) -> &str {
         match self {
@@ -61,8 +61,8 @@ impl Move {
         }
     }
 
-    /// The cursor's offset after this change, given the one before; `None` if the cursor does not
-    /// exist.
+    /// The cursor's offset after this change, given its offset `before`. In both, `None` means that
+    /// the cursor does not exist.
     pub(crate) fn of(&self, before: Option<u64>) -> Option<u64> {
         match self {
             Move::Advance(_, offset) => before.max(Some(*offset)),
@@ -229,7 +229,8 @@ mod tests {
         Cursors(cursors.iter().map(|(name, offset)| ((*name).to_owned(), *offset)).collect())
     }
 
-    /// A table with entries 1, 2, .. applied, in a log whose next record gets offset 100.
+    /// A cursor table with `entries` applied at indexes 1, 2 and so on, in a log that ends at
+    /// offset 100.
     fn cursors(entries: &[&[Move]]) -> Replicated<Cursors> {
         let mut cursors = Replicated::default();
         for (index, moves) in (1..).zip(entries) {

@@ -12,14 +12,15 @@
 //! the key.
 //!
 //! Changes are stored in `Cursor` entries, because older versions can read, copy and back up only
-//! entry kinds that they know. The body, little-endian: version (4: 2), number of changes (4), and
-//! for each change: type (1: 1 put, 2 delete, 3 put with a lease), length of the key (2), length of
-//! the value (4), key, value, and for type 3 the lease (8). Checkpoint format:
-//! `snapshot/FORMAT.md`.
+//! entry kinds that they know. The body, little-endian: version 2 (`u32`), number of changes
+//! (`u32`), then the changes. Each has a type (`u8`: 1 put, 2 delete, 3 put with a lease), the
+//! key's length (`u16`), the value's length (`u32`), the key, the value, and for type 3 the lease
+//! (`u64`). Checkpoint format: `snapshot/FORMAT.md`.
 //!
-//! A recovery from a lost majority may lose changes whose revisions clients know. It therefore
-//! raises the revision to the seconds since 1970 times 2^21, which exceeds every earlier one: no
-//! cluster makes two million changes a second.
+//! Disaster recovery after the loss of a majority may lose changes whose revisions clients have
+//! seen. To avoid reusing those revisions, it raises the revision to the Unix time in seconds times
+//! 2^21. That exceeds every earlier revision, because no cluster makes two million changes a
+//! second.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
@@ -34,16 +35,16 @@ use crate::tables::table::Table;
 /// The lowest feature level at which all nodes support keys.
 pub(crate) const KEYS_LEVEL: u32 = 5;
 const ENTRY_VERSION: u32 = 2;
-/// Maximum length of a key in bytes.
+/// Maximum length of a key, in bytes of UTF-8.
 pub const KEY_BYTES_MAX: usize = 512;
-/// Maximum size of a value in bytes.
+/// Maximum size of one key's value: 1 MiB.
 pub const VALUE_BYTES_MAX: usize = 1 << 20;
-/// Maximum size of all keys and values, including [`KEY_COST_BYTES`] for each key. Every checkpoint
-/// contains them.
+/// Maximum total size of the key-value table, counting [`KEY_COST_BYTES`] of overhead for each key.
+/// It is limited because every checkpoint contains the whole table.
 pub const TOTAL_BYTES_MAX: usize = 32 << 20;
-/// Overhead of a key in addition to its key and value.
+/// Bytes that each key-value pair counts towards the table's size limit, on top of its contents.
 pub(crate) const KEY_COST_BYTES: usize = 64;
-/// Maximum number and size of the changes kept for watchers; the oldest are dropped first.
+/// Maximum number of recent changes kept for clients that watch keys; the oldest are dropped first.
 const CHANGES_MAX: usize = 16_384;
 const CHANGES_BYTES_MAX: usize = 8 << 20;
 
@@ -53,14 +54,14 @@ pub fn is_key(key: &str) -> bool {
     (1..=KEY_BYTES_MAX).contains(&key.len()) && !key.chars().any(char::is_control)
 }
 
-/// A change of one key.
+/// A put or delete of one key, as stored in the log and kept for watchers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct KeyChange {
     pub key: String,
     /// The new value; `None` deletes the key.
     pub value: Option<Bytes>,
-    /// The lease that the key is bound to from now on.
+    /// The lease to bind the key to. The key is deleted when that lease ends.
     pub lease: Option<u64>,
 }
 
@@ -70,26 +71,28 @@ impl KeyChange {
     }
 }
 
-/// The value of a key.
+/// A key's current value, with its revision and lease.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct KeyValue {
     pub value: Bytes,
     /// The revision that wrote the value.
     pub revision: u64,
-    /// The lease that the key is bound to.
+    /// The lease whose end deletes the key, if any.
     pub lease: Option<u64>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum KeyCommand {
     Change(Vec<KeyChange>),
-    /// Raises the last revision to at least this number, after a recovery.
+    /// Raises the table's revision to at least this number after a disaster recovery, so that the
+    /// revisions of lost changes are not reused.
     Lift(u64),
     Nothing,
 }
 
-/// Whether a `Cursor` entry with this body changes keys.
+/// Whether this body of a `Cursor` entry holds key-value changes. Several tables share that entry
+/// kind, and are told apart by the version field.
 pub(crate) fn changes_keys(body: &[u8]) -> bool {
     body.starts_with(&ENTRY_VERSION.to_le_bytes())
 }
@@ -111,7 +114,8 @@ pub(crate) fn encode_changes(changes: &[KeyChange]) -> Vec<u8> {
     out
 }
 
-/// The lowest revision after a recovery at this time.
+/// The revision to continue from after a disaster recovery at `at_ms`. It exceeds all earlier
+/// revisions, unless the cluster made over two million changes a second.
 pub(crate) fn lifted_revision(at_ms: u64) -> u64 {
     (at_ms / 1000) << 21
 }
@@ -147,7 +151,7 @@ fn decode_changes(body: &[u8]) -> Option<Vec<KeyChange>> {
     Some(changes).filter(|changes| from.rest().is_empty() && !changes.is_empty())
 }
 
-/// All keys, and their latest changes.
+/// The replicated key-value table, with its recent changes for clients that watch keys.
 #[derive(Debug, Clone, Default)]
 pub struct Keys {
     revision: u64,
@@ -157,12 +161,13 @@ pub struct Keys {
     bytes: usize,
     changes: VecDeque<(u64, KeyChange)>,
     changes_bytes: usize,
-    /// The newest revision whose change is no longer kept.
+    /// The newest revision that was dropped from `changes`. Watchers cannot resume from an earlier
+    /// one.
     forgotten: u64,
 }
 
 impl Keys {
-    /// The last revision; 0 before the first change.
+    /// The revision of the latest change to any key; 0 before the first change.
     #[must_use]
     pub fn revision(&self) -> u64 {
         self.revision
@@ -172,14 +177,14 @@ impl Keys {
         self.bytes
     }
 
-    /// The current value of a key.
+    /// The value of `key`, with its revision and lease; `None` if the key does not exist.
     #[must_use]
     pub fn get(&self, key: &str) -> Option<&KeyValue> {
         self.by_name.get(key)
     }
 
-    /// The keys with this prefix that sort after `after`, in ascending order; from the first one if
-    /// `after` is empty.
+    /// The keys with this prefix that sort after `after`, in ascending order. An empty `after`
+    /// gives all keys with the prefix.
     pub fn list<'a>(&'a self, prefix: &'a str, after: &'a str) -> impl Iterator<Item = (&'a str, &'a KeyValue)> {
         let start = if after < prefix { Bound::Included(prefix) } else { Bound::Excluded(after) };
         let behind = self.by_name.range::<str, _>((start, Bound::Unbounded));
@@ -201,8 +206,8 @@ impl Keys {
 
     /// The keys whose leases have ended according to `has_ended`.
     pub(crate) fn orphans(&self, has_ended: impl Fn(u64) -> bool) -> impl Iterator<Item = &str> {
-        // Caches the result for the last lease, because keys are ordered by lease. Lease ids are
-        // never 0.
+        // The last lease looked up, and whether it has ended. Keys are sorted by lease, so each
+        // lease is looked up once. No lease has the id 0.
         let mut known = (0, false);
         let orphans = self.leased.iter().filter(move |(lease, _)| {
             if known.0 != *lease {
@@ -255,8 +260,8 @@ impl Table for Keys {
     fn command(frame: &Frame) -> Option<KeyCommand> {
         let body = frame.body().concat();
         if frame.header().kind == Kind::Membership {
-            // Below this level there are no keys, and some members could not read a checkpoint with
-            // them.
+            // Below `KEYS_LEVEL`, leave the table untouched. Raising its revision would add a
+            // section to checkpoints that older members cannot read.
             let has_keys = Members::decode(&body).ok()?.feature_level >= KEYS_LEVEL;
             let lift = KeyCommand::Lift(lifted_revision(frame.header().timestamp_ms));
             return Some(if has_keys { lift } else { KeyCommand::Nothing });
@@ -268,7 +273,8 @@ impl Table for Keys {
         match command {
             KeyCommand::Change(changes) => changes.iter().for_each(|change| self.change(change)),
             KeyCommand::Lift(revision) => {
-                // Watchers may have seen changes that are now lost, so they must start over.
+                // Drop the history of changes, which forces watchers to start over: they may have
+                // seen changes that the recovery lost.
                 self.revision = self.revision.max(*revision);
                 self.forgotten = self.revision;
                 self.changes.clear();
@@ -289,7 +295,8 @@ impl Table for Keys {
             out.extend(revision.to_le_bytes());
             put_key(key, value, &mut out);
         }
-        // Omitted if empty, because members without support for leases could not read it.
+        // The list of leased keys is omitted if empty, because members without support for leases
+        // could not read it.
         if !self.leased.is_empty() {
             out.extend((self.leased.len() as u32).to_le_bytes());
         }

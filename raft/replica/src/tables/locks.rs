@@ -5,16 +5,17 @@
 //! lock, and the others wait. When the first claim is removed, the same entry grants the lock to
 //! the next one. An election is a lock whose holder publishes a value.
 //!
-//! Every grant has a fencing token. Fencing tokens, lease ids and queue positions come from one
-//! counter that never decreases. A recovery from a lost majority may lose tokens that clients know,
-//! so it raises the counter like the revisions of keys ([`super::keys`]), and ends all leases.
+//! Every grant of a lock has a fencing token. Fencing tokens, lease ids and queue positions come
+//! from one counter that never decreases. Disaster recovery may lose tokens that clients have seen.
+//! So it raises the counter above all earlier values, as for key revisions ([`super::keys`]), and
+//! ends all leases.
 //!
 //! Every node executes the commands of an entry in order. A command that is invalid in the current
 //! state has no effect.
 //!
-//! Commands are stored in `Cursor` entries, for the same reason as those of keys. The body,
-//! little-endian: version (4: 3), number of commands (4), and for each command its type (1),
-//! followed by:
+//! Commands are stored in `Cursor` entries, because older versions can handle only entry kinds that
+//! they know. The body, little-endian: version 3 (`u32`), number of commands (`u32`), and for each
+//! command its type (`u8`), followed by these fields (sizes in bytes):
 //!
 //! | type | content |
 //! |---|---|
@@ -37,8 +38,8 @@ use crate::tables::keys::lifted_revision;
 use crate::tables::table::Table;
 
 const ENTRY_VERSION: u32 = 3;
-/// Maximum size of all leases and claims, including [`LEASE_BYTES`] and [`CLAIM_BYTES`] for each.
-/// Every checkpoint contains them.
+/// Maximum total size of all leases and lock claims, counting an overhead of [`LEASE_BYTES`] per
+/// lease and [`CLAIM_BYTES`] per claim. It is limited because every checkpoint contains them all.
 pub const LOCKS_BYTES_MAX: usize = 8 << 20;
 const LEASE_BYTES: usize = 64;
 const CLAIM_BYTES: usize = 96;
@@ -48,29 +49,30 @@ pub(crate) fn is_lock_name(name: &str) -> bool {
     (1..=LOCK_NAME_BYTES_MAX).contains(&name.len()) && !name.chars().any(char::is_control)
 }
 
-/// A change of leases and locks.
+/// A command for the table of leases and locks, as stored in a log entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub enum LockCommand {
     Open {
         owner: String,
-        /// Duration of the lease without renewal.
+        /// How long the lease lasts after its last renewal.
         ttl_ms: u32,
     },
     /// End a lease and remove all its claims.
     End { lease: u64 },
-    /// Add a claim to the queue of a lock.
+    /// Queue a client for a lock. The claim holds the lock once it is first in the queue.
     Claim(LockClaim),
-    /// Release a claim, whether it holds its lock, is waiting, or has not arrived yet.
+    /// Withdraw a claim on a lock, whether it holds the lock or waits. If the claim has not arrived
+    /// yet, it will be ignored when it does.
     Release {
         lease: u64,
-        /// Number of the claim within its lease.
+        /// The claim's number, which the client chose and which is unique within the lease.
         number: u64,
     },
 }
 
 impl LockCommand {
-    /// Contribution of the command to [`Locks::bytes`].
+    /// How many bytes the command adds to the table's size, which [`LOCKS_BYTES_MAX`] limits.
     pub(crate) fn len_bytes(&self) -> usize {
         match self {
             LockCommand::Open { owner, .. } => LEASE_BYTES + owner.len(),
@@ -157,12 +159,14 @@ pub(crate) enum LockEntry {
         at_ms: u64,
         commands: Vec<LockCommand>,
     },
-    /// Ends all leases after a recovery, and raises the counter above this number.
+    /// Ends all leases after a disaster recovery. Later fencing tokens and lease ids are above this
+    /// number.
     Void(u64),
     Nothing,
 }
 
-/// Whether a `Cursor` entry with this body changes locks.
+/// Whether this body of a `Cursor` entry holds lock commands. Several tables share that entry kind,
+/// and are told apart by the version field.
 pub(crate) fn changes_locks(body: &[u8]) -> bool {
     body.starts_with(&ENTRY_VERSION.to_le_bytes())
 }
@@ -188,10 +192,10 @@ fn decode_commands(body: &[u8]) -> Option<Vec<LockCommand>> {
 pub struct Lease {
     /// Name of the client, from its certificate or token.
     pub owner: String,
-    /// Duration of the lease without renewal.
+    /// How long the lease lasts after its last renewal.
     pub ttl_ms: u32,
-    /// The highest claim number so far. A new claim with this or a lower number is a delayed
-    /// duplicate that was already released, and is ignored.
+    /// The highest number of a lock claim made or released with this lease. A claim that arrives
+    /// with this or a lower number is a delayed duplicate, and is ignored.
     pub(crate) last_claim: u64,
     /// The lock and queue position of each claim, by claim number.
     claims: BTreeMap<u64, (LockName, u64)>,
@@ -203,7 +207,8 @@ pub(crate) enum ClaimState {
     Waits,
 }
 
-/// A change caused by an entry's commands, for requests that wait for it.
+/// Something that happened to a lease or a lock claim when an entry was applied. The leader uses it
+/// to answer waiting requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LockEvent {
     Opened { lease: u64 },
@@ -229,19 +234,21 @@ struct Claim {
 /// All leases, and all locks that are held.
 #[derive(Debug, Clone, Default)]
 pub struct Locks {
-    /// The last number assigned.
+    /// The last number used as a lease id, queue position or fencing token. All three share this
+    /// counter.
     counter: u64,
     leases: BTreeMap<u64, Lease>,
     locks: BTreeMap<LockName, Lock>,
     /// The fencing tokens of all held locks.
     fences: BTreeSet<u64>,
     bytes: usize,
-    /// Events of the last entry.
+    /// What happened to leases and lock claims in the last entry with lock commands.
     events: Vec<LockEvent>,
 }
 
 impl Locks {
-    /// The last number assigned. It increases whenever the holder of a lock changes.
+    /// The counter behind lease ids and fencing tokens. It increases whenever the holder of a lock
+    /// changes, so observers can watch it.
     #[must_use]
     pub fn counter(&self) -> u64 {
         self.counter
@@ -261,7 +268,6 @@ impl Locks {
         self.bytes
     }
 
-    /// Events of the last entry.
     pub(crate) fn events(&self) -> &[LockEvent] {
         &self.events
     }
@@ -272,7 +278,7 @@ impl Locks {
         self.fences.contains(&fence)
     }
 
-    /// Whether the claim is in the queue of its lock.
+    /// Whether claim `number` of `lease` currently holds its lock or waits for it.
     #[must_use]
     pub fn has_claim(&self, lease: u64, number: u64) -> bool {
         self.claim(lease, number).is_some()
@@ -286,14 +292,14 @@ impl Locks {
         Some(if holds { ClaimState::Holds { fence: lock.fence } } else { ClaimState::Waits })
     }
 
-    /// The holder of a lock, if it is held.
+    /// The client that holds the lock, with its fencing token; `None` if the lock is free.
     #[must_use]
     pub fn holder(&self, name: &LockName) -> Option<LockHolder> {
         self.locks.get(name).and_then(|lock| self.holder_of(name, lock))
     }
 
-    /// Holders of the locks of a kind whose names sort after `after`, in ascending order; of all
-    /// locks of that kind if `after` is empty.
+    /// The holders of the locks of this `kind` whose names sort after `after`, in name order. An
+    /// empty `after` gives all of them.
     pub fn holders(&self, kind: LockKind, after: &str) -> impl Iterator<Item = LockHolder> + '_ {
         let after = LockName { kind, name: after.to_owned() };
         let behind = self.locks.range((Bound::Excluded(after), Bound::Unbounded));
@@ -346,7 +352,7 @@ impl Locks {
         }
     }
 
-    /// Adds a claim at the end of its lock's queue.
+    /// Adds a claim at the end of its lock's queue, and grants the lock if it was free.
     fn enter(&mut self, at_ms: u64, LockClaim { lease: id, number, lock: name, value }: &LockClaim, bytes: usize) {
         let place = self.counter + 1;
         let Some(lease) = self.leases.get_mut(id).filter(|lease| *number > lease.last_claim) else { return };
@@ -362,7 +368,7 @@ impl Locks {
         }
     }
 
-    /// Removes a claim from its lock's queue.
+    /// Removes the claim at queue position `place`. If it held the lock, the next claim gets it.
     fn leave(&mut self, at_ms: u64, name: &LockName, place: u64) {
         let Some(lock) = self.locks.get_mut(name) else { return };
         let held = lock.queue.first_key_value().is_some_and(|(first, _)| *first == place);
@@ -374,14 +380,14 @@ impl Locks {
         self.fences.remove(&lock.fence);
         if lock.queue.is_empty() {
             self.locks.remove(name);
-            // Changes the counter, so that observers notice the missing holder.
+            // Observers watch the counter, so advance it to show that the lock is now free.
             self.next_number();
         } else {
             self.grant(at_ms, name);
         }
     }
 
-    /// Grants the lock to the first claim in its queue.
+    /// Grants the lock to the first claim in its queue, with a new fencing token.
     fn grant(&mut self, at_ms: u64, name: &LockName) {
         let fence = self.next_number();
         let Some(lock) = self.locks.get_mut(name) else { return };
@@ -406,8 +412,8 @@ impl Table for Locks {
     fn command(frame: &Frame) -> Option<LockEntry> {
         let (body, at_ms) = (frame.body().concat(), frame.header().timestamp_ms);
         if frame.header().kind == Kind::Membership {
-            // Below this level there are no locks, and some members could not read a checkpoint
-            // with them.
+            // Below `LOCKS_LEVEL`, leave the table untouched. Raising its counter would add a
+            // section to checkpoints that older members cannot read.
             let has_locks = Members::decode(&body).ok()?.feature_level >= LOCKS_LEVEL;
             return Some(if has_locks { LockEntry::Void(lifted_revision(at_ms)) } else { LockEntry::Nothing });
         }
@@ -528,7 +534,7 @@ mod tests {
         locks.events().to_vec()
     }
 
-    /// Two leases: 1 holds lock "a", and 2 waits for it.
+    /// A table in which lease 1 holds the lock "a", and lease 2 waits for it.
     fn contended() -> Locks {
         let mut locks = Locks::default();
         run(&mut locks, &[open("x"), open("y")]);

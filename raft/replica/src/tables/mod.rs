@@ -43,7 +43,7 @@ pub(crate) struct Tables {
 }
 
 impl Tables {
-    /// The tables in the order of their section tags.
+    /// All tables, in the order of their sections in a checkpoint.
     fn all(&self) -> [&dyn LogTable; 7] {
         [&self.trims, &self.cursors, &self.snapshots, &self.tokens, &self.keys, &self.locks, &self.streams]
     }
@@ -60,17 +60,17 @@ impl Tables {
         ]
     }
 
-    /// Checks that the tables can decode an entry. Otherwise it must not be stored.
+    /// Checks that the tables can decode an entry. An entry that fails must not be stored.
     pub(crate) fn check(frame: &Frame) -> Result<(), FrameError> {
         Tables::default().all().into_iter().try_for_each(|table| table.check(frame))
     }
 
-    /// Applies a new log entry to the latest state of the tables.
+    /// Applies a newly appended entry to the tables' uncommitted state. Readers see it only after
+    /// [`Tables::pass`].
     pub(crate) fn note(&mut self, frame: &Frame) -> Result<(), FrameError> {
         self.all_mut().into_iter().try_for_each(|table| table.note(frame))
     }
 
-    /// Undoes all entries from `index` on.
     pub(crate) fn truncate(&mut self, index: u64) {
         self.all_mut().into_iter().for_each(|table| table.truncate(index));
     }
@@ -80,15 +80,15 @@ impl Tables {
         self.all_mut().into_iter().for_each(|table| table.pass(index));
     }
 
-    /// Replaces the state with that of an installed checkpoint. Version counters continue, so that
-    /// watchers notice the change.
+    /// Replaces all tables with those of an installed checkpoint. Their change counters keep
+    /// increasing, so that watchers notice the replacement.
     pub(crate) fn replace(&mut self, mut by: Tables) {
         by.all_mut().into_iter().zip(self.all()).for_each(|(table, before)| table.go_on_from(before));
         *self = by;
     }
 
-    /// Encodes the visible state of all tables and the idempotency keys as sections of a
-    /// checkpoint. Returns `false` if there are none.
+    /// Appends the committed state of each table, and the idempotency keys, to a checkpoint as
+    /// tagged sections. Returns `false` and writes nothing if all are empty.
     pub(crate) fn encode(&self, keys: &IdempotencyKeys, out: &mut Vec<u8>) -> bool {
         let keys = keys.encode().map(|bytes| (KEYS_SECTION, bytes));
         let mut sections: Vec<_> = self.all().into_iter().filter_map(LogTable::section).chain(keys).collect();
@@ -134,6 +134,6 @@ impl Tables {
     }
 }
 
-/// Section tag of the idempotency keys. They are not a [`Table`], because record entries change
-/// them.
+/// Tag of the checkpoint section that holds the idempotency keys. They do not implement [`Table`],
+/// because ordinary appends change them.
 const KEYS_SECTION: u32 = 3;

@@ -8,11 +8,11 @@
 //! **By size.** Trims up to the newest waypoint that leaves at least the configured number of
 //!   bytes. This does not depend on clocks.
 //!
-//! **By age.** A clock that is years off must not delete anything. Two rules ensure this:
+//! **By age.** A clock that is years off must not delete anything. So decisions use the cluster
+//! time: the highest time that the clocks of a majority of the voters have reached.
 //!
-//! - An entry's timestamp is the leader's time, limited to a range: at least the cluster time,
-//!   which is the highest time that the clocks of a majority of the voters have reached, and at
-//!   most [`CLOCKS_APART_MS`] above it.
+//! - An entry's timestamp is the leader's time, clamped to between the cluster time and
+//!   [`CLOCKS_APART_MS`] above it.
 //! - A record is trimmed only if it is too old by the leader's clock and by the cluster time, and a
 //!   majority of the clocks is within [`CLOCKS_APART_MS`] of the leader's. One trim removes at most
 //!   a share of the records, followed by a pause.
@@ -39,36 +39,39 @@ use crate::tables::Tables;
 use crate::tables::snapshot_files::{NAMES_LEVEL, needed_by_snapshot};
 use crate::tables::trims::encode_trim;
 
-/// Maximum difference of plausible clocks. Synchronized clocks differ by milliseconds; an
-/// unsynchronized clock soon exceeds this.
+/// Two nodes' clocks count as agreeing if they differ by at most this much. Synchronized clocks
+/// differ by milliseconds; an unsynchronized clock soon exceeds the limit.
 const CLOCKS_APART_MS: u64 = 5_000;
-/// Age at which a reported clock is ignored; equal to ten report intervals.
+/// Trims by age ignore a follower's clock if its last report is older than this: ten report
+/// intervals.
 const CLOCK_HEARD_US: u64 = 10_000_000;
-/// Maximum number of waypoints: four times [`PARTS`], for a log that cannot be trimmed for a while.
-/// They take 32 KiB.
+/// Maximum number of waypoints, the sampled log positions at which retention may trim. It is four
+/// times the usual number, for a log that cannot be trimmed for a while. They take 32 KiB.
 const PLACES_MAX: usize = 1024;
-/// Number of waypoints in the retained size or age. The log exceeds the limit by at most one part.
+/// The retained size or age is divided into this many steps, with a possible trim position after
+/// each. So the log exceeds its limit by at most one step.
 const PARTS: u64 = 256;
-/// Minimum distance of waypoints, to avoid trims of only a few entries.
+/// Minimum distance between possible trim positions, to avoid trims of only a few entries.
 const STEP_BYTES_MIN: u64 = 16 << 10;
-/// Distance of waypoints if only the age is limited.
+/// Distance between possible trim positions if retention has an age limit but no size limit.
 const STEP_BYTES_AGE: u64 = 1 << 20;
 /// Interval at which the age of records is checked while nothing is appended.
 const LOOK_EVERY_US: u64 = 1_000_000;
-/// Pause after a trim by age that removed its maximum share: 1/`PAUSE_PARTS` of the configured age,
-/// but at most an hour. It leaves time to notice a wrong clock or setting.
+/// After a trim by age has removed as much as it may at once, retention pauses for the age limit
+/// divided by this number, at most an hour. That leaves time to notice a wrong clock or setting.
 const PAUSE_PARTS: u64 = 16;
 const PAUSE_MAX_US: u64 = 3_600_000_000;
 
-/// Waypoints of the log, and the retention policy.
+/// Decides on automatic trims by size and age. It keeps waypoints for this: sampled log positions
+/// with their offset, size and time.
 #[derive(Debug)]
 pub(crate) struct RetentionMarks {
     retention: Retention,
-    /// In ascending order, all after the first offset.
+    /// The positions at which the log may be trimmed, in ascending order.
     places: VecDeque<Waypoint>,
-    /// The end of the readable log.
+    /// The position after the last entry that is committed and durable here.
     end: Waypoint,
-    /// Whether a waypoint was added since the last check.
+    /// Whether a possible trim position was added since the last check for a trim.
     has_news: bool,
     looked: Option<Tick>,
     /// No trims by age before this time.
@@ -76,7 +79,8 @@ pub(crate) struct RetentionMarks {
 }
 
 impl RetentionMarks {
-    /// Starts with the waypoints up to `start`. `None` if no limit is set.
+    /// Creates the state from `places`, the sampled positions of the log up to the entry `start`.
+    /// `None` if retention has no size or age limit.
     pub(crate) fn found(retention: Retention, places: &[Waypoint], start: Mark) -> Option<RetentionMarks> {
         if !retention.is_set() {
             return None;
@@ -97,8 +101,8 @@ impl RetentionMarks {
         Some(marks)
     }
 
-    /// Adds the entries up to `readable`, which readers will see next. Must be called before `log`
-    /// advances, because it needs the frames.
+    /// Accounts for the size and time of the newly committed entries up to `readable`. Call it
+    /// before `LogView::advance_readable`, while their frames are still in memory.
     pub(crate) fn passes(marks: Option<&mut RetentionMarks>, log: &LogView, readable: u64) {
         let Some(marks) = marks else { return };
         for index in log.readable().index + 1..=readable.min(log.last().index) {
@@ -115,8 +119,8 @@ impl RetentionMarks {
 
     fn extend(&mut self, mark: Mark, bytes: u64) {
         let last = self.places.back().copied().unwrap_or_default();
-        // The waypoint must be before the entry: otherwise old records could only be trimmed
-        // together with it.
+        // After a gap in time, add a trim position before the new entry. Otherwise the older
+        // records could be trimmed only once this entry is old too.
         if self.step_ms().is_some_and(|step| mark.timestamp_ms.saturating_sub(last.timestamp_ms) >= step) {
             self.remember(self.end);
         }
@@ -132,8 +136,8 @@ impl RetentionMarks {
             return;
         }
         if self.places.len() == PLACES_MAX {
-            // Removes every second waypoint of the older half: only those near the retention limit
-            // matter.
+            // Thin out the older half by dropping every second waypoint. Precision matters only
+            // near the retention limit.
             let mut nth = 0;
             self.places.retain(|_| {
                 nth += 1;
@@ -162,8 +166,8 @@ impl RetentionMarks {
         }
     }
 
-    /// Offset of the last waypoint for which `may_go` holds. `may_go` must be true for all earlier
-    /// waypoints too.
+    /// Offset of the last waypoint that satisfies `may_go`. The predicate must hold for a prefix of
+    /// the waypoints, because this is a binary search.
     fn newest(&self, may_go: impl Fn(&Waypoint) -> bool) -> Option<u64> {
         let at = self.places.partition_point(|place| may_go(place));
         let place = at.checked_sub(1).and_then(|at| self.places.get(at)).copied();
@@ -171,7 +175,7 @@ impl RetentionMarks {
         place.map(|place| place.next_offset)
     }
 
-    /// The offset up to which records exceed the configured size.
+    /// The highest offset up to which the log can be trimmed while keeping the configured size.
     fn too_much(&self) -> Option<u64> {
         let keep = self.retention.bytes?;
         let most = self.end.bytes.checked_sub(keep)?;
@@ -184,13 +188,14 @@ impl RetentionMarks {
         self.newest(|place| place.timestamp_ms < before_ms)
     }
 
-    /// Like [`RetentionMarks::too_old`], but limited to the share of the records from `first` on
-    /// that one trim may remove. Also returns whether the limit applied.
+    /// The offset up to which one trim by age may go, in a log that begins at `first`. A trim
+    /// removes at most the configured share of the records; the flag tells whether that cap
+    /// applied.
     fn too_old_within_share(&self, first: u64, time_ms: u64) -> Option<(u64, bool)> {
         let before = self.too_old(time_ms)?;
         let records = u128::from(self.end.next_offset.saturating_sub(first));
         let share = records * u128::from(self.retention.share_thousandths) / 1000;
-        // At least one record, otherwise the last few would never be trimmed.
+        // Allow at least one record. Otherwise the share of a short log would round down to zero.
         let most = first + u64::try_from(share).unwrap_or(u64::MAX).max(1);
         Some((before.min(most), before > most))
     }
@@ -236,18 +241,21 @@ impl RetentionMarks {
         Some(ControlEntry::new(Kind::Trim, encode_trim(before)))
     }
 
-    /// Whether this node applies the retention policy.
+    /// Whether this node makes automatic trims: it leads, has no embedded state machine, and the
+    /// feature level is high enough.
     fn decides(&self, ctx: &Context) -> bool {
         ctx.not_serving().is_none() && !ctx.config.state_machine && ctx.feature_level() >= NAMES_LEVEL
     }
 
-    /// The time of the next check while nothing is appended.
+    /// When to check next for records that have become too old; `None` if this node makes no
+    /// automatic trims.
     pub(crate) fn deadline(&self, ctx: &Context) -> Option<Tick> {
         self.decides(ctx).then(|| self.looked.map_or(Tick(0), |looked| looked.after(LOOK_EVERY_US)))
     }
 }
 
-/// The current time of a voter's clock, if it was reported in the last `within_us`.
+/// Estimates the wall clock of `node` now, from its last report. `None` if that report is older
+/// than `within_us`.
 fn clock_of(ctx: &Context, reports: &FollowerReports, now: Now, node: NodeId, within_us: u64) -> Option<u64> {
     if node == ctx.id() {
         return Some(now.wall_ms);
@@ -267,11 +275,13 @@ pub(crate) fn cluster_time(ctx: &Context, reports: &FollowerReports, now: Now) -
         // At this feature level, followers do not report their clocks.
         return Some(now.wall_ms);
     }
-    // Any report of this term is valid, because monotonic clocks run at the same speed.
+    // Accept reports of any age: the time since a report is added from the monotonic clock, which
+    // runs at the same speed on all nodes.
     majority_time(ctx.core.membership(), |node| clock_of(ctx, reports, now, node, u64::MAX))
 }
 
-/// The timestamp of the next entry; see the module's documentation.
+/// The timestamp for the next entry: the leader's clock, kept close to the clocks of a majority,
+/// and never before the previous entry's timestamp.
 pub(crate) fn timestamp(ctx: &Context, reports: &FollowerReports, now: Now) -> u64 {
     let own = match cluster_time(ctx, reports, now) {
         Some(time) => own_within(now.wall_ms, time),

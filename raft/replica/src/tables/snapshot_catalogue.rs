@@ -5,9 +5,9 @@
 //! then on the name refers to this snapshot, and the previous one may be deleted. A `Drop` entry
 //! removes a name. All nodes ignore commands that are invalid in the current state.
 //!
-//! An entry's body, little-endian: version (4: 1), command (4: 1 offer, 2 commit, 3 drop), id (8),
-//! offset (8), file size (8), digest (16), name. Unused fields are zero: offset, size and digest of
-//! a commit, and also the id of a drop. Checkpoint format: `snapshot/FORMAT.md`.
+//! An entry's body, little-endian: version 1 (`u32`), command (`u32`: 1 offer, 2 commit, 3 drop),
+//! id (`u64`), offset (`u64`), file size (`u64`), digest (`u128`), name. Unused fields are zero: a
+//! commit uses only id and name, a drop only the name. Checkpoint format: `snapshot/FORMAT.md`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,10 +19,11 @@ use crate::tables::table::Table;
 
 const ENTRY_VERSION: u32 = 1;
 const HEAD_BYTES: usize = 48;
-/// Maximum number of names. Each may need space for two large files on every node, while a new one
-/// is uploaded.
+/// Maximum number of snapshot names. It is low because each name may need two large files on every
+/// node: the current snapshot and its replacement.
 pub const NAMES_MAX: usize = 64;
-/// Maximum length of a name, which appears in file headers, on command lines and in tables.
+/// Maximum length of a snapshot or cursor name. Names appear in file headers, on command lines and
+/// in printed tables.
 pub const NAME_BYTES_MAX: usize = 64;
 
 /// Whether a snapshot name is valid: 1 to 64 letters, digits, `.`, `_` and `-`, not starting with a
@@ -40,15 +41,16 @@ pub struct SnapshotMeta {
     pub id: u64,
     /// The snapshot contains the effects of all records before this offset.
     pub offset: u64,
-    /// Size of the snapshot's body.
+    /// Size of the application's data in the snapshot.
     pub bytes: u64,
-    /// Digest of the file.
+    /// Digest of the snapshot's file, by which a copy can be verified.
     pub digest: u128,
-    /// Time of the offer by the leader's clock, in milliseconds since the epoch.
+    /// When the snapshot was announced in the log, by the leader's clock, in milliseconds since the
+    /// epoch.
     pub timestamp_ms: u64,
 }
 
-/// The snapshots of one name.
+/// What a snapshot name refers to: the current snapshot, and possibly a replacement in progress.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct NamedSnapshot {
     /// The committed snapshot, which readers get.
@@ -71,8 +73,8 @@ pub(crate) enum SnapshotCommand {
 }
 
 impl SnapshotCommand {
-    /// Encodes the entry's body. The snapshot's timestamp is not included, because it is the
-    /// entry's own.
+    /// Encodes the entry's body. The snapshot's timestamp is left out, because decoding takes it
+    /// from the entry's header.
     pub(crate) fn encode(&self) -> Vec<u8> {
         let (what, name, id, offset, bytes, digest): (u32, _, _, _, _, _) = match self {
             SnapshotCommand::Offer(name, SnapshotMeta { id, offset, bytes, digest, .. }) => {
@@ -109,7 +111,7 @@ impl SnapshotCommand {
     }
 }
 
-/// Snapshots by name, as of some entry.
+/// The replicated table that maps names to the snapshots that applications have uploaded.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct SnapshotCatalogue(BTreeMap<String, NamedSnapshot>);
 
@@ -119,19 +121,19 @@ impl SnapshotCatalogue {
         self.0.iter().map(|(name, named)| (name.as_str(), named))
     }
 
-    /// The snapshots of a name.
+    /// The current snapshot of `name` and its pending replacement; `None` if the name is unknown.
     #[must_use]
     pub fn get(&self, name: &str) -> Option<&NamedSnapshot> {
         self.0.get(name)
     }
 
-    /// Whether another name can be added.
+    /// Whether there are fewer than [`NAMES_MAX`] names, so that another one can be added.
     #[must_use]
     pub fn has_room(&self) -> bool {
         self.0.len() < NAMES_MAX
     }
 
-    /// The snapshot with the lowest offset, as its name and offset. Records from there on must not
+    /// Name and offset of the snapshot with the lowest offset. Records from that offset on must not
     /// be trimmed.
     #[must_use]
     pub fn lowest(&self) -> Option<(&str, u64)> {
@@ -141,7 +143,7 @@ impl SnapshotCatalogue {
         self.iter().filter_map(needs).min_by_key(|(_, offset)| *offset)
     }
 
-    /// Ids of all snapshots.
+    /// Ids of all snapshots, both current ones and replacements that are still being replicated.
     #[must_use]
     pub fn ids(&self) -> BTreeSet<u64> {
         self.0.values().flat_map(NamedSnapshot::snapshots).map(|snapshot| snapshot.id).collect()
@@ -224,8 +226,8 @@ impl Table for SnapshotCatalogue {
 }
 
 impl Replicated<SnapshotCatalogue> {
-    /// Ids of all visible snapshots and of all pending offers. Pending deletions are ignored,
-    /// because their entries may still be truncated.
+    /// Ids of all snapshots in the committed catalogue, plus those announced by uncommitted
+    /// entries. Uncommitted deletions are ignored, because they may still be truncated.
     pub(crate) fn all_ids(&self) -> BTreeSet<u64> {
         let offered = self.pending().filter_map(|command| match command {
             SnapshotCommand::Offer(_, snapshot) => Some(snapshot.id),
@@ -234,7 +236,7 @@ impl Replicated<SnapshotCatalogue> {
         self.visible().ids().into_iter().chain(offered).collect()
     }
 
-    /// Whether the log already contains the snapshot's commit entry.
+    /// Whether the `Commit` command for snapshot `id` is in the log but not yet visible to readers.
     pub(crate) fn is_committing(&self, id: u64) -> bool {
         self.pending().any(|command| matches!(command, SnapshotCommand::Commit(_, committed) if *committed == id))
     }

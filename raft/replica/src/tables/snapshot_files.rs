@@ -7,8 +7,8 @@
 //! catalogue no longer refers to are deleted.
 //!
 //! Snapshots of an embedded state machine stay on their node. Each node reports the offset of its
-//! newest one. The leader trims what a majority of the voters no longer needs, and each node
-//! releases its log only up to its own snapshot.
+//! newest one. The leader trims the records that the snapshots of a majority of the voters cover.
+//! Each node deletes its own log only up to its own snapshot.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,7 +28,8 @@ use crate::tables::table::LogTable;
 pub(crate) const NAMES_LEVEL: u32 = 2;
 /// Delay before a failed fetch is retried, because the source may be restarting.
 const FETCH_AGAIN_US: u64 = 500_000;
-/// Maximum number of uploads that are not committed yet, because their files are not on all nodes.
+/// Maximum number of uploaded snapshots that wait for a majority of the voters to fetch their
+/// files.
 pub const UPLOADS_MAX: usize = 16;
 
 #[derive(Debug, Default)]
@@ -40,7 +41,8 @@ pub(crate) struct SnapshotFiles {
     again: BTreeMap<u64, Tick>,
     /// Uploads whose clients wait for the commit, by snapshot id.
     uploads: BTreeMap<u64, (String, RequestId)>,
-    /// The last processed version of the catalogue; `None` to process it again.
+    /// The catalogue's change counter when the files were last compared with it; `None` forces a
+    /// new comparison.
     seen: Option<u64>,
     /// Whether files without a catalogue entry must be kept, because this node may still receive
     /// entries that refer to them.
@@ -50,7 +52,7 @@ pub(crate) struct SnapshotFiles {
 }
 
 impl SnapshotFiles {
-    /// The state at startup.
+    /// Creates the state at startup. `held` are the ids of the snapshot files found on disk.
     pub(crate) fn found(held: impl IntoIterator<Item = u64>, states: StatesKept) -> SnapshotFiles {
         let held = held.into_iter().collect();
         SnapshotFiles { held, unsure: true, state_needs: states.oldest, ..SnapshotFiles::default() }
@@ -71,7 +73,7 @@ impl SnapshotFiles {
     /// Checks whether a snapshot of `name` at `offset` may be uploaded.
     ///
     /// # Errors
-    /// Why it is refused.
+    /// The rejection to send to the client.
     pub(crate) fn may_offer(&self, ctx: &Context, tables: &Tables, name: &str, offset: u64) -> Result<(), Rejection> {
         if let Some(rejection) = ctx.not_serving() {
             return Err(rejection);
@@ -105,8 +107,8 @@ impl SnapshotFiles {
         Ok(())
     }
 
-    /// Registers an offered snapshot, whose file is durable on this node. `request` is answered
-    /// when it is committed.
+    /// Registers an uploaded snapshot that this leader has stored and announced in the log.
+    /// `request` is answered once a majority stores the file and that is committed.
     pub(crate) fn offered(&mut self, reports: &mut FollowerReports, id: u64, name: String, request: RequestId) {
         self.held.insert(id);
         self.uploads.insert(id, (name, request));
@@ -135,13 +137,15 @@ impl SnapshotFiles {
         }
     }
 
-    /// Updates the durable snapshots of this node's state machine.
+    /// Records which snapshots of the embedded state machine are durable. The newest is reported to
+    /// the leader; the oldest limits how much log this node deletes.
     pub(crate) fn states_kept(&mut self, reports: &mut FollowerReports, kept: StatesKept) {
         reports.change(|own| own.snapshot = kept.newest);
         self.state_needs = kept.oldest;
     }
 
-    /// The first offset that this node's state machine still needs; `u64::MAX` if it has none.
+    /// The first offset that the embedded state machine still needs; `u64::MAX` if this node has no
+    /// state machine.
     pub(crate) fn needed_by_state_machine(&self, ctx: &Context) -> u64 {
         if ctx.config.state_machine { self.state_needs } else { u64::MAX }
     }
@@ -154,8 +158,8 @@ impl SnapshotFiles {
     pub(crate) fn maybe_fetch(&mut self, ctx: &mut Context, reports: &mut FollowerReports, tables: &Tables, now: Tick) {
         let catalogue = &tables.snapshots;
         let due = self.deadline().is_some_and(|due| due <= now);
-        // An entry of the leader's term is required: without one, other nodes may have entries that
-        // this node lost before a restart.
+        // Files may be deleted again once an entry of the current term is committed here. Until
+        // then, other nodes may have entries that refer to them and that this node lacks.
         let sure = self.unsure && ctx.core.leader().is_some() && ctx.knows_its_term();
         if self.seen == Some(catalogue.version()) && !due && !sure {
             return;
@@ -164,7 +168,7 @@ impl SnapshotFiles {
         self.unsure &= !sure;
         let latest = catalogue.latest().ids();
         if !self.unsure {
-            // A file is needed until the entry that deletes its name can no longer be truncated.
+            // A snapshot's file stays until the entry that deletes the snapshot is committed.
             let kept = catalogue.all_ids();
             let gone: Vec<u64> = self.held.difference(&kept).copied().collect();
             for id in gone {
@@ -207,8 +211,8 @@ impl SnapshotFiles {
         });
     }
 
-    /// The next offered snapshot that a majority of the voters stores, and the entry that commits
-    /// it.
+    /// Finds an uploaded snapshot whose file a majority of the voters now stores. Returns it with
+    /// the entry that makes it the current snapshot of its name.
     pub(crate) fn next_commit(
         &self,
         ctx: &Context,
@@ -227,7 +231,8 @@ impl SnapshotFiles {
         Some((snapshot, ControlEntry::new(Kind::Snapshot, command.encode())))
     }
 
-    /// Schedules the answer to an upload, whose commit entry is at `index`.
+    /// Arranges for the uploader to be answered when the entry at `index`, which publishes the
+    /// snapshot, is committed.
     pub(crate) fn committed(&mut self, ctx: &mut Context, index: u64, snapshot: SnapshotMeta) {
         if let Some((_, request)) = self.uploads.remove(&snapshot.id) {
             ctx.replies.on_commit(index, request, Answer::SnapshotNamed { offset: snapshot.offset });
@@ -244,8 +249,8 @@ impl SnapshotFiles {
         quorum::agreed(ctx.core.membership(), holds)
     }
 
-    /// Keeps all files for now, after a truncation or a checkpoint install: later entries may refer
-    /// to them.
+    /// Suspends the deletion of snapshot files after a truncation or a checkpoint install, because
+    /// entries that arrive later may refer to them.
     pub(crate) fn doubt(&mut self) {
         self.unsure = true;
         self.seen = None;
@@ -263,8 +268,8 @@ pub(crate) fn needed_by_snapshot(tables: &Tables) -> Option<(String, u64)> {
     Some((name.to_owned(), offset))
 }
 
-/// The entry that trims the records that a majority of the voters has in state-machine snapshots;
-/// `None` if there is nothing to trim.
+/// A trim entry for the records that the state-machine snapshots of a majority of the voters cover;
+/// `None` if there is nothing new to trim.
 pub(crate) fn trim_behind_states(ctx: &Context, reports: &FollowerReports, tables: &Tables) -> Option<ControlEntry> {
     if !ctx.config.state_machine || !ctx.leads() || ctx.feature_level() < NAMES_LEVEL {
         return None;

@@ -7,12 +7,13 @@ use graven_frame::{Frame, FrameError, Kind};
 
 use crate::codec::Fields;
 
-/// Replicated state that is changed by log entries, most of them of one kind.
+/// Replicated state that every node derives from the log by applying the same commands.
 pub(crate) trait Table: Clone + Debug + Default {
     type Command: Debug;
     /// The entry kind that changes the table.
     const KIND: Kind;
-    /// Section tag in a checkpoint; `None` if the state is part of the checkpoint's header.
+    /// Tag of the table's section in a checkpoint; `None` if the table is stored in the
+    /// checkpoint's header instead.
     const SECTION: Option<u32>;
 
     fn concerns(frame: &Frame) -> bool {
@@ -30,8 +31,8 @@ pub(crate) trait Table: Clone + Debug + Default {
     fn decode(from: &mut Fields<'_>) -> Option<Self>;
 }
 
-/// Two versions of a table: the visible one at the last readable entry, and the latest one at the
-/// end of the log.
+/// Two versions of a table: `visible` has the entries that are committed and durable here, and
+/// `latest` has the whole log.
 ///
 /// Leaders validate commands against the latest version, so that requests that change nothing need
 /// no entry. Checkpoints contain the visible version.
@@ -39,8 +40,8 @@ pub(crate) trait Table: Clone + Debug + Default {
 pub(crate) struct Replicated<T: Table> {
     visible: T,
     latest: T,
-    /// Commands that are in `latest` but not in `visible`, with the indexes of their entries. At
-    /// most one per unreadable entry.
+    /// Commands that are applied to `latest` but not yet to `visible`, each with the index of its
+    /// entry.
     pending: VecDeque<(u64, T::Command)>,
     version: u64,
 }
@@ -52,27 +53,28 @@ impl<T: Table> Default for Replicated<T> {
 }
 
 impl<T: Table> Replicated<T> {
-    /// The table at the last readable entry.
+    /// The table as readers see it: with only the entries that are committed and durable here.
     pub(crate) fn visible(&self) -> &T {
         &self.visible
     }
 
-    /// The table at the end of the log.
+    /// The table with all entries of the log applied, committed or not.
     pub(crate) fn latest(&self) -> &T {
         &self.latest
     }
 
-    /// Commands that are not visible yet.
+    /// The commands that are in the log but not yet visible to readers.
     pub(crate) fn pending(&self) -> impl Iterator<Item = &T::Command> {
         self.pending.iter().map(|(_, command)| command)
     }
 
-    /// Commands up to entry `index` that are not visible yet.
+    /// The commands up to entry `index` that are in the log but not yet visible to readers.
     pub(crate) fn pending_up_to(&self, index: u64) -> impl Iterator<Item = &T::Command> {
         self.pending.iter().take_while(move |(at, _)| *at <= index).map(|(_, command)| command)
     }
 
-    /// Changes both versions directly, for state from a checkpoint.
+    /// Applies `change` to both the committed and the uncommitted state, without a log entry. Used
+    /// for state that comes from a checkpoint.
     pub(crate) fn change(&mut self, change: impl Fn(&mut T)) {
         change(&mut self.visible);
         change(&mut self.latest);
@@ -84,17 +86,18 @@ impl<T: Table> Replicated<T> {
 pub(crate) trait LogTable {
     /// Fails if the entry belongs to this table and cannot be decoded.
     fn check(&self, frame: &Frame) -> Result<(), FrameError>;
-    /// Applies a new log entry to the latest version.
+    /// Applies a newly appended entry to the uncommitted state. Readers see it only after `pass`.
     fn note(&mut self, frame: &Frame) -> Result<(), FrameError>;
-    /// Undoes all entries from `index` on.
+    /// Undoes the entries from `index` on, which must not be visible to readers yet.
     fn truncate(&mut self, index: u64);
-    /// Makes the entries up to `index` visible.
+    /// Makes the entries up to `index`, now committed and durable, visible to readers.
     fn pass(&mut self, index: u64);
-    /// A counter that increases with every visible change.
+    /// A counter that increases with every change that readers can see.
     fn version(&self) -> u64;
-    /// Continues the version counter of `before`, which this table replaces.
+    /// Raises this table's change counter above that of `before`, the table that it replaces.
     fn go_on_from(&mut self, before: &dyn LogTable);
-    /// Tag and content of the checkpoint section with the visible version.
+    /// Encodes the committed state for a checkpoint, with its section tag; `None` if there is
+    /// nothing to store.
     fn section(&self) -> Option<(u32, Vec<u8>)>;
     /// Decodes a checkpoint section; `None` if it belongs to another table or is malformed.
     fn read_section(&mut self, tag: u32, from: &mut Fields<'_>) -> Option<()>;

@@ -1,9 +1,11 @@
 //! Trims: changes of the log's first offset.
 //!
-//! A trim takes effect when its entry is readable; the disk space is released later, see
-//! [`crate::disk::checkpoint`]. A leader with a full disk accepts trims, because they free space.
+//! A trim takes effect when its entry is committed and durable on the node. The disk space is freed
+//! later; see [`crate::disk::checkpoint`]. A leader with a full disk accepts trims, because they
+//! free space.
 //!
-//! An entry's body has 16 bytes: version (4: 1), zero (4), first offset (8), little-endian.
+//! An entry's body has 16 bytes, little-endian: version 1 (`u32`), zero (`u32`), new first offset
+//! (`u64`).
 
 use graven_frame::{Frame, Kind};
 
@@ -12,14 +14,15 @@ use crate::tables::table::Table;
 
 const TRIM_VERSION: u32 = 1;
 
-/// The first offset that is not trimmed. Stored in the header of a checkpoint.
+/// The offset of the oldest record that is not trimmed. A checkpoint stores it in its header, not
+/// in a section.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Trims {
     pub(crate) first_offset: u64,
 }
 
 impl Table for Trims {
-    /// The new first offset.
+    /// The offset before which all records are trimmed.
     type Command = u64;
     const KIND: Kind = Kind::Trim;
     const SECTION: Option<u32> = None;
