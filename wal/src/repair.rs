@@ -1,10 +1,9 @@
 //! Repairs a damaged log with entries from other nodes.
 //!
-//! The damage is reported as [`Hole`]s, which the caller fills with entries. An entry is accepted
-//! only if its checksums are right, it continues the entry before the hole, and the last one leads
-//! to the entry after the hole. A damaged segment is replaced only when all of its entries are
-//! available, and its file is copied to a directory
-//! `quarantine-<n>` first.
+//! The damage is reported as [`Hole`]s: ranges of missing entries, which the caller fetches.
+//! Fetched entries are accepted only if their checksums are right and their chain hashes connect
+//! the entries on both sides of the hole. A damaged segment is replaced only when all of its
+//! entries are available. Its old file is first copied to a directory `quarantine-<n>`.
 //!
 //! - A closed log: [`LogRepair`] reads every byte and fills the holes. Afterwards
 //!   [`crate::Wal::open`] finds the same entries, hard state, base and memberships as before the
@@ -17,15 +16,15 @@
 //!
 //! # Lost votes
 //!
-//! If a term or vote were lost, this node could vote twice. Every opening block, footer and
+//! If a term or vote were lost, this node could vote twice. Every header block, footer and
 //! hard-state record contains the latest hard state, so only damage after the last of them can hide
-//! a newer one. A hidden hard state needs both of its copies in the damaged bytes, and they lie on
-//! both sides of a block boundary, with at least 128 bytes each. The fetched entries also were in
-//! these bytes, and the length of their records is known. If no such boundary fits into the
-//! remaining bytes, wherever they are between the entries, no hard state was lost. Nor was one if
-//! the prefixes of the damaged records are intact and show only frames. Otherwise
-//! [`LogRepair::hard_state_certain`] is false, the marker says so too, and the node must not vote
-//! under its identity any more.
+//! a newer one.
+//!
+//! A hard state is stored as two copies of 128 bytes, on both sides of a 4 KiB block boundary. The
+//! fetched entries were in the damaged bytes too, and their sizes are known. If they leave no room
+//! for such a pair, no hard state was lost. Nor was one if the prefixes of the damaged records are
+//! intact and show only frames. In all other cases [`LogRepair::hard_state_certain`] is false, the
+//! marker says so too, and the node must never vote again under its identity.
 
 pub(crate) mod at_start;
 mod build;
@@ -74,55 +73,57 @@ pub(crate) use replacement::{REPLACEMENT_PREFIX, remove_unfinished};
 pub use sealed_segment::{RepairStep, SegmentRepair};
 pub(crate) use tolerant_disk::{Refused, TolerantDisk};
 
-/// Recommended size of a batch of frames. Larger ones only need more memory.
+/// Recommended size of the batches of fetched entries passed to a repair. Larger batches only use
+/// more memory.
 pub const BATCH_BYTES: usize = 4 << 20;
-/// The most entries returned by [`LogRepair::memberships`]. The newest ones have the addresses of
-/// the other nodes.
+/// Maximum number of entries returned by [`LogRepair::memberships`]. The newest ones suffice to
+/// find the addresses of the other nodes.
 pub const MOST_MEMBERSHIPS: usize = 32;
-/// The largest membership entry to read; real ones are smaller.
+/// Repair skips membership entries above this size when it looks for peers; real ones are smaller.
 const MEMBERSHIP_BYTES: usize = 1 << 20;
-/// The size of a damaged range with an unknown number of bytes.
+/// Sentinel for the size of a damaged range whose length is unknown, such as a missing file.
 pub(crate) const NO_LAST: u64 = u64::MAX;
-/// Size of the record of the shortest entry.
+/// Disk space of the smallest possible log entry. A smaller damaged range cannot have held one.
 pub(crate) const LEAST_FRAME_RECORD: u64 = (PREFIX_BYTES + HEADER_BYTES).next_multiple_of(64) as u64;
 
-/// A damaged range of a segment.
+/// A damaged byte range in a segment file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct Place {
     pub segment: SegmentId,
-    /// First byte in its file.
+    /// Position of the first damaged byte in the segment's file.
     pub from: u64,
-    /// The byte after the last one; not above `from` if the file is missing.
+    /// End of the damaged range, exclusive; at most `from` if the whole file is missing.
     pub to: u64,
 }
 
 /// Damage in a log, and the entries needed to repair it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Hole {
-    /// The segment of the main damaged range.
+    /// The segment to name in reports. If `places` has several ranges, that of the first one large
+    /// enough to have held an entry.
     pub segment: SegmentId,
-    /// First damaged byte in its file.
+    /// Position of the first damaged byte in the file of `segment`.
     pub from: u64,
-    /// The byte after the last damaged one.
+    /// End of the damaged byte range in the file of `segment`, exclusive.
     pub to: u64,
     /// All damaged ranges that the missing entries may have been in.
     pub places: Vec<Place>,
-    /// The first missing entry.
+    /// Index of the first entry that must be fetched from another node.
     pub first: u64,
-    /// The last missing entry; below `first` if none is missing, `None` at the end of the log,
-    /// where it is unknown.
+    /// Index of the last missing entry; below `first` if no entry is missing. `None` if the damage
+    /// is at the end of the log, so that the index is unknown.
     pub last: Option<u64>,
-    /// The entry before `first`; all zero if none is missing.
+    /// The intact entry just before the missing ones; all zero if no entry is missing.
     pub before: LogBase,
-    /// The condition that the last missing entry must meet.
+    /// The intact data after the damage, against which the last fetched entry is verified.
     pub after: Option<After>,
-    /// The kind of damage.
+    /// A description for the operator, such as "frame body is damaged".
     pub what: &'static str,
 }
 
 impl Hole {
-    /// Whether entries are missing.
+    /// Whether the damage lost entries. If not, it can be repaired without other nodes.
     #[must_use]
     pub fn needs_frames(&self) -> bool {
         self.last.is_none_or(|last| last >= self.first)
@@ -148,47 +149,48 @@ impl std::fmt::Display for Hole {
     }
 }
 
-/// The data after a hole, which the last missing entry must lead to.
+/// The intact data that follows a range of missing entries. The last fetched entry must match it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum After {
-    /// The last entry of the hole must be exactly this one.
+    /// A footer or segment header names the last missing entry; the fetched one must equal it.
     Base(LogBase),
-    /// The entry with this header must continue the last one of the hole.
+    /// Header of the first intact entry after the damage. It must follow from the last fetched
+    /// entry.
     Entry(Header),
 }
 
-/// The entries to fetch next.
+/// The range of entries that a repair needs next from another node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct Wanted {
-    /// Index of the hole in [`LogRepair::holes`].
+    /// Position in [`LogRepair::holes`] of the damage that these entries repair.
     pub hole: usize,
-    /// The next missing entry.
+    /// Index of the next entry to fetch.
     pub first: u64,
-    /// The last missing entry of the hole.
+    /// Index of the last entry to fetch for this damage, inclusive.
     pub last: u64,
 }
 
-/// The progress of a hole.
+/// The progress of a repair after it was given a batch of fetched entries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Filled {
-    /// The next missing entry.
+    /// Index of the entry that the next batch must begin with.
     pub next: u64,
-    /// Whether the hole is complete.
+    /// Whether this range of missing entries is now complete.
     pub done: bool,
 }
 
-/// The result of a repair.
+/// The summary returned by [`LogRepair::finish`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Repaired {
-    /// Number of entries inserted.
+    /// Number of entries fetched from other nodes and written into the log.
     pub entries: u64,
     /// The subdirectory with the damaged files; `None` if no file was replaced.
     pub quarantine: Option<String>,
-    /// Whether it is proven that no term or vote was lost. If not, the node must not vote any more;
-    /// the [`Marker`] says so too.
+    /// Whether it is proven that no term or vote was lost. If false, the node must not vote any
+    /// more; the [`Marker`] file records that too.
     pub hard_state_certain: bool,
-    /// The remaining damage.
+    /// The damage that was not repaired; empty after a complete repair.
     pub left: Vec<Hole>,
 }
 
@@ -205,7 +207,7 @@ pub struct LogRepair<D: Disk> {
     options: Options,
     origin: Option<LogBase>,
     quarantine: Option<String>,
-    /// Entries inserted by the replacements that are in place.
+    /// Number of fetched entries in the segments that have been replaced so far.
     entries: u64,
     _lock: D::Lock,
 }
@@ -215,16 +217,16 @@ impl<D: Disk> LogRepair<D> {
     ///
     /// # Errors
     /// As [`crate::Wal::open`] if there is no log, or it is locked, from a newer version, or of
-    /// another cluster or node; [`OpenError::Damaged`] only if no opening block is left, so that
+    /// another cluster or node; [`OpenError::Damaged`] only if no header block is left, so that
     /// the log's identity is unknown; [`OpenError::WrongChain`] if the segments are from different
     /// logs.
     pub fn open(disk: D, options: Options) -> Result<LogRepair<D>, OpenError> {
         LogRepair::open_behind(disk, options, None)
     }
 
-    /// Like [`LogRepair::open`], for a log that must contain all entries after `origin`. If it
-    /// begins later, its first files were lost, which is reported as a hole. For a log that was
-    /// never trimmed, pass the default.
+    /// Like [`LogRepair::open`], but also detects lost segments at the start of the log. The log
+    /// must hold all entries after `origin`; missing ones are reported as damage. For a log that
+    /// was never trimmed, pass `Some(LogBase::default())`.
     ///
     /// # Errors
     /// As [`LogRepair::open`].
@@ -253,14 +255,15 @@ impl<D: Disk> LogRepair<D> {
         })
     }
 
-    /// All damage found, in the order of the files. Holes stay in this list when they are repaired.
+    /// All damage found, in file order. Repaired damage stays in the list, so positions in it are
+    /// stable.
     #[must_use]
     pub fn holes(&self) -> &[Hole] {
         &self.laid.holes
     }
 
-    /// The entries to fetch next, for the first incomplete hole. `None` if all are complete, apart
-    /// from a damaged end.
+    /// The range of entries to fetch next from another node. `None` if nothing is missing, except
+    /// perhaps at a damaged end of the log.
     #[must_use]
     pub fn wanted(&self) -> Option<Wanted> {
         self.laid.gap_of.iter().enumerate().find_map(|(hole, gap)| {
@@ -276,40 +279,40 @@ impl<D: Disk> LogRepair<D> {
         self.kept_before_tail().is_some()
     }
 
-    /// The last entry before the damaged end, with which the log ends after
-    /// [`LogRepair::cut_tail`].
+    /// The index that [`LogRepair::cut_tail`] would truncate the log to; `None` if the end of the
+    /// log is not damaged.
     #[must_use]
     pub fn kept_before_tail(&self) -> Option<u64> {
         self.damaged_tail().map(|gap| self.laid.gaps[gap].gap.before.index)
     }
 
     /// The readable membership entries, newest first, at most [`MOST_MEMBERSHIPS`], including
-    /// superseded ones. They have the addresses of nodes that may have the missing entries.
+    /// overwritten ones. They give the addresses of the nodes to ask for missing entries.
     #[must_use]
     pub fn memberships(&self) -> &[Frame] {
         &self.memberships
     }
 
-    /// Whether it is proven that no term or vote was lost. May become true while holes are filled;
-    /// final when all are complete.
+    /// Whether it is proven that the damage destroyed no term or vote. It may turn true as missing
+    /// entries arrive, and is final once all have arrived.
     #[must_use]
     pub fn hard_state_certain(&self) -> bool {
         self.laid.hidden.iter().all(|hidden| hidden.ruled_out)
     }
 
-    /// The cluster and node that the log belongs to.
+    /// The cluster and node that own the log, as stored in its segment headers.
     #[must_use]
     pub fn identity(&self) -> Identity {
         self.identity
     }
 
-    /// The entry before the first one.
+    /// The entry just before the log's first entry; all zero when the log begins with entry 1.
     #[must_use]
     pub fn base(&self) -> LogBase {
         self.base
     }
 
-    /// The highest hard state found.
+    /// The highest Raft term and vote in the readable parts of the log.
     #[must_use]
     pub fn hard_state(&self) -> HardState {
         self.hard_state
@@ -321,14 +324,14 @@ impl<D: Disk> LogRepair<D> {
         self.known_commit
     }
 
-    /// Fills a hole with the next entries, in order, beginning with the one returned by
-    /// [`LogRepair::wanted`]. When all entries of a group of dependent segments are available,
-    /// their files are replaced durably. For a hole without missing entries, pass none.
+    /// Supplies fetched entries for the damage at position `hole` of [`LogRepair::holes`]. They
+    /// must be in order, and start where [`LogRepair::wanted`] says; pass none if the damage lost
+    /// no entries. Damaged files are replaced durably as soon as all their entries are available.
     ///
     /// # Errors
-    /// [`RepairError::Refused`] for the first frame that does not fit. The frames before it are
-    /// kept, unless it shows that they are from a different log; then the hole starts again. The
-    /// log's files are not changed by a refusal.
+    /// [`RepairError::Refused`] for the first frame that does not fit. Earlier frames are kept,
+    /// unless the mismatch suggests that they are from a different log; then they must be fetched
+    /// again. A refusal does not change the log's files.
     pub fn fill(&mut self, hole: usize, frames: &[Frame]) -> Result<Filled, RepairError> {
         let Some(found) = self.laid.holes.get(hole) else { return Err(RepairError::NoSuchHole { hole }) };
         let (segment, first) = (found.segment.0, found.first);
@@ -364,8 +367,8 @@ impl<D: Disk> LogRepair<D> {
         Ok(filled)
     }
 
-    /// Ends the log before its damaged end. Writes the marker durably first, and keeps a copy of
-    /// the damaged files.
+    /// Truncates the log before its damaged end. First durably writes a [`Marker`], which records
+    /// that acknowledged entries may be lost, and keeps a copy of the damaged files.
     ///
     /// # Errors
     /// [`RepairError::NoTail`] if the end is not damaged, or damage before it is not repaired yet;
@@ -426,7 +429,8 @@ impl<D: Disk> LogRepair<D> {
         })
     }
 
-    /// The gap at the end of the log, until it is cut.
+    /// Position in `gaps` of the entries missing at the end of the log; `None` if the end is intact
+    /// or already truncated.
     fn damaged_tail(&self) -> Option<usize> {
         self.laid.gaps.iter().position(|filling| filling.gap.last.is_none() && !filling.filled)
     }
@@ -450,15 +454,15 @@ impl<D: Disk> LogRepair<D> {
         Ok(filled)
     }
 
-    /// Replaces the segments of a group by their complete and durable replacements.
+    /// Renames the rebuilt files of a group of interdependent segments over the damaged ones.
     fn put_in_place(&mut self, group: usize) -> Result<(), RepairError> {
         let builder = &self.laid.builders[group];
         if self.laid.hidden.iter().any(|hidden| !hidden.ruled_out && builder.group.holds(hidden.broken.segment)) {
             let tail = builder.whole.last().map_or(0, |last| last.tail.index);
             let highest_term = self.laid.highest.1.max(self.hard_state.term);
             let index = self.laid.highest.0.max(tail);
-            // The repaired segment will not show any more that a vote may have been lost, so write
-            // the marker first.
+            // Once the damaged bytes are replaced, nothing shows that a vote may have been lost. So
+            // record that in the marker file first.
             Marker {
                 last_kept: tail,
                 highest_index: index,
@@ -490,7 +494,7 @@ impl<D: Disk> std::fmt::Debug for LogRepair<D> {
     }
 }
 
-/// Reads a closed log and returns its holes. Does not lock or change anything; the caller must
+/// Reads a closed log and returns its damage. Does not lock or change anything; the caller must
 /// ensure that no process writes to the log. `origin` is as for [`LogRepair::open_behind`].
 ///
 /// # Errors
@@ -510,19 +514,20 @@ struct Found {
     prepared: Vec<Place>,
 }
 
-/// The damage, and the segments to replace.
+/// The working state of a repair: the damage found, and the progress of the replacement segments.
 struct Laid<D: Disk> {
     holes: Vec<Hole>,
-    /// The gap in the sequence of entries that belongs to each hole, if entries are missing.
+    /// For each element of `holes`, the position of its missing entries in `gaps`; `None` if it
+    /// lost no entries.
     gap_of: Vec<Option<usize>>,
     gaps: Vec<Filling>,
-    /// One for each group of segments, like `in_place`.
+    /// One builder for each group of segments that must be replaced together.
     builders: Vec<Builder<D>>,
     in_place: Vec<bool>,
     hidden: Vec<Hidden>,
-    /// The valid entries, in order, without superseded ones.
+    /// The intact entries, as runs in log order, without overwritten ones.
     readable: Vec<Run>,
-    /// Unreadable ranges of prepared segments.
+    /// Unreadable ranges in preallocated spare files, which hold no entries.
     prepared: Vec<Place>,
     /// The highest index and the highest term found anywhere.
     highest: (u64, u64),
@@ -564,8 +569,8 @@ fn examine<D: Disk>(
         && segments[0].id > 1
     {
         let behind = segments[0].id;
-        // If the log was never trimmed, all segments from the first id on are missing; otherwise at
-        // least the previous one.
+        // Segments are missing at the start of the log. If it was never trimmed, they go back to id
+        // 1; otherwise only the directly preceding one is known to be missing.
         let lost = if origin.index == 0 { behind.saturating_sub(LOST_FIRST_MAX).max(1) } else { behind - 1 };
         segments.splice(0..0, (lost..behind).map(|id| lost_segment(id, true, "the file is missing")));
         start = origin;
@@ -584,15 +589,16 @@ fn examine<D: Disk>(
     Ok(Found { identity, segments, sequence, start, prepared })
 }
 
-/// Whether it is certain that a segment begins after this entry.
+/// Whether `start` can be trusted as the entry just before `segment`. False if the file's header
+/// block is lost and its first entry does not follow from `start`.
 fn begins_behind(segment: &Segment, start: &LogBase) -> bool {
     let continues = segment.runs().next().is_some_and(|run| follows(start, &run.head).is_ok());
     !segment.there || segment.opening.is_some() || continues
 }
 
-/// Removes the entries up to `origin` from a segment without its opening block, because they are
-/// trimmed and the entry before them is unknown. Returns false, without a change, if the segment
-/// has another entry at that index.
+/// Drops the entries up to `origin` from a segment whose header block is lost. They are trimmed,
+/// and cannot be verified without the header. Returns false, changing nothing, if the segment's
+/// entry at that index differs from `origin`.
 fn begin_behind<D: Disk>(
     tolerant: &TolerantDisk<D>,
     segment: &mut Segment,
@@ -613,11 +619,11 @@ fn begin_behind<D: Disk>(
     Ok(true)
 }
 
-/// The most missing files at the start of a log that are created again. If more are missing, the
-/// first one gets more entries. Each file needs its full size on disk.
+/// Maximum number of lost segment files to recreate at the start of a log, because each takes its
+/// full size on disk. If more were lost, their entries are put into fewer files.
 const LOST_FIRST_MAX: u64 = 64;
 
-/// Reads all segments that have, or had, records. Missing files are included as lost segments.
+/// Reads all segments that were in use. A missing file yields a segment that is damaged throughout.
 fn read_segments<D: Disk>(
     tolerant: &TolerantDisk<D>,
     surveyed: &[Surveyed],
@@ -640,12 +646,13 @@ fn read_segments<D: Disk>(
     let written = surveyed.iter().filter(unfinished).map(|found| found.id).max();
     let (sealed, ready) = (end.footer.is_some(), end.footer.as_ref().is_some_and(|footer| footer.successor_ready));
     if let Some(written) = written.filter(|written| !(sealed && *written == last + 1)) {
-        // A later segment has records, so all segments before it were sealed.
+        // A later file has records, so the log extends to it and all earlier segments had been
+        // sealed.
         last = written;
         end = read(last, false)?;
     } else if sealed && next.is_none_or(|next| next.len < OPENING_BYTES && ready) {
-        // The next file existed with its full length before the seal, and is lost. It may have had
-        // records.
+        // The file after a sealed segment is missing or truncated, although it existed at full
+        // length when that segment was sealed. It may have held entries.
         last += 1;
         end = match next {
             None => lost_segment(last, false, "the file is missing"),

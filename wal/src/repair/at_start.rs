@@ -1,10 +1,10 @@
 //! Requests a repair of the closed log at the next start: an empty file `mend-at-start` in the data
 //! directory.
 //!
-//! A segment of an open log can be repaired only if the later segments stay unchanged. That is
-//! impossible if its last entries were superseded, because other nodes do not have them any more,
-//! and the next opening block names one of them. Then the later segments must be replaced too,
-//! which needs a closed log. If the file is lost, the damage is found again.
+//! While the log is open, a repair can replace only a single segment. That is not enough if the
+//! segment's last entries were overwritten: no other node has them, yet the next segment's header
+//! names one of them. Then several segments must be replaced, which needs a closed log. Losing the
+//! request file is harmless, because the damage is found again.
 
 use std::io;
 
@@ -12,7 +12,7 @@ use crate::disk::{Disk, WriteMode, remove_if_there};
 
 pub(crate) const REQUEST: &str = "mend-at-start";
 
-/// Creates the request durably.
+/// Asks for a repair of the log at the node's next start, by durably creating a flag file.
 ///
 /// # Errors
 /// Disk errors.
@@ -24,13 +24,13 @@ pub fn request_at_start<D: Disk>(disk: &D) -> io::Result<()> {
     disk.sync_dir()
 }
 
-/// Whether there is a request.
+/// Whether the flag file exists that asks for a repair of the log at startup.
 #[must_use]
 pub fn is_requested<D: Disk>(disk: &D) -> bool {
     disk.open(REQUEST, None).is_ok()
 }
 
-/// Removes the request durably.
+/// Durably removes the flag file that asks for a repair of the log at startup.
 ///
 /// # Errors
 /// Disk errors; the request may still exist.

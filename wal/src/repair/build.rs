@@ -1,4 +1,5 @@
-//! Writes the replacements of a group of segments, as far as the missing entries are available.
+//! Rebuilds damaged segments in temporary files, from their intact entries and fetched ones. Pauses
+//! wherever an entry has yet to be fetched.
 
 use std::sync::Arc;
 
@@ -22,10 +23,11 @@ use crate::types::{Identity, LogBase};
 #[derive(Debug)]
 pub(crate) struct Filling {
     pub(crate) gap: Gap,
-    /// The entry before the next missing one.
+    /// The last entry fetched so far, or at first the intact entry before the gap.
     pub(crate) tail: LogBase,
     pub(crate) filled: bool,
-    /// Record sizes of the entries that were certainly in the damaged range.
+    /// On-disk sizes of the fetched entries that must have been in the damaged bytes. They show
+    /// whether those bytes had room for a lost hard state too.
     pub(crate) extents: Vec<u64>,
 }
 
@@ -43,12 +45,12 @@ impl Filling {
         self.extents.clear();
     }
 
-    /// Number of entries added to the gap so far.
+    /// Number of fetched entries accepted so far.
     pub(crate) fn taken(&self) -> u64 {
         self.tail.index - self.gap.before.index
     }
 
-    /// Checks whether this is the next entry of the gap.
+    /// Checks that a fetched frame is intact and is the next missing entry.
     fn check(&self, frame: &Frame) -> Result<(), Unfit> {
         let header = frame.header();
         if self.filled || self.gap.last.is_none_or(|last| header.index > last) {
@@ -79,17 +81,17 @@ impl Filling {
     }
 }
 
-/// Why a frame does not fit into a gap.
+/// Why a fetched frame was rejected.
 #[derive(Debug)]
 enum Unfit {
-    /// The frame is wrong or damaged; fetch it again.
+    /// Only this frame is wrong or damaged; the ones accepted before stay valid.
     Batch(&'static str),
-    /// The frame contradicts the log or the frames before it, so those may be from a different log:
-    /// start the gap again.
+    /// The frame does not follow from its neighbours, so the frames accepted before may be from a
+    /// diverged log. All must be fetched again.
     Branch(&'static str),
 }
 
-/// The writer of a group's replacements, for the repair of closed and of open logs.
+/// Writes the replacement files for a group of damaged segments that must be replaced together.
 pub(crate) struct Builder<D: Disk> {
     disk: TolerantDisk<D>,
     identity: Identity,
@@ -98,12 +100,13 @@ pub(crate) struct Builder<D: Disk> {
     item: usize,
     current: Option<Replacement<D::File>>,
     tail: LogBase,
-    /// A gap that continues from the previous segment, and the last segment that it may extend to.
+    /// Set while a range of missing entries spills over from the previous segment: its gap number,
+    /// and the id of the last segment that it may extend to.
     carried: Option<(usize, u64)>,
     pub(crate) whole: Vec<Replacement<D::File>>,
 }
 
-/// The next step of a [`Builder`].
+/// Where a [`Builder`] stopped: at a gap whose entries must be fetched, or at the end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum At {
     Gap(usize),
@@ -116,7 +119,8 @@ impl<D: Disk> Builder<D> {
         Builder { disk, identity, group, target: 0, item: 0, current: None, tail, carried: None, whole: Vec::new() }
     }
 
-    /// Writes everything up to the next incomplete gap.
+    /// Copies intact entries into the replacement files, until it reaches entries that have yet to
+    /// be fetched.
     pub(crate) fn advance(&mut self, gaps: &[Filling]) -> Result<At, RepairError> {
         let group = Arc::clone(&self.group);
         while let Some(target) = group.targets.get(self.target) {
@@ -146,7 +150,7 @@ impl<D: Disk> Builder<D> {
         Ok(At::Done)
     }
 
-    /// Writes the next entries of the gap at which [`Builder::advance`] has stopped.
+    /// Verifies and writes fetched entries for the gap at which [`Builder::advance`] stopped.
     pub(crate) fn fill(&mut self, gaps: &mut [Filling], gap: usize, frames: &[Frame]) -> Result<Filled, RepairError> {
         for frame in frames {
             let index = frame.header().index;
@@ -154,8 +158,8 @@ impl<D: Disk> Builder<D> {
                 Ok(()) => {}
                 Err(Unfit::Batch(what)) => return Err(RepairError::Refused { index, what }),
                 Err(Unfit::Branch(what)) => {
-                    // The entries accepted so far may be from a different log, so write the whole
-                    // group again.
+                    // The entries accepted so far may be from a diverged log, so discard them and
+                    // rebuild these segments from the start.
                     self.group.gaps().for_each(|gap| gaps[gap].start_over());
                     *self = Builder::new(&self.disk, self.identity, Arc::clone(&self.group));
                     return Err(RepairError::Refused { index, what });
@@ -167,12 +171,12 @@ impl<D: Disk> Builder<D> {
         Ok(gaps[gap].progress())
     }
 
-    /// Copies the group's damaged files durably to the directory `quarantine`, or to a new one.
-    /// Returns the directory.
+    /// Durably copies the damaged segment files to the directory `quarantine`, or to a new
+    /// directory if that is `None`. Returns the directory's name.
     pub(crate) fn keep_damaged(&self, quarantine: Option<String>) -> Result<String, RepairError> {
         let quarantine = quarantine.map_or_else(|| quarantine_name(&self.disk), Ok)?;
         self.disk.create_dir(&quarantine).map_err(io_of("make a directory in", 0))?;
-        // This also makes the names of the replacements durable.
+        // Besides the new directory, this sync makes the names of the replacement files durable.
         self.disk.sync_dir().map_err(io_of("sync", 0))?;
         for target in self.group.targets.iter().filter(|target| target.there) {
             keep_aside(&self.disk, &quarantine, target.id).map_err(io_of("keep a copy of", target.id))?;
@@ -218,7 +222,7 @@ impl<D: Disk> Builder<D> {
         Ok(())
     }
 
-    /// Copies valid entries from the damaged segment.
+    /// Copies a run of intact entries from the damaged segment into its replacement.
     fn copy(&mut self, run: &Run) -> Result<(), RepairError> {
         let Some(current) = &mut self.current else { return Ok(()) };
         let id = run.segment;
@@ -245,7 +249,7 @@ impl<D: Disk> Builder<D> {
         Ok(())
     }
 
-    /// Writes a fetched entry, after [`Filling::check`].
+    /// Writes a fetched entry, which must have passed [`Filling::check`].
     fn push(&mut self, frame: &Frame) -> Result<(), RepairError> {
         let group = Arc::clone(&self.group);
         let Some(target) = group.targets.get(self.target) else { return Ok(()) };
@@ -254,8 +258,8 @@ impl<D: Disk> Builder<D> {
             (None, Some(Item::Gap(number, until))) => (Some((*number, *until)), target.items.len() == self.item + 1),
             _ => (None, false),
         };
-        // If the entry does not fit, continue in the next segment, as long as the gap extends to
-        // it. The last segment of the gap gets all remaining entries.
+        // If the replacement is full and the damage extends into the next segment, move on to that
+        // segment. The last damaged segment grows to take all remaining entries.
         if let (Some((number, until)), Some(current)) = (gap, &self.current)
             && alone
             && target.id < until

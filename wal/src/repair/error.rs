@@ -10,27 +10,28 @@ use crate::repair::marker::MarkerError;
 #[non_exhaustive]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub enum RepairError {
-    /// The entry does not fit into the hole. Fetch it again, or from another node, beginning with
-    /// [`crate::repair::Wanted::first`].
+    /// A fetched entry is damaged, or does not match the log around the missing range. Fetch again
+    /// from [`crate::repair::Wanted::first`] on, perhaps from another node.
     #[error("entry {index} does not fit into the hole: {what}; fetch it from another node")]
     Refused { index: u64, what: &'static str },
-    /// The holes of a group of dependent segments must be filled in order.
+    /// Entries were supplied for one damaged range while an earlier range, in segments that are
+    /// replaced together with it, is still incomplete.
     #[error("hole {hole} cannot be filled before hole {first}")]
     Order {
         hole: usize,
-        /// The hole to fill first.
+        /// The position in [`crate::repair::LogRepair::holes`] of the damage to repair first.
         first: usize,
     },
     #[error("there is no hole {hole}")]
     NoSuchHole { hole: usize },
-    /// The end of the log is intact, or damage before it is not repaired yet.
+    /// The log cannot be truncated: its end is intact, or earlier damage is not repaired yet.
     #[error("the log has no damaged end to cut, or damage before it that must be repaired first")]
     NoTail,
-    /// The hole is the damaged end of the log, which cannot be filled, because its last entry is
-    /// unknown. Cut it.
+    /// Entries were supplied for damage at the end of the log, where their number is unknown.
+    /// Truncate the log with [`crate::repair::LogRepair::cut_tail`] instead.
     #[error("the hole is the damaged end of the log, which cannot be filled; cut it and let a leader replace it")]
     Tail,
-    /// The segment cannot be repaired while the log is open.
+    /// The segment cannot be repaired now, with the log open: for example, it is the active one.
     #[error("segment {segment} cannot be repaired while the log is open: {what}; stop the node and start it again")]
     NotSealed { segment: SegmentId, what: &'static str },
     /// The segment was trimmed, so it needs no repair.
@@ -42,7 +43,7 @@ pub enum RepairError {
     /// Bytes that were valid at the start of the repair are damaged now. Start again.
     #[error("segment {segment} byte {at} has changed since the repair began; start again")]
     Changed { segment: SegmentId, at: u64 },
-    /// The marker is unusable.
+    /// The marker file, which records lost entries or votes, could not be read or written.
     #[error(transparent)]
     Marker(#[from] MarkerError),
     #[error(transparent)]

@@ -1,4 +1,5 @@
-//! Ends a repair without all entries: gives up entries that no node has, or the whole repair.
+//! Ways to end a repair that cannot get all missing entries: truncating the log before them, or
+//! abandoning the repair.
 
 use crate::disk::Disk;
 use crate::repair::error::{RepairError, io_of};
@@ -6,22 +7,22 @@ use crate::repair::survey::entry_of;
 use crate::repair::{Laid, LogRepair, examine, lay_out, remove_unfinished};
 
 impl<D: Disk> LogRepair<D> {
-    /// Notes that entries up to `index` are committed, according to a checkpoint. They will not be
-    /// given up, and the marker will include them if they are lost with the end of the log.
+    /// Tells the repair that entries up to `index` are committed, as known from a checkpoint.
+    /// [`LogRepair::give_up`] then refuses to drop them. If they are lost with the end of the log,
+    /// the marker file records that.
     pub fn note_committed(&mut self, index: u64) {
         self.known_commit = self.known_commit.max(index);
         self.laid.highest.0 = self.laid.highest.0.max(index);
     }
 
-    /// Treats the hole returned by [`LogRepair::wanted`], and everything after it, as a damaged end
-    /// of the log. [`LogRepair::cut_tail`] can cut it when the holes before it are complete. This
-    /// changes no files. Afterwards the holes have new numbers, and entries of earlier ones may be
-    /// needed again.
+    /// Gives up on the missing entries of [`LogRepair::wanted`]: they and all later entries now
+    /// count as a damaged end, for [`LogRepair::cut_tail`] to truncate. Changes no files.
+    /// Afterwards [`LogRepair::holes`] is renumbered, and entries supplied earlier may be needed
+    /// again.
     ///
-    /// Call it only if every other node has said that it does not have the entries. Then no
-    /// majority has them, so they were never committed, and a leader would replace them. The marker
-    /// written by the cut keeps this node from voting until a leader has sent it enough entries, so
-    /// a wrong answer of a node does no harm.
+    /// Call it only if every other node has said that it lacks the entries, so that they cannot
+    /// have been committed. A wrong answer does no harm: after the truncation, a marker file keeps
+    /// this node from voting until a leader has caught it up.
     ///
     /// # Errors
     /// [`RepairError::NoTail`] if `hole` is not the wanted one, or has entries known to be
@@ -43,8 +44,8 @@ impl<D: Disk> LogRepair<D> {
         Ok(())
     }
 
-    /// Ends the repair with incomplete holes, and removes unfinished replacements. Segments that
-    /// were repaired stay.
+    /// Aborts the repair and removes its unfinished replacement files. Segments that were already
+    /// replaced stay repaired.
     ///
     /// # Errors
     /// Disk errors. Remaining files are removed when the log is opened.

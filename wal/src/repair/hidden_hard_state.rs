@@ -5,18 +5,20 @@ use crate::repair::LEAST_FRAME_RECORD;
 use crate::repair::build::Filling;
 use crate::repair::survey::Broken;
 
-/// Size of one copy of a hard state. A block boundary is between the copies.
+/// Size of each of the two copies of a hard state, which lie in different disk blocks.
 const COPY_BYTES: u64 = SMALL_RECORD;
 
 /// A damaged range that may have contained the latest hard state.
 pub(crate) struct Hidden {
     pub(crate) broken: Broken,
-    /// The gap with all of its entries in this range.
+    /// Number of the gap whose missing entries were all in this damaged range, if there is one.
+    /// Their sizes may later show that there was no room for a hard state.
     pub(crate) gap: Option<usize>,
     pub(crate) ruled_out: bool,
 }
 
-/// Judges a damaged range before any entry is fetched.
+/// First assessment of whether a damaged range may have held a hard state, before the sizes of its
+/// missing entries are known.
 pub(crate) fn hidden_in(broken: &Broken, gaps: &[Filling]) -> Hidden {
     let gap = gaps.iter().position(|filling| filling.gap.places.contains(broken));
     let alone = gap.filter(|gap| {
@@ -27,11 +29,12 @@ pub(crate) fn hidden_in(broken: &Broken, gaps: &[Filling]) -> Hidden {
     Hidden { broken: *broken, gap: alone, ruled_out }
 }
 
-/// Whether `room` damaged bytes from `from` on can have contained both copies of a hard state,
-/// besides records of these lengths.
+/// Whether the `room` damaged bytes at position `from` can have held both copies of a hard state,
+/// in addition to entries of the sizes `extents`.
 pub(crate) fn hides_pair(from: u64, room: u64, extents: &[u64]) -> bool {
     let taken = extents.iter().fold(0_u64, |sum, extent| sum.saturating_add(*extent));
-    // If the records do not fit, some of them were elsewhere, so none of them limits the space.
+    // If the entries exceed the damaged range, some of them were elsewhere. Be conservative and
+    // ignore them all.
     let (rest, extents) = if taken <= room { (room - taken, extents) } else { (room, [].as_slice()) };
     let mut start = from;
     let borders = |start: u64| {
@@ -57,8 +60,8 @@ mod tests {
     use super::*;
     use crate::repair::NO_LAST;
 
-    /// A hard state needs a block boundary between its copies. If none fits besides the entries,
-    /// there was no hard state.
+    /// The two copies of a hard state straddle a block boundary. Damaged bytes can have held one
+    /// only if the lost entries leave enough space around such a boundary.
     #[test]
     fn a_hidden_hard_state_needs_a_block_boundary_and_enough_bytes() {
         assert!(!hides_pair(4096, 255, &[]), "too little for both copies");

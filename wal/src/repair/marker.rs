@@ -1,52 +1,54 @@
 //! The marker of a log that lost its end: the file `recovering` in the data directory.
 //!
-//! It is durable before the end is cut. While it exists, the node may have acknowledged entries, or
-//! given a vote, that its log does not contain. So the node must not vote, until a leader has sent
-//! it all entries that it may have acknowledged. Then it removes the marker.
+//! The marker is made durable before the log is truncated. While it exists, the node may have
+//! acknowledged entries, or given a vote, that its log does not contain. So the node must not vote
+//! until a leader has sent it all entries that it may have acknowledged. Then it removes the
+//! marker.
 
 use std::io;
 
 use crate::disk::{Disk, DiskFile, WriteMode, is_unreadable, remove_if_there};
 
 pub(crate) const MARKER: &str = "recovering";
-/// The file name of the marker until it is complete.
+/// Temporary name of the `recovering` marker file, until its content is durable.
 pub(crate) const UNFINISHED_MARKER: &str = "recovering.new";
 const MAGIC: [u8; 8] = *b"GRVNMRK\0";
 const VERSION: u32 = 1;
-/// Size of the marker: magic 8, version 4, flags 4, last kept 8, highest index 8, possible index 8,
-/// highest term 8, reserved 12, CRC 4.
+/// Size of the marker file. Its fields, in bytes: magic 8, version 4, flags 4, four numbers of
+/// [`Marker`] 8 each, reserved 12, CRC 4.
 const MARKER_BYTES: usize = 64;
-/// The flag of [`Marker::hard_state_certain`].
+/// The bit in the file's flags field that stores [`Marker::hard_state_certain`].
 const CERTAIN: u32 = 1;
 
-/// The extent of a loss.
+/// Content of the file `recovering`, which records that this node may have lost acknowledged
+/// entries or a vote to disk damage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Marker {
-    /// The last entry that remains.
+    /// Index of the last entry that survived the truncation of the log.
     pub last_kept: u64,
-    /// The highest index found anywhere after it.
+    /// The highest entry index seen anywhere in the damaged log; at least `last_kept`.
     pub highest_index: u64,
-    /// The highest index that this node can have acknowledged: more entries would not have fitted
-    /// into the damaged bytes. `u64::MAX` if their number is unknown.
+    /// Upper bound on the index that this node may have acknowledged, from how many entries fit
+    /// into the damaged bytes. `u64::MAX` if the size of the damage is unknown.
     pub possible_index: u64,
-    /// The highest term found anywhere.
+    /// The highest Raft term in any readable entry or hard state of the damaged log.
     pub highest_term: u64,
     /// Whether it is proven that no term or vote was lost. If not, this node must never vote again
     /// under its identity, and should be replaced.
     pub hard_state_certain: bool,
 }
 
-/// Why a marker is unusable.
+/// Why the marker file `recovering` could not be read, written or removed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub enum MarkerError {
-    /// The marker exists and is damaged. Assume that a vote was lost.
+    /// The marker file exists but is corrupt. The caller must assume that a vote was lost.
     #[error(
         "the file {MARKER} in the data directory is damaged: this node lost the end of its log and must not vote; replace it with `graven member replace`"
     )]
     Damaged,
-    /// A newer version of the software wrote it.
+    /// The marker file has a format version that this build cannot read.
     #[error(
         "the file {MARKER} in the data directory has version {seen}, the newest this version reads is {VERSION}; upgrade first"
     )]
@@ -64,7 +66,8 @@ fn io_in(operation: &'static str) -> impl FnOnce(io::Error) -> MarkerError {
 }
 
 impl Marker {
-    /// Reads the marker; `None` if there is none. Does not lock the directory.
+    /// Reads the marker file, which records lost entries or votes; `None` if there is none. Does
+    /// not lock the directory.
     ///
     /// # Errors
     /// If the marker exists but cannot be read. Then the extent of the loss is unknown, and the
@@ -84,8 +87,8 @@ impl Marker {
         }
     }
 
-    /// Removes the marker durably, if it exists. Call it when a leader has sent all entries that
-    /// may have been acknowledged, and only while this process has the log open.
+    /// Durably removes the marker file, if it exists. Call it only with the log open, once a leader
+    /// has resent all entries that this node may have acknowledged.
     ///
     /// # Errors
     /// Disk errors; the marker may still exist.
@@ -94,7 +97,8 @@ impl Marker {
         disk.sync_dir().map_err(io_in("sync the directory of"))
     }
 
-    /// Writes the marker durably. Combines it with an existing one.
+    /// Writes the marker file durably. If one exists already, merges the two by keeping the more
+    /// pessimistic value of each field.
     pub(crate) fn write<D: Disk>(mut self, disk: &D) -> Result<Marker, MarkerError> {
         match Marker::read(disk) {
             Ok(None) => {}

@@ -1,9 +1,9 @@
 //! Plans which segments to replace, and with which content.
 //!
-//! Damaged segments are replaced, and segments with an opening block that names a superseded entry
-//! which other nodes do not have. Neighbouring segments that depend on each other form a group and
-//! are replaced together, from the last to the first. If power fails in between, the earlier ones
-//! are as damaged as before, and another repair finds the same entries missing.
+//! A segment is replaced if it is damaged, or if its header block names an overwritten entry that
+//! no node has any more. Neighbouring segments that depend on each other form a group, which is
+//! replaced from the last segment to the first. After a power failure in between, the earlier
+//! segments are still damaged, and another repair finds the same entries missing.
 
 use crate::error::SegmentId;
 use crate::format::Opening;
@@ -16,14 +16,14 @@ use crate::types::{HardState, LogBase};
 #[derive(Debug)]
 pub(crate) struct Target {
     pub(crate) id: u64,
-    /// Whether its file exists.
+    /// False if the segment's file is missing, so that there is nothing to quarantine.
     pub(crate) there: bool,
     pub(crate) opening: Option<Opening>,
     pub(crate) salt: Option<u64>,
     pub(crate) capacity: u64,
     pub(crate) closed: bool,
     pub(crate) items: Vec<Item>,
-    /// The hard states at its start and at its end.
+    /// The hard state at the start of the segment, and the one at its end.
     pub(crate) hard_states: (HardState, HardState),
     pub(crate) known_commits: (u64, u64),
 }
@@ -32,16 +32,16 @@ pub(crate) struct Target {
 pub(crate) enum Item {
     Reset(LogBase),
     Run(Run),
-    /// The entries of the gap with this number. They may continue in later segments, up to the one
-    /// with this id.
+    /// Entries to fetch: the number of their gap, and the id of the last segment that they may
+    /// extend into.
     Gap(usize, u64),
 }
 
 #[derive(Debug)]
 pub(crate) struct Group {
-    /// The entry before the first of them.
+    /// The log entry just before the first segment of this group.
     pub(crate) start: LogBase,
-    /// The entry before the first one of the log, for the footers.
+    /// The entry just before the first entry of the whole log; stored in the new footers.
     pub(crate) log_base: LogBase,
     pub(crate) targets: Vec<Target>,
 }
@@ -51,8 +51,7 @@ impl Group {
         self.targets.iter().any(|target| target.id == segment)
     }
 
-    /// The numbers of the gaps in its segments. One that extends over several segments is there for
-    /// each.
+    /// The numbers of the gaps (ranges of missing entries) that begin in this group's segments.
     pub(crate) fn gaps(&self) -> impl Iterator<Item = usize> + '_ {
         let items = self.targets.iter().flat_map(|target| &target.items);
         items.filter_map(|item| if let Item::Gap(number, _) = item { Some(*number) } else { None })
@@ -64,8 +63,8 @@ pub(crate) struct Plan {
     pub(crate) gaps: Vec<Gap>,
 }
 
-/// Plans the repair of these segments. `start` is the entry before the first of them; a missing
-/// segment is created with `segment_bytes`.
+/// Decides which segments to replace, and with which content. `start` is the entry just before
+/// `segments[0]`. A missing file is recreated with the size `segment_bytes`.
 pub(crate) fn plan(sequence: &Sequence, segments: &[Segment], start: LogBase, segment_bytes: u64) -> Plan {
     let gaps: Vec<Gap> = sequence
         .pieces
@@ -77,8 +76,8 @@ pub(crate) fn plan(sequence: &Sequence, segments: &[Segment], start: LogBase, se
         .collect();
     let mut plan = Plan { groups: Vec::new(), gaps };
     let mut known = (HardState::default(), 0);
-    // The last entry before the segment after the repair; `None` if it is unknown until a gap is
-    // filled.
+    // The entry that will precede the current segment after the repair; `None` if that entry has
+    // yet to be fetched.
     let mut tail = Some(start);
     let mut group: Option<Group> = None;
     for (at, segment) in segments.iter().enumerate() {
@@ -116,8 +115,8 @@ pub(crate) fn plan(sequence: &Sequence, segments: &[Segment], start: LogBase, se
             opening: segment.opening,
             salt: segment.salt,
             capacity: segment.opening.map_or(segment.len.max(segment_bytes), |opening| opening.capacity),
-            // A sealed segment stays sealed, because an unfinished write in the next file is valid
-            // only after a sealed one.
+            // Keep a sealed segment sealed: recovery accepts a torn first write in the next file
+            // only after a sealed segment.
             closed: segment.closed || segment.footer.is_some(),
             items,
             hard_states: (before.0, known.0),
@@ -148,7 +147,7 @@ fn at_end(segment: &Segment, before: (HardState, u64), next: Option<&Segment>) -
     (hard_state, commit)
 }
 
-/// The first and last segment for the entries of a gap.
+/// The ids of the first and last segment that a range of missing entries may have been in.
 fn spans(gap: &Gap) -> Option<(u64, u64)> {
     Some((gap.places.first()?.segment, gap.places.last()?.segment))
 }
@@ -176,12 +175,13 @@ fn items_of(sequence: &Sequence, segment: u64) -> Vec<Item> {
     items
 }
 
-/// The holes to report, in the order of the files, each with the number of its gap, if it has one.
+/// Lists the damage for the caller, in file order. Damage that lost entries comes with its position
+/// in `plan.gaps`.
 pub(crate) fn holes(plan: &Plan, spare: &[Broken]) -> Vec<(Hole, Option<usize>)> {
     let place = |broken: &Broken| Place { segment: SegmentId(broken.segment), from: broken.from, to: broken.to };
     let mut holes: Vec<(Hole, Option<usize>)> = Vec::new();
     for (number, gap) in plan.gaps.iter().enumerate() {
-        // Describe the hole by the first damaged range that is large enough for an entry.
+        // Report the first damaged range that is large enough to have held an entry.
         let main = gap.places.iter().find(|broken| broken.room >= LEAST_FRAME_RECORD).or(gap.places.first());
         let Some(main) = main else { continue };
         let hole = Hole {
@@ -209,17 +209,16 @@ pub(crate) fn holes(plan: &Plan, spare: &[Broken]) -> Vec<(Hole, Option<usize>)>
     holes
 }
 
-/// The hole for a damaged range without loss: it held no entries, or only entries that exist
-/// elsewhere too.
+/// Builds the report for a damaged range that lost no entries.
 pub(crate) fn hole_without_loss(place: Place, what: &'static str) -> Hole {
     let Place { segment, from, to } = place;
     let (before, places) = (LogBase::default(), vec![place]);
     Hole { segment, from, to, places, first: 1, last: Some(0), before, after: None, what }
 }
 
-/// The entry before the first segment. If its opening block is lost, this is an entry named in a
-/// footer that the first entry continues, or otherwise the highest one before it. In the worst case
-/// all entries from 1 on are fetched.
+/// Determines the entry just before the first segment, normally from its header block. If that
+/// block is lost, picks the best of the log bases stored in the footers. In the worst case the log
+/// is taken to start at entry 1.
 pub(crate) fn find_start(segments: &[Segment]) -> LogBase {
     let Some(first) = segments.first() else { return LogBase::default() };
     if let Some(opening) = &first.opening {

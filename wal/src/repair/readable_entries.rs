@@ -16,25 +16,27 @@ use crate::repair::LogRepair;
 use crate::repair::survey::{Run, read_segment};
 use crate::scan::{Content, Probe, Scanner};
 
-/// Maximum number of remembered read positions, one per concurrent reader. They save a reader that
-/// continues from starting at the beginning of the file.
+/// Maximum number of cached read positions, about one per concurrent reader. They spare a
+/// sequential reader from scanning the file from its start for each batch.
 const CURSORS_MAX: usize = 16;
 const WINDOW_BYTES: usize = 256 << 10;
 
-/// The valid entries of a closed log at one moment. Create a new one after a hole was filled.
+/// A snapshot of which entries of a damaged log are intact, for serving them to other nodes. Create
+/// a new one after missing entries were restored.
 #[derive(Clone)]
 pub struct ReadableEntries<D: Disk> {
     disk: D,
-    /// The entry before the first one.
+    /// Index of the entry just before the log's first entry.
     base: u64,
-    /// The last entry; `None` if the end of the log is damaged, so that it is unknown.
+    /// Index of the log's last entry; `None` if it is unknown because the end of the log is
+    /// damaged.
     end: Option<u64>,
     runs: Arc<[Run]>,
     cursors: Arc<Mutex<Vec<Cursor>>>,
 }
 
-/// A read position: the record of entry `index` begins at byte `at`, in the run that begins at byte
-/// `from` of `segment`.
+/// A cached read position: entry `index` is at byte `at` of `segment`. `from` identifies the run of
+/// intact entries by its first byte.
 #[derive(Debug, Clone, Copy)]
 struct Cursor {
     segment: u64,
@@ -43,7 +45,7 @@ struct Cursor {
     at: u64,
 }
 
-/// Why an entry cannot be returned.
+/// Why a log under repair cannot serve an entry to another node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 #[allow(missing_docs, reason = "the fields are named after their content")]
@@ -137,7 +139,8 @@ impl<D: Disk> std::fmt::Debug for ReadableEntries<D> {
 }
 
 impl<D: Disk> LogRepair<D> {
-    /// The valid entries of this log, for other nodes. Can be used on any thread during the repair.
+    /// A reader for the intact entries of this log, to serve other nodes. Usable on any thread
+    /// during the repair.
     #[must_use]
     pub fn readable_entries(&self) -> ReadableEntries<D> {
         let read = self.laid.readable.last().map_or(self.base.index, |run| run.tail.index);
@@ -151,19 +154,19 @@ impl<D: Disk> LogRepair<D> {
         }
     }
 
-    /// Updates the positions of valid entries after the files of a group were replaced.
+    /// Rescans the segments that were just replaced, because their entries may have moved.
     pub(super) fn update_readable(&mut self, group: usize) {
         let (group, readable) = (&self.laid.builders[group].group, &mut self.laid.readable);
         readable.retain(|run| !group.holds(run.segment));
         for target in &group.targets {
-            // Entries that cannot be read are left out. Opening the log will report them.
+            // Skip a segment that cannot be read; opening the log will report it.
             readable.extend(runs_in(self.tolerant.inner(), target.id, target.closed).unwrap_or_default());
         }
         readable.sort_by_key(|run| run.head.index);
     }
 }
 
-/// The entries of a segment that was just replaced; all of them count.
+/// Reads the runs of entries in a freshly rebuilt segment, which has no overwritten entries.
 fn runs_in<D: Disk>(disk: &D, id: u64, closed: bool) -> Option<Vec<Run>> {
     let file = disk.open(&segment_name(id), None).ok()?;
     let mut block = vec![0; OPENING_BYTES as usize];

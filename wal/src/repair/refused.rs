@@ -1,4 +1,4 @@
-//! Unreadable blocks outside of the records that were read.
+//! Handles unreadable disk blocks that held no known record, such as those in unused space.
 
 use std::io;
 
@@ -12,8 +12,8 @@ use crate::repair::survey::{Part, Segment};
 use crate::repair::tolerant_disk::TolerantDisk;
 use crate::view::UNREADABLE;
 
-/// Adds unreadable blocks to the damage, even if they contained no records. Returns those of
-/// prepared segments.
+/// Records every unreadable block as damage of its segment, even if it held no records. Returns the
+/// unreadable ranges of spare files, which are not in `segments`.
 pub(crate) fn note_refused<D: Disk>(tolerant: &TolerantDisk<D>, segments: &mut [Segment]) -> Vec<Place> {
     let mut prepared = Vec::new();
     for refused in tolerant.refused() {
@@ -33,16 +33,15 @@ pub(crate) fn note_refused<D: Disk>(tolerant: &TolerantDisk<D>, segments: &mut [
     prepared
 }
 
-/// Whether the segment after a sealed one may have been begun, although its opening block is lost.
-/// A crash leaves no unreadable blocks, so the opening block may have been durable, and with it the
-/// records that are there or unreadable.
+/// Whether `next`, the file after a sealed segment, may have been in use although its header block
+/// is unreadable. True if it has records, or unreadable blocks where records would begin.
 pub(crate) fn hides_records<D: Disk>(tolerant: &TolerantDisk<D>, next: &Surveyed) -> bool {
     let refuses = |at| tolerant.refuses_at(&segment_name(next.id), at);
     refuses(0) && (next.records != RecordsIn::None || refuses(OPENING_BYTES))
 }
 
-/// Overwrites unreadable blocks of a prepared segment, which has no records, so that the disk can
-/// read them again.
+/// Zeroes the unreadable blocks of a spare segment file, which makes them readable again. A spare
+/// file has no records to lose.
 pub(crate) fn rewrite_prepared<D: Disk>(disk: &D, place: &Place) -> io::Result<()> {
     let file = disk.open(&segment_name(place.segment.0), Some(WriteMode::Buffered))?;
     let from = place.from - place.from % DIRECT_BYTES;

@@ -1,8 +1,8 @@
 //! Writes the replacement of a damaged segment under a temporary name.
 //!
-//! It contains the entries without superseded ones, in order, and has the same salt and the same
-//! entry before it; if other segments follow, it has a footer. It gets its final name only when it
-//! is durable, so the watermark of each record is its own position.
+//! The replacement has the segment's live entries in order, without overwritten ones, and a footer
+//! if other segments follow. It gets its final name only after a sync, so each record may declare
+//! all bytes before it as synced.
 
 use std::io;
 
@@ -16,7 +16,7 @@ use crate::format::{
 use crate::log::head_crc;
 use crate::types::{HardState, LogBase, TermRun};
 
-/// Prefix of the names of unfinished replacements; the segment's id follows.
+/// Name prefix of the temporary files in which segments are rebuilt; the segment's id follows.
 pub(crate) const REPLACEMENT_PREFIX: &str = "mended-";
 
 pub(crate) fn replacement_name(id: u64) -> String {
@@ -24,14 +24,14 @@ pub(crate) fn replacement_name(id: u64) -> String {
 }
 
 const BUFFER_BYTES: usize = 1 << 20;
-/// Free space needed in the active segment: for a hard state across a block boundary and a few
-/// entries.
+/// Free space to leave in a rebuilt active segment: enough for both copies of a hard state and a
+/// few entries.
 const MORE_ROOM: u64 = 4 * TWIN_BLOCK;
 
 pub(crate) struct Replacement<F> {
     file: F,
     pub(crate) opening: Opening,
-    /// The position of the next record.
+    /// File position of the next record, counting bytes that are still buffered.
     at: u64,
     buffer: Vec<u8>,
     allocated: u64,
@@ -41,11 +41,11 @@ pub(crate) struct Replacement<F> {
     runs: Vec<TermRun>,
     memberships: Vec<u64>,
     points: Vec<Point>,
-    /// Details of the footer, once it is written.
+    /// Set once the footer is written.
     pub(crate) closed: Option<Closed>,
 }
 
-/// The end of a segment with a footer.
+/// The layout of a rebuilt segment after its footer was written, for updating the log's index.
 #[derive(Debug, Clone)]
 pub(crate) struct Closed {
     pub(crate) last: u64,
@@ -56,7 +56,8 @@ pub(crate) struct Closed {
 }
 
 impl<F: DiskFile> Replacement<F> {
-    /// Creates a replacement with this opening block; `opening.capacity` is its minimum size.
+    /// Creates the temporary file for rebuilding the segment with header block `opening`. The file
+    /// may grow beyond `opening.capacity`.
     pub(crate) fn begin<D: Disk<File = F>>(disk: &D, opening: Opening) -> io::Result<Replacement<F>> {
         let name = replacement_name(opening.segment);
         disk.remove_unfinished(&name)?;
@@ -89,8 +90,8 @@ impl<F: DiskFile> Replacement<F> {
         extent(Footer::payload_len(items.0, items.1, items.2)) + TRAILER_BYTES + SMALL_RECORD
     }
 
-    /// Appends an entry. `pieces` are the bytes of its frame; `known_commit` is the commit index
-    /// for its record.
+    /// Appends an entry whose encoded frame is the concatenation of `pieces`. `known_commit` is the
+    /// commit index to store with it.
     pub(crate) fn push<'a>(
         &mut self,
         header: &Header,
@@ -134,8 +135,8 @@ impl<F: DiskFile> Replacement<F> {
         Ok(())
     }
 
-    /// Writes the hard state, unless it is in the opening block, and the footer, and makes the file
-    /// durable.
+    /// Finishes the file as a sealed segment: writes the footer and syncs. Before the footer it
+    /// writes `hard_state`, unless the header block has the same one.
     pub(crate) fn close(&mut self, hard_state: HardState, known_commit: u64, log_base: LogBase) -> io::Result<()> {
         self.known_commit = self.known_commit.max(known_commit);
         self.write_hard_state(hard_state)?;
@@ -145,8 +146,8 @@ impl<F: DiskFile> Replacement<F> {
             tail: self.tail,
             hard_state,
             known_commit: self.known_commit,
-            // Not known here. The next segment exists and has entries, so this field does not
-            // matter.
+            // Whether the next file was preallocated is unknown here. Recovery does not need this
+            // flag when the next segment has entries.
             successor_ready: false,
             runs: self.runs.clone(),
             memberships: self.memberships.clone(),
@@ -170,8 +171,8 @@ impl<F: DiskFile> Replacement<F> {
         Ok(())
     }
 
-    /// Writes the hard state and a sync point, and makes the file durable, so that it becomes the
-    /// active segment.
+    /// Finishes the file as the active segment: writes the hard state and a sync-point record, but
+    /// no footer, and syncs.
     pub(crate) fn leave_open(&mut self, hard_state: HardState, known_commit: u64) -> io::Result<()> {
         self.known_commit = self.known_commit.max(known_commit).min(self.tail.index);
         self.write_hard_state(hard_state)?;
@@ -181,7 +182,8 @@ impl<F: DiskFile> Replacement<F> {
         self.settle(self.opening.capacity.max(needed.next_multiple_of(TWIN_BLOCK)), None)
     }
 
-    /// Writes the opening block last, because the size of the file is known only now.
+    /// Completes and syncs the file. The header block is written last, because it holds the final
+    /// file size.
     fn settle(&mut self, capacity: u64, trailer: Option<(u64, Vec<u8>)>) -> io::Result<()> {
         self.flush()?;
         if capacity > self.allocated {
@@ -255,13 +257,14 @@ impl<F: DiskFile> Replacement<F> {
     }
 }
 
-/// Gives a complete replacement the segment's name, durably.
+/// Durably renames a rebuilt segment file over the damaged one.
 pub(crate) fn put_in_place<D: Disk>(disk: &D, id: u64) -> io::Result<()> {
     disk.rename(&replacement_name(id), &segment_name(id))?;
     disk.sync_dir()
 }
 
-/// Removes unfinished replacements. Their entries are in the log, or were fetched from other nodes.
+/// Removes the temporary files of an interrupted repair. Nothing is lost: their entries came from
+/// this log or from other nodes.
 pub(crate) fn remove_unfinished<D: Disk>(disk: &D) -> io::Result<()> {
     let names = disk.list()?;
     names.iter().filter(|name| name.starts_with(REPLACEMENT_PREFIX)).try_for_each(|name| disk.remove_unfinished(name))

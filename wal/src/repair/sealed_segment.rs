@@ -34,11 +34,12 @@ pub struct SegmentRepair<D: Disk> {
     id: u64,
     salt: u64,
     opened_at: LogBase,
-    /// The last entry before the next segment when that was begun.
+    /// The entry that the next segment's header names as its predecessor. The rebuilt segment must
+    /// end with it.
     next: LogBase,
     work: Option<Work<D>>,
     quarantine: Option<String>,
-    /// Keeps the log from starting a second repair.
+    /// While this token is alive, the log refuses to start another repair.
     _token: Arc<()>,
 }
 
@@ -47,16 +48,16 @@ struct Work<D: Disk> {
     builder: Builder<D>,
 }
 
-/// The result of [`SegmentRepair::step`].
+/// What the caller must do next, after a call of [`SegmentRepair::step`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RepairStep {
-    /// There is more to do: call it again.
+    /// There is more to do: call [`SegmentRepair::step`] again.
     More,
     /// Entries are missing: pass them to [`SegmentRepair::fill`], in batches of any size.
     Wants {
-        /// The next missing entry.
+        /// Index of the next entry to fetch from another node.
         first: u64,
-        /// The last missing entry of the hole.
+        /// Index of the last entry to fetch for this damaged range, inclusive.
         last: u64,
     },
     /// The replacement is complete: call [`Wal::finish_segment_repair`].
@@ -117,8 +118,8 @@ impl<D: Disk> Wal<D> {
             self.disk.remove(&replacement_name(repair.id)).map_err(io_of("remove the replacement of", repair.id))?;
             return Err(RepairError::Gone { segment });
         };
-        // Readers that looked up the old view must find the old file. If it cannot be mapped, they
-        // cannot read it either.
+        // Map the old file before the rename, because readers that already did their index lookup
+        // hold positions in it. If mapping fails, they could not have read it anyway.
         let _ = before.map();
         if let Err(cause) = put_in_place(&self.disk, repair.id) {
             // It is unknown whether the rename is durable. After a failed sync of the directory,
@@ -143,8 +144,8 @@ impl<D: Disk> Wal<D> {
     }
 }
 
-/// The index points of a repaired segment up to entry `last`; later entries were superseded
-/// meanwhile.
+/// The sparse index of a rebuilt segment, limited to entries up to `last`. Later entries were
+/// overwritten while the repair ran.
 fn points_of(closed: &Closed, last: u64) -> Points {
     let mut points = closed.points.clone();
     points.retain(|point| point.index <= last);
@@ -157,8 +158,8 @@ fn points_of(closed: &Closed, last: u64) -> Points {
 }
 
 impl<D: Disk> SegmentRepair<D> {
-    /// Does the next part of the work: reads the segment, writes its valid entries, copies the
-    /// damaged file. Blocks on the disk, at most as long as it takes to read and write one segment.
+    /// Does the next step of the repair: scanning the segment, copying its intact entries, or
+    /// quarantining the damaged file. Blocks for at most the time to read and write one segment.
     ///
     /// # Errors
     /// [`RepairError::NotSealed`] if the segment can be repaired only while the log is closed; disk
@@ -182,7 +183,8 @@ impl<D: Disk> SegmentRepair<D> {
         }
     }
 
-    /// Accepts the next missing entries, in order; see [`RepairStep::Wants`].
+    /// Supplies fetched entries, in order, starting at the index that [`RepairStep::Wants`] asked
+    /// for.
     ///
     /// # Errors
     /// [`RepairError::Refused`] as for [`crate::repair::LogRepair::fill`]; disk errors.
@@ -242,7 +244,7 @@ impl<D: Disk> SegmentRepair<D> {
 }
 
 impl<D: Disk> Drop for SegmentRepair<D> {
-    /// Removes the unfinished replacement. After an error it stays until the log is opened again.
+    /// Removes the unfinished replacement file. If that fails, the next open of the log removes it.
     fn drop(&mut self) {
         if self.work.take().is_some() {
             let _ = self.tolerant.inner().remove_unfinished(&replacement_name(self.id));

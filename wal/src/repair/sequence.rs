@@ -1,10 +1,9 @@
 //! Reconstructs the sequence of entries of a damaged log, with gaps where entries are missing.
 //!
-//! The segments are read in order. Three kinds of data confirm a position: an entry with a chain
-//! value that continues the entry before it, the opening block of a segment, and its footer, both
-//! of which name the last entry before them. Between two confirmed positions there may be a gap.
-//! The data after it determines the last missing entry, and the fetched entries must lead to it by
-//! their chain values.
+//! The segments are read in order. A position in the log is *confirmed* by an entry whose chain
+//! hash continues from its predecessor, or by a segment header or footer that names the last entry.
+//! Damage between two confirmed positions may leave a gap. The data after the gap identifies the
+//! last missing entry, and the fetched entries must lead to it by their chain hashes.
 //!
 //! The damaged bytes may have had entries that superseded earlier ones. So if the log continues in
 //! another term after the damage, the gap begins after the last entry known to be committed. In the
@@ -17,26 +16,28 @@ use crate::repair::After;
 use crate::repair::survey::{Broken, Part, Run, Segment};
 use crate::types::{HardState, LogBase};
 
-/// The entries of the log, in order, without superseded ones.
+/// The reconstructed content of a damaged log: runs of intact entries and gaps of missing ones, in
+/// log order.
 pub(crate) struct Sequence {
-    /// The entry before the first one.
+    /// The entry just before the log's first entry.
     pub(crate) base: LogBase,
     pub(crate) pieces: Vec<Piece>,
-    /// The segment with the last reset, if there is one.
+    /// Id of the segment with the last reset record, which discarded all earlier entries.
     pub(crate) reset_in: Option<u64>,
-    /// Damage without missing entries.
+    /// Damaged ranges that lost no entries.
     pub(crate) spare: Vec<Broken>,
     pub(crate) known_commit: u64,
     pub(crate) hard_state: HardState,
-    /// Damaged ranges that may have had a later hard state.
+    /// Damaged ranges that may have held a newer hard state than any readable one.
     pub(crate) hidden: Vec<Broken>,
-    /// Present if there was damage since the last confirmed position: entries up to this index were
-    /// confirmed before it.
+    /// Set while the scan has passed damage and not yet found data that shows what was lost. Holds
+    /// the highest index that the damaged bytes cannot have overwritten.
     doubt: Option<u64>,
-    /// The damaged ranges since the last confirmed position.
+    /// The damaged ranges for which the scan does not know yet whether they lost entries.
     passed: Vec<Broken>,
     any_damage: bool,
-    /// An entry that continues one before the first segment: segment, position, index.
+    /// Segment, file position and index of an entry whose predecessor was in a deleted segment.
+    /// That is an error unless a reset record follows.
     unanchored: Option<(u64, u64, u64)>,
 }
 
@@ -50,11 +51,12 @@ pub(crate) enum Piece {
 pub(crate) struct Gap {
     pub(crate) before: LogBase,
     pub(crate) first: u64,
-    /// `None` at the end of the log.
+    /// Index of the last missing entry; `None` if the gap is at the end of the log.
     pub(crate) last: Option<u64>,
     pub(crate) after: Option<After>,
     pub(crate) places: Vec<Broken>,
-    /// Entries after this index can only have been in the damaged ranges.
+    /// Missing entries above this index must have been in the damaged bytes. Lower ones may be
+    /// intact elsewhere, and are fetched only because they may have been overwritten.
     pub(crate) only_above: u64,
 }
 
@@ -66,7 +68,8 @@ impl Piece {
         }
     }
 
-    /// The last entry, if known.
+    /// The last entry of this run or gap; `None` for a gap whose last entry no header or footer
+    /// names.
     pub(crate) fn tail(&self) -> Option<LogBase> {
         match self {
             Piece::Run(run) => Some(run.tail),
@@ -78,7 +81,8 @@ impl Piece {
     }
 }
 
-/// Reads an entry of a run again. Returns it and the end of its record.
+/// Callback that rereads the entry with the given index from a run of intact entries. Returns the
+/// entry and the file position after its record.
 pub(crate) type ReadAgain<'a> = dyn Fn(&Run, u64) -> Result<(LogBase, u64), OpenError> + 'a;
 
 impl Sequence {
@@ -98,7 +102,8 @@ impl Sequence {
         }
     }
 
-    /// Adds the next segment.
+    /// Adds the intact and damaged parts of the next segment. `first` is true for the log's first
+    /// segment.
     ///
     /// # Errors
     /// [`OpenError::WrongChain`] if the data is intact but from different logs; disk errors.
@@ -111,7 +116,8 @@ impl Sequence {
             self.known_commit = self.known_commit.max(opening.known_commit);
             self.add_hard_state(opening.hard_state);
         } else if first {
-            // Only this opening block had the hard state before the first record.
+            // The first segment's header block is lost, and with it the only copy of the hard state
+            // at that point.
             let (from, to, room) = (0, 0, super::NO_LAST);
             self.hidden.push(Broken { segment: id, from, to, room, frames_only: false, what: "the first opening" });
         }
@@ -127,8 +133,8 @@ impl Sequence {
                         self.hidden.push(*broken);
                     }
                 }
-                // Without the first opening block, the start of the log is only a guess until its
-                // first entry confirms it.
+                // The first segment's header block is lost, so the log's starting point is a guess
+                // until an entry follows from it.
                 Part::Spare(broken) if first && segment.opening.is_none() && broken.from == 0 => {
                     self.any_damage = true;
                     self.doubt = Some(self.base.index);
@@ -151,7 +157,8 @@ impl Sequence {
         Ok(())
     }
 
-    /// Completes the sequence after the last segment.
+    /// Completes the sequence after the last segment. Damage that no intact data follows becomes a
+    /// gap of unknown length.
     ///
     /// # Errors
     /// As [`Sequence::segment`].
@@ -174,8 +181,9 @@ impl Sequence {
         Ok(())
     }
 
-    /// Ends the log before the gap that begins with entry `from`, because no node has its entries.
-    /// Returns false if there is no such gap, or one of its entries is known to be committed.
+    /// Truncates the sequence at the gap that begins with index `from`, turning that gap into a
+    /// damaged end of the log. Returns false if there is no such gap, or if `from` is known to be
+    /// committed.
     ///
     /// # Errors
     /// As [`Sequence::segment`].
@@ -186,19 +194,21 @@ impl Sequence {
         });
         let Some(gap) = gap.filter(|_| from > self.known_commit) else { return Ok(false) };
         self.cut(from, again)?;
-        // These ranges belong to the new gap at the end.
+        // The truncation listed the gap's damaged ranges as harmless. Undo that: they now belong to
+        // the gap at the end of the log.
         self.spare.retain(|broken| !gap.places.contains(broken));
         self.pieces.push(Piece::Gap(Gap { last: None, after: None, ..gap }));
         Ok(true)
     }
 
-    /// The last entry, if known.
+    /// The last entry of the sequence so far; `None` if it ends in a gap whose last entry is
+    /// unknown.
     pub(crate) fn tail(&self) -> Option<LogBase> {
         self.pieces.last().map_or(Some(self.base), Piece::tail)
     }
 
-    /// Adds a hard state. It is at least as new as any in the damaged ranges before it, so those
-    /// hide none.
+    /// Takes in a readable hard state. It is at least as new as any written before it, so earlier
+    /// damage can no longer hide a newer one.
     fn add_hard_state(&mut self, hard_state: HardState) {
         self.hard_state = crate::salvage::higher(self.hard_state, hard_state);
         self.hidden.clear();
@@ -214,12 +224,14 @@ impl Sequence {
 
     fn drop_piece(&mut self, piece: Piece) {
         if let Piece::Gap(gap) = piece {
-            // No entry is missing there any more, but the ranges are still damaged.
+            // The gap's entries are no longer needed, but its bytes must still be reported as
+            // damaged.
             self.spare.extend(gap.places);
         }
     }
 
-    /// Notes that the damage since the last confirmed position contained no entries that count.
+    /// Marks the pending damaged ranges as harmless, because intact data shows that they lost no
+    /// live entries.
     fn confirm(&mut self) {
         self.doubt = None;
         let passed = std::mem::take(&mut self.passed);
@@ -231,7 +243,8 @@ impl Sequence {
         let wrong = || OpenError::WrongChain { segment: SegmentId(run.segment), at: run.from, index: head.index };
         if head.index <= self.base.index {
             if self.reset_in.is_none() {
-                // Valid only if a reset follows.
+                // The run begins before the log's base. That is valid only if a later reset record
+                // discards it.
                 self.unanchored = Some((run.segment, run.from, head.index));
                 return Ok(());
             }
@@ -258,8 +271,8 @@ impl Sequence {
         Ok(())
     }
 
-    /// Handles an opening block or footer, which says that the log ended with the entry `base` at
-    /// this position.
+    /// Handles a segment header or footer, which states that the log ended with the entry `base`
+    /// when it was written.
     fn anchor(&mut self, base: LogBase, segment: u64, again: &ReadAgain<'_>) -> Result<(), OpenError> {
         let wrong = || OpenError::WrongChain { segment: SegmentId(segment), at: 0, index: base.index };
         if self.unanchored.is_some() {
@@ -284,7 +297,8 @@ impl Sequence {
         self.open_gap(base.index, base.term, After::Base(base), again, &wrong)
     }
 
-    /// Adds a gap that ends with entry `last`; the log continues after it in `term`.
+    /// Adds a range of missing entries that ends at index `last`. `term` is the Raft term of the
+    /// intact data after the damage.
     fn open_gap(
         &mut self,
         last: u64,
@@ -306,7 +320,7 @@ impl Sequence {
         self.cut(floor + 1, again)?;
         let mut places = Vec::new();
         let mut above = only_above;
-        // Join gaps before it that have no confirmed end.
+        // Merge with directly preceding gaps, unless a header or footer names their last entry.
         while let Some(Piece::Gap(gap)) = self.pieces.last() {
             if matches!(gap.after, Some(After::Base(_))) {
                 break;
@@ -348,7 +362,7 @@ impl Sequence {
         }
     }
 
-    /// Removes the entries from `from` on, which were superseded.
+    /// Removes all entries with an index of at least `from`.
     fn cut(&mut self, from: u64, again: &ReadAgain<'_>) -> Result<(), OpenError> {
         while self.pieces.last().is_some_and(|piece| piece.first() >= from) {
             if let Some(piece) = self.pieces.pop() {
@@ -360,7 +374,8 @@ impl Sequence {
             Some(Piece::Gap(gap)) if gap.last.is_none_or(|last| last >= from) => {
                 (gap.last, gap.after) = (Some(from - 1), None);
             }
-            // The removed entry was the one that determined the end of this gap.
+            // The entry that followed this gap was just removed, so it can no longer verify the
+            // gap's end.
             Some(Piece::Gap(gap)) if matches!(gap.after, Some(After::Entry(_))) => gap.after = None,
             _ => {}
         }
@@ -374,7 +389,7 @@ enum Known {
     Nothing,
 }
 
-/// Checks whether `before` may be the last entry of a gap that `after` follows.
+/// Checks that `before`, the last entry fetched for a gap, matches the intact data `after` the gap.
 pub(crate) fn leads_to(after: &After, before: &LogBase) -> Result<(), &'static str> {
     match after {
         After::Base(base) if base == before => Ok(()),

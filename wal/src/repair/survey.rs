@@ -1,4 +1,4 @@
-//! Reads the valid parts of each segment, in the order in which they were written.
+//! Splits a damaged segment into intact and damaged parts, in file order.
 
 use graven_frame::{Header, Kind};
 
@@ -16,7 +16,7 @@ use crate::types::{HardState, LogBase};
 pub(crate) struct Run {
     pub(crate) segment: u64,
     pub(crate) salt: u64,
-    /// The start of the first record and the end of the last one.
+    /// File position of the run's first record.
     pub(crate) from: u64,
     pub(crate) to: u64,
     pub(crate) head: Header,
@@ -28,9 +28,10 @@ pub(crate) struct Broken {
     pub(crate) segment: u64,
     pub(crate) from: u64,
     pub(crate) to: u64,
-    /// Upper bound for the bytes of records in the range.
+    /// Upper bound on the bytes of records that were lost in this damaged range.
     pub(crate) room: u64,
-    /// Whether the range held only frames: the prefixes of all its records are intact.
+    /// Whether the damaged range is known to have held only log entries, and so no hard state.
+    /// Known only if all its record prefixes are intact.
     pub(crate) frames_only: bool,
     pub(crate) what: &'static str,
 }
@@ -44,32 +45,34 @@ pub(crate) enum Part {
     Sealed(LogBase, HardState),
     /// Damage that may hide entries or hard states.
     Hidden(Broken),
-    /// Damage without loss: the same data exists elsewhere.
+    /// Damage that lost no data, such as a trailer or one of the two copies of a hard state.
     Spare(Broken),
 }
 
 #[derive(Debug)]
 pub(crate) struct Segment {
     pub(crate) id: u64,
-    /// Whether its file exists.
+    /// False if the segment's file is missing.
     pub(crate) there: bool,
     pub(crate) len: u64,
     pub(crate) opening: Option<Opening>,
     pub(crate) salt: Option<u64>,
-    /// Whether a later segment was begun.
+    /// Whether a later segment was begun, which proves that all of this one was synced.
     pub(crate) closed: bool,
-    /// The parts, each with the highest known commit index up to it.
+    /// The intact and damaged parts in file order, each with the highest commit index seen up to
+    /// it.
     pub(crate) parts: Vec<(Part, u64)>,
     pub(crate) footer: Option<Footer>,
-    /// The end of the last record.
+    /// File position after the last intact record.
     pub(crate) end: u64,
-    /// Membership entries: position and length of the frame, and the index.
+    /// For each membership entry: the file position of its frame, the frame's length, and its
+    /// index.
     pub(crate) memberships: Vec<(u64, usize, u64)>,
     pub(crate) highest: (u64, u64),
 }
 
 impl Part {
-    /// A damaged range that held no record, or none that exists only there.
+    /// A damaged range whose loss costs no entry and no hard state.
     pub(crate) fn spare(segment: u64, from: u64, to: u64, what: &'static str) -> Part {
         Part::Spare(Broken { segment, from, to, room: 0, frames_only: false, what })
     }
@@ -83,7 +86,7 @@ impl Segment {
 
 const REFUSED_END: &str = "the disk cannot read the end of the log";
 
-/// A segment without any readable content.
+/// Stands in for a missing segment file: one damaged range of unknown size.
 pub(crate) fn lost_segment(id: u64, closed: bool, what: &'static str) -> Segment {
     let broken = Broken { segment: id, from: 0, to: 0, room: NO_LAST, frames_only: false, what };
     let mut lost = empty(id, None, 0, closed);
@@ -108,8 +111,9 @@ fn empty(id: u64, opening: Option<Opening>, len: u64, closed: bool) -> Segment {
     }
 }
 
-/// Reads the file of one segment. `closed` says that a later segment was begun, so that all of this
-/// one is proven. `refused` returns whether the file has unreadable blocks at or after a position.
+/// Splits one segment file into intact and damaged parts. `closed` means that a later segment was
+/// begun, so all of this one had been synced. `refused` tells whether the file has unreadable
+/// blocks at or after a position.
 ///
 /// # Errors
 /// Disk errors other than unreadable blocks, and [`OpenError::NewerVersion`].
@@ -140,7 +144,7 @@ pub(crate) fn read_segment<F: DiskFile>(
     if closed {
         walk.check_trailer()?;
     } else if opening.is_none() && walk.segment.parts.len() == 1 {
-        // The segment had records, but none is left.
+        // The segment is known to have been in use, but neither its header nor any record is left.
         walk.hide(OPENING_BYTES, capacity, "no record of this segment is left");
     }
     let Walk { mut segment, .. } = walk;
@@ -152,10 +156,12 @@ struct Walk<'a, F> {
     scanner: Scanner<'a, F>,
     segment: Segment,
     known_commit: u64,
-    /// The highest watermark of all records; computed at the first damage.
+    /// The highest file position that any record reports as synced. Computed lazily, at the first
+    /// damage.
     watermark: Option<u64>,
     refused: &'a dyn Fn(u64) -> bool,
-    /// The last possible end of the records.
+    /// File position that no record can extend beyond: the start of the trailer, or the end of a
+    /// truncated file.
     records_to: u64,
     capacity: u64,
 }
@@ -181,7 +187,7 @@ impl<F: DiskFile> Walk<'_, F> {
                 }
             }
         }
-        // There was no footer before the end of the file.
+        // The file ended without a footer. That is damage if it had been sealed or is truncated.
         if self.segment.closed || self.segment.len < self.capacity {
             self.hide(self.segment.end, self.capacity.max(self.segment.end), SHORTER);
         }
@@ -233,7 +239,8 @@ impl<F: DiskFile> Walk<'_, F> {
         self.push(Part::Run(run));
     }
 
-    /// Handles a position without a valid record. Returns false if no more records follow.
+    /// Skips the invalid bytes at `at`, recording them as damage unless they are just the end of
+    /// the log. Returns whether more records follow.
     fn pass(&mut self, at: u64, probe: &Probe) -> Result<bool, OpenError> {
         let id = self.segment.id;
         let next = self.scanner.next_good(at, self.records_to).map_err(io_at("read", id, at))?;
@@ -242,8 +249,8 @@ impl<F: DiskFile> Walk<'_, F> {
             if short {
                 self.pass_short_end(at, probe, next.is_some());
             } else if *probe != Probe::Zero && (self.refused)(at) {
-                // The unreadable bytes may contain the proof that the rest was synced. They are
-                // damage, because a crash leaves no unreadable blocks.
+                // Treat this as damage, not as a torn write: a crash leaves no unreadable blocks,
+                // and those blocks may hold the record that proves a sync.
                 self.hide(at, self.capacity.max(at), REFUSED_END);
             }
             return Ok(false);
@@ -271,7 +278,8 @@ impl<F: DiskFile> Walk<'_, F> {
                 let used_to = behind.cut_to(at).max(at + PREFIX_BYTES as u64).min(self.records_to.max(at));
                 self.hide(at, if short { self.capacity } else { used_to }, if short { SHORTER } else { what });
                 if let Some((Part::Hidden(broken), _)) = self.segment.parts.last_mut() {
-                    // Later records may have been overwritten with zeros by the damage.
+                    // The damage may have zeroed later records, so assume that the whole rest of
+                    // the segment is lost.
                     broken.room = self.capacity.max(at) - at;
                 }
                 Ok(false)
@@ -279,11 +287,11 @@ impl<F: DiskFile> Walk<'_, F> {
         }
     }
 
-    /// Handles the end of the last segment if its file is too short.
+    /// Records the damage for a last segment whose file is shorter than its header says.
     fn pass_short_end(&mut self, at: u64, probe: &Probe, more: bool) {
         if *probe == Probe::Zero && !more {
-            // Records follow each other without gaps, and there is none at the next position, so
-            // none was lost.
+            // The records end cleanly before the point of truncation, so only unused space is
+            // missing.
             self.push(Part::spare(self.segment.id, self.segment.len, self.capacity, SHORTER));
         } else {
             self.hide(at, self.capacity, SHORTER);
@@ -311,7 +319,7 @@ impl<F: DiskFile> Walk<'_, F> {
         self.segment.parts.push((part, self.known_commit));
     }
 
-    /// Checks that the trailer of a closed segment has the position of its footer.
+    /// Checks that the trailer at the end of a sealed segment points to its footer.
     fn check_trailer(&mut self) -> Result<(), OpenError> {
         let (id, capacity) = (self.segment.id, self.capacity);
         if self.segment.footer.is_none() || self.segment.opening.is_none() && self.segment.len < OPENING_BYTES {
@@ -338,7 +346,8 @@ impl<F: DiskFile> Walk<'_, F> {
     }
 }
 
-/// Reads the entry `index` of a run again. Returns it and the end of its record.
+/// Rereads entry `index` from a run of intact entries. Returns the entry and the file position
+/// after its record.
 ///
 /// # Errors
 /// Disk errors, and [`OpenError::Damaged`] if the run was damaged since it was read.

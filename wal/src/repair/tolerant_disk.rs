@@ -1,21 +1,20 @@
 //! A disk wrapper that reads files with unreadable blocks.
 //!
-//! Opening a log fails with a read error, but repair and inspection need everything that is still
-//! readable. So a failed read is repeated block by block, and unreadable blocks are filled with
-//! [`REFUSED`], which is neither a record nor prepared space. Their ranges are remembered, because
-//! they are damage in any case.
+//! A read error makes opening a log fail, but repair and inspection need everything that is still
+//! readable. So a failed read is retried block by block, and unreadable blocks are filled with the
+//! byte [`REFUSED`]. Their ranges are remembered, to be reported as damage.
 
 use std::io::{self, IoSlice};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use crate::disk::{Disk, DiskFile, DiskMap, LockError, WriteMode, is_unreadable};
 
-/// The value of unreadable bytes.
+/// Filler for unreadable bytes. It is nonzero, so that they do not pass for unused space.
 pub(crate) const REFUSED: u8 = 0xA5;
-/// The page cache reads whole pages of this size.
+/// Granularity of the retries after a failed read: one page of the page cache.
 const BLOCK_BYTES: u64 = 4096;
 
-/// A directory with files that may have unreadable blocks.
+/// A [`Disk`] wrapper whose reads return filler bytes for unreadable blocks instead of failing.
 #[derive(Clone)]
 pub(crate) struct TolerantDisk<D> {
     disk: D,
