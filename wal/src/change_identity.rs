@@ -1,14 +1,14 @@
 //! Changes the identity of a log, so that its entries become the start of another cluster's log.
 //!
-//! The opening blocks of all segments contain cluster, node and incarnation, which must be equal. A
-//! crash could leave some of them changed. So the old and the new identity are first written to a
-//! journal, the file `adopting`. While it exists, only [`change_identity()`] opens the log, and
-//! completes the change. The caller removes the journal with [`finish`] after everything else that
-//! belongs to the new identity is durable.
+//! Every segment's header block holds the cluster, node and incarnation, and all headers must
+//! agree. A crash could leave only some of them changed, so the old and the new identity are first
+//! written to a journal, the file `adopting`. While it exists, only [`change_identity()`] opens the
+//! log, and completes the change. The caller removes the journal with [`finish`] once its own state
+//! for the new identity is durable.
 //!
-//! An opening block is changed in place. Identity and checksum are in different sectors, so a power
-//! failure may leave an old identity with a new checksum or the other way round. Nothing else in
-//! the block changes, so both checksums are known, and a block with one of them is intact.
+//! A header block is changed in place. Identity and checksum are in different sectors, so a power
+//! failure may update only one of them. Such a block is accepted if its checksum is right for
+//! either the old or the new identity.
 
 use std::io;
 
@@ -20,22 +20,23 @@ use crate::open::{identify, io_at, list_segments_under_change, lock, open_locked
 use crate::types::{Identity, Options, Recovered};
 use crate::view::UNREADABLE;
 
-/// The file name of the journal.
+/// Name of the journal file that exists while the log's identity is being changed.
 pub(crate) const JOURNAL: &str = "adopting";
-/// The file name of the journal until it is complete.
+/// Temporary name of the identity-change journal, until its content is durable.
 pub(crate) const UNFINISHED_JOURNAL: &str = "adopting.new";
 const MAGIC: [u8; 8] = *b"GRVNADO\0";
 const VERSION: u32 = 1;
-/// Size of the journal: magic 8, version 4, flags 4, both identities 40 each, reserved 28, CRC 4.
-/// It fits into one sector.
+/// Size of the journal file, which fits into one sector. Its fields, in bytes: magic 8, version 4,
+/// flags 4, old identity 40, new identity 40, reserved 28, CRC 4.
 const JOURNAL_BYTES: usize = 128;
 
-/// An unfinished change of identity.
+/// A change of the log's cluster and node identity, as recorded in the journal until it is
+/// finished.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct IdentityChange {
-    /// The old identity.
+    /// The identity before the change, which some segment headers may still have.
     pub from: Identity,
-    /// The new identity.
+    /// The identity that all segment headers have once the change is complete.
     pub to: Identity,
 }
 
@@ -60,9 +61,9 @@ pub fn pending<D: Disk>(disk: &D) -> Result<Option<IdentityChange>, OpenError> {
     }
 }
 
-/// Changes the identity of the log to `to`, and opens it. An unfinished earlier change is completed
-/// instead: check [`Recovered::identity`]. [`Wal::open`] refuses the log until [`finish`] is
-/// called.
+/// Changes the log's cluster and node identity to `to`, and opens the log. If an earlier change is
+/// unfinished, completes that one and ignores `to`; [`Recovered::identity`] has the outcome.
+/// [`Wal::open`] refuses the log until [`finish`] is called.
 ///
 /// The log is opened with its old identity first, so nothing is changed if that fails.
 /// [`Options::expect_cluster`] and [`Options::expect_node`] are ignored.
@@ -95,7 +96,8 @@ pub fn change_identity<D: Disk>(disk: D, options: Options, to: Identity) -> Resu
     open_locked(disk, settled, lock)
 }
 
-/// Removes the journal durably. From then on the log can be opened normally.
+/// Commits a change of identity by durably removing its journal. [`Wal::open`] then accepts the log
+/// again.
 ///
 /// # Errors
 /// [`OpenError::Io`]; the journal may still exist.
@@ -107,7 +109,7 @@ pub fn finish<D: Disk>(wal: &mut Wal<D>) -> Result<(), OpenError> {
 }
 
 impl IdentityChange {
-    /// Writes the journal durably.
+    /// Writes the journal file atomically and durably, through a temporary file.
     fn write<D: Disk>(&self, disk: &D) -> io::Result<()> {
         disk.remove_unfinished(UNFINISHED_JOURNAL)?;
         let file = disk.create(UNFINISHED_JOURNAL, WriteMode::Buffered)?;
@@ -117,8 +119,8 @@ impl IdentityChange {
         disk.sync_dir()
     }
 
-    /// Writes the new identity into a segment's opening block, durably. Skips files without an
-    /// opening block of this log.
+    /// Writes the new identity into a segment's header block, durably. Skips files without an
+    /// header block of this log.
     fn rewrite<D: Disk>(&self, disk: &D, id: u64, options: &Options) -> Result<(), OpenError> {
         let mode = options.sync.mode_of_others();
         let file = disk.open(&segment_name(id), Some(mode)).map_err(io_at("open", id, 0))?;
@@ -133,8 +135,8 @@ impl IdentityChange {
         file.sync_data().map_err(io_at("sync", id, 0))
     }
 
-    /// The opening block with the new identity; `None` if `block` is not an opening block of this
-    /// log.
+    /// Rewrites a segment's header block with the new identity and checksum; `None` if `block` is
+    /// not a valid header of this log.
     fn rewritten(&self, block: &[u8; OPENING_BYTES as usize]) -> Option<[u8; OPENING_BYTES as usize]> {
         let found = &block[IDENTITY_AT..IDENTITY_AT + IDENTITY_BYTES];
         let identities = [self.from, self.to].map(identity_bytes);
@@ -179,10 +181,10 @@ impl IdentityChange {
     }
 }
 
-/// Size of a checksum.
+/// Size of the CRC-32 at the end of the journal and of a segment's header block.
 const SUM_BYTES: usize = 4;
 
-/// Encodes an identity as in an opening block.
+/// Encodes an identity in the byte layout of a segment's header block.
 fn identity_bytes(identity: Identity) -> [u8; IDENTITY_BYTES] {
     let mut out = [0; IDENTITY_BYTES];
     out[..16].copy_from_slice(&identity.cluster.to_le_bytes());

@@ -10,7 +10,7 @@ use crate::open::{LOCK_NAME, NO_DIRECT, knows_direct};
 use crate::torn_tail::{self, CUT_AREA};
 use crate::types::{HardState, Identity, LogBase, Options, SyncMethod};
 
-/// The name of the first segment until it is durable.
+/// Temporary file name of a new log's first segment, until its content is durable.
 pub(crate) const UNFINISHED: &str = "first.new";
 
 pub(crate) fn create<D: Disk>(
@@ -39,8 +39,8 @@ pub(crate) fn create<D: Disk>(
         return Err(CreateError::Config { setting: "sync", why: NO_DIRECT });
     }
     torn_tail::reserve(disk).map_err(io("allocate space for cut bytes"))?;
-    // If power fails before the directory is durable, the segment either has its final name and all
-    // its bytes, or there is no log.
+    // The rename creates the log atomically: after a power failure there is either a complete first
+    // segment or no log.
     disk.rename(UNFINISHED, &segment_name(1)).map_err(io("name the first segment"))?;
     disk.sync_dir().map_err(io("sync the directory"))
 }
@@ -90,8 +90,8 @@ fn first_segment<D: Disk>(
             salt,
             segment: 1,
             position,
-            // The opening block and the records are synced together, before the segment gets its
-            // name.
+            // Nothing is synced yet when these records are written: the whole file is synced once,
+            // before it gets its final name.
             watermark: 0,
             known_commit: 0,
             head_crc: head_crc(frame.head()),
@@ -104,7 +104,7 @@ fn first_segment<D: Disk>(
         bytes.resize((position + extent(frame.encoded_len())) as usize, 0);
         before = LogBase::after(header);
     }
-    // With half a segment left, the footer fits in any case.
+    // Leave half of the segment free, which is always enough for its footer.
     if bytes.len() as u64 > OPENING_BYTES + options.segment_bytes / 2 {
         return Err(CreateError::First("more than half a segment"));
     }

@@ -23,9 +23,9 @@ compile_error!(
     "graven-wal knows how to make bytes durable on Linux and macOS only; add this system's way to `RealFile::sync_data`"
 );
 
-/// A directory.
+/// A data directory: all file access of the log goes through it, so that tests can simulate it.
 pub trait Disk: Clone + Send + Sync + 'static {
-    /// An open file.
+    /// A handle for positional reads and writes, returned by [`Disk::create`] and [`Disk::open`].
     type File: DiskFile;
     /// The lock of the directory; dropping it releases the lock.
     type Lock: Send + 'static;
@@ -43,7 +43,7 @@ pub trait Disk: Clone + Send + Sync + 'static {
     /// `AlreadyExists` if there is such a file, or a disk error.
     fn create(&self, name: &str, mode: WriteMode) -> io::Result<Self::File>;
 
-    /// Opens a file for reading, and for writing if `mode` says so.
+    /// Opens an existing file: read-only if `mode` is `None`, otherwise also for writing.
     ///
     /// # Errors
     /// `NotFound` if there is no such file, or a disk error.
@@ -61,11 +61,10 @@ pub trait Disk: Clone + Send + Sync + 'static {
     /// A disk error.
     fn remove(&self, name: &str) -> io::Result<()>;
 
-    /// Removes an unfinished file durably, if there is one, before another is created under the
-    /// same name.
+    /// Durably removes a leftover temporary file, if there is one, before its name is used again.
     ///
-    /// Unsynced changes of names may survive a power failure individually. Of a removal, a creation
-    /// and a rename, the rename alone may survive, and would then publish the old, unfinished file.
+    /// The directory sync matters: unsynced name changes survive a power failure independently. If
+    /// a later rename survived without this removal, it would publish the old, incomplete file.
     ///
     /// # Errors
     /// A disk error.
@@ -94,7 +93,7 @@ pub trait Disk: Clone + Send + Sync + 'static {
     /// A disk error.
     fn sync_dir(&self) -> io::Result<()>;
 
-    /// Locks the directory for this process.
+    /// Locks the directory exclusively through the lock file `name`. Fails instead of waiting.
     ///
     /// # Errors
     /// [`LockError::Held`] if another process has locked it.
@@ -106,7 +105,7 @@ pub trait Disk: Clone + Send + Sync + 'static {
     /// A disk error.
     fn lock_holder(&self, name: &str) -> io::Result<Option<u32>>;
 
-    /// Free space in bytes.
+    /// Bytes available to this process on the directory's file system.
     ///
     /// # Errors
     /// A disk error.
@@ -128,9 +127,9 @@ pub(crate) fn remove_if_there<D: Disk>(disk: &D, name: &str) -> io::Result<()> {
     }
 }
 
-/// An open file.
+/// An open file with positional I/O; it has no cursor, so threads can share it.
 pub trait DiskFile: Send + Sync + 'static {
-    /// The length of the file.
+    /// The length of the file in bytes, including preallocated space.
     ///
     /// # Errors
     /// A disk error.
@@ -159,8 +158,8 @@ pub trait DiskFile: Send + Sync + 'static {
     /// [`DiskFile::sync_data`] has less to do. Only a hint; errors are reported by that sync.
     fn write_back(&self, _at: u64, _len: u64) {}
 
-    /// Keeps the file's bytes as long as this is open, even if the file is removed:
-    /// [`DiskFile::give_back`] then frees nothing.
+    /// Protects the file's content while this handle is open, even if the file is removed:
+    /// [`DiskFile::give_back`] on another handle then does not truncate it.
     ///
     /// # Errors
     /// `NotFound` if the file was removed already.
@@ -168,9 +167,8 @@ pub trait DiskFile: Send + Sync + 'static {
         Ok(())
     }
 
-    /// Frees the space of the bytes from `from` on, if the file was removed and is not held
-    /// ([`DiskFile::hold`]). Returns whether it did. The rest is freed when the file is closed
-    /// everywhere.
+    /// Truncates a removed file at `from` to free its space, unless another handle protects it with
+    /// [`DiskFile::hold`]. Returns whether it truncated the file.
     fn give_back(&self, _from: u64) -> bool {
         false
     }
@@ -187,7 +185,7 @@ pub trait DiskFile: Send + Sync + 'static {
     /// A disk error.
     fn map(&self, len: u64) -> io::Result<Arc<dyn DiskMap>>;
 
-    /// Whether the file is empty.
+    /// Whether [`DiskFile::len`] is 0. A preallocated file is not empty.
     ///
     /// # Errors
     /// A disk error.
@@ -195,7 +193,7 @@ pub trait DiskFile: Send + Sync + 'static {
         Ok(self.len()? == 0)
     }
 
-    /// Writes all bytes.
+    /// Writes all of `bytes` at file position `at`; there are no short writes.
     ///
     /// # Errors
     /// A disk error; some bytes may have been written.
@@ -203,7 +201,7 @@ pub trait DiskFile: Send + Sync + 'static {
         self.write_vectored_at(at, &mut [IoSlice::new(bytes)])
     }
 
-    /// Fills `into`.
+    /// Reads exactly `into.len()` bytes at file position `at`.
     ///
     /// # Errors
     /// `UnexpectedEof` if the file is too short, or a disk error.
@@ -214,10 +212,10 @@ pub trait DiskFile: Send + Sync + 'static {
 
 /// A read-only memory map of a file that is still being written.
 ///
-/// Callers read only bytes before the written mark of their segment, which never change again.
+/// Callers read only bytes that are completely written; those never change again.
 pub trait DiskMap: Send + Sync + 'static {
-    /// The bytes `from..to`, without copying if possible. Bytes before `written` do not change any
-    /// more; `to <= written`.
+    /// The bytes `from..to`, without copying if possible. `written` is the length of the file's
+    /// immutable prefix, and `to` must not exceed it.
     fn slice(&self, from: u64, to: u64, written: u64) -> Bytes;
 
     /// Copies bytes from `at`; cheaper than [`DiskMap::slice`] for the few bytes of a record's
@@ -227,8 +225,8 @@ pub trait DiskMap: Send + Sync + 'static {
     /// Loads the bytes `from..to` into memory, so that later reads do not wait for the disk.
     fn populate(&self, from: u64, to: u64);
 
-    /// Loads the bytes `from..to` into memory before their use, because the use of a mapped byte
-    /// cannot return an error: the system ends the process instead.
+    /// Loads the bytes `from..to` into memory, returning an error for a bad block. Call it before
+    /// touching them: touching an unreadable mapped byte kills the process with SIGBUS.
     ///
     /// # Errors
     /// A disk error. [`is_unreadable`] tells whether the bytes are damaged.
@@ -237,8 +235,8 @@ pub trait DiskMap: Send + Sync + 'static {
         Ok(())
     }
 
-    /// Whether the operating system has the bytes `from..to` in memory. Linux says yes for every
-    /// file that this process may not write to.
+    /// Whether the bytes `from..to` are in the page cache. On Linux, `mincore` always answers yes
+    /// for a file that this process has no permission to write.
     fn is_resident(&self, from: u64, to: u64) -> bool;
 
     /// A weak reference that stays alive as long as this map, or bytes borrowed from it, exist.
@@ -249,10 +247,11 @@ pub trait DiskMap: Send + Sync + 'static {
     fn is_unborrowed(&mut self) -> bool;
 }
 
-/// A weak reference to a map: it has no strong references left when the map can no longer be read.
+/// A weak reference to a memory map. Its strong count drops to zero once no reader can access the
+/// mapped bytes.
 pub type Lease = std::sync::Weak<dyn std::any::Any + Send + Sync>;
 
-/// How a file is written.
+/// How writes to a file reach the disk; chosen when the file is opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum WriteMode {
     /// Through the page cache; durable after a sync.
@@ -269,21 +268,21 @@ pub enum WriteMode {
 /// the surrounding bytes first.
 pub const DIRECT_BYTES: u64 = 4096;
 
-/// Why a directory could not be locked.
+/// Why [`Disk::lock`] failed: contention, or an I/O error.
 #[derive(Debug, thiserror::Error)]
 pub enum LockError {
-    /// Another process has locked it.
+    /// The lock file is held already, usually by a node that is running on this directory.
     #[error("locked by process {pid}")]
     Held {
-        /// The id of that process; 0 if unknown.
+        /// The process that holds the lock; 0 if unknown.
         pid: u32,
     },
-    /// A disk error.
+    /// The lock file could not be opened, locked or written.
     #[error(transparent)]
     Io(#[from] io::Error),
 }
 
-/// A directory of the operating system.
+/// The [`Disk`] used in production: a directory in the operating system's file system.
 #[derive(Debug, Clone)]
 pub struct RealDisk {
     path: Arc<PathBuf>,
@@ -296,7 +295,7 @@ impl RealDisk {
         RealDisk { path: Arc::new(path.into()) }
     }
 
-    /// The path of the directory.
+    /// The path as it was passed to [`RealDisk::open`], not canonicalised.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
@@ -332,7 +331,7 @@ impl RealDisk {
     fn holder(file: &File) -> u32 {
         let mut text = String::new();
         let mut from = file;
-        // The holder may not have written its id yet. Then it is reported as unknown.
+        // The lock holder may not have written its process id yet; return 0 for unknown.
         let read = from.rewind().and_then(|()| from.take(32).read_to_string(&mut text));
         read.ok().and_then(|_| text.trim().parse().ok()).unwrap_or(0)
     }
@@ -346,8 +345,8 @@ pub struct RealLock {
 
 impl Drop for RealLock {
     fn drop(&mut self) {
-        // Closing the file is not enough: a child process that another thread is just starting
-        // inherits it until `exec`, and would keep the log locked.
+        // Unlock explicitly: a child process being spawned by another thread shares the descriptor
+        // until `exec`, so closing alone could leave the log locked.
         let _ = rustix::fs::flock(&self.file, FlockOperation::Unlock);
     }
 }
@@ -454,11 +453,10 @@ impl Disk for RealDisk {
     }
 }
 
-/// Lets btrfs overwrite the blocks of a new file in place (`chattr +C`).
+/// Turns off copy-on-write for a new file on btrfs (`chattr +C`).
 ///
-/// Otherwise it writes to new blocks each time, and a full disk has none, although those of the
-/// file were allocated. The flag also turns the checksums of btrfs off; all files of a data
-/// directory have their own.
+/// With copy-on-write, writes into preallocated space can still fail on a full disk. The flag also
+/// disables btrfs checksums, but all files of a data directory have their own.
 #[cfg(target_os = "linux")]
 fn overwrite_in_place(file: &File) {
     const BTRFS: i64 = 0x9123_683e;
@@ -467,7 +465,7 @@ fn overwrite_in_place(file: &File) {
     if rustix::fs::fstatfs(file).is_ok_and(is_btrfs)
         && let Ok(flags) = rustix::fs::ioctl_getflags(file)
     {
-        // Without the flag the file is used all the same: then a full disk refuses writes to it.
+        // Best effort: without the flag the file still works, but writes may fail on a full disk.
         let _ = rustix::fs::ioctl_setflags(file, flags | rustix::fs::IFlags::NOCOW);
     }
 }
@@ -477,9 +475,8 @@ pub(crate) fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
-/// Whether a read failed with this error because the disk has lost the bytes, or returns other ones
-/// than the file system wrote. Such bytes are damaged. Other errors may be temporary, like a lack
-/// of memory.
+/// Whether a read error means that the data on the disk is lost or corrupt, such as `EIO` or a file
+/// system checksum failure. Other errors, like a lack of memory, may be temporary.
 #[must_use]
 pub fn is_unreadable(error: &io::Error) -> bool {
     let Some(number) = error.raw_os_error() else { return error.kind() == io::ErrorKind::Other };
@@ -489,7 +486,7 @@ pub fn is_unreadable(error: &io::Error) -> bool {
     known.iter().any(|known| known.raw_os_error() == number)
 }
 
-/// Whether a file system reports with this error that it does not support `O_DIRECT`.
+/// Whether this error from `open` means that the file system does not support `O_DIRECT`.
 fn is_refusal(error: &io::Error) -> bool {
     [Errno::INVAL, Errno::OPNOTSUPP].iter().any(|known| error.raw_os_error() == Some(known.raw_os_error()))
 }
@@ -514,7 +511,7 @@ fn knows_direct(_: &Path) -> io::Result<bool> {
     Ok(false)
 }
 
-/// A file of the operating system.
+/// A file opened by [`RealDisk`], accessed with `pread` and `pwritev`.
 #[derive(Debug)]
 pub struct RealFile {
     file: File,
@@ -579,16 +576,17 @@ impl DiskFile for RealFile {
             Err(Errno::WOULDBLOCK) => Err(io::ErrorKind::NotFound.into()),
             // The file was removed after it was opened, and may have been truncated since.
             _ if self.file.metadata()?.nlink() == 0 => Err(io::ErrorKind::NotFound.into()),
-            // On file systems without locks, `give_back` truncates no files.
+            // Other `flock` errors are harmless: without working locks, `give_back` never
+            // truncates.
             _ => Ok(()),
         }
     }
 
     fn give_back(&self, from: u64) -> bool {
-        // The file may have other names (hard links).
+        // Truncate only if no name is left: the file may have other hard links.
         let is_unnamed = self.file.metadata().is_ok_and(|found| found.nlink() == 0);
-        // Readers that opened the file before its removal hold a shared lock, and no other process
-        // can open it any more.
+        // Readers that called `hold` have a shared lock, so the exclusive lock succeeds only
+        // without them. No new reader can open a removed file.
         let is_ours = || rustix::fs::flock(&self.file, FlockOperation::NonBlockingLockExclusive).is_ok();
         is_unnamed && is_ours() && self.file.set_len(from).is_ok()
     }
@@ -599,8 +597,8 @@ impl DiskFile for RealFile {
             return Ok(());
         }
         match rustix::fs::fallocate(&self.file, FallocateFlags::empty(), 0, len) {
-            // Some file systems cannot allocate. The zeros written later, when the segment is
-            // prepared, take the space.
+            // This file system lacks `fallocate`, so only set the length. Zero-filling the segment
+            // later claims the space.
             Err(Errno::OPNOTSUPP) if self.len()? < len => self.file.set_len(len),
             Err(Errno::OPNOTSUPP) => Ok(()),
             done => Ok(done?),
@@ -621,7 +619,8 @@ impl DiskFile for RealFile {
 mod tests {
     use super::*;
 
-    /// A child process between `fork` and `exec` holds every open file of its parent.
+    /// A child process between `fork` and `exec` shares its parent's descriptors. That must not
+    /// keep the lock held; a duplicated descriptor stands in for the child.
     #[test]
     fn a_lock_is_free_when_dropped_though_another_process_has_its_file() {
         let dir = tempfile::tempdir().expect("temporary directory");

@@ -17,23 +17,23 @@ impl fmt::Display for SegmentId {
     }
 }
 
-/// The place of a disk error.
+/// Where a disk error occurred: in a segment file, or elsewhere in the data directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Location {
     /// The data directory itself, its lock, or a file in it that is no segment.
     Directory,
-    /// A segment.
+    /// A segment file, with the byte position of the failed operation.
     Segment {
-        /// Its number.
+        /// The segment's number, which is also its file name in hexadecimal.
         segment: SegmentId,
-        /// The position in its file.
+        /// Byte position in the file; 0 if no position applies.
         at: u64,
     },
 }
 
 impl Location {
-    /// The location in the fields of an error, in which segment 0 stands for the directory.
+    /// Converts the `segment` and `at` fields of an error; segment 0 stands for the directory.
     pub(crate) fn of(segment: SegmentId, at: u64) -> Location {
         if segment.0 == 0 { Location::Directory } else { Location::Segment { segment, at } }
     }
@@ -51,22 +51,23 @@ impl fmt::Display for Location {
 /// A damaged range of a segment: its bytes are not those that were written.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Damage {
-    /// The segment with the damage.
+    /// The segment whose file contains the damaged bytes.
     pub segment: SegmentId,
-    /// First damaged byte in its file.
+    /// Position of the first damaged byte in the segment's file.
     pub from: u64,
-    /// The byte after the last damaged one.
+    /// End of the damaged byte range, exclusive.
     pub to: u64,
-    /// First entry that cannot be read because of it.
+    /// Index of the first entry that the damage makes unreadable.
     pub first_index: u64,
-    /// Last such entry; below `first_index` if no entry is lost.
+    /// Index of the last entry that the damage makes unreadable; below `first_index` if no entry is
+    /// lost.
     pub last_index: u64,
-    /// The kind of damage.
+    /// A description for the operator, such as "frame body is damaged".
     pub what: &'static str,
 }
 
 impl Damage {
-    /// Damaged `bytes` of a segment, because of which the entries `lost` cannot be read.
+    /// Damage to the range `bytes` of a segment file, which makes the entries `lost` unreadable.
     pub(crate) fn new(segment: u64, bytes: Range<u64>, lost: RangeInclusive<u64>, what: &'static str) -> Damage {
         let (first_index, last_index) = lost.into_inner();
         Damage { segment: SegmentId(segment), from: bytes.start, to: bytes.end, first_index, last_index, what }
@@ -90,32 +91,32 @@ pub enum CreateError {
     /// The directory is not empty; choose another one, or empty it.
     #[error("the data directory is not empty: it holds {found}")]
     NotEmpty {
-        /// The name of one of the files in it.
+        /// The name of one of the files in the directory, as an example.
         found: String,
     },
-    /// Another process has locked the directory.
+    /// The `LOCK` file is held, usually by a node that is running on this directory.
     #[error("the data directory is locked by process {pid}")]
     Locked {
-        /// The id of that process; 0 if unknown.
+        /// The process that holds the lock; 0 if unknown.
         pid: u32,
     },
-    /// A setting has an invalid value.
+    /// A field of [`crate::Options`] is out of range, or the file system does not support it.
     #[error("setting {setting}: {why}")]
     Config {
         /// The name of the field in [`crate::Options`].
         setting: &'static str,
-        /// The reason.
+        /// The requirement that the value violates, such as "at most 64 GiB".
         why: &'static str,
     },
-    /// A log cannot begin with these entries.
+    /// The initial entries or the node id passed to [`crate::Wal::create`] are invalid.
     #[error("first entries refused: {0}")]
     First(&'static str),
-    /// A disk error.
+    /// A file operation failed, for example because the disk is full or the directory is missing.
     #[error("cannot {operation} in the data directory")]
     Io {
-        /// The failed operation.
+        /// The step that failed, such as "sync the first segment".
         operation: &'static str,
-        /// The operating system's error.
+        /// The error from the [`crate::Disk`], also available as this error's `source()`.
         #[source]
         cause: io::Error,
     },
@@ -126,121 +127,123 @@ pub enum CreateError {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum OpenError {
-    /// The directory does not exist.
+    /// The data directory does not exist. Opening never creates it.
     #[error("the data directory does not exist; create the log first")]
     Missing,
-    /// The directory exists, but has no log.
+    /// The directory exists, but [`crate::Wal::create`] has not completed in it.
     #[error("the data directory holds no log; create it first")]
     Empty,
-    /// The directory has other files and no log.
+    /// The directory holds unrelated files and no segment, so the path may be wrong.
     #[error("the data directory is not a log: it holds {found}, and no segment")]
     NotALog {
-        /// The name of one of the files in it.
+        /// The name of one of the unrelated files, as an example.
         found: String,
     },
     /// A newer version of the software wrote the segment.
     #[error("segment {segment} has format version {seen}, the newest this version reads is {known}; upgrade first")]
     NewerVersion {
-        /// The segment in the newer format.
+        /// The first segment in which the newer format was found.
         segment: SegmentId,
-        /// The version found.
+        /// The format version of the segment header, or of a frame in the segment.
         seen: u32,
-        /// The newest version understood.
+        /// The newest segment format version that this build can read.
         known: u32,
     },
-    /// The log belongs to another cluster or node, or segments of several were mixed.
+    /// The log belongs to another cluster or node, or the directory mixes segments of different
+    /// logs.
     #[error(
         "segment {segment} belongs to cluster {found_cluster:032x} node {found_node}, not to cluster {cluster:032x} node {node}"
     )]
     WrongCluster {
-        /// The foreign segment.
+        /// The first segment whose header has an unexpected identity.
         segment: SegmentId,
-        /// Cluster found in it.
+        /// The cluster id in the header of `segment`.
         found_cluster: u128,
-        /// Node found in it.
+        /// The node id in the header of `segment`.
         found_node: u64,
-        /// Cluster expected.
+        /// The expected cluster id: from the options if set there, else from the first segment.
         cluster: u128,
-        /// Node expected.
+        /// The expected node id: from the options if set there, else from the first segment.
         node: u64,
     },
     /// A change of the log's identity is not complete ([`crate::change_identity`]).
     #[error("`graven recover` was interrupted while it changed the identity of this log; run it again")]
     ChangingIdentity,
-    /// The journal of a change of identity is unusable.
+    /// The journal file `adopting`, which records an unfinished change of the log's identity, is
+    /// damaged or from a newer version.
     #[error("the file adopting in the data directory cannot be used: {what}")]
     Journal {
-        /// The reason.
+        /// A description for the operator, such as "it is truncated".
         what: &'static str,
     },
-    /// A segment in the middle of the log is missing.
+    /// A segment file is missing, although the other segments show that it existed.
     #[error(
         "segment {segment} is missing (entries from {first_index}); restore its file, or rebuild this node from its peers"
     )]
     MissingSegment {
-        /// The number of the missing segment.
+        /// The id of the missing segment; the lowest one if several are missing.
         segment: SegmentId,
-        /// The first missing entry.
+        /// The index after the last entry that could be read.
         first_index: u64,
     },
-    /// The log is damaged.
+    /// Bytes that were synced have changed on the disk. See [`crate::repair`].
     #[error("the log is damaged: {0}; nothing was changed, the entries can be fetched from peers")]
     Damaged(Damage),
     /// All checksums are right, but an entry does not continue the one before it: the files are
     /// from different logs.
     #[error("segment {segment} byte {at}: entry {index} does not continue the log before it")]
     WrongChain {
-        /// The segment with the entry.
+        /// The segment in which the mismatch was found.
         segment: SegmentId,
-        /// The position of the entry's record.
+        /// Byte position of the entry's record in the file; 0 if the segment header mismatches.
         at: u64,
-        /// The entry.
+        /// Index of the entry that does not match the log before it.
         index: u64,
     },
-    /// The end of the log is an unfinished write, which must be cut, but the disk has no space for
-    /// a copy. Nothing was changed.
+    /// The log ends in a torn write. Recovery saves a copy of such bytes before it truncates them,
+    /// but the disk has no space for the copy. Nothing was changed.
     #[error(
         "segment {segment} ends in an unfinished write of {bytes} bytes at byte {at}, and the disk has no space for a copy of it; free {bytes} bytes and open again"
     )]
     NoRoomForCut {
         /// The last segment of the log.
         segment: SegmentId,
-        /// The position where the write began.
+        /// Byte position in the segment's file at which the torn write began.
         at: u64,
-        /// Its length, as far as known.
+        /// Length of the torn write, and so the disk space to free.
         bytes: u64,
     },
-    /// Another process has locked the directory.
+    /// The `LOCK` file is held, usually by a node that is running on this directory.
     #[error("the data directory is locked by process {pid}")]
     Locked {
-        /// The id of that process; 0 if unknown.
+        /// The process that holds the lock; 0 if unknown.
         pid: u32,
     },
-    /// A setting has an invalid value.
+    /// A field of [`crate::Options`] is out of range, or the file system does not support it.
     #[error("setting {setting}: {why}")]
     Config {
         /// The name of the field in [`crate::Options`].
         setting: &'static str,
-        /// The reason.
+        /// The requirement that the value violates, such as "at most 64 GiB".
         why: &'static str,
     },
     /// A disk error. Opening may be retried.
     #[error("cannot {operation} {}", Location::of(*segment, *at))]
     Io {
-        /// The failed operation.
+        /// A verb for the error message, such as "read" or "sync".
         operation: &'static str,
-        /// The segment; 0 for the directory itself: see [`OpenError::location`].
+        /// The segment being accessed; 0 for the directory itself. See [`OpenError::location`].
         segment: SegmentId,
-        /// The position in its file.
+        /// Byte position in the segment's file; 0 if no position applies.
         at: u64,
-        /// The operating system's error.
+        /// The error from the [`crate::Disk`], also available as this error's `source()`.
         #[source]
         cause: io::Error,
     },
 }
 
 impl OpenError {
-    /// The place of a disk error; `None` for other errors.
+    /// The file and position of a disk error; `None` for other errors.
     #[must_use]
     pub fn location(&self) -> Option<Location> {
         match self {
@@ -269,70 +272,71 @@ pub enum AppendError {
     /// durable. Open the log again.
     #[error("log is closed after a failed {operation} on {}", Location::of(*segment, *at))]
     Closed {
-        /// The operation that failed first.
+        /// The operation whose failure closed the log, such as "write" or "sync".
         operation: &'static str,
-        /// The segment; 0 for the directory itself: see [`AppendError::location`].
+        /// The segment being accessed; 0 for the directory itself. See [`AppendError::location`].
         segment: SegmentId,
-        /// The position in its file.
+        /// Byte position in the segment's file; 0 if no position applies.
         at: u64,
-        /// The operating system's error.
+        /// The disk error that closed the log; shared, because every later call returns it too.
         #[source]
         cause: Arc<io::Error>,
     },
-    /// Refused, nothing was written: the disk has only the reserve for control entries left. Free
-    /// some space and retry.
+    /// The disk is full, and nothing was written. The last spare segment is reserved for hard
+    /// states and control entries. Free some space and retry.
     #[error("the disk is full: no space for another segment of {segment_bytes} bytes")]
     DiskFull {
-        /// The size of the next segment.
+        /// The configured segment size: the least space to free.
         segment_bytes: u64,
     },
-    /// Refused, nothing was written: the entry does not continue the one before it.
+    /// The entry's index, term, offset or chain hash does not follow from the previous entry.
+    /// Nothing was written.
     #[error("entry {index} does not continue entry {} ({what})", index - 1)]
     WrongChain {
-        /// The entry.
+        /// Index of the first entry of the batch that does not match.
         index: u64,
-        /// The field that does not match.
+        /// Which field does not match, such as "its term is lower".
         what: &'static str,
     },
-    /// Refused, nothing was written: entries before this one are missing.
+    /// The append would leave a gap after the log's last entry. Nothing was written.
     #[error("entry {index} cannot follow entry {last}")]
     Gap {
-        /// The entry.
+        /// Index of the first entry of the refused batch.
         index: u64,
-        /// The last entry of the log.
+        /// Index of the log's last entry; an append may start at `last + 1` at most.
         last: u64,
     },
     /// Refused, nothing was written: the entry would replace one that is committed or already
     /// trimmed.
     #[error("entry {index} would replace a committed or trimmed one: entries up to {settled} are committed or trimmed")]
     Settled {
-        /// The entry.
+        /// Index of the first entry of the refused batch.
         index: u64,
-        /// The last entry that must not change.
+        /// The highest index that is committed or trimmed.
         settled: u64,
     },
     /// Refused, nothing was written: a term must not decrease, and a vote must not change within a
     /// term.
     #[error("hard state of term {term} is older than that of term {}", current.term)]
     HardStateBack {
-        /// The refused term.
+        /// The term of the hard state that was refused.
         term: u64,
-        /// The hard state in the log.
+        /// The term and vote that the log has, and keeps.
         current: crate::HardState,
     },
-    /// Refused, nothing was written: the entry before the new ones could not be read to compare
-    /// them.
+    /// The append would overwrite entries, and the entry before them could not be read to check
+    /// that the new ones continue it. Nothing was written.
     #[error("entry {index} cannot be read to continue from it: {cause}")]
     Unreadable {
-        /// The entry.
+        /// Index of the unreadable entry, one below the first entry of the batch.
         index: u64,
-        /// The reason.
+        /// Why the read failed; in an `Arc` to keep this error cheap to clone.
         cause: Arc<ReadError>,
     },
 }
 
 impl AppendError {
-    /// The place of the disk error that closed the log; `None` for other errors.
+    /// The file and position of the disk error that closed the log; `None` for other errors.
     #[must_use]
     pub fn location(&self) -> Option<Location> {
         match self {
@@ -349,17 +353,17 @@ pub enum ReadError {
     /// The entry was trimmed: it is before the first one of the log.
     #[error("entry {index} was trimmed: the log starts at {first}")]
     Trimmed {
-        /// The requested entry.
+        /// The index that the caller asked for.
         index: u64,
-        /// The first entry of the log.
+        /// The lowest index that can still be read.
         first: u64,
     },
     /// The entry is not written yet.
     #[error("entry {index} does not exist: the log ends at {last}")]
     NotYet {
-        /// The requested entry.
+        /// The index that the caller asked for.
         index: u64,
-        /// The last entry of the log.
+        /// The highest index written so far, durable or not.
         last: u64,
     },
     /// The entry, or data needed to find it, is damaged.
@@ -369,9 +373,9 @@ pub enum ReadError {
     /// descriptors.
     #[error("segment {segment} cannot be read now: {cause}")]
     Unavailable {
-        /// The segment that could not be opened.
+        /// The segment whose file could not be opened or mapped.
         segment: SegmentId,
-        /// The operating system's error.
+        /// The operating system's error as text, so that this type can be cloned and compared.
         cause: String,
     },
 }

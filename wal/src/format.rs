@@ -8,36 +8,39 @@ use crate::types::{HardState, Identity, LogBase, TermRun};
 
 /// The segment format version that this code writes, and the newest that it reads.
 pub(crate) const FORMAT_VERSION: u32 = 1;
-/// Size of the opening block, the first block of a segment. Most disks write this many bytes at
+/// Size of the header block at the start of a segment file. Most disks write this many bytes at
 /// once.
 pub(crate) const OPENING_BYTES: u64 = 4096;
 /// Records begin at multiples of this, which limits the search for records after damage.
 pub(crate) const BOUNDARY: u64 = 64;
-/// Size of a record prefix.
+/// Size of the fixed header ("prefix") that precedes each record in a segment file.
 pub(crate) const PREFIX_BYTES: usize = 64;
-/// Size of the payload of hard-state, reset and trailer records.
+/// Payload size of the fixed-size record kinds: hard state, reset and trailer.
 pub(crate) const SMALL_PAYLOAD: usize = 64;
-/// The two copies of a hard state are in different blocks of this size.
+/// A hard state is written twice, in different blocks of this size, so that one bad block cannot
+/// destroy both copies.
 pub(crate) const TWIN_BLOCK: u64 = 4096;
 /// Size of a hard-state, reset or trailer record: prefix and payload.
 pub(crate) const SMALL_RECORD: u64 = PREFIX_BYTES as u64 + SMALL_PAYLOAD as u64;
-/// Size of the trailer at the end of a sealed segment, which has the position of the footer.
+/// Size of the trailer: the last record of a sealed segment file, which points to the footer.
 pub(crate) const TRAILER_BYTES: u64 = SMALL_RECORD;
-/// Bytes of records between two index points; a lookup reads at most this many.
+/// Spacing of the sparse index: one entry is indexed per this many bytes of records. A lookup scans
+/// at most this far.
 pub(crate) const POINT_SPACING: u64 = 128 << 10;
 
 pub(crate) const OPENING_MAGIC: [u8; 8] = *b"GRVNSEG\0";
-/// Position of cluster id, incarnation and node id in an opening block.
+/// Byte position of cluster id, incarnation and node id in a segment's header block.
 pub(crate) const IDENTITY_AT: usize = 32;
 /// Size of the identity: cluster, incarnation and node id.
 pub(crate) const IDENTITY_BYTES: usize = 40;
 const PREFIX_MAGIC: [u8; 4] = *b"GRVR";
-/// Size of an index point in a footer.
+/// Encoded size of one point of the sparse index in a segment's footer.
 pub(crate) const POINT_BYTES: usize = 32;
 const FOOTER_FIXED: usize = 96;
 const BASE_BYTES: usize = 48;
 
-/// The opening block of a segment: its identity, and the state of the log before it.
+/// The header block of a segment file ("opening block" in `FORMAT.md`): the segment's identity, and
+/// the state of the log when the segment was begun.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Opening {
     pub(crate) segment: u64,
@@ -49,7 +52,6 @@ pub(crate) struct Opening {
     pub(crate) known_commit: u64,
 }
 
-/// The result of decoding an opening block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OpeningFound {
     Zero,
@@ -93,7 +95,8 @@ impl Opening {
         }
         let mut from = Fields { bytes: content, at: 8 };
         let version = from.u32();
-        // A required feature counts as a newer version. Each new one gets a bit in this field.
+        // The field after the version holds required-feature flags. None is defined yet, so any set
+        // bit means that a newer version wrote the block.
         if version > FORMAT_VERSION || from.u32() != 0 {
             return OpeningFound::Newer(version.max(FORMAT_VERSION + 1));
         }
@@ -134,11 +137,11 @@ impl RecordKind {
     }
 }
 
-/// The prefix of every record.
+/// The fixed-size header that precedes every record in a segment file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Prefix {
     pub(crate) kind: RecordKind,
-    /// 0, or 1 for the second copy of a hard state.
+    /// 1 for the second copy of a hard state, which is written twice; 0 for all other records.
     pub(crate) copy: u8,
     pub(crate) salt: u64,
     pub(crate) segment: u64,
@@ -150,7 +153,6 @@ pub(crate) struct Prefix {
     pub(crate) payload_len: u32,
 }
 
-/// The result of decoding a record prefix.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PrefixFound {
     Zero,
@@ -209,12 +211,14 @@ impl Prefix {
         bytes.starts_with(&PREFIX_MAGIC)
     }
 
-    /// Whether this is the second copy of the hard state at `first`.
+    /// Whether this prefix belongs to the second copy of the hard state whose first copy is at file
+    /// position `first`.
     pub(crate) fn second_copy_of(&self, first: u64) -> bool {
         self.kind == RecordKind::HardState && self.copy == 1 && u64::from(self.head_crc) * BOUNDARY == first
     }
 
-    /// The position and bytes of a whole hard-state record, made from the prefix of one copy.
+    /// Encodes both copies of a hard-state record, given the prefix of either copy. Returns the
+    /// file position of the first copy, and the bytes to write there.
     pub(crate) fn both_copies(&self, hard_state: HardState) -> (u64, Vec<u8>) {
         let first = u64::from(self.head_crc) * BOUNDARY;
         let second = twin_of(first);
@@ -241,7 +245,7 @@ pub(crate) fn extent(payload_len: usize) -> u64 {
     (PREFIX_BYTES as u64 + payload_len as u64).next_multiple_of(BOUNDARY)
 }
 
-/// The position of the second copy of the hard state at `position`.
+/// The file position of a hard state's second copy, given that of its first copy.
 pub(crate) fn twin_of(position: u64) -> u64 {
     (position + SMALL_RECORD).next_multiple_of(TWIN_BLOCK)
 }
@@ -266,7 +270,7 @@ pub(crate) fn decode_reset(payload: &[u8]) -> Option<LogBase> {
     (payload.len() == SMALL_PAYLOAD).then(|| Fields { bytes: payload, at: 0 }.base()).filter(is_possible)
 }
 
-/// Whether the numbers of a base are within their limits.
+/// Whether the index and the offset are at most [`MAX_INDEX`].
 fn is_possible(base: &LogBase) -> bool {
     base.index <= MAX_INDEX && base.next_offset <= MAX_INDEX
 }
@@ -286,7 +290,7 @@ fn small(mut out: Vec<u8>) -> [u8; SMALL_PAYLOAD] {
     payload
 }
 
-/// A point of the sparse index: an entry and its position in the segment.
+/// One element of the sparse index: maps a log entry to its byte position in the segment file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Point {
     pub(crate) index: u64,
@@ -311,34 +315,36 @@ impl Point {
     }
 }
 
-/// The footer of a sealed segment: a summary of its entries, without superseded ones.
+/// The footer of a sealed segment: a summary that spares recovery from reading the records. It
+/// omits entries that were overwritten.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Footer {
-    /// Whether the segment contains a reset.
+    /// Whether the segment has a reset record, which discards all earlier entries of the log.
     pub(crate) reset: bool,
-    /// The entry before the first one of the log when the segment was sealed.
+    /// The entry just before the log's first entry, at the time when the segment was sealed.
     pub(crate) base: LogBase,
-    /// The last entry, in this segment or before it.
+    /// The log's last entry when the segment was sealed; it may be in an earlier segment.
     pub(crate) tail: LogBase,
     pub(crate) hard_state: HardState,
     pub(crate) known_commit: u64,
-    /// Whether the next segment's file was durable with its full length when this was written. If
-    /// so, a shorter file is damaged. Otherwise, in old logs, a next file without an opening block
-    /// was never used.
+    /// Whether the next segment's file was durable at its full length when this footer was written.
+    /// If true, a shorter next file is damaged. Old versions wrote false: then a next file too
+    /// short for a header block was never used.
     pub(crate) successor_ready: bool,
     pub(crate) runs: Vec<TermRun>,
     pub(crate) memberships: Vec<u64>,
-    /// A decoded footer refers to its points in the file.
+    /// The segment's sparse index. Decoding does not load it, but notes where it is in the file.
     pub(crate) points: Points,
 }
 
 impl Footer {
-    /// Size of the payload with this many items.
+    /// Size of a footer's payload with this many term runs, membership entries and index points.
     pub(crate) fn payload_len(runs: usize, memberships: usize, points: usize) -> usize {
         FOOTER_FIXED + 2 * BASE_BYTES + runs * 16 + memberships * 8 + points * POINT_BYTES
     }
 
-    /// Encodes the payload. `points` are those of the segment being sealed.
+    /// Encodes the footer's payload, taking the sparse index from `points` instead of
+    /// `self.points`.
     pub(crate) fn encode(&self, points: &[Point]) -> Vec<u8> {
         let len = Footer::payload_len(self.runs.len(), self.memberships.len(), points.len());
         let mut out = Vec::with_capacity(len);
@@ -409,7 +415,7 @@ fn put_hard_state(out: &mut Vec<u8>, hard_state: HardState) {
 }
 
 fn put_base(out: &mut Vec<u8>, base: &LogBase) {
-    // The chain has 16 bytes in the format, of which XXH3-64 uses 8.
+    // The format reserves 16 bytes for the chain hash. XXH3-64 needs 8, so a zero follows it.
     for number in [base.index, base.term, base.chain.0, 0, base.next_offset, base.timestamp_ms] {
         out.extend_from_slice(&number.to_le_bytes());
     }
@@ -453,11 +459,10 @@ impl Fields<'_> {
 }
 
 pub(crate) fn is_zero(bytes: &[u8]) -> bool {
-    // Combining whole pieces is faster than searching for the first nonzero byte.
+    // ORing all bytes of a chunk is faster than searching for the first nonzero byte.
     bytes.chunks(256).all(|piece| piece.iter().fold(0, |seen, byte| seen | byte) == 0)
 }
 
-/// The file name of a segment.
 pub(crate) fn segment_name(id: u64) -> String {
     format!("{id:016x}.seg")
 }

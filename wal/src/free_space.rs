@@ -2,14 +2,15 @@
 
 use crate::format::{OPENING_BYTES, extent};
 
-/// Space for records, estimated for entries that are not written yet.
+/// An estimate of the space left for client records, from which callers reserve space for entries
+/// before they append them.
 ///
-/// There is no limit as long as the next segment can be allocated. After an allocation has failed,
-/// only the segments prepared before are available, without the last one, which is the reserve for
-/// hard states and control entries.
+/// There is no limit until the allocation of a segment fails. From then on only the segments
+/// allocated before are available. The last of them is reserved for hard states and control
+/// entries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FreeSpace {
-    /// `None` without a limit.
+    /// `None` while new segments can be allocated, so that there is no limit.
     left: Option<Left>,
 }
 
@@ -17,7 +18,7 @@ pub struct FreeSpace {
 struct Left {
     /// Bytes left in the active segment.
     active: u64,
-    /// Prepared segments after it, without the reserve.
+    /// Number of spare segments, not counting the one reserved for a full disk.
     segments: u64,
     segment_bytes: u64,
     full: bool,
@@ -30,14 +31,14 @@ impl Default for FreeSpace {
 }
 
 impl FreeSpace {
-    /// No limit.
+    /// Space in which every frame fits: the state while new segments can be allocated.
     #[must_use]
     pub fn unlimited() -> FreeSpace {
         FreeSpace { left: None }
     }
 
-    /// Space for `active` bytes in the active segment and in `segments` more. Counts as full below
-    /// `margin` bytes or an eighth of a segment.
+    /// Limited space: `active` bytes in the active segment, plus `segments` spare segments. It
+    /// counts as full if the total is below `margin`, or below an eighth of a segment.
     pub(crate) fn left(active: u64, segments: u64, segment_bytes: u64, margin: u64) -> FreeSpace {
         let full = active.saturating_add(segments.saturating_mul(segment_bytes)) < margin.max(segment_bytes / 8);
         FreeSpace {
@@ -45,14 +46,14 @@ impl FreeSpace {
         }
     }
 
-    /// Size of the record of a frame with `frame_len` bytes.
+    /// Disk space that a frame of `frame_len` bytes takes, including record prefix and padding.
     #[must_use]
     pub fn record_bytes(frame_len: usize) -> u64 {
         extent(frame_len)
     }
 
-    /// Whether new records should be refused. Entries in flight are still accepted as far as
-    /// [`FreeSpace::reserve`] allows.
+    /// Whether the caller should refuse new client records. Entries already in flight are still
+    /// accepted as long as [`FreeSpace::reserve`] succeeds.
     #[must_use]
     pub fn is_full(&self) -> bool {
         self.left.is_some_and(|left| left.full)
@@ -76,8 +77,8 @@ impl FreeSpace {
     }
 }
 
-/// Upper estimate for the footer after `bytes` more records: a fixed part with a few terms, and
-/// twice the index points, of 32 bytes for each 128 KiB.
+/// Upper bound on the footer size for `bytes` of records: 1 KiB for fixed fields and terms, plus
+/// twice the expected size of the sparse index.
 fn footer_bytes(bytes: u64) -> u64 {
     1024 + bytes / 2048
 }

@@ -13,7 +13,7 @@ use crate::sim::SimDisk;
 use crate::types::{HardState, Identity, LogBase, Options};
 use crate::{Wal, inspect};
 
-/// Parses a frame and an append group.
+/// Fuzz target: parses `bytes` as a log frame, and as the group of records of one client append.
 pub fn frame(bytes: &[u8]) {
     let _ = decode_header(bytes);
     let owned = Bytes::copy_from_slice(bytes);
@@ -25,7 +25,7 @@ pub fn frame(bytes: &[u8]) {
         }
         let _ = frame.records().take_while(Result::is_ok).count();
     }
-    // Groups may arrive in pieces; the result must be the same.
+    // Parsing must succeed or fail alike whether the bytes are contiguous or split into chunks.
     let (one, two) = owned.split_at(bytes.len() / 3);
     let pieces = Body::from_chunks(vec![Bytes::copy_from_slice(one), Bytes::copy_from_slice(two)]);
     let (whole, split) = (Group::parse(Body::from(owned.clone())), Group::parse(pieces));
@@ -35,7 +35,8 @@ pub fn frame(bytes: &[u8]) {
     }
 }
 
-/// Parses a record prefix and a footer.
+/// Fuzz target: decodes `bytes` as a record prefix and as a segment footer, and checks that valid
+/// ones survive a round trip.
 pub fn prefix(bytes: &[u8]) {
     if let Some(Ok(block)) = bytes.get(..PREFIX_BYTES).map(TryInto::try_into)
         && let PrefixFound::Good(prefix) = Prefix::decode(block)
@@ -54,7 +55,8 @@ pub fn prefix(bytes: &[u8]) {
     }
 }
 
-/// Parses an opening block.
+/// Fuzz target: decodes `bytes` as a segment's header block, and checks that a valid one survives a
+/// round trip.
 pub fn opening(bytes: &[u8]) {
     match Opening::decode(bytes) {
         OpeningFound::Good(opening) => {
@@ -66,8 +68,8 @@ pub fn opening(bytes: &[u8]) {
     }
 }
 
-/// Changes the files of a small log as described by `bytes`. If the log opens, reads it, appends to
-/// it and opens it again.
+/// Fuzz target: corrupts the files of a small log as directed by `bytes`. If the log still opens,
+/// checks that it stays readable across an append and a crash.
 pub fn recovery(bytes: &[u8]) {
     let Some(disk) = small_log() else { return };
     change(&disk, bytes);
@@ -122,9 +124,9 @@ fn small_log() -> Option<SimDisk> {
     Some(disk)
 }
 
-/// Writes pieces of `bytes` into the files. Each piece begins with the number of a file, a position
-/// in units of 16 bytes, a length, and whether to correct the checksum of the changed block, so
-/// that the change is not rejected at once.
+/// Applies `bytes` as a list of edits to the segment files. Each edit has a file number, a position
+/// in units of 16 bytes, a length and a mode, followed by the data. The mode selects overwriting,
+/// overwriting with a corrected checksum, or truncation.
 fn change(disk: &SimDisk, mut bytes: &[u8]) {
     let names: Vec<String> = disk.names().into_iter().filter(|name| name.ends_with(".seg")).collect();
     while let [file, low, high, how, rest @ ..] = bytes {
@@ -148,7 +150,7 @@ fn change(disk: &SimDisk, mut bytes: &[u8]) {
     }
 }
 
-/// Corrects the checksum of the opening block, or of the record prefix at this position.
+/// Corrects the checksum of the header block, or of the record prefix at this position.
 fn correct_checksum(all: &mut [u8], at: usize) {
     let (start, len) = match at {
         at if at < OPENING_BYTES as usize => (0, OPENING_BYTES as usize - 4),

@@ -1,17 +1,16 @@
 //! Sparse index of the entries, shared by the writer and its readers.
 //!
-//! There is one index point for about 128 KiB of records. Superseded entries stay in the files but
-//! are not in the index. An entry that supersedes others always has its own point, so that a reader
-//! can tell them apart (see [`crate::walk`]). Invariants, checked by [`LogIndex::check`] in tests:
+//! There is one index point for about 128 KiB of records. Entries superseded by a new leader stay
+//! in the files, but are not in the index. An entry that supersedes others always has its own point
+//! (see [`crate::walk`]). Invariants, checked by [`LogIndex::check`] in tests:
 //!
 //! - the entries of the segments follow each other without a gap, from `base.index + 1` to `last`;
 //! - a segment with entries has a point for its first one, and points ascend by index and by
 //!   position.
 //!
-//! The points of a sealed segment are read from its footer through the memory map ([`Points`]). So
-//! each segment needs only some hundred bytes of memory. The footer's checksum is verified when the
-//! log is opened; later damage is found because each lookup compares the points with the segment's
-//! range in memory.
+//! The points of a sealed segment are read from its footer through the memory map ([`Points`]), so
+//! a segment needs only a few hundred bytes of memory. The footer's checksum is verified when the
+//! log is opened. To catch later damage, each lookup checks that its points lie within the segment.
 
 use std::io;
 use std::sync::Arc;
@@ -24,18 +23,18 @@ use crate::format::{Footer, OPENING_BYTES, POINT_BYTES, POINT_SPACING, Point};
 use crate::types::{LogBase, TermRun};
 use crate::view::{Source, View, unread};
 
-/// The entries of one segment, without superseded ones.
+/// The sparse index of one segment. It omits entries that were overwritten.
 pub(crate) struct SegmentIndex {
     pub(crate) view: Arc<View>,
     pub(crate) capacity: u64,
-    /// The last entry before the segment when it was begun.
+    /// The log's last entry at the time when this segment was begun.
     pub(crate) opened_at: LogBase,
-    /// The last entry in it; meaningful only if there are points.
+    /// Index of the segment's last entry; meaningless if the segment has no entries.
     pub(crate) last: u64,
     pub(crate) points: Points,
     pub(crate) runs: Vec<TermRun>,
     pub(crate) memberships: Vec<u64>,
-    /// Whether the segment contains a reset.
+    /// Whether the segment has a reset record, which discards all earlier entries of the log.
     pub(crate) reset: bool,
 }
 
@@ -53,13 +52,13 @@ impl SegmentIndex {
         }
     }
 
-    /// First and last entry, if it holds any.
+    /// Indexes of the segment's first and last entry; `None` if it has no entries.
     pub(crate) fn range(&self) -> Option<(u64, u64)> {
         self.points.first().map(|point| (point.index, self.last))
     }
 
-    /// Drops the points from memory after the footer was written; `at` is the position of the first
-    /// one in the file.
+    /// Drops the segment's sparse index from memory, once the footer holds a copy at file position
+    /// `at`.
     pub(crate) fn leave_points_in_file(&mut self, at: u64) {
         if let Points::Resident(points) = &self.points
             && let Some(first) = points.first().copied()
@@ -72,8 +71,8 @@ impl SegmentIndex {
         if self.points.first().is_some_and(|first| first.index >= from) {
             self.points = Points::default();
         } else if self.last >= from {
-            // Some entries of a sealed segment were superseded, so its footer has points that do
-            // not count any more.
+            // The segment's last entries were overwritten. A footer cannot be changed, so keep the
+            // index points that remain valid in memory.
             let mut points = self.points.to_vec(&self.view);
             points.retain(|point| point.index < from);
             self.points = Points::Resident(points);
@@ -100,21 +99,22 @@ impl SegmentIndex {
     }
 }
 
-/// The index points of one segment.
+/// The sparse index of one segment, either in memory or in the segment's footer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Points {
-    /// In memory: of the active segment, and of segments with superseded entries.
+    /// Held in memory: for the active segment, and for sealed ones whose last entries were
+    /// overwritten.
     Resident(Vec<Point>),
-    /// In the footer of a sealed segment.
+    /// Read on demand from the footer of a sealed segment.
     InFile(PointsInFile),
 }
 
-/// Index points in a footer.
+/// The location of a sealed segment's sparse index within its footer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct PointsInFile {
-    /// Position of the first one in the segment's file.
+    /// File position of the first encoded index point.
     pub(crate) at: u64,
-    /// Their number; not 0.
+    /// Number of index points; at least 1.
     pub(crate) count: usize,
     pub(crate) first: Point,
 }
@@ -140,12 +140,11 @@ impl Points {
         }
     }
 
-    /// Whether they are in a footer, which also means that the segment is sealed.
+    /// Whether the index points are stored in a footer, which implies that the segment is sealed.
     pub(crate) fn in_file(&self) -> bool {
         matches!(self, Points::InFile(_))
     }
 
-    /// The last point, if the points are in memory.
     pub(crate) fn last_resident(&self) -> Option<&Point> {
         match self {
             Points::Resident(points) => points.last(),
@@ -153,7 +152,8 @@ impl Points {
         }
     }
 
-    /// The points that are in memory: all, or only the first one.
+    /// The index points available without disk access: all if they are in memory, else just the
+    /// first.
     pub(crate) fn known(&self) -> &[Point] {
         match self {
             Points::Resident(points) => points,
@@ -161,8 +161,8 @@ impl Points {
         }
     }
 
-    /// All points, read from the file if necessary. If the disk cannot read them, only the first
-    /// one: then readers begin there, and the scrubber repairs the segment.
+    /// All index points, read from the footer if necessary. If that read fails, returns only the
+    /// first point: readers then scan from the segment's start, until scrubbing repairs it.
     pub(crate) fn to_vec(&self, view: &Arc<View>) -> Vec<Point> {
         match self {
             Points::Resident(points) => points.clone(),
@@ -173,8 +173,8 @@ impl Points {
         }
     }
 
-    /// The points of the active segment, to add one. They are in memory, because the segment has no
-    /// footer.
+    /// The active segment's index points, for appending. They are always in memory, because that
+    /// segment has no footer yet.
     fn resident(&mut self) -> &mut Vec<Point> {
         if let Points::InFile(_) = self {
             *self = Points::default();
@@ -187,19 +187,19 @@ impl Points {
 }
 
 impl PointsInFile {
-    /// The position of the byte after the last one.
+    /// The file position after the last encoded index point.
     fn end(&self) -> u64 {
         self.at + (self.count * POINT_BYTES) as u64
     }
 
-    /// Reads the points, which may wait for the disk. So do not call it while the index is locked,
-    /// except for a superseding entry, which is rare.
+    /// Reads the index points from the footer, which may block on the disk. Avoid calling it with
+    /// the index locked; only the rare overwrite of entries does so.
     fn read(&self, source: &Source) -> io::Result<EncodedPoints> {
         source.slice(self.at, self.end()).map(EncodedPoints)
     }
 }
 
-/// Index points as they are in a footer.
+/// A footer's array of index points, decoded one at a time on access.
 struct EncodedPoints(Bytes);
 
 impl EncodedPoints {
@@ -221,23 +221,23 @@ impl EncodedPoints {
     }
 }
 
-/// The result of a lookup in memory, to be resolved after the index is unlocked.
+/// The in-memory half of an index lookup. [`Lookup::resolve`] completes it after the index is
+/// unlocked, because that may read the disk.
 pub(crate) struct Lookup {
     view: Arc<View>,
-    /// The last entry of the segment.
+    /// Index of the last entry in the segment that was found.
     pub(crate) last: u64,
     point: FoundPoint,
 }
 
 enum FoundPoint {
-    /// The point, and the one after it in the same segment.
+    /// The matching index point, and the next one in the same segment, if any.
     Known(Point, Option<Point>),
-    /// Candidates in the footer, one of which is the point.
+    /// The segment's index points are in its footer, and have yet to be searched.
     InFile(PointsInFile),
 }
 
 impl Lookup {
-    /// The segment's id.
     pub(crate) fn segment(&self) -> u64 {
         self.view.id
     }
@@ -251,7 +251,8 @@ impl Lookup {
         }
     }
 
-    /// Finds the last point with a key of at most `at_most`. The key must be the one of the lookup.
+    /// Finds the last index point whose key is at most `at_most`. `key` must be the function that
+    /// was passed to [`LogIndex::look_up`].
     ///
     /// # Errors
     /// If the segment cannot be read, or its footer was damaged after it was verified.
@@ -300,29 +301,29 @@ impl FoundPoint {
     }
 }
 
-/// The index of the whole log.
+/// The sparse index of all segments, which the writer and its readers share behind a lock.
 pub(crate) struct LogIndex {
     pub(crate) base: LogBase,
     pub(crate) last: u64,
     pub(crate) segments: Vec<SegmentIndex>,
 }
 
-/// A position to read from: the record at `position` is the entry `index`, and the next entries
-/// follow up to `until`.
+/// The starting point of a scan: the record at file position `position` holds entry `index`, and
+/// consecutive entries follow up to index `until`, exclusive.
 pub(crate) struct Located {
     pub(crate) source: Source,
     pub(crate) position: u64,
     pub(crate) index: u64,
-    /// The first entry that needs another lookup.
+    /// Index at which this scan must stop; reading that entry needs a new index lookup.
     pub(crate) until: u64,
-    /// The point of that entry, if it is in the same segment.
+    /// The next point of the sparse index, if it is in the same segment.
     pub(crate) next: Option<Point>,
-    /// The point at `position`.
+    /// The point of the sparse index that the lookup found.
     pub(crate) point: Point,
 }
 
 impl Located {
-    /// Whether all entries up to the next point are in memory.
+    /// Whether the bytes up to the next index point are in memory, so that a scan will not block.
     pub(crate) fn is_resident(&self) -> bool {
         let end = self.next.map_or(self.source.written, |next| next.position);
         self.source.is_resident(self.position, end)
@@ -330,8 +331,8 @@ impl Located {
 }
 
 impl LogIndex {
-    /// Adds an entry written at `position` of the last segment. Removes entries with its index or a
-    /// higher one.
+    /// Indexes an entry written at `position` of the last segment. First removes any entries with
+    /// the same or a higher index.
     pub(crate) fn push(&mut self, header: &Header, position: u64) {
         let supersedes = header.index <= self.last;
         if supersedes {
@@ -343,7 +344,7 @@ impl LogIndex {
         self.last = header.index;
     }
 
-    /// Removes the entries from `from` on, which were superseded.
+    /// Removes all entries with an index of at least `from`.
     fn cut(&mut self, from: u64) {
         for segment in self.segments.iter_mut().rev() {
             let Some((first, last)) = segment.range() else { continue };
@@ -366,7 +367,7 @@ impl LogIndex {
         self.last = base.index;
     }
 
-    /// Adds a sealed segment by its footer.
+    /// Adds a sealed segment using only the summary in its footer, without reading its records.
     pub(crate) fn push_sealed(&mut self, mut segment: SegmentIndex, footer: Footer) {
         if footer.reset {
             self.reset(footer.base);
@@ -386,8 +387,8 @@ impl LogIndex {
         self.look_up(|point| point.index, index).filter(|lookup| index <= lookup.last)
     }
 
-    /// Looks up the last point with a key of at most `at_most`. The key must never decrease along
-    /// the log.
+    /// Looks up the last index point whose key (index, offset or timestamp) is at most `at_most`.
+    /// The key must never decrease along the log.
     pub(crate) fn look_up(&self, key: impl Fn(&Point) -> u64, at_most: u64) -> Option<Lookup> {
         let segment = &self.segments[self.last_segment(|point| key(point) <= at_most)?];
         let (view, last) = (Arc::clone(&segment.view), segment.last);
@@ -400,8 +401,8 @@ impl LogIndex {
         Some(Lookup { view, last, point: found })
     }
 
-    /// The last segment with a first point that passes `test`. After the first failure, all later
-    /// points must fail too.
+    /// Binary search for the last segment whose first index point passes `test`. `test` must hold
+    /// for a prefix of the log and fail for the rest.
     fn last_segment(&self, test: impl Fn(&Point) -> bool) -> Option<usize> {
         let (mut low, mut high, mut found) = (0, self.segments.len(), None);
         while low < high {
@@ -415,7 +416,7 @@ impl LogIndex {
         found
     }
 
-    /// The terms of all entries.
+    /// The first index of each Raft term in the log, merged across segments.
     pub(crate) fn term_runs(&self) -> Vec<TermRun> {
         let mut runs: Vec<TermRun> = Vec::new();
         for run in self.segments.iter().flat_map(|segment| &segment.runs) {
@@ -426,12 +427,12 @@ impl LogIndex {
         runs
     }
 
-    /// The id and capacity of the first segment, if it can be deleted: it has no entries from
-    /// `index` on, and the later segments show where the log then begins.
+    /// The id and capacity of the first segment, if it can be deleted to trim the log before
+    /// `index`.
     ///
-    /// That holds if the next segment's opening block names the entry before its first one, or if a
-    /// reset follows. It does not hold if the next segment begins with a superseding entry, because
-    /// its opening block then names a later one.
+    /// All its entries must be below `index`, and recovery must still be able to tell where the log
+    /// begins. Recovery learns that from a later reset record or from the next segment's header
+    /// block. That header is outdated if the next segment begins by overwriting entries.
     pub(crate) fn releasable(&self, index: u64) -> Option<(u64, u64)> {
         let [first, rest @ ..] = self.segments.as_slice() else { return None };
         let next = rest.first()?;
@@ -457,7 +458,7 @@ impl LogIndex {
         Some(dropped)
     }
 
-    /// Checks the invariants in the module's documentation.
+    /// Checks that the segments cover the log without gaps, and that their index points ascend.
     pub(crate) fn check(&self) -> Result<(), &'static str> {
         let mut next = self.base.index + 1;
         for segment in &self.segments {

@@ -25,81 +25,82 @@ use crate::view::UNREADABLE;
 pub use crate::deprecated::{RepairPlan, repair};
 pub use crate::salvage::Consent;
 
-/// The contents of a data directory.
+/// What [`scan`] or [`verify`] found in a data directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Inspection {
-    /// The owner of the log.
+    /// The cluster and node that own the log, as stored in its segment headers.
     pub identity: Identity,
-    /// The segments in order, prepared ones last.
+    /// All segment files by ascending id, with the preallocated spare ones last.
     pub segments: Vec<SegmentInfo>,
-    /// The last hard state.
+    /// The Raft term and vote that were written last.
     pub hard_state: HardState,
-    /// The entry before the first one.
+    /// The entry just before the log's first entry; all zero when the log begins with entry 1.
     pub base: LogBase,
-    /// The last entry.
+    /// The log's last entry; equal to `base` when the log is empty.
     pub tail: LogBase,
     /// The highest commit index stored in the log.
     pub known_commit: u64,
-    /// The terms of the entries.
+    /// The first index of each Raft term in the log, ascending.
     pub term_runs: Vec<TermRun>,
     /// Damage that makes entries unreadable.
     pub damage: Vec<Damage>,
-    /// Damage without loss, because the same data exists elsewhere.
+    /// Damage that lost no data, such as one of the two copies of a hard state.
     pub healed: Vec<Damage>,
-    /// Bytes at the end that opening would cut as an unfinished write.
+    /// Bytes of a torn write at the end of the log, which opening would truncate.
     pub torn_bytes: u64,
-    /// Bytes after the end that are left from an earlier use of the last segment's file.
+    /// Bytes after the end of the log that are left from an earlier use of a recycled segment file.
     pub stale_bytes: u64,
 }
 
-/// One segment file.
+/// What inspection found out about one segment file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SegmentInfo {
-    /// The segment's id.
+    /// The segment's number, which is also its file name in hexadecimal.
     pub id: SegmentId,
-    /// Length of its file.
+    /// Length of the file, including preallocated space that is not written yet.
     pub file_bytes: u64,
-    /// Whether it is sealed, active or prepared.
+    /// Whether the segment is complete, still being appended to, or an unused spare.
     pub state: SegmentState,
-    /// Distinguishes its records from those of an earlier use of the file; 0 for a prepared
-    /// segment.
+    /// Random number that distinguishes the segment's records from those of an earlier use of the
+    /// file; 0 for a spare file.
     pub salt: u64,
-    /// The last entry before the segment when it was begun.
+    /// The log's last entry at the time when this segment was begun.
     pub opened_at: LogBase,
-    /// The hard state when it was begun.
+    /// The Raft term and vote at the time when this segment was begun.
     pub hard_state: HardState,
-    /// The first and last entry in it that were not superseded.
+    /// Indexes of the segment's first and last entry, ignoring overwritten ones; `None` if there
+    /// are none.
     pub entries: Option<(u64, u64)>,
-    /// The end of the last record.
+    /// File position after the segment's last record; 0 for a spare file.
     pub written: u64,
-    /// The log proves that all bytes before this position are durable.
+    /// Later records or segments attest that all bytes before this file position were synced.
     pub proven: u64,
 }
 
-/// The state of a segment.
+/// The stage of a segment file's life: first prepared, then active, then sealed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SegmentState {
     /// Complete; other segments follow it.
     Sealed,
-    /// The last one with records.
+    /// The last segment in use, to which new records are appended.
     Active,
-    /// Allocated for later use; it may have stale records.
+    /// A preallocated spare file. It may still hold records from an earlier use.
     Prepared,
 }
 
-/// One entry found in a segment.
+/// One entry found in a segment file, which may have been overwritten by a later entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EntryInfo {
-    /// The segment.
+    /// The segment whose file holds the entry.
     pub segment: SegmentId,
-    /// The position of its record.
+    /// Byte position of the entry's record in the segment's file.
     pub at: u64,
-    /// Its header.
+    /// The entry's frame header. The body was verified, but is not kept.
     pub header: Header,
 }
 
-/// Reads a log in the same way as opening: the last segment completely, the others by their
-/// footers.
+/// Inspects a log as quickly as opening does: reads all records of the last segment, but only the
+/// footers of the others.
 ///
 /// # Errors
 /// As [`crate::Wal::open`], except that damage is in the result and a locked log is accepted.
@@ -139,7 +140,8 @@ fn examine<D: Disk>(disk: &TolerantDisk<D>, deep: bool) -> Result<Inspection, Op
             Err(OpenError::Damaged(found)) => {
                 damage.push(found);
                 replay.holes = true;
-                // Continue from the entry that the next segment names.
+                // Skip the damaged segment: resume from the entry named in the next segment's
+                // header.
                 if let Some(next) = next.and_then(Surveyed::good) {
                     (replay.tail, replay.index.last) = (next.base, next.base.index);
                     replay.last_segment = segment.id;
@@ -193,8 +195,7 @@ fn examine<D: Disk>(disk: &TolerantDisk<D>, deep: bool) -> Result<Inspection, Op
     })
 }
 
-/// Unreadable ranges outside of the damage found. They held no entries, or only entries that exist
-/// elsewhere too.
+/// Reports the unreadable disk blocks that `damage` does not cover yet. No entry was lost in them.
 fn refused_elsewhere<D: Disk>(disk: &TolerantDisk<D>, damage: &[Damage], last_index: u64) -> Vec<Damage> {
     let damage_of = |refused: Refused| {
         let (from, to, segment) = (refused.from, refused.to, SegmentId(segment_of(&refused.name)?));

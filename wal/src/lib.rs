@@ -12,8 +12,10 @@
 //! - Bytes that changed on the disk are reported as damage. They never shorten the log silently.
 //! - After the first write or sync error, a [`Wal`] writes nothing more.
 //!
-//! A damaged log is restored with entries from other nodes by [`repair`], or ended before the
+//! A damaged log is restored with entries from other nodes by [`repair`], or truncated before the
 //! damage by [`salvage`].
+//!
+//! Each segment file begins with a header block, which the format below calls the opening block.
 //!
 //! ```
 //! use graven_wal::{HardState, Identity, Options, Wal, sim::SimDisk};

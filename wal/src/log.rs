@@ -19,8 +19,8 @@ use crate::view::View;
 
 /// A log that is open for appending. [`Wal::reader`] returns readers for other threads.
 ///
-/// Its methods block only on the disk and use no clock. The caller decides when to sync, to prepare
-/// segments and to write sync points.
+/// Its methods block only on the disk and use no clock. The caller decides when to call
+/// [`Wal::sync`], [`Wal::prepare`] and [`Wal::write_sync_point`].
 pub struct Wal<D: Disk> {
     pub(crate) disk: D,
     pub(crate) options: Options,
@@ -28,23 +28,23 @@ pub struct Wal<D: Disk> {
     pub(crate) shared: Arc<Shared>,
     pub(crate) active: Active<D::File>,
     pub(crate) pool: Pool<D>,
-    /// The last entry.
+    /// The last entry written, durable or not.
     pub(crate) tail: LogBase,
     pub(crate) hard_state: HardState,
     pub(crate) noted_commit: u64,
-    /// The last durable entry.
     pub(crate) durable_index: u64,
     pub(crate) counters: Arc<Counters>,
     /// The first write or sync error; nothing is written after it.
     pub(crate) closed: Option<AppendError>,
-    /// Prefixes of the records being written; a field to reuse its memory.
+    /// Scratch buffer for the encoded record prefixes of an append, kept to reuse its allocation.
     pub(crate) staging: Vec<[u8; PREFIX_BYTES]>,
-    /// The in-memory copy of the previous segment, the lease of its readers and its written bytes,
-    /// for reuse by the next segment.
+    /// With direct I/O: the in-memory copy of the previous segment, kept for reuse by the next one.
+    /// The lease shows whether readers still use it; the number is its written bytes.
     pub(crate) retired: Option<(Mirror, Lease, u64)>,
-    /// Segments with only entries before this one are to be deleted.
+    /// Trim target: segments whose entries all have a lower index are due for deletion.
     pub(crate) release_to: u64,
-    /// Alive while a sealed segment is being repaired.
+    /// Weak reference to a token owned by the running segment repair. It allows only one repair at
+    /// a time.
     pub(crate) repairing: std::sync::Weak<()>,
     pub(crate) _lock: D::Lock,
 }
@@ -57,25 +57,26 @@ pub(crate) struct Active<F> {
     pub(crate) written: u64,
     /// All bytes before this position are durable.
     pub(crate) synced: u64,
-    /// The durability of all bytes before this position is recorded in the segment: they are
-    /// proven, as recovery calls it.
+    /// A record in the segment attests that all bytes before this position were synced. Recovery
+    /// treats corruption before it as damage, not as a torn write.
     pub(crate) proven: u64,
     /// Whether the footer is written, so that the next record goes into another segment.
     pub(crate) sealed: bool,
     /// All bytes before this position were written at least once since the file was allocated.
     pub(crate) filled: u64,
-    /// Whether stale records may follow the written ones, so that every write must end with zeros.
+    /// Whether the file is reused and may still hold old records. Every write then ends with zeros,
+    /// which mark the end of the log.
     pub(crate) recycled: bool,
-    /// Its in-memory copy, with direct I/O.
+    /// The in-memory copy of the segment that readers use; `None` without direct I/O.
     pub(crate) mirror: Option<Mirror>,
 }
 
 impl<F: DiskFile> Active<F> {
-    /// Writes at or after the written mark.
+    /// Writes at file position `at`, which must not be before `self.written`.
     ///
-    /// Direct I/O writes whole blocks. The first one is written again together with the bytes that
-    /// it already has, so that after a power failure each of its sectors is old or new. The last
-    /// one is padded with at least as many zeros as an end mark has.
+    /// Direct I/O writes whole blocks. The first block is rewritten with the bytes that it already
+    /// has, so that a power failure leaves each sector old or new. The last block is padded with
+    /// zeros, at least a record prefix's worth, to mark the end of the log.
     pub(crate) fn write_at(&mut self, at: u64, slices: &mut [IoSlice<'_>]) -> io::Result<()> {
         let Some(mirror) = &mut self.mirror else { return self.file.write_vectored_at(at, slices) };
         let len: u64 = slices.iter().map(|slice| slice.len() as u64).sum();
@@ -116,9 +117,9 @@ impl<D: Disk> Wal<D> {
 
     /// Appends entries. They are readable at once and durable after the next [`Wal::sync`].
     ///
-    /// An entry with an index that the log already has supersedes that entry and all after it; its
-    /// chain value must continue the entry before it. Bodies are not verified: the caller must have
-    /// done that.
+    /// An entry with an index that the log already has supersedes that entry and all later ones.
+    /// Each entry's chain hash must continue from the entry before it. Bodies are not verified: the
+    /// caller must have done that.
     ///
     /// # Errors
     /// After any error but [`AppendError::Closed`] nothing was written.
@@ -157,8 +158,8 @@ impl<D: Disk> Wal<D> {
         let at = self.active.written;
         let payload = encode_hard_state(hard_state);
         let mut prefix = self.prefix(RecordKind::HardState, at, payload.len(), crc32fast::hash(&payload));
-        // Both copies contain the position of the first one, so that the second cannot be mistaken
-        // for the copy of another.
+        // Both copies of the hard state store the position of the first copy, so that recovery
+        // cannot pair copies of different hard states.
         prefix.head_crc = (at / crate::format::BOUNDARY) as u32;
         let (_, record) = prefix.both_copies(hard_state);
         self.write(&mut [IoSlice::new(&record)], at + span(at))?;
@@ -166,11 +167,12 @@ impl<D: Disk> Wal<D> {
         Ok(())
     }
 
-    /// Ensures that the next [`Wal::reset`] finds room, also on a full disk. Writes no entry.
+    /// Makes sure that the next [`Wal::reset`] has space for its record, even on a full disk. May
+    /// rotate to the next segment, but writes no entry.
     ///
     /// # Errors
-    /// [`AppendError::DiskFull`] if the disk has not even a reserve left; the first other error
-    /// closes the log for good.
+    /// [`AppendError::DiskFull`] if even the segment reserved for a full disk is used up. Any other
+    /// error closes the log for good.
     pub fn prepare_reset(&mut self) -> Result<(), AppendError> {
         self.check_open()?;
         self.make_room(|_| SMALL_RECORD)
@@ -202,8 +204,8 @@ impl<D: Disk> Wal<D> {
         Ok(())
     }
 
-    /// Notes that entries up to `index` are committed, so that they cannot be superseded. Later
-    /// records contain this index, as far as the entries are durable here.
+    /// Notes that entries up to `index` are committed, so that appends may not overwrite them.
+    /// Later records store this commit index, capped at the last durable entry.
     pub fn note_commit(&mut self, index: u64) {
         self.noted_commit = self.noted_commit.max(index);
     }
@@ -225,8 +227,9 @@ impl<D: Disk> Wal<D> {
         Ok(())
     }
 
-    /// Whether no record after the last sync proves yet that it happened. Then the caller should
-    /// call [`Wal::write_sync_point`] if it writes nothing else within 10 ms.
+    /// Whether the last sync is not yet recorded in the log. Recovery needs that record to tell
+    /// damage from a torn write. If true, the caller should call [`Wal::write_sync_point`] unless
+    /// it writes something else within 10 ms.
     #[must_use]
     pub fn sync_point_due(&self) -> bool {
         let Active { written, synced, proven, .. } = self.active;
@@ -234,12 +237,13 @@ impl<D: Disk> Wal<D> {
             && written == synced
             && synced > proven
             && self.options.sync != SyncMethod::UnsafeNone
-            // Otherwise only the next segment can record that, and it must not be the reserve.
+            // If the active segment is full, recording the sync needs a new segment. The last spare
+            // one is reserved for a full disk and must not be used for that.
             && (self.takes_sync_point() || self.pool.len() > 1)
     }
 
-    /// Whether a sync point fits into the active segment. Every record leaves space for one, but
-    /// each start of the node uses one.
+    /// Whether a sync-point record fits into the active segment. Appends always leave space for
+    /// one, but each restart of the node uses up one more.
     fn takes_sync_point(&self) -> bool {
         self.fill().takes(0)
     }
@@ -248,10 +252,11 @@ impl<D: Disk> Wal<D> {
         Fill::of(&self.shared.read(), self.active.written, self.active.sealed, self.active.capacity)
     }
 
-    /// Writes and syncs a record which proves that everything before it was synced. From then on
-    /// recovery treats changed bytes before it as damage, not as an unfinished write. After a
-    /// footer, or without space, the opening block of the next segment serves the same purpose.
-    /// Does nothing if no sync point is due.
+    /// Writes and syncs a sync point: an empty record which attests that everything before it was
+    /// synced. Recovery then treats corruption before it as damage, not as a torn write.
+    ///
+    /// If the active segment is sealed or full, begins the next segment instead, whose header block
+    /// attests the same. Does nothing unless [`Wal::sync_point_due`].
     ///
     /// # Errors
     /// As [`Wal::sync`].
@@ -263,7 +268,7 @@ impl<D: Disk> Wal<D> {
         if !self.takes_sync_point() {
             return match self.ensure(&[self.options.segment_bytes], 1) {
                 Ok(()) => self.rotate(self.options.segment_bytes).and_then(|()| self.sync()),
-                // Not urgent: the next call retries.
+                // A sync point is not urgent, so ignore the full disk. The next call retries.
                 Err(AppendError::DiskFull { .. }) => Ok(()),
                 Err(error) => Err(error),
             };
@@ -282,8 +287,8 @@ impl<D: Disk> Wal<D> {
         self.pool.wants_space()
     }
 
-    /// Prepares segments by one step, which writes at most `budget_bytes` of zeros. To be called
-    /// when the log is idle.
+    /// Does one step of preallocating and zero-filling spare segment files, writing at most
+    /// `budget_bytes` of zeros. Call it when the log is idle.
     ///
     /// # Errors
     /// The first error other than a full disk closes the log for good.
@@ -298,13 +303,13 @@ impl<D: Disk> Wal<D> {
         state.map_err(|failure| self.close_for(failure))
     }
 
-    /// Fills the unused part of the active segment with zeros, if it was not fully prepared before
-    /// its first record. Waits until the next segments are allocated. Returns whether it did
-    /// something.
+    /// Zero-fills a part of the active segment's unused space, if the segment went into use before
+    /// it was completely filled. Allocating spare segments has priority. Returns whether it wrote
+    /// anything.
     fn fill_active(&mut self, budget_bytes: u64) -> Result<bool, Failure> {
         let mut from = self.active.filled.max(self.active.written);
         if self.options.sync.mode() == WriteMode::Direct {
-            // The next record writes the zeros before this position.
+            // Skip the rest of the current block: the next direct write pads it with zeros anyway.
             from = from.next_multiple_of(DIRECT_BYTES);
         }
         if self.active.sealed || from >= self.active.capacity || self.pool.wants_space() {
@@ -315,18 +320,18 @@ impl<D: Disk> Wal<D> {
         Ok(true)
     }
 
-    /// Whether the caller should refuse new records, because the disk has no space for another
-    /// segment and little more than the reserve is left.
+    /// Whether the caller should refuse new client records, because no further segment can be
+    /// allocated and the allocated ones are nearly used up.
     ///
-    /// It becomes true early enough for about 16 MiB of entries in flight, if as much was prepared.
-    /// Appends fail only when they would need the reserve. It becomes false when another segment
-    /// can be prepared.
+    /// It turns true while about 16 MiB are left for entries in flight, if that much was allocated.
+    /// Appends fail only when they would need the last spare segment, which is reserved. It turns
+    /// false once another segment can be allocated.
     #[must_use]
     pub fn disk_full(&self) -> bool {
         self.free_space().is_full()
     }
 
-    /// The space for records, without the reserve.
+    /// The space left for client records, not counting the segment reserved for a full disk.
     #[must_use]
     pub fn free_space(&self) -> FreeSpace {
         if !self.pool.no_space() {
@@ -336,50 +341,50 @@ impl<D: Disk> Wal<D> {
         FreeSpace::left(self.fill().left(), spare as u64, self.options.segment_bytes, FULL_MARGIN_BYTES)
     }
 
-    /// Whether a reserve segment exists; for the simulator.
+    /// Whether a spare segment is left as the reserve for a full disk. Used by the simulator.
     #[doc(hidden)]
     #[must_use]
     pub fn has_reserve(&self) -> bool {
         self.pool.len() > 0
     }
 
-    /// The directory of the log, for other files in it.
+    /// The log's data directory, in which callers also keep files such as checkpoints.
     #[must_use]
     pub fn disk(&self) -> &D {
         &self.disk
     }
 
-    /// A reader, for this or other threads.
+    /// Creates a reader that can be used on any thread while this writer appends.
     #[must_use]
     pub fn reader(&self) -> LogReader {
         LogReader::new(Arc::clone(&self.shared))
     }
 
-    /// The last entry written.
+    /// Index of the last entry written, durable or not.
     #[must_use]
     pub fn last_index(&self) -> u64 {
         self.tail.index
     }
 
-    /// The last durable entry.
+    /// Index of the last entry that is synced and so survives a crash.
     #[must_use]
     pub fn durable_index(&self) -> u64 {
         self.durable_index
     }
 
-    /// The last entry written, as the position that the log continues from.
+    /// Index, term, chain hash and offset of the last entry written, as needed to build the next.
     #[must_use]
     pub fn tail(&self) -> LogBase {
         self.tail
     }
 
-    /// The last hard state written.
+    /// The Raft term and vote written last, which may not be synced yet.
     #[must_use]
     pub fn hard_state(&self) -> HardState {
         self.hard_state
     }
 
-    /// The owner of the log.
+    /// The cluster and node that own the log, as stored in its segment headers.
     #[must_use]
     pub fn identity(&self) -> Identity {
         self.identity
@@ -397,7 +402,7 @@ impl<D: Disk> Wal<D> {
         Arc::clone(&self.counters)
     }
 
-    /// Syncs, writes a sync point, and releases the directory.
+    /// Syncs, records that sync in the log ([`Wal::write_sync_point`]), and unlocks the directory.
     ///
     /// # Errors
     /// As [`Wal::sync`].
@@ -451,15 +456,16 @@ impl<D: Disk> Wal<D> {
         Ok(())
     }
 
-    /// Plans where new segments begin, and allocates their space. Returns an error if there is not
-    /// enough.
+    /// Allocates the segments that `frames` need, or fails if the disk is full. Returns, for each
+    /// new segment, the position in `frames` at which it begins and its capacity.
     fn admit(&mut self, frames: &[Frame]) -> Result<Vec<(usize, u64)>, AppendError> {
-        // Cursor entries may not use the reserve either, because there may be as many as records.
+        // Cursor entries can be as numerous as client records, so they too are barred from the
+        // segment reserved for a full disk.
         let records = frames.iter().any(|frame| matches!(frame.header().kind, Kind::Records | Kind::Cursor));
         let cuts = self.fill().plan(frames, self.options.segment_bytes);
         if !cuts.is_empty() {
             let capacities: Vec<u64> = cuts.iter().map(|(_, capacity)| *capacity).collect();
-            // Entries with records must leave one segment: the reserve.
+            // Client data must leave one spare segment, as the reserve for a full disk.
             self.ensure(&capacities, usize::from(records))?;
         }
         Ok(cuts)
@@ -475,7 +481,8 @@ impl<D: Disk> Wal<D> {
         }
     }
 
-    /// Begins the next segment if a control record of `span(at)` bytes does not fit into this one.
+    /// Rotates to the next segment if a metadata record does not fit into the active one. `span`
+    /// gives the record's size from its file position.
     fn make_room(&mut self, span: impl Fn(u64) -> u64) -> Result<(), AppendError> {
         if self.fill().takes(span(self.active.written)) {
             return Ok(());
@@ -492,8 +499,8 @@ impl<D: Disk> Wal<D> {
             segment: self.active.view.id,
             position,
             watermark: self.active.synced,
-            // At most the last durable entry, because recovery takes this as proof that the entries
-            // were synced.
+            // Cap the commit index at the last durable entry, because recovery takes it as proof
+            // that the entries up to it were synced.
             known_commit: self.noted_commit.min(self.durable_index),
             head_crc: 0,
             body_crc,
@@ -501,13 +508,13 @@ impl<D: Disk> Wal<D> {
         }
     }
 
-    /// Writes entries that fit into the active segment, with as few calls as possible.
+    /// Writes entries that fit into the active segment, in one vectored write.
     fn write_frames(&mut self, frames: &[Frame]) -> Result<(), AppendError> {
         let Some(first) = frames.first() else { return Ok(()) };
         let mut staging = std::mem::take(&mut self.staging);
         staging.clear();
-        // If these entries supersede durable ones, the index of those does not count as durable any
-        // more, and the prefixes must not say so.
+        // The new entries may overwrite durable ones. Lower the durable index before building the
+        // record prefixes, because it caps the commit index stored in them.
         self.durable_index = self.durable_index.min(first.header().index - 1);
         let mut at = self.active.written;
         for frame in frames {
@@ -551,13 +558,13 @@ impl<D: Disk> Wal<D> {
         self.note_stable();
     }
 
-    /// Writes consecutive records that end at `end`.
+    /// Writes records at the end of the active segment; `end` is the file position after them.
     pub(crate) fn write(&mut self, slices: &mut [IoSlice<'_>], end: u64) -> Result<(), AppendError> {
         let at = self.active.written;
         let written = if self.active.recycled && !self.active.sealed {
-            // The end mark: zeros where the next prefix would be, so that recovery does not take a
-            // stale record for the next one. After a crash any other bytes there are from a later
-            // write. The next record overwrites the mark.
+            // A reused file still holds old records. End the write with zeros where the next record
+            // would begin, so that recovery does not mistake an old record for the next one. The
+            // next write overwrites the zeros.
             let mut marked = slices.to_vec();
             marked.push(IoSlice::new(&PADDING[..PREFIX_BYTES]));
             self.active.write_at(at, &mut marked)
@@ -575,8 +582,7 @@ impl<D: Disk> Wal<D> {
         Ok(())
     }
 
-    /// With `O_DSYNC`, marks everything written as durable. Called after the fields of this object
-    /// are up to date.
+    /// With `O_DSYNC`, marks everything written as durable. Call it after `self.tail` is updated.
     fn note_stable(&mut self) {
         if self.options.sync == SyncMethod::Dsync {
             self.mark_synced();
@@ -605,14 +611,14 @@ pub(crate) fn follows(before: &LogBase, header: &Header) -> Result<(), &'static 
     }
 }
 
-/// The last four bytes of an encoded header: its own CRC.
+/// Extracts the CRC of an encoded frame header, which is stored in its last four bytes.
 pub(crate) fn head_crc(head: &[u8]) -> u32 {
     let mut crc = [0; 4];
     crc.copy_from_slice(&head[HEADER_BYTES - 4..HEADER_BYTES]);
     u32::from_le_bytes(crc)
 }
 
-/// Checks and rounds the settings.
+/// Validates the options and rounds the segment size up to a multiple of 4 KiB.
 pub(crate) fn settled_options(options: &Options) -> Result<Options, (&'static str, &'static str)> {
     let segment_bytes = options.segment_bytes.max(MIN_SEGMENT_BYTES).next_multiple_of(4096);
     if segment_bytes > MAX_SEGMENT_BYTES {
@@ -621,12 +627,12 @@ pub(crate) fn settled_options(options: &Options) -> Result<Options, (&'static st
     Ok(Options { segment_bytes, prepared_segments: options.prepared_segments.max(1), ..options.clone() })
 }
 
-/// The largest segment. Hard-state records store a position in units of 64 bytes in 32 bits, which
-/// would allow 256 GiB.
+/// Maximum segment size. The format would allow 256 GiB: a hard-state record stores its file
+/// position in 32 bits, in units of 64 bytes.
 const MAX_SEGMENT_BYTES: u64 = 64 << 30;
-/// Free space at which [`Wal::disk_full`] becomes true. A leader may have 5 MiB of entries in
-/// flight to this log, and sends more until it learns that the disk is full. The rest is for unused
-/// bytes at the ends of small segments.
+/// Free space below which [`Wal::disk_full`] becomes true. A leader may have 5 MiB of entries in
+/// flight to this log, and sends more until it learns that the disk is full. The margin also covers
+/// space wasted at the ends of small segments.
 const FULL_MARGIN_BYTES: u64 = 16 << 20;
 
 impl<D: Disk> std::fmt::Debug for Wal<D> {

@@ -3,8 +3,8 @@
 //!
 //! Segments are written by positional writes and read through these maps. That is sound because:
 //!
-//! - slices cover only bytes before the segment's written mark. The log is physically append-only,
-//!   so these bytes never change while they are borrowed;
+//! - slices cover only bytes that are written already. The log is physically append-only, so these
+//!   bytes never change while they are borrowed;
 //! - the data directory is locked, and nothing in this crate truncates a segment file, so mapped
 //!   bytes do not disappear;
 //! - the map lives as long as the last `Bytes` that borrows from it.
@@ -26,30 +26,29 @@ use crate::disk::{DiskMap, Lease};
 /// A mapped segment file.
 pub(crate) struct FileMap {
     raw: Arc<MmapRaw>,
-    /// The bytes before the written mark at an earlier read; most reads are slices of it.
+    /// Cached `Bytes` over the part of the file that was written at an earlier read. Most reads
+    /// just slice it.
     known: RwLock<Bytes>,
-    /// The file; `None` for memory that is the only copy of its bytes.
+    /// The mapped file; `None` for the anonymous memory that mirrors a segment under direct I/O.
     file: Option<File>,
-    /// Bytes loaded since the pages of this map were last dropped from the process.
+    /// Bytes faulted in since the last `MADV_DONTNEED` on this map.
     loaded: AtomicU64,
-    /// A bit for each page that was loaded since then, so that it is not loaded again for each
-    /// reader.
+    /// Bitmap of the pages faulted in since the last `MADV_DONTNEED`, so that each reader need not
+    /// load them again.
     pages: Vec<AtomicU64>,
 }
 
-/// Number of loaded bytes after which the pages of a map are dropped from the process. They stay in
-/// the page cache, and are mapped again without a disk read. So the resident memory of a node that
-/// reads its whole log stays small.
+/// After this many bytes were faulted in, a map's pages are released with `MADV_DONTNEED`. This
+/// keeps the resident memory small when a node reads its whole log. The pages stay in the page
+/// cache.
 const GIVE_BACK_BYTES: u64 = 8 << 20;
 
-/// In-memory copy of a segment that is written with direct I/O ([`crate::WriteMode::Direct`]).
-/// Readers use it until the segment is sealed and its file can be mapped, and writes take whole
-/// blocks from it.
+/// In-memory copy of the active segment under direct I/O ([`crate::WriteMode::Direct`]). Readers
+/// use it until the segment is sealed, and the writer takes whole aligned blocks from it.
 ///
-/// It reserves address space for a whole segment; pages are allocated when they are first written.
-/// The next segment reuses it if no reader borrows from it. So it needs memory for one segment,
-/// plus the written bytes of sealed segments that readers still borrow from. Bytes after the
-/// written mark may be left from the segment before; they are zeroed before they are used.
+/// It reserves address space for a whole segment; pages are allocated on their first write. The
+/// next segment reuses the memory unless readers still borrow from it. Bytes after the write
+/// position may be left from the previous segment, and are zeroed before use.
 pub(crate) struct Mirror {
     raw: Arc<MmapRaw>,
 }
@@ -66,9 +65,10 @@ impl Mirror {
         Ok(Mirror { raw: Arc::new(raw) })
     }
 
-    /// Whether no reader borrows from it, so that another segment may reuse it.
+    /// Whether no reader borrows from this memory, so that the next segment may reuse it.
     pub(crate) fn is_unborrowed(&mut self) -> bool {
-        // `get_mut` for the same reason as in `FileMap::is_unborrowed`.
+        // Unlike reading the reference count, `get_mut` synchronises: all reads through dropped
+        // references happen before the memory is written again.
         Arc::get_mut(&mut self.raw).is_some()
     }
 
@@ -76,32 +76,32 @@ impl Mirror {
         self.raw.len() as u64
     }
 
-    /// Zeroes the bytes `from..to`, which must be after the written mark.
+    /// Zeroes the bytes `from..to`, which must be past the data that readers can see.
     pub(crate) fn zero(&mut self, from: u64, to: u64) {
         let (from, to) = (from as usize, to as usize);
         assert!(from <= to && to <= self.raw.len(), "bytes {from}..{to} of a segment of {}", self.raw.len());
-        // SAFETY: as in `Mirror::put`: inside the live, writable mapping (asserted above), above
-        // the written mark, and not borrowed.
+        // SAFETY: `from..to` is inside the live, writable mapping (asserted above). Readers borrow
+        // only bytes before the write position, and the caller passes a range after it. `&mut self`
+        // excludes borrows from `Mirror::block`.
         unsafe { std::ptr::write_bytes(self.raw.as_mut_ptr().add(from), 0, to - from) };
     }
 
-    /// A map for readers of the bytes before the written mark.
+    /// A read-only view of this memory, which readers use like the map of a segment file.
     pub(crate) fn view(&self) -> Arc<dyn DiskMap> {
         Arc::new(FileMap::of(Arc::clone(&self.raw), None))
     }
 
-    /// Copies the slices to `at`, consecutively. `at` must not be before the written mark, so no
-    /// reader can see these bytes yet.
+    /// Copies the slices one after another to position `at`, which must be past the data that
+    /// readers can see.
     pub(crate) fn put<'a>(&mut self, at: u64, slices: impl Iterator<Item = &'a [u8]>) {
         let mut next = at as usize;
         for slice in slices {
             assert!(slice.len() <= self.raw.len().saturating_sub(next), "{} bytes at {next} of a segment", slice.len());
-            // SAFETY: `next + slice.len()` is inside the live mapping (asserted above), which is
-            // private to this process and writable. Views return only slices before the written
-            // mark, and these bytes are not before it (the caller guarantees that; the log writes
-            // at the mark). So the only references to them come from `Mirror::block`, which `&mut
-            // self` excludes. `slice` cannot overlap, because it does not point into these bytes
-            // either.
+            // SAFETY: the destination is inside the live mapping (asserted above), which is private
+            // and writable. Readers borrow only bytes before the write position, and the caller
+            // guarantees that `at` is not before it. `&mut self` excludes borrows from
+            // `Mirror::block`. So no reference points into the destination, and `slice` cannot
+            // overlap it.
             unsafe {
                 std::ptr::copy_nonoverlapping(slice.as_ptr(), self.raw.as_mut_ptr().add(next), slice.len());
             }
@@ -113,7 +113,7 @@ impl Mirror {
     pub(crate) fn block(&self, from: u64, to: u64) -> &[u8] {
         let (from, to) = (from as usize, to as usize);
         assert!(from <= to && to <= self.raw.len(), "bytes {from}..{to} of a segment of {}", self.raw.len());
-        // SAFETY: inside the live mapping (asserted above). Bytes before the written mark never
+        // SAFETY: inside the live mapping (asserted above). Bytes before the write position never
         // change; those after it are changed only by `Mirror::put` and `Mirror::zero`, which need
         // `&mut self`, while this borrow holds `&self`.
         unsafe { std::slice::from_raw_parts(self.raw.as_ptr().add(from), to - from) }
@@ -131,7 +131,7 @@ impl AsRef<[u8]> for Written {
         debug_assert!(self.len <= self.raw.len());
         // SAFETY: the pointer is the start of a live mapping of at least `len` bytes (checked in
         // `FileMap::slice`), which `self.raw` keeps mapped, and the file is not truncated (the
-        // directory is locked). The bytes are before the written mark, so no write changes them
+        // directory is locked). The bytes are before the write position, so no write changes them
         // while this slice lives.
         unsafe { std::slice::from_raw_parts(self.raw.as_ptr(), self.len) }
     }
@@ -150,8 +150,8 @@ impl FileMap {
         FileMap { raw, known: RwLock::new(Bytes::new()), file, loaded: AtomicU64::new(0), pages }
     }
 
-    /// The bits of the pages with the bytes `from..to`: words of [`FileMap::pages`], each with a
-    /// mask.
+    /// For the pages that hold the bytes `from..to`: yields each affected word of the bitmap
+    /// [`FileMap::pages`], with a mask of those pages' bits.
     fn bits(&self, from: u64, to: u64) -> impl Iterator<Item = (&AtomicU64, u64)> {
         let (first, last, bits) = (from / PAGE, (to - 1) / PAGE, u64::from(u64::BITS));
         (first / bits..=last / bits).map(move |word| {
@@ -161,7 +161,8 @@ impl FileMap {
         })
     }
 
-    /// Drops the pages from the process, if enough were loaded.
+    /// Counts `loads` more bytes as faulted in, and releases the map's pages once the count has
+    /// reached [`GIVE_BACK_BYTES`].
     fn maybe_give_back(&self, loads: u64) {
         if self.loaded.fetch_add(loads, Ordering::Relaxed) < GIVE_BACK_BYTES {
             return;
@@ -169,19 +170,19 @@ impl FileMap {
         self.loaded.store(loads, Ordering::Relaxed);
         self.pages.iter().for_each(|pages| pages.store(0, Ordering::Relaxed));
         #[cfg(target_os = "linux")]
-        // SAFETY: the mapping is shared and read-only, and of a file (`load` checks that): each of
-        // its bytes stays in the file, and a later use of it, also through a borrowed slice, maps
-        // the same byte again.
+        // SAFETY: this is a shared, read-only mapping of a file (`load` checks that). So
+        // `MADV_DONTNEED` loses no data: a later access, even through a borrowed slice, faults the
+        // same bytes in again.
         let _ = unsafe { self.raw.unchecked_advise(memmap2::UncheckedAdvice::DontNeed) };
     }
 
-    /// Reads the bytes `from..to` into memory.
+    /// Brings the bytes `from..to` into memory. A bad block returns an error instead of SIGBUS.
     fn read_in(&self, file: &File, from: u64, to: u64) -> io::Result<()> {
         #[cfg(target_os = "linux")]
         match self.raw.advise_range(memmap2::Advice::PopulateRead, from as usize, (to - from) as usize) {
-            // Linux before 5.14 does not know this advice.
+            // Linux before 5.14 lacks `MADV_POPULATE_READ`; fall back to plain reads.
             Err(error) if error.raw_os_error() == Some(libc::EINVAL) => {}
-            // The use of these bytes would raise SIGBUS.
+            // These errors mean that touching the mapped bytes would raise SIGBUS.
             Err(error) if [libc::EFAULT, libc::EHWPOISON].map(Some).contains(&error.raw_os_error()) => {
                 return Err(io::Error::from_raw_os_error(libc::EIO));
             }
@@ -223,14 +224,14 @@ impl DiskMap for FileMap {
             "read up to byte {end}, written {written}, mapped {}",
             self.raw.len()
         );
-        // SAFETY: `at..end` is inside the live mapping and before the written mark (checked above),
-        // so no write changes these bytes now; `into` is borrowed mutably and cannot overlap a
-        // read-only mapping.
+        // SAFETY: `at..end` is inside the live mapping and before the write position (checked
+        // above), so no write changes these bytes now; `into` is borrowed mutably and cannot
+        // overlap a read-only mapping.
         unsafe { std::ptr::copy_nonoverlapping(self.raw.as_ptr().add(at as usize), into.as_mut_ptr(), into.len()) };
     }
 
     fn populate(&self, from: u64, to: u64) {
-        // The reader of these bytes loads them again, and gets the error.
+        // Ignore errors: this is only a prefetch, and the actual read reports them.
         let _ = self.load(from, to);
     }
 
@@ -255,8 +256,8 @@ impl DiskMap for FileMap {
         let mut pages = [0; PAGES_AT_ONCE];
         while at < to {
             let len = (to - at).min(PAGES_AT_ONCE * page);
-            // SAFETY: `at..at + len` is inside the live mapping and begins at a page boundary. The
-            // system writes one byte for each page of it, and `pages` has space for these.
+            // SAFETY: `at..at + len` is inside the live mapping and begins at a page boundary.
+            // `mincore` writes one byte per page, and `len` covers at most `pages.len()` pages.
             let answer = unsafe { libc::mincore(self.raw.as_mut_ptr().add(at).cast(), len, pages.as_mut_ptr()) };
             if answer != 0 || pages[..len.div_ceil(page)].iter().any(|page| page & 1 == 0) {
                 return false;
@@ -278,21 +279,21 @@ impl DiskMap for FileMap {
 
     fn is_unborrowed(&mut self) -> bool {
         *self.known.get_mut().unwrap_or_else(PoisonError::into_inner) = Bytes::new();
-        // `get_mut` instead of the reference count, because it synchronises: all reads through
-        // borrowed bytes happen before writes into the reused file. It fails while a lease exists,
-        // so callers must have dropped all leases.
+        // Unlike reading the reference count, `get_mut` synchronises: all reads through borrowed
+        // bytes happen before writes into the reused file. It also fails while a weak reference
+        // (`Lease`) exists, so callers must drop those first.
         Arc::get_mut(&mut self.raw).is_some()
     }
 }
 
-/// Pages per `mincore` call: enough for most stretches between two index points.
+/// Pages per `mincore` call: enough for most ranges between two points of the sparse index.
 #[cfg(target_os = "linux")]
 const PAGES_AT_ONCE: usize = 128;
 
 /// The smallest page size of supported systems.
 const PAGE: u64 = 4096;
 
-/// Bytes per read where the system cannot load the pages of a map.
+/// Chunk size of the plain reads that replace `MADV_POPULATE_READ` where it is unavailable.
 const READ_BYTES: usize = 64 << 10;
 
 /// Starts to write the bytes `at..at + len` of a file to the disk, without waiting for it.

@@ -1,5 +1,5 @@
-//! Opens a log: reads the segments, decides by the tables in [`crate::recovery`], and makes the
-//! remaining entries durable.
+//! Opens a log: reads the segments, applies the decision tables of [`crate::recovery`], and makes
+//! the recovered entries durable.
 //!
 //! Nothing is changed before all segments were read and accepted, so a damaged log stays as it is
 //! for inspection and repair.
@@ -27,18 +27,18 @@ use crate::types::{Counters, Identity, Options, Recovered, RecoveryReport, SyncM
 /// The lock file; it contains the process id of the holder.
 pub(crate) const LOCK_NAME: &str = "LOCK";
 
-/// The description of a segment that is shorter than its opening block says.
+/// Damage message for a segment file that is shorter than the capacity in its header block.
 pub(crate) const SHORTER: &str = "the file is shorter than when it was created";
 
-/// A segment file and its opening block, before its records are read.
+/// A segment file and its header block, before its records are read.
 pub(crate) struct Surveyed {
     pub(crate) id: u64,
     pub(crate) len: u64,
     pub(crate) opening: OpeningFound,
-    /// Records of the segment named by the file; searched only if it has no opening block of its
-    /// own.
+    /// Whether the file holds records with its segment id. Searched only if the header block is
+    /// missing, damaged or left from another segment.
     pub(crate) records: RecordsIn,
-    /// The end of the bytes left from the first write into it, if there are such records.
+    /// File position at which a torn first write into the file ends; 0 if no records were found.
     pub(crate) used_to: u64,
 }
 
@@ -50,7 +50,7 @@ impl Surveyed {
         }
     }
 
-    /// Whether the opening block is valid and of the segment named by the file.
+    /// Whether the header block is valid, and has the segment id that is in the file's name.
     pub(crate) fn is_own(&self) -> bool {
         self.good().is_some_and(|opening| opening.segment == self.id)
     }
@@ -68,7 +68,6 @@ pub(crate) fn open<D: Disk>(disk: D, options: Options) -> Result<(Wal<D>, Recove
     open_locked(disk, options, lock)
 }
 
-/// Locks the directory of a log.
 pub(crate) fn lock<D: Disk>(disk: &D) -> Result<D::Lock, OpenError> {
     disk.lock(LOCK_NAME).map_err(|error| match error {
         LockError::Held { pid } => OpenError::Locked { pid },
@@ -82,8 +81,8 @@ pub(crate) fn check_unlocked<D: Disk>(disk: &D) -> Result<(), OpenError> {
     holder.map_or(Ok(()), |pid| Err(OpenError::Locked { pid }))
 }
 
-/// Opens a log that is locked already, even during a change of its identity. `options` come from
-/// [`settled_options`].
+/// Opens a log whose directory the caller has locked. Works even while a change of the log's
+/// identity is unfinished. `options` must come from [`settled_options`].
 pub(crate) fn open_locked<D: Disk>(disk: D, options: Options, lock: D::Lock) -> Result<(Wal<D>, Recovered), OpenError> {
     let ids = list_segments_under_change(&disk)?;
     check_direct(&disk, &segment_name(ids[0]), &options)?;
@@ -104,7 +103,7 @@ pub(crate) fn open_locked<D: Disk>(disk: D, options: Options, lock: D::Lock) -> 
     settle(disk, options, lock, identity, replay, &ended, &prepared)
 }
 
-/// The segments that have, or had, records.
+/// Selects the segments that were in use, leaving out the preallocated spare files.
 pub(crate) fn begun<'a>(surveyed: &'a [Surveyed], verdicts: &[SegmentVerdict]) -> Vec<(&'a Surveyed, SegmentVerdict)> {
     surveyed.iter().zip(verdicts.iter().copied()).filter(|(_, verdict)| verdict.is_begun()).collect()
 }
@@ -123,8 +122,8 @@ pub(crate) fn replay_all<D: Disk>(
             (SegmentVerdict::Use, Some(opening)) => opening,
             _ => return Err(refuse(segment, *verdict, replay, next)),
         };
-        // If the next segment is missing, the end of this one is not recorded anywhere. The missing
-        // segment is reported next.
+        // Pass on the next header block only if it is of the directly following segment: no other
+        // says where this segment ends. A missing segment is reported in the next iteration.
         let next = next.filter(|next| next.id == segment.id + 1 && next.is_own()).and_then(Surveyed::good);
         replay.segment(disk, opening, segment.len, next)?;
     }
@@ -152,7 +151,7 @@ pub(crate) fn knows_direct<D: Disk>(disk: &D, name: &str) -> io::Result<bool> {
     }
 }
 
-/// The reason for refusing the setting `direct`.
+/// The error message for `sync = direct` on a file system without `O_DIRECT`.
 pub(crate) const NO_DIRECT: &str =
     "direct needs a file system that supports direct I/O (O_DIRECT), and this one does not; use fdatasync";
 
@@ -187,7 +186,7 @@ pub(crate) fn list_segments_under_change<D: Disk>(disk: &D) -> Result<Vec<u64>, 
     Ok(ids)
 }
 
-/// Reads the first block of every segment.
+/// Reads the header block of each segment file.
 pub(crate) fn survey<D: Disk>(disk: &D, ids: &[u64]) -> Result<Vec<Surveyed>, OpenError> {
     let mut surveyed = Vec::with_capacity(ids.len());
     for id in ids {
@@ -210,7 +209,8 @@ pub(crate) fn survey<D: Disk>(disk: &D, ids: &[u64]) -> Result<Vec<Surveyed>, Op
     Ok(surveyed)
 }
 
-/// The identity in the opening blocks, which must all agree with each other and with the settings.
+/// Returns the log's cluster and node identity. Fails unless all segment headers agree on it, and
+/// it is the one that `options` expect.
 pub(crate) fn identify(surveyed: &[Surveyed], options: &Options) -> Result<Identity, OpenError> {
     for segment in surveyed {
         if let OpeningFound::Newer(seen) = segment.opening {
@@ -239,7 +239,7 @@ pub(crate) fn identify(surveyed: &[Surveyed], options: &Options) -> Result<Ident
     Ok(found)
 }
 
-/// Decides how to treat each segment file.
+/// Classifies each segment file as in use, spare, damaged or foreign.
 pub(crate) fn judge(surveyed: &[Surveyed], identity: &Identity) -> Vec<SegmentVerdict> {
     let last_begun = surveyed.iter().rposition(Surveyed::is_own);
     let lowest = surveyed.iter().find(|segment| segment.is_own()).map_or(0, |segment| segment.id);
@@ -249,8 +249,8 @@ pub(crate) fn judge(surveyed: &[Surveyed], identity: &Identity) -> Vec<SegmentVe
             OpeningFound::Bad => OpeningIs::Broken,
             OpeningFound::Newer(_) => OpeningIs::Newer,
             OpeningFound::Good(opening) if opening.identity != *identity => OpeningIs::Foreign,
-            // The opening block of a trimmed segment is normal in a reused file. That of any other
-            // segment means that a file was moved, and may be missing elsewhere.
+            // A reused file still has the header of a trimmed segment, which is normal. The header
+            // of any other segment means that the file was misplaced.
             OpeningFound::Good(opening) if opening.segment != segment.id && opening.segment < lowest => {
                 OpeningIs::Recycled
             }
@@ -258,7 +258,8 @@ pub(crate) fn judge(surveyed: &[Surveyed], identity: &Identity) -> Vec<SegmentVe
             OpeningFound::Good(_) => OpeningIs::Ours,
         };
         let in_line = at == 0 || surveyed[at - 1].id + 1 == segment.id;
-        // The opening block of the first segment was durable before it became the first one.
+        // The log's first segment must have had a durable header block, like any segment that a
+        // used one follows.
         let begun_later = at == 0 || last_begun.is_some_and(|last| last > at);
         let position = if in_line { Position::InLine } else { Position::AfterGap };
         segment_verdict(FoundSegment { opening, position, begun_later, records: segment.records })
@@ -266,16 +267,14 @@ pub(crate) fn judge(surveyed: &[Surveyed], identity: &Identity) -> Vec<SegmentVe
     surveyed.iter().enumerate().map(judge_one).collect()
 }
 
-/// Checks the files after the last segment with records, in which a lost segment may go unnoticed.
+/// Detects lost segments at the end of the log, where no gap in the ids reveals them.
 ///
-/// The file after a sealed segment was created before the footer was written. If it is missing or
-/// too short to have an opening block, a segment with entries may be lost. Only footers without
-/// [`crate::format::Footer::successor_ready`], from old versions, may precede a short file that was
-/// never used: power failed while it was created.
+/// A segment is sealed only after its successor's file was created. So a missing or truncated file
+/// after a sealed segment may have held entries. The exception is a footer of an old version,
+/// without [`crate::format::Footer::successor_ready`]: a short file after it was never used.
 ///
-/// The first record of a segment was written only after the segment before it was sealed and
-/// synced. So an unfinished first write in any other segment than the one after a sealed segment
-/// means that durable entries are lost.
+/// A segment is first written only after its predecessor was sealed and synced. So a torn first
+/// write anywhere but directly after a sealed segment means that durable entries are lost.
 pub(crate) fn check_successor(ended: &Ended, replay: &Replay, surveyed: &[Surveyed]) -> Result<(), OpenError> {
     let (id, first_index) = (SegmentId(ended.view.id + 1), replay.tail.index + 1);
     let unfinished = |found: &&Surveyed| found.id > ended.view.id && found.records != RecordsIn::None;
@@ -299,7 +298,7 @@ pub(crate) fn check_successor(ended: &Ended, replay: &Replay, surveyed: &[Survey
     }
 }
 
-/// The error for a segment that cannot be used.
+/// Builds the error for a segment that is missing, misplaced or has a damaged header block.
 pub(crate) fn refuse(
     segment: &Surveyed,
     verdict: SegmentVerdict,
@@ -318,7 +317,8 @@ pub(crate) fn refuse(
     OpenError::Damaged(Damage::new(segment.id, 0..OPENING_BYTES, first_index..=last_index, what))
 }
 
-/// Makes the remaining entries durable, and constructs the writer.
+/// Second phase of opening: truncates a torn write, makes the recovered entries durable, and
+/// constructs the writer.
 fn settle<D: Disk>(
     disk: D,
     options: Options,
@@ -345,8 +345,8 @@ fn settle<D: Disk>(
     if ended.sealed {
         replay.report.rewritten_bytes += rewrite(&file, id, ended.capacity - TRAILER_BYTES, ended.capacity)?;
     }
-    // Neither a full disk nor damage to earlier cut bytes must keep the log from opening, unless
-    // bytes must be cut and cannot be saved.
+    // Preallocate the file in which recovery saves torn writes. Best effort: the log must open even
+    // if the disk is full or that file is unreadable.
     match torn_tail::reserve(&disk) {
         Err(cause) if !is_full(&cause) && !is_unreadable(&cause) => {
             return Err(io_at("allocate space for cut bytes of", id, 0)(cause));
@@ -389,7 +389,8 @@ fn settle<D: Disk>(
         synced: ended.at,
         proven: ended.proven,
         sealed: ended.sealed,
-        // Stale records show that the whole file was written before; otherwise that is unknown.
+        // A recycled file was written to its end in its earlier use. For any other file, only the
+        // bytes up to the end of the log are known to be written.
         filled: if ended.recycled { ended.capacity } else { ended.at },
         recycled: ended.recycled,
         mirror,
@@ -417,8 +418,8 @@ fn settle<D: Disk>(
     Ok((wal, recovered))
 }
 
-/// Opens the active segment for writing, and gives its readers a map. For direct I/O that is a copy
-/// of its records in memory.
+/// Gives the readers of the active segment a memory map. With direct I/O, loads the segment into
+/// memory instead, and reopens its file with `O_DIRECT`.
 fn reopen<D: Disk>(
     disk: &D,
     file: D::File,
@@ -447,8 +448,8 @@ fn reopen<D: Disk>(
     Ok((file, Some(mirror)))
 }
 
-/// Overwrites cut bytes with zeros, so that recovery does not find their records again after new
-/// ones.
+/// Overwrites a torn write with zeros, so that a later recovery does not find its records after
+/// newly appended ones.
 fn wipe<F: DiskFile>(file: &F, id: u64, at: u64, used_to: u64) -> Result<(), OpenError> {
     let zeroes = vec![0; STEP_BYTES.min((used_to - at) as usize)];
     let mut next = at;
@@ -472,11 +473,11 @@ fn rewrite<F: DiskFile>(file: &F, id: u64, from: u64, to: u64) -> Result<u64, Op
     Ok(to.saturating_sub(from))
 }
 
-/// Bytes per read and write.
+/// Chunk size for reading, rewriting and zeroing ranges of a segment.
 const STEP_BYTES: usize = 1 << 20;
 
-/// Takes over segments that were prepared before the log was closed. Removes those that do not
-/// continue the ids, because using them would leave a gap.
+/// Adds the spare segment files of the previous run to the pool. Removes those whose ids do not
+/// follow on consecutively, because using them would leave a gap.
 fn take_prepared<D: Disk>(
     disk: &D,
     pool: &mut Pool<D>,
@@ -493,8 +494,8 @@ fn take_prepared<D: Disk>(
         if next == Some(id) {
             let file = disk.open(&segment_name(id), Some(mode)).map_err(io_at("open", id, 0))?;
             if found.unfinished_to > 0 {
-                // The first write into it was never acknowledged. Save its bytes like those of any
-                // other unfinished write.
+                // This file has a torn first write, which was never acknowledged. Save a copy and
+                // erase it, as for any torn write.
                 torn_tail::save(disk, &file, id, (0, found.unfinished_to), report)?;
                 wipe(&file, id, 0, found.unfinished_to)?;
                 file.sync_data().map_err(io_at("sync", id, 0))?;

@@ -1,10 +1,11 @@
-//! Prepared segments, so that an append neither changes file metadata nor reads the disk.
+//! The pool of prepared segments: spare files that let an append proceed without changing file
+//! metadata or reading the disk.
 //!
-//! A prepared segment has its final name and its space, but no opening block of its own. Segments
-//! are prepared in small steps while the log is idle. First all of them are allocated, so that
-//! appends find one in any case. Then they are filled with zeros, because the first write to an
-//! allocated block changes metadata. A reused file needs neither. It is only loaded into the page
-//! cache, because writing a part of a page that is not there would read it from the disk.
+//! A prepared segment has its final name and its space, but no header block yet. Preparation runs
+//! in small steps while the log is idle. First all spare files are allocated, so that appends
+//! always find one. Then they are filled with zeros, because the first write to an allocated block
+//! changes metadata. A reused file is only read into the page cache, so that partial page writes
+//! need no disk read.
 //!
 //! The last prepared segment is the reserve for a full disk: only hard states and control entries
 //! may use it.
@@ -17,7 +18,6 @@ use crate::error::SegmentId;
 use crate::format::segment_name;
 use crate::types::{Counters, Options, PrepareState, SyncMethod};
 
-/// An I/O error with its operation and position.
 #[derive(Debug)]
 pub(crate) struct Failure {
     pub(crate) operation: &'static str,
@@ -31,18 +31,18 @@ impl Failure {
         is_full(&self.cause)
     }
 
-    /// Adds operation and position to an error.
+    /// Returns a closure for `map_err` that adds the operation and file position to an I/O error.
     pub(crate) fn at(operation: &'static str, segment: u64, at: u64) -> impl FnOnce(io::Error) -> Failure {
         move |cause| Failure { operation, segment: SegmentId(segment), at, cause }
     }
 }
 
-/// A prepared segment.
+/// A preallocated spare file that will become a segment.
 pub(crate) struct Prepared<F> {
     pub(crate) id: u64,
     pub(crate) file: F,
     pub(crate) capacity: u64,
-    /// Whether it may have stale records.
+    /// Whether the file may still hold records from an earlier use.
     pub(crate) recycled: bool,
     /// All bytes before this position were written at least once since the file was allocated.
     pub(crate) filled: u64,
@@ -55,13 +55,13 @@ impl<F> Prepared<F> {
         Prepared { id, file, capacity, recycled: false, filled: 0, warmed: 0 }
     }
 
-    /// A file with unknown content. It is filled with zeros again; until then it counts as having
-    /// stale records.
+    /// A spare file with unknown content. It will be zero-filled from the start, and is treated as
+    /// if it held old records.
     fn unknown(id: u64, file: F, capacity: u64) -> Prepared<F> {
         Prepared { recycled: true, ..Prepared::fresh(id, file, capacity) }
     }
 
-    /// Whether appending to it changes no metadata of the file.
+    /// Whether every block was written once, so that appends change no file metadata.
     fn is_filled(&self) -> bool {
         self.filled == self.capacity
     }
@@ -71,24 +71,24 @@ impl<F> Prepared<F> {
     }
 }
 
-/// A segment file without its own opening block, found when the log is opened.
+/// A spare segment file from the previous run, found when the log is opened.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct FoundPrepared {
     pub(crate) id: u64,
     pub(crate) len: u64,
-    /// Whether it has the opening block of a trimmed segment.
+    /// Whether the file was kept for reuse, and still has the header block of a trimmed segment.
     pub(crate) recycled: bool,
-    /// The end of the bytes left from an unfinished first write; 0 if there was none.
+    /// File position at which a torn first write into the file ends; 0 if there was none.
     pub(crate) unfinished_to: u64,
 }
 
-/// The prepared segments, in the order in which they will be used.
+/// The preallocated spare segment files, in the order in which they will be used.
 pub(crate) struct Pool<D: Disk> {
     disk: D,
     mode: WriteMode,
     segment_bytes: u64,
     target: usize,
-    /// The most segments to keep, including reused files.
+    /// Maximum number of spare files. A trimmed segment's file is recycled only below this number.
     most: usize,
     /// Whether reused files are loaded into the page cache; not with direct I/O.
     warms: bool,
@@ -97,11 +97,11 @@ pub(crate) struct Pool<D: Disk> {
     no_space: bool,
 }
 
-/// The most bytes of one write or read, so that a sync does not wait long for it.
+/// Maximum size of one read or write while preparing a file, so that a sync of the log is not
+/// delayed for long.
 const STEP_BYTES: usize = 256 << 10;
 static ZEROES: Zeroes = Zeroes([0; STEP_BYTES]);
 
-/// Zeros, aligned for direct I/O.
 #[repr(align(4096))]
 struct Zeroes([u8; STEP_BYTES]);
 
@@ -118,7 +118,7 @@ impl<D: Disk> Pool<D> {
         self.waiting.len()
     }
 
-    /// Whether the next step will allocate a segment.
+    /// Whether spare files are missing, so that the next [`Pool::prepare`] will allocate one.
     pub(crate) fn wants_space(&self) -> bool {
         self.waiting.len() < self.target
     }
@@ -128,9 +128,9 @@ impl<D: Disk> Pool<D> {
         self.no_space
     }
 
-    /// Takes over a file that was prepared before the log was opened; its id must be the next one.
-    /// Returns false if the file is shorter than a segment and the disk has no space for the rest;
-    /// [`Pool::create`] tries again later.
+    /// Adds a spare file from the previous run to the pool; its id must be the next one. Returns
+    /// false if the file is too short and the disk is too full to extend it. [`Pool::create`]
+    /// retries later.
     pub(crate) fn take_over(
         &mut self,
         found: &FoundPrepared,
@@ -140,8 +140,8 @@ impl<D: Disk> Pool<D> {
         debug_assert_eq!(found.id, self.next_id);
         let len = found.len.max(self.segment_bytes);
         if found.len < len {
-            // Power failed while the file was created, so its full length was not durable. The
-            // footer of the segment before it will say that it is.
+            // The file is short, for example after a power failure during its creation. Extend and
+            // sync it, because the previous segment's footer will attest its full length.
             match file.allocate(len).and_then(|()| file.sync_data()).map_err(Failure::at("allocate", found.id, len)) {
                 Err(failure) if failure.is_full() => {
                     self.no_space = true;
@@ -155,8 +155,8 @@ impl<D: Disk> Pool<D> {
         self.waiting.push_back(if found.recycled && found.len == len {
             self.recycled(found.id, file, len)
         } else {
-            // It is unknown how much was filled with zeros, and an opening block may have been
-            // partly written, perhaps over an old one.
+            // The file's content is unknown: zero-filling may be incomplete, and a header block may
+            // be partly written.
             Prepared::unknown(found.id, file, len)
         });
         Ok(true)
@@ -167,11 +167,11 @@ impl<D: Disk> Pool<D> {
         Prepared { id, file, capacity, recycled: true, filled: capacity, warmed }
     }
 
-    /// Renames the file of a trimmed segment to reuse it. No reader may borrow from it. Returns
-    /// false if no more are needed.
+    /// Renames the file of a trimmed segment to make it a spare. No reader may still have it
+    /// mapped. Returns false if the pool is full or the file has the wrong size.
     ///
-    /// The file is not written here. Its old opening block names a segment before all others, by
-    /// which recovery recognises it as prepared.
+    /// The content stays as it is. Recovery recognises the file as a spare because its old header
+    /// block has a lower id than all segments in use.
     pub(crate) fn recycle(&mut self, id: u64, capacity: u64, counters: &Counters) -> Result<bool, Failure> {
         // On a full disk keep no more files than necessary, so that the space is free for other
         // uses.
@@ -180,8 +180,8 @@ impl<D: Disk> Pool<D> {
             return Ok(false);
         }
         let (name, next) = (segment_name(self.next_id), self.next_id);
-        // If power fails before the directory is durable, the file may still have its old name. It
-        // is complete, and will be trimmed again.
+        // A power failure may undo the rename. That is harmless: the old segment is still intact,
+        // and will be trimmed again.
         self.disk.rename(&segment_name(id), &name).map_err(Failure::at("recycle", id, 0))?;
         self.disk.sync_dir().map_err(Failure::at("sync the directory for", id, 0))?;
         let file = self.disk.open(&name, Some(self.mode)).map_err(Failure::at("open", next, 0))?;
@@ -192,8 +192,8 @@ impl<D: Disk> Pool<D> {
         Ok(true)
     }
 
-    /// Ensures that the next segments have these capacities and that `spare` more follow, and
-    /// allocates what is missing.
+    /// Makes sure that the next spare files have at least these capacities, and that `spare` more
+    /// files follow them. Allocates or extends files as needed.
     pub(crate) fn ensure(&mut self, capacities: &[u64], spare: usize, counters: &Counters) -> Result<(), Failure> {
         while self.waiting.len() < capacities.len() + spare {
             Counters::add(&counters.late_allocations, 1);
@@ -203,9 +203,8 @@ impl<D: Disk> Pool<D> {
             let prepared = &mut self.waiting[at];
             let wanted = (*capacity).max(self.segment_bytes);
             if prepared.capacity < wanted {
-                // The length must be durable before the opening block is written. After a power
-                // failure an opening block that names more bytes than the file has would look like
-                // damage.
+                // Sync the new length before the header block is written. Otherwise a power failure
+                // could leave the file shorter than its header says, which looks like damage.
                 let made = prepared.file.allocate(wanted).and_then(|()| prepared.file.sync_data());
                 if let Err(cause) = made {
                     return Err(self.failed(Failure::at("allocate", self.waiting[at].id, wanted)(cause)));
@@ -217,7 +216,7 @@ impl<D: Disk> Pool<D> {
         Ok(())
     }
 
-    /// Removes the next segment from the pool. Call [`Pool::ensure`] before.
+    /// Takes the next spare file out of the pool. Call [`Pool::ensure`] first.
     pub(crate) fn take(&mut self, counters: &Counters) -> Option<Prepared<D::File>> {
         let prepared = self.waiting.pop_front()?;
         if !prepared.is_filled() {
@@ -226,7 +225,8 @@ impl<D: Disk> Pool<D> {
         Some(prepared)
     }
 
-    /// One step of preparation: creates one file, or writes at most `budget` zeros and syncs them.
+    /// Does one step of preparing spare files: creates one, or zero-fills or prefetches at most
+    /// `budget` bytes of one.
     pub(crate) fn prepare(&mut self, budget: u64, counters: &Counters) -> Result<PrepareState, Failure> {
         let step = if self.waiting.len() < self.target {
             self.create(counters)
@@ -239,8 +239,8 @@ impl<D: Disk> Pool<D> {
         };
         match step {
             Ok(()) => {}
-            // Allocation failed, or a write into allocated space did, which some file systems do
-            // not guarantee.
+            // Zero-filling can hit a full disk too: some file systems do not guarantee writes into
+            // allocated space.
             Err(failure) if failure.is_full() => {
                 self.no_space = true;
                 return Ok(PrepareState::DiskFull);
@@ -248,7 +248,7 @@ impl<D: Disk> Pool<D> {
             Err(failure) => return Err(failure),
         }
         let done = self.waiting.len() >= self.target && self.waiting.iter().all(Prepared::is_ready);
-        // All segments are prepared, perhaps from reused files, so no free space is needed now.
+        // With all spare files ready, perhaps through recycling, a full disk no longer matters.
         self.no_space &= !done;
         Ok(if done { PrepareState::Ready } else { PrepareState::More })
     }
@@ -256,16 +256,16 @@ impl<D: Disk> Pool<D> {
     fn create(&mut self, counters: &Counters) -> Result<(), Failure> {
         let id = self.next_id;
         let name = segment_name(id);
-        // The file may exist, left by a failed attempt or because [`Pool::take_over`] had no space
-        // to complete it. It has no records.
+        // The file may exist already, without records: after a failed attempt, or because
+        // [`Pool::take_over`] had no space to extend it.
         let (created, existed) = match self.disk.create(&name, self.mode) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
                 (self.disk.open(&name, Some(self.mode)), true)
             }
             created => (created, false),
         };
-        // Make its length durable before the previous segment is sealed. After that a missing or
-        // shorter file counts as lost, see `check_successor`.
+        // Sync the file's length now. Once the previous segment is sealed, recovery treats a
+        // missing or short successor as data loss (see `check_successor`).
         let made = created.and_then(|file| {
             file.allocate(self.segment_bytes)?;
             file.sync_data()?;
@@ -274,16 +274,16 @@ impl<D: Disk> Pool<D> {
         let file = match made {
             Ok(file) => file,
             Err(cause) => {
-                // Remove the new file to free its space. If that fails too, the next open finds and
-                // uses it. Keep a file that existed before: a missing file after a sealed segment
-                // would look like lost records.
+                // Remove a file that was just created, to free its space; best effort. Keep a file
+                // that existed before: recovery treats a missing file after a sealed segment as
+                // data loss.
                 if !existed {
                     let _ = self.disk.remove(&name);
                 }
                 return Err(self.failed(Failure::at("create", id, 0)(cause)));
             }
         };
-        // If power fails before this, the file may disappear, but it has no records yet.
+        // A power failure before this sync may lose the file, which has no records yet.
         self.disk.sync_dir().map_err(Failure::at("sync the directory for", id, 0))?;
         self.no_space = false;
         self.next_id += 1;
@@ -306,8 +306,8 @@ fn fill<F: DiskFile>(prepared: &mut Prepared<F>, budget: u64, counters: &Counter
     Ok(())
 }
 
-/// Writes at most `budget` zeros from the start of a range, and syncs them. Returns the position
-/// after them.
+/// Zero-fills about `budget` bytes at the start of `from..to`, and syncs them. Returns the position
+/// at which to continue.
 pub(crate) fn zero_fill<F: DiskFile>(
     file: &F,
     id: u64,
@@ -315,7 +315,7 @@ pub(crate) fn zero_fill<F: DiskFile>(
     budget: u64,
     counters: &Counters,
 ) -> Result<u64, Failure> {
-    // Whole blocks where possible, because direct I/O needs them.
+    // Round up to a block boundary, because direct I/O needs whole blocks.
     let stop = to.min(to.min(from.saturating_add(budget.max(1))).next_multiple_of(DIRECT_BYTES));
     let mut at = from;
     while at < stop {
@@ -336,8 +336,8 @@ fn warm<F: DiskFile>(prepared: &mut Prepared<F>, budget: u64, counters: &Counter
     while prepared.warmed < stop {
         let some = buffer.len().min((stop - prepared.warmed) as usize);
         match prepared.file.read_exact_at(prepared.warmed, &mut buffer[..some]) {
-            // A later write to a part of such a block would fail. The file has only records of a
-            // trimmed segment.
+            // Overwrite unreadable blocks with zeros, or a later partial write to them would fail.
+            // Nothing is lost: the file holds only records of a trimmed segment.
             Err(cause) if is_unreadable(&cause) => {
                 let from = prepared.warmed - prepared.warmed % DIRECT_BYTES;
                 let to = (prepared.warmed + some as u64).next_multiple_of(DIRECT_BYTES).min(prepared.capacity);

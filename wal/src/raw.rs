@@ -10,7 +10,7 @@ use std::io;
 
 use memmap2::{MmapOptions, MmapRaw};
 
-/// A file mapped for reading and writing.
+/// A writable shared memory map of a file, used only by the fsync benchmark.
 #[derive(Debug)]
 pub struct MappedFile {
     map: MmapRaw,
@@ -36,10 +36,9 @@ impl MappedFile {
     pub fn store(&mut self, at: u64, bytes: &[u8]) {
         let fits = at.checked_add(bytes.len() as u64).is_some_and(|end| end <= self.map.len() as u64);
         assert!(fits, "store of {} bytes at {at} of {} mapped", bytes.len(), self.map.len());
-        // SAFETY: `at + bytes.len()` is inside the live mapping (asserted above), which is writable
-        // because `map_raw` made it so. No reference into the mapping exists: this type gives none
-        // out, and `&mut self` keeps other stores away. `bytes` cannot overlap it for the same
-        // reason.
+        // SAFETY: the destination is inside the live mapping (asserted above), which `map_raw` made
+        // writable. This type hands out no references into the mapping, so `bytes` cannot overlap
+        // it. `&mut self` excludes concurrent stores.
         unsafe {
             std::ptr::copy_nonoverlapping(bytes.as_ptr(), self.map.as_mut_ptr().add(at as usize), bytes.len());
         }

@@ -21,13 +21,13 @@ use crate::walk::{Met, approach, walk};
 /// State shared by the writer and its readers.
 pub(crate) struct Shared {
     index: RwLock<LogIndex>,
-    /// Removed segments that readers borrowed from when this was last checked.
+    /// Deleted segments that readers may still have mapped. Pruned lazily.
     held: Mutex<Vec<Held>>,
     held_limit_bytes: u64,
     maps: Arc<Maps>,
 }
 
-/// A removed segment that readers still borrow from.
+/// A deleted segment whose disk space is not free yet, because readers still have it mapped.
 struct Held {
     leases: Vec<Lease>,
     bytes: u64,
@@ -38,12 +38,12 @@ impl Shared {
         Shared { index: RwLock::new(index), held: Mutex::default(), held_limit_bytes, maps }
     }
 
-    /// Counts a removed segment as held until no reader borrows from it.
+    /// Accounts for a deleted segment's disk space until no reader has it mapped any more.
     pub(crate) fn hold(&self, leases: Vec<Lease>, bytes: u64) {
         self.held.lock().unwrap_or_else(PoisonError::into_inner).push(Held { leases, bytes });
     }
 
-    /// Number and bytes of the removed segments that readers still borrow from.
+    /// Count and total size of the deleted segments that readers still have mapped.
     fn held(&self) -> (u64, u64) {
         let mut held = self.held.lock().unwrap_or_else(PoisonError::into_inner);
         held.retain(|held| held.leases.iter().any(|lease| lease.strong_count() > 0));
@@ -58,8 +58,8 @@ impl Shared {
         counters.held_bytes.store(self.held().1, Ordering::Relaxed);
     }
 
-    // A poisoned lock is ignored: after a panic the index may lack an entry, and every read checks
-    // the record that it finds.
+    // Ignoring lock poisoning is safe: after a panic the index may lack an entry, but every read
+    // verifies the record that it finds.
     pub(crate) fn read(&self) -> RwLockReadGuard<'_, LogIndex> {
         self.index.read().unwrap_or_else(PoisonError::into_inner)
     }
@@ -76,7 +76,7 @@ pub enum Age {
     Current,
     /// The last sealed segment. It is in memory too, unless it was written with direct I/O.
     Recent,
-    /// All other segments.
+    /// A segment before the last sealed one. Reading it may wait for the disk.
     Old,
 }
 
@@ -106,13 +106,13 @@ impl LogReader {
         self.shared.maps.files()
     }
 
-    /// The entry before the first one; all zero when the log begins with entry 1.
+    /// The entry just before the log's first entry; all zero when the log begins with entry 1.
     #[must_use]
     pub fn base(&self) -> LogBase {
         self.shared.read().base
     }
 
-    /// The first entry.
+    /// Index of the first entry that has not been trimmed.
     #[must_use]
     pub fn first_index(&self) -> u64 {
         self.shared.read().base.index + 1
@@ -125,19 +125,20 @@ impl LogReader {
         self.shared.read().last
     }
 
-    /// The segment of this entry; `None` if the log does not have it.
+    /// The segment that holds entry `index`; `None` if the entry is trimmed or not written yet.
     #[must_use]
     pub fn segment_of(&self, index: u64) -> Option<SegmentId> {
         Some(SegmentId(self.look_up(index).ok()?.segment()))
     }
 
-    /// The age of the segment with entry `index`.
+    /// How old the segment with entry `index` is, which tells whether a read may wait for the disk.
     #[must_use]
     pub fn age(&self, index: u64) -> Age {
         self.age_of(|first| first.index > index)
     }
 
-    /// The age of the segment with the record at `offset`.
+    /// Like [`LogReader::age`], for the segment that holds the client record at log offset
+    /// `offset`.
     #[must_use]
     pub fn age_at(&self, offset: u64) -> Age {
         self.age_of(|first| first.base_offset > offset)
@@ -158,7 +159,7 @@ impl LogReader {
         age
     }
 
-    /// Reads one entry. Its header was verified, its body was not: see [`Frame::verify`].
+    /// Reads one entry. Verifies its header but not its body; for that, see [`Frame::verify`].
     ///
     /// # Errors
     /// If the log does not have the entry, or its record is damaged.
@@ -188,8 +189,8 @@ impl LogReader {
         self.frames_by(from, to_inclusive, max_bytes, |next| self.locate(next).map(Some))
     }
 
-    /// Like [`LogReader::frames`], but without waiting for the disk: ends before an entry that is
-    /// not in memory. Empty if that is the first one, or if it cannot be read.
+    /// Like [`LogReader::frames`], but never blocks on the disk: stops at the first entry that is
+    /// not in memory or cannot be read. The result may be empty.
     #[must_use]
     pub fn frames_in_memory(&self, from: u64, to_inclusive: u64, max_bytes: usize) -> Vec<Frame> {
         let locate = |next| {
@@ -200,7 +201,7 @@ impl LogReader {
         self.frames_by(from, to_inclusive, max_bytes, locate).unwrap_or_default()
     }
 
-    /// [`LogReader::frames`] up to the first entry for which `locate` returns `None`.
+    /// Reads entries like [`LogReader::frames`], but stops early when `locate` returns `None`.
     fn frames_by(
         &self,
         from: u64,
@@ -247,7 +248,8 @@ impl LogReader {
         Ok(frames)
     }
 
-    /// The index of the entry with the record at this offset; `None` if it is not written yet.
+    /// The index of the entry that holds the client record at log offset `offset`; `None` if that
+    /// record is not written yet.
     ///
     /// # Errors
     /// [`ReadError::Trimmed`] if the record is before the first entry (`index` is then the entry
@@ -271,7 +273,8 @@ impl LogReader {
     /// # Errors
     /// [`ReadError::Damaged`].
     pub fn index_of_time(&self, timestamp_ms: u64) -> Result<Option<u64>, ReadError> {
-        // Entries before a point may have the same timestamp, so start at a point that is older.
+        // Several entries may share a timestamp, so start the scan at an index point that is
+        // strictly older.
         let older = timestamp_ms.checked_sub(1).and_then(|older| {
             let lookup = self.shared.read().look_up(|point| point.timestamp_ms, older);
             lookup.map(|lookup| self.resolve(lookup, |point| point.timestamp_ms, older))
@@ -293,9 +296,9 @@ impl LogReader {
         self.find(located, |header| header.timestamp_ms >= timestamp_ms)
     }
 
-    /// Positions in the log up to `upto`, ascending: the start of each segment, index points that
-    /// are in memory (every 128 KiB), and `upto` itself, which must be in the log. Reads only the
-    /// records before `upto` from its index point on.
+    /// Lists candidate trim points up to the entry `upto`, ascending: the start of each segment,
+    /// the index points that are in memory (one per 128 KiB), and `upto` itself. `upto` must be in
+    /// the log. Reads from the disk only around `upto`.
     ///
     /// # Errors
     /// [`ReadError::Damaged`].
@@ -327,8 +330,8 @@ impl LogReader {
         Ok(found)
     }
 
-    /// Loads these entries into memory. Waits for the disk, so do not call it on a thread that must
-    /// send heartbeats.
+    /// Prefetches the entries `from..=to` into memory. Blocks on the disk, so do not call it on a
+    /// thread that must send heartbeats.
     pub fn populate(&self, from: u64, to: u64) {
         let holding: Vec<_> = {
             let index = self.shared.read();
@@ -347,7 +350,7 @@ impl LogReader {
         }
     }
 
-    /// Statistics for readers.
+    /// The current size of the log, and the space of deleted segments that readers still pin.
     #[must_use]
     pub fn stats(&self) -> ReaderStats {
         let index = self.shared.read();
@@ -359,7 +362,8 @@ impl LogReader {
     }
 
     fn locate(&self, wanted: u64) -> Result<Located, ReadError> {
-        // The segment may have been trimmed since it was looked up.
+        // On an error, repeat the lookup: if the segment was trimmed meanwhile, report that
+        // instead.
         located_in(self.look_up(wanted)?, wanted).or_else(|error| self.look_up(wanted).and(Err(error)))
     }
 
@@ -374,7 +378,8 @@ impl LogReader {
         lookup.ok_or(ReadError::NotYet { index: wanted, last })
     }
 
-    /// The last index point with a key of at most `at_most`.
+    /// Completes an index lookup, which may read the disk. Reports a failure as `Trimmed` if the
+    /// segment was trimmed meanwhile.
     fn resolve(&self, lookup: Lookup, key: impl Fn(&Point) -> u64, at_most: u64) -> Result<Located, ReadError> {
         let last = lookup.last;
         lookup.resolve(key, at_most).map_err(|error| {
@@ -384,12 +389,14 @@ impl LogReader {
         })
     }
 
-    /// Like [`LogReader::locate`], but closer to the entry if that is cheap.
+    /// Finds where to start scanning for entry `wanted`: its index point, or a closer record found
+    /// by interpolation search.
     fn locate_near(&self, wanted: u64) -> Result<Located, ReadError> {
         Ok(nearer(self.locate(wanted)?, wanted))
     }
 
-    /// The first entry from a position on for which `wanted` is true.
+    /// Scans forward from `located`, and returns the index of the first entry that `wanted`
+    /// accepts.
     fn find(&self, mut located: Located, wanted: impl Fn(&Header) -> bool) -> Result<Option<u64>, ReadError> {
         loop {
             let met = walk(&located, |met| wanted(&met.header) || met.header.index + 1 >= located.until)?;
@@ -410,7 +417,7 @@ fn located_in(lookup: Lookup, wanted: u64) -> Result<Located, ReadError> {
     lookup.resolve(|point| point.index, wanted)
 }
 
-/// Moves a position closer to entry `wanted` if that is cheap.
+/// Advances the start of a scan towards entry `wanted` by interpolation search.
 fn nearer(mut located: Located, wanted: u64) -> Located {
     approach(&mut located, wanted, |header| header.index, |point| point.index);
     located

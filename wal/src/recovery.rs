@@ -1,62 +1,62 @@
-//! The decisions of recovery as two tables: one for each record boundary, one for each segment
-//! file.
+//! The decisions of recovery, as two tables. One classifies each position at which a record may
+//! begin, the other each segment file.
 //!
 //! The functions are pure. [`crate::replay`] and [`crate::open`] read the files, fill in a
 //! [`Found`] or [`FoundSegment`], and act on the verdict.
 //!
-//! A record is *proven* if a later one shows that it was synced: by a watermark after it, or by the
-//! opening block of the next segment. Proven bytes that fail a check are damage. Unproven ones may
-//! be left from an unfinished write, which this node never acknowledged.
+//! A record is *proven* if later data shows that it was synced: the sync position stored in a later
+//! record, or the header block of the next segment. Proven bytes that fail a check are damage.
+//! Unproven ones may be a torn write, which this node never acknowledged.
 
-/// The bytes at the next record boundary.
+/// What recovery finds at the position where the next record should begin.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum AtBoundary {
-    /// Zeros.
+    /// Zeros, as in space that was never written.
     Nothing,
     /// A record from an earlier use of the file, intact or not.
     Stale,
-    /// Bytes that fail a check.
+    /// Bytes that are neither zeros nor a valid record, for example because a CRC is wrong.
     Broken,
     /// A record of this segment in a newer format.
     Newer,
-    /// A valid control record of this segment: hard state, sync point, reset, footer.
+    /// A valid record of this segment that is no log entry: hard state, sync point, reset or
+    /// footer.
     Control,
-    /// A valid frame of this segment.
+    /// A valid log entry of this segment.
     Frame,
 }
 
-/// How a frame continues the entries before it.
+/// How an entry found by recovery relates to the entries recovered before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Link {
-    /// It continues the last entry.
+    /// The entry directly follows the last recovered one.
     Next,
-    /// It continues an earlier entry, and replaces only entries that are not known to be committed.
+    /// The entry overwrites a suffix of the log that is not known to be committed.
     Earlier,
-    /// It would replace an entry known to be committed.
+    /// The entry would overwrite one that is known to be committed.
     Settled,
-    /// It continues an entry before the first segment. The log may begin like that if a reset
-    /// follows.
+    /// The entry's predecessor was in a deleted segment, so it cannot be checked. This is valid
+    /// only if a later reset record discards the entry.
     Unanchored,
-    /// It continues no entry of this log.
+    /// The entry follows from no entry of this log.
     None,
 }
 
-/// The bytes after the boundary.
+/// What the rest of a segment file holds, after a position without a valid record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum AfterBoundary {
-    /// Zeros up to the end of the file.
+    /// Only zeros up to the end of the file.
     Nothing,
-    /// Other bytes, but no record.
+    /// Nonzero bytes, but no record.
     Bytes,
     /// Only records from an earlier use of the file.
     Stale,
-    /// Records of this segment, none of which proves that this position was synced.
+    /// Records of this segment, but none shows that the invalid bytes before them were ever synced.
     Unproven,
-    /// Proof that this position was synced.
+    /// A later record or segment shows that the invalid bytes had been synced.
     Proven,
 }
 
-/// The input for the decision about one boundary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Found {
     pub(crate) here: AtBoundary,
@@ -64,29 +64,29 @@ pub(crate) struct Found {
     pub(crate) after: AfterBoundary,
 }
 
-/// The decision about one boundary.
+/// What recovery does at a position where a record should begin.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// Accept the record and continue after it.
     Accept,
-    /// Accept the frame, and remove the entries from its index on.
+    /// Accept the entry, and discard earlier recovered entries with the same or a higher index.
     Supersede,
-    /// The log ends here, in prepared space.
+    /// The log ends cleanly here; only zeros follow.
     End,
-    /// The log ends here; stale records follow.
+    /// The log ends cleanly here; old records from an earlier use of the file follow.
     EndBeforeStale,
-    /// The log ends here; an unfinished write follows.
+    /// The log ends here; a torn write follows and must be truncated.
     Torn,
     /// Synced bytes are damaged.
     Damaged,
     /// The bytes are intact, but not of this log.
     WrongChain,
-    /// A newer version wrote the record.
+    /// The record is in a format that this build cannot read.
     NewerVersion,
 }
 
-/// The decision about one boundary. `link` matters for frames only, `after` only if there
-/// is no valid record.
+/// Decides what recovery does at a position where a record should begin. `here` is what stands at
+/// that position. `link` is how an entry there continues the log. `after` is what follows an
+/// invalid record.
 ///
 /// | here | link | after | verdict |
 /// |---|---|---|---|
@@ -120,75 +120,77 @@ pub(crate) fn verdict(found: Found) -> Verdict {
     }
 }
 
-/// The opening block of a segment file.
+/// Classification of the header block at the start of a segment file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OpeningIs {
-    /// Zeros, or the file is too short for one.
+    /// The block is all zeros, or the file is shorter than one block.
     Absent,
-    /// It fails a check.
+    /// The block has a wrong magic number or CRC, or impossible values.
     Broken,
-    /// In a newer format.
+    /// The block has a format version that this build cannot read.
     Newer,
-    /// Valid, of another cluster, node or data directory.
+    /// The block is valid, but belongs to another cluster, node or data directory.
     Foreign,
-    /// Valid, of another segment: the file was renamed or copied.
+    /// The block is valid, but names another segment: the file was renamed or copied.
     Misplaced,
-    /// Valid, of a trimmed segment: the file was kept for reuse.
+    /// The block is valid, but names a trimmed segment: the file was kept for reuse.
     Recycled,
-    /// Valid and of this segment.
+    /// The block is valid, and names this log and the segment id in the file's name.
     Ours,
 }
 
-/// The position of a segment file among the others.
+/// Whether a segment file's id follows that of the previous file without a gap.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Position {
-    /// It is the first one, or directly after the one before it.
+    /// The file is the first one, or the file with the previous id exists.
     InLine,
     /// The file with the previous id is missing.
     AfterGap,
 }
 
-/// The input for the decision about one segment file, before its records are read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct FoundSegment {
     pub(crate) opening: OpeningIs,
     pub(crate) position: Position,
-    /// A later segment has a valid opening block, so this one must have had one.
+    /// Whether a later segment has a valid header block. If so, this segment once had one too.
     pub(crate) begun_later: bool,
     pub(crate) records: RecordsIn,
 }
 
-/// Records of a segment in a file without the opening block of that segment.
+/// Whether a segment file without a valid header block of its own holds records with its id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RecordsIn {
     None,
-    /// Some, all written before the first sync of this segment, which would have made the opening
-    /// block durable too. They may be left from an unfinished first write.
+    /// There are records, but all were written before the file's first sync. They may be a torn
+    /// first write.
     Unproven,
-    /// Some were written after a sync, so the opening block was durable.
+    /// A record was written after the file's first sync, so the header block had been durable.
     Proven,
 }
 
-/// The decision about one segment file.
+/// How recovery treats one segment file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SegmentVerdict {
-    /// Read its records.
+    /// The segment is part of the log: replay its records.
     Use,
-    /// It has no records: it is a prepared segment.
+    /// The file is a preallocated spare without records.
     Prepared,
-    /// It has an unfinished first write. After that is saved and cut, it is a prepared segment.
+    /// The first write into the file was torn. Recovery saves and erases that write, and keeps the
+    /// file as a spare.
     Unfinished,
-    /// Its opening block was synced and is damaged.
+    /// The header block had been synced, but is damaged now or names another segment.
     Damaged,
-    /// The segment before it is missing.
+    /// The segment file before this one is missing.
     Missing,
-    /// It belongs to another log.
+    /// The file belongs to another cluster, node or data directory.
     Foreign,
-    /// A newer version wrote it.
+    /// The file is in a format that this build cannot read.
     NewerVersion,
 }
 
-/// The decision about one segment file.
+/// Decides how recovery treats a segment file. `opening` is the state of its header block, and
+/// `position` says whether the previous file exists. `begun later` says whether a later segment is
+/// in use.
 ///
 /// | opening | position | begun later | records | verdict |
 /// |---|---|---|---|---|
@@ -249,7 +251,8 @@ mod tests {
         AfterBoundary::Proven,
     ];
 
-    /// Every combination has a verdict, and the verdicts keep the basic guarantees.
+    /// For every input, recovery accepts only valid records, and never truncates valid or synced
+    /// ones.
     #[test]
     fn every_boundary_has_one_verdict() {
         for here in HERE {

@@ -29,43 +29,45 @@ pub(crate) struct Replay {
     pub(crate) known_commit: u64,
     pub(crate) last_segment: u64,
     pub(crate) report: RecoveryReport,
-    /// The end of the last segment.
+    /// Where and how the log ends; set once the last segment has been read.
     pub(crate) ended: Option<Ended>,
     /// Whether to read every record, even of segments with a valid footer.
     pub(crate) deep: bool,
-    /// Whether damage was skipped, so that the entry which another one continues may be missing.
+    /// Whether damaged ranges were skipped. If so, an entry's predecessor may be missing without
+    /// that being a new error.
     pub(crate) holes: bool,
-    /// An entry that supersedes one before the first segment: segment, position and index. Valid
-    /// only if a reset follows, which allowed the earlier segments to be deleted.
+    /// Segment, file position and index of an entry whose predecessor was in a deleted segment.
+    /// That is an error unless a reset record follows and discards the entry.
     pub(crate) unanchored: Option<(u64, u64, u64)>,
 }
 
-/// The end of the last segment.
+/// Where and how the log ends in its last segment, as found by recovery.
 pub(crate) struct Ended {
     pub(crate) view: Arc<View>,
     pub(crate) capacity: u64,
     /// The end of the last accepted record.
     pub(crate) at: u64,
-    /// All bytes before this position were proven to be durable.
+    /// A record in the segment attests that all bytes before this position were synced.
     pub(crate) proven: u64,
     pub(crate) sealed: bool,
     /// See [`Footer::successor_ready`].
     pub(crate) successor_ready: bool,
     pub(crate) why: Why,
-    /// Whether stale records follow.
+    /// Whether the file is reused, and old records follow the end of the log.
     pub(crate) recycled: bool,
-    /// Hard states with one damaged copy: position and correct bytes of both copies.
+    /// Writes that restore hard states with one damaged copy: file position, and the bytes of both
+    /// copies.
     pub(crate) repairs: Vec<(u64, Vec<u8>)>,
 }
 
-/// Why the log ends at that position.
+/// Whether the log ends cleanly or in a torn write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Why {
     Clean,
     Torn { used_to: u64 },
 }
 
-/// The result of reading one segment.
+/// Where and why the scan of one segment's records stopped.
 struct Stop {
     at: u64,
     proven: u64,
@@ -73,7 +75,7 @@ struct Stop {
     successor_ready: bool,
     repairs: Vec<(u64, Vec<u8>)>,
     healed: Vec<(u64, u64)>,
-    /// The reason why no further record was accepted.
+    /// Why the scan stopped; `None` if it reached the footer.
     broken: Option<(Verdict, Behind, &'static str)>,
 }
 
@@ -94,8 +96,8 @@ impl Replay {
         }
     }
 
-    /// Reads the next segment. `next` is the opening block of the one after it, which proves that
-    /// this one was synced.
+    /// Replays one segment. `next` is the header block of the following segment, if any; its
+    /// existence proves that this segment was synced completely.
     pub(crate) fn segment<D: Disk>(
         &mut self,
         disk: &D,
@@ -152,7 +154,8 @@ impl Replay {
         }
     }
 
-    /// Checks, after the last segment, that every entry continues another one or precedes a reset.
+    /// Final check after the last segment: fails if the recovered entries do not form one
+    /// contiguous log.
     pub(crate) fn check_anchored(&self) -> Result<(), OpenError> {
         match self.unanchored {
             Some((segment, at, index)) => Err(OpenError::WrongChain { segment: SegmentId(segment), at, index }),
@@ -166,8 +169,8 @@ impl Replay {
         }
     }
 
-    /// Completes a sealed segment that was read record by record: its last entry must be the one
-    /// that the next segment continues.
+    /// Checks a sealed segment after its records were scanned: its last entry must be the one named
+    /// in the next segment's header block. Reports a damaged footer or trailer.
     fn close_scanned(&mut self, id: u64, stop: &Stop, next: &Opening, sealed_well: bool) -> Result<(), OpenError> {
         if self.tail != next.base {
             let (to, what) =
@@ -182,7 +185,8 @@ impl Replay {
         }
         let (from, to) = match stop.broken {
             Some((_, behind, _)) => (stop.at, behind.used_to.max(stop.at)),
-            // The footer is intact, so the trailer is damaged.
+            // The scan reached an intact footer, so any damage is in the trailer, which points to
+            // the footer.
             None => {
                 let capacity = self.index.segments.last().map_or(stop.at, |segment| segment.capacity);
                 (capacity.saturating_sub(TRAILER_BYTES), capacity)
@@ -221,8 +225,8 @@ impl Replay {
         });
     }
 
-    /// Reports damaged copies of hard states that had been synced. Without that proof a crash may
-    /// have interrupted the write.
+    /// Reports hard states with one damaged copy, but only those known to have been synced. In an
+    /// unsynced one, the bad copy may just be a torn write.
     fn report_healed(&mut self, id: u64, stop: &Stop, closed: bool) {
         let what = "one of two copies of a hard state is damaged; the other one was used";
         let (first_index, last_index) = (self.tail.index + 1, self.tail.index);
@@ -231,8 +235,8 @@ impl Replay {
         }
     }
 
-    /// Reads records until one is not accepted. `closed` says that everything in the segment is
-    /// proven.
+    /// Replays a segment's records up to the footer or the first invalid one. `closed` means that a
+    /// later segment exists, so all of this one had been synced.
     fn walk<D: Disk>(&mut self, disk: &D, scanner: &mut Scanner<'_, D::File>, closed: bool) -> Result<Stop, OpenError> {
         let id = scanner.segment;
         let mut stop = Stop {
@@ -276,8 +280,8 @@ impl Replay {
                 (verdict, probe) => {
                     let what = probe.flaw();
                     stop.broken = Some((verdict, behind, what));
-                    // In a closed segment the next one shows which entries are missing, so the
-                    // caller reports the damage.
+                    // Report damage here only for the last segment. For earlier ones the caller
+                    // does, because the next segment's header tells it which entries are lost.
                     if verdict == Verdict::Damaged && !closed {
                         let to = behind.next.unwrap_or(behind.used_to);
                         let unknown = self.tail.index + 1..=self.tail.index + 1;
@@ -290,7 +294,7 @@ impl Replay {
         }
     }
 
-    /// Collects the input for [`verdict`].
+    /// Classifies the bytes at the scan position, and those after them, as input for [`verdict`].
     fn found<D: Disk>(
         &self,
         disk: &D,
@@ -346,7 +350,7 @@ impl Replay {
             });
         }
         let before = match self.entry(disk, scanner, header.index - 1) {
-            // Verification has already reported that damage.
+            // The preceding entry is in a damaged range that was already reported.
             Err(OpenError::Damaged(_)) if self.holes => return Ok(Link::Earlier),
             before => before?,
         };
@@ -359,7 +363,7 @@ impl Replay {
         })
     }
 
-    /// Reads the entry `index` again.
+    /// Reads an already replayed entry from the disk again; `None` if the log does not have it.
     fn entry<D: Disk>(
         &self,
         disk: &D,
@@ -407,7 +411,7 @@ impl Replay {
         false
     }
 
-    /// The first and last entry that are missing between the last one read and `next`.
+    /// The indexes lost in a damaged range, given the first intact entry `next` after the range.
     fn lost_before(&self, next: &Header) -> RangeInclusive<u64> {
         if follows(&self.tail, next).is_ok() {
             return self.tail.index + 1..=self.tail.index;
@@ -415,9 +419,9 @@ impl Replay {
         self.lost_up_to(next.index - 1, next.term)
     }
 
-    /// The first and last entry that are missing if the log continues in `term` after the entry
-    /// `last`. If the term changed, the missing entries may have superseded entries that were read,
-    /// except those known to be committed.
+    /// The indexes lost in a damaged range that ends with entry `last`, after which the log
+    /// continues in `term`. If the term changed, the range may have overwritten earlier entries, so
+    /// all uncommitted ones count as lost.
     fn lost_up_to(&self, last: u64, term: u64) -> RangeInclusive<u64> {
         let settled = self.known_commit.max(self.index.base.index).min(self.tail.index);
         let superseded = term != self.tail.term || last < self.tail.index;
@@ -426,27 +430,28 @@ impl Replay {
     }
 }
 
-/// The footer of a sealed segment and its end, if footer and trailer are intact and its last entry
-/// is the one before `next`.
+/// Reads a sealed segment's footer, and returns it with its end position. `None` if the footer or
+/// trailer is damaged, or the footer disagrees with the next segment's header block.
 fn known_by_footer<F: DiskFile>(
     scanner: &mut Scanner<'_, F>,
     next: &Opening,
 ) -> Result<Option<(Footer, u64)>, OpenError> {
     let trailer_at = scanner.len - TRAILER_BYTES;
-    // Read no more than needed, because this is done for every sealed segment.
+    // Limit the read-ahead to the footer's size, because opening does this for every sealed
+    // segment.
     scanner.at_once = footer_bytes_at_most(scanner.len);
     let found = footer_by_trailer(scanner, trailer_at);
     scanner.at_once = WINDOW_BYTES;
     Ok(found?.filter(|(footer, _)| footer.tail == next.base))
 }
 
-/// Size of footer and trailer in a segment of this capacity, unless it has very many terms or
-/// membership entries.
+/// Estimated size of the footer and trailer of a segment with this capacity. Only very many terms
+/// or membership entries exceed it.
 fn footer_bytes_at_most(capacity: u64) -> usize {
     (capacity / POINT_SPACING) as usize * POINT_BYTES + FOOTER_MORE_BYTES
 }
 
-/// Space for the fixed parts, and for some terms and membership entries.
+/// Allowance for everything in a footer but its sparse index: fixed fields, terms and memberships.
 const FOOTER_MORE_BYTES: usize = 4 << 10;
 
 fn footer_by_trailer<F: DiskFile>(
@@ -465,8 +470,8 @@ fn footer_by_trailer<F: DiskFile>(
     }
 }
 
-/// Reads from an index point to an entry. Skips damage before it; returns an error if the entry
-/// itself is damaged.
+/// Scans from file position `from` to the entry `index`. Skips damage on the way, but fails if that
+/// entry itself is damaged.
 fn walk_to<F: DiskFile>(scanner: &mut Scanner<'_, F>, from: u64, index: u64) -> Result<Option<LogBase>, OpenError> {
     let (mut at, id) = (from, scanner.segment);
     let mut broken = None;

@@ -22,9 +22,9 @@ impl<D: Disk> Wal<D> {
     /// Deletes the segments at the start of the log that have only entries before `index`. Returns
     /// the first remaining entry.
     ///
-    /// Files without borrowing readers are kept for reuse, up to
-    /// [`crate::Options::recycled_segments`]; the others are removed. The bytes of a removed file
-    /// stay on the disk until the last reader is gone: [`crate::ReaderStats::held_bytes`].
+    /// Up to [`crate::Options::recycled_segments`] files that no reader has mapped are kept for
+    /// reuse; the others are removed. A removed file occupies the disk until its last reader is
+    /// gone: see [`crate::ReaderStats::held_bytes`].
     ///
     /// # Errors
     /// The first error closes the log for good.
@@ -34,21 +34,21 @@ impl<D: Disk> Wal<D> {
         Ok(self.shared.read().base.index + 1)
     }
 
-    /// Like [`Wal::release_before`], but leaves the work to [`Wal::release_step`], one segment at a
-    /// time. Each needs a sync of the directory, and appends should not wait for all of them. After
-    /// a crash in between, the log begins earlier.
+    /// Schedules the deletion of the segments that have only entries before `index`. Each call of
+    /// [`Wal::release_step`] then deletes one, so that appends need not wait for a directory sync
+    /// per segment. A crash in between merely leaves the log longer.
     pub fn release_from_now(&mut self, index: u64) {
         self.release_to = self.release_to.max(index);
     }
 
-    /// Whether [`Wal::release_step`] has a segment to delete.
+    /// Whether a trimmed segment still awaits its deletion by [`Wal::release_step`].
     #[must_use]
     pub fn is_releasing(&self) -> bool {
         self.closed.is_none() && self.shared.read().releasable(self.release_to).is_some()
     }
 
-    /// Deletes one segment, up to the index given to [`Wal::release_from_now`]. Returns false if
-    /// there was none.
+    /// Deletes the oldest segment if all its entries are below the index given to
+    /// [`Wal::release_from_now`]. Returns whether it deleted one.
     ///
     /// # Errors
     /// The first error closes the log for good.
@@ -58,20 +58,19 @@ impl<D: Disk> Wal<D> {
             self.shared.sweep_held(&self.counters);
             return Ok(false);
         };
-        // The segment may be deletable because of a later reset or superseding entry. These must be
-        // durable first: otherwise a power failure after the deletion could lose both them and the
-        // old entries.
+        // Sync before deleting: the segment may be obsolete only because of an unsynced reset or
+        // overwrite. A power failure could then lose both the old entries and the new ones.
         self.sync()?;
         self.release_first(id, capacity)?;
         Ok(true)
     }
 
     fn release_first(&mut self, id: u64, capacity: u64) -> Result<(), AppendError> {
-        // Remove it from the index first, so that no new reader can find it.
+        // Remove the segment from the index first, so that no new reader can find it.
         let Some(released) = self.shared.write().drop_first() else { return Ok(()) };
         let leases = released.view.release();
         let unread = leases.iter().all(|lease| lease.strong_count() == 0);
-        // All reads through dropped maps happen before writes into the reused file.
+        // Order all reads through the dropped memory maps before any write into the reused file.
         fence(Ordering::Acquire);
         let recycled = if unread {
             self.pool.recycle(id, capacity, &self.counters)
@@ -93,12 +92,13 @@ impl<D: Disk> Wal<D> {
         Ok(())
     }
 
-    /// Seals the active segment and begins the next one, which must be in the pool.
+    /// Seals the active segment and begins the next one, which must be allocated already.
     pub(crate) fn rotate(&mut self, capacity: u64) -> Result<(), AppendError> {
         if !self.active.sealed {
             self.seal()?;
         }
-        // The opening block of the next segment will prove that all of this one is durable.
+        // Sync first: recovery takes the next segment's header block as proof that this whole
+        // segment is durable.
         self.sync()?;
         let Some(next) = self.pool.take(&self.counters) else {
             return Err(AppendError::DiskFull { segment_bytes: capacity });
@@ -124,7 +124,8 @@ impl<D: Disk> Wal<D> {
         };
         let mut block = opening.encode();
         if recycled {
-            // The end mark of a segment without records.
+            // Append zeros, so that recovery does not take an old record of the reused file for the
+            // first record of this segment.
             block.resize(block.len() + PREFIX_BYTES, 0);
         }
         let durable = self.options.sync == SyncMethod::Dsync;
@@ -151,12 +152,11 @@ impl<D: Disk> Wal<D> {
             mirror,
         };
         active.write_at(0, &mut [IoSlice::new(&block)]).map_err(Failure::at("write", id, 0))?;
-        // No sync here: the next one makes the opening block durable together with the first
-        // records, which have a watermark of 0. If power fails before, the block may be incomplete
-        // although records after it are intact. The segment then counts as prepared, which is
-        // right, because none of its records was acknowledged.
+        // The header block is not synced here, but together with the first records. A power failure
+        // before that sync may tear the header and leave records intact. Recovery then treats the
+        // segment as unused, which is safe: none of its records was acknowledged.
         self.shared.write().segments.push(SegmentIndex::new(view, capacity, self.tail));
-        // This closes the old segment's file, after its footer was synced.
+        // Dropping the old `Active` closes its file, whose footer is synced by now.
         self.active = active;
         Counters::add(&self.counters.bytes_written, OPENING_BYTES);
         Ok(())
@@ -182,12 +182,12 @@ impl<D: Disk> Wal<D> {
         Ok(())
     }
 
-    /// Returns memory for a segment: that of the previous one if no reader borrows from it,
-    /// otherwise new memory.
+    /// Returns a buffer for the in-memory copy of the next segment. Reuses the previous segment's
+    /// buffer unless readers still borrow from it.
     fn take_mirror(&mut self, capacity: u64) -> io::Result<Mirror> {
         if let Some((mut mirror, lease, written)) = self.retired.take() {
-            // The mirror holds one strong reference itself. While the lease exists, `is_unborrowed`
-            // would fail, so drop it unless readers hold the map.
+            // The lease is a weak reference to the buffer, and would make `is_unborrowed` fail.
+            // Keep it only if readers hold strong references besides the mirror's own.
             let lease_of_borrowed = (lease.strong_count() > 1).then_some(lease);
             if lease_of_borrowed.is_none() && mirror.capacity() == capacity && mirror.is_unborrowed() {
                 return Ok(mirror);
@@ -199,8 +199,8 @@ impl<D: Disk> Wal<D> {
         Mirror::new(capacity)
     }
 
-    /// Lets readers of a sealed segment map its file, instead of using the writer's map or the
-    /// in-memory copy for direct I/O.
+    /// Switches the readers of the segment just sealed to a map of their own. Until now they used
+    /// the writer's map, or with direct I/O the in-memory copy.
     fn leave_map(&mut self) {
         let mirror = self.active.mirror.take();
         let Active { view, written, .. } = &self.active;
@@ -208,17 +208,17 @@ impl<D: Disk> Wal<D> {
             Some(mirror) => self.retired = view.take_map().map(|map| (mirror, map.lease(), *written)),
             None => view.close_map(),
         }
-        // Readers at the end of the log would otherwise wait for it. If it fails, they try again.
+        // Map the file now, so that readers at the end of the log need not wait for the mapping. On
+        // failure, the next reader retries.
         let _ = view.map();
     }
 
-    /// Seals the active segment early if the next append will probably not fit. The sync for the
-    /// records just written then makes the footer durable too, and the next append needs no extra
-    /// sync.
+    /// Seals the active segment early if the next append will probably not fit. The pending sync
+    /// then covers the footer too, which saves a sync at rotation.
     ///
-    /// `bytes` is the size of the last append, as an estimate for the next one. The unused space is
-    /// smaller than that, and at most a sixteenth of the segment. Does nothing if only the reserve
-    /// is left: then the whole segment is used.
+    /// `bytes` is the size of the last append, and the estimate for the next. At most a sixteenth
+    /// of the segment is wasted. Does nothing if only the spare segment reserved for a full disk is
+    /// left.
     pub(crate) fn maybe_seal_ahead(&mut self, bytes: u64) -> Result<(), AppendError> {
         if self.active.sealed || self.pool.len() < 2 {
             return Ok(());
@@ -245,8 +245,8 @@ impl<D: Disk> Wal<D> {
             tail: self.tail,
             hard_state: self.hard_state,
             known_commit: self.noted_commit.min(self.durable_index),
-            // A segment is sealed only if the pool has a next one, and all files in the pool have a
-            // durable length.
+            // A segment is sealed only when a spare file exists to follow it, and the length of
+            // every spare file has been synced.
             successor_ready: true,
             ..Footer::default()
         };

@@ -1,5 +1,5 @@
-//! Salvage of a damaged log without other nodes: ends the log before the damage, so that it opens
-//! again.
+//! Salvage of a damaged log without other nodes: truncates the log before the damage, so that it
+//! opens again.
 //!
 //! Entries after the damage are lost on this node, although they were acknowledged. So a salvage
 //! needs the operator's consent to its plan, and moves everything that it removes to a directory
@@ -8,10 +8,9 @@
 //! Term and vote never go back: the salvaged log gets the highest hard state found anywhere in the
 //! directory.
 //!
-//! Order of changes, each durable before the next: a copy of the segment in which the log will end;
-//! its complete replacement, under the segment's name; removal of the later segments. If power
-//! fails in between, the log still does not open, or is salvaged already; another salvage finds
-//! everything that it needs.
+//! A salvage has three steps, each durable before the next. It copies the damaged segment to the
+//! quarantine, replaces that segment by a truncated one, and moves the later segments away. After a
+//! power failure in between, the salvage can be run again.
 
 use std::io;
 
@@ -32,20 +31,20 @@ use crate::replay::Replay;
 use crate::types::{HardState, LogBase, Options};
 use crate::view::UNREADABLE;
 
-/// Whether to carry out the plan.
+/// Whether a salvage only reports its plan, or truncates the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Consent {
-    /// Only return the plan.
+    /// Return the plan without locking or changing anything.
     DryRun,
     /// Carry out the plan. The entries in [`SalvagePlan::loses`] are lost, unless other nodes have
     /// them.
     AcceptDataLoss,
 }
 
-/// The effect of a salvage.
+/// What a salvage keeps and loses when it truncates a damaged log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SalvagePlan {
-    /// The damage; `None` if the log is intact and nothing needs to be done.
+    /// A description of the damage; `None` if the log is intact and nothing needs to be done.
     pub reason: Option<String>,
     /// The first and last entry of the salvaged log; `None` if it is empty.
     pub keeps: Option<(u64, u64)>,
@@ -53,26 +52,26 @@ pub struct SalvagePlan {
     pub loses: Option<(u64, u64)>,
     /// The highest term and vote found anywhere, which the salvaged log will have.
     pub hard_state: HardState,
-    /// The segment in which the log will end, and the byte at which its content will be cut; 0 if
-    /// none of its content remains. A copy of its file goes to the quarantine.
+    /// The segment and byte position at which the log will be truncated; position 0 if nothing of
+    /// that segment remains. A copy of its file goes to the quarantine directory.
     pub cut: Option<(SegmentId, u64)>,
-    /// Segments that will be moved to the quarantine.
+    /// The segments after the damage, whose files will be moved to the quarantine directory.
     pub moved: Vec<SegmentId>,
-    /// The quarantine, a subdirectory of the data directory.
+    /// Name of the subdirectory that receives the removed files; `None` if the log is intact.
     pub quarantine: Option<String>,
-    /// Whether the plan was carried out.
+    /// Whether the log was truncated; false after a dry run, and for an intact log.
     pub done: bool,
 }
 
 /// Prefix of the names of quarantine directories; a number follows.
 const QUARANTINE: &str = "quarantine-";
-/// The file name of a segment's replacement until it is complete.
+/// Temporary name of the truncated copy of a segment, until it replaces the damaged file.
 const REPLACEMENT: &str = "repaired.new";
-/// Bytes per read and write.
+/// Chunk size for searching and copying segment files.
 const STEP_BYTES: usize = 1 << 20;
 
-/// Plans how to salvage a damaged log, and does it with [`Consent::AcceptDataLoss`]. The log must
-/// be closed.
+/// Plans how to truncate a damaged log so that it opens again, and carries the plan out if given
+/// [`Consent::AcceptDataLoss`]. The log must be closed.
 ///
 /// # Errors
 /// As [`crate::Wal::open`], if the log does not open for another reason than damage, or if nothing
@@ -83,7 +82,7 @@ pub fn salvage<D: Disk>(disk: &D, consent: Consent) -> Result<SalvagePlan, OpenE
         Consent::DryRun => check_unlocked(disk).map(|()| None)?,
         Consent::AcceptDataLoss => Some(lock(disk)?),
     };
-    // Unreadable blocks are damage, and the readable bytes after them count.
+    // Read past unreadable blocks: hard states and entries after them matter for the plan.
     let disk = TolerantDisk::new(disk.clone());
     let (mut plan, work) = plan(&disk)?;
     if let (Some(work), Consent::AcceptDataLoss) = (work, consent) {
@@ -93,17 +92,17 @@ pub fn salvage<D: Disk>(disk: &D, consent: Consent) -> Result<SalvagePlan, OpenE
     Ok(plan)
 }
 
-/// Details for carrying out a plan.
+/// What is needed to write the truncated last segment of a salvaged log.
 struct Work {
-    /// The opening block of the segment in which the log will end.
+    /// The header block of the segment in which the log will end.
     opening: Opening,
-    /// The segment's bytes before this position remain.
+    /// Number of bytes at the start of the damaged segment that are kept.
     kept: u64,
     /// Space needed for the segment's future footer.
     footer_bytes: u64,
     /// The highest commit index known, at most the last remaining entry.
     known_commit: u64,
-    /// Whether the segment's file exists.
+    /// False if the damage is a missing segment file, so that there is nothing to quarantine.
     there: bool,
 }
 
@@ -126,7 +125,7 @@ fn plan<D: Disk>(disk: &TolerantDisk<D>) -> Result<(SalvagePlan, Option<Work>), 
         .find(|(found, verdict)| found.id == segment && *verdict == SegmentVerdict::Use && at >= OPENING_BYTES)
         .and_then(|(found, _)| found.good());
     if opening.is_none() && replay.index.segments.iter().all(|before| before.view.id >= segment) {
-        // No entries before the damage remain.
+        // The damage is at the very start of the log, so there is nothing to salvage.
         return Err(reason);
     }
     let last = replay.index.segments.last().filter(|last| last.view.id == segment);
@@ -144,7 +143,7 @@ fn plan<D: Disk>(disk: &TolerantDisk<D>) -> Result<(SalvagePlan, Option<Work>), 
     }
     plan.loses = (highest > replay.tail.index).then_some((replay.tail.index + 1, highest));
     plan.cut = Some((SegmentId(segment), if opening.is_some() { at } else { 0 }));
-    // After the new end of the log, move segments with an unfinished first write too.
+    // Quarantine every later segment that was written to, even if only by a torn first write.
     let written = surveyed.iter().zip(&verdicts).filter(|(_, verdict)| **verdict != SegmentVerdict::Prepared);
     plan.moved = written.map(|(found, _)| SegmentId(found.id)).filter(|id| id.0 > segment).collect();
     plan.quarantine = Some(quarantine_name(disk)?);
@@ -181,8 +180,8 @@ fn plan_of(reason: Option<String>, base: LogBase, tail: LogBase, hard_state: Har
     }
 }
 
-/// Refuses an unreadable end of the log, which looks like an unfinished write: a crash leaves no
-/// unreadable blocks.
+/// Reports unreadable blocks at the end of the log as damage. They look like a torn write, but a
+/// crash leaves no unreadable blocks.
 fn check_end<D: Disk>(disk: &TolerantDisk<D>, replay: &Replay) -> Result<(), OpenError> {
     match &replay.ended {
         Some(ended) if !ended.sealed && disk.refuses(&segment_name(ended.view.id), ended.at) => {
@@ -193,8 +192,8 @@ fn check_end<D: Disk>(disk: &TolerantDisk<D>, replay: &Replay) -> Result<(), Ope
     }
 }
 
-/// The segment and byte where the log must end to exclude the damage; `None` if there is no such
-/// position.
+/// The segment and byte position at which to truncate the log to remove the error `reason`; `None`
+/// if truncating cannot help.
 fn place_of<D: Disk>(
     disk: &D,
     reason: &OpenError,
@@ -207,7 +206,8 @@ fn place_of<D: Disk>(
             let Some((found, opening)) = found.and_then(|found| Some((found, found.good()?))) else {
                 return Ok(Some((damage.segment.0, 0)));
             };
-            // Read the rest of the file as if the segment had this capacity.
+            // Replay what is left of the shortened file, by pretending that its length is the
+            // segment's capacity.
             let short = Opening { capacity: found.len, ..*opening };
             match replay.segment(disk, &short, found.len, None) {
                 Ok(()) => replay.ended.as_ref().map(|ended| (found.id, ended.at)),
@@ -217,22 +217,23 @@ fn place_of<D: Disk>(
         }
         OpenError::Damaged(damage) => Some((damage.segment.0, damage.from)),
         OpenError::MissingSegment { segment, .. } => Some((segment.0, 0)),
-        // If the error was found only at the end of the log, the entries after that position depend
-        // on it, so it is no possible end.
+        // Truncate at the mismatching entry, unless it is one that precedes the log's base
+        // (`unanchored`). Replay has already applied the entries after such an entry.
         OpenError::WrongChain { segment, at, .. } if replay.unanchored.is_none() => Some((segment.0, *at)),
         _ => None,
     })
 }
 
-/// Data found after the new end of the log.
+/// The highest hard state and entry index in the part of the log that a salvage removes.
 #[derive(Default)]
 struct Seen {
     hard_state: HardState,
     highest_index: u64,
 }
 
-/// Searches a segment for hard states and entries with right checksums. If the salt of the segment
-/// is unknown, stale hard states count too: keeping an old vote does no harm, but losing one does.
+/// Searches a segment, from position `from` on, for intact hard states and entry headers. If the
+/// header block is lost, hard states from an earlier use of the file count too: keeping an old vote
+/// is harmless, but losing one is not.
 fn seen_in<D: Disk>(disk: &D, found: &Surveyed, from: u64) -> Result<Seen, OpenError> {
     let mut seen = Seen::default();
     let file = disk.open(&segment_name(found.id), None).map_err(io_at("open", found.id, 0))?;
@@ -268,7 +269,6 @@ fn seen_in<D: Disk>(disk: &D, found: &Surveyed, from: u64) -> Result<Seen, OpenE
     Ok(seen)
 }
 
-/// Size of a prefix and a frame header.
 const RECORD_HEAD: usize = PREFIX_BYTES + HEADER_BYTES;
 
 /// The later of two hard states: the one with the higher term, or with a vote in the same term.
@@ -294,9 +294,8 @@ impl Work {
             keep_aside(disk, quarantine, id).map_err(io_at("keep a copy of", id, 0))?;
         }
         self.replace(disk, &name, plan.hard_state).map_err(io_at("replace", id, self.kept))?;
-        // If power fails from here on, the log has its new end and hard state, but some of the
-        // later segments may remain. They do not continue the log, so it does not open, and another
-        // salvage moves them.
+        // The truncated segment is durable now. If power fails before all later segments are moved,
+        // the log refuses to open, and another salvage moves the rest.
         for SegmentId(behind) in plan.moved.iter().rev() {
             let from = segment_name(*behind);
             disk.rename(&from, &format!("{quarantine}/{from}")).map_err(io_at("move", *behind, 0))?;
@@ -305,7 +304,8 @@ impl Work {
         disk.sync_dir().map_err(io_at("sync the directory for", id, 0))
     }
 
-    /// Replaces the damaged segment by one with the remaining records and the hard state.
+    /// Atomically replaces the damaged segment by a copy of its intact records, followed by
+    /// `hard_state`.
     fn replace<D: Disk>(&self, disk: &D, name: &str, hard_state: HardState) -> io::Result<()> {
         disk.remove_unfinished(REPLACEMENT)?;
         let id = self.opening.segment;
@@ -316,8 +316,7 @@ impl Work {
             salt: self.opening.salt,
             segment: id,
             position: self.kept,
-            // The file gets its final name only after a sync, so everything before this record is
-            // durable.
+            // Mark all earlier bytes as synced: the file gets its final name only after a sync.
             watermark: self.kept,
             known_commit: self.known_commit,
             head_crc: (self.kept / BOUNDARY) as u32,
@@ -341,7 +340,8 @@ impl Work {
     }
 }
 
-/// Copies a segment's file to the quarantine, durably. A [`TolerantDisk`] fills unreadable blocks.
+/// Copies a segment's file to the quarantine directory, durably. If `disk` is a [`TolerantDisk`],
+/// unreadable blocks are copied as filler bytes.
 pub(crate) fn keep_aside<D: Disk>(disk: &D, quarantine: &str, id: u64) -> io::Result<()> {
     let name = segment_name(id);
     let source = disk.open(&name, None)?;

@@ -16,37 +16,35 @@ use crate::log::head_crc;
 use crate::recovery::RecordsIn;
 use crate::types::{HardState, LogBase};
 
-/// Reader of the records in a segment file.
 pub(crate) struct Scanner<'a, F> {
     file: &'a F,
     pub(crate) segment: u64,
-    /// `None` if the opening block is lost: then stale records of a segment with the same id cannot
-    /// be recognised.
+    /// The random number that marks the records of the file's current use. `None` if the header
+    /// block is lost; then old records with the same segment id pass as current.
     pub(crate) salt: Option<u64>,
     pub(crate) len: u64,
     start: u64,
     window: Vec<u8>,
-    /// Bytes per read.
+    /// Read-ahead: the least number of bytes to fetch with each read of the file.
     pub(crate) at_once: usize,
 }
 
-/// The bytes at a record boundary.
+/// What was found at a file position where a record should begin.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Probe {
-    /// Zeros where a prefix would be.
+    /// Zeros instead of a record prefix.
     Zero,
-    /// No valid record, with the reason.
+    /// Invalid bytes, with a description for the damage report.
     Bad(&'static str),
     /// A record from an earlier use of this file.
     Stale,
-    /// A record of a newer format version.
+    /// A record in a format that this build cannot read, with its version.
     Newer(u32),
-    /// A valid record.
     Good(Record),
 }
 
 impl Probe {
-    /// Describes bytes that are no valid record where one was written.
+    /// The damage message for finding this instead of a record that is known to have been written.
     pub(crate) fn flaw(&self) -> &'static str {
         match self {
             Probe::Bad(what) => what,
@@ -56,7 +54,7 @@ impl Probe {
     }
 }
 
-/// A valid record.
+/// A decoded record whose checksums were verified.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Record {
     pub(crate) position: u64,
@@ -64,9 +62,10 @@ pub(crate) struct Record {
     pub(crate) watermark: u64,
     pub(crate) known_commit: u64,
     pub(crate) content: Content,
-    /// The prefix; of a hard state, that of the copy that was used.
+    /// The record's prefix. For a hard state, which is stored twice, that of the copy that was
+    /// read.
     pub(crate) prefix: Prefix,
-    /// The damaged copy of a hard state, if the other one is intact.
+    /// For a hard state with one damaged and one intact copy: the byte range of the damaged copy.
     pub(crate) healed: Healed,
 }
 
@@ -78,34 +77,34 @@ pub(crate) enum Content {
     SyncPoint,
     Reset(LogBase),
     Footer(Footer),
-    /// The position of the footer.
+    /// The last record of a sealed segment, with the file position of the footer.
     Trailer(u64),
 }
 
-/// The bytes after a position without a valid record. "Records" are those of the current use of the
-/// file.
+/// Summary of the rest of a segment file, after a position without a valid record. Old records from
+/// an earlier use of the file count only for `used_to` and `stale`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Behind {
-    /// The position of the first record.
+    /// File position of the first intact record prefix after the invalid bytes.
     pub(crate) next: Option<u64>,
-    /// The first entry.
+    /// Header of the first log entry after the invalid bytes.
     pub(crate) next_entry: Option<Header>,
-    /// The highest watermark of all records.
+    /// The highest file position that any of the later records reports as synced.
     pub(crate) watermark: u64,
-    /// The end of the last nonzero byte.
+    /// File position after the last nonzero byte.
     pub(crate) used_to: u64,
-    /// The end of the last record, including a damaged one at the position itself.
+    /// File position after the last record with an intact prefix, even if its payload is damaged.
     pub(crate) ours_to: u64,
-    /// Whether there are stale records.
+    /// Whether records from an earlier use of the file were found.
     pub(crate) stale: bool,
 }
 
 impl Behind {
-    /// The end of the bytes that an unfinished write at `at` may have left.
+    /// The end of the range to erase for a torn write that began at `at`.
     pub(crate) fn cut_to(&self, at: u64) -> u64 {
         if self.stale {
-            // Nonzero bytes may be stale. Only the records, and the block in which the write began,
-            // are certain to be newer.
+            // In a reused file, nonzero bytes may be old data. Count as torn only this segment's
+            // records and the block in which the write began.
             self.ours_to.max((at + BOUNDARY).next_multiple_of(TWIN_BLOCK)).min(self.used_to.max(at))
         } else {
             self.used_to
@@ -166,8 +165,8 @@ impl<'a, F: DiskFile> Scanner<'a, F> {
         }
     }
 
-    /// Whether only frames were written between these boundaries, according to their prefixes.
-    /// Their other bytes may be damaged.
+    /// Whether the record prefixes in `from..to` are all intact and show only log entries. The
+    /// payloads may be damaged.
     pub(crate) fn frames_fill(&mut self, from: u64, to: u64) -> io::Result<bool> {
         let mut at = from;
         while at < to {
@@ -187,7 +186,7 @@ impl<'a, F: DiskFile> Scanner<'a, F> {
         })
     }
 
-    /// Reads the second copy of a hard state with a damaged first copy at `at`.
+    /// Tries to recover a hard state from its second copy, assuming a damaged first copy at `at`.
     fn twin(&mut self, at: u64) -> io::Result<Option<Probe>> {
         let Some(prefix) = self.own_prefix(twin_of(at))?.filter(|prefix| prefix.second_copy_of(at)) else {
             return Ok(None);
@@ -229,7 +228,8 @@ impl<'a, F: DiskFile> Scanner<'a, F> {
         };
         Ok(match prefix.kind {
             RecordKind::Frame => self.frame(prefix)?.map(|header| (Content::Frame(header), None)),
-            // A damaged copy is rewritten at the position in the prefix, so that must be right.
+            // A hard state stores its own position (in `head_crc`). Verify it, because recovery
+            // writes there to repair a damaged copy.
             RecordKind::HardState if prefix.copy == 0 && u64::from(prefix.head_crc) * BOUNDARY != prefix.position => {
                 Err(Flaw::Bad("a hard state that names another place"))
             }
@@ -296,7 +296,7 @@ impl<'a, F: DiskFile> Scanner<'a, F> {
         Ok(self.own_prefix(expected.position)? == Some(expected) && self.small(&expected)?.is_some())
     }
 
-    /// Searches all boundaries from `at` to the end of the file.
+    /// Scans the file from `at` to its end for record prefixes and nonzero bytes.
     pub(crate) fn behind(&mut self, at: u64) -> io::Result<Behind> {
         let mut behind = Behind { used_to: at, ours_to: at, ..Behind::default() };
         let file_end = self.len;
@@ -345,8 +345,8 @@ impl<'a, F: DiskFile> Scanner<'a, F> {
         Ok(behind)
     }
 
-    /// Finds the first valid record after `at` and before `to`. Includes the second copy of a hard
-    /// state without its first one, but not the trailer.
+    /// Finds the first valid record after `at` and before `to`, ignoring the segment's trailer. A
+    /// lone second copy of a hard state counts as a record.
     pub(crate) fn next_good(&mut self, at: u64, to: u64) -> io::Result<Option<NextGood>> {
         let mut next = at + BOUNDARY;
         while next < to {
@@ -387,8 +387,8 @@ impl<'a, F: DiskFile> Scanner<'a, F> {
         Ok(None)
     }
 
-    /// Searches for records of this segment in a file without its opening block. Also returns the
-    /// end of the bytes that an unfinished first write may have left.
+    /// Searches a file whose header block is lost for records with its segment id. Also returns
+    /// where a torn first write into the file would end.
     pub(crate) fn records(&mut self) -> io::Result<(RecordsIn, u64)> {
         let whole = self.len;
         let start = OPENING_BYTES.min(whole);
@@ -399,25 +399,22 @@ impl<'a, F: DiskFile> Scanner<'a, F> {
             return Ok((RecordsIn::None, 0));
         }
         let behind = self.behind(start)?;
-        // `behind` omits the watermark of the first record. That matters only if there is no other
-        // record.
+        // `behind` skips the record at `start`, so read that record's sync position separately.
         let first = self.own_prefix(start)?.map_or(0, |prefix| prefix.watermark);
         let proven = behind.watermark.max(first) > 0;
         Ok((if proven { RecordsIn::Proven } else { RecordsIn::Unproven }, behind.cut_to(start)))
     }
 }
 
-/// The result of [`Scanner::next_good`].
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum NextGood {
-    /// A record at this position.
+    /// A complete valid record, with its file position.
     Record(u64),
-    /// The second copy of a hard state without its first one.
+    /// The second copy of a hard state whose first copy is damaged.
     SecondCopy(Prefix, HardState),
 }
 
 impl NextGood {
-    /// The position of the record.
     pub(crate) fn position(&self) -> u64 {
         match self {
             NextGood::Record(position) => *position,
@@ -426,11 +423,11 @@ impl NextGood {
     }
 }
 
-/// Records begin directly after the opening block. If the first sixteen blocks have none, the file
-/// has none.
+/// How far into a file without a header block to search for records. Records begin directly after
+/// the header, so a file with none in this range has none at all.
 const NEAR_START: u64 = 64 << 10;
 
-/// A damaged range that caused no loss.
+/// Byte range of a hard state's damaged copy, if the other copy is intact.
 type Healed = Option<(u64, u64)>;
 
 /// A defect in the payload of a record with a valid prefix.

@@ -1,7 +1,7 @@
 //! Scrubbing: reads sealed segments again while the log is in use, to find damage before the
 //! entries are needed.
 //!
-//! It verifies everything in a segment: opening block, record prefixes, headers, bodies, chain
+//! It verifies everything in a segment: header block, record prefixes, headers, bodies, chain
 //! values, footer and trailer. It uses positional reads, because a bad sector in a memory map would
 //! raise a signal instead of an error. Cached bytes are read from the page cache, so damage on the
 //! disk is found only after they are evicted.
@@ -22,9 +22,8 @@ use crate::scan::{Content, Probe, Scanner};
 use crate::types::LogBase;
 use crate::view::UNREADABLE;
 
-/// Opens segment files for reading, without the type of the disk.
+/// Object-safe access to segment files, so that readers need not be generic over the [`Disk`].
 pub(crate) trait Files: Send + Sync {
-    /// The file of a segment.
     fn open(&self, segment: u64) -> io::Result<Box<dyn DiskFile>>;
 }
 
@@ -63,24 +62,24 @@ impl DiskFile for Box<dyn DiskFile> {
 /// The position of a scrubbing pass. The default is the beginning of the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ScrubPosition {
-    /// The segment; if it does not exist any more, the next one is read.
+    /// Id of the segment to scrub next. If it was trimmed, scrubbing continues with the next one.
     segment: u64,
-    /// Salt, byte and entry to continue from. If the file has another salt by then, it is read from
-    /// the beginning.
+    /// Where to resume within the segment: its salt, the file position, and the last entry
+    /// verified. A changed salt means a rewritten file, which is scrubbed from its start.
     inside: Option<(u64, u64, LogBase)>,
 }
 
-/// The result of one scrubbing step.
+/// The progress made by one call of [`LogReader::scrub`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ScrubStep {
     /// The position for the next step; `None` after the last sealed segment. Begin the next pass
     /// with the default position.
     pub next: Option<ScrubPosition>,
-    /// Bytes read.
+    /// Bytes verified in this step, by which the caller can limit the rate.
     pub bytes: u64,
 }
 
-/// An error found by scrubbing.
+/// Why a scrubbing step failed: damage, or a segment file that could not be opened.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ScrubError {
@@ -88,40 +87,40 @@ pub enum ScrubError {
     /// [`crate::repair::SegmentRepair`].
     #[error("{damage}")]
     Damaged {
-        /// The damaged range. Its entries include all others up to the end of the segment, because
-        /// they were not read.
+        /// The damaged bytes. The reported entries may extend to the end of the segment, because
+        /// scrubbing stops at the first damage.
         damage: Box<Damage>,
-        /// The position for the next step: the next segment.
+        /// The position from which to continue scrubbing: the start of the next segment.
         skip: ScrubPosition,
     },
     /// The file could not be opened, so its content is unknown.
     #[error("cannot open segment {segment} to read it again")]
     Io {
-        /// The segment.
+        /// The segment whose file could not be opened; it was not verified.
         segment: SegmentId,
-        /// The operating system's error.
+        /// The error from the [`Disk`], also available as this error's `source()`.
         #[source]
         cause: io::Error,
     },
 }
 
-/// A sealed segment as described by the index.
+/// What the in-memory index says about a sealed segment; scrubbing checks the file against it.
 struct Sealed {
     id: u64,
     salt: u64,
     capacity: u64,
     opened_at: LogBase,
-    /// The end of its footer.
+    /// File position at which the segment's footer ends.
     written: u64,
-    /// The last entry before the next segment when that was begun.
+    /// The log's last entry when the next segment was begun. The footer must name the same entry.
     next: LogBase,
-    /// The last entry that was not superseded, to report the damaged entries.
+    /// Index of the segment's last live entry; the upper bound of the entries reported as damaged.
     last: u64,
 }
 
 impl LogReader {
-    /// Reads and verifies about `max_bytes` of the sealed segments from a position on, at least one
-    /// record. Does not read the active segment.
+    /// Verifies about `max_bytes` of the sealed segments, starting at `from`, but at least one
+    /// record. Never reads the active segment.
     ///
     /// Waits for the disk, so do not call it on a thread that must send heartbeats. Skips segments
     /// that were trimmed meanwhile.
@@ -235,8 +234,8 @@ impl Scrub<'_> {
             self.bytes += record.end - at;
             self.at = record.end;
             match &record.content {
-                // An entry that supersedes another one continues an earlier entry, which is not
-                // compared here.
+                // Check continuity only for entries that extend the log. One that overwrites others
+                // continues from an earlier entry, which is not at hand here.
                 Content::Frame(header) if header.index > self.tail.index && follows(&self.tail, header).is_err() => {
                     return Err(self.damage(at, record.end, "the entry does not continue the one before it"));
                 }
@@ -249,8 +248,8 @@ impl Scrub<'_> {
                 _ => {}
             }
         }
-        // The footer is damaged or missing. Opening the log read such a segment completely and
-        // reported the damage.
+        // The segment ended without a valid footer. Recovery already reported that when it opened
+        // the log.
         Ok(None)
     }
 
@@ -264,7 +263,7 @@ impl Scrub<'_> {
         }
     }
 
-    /// A damaged range up to the next valid record.
+    /// Builds the damage report for the bytes from `at` up to the next valid record.
     fn damage_at(&mut self, at: u64, what: &'static str) -> Damage {
         let next = self.scanner.next_good(at, self.sealed.written);
         let to = match next {

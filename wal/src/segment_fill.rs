@@ -1,19 +1,19 @@
 //! Space accounting of segments: which entries fit into the active segment, and where the next one
 //! must begin.
 //!
-//! A record fits if a sync point, the footer and the trailer still fit after it. So every segment
-//! can be synced and sealed.
+//! A record fits only if it leaves room for what closes a segment: a sync-point record, the footer
+//! and the trailer. So every segment can be sealed.
 
 use graven_frame::{Frame, Header, Kind};
 
 use crate::format::{Footer, OPENING_BYTES, POINT_SPACING, PREFIX_BYTES, TRAILER_BYTES, TWIN_BLOCK, extent};
 use crate::index::LogIndex;
 
-/// The smallest segment: space for the opening block, a hard state across a block boundary, a few
-/// entries and the footer.
+/// Minimum segment size: enough for the header block, both copies of a hard state, a few entries
+/// and the footer.
 pub(crate) const MIN_SEGMENT_BYTES: u64 = 16 << 10;
 
-/// The used space of a segment, and what its footer will contain.
+/// Tracks how full a segment is, including the space that its footer will need.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Fill {
     position: u64,
@@ -28,7 +28,7 @@ pub(crate) struct Fill {
 }
 
 impl Fill {
-    /// The current state of the active segment.
+    /// Measures the active segment, whose next record goes to file position `position`.
     pub(crate) fn of(index: &LogIndex, position: u64, sealed: bool, capacity: u64) -> Fill {
         let segment = index.segments.last();
         Fill {
@@ -58,21 +58,21 @@ impl Fill {
         }
     }
 
-    /// Bytes left for records, without those needed for sync point, footer and trailer.
+    /// Bytes left for records, after setting aside the space needed to seal the segment.
     pub(crate) fn left(&self) -> u64 {
         let footer = extent(Footer::payload_len(self.runs, self.memberships, self.points));
         let taken = self.position + PREFIX_BYTES as u64 + footer + TRAILER_BYTES;
         if self.sealed { 0 } else { self.capacity.saturating_sub(taken) }
     }
 
-    /// Whether a record of `bytes` fits that does not make the footer longer.
+    /// Whether a record of size `bytes` fits, assuming that it adds nothing to the footer.
     pub(crate) fn takes(&self, bytes: u64) -> bool {
         let footer = extent(Footer::payload_len(self.runs, self.memberships, self.points));
         !self.sealed && self.position + bytes + PREFIX_BYTES as u64 + footer + TRAILER_BYTES <= self.capacity
     }
 
-    /// Decides where new segments must begin: positions in `frames`, each with the minimum capacity
-    /// of that segment.
+    /// Splits `frames` over segments. Returns, for each new segment, the position in `frames` at
+    /// which it begins and its minimum capacity.
     pub(crate) fn plan(mut self, frames: &[Frame], segment_bytes: u64) -> Vec<(usize, u64)> {
         let mut cuts = Vec::new();
         for (at, frame) in frames.iter().enumerate() {
@@ -88,7 +88,7 @@ impl Fill {
         cuts
     }
 
-    /// The state after this entry, whether or not it fits.
+    /// The segment's fill level after appending this entry, even if that exceeds the capacity.
     fn with(mut self, header: &Header) -> Fill {
         let supersedes = header.index <= self.last_index;
         if supersedes || self.last_point.is_none_or(|point| self.position - point >= POINT_SPACING) {
@@ -106,7 +106,7 @@ impl Fill {
     }
 }
 
-/// The minimum capacity of a segment for this entry.
+/// The size of the smallest segment that can hold this entry.
 fn least_capacity(header: &Header) -> u64 {
     let closing = PREFIX_BYTES as u64 + extent(Footer::payload_len(1, 1, 1)) + TRAILER_BYTES;
     // Two more blocks, so that a hard state still fits after the entry.

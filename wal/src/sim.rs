@@ -22,34 +22,34 @@ pub struct SimDisk {
     state: Arc<Mutex<State>>,
 }
 
-/// A call that can be made to fail.
+/// A kind of disk call, for injecting a fault with [`SimDisk::fail_nth`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Op {
-    /// Creating a file.
+    /// A call of [`Disk::create`]; opening an existing file does not count.
     Create,
-    /// Renaming a file.
+    /// A call of [`Disk::rename`]. If it fails, the file keeps its old name.
     Rename,
-    /// Removing a file.
+    /// A call of [`Disk::remove`] for a file that exists.
     Remove,
-    /// Syncing the directory.
+    /// A call of [`Disk::sync_dir`] or [`Disk::sync_subdir`].
     SyncDir,
-    /// Allocating space for a file.
+    /// A call of [`DiskFile::allocate`]. If it fails, the file keeps its length.
     Allocate,
-    /// Writing.
+    /// A write call, vectored or not. If it fails, a random prefix of the bytes is written.
     Write,
-    /// Syncing a file.
+    /// A call of [`DiskFile::sync_data`]. If it fails, later syncs skip the affected sectors.
     Sync,
-    /// Reading.
+    /// A positional read; access through a memory map does not count.
     Read,
 }
 
-/// How a call fails.
+/// The kind of error that an injected fault produces.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
-    /// `EIO`. A failed write has written a random part. After a failed sync the unsynced bytes stay
-    /// readable and later syncs succeed, but a crash loses them.
+    /// `EIO`. A failed write has written a random prefix. After a failed sync the unsynced bytes
+    /// stay readable and later syncs succeed, but a crash loses those bytes.
     Io,
-    /// `ENOSPC`, with the same consequences.
+    /// `ENOSPC`. Failed writes and syncs leave the file in the same state as with [`Fault::Io`].
     Full,
     /// A write stops after some of its bytes (`WriteZero`); a read returns too few bytes without an
     /// error; any other call fails as with [`Fault::Io`].
@@ -63,14 +63,14 @@ pub enum Unsynced {
     Name(String),
     /// A changed sector: the file's name, and the number of the sector.
     Sector(String, u64),
-    /// The file's growth.
+    /// An increase in the length of the file with this name.
     Length(String),
 }
 
 #[derive(Default)]
 struct State {
     files: Vec<Image>,
-    /// The current names, and the durable ones.
+    /// The directory as running code sees it: file name to position in `files`.
     live: BTreeMap<String, usize>,
     durable: BTreeMap<String, usize>,
     /// Changes of names since the last sync of the directory.
@@ -80,7 +80,7 @@ struct State {
     random: u64,
     capacity: Option<u64>,
     faults: Vec<(Op, u64, Fault)>,
-    /// Faults of modifying calls, by the number of the call.
+    /// Injected faults, each with the value of the counter `changes` at which it fires.
     change_faults: Vec<(u64, Fault)>,
     calls: BTreeMap<Op, u64>,
     changes: u64,
@@ -93,11 +93,12 @@ struct State {
 struct Image {
     live: Vec<u8>,
     durable: Vec<u8>,
-    /// Length and allocated space. The images may be shorter; the rest is zero.
+    /// The file's length, which is also its allocated space. Bytes beyond the stored vectors read
+    /// as zero.
     len: u64,
     durable_len: u64,
     dirty: BTreeSet<u64>,
-    /// Unreadable blocks of [`BLOCK_BYTES`].
+    /// Numbers of the blocks that fail to read with `EIO`, in units of [`BLOCK_BYTES`].
     refused: BTreeSet<u64>,
 }
 
@@ -109,13 +110,13 @@ enum NameChange {
 }
 
 impl SimDisk {
-    /// An empty directory.
+    /// An empty directory. `seed` determines its random numbers and the extent of failed writes.
     #[must_use]
     pub fn new(seed: u64) -> SimDisk {
         SimDisk::with(State { random: seed, ..State::default() })
     }
 
-    /// A directory that does not exist.
+    /// Simulates a data directory that does not exist: listing or locking it fails with `NotFound`.
     #[must_use]
     pub fn missing() -> SimDisk {
         SimDisk::with(State { missing: true, ..State::default() })
@@ -129,8 +130,8 @@ impl SimDisk {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the directory after a power failure: everything synced, and a random part of the
-    /// rest, chosen by `seed`. This directory itself is unaffected. Faults, capacity and locks are
+    /// Returns a copy of the directory as a power failure would leave it: all synced changes, and a
+    /// subset of the unsynced ones chosen by `seed`. Injected faults, the space limit and locks are
     /// not copied.
     #[must_use]
     pub fn crash(&self, seed: u64) -> SimDisk {
@@ -153,14 +154,15 @@ impl SimDisk {
         SimDisk::with(after)
     }
 
-    /// Makes the `nth` next call of this kind fail, counted from 1.
+    /// Makes the `nth` call of kind `op` from now on fail; 1 is the next call.
     pub fn fail_nth(&self, op: Op, nth: u64, fault: Fault) {
         let mut state = self.state();
         let at = state.calls.get(&op).copied().unwrap_or(0) + nth;
         state.faults.push((op, at, fault));
     }
 
-    /// The unsynced changes, in a fixed order.
+    /// The changes that a crash could lose, in the order that [`SimDisk::crash_keeping`] numbers
+    /// them.
     #[must_use]
     pub fn unsynced(&self) -> Vec<Unsynced> {
         let state = self.state();
@@ -180,9 +182,9 @@ impl SimDisk {
         found
     }
 
-    /// Returns the directory after a crash that keeps only those changes of [`SimDisk::unsynced`]
-    /// for which `keep`, called with their numbers in order, returns true. Faults and the power
-    /// switch are not copied.
+    /// Like [`SimDisk::crash`], but the caller picks the surviving changes: `keep` is called with
+    /// each position in the list [`SimDisk::unsynced`]. Injected faults and a scheduled power cut
+    /// are not copied.
     #[must_use]
     pub fn crash_keeping(&self, mut keep: impl FnMut(usize) -> bool) -> SimDisk {
         let state = self.state();
@@ -217,7 +219,7 @@ impl SimDisk {
         SimDisk::with(after)
     }
 
-    /// Makes the `nth` next modifying call fail, counted from 1, of whatever kind.
+    /// Makes the `nth` modifying call from now on fail, whatever its kind; 1 is the next call.
     pub fn fail_change(&self, nth: u64, fault: Fault) {
         let mut state = self.state();
         let at = state.changes + nth;
@@ -231,7 +233,7 @@ impl SimDisk {
         state.power_off_after = Some(state.changes + changes);
     }
 
-    /// Number of modifying calls so far.
+    /// Number of calls so far that modify the disk: every [`Op`] but reads.
     #[must_use]
     pub fn changes(&self) -> u64 {
         self.state().changes
@@ -247,18 +249,18 @@ impl SimDisk {
         self.state().evicted = true;
     }
 
-    /// Limits the space of all files; `None` removes the limit.
+    /// Limits the total size of all files, to simulate a full disk; `None` removes the limit.
     pub fn full(&self, bytes: Option<u64>) {
         self.state().capacity = bytes;
     }
 
-    /// Space allocated by all files.
+    /// Total length of all files: the amount that counts against the limit of [`SimDisk::full`].
     #[must_use]
     pub fn used_bytes(&self) -> u64 {
         self.state().used()
     }
 
-    /// Names of the files.
+    /// The current file names in sorted order, including those that are not durable yet.
     #[must_use]
     pub fn names(&self) -> Vec<String> {
         self.state().live.keys().cloned().collect()
@@ -271,7 +273,7 @@ impl SimDisk {
         state.live.get(name).map(|file| state.files[*file].live.clone())
     }
 
-    /// Changes bytes of a file durably, to simulate damage.
+    /// Simulates bit rot: applies `change` to the byte at `at`, durably.
     pub fn rot(&self, name: &str, at: u64, change: impl Fn(&mut u8)) {
         let mut state = self.state();
         let Some(file) = state.live.get(name).copied() else { return };
@@ -306,15 +308,15 @@ impl SimDisk {
         *image = Image::settled(bytes, len);
     }
 
-    /// Makes the block of 4 KiB with this byte unreadable (`EIO`), until it is written as a whole.
-    /// The use of it through a memory map panics, as it would end a process.
+    /// Simulates a bad sector: reads of the 4 KiB block around byte `at` fail with `EIO` until the
+    /// whole block is overwritten. Access through a memory map panics, in place of SIGBUS.
     pub fn refuse(&self, name: &str, at: u64) {
         let mut state = self.state();
         let Some(file) = state.live.get(name).copied() else { return };
         state.files[file].refused.insert(at / BLOCK_BYTES);
     }
 
-    /// Removes a file durably.
+    /// Simulates the loss of a file: removes it durably, bypassing injected faults.
     pub fn lose(&self, name: &str) {
         let mut state = self.state();
         state.live.remove(name);
@@ -371,7 +373,7 @@ impl State {
         self.live.values().map(|file| self.files[*file].len).sum()
     }
 
-    /// Counts a call. Returns its fault, if it must fail.
+    /// Counts a disk call, and fails it if a fault or a power cut is scheduled for it.
     fn enter(&mut self, op: Op) -> Result<(), (Fault, io::Error)> {
         let call = self.calls.entry(op).or_default();
         *call += 1;
@@ -431,8 +433,8 @@ impl Image {
         }
     }
 
-    /// Makes blocks readable that are written as a whole. A write to a part of a block reads the
-    /// rest of it first.
+    /// Heals the bad blocks that a write of `from..to` covers completely. Fails if it covers a bad
+    /// block only partly, because a real system would have to read that block first.
     fn rewrite(&mut self, from: u64, to: u64) -> io::Result<()> {
         let whole = from.div_ceil(BLOCK_BYTES)..to / BLOCK_BYTES;
         self.refused.retain(|block| !whole.contains(block));
@@ -445,8 +447,7 @@ impl Image {
         }
         let end = at as usize + bytes.len();
         if self.live.len() < end {
-            // Zeros after the written part are not stored, so that preparing a segment needs no
-            // memory.
+            // Do not store trailing zeros, so that zero-filling a segment needs no memory.
             if bytes.iter().all(|byte| *byte == 0)
                 && self.live.len() <= at as usize
                 && self.durable.len() <= at as usize
@@ -534,14 +535,14 @@ impl std::fmt::Debug for SimDisk {
     }
 }
 
-/// An open simulated file.
+/// A file opened on a [`SimDisk`]. It stays usable after a rename or removal.
 pub struct SimFile {
     disk: SimDisk,
     file: usize,
     mode: WriteMode,
 }
 
-/// The lock of a simulated directory.
+/// The lock of a simulated directory; dropping it releases the lock.
 pub struct SimLock {
     disk: SimDisk,
 }
@@ -552,7 +553,7 @@ impl Drop for SimLock {
     }
 }
 
-/// The process id in a simulated lock.
+/// The arbitrary process id that a simulated directory reports as its lock holder.
 const SIM_PID: u32 = 4711;
 
 impl Disk for SimDisk {
@@ -607,7 +608,8 @@ impl Disk for SimDisk {
     }
 
     fn create_dir(&self, _name: &str) -> io::Result<()> {
-        // Names are flat, so files in subdirectories need no directory.
+        // The simulator treats `directory/file` as a plain file name, so there is nothing to
+        // create.
         Ok(())
     }
 
@@ -677,7 +679,7 @@ impl DiskFile for SimFile {
         let aligned =
             |slice: &IoSlice<'_>| slice.len().is_multiple_of(unit) && (slice.as_ptr() as usize).is_multiple_of(unit);
         if self.mode == WriteMode::Direct && !(at.is_multiple_of(DIRECT_BYTES) && slices.iter().all(aligned)) {
-            // The same error as from the kernel.
+            // Linux rejects unaligned direct I/O with `EINVAL` too.
             return Err(io::ErrorKind::InvalidInput.into());
         }
         let mut state = self.disk.state();
@@ -689,7 +691,7 @@ impl DiskFile for SimFile {
             return Err(io::ErrorKind::StorageFull.into());
         }
         state.files[self.file].rewrite(at, at + total)?;
-        // A failed write has written some of its bytes.
+        // A write with an injected fault still writes a random prefix of its bytes.
         let mut left = if failed.is_some() { next_random(&mut state.random) % (total + 1) } else { total };
         let mut next = at;
         for slice in slices.iter() {
@@ -717,7 +719,7 @@ impl DiskFile for SimFile {
             }
             Err((_, error)) => {
                 if !power {
-                    // The pages count as clean from now on, although they never reached the disk.
+                    // As on Linux, a failed sync marks the pages clean without writing them.
                     state.files[self.file].dirty.clear();
                 }
                 Err(error)
@@ -742,9 +744,8 @@ impl DiskFile for SimFile {
     }
 }
 
-/// The unit in which files are read.
+/// The granularity of simulated bad blocks: one page.
 const BLOCK_BYTES: u64 = 4096;
-/// The error number for an unreadable block.
 const EIO: i32 = 5;
 
 /// A simulated memory map, which copies the bytes.

@@ -1,10 +1,9 @@
-//! Saves the bytes of unfinished writes before recovery cuts them from the end of the log.
+//! Saves a copy of each torn write before recovery truncates it from the end of the log.
 //!
-//! No acknowledgement of these bytes can be proven, but they are kept for inspection. The first
-//! [`CUT_FILES`] cuts get a file each. Later ones, and those on a full disk, are appended to one
-//! file, the area [`CUT_AREA`]. Its space is allocated in advance, so that a full disk does not
-//! keep a node from starting. Bytes that do not fit even there are not cut, and the log does not
-//! open.
+//! Nothing shows that such bytes were acknowledged, but they are kept for inspection. The first
+//! [`CUT_FILES`] torn writes get a file each. Later ones, and those on a full disk, are appended to
+//! the shared file [`CUT_AREA`]. That file is preallocated, so that a full disk does not keep a
+//! node from starting. If a torn write does not fit even there, the log does not open.
 
 use std::io;
 
@@ -13,21 +12,25 @@ use crate::error::{OpenError, SegmentId};
 use crate::open::io_at;
 use crate::types::RecoveryReport;
 
-/// The area for cut bytes. Each cut has a header in a block of 512 bytes (`GRVC`, CRC of the cut
-/// bytes, then segment, position and length, 8 bytes each, and the CRC of these 32 bytes), followed
-/// by the bytes, padded to 512. The area ends at the first block without a header.
+/// Name of the preallocated file that collects copies of torn writes.
+///
+/// Each copy is a header and then the bytes, both padded to 512. The header holds `GRVC`, the CRC
+/// of the bytes, segment id, position and length (8 bytes each), and its own CRC. The content ends
+/// at the first block without a header.
 pub(crate) const CUT_AREA: &str = "cut";
-/// Prefix of the names of single cut files.
+/// Name prefix of the files that each hold a copy of one torn write.
 pub(crate) const CUT_PREFIX: &str = "cut-";
-/// Maximum number of single cut files. The operator may remove them to make space for others.
+/// Maximum number of torn writes that are saved in a file of their own. The operator may delete
+/// these files to make room for new ones.
 pub(crate) const CUT_FILES: usize = 32;
-/// Free space kept in the area: several times the bytes that a busy node writes between two syncs.
+/// Free space kept preallocated for saving torn writes: several times what a busy node writes
+/// between two syncs.
 pub(crate) const CUT_AREA_BYTES: u64 = 1 << 20;
-/// Bytes per read and write.
+/// Chunk size for copying and comparing torn writes.
 const STEP_BYTES: u64 = 256 << 10;
 
-/// Creates the area and allocates its free space, if necessary. Its name is durable after the next
-/// sync of the directory.
+/// Creates the file that collects torn writes, if necessary, and preallocates its free space. The
+/// name is durable after the next sync of the directory.
 pub(crate) fn reserve<D: Disk>(disk: &D) -> io::Result<()> {
     let area = match disk.open(CUT_AREA, Some(WriteMode::Buffered)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => disk.create(CUT_AREA, WriteMode::Buffered)?,
@@ -36,13 +39,13 @@ pub(crate) fn reserve<D: Disk>(disk: &D) -> io::Result<()> {
     let (len, wanted) = (area.len()?, used(&area)? + CUT_AREA_BYTES);
     if len < wanted {
         area.allocate(wanted)?;
-        // Without this, the name could survive a power failure without the space.
+        // Sync the allocation, or the file could survive a power failure without its space.
         area.sync_data()?;
     }
     Ok(())
 }
 
-/// Saves the bytes `from..to` of a segment durably, before they are cut.
+/// Durably saves a copy of the torn write at `from..to` of a segment, before it is truncated.
 pub(crate) fn save<D: Disk>(
     disk: &D,
     file: &D::File,
@@ -57,7 +60,7 @@ pub(crate) fn save<D: Disk>(
     let mut number = 1;
     let saved = loop {
         match keeps(disk, &name, file, from, to).map_err(read)? {
-            // Saved by an earlier attempt to open the log, which crashed before the cut.
+            // The copy exists: an earlier recovery saved it, and crashed before truncating the log.
             Some(true) => break Ok(()),
             None if files >= CUT_FILES => break Err(io::ErrorKind::StorageFull.into()),
             None => break write(disk, &name, file, from, to),
@@ -88,12 +91,12 @@ fn write<D: Disk>(disk: &D, name: &str, file: &D::File, from: u64, to: u64) -> i
     kept.allocate(to - from)?;
     copy(file, &kept, (from, to), 0)?;
     kept.sync_data()?;
-    // If power fails before the directory is durable, nothing was cut yet, and the next open saves
-    // the same bytes again.
+    // A power failure before this sync is harmless: the log is not truncated yet, so the next
+    // recovery saves the same bytes again.
     disk.sync_dir()
 }
 
-/// Appends the bytes to the area, which grows if the disk has space.
+/// Appends a torn write to the shared file [`CUT_AREA`], which grows if the disk has space.
 fn append<D: Disk>(disk: &D, file: &D::File, (id, from, to): (u64, u64, u64)) -> io::Result<()> {
     let taken = reserve(disk);
     let area = disk.open(CUT_AREA, Some(WriteMode::Buffered))?;
@@ -108,7 +111,7 @@ fn append<D: Disk>(disk: &D, file: &D::File, (id, from, to): (u64, u64, u64)) ->
     let mut at = 0;
     while let Some((there, end)) = kept_at(&area, at)? {
         if there == header {
-            // Saved by an earlier attempt to open the log, which crashed before the cut.
+            // The copy exists: an earlier recovery saved it, and crashed before truncating the log.
             return area.sync_data();
         }
         at = end;
@@ -119,14 +122,14 @@ fn append<D: Disk>(disk: &D, file: &D::File, (id, from, to): (u64, u64, u64)) ->
         area.allocate(end)?;
         area.sync_data()?;
     }
-    // Write the header last, so that it proves that the bytes are complete.
+    // Write and sync the data before its header, so that a valid header implies complete data.
     copy(file, &area, (from, to), at + BLOCK_BYTES)?;
     area.sync_data()?;
     area.write_at(at, &header)?;
     area.sync_data()
 }
 
-/// The end of the used part of the area.
+/// The position after the last torn write saved in the file [`CUT_AREA`].
 fn used<F: DiskFile>(area: &F) -> io::Result<u64> {
     let mut at = 0;
     while let Some((_, end)) = kept_at(area, at)? {
@@ -135,7 +138,8 @@ fn used<F: DiskFile>(area: &F) -> io::Result<u64> {
     Ok(at)
 }
 
-/// The header at `at` and the end of its bytes; `None` if there is no header.
+/// Reads the header of the saved torn write at `at`. Returns it and the position of the next one;
+/// `None` if there is no valid header.
 fn kept_at<F: DiskFile>(area: &F, at: u64) -> io::Result<Option<([u8; HEADER_BYTES], u64)>> {
     let len = area.len()?;
     if at + BLOCK_BYTES > len {
@@ -152,9 +156,9 @@ fn kept_at<F: DiskFile>(area: &F, at: u64) -> io::Result<Option<([u8; HEADER_BYT
     Ok(Some((there, end)))
 }
 
-/// Size of a header in the area.
+/// Size of the header before each torn write in the file [`CUT_AREA`].
 const HEADER_BYTES: usize = 36;
-/// Headers and cut bytes begin at multiples of this.
+/// Alignment of headers and data in the file [`CUT_AREA`].
 const BLOCK_BYTES: u64 = 512;
 
 fn crc_of<F: DiskFile>(file: &F, from: u64, to: u64) -> io::Result<u32> {
@@ -170,7 +174,7 @@ fn copy<F: DiskFile>(file: &F, kept: &F, (from, to): (u64, u64), at: u64) -> io:
     pieces(file, from, to, |next, piece| kept.write_at(at + (next - from), piece))
 }
 
-/// Reads the bytes `from..to` in pieces.
+/// Reads the bytes `from..to` in chunks, and passes each to `take` with its file position.
 fn pieces<F: DiskFile>(
     file: &F,
     from: u64,
@@ -188,7 +192,7 @@ fn pieces<F: DiskFile>(
     Ok(())
 }
 
-/// Whether the file `name` has exactly these bytes; `None` if it does not exist.
+/// Whether the file `name` equals the bytes `from..to` of `file`; `None` if `name` does not exist.
 fn keeps<D: Disk>(disk: &D, name: &str, file: &D::File, from: u64, to: u64) -> io::Result<Option<bool>> {
     let kept = match disk.open(name, None) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),

@@ -6,7 +6,7 @@ use graven_frame::Chain;
 
 use crate::disk::WriteMode;
 
-/// The owner of a data directory. Every segment contains it.
+/// The cluster and node that own a data directory. Stored in the header of every segment file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Identity {
     /// The cluster's id, chosen at random when the cluster was created.
@@ -23,32 +23,32 @@ pub struct Identity {
 pub struct HardState {
     /// The highest term seen.
     pub term: u64,
-    /// The node that got this node's vote in that term, if any; node ids begin at 1.
+    /// The node that this node voted for in `term`, if any. Node ids begin at 1.
     pub vote: Option<u64>,
 }
 
-/// Settings of a log.
+/// Settings of a log, passed to [`crate::Wal::create`] and [`crate::Wal::open`].
 #[derive(Debug, Clone)]
 pub struct Options {
     /// Size of a segment file. A larger frame gets a larger segment. Rounded up to 4 KiB, at least
     /// 16 KiB.
     pub segment_bytes: u64,
-    /// How writes are made durable.
+    /// How writes are made durable; `fdatasync` by default.
     pub sync: SyncMethod,
-    /// Number of segments prepared after the active one; the last of them is the reserve for a full
-    /// disk. At least 1.
+    /// Number of empty segment files to allocate ahead of the active one; at least 1. The last of
+    /// them is held in reserve for a full disk.
     pub prepared_segments: usize,
-    /// Files of trimmed segments are kept for reuse until this many segments are prepared; further
-    /// ones are removed. Should be above `prepared_segments`, so that a log that is trimmed as fast
-    /// as it grows creates no new files.
+    /// Maximum number of spare segment files; up to this number, the files of trimmed segments are
+    /// reused instead of removed. Set it above `prepared_segments`, so that a log that is trimmed
+    /// as fast as it grows creates no new files.
     pub recycled_segments: usize,
-    /// The most bytes of removed segments that readers should keep on the disk by borrowing from
-    /// them. The log does not enforce it: above this value of [`ReaderStats::held_bytes`] the
-    /// caller should close its oldest reader.
+    /// Soft limit on the disk space of deleted segments that readers still pin through memory maps.
+    /// The log does not enforce it: when [`ReaderStats::held_bytes`] exceeds it, the caller should
+    /// close its oldest reader.
     pub held_limit_bytes: u64,
-    /// Open only a log of this cluster.
+    /// If set, opening fails unless the log belongs to the cluster with this id.
     pub expect_cluster: Option<u128>,
-    /// Open only the log of this node.
+    /// If set, opening fails unless the log belongs to the node with this id.
     pub expect_node: Option<u64>,
 }
 
@@ -66,7 +66,7 @@ impl Default for Options {
     }
 }
 
-/// How writes are made durable.
+/// The system calls that make writes durable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum SyncMethod {
@@ -92,29 +92,30 @@ impl SyncMethod {
         }
     }
 
-    /// The write mode of all other files. They need no direct I/O.
+    /// The write mode of all files but the active segment, which alone needs direct I/O.
     pub(crate) fn mode_of_others(self) -> WriteMode {
         if self == SyncMethod::Direct { WriteMode::Buffered } else { self.mode() }
     }
 }
 
-/// An entry that the log continues from. All fields are zero for the position before entry 1.
+/// Everything about a log entry that is needed to append the next one. All fields are zero for the
+/// start of the log, before entry 1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct LogBase {
-    /// Index of the entry.
+    /// Raft index of the entry; the next entry gets `index + 1`.
     pub index: u64,
-    /// Its term.
+    /// Raft term of the entry; the next entry must not have a lower one.
     pub term: u64,
-    /// Its chain value.
+    /// Running hash of the log up to and including the entry.
     pub chain: Chain,
-    /// Offset of the record after it.
+    /// Log offset that the first client record after the entry gets.
     pub next_offset: u64,
-    /// Its timestamp.
+    /// Timestamp in the entry's frame header, in milliseconds.
     pub timestamp_ms: u64,
 }
 
 impl LogBase {
-    /// The position after the entry with this header.
+    /// The state of a log whose last entry has this header.
     #[must_use]
     pub fn after(header: &graven_frame::Header) -> LogBase {
         LogBase {
@@ -127,82 +128,83 @@ impl LogBase {
     }
 }
 
-/// A position in the log with its size and time, for retention by bytes or age.
+/// A point between two log entries at which the log could be trimmed, for retention by size or age.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Waypoint {
-    /// The last entry before the position.
+    /// Index of the last entry before the waypoint.
     pub index: u64,
-    /// Offset of the record after it.
+    /// Log offset of the first client record after the waypoint.
     pub next_offset: u64,
-    /// Bytes of the log before it. Only differences between waypoints of the same call are
-    /// meaningful.
+    /// Size of the log up to the waypoint. Only differences between waypoints from one call of
+    /// [`crate::LogReader::waypoints`] are meaningful.
     pub bytes: u64,
-    /// The highest timestamp that an entry before it may have.
+    /// Upper bound on the timestamps of all entries before the waypoint.
     pub timestamp_ms: u64,
 }
 
-/// Consecutive entries of one term, up to the next run.
+/// A run of consecutive entries with the same Raft term. It ends where the next run begins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TermRun {
-    /// The term.
+    /// The Raft term that all entries of the run share.
     pub term: u64,
-    /// The first entry of the term in this log.
+    /// Index of the first entry of the term that is still in this log.
     pub first_index: u64,
 }
 
 /// The state of a log after it was opened. All of it is durable.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Recovered {
-    /// The owner of the log.
+    /// The cluster and node that own the log, as stored in its segment headers.
     pub identity: Identity,
-    /// The last hard state.
+    /// The Raft term and vote that were written last.
     pub hard_state: HardState,
-    /// The entry before the first one; all zero when the log begins with entry 1.
+    /// The entry just before the log's first entry; all zero when the log begins with entry 1.
     pub base: LogBase,
     /// The first entry: `base.index + 1`.
     pub first_index: u64,
-    /// The last entry; `base.index` when the log is empty.
+    /// Index of the last entry; `base.index` when the log is empty.
     pub last_index: u64,
-    /// Term of the last entry.
+    /// Term of the last entry; `base.term` when the log is empty.
     pub last_term: u64,
-    /// Chain value of the last entry.
+    /// Running hash of the log up to its last entry, which the next entry must continue.
     pub last_chain: Chain,
-    /// Offset of the next record.
+    /// Log offset that the next client record will get.
     pub next_offset: u64,
-    /// Timestamp of the last entry.
+    /// Timestamp of the last entry; that of `base` when the log is empty.
     pub last_timestamp_ms: u64,
     /// The highest commit index stored in the log; at most `last_index`.
     pub known_commit: u64,
-    /// The terms of the entries, in order.
+    /// The first index of each Raft term in the log, ascending.
     pub term_runs: Vec<TermRun>,
     /// Indexes of the membership entries, in order.
     pub memberships: Vec<u64>,
-    /// Actions of recovery, for the operator.
+    /// What recovery truncated, rewrote or found damaged, for the operator.
     pub report: RecoveryReport,
 }
 
-/// Actions of recovery. All zero after a clean close.
+/// What recovery did while it opened the log, for the operator.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RecoveryReport {
-    /// Segments that were read completely; for the others their footers were enough.
+    /// Number of segments that were read record by record. Of the other segments, only the summary
+    /// in the footer was read.
     pub scanned_segments: u64,
-    /// Bytes of an unfinished write that were cut from the end, after a copy was saved.
+    /// Bytes of a torn write that were truncated from the end of the log, after a copy was saved.
     pub torn_bytes: u64,
-    /// The file in the data directory that holds the copy.
+    /// The file in the data directory with a copy of the truncated torn write, if there was one.
     pub saved_as: Option<String>,
-    /// Bytes after the end that are left from an earlier use of the segment's file.
+    /// Bytes after the end of the log that are left from an earlier use of a recycled segment file.
     pub stale_bytes: u64,
     /// Bytes that were written again, because they may not have been synced.
     pub rewritten_bytes: u64,
-    /// Damage without loss, because the same data exists elsewhere: the other copy of a hard state,
-    /// or the records that a footer summarises. The disk should be checked.
+    /// Damage that lost no data: one of the two copies of a hard state, or a footer, which can be
+    /// rebuilt from its segment's records. The operator should check the disk.
     pub healed: Vec<crate::Damage>,
 }
 
-/// Progress of preparing segments.
+/// The result of one step of preallocating and zero-filling spare segment files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PrepareState {
-    /// All segments are prepared.
+    /// All spare segment files are allocated and filled; nothing is left to do.
     Ready,
     /// There is more to do: call again when the log is idle.
     More,
@@ -210,53 +212,54 @@ pub enum PrepareState {
     DiskFull,
 }
 
-/// Statistics of a log since it was opened.
+/// Statistics of the log's writer since the log was opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct WalStats {
-    /// Syncs, without those for preparing segments.
+    /// Number of file syncs, not counting those for zero-filling spare segments.
     pub syncs: u64,
-    /// Frames appended.
+    /// Number of log entries appended, including those that were overwritten later.
     pub frames: u64,
-    /// Bytes written for frames, hard states, sync points, opening blocks and footers; without the
-    /// zeros of preparation.
+    /// Bytes written for entries, hard states and segment metadata, not counting the zeros that
+    /// fill spare segments.
     pub bytes_written: u64,
-    /// Bytes written to prepare segments.
+    /// Bytes of zeros written to fill segment files ahead of their use.
     pub bytes_prepared: u64,
-    /// Changes to the next segment.
+    /// Number of times that the writer moved on to the next segment file.
     pub rotations: u64,
-    /// Segments with a footer that was written together with the last records, so that the rotation
-    /// needed no extra sync.
+    /// Number of segments whose footer was written together with their last records, which saves a
+    /// sync at rotation.
     pub sealed_ahead: u64,
-    /// Syncs for preparing segments.
+    /// Number of syncs made while zero-filling segment files ahead of their use.
     pub preparing_syncs: u64,
     /// Rotations into a segment that was allocated but not yet filled with zeros.
     pub unprepared_rotations: u64,
-    /// Segments allocated during an append, because they were not prepared in time.
+    /// Number of segment files allocated during an append, because no spare one was ready.
     pub late_allocations: u64,
-    /// Segment files created.
+    /// Number of segment files newly created, as opposed to recycled.
     pub created: u64,
-    /// Files of trimmed segments that were kept for reuse.
+    /// Number of files of trimmed segments that were kept for reuse instead of removed.
     pub recycled: u64,
-    /// Bytes of removed segments that readers keep on the disk.
+    /// Disk space of deleted segments that readers still pin through memory maps.
     pub held_bytes: u64,
-    /// Segments in use.
+    /// Current number of sealed and active segments, not counting spare files.
     pub segments: u64,
-    /// Bytes of all segment files, the prepared ones included.
+    /// Current size of all segment files, including the preallocated spare ones.
     pub bytes_on_disk: u64,
 }
 
-/// Statistics of a log for its readers.
+/// Statistics that any thread can get from [`crate::LogReader::stats`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ReaderStats {
-    /// Segments in use.
+    /// Number of sealed and active segments, not counting spare files.
     pub segments: u64,
-    /// Written bytes in them.
+    /// Bytes written to the sealed and active segments, not counting their unused space.
     pub bytes: u64,
-    /// Removed segments that readers keep on the disk by borrowing from them.
+    /// Number of deleted segments that stay on the disk because readers still have them mapped.
     pub held_segments: u64,
-    /// Bytes of these segments.
+    /// Disk space of the deleted segments that readers still have mapped.
     pub held_bytes: u64,
-    /// [`Options::held_limit_bytes`]. Above it the oldest reader should be closed.
+    /// A copy of [`Options::held_limit_bytes`]. When `held_bytes` exceeds it, the caller should
+    /// close its oldest reader.
     pub held_limit_bytes: u64,
 }
 
@@ -280,7 +283,7 @@ pub struct Counters {
 }
 
 impl Counters {
-    /// The current values.
+    /// Reads the counters one by one, so the result is not an atomic snapshot.
     #[must_use]
     pub fn load(&self) -> WalStats {
         let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);

@@ -1,13 +1,12 @@
 //! The readable bytes of the segments, through memory maps.
 //!
-//! The active segment is mapped through the writer's descriptor: on overlay file systems another
-//! one may show the file as it was before its first change. All other segments are mapped when they
-//! are read, at most [`MAPS_MAX`] of them at a time, because the system limits the maps of a
-//! process (`vm.max_map_count`) and a log may have more segments.
+//! The active segment is mapped through the writer's descriptor, because on overlay file systems
+//! another descriptor may show stale content. Sealed segments are mapped on demand, at most
+//! [`MAPS_MAX`] at a time, because a log may have more segments than `vm.max_map_count` allows.
 //!
-//! The use of a mapped byte that the disk cannot read raises SIGBUS, which ends the process. So
-//! [`Source`] loads all bytes by a call that can fail before it uses them. One case is left: a
-//! loaded page that leaves memory again before its use, and then cannot be read.
+//! Touching a mapped byte that the disk cannot read raises SIGBUS. So [`Source`] first loads the
+//! bytes with a call that can return an error. One risk remains: a loaded page may be evicted
+//! before it is touched, and then be unreadable.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -21,38 +20,37 @@ use crate::disk::{DiskMap, Lease, is_unreadable};
 use crate::error::{Damage, ReadError, SegmentId};
 use crate::scrub::Files;
 
-/// Maximum number of sealed segments that are mapped, without those that readers still borrow from.
-/// With more readers at different positions, some map their segment again for each read.
+/// Maximum number of sealed segments in the cache of memory maps. An evicted map lives on while
+/// readers borrow from it. With readers in more segments than this, some remap for every read.
 const MAPS_MAX: usize = 8;
 
-/// Read-ahead at a new position, where often only the header of a record is read.
+/// Read-ahead after a seek. It is small, because often only a record header is read.
 const LOOK_UP_BYTES: u64 = 8 << 10;
 /// Read-ahead of a sequential read: as much as a subscription reads at a time.
 const READ_ON_BYTES: u64 = 64 << 10;
 
-/// The description of bytes that the disk cannot read.
+/// The damage message for a read that failed with a media error such as `EIO`.
 pub(crate) const UNREADABLE: &str = "the disk cannot read it";
 
-/// The readable bytes of one segment.
+/// The readers' handle to one segment: its memory map, and how much of it is written.
 pub(crate) struct View {
     pub(crate) id: u64,
     pub(crate) salt: u64,
     capacity: u64,
-    /// The written mark: bytes before it do not change any more.
+    /// The write position in the file. Bytes before it never change, so readers may borrow them.
     pub(crate) written: AtomicU64,
     maps: Arc<Maps>,
     map: Mutex<OpenMap>,
 }
 
-/// The memory maps of one segment.
 #[derive(Default)]
 struct OpenMap {
     current: Option<Arc<dyn DiskMap>>,
-    /// Closed maps that readers borrowed from when this was last checked.
+    /// Weak references to closed maps of this segment that readers may still borrow from.
     borrowed: Vec<Lease>,
 }
 
-/// The memory maps of all sealed segments.
+/// Cache that limits how many sealed segments are mapped at once.
 pub(crate) struct Maps {
     files: Box<dyn Files>,
     /// The mapped segments, in the order in which they were mapped.
@@ -68,7 +66,7 @@ impl Maps {
         &*self.files
     }
 
-    /// Notes a new map, and closes the oldest one if there are too many.
+    /// Registers a newly mapped segment, and closes the oldest map if the cache is full.
     fn note(&self, view: &Arc<View>) {
         let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
         open.push_back(Arc::downgrade(view));
@@ -105,8 +103,8 @@ impl View {
         self.lock().current.take()
     }
 
-    /// Closes the map of the segment's file. It exists until the last reader that borrows from it
-    /// is gone.
+    /// Drops this view's reference to the segment's map. The file stays mapped until the last
+    /// reader that borrows from it is gone.
     pub(crate) fn close_map(&self) {
         let mut open = self.lock();
         let closed = open.current.take();
@@ -120,8 +118,8 @@ impl View {
         }
     }
 
-    /// Closes the view of a segment that is not in the index any more. Returns leases of everything
-    /// through which its file can still be read.
+    /// Closes the view of a segment that was removed from the index. Returns weak references that
+    /// stay alive as long as any reader can still read the file.
     pub(crate) fn release(self: Arc<View>) -> Vec<Lease> {
         let view: Arc<dyn std::any::Any + Send + Sync> = Arc::clone(&self) as _;
         let lease = Arc::downgrade(&view);
@@ -129,7 +127,8 @@ impl View {
         self.close_map();
         let mut leases = self.lock().borrowed.clone();
         match Arc::into_inner(self) {
-            // A reader may have mapped the file once more, but none can do so from now on.
+            // This was the last reference to the view. Close the map again, because a reader may
+            // have mapped the file since the first close.
             Some(view) => {
                 view.close_map();
                 leases.clone_from(&view.lock().borrowed);
@@ -139,13 +138,13 @@ impl View {
         leases
     }
 
-    /// The map, if it is open. Does not wait for the disk.
+    /// The segment's memory map, if it is mapped already. Never blocks.
     pub(crate) fn open_map(&self) -> Option<Arc<dyn DiskMap>> {
-        // If another thread holds the lock, it is waiting for the disk.
+        // Use `try_lock`: a thread that holds the lock may be blocked on the disk.
         self.map.try_lock().ok()?.current.clone()
     }
 
-    /// The map. Maps the segment's file if necessary.
+    /// The segment's memory map. Maps the file first if necessary, which may block.
     ///
     /// # Errors
     /// `NotFound` if the segment was trimmed, or a disk error.
@@ -162,15 +161,16 @@ impl View {
     }
 }
 
-/// Access to the bytes of one segment before its written mark.
+/// One read's access to the written bytes of a segment. Loads them before use, so that a bad block
+/// gives an error instead of SIGBUS.
 pub(crate) struct Source {
     pub(crate) view: Arc<View>,
     map: Arc<dyn DiskMap>,
-    /// The written mark when this was created.
+    /// The segment's write position when this `Source` was opened; reads must stay below it.
     pub(crate) written: u64,
-    /// End of the read-ahead: later bytes are loaded only when they are used.
+    /// File position beyond which nothing is read ahead.
     ahead_to: u64,
-    /// The range loaded last.
+    /// The byte range loaded most recently; reads inside it skip the load.
     loaded: Cell<(u64, u64)>,
 }
 
@@ -181,7 +181,6 @@ impl Source {
         Ok(Source { map, written: view.written(), view, ahead_to: 0, loaded: Cell::new((0, 0)) })
     }
 
-    /// Allows read-ahead up to `to`.
     pub(crate) fn ahead_to(self, to: u64) -> Source {
         Source { ahead_to: to, ..self }
     }
@@ -197,7 +196,7 @@ impl Source {
         let ahead = ahead.min(self.ahead_to).max(to);
         match self.map.load(from, ahead) {
             Ok(()) => self.loaded.set((from, ahead)),
-            // The read-ahead may include an unreadable block.
+            // The error may come from the read-ahead, so retry with only the requested bytes.
             Err(_) => self.map.load(from, to)?,
         }
         Ok(())
@@ -217,15 +216,13 @@ impl Source {
         Ok(())
     }
 
-    /// Whether the bytes `from..to` are in memory.
     pub(crate) fn is_resident(&self, from: u64, to: u64) -> bool {
         self.map.is_resident(from, to)
     }
 }
 
-/// The error for bytes `from..to` of a segment, which has the entries `first_index..=last_index`,
-/// that were not read. Only an unreadable or missing file is damage: the system may also lack
-/// memory or file descriptors.
+/// Converts an I/O error from reading a segment into a [`ReadError`]. Only a media error or a
+/// missing file counts as damage; other errors, such as a lack of memory, may be temporary.
 pub(crate) fn unread(
     segment: u64,
     (from, to): (u64, u64),

@@ -1,14 +1,13 @@
-//! Finds an entry between two index points by reading record headers in the memory map.
+//! Finds an entry between two points of the sparse index, by reading record headers in the memory
+//! map.
 //!
-//! [`walk`] reads from record to record. Before it, [`approach`] skips most of them by
-//! interpolation: it guesses the position of the entry and searches for a record there. A record
-//! counts only if its prefix has a right CRC and the id, salt and position of this segment, so that
-//! a copy inside a payload is not mistaken for one.
+//! [`walk`] scans record by record. [`approach`] runs first and skips most records by interpolation
+//! search: it guesses the entry's position and looks for a record there. A record counts only if
+//! its CRC, segment id, salt and position are right, so bytes in a payload cannot pass for one.
 //!
-//! Between two points there may be superseded entries. All of them have an index of at least
-//! `until`, the entry of the next point: an entry that supersedes a lower index gets its own point,
-//! so it is not between two points. So up to `until`, indexes, offsets and timestamps never
-//! decrease.
+//! Overwritten entries may lie between two points, but never below the index of the second point
+//! (`until`): an entry that overwrites others always gets its own point. So up to `until`, indexes,
+//! offsets and timestamps never decrease.
 
 use graven_frame::{HEADER_BYTES, Header, decode_header};
 
@@ -17,26 +16,26 @@ use crate::format::{BOUNDARY, PREFIX_BYTES, Point, Prefix, PrefixFound, RecordKi
 use crate::index::Located;
 use crate::view::{Source, UNREADABLE};
 
-/// An entry found by [`walk`].
 pub(crate) struct Met {
     pub(crate) header: Header,
-    /// The position of its frame.
+    /// File position of the entry's frame, just after the record prefix.
     pub(crate) frame_at: u64,
 }
 
-/// Bytes searched for a record after each guess. If records are longer on average, there are few
-/// between two points, and reading all of them is faster.
+/// How far the interpolation search scans for a record after each guessed position. If the average
+/// record is longer than this, a plain scan is faster and is used instead.
 const LOOK_BYTES: u64 = 4 << 10;
-/// Distance at which reading on costs no more than another guess.
+/// The interpolation search stops at a range this small, which is as cheap to scan linearly.
 const NEAR_BYTES: u64 = 1 << 10;
-/// [`NEAR_BYTES`] as a difference of keys.
+/// The interpolation search also stops when its key (index, offset or timestamp) is this close to
+/// the target.
 const NEAR_KEYS: u64 = 3;
-/// Distance by which each guess is too low, because records can only be read forwards.
+/// The interpolation search aims this far before its estimate, because records can only be scanned
+/// forwards.
 const AIM_LOW_BYTES: u64 = 512;
 
-/// Moves a position forward to the entry with the highest key up to `wanted`, or to one shortly
-/// before it. Changes nothing if that is not cheap, or if a record is damaged, which [`walk`] will
-/// report.
+/// Advances `located` by interpolation search to the last entry whose key is at most `wanted`, or
+/// to shortly before that entry. Best effort: damaged records are left for [`walk`] to report.
 pub(crate) fn approach(
     located: &mut Located,
     wanted: u64,
@@ -53,7 +52,7 @@ pub(crate) fn approach(
     let mut guess = true;
     while high.saturating_sub(low) > NEAR_BYTES && wanted.saturating_sub(low_key) > NEAR_KEYS {
         // Interpolation may converge slowly for unevenly distributed keys, so every other step
-        // takes the middle.
+        // bisects instead.
         let aim = match high_key {
             Some(high_key) if guess && high_key > low_key => {
                 let part = u128::from(high - low) * u128::from(wanted.saturating_sub(low_key).min(high_key - low_key))
@@ -78,7 +77,7 @@ pub(crate) fn approach(
     }
 }
 
-/// The first frame of this segment that begins in `from..to`.
+/// Finds the first log entry whose record begins in the byte range `from..to`.
 fn record_behind(source: &Source, from: u64, to: u64) -> Option<(u64, Header)> {
     let mut at = from;
     let mut bytes = [0; PREFIX_BYTES + HEADER_BYTES];
@@ -111,8 +110,8 @@ fn is_at(prefix: &Prefix, source: &Source, at: u64) -> bool {
     prefix.salt == source.view.salt && prefix.segment == source.view.id && prefix.position == at
 }
 
-/// Reads frame headers from a position on until `stop` returns true, which must happen before entry
-/// `until`.
+/// Scans entry headers from `located` on, and returns the first entry for which `stop` is true.
+/// `stop` must accept an entry before index `located.until`.
 pub(crate) fn walk(located: &Located, mut stop: impl FnMut(&Met) -> bool) -> Result<Met, ReadError> {
     let source = &located.source;
     let written = source.written;
@@ -124,8 +123,8 @@ pub(crate) fn walk(located: &Located, mut stop: impl FnMut(&Met) -> bool) -> Res
         if at + PREFIX_BYTES as u64 > written {
             return damaged("the segment ends before the entry");
         }
-        // Control records may be shorter than a frame's header. Do not read beyond the written
-        // mark.
+        // The last record may be shorter than a frame header, so do not read past the written
+        // bytes.
         let there = bytes.len().min((written - at) as usize);
         if source.copy(at, &mut bytes[..there]).is_err() {
             return damaged(UNREADABLE);
@@ -134,7 +133,8 @@ pub(crate) fn walk(located: &Located, mut stop: impl FnMut(&Met) -> bool) -> Res
         let prefix = match prefix.first_chunk().map(Prefix::decode) {
             Some(PrefixFound::Good(prefix)) if is_at(&prefix, source, at) => prefix,
             _ => match second_copy(source, at) {
-                // Only the first copy of a hard state is damaged. Continue after the record.
+                // The damaged record is the first copy of a hard state, and the second copy is
+                // intact. Skip both.
                 Some(second) => {
                     at = second.end();
                     continue;
@@ -160,7 +160,7 @@ pub(crate) fn walk(located: &Located, mut stop: impl FnMut(&Met) -> bool) -> Res
     }
 }
 
-/// The second copy of a hard state with a damaged first copy at `at`.
+/// The prefix of a hard state's second copy, assuming a damaged first copy at `at`.
 fn second_copy(source: &Source, at: u64) -> Option<Prefix> {
     let second = twin_of(at);
     if second + PREFIX_BYTES as u64 > source.written {
