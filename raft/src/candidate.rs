@@ -14,7 +14,6 @@ use crate::message::Message;
 use crate::quorum;
 use crate::types::{LogId, NodeId, Role, Term};
 
-/// The votes of the current election or pre-vote.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Ballot {
     pub(crate) granted: BTreeSet<NodeId>,
@@ -27,8 +26,8 @@ impl Ballot {
         self.refused.clear();
     }
 
-    /// Records an answer. A granted vote stays granted, because a refusal may be an older message
-    /// that was delayed.
+    /// Records a voter's answer. A refusal does not cancel a granted vote, because the refusal may
+    /// be an older message that was delayed.
     fn note(&mut self, from: NodeId, granted: bool) {
         let answers = if granted { &mut self.granted } else { &mut self.refused };
         answers.insert(from);
@@ -39,7 +38,6 @@ impl Ballot {
     }
 }
 
-/// Why an election is held.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Cause {
     Timeout,
@@ -48,11 +46,11 @@ pub(crate) enum Cause {
 }
 
 impl Core {
-    /// Whether this node may start an election: it is a voter, has applied what was committed when
-    /// it started, its disk answers, and its term and vote are durable.
+    /// Whether this node may start an election. It must be a voter, must have applied the entries
+    /// that were committed at its startup, and its disk must not be stalled.
     ///
-    /// Without the last condition, a sync slower than the timeout would start the next election
-    /// before the first request for votes left.
+    /// Its term and vote must also be durable. Otherwise a sync slower than the election timeout
+    /// would start the next election before the requests for votes were sent.
     pub(crate) fn may_campaign(&self) -> bool {
         self.votes()
             && self.applied >= self.must_apply
@@ -61,15 +59,15 @@ impl Core {
             && !self.hard_state_pending()
     }
 
-    /// Whether this node takes part in elections.
     fn votes(&self) -> bool {
         self.config.may_vote && !self.abstaining
     }
 
-    /// Whether this node may have to win an election: it is a voter in the membership in force, or
-    /// in an earlier one while the later ones may be uncommitted. If only this node holds the entry
-    /// that removes it, no other node can win, because this node refuses its vote to their shorter
-    /// logs (thesis 4.2.2).
+    /// Whether this node is a voter in the newest committed membership or in a later one.
+    ///
+    /// A node whose removal is not committed must still stand for election. If only this node holds
+    /// the entry that removes it, it refuses its vote to the others, and none of them may be able
+    /// to win (thesis 4.2.2).
     fn is_needed(&self) -> bool {
         self.log.memberships().iter().any(|(_, membership)| membership.is_voter(self.config.id))
     }
@@ -89,8 +87,8 @@ impl Core {
         self.maybe_win_pre_vote();
     }
 
-    /// Starts an election in a new term (Raft paper 5.2). The requests for votes leave, and this
-    /// node's own vote counts, once term and vote are durable.
+    /// Starts an election in a new term (Raft paper 5.2). Until the new term and vote are durable,
+    /// no request for votes is sent and this node's own vote does not count.
     pub(crate) fn become_candidate(&mut self, cause: Cause) {
         self.role = Role::Candidate;
         self.leader = None;
@@ -111,7 +109,6 @@ impl Core {
         others.filter(|&node| node != self.config.id && members.is_voter(node)).collect()
     }
 
-    /// Counts a candidate's own vote, because its term and vote are durable.
     pub(crate) fn on_own_vote_durable(&mut self) {
         if self.role == Role::Candidate {
             self.ballot.note(self.config.id, true);
@@ -138,22 +135,22 @@ impl Core {
         }
         if deserves_vote && self.hard.vote == Some(from) {
             self.restart_election_timer();
-            // If power fails before the sync, the vote is forgotten, but no candidate has received
-            // it.
+            // The reply waits for the sync, so no candidate counts a vote that a power failure
+            // could erase.
             self.send_after_persist(from, Message::VoteReply { term, granted: true });
         } else {
             self.send(from, Message::VoteReply { term, granted: false });
         }
     }
 
-    /// Whether a log that ends with `last` holds every entry of this log that may be committed
+    /// Whether a candidate's log, which ends with `last`, is at least as up to date as this node's
     /// (Raft paper 5.4.1).
     fn is_complete(&self, last: LogId) -> bool {
         last >= self.log.last_id()
     }
 
-    /// Whether this node has a live leader: it heard it within the minimum election timeout, or it
-    /// leads and heard a quorum (thesis 4.2.3, 6.2).
+    /// Whether this node has a live leader (thesis 4.2.3, 6.2). A follower must have heard from the
+    /// leader within the minimum election timeout; a leader must have heard from a quorum.
     fn hears_leader(&self) -> bool {
         match self.role {
             Role::Leader => !self.quorum_lost(),
@@ -162,8 +159,8 @@ impl Core {
     }
 
     pub(crate) fn on_pre_vote_reply(&mut self, from: NodeId, campaign: Term, granted: bool) {
-        // Refusals are ignored: one may answer an earlier pre-vote for the same term, when the
-        // voter still had a leader.
+        // Refused pre-votes are ignored. A refusal may be a late answer to an earlier pre-vote for
+        // the same term, from when the voter still had a leader.
         if self.role == Role::PreCandidate && granted && campaign == self.hard.term.next() {
             self.ballot.note(from, true);
             self.maybe_win_pre_vote();
@@ -184,8 +181,8 @@ impl Core {
     }
 
     fn maybe_win(&mut self) {
-        // A quorum counts only with this node's own vote, which is durable: votes must survive any
-        // crash.
+        // A candidate does not become leader before its own vote is durable, even if the other
+        // votes are a quorum.
         let own = self.ballot.granted.contains(&self.config.id);
         match self.verdict() {
             Some(quorum::Verdict::Won) if own => self.become_leader(),

@@ -1,8 +1,8 @@
 //! Rate limit for followers that catch up while clients append.
 //!
-//! Sending all that a recovering follower lacks can saturate disks and processors for seconds and
-//! slow down appends, which a majority commits without it. So the leader sends it one append at a
-//! time: the next when the last is durable there. The limit does not apply when
+//! Sending a recovering follower its whole backlog at full speed can saturate disks and processors
+//! for seconds, which slows down the clients' appends. So the leader keeps only one append in
+//! flight to that follower. The limit does not apply when
 //!
 //! - commits or a leadership transfer need the follower,
 //! - no client appends,
@@ -16,17 +16,18 @@ use crate::types::{NodeId, Tick};
 
 /// A follower that lacks fewer entries than this is slow, not recovering.
 const FAR_ENTRIES: u64 = 64;
-/// Interval at which the follower's rate is compared with the clients'. Longer than a short stall
-/// of a disk.
+/// How often a recovering follower's replication rate is compared with the clients' append rate.
+/// Longer than a short disk stall.
 const SAMPLE_US: u64 = 250_000;
 
-/// State of the rate limit of one follower.
+/// State of the rate limit for one follower that is catching up.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct CatchUp {
     last_sample: Option<Sample>,
-    /// No client appended between the last two samples.
+    /// Whether the clients appended nothing during the last sampling interval.
     clients_idle: bool,
-    /// The follower has caught up, or did not gain on the clients. Holds until it is probed again.
+    /// Set when the follower has caught up, or is catching up too slowly under the rate limit.
+    /// Cleared when the leader probes the follower again.
     unlimited: bool,
 }
 
@@ -53,7 +54,7 @@ impl CatchUp {
 }
 
 impl Core {
-    /// Whether the follower at position `at` gets one append at a time.
+    /// Whether the follower `progress[at]` is catching up and limited to one append in flight.
     pub(crate) fn is_catch_up_limited(&mut self, at: usize) -> bool {
         let (now, appended) = (self.now, self.appended_bytes);
         let follower = &mut self.progress[at];
@@ -62,8 +63,8 @@ impl Core {
             return false;
         }
         if self.commit.0.saturating_sub(follower.matched.0) < FAR_ENTRIES {
-            // The follower has caught up. If it falls behind again without a lost connection, it is
-            // slow, and a limit would make it slower.
+            // The follower has caught up, so lift the rate limit for this connection. If it falls
+            // behind again, it is merely slow, and a limit would make it slower.
             follower.catch_up.unlimited = true;
         }
         if follower.catch_up.unlimited || follower.path_bytes > u64::from(self.config.max_append_bytes) {
@@ -79,8 +80,8 @@ impl Core {
         leads_next || !quorum::agreed(self.log.membership(), |other| other != node && self.keeps_up(other))
     }
 
-    /// Whether `node` acknowledges new entries promptly. Its distance from the commit index alone
-    /// does not show that: the commit index stands still when too few nodes acknowledge.
+    /// Whether `node` acknowledges new entries promptly. Being close to the commit index is not
+    /// enough, because the commit index stalls when too few nodes acknowledge.
     fn keeps_up(&self, node: NodeId) -> bool {
         if node == self.config.id {
             return !self.space.full;

@@ -26,7 +26,7 @@ pub enum Change {
 }
 
 impl Change {
-    /// The node to change.
+    /// The node that is added, promoted, demoted or removed.
     #[must_use]
     pub fn node(self) -> NodeId {
         match self {
@@ -51,14 +51,14 @@ pub enum ChangeError {
     /// A joint membership needs old voters: add the first voter with [`Membership::simple`].
     #[error("the membership has no voters yet: add the first one by itself")]
     NoVotersYet,
-    /// Majorities before and after need not overlap: use [`Membership::enter_joint`], or change one
-    /// voter at a time.
+    /// A change of several voters at once could create two disjoint majorities. Use
+    /// [`Membership::enter_joint`], or change one voter at a time.
     #[error("{changed} voters are added or removed at once: go through a joint membership, or change one at a time")]
     SeveralVoters {
-        /// The number of voters added or removed.
+        /// Voters added plus voters removed; at least 2.
         changed: usize,
     },
-    /// Node ids begin at 1.
+    /// A change names node 0, but node ids begin at 1.
     #[error("node id 0 is invalid: ids begin at 1")]
     NodeZero,
 }
@@ -70,7 +70,8 @@ impl Membership {
     /// On an empty membership this adds the first voter of a cluster.
     ///
     /// # Errors
-    /// Joint already, several voters at once, no voter left, or a node id of zero.
+    /// The membership is joint, several voters would change, no voter would be left, or a node id
+    /// is zero.
     pub fn simple(&self, changes: &[Change]) -> Result<Membership, ChangeError> {
         if self.is_joint() {
             return Err(ChangeError::Joint);
@@ -80,11 +81,11 @@ impl Membership {
         if changed > 1 { Err(ChangeError::SeveralVoters { changed }) } else { Ok(next) }
     }
 
-    /// The joint membership that begins `changes`, of which there may be any number, or none (Raft
-    /// paper 6; thesis 4.3).
+    /// The joint membership of the current voters and the voters after `changes`. Any number of
+    /// voters may change (Raft paper 6; thesis 4.3).
     ///
     /// # Errors
-    /// Joint already, no voters before or after, or a node id of zero.
+    /// The membership is joint already, there are no old or no new voters, or a node id is zero.
     pub fn enter_joint(&self, changes: &[Change]) -> Result<Membership, ChangeError> {
         if self.is_joint() {
             return Err(ChangeError::Joint);
@@ -97,10 +98,10 @@ impl Membership {
         Ok(next)
     }
 
-    /// The plain membership after a joint one, without the old voters.
+    /// The membership that ends joint consensus: the outgoing voters are dropped.
     ///
     /// # Errors
-    /// Not joint.
+    /// The membership is not joint.
     pub fn leave_joint(&self) -> Result<Membership, ChangeError> {
         if !self.is_joint() {
             return Err(ChangeError::NotJoint);
@@ -222,8 +223,8 @@ mod tests {
         }
     }
 
-    /// For every membership of four nodes, every list of at most two changes, and the joint
-    /// memberships that result.
+    /// Exhaustive test: applies every list of at most two changes to every membership of four
+    /// nodes, and checks that old and new quorums overlap.
     #[test]
     fn quorums_of_consecutive_memberships_meet() {
         let nodes = [N1, N2, N3, N4];
@@ -248,7 +249,8 @@ mod tests {
     }
 
     proptest::proptest! {
-        /// Random changes in random order: each accepted one keeps the rules.
+        /// Applies random membership changes, and checks that quorums overlap across each accepted
+        /// one.
         #[test]
         fn any_sequence_of_allowed_changes_keeps_the_rules(
             steps in proptest::collection::vec((0u8..3, proptest::collection::vec((0u8..3, 1u64..7), 0..6)), 1..12),

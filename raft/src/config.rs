@@ -1,11 +1,11 @@
-//! Settings of a core, and the recovered state that it starts from.
+//! Settings of the Raft core, and the recovered state that it starts from.
 
 use crate::types::{HardState, Index, LogId, Membership, NodeId, Term};
 
-/// Settings. Times are microseconds.
+/// Settings of one node's Raft core. Times are in microseconds.
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// This node's id.
+    /// This node's id, as it appears in memberships; at least 1.
     pub id: NodeId,
     /// Interval of a leader's heartbeats. Default 50 ms. Keep it below a third of `election_us`, so
     /// that one lost message does not cause an election.
@@ -14,24 +14,26 @@ pub struct Config {
     /// far above a round trip and a sync.
     pub election_us: u64,
     /// How long an append may stay unanswered before the leader probes the follower. Default 500
-    /// ms: above a slow sync.
+    /// ms, which is longer than a slow sync.
     pub append_timeout_us: u64,
     /// How long a read waits for a quorum to confirm the leader. Default 1 s.
     pub read_timeout_us: u64,
-    /// Bytes in flight to one follower, unless [`crate::Core::set_window`] allows more. Default 1
-    /// MiB: about bandwidth times (round trip + sync) within one data centre.
+    /// Maximum unacknowledged bytes per follower, unless [`crate::Core::set_window`] allows more.
+    /// The default of 1 MiB is about the bandwidth-delay product within one data centre, counting
+    /// the sync.
     pub window_bytes: u64,
-    /// Appends in flight to one follower. Default 128.
+    /// Maximum number of unacknowledged appends per follower. Default 128.
     pub window_messages: usize,
-    /// Bytes in one append. A single larger frame is sent alone. Default 256 KiB.
+    /// Maximum size of one append message. An entry that is larger is sent alone. Default 256 KiB.
     pub max_append_bytes: u32,
-    /// Age of the oldest unsynced write at which a leader hands over. Default 1 s.
+    /// A leader hands over leadership when one of its disk writes has stayed unsynced for this
+    /// long. Default 1 s.
     pub disk_stall_us: u64,
     /// Age of the oldest unsynced write at which [`crate::Alarm::DiskDead`] is raised. Default 30
     /// s.
     pub disk_dead_us: u64,
-    /// Seeds election timeouts and read tokens. Must differ between nodes, and between two runs of
-    /// one node.
+    /// Seed for the random election timeouts and the ids of forwarded reads. Must differ between
+    /// nodes, and between two runs of one node.
     pub seed: u64,
     /// `false` for a node with a damaged log: it follows a leader, but neither votes nor stands for
     /// election.
@@ -39,7 +41,7 @@ pub struct Config {
 }
 
 impl Config {
-    /// The defaults, for node `id`.
+    /// Default settings for node `id`. `seed` must be new in every process.
     #[must_use]
     pub fn new(id: NodeId, seed: u64) -> Self {
         Self {
@@ -59,24 +61,25 @@ impl Config {
     }
 }
 
-/// The state that recovery found. All of it must be durable.
+/// The Raft state read from disk at startup. All of it must be durable.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Restored {
-    /// Term and vote.
+    /// The term and vote that were last persisted.
     pub hard_state: HardState,
     /// The first index in the log: the one after `base`.
     pub first: Index,
     /// The entry before `first`; all zero for a log that starts at 1.
     pub base: LogId,
-    /// Each term in the log with its first index, ascending. A run that begins at or below `base`
-    /// is cut there.
+    /// Each term in the log with the index of its first entry, ascending. Entries at or below
+    /// `base` are ignored.
     pub term_runs: Vec<(Term, Index)>,
     /// The last index in the log; `base.index` when the log is empty.
     pub last: Index,
-    /// Membership entries at or below `last`, ascending, from the one in force at `base` on.
+    /// The memberships with their log indexes, ascending: the one in force at `base`, then those in
+    /// the log.
     pub memberships: Vec<(Index, Membership)>,
     /// The highest index known to be committed.
     pub commit: Index,
-    /// The highest index that the restored state includes.
+    /// The index of the last entry that is already applied to the restored state machine.
     pub applied: Index,
 }

@@ -25,7 +25,7 @@ pub struct Core {
     rng: Xoshiro256PlusPlus,
     pub(crate) now: Tick,
     pub(crate) outputs: VecDeque<Output>,
-    /// The contents of the last `Output::Role`.
+    /// Role, term and leader as last reported to the driver in `Output::Role`.
     reported: (Role, Term, Option<NodeId>),
 
     pub(crate) hard: HardState,
@@ -35,42 +35,42 @@ pub struct Core {
     pub(crate) log: Log,
     pub(crate) commit: Index,
     pub(crate) applied: Index,
-    /// The commit index known at the start. This node does not stand for election until it has
-    /// applied it.
+    /// The commit index at startup. This node does not stand for election until it has applied the
+    /// log up to this index.
     pub(crate) must_apply: Index,
 
-    /// Entries of the current log up to here are durable.
+    /// The highest index up to which this node's log is synced to disk.
     pub(crate) durable: Index,
     /// Writes in flight to the disk, oldest first.
     pub(crate) pending: VecDeque<Pending>,
     pub(crate) disk: DiskWatch,
     pub(crate) space: SpaceWatch,
 
-    /// Up to here the log was found equal to the log of this term's leader.
+    /// The highest index up to which this node's log is known to match the current leader's.
     pub(crate) verified: Index,
     /// When the last message of this term's leader arrived.
     pub(crate) heard_leader: Option<Tick>,
     pub(crate) election_due: Tick,
     pub(crate) ballot: Ballot,
 
-    /// The followers; empty on a node that does not lead.
+    /// Replication progress of each follower; empty on a node that does not lead.
     pub(crate) progress: Vec<Progress>,
     pub(crate) next_request: u64,
     /// Bytes of entries that this node appended as a leader.
     pub(crate) appended_bytes: u64,
     pub(crate) heartbeat_due: Tick,
     pub(crate) round: u64,
-    /// The index of the no-op that opened this leadership.
+    /// The index of the no-op entry that this node appended when it became leader.
     pub(crate) term_start: Index,
 
     pub(crate) reads: Reads,
     pub(crate) transfer: Option<Transfer>,
-    /// See [`Core::abstain`].
+    /// While set, this node neither votes nor stands for election; see [`Core::abstain`].
     pub(crate) abstaining: bool,
 }
 
 impl Core {
-    /// Starts as a follower from what recovery found.
+    /// Creates a follower from the state that was read from disk at startup.
     #[must_use]
     pub fn new(config: Config, restored: Restored, now: Tick) -> Core {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(config.seed);
@@ -164,9 +164,9 @@ impl Core {
                 return self.on_pre_vote(from, campaign, last);
             }
             Message::Vote { term, last, transfer } => return self.on_vote(from, term, last, transfer),
-            // An answer from a voter in an earlier term counts; `campaign` identifies the request.
-            // A new voter that has not received its own membership never campaigns, so its term
-            // would stay behind and all its answers would be ignored.
+            // A pre-vote reply counts even if the voter's term is lower than ours. A newly added
+            // voter does not campaign before it has received its membership entry, so its term may
+            // stay low indefinitely.
             Message::PreVoteReply { term, campaign, granted } if term < self.hard.term => {
                 return self.on_pre_vote_reply(from, campaign, granted);
             }
@@ -208,8 +208,8 @@ impl Core {
     fn on_passed_term(&mut self, from: NodeId, message: &Message) {
         let term = self.hard.term;
         let reply = match *message {
-            // Round 0 confirms nothing. Rounds restart in each leadership, so the old number could
-            // confirm a round of the sender's next leadership.
+            // Reply with heartbeat round 0, which confirms no reads. Round numbers restart in each
+            // term, so echoing the stale number could confirm reads if the sender is elected again.
             Message::Heartbeat { .. }
             | Message::Commit { .. }
             | Message::TimeoutNow { .. }
@@ -232,9 +232,9 @@ impl Core {
 
     /// Sets whether this node abstains: it neither stands for election nor votes.
     ///
-    /// For a node with a log that is being replaced by an install, or may lack entries that it once
-    /// acknowledged. The end of such a log does not show which entries are committed, which is what
-    /// votes are based on (Raft paper 5.4.1).
+    /// A node must abstain while a checkpoint replaces its log, or if it may have lost entries that
+    /// it acknowledged. Votes compare the ends of logs, which is unsafe if committed entries are
+    /// missing (Raft paper 5.4.1).
     pub fn abstain(&mut self, now: Tick, abstains: bool) {
         self.observe(now);
         if self.abstaining && !abstains {
@@ -243,7 +243,8 @@ impl Core {
         self.abstaining = abstains;
     }
 
-    /// Reports that the driver is about to delete the entries up to `base`. They must be applied.
+    /// Reports that the driver is about to delete the entries up to `base`. They must already be
+    /// applied to the state machine.
     pub fn trimmed(&mut self, now: Tick, base: Index) {
         self.observe(now);
         self.log.trim(base.min(self.applied));
@@ -255,8 +256,8 @@ impl Core {
         self.outputs.pop_front()
     }
 
-    /// Becomes a follower in `term`, from any role. A higher term than the current one is persisted
-    /// together with `vote`, the vote given in it, if any (Raft paper 5.1).
+    /// Becomes a follower in `term`, from any role. If `term` is new, it is persisted together with
+    /// `vote` (Raft paper 5.1).
     pub(crate) fn become_follower(&mut self, term: Term, vote: Option<NodeId>, leader: Option<NodeId>) {
         debug_assert!(term >= self.hard.term);
         let led = self.role == Role::Leader;
@@ -300,7 +301,7 @@ impl Core {
         self.settle_transfer();
     }
 
-    /// Draws the next election timeout from `[e, 2e)` (Raft paper 5.2).
+    /// Draws a random election timeout between `election_us` and twice that (Raft paper 5.2).
     pub(crate) fn restart_election_timer(&mut self) {
         let least = self.config.election_us.max(1);
         let timeout = self.rng.random_range(least..2 * least);
@@ -336,19 +337,20 @@ impl Core {
 }
 
 impl Core {
-    /// This node's role.
+    /// This node's current role. Each change is also reported by [`Output::Role`].
     #[must_use]
     pub fn role(&self) -> Role {
         self.role
     }
 
-    /// The current term.
+    /// The highest term that this node has seen; it may not be durable yet.
     #[must_use]
     pub fn term(&self) -> Term {
         self.hard.term
     }
 
-    /// Term and vote. They are durable once the [`Output::Persist`] that carries them is.
+    /// The current term and vote. They are not durable until the [`Output::Persist`] that carries
+    /// them has completed.
     #[must_use]
     pub fn hard_state(&self) -> HardState {
         self.hard
@@ -372,13 +374,13 @@ impl Core {
         self.durable
     }
 
-    /// The highest index reported applied.
+    /// The highest index that the driver has reported as applied to the state machine.
     #[must_use]
     pub fn applied_index(&self) -> Index {
         self.applied
     }
 
-    /// The end of the log, durable or not.
+    /// Term and index of the last log entry, which may not be durable yet.
     #[must_use]
     pub fn last_id(&self) -> LogId {
         self.log.last_id()
@@ -402,8 +404,8 @@ impl Core {
         self.log.membership()
     }
 
-    /// The memberships in the log with their indexes, ascending, from the newest committed one on;
-    /// the last one is in force.
+    /// The newest committed membership and all later ones, each with its log index, ascending. The
+    /// last one is in force.
     #[must_use]
     pub fn memberships(&self) -> &[(Index, Membership)] {
         self.log.memberships()
@@ -414,8 +416,8 @@ impl Core {
         self.progress.iter().map(Progress::view)
     }
 
-    /// The number of the last heartbeat round of this leadership. A follower that answers a later
-    /// round was alive after this call.
+    /// The sequence number of this leader's latest heartbeat broadcast. A follower that answers a
+    /// higher number was alive after this call.
     #[must_use]
     pub fn heartbeat_round(&self) -> u64 {
         self.round
@@ -428,29 +430,30 @@ impl Core {
         transfer.map(|transfer| transfer.to)
     }
 
-    /// Whether a leader has committed an entry of its own term: before that it answers no reads and
-    /// changes no membership.
+    /// Whether this node leads and has committed an entry of its own term. Until then it answers no
+    /// reads and changes no membership.
     #[must_use]
     pub fn is_established(&self) -> bool {
         self.role == Role::Leader && self.commit >= self.term_start
     }
 
-    /// When the oldest write in flight was handed to the driver.
+    /// When the oldest unsynced disk write was handed to the driver; `None` if all writes are
+    /// synced.
     #[must_use]
     pub fn oldest_unsynced(&self) -> Option<Tick> {
         self.pending.front().map(|pending| pending.started)
     }
 
-    /// Whether this leader may propose another membership: the one in force must be committed, in
-    /// this leader's term. Otherwise a truncation could still remove it from under the next one
-    /// (thesis 4.1; Raft paper 6).
+    /// Whether this leader may propose a membership change. The current membership and an entry of
+    /// this term must both be committed, so that no truncation can remove the membership that the
+    /// change builds on (thesis 4.1; Raft paper 6).
     #[must_use]
     pub fn may_change_membership(&self) -> bool {
         let settled = self.log.membership_index() <= self.commit && self.is_established();
         self.role == Role::Leader && settled
     }
 
-    /// The settings.
+    /// The settings passed to [`Core::new`]; they never change.
     #[must_use]
     pub fn config(&self) -> &Config {
         &self.config

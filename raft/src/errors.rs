@@ -1,4 +1,5 @@
-//! Errors of refused inputs. Each names the next step; a refused input changes nothing.
+//! Errors for refused proposals, reads and leadership transfers. A refused request changes no
+//! state.
 
 use crate::types::NodeId;
 
@@ -6,7 +7,7 @@ use crate::types::NodeId;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ProposeError {
-    /// Propose at the leader.
+    /// Only the leader accepts proposals: retry there.
     #[error("this node does not lead; the leader is {}", name(.leader))]
     NotLeader {
         /// The leader of this term, when known.
@@ -15,22 +16,22 @@ pub enum ProposeError {
     /// Leadership is being handed over: retry in a moment, perhaps at another node.
     #[error("leadership is being transferred to node {to}")]
     Transferring {
-        /// The target.
+        /// The node that is about to take over.
         to: NodeId,
     },
-    /// One change at a time: retry when the pending one is committed.
+    /// Only one membership change may be in progress: retry when the pending one is committed.
     #[error("an earlier membership entry, or this leader's first entry, is not committed yet")]
     MembershipPending,
-    /// A majority of the old voters and one of the new voters need not overlap. Go through a joint
-    /// membership.
+    /// The proposed membership is invalid or unsafe, for example because it changes several voters
+    /// without joint consensus.
     #[error("the membership does not follow from the one in force: {reason}")]
     MembershipUnsafe {
-        /// The broken rule.
+        /// The violated rule, as text for the error message.
         reason: &'static str,
     },
 }
 
-/// A read was refused.
+/// A linearizable read was refused at once; no output follows for it.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ReadError {
@@ -40,16 +41,16 @@ pub enum ReadError {
     /// Too many reads are waiting: retry when some are answered.
     #[error("{waiting} reads are waiting already")]
     Busy {
-        /// The number of waiting reads.
+        /// The number of reads waiting at this node, which allows 8,192.
         waiting: usize,
     },
 }
 
-/// A transfer was refused.
+/// A leadership transfer was refused; nothing changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum TransferError {
-    /// Ask the leader.
+    /// Only the leader can transfer leadership: retry there.
     #[error("this node does not lead; the leader is {}", name(.leader))]
     NotLeader {
         /// The leader of this term, when known.
@@ -58,13 +59,13 @@ pub enum TransferError {
     /// Another transfer is in progress; it ends within an election timeout.
     #[error("leadership is being transferred to node {to} already")]
     Transferring {
-        /// The target of that transfer.
+        /// The target of the transfer that is already in progress.
         to: NodeId,
     },
-    /// Name another voter.
+    /// The target is the leader itself, a learner, or not a member.
     #[error("node {to} is not another voter")]
     NotAVoter {
-        /// The node that was named.
+        /// The requested target of the transfer.
         to: NodeId,
     },
 }

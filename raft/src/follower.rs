@@ -1,9 +1,8 @@
 //! The follower: takes entries and the commit index from its term's leader.
 //!
-//! Two rules make its answers safe. It acknowledges entries only after they are durable. And it
-//! commits only entries that it has compared with the log of *this* leader in *this* term: its log
-//! may hold more, which the leader may yet replace, whatever commit index a message names (Raft
-//! paper 5.3; figure 2, "last new entry").
+//! Two rules keep a follower safe. It acknowledges entries only after they are durable. And it
+//! commits only entries that it has matched against the current leader's log, because the leader
+//! may still overwrite the entries after those (Raft paper 5.3; figure 2, "last new entry").
 
 use crate::core::Core;
 use crate::message::{AppendHead, Message};
@@ -12,19 +11,19 @@ use crate::types::{Entry, EntryKind, Index, LogId, Membership, NodeId, Role, Ter
 
 /// Result of comparing the entries of an append with the log.
 enum Comparison {
-    /// The log holds all of them.
+    /// The log already holds every entry of the append.
     Held,
-    /// The entries from this position in the append on are new.
+    /// The append's entries from `entries[at]` on are not in the log yet.
     New { at: usize },
-    /// One contradicts a committed entry.
+    /// The append's entry at `index` contradicts an entry that is committed on this node.
     Diverged { index: Index },
 }
 
 impl Core {
-    /// Takes in an append from a leader: its head and the entries in its frames.
+    /// Handles an append (`AppendEntries`) from a leader: its header and its entries' metadata.
     ///
-    /// The [`Output::Persist`] that it may cause names entries of this append by index, so the
-    /// driver keeps the frames until the outputs are drained.
+    /// A resulting [`Output::Persist`] refers to these entries by index only, so the driver must
+    /// keep their bytes until it has drained the outputs.
     pub fn receive_append(&mut self, now: Tick, from: NodeId, head: AppendHead, entries: Vec<Entry>) {
         self.observe(now);
         if head.term > Term::MAX {
@@ -48,7 +47,8 @@ impl Core {
         if head.prev.index >= self.log.base().index && !follows {
             return self.refuse_append(from, &head);
         }
-        // Before the write, because the log stores the commit index with each write.
+        // Update the commit index before the entries are persisted, because each disk write also
+        // records the commit index.
         self.learn_commit(head.commit);
         match self.compare(&entries) {
             Comparison::Held => {}
@@ -62,8 +62,8 @@ impl Core {
         }
         self.verified = self.verified.max(Index(end).min(self.log.last()));
         self.learn_commit(head.commit);
-        // These entries may be in the write above, in an earlier one, or durable already. In each
-        // case the answer leaves once the writes before it are durable.
+        // The acknowledged entries may be in any disk write that is still in flight, so the reply
+        // waits for all of those writes.
         self.send_after_persist(
             from,
             Message::AppendReply {
@@ -78,8 +78,8 @@ impl Core {
         );
     }
 
-    /// Compares `entries` with the log. Those at or below `base` are committed and applied here, so
-    /// they cannot differ.
+    /// Compares `entries` with the log. Entries that were already compacted away are skipped: they
+    /// are committed, so they cannot differ.
     fn compare(&self, entries: &[Entry]) -> Comparison {
         for (at, entry) in entries.iter().enumerate() {
             let LogId { term, index } = entry.id;
@@ -95,8 +95,8 @@ impl Core {
         Comparison::Held
     }
 
-    /// Appends the entries from position `at` on, after removing those that they replace (Raft
-    /// paper 5.3).
+    /// Appends `entries[at..]` to the log, after truncating any conflicting entries (Raft paper
+    /// 5.3).
     fn take_entries(&mut self, entries: Vec<Entry>, at: usize) {
         let from = entries[at].id.index;
         if from <= self.log.last() {
@@ -166,7 +166,8 @@ impl Core {
         }
     }
 
-    /// Handles a leader's offer of a checkpoint. A log that holds its last entry does not need it.
+    /// Handles a leader's offer of a checkpoint that ends with the entry `base`. If this node
+    /// already has that entry, it reports success without fetching the checkpoint.
     pub(crate) fn on_install(&mut self, from: NodeId, base: LogId) {
         if !self.follow(from) {
             return;
@@ -215,8 +216,8 @@ impl Core {
             for pending in &mut self.pending {
                 pending.covers = base.index;
             }
-            // The verified entries were replaced. `base` itself is committed, so every leader's log
-            // holds it.
+            // The log was replaced, so it must be matched against the leader's log again. That will
+            // succeed at `base`, which is committed.
             self.verified = Index(0);
         }
         if base.index > self.commit {
@@ -227,8 +228,8 @@ impl Core {
     }
 }
 
-/// Whether the entries continue `prev` without a gap, with terms that never decrease nor exceed the
-/// leader's.
+/// Whether an append is consistent: its indexes follow `head.prev` without a gap, and its terms
+/// neither decrease nor exceed the leader's term.
 fn well_formed(head: &AppendHead, entries: &[Entry]) -> bool {
     let mut before = head.prev;
     entries.iter().all(|entry| {

@@ -1,4 +1,5 @@
-//! Full disks: which nodes have space for records, and which one should lead because of it.
+//! Handling of full disks: tracks which nodes have space for records, and moves leadership to one
+//! of them.
 //!
 //! The driver reports this node's disk by [`Core::set_disk_full`]; followers report theirs in
 //! answers to heartbeats. A full disk still takes votes and control entries, from a reserve, so the
@@ -17,11 +18,12 @@ use crate::types::{Index, NodeId, Role, Tick};
 /// Where in the cluster there is disk space for records, as far as the leader knows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ClusterSpace {
-    /// On this node and on a quorum.
+    /// This node and a quorum have free disk space, so appends are accepted.
     Here,
-    /// On a quorum, but not on this node: leadership is being handed over. Retry in a moment.
+    /// A quorum has free disk space but this leader does not, so it is handing over leadership.
+    /// Retry in a moment.
     Elsewhere,
-    /// On no quorum.
+    /// No quorum has free disk space, or a leader with a full disk failed to hand over in time.
     Nowhere,
 }
 
@@ -31,13 +33,13 @@ pub(crate) struct SpaceWatch {
     pub(crate) full: bool,
     /// Since when this leader has tried to hand over because its disk is full.
     handing_over_since: Option<Tick>,
-    /// When the next attempt to hand over may begin.
+    /// The earliest time for the next attempt to transfer leadership.
     next_attempt: Tick,
 }
 
-/// A follower that has been silent for this long counts as full, if other disks are full. Waiting
-/// longer for a node that is down would turn clear refusals into timeouts; on a busy machine
-/// heartbeats may be this late.
+/// Once any disk is full, a follower that has been silent for this long counts as full too. With a
+/// longer wait, clients would get timeouts instead of clear refusals. With a shorter one, late
+/// heartbeats on a busy machine would count as silence.
 const SILENT_US: u64 = 1_000_000;
 /// How long a leader tries to hand over because of a full disk before it refuses appends. Long
 /// enough for a follower to catch up, and shorter than most clients wait.
@@ -50,16 +52,16 @@ impl Core {
         self.observe(now);
         let changed = std::mem::replace(&mut self.space.full, full) != full;
         if let Some(leader) = self.leader.filter(|leader| changed && *leader != self.config.id) {
-            // At once: until the next heartbeat a busy leader could fill the reserve that is left
-            // for entries in flight.
+            // Tell the leader now. By the next heartbeat, a busy leader could have filled the disk
+            // space that is reserved for entries in flight.
             let reply = self.heartbeat_reply(0);
             self.send(leader, reply);
         }
         self.tick_space();
     }
 
-    /// Reports that a write waits because the disk is full. The disk answered, so it is not
-    /// stalled: the age of writes in flight is counted from now on.
+    /// Reports that a write is waiting because the disk is full. A full disk is not a stalled disk,
+    /// so this restarts the stall timers of all writes in flight.
     pub fn write_waits_for_space(&mut self, now: Tick) {
         self.observe(now);
         self.restart_disk_watch();
@@ -87,9 +89,8 @@ impl Core {
     /// Whether a quorum of nodes with free space holds all committed entries. While it does not, a
     /// leader must propose no more records.
     ///
-    /// Otherwise entries would be committed with the help of full disks and use up their reserves.
-    /// When the other disks are full too, no quorum could store the entries in flight, nor the trim
-    /// that would free space.
+    /// Without this rule, commits would rely on full disks and use up their reserved space. Once
+    /// the remaining disks filled up too, no quorum could store the trim entry that frees space.
     #[must_use]
     pub fn free_disks_keep_up(&self) -> bool {
         let any_full = self.space.full || self.progress.iter().any(|follower| follower.full);
@@ -123,8 +124,8 @@ impl Core {
             return;
         }
         if let Some(successor) = self.best_follower_with_space() {
-            // Proposals are refused during a transfer. The pause between two attempts lets trims
-            // through.
+            // Pause between attempts: a leadership transfer blocks all proposals, including the
+            // trims that would free disk space.
             self.space.next_attempt = self.now.after(2 * self.config.election_us);
             self.begin_transfer(successor);
         }

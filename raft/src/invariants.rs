@@ -1,4 +1,4 @@
-//! Invariants of one core. Tests and the simulator check them after each input.
+//! Invariants of one node's Raft state. Tests and the simulator check them after each input.
 //!
 //! [`check_state`] checks the state after an input, [`check_step`] the change that the input made.
 //! Properties of several nodes (election safety, log matching, leader completeness: Raft paper,
@@ -7,10 +7,10 @@
 use crate::core::Core;
 use crate::types::{Index, Role};
 
-/// Checks the state of one core.
+/// Checks that one node's log, indexes, role and replication progress are consistent.
 ///
 /// # Errors
-/// Names the first broken rule with the numbers that break it.
+/// A message with the first violated invariant and the offending values.
 pub fn check_state(core: &Core) -> Result<(), String> {
     core.log.check()?;
     check_pointers(core)?;
@@ -64,7 +64,7 @@ fn check_role(core: &Core) -> Result<(), String> {
 /// them.
 ///
 /// # Errors
-/// Names the first broken rule with the numbers that break it.
+/// A message with the first violated invariant and the offending values.
 pub fn check_step(before: &Core, after: &Core) -> Result<(), String> {
     if after.hard.term < before.hard.term {
         return Err(format!("term fell from {} to {}", before.hard.term, after.hard.term));

@@ -14,8 +14,8 @@ use crate::quorum;
 use crate::types::{EntryKind, EntryMeta, Index, LogId, NodeId, Role, Tick};
 
 impl Core {
-    /// Appends an entry to the log of this leader. The [`Output::Persist`] and the appends to
-    /// followers are outputs.
+    /// Appends an entry to this leader's log. Queues an [`Output::Persist`] for it, and appends to
+    /// the followers.
     ///
     /// # Errors
     /// Refused, nothing was changed: see [`ProposeError`].
@@ -41,8 +41,8 @@ impl Core {
             }
             (None, _) => Ok(()),
             (Some(next), EntryKind::Membership) => {
-                // Otherwise a truncation could still remove the membership in force from under the
-                // next one.
+                // Wait until the current membership is committed, so that no truncation can remove
+                // the membership that this change builds on.
                 if !self.may_change_membership() {
                     return Err(ProposeError::MembershipPending);
                 }
@@ -62,8 +62,8 @@ impl Core {
         LogId { term: self.hard.term, index }
     }
 
-    /// Becomes the leader, and appends a no-op: entries of earlier terms are committed with it
-    /// (Raft paper 5.4.2, 8).
+    /// Becomes the leader and appends a no-op. Committing the no-op also commits the entries of
+    /// earlier terms (Raft paper 5.4.2, 8).
     pub(crate) fn become_leader(&mut self) {
         self.role = Role::Leader;
         self.leader = Some(self.config.id);
@@ -79,7 +79,7 @@ impl Core {
         self.replicate_all();
     }
 
-    /// Keeps progress for exactly the other members of the membership in force.
+    /// Starts tracking the replication progress of new members, and stops tracking removed ones.
     fn sync_progress(&mut self) {
         let (id, last, now) = (self.config.id, self.log.last(), self.now);
         let members = self.log.membership().members();
@@ -91,8 +91,8 @@ impl Core {
         }
     }
 
-    /// Commits what a quorum holds durably, if its last entry is of this leader's own term (Raft
-    /// paper 5.4.2, figure 8).
+    /// Advances the commit index to the highest entry that a quorum holds durably, if that entry is
+    /// of this leader's term (Raft paper 5.4.2, figure 8).
     pub(crate) fn maybe_commit(&mut self) {
         let id = self.config.id;
         let counted = |node: NodeId| {
@@ -112,10 +112,10 @@ impl Core {
         self.set_commit(reached);
         let outside = !self.log.membership().is_voter(id) && self.log.membership_index() <= self.commit;
         if outside {
-            // C-new is committed and this node is not in it, so it steps down (Raft paper 6). The
-            // followers would wait for an election timeout. To avoid that, the most up-to-date one
-            // is asked to stand (thesis 4.2.2), before it learns of the commit and ignores this
-            // node.
+            // A membership in which this leader is no voter is committed, so it steps down (Raft
+            // paper 6). To save an election timeout, it asks the most up-to-date follower to stand
+            // for election (thesis 4.2.2). It must ask first: once the follower learns of the
+            // commit, it ignores this node.
             self.hand_over_at_once();
             // Tell all followers of the commit at once: this leader sends them nothing later.
             let now = self.now.after(1);
@@ -151,8 +151,8 @@ impl Core {
 
     pub(crate) fn tick_leader(&mut self) {
         if self.quorum_lost() {
-            // Send nothing more as a leader: a node that still hears this leader refuses its vote
-            // to candidates that could win.
+            // Step down, which stops the heartbeats. Nodes that still received them would refuse to
+            // vote for a candidate that can reach a quorum.
             return self.become_follower(self.hard.term, None, None);
         }
         for at in 0..self.progress.len() {
@@ -170,8 +170,8 @@ impl Core {
         self.heartbeat_due.min(quorum).min(followers.unwrap_or(Tick(u64::MAX)))
     }
 
-    /// Sends a heartbeat to all followers. Each carries at most the commit index that the follower
-    /// acknowledged: a follower that lost its disk must not commit entries that it does not hold.
+    /// Sends a heartbeat to all followers. The commit index in each is capped at the last index
+    /// that the follower acknowledged, so that no follower commits entries it does not hold.
     pub(crate) fn broadcast_heartbeat(&mut self) {
         self.round += 1;
         self.heartbeat_due = self.now.after(self.config.heartbeat_us.max(1));
@@ -184,7 +184,7 @@ impl Core {
         }
     }
 
-    /// Notes that a message of this term arrived from a follower.
+    /// Records the time of a follower's latest message, for the check that a quorum is still alive.
     pub(crate) fn on_heard(&mut self, from: NodeId) {
         let now = self.now;
         if let Some(follower) = self.progress.iter_mut().find(|follower| follower.node == from) {

@@ -1,7 +1,8 @@
 //! Metadata of the log: the first index of each term, the end of the log, and its memberships.
 //!
-//! Entries of one term are consecutive, so a run per term describes a log of millions of entries,
-//! and finding a conflict (Raft paper 5.3) is a lookup. Invariants, checked by [`Log::check`]:
+//! Terms are run-length encoded: a run is the consecutive entries of one term. A few runs describe
+//! millions of entries, and finding a conflict (Raft paper 5.3) is a lookup. Invariants, checked by
+//! [`Log::check`]:
 //!
 //! - runs ascend strictly in term and in first index; the first begins right after `base`, the last
 //!   at or below `last`;
@@ -22,7 +23,8 @@ pub(crate) struct Log {
     no_members: Membership,
 }
 
-/// The entries of one term, from `first` up to the next run.
+/// The consecutive log entries of one term. They begin at `first` and end where the next `Run`
+/// begins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Run {
     term: Term,
@@ -63,7 +65,8 @@ impl Log {
         LogId { term: self.runs.back().map_or(self.base.term, |run| run.term), index: self.last }
     }
 
-    /// The term of an entry; `None` below `base` and above `last`.
+    /// The term of the entry at `index`; `None` if it was compacted away or is past the end of the
+    /// log.
     pub(crate) fn term_at(&self, index: Index) -> Option<Term> {
         if index == self.base.index {
             return Some(self.base.term);
@@ -87,7 +90,6 @@ impl Log {
         after.checked_sub(1).map(|at| self.runs[at])
     }
 
-    /// Appends one entry.
     pub(crate) fn append(&mut self, term: Term, membership: Option<Membership>) -> Index {
         let index = self.last.next();
         match self.runs.back() {
@@ -104,8 +106,8 @@ impl Log {
         index
     }
 
-    /// Removes the entries from `from` on. The last membership before them is in force again (Raft
-    /// paper 6).
+    /// Removes the entries from `from` on. If that removes a membership entry, the previous
+    /// membership is in force again (Raft paper 6).
     pub(crate) fn truncate(&mut self, from: Index) {
         debug_assert!(from > self.base.index && from <= self.last);
         while self.runs.back().is_some_and(|run| run.first >= from) {
@@ -143,7 +145,8 @@ impl Log {
         self.memberships.drain(..committed.saturating_sub(1));
     }
 
-    /// Replaces the log by an empty one after `base`, as an install leaves it (Raft paper 7).
+    /// Discards all entries and restarts the log after `base`, the last entry of an installed
+    /// checkpoint (Raft paper 7).
     pub(crate) fn reset(&mut self, base: LogId, memberships: Vec<(Index, Membership)>) {
         self.base = base;
         self.last = base.index;
@@ -151,8 +154,8 @@ impl Log {
         self.memberships = memberships;
     }
 
-    /// The last entry at or before `index` with at most `term`, and the first index of its term in
-    /// this log.
+    /// Finds the last entry whose index and term are at most `index` and `term`. Also returns the
+    /// index at which that entry's term begins.
     pub(crate) fn conflict_hint(&self, index: Index, term: Term) -> ConflictHint {
         let mut end = index.min(self.last);
         for run in self.runs.iter().rev().filter(|run| run.first <= index) {
@@ -165,12 +168,12 @@ impl Log {
         ConflictHint { at: self.base, first: self.base.index }
     }
 
-    /// The index before the next append, after a follower refused one with `hint`. Each refusal
-    /// skips at least one whole term of either log.
+    /// The `prevLogIndex` to try next, after a follower refused an append with `hint`. Each refusal
+    /// skips at least one whole term of the leader's or the follower's log.
     pub(crate) fn prev_after_conflict(&self, hint: ConflictHint) -> Index {
         if hint.at.index < self.base.index {
-            // The follower needs entries that this log does not hold any more, so it needs an
-            // install.
+            // The follower needs entries that were compacted away here, so it will be offered a
+            // checkpoint.
             return hint.at.index;
         }
         let ours = self.conflict_hint(hint.at.index, hint.at.term);
@@ -178,8 +181,8 @@ impl Log {
             if ours.at.index >= hint.first {
                 return ours.at.index;
             }
-            // The follower's run of this term begins after the end of ours, so the logs share no
-            // entry of this term. Before that run the follower holds only earlier terms.
+            // The follower's entries of the hinted term all come after ours, so the logs share none
+            // of them. Retry before our first entry of that term.
             return ours.first.previous();
         }
         ours.at.index.min(hint.first.previous())
@@ -190,7 +193,7 @@ impl Log {
         self.memberships.last().map_or(&self.no_members, |entry| &entry.1)
     }
 
-    /// The index of the membership in force.
+    /// The log index of the newest membership entry; 0 if there is none.
     pub(crate) fn membership_index(&self) -> Index {
         self.memberships.last().map_or(Index(0), |entry| entry.0)
     }
@@ -269,12 +272,12 @@ mod tests {
     fn hints_step_over_whole_terms_of_both_logs() {
         let leader = log(&[1, 1, 3, 3, 3, 3, 7]);
         let follower = log(&[1, 1, 2, 2, 2, 2, 2, 2]);
-        // After an append behind 6@3 the follower names its run of term 2. The leader has no entry
-        // of term 2 and goes before that run.
+        // The follower refuses an append after index 6, term 3, and hints at its entries of term 2.
+        // The leader has no entry of term 2, so it skips them all.
         let hint = follower.conflict_hint(Index(6), Term(3));
         assert_eq!(hint, ConflictHint { at: LogId { term: Term(2), index: Index(6) }, first: Index(3) });
         assert_eq!(leader.prev_after_conflict(hint), Index(2));
-        // The same with a leader that has only an earlier and a later term.
+        // A leader with only terms 1 and 9 also skips all of the follower's entries of term 2.
         assert_eq!(log(&[1, 1, 1, 1, 1, 1, 9]).prev_after_conflict(hint), Index(2));
         // A follower that merely lacks entries matches at its end.
         let short = log(&[1, 1, 3]);

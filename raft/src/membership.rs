@@ -1,9 +1,9 @@
-//! The rules for the next membership.
+//! Safety rules for membership changes.
 //!
 //! A membership is in force as soon as its entry is appended, until the entry is truncated (Raft
 //! paper 6). Only one change may be pending: the previous membership must be committed in the
-//! leader's own term. Otherwise C-new could follow a joint membership that is still truncated, or
-//! two changes overlap (thesis 4.1, and the erratum of 2015 on single-server changes).
+//! leader's own term. Otherwise a change could build on a membership that is later truncated, or
+//! two changes could overlap (thesis 4.1, and the erratum of 2015 on single-server changes).
 
 use crate::errors::ProposeError;
 use crate::types::Membership;

@@ -1,157 +1,167 @@
 //! Messages between nodes. Every message, replies too, carries its sender's term, so that a node
 //! learns of a newer term from any message.
 //!
-//! An append is an [`AppendHead`] followed by frames, on the append stream; all other messages go
-//! over the control stream. Messages may be lost, duplicated, delayed and reordered without harm to
-//! safety.
+//! An append is an [`AppendHead`] followed by frames (encoded entries), and has a network stream of
+//! its own. All other messages share the control stream. Messages may be lost, duplicated, delayed
+//! and reordered without harm to safety.
 
 use serde::{Deserialize, Serialize};
 
 use crate::types::{Index, LogId, Term};
 
-/// A control message. The core trusts that the transport proved who sent it.
+/// A Raft message other than an append. The core trusts the transport to authenticate the sender.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Message {
     /// Asks whether the sender could win an election. Changes no node's term (thesis 9.6).
     PreVote {
-        /// The sender's current term.
+        /// The sender's current term, which a pre-vote does not increase.
         term: Term,
-        /// The term of the election: the one after the sender's.
+        /// The term in which the sender would stand for election: its current term plus one.
         campaign: Term,
-        /// The end of the sender's log.
+        /// The sender's last log entry. A voter with a more up-to-date log refuses.
         last: LogId,
     },
-    /// Answer to [`Message::PreVote`].
+    /// Answer to [`Message::PreVote`]. It does not bind the voter, and nothing is persisted for it.
     PreVoteReply {
         /// The voter's current term. The receiver adopts it if it is higher than its own.
         term: Term,
-        /// [`Message::PreVote`]'s `campaign`, echoed.
+        /// The term that the pre-vote was for, echoed so that stale replies are recognised.
         campaign: Term,
         /// Whether the voter would vote for the receiver.
         granted: bool,
     },
-    /// Request for a vote (Raft paper 5.2). Leaves after the candidate's own term and vote are
+    /// Request for a vote (Raft paper 5.2). Sent only after the candidate's own term and vote are
     /// durable.
     Vote {
-        /// The candidate's term.
+        /// The term of this election, in which the candidate has voted for itself.
         term: Term,
-        /// The end of the candidate's log.
+        /// The candidate's last log entry. A voter with a more up-to-date log refuses.
         last: LogId,
-        /// Whether the leader asked for this election. Voters then consider it although their
-        /// leader is alive (thesis 3.10).
+        /// Whether this election is a leadership transfer. If so, a voter may grant its vote even
+        /// though it still hears from the leader (thesis 3.10).
         transfer: bool,
     },
-    /// Answer to [`Message::Vote`]. Leaves after the vote is durable.
+    /// Answer to [`Message::Vote`]. A granted vote is sent only after it is durable.
     VoteReply {
-        /// The voter's term.
+        /// The voter's term. If it is higher than the candidate's, the candidate becomes a
+        /// follower.
         term: Term,
-        /// Whether the vote was given, in `term`.
+        /// Whether the voter has durably voted for the receiver in `term`.
         granted: bool,
     },
-    /// Answer to an append. A success leaves after everything that it acknowledges is durable.
+    /// Answer to an append. A success is sent only after the acknowledged entries are durable.
     AppendReply {
-        /// The follower's term.
+        /// The follower's term. If it is higher than the leader's, the leader steps down.
         term: Term,
-        /// [`AppendHead::request`], echoed.
+        /// The id of the append that is answered ([`AppendHead::request`]).
         request: u64,
-        /// [`AppendHead::epoch`], echoed.
+        /// Echo of [`AppendHead::epoch`], by which the leader ignores replies to appends from
+        /// before its last restart of probing.
         epoch: u64,
-        /// Whether the follower's log holds the entry before the append.
+        /// Whether the append passed the consistency check: the follower holds the entry that
+        /// precedes the appended ones.
         success: bool,
-        /// On success: everything up to here is durable and equal to the log of `term`'s leader.
+        /// On success: the highest index up to which the follower's log is durable and matches the
+        /// leader's.
         matched: Index,
-        /// The end of the follower's log.
+        /// The follower's last log index. On a refusal, it shows the leader whether acknowledged
+        /// entries were lost.
         last: Index,
         /// On refusal: the last entry that both logs may share.
         hint: Option<ConflictHint>,
     },
-    /// Says that the sender leads `term`. Sent to all followers at an interval, and to confirm
-    /// reads.
+    /// Asserts that the sender leads `term`. Broadcast periodically, and also on demand to confirm
+    /// linearizable reads.
     Heartbeat {
-        /// The leader's term.
+        /// The leader's term. A node in a later term answers with its own, which deposes the
+        /// sender.
         term: Term,
-        /// The commit index, at most what this follower acknowledged.
+        /// The leader's commit index, capped at the last index that this follower acknowledged.
         commit: Index,
-        /// The number of this heartbeat round in this leadership.
+        /// Sequence number of this heartbeat broadcast; restarts at 1 in each term.
         round: u64,
     },
     /// Answer to [`Message::Heartbeat`]: the sender still followed `term`'s leader when that
     /// heartbeat arrived.
     HeartbeatReply {
-        /// The follower's term.
+        /// The follower's term. If it is higher than the leader's, the leader steps down.
         term: Term,
-        /// [`Message::Heartbeat`]'s `round`, echoed.
+        /// The sequence number of the heartbeat that is answered; 0 if this reply answers no
+        /// current heartbeat.
         round: u64,
-        /// The end of the follower's log.
+        /// The follower's last log index, which may not be durable yet.
         last: Index,
-        /// Up to here the follower has found its log equal to that of `term`'s leader, since it
-        /// started.
+        /// The highest index up to which the follower has matched its log against this leader's.
+        /// Falls to 0 when the follower restarts.
         verified: Index,
         /// Whether the follower's disk has no space for records.
         disk_full: bool,
     },
     /// Tells a follower the new commit index when no append is about to carry it. Needs no answer.
     Commit {
-        /// The leader's term.
+        /// The leader's term. A node in a later term ignores the commit index.
         term: Term,
-        /// The commit index, at most what this follower acknowledged.
+        /// The leader's commit index, capped at the last index that this follower acknowledged.
         commit: Index,
     },
     /// Asks the receiver to start an election at once (thesis 3.10). Ignored unless its durable log
     /// ends exactly at `last`.
     TimeoutNow {
-        /// The leader's term.
+        /// The leader's term. The receiver stands for election in the next one.
         term: Term,
-        /// The end of the leader's log.
+        /// The leader's last log entry, which the receiver must hold durably.
         last: LogId,
     },
-    /// A follower asks its leader for a read index (thesis 6.4). It also tells the leader that
-    /// clients read at that follower; with a token of 0 it says only that, and is not answered.
+    /// A follower's request for a read index (thesis 6.4). It also tells the leader that the
+    /// follower has readers. A request with token 0 only reports readers, and gets no answer.
     ReadIndex {
-        /// The follower's term.
+        /// The follower's term. A leader of a later term refuses the read.
         term: Term,
         /// Identifies the request; the answer echoes it.
         token: u64,
     },
-    /// Answer to [`Message::ReadIndex`].
+    /// Answer to [`Message::ReadIndex`], sent once a quorum has confirmed the leader or the read
+    /// has failed.
     ReadIndexReply {
-        /// The leader's term.
+        /// The leader's term. The follower drops a reply from an earlier term.
         term: Term,
-        /// [`Message::ReadIndex`]'s `token`, echoed.
+        /// Echo of the request's token, by which the follower finds the waiting read.
         token: u64,
-        /// The read may be answered from state applied up to here; `None` when leadership could not
-        /// be confirmed.
+        /// The index that the follower must apply before it answers the read; `None` if leadership
+        /// could not be confirmed.
         index: Option<Index>,
     },
     /// Offers a checkpoint to a follower that needs entries which the leader's log does not hold
     /// (Raft paper 7). The follower's driver fetches it. Repeated until it is answered.
     Install {
-        /// The leader's term.
+        /// The leader's term. A node in a later term ignores the offer.
         term: Term,
         /// The last entry that the checkpoint covers; committed.
         base: LogId,
     },
-    /// Answer to [`Message::Install`].
+    /// Answer to the offer of a checkpoint ([`Message::Install`]). The leader then probes the
+    /// follower's log again.
     InstallReply {
-        /// The follower's term.
+        /// The follower's term. The leader drops a reply from an earlier term.
         term: Term,
-        /// [`Message::Install`]'s `base`, echoed.
+        /// The last entry of the offered checkpoint. Replication resumes after this entry.
         base: LogId,
-        /// Whether the follower's log holds `base` or begins after it; if not, the checkpoint may
-        /// be offered again.
+        /// Whether the follower now has everything up to `base`. If not, the leader may offer the
+        /// checkpoint again.
         ok: bool,
     },
-    /// Facts that a follower's driver reports to the leader's driver. The core ignores them.
+    /// A follower's clock and snapshots, for the leader's driver. The Raft core ignores the
+    /// contents.
     Report {
-        /// The follower's term.
+        /// The follower's term. If it is higher than the leader's, the leader steps down.
         term: Term,
-        /// The facts.
+        /// The follower's wall clock and the snapshots that it holds.
         report: Report,
     },
 }
 
 impl Message {
-    /// The sender's term.
+    /// The sender's current term, which every kind of message carries.
     #[must_use]
     pub fn term(&self) -> Term {
         match self {
@@ -173,48 +183,50 @@ impl Message {
     }
 }
 
-/// Facts about a follower outside of the protocol: its clock and its snapshots.
+/// A follower's clock and snapshots, reported to the leader. Raft itself does not use them.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Report {
-    /// Its wall clock, milliseconds since the epoch.
+    /// The follower's wall clock, in milliseconds since 1970.
     pub wall_ms: u64,
-    /// The offset up to which a durable snapshot covers its state machine; 0 without one.
+    /// The record offset up to which the follower's state machine has a durable snapshot; 0 without
+    /// one.
     pub snapshot: u64,
-    /// Ids of the named snapshots that it holds durably, ascending.
+    /// Ids of the application snapshots that the follower holds durably, ascending.
     pub held: Vec<u64>,
 }
 
-/// The last entry that the follower's log may share with the leader's: at or before the index in
-/// the refused append, with at most its term.
+/// A follower's hint in a refused append: the last entry that its log may share with the leader's.
 ///
-/// With it the leader skips a whole term of its own log, or of the follower's, in one round trip
-/// (Raft paper 5.3, end).
+/// This is the follower's last entry whose index and term do not exceed those of the append's
+/// `prev`. The hint lets the leader skip a whole conflicting term per round trip (Raft paper 5.3,
+/// end).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConflictHint {
-    /// Term and index of that entry.
+    /// The last entry that the follower's log may share with the leader's.
     pub at: LogId,
-    /// The first index of its term in the follower's log.
+    /// The index of the follower's first entry with the term `at.term`.
     pub first: Index,
 }
 
-/// Header of an append; the frames follow it on the append stream.
+/// Header of an append (`AppendEntries`). The entries follow it on the network, encoded as frames.
 ///
 /// The driver builds it from [`crate::Output::Append`] and adds the frames; the receiver's driver
 /// lists the entries in the frames. An append may arrive twice, late, or never.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AppendHead {
-    /// The leader's term.
+    /// The leader's term. A node in a later term refuses the append.
     pub term: Term,
-    /// The entry before the first frame.
+    /// The entry that precedes the appended ones (`prevLogTerm` and `prevLogIndex` in the Raft
+    /// paper).
     pub prev: LogId,
-    /// The chain value of that entry, which the receiver's driver compares with its own; zero when
-    /// unknown. The core ignores it.
+    /// The running hash of the leader's log up to `prev`; zero when unknown. The follower's driver
+    /// compares it with its own, and the core ignores it.
     pub prev_chain: u64,
     /// The leader's commit index, which may lie beyond this append.
     pub commit: Index,
     /// Identifies this append; the answer echoes it.
     pub request: u64,
-    /// Grows each time the leader probes this follower again, so that older answers are recognised;
-    /// the answer echoes it.
+    /// A counter that grows each time the leader restarts probing this follower. The reply echoes
+    /// it, so that the leader can ignore stale replies.
     pub epoch: u64,
 }

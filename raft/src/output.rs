@@ -9,111 +9,116 @@ use crate::types::{HardState, Index, LogId, NodeId, Role, Term, Tick};
 /// One action for the driver, fetched by [`crate::Core::poll`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Output {
-    /// Send a message at once: it promises nothing that is not durable yet.
+    /// Send a message at once. Its content does not depend on any unsynced write.
     Send {
-        /// The receiver.
+        /// The receiving peer.
         to: NodeId,
-        /// The message.
+        /// The driver may lose this message, but must not alter it.
         message: Message,
     },
-    /// Send a message once every `Persist` before it is durable: a vote, a request for votes, an
-    /// acknowledgement.
+    /// Send a message once all earlier `Persist` outputs are durable. Used for votes, requests for
+    /// votes and acknowledgements of appends.
     SendAfterPersist {
-        /// The receiver.
+        /// The candidate, voter or leader that receives the message.
         to: NodeId,
-        /// The message.
+        /// If an earlier disk write fails, this message must never be sent.
         message: Message,
     },
-    /// Encode a frame for the no-op that opens this leader's term. Its `Persist` follows.
+    /// Encode the no-op entry with which a new leader begins its term. A `Persist` for that entry
+    /// follows.
     Noop {
-        /// Term and index of the no-op.
+        /// The term and index to put into the header of the no-op entry.
         id: LogId,
     },
-    /// Write these in order, sync, then report [`crate::Core::durable`] with this `term` and
-    /// `last`: one report for each, in order.
+    /// Write the hard state and entries to disk, sync, then call [`crate::Core::durable`]. Each
+    /// write needs exactly one such call, in the order of the writes.
     Persist(Write),
-    /// Send entries to a follower: attach frames from `first` on, then report [`crate::Core::sent`]
+    /// Send a follower an append with the entries from `first` on, then call [`crate::Core::sent`]
     /// exactly once.
     ///
-    /// Attach at least one frame when `first <= last`, even one above `max_bytes`; otherwise stop
-    /// at `max_bytes`. With `first > last` the head is sent alone, as a probe.
+    /// Stop at `max_bytes`, but always include the first entry, however large. If `first > last`,
+    /// send the append without entries, as a probe.
     Append {
-        /// The follower.
+        /// The receiving follower, which may be a learner.
         to: NodeId,
         /// The entry before `first`.
         prev: LogId,
-        /// The first entry to attach.
+        /// The index of the first entry to send: `prev.index + 1`.
         first: Index,
-        /// The highest entry there is to attach.
+        /// The index of the last entry that may be sent. The driver may stop earlier.
         last: Index,
-        /// Bytes that still fit into the follower's window.
+        /// Size limit for this append: the free part of the follower's flow-control window, at most
+        /// [`crate::Config::max_append_bytes`].
         max_bytes: u64,
-        /// For [`crate::AppendHead::commit`].
+        /// The leader's commit index; copy it to [`crate::AppendHead::commit`].
         commit: Index,
-        /// For [`crate::AppendHead::request`].
+        /// The id of this append; copy it to [`crate::AppendHead::request`] and pass it to
+        /// [`crate::Core::sent`].
         request: u64,
-        /// For [`crate::AppendHead::epoch`].
+        /// A counter by which the leader recognises stale replies; copy it to
+        /// [`crate::AppendHead::epoch`].
         epoch: u64,
-        /// For [`crate::AppendHead::term`]. The core's own term may be higher by the time the bytes
-        /// leave.
+        /// Copy this to [`crate::AppendHead::term`]. Do not use the core's current term, which may
+        /// be higher by the time the append is sent.
         term: Term,
     },
-    /// Everything up to `up_to` is committed and may be applied. Its end may not be durable on this
+    /// The entries up to `up_to` are committed and may be applied. Some may not be durable on this
     /// node yet.
     Commit {
-        /// The highest committed index.
+        /// The new commit index, inclusive. It never decreases.
         up_to: Index,
     },
-    /// Role, term or known leader changed.
+    /// This node's role, its term, or the leader that it knows of has changed.
     Role {
-        /// The new role.
+        /// The current role, which may be the same as before.
         role: Role,
-        /// The new term.
+        /// The current term, which may not be durable yet.
         term: Term,
         /// The leader of this term, when known.
         leader: Option<NodeId>,
     },
-    /// A read may be answered from state that is applied up to `index` or further.
+    /// A linearizable read is confirmed. Answer it once the state machine has applied `index`.
     ReadReady {
         /// The id given to [`crate::Core::read`].
         id: u64,
-        /// The index that must be applied first.
+        /// The read index. Apply the log at least up to it before answering the read.
         index: Index,
     },
-    /// A read could not be confirmed; it may be retried.
+    /// A linearizable read failed, for example by a timeout or a change of leader. It may be
+    /// retried.
     ReadFailed {
         /// The id given to [`crate::Core::read`].
         id: u64,
     },
-    /// Entries from `from` on were removed from the log. The `Persist` that replaces them follows,
-    /// unless an install replaced the log.
+    /// The entries from `from` on were removed from the log. A `Persist` with their replacements
+    /// follows, unless a checkpoint replaced the whole log.
     Truncated {
-        /// The first removed entry.
+        /// The index of the first removed entry; all later ones are gone too.
         from: Index,
     },
-    /// A transfer of leadership ended.
+    /// A leadership transfer ended: a new leader is known, or an election timeout has passed.
     TransferDone {
-        /// The target.
+        /// The node that was asked to take over.
         to: NodeId,
         /// Whether the target became the leader.
         ok: bool,
     },
-    /// The follower needs entries from before the start of this log. Offer it a checkpoint with
-    /// [`crate::Core::offer_install`], repeatedly, until its answer ends
+    /// A follower needs entries that this leader has compacted away. Offer it a checkpoint with
+    /// [`crate::Core::offer_install`], and repeat the offer until the follower leaves
     /// [`crate::ProgressState::Snapshot`].
     SnapshotNeeded {
-        /// The follower.
+        /// The follower, which gets no appends until it has answered the offer.
         to: NodeId,
     },
     /// The leader offers a checkpoint that this node needs: fetch it, install it, report
     /// [`crate::Core::installed`], and answer with [`crate::Core::answer_install`].
     InstallOffered {
-        /// The leader.
+        /// The leader that made the offer, and to which the answer goes.
         from: NodeId,
         /// The last entry that the checkpoint covers.
         base: LogId,
     },
-    /// A problem to report to the operator. Its variant says how the driver reacts.
+    /// A problem to report to the operator. Some alarms also require the driver to stop the node.
     Alarm(Alarm),
 }
 
@@ -122,64 +127,64 @@ pub enum Output {
 pub struct Write {
     /// Term and vote, if they changed. Write them before the entries.
     pub hard_state: Option<HardState>,
-    /// Entries to write. A range that starts at or below the last written entry replaces the log
-    /// from there on.
+    /// The indexes of the entries to write. If the range starts within the log on disk, it replaces
+    /// the log from there on.
     pub entries: Option<RangeInclusive<Index>>,
-    /// The core's term at this write, for [`crate::Core::durable`].
+    /// The term in which this write was issued. Pass it back to [`crate::Core::durable`].
     pub term: Term,
-    /// The end of the log at this write, for [`crate::Core::durable`].
+    /// The last log index when this write was issued. Pass it back to [`crate::Core::durable`].
     pub last: Index,
 }
 
 /// A problem that the operator must learn of.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Alarm {
-    /// A write has been in flight for [`crate::Config::disk_stall_us`]: a leader hands over. Log
-    /// it.
+    /// A disk write has stayed unsynced for [`crate::Config::disk_stall_us`]. A leader hands over
+    /// by itself; the driver only logs the alarm.
     DiskStalled {
-        /// When the write began.
+        /// When the oldest unsynced write was handed to the driver.
         since: Tick,
     },
     /// A write has been in flight for [`crate::Config::disk_dead_us`]. The driver ends the process.
     DiskDead {
-        /// When the write began.
+        /// When the oldest unsynced write was handed to the driver.
         since: Tick,
     },
     /// A follower lost entries that it had acknowledged as durable. It does not count for commits
     /// until it has them again.
     FollowerLostEntries {
-        /// The follower.
+        /// The follower whose log is now shorter than it had acknowledged.
         node: NodeId,
-        /// The last entry it had acknowledged.
+        /// The last index that the follower had acknowledged as durable.
         matched: Index,
-        /// The end of its log.
+        /// The follower's last log index now, which is below `matched`.
         last: Index,
     },
     /// A leader's entry contradicts one that is committed here. The driver stops the node; nothing
     /// was changed.
     Diverged {
-        /// The sender.
+        /// The leader that sent the conflicting entry; this node's own id if a checkpoint
+        /// conflicts.
         from: NodeId,
-        /// The index of both entries.
+        /// The log index at which the received entry and the committed one differ.
         index: Index,
-        /// The term of the entry in this node's log.
+        /// The term of the committed entry; `None` if this node's log does not hold that index.
         ours: Option<Term>,
-        /// The term of the entry received.
+        /// The term of the received entry that conflicts with the committed one.
         theirs: Term,
     },
-    /// Another node claims to lead the term this node leads. The driver stops the node; nothing was
-    /// changed.
+    /// Two nodes claim to lead the same term. The driver stops this node; nothing was changed.
     TwoLeaders {
-        /// The term.
+        /// The term that has two leaders: this node's current one.
         term: Term,
-        /// The other node.
+        /// The second node that claimed to lead the term.
         other: NodeId,
     },
     /// A message contradicts itself or this node's state; it was dropped.
     Malformed {
-        /// The sender.
+        /// The peer that sent the message; this node's own id for an invalid call by the driver.
         from: NodeId,
-        /// The contradiction.
+        /// What is wrong with the message, as text for the operator.
         what: &'static str,
     },
 }

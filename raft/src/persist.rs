@@ -1,22 +1,22 @@
 //! Writes in flight to the disk, and the index up to which the log is durable.
 //!
-//! Every [`Output::Persist`] is kept here until its report. After a truncation a report "up to 10
-//! is durable" may mean an entry 10 that was replaced since (the ABA problem of asynchronous
-//! storage). So a report counts only for entries that were not truncated since its write began, and
-//! only in the term of that write. Each change of term causes a write of its own; the report of
-//! that write confirms the entries written before it.
+//! Each [`Output::Persist`] is tracked until the driver reports it durable. A report "durable up to
+//! 10" may refer to an entry 10 that was replaced meanwhile (the ABA problem of asynchronous
+//! storage). So a report counts only for entries that were not truncated since, and only if the
+//! term is unchanged. A change of term causes a write of its own, whose report covers the earlier
+//! entries.
 
 use crate::core::Core;
 use crate::output::{Alarm, Output, Write};
 use crate::types::{Index, Role, Term, Tick};
 
-/// A write in flight to the disk.
+/// A disk write that the driver has not yet reported as durable.
 #[derive(Debug, Clone)]
 pub(crate) struct Pending {
     pub(crate) term: Term,
     pub(crate) last: Index,
-    /// The report of this write makes entries up to here durable. Lowered when the log is
-    /// truncated.
+    /// The highest index that is durable once this write completes. Lowered if the log is truncated
+    /// meanwhile.
     pub(crate) covers: Index,
     pub(crate) hard_state: bool,
     pub(crate) started: Tick,
@@ -87,8 +87,8 @@ impl Core {
         self.outputs.push_back(Output::Persist(write));
     }
 
-    /// Removes the entries from `from` on, and lowers what reports of writes in flight make
-    /// durable.
+    /// Removes the entries from `from` on. Disk writes that are still in flight then no longer
+    /// count for those indexes.
     pub(crate) fn truncate(&mut self, from: Index) {
         self.log.truncate(from);
         self.durable = self.durable.min(from.previous());
@@ -107,7 +107,7 @@ impl Core {
         oldest.is_some_and(|oldest| self.now.since(oldest.started) >= self.config.disk_stall_us)
     }
 
-    /// Restarts the stall timers, because the disk answered.
+    /// Restarts the timers that detect a stalled disk.
     pub(crate) fn restart_disk_watch(&mut self) {
         for pending in &mut self.pending {
             pending.started = self.now;
@@ -137,8 +137,8 @@ impl Core {
         }
     }
 
-    /// Hands over to the most up-to-date follower, once. If that fails, or there is none, steps
-    /// down.
+    /// Gives up leadership because the disk is stalled. Tries one transfer to the most up-to-date
+    /// follower, and steps down if that fails or no follower is suitable.
     fn step_down_for_disk(&mut self) {
         if self.progress.iter().all(|follower| !self.log.membership().is_voter(follower.node)) {
             // No other voter could take over, so stepping down would only prolong the outage.

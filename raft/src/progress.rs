@@ -19,8 +19,8 @@ use std::collections::VecDeque;
 use crate::catch_up::CatchUp;
 use crate::types::{Index, NodeId, Tick};
 
-/// How long a follower counts as having readers after it asked for a read index or called
-/// [`crate::Core::report_readers`].
+/// How long the leader assumes that a follower has readers, after the follower asked for a read
+/// index or reported readers. Such a follower is sent each new commit index at once.
 pub(crate) const READ_FOR_US: u64 = 1_000_000;
 
 /// How the leader sends entries to a follower.
@@ -28,34 +28,34 @@ pub(crate) const READ_FOR_US: u64 = 1_000_000;
 pub enum ProgressState {
     /// One append at a time, until the logs are known to match.
     Probe,
-    /// A window of appends in flight.
+    /// The logs match, so appends are pipelined up to the flow-control limits.
     Replicate,
-    /// No appends, until the driver has installed a checkpoint there.
+    /// No appends, until the follower has installed a checkpoint.
     Snapshot,
 }
 
 /// Replication progress of one follower, for status reports and decisions of the driver.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Follower {
-    /// The follower's id.
+    /// The follower's id. Learners are tracked like voters.
     pub node: NodeId,
-    /// The highest index known durable there.
+    /// The highest index known to be durable on the follower (`matchIndex`).
     pub matched: Index,
-    /// The next index to send.
+    /// The index of the next entry to send to the follower (`nextIndex`); always above `matched`.
     pub next: Index,
-    /// How the leader sends entries to it.
+    /// Whether the follower is being probed, receives pipelined appends, or needs a checkpoint.
     pub state: ProgressState,
-    /// Bytes in flight to it.
+    /// Bytes of entries that were sent to the follower and are not acknowledged yet.
     pub inflight_bytes: u64,
-    /// When its last message of this term arrived.
+    /// When the follower's last message of this term arrived.
     pub heard: Tick,
-    /// The highest heartbeat round of this leadership that it answered: see
+    /// The sequence number of the latest heartbeat that the follower answered; compare it with
     /// [`crate::Core::heartbeat_round`].
     pub round: u64,
-    /// Present if it lost entries that it had acknowledged: until it has entries up to here again,
-    /// it does not count for commits.
+    /// Set if the follower lost entries that it had acknowledged. It does not count for commits
+    /// until its log reaches this index again.
     pub lost: Option<Index>,
-    /// Whether its disk has no space for records, by its last answer to a heartbeat.
+    /// Whether the follower's last heartbeat reply said that its disk is full.
     pub full: bool,
 }
 
@@ -70,33 +70,37 @@ pub(crate) struct Progress {
     pub(crate) requested: Option<RequestedAppend>,
     pub(crate) inflight: VecDeque<Inflight>,
     pub(crate) inflight_bytes: u64,
-    /// Total bytes of the appends that it acknowledged.
+    /// Total bytes of the appends that the follower has acknowledged to this leader.
     pub(crate) acked_bytes: u64,
     pub(crate) catch_up: CatchUp,
-    /// Bytes in flight at which sending pauses.
+    /// The flow-control window: sending to the follower pauses at this many unacknowledged bytes.
     pub(crate) window_bytes: u64,
-    /// Bandwidth-delay product of its path; 0 until the driver calls [`crate::Core::set_window`].
+    /// Bandwidth-delay product of the connection to the follower; 0 until the driver calls
+    /// [`crate::Core::set_window`].
     pub(crate) path_bytes: u64,
-    /// No append is requested before this time, unless a message of the follower arrives.
+    /// Appends to the follower are paused until this time, or until it sends a reply.
     pub(crate) paused_until: Option<Tick>,
-    /// Whether the next probe carries entries. It does when the follower's log probably holds the
-    /// entry before them.
+    /// Whether the next probing append carries entries. Set when the follower is likely to accept
+    /// it.
     pub(crate) probe_with_entries: bool,
-    /// The highest commit index sent to it.
+    /// The highest commit index sent to the follower, in any kind of message.
     pub(crate) commit_sent: Index,
-    /// Until this time it counts as having readers that wait for commits.
+    /// Until this time the follower is assumed to have readers, and is sent each new commit index
+    /// at once.
     pub(crate) read_until: Tick,
-    /// When to send it the commit index in a message of its own, unless an append carries it
-    /// earlier.
+    /// When to send the follower the new commit index in a separate message, unless an append
+    /// carries it earlier.
     pub(crate) commit_due: Option<Tick>,
     pub(crate) heard: Tick,
-    /// When `matched` last grew, or the last append to an idle follower was requested.
+    /// Start of the timer that detects a stuck follower. Reset when `matched` grows, and when an
+    /// append starts with no other in flight.
     pub(crate) advanced_at: Tick,
-    /// The highest heartbeat round it answered.
+    /// The sequence number of the latest heartbeat that the follower answered.
     pub(crate) round: u64,
-    /// See [`Follower::lost`].
+    /// Set if the follower lost acknowledged entries: the index that it must reach to count for
+    /// commits again.
     pub(crate) lost: Option<Index>,
-    /// See [`Follower::full`].
+    /// Whether the follower's last heartbeat reply said that its disk is full.
     pub(crate) full: bool,
 }
 
@@ -115,14 +119,14 @@ pub(crate) struct Inflight {
     pub(crate) last: Index,
     pub(crate) bytes: u64,
     pub(crate) deadline: Tick,
-    /// The matched index when this append was sent. A follower that answers with a shorter log has
-    /// lost entries. A refusal alone does not prove that: it may answer an append that overtook the
-    /// ones before it.
+    /// The follower's match index when this append was sent. If the reply shows a shorter log, the
+    /// follower has lost entries. A refusal alone does not prove a loss, because appends can be
+    /// reordered.
     pub(crate) matched: Index,
 }
 
 impl Progress {
-    /// A follower at the start of a leadership. The first probe assumes that its log holds `last`.
+    /// Initial progress of a follower. The first probe assumes that its log holds the entry `last`.
     pub(crate) fn new(node: NodeId, last: Index, now: Tick, window_bytes: u64) -> Self {
         Self {
             node,
@@ -140,7 +144,7 @@ impl Progress {
             paused_until: None,
             probe_with_entries: true,
             commit_sent: Index(0),
-            // The follower had no time to report its readers yet.
+            // Assume at first that the follower has readers: it has had no time to report them.
             read_until: now.after(READ_FOR_US),
             commit_due: None,
             heard: now,
@@ -190,8 +194,8 @@ impl Progress {
         }
         match self.state {
             ProgressState::Probe => self.inflight.is_empty(),
-            // A follower with a full disk takes only control entries. One append at a time shows
-            // whether it takes the next.
+            // A follower with a full disk accepts only control entries, not records. Send one
+            // append at a time, because it may drop any of them.
             ProgressState::Replicate if self.full => self.next <= last && self.inflight.is_empty(),
             ProgressState::Replicate => {
                 self.next <= last && self.inflight_bytes < self.window_bytes && self.inflight.len() < window_messages

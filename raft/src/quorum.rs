@@ -1,8 +1,8 @@
 //! Quorums: majorities of a plain or joint membership.
 //!
-//! In a joint membership every decision needs a majority of the new voters and one of the outgoing
-//! voters (Raft paper 6; thesis 4.3). The sets are small: counting is cheaper than sorting, and
-//! allocates nothing.
+//! In a joint membership every decision needs a majority of the new voters and a majority of the
+//! outgoing voters (Raft paper 6; thesis 4.3). The sets are small: counting is cheaper than
+//! sorting, and allocates nothing.
 //!
 //! All decisions by quorum go through [`reached`]: commits, elections, the check that a leader
 //! still has a quorum, reads.
@@ -14,11 +14,11 @@ use crate::types::{Membership, NodeId};
 /// Result of an election, as far as the votes are known.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
-    /// A quorum granted its vote.
+    /// A quorum granted its vote. In a joint membership, that takes both majorities.
     Won,
     /// The result depends on voters that have not answered.
     Pending,
-    /// So many voters refused that the others are no quorum.
+    /// So many voters refused that the rest cannot form a quorum.
     Lost,
 }
 
@@ -36,7 +36,8 @@ pub fn verdict(membership: &Membership, vote: impl Fn(NodeId) -> Option<bool>) -
     })
 }
 
-/// The highest value that a quorum has reached; `None` for a membership without voters.
+/// The highest `v` such that a quorum of nodes has `value(node) >= v`, as for the commit index.
+/// `None` for a membership without voters.
 #[must_use]
 pub fn reached<T: Ord + Copy>(membership: &Membership, value: impl Fn(NodeId) -> T) -> Option<T> {
     let incoming = majority_reached(&membership.voters, &value)?;
@@ -88,8 +89,8 @@ mod tests {
         assert_eq!(verdict(&Membership::default(), |_| Some(true)), None);
     }
 
-    /// All combinations of answers of three incoming and three outgoing voters, one of which is
-    /// both.
+    /// Tries all combinations of votes in a joint membership of three new and three old voters,
+    /// with one node in both sets.
     #[test]
     fn an_election_is_lost_when_no_answer_can_win_it_any_more() {
         let joint = Membership { voters: set(&[1, 2, 3]), outgoing: set(&[3, 4, 5]), learners: set(&[6]) };
@@ -116,7 +117,7 @@ mod tests {
     }
 
     proptest::proptest! {
-        /// Counting gives the same result as sorting.
+        /// `reached`, which counts instead of sorting, returns the median of the voters' values.
         #[test]
         fn counting_equals_sorting(values in proptest::collection::vec(0u64..9, 1..8)) {
             let membership = Membership { voters: (0..values.len() as u64).map(NodeId).collect(), ..Membership::default() };

@@ -1,9 +1,9 @@
 //! Linearizable reads without log entries or clocks (ReadIndex, thesis 6.4).
 //!
-//! A leader that has committed an entry of its own term notes its commit index, and a quorum then
-//! confirms by answers to a heartbeat round that *starts after the request* that it still leads.
-//! Reads that arrive during a round share the next one. A follower asks its leader. Every read is
-//! answered: ready, or failed after a change of leader or a timeout.
+//! The leader notes its commit index, then confirms that it still leads by a round of heartbeats
+//! that *starts after the request*. Reads that arrive during a round share the next one. A follower
+//! forwards its reads to the leader. Every read is answered: it succeeds, or fails after a change
+//! of leader or a timeout.
 
 use std::collections::VecDeque;
 
@@ -15,23 +15,24 @@ use crate::progress::READ_FOR_US;
 use crate::quorum;
 use crate::types::{Index, NodeId, Role, Tick};
 
-/// The token of a [`Message::ReadIndex`] that only reports readers at the sender. It needs no
-/// answer, but older versions send one.
+/// The token of a [`Message::ReadIndex`] that requests no read, and only tells the leader that the
+/// follower has readers. Leaders of older versions answer it anyway.
 const READERS: u64 = 0;
 
-/// Bound of the reads waiting at one node; further ones get [`ReadError::Busy`]. One round answers
-/// all of them, and each takes some 40 bytes.
+/// Maximum number of reads waiting at one node; further ones get [`ReadError::Busy`]. Each takes
+/// about 40 bytes, and one round of heartbeats confirms them all.
 const MAX_WAITING_READS: usize = 8_192;
 
 #[derive(Debug, Clone)]
 pub(crate) struct Reads {
-    /// Reads for the next round.
+    /// Reads that wait for the next round of heartbeats to start.
     waiting: VecDeque<Waiting>,
-    /// The current round, with its reads.
+    /// The round of heartbeats in flight, with the reads that it will confirm.
     round: Option<Round>,
     /// Reads that this follower sent to its leader.
     forwarded: VecDeque<Forwarded>,
-    /// Starts at a random number, so that an answer from before a restart matches no read.
+    /// The id of the next read forwarded to the leader. Starts at a random number, so that a reply
+    /// from before a restart matches no read.
     next_token: u64,
 }
 
@@ -155,9 +156,9 @@ impl Core {
         }
     }
 
-    /// Starts a round for the waiting reads, unless one is in progress. Before an entry of its own
-    /// term is committed, a leader does not know the commit index (thesis 6.4, step 1), and the
-    /// reads wait.
+    /// Broadcasts a heartbeat to confirm the waiting reads, unless such a broadcast is already in
+    /// flight. A new leader first waits until an entry of its own term is committed (thesis 6.4,
+    /// step 1).
     pub(crate) fn maybe_start_round(&mut self) {
         if self.reads.round.is_some() || self.reads.waiting.is_empty() || !self.is_established() {
             return;
@@ -168,7 +169,8 @@ impl Core {
         self.maybe_confirm_round();
     }
 
-    /// Answers the reads of the current round once a quorum has answered it or a later one.
+    /// Completes the pending reads once a quorum has answered the heartbeat that was sent for them,
+    /// or a later heartbeat.
     pub(crate) fn maybe_confirm_round(&mut self) {
         let Some(number) = self.reads.round.as_ref().map(|round| round.number) else {
             return;

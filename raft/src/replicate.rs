@@ -1,9 +1,9 @@
 //! Log replication from the leader to its followers.
 //!
-//! The core decides which entries may be sent; the driver attaches their bytes and reports how far
-//! it came. Every wait has a deadline: a follower that does not answer an append in time is probed
-//! again, which also finds lost acknowledgements; so is a follower that answers heartbeats but
-//! acknowledges nothing. Source: Raft paper 5.3; thesis 10.2.1.
+//! The core decides which entries may be sent; the driver attaches their bytes and reports how many
+//! it sent. Every wait has a deadline. A follower is probed again if it does not answer an append
+//! in time, or if it answers heartbeats but acknowledges nothing. Source: Raft paper 5.3; thesis
+//! 10.2.1.
 
 use crate::core::Core;
 use crate::message::{ConflictHint, Message};
@@ -11,18 +11,20 @@ use crate::output::Output;
 use crate::progress::{Inflight, ProgressState, RequestedAppend};
 use crate::types::{Index, LogId, NodeId, Tick};
 
-/// Pause before the next attempt when the append stream was full: it drains 256 KiB in less.
+/// Delay before retrying an append that did not fit into the connection's send buffer. Long enough
+/// for 256 KiB to drain.
 const FULL_STREAM_RETRY_US: u64 = 2_000;
-/// Delay before a follower without readers is sent a new commit index by itself, if no append
-/// carries it earlier. Longer than the time between two appends of a client that waits for each
-/// answer, so that such a client causes no extra messages; short enough that a status query shows
-/// no follower behind.
+/// How long the leader waits for an append to carry a new commit index to a follower without
+/// readers, before it sends a separate message.
+///
+/// Long enough that a client appending in a request-reply loop causes no extra messages. Short
+/// enough that status queries do not show followers lagging.
 const COMMIT_DELAY_US: u64 = 5_000;
 
 impl Core {
-    /// Reports what was attached to the [`Output::Append`] with this `request` and `epoch`: entries
-    /// up to `last`, of `bytes` bytes; `last` is `prev.index` when the head went alone, or nothing
-    /// went.
+    /// Reports that the driver has handled the [`Output::Append`] with this `request` and `epoch`.
+    /// It sent the entries up to `last`, with a total of `bytes` bytes. If it sent no entries,
+    /// `last` is the append's `prev.index`.
     pub fn sent(&mut self, now: Tick, to: NodeId, request: u64, last: Index, bytes: u64, epoch: u64) {
         self.observe(now);
         let Some(at) = self.follower_at(to) else {
@@ -45,8 +47,8 @@ impl Core {
         let matched = follower.matched;
         follower.push_inflight(Inflight { request, last, bytes, deadline, matched });
         if follower.state == ProgressState::Replicate {
-            // While the bytes were read from disk, an acknowledgement of earlier appends may have
-            // covered more.
+            // The follower may have acknowledged entries beyond `last` while the driver was reading
+            // this append from disk.
             follower.next = last.next().max(matched.next());
         }
         self.maybe_append(at);
@@ -81,12 +83,12 @@ impl Core {
         }
     }
 
-    /// Sets the window to the follower `to`, in bytes, for the rest of this leadership. Ignored if
-    /// `to` is not a follower.
+    /// Sets the flow-control window for the follower `to`, in bytes, for the rest of this term.
+    /// Ignored if `to` is not a follower.
     ///
     /// `bytes` is the bandwidth-delay product of the path, which only the driver can measure; the
-    /// window is never smaller than [`crate::Config::window_bytes`]. If more than one append fits,
-    /// the follower is not limited to one append at a time while it catches up.
+    /// window is never smaller than [`crate::Config::window_bytes`]. A `bytes` larger than one
+    /// append also lifts the rate limit for a follower that is catching up.
     pub fn set_window(&mut self, to: NodeId, bytes: u64) {
         let least = self.config.window_bytes;
         if let Some(at) = self.follower_at(to) {
@@ -109,8 +111,8 @@ impl Core {
         waits
     }
 
-    /// Handles the answer to an offered checkpoint: sends the entries after `base`, after a pause
-    /// if the install failed.
+    /// Handles a follower's answer to an offered checkpoint. Resumes probing after `base`: at once
+    /// if the install succeeded, after a pause if it failed.
     pub(crate) fn on_install_reply(&mut self, from: NodeId, base: LogId, ok: bool) {
         let pause = self.now.after(self.config.append_timeout_us);
         if let Some(at) = self.follower_at(from)
@@ -145,8 +147,8 @@ impl Core {
             self.outputs.push_back(Output::SnapshotNeeded { to });
             return;
         };
-        // The time without progress starts here, unless this append retries one that found the
-        // stream full.
+        // Restart the timer that detects a stuck follower, unless this append is a retry after a
+        // full send buffer.
         if follower.inflight.is_empty() && follower.paused_until.take().is_none() {
             follower.advanced_at = self.now;
         }
@@ -176,9 +178,9 @@ impl Core {
         });
     }
 
-    /// Sends a follower the new commit index if no append is about to carry it: at once if clients
-    /// read there, otherwise after [`COMMIT_DELAY_US`]. The message needs neither an answer nor a
-    /// disk write, unlike an empty append.
+    /// Sends a follower the new commit index, if no append is about to carry it. A follower with
+    /// readers gets it at once, any other after [`COMMIT_DELAY_US`]. Unlike an empty append, this
+    /// message needs no reply and no disk write.
     pub(crate) fn maybe_send_commit(&mut self, at: usize) {
         let now = self.now;
         let follower = &mut self.progress[at];
@@ -197,8 +199,8 @@ impl Core {
         self.send(to, Message::Commit { term: self.hard.term, commit });
     }
 
-    /// Handles an acknowledgement: everything up to `matched` is durable on `from`. It includes all
-    /// earlier ones, so a lost acknowledgement does no harm once the next arrives.
+    /// Handles an acknowledgement that the entries up to `matched` are durable on `from`.
+    /// Acknowledgements are cumulative, so the next one makes up for a lost one.
     pub(crate) fn on_append_success(&mut self, from: NodeId, epoch: u64, matched: Index) {
         let Some(at) = self.follower_at(from) else {
             return;
@@ -219,7 +221,8 @@ impl Core {
         if grew {
             self.maybe_commit();
         }
-        // The commit may have ended this leadership, if this leader is not a member of C-new.
+        // Look the follower up again: this node has stepped down if it just committed its own
+        // removal.
         let Some(at) = self.follower_at(from) else {
             return;
         };
@@ -228,9 +231,9 @@ impl Core {
         self.maybe_send_timeout_now();
     }
 
-    /// Handles a refused append: the follower does not hold the entry before it. Answers to appends
-    /// that are not in flight are ignored, because a late one would move `next` back over entries
-    /// that were matched since.
+    /// Handles an append that failed the follower's consistency check. Refusals of appends that are
+    /// no longer in flight are ignored, because they would move `next` back over entries that have
+    /// matched since.
     pub(crate) fn on_append_refused(
         &mut self,
         from: NodeId,
@@ -247,7 +250,8 @@ impl Core {
         let Some(sent) = sent.filter(|_| follower.epoch == epoch) else {
             return;
         };
-        // The follower had acknowledged more before this append left than its log holds now.
+        // The follower has lost entries: its log is shorter than what it had acknowledged before
+        // this append was sent.
         if last < sent.matched {
             self.on_lost_entries(at, last);
         }
@@ -265,8 +269,9 @@ impl Core {
         let requested = follower.requested.is_some_and(|requested| now >= requested.deadline);
         if requested || follower.inflight.front().is_some_and(|sent| now >= sent.deadline) {
             if follower.state == ProgressState::Probe {
-                // Keep the epoch: with a disk slower than the deadline, every answer would
-                // otherwise belong to an old epoch.
+                // Do not start a new probing epoch, which would discard replies to earlier probes.
+                // A follower with a disk slower than the timeout would then never get a reply
+                // accepted.
                 follower.forget_inflight();
             } else {
                 follower.become_probe(follower.next);
@@ -281,10 +286,11 @@ impl Core {
         follower.paused_until = follower.paused_until.filter(|until| now < *until);
     }
 
-    /// Probes a follower that answered a heartbeat, in two cases: it has not acknowledged
-    /// outstanding entries for some time, or it restarted so fast that the connection survived.
-    /// After a restart a follower commits nothing until an append lets it compare its log with this
-    /// one.
+    /// On a heartbeat reply, probes the follower again if it is stuck or has restarted.
+    ///
+    /// Stuck means that it has acknowledged none of its missing entries for two append timeouts. A
+    /// restarted follower needs the probe because it commits nothing until an append has matched
+    /// its log against the leader's.
     pub(crate) fn watch_progress(&mut self, at: usize, verified: Index) {
         let (now, last) = (self.now, self.log.last());
         let timeout = 2 * self.config.append_timeout_us;

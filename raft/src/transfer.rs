@@ -11,7 +11,8 @@ use crate::message::Message;
 use crate::output::Output;
 use crate::types::{LogId, NodeId, Role, Term, Tick};
 
-/// A transfer in progress. It is kept after this node stopped leading, to report the result.
+/// A leadership transfer in progress. The old leader keeps it after stepping down, to report the
+/// result.
 #[derive(Debug, Clone)]
 pub(crate) struct Transfer {
     pub(crate) to: NodeId,
@@ -62,9 +63,8 @@ impl Core {
         }
     }
 
-    /// Handles the leader's request on the target: starts an election without a pre-vote, if its
-    /// durable log ends where the leader's did. Otherwise the request is outdated, by later entries
-    /// or a crash, and ignored.
+    /// Handles the leader's request to take over: starts an election without a pre-vote. The
+    /// request is ignored as stale unless this node's durable log ends exactly at `last`.
     pub(crate) fn on_timeout_now(&mut self, from: NodeId, last: LogId) {
         if !self.follow(from) {
             return;
@@ -75,8 +75,8 @@ impl Core {
         }
     }
 
-    /// The best target of a transfer: the live voter with the longest durable log, preferably one
-    /// with free disk space.
+    /// The best target of a leadership transfer: the live voter with the longest durable log. Free
+    /// disk space breaks ties.
     pub(crate) fn best_follower(&self) -> Option<NodeId> {
         let alive = self.progress.iter().filter(|follower| {
             self.log.membership().is_voter(follower.node)

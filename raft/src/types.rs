@@ -23,13 +23,13 @@ pub struct NodeId(pub u64);
 pub struct Tick(pub u64);
 
 impl Index {
-    /// The position after this one.
+    /// The index of the following entry; 1 for the zero index of an empty log.
     #[must_use]
     pub fn next(self) -> Index {
         Index(self.0 + 1)
     }
 
-    /// The position before this one; zero for zero.
+    /// The index of the preceding entry; saturates at zero.
     #[must_use]
     pub fn previous(self) -> Index {
         Index(self.0.saturating_sub(1))
@@ -41,7 +41,7 @@ impl Term {
     /// error; adopting `u64::MAX` would leave no term for the next election.
     pub const MAX: Term = Term(u64::MAX >> 1);
 
-    /// The term after this one.
+    /// The term of the next election. Cannot overflow for terms up to [`Term::MAX`].
     #[must_use]
     pub fn next(self) -> Term {
         Term(self.0 + 1)
@@ -49,7 +49,7 @@ impl Term {
 }
 
 impl Tick {
-    /// The time `us` microseconds later.
+    /// The time `us` microseconds later; saturates instead of overflowing.
     #[must_use]
     pub fn after(self, us: u64) -> Tick {
         Tick(self.0.saturating_add(us))
@@ -88,7 +88,7 @@ impl fmt::Display for NodeId {
 pub struct LogId {
     /// The term in which a leader appended the entry.
     pub term: Term,
-    /// Its position.
+    /// The entry's position in the log, from 1.
     pub index: Index,
 }
 
@@ -101,36 +101,36 @@ impl fmt::Display for LogId {
 /// Type of an entry. The core itself distinguishes only `Noop` and `Membership`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum EntryKind {
-    /// Records that clients appended.
+    /// Records that clients appended. All other kinds are control entries.
     Records,
     /// No content: the first entry of a leader's term.
     Noop,
     /// The members of the cluster, in force as soon as the entry is in the log.
     Membership,
-    /// A new first offset of the log.
+    /// Discards the records before a given offset.
     Trim,
-    /// Opens or closes a session.
+    /// Opens or closes a client session, which deduplicates retried appends.
     Session,
-    /// Commits or deletes a named snapshot.
+    /// Commits or deletes a snapshot that an application stored under a name.
     Snapshot,
-    /// Moves or deletes a cursor.
+    /// Moves or deletes a cursor: a consumer's stored position in the log.
     Cursor,
 }
 
-/// The members of the cluster.
+/// A Raft configuration: the voters and learners of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Membership {
     /// The voters: a majority of them decides.
     pub voters: BTreeSet<NodeId>,
-    /// During a joint membership: the old voters. A majority of them is needed too. Otherwise
-    /// empty.
+    /// The old voters during joint consensus, when decisions also need a majority of them. Empty at
+    /// all other times.
     pub outgoing: BTreeSet<NodeId>,
     /// The nodes that receive the log and do not vote.
     pub learners: BTreeSet<NodeId>,
 }
 
 impl Membership {
-    /// A plain membership of voters.
+    /// A membership with these voters and no learners, outside joint consensus.
     #[must_use]
     pub fn of_voters(voters: impl IntoIterator<Item = NodeId>) -> Self {
         Self { voters: voters.into_iter().collect(), ..Self::default() }
@@ -142,13 +142,13 @@ impl Membership {
         !self.outgoing.is_empty()
     }
 
-    /// Whether `node` is among the voters or the outgoing voters.
+    /// Whether `node` votes. During joint consensus, the outgoing voters still do.
     #[must_use]
     pub fn is_voter(&self, node: NodeId) -> bool {
         self.voters.contains(&node) || self.outgoing.contains(&node)
     }
 
-    /// Whether `node` is a voter or a learner.
+    /// Whether `node` is a member in any role: voter, outgoing voter or learner.
     #[must_use]
     pub fn contains(&self, node: NodeId) -> bool {
         self.is_voter(node) || self.learners.contains(&node)
@@ -167,28 +167,28 @@ impl Membership {
 /// Metadata of an entry. The core never sees its bytes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EntryMeta {
-    /// Its type.
+    /// The entry's type. The core treats only no-ops and memberships specially.
     pub kind: EntryKind,
-    /// Its encoded size.
+    /// The entry's encoded size. The leader sums it to measure the clients' append rate.
     pub bytes: u32,
     /// The new membership; present exactly when `kind` is [`EntryKind::Membership`].
     pub membership: Option<Membership>,
 }
 
 impl EntryMeta {
-    /// An entry that is not a membership.
+    /// Metadata for an entry of any kind except [`EntryKind::Membership`].
     #[must_use]
     pub fn plain(kind: EntryKind, bytes: u32) -> Self {
         Self { kind, bytes, membership: None }
     }
 }
 
-/// An entry without its bytes.
+/// A log entry as the Raft core sees it: id and metadata, without the payload.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
-    /// Its term and index.
+    /// The term and index that the leader assigned to the entry.
     pub id: LogId,
-    /// Its type, size and membership.
+    /// The entry's type and size, and the new members if it changes the membership.
     pub meta: EntryMeta,
 }
 
@@ -197,7 +197,7 @@ pub struct Entry {
 pub struct HardState {
     /// The highest term this node has seen.
     pub term: Term,
-    /// The node it voted for in that term, if any. Seeing a higher term is not a vote.
+    /// The node that this node voted for in `term`; `None` if it has not voted in that term.
     pub vote: Option<NodeId>,
 }
 
@@ -208,8 +208,8 @@ pub enum Role {
     Follower,
     /// Asks whether it could win an election, without raising any term (thesis 9.6).
     PreCandidate,
-    /// Asks for votes in a new term.
+    /// Has started a new term, voted for itself, and asks the other voters for their votes.
     Candidate,
-    /// Appends the entries of its term.
+    /// Has won its term's election; accepts proposals and replicates them.
     Leader,
 }
