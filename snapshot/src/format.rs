@@ -6,7 +6,8 @@ use xxhash_rust::xxh3::xxh3_64;
 
 /// The format version that this code writes, and the newest that it reads.
 pub const FORMAT_VERSION: u32 = 1;
-/// The largest state. A full session table takes about 12 MiB.
+/// Maximum size of the state in a checkpoint. For comparison, a full table of client sessions takes
+/// about 12 MiB.
 pub const STATE_BYTES_MAX: usize = 64 << 20;
 pub(crate) const HEADER_BYTES: usize = 128;
 const FOOTER_BYTES: usize = 32;
@@ -15,60 +16,61 @@ const CHUNK_HEAD: usize = 8;
 const MAGIC: &[u8; 8] = b"GRVNCHKP";
 const DONE: &[u8; 8] = b"GRVNDONE";
 
-/// A position in the log, and the state after it.
+/// A node's state as of one log entry. It replaces the entries up to that one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Checkpoint {
-    /// The id of the cluster.
+    /// The id of the cluster whose log the checkpoint belongs to.
     pub cluster: u128,
     /// The last entry that the checkpoint covers.
     pub base: LogBase,
-    /// The state after that entry, at most [`STATE_BYTES_MAX`] bytes.
+    /// The encoded state after applying the entry `base`; at most [`STATE_BYTES_MAX`] bytes.
     pub state: Vec<u8>,
 }
 
-/// A defect of bytes that should be a checkpoint.
+/// The reason why a checkpoint file failed verification.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Flaw {
-    /// The file is too short.
+    /// The file ends within its header, or is shorter than its header implies.
     #[error("it is truncated: {need} bytes needed, {have} available")]
     Short {
-        /// Bytes needed.
+        /// The length that the header, or the whole file, should have.
         need: usize,
-        /// Bytes found.
+        /// The length that is actually there; less than `need`.
         have: usize,
     },
-    /// The file does not begin like a checkpoint.
+    /// The file does not begin with the magic bytes `GRVNCHKP`.
     #[error("it does not begin with a checkpoint header")]
     Magic,
-    /// A checksum is wrong.
+    /// A stored checksum does not match the bytes that it covers.
     #[error("the checksum of its {part} is wrong")]
     Sum {
-        /// The part of the file with that checksum.
+        /// One of "header", "chunk", "footer" and "content" (everything before the footer).
         part: &'static str,
     },
-    /// The disk cannot read some of its bytes.
+    /// The disk reports a read error for the file, which counts as damage.
     #[error("the disk cannot read it")]
     Unreadable,
-    /// Lengths contradict each other or exceed a bound.
+    /// A length stored in the file is out of bounds, or contradicts the file's size.
     #[error("its {part} has an invalid length")]
     Length {
-        /// The part of the file with that length.
+        /// One of "state", "chunk", "footer" and "file"; or "name" if the file's name has the wrong
+        /// log index.
         part: &'static str,
     },
-    /// A newer version of the software wrote it.
+    /// A newer version of the software wrote the file, in a format that this one cannot read.
     #[error(
         "it has format version {version} with features {features:#x}, this version reads {FORMAT_VERSION} and none; upgrade first"
     )]
     Newer {
-        /// Its format version.
+        /// The format version in the file's header.
         version: u32,
-        /// Its required feature bits.
+        /// The feature bits that the file requires. This version supports none.
         features: u32,
     },
 }
 
-/// The largest size of a checkpoint's file.
+/// The size of a checkpoint file whose state has the maximum of [`STATE_BYTES_MAX`] bytes.
 #[must_use]
 pub fn file_bytes_max() -> usize {
     file_bytes(STATE_BYTES_MAX)
@@ -79,10 +81,11 @@ fn file_bytes(state: usize) -> usize {
 }
 
 impl Checkpoint {
-    /// Encodes the file's bytes.
+    /// Encodes the checkpoint with its checksums. The same bytes are stored on disk and sent to
+    /// other nodes.
     ///
     /// # Panics
-    /// If the state is larger than [`STATE_BYTES_MAX`]. The caller must bound the tables in it.
+    /// If the state is larger than [`STATE_BYTES_MAX`]. The caller must limit its size.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         assert!(self.state.len() <= STATE_BYTES_MAX, "a state of {} bytes", self.state.len());
@@ -157,7 +160,6 @@ impl Checkpoint {
     }
 }
 
-/// The decoded header of a checkpoint.
 pub(crate) struct Head {
     pub(crate) cluster: u128,
     pub(crate) base: LogBase,
@@ -193,7 +195,7 @@ pub(crate) fn push_crc(bytes: &mut Vec<u8>, from: usize) {
     bytes.extend(crc.to_le_bytes());
 }
 
-/// Writes the CRC of the other bytes into the last four.
+/// Overwrites the last four bytes of `block` with the CRC of the bytes before them.
 pub(crate) fn seal(block: &mut [u8]) {
     if let Some((before, sum)) = block.split_last_chunk_mut::<4>() {
         *sum = crc32fast::hash(before).to_le_bytes();

@@ -12,7 +12,8 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::body::{BodyReader, CHUNK_BYTES, HEADER_BYTES, INFO_BYTES, Info, Options, Partial, file_of, own_file_at};
 use crate::{Checkpoint, released, renew_released};
 
-/// Parses a checkpoint's file.
+/// Fuzz target: decodes `bytes` as a checkpoint file, and checks that a valid one survives a round
+/// trip.
 pub fn checkpoint(bytes: &[u8]) {
     let mut corrected = bytes.to_vec();
     correct_checkpoint(&mut corrected);
@@ -24,7 +25,7 @@ pub fn checkpoint(bytes: &[u8]) {
     }
 }
 
-/// Parses the file `released`.
+/// Fuzz target: reads `bytes` as the file `released`, which records how far the log was compacted.
 pub fn released_file(bytes: &[u8]) {
     let mut corrected = bytes.to_vec();
     [32, 64].into_iter().for_each(|len| sum(corrected.get_mut(..len)));
@@ -39,7 +40,8 @@ pub fn released_file(bytes: &[u8]) {
     }
 }
 
-/// Parses a snapshot's file, and its beginning as the announcement of another node.
+/// Fuzz target: reads `bytes` as a snapshot file, and also as a snapshot transfer from another
+/// node.
 pub fn snapshot(bytes: &[u8]) {
     let mut corrected = bytes.to_vec();
     correct_snapshot(&mut corrected);
@@ -56,7 +58,8 @@ pub fn snapshot(bytes: &[u8]) {
     correct_snapshot(&mut head);
     let Ok(info) = Info::decode(&head) else { return };
     assert_eq!(Info::decode(&info.encode()).as_ref(), Ok(&info), "read as it was written");
-    // The whole length is allocated at once, and the simulated disk is in memory.
+    // Try only small snapshots: the receiver preallocates the whole file, and the simulated disk is
+    // in memory.
     if info.bytes <= CHUNK_BYTES as u64
         && let Ok(mut partial) = Partial::open(&SimDisk::new(1), info, Options::default())
     {

@@ -1,10 +1,10 @@
 //! Checkpoint and snapshot files: state that replaces deleted log entries.
 //!
-//! A [`Checkpoint`] is a position in the log and a node's state after it; this crate does not
-//! interpret the state. [`save`] makes one durable under its name or not at all; [`load`] verifies
-//! and returns it. The same bytes ([`Checkpoint::encode`], [`Checkpoint::decode`]) are sent to
-//! nodes that need entries which the others have deleted. [`body`] has snapshots of an
-//! application's state, of any size.
+//! A [`Checkpoint`] is a node's state as of one log entry; this crate treats the state as opaque
+//! bytes. [`save`] writes a checkpoint file atomically and durably; [`load`] reads and verifies it.
+//! The same bytes ([`Checkpoint::encode`], [`Checkpoint::decode`]) are sent to nodes that need
+//! entries which the others have deleted. [`body`] has snapshots of an application's state, of any
+//! size.
 //!
 //! ```
 //! use graven_snapshot::{Checkpoint, load, save, stored};

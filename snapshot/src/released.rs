@@ -1,9 +1,9 @@
-//! The file `released`: the last entry that was deleted from the start of the log. It distinguishes
-//! a log that was trimmed from one that lost its first files.
+//! The file `released`, which records the last entry that compaction deleted from the log. It
+//! distinguishes a compacted log from one that lost its first files.
 //!
-//! Its space is allocated in advance, because logs are trimmed when the disk is full. It holds the
-//! same record in two blocks, which are written and synced one after the other: if power fails
-//! during a write, the other block is intact.
+//! The file is preallocated, because compaction must work on a full disk. It holds the same record
+//! in two blocks, which are written and synced one after the other: if power fails during a write,
+//! the other block is intact.
 
 use std::cmp::Ordering;
 use std::io;
@@ -18,7 +18,8 @@ const NAME: &str = "released";
 const UNFINISHED: &str = "released.new";
 const MAGIC: &[u8; 8] = b"GRVNRLSD";
 const VERSION: u32 = 2;
-/// Size of a block, so that no disk write touches both records.
+/// Distance between the two copies of the record: one disk block, so that a torn write cannot
+/// damage both.
 const BLOCK_BYTES: u64 = 4096;
 /// Size of a record: magic 8, version 4, zero 4, index 8, term 8, chain 8, next offset 8, timestamp
 /// 8, zero 4, CRC 4.
@@ -26,21 +27,23 @@ const RECORD_BYTES: usize = 64;
 /// Size of a record of version 1: magic 8, version 4, zero 4, index 8, zero 4, CRC 4.
 const OLD_BYTES: usize = 32;
 
-/// The contents of the file `released`.
+/// The contents of the file `released`, which records how far the log was compacted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Released {
-    /// The last deleted entry; 0 if none was deleted or there is no record.
+    /// The index of the last entry deleted by compaction; 0 if there is none, or the file has no
+    /// valid record.
     pub index: u64,
-    /// Term, chain value and offsets at that entry, if known. They allow recovery even if both the
-    /// log's first file and the checkpoint of that entry are damaged.
+    /// Term, running hash and next record offset of the last deleted entry, if known. They allow
+    /// recovery even if the log's first file and the checkpoint are both damaged.
     pub base: Option<LogBase>,
-    /// The number of damaged blocks.
+    /// How many of the file's two copies of the record are damaged.
     pub damaged: usize,
-    /// Whether both blocks have the same content.
+    /// Whether the file's two copies of the record are equal.
     alike: bool,
 }
 
-/// Reads the file `released`. Damaged records are ignored.
+/// Reads the file `released`, which records how far the log was compacted. Uses the newer of its
+/// two copies, and skips a damaged one.
 ///
 /// # Errors
 /// [`CheckpointError::Io`].
@@ -62,8 +65,9 @@ pub fn released<D: Disk>(disk: &D) -> Result<Released, CheckpointError> {
     Ok(Released { damaged, alike: blocks[0] == blocks[1], ..found.unwrap_or_default() })
 }
 
-/// Writes both records again if one of them is damaged or outdated, so that later damage to the
-/// other is harmless; also if they lack details that `base`, the start of the opened log, has.
+/// Repairs the file `released`: rewrites both copies of its record if one is damaged or outdated.
+/// If the record has only the index of `base`, the entry before the log's first one, adds the other
+/// fields of `base`.
 ///
 /// # Errors
 /// [`CheckpointError::Io`].
@@ -76,8 +80,8 @@ pub fn renew_released<D: Disk>(disk: &D, base: &LogBase) -> Result<(), Checkpoin
     }
 }
 
-/// Creates the file with its space, if it does not exist. Does nothing on a full disk; a later call
-/// tries again.
+/// Creates and preallocates the file `released` if it is missing, so that the log can later be
+/// compacted on a full disk. Does nothing if the disk is already full; call it again later.
 ///
 /// # Errors
 /// [`CheckpointError::Io`], except for a full disk.
@@ -96,14 +100,14 @@ fn make<D: Disk>(disk: &D) -> Result<(), CheckpointError> {
     write_whole(disk, UNFINISHED, NAME, &[0; 2 * BLOCK_BYTES as usize])
 }
 
-/// Records durably that the entries up to `index` are about to be deleted; `base` has the details
-/// of that entry, if known. Call it before any file is deleted.
+/// Records durably that the log entries up to `index` are about to be deleted. `base` describes the
+/// entry at `index`, if known. Call this before deleting any log file.
 ///
 /// # Errors
 /// [`CheckpointError::Io`]. Then no file may be deleted.
 pub fn note_released<D: Disk>(disk: &D, index: u64, base: Option<LogBase>) -> Result<(), CheckpointError> {
-    // Write even if the file already reads like this: after a failed sync the page cache may hold
-    // bytes that never reached the disk. Only writing them again makes the next sync cover them.
+    // Write even if the file seems up to date. After a failed sync, the page cache may hold bytes
+    // that never reached the disk, and only a new write makes the next sync cover them.
     let found = released(disk)?;
     let (index, base) = match index.cmp(&found.index) {
         Ordering::Less => (found.index, found.base),
@@ -118,7 +122,7 @@ pub fn note_released<D: Disk>(disk: &D, index: u64, base: Option<LogBase>) -> Re
         opened => opened,
     };
     let file = file.map_err(failed("open", NAME))?;
-    // Whole blocks, because a part of an unreadable one cannot be written.
+    // Write whole blocks: a partial write to an unreadable block would fail.
     let mut bytes = encode(index, base);
     bytes.resize(BLOCK_BYTES as usize, 0);
     for block in 0..2 {
@@ -128,7 +132,7 @@ pub fn note_released<D: Disk>(disk: &D, index: u64, base: Option<LogBase>) -> Re
     Ok(())
 }
 
-/// The content of one block.
+/// One of the two copies of the record in the file `released`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Block {
     Nothing,
@@ -152,8 +156,8 @@ impl Block {
     }
 }
 
-/// Encodes a record. Without a base its fields are zero, which is unambiguous because no entry has
-/// term 0.
+/// Encodes a record. An unknown `base` is stored as zeros, which is unambiguous because no entry
+/// has term 0.
 fn encode(index: u64, base: Option<LogBase>) -> Vec<u8> {
     let base = base.unwrap_or_default();
     let mut bytes = Vec::with_capacity(RECORD_BYTES);
@@ -242,7 +246,7 @@ mod tests {
         renew_released(&disk, &LogBase::default()).expect("no change");
         assert_eq!(released(&disk).expect("no file is no error"), Released::default());
         note_released(&disk, 7, base(7)).expect("written");
-        // Damage each block in turn; the other one is intact.
+        // Damage each of the two copies in turn; it is repaired from the other one.
         for block in 0..2 {
             disk.rot(NAME, block * BLOCK_BYTES + 40, |byte| *byte ^= 4);
             renew_released(&disk, &base(5).unwrap_or_default()).expect("written");
@@ -257,7 +261,7 @@ mod tests {
         assert_eq!(released(&disk).expect("readable").base, base(8));
     }
 
-    /// Version 1 has only the index.
+    /// A record in format version 1 holds only the index of the last deleted entry.
     #[test]
     fn a_record_of_version_1_is_read() {
         let disk = SimDisk::new(4);

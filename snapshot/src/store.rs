@@ -1,4 +1,4 @@
-//! Checkpoint files of a data directory.
+//! Saves, loads, lists and removes the checkpoint files in a node's data directory.
 
 use std::io;
 
@@ -10,36 +10,38 @@ const PREFIX: &str = "checkpoint-";
 const DAMAGED: &str = ".damaged";
 /// The name of a checkpoint that is being written.
 const UNFINISHED: &str = "checkpoint.new";
-/// The name of a checkpoint that was received, before the log is reset to begin after it.
+/// The temporary name of a checkpoint received from the leader. It is renamed once the log has been
+/// reset to start after the checkpoint.
 const STAGED: &str = "checkpoint.install";
 
 /// Why a checkpoint was not saved or not loaded.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum CheckpointError {
-    /// The disk failed.
+    /// A file operation failed. [`CheckpointError::is_full`] tells whether the disk is merely full.
     #[error("cannot {operation} {name}: {cause}")]
     Io {
-        /// The failed operation.
+        /// The verb for the error message, such as "open" or "sync".
         operation: &'static str,
-        /// Name of the checkpoint file.
+        /// The file or subdirectory that the operation was for, relative to the data directory.
         name: String,
-        /// The operating system's error.
+        /// The operating system's error. Its kind tells a full disk or a missing file from other
+        /// failures.
         #[source]
         cause: io::Error,
     },
     /// The file is damaged, or was written by a newer version.
     #[error("{name} is not usable: {flaw}")]
     Flawed {
-        /// Name of the checkpoint file.
+        /// The file's name within the data directory.
         name: String,
-        /// Its defect.
+        /// The first check that the file failed.
         flaw: Flaw,
     },
 }
 
 impl CheckpointError {
-    /// Whether the disk is full.
+    /// Whether the disk or the user's quota is full, in which case a later retry may succeed.
     #[must_use]
     pub fn is_full(&self) -> bool {
         let full = [io::ErrorKind::StorageFull, io::ErrorKind::QuotaExceeded];
@@ -58,7 +60,8 @@ pub fn name_of(index: u64) -> String {
     format!("{PREFIX}{index:016x}")
 }
 
-/// The error for bytes that were not read. Unreadable bytes are damage, like changed ones.
+/// Maps a failed read to an error. An unreadable sector counts as a damaged file; any other failure
+/// is an I/O error.
 fn unread(name: &str) -> impl FnOnce(io::Error) -> CheckpointError {
     let name = name.to_owned();
     move |cause| match is_unreadable(&cause) {
@@ -72,7 +75,7 @@ fn index_of(name: &str) -> Option<u64> {
     (name_of(index) == name).then_some(index)
 }
 
-/// Makes a checkpoint durable under its name, replacing one of the same index.
+/// Writes a checkpoint file atomically and durably, replacing any checkpoint of the same log index.
 ///
 /// On a full disk no file remains. After any other error the checkpoint may exist or not; the disk
 /// is unreliable, and the log on it should be closed.
@@ -83,8 +86,8 @@ pub fn save<D: Disk>(disk: &D, checkpoint: &Checkpoint) -> Result<(), Checkpoint
     save_as(disk, checkpoint, &name_of(checkpoint.base.index))
 }
 
-/// Makes a received checkpoint durable under a temporary name. It is ignored until the log has been
-/// reset to begin after it, durably, and [`settle`] has renamed it.
+/// Writes a checkpoint received from the leader durably, under a temporary name. To complete the
+/// install, durably reset the log to start after the checkpoint, then call [`settle`].
 ///
 /// # Errors
 /// As [`save`].
@@ -92,9 +95,9 @@ pub fn stage<D: Disk>(disk: &D, checkpoint: &Checkpoint) -> Result<(), Checkpoin
     save_as(disk, checkpoint, STAGED)
 }
 
-/// Completes or removes what [`stage`] or a crash left. A staged checkpoint gets its final name if
-/// the log begins after it, and is removed otherwise; so is an unfinished one. `base` is the index
-/// of the entry before the log's first one.
+/// Completes or rolls back the install of a checkpoint that [`stage`] wrote. If the checkpoint ends
+/// at `base`, the index just before the log's first entry, it gets its final name. Otherwise it is
+/// removed. Also removes a checkpoint that a crash left half-written.
 ///
 /// # Errors
 /// [`CheckpointError::Io`].
@@ -105,15 +108,16 @@ pub fn settle<D: Disk>(disk: &D, base: u64) -> Result<(), CheckpointError> {
         Ok(found) if found.index == base => {
             disk.rename(STAGED, &name_of(base)).map_err(failed("rename", STAGED))?;
         }
-        // The log was not reset to begin after it, so the leader will offer a checkpoint again.
+        // The install did not complete. Drop the received checkpoint; the leader will offer one
+        // again.
         Ok(_) | Err(CheckpointError::Flawed { .. }) => remove_if_there(disk, STAGED)?,
         Err(error) => return Err(error),
     }
     disk.sync_dir().map_err(failed("sync the directory of", STAGED))
 }
 
-/// Whether there is a staged checkpoint that [`settle`] will rename, given a log that begins after
-/// entry `base`.
+/// Whether a received checkpoint that ends at index `base` is waiting for [`settle`] to give it its
+/// final name.
 ///
 /// # Errors
 /// [`CheckpointError::Io`].
@@ -134,7 +138,7 @@ fn save_as<D: Disk>(disk: &D, checkpoint: &Checkpoint, name: &str) -> Result<(),
     written
 }
 
-/// Writes a file as `temporary`, and makes it durable under `name`.
+/// Writes a file atomically: writes and syncs it as `temporary`, then renames it durably to `name`.
 pub(crate) fn write_whole<D: Disk>(disk: &D, temporary: &str, name: &str, bytes: &[u8]) -> Result<(), CheckpointError> {
     disk.remove_unfinished(temporary).map_err(failed("remove", temporary))?;
     let file = disk.create(temporary, WriteMode::Buffered).map_err(failed("create", temporary))?;
@@ -205,8 +209,8 @@ fn read<D: Disk>(disk: &D, name: &str, most: usize) -> Result<Vec<u8>, Checkpoin
     Ok(bytes)
 }
 
-/// Removes at most `most` checkpoints below `index`, oldest first, durably. Returns whether more
-/// remain.
+/// Durably removes up to `most` checkpoints with a log index below `index`, oldest first. Returns
+/// whether more such checkpoints remain.
 ///
 /// # Errors
 /// [`CheckpointError::Io`].
@@ -234,8 +238,8 @@ pub fn set_aside<D: Disk>(disk: &D, index: u64) -> Result<String, CheckpointErro
     Ok(aside)
 }
 
-/// Moves the checkpoints above `last` into the subdirectory `into`, because the log is truncated
-/// after `last`. Returns their number.
+/// Moves the checkpoints with a log index above `last` into the subdirectory `into`, and returns
+/// their number. For a log that is being truncated after `last`.
 ///
 /// # Errors
 /// [`CheckpointError::Io`].

@@ -1,5 +1,5 @@
-//! Helpers for direct I/O, which bypasses the page cache: aligned memory, and the whole blocks in a
-//! range.
+//! Helpers for direct I/O, which bypasses the page cache and needs block-aligned memory and file
+//! ranges.
 
 use std::ops::{Deref, DerefMut, Range};
 
@@ -15,7 +15,7 @@ pub(super) struct Aligned {
 }
 
 impl Aligned {
-    /// Allocates `len` zero bytes.
+    /// Allocates `len` zeroed bytes that start at a block boundary.
     pub(super) fn new(len: usize) -> Aligned {
         let mut memory = vec![0; len + UNIT];
         let begin = memory.as_ptr().align_offset(UNIT);
@@ -23,7 +23,6 @@ impl Aligned {
         Aligned { memory, begin }
     }
 
-    /// Converts the part `range` without copying.
     pub(super) fn into_bytes(self, range: Range<usize>) -> Bytes {
         Bytes::from(self.memory).slice(self.begin + range.start..self.begin + range.end)
     }
@@ -43,7 +42,8 @@ impl DerefMut for Aligned {
     }
 }
 
-/// The part of `len` bytes at position `at` of a file that fills whole blocks; may be empty.
+/// For a buffer of `len` bytes that is written at file offset `at`: the range of the buffer that
+/// covers whole disk blocks. May be empty.
 pub(super) fn whole_blocks(at: u64, len: usize) -> Range<usize> {
     let begin = (at.next_multiple_of(DIRECT_BYTES) - at) as usize;
     let behind = ((at + len as u64) % DIRECT_BYTES) as usize;

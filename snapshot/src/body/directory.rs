@@ -8,16 +8,18 @@ use super::error::{BodyError, failed};
 use super::format::{DAMAGED, Info, OWN_UNFINISHED, PARTIAL, SNAPSHOT_PREFIX, STATE_PREFIX, UNFINISHED};
 use super::read::{info, info_of};
 
-/// A snapshot file in the directory.
+/// One snapshot file in the listing that [`stored`] returns.
 #[derive(Debug)]
 pub struct Stored {
-    /// Its name.
+    /// The file name, without a directory: `snapshot-<id>` or `state-<offset>`.
     pub file: String,
-    /// Its header and footer, or why they are unusable. The chunks are not checked.
+    /// The file's header and footer, or why they are unusable. The data between them is not
+    /// verified.
     pub info: Result<Info, BodyError>,
 }
 
-/// The snapshots in the directory, sorted by file name: named ones and the node's own.
+/// Lists the snapshot files, sorted by file name. Includes both the applications' named snapshots
+/// and those of the node's embedded state machine.
 ///
 /// # Errors
 /// [`BodyError::Io`]: the directory cannot be read. Errors of a single file are in its
@@ -45,8 +47,8 @@ pub fn remove<D: Disk>(disk: &D, file_name: &str) -> Result<(), BodyError> {
 
 /// Removes a snapshot like [`remove`], but frees its space in steps, with a `pause` after each.
 ///
-/// A disk that must discard gigabytes at once delays all syncs meanwhile. A file that is still open
-/// for reading is left as it is.
+/// Freeing gigabytes at once would delay all syncs on the disk. A file that a reader still has open
+/// is unlinked but not shrunk.
 ///
 /// # Errors
 /// As [`remove`].
@@ -69,8 +71,8 @@ pub fn remove_in_steps<D: Disk>(disk: &D, file_name: &str, mut pause: impl FnMut
     Ok(())
 }
 
-/// Space freed per step. The reference disk discards a gigabyte in 0.1 s, so a step delays a sync
-/// as long as a small write.
+/// Bytes freed per step when a large file is deleted. On a disk that discards a gigabyte in 0.1 s,
+/// one step delays a sync no more than a small write does.
 const GIVEN_BACK_BYTES: u64 = 16 << 20;
 
 /// Renames a damaged snapshot, so that it is not used but can be inspected. Returns the new name.
@@ -95,13 +97,14 @@ pub fn set_aside<D: Disk>(disk: &D, file_name: &str) -> Result<String, BodyError
     Ok(aside)
 }
 
-/// The most damaged files kept of one name, so that a bad disk does not fill up with them.
+/// How many damaged copies of one snapshot file are kept for inspection. The limit stops a failing
+/// disk from filling up with them.
 pub const ASIDE_MAX: u32 = 4;
 
-/// The result of [`sweep`].
+/// The files that [`sweep`], the clean-up at startup, removed and kept.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Swept {
-    /// Files that were removed.
+    /// Names of the half-written and partly received files that were removed.
     pub removed: Vec<String>,
     /// Partly received snapshots that were kept; [`super::Partial::open`] resumes them.
     pub partial: Vec<Info>,
@@ -128,14 +131,14 @@ pub fn partials<D: Disk>(disk: &D) -> Result<Vec<Info>, BodyError> {
 pub fn forget_partials<D: Disk>(disk: &D, mut is_over: impl FnMut(&Info) -> bool) -> Result<Vec<Info>, BodyError> {
     let mut over = partials(disk)?;
     over.retain(|info| is_over(info));
-    // No sync of the directory: a file that reappears after a power failure is found again by the
-    // next call.
+    // The directory is not synced: if a removed file reappears after a power failure, the next call
+    // removes it again.
     over.iter().try_for_each(|info| remove_if_there(disk, &info.header.partial_name()))?;
     Ok(over)
 }
 
-/// Cleans up after a crash, at the start of a node: removes unfinished files, and partly received
-/// ones unless `keep` returns true for them. Touches no other file.
+/// Cleans up at a node's startup. Removes half-written snapshots, and partly received ones for
+/// which `keep` returns false. Touches no other file.
 ///
 /// # Errors
 /// [`BodyError::Io`].
@@ -178,7 +181,7 @@ fn names<D: Disk>(disk: &D) -> Result<Vec<String>, BodyError> {
     disk.list().map_err(failed("list the directory of", SNAPSHOT_PREFIX))
 }
 
-/// Whether `name` is the final name of a snapshot's file.
+/// Whether `name` is the file name of a complete snapshot, without a temporary suffix.
 fn is_body(name: &str) -> bool {
     let number = name.strip_prefix(SNAPSHOT_PREFIX).or_else(|| name.strip_prefix(STATE_PREFIX));
     let is_digit = |byte: u8| byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte);

@@ -1,4 +1,4 @@
-//! Errors of snapshot files.
+//! Errors from writing, reading and receiving snapshot files.
 
 use std::io;
 
@@ -10,68 +10,73 @@ use super::format::BODY_FORMAT_VERSION;
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum BodyError {
-    /// The disk failed.
+    /// A file operation failed. [`BodyError::is_full`] and [`BodyError::is_missing`] identify two
+    /// common causes.
     #[error("cannot {operation} {file}: {cause}")]
     Io {
-        /// The failed operation.
+        /// The verb for the error message, such as "open" or "sync".
         operation: &'static str,
-        /// Name of the snapshot file.
+        /// The file's name, or the name prefix of snapshots if an operation on the whole directory
+        /// failed.
         file: String,
-        /// The operating system's error.
+        /// The operating system's error. Its kind tells a full disk or a missing file from other
+        /// failures.
         #[source]
         cause: io::Error,
     },
-    /// The snapshot would need space that is reserved for the log. It was removed.
+    /// More data would use disk space that is reserved for the log. The unfinished snapshot was
+    /// removed.
     #[error(
         "cannot continue writing {file}: {free} bytes are free, {keep} of them are kept for the log; free some space"
     )]
     Full {
-        /// Name of the snapshot file.
+        /// The temporary name of the file, which was removed.
         file: String,
-        /// Bytes free.
+        /// Free bytes on the disk when the write was refused.
         free: u64,
-        /// Bytes that must stay free.
+        /// Bytes reserved for the log: [`super::Options::keep_free_bytes`].
         keep: u64,
     },
-    /// The bytes are not those of a snapshot, or not of this one.
+    /// The file is damaged, holds a different snapshot, or has a newer format.
     #[error("{file} is not usable: {flaw}")]
     Flawed {
-        /// Name of the snapshot file.
+        /// The file's name within the data directory.
         file: String,
-        /// Its defect.
+        /// The first check that the file failed.
         flaw: BodyFlaw,
     },
-    /// The body does not have the announced length. It was removed.
+    /// The snapshot's data is not of the announced length, or exceeds the maximum. The unfinished
+    /// file was removed.
     #[error("the body of {file} has {have} bytes, {expected} were announced")]
     Length {
-        /// Name of the snapshot file.
+        /// The temporary name under which the snapshot was being written or received.
         file: String,
-        /// Bytes received, including those that were refused.
+        /// Bytes passed to the writer, including those of the write that was refused.
         have: u64,
-        /// Bytes announced, or the upper limit.
+        /// The announced length, or [`super::BODY_BYTES_MAX`] if that limit was exceeded.
         expected: u64,
     },
-    /// A received chunk has a wrong number or checksum. It was not stored; the right one is still
-    /// needed.
+    /// A received chunk is out of order or has a wrong checksum. It was not stored, and the
+    /// transfer can continue.
     #[error("the bytes sent as chunk {number} of {file} are not that chunk; ask another node")]
     Refused {
-        /// Name of the snapshot file.
+        /// The name of the partly received file, which is unchanged.
         file: String,
-        /// The number that came with the chunk.
+        /// The chunk number that the sender gave, which may not be the expected one.
         number: u64,
     },
-    /// Chunks are still missing.
+    /// A transfer was finished before all chunks of the snapshot had arrived.
     #[error("{file} is incomplete: chunk {wanted} is missing")]
     Incomplete {
-        /// Name of the snapshot file.
+        /// The name of the partly received file, which is kept so that the transfer can resume.
         file: String,
-        /// The next missing chunk.
+        /// The number of the first missing chunk, from 0. All later ones are missing too.
         wanted: u64,
     },
-    /// The file was closed after an earlier error.
+    /// The writer was used again after an error, which had closed and removed its file.
     #[error("{file} was removed after an earlier error; start again")]
     Closed {
-        /// Name of the snapshot file.
+        /// The temporary name of the file, which was removed.
         file: String,
     },
 }
@@ -94,7 +99,7 @@ impl BodyError {
         matches!(self, BodyError::Flawed { flaw, .. } if !matches!(flaw, BodyFlaw::Newer { .. }))
     }
 
-    /// Whether the file does not exist.
+    /// Whether this is an I/O error of the kind `NotFound`.
     #[must_use]
     pub fn is_missing(&self) -> bool {
         matches!(self, BodyError::Io { cause, .. } if cause.kind() == io::ErrorKind::NotFound)
@@ -106,7 +111,8 @@ fn is_full(cause: &io::Error) -> bool {
 }
 
 impl From<BodyError> for io::Error {
-    /// Keeps the kind of disk errors; a full disk becomes `StorageFull`, a defect `InvalidData`.
+    /// Keeps the `ErrorKind` of an I/O error. A full disk becomes `StorageFull`, and a damaged file
+    /// `InvalidData`.
     fn from(error: BodyError) -> io::Error {
         let kind = match &error {
             BodyError::Io { cause, .. } => cause.kind(),
@@ -120,32 +126,33 @@ impl From<BodyError> for io::Error {
     }
 }
 
-/// A defect of bytes that should be a snapshot.
+/// The reason why a snapshot file failed verification.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum BodyFlaw {
-    /// The file is too short.
+    /// The file ends within its header, or is shorter than its footer says.
     #[error("it is cut off after {have} bytes")]
     Short {
-        /// Bytes found.
+        /// The actual length of the file.
         have: u64,
     },
-    /// It does not begin like a snapshot.
+    /// The file does not begin with the magic bytes `GRVNSNAP`.
     #[error("it does not begin with a snapshot header")]
     Magic,
-    /// A checksum is wrong.
+    /// The CRC of the header or footer does not match.
     #[error("the checksum of its {part} is wrong")]
     Sum {
-        /// The part of the file with that checksum.
+        /// Either "header" or "footer".
         part: &'static str,
     },
-    /// The disk cannot read some of its bytes.
+    /// The disk reports a read error for the header or footer, which counts as damage.
     #[error("the disk cannot read its {part}")]
     Unreadable {
-        /// The part of the file with these bytes.
+        /// Either "header" or "footer".
         part: &'static str,
     },
-    /// A chunk has a wrong checksum or belongs to another position or snapshot.
+    /// A chunk of data is unreadable or fails its checksum. A chunk from another position or
+    /// snapshot fails it too.
     #[error("its chunk {number} is not what was written")]
     Chunk {
         /// The chunk's number, from 0.
@@ -154,34 +161,34 @@ pub enum BodyFlaw {
     /// The chunks are intact, but the digest of the whole body is wrong.
     #[error("its body has digest {have:016x}, {expected:016x} was written")]
     Digest {
-        /// The digest of the body.
+        /// The XXH3-64 computed from the bytes that were read or received.
         have: u64,
-        /// The digest in the footer or announcement.
+        /// The XXH3-64 that the file's footer or the sending node gave.
         expected: u64,
     },
-    /// Lengths contradict each other or exceed a bound.
+    /// A length stored in the file is out of bounds, or contradicts the file's size.
     #[error("its {part} has an invalid length")]
     Length {
-        /// The part of the file with that length.
+        /// One of "name", "footer" and "file".
         part: &'static str,
     },
-    /// A field has an invalid value.
+    /// The header has a valid checksum, but an invalid snapshot name or an id of 0.
     #[error("its {part} is invalid")]
     Field {
-        /// The field.
+        /// Either "name" or "id".
         part: &'static str,
     },
-    /// The header belongs to another snapshot than the file's name.
+    /// The file's name does not match the snapshot id or offset in its header.
     #[error("it holds another snapshot than its name says")]
     Other,
-    /// A newer version of the software wrote it.
+    /// A newer version of the software wrote the file. This does not count as damage.
     #[error(
         "it has format version {version} with features {features:#x}, this version reads {BODY_FORMAT_VERSION} and none; upgrade first"
     )]
     Newer {
-        /// Its format version.
+        /// The format version in the file's header.
         version: u32,
-        /// Its required feature bits.
+        /// The feature bits that the file requires. This version supports none.
         features: u32,
     },
 }
@@ -191,7 +198,8 @@ pub(super) fn failed(operation: &'static str, file: &str) -> impl FnOnce(io::Err
     move |cause| BodyError::Io { operation, file, cause }
 }
 
-/// The error for bytes that were not read. Unreadable bytes are the damage `flaw`.
+/// Maps a failed read to an error. An unreadable sector counts as the damage `flaw`; any other
+/// failure is an I/O error.
 pub(super) fn unread(file: &str, flaw: BodyFlaw) -> impl FnOnce(io::Error) -> BodyError {
     move |cause| if is_unreadable(&cause) { flawed(file)(flaw) } else { failed("read", file)(cause) }
 }

@@ -10,18 +10,18 @@ use crate::format::{is_sealed, seal};
 
 /// The format version that this code writes, and the newest that it reads.
 pub const BODY_FORMAT_VERSION: u32 = 1;
-/// Bytes of a header.
+/// Size of the header at the start of a snapshot file, including its CRC.
 pub const HEADER_BYTES: usize = 128;
-/// Body bytes in every chunk but the last. Large enough to make the cost of a head and a disk call
-/// negligible, small enough to hold a few in memory, and to resend one after a lost connection.
+/// Data bytes in every chunk of a snapshot but the last. Large enough that the overhead per chunk
+/// is negligible; small enough to buffer a few chunks and to resend one cheaply.
 pub const CHUNK_BYTES: usize = 1 << 20;
 /// Size of the length and checksum before a chunk's bytes.
 pub const CHUNK_HEAD_BYTES: usize = 8;
-/// The largest body: 8 TiB, half of the largest file on ext4.
+/// Maximum size of a snapshot's data: 8 TiB, half of the largest file on ext4.
 pub const BODY_BYTES_MAX: u64 = 8 << 40;
-/// The longest name.
+/// Maximum length of a snapshot's name, which must fit into the file's header.
 pub const NAME_BYTES_MAX: usize = 64;
-/// Size of an encoded [`Info`].
+/// Size of an encoded [`Info`]: a snapshot file's header followed by its footer.
 pub const INFO_BYTES: usize = HEADER_BYTES + FOOTER_BYTES;
 pub(super) const FOOTER_BYTES: usize = 40;
 const MAGIC: &[u8; 8] = b"GRVNSNAP";
@@ -33,7 +33,7 @@ const NAME_AT: usize = 57;
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Name(String);
 
-/// An invalid snapshot name.
+/// A snapshot name that is empty, too long, or has a forbidden character.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("a snapshot cannot be named {0:?}: 1 to {NAME_BYTES_MAX} of A-Z a-z 0-9 . _ - are needed")]
 pub struct NameError(String);
@@ -42,7 +42,7 @@ impl Name {
     /// The name for snapshots of the state machine inside a node.
     pub const OWN: Name = Name(String::new());
 
-    /// The name of an application's snapshots.
+    /// Validates the name of an application's snapshots.
     ///
     /// # Errors
     /// [`NameError`]: empty, too long, or with other characters.
@@ -79,20 +79,20 @@ fn is_name(bytes: &[u8]) -> bool {
 /// Identity of a snapshot, and its position in the log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Header {
-    /// The id of the cluster.
+    /// The id of the cluster whose log the snapshot was built from.
     pub cluster: u128,
     /// The snapshot's id: random, never 0.
     pub id: u64,
-    /// The name of the application's snapshots.
+    /// The name under which the application stores its snapshots; empty for a node's embedded state
+    /// machine.
     pub name: Name,
-    /// The snapshot includes all records below this offset; the next record to apply is the one at
-    /// it.
+    /// The offset of the first record that the snapshot does not include, where replay resumes.
     pub offset: u64,
     /// Timestamp of the record before `offset`, milliseconds since the epoch; 0 when there is none.
     pub timestamp_ms: u64,
 }
 
-/// The file name of a named snapshot.
+/// The file name of an application's snapshot: `snapshot-` and the id in 16 hexadecimal digits.
 #[must_use]
 pub fn file_of(id: u64) -> String {
     format!("{SNAPSHOT_PREFIX}{id:016x}")
@@ -105,15 +105,15 @@ pub fn id_of(file_name: &str) -> Option<u64> {
     (file_of(id) == file_name).then_some(id)
 }
 
-/// The file name of a node's own state at this offset.
+/// The file name of the snapshot that a node's embedded state machine took at `offset`.
 #[must_use]
 pub fn own_file_at(offset: u64) -> String {
     format!("{STATE_PREFIX}{offset:016x}")
 }
 
 impl Header {
-    /// The final file name: `snapshot-` and the id, or `state-` and the offset for a node's own
-    /// state, in 16 hexadecimal digits.
+    /// The name of the complete file: `snapshot-<id>`, or `state-<offset>` for a node's embedded
+    /// state machine. The number has 16 hexadecimal digits.
     #[must_use]
     pub fn file_name(&self) -> String {
         match self.name.is_own() {
@@ -125,7 +125,7 @@ impl Header {
     /// The file name while the snapshot is being written.
     pub(super) fn unfinished_name(&self) -> String {
         match self.name.is_own() {
-            // Only one snapshot of the node's own state is written at a time.
+            // A fixed name suffices: the embedded state machine writes only one snapshot at a time.
             true => format!("{OWN_UNFINISHED}{UNFINISHED}"),
             false => self.file_name() + UNFINISHED,
         }
@@ -136,7 +136,7 @@ impl Header {
         self.file_name() + PARTIAL
     }
 
-    /// Encodes the header.
+    /// Encodes the header as it is stored at the start of the file, with its CRC.
     #[must_use]
     pub fn encode(&self) -> [u8; HEADER_BYTES] {
         let mut bytes = [0; HEADER_BYTES];
@@ -149,7 +149,7 @@ impl Header {
             (32, &self.id.to_le_bytes()),
             (40, &self.offset.to_le_bytes()),
             (48, &self.timestamp_ms.to_le_bytes()),
-            // A name has at most 64 bytes.
+            // The cast is safe: a name has at most 64 bytes.
             (56, &[name.len() as u8]),
             (NAME_AT, name),
         ];
@@ -201,9 +201,9 @@ impl Header {
 /// Metadata of a complete snapshot, from its header and footer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Info {
-    /// The header.
+    /// The snapshot's id, name and position in the log.
     pub header: Header,
-    /// Length of the body.
+    /// Length of the snapshot's data, without header, footer and chunk checksums.
     pub bytes: u64,
     /// XXH3-64 of the body, by [`Digest`].
     pub digest: u64,
@@ -216,7 +216,7 @@ impl Info {
         self.bytes.div_ceil(CHUNK_BYTES as u64)
     }
 
-    /// Length of the file.
+    /// Length of the whole file: data, header, footer, and each chunk's length and checksum.
     #[must_use]
     pub fn file_bytes(&self) -> u64 {
         self.footer_at() + FOOTER_BYTES as u64
@@ -229,14 +229,14 @@ impl Info {
         self.bytes.saturating_sub(before).min(CHUNK_BYTES as u64) as usize
     }
 
-    /// The position of chunk `number` in the file, including its head.
+    /// The byte range of chunk `number` in the file, including the chunk's length and checksum.
     #[must_use]
     pub fn chunk_range(&self, number: u64) -> Range<u64> {
         let from = chunk_at(number);
         from..from + (CHUNK_HEAD_BYTES + self.chunk_bytes(number)) as u64
     }
 
-    /// Encodes header and footer for another node.
+    /// Encodes header and footer, which announce the snapshot to a node that will receive it.
     #[must_use]
     pub fn encode(&self) -> [u8; INFO_BYTES] {
         let mut bytes = [0; INFO_BYTES];
@@ -288,15 +288,15 @@ impl Info {
     }
 }
 
-/// The position of chunk `number` in the file.
+/// The file offset at which chunk `number` begins.
 pub(super) fn chunk_at(number: u64) -> u64 {
     HEADER_BYTES as u64 + number * (CHUNK_HEAD_BYTES + CHUNK_BYTES) as u64
 }
 
-/// Encodes the head of a chunk. Its checksum includes snapshot id and chunk number, so that a chunk
-/// of another snapshot or position is detected.
+/// Encodes the length and checksum that precede a chunk. The checksum also covers the snapshot id
+/// and the chunk number, so that a misplaced chunk is detected.
 pub(super) fn chunk_head(id: u64, number: u64, bytes: &[u8]) -> [u8; CHUNK_HEAD_BYTES] {
-    // A chunk has at most 1 MiB.
+    // The cast is safe: a chunk has at most 1 MiB.
     let len = (bytes.len() as u32).to_le_bytes();
     let mut sum = crc32fast::Hasher::new();
     let mut place = [0; 20];
@@ -311,7 +311,7 @@ pub(super) fn chunk_head(id: u64, number: u64, bytes: &[u8]) -> [u8; CHUNK_HEAD_
     head
 }
 
-/// Whether `chunk`, including its head, is chunk `number` of this snapshot and intact.
+/// Whether `chunk` has the right length and checksum for chunk `number` of this snapshot.
 pub(super) fn chunk_holds(info: &Info, number: u64, chunk: &[u8]) -> bool {
     let Some((head, bytes)) = chunk.split_first_chunk::<CHUNK_HEAD_BYTES>() else { return false };
     number < info.chunks()
@@ -321,8 +321,8 @@ pub(super) fn chunk_holds(info: &Info, number: u64, chunk: &[u8]) -> bool {
 
 /// Incremental XXH3-64 of a body, as in [`Info::digest`].
 ///
-/// It detects accidental damage, not deliberate changes; certificates decide which nodes may write.
-/// It costs about as much as reading the bytes from memory once.
+/// It detects accidental damage, not tampering; only nodes with a certificate can send snapshots.
+/// Computing it costs about as much as reading the bytes from memory once.
 #[derive(Clone, Default)]
 pub struct Digest(Xxh3Default);
 
@@ -333,18 +333,18 @@ impl Digest {
         Digest::default()
     }
 
-    /// Adds the next bytes.
+    /// Hashes the next bytes. The result does not depend on how the input is split.
     pub fn update(&mut self, bytes: &[u8]) {
         self.0.update(bytes);
     }
 
-    /// The digest of all bytes added so far.
+    /// The digest of the bytes added so far. More bytes may be added afterwards.
     #[must_use]
     pub fn value(&self) -> u64 {
         self.0.digest()
     }
 
-    /// The digest of `bytes`.
+    /// Hashes `bytes` in one call, with the same result as incremental updates.
     #[must_use]
     pub fn of(bytes: &[u8]) -> u64 {
         xxhash_rust::xxh3::xxh3_64(bytes)
@@ -357,7 +357,6 @@ impl fmt::Debug for Digest {
     }
 }
 
-/// `N` bytes at `at`, which lie within the block.
 fn field<const N: usize>(block: &[u8], at: usize) -> [u8; N] {
     let mut bytes = [0; N];
     bytes.copy_from_slice(&block[at..at + N]);
@@ -371,5 +370,5 @@ pub(super) const UNFINISHED: &str = ".new";
 pub(super) const OWN_UNFINISHED: &str = "state";
 /// Suffix of a file that is being received.
 pub(super) const PARTIAL: &str = ".part";
-/// Suffix of a damaged file.
+/// Suffix of a damaged file that is kept for inspection.
 pub(super) const DAMAGED: &str = ".damaged";

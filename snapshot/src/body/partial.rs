@@ -15,11 +15,12 @@ use super::write::{Options, Paced};
 
 /// A partly received snapshot.
 ///
-/// The file has its full length, its header and its footer from the beginning; chunks are added in
-/// order. The progress is not stored: [`Partial::open`] reads the file and continues with the first
-/// chunk that is not intact. It must read the file anyway to compute the digest. When this is
-/// dropped, the file stays, to be resumed. After a disk error it is removed, because the bytes left
-/// by a failed sync cannot be told from durable ones.
+/// The file is created at its full length, with header and footer; chunks are added in order.
+/// Progress is not stored: [`Partial::open`] rereads the file, which the digest requires anyway,
+/// and resumes at the first invalid chunk.
+///
+/// Dropping this value keeps the file. A disk error removes it, because after a failed sync nobody
+/// can tell which bytes are durable.
 pub struct Partial<D: Disk> {
     out: Paced<D>,
     direct: Option<Direct<D::File>>,
@@ -33,7 +34,6 @@ struct Direct<F> {
     file: F,
     /// Buffer for the blocks of one chunk.
     memory: Aligned,
-    /// Bytes written since the last sync.
     unsynced: u64,
 }
 
@@ -68,8 +68,8 @@ impl<D: Disk> Partial<D> {
         out.write(0, &mut [IoSlice::new(&header)])?;
         out.write(info.footer_at(), &mut [IoSlice::new(&info.footer(&header))])?;
         out.sync()?;
-        // Without this, a power failure may remove the name, and with it everything that was
-        // received.
+        // Sync the directory, or a power failure could remove the new file with all chunks received
+        // by then.
         disk.sync_dir().map_err(failed("sync the directory of", out.name()))?;
         Partial::with(out, info, Digest::new(), 0)
     }
@@ -80,7 +80,7 @@ impl<D: Disk> Partial<D> {
         while next < info.chunks() {
             chunk.resize(CHUNK_HEAD_BYTES + info.chunk_bytes(next), 0);
             match out.file().read_exact_at(chunk_at(next), &mut chunk) {
-                // The sender sends an unreadable chunk again.
+                // Treat an unreadable chunk as missing, so that it is fetched again.
                 Err(cause) if is_unreadable(&cause) => break,
                 read => read.map_err(failed("read", out.name()))?,
             }
@@ -100,7 +100,7 @@ impl<D: Disk> Partial<D> {
         Ok(Partial { out, direct, info, digest, next })
     }
 
-    /// Header and footer of the snapshot.
+    /// The header and footer that the sender announced, known before any chunk arrives.
     #[must_use]
     pub fn info(&self) -> &Info {
         &self.info
@@ -112,7 +112,7 @@ impl<D: Disk> Partial<D> {
         (self.next < self.info.chunks()).then_some(self.next)
     }
 
-    /// Number of body bytes received.
+    /// Bytes of the snapshot's data received so far, including those from before a resume.
     #[must_use]
     pub fn received_bytes(&self) -> u64 {
         self.info.bytes.min(self.next * CHUNK_BYTES as u64)
@@ -134,9 +134,9 @@ impl<D: Disk> Partial<D> {
         Ok(())
     }
 
-    /// Writes a chunk. Its whole blocks bypass the page cache, where they would delay the next sync
-    /// of the log and displace its pages. Its ends share blocks with the neighbouring chunks and go
-    /// through the cache.
+    /// Writes a chunk, using direct I/O for the whole disk blocks in it. In the page cache they
+    /// would delay the log's next sync and evict its pages. The unaligned start and end of the
+    /// chunk go through the page cache.
     fn store(&mut self, at: u64, chunk: &[u8]) -> Result<(), BodyError> {
         let blocks = whole_blocks(at, chunk.len());
         let Some(direct) = self.direct.as_mut().filter(|_| !blocks.is_empty()) else {
@@ -157,8 +157,8 @@ impl<D: Disk> Partial<D> {
         Ok(())
     }
 
-    /// Makes the complete snapshot durable under [`super::Header::file_name`], replacing one of
-    /// that name.
+    /// Makes the complete snapshot durable under [`super::Header::file_name`], replacing any file
+    /// of that name.
     ///
     /// # Errors
     /// [`BodyError::Incomplete`]: chunks are missing; the file stays. [`BodyError::Flawed`]: the
@@ -178,15 +178,15 @@ impl<D: Disk> Partial<D> {
         Ok(self.info)
     }
 
-    /// Removes the partly received file.
+    /// Aborts the transfer and removes its file, which a plain drop would keep.
     pub fn discard(mut self) {
         self.out.keep = false;
     }
 }
 
-/// How many times [`Options::sync_bytes`] are written by direct I/O between two syncs. Such writes
-/// do not delay the log's syncs, and each additional sync would. A power failure may cost a
-/// transfer this much.
+/// With direct I/O, the interval between syncs is this multiple of [`Options::sync_bytes`]. Direct
+/// writes do not delay the log's syncs, but extra syncs would. After a power failure, up to one
+/// interval must be received again.
 const DIRECT_STEPS: u64 = 16;
 
 impl<D: Disk> fmt::Debug for Partial<D> {

@@ -13,19 +13,21 @@ use super::format::{CHUNK_HEAD_BYTES, Digest, FOOTER_BYTES, HEADER_BYTES, INFO_B
 /// An open snapshot. Its content stays readable until this is dropped, even if the file is renamed
 /// or removed.
 ///
-/// [`BodyReader::next_chunk`] and [`Read`] return the body in order; the last bytes only if the
-/// digest of the whole body is right. [`BodyReader::read_chunk`] and [`BodyReader::encoded_chunk`]
-/// return single chunks, each verified by its own checksum. Holds one chunk in memory.
+/// [`BodyReader::next_chunk`] and [`Read`] return the data in order, and withhold the last chunk if
+/// the digest of all data is wrong. [`BodyReader::read_chunk`] and [`BodyReader::encoded_chunk`]
+/// return any single chunk, verified by its own checksum. The reader holds one chunk in memory.
 pub struct BodyReader<D: Disk> {
     file: D::File,
     /// The same file opened for direct I/O, if the file system supports it.
     direct: Option<D::File>,
     name: String,
     info: Info,
-    /// The digest of the bytes read in order.
+    /// Running digest of the chunks read sequentially, compared with the footer's at the last
+    /// chunk.
     digest: Digest,
     next: u64,
-    /// The chunk before `next` with its head; the first `taken` bytes were returned.
+    /// The chunk that is being read sequentially, with its length and checksum. The first `taken`
+    /// bytes are consumed.
     buffer: Vec<u8>,
     taken: usize,
 }
@@ -38,20 +40,21 @@ impl<D: Disk> BodyReader<D> {
     /// [`BodyError::Flawed`].
     pub fn open(disk: &D, file_name: &str) -> Result<BodyReader<D>, BodyError> {
         let (file, info) = open(disk, file_name)?;
-        // Without write permission for the file, reads go through the page cache.
+        // Opening for direct I/O needs write permission. If it fails, reads go through the page
+        // cache.
         let direct = disk.open(file_name, Some(WriteMode::Direct)).ok();
         let (name, digest, buffer) = (file_name.to_owned(), Digest::new(), Vec::new());
         Ok(BodyReader { file, direct, name, info, digest, next: 0, buffer, taken: 0 })
     }
 
-    /// The snapshot's header and footer.
+    /// The snapshot's header and footer, which were verified when the file was opened.
     #[must_use]
     pub fn info(&self) -> &Info {
         &self.info
     }
 
-    /// Reads the body bytes of chunk `number`, from 0; empty after the last chunk. Does not affect
-    /// reading in order.
+    /// Reads the data of chunk `number`, counted from 0; empty if there is no such chunk. Does not
+    /// move the position of sequential reads.
     ///
     /// # Errors
     /// [`BodyError`].
@@ -60,8 +63,8 @@ impl<D: Disk> BodyReader<D> {
         Ok(chunk.slice(CHUNK_HEAD_BYTES.min(chunk.len())..))
     }
 
-    /// Reads chunk `number` with its head, as [`super::Partial::accept`] expects it; empty after
-    /// the last chunk.
+    /// Reads chunk `number` with its length and checksum, as [`super::Partial::accept`] expects it;
+    /// empty if there is no such chunk.
     ///
     /// # Errors
     /// [`BodyError`].
@@ -77,8 +80,8 @@ impl<D: Disk> BodyReader<D> {
     /// Reads chunk `number` by direct I/O, so that a snapshot does not displace pages of the log
     /// from the page cache.
     ///
-    /// `None` for the last chunk, which does not end at a block, and for a damaged one:
-    /// [`BodyReader::load`] then reads it again and returns the error.
+    /// Returns `None` for a damaged chunk, and for the last chunk, which is not block-aligned. The
+    /// caller then falls back to [`BodyReader::load`], which reports any error.
     fn load_past_cache(&self, number: u64) -> Option<Bytes> {
         let (at, len) = (chunk_at(number), CHUNK_HEAD_BYTES + self.info.chunk_bytes(number));
         let begin = at - at % DIRECT_BYTES;
@@ -164,7 +167,7 @@ impl<D: Disk> fmt::Debug for BodyReader<D> {
     }
 }
 
-/// Reads and verifies a whole snapshot.
+/// Reads a whole snapshot, and verifies the checksum of each chunk and the digest of all data.
 ///
 /// # Errors
 /// [`BodyError`].

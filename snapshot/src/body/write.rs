@@ -10,32 +10,33 @@ use super::directory::remove_if_there;
 use super::error::{BodyError, failed};
 use super::format::{BODY_BYTES_MAX, CHUNK_BYTES, Digest, Header, Info, chunk_head};
 
-/// How a large file is written next to a log.
+/// Limits on writing a snapshot, which protect the log on the same disk.
 pub struct Options {
     /// Bytes between two syncs of writes that go through the page cache; 0 to sync only at the end.
     /// The log's next sync waits for all unsynced bytes, so this bounds the delay of an append.
     pub sync_bytes: u64,
-    /// Bytes of the disk that must stay free. The snapshot is removed, with [`BodyError::is_full`],
-    /// before it uses them.
+    /// Disk space to leave free for the log. A write that would use it fails
+    /// ([`BodyError::is_full`]), and the unfinished snapshot is removed.
     pub keep_free_bytes: u64,
     /// The length of the body, if known. Then its space is allocated first, so that a full disk is
     /// noticed before a byte is written, and a body of another length is refused.
     /// [`super::Partial`] ignores this.
     pub expected_bytes: Option<u64>,
-    /// Limits the write rate.
+    /// Limits the write rate; `None` writes at full speed.
     pub pace: Option<Box<dyn Pace>>,
 }
 
 /// Rate limit for writes, in favour of other users of the disk. Called on the writing thread, and
 /// may sleep.
 ///
-/// A closure with a number of bytes as its argument admits all of them when it returns.
+/// Any `FnMut(usize)` is a `Pace`: it is called with the size of each write, and the write proceeds
+/// when it returns.
 pub trait Pace: Send {
-    /// Waits until some of `bytes` may be written, and returns how many. It is called again for the
-    /// rest. At least one block ([`graven_wal::DIRECT_BYTES`]) is written, even if it returns less.
+    /// Blocks until some of `bytes` may be written, and returns how many. The writer calls it again
+    /// for the rest. The result is rounded up to whole disk blocks ([`graven_wal::DIRECT_BYTES`]).
     fn admit(&mut self, bytes: usize) -> usize;
 
-    /// Called when the admitted bytes are written.
+    /// Called after the bytes that [`Pace::admit`] allowed have been written.
     fn written(&mut self) {}
 }
 
@@ -74,7 +75,7 @@ impl fmt::Debug for Options {
 pub struct BodyWriter<D: Disk> {
     out: Stream<D>,
     header: Header,
-    /// The bytes of the next chunk.
+    /// Data that does not fill a whole chunk yet.
     buffer: Vec<u8>,
     digest: Digest,
     bytes: u64,
@@ -107,13 +108,13 @@ impl<D: Disk> BodyWriter<D> {
         Ok(BodyWriter { out, header, buffer, digest: Digest::new(), bytes: 0, expected, chunks: 0 })
     }
 
-    /// The snapshot's header.
+    /// The header that was passed to [`BodyWriter::create`].
     #[must_use]
     pub fn header(&self) -> &Header {
         &self.header
     }
 
-    /// Number of body bytes written so far.
+    /// Bytes of data accepted so far, including those that are still buffered.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.bytes
@@ -149,8 +150,8 @@ impl<D: Disk> BodyWriter<D> {
         Ok(())
     }
 
-    /// Ends the body and makes the snapshot durable under [`Header::file_name`], replacing one of
-    /// that name.
+    /// Ends the body and makes the snapshot durable under [`Header::file_name`], replacing any file
+    /// of that name.
     ///
     /// # Errors
     /// [`BodyError`]. If the rename or the directory's sync fails, the snapshot may exist or not
@@ -214,8 +215,9 @@ impl<D: Disk> fmt::Debug for BodyWriter<D> {
 
 /// A file written from front to back in large blocks, by direct I/O if the file system supports it.
 ///
-/// A sync of the log then waits for at most one block, and pages of the log stay in the page cache.
-/// Without direct I/O the file is written through the page cache and synced in steps.
+/// With direct I/O, a sync of the log on the same disk waits for at most one block, and the log's
+/// pages stay cached. Without it, the file is written through the page cache and synced at
+/// intervals.
 struct Stream<D: Disk> {
     file: Paced<D>,
     direct: Option<D::File>,
@@ -224,8 +226,8 @@ struct Stream<D: Disk> {
     at: u64,
 }
 
-/// Large enough for the full speed of a disk with one write at a time, small enough to delay other
-/// writes little.
+/// Size of one write to a snapshot file. Large enough to saturate a disk with one write at a time,
+/// small enough not to delay other writes much.
 const BLOCK_BYTES: usize = 1 << 20;
 
 impl<D: Disk> Stream<D> {
@@ -252,15 +254,16 @@ impl<D: Disk> Stream<D> {
         Ok(())
     }
 
-    /// Writes the rest through the page cache, because it is no whole block. It shares no page with
-    /// the direct writes.
+    /// Writes the final partial block. Direct I/O needs whole blocks, so this write goes through
+    /// the page cache; it shares no page with the direct writes.
     fn end(&mut self) -> Result<(), BodyError> {
         let rest = &self.block[..self.filled];
         self.file.write(self.at, &mut [IoSlice::new(rest)])
     }
 }
 
-/// A file under a temporary name, written at the pace of [`Options`], and removed after an error.
+/// A temporary file whose writes are rate-limited and synced as [`Options`] says. It is removed
+/// after an error.
 pub(super) struct Paced<D: Disk> {
     disk: D,
     file: D::File,
@@ -271,7 +274,7 @@ pub(super) struct Paced<D: Disk> {
     /// was allocated in advance.
     granted: u64,
     state: State,
-    /// Whether the unfinished file stays when this is dropped.
+    /// Whether to keep the unfinished file on drop, so that a transfer can resume.
     pub(super) keep: bool,
 }
 
@@ -280,12 +283,12 @@ enum State {
     Open,
     /// Closed after an error; the file was removed, or will be by the next [`super::sweep`].
     Closed,
-    /// The file has its final name.
+    /// The file is complete and was renamed to its final name.
     Published,
 }
 
 impl<D: Disk> Paced<D> {
-    /// Creates the file, and allocates `space` bytes for it.
+    /// Creates the file, and preallocates `space` bytes if that is given.
     pub(super) fn create(disk: &D, name: String, options: Options, space: Option<u64>) -> Result<Paced<D>, BodyError> {
         let file = disk.create(&name, WriteMode::Buffered).map_err(failed("create", &name))?;
         let mut made = Paced::of(disk, file, name, options, 0);
@@ -298,7 +301,7 @@ impl<D: Disk> Paced<D> {
         Ok(made)
     }
 
-    /// Continues an existing file with allocated space.
+    /// Wraps a partly written file whose space is already allocated.
     pub(super) fn resume(disk: &D, file: D::File, name: String, options: Options) -> Paced<D> {
         Paced::of(disk, file, name, options, u64::MAX)
     }
@@ -326,7 +329,7 @@ impl<D: Disk> Paced<D> {
         }
     }
 
-    /// Writes through the page cache, at the pace and with the syncs of the options.
+    /// Writes through the page cache, with the rate limit and the periodic syncs of [`Options`].
     pub(super) fn write(&mut self, at: u64, slices: &mut [IoSlice<'_>]) -> Result<(), BodyError> {
         let bytes = slices.iter().map(|slice| slice.len()).sum();
         let mut admitted = 0;
@@ -356,8 +359,8 @@ impl<D: Disk> Paced<D> {
         }
     }
 
-    /// Writes whole blocks by direct I/O, at the pace of the options. A sync then only has to write
-    /// the file's metadata.
+    /// Writes whole blocks by direct I/O, with the rate limit of [`Options`]. A later sync only has
+    /// to write the file's metadata.
     pub(super) fn write_direct(&mut self, file: &D::File, mut at: u64, mut blocks: &[u8]) -> Result<(), BodyError> {
         while !blocks.is_empty() {
             let (now, later) = blocks.split_at(self.admit(blocks.len())?);
@@ -370,8 +373,8 @@ impl<D: Disk> Paced<D> {
         Ok(())
     }
 
-    /// Waits until some of `bytes` may be written, and checks the free space. Returns how many:
-    /// all, or whole blocks.
+    /// Waits for the rate limit and checks the free disk space. Returns how many of `bytes` may be
+    /// written now: all of them, or a multiple of the block size.
     fn admit(&mut self, bytes: usize) -> Result<usize, BodyError> {
         let now = self.options.pace.as_mut().map_or(bytes, |pace| pace.admit(bytes));
         let now = now.max(1).next_multiple_of(DIRECT_BYTES as usize).min(bytes);
@@ -402,21 +405,23 @@ impl<D: Disk> Paced<D> {
         self.sync()?;
         let renamed = self.disk.rename(&self.name, name);
         self.done("rename", renamed)?;
-        // The file is complete under its final name, although a crash may still undo the rename. Do
-        // not remove it any more.
+        // From here on, an error or a drop must not remove the file: it is complete under its final
+        // name.
         self.state = State::Published;
         self.disk.sync_dir().map_err(failed("sync the directory of", name))
     }
 
-    /// Closes and removes the file, and returns the error.
+    /// Abandons the write: removes the file, and returns the error that `error` builds from the
+    /// file's name.
     pub(super) fn give_up(&mut self, error: impl FnOnce(String) -> BodyError) -> BodyError {
         self.state = State::Closed;
-        // If this fails, the sweep at the next start removes the file.
+        // If the removal fails, the clean-up at the node's next startup removes the file.
         let _ = self.disk.remove(&self.name);
         error(self.name.clone())
     }
 
-    /// Allows `bytes` more to be written, if that leaves enough free space.
+    /// Checks that writing `bytes` more leaves the log's reserved disk space free. If not, removes
+    /// the file and fails.
     fn grant(&mut self, bytes: u64) -> Result<(), BodyError> {
         let keep = self.options.keep_free_bytes;
         if keep > 0 {
