@@ -1,4 +1,4 @@
-//! The body of a frame: bytes in several chunks that can be read like one.
+//! The body of a log entry: a byte string that may be split over several buffers.
 
 use std::fmt;
 use std::ops::Range;
@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use crc32fast::Hasher;
 
-/// Bytes in one or more chunks. Clones share the chunks.
+/// A byte string stored in one or more buffers (chunks). Clones share the buffers.
 #[derive(Clone)]
 pub struct Body {
     chunks: Chunks,
@@ -21,11 +21,12 @@ enum Chunks {
     Many(Arc<[Bytes]>),
 }
 
-/// Position of a chunk in a body, from which the next read starts its search.
+/// A cursor into a body's list of chunks, so that sequential reads need not search from the first
+/// chunk.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Place {
     chunk: usize,
-    /// Bytes before the chunk.
+    /// The byte offset within the body at which the current chunk starts.
     start: usize,
 }
 
@@ -41,7 +42,7 @@ impl Body {
         }
     }
 
-    /// The chunks in order.
+    /// The underlying buffers in order. None of them is empty.
     #[must_use]
     pub fn chunks(&self) -> &[Bytes] {
         match &self.chunks {
@@ -51,19 +52,19 @@ impl Body {
         }
     }
 
-    /// Total length in bytes.
+    /// Total length of all chunks in bytes, in constant time.
     #[must_use]
     pub fn len(&self) -> usize {
         self.len
     }
 
-    /// Whether the body is empty.
+    /// Whether the body has no bytes, as for a no-op entry.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
 
-    /// CRC32 over all bytes.
+    /// Computes the CRC32 of all bytes. The result is not cached.
     #[must_use]
     pub fn crc(&self) -> u32 {
         let mut hasher = Hasher::new();
@@ -82,7 +83,8 @@ impl Body {
         self.slice_at(Place::default(), range)
     }
 
-    /// [`Body::slice`] for a range that does not begin before `place`.
+    /// Like [`Body::slice`], but starts searching at the chunk `place`. The range must not begin
+    /// before that chunk.
     #[inline]
     pub(crate) fn slice_at(&self, place: Place, range: Range<usize>) -> Bytes {
         match self.chunks().get(place.chunk) {
@@ -117,7 +119,8 @@ impl Body {
         self.share_at(Place::default(), range)
     }
 
-    /// [`Body::share`] for a range that does not begin before `place`.
+    /// Like [`Body::share`], but starts searching at the chunk `place`. The range must not begin
+    /// before that chunk.
     pub(crate) fn share_at(&self, place: Place, range: Range<usize>) -> Body {
         self.assert_within(&range);
         match &self.chunks {
@@ -132,8 +135,8 @@ impl Body {
         self.slice(0..self.len)
     }
 
-    /// Reads `N` bytes at `at`, which must not be before `place`, and moves `place` there. `None`
-    /// if the body is too short.
+    /// Reads `N` bytes at offset `at`; `None` if the body is too short. The search starts at the
+    /// chunk `place`, which is advanced to the chunk that contains `at`.
     #[inline]
     pub(crate) fn read<const N: usize>(&self, place: &mut Place, at: usize) -> Option<[u8; N]> {
         let chunk = self.chunks().get(place.chunk)?;
@@ -143,7 +146,7 @@ impl Body {
         }
     }
 
-    /// [`Body::read`] from a later chunk than the last one, or from several.
+    /// Slow path of [`Body::read`], for bytes that do not lie entirely in the chunk `place`.
     #[cold]
     fn read_on<const N: usize>(&self, place: &mut Place, at: usize) -> Option<[u8; N]> {
         if at.checked_add(N).is_none_or(|end| end > self.len) {

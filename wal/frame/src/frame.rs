@@ -6,8 +6,8 @@ use crate::body::Place;
 use crate::group::{RecordCursor, decode_group_header};
 use crate::{Body, Chain, FrameError, Group, HEADER_BYTES, Header, HeaderSpec, Kind, RecordRef, decode_header};
 
-/// One log entry: its encoded header, and its body in the chunks in which it arrived. Clones share
-/// the bytes.
+/// One log entry: its encoded header and its body. The body stays in the buffers in which it
+/// arrived, and clones share them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Frame {
     header: Header,
@@ -16,10 +16,10 @@ pub struct Frame {
 }
 
 impl Frame {
-    /// Builds the frame that follows the entry with chain value `prev`.
+    /// Builds a log entry. `prev` is the running hash of the log up to the previous entry.
     ///
-    /// `body_crc` is not verified: a leader combines it from the CRCs of the verified groups, so
-    /// that no byte is read twice.
+    /// `body_crc` is trusted. A leader combines it from the already verified CRCs of the clients'
+    /// appends, so that no byte is read twice.
     ///
     /// # Panics
     /// If the frame would be invalid: every reader would refuse it after it was written and
@@ -47,7 +47,7 @@ impl Frame {
         Frame { header, head: Bytes::copy_from_slice(&head), body }
     }
 
-    /// The decoded header.
+    /// The decoded header, whose CRC and bounds are already verified.
     #[must_use]
     pub fn header(&self) -> &Header {
         &self.header
@@ -59,25 +59,26 @@ impl Frame {
         &self.head
     }
 
-    /// The body.
+    /// The bytes after the header. Parsing does not check their CRC; [`Frame::verify`] does.
     #[must_use]
     pub fn body(&self) -> &Body {
         &self.body
     }
 
-    /// Length of header and body.
+    /// The entry's size on disk and on the network: header plus body.
     #[must_use]
     pub fn encoded_len(&self) -> usize {
         HEADER_BYTES + self.body.len()
     }
 
-    /// Offset of the record after this entry.
+    /// The log offset that the first record after this entry gets.
     #[must_use]
     pub fn next_offset(&self) -> u64 {
         self.header.next_offset()
     }
 
-    /// Verifies the body's CRC, and the chain value if `prev`, that of the entry before, is given.
+    /// Verifies the body's CRC. If `prev`, the previous entry's running hash, is given, also
+    /// verifies that this entry's hash follows from it.
     ///
     /// # Errors
     /// [`FrameError::BodyCrc`] or [`FrameError::Chain`].
@@ -93,7 +94,8 @@ impl Frame {
         }
     }
 
-    /// Checks the structure of all groups and records of a records entry, and their number.
+    /// Checks that the lengths in the body are consistent, and that it holds as many records as the
+    /// header says. Entries without records always pass.
     ///
     /// [`Frame::verify`] proves that the frame is as the leader built it; this checks that the
     /// leader built it correctly.
@@ -150,27 +152,29 @@ impl Frame {
         Ok(Frame { header, head: Bytes::copy_from_slice(head), body })
     }
 
-    /// The append groups of a records entry; none for a control entry. Ends after the first error.
+    /// Iterates over the append calls that are batched in this entry, one [`Group`] each. Empty for
+    /// a control entry. Ends after the first error.
     #[must_use]
     pub fn groups(&self) -> Groups<'_> {
         Groups { frame: self, at: self.first_group_at(), place: Place::default() }
     }
 
-    /// The records of a records entry with their offsets; none for a control entry. Ends after the
-    /// first error.
+    /// Iterates over this entry's records with their log offsets. Empty for a control entry. Ends
+    /// after the first error.
     #[must_use]
     pub fn records(&self) -> Records<'_> {
         let (at, offset) = (self.first_group_at(), self.header.base_offset);
         Records { frame: self, at, place: Place::default(), cursor: None, offset, fence: None, in_group: 0 }
     }
 
-    /// The position of the first group. Control entries have none, so it is the end of the body.
+    /// The offset in the body at which iteration over records starts. For a control entry, which
+    /// has no records, this is the end of the body.
     fn first_group_at(&self) -> usize {
         if self.header.kind == Kind::Records { 0 } else { self.body.len() }
     }
 }
 
-/// Iterator over the groups of a frame; see [`Frame::groups`].
+/// Iterator over the append calls that are batched in one log entry; see [`Frame::groups`].
 #[derive(Debug)]
 pub struct Groups<'a> {
     frame: &'a Frame,
@@ -196,25 +200,25 @@ impl Iterator for Groups<'_> {
     }
 }
 
-/// Iterator over the records of a frame; see [`Frame::records`].
+/// Iterator over the records of one log entry, each with its log offset; see [`Frame::records`].
 #[derive(Debug)]
 pub struct Records<'a> {
     frame: &'a Frame,
-    /// The position of the next group.
+    /// The offset in the body at which the records of the next append call begin.
     at: usize,
-    /// The chunk of the last header read.
+    /// The buffer of the body in which the next read starts its search.
     place: Place,
-    /// The current group.
+    /// The position within the records of the current append call; `None` between two calls.
     cursor: Option<RecordCursor>,
     offset: u64,
-    /// Fence of the current group, and number of its records returned so far.
+    /// The fencing token of the append call whose records are being read.
     fence: Option<u64>,
     in_group: u32,
 }
 
 impl<'a> Records<'a> {
-    /// The fence of the append group that holds the last returned record, and whether that record
-    /// is the first of its group.
+    /// The fencing token of the append call that wrote the record last returned, and whether that
+    /// record was the call's first.
     #[inline]
     #[must_use]
     pub fn fence(&self) -> (Option<u64>, bool) {

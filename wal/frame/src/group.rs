@@ -12,49 +12,52 @@ use crate::{
     Body, FrameError, GROUP_HEADER_BYTES, MAX_GROUP_BYTES, MAX_META_BYTES, MAX_RECORD_BYTES, RECORD_HEADER_BYTES,
 };
 
-/// An append group with a verified structure. Clones share the bytes.
+/// The encoded records of one append call, with all lengths verified. Clones share the bytes.
 #[derive(Debug, Clone)]
 pub struct Group {
     header: GroupHeader,
     body: Body,
-    /// Computed on first use, because readers of a verified frame do not need it.
+    /// The CRC of `body`, computed lazily: readers of an already verified log entry do not need it.
     crc: OnceLock<u32>,
 }
 
-/// A decoded group header.
+/// The header that precedes the records of one append call: their size and the call's options.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct GroupHeader {
-    /// Length of the whole group, including this header.
+    /// Size in bytes of this header plus the records that follow it.
     pub len: u32,
-    /// Number of records in the group, at least one.
+    /// Number of records in the append call; at least one.
     pub count: u32,
-    /// The session the append belongs to: the index of the entry that opened it.
+    /// The client session that deduplicates this append, identified by the log index of the entry
+    /// that opened it.
     pub session: Option<u64>,
-    /// Sequence number in the session, from 1.
+    /// The append's sequence number within its client session, from 1. Present exactly when
+    /// `session` is.
     pub sequence: Option<u64>,
     /// The append is refused unless its first record gets this offset.
     pub expected_offset: Option<u64>,
-    /// The append is refused if a higher fence was used before; from 1.
+    /// A fencing token, at least 1. The append is refused if an earlier one used a higher token.
     pub fence: Option<u64>,
 }
 
 /// The options of an append. A plain append has none.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct GroupHeaderSpec {
-    /// See [`GroupHeader::session`].
+    /// The client session that deduplicates this append. Requires `sequence`.
     pub session: Option<u64>,
-    /// See [`GroupHeader::sequence`].
+    /// The append's sequence number within its client session, from 1. Requires `session`.
     pub sequence: Option<u64>,
-    /// See [`GroupHeader::expected_offset`]; `u64::MAX` cannot be expressed.
+    /// The append is refused unless its first record gets this log offset. Must be below
+    /// `u64::MAX`.
     pub expected_offset: Option<u64>,
-    /// See [`GroupHeader::fence`].
+    /// A fencing token, at least 1. The append is refused if an earlier one used a higher token.
     pub fence: Option<u64>,
 }
 
-/// A record of a group or a frame.
+/// A borrowed view of one encoded record.
 ///
-/// Holds only the record's position. Its methods create [`Bytes`], which costs more than finding
-/// the record.
+/// It stores only the record's position. The accessors create [`Bytes`] on demand, because that
+/// costs more than skipping over a record.
 #[derive(Clone, Copy)]
 pub struct RecordRef<'a> {
     body: &'a Body,
@@ -72,14 +75,14 @@ impl RecordRef<'_> {
         }
     }
 
-    /// The record's payload.
+    /// The record's payload. Copied only if it spans several buffers.
     #[inline]
     #[must_use]
     pub fn payload(&self) -> Bytes {
         self.body.slice_at(self.at.place, self.at.payload..self.at.end)
     }
 
-    /// Length of the payload.
+    /// Length of the payload; cheaper than `payload().len()`.
     #[inline]
     #[must_use]
     pub fn payload_len(&self) -> usize {
@@ -94,7 +97,7 @@ impl fmt::Debug for RecordRef<'_> {
 }
 
 impl Group {
-    /// Parses a group that consists of all of `body`.
+    /// Parses the encoded records of one append call, which must fill `body` exactly.
     ///
     /// Verifies only the structure. To detect damaged records, compare [`Group::crc`] or use
     /// [`Group::parse_checked`].
@@ -123,26 +126,26 @@ impl Group {
         Ok(Group { crc: OnceLock::from(crc), ..group })
     }
 
-    /// The decoded header.
+    /// The number of records and the options of the append call.
     #[must_use]
     pub fn header(&self) -> &GroupHeader {
         &self.header
     }
 
-    /// All bytes, including the header.
+    /// The encoded header and records, exactly as they are stored in a log entry.
     #[must_use]
     pub fn body(&self) -> &Body {
         &self.body
     }
 
-    /// CRC32 over all bytes. Computed once.
+    /// CRC32 of the encoded header and records. Computed on first use, then cached.
     #[must_use]
     pub fn crc(&self) -> u32 {
         *self.crc.get_or_init(|| self.body.crc())
     }
 
-    /// The same records with other metadata for the first one, and another fence. Copies only the
-    /// bytes before the first payload.
+    /// Returns these records with the first record's metadata and the fencing token replaced. The
+    /// payloads are shared, not copied.
     ///
     /// The result must not exceed [`MAX_GROUP_BYTES`]: every reader would refuse it.
     #[must_use]
@@ -156,8 +159,8 @@ impl Group {
         changed[32..40].copy_from_slice(&fence.unwrap_or(0).to_le_bytes());
         changed[FRONT - 4..].copy_from_slice(&(meta.len() as u32).to_le_bytes());
         changed.extend_from_slice(meta);
-        // The CRC of the unchanged bytes is derived from the CRC of the whole group, without
-        // reading them.
+        // Derive the CRC of the unchanged tail from the old total CRC, so that the payloads need
+        // not be read.
         let rest = self.body.share(before..self.body.len());
         let crc_of_rest = self.crc() ^ combine_crc(self.body.share(0..before).crc(), 0, rest.len());
         let crc = combine_crc(crc32fast::hash(&changed), crc_of_rest, rest.len());
@@ -165,14 +168,15 @@ impl Group {
         Group { header, body: Body::from_chunks(chunks), crc: OnceLock::from(crc) }
     }
 
-    /// The records in order.
+    /// Iterates over the records without copying. Cannot fail, because their lengths are already
+    /// verified.
     #[must_use]
     pub fn records(&self) -> GroupRecords<'_> {
         GroupRecords { body: &self.body, cursor: RecordCursor::new(Place::default(), 0, &self.header) }
     }
 }
 
-/// Iterator over the records of a [`Group`].
+/// Iterator over the records of one append call; see [`Group::records`].
 #[derive(Debug)]
 pub struct GroupRecords<'a> {
     body: &'a Body,
@@ -194,7 +198,8 @@ impl<'a> Iterator for GroupRecords<'a> {
 
 impl ExactSizeIterator for GroupRecords<'_> {}
 
-/// Decodes the group header at `at`, and checks that the group is within the body.
+/// Decodes the header of an append call at byte `at` of `body`, and checks that the call's records
+/// fit into `body`.
 pub(crate) fn decode_group_header(body: &Body, place: &mut Place, at: usize) -> Result<GroupHeader, FrameError> {
     let Some(head) = body.read::<GROUP_HEADER_BYTES>(place, at) else {
         return Err(FrameError::Truncated { need: at + GROUP_HEADER_BYTES, have: body.len() });
@@ -234,17 +239,17 @@ pub(crate) fn decode_group_header(body: &Body, place: &mut Place, at: usize) -> 
     Ok(header)
 }
 
-/// Finds the records of one group.
+/// A cursor over the encoded records of one append call.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct RecordCursor {
     at: usize,
     end: usize,
     left: u32,
-    /// The chunk of the last record header read.
+    /// The buffer of the body in which the next read starts its search.
     place: Place,
 }
 
-/// The position of a record.
+/// The byte offsets of a record's metadata, payload and end within a body.
 #[derive(Clone, Copy)]
 struct RecordAt {
     place: Place,
@@ -254,24 +259,26 @@ struct RecordAt {
 }
 
 impl RecordCursor {
-    /// Begins with the first record of the group at `start`. The group must be within the body.
+    /// A cursor at the first record of the append call whose header is at byte `start`. The call's
+    /// records must lie within the body.
     pub(crate) fn new(place: Place, start: usize, header: &GroupHeader) -> RecordCursor {
         let (at, end) = (start + GROUP_HEADER_BYTES, start + header.len as usize);
         RecordCursor { at, end, left: header.count, place }
     }
 
-    /// Checks all remaining records. Returns the chunk of the last one.
+    /// Checks the lengths of all remaining records. Returns the position in the body's buffers from
+    /// which to read on.
     pub(crate) fn finish(mut self, body: &Body) -> Result<Place, FrameError> {
         while self.next_in(body)?.is_some() {}
         Ok(self.place)
     }
 
-    /// The chunk of the last record returned.
     pub(crate) fn place(&self) -> Place {
         self.place
     }
 
-    /// The next record; `None` after the last one, which must end at the end of the group.
+    /// The next record, or `None` after the last one. Bytes left over after the last record are an
+    /// error.
     // Inlined, because copying the result would take longer than the function itself.
     #[inline(always)]
     pub(crate) fn next_in<'a>(&mut self, body: &'a Body) -> Result<Option<RecordRef<'a>>, FrameError> {
@@ -312,7 +319,7 @@ impl RecordCursor {
     }
 }
 
-/// Builds append groups; reusable after each [`GroupBuilder::finish`].
+/// Encodes the records of one append call. Reusable after each [`GroupBuilder::finish`].
 #[derive(Clone, Debug, Default)]
 pub struct GroupBuilder {
     buffer: BytesMut,
@@ -320,7 +327,7 @@ pub struct GroupBuilder {
 }
 
 impl GroupBuilder {
-    /// An empty builder.
+    /// An empty builder. Allocates nothing until the first record is added.
     #[must_use]
     pub fn new() -> GroupBuilder {
         GroupBuilder::default()
@@ -344,7 +351,7 @@ impl GroupBuilder {
         if self.buffer.is_empty() {
             self.buffer.put_bytes(0, GROUP_HEADER_BYTES);
         }
-        // Both lengths were just compared with limits far below u32::MAX.
+        // The casts are safe: both lengths were checked against limits far below `u32::MAX`.
         self.buffer.put_u32_le(payload.len() as u32);
         self.buffer.put_u32_le(meta.len() as u32);
         self.buffer.put_slice(meta);
@@ -353,7 +360,7 @@ impl GroupBuilder {
         Ok(())
     }
 
-    /// Length of the group if it were finished now.
+    /// Encoded size of the records added so far, including all headers.
     #[must_use]
     pub fn len_bytes(&self) -> usize {
         self.buffer.len().max(GROUP_HEADER_BYTES)
@@ -397,32 +404,32 @@ impl GroupBuilder {
     }
 }
 
-/// Why a record cannot be added to a group. The group is unchanged.
+/// Why [`GroupBuilder::push`] refused a record. The records added before it are kept.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum RecordError {
     /// The payload is larger than [`MAX_RECORD_BYTES`].
     #[error("record of {size} bytes is larger than the limit of {limit}")]
     PayloadTooLarge {
-        /// Length of the payload.
+        /// Size of the refused payload in bytes, without the record's metadata.
         size: usize,
-        /// [`MAX_RECORD_BYTES`].
+        /// The limit in bytes: always [`MAX_RECORD_BYTES`].
         limit: usize,
     },
     /// The meta data is larger than [`MAX_META_BYTES`].
     #[error("record meta of {size} bytes is larger than the limit of {limit}")]
     MetaTooLarge {
-        /// Length of the meta data.
+        /// Size of the refused metadata in bytes, without the record's payload.
         size: usize,
-        /// [`MAX_META_BYTES`].
+        /// The limit in bytes: always [`MAX_META_BYTES`].
         limit: usize,
     },
-    /// The record fits into a group of its own, but not into this one.
+    /// The record would make this append call too large. It fits into a new one.
     #[error("the batch would have {size} bytes with this record, the limit is {limit}; send the current batch first")]
     GroupFull {
-        /// Length of the group with the record.
+        /// The encoded size that the append call would have with this record.
         size: usize,
-        /// [`MAX_GROUP_BYTES`].
+        /// The limit in bytes: always [`MAX_GROUP_BYTES`].
         limit: usize,
     },
 }

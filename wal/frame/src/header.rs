@@ -12,13 +12,13 @@ use crate::{
 /// A decoded frame header. Its CRC and bounds were verified.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Header {
-    /// Type of the entry.
+    /// Whether the entry holds records or, if not, which kind of control entry it is.
     pub kind: Kind,
-    /// Features that a reader must support; unknown bits were refused.
+    /// Feature bits that a reader must support. Decoding fails if an unknown one is set.
     pub required_features: u32,
-    /// Features that a reader may ignore.
+    /// Feature bits that a reader may ignore if it does not know them.
     pub optional_features: u32,
-    /// Length of the body.
+    /// Size in bytes of the body that follows this header; at most [`MAX_BODY_BYTES`].
     pub body_len: u32,
     /// Number of records in the body; 0 for a control entry.
     pub count: u32,
@@ -26,27 +26,29 @@ pub struct Header {
     pub term: u64,
     /// Raft index, from 1.
     pub index: u64,
-    /// Offset of the first record, or of the next one for a control entry.
+    /// The log offset of the entry's first record. An entry without records has the offset that the
+    /// next record will get.
     pub base_offset: u64,
-    /// The leader's clock when it sealed the frame, in milliseconds since 1970; never decreases
+    /// The leader's clock when it created the entry, in milliseconds since 1970; never decreases
     /// along the log.
     pub timestamp_ms: u64,
-    /// CRC32 of the body.
+    /// CRC32 of the body. The header has a separate CRC, so it can be verified without the body.
     pub body_crc: u32,
-    /// Chain value of this entry.
+    /// Running hash of the log up to and including this entry.
     pub chain: Chain,
 }
 
 /// The header fields that [`crate::Frame::seal`] needs; it computes the others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HeaderSpec {
-    /// Type of the entry.
+    /// Whether the entry holds records or, if not, which kind of control entry it is.
     pub kind: Kind,
     /// Raft term, from 1.
     pub term: u64,
     /// Raft index, from 1.
     pub index: u64,
-    /// Offset of the first record, or of the next one for a control entry.
+    /// The log offset of the entry's first record. An entry without records has the offset that the
+    /// next record will get.
     pub base_offset: u64,
     /// Number of records in the body; 0 for a control entry.
     pub count: u32,
@@ -58,43 +60,44 @@ pub struct HeaderSpec {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum Kind {
-    /// Append groups with records.
+    /// The records of one or more append calls. All other kinds are control entries.
     Records = 1,
     /// No content: the first entry of a leader's term.
     Noop = 2,
-    /// The members of the cluster.
+    /// A Raft configuration: the new members of the cluster.
     Membership = 3,
-    /// A new first offset of the log.
+    /// Discards the records before a given offset.
     Trim = 4,
-    /// Opens a session.
+    /// Opens a client session, which deduplicates retried appends. Also used for fencing and access
+    /// tokens.
     Session = 5,
-    /// Commits or deletes a named snapshot.
+    /// Commits or deletes a snapshot that an application stored under a name.
     Snapshot = 6,
-    /// Moves or deletes a cursor.
+    /// Moves or deletes a cursor: a consumer's stored position in the log.
     Cursor = 7,
 }
 
 impl Kind {
-    /// All kinds.
+    /// All kinds of entries, in the order of their encoded numbers.
     pub const ALL: [Kind; 7] =
         [Kind::Records, Kind::Noop, Kind::Membership, Kind::Trim, Kind::Session, Kind::Snapshot, Kind::Cursor];
 
-    /// The kind with this number.
+    /// Decodes the kind byte of a header; `None` for zero and for unknown kinds.
     #[must_use]
     pub fn from_u8(number: u8) -> Option<Kind> {
         Kind::ALL.into_iter().find(|kind| *kind as u8 == number)
     }
 }
 
-/// The chain value of an entry, which depends on every frame up to it: XXH3-64 of its header, which
-/// includes the previous chain value and the CRC of the body.
+/// A running hash of the log up to one entry. It is the XXH3-64 of the entry's header, computed
+/// with the previous entry's hash and the body's CRC in it.
 ///
 /// It detects accidental differences between logs, not deliberate ones.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Chain(pub u64);
 
 impl Chain {
-    /// The chain value before entry 1.
+    /// The running hash of an empty log, from which the hash of entry 1 is computed.
     pub const START: Chain = Chain(0);
 }
 
@@ -111,7 +114,7 @@ impl fmt::Display for Chain {
 }
 
 const MAGIC: [u8; 4] = *b"GRVF";
-/// XXH3-64, the only chain algorithm so far.
+/// The header's code for XXH3-64, so far the only algorithm for the log's running hash.
 const CHAIN_XXH3_64: u8 = 1;
 
 const VERSION_AT: usize = 4;
@@ -128,8 +131,7 @@ const TIMESTAMP_AT: usize = 48;
 const BODY_CRC_AT: usize = 56;
 const CHAIN_AT: usize = 64;
 const CRC_AT: usize = HEADER_BYTES - 4;
-/// Bytes that are zero in version 1: after the algorithm, after the body CRC, and after the 8 used
-/// bytes of the chain value.
+/// The byte ranges of the header that are unused, and must be zero in format version 1.
 const RESERVED: [std::ops::Range<usize>; 3] = [7..8, 60..64, 72..CRC_AT];
 
 /// Decodes and verifies the frame header at the start of `bytes`.
@@ -216,7 +218,7 @@ fn check_bounds(head: &[u8; HEADER_BYTES], header: &Header) -> Result<(), FrameE
 }
 
 impl Header {
-    /// Encodes the header.
+    /// Encodes the header, with a CRC of its bytes in the last four.
     #[must_use]
     pub fn encode(&self) -> [u8; HEADER_BYTES] {
         let mut head = self.encode_with(self.chain);
@@ -225,13 +227,13 @@ impl Header {
         head
     }
 
-    /// The right chain value for this header if the entry before it has `prev`.
+    /// Computes the running hash that this entry must have, given the previous entry's hash `prev`.
     #[must_use]
     pub fn chain_after(&self, prev: Chain) -> Chain {
         Chain(xxh3_64(&self.encode_with(prev)))
     }
 
-    /// Offset of the record after this entry.
+    /// The log offset that the first record after this entry gets.
     #[must_use]
     pub fn next_offset(&self) -> u64 {
         self.base_offset + u64::from(self.count)

@@ -41,22 +41,23 @@ pub use frame::{Frame, Groups, Records};
 pub use group::{Group, GroupBuilder, GroupHeader, GroupHeaderSpec, GroupRecords, RecordError, RecordRef};
 pub use header::{Chain, Header, HeaderSpec, Kind, decode_header};
 
-/// Size of an encoded [`Header`].
+/// Size of the [`Header`] that begins every log entry, including its CRC.
 pub const HEADER_BYTES: usize = 96;
-/// Size of an encoded [`GroupHeader`].
+/// Size of the [`GroupHeader`] that precedes the records of each append call.
 pub const GROUP_HEADER_BYTES: usize = 64;
 /// Size of the two lengths before each record's meta data and payload.
 pub const RECORD_HEADER_BYTES: usize = 8;
-/// The largest payload of one record.
+/// Maximum payload of one record: 16 MiB, not counting its metadata.
 pub const MAX_RECORD_BYTES: usize = 16 << 20;
-/// The largest meta data of one record.
+/// Maximum metadata of one record: 64 KiB, in addition to its payload.
 pub const MAX_META_BYTES: usize = 64 << 10;
-/// The largest append group. The largest record fits, with its meta data and all headers.
+/// Maximum encoded size of the records of one append call. A record of maximum size fits, with its
+/// metadata and all headers.
 pub const MAX_GROUP_BYTES: usize = (16 << 20) + (128 << 10);
-/// The largest body of a frame: several groups, or one of the largest size.
+/// Maximum size of a log entry without its header. An append call of maximum size just fits.
 pub const MAX_BODY_BYTES: usize = MAX_GROUP_BYTES;
-/// The highest index and offset. No log reaches it, and the limit prevents overflow in later
-/// arithmetic.
+/// Upper bound for log indexes and record offsets. No log reaches it; it keeps arithmetic on
+/// decoded values from overflowing.
 pub const MAX_INDEX: u64 = u64::MAX >> 1;
 /// The frame format version that this code writes, and the newest that it reads.
 pub const FORMAT_VERSION: u8 = 1;
@@ -70,62 +71,63 @@ pub enum FrameError {
     /// More bytes are needed. On disk or in a complete message this is damage.
     #[error("truncated: {need} bytes needed, {have} available")]
     Truncated {
-        /// Bytes needed from the start of the item.
+        /// The length that the input must at least have, counted from its start.
         need: usize,
-        /// Bytes available.
+        /// The length that is actually there; less than `need`.
         have: usize,
     },
-    /// The bytes do not begin with a frame.
+    /// The input does not begin with the magic bytes `GRVF`.
     #[error("no frame starts here (wrong magic)")]
     Magic,
-    /// The header is damaged.
+    /// The frame header fails its CRC, so none of its fields can be trusted.
     #[error("frame header is damaged (CRC mismatch)")]
     HeaderCrc,
     /// A newer version of the software wrote the frame.
     #[error("frame format version {seen} is newer than {known}, the newest this version reads; upgrade first")]
     NewerVersion {
-        /// The version found.
+        /// The format version in the frame's header.
         seen: u8,
-        /// The newest version that this code reads.
+        /// The newest version that this code reads: [`FORMAT_VERSION`].
         known: u8,
     },
     /// The frame needs a feature that this version does not support.
     #[error("frame needs feature bit {bit}, which this version does not know; upgrade first")]
     UnknownFeature {
-        /// The lowest unknown required bit.
+        /// The position of the lowest required feature bit that this version does not know.
         bit: u32,
     },
-    /// The body is damaged.
+    /// The frame's header is intact, but its body does not match the CRC in the header.
     #[error("body of entry {index} is damaged (CRC mismatch)")]
     BodyCrc {
-        /// Index of the entry.
+        /// The Raft index of the damaged entry, taken from its intact header.
         index: u64,
     },
-    /// The append group was damaged on its way from the client.
+    /// The records of an append call do not match the CRC that the client sent with them.
     #[error("append group is damaged (CRC mismatch)")]
     GroupCrc,
-    /// The entry does not continue the one before it.
+    /// The entry's running hash does not follow from the previous entry's, so the two come from
+    /// different logs.
     #[error("entry {index} does not continue the chain of the entry before it")]
     Chain {
-        /// Index of the entry.
+        /// The Raft index of the later of the two entries that do not fit together.
         index: u64,
     },
-    /// A length exceeds its limit.
+    /// A length field exceeds the format's limit for that item.
     #[error("{what} of {size} bytes is larger than the limit of {limit}")]
     TooLarge {
-        /// The item that is too large.
+        /// One of "frame body", "append group", "record" and "record meta".
         what: &'static str,
-        /// Its size according to the header.
+        /// The size in bytes that the item's length field claims.
         size: u64,
-        /// The largest allowed size.
+        /// The format's limit in bytes, such as [`MAX_RECORD_BYTES`].
         limit: u64,
     },
     /// Lengths or fields contradict each other.
     #[error("malformed at byte {at}: {what}")]
     Malformed {
-        /// The contradiction.
+        /// The violated rule, as text for the error message.
         what: &'static str,
-        /// Position in the item being read.
+        /// Byte offset of the fault within the header or body that was being decoded.
         at: usize,
     },
 }
