@@ -10,11 +10,11 @@ use graven_snapshot::body;
 use super::{BackupError, Damage, FORMAT_VERSION};
 use crate::replica::tables::snapshot_catalogue::SnapshotMeta;
 
-/// The name of a complete manifest.
+/// The manifest's file name. A backup directory without this file is unfinished.
 pub const MANIFEST: &str = "manifest.toml";
-/// The name until the file is complete.
+/// The manifest's temporary name while it is being written.
 pub(super) const UNFINISHED: &str = "manifest.toml.new";
-/// At 200 bytes for each file of 64 MiB, enough for about 20 TiB of log.
+/// Maximum size of a manifest. Enough to list the files of about 20 TiB of log.
 pub(super) const BYTES_MAX: u64 = 64 << 20;
 const SEAL: &str = "# xxh3-128 of everything above: ";
 
@@ -26,82 +26,85 @@ pub struct Manifest {
     pub version: u32,
     /// Version of the graven that made the backup.
     pub software: String,
-    /// Milliseconds since 1970.
+    /// When the backup was made, in milliseconds since 1970.
     pub created_ms: u64,
     #[serde(with = "hex128")]
     pub cluster_id: u128,
     pub first_index: u64,
     pub last_index: u64,
     pub last_term: u64,
-    /// Chain value before the first entry.
+    /// The running hash of the log just before the backup's first entry.
     #[serde(with = "hex64")]
     pub base_chain: u64,
     #[serde(with = "hex64")]
     pub last_chain: u64,
-    /// Offset of the first untrimmed record.
+    /// Offset of the first readable record. The files may also hold earlier records, which are
+    /// trimmed.
     pub first_offset: u64,
     /// Offset after the last record.
     pub next_offset: u64,
-    /// Total size of all other files.
+    /// Total size of the backup's files, not counting the manifest.
     pub bytes: u64,
-    /// Named snapshots of the cluster that the backup does not contain: all in version 1, none in
-    /// later versions.
+    /// Names of the snapshots that the backup omits. Format version 1 omitted all snapshots; in
+    /// later versions this is empty.
     pub skipped_snapshots: Vec<String>,
-    /// The named snapshots as of the last entry, sorted by name.
+    /// The applications' snapshots that were current at the backup's last entry, sorted by name.
     pub snapshots: Vec<SnapshotFile>,
-    /// The saved state of embedded state machines. `None` if there was none, and before version 3.
+    /// The snapshot of the state machine embedded in the nodes. `None` if there was none, and
+    /// before format version 3.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub state: Option<SnapshotFile>,
-    /// The checkpoint before the first entry. `None` if that is entry 1.
+    /// The checkpoint that the backup's entries follow. `None` if the backup begins with entry 1.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub checkpoint: Option<PlainFile>,
     pub frames: Vec<FramesFile>,
 }
 
-/// A file of the backup.
+/// The manifest's entry for a file that has only a name, size and digest: the checkpoint.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct PlainFile {
     pub name: String,
     pub bytes: u64,
-    /// XXH3-128.
+    /// XXH3-128 of the whole file.
     #[serde(with = "hex128")]
     pub digest: u128,
 }
 
-/// The file of a snapshot.
+/// The manifest's entry for a file that holds a snapshot's data.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct SnapshotFile {
-    /// The file name in a node's directory, made from the snapshot's id or, for
-    /// [`Manifest::state`], from its offset.
+    /// The file name, the same as in a node's data directory: `snapshot-<id>`, or `state-<offset>`
+    /// for [`Manifest::state`].
     pub name: String,
     pub bytes: u64,
-    /// XXH3-128.
+    /// XXH3-128 of the whole file.
     #[serde(with = "hex128")]
     pub digest: u128,
-    /// The name of the snapshot. Empty for [`Manifest::state`].
+    /// The name under which the application stored the snapshot. Empty for [`Manifest::state`].
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub snapshot: String,
-    /// The snapshot contains the records below this offset.
+    /// The snapshot is the state after applying all records below this offset.
     pub offset: u64,
 }
 
 impl SnapshotFile {
-    /// Whether this is the snapshot that the log has under `name`.
+    /// Whether this file is the snapshot `name` with the id, offset and size in `meta`.
     pub(super) fn is(&self, name: &str, meta: &SnapshotMeta) -> bool {
         let wanted = (name, body::file_of(meta.id), meta.offset, meta.bytes);
         (self.snapshot.as_str(), self.name.clone(), self.offset, self.bytes) == wanted
     }
 
-    /// Whether the file name is that of a saved state of embedded state machines.
+    /// Whether this is a snapshot of the embedded state machine, with the right file name for its
+    /// offset.
     fn is_state(&self) -> bool {
         self.snapshot.is_empty() && self.name == body::own_file_at(self.offset)
     }
 
-    /// Description for messages.
+    /// A phrase for error messages, such as "the snapshot orders".
     #[must_use]
     pub fn title(&self) -> String {
         match self.snapshot.as_str() {
@@ -110,21 +113,22 @@ impl SnapshotFile {
         }
     }
 
-    /// The id of a named snapshot, from its file name. 0, which is no valid id, for other files.
+    /// The snapshot's id, parsed from the file name. Returns 0, an invalid id, if the name is not
+    /// `snapshot-<id>`.
     #[must_use]
     pub fn id(&self) -> u64 {
         body::id_of(&self.name).unwrap_or(0)
     }
 }
 
-/// A file with consecutive entries.
+/// The manifest's entry for a file of consecutive log entries.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct FramesFile {
     pub name: String,
     pub bytes: u64,
-    /// XXH3-128.
+    /// XXH3-128 of the whole file.
     #[serde(with = "hex128")]
     pub digest: u128,
     pub first_index: u64,
@@ -132,24 +136,26 @@ pub struct FramesFile {
 }
 
 impl Manifest {
-    /// Number of untrimmed records.
+    /// Number of readable records in the backup, not counting trimmed ones.
     #[must_use]
     pub fn records(&self) -> u64 {
         self.next_offset - self.first_offset
     }
 
-    /// Encodes the file. Fails if a number is too large for TOML.
+    /// Encodes the manifest as TOML with a final digest line. Fails if a number is too large for
+    /// TOML.
     pub(crate) fn encode(&self) -> Result<Vec<u8>, String> {
         let text = toml::to_string(self).map_err(|error| error.to_string())?;
         Ok(Manifest::seal(text.as_bytes()))
     }
 
-    /// Appends the digest line.
+    /// Returns `text` followed by a comment line with its XXH3-128, which ends every manifest.
     pub(crate) fn seal(text: &[u8]) -> Vec<u8> {
         [text, format!("{SEAL}{:032x}\n", xxh3_128(text)).as_bytes()].concat()
     }
 
-    /// Decodes and verifies a manifest.
+    /// Parses a manifest, and verifies its digest, version and consistency. `dir` is only for error
+    /// messages.
     pub(crate) fn decode(bytes: &[u8], dir: &Path) -> Result<Manifest, BackupError> {
         let len = bytes.len() as u64;
         let damaged = |from: u64, what: &str| {
@@ -165,7 +171,8 @@ impl Manifest {
         if seal[SEAL.len()..] != *format!("{:032x}\n", xxh3_128(text)).as_bytes() {
             return Err(damaged(0, "its digest does not match"));
         }
-        // The digest matches, so any other error comes from the program that wrote the file.
+        // The digest matches, so an error from here on is not corruption: the file was written that
+        // way.
         let text = std::str::from_utf8(text).map_err(|_| damaged(0, "it is not UTF-8"))?;
         let table: toml::Table = text.parse().map_err(|_| damaged(0, "it is not TOML"))?;
         match table.get("version").and_then(toml::Value::as_integer).and_then(|version| u64::try_from(version).ok()) {
@@ -178,7 +185,7 @@ impl Manifest {
         Ok(manifest)
     }
 
-    /// Checks that the values are consistent.
+    /// Checks that the listed files cover the backup's entries without gaps, and have valid names.
     fn check(&self) -> Result<(), &'static str> {
         let mut next = self.first_index;
         for file in &self.frames {

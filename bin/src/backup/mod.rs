@@ -1,8 +1,9 @@
-//! Backups: the checkpoint, frames and snapshots of a cluster in a directory, with digests of all
-//! files.
+//! Backups: a directory with a cluster's checkpoint, log entries and snapshots, and a manifest with
+//! the digests of all files.
 //!
 //! [`Writer`] writes a backup, and removes it if it is not finished. [`Backup`] opens one, verifies
-//! every byte, and returns the frames, from which [`crate::init::restore`] makes a new cluster.
+//! every byte, and returns the log entries, from which [`crate::init::restore`] makes a new
+//! cluster.
 #![doc = "\n\n"]
 #![doc = include_str!("FORMAT.md")]
 
@@ -22,19 +23,22 @@ pub use prefix::{Prefix, Until};
 pub use read::{Backup, Frames};
 pub use write::{BodyFile, Writer, lock};
 
-/// The version that this code writes, and the newest that it reads.
+/// The backup format version that this code writes, and the newest that it reads.
 pub const FORMAT_VERSION: u32 = 3;
 const CHECKPOINT: &str = "checkpoint";
-/// Maximum size of a file of frames, exceeded by at most one frame. Larger files take long to copy
-/// again, smaller ones are many.
+/// Size at which a backup starts a new file of log entries; the last entry may exceed it. Keeps the
+/// number of files low, and each file quick to copy again.
 pub const FILE_BYTES: u64 = 64 << 20;
 
 fn frames_name(first: u64) -> String {
     format!("frames-{first:016x}")
 }
 
-/// Finds the checkpoint with which a backup up to entry `last` begins: the oldest one that all
-/// untrimmed records follow. `base` is the entry before the first one in the log.
+/// Finds the checkpoint that a backup up to entry `last` starts from: the oldest one at or after
+/// `base`, the index just before the log's first entry.
+///
+/// Returns `None` if there is none, if it is not before `last`, or if it covers records at or after
+/// `first_offset`, which the backup must contain.
 ///
 /// # Errors
 /// [`CheckpointError`]: the checkpoint is damaged or cannot be read.
@@ -56,7 +60,7 @@ pub fn beginning<D: Disk>(
 pub struct Damage {
     pub file: String,
     pub from: u64,
-    /// Exclusive.
+    /// The end of the damaged byte range, exclusive.
     pub to: u64,
     pub what: String,
 }
@@ -77,13 +81,13 @@ pub enum BackupError {
     Newer { dir: PathBuf, version: u64 },
     #[error("the backup in {} is damaged: {damage}", dir.display())]
     Damaged { dir: PathBuf, damage: Damage },
-    /// The backup cannot show the log as of this time or offset.
+    /// A point-in-time restore asked for a time or offset that the backup does not cover.
     #[error("the backup in {} cannot be restored until then: {why}", dir.display())]
     Until { dir: PathBuf, why: String },
-    /// Another process is updating the backup.
     #[error("another update of the backup in {} is under way; wait for its end", dir.display())]
     Busy { dir: PathBuf },
-    /// The received entries or snapshots do not form a log.
+    /// The entries or snapshots to back up are inconsistent, for example because an entry is
+    /// missing.
     #[error("the data from the cluster are not a valid log: {0}")]
     Source(String),
     #[error("cannot {what} {}: {cause}", path.display())]
@@ -100,7 +104,7 @@ impl BackupError {
         move |cause| BackupError::Io { what, path: path.to_owned(), cause }
     }
 
-    /// Whether the cause is a full disk.
+    /// Whether the error was caused by a full disk or an exceeded quota.
     #[must_use]
     pub fn is_full(&self) -> bool {
         let full = [io::ErrorKind::StorageFull, io::ErrorKind::QuotaExceeded];

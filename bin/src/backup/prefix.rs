@@ -10,16 +10,17 @@ use super::{Backup, BackupError, SnapshotFile};
 use crate::replica::disk::replay::{ReplayedState, Undone};
 use crate::replica::tables::streams::stream_of;
 
-/// The end of the restored part, exclusive.
+/// Where a point-in-time restore stops.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Until {
-    /// The record with this offset.
+    /// Stop before the record with this offset.
     Offset(u64),
-    /// The first entry that the leader received at this time or later, in milliseconds since 1970.
+    /// Stop before the first entry with a timestamp at or after this time, in milliseconds since
+    /// 1970.
     Time(u64),
 }
 
-/// The first entries of a backup, and the state after them.
+/// The part of a backup that a point-in-time restore keeps, and the state after replaying it.
 #[derive(Debug)]
 pub struct Prefix {
     pub(crate) state: ReplayedState,
@@ -28,25 +29,26 @@ pub struct Prefix {
 
 #[derive(Debug)]
 pub(crate) struct Entries {
-    /// The last complete entry.
+    /// The index of the last entry that is restored in full.
     last: u64,
-    /// The beginning of the next entry, if the prefix ends within it.
+    /// If the restore point lies within an entry: that entry, cut down to the records before the
+    /// point.
     rest: Option<Frame>,
 }
 
 impl Prefix {
-    /// The whole backup. `state` is the result of [`Backup::verify`].
+    /// Selects the whole backup for restoring. `state` is the result of [`Backup::verify`].
     #[must_use]
     pub fn whole(backup: &Backup, state: ReplayedState) -> Prefix {
         Prefix { state, entries: Entries { last: backup.manifest().last_index, rest: None } }
     }
 
-    /// The entries before `until`. The backup must have been verified.
+    /// Selects the entries before `until` for restoring. The backup must have been verified.
     ///
-    /// If `until` lies within an append call, the first records of the call are included.
+    /// If `until` splits the records of one append call, those before it are included.
     ///
     /// # Errors
-    /// [`BackupError::Until`]: the backup cannot show the log as of then. Otherwise as
+    /// [`BackupError::Until`]: the backup does not cover that time or offset. Also the errors of
     /// [`Backup::frames`].
     pub fn until(backup: &Backup, until: Until) -> Result<Prefix, BackupError> {
         let manifest = backup.manifest();
@@ -94,8 +96,8 @@ impl Prefix {
         if state.members().is_none() {
             return Err(refused("the cluster did not exist yet".to_owned()));
         }
-        // If the records before it are trimmed, embedded state machines can only start from the
-        // saved state.
+        // Refuse a restore point before the embedded state machine's snapshot if the log is
+        // trimmed. The state machine could neither use the snapshot nor replay from offset 0.
         if let Some(file) = manifest.state.as_ref().filter(|file| file.offset > state.at().next_offset)
             && state.first_offset() > 0
         {
@@ -104,28 +106,27 @@ impl Prefix {
         Ok(Prefix { state, entries: Entries { last, rest } })
     }
 
-    /// Offsets of the untrimmed records.
+    /// The offsets of the records that will be readable after the restore.
     #[must_use]
     pub fn offsets(&self) -> Range<u64> {
         self.state.first_offset()..self.state.at().next_offset
     }
 
-    /// Applies the prohibitions of the rest of the backup, so that revoked access tokens stay
-    /// revoked. `whole` is the state after the last entry of the backup. Returns the
-    /// security-relevant changes that the prefix lacks.
+    /// Carries over token revocations and the fencing token from after the restore point, so that a
+    /// restore does not give access back. `whole` is the state at the end of the backup. Returns
+    /// the irreversible changes made after the restore point.
     pub fn keep_prohibitions(&mut self, whole: &ReplayedState) -> Undone {
         self.state.keep_prohibitions(whole)
     }
 
-    /// Names of the access tokens that are valid at the end of the prefix and were not revoked
-    /// later.
+    /// Names of the access tokens that are valid at the restore point and were not revoked later.
     #[must_use]
     pub fn tokens(&self, undone: &Undone) -> Vec<String> {
         self.state.tokens().into_iter().filter(|name| !undone.revoked.contains(name)).collect()
     }
 
-    /// Names whose snapshot at the end of the prefix is not in the backup, because a later one
-    /// replaced it.
+    /// Names of the snapshots that were current at the restore point but cannot be restored. The
+    /// backup holds only the snapshots that were current at its end.
     #[must_use]
     pub fn missing_snapshots(&self, backup: &Backup) -> Vec<String> {
         let held: BTreeSet<u64> = backup.manifest().snapshots.iter().map(SnapshotFile::id).collect();
@@ -144,8 +145,8 @@ impl Entries {
     }
 }
 
-/// Returns the entry with its first `count` records only. `before` is the chain value of the
-/// previous entry.
+/// Returns a copy of the entry with only its first `count` records. `before` is the running hash of
+/// the log up to the previous entry.
 fn first_records(frame: &Frame, count: u64, before: Chain) -> Result<Frame, BackupError> {
     let (mut left, mut chunks) = (count as usize, Vec::new());
     for group in frame.groups() {
@@ -164,7 +165,7 @@ fn first_records(frame: &Frame, count: u64, before: Chain) -> Result<Frame, Back
         term: header.term,
         index: header.index,
         base_offset: header.base_offset,
-        // Fits, because it is less than the count of `frame`, a `u32`.
+        // The cast is safe: `count` is less than the entry's original record count, a `u32`.
         count: count as u32,
         timestamp_ms: header.timestamp_ms,
     };
@@ -172,8 +173,8 @@ fn first_records(frame: &Frame, count: u64, before: Chain) -> Result<Frame, Back
     Ok(Frame::seal(spec, before, body, crc))
 }
 
-/// Returns the first records of an append call. If the call closed its stream, the result does not:
-/// the last record is missing.
+/// Re-encodes an append call with only its first `count` records. If the call closed a stream, the
+/// shortened call leaves the stream open, because its last record is cut off.
 fn first_of_group(group: &Group, count: usize) -> Result<Body, BackupError> {
     let GroupHeader { session, sequence, expected_offset, fence, .. } = *group.header();
     let mut builder = GroupBuilder::new();

@@ -36,20 +36,20 @@ impl Backup {
         Ok(Backup { dir: dir.to_owned(), manifest })
     }
 
-    /// The contents of the backup.
+    /// The manifest, which was verified on opening. The files that it lists were not.
     #[must_use]
     pub fn manifest(&self) -> &Manifest {
         &self.manifest
     }
 
-    /// The directory of the backup.
+    /// The directory that was passed to [`Backup::open`].
     #[must_use]
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// Reads and verifies the checkpoint before the first entry. Returns `None` if the backup
-    /// begins with entry 1.
+    /// Reads and verifies the checkpoint that the backup's entries follow. Returns `None` if the
+    /// backup begins with entry 1.
     ///
     /// # Errors
     /// [`BackupError::Damaged`], [`BackupError::Io`].
@@ -114,7 +114,7 @@ impl Backup {
         };
         for (file, (name, meta)) in self.manifest.snapshots.iter().zip(replayed.snapshots()) {
             let digest = self.body(file, &mut count)?;
-            // The log stores the digest in 128 bits, of which 64 are used.
+            // The log's digest field has 128 bits, but holds a 64-bit XXH3.
             if digest != meta.digest as u64 {
                 let what = format!("it is not the snapshot that the log has under {name}");
                 return Err(self.damaged(&file.name, 0, file.bytes, what));
@@ -126,10 +126,10 @@ impl Backup {
         Ok(replayed)
     }
 
-    /// Reads one of [`Manifest::snapshots`], or [`Manifest::state`], and passes it to `take` in
-    /// pieces. Returns its XXH3-64.
+    /// Reads a snapshot file of the backup and passes its bytes to `take` in pieces. Returns their
+    /// XXH3-64.
     ///
-    /// The digest is verified at the end: the pieces may be damaged unless this succeeds.
+    /// The digest is verified only at the end, so discard the pieces if this fails.
     ///
     /// # Errors
     /// [`BackupError::Damaged`], [`BackupError::Io`], and the errors of `take`.
@@ -165,7 +165,8 @@ impl Backup {
         }
     }
 
-    /// Checks the state after the last entry against the manifest.
+    /// Checks that replaying the backup's entries gave the last entry, offsets and snapshots that
+    /// the manifest lists.
     fn check_end(&self, replayed: &ReplayedState) -> Result<(), BackupError> {
         let (manifest, at) = (&self.manifest, replayed.at());
         let says =
@@ -185,8 +186,8 @@ impl Backup {
         Err(self.damaged(MANIFEST, 0, 0, "it contradicts the other files".to_owned()))
     }
 
-    /// Checks that the backup has all records after the saved state. Its entries cover the offsets
-    /// from `begins_at` to before `ends_at`.
+    /// Checks that the embedded state machine can resume from its snapshot. The snapshot's offset
+    /// must lie in `begins_at..=ends_at`, the span of the backup's records.
     fn check_state(&self, begins_at: u64, ends_at: u64) -> Result<(), BackupError> {
         match &self.manifest.state {
             Some(file) if !(begins_at..=ends_at).contains(&file.offset) => {
@@ -212,15 +213,15 @@ impl Backup {
     }
 }
 
-/// Bytes between two calls of `progress`.
+/// Bytes of log entries verified between two progress reports.
 const PROGRESS_BYTES: u64 = 4 << 20;
 const BUFFER_BYTES: usize = 1 << 20;
 
-/// Iterator over the entries of a backup, see [`Backup::frames`].
+/// Iterator that reads and verifies a backup's log entries, file by file; see [`Backup::frames`].
 #[derive(Debug)]
 pub struct Frames<'a> {
     backup: &'a Backup,
-    /// Index in the manifest of the current or next file.
+    /// The position in [`Manifest::frames`] of the file that is being read, or is opened next.
     file: usize,
     open: Option<OpenFile>,
     prev: Chain,
@@ -241,13 +242,13 @@ impl std::fmt::Debug for OpenFile {
 }
 
 impl Frames<'_> {
-    /// File and byte range of the last returned frame.
+    /// The file name and byte range of `frame`, the entry last returned, for reporting damage.
     fn place(&self, frame: &Frame) -> (String, u64, u64) {
         let len = frame.encoded_len() as u64;
         let files = &self.backup.manifest.frames;
         match &self.open {
             Some(open) => (files[self.file].name.clone(), open.at - len, open.at),
-            // The frame was the last one of its file.
+            // No file is open, so the entry was the last one of the previous file.
             None => {
                 let file = &files[self.file - 1];
                 (file.name.clone(), file.bytes.saturating_sub(len), file.bytes)
@@ -286,7 +287,8 @@ impl Frames<'_> {
             opened => opened.map_err(BackupError::io("open", &path))?,
         };
         let len = file.metadata().map_err(BackupError::io("look at", &path))?.len();
-        // A truncated file is read up to its end, so that the error names the place.
+        // Refuse only a file that is too long here. A truncated one fails later, when reading
+        // reaches the missing bytes.
         if len > entry.bytes {
             self.backup.check_len(&entry.name, len, entry.bytes)?;
         }
@@ -308,7 +310,7 @@ impl Frames<'_> {
                 format!("entry {} of {} bytes does not belong here", header.index, header.frame_len()),
             ));
         }
-        // Bounded, because the header was verified.
+        // This allocation is bounded: decoding the header checked `body_len` against the maximum.
         let mut body = vec![0; header.body_len as usize];
         self.fill(open, entry, &mut body)?;
         let whole = |cause: FrameError| damaged(end, cause.to_string());
@@ -351,7 +353,8 @@ impl Iterator for Frames<'_> {
     }
 }
 
-/// The error for a directory without a manifest: an interrupted backup, or another directory.
+/// The error for a directory without a manifest: `Unfinished` if it has other backup files,
+/// `Missing` if it has none.
 fn without_manifest(dir: &Path) -> BackupError {
     let names = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.file_name());
     let begun = names.into_iter().any(|name| name.to_str().is_some_and(is_part));
@@ -359,7 +362,7 @@ fn without_manifest(dir: &Path) -> BackupError {
     if begun { BackupError::Unfinished { dir } } else { BackupError::Missing { dir } }
 }
 
-/// Whether a backup can contain a file of this name besides the manifest.
+/// Whether `name` is one of the file names that a backup uses, other than the finished manifest.
 pub(super) fn is_part(name: &str) -> bool {
     name == CHECKPOINT
         || name == UNFINISHED

@@ -47,13 +47,13 @@ fn log(entries: usize) -> Vec<Frame> {
     frames
 }
 
-/// The contents of the application snapshot `id`.
+/// Dummy data for the snapshot `id`, different for each id.
 fn state(id: u64) -> Vec<u8> {
     format!("the state that is called {id}").into_bytes()
 }
 
-/// Appends a command of `tables/snapshot_catalogue.rs` for the snapshot name `name`. `what` is 1 to
-/// offer a snapshot, 2 to commit it, 3 to remove the name.
+/// Appends a log entry with a command for the snapshot `name`. `what` selects the command: 1
+/// announces an upload, 2 commits it, 3 deletes the snapshot.
 fn push_snapshot_command(frames: &mut Vec<Frame>, what: u32, name: &str, id: u64, offset: u64) {
     let (bytes, digest) = match what {
         1 => (state(id).len() as u64, xxhash_rust::xxh3::xxh3_64(&state(id))),
@@ -184,7 +184,8 @@ fn what_is_given_up_leaves_nothing_and_what_was_killed_is_told_apart() {
     assert!(!dir.exists());
     assert!(matches!(Backup::open(&dir), Err(BackupError::Missing { .. })));
 
-    // An existing empty directory is kept. One with files is refused and left alone.
+    // A failed backup keeps a directory that existed before. A directory that is not empty is
+    // refused and left alone.
     fs::create_dir(&dir).expect("made");
     let mut writer = Writer::create(&dir, CLUSTER, &[], 100).expect("empty");
     writer.push(&frames[0]).expect("room");
@@ -203,7 +204,7 @@ fn a_newer_manifest_is_refused_by_name() {
     manifest.version = 4;
     fs::write(dir.join(MANIFEST), manifest.encode().expect("text")).expect("written");
     assert!(matches!(Backup::open(&dir), Err(BackupError::Newer { version: 4, .. })));
-    // Inconsistent values with a valid digest.
+    // A manifest with a valid digest but inconsistent values counts as damaged.
     manifest.version = 2;
     manifest.next_offset += 1;
     fs::write(dir.join(MANIFEST), manifest.encode().expect("text")).expect("written");
@@ -231,8 +232,8 @@ fn the_snapshots_that_the_last_entry_leaves_are_in_it_and_no_others() {
     );
     keep_wanted(&mut writer);
 
-    // The log continues: a new snapshot replaces `a`, `b` is removed, and a new one for `c` is only
-    // offered.
+    // More entries: snapshot `a` is replaced, `b` is deleted, and a new upload for `c` is announced
+    // but not committed.
     let before = frames.len();
     push_snapshot_command(&mut frames, 1, "a", 4, 5);
     push_snapshot_command(&mut frames, 2, "a", 4, 0);
@@ -269,7 +270,7 @@ fn the_snapshots_that_the_last_entry_leaves_are_in_it_and_no_others() {
     assert!(!home.path().join("b").exists());
 }
 
-/// The file of a saved state of embedded state machines.
+/// Writes a dummy snapshot of the embedded state machine at `offset`, ready for `Writer::keep`.
 fn machines_state(writer: &Writer, offset: u64) -> BodyFile {
     let bytes = state(offset);
     let digest = u128::from(xxhash_rust::xxh3::xxh3_64(&bytes));
@@ -312,7 +313,7 @@ fn a_state_of_embedded_machines_is_in_it_when_they_find_their_next_record_behind
     }
     fs::write(&path, &whole).expect("written");
 
-    // A saved state from before the first entry or after the last one is refused.
+    // A state machine snapshot is refused if its offset is outside the backup's records.
     for wrong in [offset(10), frames[39].header().next_offset() + 1] {
         let state = SnapshotFile { name: format!("state-{wrong:016x}"), offset: wrong, ..found.clone() };
         let manifest = Manifest { state: Some(state), ..manifest.clone() };
@@ -325,7 +326,7 @@ fn a_state_of_embedded_machines_is_in_it_when_they_find_their_next_record_behind
         assert!(matches!(finish(writer), Err(BackupError::Source(_))));
     }
 
-    // Version 2 has no saved states, and stays readable.
+    // A manifest of format version 2 is valid only without a state machine snapshot.
     manifest.version = 2;
     fs::write(dir.join(MANIFEST), manifest.encode().expect("text")).expect("written");
     assert!(matches!(Backup::open(&dir), Err(BackupError::Damaged { .. })));
@@ -348,12 +349,12 @@ fn a_backup_of_version_1_is_read_and_says_which_snapshots_it_left_out() {
     assert_eq!(replayed.words_to_hold(&held).len(), 1, "the new cluster has no such name");
 }
 
-/// Reads `golden-v<version>` and writes the same bytes again. Backups have a saved state of
-/// embedded state machines since version 3.
+/// Checks that the checked-in backup `golden-v<version>` is readable, and that the writer
+/// reproduces it byte for byte.
 fn golden(version: u32) {
     let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("src/backup/golden-v{version}"));
     let mut frames = log(5);
-    // Trims record 0 with a command of `tables/trims.rs`.
+    // Append a trim entry that discards record 0.
     let trim = [1_u64.to_le_bytes(), 1_u64.to_le_bytes()].concat();
     frames.push(seal(frames.last(), Kind::Trim, 0, Body::from_chunks(vec![trim.into()])));
     push_snapshot_command(&mut frames, 1, "orders", 7, 2);

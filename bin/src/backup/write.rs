@@ -1,4 +1,4 @@
-//! Writes backups.
+//! Writes new backups, and updates existing ones incrementally.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufWriter, Write};
@@ -29,13 +29,13 @@ use crate::replica::tables::snapshot_catalogue::SnapshotMeta;
 #[derive(Debug)]
 pub struct Writer {
     dir: PathBuf,
-    /// Whether this writer created the directory, and removes it with an unfinished backup.
+    /// Whether this writer created the directory. If so, a failed backup removes the directory too.
     made_dir: bool,
     file_bytes: u64,
     cluster: u128,
     replayed: ReplayedState,
     first_index: u64,
-    /// Offset of the first entry, including trimmed records.
+    /// The record offset at which the backup's entries begin, even if that record is trimmed.
     begins_at: u64,
     base_chain: u64,
     checkpoint: Option<PlainFile>,
@@ -43,21 +43,22 @@ pub struct Writer {
     snapshots: Vec<SnapshotFile>,
     state: Option<SnapshotFile>,
     open: Option<OpenFile>,
-    /// Size of the checkpoint and the frames.
+    /// Total size of the checkpoint and the log entries, without snapshots.
     bytes: u64,
     /// Files to remove if the backup is not finished.
     written: Vec<String>,
-    /// Whether the directory contains a finished backup. It stays valid until the new manifest
-    /// replaces the old one.
+    /// Whether an existing backup is being updated. The old backup stays valid until the new
+    /// manifest replaces the old one.
     is_update: bool,
-    /// Files of the finished backup that the new manifest does not list. They are removed when that
+    /// Files of the old backup that this update makes obsolete. They are removed once the new
     /// manifest is durable.
     replaced: Vec<String>,
-    /// Receives each complete file, which is then removed from the directory.
+    /// If set, each completed file is handed to this callback, for example to stream an archive,
+    /// and then removed from the directory.
     sink: Option<Sink>,
 }
 
-/// Receives the name and the path of a complete file.
+/// A callback that receives the name and path of each completed backup file.
 type Take = dyn FnMut(&str, &Path) -> io::Result<()> + Send;
 
 struct Sink(Box<Take>);
@@ -85,14 +86,14 @@ impl std::fmt::Debug for Hasher {
 }
 
 const BUFFER_BYTES: usize = 1 << 20;
-/// Bytes between two syncs of a snapshot's file. Frequent syncs keep the last one short, so that it
-/// does not delay snapshots that are copied at the same time.
+/// Bytes written to a snapshot file between two syncs. Without them, one long final sync would
+/// delay the other snapshots that are being copied.
 const SYNC_BYTES: u64 = 64 << 20;
 
 impl Writer {
-    /// Begins a backup of `cluster` in `dir`, which is empty or missing. `checkpoint` is the
-    /// encoded checkpoint before the first entry, or empty if that is entry 1. A file of frames
-    /// ends when it has `file_bytes`.
+    /// Begins a backup of `cluster` in `dir`, which must be empty or missing. `checkpoint` is the
+    /// encoded checkpoint that the entries follow; it is empty if they begin with entry 1. A new
+    /// file of entries is started after every `file_bytes`.
     ///
     /// # Errors
     /// [`BackupError::NotEmpty`], [`BackupError::Source`] for an invalid checkpoint,
@@ -169,10 +170,12 @@ impl Writer {
         })
     }
 
-    /// Passes each complete file to `take`, and then removes it. The manifest comes last.
+    /// Streams the backup: each completed file is passed to `take` and then removed from the
+    /// directory. The manifest comes last.
     ///
     /// # Errors
-    /// [`BackupError::Io`]: the error of `take`, here and in all later calls.
+    /// [`BackupError::Io`]: `take` failed. The writer's other methods report its later failures the
+    /// same way.
     pub fn pass_to(
         &mut self,
         take: impl FnMut(&str, &Path) -> io::Result<()> + Send + 'static,
@@ -181,7 +184,8 @@ impl Writer {
         if self.checkpoint.is_some() { self.pass(CHECKPOINT) } else { Ok(()) }
     }
 
-    /// The last entry so far.
+    /// The log position of the last entry in the backup so far. The next pushed entry must follow
+    /// it.
     #[must_use]
     pub fn at(&self) -> &LogBase {
         self.replayed.at()
@@ -214,14 +218,14 @@ impl Writer {
         if open.entry.bytes >= self.file_bytes { self.end_file() } else { Ok(()) }
     }
 
-    /// Size of the checkpoint and the entries so far.
+    /// Total size of the checkpoint and the log entries so far, without snapshots.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// The named snapshots as of the last entry that the backup still lacks. Removes the files of
-    /// snapshots that the log has replaced.
+    /// Lists the snapshots that still have to be copied: those that are current at the last pushed
+    /// entry and not in the backup yet. Also discards copied snapshots that are no longer current.
     ///
     /// # Errors
     /// [`BackupError::Io`].
@@ -237,8 +241,8 @@ impl Writer {
         Ok(named)
     }
 
-    /// Removes a file of this run at once, and one of the finished backup when the new manifest is
-    /// durable.
+    /// Removes an obsolete file. If the old backup's manifest lists it, the removal waits until the
+    /// new manifest is durable.
     fn discard(&mut self, name: String) -> Result<(), BackupError> {
         if !self.written.contains(&name) {
             self.replaced.push(name);
@@ -253,31 +257,34 @@ impl Writer {
         Ok(())
     }
 
-    /// Whether the backup has the saved state of this offset.
+    /// Whether the backup already has the embedded state machine's snapshot at `offset`.
     #[must_use]
     pub fn has_state(&self, offset: u64) -> bool {
         self.state.as_ref().is_some_and(|file| file.offset == offset)
     }
 
-    /// Offset of the first entry, including trimmed records. A saved state must not be older.
+    /// The record offset at which the backup's entries begin, even if that record is trimmed. The
+    /// embedded state machine's snapshot must not be older.
     #[must_use]
     pub fn begins_at(&self) -> u64 {
         self.begins_at
     }
 
-    /// Whether the entries reach the offset of the saved state, if there is one.
+    /// Whether the pushed entries extend to the offset of the embedded state machine's snapshot.
+    /// True if the backup has no such snapshot.
     #[must_use]
     pub fn reaches_state(&self) -> bool {
         self.state.as_ref().is_none_or(|file| file.offset <= self.replayed.at().next_offset)
     }
 
-    /// The directory, for [`BodyFile::create`].
+    /// The backup's directory, to pass to [`BodyFile::create`].
     #[must_use]
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// Adds a complete snapshot file durably. An empty name stands for the saved state.
+    /// Verifies and syncs a fully copied snapshot, and adds it to the backup. A snapshot with an
+    /// empty name is the embedded state machine's, and replaces its previous one.
     ///
     /// # Errors
     /// [`BackupError::Source`] if its size or digest is wrong, [`BackupError::Io`]. The file is
@@ -294,7 +301,7 @@ impl Writer {
         }
         entry.digest = digest.digest128();
         body.file.sync_all().map_err(BackupError::io("sync", &body.path))?;
-        // From here on the writer removes the file if the backup is not finished.
+        // The writer takes over the clean-up: it removes this file if the backup fails.
         body.is_kept = true;
         self.written.push(body.entry.name.clone());
         if body.entry.snapshot.is_empty() {
@@ -364,15 +371,16 @@ impl Writer {
         Ok(manifest)
     }
 
-    /// Writes the manifest, which completes the backup.
+    /// Writes the manifest atomically and durably, which completes the backup.
     fn complete(&mut self, manifest: &[u8]) -> Result<(), BackupError> {
-        // Makes the names of all files durable before the manifest exists.
+        // Sync the directory first, so that a durable manifest never lists a file that a crash
+        // lost.
         sync_dir(&self.dir)?;
         self.write_whole(UNFINISHED, manifest)?;
         let (from, to) = (self.dir.join(UNFINISHED), self.dir.join(MANIFEST));
         fs::rename(&from, &to).map_err(BackupError::io("name", &to))?;
         if self.is_update {
-            // The new manifest has replaced the old one, and needs all files.
+            // The old manifest is gone, so the new files must stay even if a later step fails.
             self.written.clear();
         } else {
             self.written.push(MANIFEST.to_owned());
@@ -384,12 +392,12 @@ impl Writer {
         // The backup is complete: dropping the writer must not remove it.
         self.written.clear();
         self.made_dir = false;
-        // A power failure before this line may bring back the old manifest, which needs these
-        // files.
+        // Remove the obsolete files only now. Until the directory was synced, a power failure could
+        // have brought back the old manifest, which lists them.
         self.replaced.drain(..).try_for_each(|name| remove(&self.dir.join(name)))
     }
 
-    /// Passes a complete file to the sink, if there is one.
+    /// If the backup is streamed, hands a completed file to the callback and then removes it.
     fn pass(&mut self, name: &str) -> Result<(), BackupError> {
         let Some(Sink(take)) = &mut self.sink else { return Ok(()) };
         let path = self.dir.join(name);
@@ -420,8 +428,8 @@ impl Writer {
 impl Drop for Writer {
     fn drop(&mut self) {
         drop(self.open.take());
-        // Removes the manifest first. If another file cannot be removed, the directory is then
-        // recognised as an unfinished backup.
+        // Remove the files in reverse order, the manifest first. If a later removal fails, the
+        // directory is then recognised as an unfinished backup.
         for name in self.written.drain(..).rev() {
             let _ = fs::remove_file(self.dir.join(name));
         }
@@ -431,8 +439,8 @@ impl Drop for Writer {
     }
 }
 
-/// The file of a snapshot during its transfer. [`Writer::keep`] adds it to the backup. Dropping it
-/// earlier removes the file.
+/// A snapshot file that is being copied into a backup. Dropping it before [`Writer::keep`] removes
+/// the file.
 #[derive(Debug)]
 pub struct BodyFile {
     path: PathBuf,
@@ -441,14 +449,15 @@ pub struct BodyFile {
     taken: u64,
     unsynced: u64,
     entry: SnapshotFile,
-    /// The expected digest, from the log or, for a saved state, from the sending node.
+    /// The expected XXH3-64 of the snapshot. It comes from the log, or from the sending node for
+    /// the embedded state machine's snapshot.
     wanted: u64,
     is_kept: bool,
 }
 
 impl BodyFile {
-    /// Creates the file of the snapshot `name` in the directory of a backup. An empty name stands
-    /// for the saved state.
+    /// Creates the file for the snapshot `name` in the backup directory `dir`. An empty name means
+    /// the embedded state machine's snapshot.
     ///
     /// # Errors
     /// [`BackupError::Io`].
@@ -458,18 +467,18 @@ impl BodyFile {
         let entry = SnapshotFile { name: file_name, bytes, digest: 0, snapshot: name.to_owned(), offset };
         let path = dir.join(&entry.name);
         let file = new_file(&path).map_err(BackupError::io("make", &path))?;
-        // The log stores the digest in 128 bits, of which 64 are used.
+        // The log's digest field has 128 bits, but holds a 64-bit XXH3.
         let wanted = digest as u64;
         Ok(BodyFile { path, file, digest: Hasher(Xxh3::new()), taken: 0, unsynced: 0, entry, wanted, is_kept: false })
     }
 
-    /// Description for messages.
+    /// A phrase for error messages, such as "the snapshot orders".
     #[must_use]
     pub fn title(&self) -> String {
         self.entry.title()
     }
 
-    /// Writes the next bytes.
+    /// Appends the next bytes of the snapshot, and syncs the file every 64 MiB.
     ///
     /// # Errors
     /// [`BackupError::Io`].
@@ -494,8 +503,8 @@ impl Drop for BodyFile {
     }
 }
 
-/// Creates the directory, readable by its owner only, or checks that it is empty. Returns whether
-/// it is new.
+/// Creates the directory, accessible only to its owner. If it exists, checks that it is empty.
+/// Returns whether it was created.
 fn claim(dir: &Path) -> Result<bool, BackupError> {
     match fs::read_dir(dir) {
         Ok(mut entries) => match entries.next() {
@@ -530,7 +539,8 @@ pub fn lock(dir: &Path) -> Result<File, BackupError> {
         Err(Errno::WOULDBLOCK) => return Err(BackupError::Busy { dir: dir.to_owned() }),
         locked => locked.map_err(|cause| BackupError::io("lock", &path)(cause.into()))?,
     }
-    // An update that ended just now may have replaced the manifest that is locked here.
+    // Check that the locked file is still the manifest: another update may have replaced it between
+    // the open and the lock.
     let inode = |found: io::Result<fs::Metadata>| found.map(|it| it.ino()).map_err(BackupError::io("look at", &path));
     if inode(file.metadata())? == inode(fs::metadata(&path))? {
         Ok(file)
@@ -539,7 +549,8 @@ pub fn lock(dir: &Path) -> Result<File, BackupError> {
     }
 }
 
-/// Removes the files of interrupted updates: parts of a backup that the manifest does not list.
+/// Removes backup files that the manifest does not list. Interrupted updates leave such files
+/// behind.
 fn remove_unlisted(dir: &Path, manifest: &Manifest) -> Result<(), BackupError> {
     let frames = manifest.frames.iter().map(|file| &file.name);
     let bodies = manifest.snapshots.iter().chain(&manifest.state).map(|file| &file.name);
