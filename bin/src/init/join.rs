@@ -1,8 +1,9 @@
 //! Creates the directory of a new node for an existing cluster.
 //!
 //! The log of the new node is empty: the leader sends it all entries, including the membership.
-//! Node ids are never reused, so the authority's directory records the highest one. The record is
-//! written before the certificate: a crash in between skips an id, but never assigns one twice.
+//! Node ids are never reused, so a file in the certificate authority's directory records the
+//! highest one. That file is written before the node's certificate: a crash in between skips an id,
+//! but never assigns one twice.
 
 use std::fs;
 use std::io::Write;
@@ -13,24 +14,25 @@ use graven_wal::Identity;
 
 use super::{InitError, NewNode, Setting, is_free, move_into_place, remove, stage_node, sync_dir, sync_tree};
 
-/// File in the authority's directory with the highest assigned id, in decimal.
+/// The file in the certificate authority's directory that holds the highest node id assigned so
+/// far, in decimal.
 pub(super) const NEWEST_FILE: &str = "newest-node";
 /// Sections of the configuration that are the same on all nodes.
 const SHARED_SECTIONS: [&str; 7] = ["raft", "wal", "limits", "retention", "snapshot", "log", "http"];
 
-/// A new node for an existing cluster.
+/// The input of `graven init --join`: a node to create for an existing cluster.
 #[derive(Debug, Clone)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct JoiningNode {
     /// The directory of `graven init` or `graven dev`, which contains the certificate authority.
     pub dir: PathBuf,
     pub node: NewNode,
-    /// Settings for the configuration. All others are copied from another node's configuration in
-    /// `dir`.
+    /// Explicit settings for the new node. They override the cluster-wide settings that are copied
+    /// from an existing node in `dir`.
     pub settings: Vec<Setting>,
 }
 
-/// The files of the new node.
+/// The id that a joining node was assigned, and the path of its `graven.toml`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct JoinFiles {
@@ -68,7 +70,7 @@ impl JoiningNode {
         Ok(JoinFiles { id, node_file: home.join("graven.toml") })
     }
 
-    /// Returns a new id, which is durably recorded as assigned.
+    /// Allocates the next node id, and records it durably so that it is never reused.
     fn take_id(&self, ca: &Path) -> Result<u64, InitError> {
         let file = ca.join(NEWEST_FILE);
         let written = match fs::read_to_string(&file) {
@@ -94,15 +96,16 @@ impl JoiningNode {
         Ok(id)
     }
 
-    /// The highest id in the certificates of the cluster's directory. Clusters of older versions
-    /// have no [`NEWEST_FILE`].
+    /// The highest node id among the node certificates in the cluster's directory. Needed for
+    /// clusters created by older versions, which have no [`NEWEST_FILE`].
     fn highest_id(&self) -> u64 {
         let entries = fs::read_dir(&self.dir).into_iter().flatten().flatten();
         let reports = entries.filter_map(|entry| tls::check([&entry.path().join("node.crt")]).ok()).flatten();
         reports.filter_map(|report: CertReport| report.node()).max().unwrap_or(0)
     }
 
-    /// The shared settings of another node in the cluster's directory, if there is one.
+    /// The cluster-wide settings, read from an existing node's configuration in the cluster's
+    /// directory. Empty if there is no such node.
     fn shared_settings(&self) -> Vec<Setting> {
         let entries = fs::read_dir(&self.dir).into_iter().flatten().flatten();
         let mut files: Vec<PathBuf> = entries.map(|entry| entry.path().join("graven.toml")).collect();

@@ -1,10 +1,10 @@
 //! Creates the files of a new cluster: the certificate authority, and a certificate, configuration
 //! and data directory for each node.
 //!
-//! All files are made in a staging directory, `DIR/.graven-init`, and moved to their place when
-//! they are complete, the client file last. A run that was interrupted before it moved a file is
-//! repeated from the start. After an interruption while files were moved, the next run is refused,
-//! because the moved files may already be in use.
+//! All files are created in the staging directory `DIR/.graven-init`, and moved into `DIR` when all
+//! are complete, `client.toml` last. If a run is interrupted before the first move, the next run
+//! starts over. If it is interrupted during the moves, the next run is refused, because the moved
+//! files may already be in use.
 
 pub mod join;
 pub mod recover;
@@ -26,14 +26,14 @@ use crate::config::{ConfigError, NodeConfig, check_name, split_address};
 use crate::members::{Member, MemberRole, Members, MembersError, NEWEST_LEVEL};
 use crate::range::now_ms;
 
-/// A node of a new cluster.
+/// The name and address of a node to create, as given on the command line.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct NewNode {
     pub name: String,
     /// Host name or address at which other hosts reach the node.
     pub host: String,
-    /// Port for peers. Clients use the next one.
+    /// The port for traffic between nodes. Clients use `port + 1`, and HTTP uses `port + 2`.
     pub port: u16,
 }
 
@@ -41,16 +41,16 @@ impl NewNode {
     /// Parses `NAME=HOST:PORT`.
     ///
     /// # Errors
-    /// The message is a whole sentence.
+    /// A message for the user that says what is invalid.
     pub fn parse(text: &str) -> Result<NewNode, String> {
         let (name, address) = text.split_once('=').ok_or_else(|| format!("{text:?} is not NAME=HOST:PORT"))?;
         NewNode::at(name, address)
     }
 
-    /// The node `name` at `HOST:PORT`.
+    /// Validates a node's name and its `HOST:PORT` address.
     ///
     /// # Errors
-    /// The message is a whole sentence.
+    /// A message for the user that says what is invalid.
     pub fn at(name: &str, address: &str) -> Result<NewNode, String> {
         check_name(name).map_err(|why| format!("the name {why}"))?;
         let (host, port) = split_address(address).map_err(|why| format!("the address {why}"))?;
@@ -61,19 +61,20 @@ impl NewNode {
         Ok(NewNode { name: name.to_owned(), host: host.to_owned(), port })
     }
 
-    /// `HOST:PORT` for peers.
+    /// The `HOST:PORT` at which other nodes connect to this one. An IPv6 host is in brackets.
     #[must_use]
     pub fn peer_address(&self) -> String {
         join(&self.host, self.port)
     }
 
-    /// `HOST:PORT` for clients.
+    /// The `HOST:PORT` at which clients connect: one port above the peer address.
     #[must_use]
     pub fn client_address(&self) -> String {
         join(&self.host, self.port + 1)
     }
 
-    /// Whether its address is a loopback address.
+    /// Whether the node's host is `localhost` or a loopback address, which other machines cannot
+    /// reach.
     #[must_use]
     pub fn is_local(&self) -> bool {
         self.loopback().is_some()
@@ -86,8 +87,9 @@ impl NewNode {
         self.host.parse().ok().map(|ip: IpAddr| ip.to_canonical()).filter(IpAddr::is_loopback)
     }
 
-    /// The address to bind for `port`: the host itself if it is a loopback address, otherwise all
-    /// addresses. The IPv6 wildcard also accepts IPv4, because a host name may resolve to either.
+    /// The address to bind for `port`. A node on a loopback address binds only that; any other
+    /// binds the wildcard address. A host name gets the IPv6 wildcard, which also accepts IPv4,
+    /// because the name may resolve to either.
     fn listen(&self, port: u16) -> String {
         let all = match self.host.parse() {
             Ok(IpAddr::V4(_)) => Ipv4Addr::UNSPECIFIED.into(),
@@ -96,7 +98,8 @@ impl NewNode {
         SocketAddr::new(self.loopback().unwrap_or(all), port).to_string()
     }
 
-    /// Whether both nodes would bind the same port of one host, as far as their addresses tell.
+    /// Whether two nodes would bind the same port on the same host. Each node uses three
+    /// consecutive ports; host names are not resolved.
     fn overlaps(&self, other: &NewNode) -> bool {
         let is_same_host = match (self.loopback(), other.loopback()) {
             (None, None) => self.host.eq_ignore_ascii_case(&other.host),
@@ -137,12 +140,12 @@ fn join(host: &str, port: u16) -> String {
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
-/// The description of a new cluster.
+/// The input of `graven init`: the directory, nodes and settings of the cluster to create.
 #[derive(Debug, Clone)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct NewCluster {
     pub dir: PathBuf,
-    /// Ids are assigned in this order, from 1.
+    /// The nodes to create. They get their ids in this order, from 1.
     pub nodes: Vec<NewNode>,
     pub settings: Vec<Setting>,
 }
@@ -151,7 +154,7 @@ pub struct NewCluster {
 #[derive(Debug, Clone, PartialEq)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct Setting {
-    /// `section.key`.
+    /// The setting's name as `section.key`, for example `raft.election_ms`.
     pub key: String,
     pub value: toml::Value,
 }
@@ -160,7 +163,7 @@ impl Setting {
     /// Parses `KEY=VALUE`. A value that is not valid TOML is a string.
     ///
     /// # Errors
-    /// The message is a whole sentence.
+    /// A message for the user that says what is invalid.
     pub fn parse(text: &str) -> Result<Setting, String> {
         let (key, value) = text.split_once('=').ok_or_else(|| format!("{text:?} is not KEY=VALUE"))?;
         let key = key.trim();
@@ -180,14 +183,15 @@ impl Setting {
     }
 }
 
-/// The files of the new cluster.
+/// The id of a newly created cluster, and the paths of its configuration files.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct Created {
     pub cluster: u128,
-    /// The client file of an administrator, with the certificate beside it.
+    /// The path of `client.toml`, the connection settings for an administrator. The admin
+    /// certificate is in the same directory.
     pub client_file: PathBuf,
-    /// The configuration of each node, in the order of [`NewCluster::nodes`].
+    /// The path of each node's `graven.toml`, in the order of [`NewCluster::nodes`].
     pub node_files: Vec<PathBuf>,
 }
 
@@ -208,7 +212,7 @@ pub enum InitError {
         #[source]
         cause: io::Error,
     },
-    /// An earlier run was interrupted while it moved files to their place.
+    /// An earlier `graven init` was interrupted while it moved files out of its staging directory.
     #[error("an earlier init of {} was interrupted half-way; remove that directory and run it again", dir.display())]
     Interrupted { dir: PathBuf },
     #[error("a setting cannot be used: {0}")]
@@ -235,15 +239,17 @@ impl InitError {
 
 /// Maximum number of nodes in a new cluster. More voters would only make appends slower.
 pub const MAX_NODES: usize = 7;
-/// The staging directory, beside the final place of its files.
+/// The subdirectory in which a new cluster's files are created before they are moved into the
+/// cluster's directory.
 const STAGING: &str = ".graven-init";
-/// Marker in the staging directory: files may have been moved out of it.
+/// A marker file that is created in the staging directory just before the first file is moved out.
 const MOVING: &str = "moving";
-/// Exists only when the cluster is complete.
+/// The clients' configuration file. It is moved into place last, so its presence shows that the
+/// cluster's files are complete.
 const CLIENT_FILE: &str = "client.toml";
 
 impl NewCluster {
-    /// Creates all files.
+    /// Creates the certificate authority, the client configuration, and a directory for each node.
     ///
     /// # Errors
     /// [`InitError`]; no existing file was changed.
@@ -251,7 +257,8 @@ impl NewCluster {
         self.create_with(|staging, cluster| self.stage(staging, cluster))
     }
 
-    /// Creates the files with `stage`, which receives the staging directory and the cluster's id.
+    /// Creates a cluster with a new random id. `stage` writes its files into the staging directory,
+    /// from which they are then moved into place.
     fn create_with<E: From<InitError>>(&self, stage: impl FnOnce(&Path, u128) -> Result<(), E>) -> Result<Created, E> {
         self.check()?;
         let mut builder = fs::DirBuilder::new();
@@ -262,11 +269,12 @@ impl NewCluster {
         Ok(self.put_in_place(&staging, cluster)?)
     }
 
-    /// Moves all files from the staging directory to their place.
+    /// Durably moves the new cluster's files from the staging directory into the cluster's
+    /// directory.
     fn put_in_place(&self, staging: &Path, cluster: u128) -> Result<Created, InitError> {
         sync_tree(staging)?;
-        // After a crash before this marker exists, the next run removes the staging directory.
-        // After a later crash, the next run is refused.
+        // Mark the point of no return. After a crash before this marker file exists, the next run
+        // starts over. After a later crash it is refused, because moved files may be in use.
         write_file(&staging.join(MOVING), b"")?;
         sync_dir(staging)?;
         for name in self.entries() {
@@ -282,7 +290,8 @@ impl NewCluster {
         })
     }
 
-    /// All entries of the cluster's directory, in the order in which they are moved there.
+    /// The names of the files and subdirectories of a new cluster, in the order in which they are
+    /// moved out of the staging directory.
     fn entries(&self) -> Vec<String> {
         let fixed = ["ca", "ca.crt", "client.crt", "client.key"].map(str::to_owned);
         let nodes = self.nodes.iter().map(|node| node.name.clone());
@@ -316,7 +325,8 @@ impl NewCluster {
         Ok(())
     }
 
-    /// Makes an empty staging directory.
+    /// Creates an empty staging directory, replacing a leftover one. Fails if an interrupted run
+    /// had begun to move files out of it.
     fn staging(&self) -> Result<PathBuf, InitError> {
         let staging = self.dir.join(STAGING);
         if staging.join(MOVING).exists() {
@@ -334,8 +344,8 @@ impl NewCluster {
         self.stage_nodes(staging, cluster, &members, &[first])
     }
 
-    /// Creates the authority, the client files, and each node's directory with a log that contains
-    /// `first`.
+    /// Creates the certificate authority, the client files, and each node's directory. Each node's
+    /// log starts with the entries `first`.
     fn stage_nodes(&self, staging: &Path, cluster: u128, members: &Members, first: &[Frame]) -> Result<(), InitError> {
         let authority = Authority::create(cluster)?;
         make_dir(&staging.join("ca"), 0o700)?;
@@ -361,12 +371,14 @@ impl NewCluster {
             incarnation: rand::random(),
             role: MemberRole::Voter,
         });
-        // Safe, because all nodes are new and run this version.
+        // No need to negotiate the feature level: all nodes are new and run this version of the
+        // software.
         Members { nodes: nodes.collect(), feature_level }
     }
 }
 
-/// Creates the directory of a node: certificates, configuration, and a log that contains `first`.
+/// Creates the directory of a node: certificates, configuration, and a log that starts with the
+/// entries `first`.
 fn stage_node(
     dir: &Path,
     authority: &Authority,
@@ -386,13 +398,14 @@ fn stage_node(
         .map_err(|cause| InitError::Data { name: node.name.clone(), cause })
 }
 
-/// Writes the authority's certificate, and a new certificate and key for a node.
+/// Writes the CA certificate and a newly issued node certificate and key into `dir`.
 fn write_node_certificates(dir: &Path, ca: &Authority, name: &str, id: u64, host: &str) -> Result<(), InitError> {
     write_file(&dir.join("ca.crt"), ca.certificate_pem().as_bytes())?;
     Ok(ca.issue_node(name, id, [host])?.save(dir.join("node.crt"), dir.join("node.key"))?)
 }
 
-/// Writes the client file of an administrator, and the certificates that it names.
+/// Writes `client.toml` for an administrator, with the CA certificate and a new admin certificate
+/// and key.
 fn write_client_files(dir: &Path, ca: &Authority, nodes: &[NewNode]) -> Result<(), InitError> {
     write_file(&dir.join("ca.crt"), ca.certificate_pem().as_bytes())?;
     ca.issue_client("admin", Role::Admin)?.save(dir.join("client.crt"), dir.join("client.key"))?;
@@ -438,7 +451,8 @@ impl NewNode {
     }
 }
 
-/// The text of the client file, which refers to the certificate beside it.
+/// The contents of `client.toml`: the nodes' client addresses and the relative paths of the
+/// certificates.
 fn client_toml(nodes: &[NewNode]) -> String {
     let endpoints = nodes.iter().map(|node| format!("{} = \"{}\"", node.name, node.client_address()));
     format!(
@@ -447,10 +461,12 @@ fn client_toml(nodes: &[NewNode]) -> String {
     )
 }
 
-/// Creates missing client files of a cluster's directory again. Returns `false` if none is missing.
+/// Recreates `client.toml` and the client's certificates in a cluster's directory, if any are
+/// missing. Returns whether it created a file.
 ///
 /// # Errors
-/// The authority in `DIR/ca` is needed and missing too, or the directory cannot be written.
+/// A certificate is missing and the certificate authority in `DIR/ca` cannot be loaded, or the
+/// directory cannot be written.
 pub fn restore_client_files(dir: &Path, nodes: &[NewNode]) -> Result<bool, InitError> {
     let [authority, certificate, key, file] =
         ["ca.crt", "client.crt", "client.key", CLIENT_FILE].map(|name| dir.join(name));
@@ -472,7 +488,8 @@ pub fn restore_client_files(dir: &Path, nodes: &[NewNode]) -> Result<bool, InitE
     Ok(true)
 }
 
-/// The control entry after `before`. Its timestamp is `now_ms`, unless that would go backwards.
+/// Builds the control entry that follows the entry `before`. Its timestamp is `now_ms`, but never
+/// earlier than that of `before`.
 fn next_entry(before: &LogBase, term: u64, kind: Kind, body: Vec<u8>, now_ms: u64) -> Frame {
     let body = Body::from_chunks(vec![body.into()]);
     let crc = body.crc();
@@ -508,7 +525,7 @@ fn remove<'a>(path: &'a Path, how: fn(&'a Path) -> io::Result<()>) -> Result<(),
     }
 }
 
-/// Renames `from` to a path for which [`is_free`] was true.
+/// Renames `from` to `to`, which must be missing or an empty directory.
 fn move_into_place(from: &Path, to: &Path) -> Result<(), InitError> {
     if to.is_dir() {
         fs::remove_dir(to).map_err(InitError::io("replace", to))?;

@@ -1,10 +1,10 @@
 //! Turns one surviving node into the first node of a new cluster, after the loss of a majority.
 //!
-//! The node keeps all entries, including those not known to be committed: alone, it is the
-//! majority. The new cluster has its own id and certificate authority, so it refuses the members
-//! and clients of the old one. A new membership entry names the node as the only member and voids
-//! the sessions. Retried appends therefore fail with an expired session: the lost nodes may have
-//! acknowledged them, and this cannot be known any more.
+//! The node keeps all entries, even those not known to be committed. The new cluster has its own id
+//! and certificate authority, so it refuses the old cluster's nodes and clients. A new membership
+//! entry makes the node the only member and ends all client sessions. A retried append therefore
+//! fails with an expired session, because nobody can tell whether the lost nodes had acknowledged
+//! it.
 //!
 //! After a crash at any point, the next run completes the recovery. The steps:
 //!
@@ -37,7 +37,7 @@ use crate::config::{NodeConfig, split_address};
 use crate::members::{Member, MemberRole, MembersError};
 use crate::replica::disk::restore::RestoreError;
 
-/// The log of the surviving node.
+/// A summary of the surviving node's log, which shows the operator what a recovery would keep.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct Survivor {
@@ -49,27 +49,29 @@ pub struct Survivor {
     pub next_offset: u64,
     /// The highest entry that this node knows to be committed.
     pub known_commit: u64,
-    /// If a damaged tail was cut off the log: the highest entry that it may have contained.
+    /// Set if a damaged tail was cut off the log: the highest index found in that tail, or 0 if
+    /// unknown.
     pub was_cut: Option<u64>,
-    /// Whether an earlier recovery was interrupted. The next call completes it.
+    /// Whether an earlier recovery was interrupted; [`recover`] then completes it.
     pub interrupted: bool,
 }
 
-/// The new cluster.
+/// The single-node cluster that a recovery created.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct RecoveredCluster {
     pub cluster: u128,
-    /// The directory with the new authority and the client file, for `graven init --join --dir`.
+    /// The directory with the new certificate authority and `client.toml`. Pass it to
+    /// `graven init --join --dir` to add nodes.
     pub dir: PathBuf,
     pub client_file: PathBuf,
-    /// The directory of the replaced certificates.
+    /// The directory that keeps copies of the node's certificates from before the recovery.
     pub kept_files: PathBuf,
     /// Index of the membership entry that names this node as the only member.
     pub index: u64,
 }
 
-/// Why the recovery failed.
+/// Why a surviving node could not be turned into a new cluster.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 #[allow(missing_docs, reason = "the messages and the names of the fields say it")]
@@ -77,7 +79,7 @@ pub enum RecoverError {
     /// The log is in use or cannot be opened.
     #[error(transparent)]
     Log(#[from] OpenError),
-    /// Nothing was changed.
+    /// The surviving node's log is damaged. The recovery did not start, and nothing was changed.
     #[error("the log is damaged: {0}")]
     Damaged(graven_wal::Damage),
     /// The log and its checkpoints do not contain a state to start from.
@@ -89,7 +91,6 @@ pub enum RecoverError {
     /// A snapshot of an application could not be written.
     #[error(transparent)]
     Snapshot(#[from] BodyError),
-    /// The membership entry could not be written.
     #[error("the membership entry cannot be written: {0}")]
     Append(#[from] AppendError),
     #[error(transparent)]
@@ -109,9 +110,9 @@ pub enum RecoverError {
         "each snapshot is copied, and the largest needs {wanted} bytes, but the disk has only {free}; free some space and run this again"
     )]
     NoRoom {
-        /// Bytes.
+        /// Size of the largest snapshot file, in bytes.
         wanted: u64,
-        /// Bytes.
+        /// Free space on the disk, in bytes.
         free: u64,
     },
     /// The cluster uses features that this version does not support.
@@ -122,13 +123,14 @@ pub enum RecoverError {
 }
 
 const STAGING: &str = ".recover-staging";
-/// The staging directory gets this name and a number in the end.
+/// Prefix of the final name of a recovery's staging directory: `recovered-1`, `recovered-2`, and so
+/// on.
 const PLACE: &str = "recovered-";
-/// Subdirectory for the node's replaced certificates. No node can have this name, so it cannot
-/// collide with the subdirectory that is named after the node.
+/// Subdirectory that keeps the node's old certificates. It is not a valid node name, so it cannot
+/// collide with a node's subdirectory.
 const BEFORE: &str = "certificates.before";
 
-/// Reads the log of the surviving node. Changes nothing.
+/// Verifies and summarises the surviving node's log, without changing it.
 ///
 /// # Errors
 /// [`RecoverError`]: the node runs, or its log is damaged.
@@ -163,20 +165,22 @@ pub fn survey(config: &NodeConfig) -> Result<Survivor, RecoverError> {
     })
 }
 
-/// The highest entry that a tail may have contained that was cut off the log.
+/// If a damaged tail was cut off the log, returns the highest index found in that tail.
 fn cut_mark(disk: &RealDisk) -> Result<Option<u64>, RecoverError> {
     match Marker::read(disk) {
         Ok(marker) => Ok(marker.map(|marker| marker.highest_index)),
-        // A damaged marker is no obstacle: it also protects votes, which are void in a new cluster.
+        // A damaged marker file need not stop the recovery. It also guards against voting twice,
+        // but old votes mean nothing in a new cluster.
         Err(MarkerError::Damaged) => Ok(Some(0)),
         Err(error) => Err(error.into()),
     }
 }
 
-/// Makes the node the first one of a new cluster, or completes an interrupted recovery.
+/// Makes the surviving node the only member of a new cluster, or completes an interrupted recovery.
 ///
 /// # Errors
-/// [`RecoverError`]. A refusal has changed nothing. After any other error the next call continues.
+/// [`RecoverError`]. If the initial checks fail, nothing was changed. After any later error, the
+/// next call continues the recovery.
 pub fn recover(config: &NodeConfig) -> Result<RecoveredCluster, RecoverError> {
     let disk = RealDisk::open(&config.data_dir);
     let home = config.file.parent().unwrap_or(Path::new(".")).to_owned();
@@ -192,7 +196,8 @@ pub fn recover(config: &NodeConfig) -> Result<RecoveredCluster, RecoverError> {
     place.install(config)?;
     let dir = place.settle()?;
     let index = log.settle()?;
-    // The node uses its own copy of the key. A second copy would only be a risk.
+    // Remove the staged copy of the node's private key. The key is installed now, and a second copy
+    // would only be a risk.
     let _ = fs::remove_file(dir.join(&config.name).join("node.key"));
     Ok(RecoveredCluster {
         cluster: wanted.cluster,
@@ -203,7 +208,7 @@ pub fn recover(config: &NodeConfig) -> Result<RecoveredCluster, RecoverError> {
     })
 }
 
-/// This node, as the only member of its new cluster.
+/// This node's record in the new cluster's membership, as a voter.
 fn member_of(config: &NodeConfig, identity: &Identity) -> Member {
     Member {
         id: identity.node,
@@ -215,18 +220,20 @@ fn member_of(config: &NodeConfig, identity: &Identity) -> Member {
     }
 }
 
-/// The directory with the new authority and the earlier certificates.
+/// The directory that a recovery creates, with the new certificate authority and copies of the
+/// node's old certificates.
 struct Place {
     home: PathBuf,
     at: PathBuf,
 }
 
 impl Place {
-    /// Creates all files durably, or finds those of an interrupted run for the same cluster.
+    /// Durably creates the new certificate authority and certificates in a staging directory.
+    /// Reuses those of an interrupted run with the same cluster id.
     fn prepare(home: &Path, config: &NodeConfig, identity: Identity) -> Result<Place, RecoverError> {
         let staging = home.join(STAGING);
         let made = places(home).into_iter().map(|(_, path)| path).chain([staging.clone()]);
-        // The authority is written last, so a directory that has it is complete.
+        // The certificate authority is written last, so a directory that has it is complete.
         let is_ours =
             |path: &PathBuf| Authority::load(path.join("ca")).is_ok_and(|ca| ca.cluster() == identity.cluster);
         let home = home.to_owned();
@@ -249,8 +256,8 @@ impl Place {
         write_client_files(at, &authority, &[new_node(config)?])?;
         let host = split_address(&config.advertise.peer).map_err(InitError::Request)?.0;
         write_node_certificates(&node, &authority, &config.name, identity.node, host)?;
-        // New nodes copy their settings from this file, and a new certificate for this node needs
-        // its id.
+        // Keep a copy of the node's configuration next to its certificate. Nodes that join later
+        // take their settings from it, and reissuing this node's certificate needs its id.
         copy(&config.file, &node.join("graven.toml"))?;
         for (name, path) in files(config) {
             // A missing certificate must not prevent the recovery.
@@ -264,8 +271,8 @@ impl Place {
         sync_dir(&self.home)
     }
 
-    /// Records the highest node id beside the authority, unless the authority may already have
-    /// issued a higher one.
+    /// Writes the highest node id in use into the certificate authority's directory. Skipped once
+    /// that directory has left staging, because a higher id may have been assigned since.
     fn note_newest(&self, newest: u64) -> Result<(), InitError> {
         if !self.is_staging() {
             return Ok(());
@@ -295,7 +302,8 @@ impl Place {
         Ok(())
     }
 
-    /// Renames the directory to its final name.
+    /// Renames the staging directory to `recovered-<n>` with the next free number, unless an
+    /// interrupted run already did.
     fn settle(self) -> Result<PathBuf, InitError> {
         if !self.is_staging() {
             return Ok(self.at);
@@ -308,8 +316,8 @@ impl Place {
     }
 }
 
-/// The certificate files of a node: their names in the new directory, and their paths in the
-/// configuration.
+/// The node's key, certificate and CA certificate. For each, the file name in the staging directory
+/// and the path that the node's configuration uses.
 fn files(config: &NodeConfig) -> [(&'static str, &Path); 3] {
     let tls = &config.tls;
     [("node.key", tls.key.as_path()), ("node.crt", &tls.certificate), ("ca.crt", &tls.ca)]
@@ -320,7 +328,7 @@ fn new_node(config: &NodeConfig) -> Result<NewNode, InitError> {
     Ok(NewNode { name: config.name.clone(), host: host.to_owned(), port: port.saturating_sub(1) })
 }
 
-/// The directories of earlier recoveries beside a node's configuration, and their numbers.
+/// The `recovered-<n>` directories that earlier recoveries left in `home`, each with its number.
 fn places(home: &Path) -> Vec<(u64, PathBuf)> {
     let entries = fs::read_dir(home).into_iter().flatten().flatten();
     let numbered = entries.filter_map(|entry| {
@@ -330,13 +338,15 @@ fn places(home: &Path) -> Vec<(u64, PathBuf)> {
     numbered.collect()
 }
 
-/// The directory of the newest recovery of the node at `home`, which contains the authority.
+/// The newest `recovered-<n>` directory in `home`, which holds the current certificate authority.
+/// `None` if the node was never recovered.
 #[must_use]
 pub fn newest_place(home: &Path) -> Option<PathBuf> {
     places(home).into_iter().max_by_key(|(number, _)| *number).map(|(_, path)| path)
 }
 
-/// Copies a file with its permissions and syncs it, but not its directory.
+/// Copies a file with its permissions and syncs the copy. The caller must sync the target
+/// directory.
 fn copy(from: &Path, to: &Path) -> Result<(), InitError> {
     fs::copy(from, to).map_err(InitError::io("copy", from))?;
     fs::File::open(to).and_then(|file| file.sync_all()).map_err(InitError::io("sync", to))

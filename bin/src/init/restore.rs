@@ -1,22 +1,22 @@
 //! Creates a new cluster from a backup.
 //!
-//! Every node gets the log of the backup: the checkpoint with the new cluster's id, and the
-//! unchanged frames, so that records keep their offsets and timestamps. Entries of the new cluster
-//! follow, the same on all nodes:
+//! Every node gets the backup's checkpoint, with the new cluster's id, and its log entries
+//! unchanged, so that records keep their offsets and timestamps. These new entries follow, the same
+//! on all nodes:
 //!
 //! - a membership with the new nodes, which also voids the sessions;
 //! - the removal of snapshot names for which the backup has no file;
 //! - the prohibitions from the rest of the backup, such as revoked access tokens.
 //!
 //! The nodes start from a checkpoint after these entries, so they replay no old entry and no old
-//! membership. They also get the named snapshots, and the saved state of an embedded state machine.
+//! membership. They also get the snapshots of applications and of an embedded state machine.
 //!
 //! The ids of the new nodes are higher than all ids of the old cluster. A node that is added later
 //! replays the old memberships, which must not contain the id of a new node.
 //!
-//! All files are made in the staging directory of [`NewCluster`], and moved to their place when
-//! they are complete and durable. An error before that leaves no files. A killed process leaves the
-//! staging directory, which the next run removes.
+//! All files are made in the staging directory of [`NewCluster`], and moved into the cluster's
+//! directory when they are complete and durable. An error before that leaves no files. A killed
+//! process leaves the staging directory, which the next run removes.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -83,7 +83,7 @@ pub enum RestoreError {
 }
 
 impl RestoreError {
-    /// Whether the cause is a full disk.
+    /// Whether a full disk or an exceeded quota is anywhere among the error's causes.
     #[must_use]
     pub fn is_full(&self) -> bool {
         if matches!(self, RestoreError::Append { cause: AppendError::DiskFull { .. }, .. }) {
@@ -147,7 +147,8 @@ impl Restoration {
         self.restore_prefix(backup, Prefix::whole(backup, replayed), progress)
     }
 
-    /// Creates the cluster from the first entries of a backup.
+    /// Point-in-time restore: creates the cluster from the part of the backup that `prefix`
+    /// selects.
     ///
     /// # Errors
     /// As [`Restoration::restore`].
@@ -162,14 +163,15 @@ impl Restoration {
         if before.feature_level > FEATURE_LEVEL {
             return Err(RestoreError::FeatureLevel { in_force: before.feature_level });
         }
-        // All nodes of the new cluster run this software.
+        // The new cluster starts at the newest feature level, because all its nodes run this
+        // version of the software.
         let members = self.cluster.members(before.newest_id() + 1, FEATURE_LEVEL);
         let made = self.cluster.create_with(|staging, cluster| {
             self.cluster.stage_nodes(staging, cluster, &members, &[])?;
             let manifest = backup.manifest();
             let named: BTreeSet<u64> = replayed.snapshots().iter().map(|(_, meta)| meta.id).collect();
             let held = manifest.snapshots.iter().filter(|file| named.contains(&file.id()));
-            // The restored log does not reach a state that was saved later.
+            // Skip the embedded state machine's snapshot if it was taken after the restore point.
             let state = manifest.state.iter().filter(|file| file.offset <= replayed.at().next_offset);
             let mut snapshots: Vec<CopiedSnapshot<'_>> = held.clone().chain(state).map(CopiedSnapshot::of).collect();
             let end = End::of(replayed, &held.map(SnapshotFile::id).collect(), &members, cluster, now_ms())?;
@@ -218,10 +220,11 @@ impl Restoration {
     }
 }
 
-/// A snapshot that is copied to every node.
+/// A snapshot from the backup that is copied to every restored node.
 struct CopiedSnapshot<'a> {
     file: &'a SnapshotFile,
-    /// Named snapshots keep their id, because the log contains it.
+    /// An application's snapshot keeps its id, because log entries refer to it. The embedded state
+    /// machine's snapshot gets a random one.
     id: u64,
     /// Timestamp of the last record in the snapshot; 0 if the log does not contain that record.
     timestamp_ms: u64,
@@ -233,7 +236,8 @@ impl CopiedSnapshot<'_> {
         CopiedSnapshot { file, id, timestamp_ms: 0 }
     }
 
-    /// Takes the timestamp from `frame`, if that contains the last record of the snapshot.
+    /// Called for each restored entry. If `frame` holds the last record that the snapshot covers,
+    /// remembers its timestamp.
     fn pass(&mut self, frame: &Frame) {
         let header = frame.header();
         if header.base_offset < self.file.offset && self.file.offset <= header.next_offset() {
@@ -254,7 +258,7 @@ impl CopiedSnapshot<'_> {
         let SnapshotFile { snapshot, bytes, offset, .. } = self.file;
         let name = match snapshot.as_str() {
             "" => Name::OWN,
-            // Cannot fail, because the log accepted the name.
+            // Cannot fail: the name was validated when the snapshot was first stored.
             name => Name::new(name).map_err(|cause| BackupError::Source(cause.to_string()))?,
         };
         let header = Header { cluster, id: self.id, name, offset: *offset, timestamp_ms: self.timestamp_ms };

@@ -1,4 +1,4 @@
-//! Writes the log of a restored node, for [`super::restore`].
+//! Writes the log of each node of a cluster that is restored from a backup; see [`super::restore`].
 
 use std::collections::BTreeSet;
 
@@ -13,10 +13,10 @@ use crate::members::Members;
 use crate::replica::disk::replay::ReplayedState;
 
 const BATCH_BYTES: usize = 1 << 20;
-/// Bytes between two syncs. Frequent syncs keep the last one short.
+/// Bytes of restored entries between two syncs, so that the final sync is short.
 const SYNC_BYTES: u64 = 64 << 20;
 
-/// The entries that every restored log has after those of the backup.
+/// The control entries that a restore appends after the backup's entries, the same on every node.
 #[derive(Debug)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct End {
@@ -29,9 +29,9 @@ impl End {
     /// Creates the entries that begin the new cluster, and a checkpoint of the whole log.
     /// `replayed` is the state after the backup's entries.
     ///
-    /// The entries set the members, exclude the time since the backup from idle time, remove the
-    /// names of all snapshots that are not in `held`, and repeat the prohibitions of `replayed`.
-    /// `now_ms` is the time in milliseconds since 1970.
+    /// The entries set the new members, delete the snapshots whose ids are not in `held`, and
+    /// repeat later token revocations and fencing. One also keeps the downtime from counting
+    /// towards idle timeouts. `now_ms` is the time in milliseconds since 1970.
     ///
     /// # Errors
     /// [`RestoreError`]: the state and the new members do not fit into a checkpoint.
@@ -45,7 +45,8 @@ impl End {
         let term = replayed.at().term + 1;
         let words = replayed.words_to_hold(held);
         let prohibitions = replayed.prohibitions().to_vec();
-        // Clients could not use the streams since the backup was made.
+        // Do not let streams expire for being idle between the backup and the restore: clients
+        // could not use them.
         let excluded = replayed.excluded_until(now_ms, members.feature_level);
         let bodies = std::iter::once((Kind::Membership, members.encode_voiding_sessions()?))
             .chain(excluded.map(|excluded| (Kind::Cursor, excluded)))
@@ -54,7 +55,7 @@ impl End {
         let mut entries = Vec::new();
         for (kind, body) in bodies {
             let frame = next_entry(replayed.at(), term, kind, body, now_ms);
-            // Cannot fail, because the entry was made to follow the last one.
+            // Cannot fail: `frame` was built to follow the last replayed entry.
             replayed.push(&frame).map_err(|cause| BackupError::Source(cause.to_string()))?;
             entries.push(frame);
         }
@@ -63,7 +64,7 @@ impl End {
     }
 }
 
-/// The log of a restored node.
+/// A node's new write-ahead log, which is filled from a backup.
 #[derive(Debug)]
 pub struct RestoredLog<D: Disk> {
     name: String,
@@ -83,8 +84,9 @@ impl<D: Disk> RestoredLog<D> {
         }
     }
 
-    /// Writes the whole log durably: the checkpoint `base`, if there is one, then `frames` and
-    /// `end`. `wrote` is called with the number of bytes of each write.
+    /// Writes the whole log durably: the backup's checkpoint `base` if there is one, the backup's
+    /// entries `frames`, and the new cluster's first entries `end`. `wrote` is called with the size
+    /// of each write.
     ///
     /// # Errors
     /// [`RestoreError`]; the log cannot be used then.
@@ -99,7 +101,8 @@ impl<D: Disk> RestoredLog<D> {
             self.begin_behind(base)?;
         }
         let (mut batch, mut bytes, mut unsynced) = (Vec::new(), 0, 0);
-        // Each frame is verified again when it is read, so only verified bytes get into the log.
+        // The iterator verifies each entry as it reads it from the backup, so no damaged bytes get
+        // into the log.
         for frame in frames {
             let frame = frame?;
             bytes += frame.encoded_len();
@@ -129,7 +132,8 @@ impl<D: Disk> RestoredLog<D> {
         wal.close().map_err(|cause| RestoreError::Append { name, cause })
     }
 
-    /// Makes the empty log begin after a checkpoint, in the same steps as a node that installs one.
+    /// Makes the empty log begin after the checkpoint `base`, by the same steps as a follower that
+    /// installs a checkpoint from its leader.
     fn begin_behind(&mut self, base: &Checkpoint) -> Result<(), RestoreError> {
         self.checkpoint(|disk| graven_snapshot::stage(disk, base))?;
         self.checkpoint(|disk| graven_snapshot::note_released(disk, base.base.index, Some(base.base)))?;

@@ -1,4 +1,5 @@
-//! Turns the log of a surviving node into that of a new cluster, for [`super::recover`].
+//! Converts the log of a node that survived the loss of a majority into the log of a new cluster;
+//! see [`super::recover`].
 
 use graven_frame::Kind;
 use graven_net::protocol::FEATURE_LEVEL;
@@ -14,8 +15,8 @@ use crate::replica::IDLE_TIME_LEVEL;
 use crate::replica::disk::restore;
 use crate::replica::tables::streams::encode_excluded;
 
-/// The log of the surviving node with its new identity. It cannot be opened for any other use
-/// before [`SurvivorLog::settle`].
+/// A surviving node's log while it is converted to a new cluster. The node cannot start on it until
+/// [`SurvivorLog::settle`] completes the conversion.
 #[derive(Debug)]
 pub struct SurvivorLog<D: Disk> {
     wal: Wal<D>,
@@ -25,11 +26,12 @@ pub struct SurvivorLog<D: Disk> {
 }
 
 impl<D: Disk> SurvivorLog<D> {
-    /// Gives the log the identity `wanted`, or that of an interrupted run, and appends a membership
-    /// entry with this node as the only member.
+    /// Moves the log to the new cluster: gives it the identity `wanted`, and appends a membership
+    /// with this node as the only member. If an earlier run was interrupted, the identity that it
+    /// chose is used instead.
     ///
-    /// `me` describes the node, and `now_ms` is the time in milliseconds since 1970. After a crash
-    /// at any point, the next call continues.
+    /// `me` builds this node's member record, and `now_ms` is the time in milliseconds since 1970.
+    /// After a crash at any point, the next call continues.
     ///
     /// # Errors
     /// [`RecoverError`].
@@ -48,8 +50,8 @@ impl<D: Disk> SurvivorLog<D> {
         Ok(SurvivorLog { wal, newest_id: members.newest_id(), index })
     }
 
-    /// Removes the marker for a lost tail of the log, if there is one. A node without peers cannot
-    /// fetch the lost entries.
+    /// Removes the marker file that says a damaged tail was cut off the log, if there is one. A
+    /// node without peers cannot fetch the lost entries anyway.
     ///
     /// # Errors
     /// I/O errors.
@@ -57,8 +59,8 @@ impl<D: Disk> SurvivorLog<D> {
         Ok(Marker::remove(self.wal.disk())?)
     }
 
-    /// Makes the log usable again, durably, and closes it. Returns the index of the new membership
-    /// entry.
+    /// Durably completes the move to the new cluster, so that the node can start, and closes the
+    /// log. Returns the index of the new membership entry.
     ///
     /// # Errors
     /// I/O errors.
@@ -69,8 +71,8 @@ impl<D: Disk> SurvivorLog<D> {
     }
 }
 
-/// Checks that the log can be converted to the cluster `cluster`, and returns its new identity.
-/// Opening the log is the only change to it.
+/// Checks that the log can be moved to the new cluster `cluster`, and returns the identity that it
+/// would get. Changes nothing beyond the normal recovery on opening the log.
 ///
 /// # Errors
 /// [`RecoverError`]: there is nothing to recover, or the log cannot be opened.
@@ -85,27 +87,26 @@ pub fn new_identity<D: Disk>(disk: &D, options: &Options, cluster: u128) -> Resu
         return Err(RecoverError::Alone);
     }
     let identity = recovered.identity;
-    // The node keeps its id and incarnation. A new node replays the old memberships of this log
-    // first, and would otherwise refuse their sender. The new cluster id is enough to refuse a
-    // process with an old copy of the data directory.
+    // Only the cluster id changes, which is enough to lock out old copies of the data directory.
+    // The node keeps its id and incarnation: nodes that join later replay the old memberships, and
+    // would refuse a leader that does not match them.
     Ok(Identity { cluster, ..identity })
 }
 
-/// Whether this node is the only voter.
 fn is_alone(members: &Members, node: u64) -> bool {
     let membership = members.membership();
     membership.outgoing.is_empty() && membership.voters.into_iter().map(|voter| voter.0).eq([node])
 }
 
-/// The newest membership in the log.
+/// The newest membership in the log or its checkpoint, committed or not.
 fn members_of<D: Disk>(wal: &Wal<D>, recovered: &Recovered) -> Result<Members, RecoverError> {
     let reader = wal.reader();
     let (restored, _) = restore::restore(wal.disk(), recovered, &reader)?;
     restore::newest_members(recovered, &reader, &restored)?.ok_or(RecoverError::NoMembers)
 }
 
-/// Rewrites the checkpoints for the new cluster. Damaged ones are left for the next start, which
-/// sets them aside as usual.
+/// Rewrites the checkpoints with the new cluster's id. Damaged ones are skipped; the node sets them
+/// aside at its next startup.
 fn rename_checkpoints<D: Disk>(disk: &D, cluster: u128) -> Result<(), RecoverError> {
     for index in graven_snapshot::stored(disk)? {
         match graven_snapshot::load(disk, index) {
@@ -118,20 +119,20 @@ fn rename_checkpoints<D: Disk>(disk: &D, cluster: u128) -> Result<(), RecoverErr
     Ok(())
 }
 
-/// Checks that the disk has space for a copy of the largest snapshot. Otherwise the recovery could
-/// not be completed.
+/// Checks that the disk has space for a copy of the largest snapshot. Recovery rewrites each
+/// snapshot with the new cluster's id, one at a time.
 fn check_room<D: Disk>(disk: &D, cluster: u128) -> Result<(), RecoverError> {
     let others = body::stored(disk)?.into_iter().filter_map(|stored| stored.info.ok());
     let wanted = others.filter(|info| info.header.cluster != cluster).map(|info| info.file_bytes()).max().unwrap_or(0);
     match disk.free_bytes() {
         Ok(free) if free < wanted => Err(RecoverError::NoRoom { wanted, free }),
-        // The free space is unknown, so the copy may fail later.
+        // There is enough space, or the free space is unknown and the copy may fail later.
         _ => Ok(()),
     }
 }
 
-/// Rewrites the application snapshots for the new cluster, because no other node has them. Damaged
-/// ones stay with the old cluster's id, and are ignored from then on.
+/// Rewrites the application snapshots with the new cluster's id, because no other node can supply
+/// them. Damaged ones keep the old id, and are ignored from then on.
 fn rename_snapshots<D: Disk>(disk: &D, cluster: u128) -> Result<(), RecoverError> {
     for stored in body::stored(disk)? {
         match stored.info {
@@ -158,8 +159,8 @@ fn rename_snapshot<D: Disk>(disk: &D, file: &str, cluster: u128) -> Result<(), B
     to.finish().map(drop)
 }
 
-/// Durably appends the membership entry with this node as the only member, unless it exists.
-/// Returns the members and the entry's index.
+/// Durably appends a membership entry with this node as the only member, unless an interrupted run
+/// already did. Returns the members and the entry's index.
 fn found_cluster<D: Disk>(
     wal: &mut Wal<D>,
     recovered: &Recovered,
@@ -169,11 +170,11 @@ fn found_cluster<D: Disk>(
     let before = members_of(wal, recovered)?;
     let identity = recovered.identity;
     if is_alone(&before, identity.node) {
-        // An interrupted run has appended the entry.
+        // An interrupted recovery has already appended the new membership entry.
         return Ok((before, recovered.memberships.last().copied().unwrap_or(recovered.last_index)));
     }
-    // Keeps the member with the highest id as a removed one, so that the id is not reused even if
-    // the file beside the authority is lost.
+    // Keep the member with the highest id, marked as removed. Then no id is reused, even if the
+    // file that records the highest assigned id is lost.
     let newest = before.nodes.iter().max_by_key(|member| member.id).filter(|member| member.id != me.id).cloned();
     let removed = newest.map(|member| Member { role: MemberRole::Removed, ..member });
     let nodes: Vec<Member> = std::iter::once(me).chain(removed).collect();
@@ -185,7 +186,8 @@ fn found_cluster<D: Disk>(
     let mut frames = vec![next_entry(&tail, term, Kind::Membership, members.encode_voiding_sessions()?, now_ms)];
     let founded = LogBase::after(frames[0].header());
     if members.feature_level >= IDLE_TIME_LEVEL {
-        // Clients could not use the streams since the majority was lost.
+        // Do not let streams expire for being idle since the majority was lost: clients could not
+        // use them.
         let excluded = encode_excluded(founded.timestamp_ms - tail.timestamp_ms);
         frames.push(next_entry(&founded, term, Kind::Cursor, excluded, now_ms));
     }
