@@ -1,9 +1,9 @@
 //! The wire format of append streams. It is encoded by hand, because a serializer would cost time
 //! on the hot path.
 //!
-//! The client sends append groups, each after a prefix of [`GROUP_PREFIX_BYTES`]. The node sends
-//! answers of [`ANSWER_BYTES`], each followed by its text, if it has one. Integers are
-//! little-endian.
+//! The client sends append groups (batches of records), each after a prefix of
+//! [`GROUP_PREFIX_BYTES`]. The node sends answers of [`ANSWER_BYTES`], each followed by its text,
+//! if it has one. Integers are little-endian.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use graven_frame::{GROUP_HEADER_BYTES, MAX_GROUP_BYTES};
@@ -11,55 +11,56 @@ use graven_frame::{GROUP_HEADER_BYTES, MAX_GROUP_BYTES};
 use super::{ErrorCode, Failure, LeaderView, Outcome};
 use crate::wire;
 
-/// Prefix of a group: its length (u32) and the CRC32 of its bytes (u32).
+/// Size of the prefix that precedes each batch of records on an append stream: the batch's length
+/// (u32) and its CRC32 (u32).
 pub const GROUP_PREFIX_BYTES: usize = 8;
-/// Fixed part of an answer: code u8, outcome u8, text length u16, count u32, session u64, sequence
-/// u64, three numbers u64.
+/// Size of an append answer without its text. Layout: code u8, outcome u8, text length u16, record
+/// count u32, session u64, sequence u64, and three u64 whose meaning depends on the code.
 pub const ANSWER_BYTES: usize = 48;
 /// Maximum length of an answer's text: an error message, or a node's name and address.
 pub const MAX_ANSWER_TEXT_BYTES: usize = 1024;
 
-/// The acknowledgement of an append.
+/// The acknowledgement of an append: its records are committed and fsynced on a majority.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Ack {
-    /// Offset of the first record.
+    /// Offset of the append's first record, in the log or in the named stream that it went to.
     pub first: u64,
-    /// Offset of the last record.
+    /// Offset of the append's last record, inclusive.
     pub last: u64,
     /// Number of records: `last - first + 1`.
     pub records: u64,
-    /// The term in which the group was committed.
+    /// The Raft term in which the append was committed.
     pub term: u64,
     /// The records' timestamp: milliseconds since 1970, by the leader's clock.
     pub timestamp: u64,
 }
 
-/// Why a group was not acknowledged.
+/// Why a node did not acknowledge an append. The client retries all of them except `Failed`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Rejection {
-    /// The node is not the leader and did not append the group. The client retries at the leader.
+    /// The node is not the leader and appended nothing. The client retries at the leader.
     NotLeader(LeaderView),
-    /// The node did not append the group, because earlier ones are missing. The client retries from
-    /// the first unanswered group.
+    /// The node appended nothing, because it lacks earlier appends of the session. The client
+    /// resends all unanswered appends in order.
     Gap {
-        /// The sequence number that the node expects.
+        /// The sequence number that the session's next append must have.
         expected: u64,
     },
-    /// The node did not append the group, for a temporary reason. The client retries.
+    /// The node appended nothing, for a temporary reason. The client retries.
     Again,
-    /// The node lost its leadership, and the group may or may not be committed. The client retries
+    /// The node lost its leadership, and the append may or may not be committed. The client retries
     /// at the new leader.
     Unsure,
     /// A permanent failure: the session cannot continue.
     Failed(Failure),
 }
 
-/// One answer on an append stream.
+/// A node's answer to one append, which the client identifies by session and sequence number.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct Answer {
-    /// 0, with sequence 0, if the answer is for the whole stream.
+    /// The session of the answered append. Session 0 with sequence 0 refuses the whole stream.
     pub session: u64,
     pub sequence: u64,
     pub result: Result<Ack, Rejection>,
@@ -72,10 +73,11 @@ const CODE_AGAIN: u8 = 202;
 const CODE_UNSURE: u8 = 203;
 /// Index of [`ErrorCode::Internal`] in [`ErrorCode::ALL`].
 const INTERNAL: usize = 14;
-/// The details of a failure that are sent in the answer's three numbers, in this order.
+/// The keys of [`Failure::details`] that an append answer can carry, in the order of its three u64
+/// fields.
 const DETAIL_KEYS: [&str; 3] = ["next_offset", "limit", "fence"];
 
-/// Encodes the prefix of a group with `len` bytes.
+/// Encodes the 8 bytes that precede a batch of records on the wire: its length and its CRC32.
 #[must_use]
 pub fn encode_prefix(len: usize, crc: u32) -> [u8; GROUP_PREFIX_BYTES] {
     debug_assert!(len <= MAX_GROUP_BYTES, "the group builder limits the size");
@@ -85,7 +87,8 @@ pub fn encode_prefix(len: usize, crc: u32) -> [u8; GROUP_PREFIX_BYTES] {
     bytes
 }
 
-/// Decodes a prefix into length and CRC32. `None` if no group can have that length.
+/// Decodes the 8 bytes before a batch of records into its length and CRC32. `None` if the length is
+/// too small or too large for a batch.
 #[must_use]
 pub fn decode_prefix(bytes: [u8; GROUP_PREFIX_BYTES]) -> Option<(usize, u32)> {
     let mut bytes = &bytes[..];
@@ -93,16 +96,16 @@ pub fn decode_prefix(bytes: [u8; GROUP_PREFIX_BYTES]) -> Option<(usize, u32)> {
     (GROUP_HEADER_BYTES..=MAX_GROUP_BYTES).contains(&len).then(|| (len, bytes.get_u32_le()))
 }
 
-/// Encodes an answer at the end of `out`.
+/// Appends the encoded answer to `out`. Its text is truncated to [`MAX_ANSWER_TEXT_BYTES`].
 pub fn encode_answer(answer: &Answer, out: &mut BytesMut) {
     let mut text = Bytes::new();
     let mut outcome = Outcome::Refused;
     let (code, count, numbers) = match &answer.result {
-        // Does not truncate: the record count of a group is a u32.
+        // The cast is lossless: an append has at most `u32::MAX` records.
         Ok(ack) => (CODE_ACK, ack.records as u32, [ack.first, ack.term, ack.timestamp]),
         Err(Rejection::NotLeader(view)) => {
-            // A view that is too long is omitted. The client then waits for the one on the leader
-            // stream.
+            // If the leader's name and address are too long, they are omitted. The client then
+            // learns them from the node's next leader announcement.
             text = wire::encode::<MAX_ANSWER_TEXT_BYTES>(view).unwrap_or_default().into();
             (CODE_NOT_LEADER, 0, [view.term, 0, 0])
         }
@@ -113,7 +116,7 @@ pub fn encode_answer(answer: &Answer, out: &mut BytesMut) {
             outcome = failure.outcome;
             text = Bytes::copy_from_slice(failure.message.as_bytes());
             let number = ErrorCode::ALL.iter().position(|code| *code == failure.code).unwrap_or(INTERNAL);
-            // Encoded as value + 1: zero means that the detail is missing.
+            // Each detail is sent as its value + 1, so that zero can mean "absent".
             let numbers = DETAIL_KEYS.map(|key| failure.number(key).map_or(0, |number| number.saturating_add(1)));
             (number as u8 + 1, 0, numbers)
         }

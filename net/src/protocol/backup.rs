@@ -1,8 +1,9 @@
 //! The wire format of backup streams, which copy the whole log to a client.
 //!
-//! The client sends one [`BackupRequest`] and finishes its side. The node answers with a length
-//! (u32, little-endian) and a [`BackupReply`], then the checkpoint, if there is one, then items as
-//! on a subscribe stream. Only frames, the end and a failure occur among them.
+//! The client sends one [`BackupRequest`] and finishes its side of the stream. The node sends, in
+//! this order: a length-prefixed (u32, little-endian) [`BackupReply`], the checkpoint if there is
+//! one, and the log entries. The entries are encoded as [`feed`](super::feed) items: `Frame` for
+//! each entry, then `Done` or `Failed`.
 
 use serde::{Deserialize, Serialize};
 
@@ -12,42 +13,43 @@ use super::Failure;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BackupRequest {
     /// The whole log, up to the last entry that is committed when the request arrives. The node
-    /// confirms that index with a majority.
+    /// confirms its commit index with a majority first.
     Begin,
     /// The rest of an interrupted backup.
     Resume {
-        /// Index of the first entry to send.
+        /// Index of the first log entry that the client has not received yet.
         first: u64,
-        /// Index of the last entry to send, from the head of the interrupted backup. A node that
-        /// does not have that entry yet waits for it.
+        /// Index of the last log entry to send: [`BackupHead::last`] of the interrupted backup. A
+        /// node that does not have that entry yet waits for it.
         last: u64,
     },
 }
 
-/// The answer to a [`BackupRequest`].
+/// The node's first message on a backup stream, in answer to a [`BackupRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub enum BackupReply {
-    /// The checkpoint and the entries follow.
+    /// The node sends the backup: the checkpoint and the log entries follow this message.
     Accepted(BackupHead),
     Refused(Failure),
 }
 
-/// The header of a backup.
+/// Describes a backup before its data: the cluster, the range of the log, and the checkpoint's
+/// size.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct BackupHead {
     pub cluster: u128,
-    /// Index of the first entry in the backup.
+    /// Raft index of the first log entry in the backup.
     pub first: u64,
-    /// Index of the last entry in the backup.
+    /// Raft index of the last log entry in the backup, inclusive.
     pub last: u64,
-    /// The first untrimmed offset, as of the last entry.
+    /// The offset of the oldest untrimmed record, once the whole backup is applied.
     pub first_offset: u64,
-    /// The offset after the last record, as of the last entry.
+    /// The offset after the newest record, once the whole backup is applied.
     pub next_offset: u64,
-    /// Size of the checkpoint, which is the state before the first entry. 0 if the first entry has
-    /// index 1, and in a resumed backup.
+    /// Size of the checkpoint, which holds the state before the backup's first entry. 0 if none is
+    /// sent: the backup starts at index 1, or is a resumed one.
     pub checkpoint_bytes: u64,
 }
 

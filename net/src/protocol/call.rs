@@ -1,7 +1,7 @@
 //! The wire format of calls: requests to the program that embeds the nodes.
 //!
 //! The client sends the length of its request as a u32, then the request. The node answers with a
-//! length-prefixed [`CallReply`]; after [`CallReply::Answered`] follows the program's answer.
+//! length-prefixed [`CallReply`]. If that is [`CallReply::Answered`], the program's answer follows.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -10,19 +10,19 @@ use super::operation::OPERATION_BYTES_MAX;
 use super::{Failure, LeaderView, MAX_MESSAGE_BYTES};
 use crate::wire;
 
-/// Maximum size of a request, and of an answer.
+/// Maximum size of a request to the program that embeds the nodes, and of the program's answer.
 pub const CALL_BYTES_MAX: usize = 1 << 20;
-/// The lowest feature level at which nodes accept calls.
+/// The lowest cluster feature level at which nodes accept calls to the program that embeds them.
 pub const CALLS_LEVEL: u32 = 6;
 
-/// The result of a call.
+/// A node's reply to an operation, or to a call to the program that embeds the node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub enum CallReply {
-    /// The program's answer follows this message.
+    /// The request succeeded. The bytes of the answer follow this message on the stream.
     Answered {
-        /// Length of the answer.
+        /// Length of the answer that follows this message.
         bytes: u32,
     },
     /// The node is not the leader, and the program was not called.
@@ -30,8 +30,8 @@ pub enum CallReply {
     Failed(Failure),
 }
 
-/// Sends a call or an operation on a stream whose kind is written, and reads the reply with the
-/// bytes that follow it.
+/// Sends a call or an operation, and returns the node's reply with the answer that follows it. The
+/// caller has already written the stream's first byte, its [`StreamKind`](super::StreamKind).
 ///
 /// # Errors
 /// The stream was lost, or the reply is malformed. The node may have executed the request.

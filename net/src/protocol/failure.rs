@@ -40,12 +40,12 @@ pub enum ErrorCode {
     /// A condition of the request does not hold: for example, the next offset is not the expected
     /// one.
     Conflict,
-    /// An append with a higher fence was committed before.
+    /// The append's fencing token is stale: an append with a higher token was committed before.
     Fenced,
     /// The session has expired: the cluster can no longer detect duplicates of its unanswered
     /// appends.
     SessionExpired,
-    /// One side refused the other's certificate.
+    /// The client refused the node's certificate, or the node refused the client's.
     Unauthenticated,
     /// The certificate's role does not allow the request.
     Forbidden,
@@ -53,14 +53,14 @@ pub enum ErrorCode {
     Damaged,
     /// A bug in graven.
     Internal,
-    /// No stream has that name.
+    /// The named stream does not exist: it was never created, or was deleted.
     NotFound,
-    /// The stream is closed.
+    /// The named stream was closed, and accepts no more records.
     Closed,
 }
 
 impl ErrorCode {
-    /// The name in JSON output.
+    /// The code's name in snake case, as `--json` prints it.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -84,7 +84,7 @@ impl ErrorCode {
         }
     }
 
-    /// The exit code of a command that ends with this failure.
+    /// The exit code of the `graven` command when it fails with this error.
     #[must_use]
     pub fn exit_code(self) -> u8 {
         match self {
@@ -105,7 +105,7 @@ impl ErrorCode {
         }
     }
 
-    /// Every code. On the wire, a code is its position in this list, from 1.
+    /// All error codes. In an append answer, a code is sent as its index in this array plus 1.
     pub const ALL: [ErrorCode; 17] = [
         ErrorCode::Usage,
         ErrorCode::Config,
@@ -136,9 +136,9 @@ impl fmt::Display for ErrorCode {
 /// Additional data of a failure. In JSON it is a plain number or string.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub enum Detail {
-    /// For example an offset, a term or a size.
+    /// A numeric detail, for example an offset, a term or a size.
     Number(u64),
-    /// For example a node's name or an address.
+    /// A textual detail, for example a node's name or an address.
     Text(String),
 }
 
@@ -181,17 +181,17 @@ pub struct Failure {
     /// One sentence for the user: what failed, where, and what to do.
     pub message: String,
     pub outcome: Outcome,
-    /// Data for programs, by name: `next_offset`, `first_offset`, `limit`, `size`, ...
+    /// Machine-readable details by name, for example `next_offset`, `limit` or `size`.
     pub details: BTreeMap<String, Detail>,
 }
 
 impl Failure {
-    /// A failure with [`Outcome::Refused`].
+    /// Creates the failure of an operation that did not take effect, and never will.
     pub fn refused(code: ErrorCode, message: impl Into<String>) -> Failure {
         Failure { code, message: message.into(), outcome: Outcome::Refused, details: BTreeMap::new() }
     }
 
-    /// A failure with [`Outcome::Unknown`].
+    /// Creates the failure of an operation that may have taken effect, or may still do so.
     pub fn unknown(code: ErrorCode, message: impl Into<String>) -> Failure {
         Failure { outcome: Outcome::Unknown, ..Failure::refused(code, message) }
     }
@@ -202,19 +202,20 @@ impl Failure {
         Failure::refused(ErrorCode::Unavailable, "the leader has changed; try again")
     }
 
-    /// The failure of a request whose answer belongs to another kind of request.
+    /// The failure for a node's answer of the wrong type. Its outcome is unknown, because the node
+    /// may have executed the request.
     pub fn unexpected(answer: &impl fmt::Debug) -> Failure {
         Failure::unknown(ErrorCode::Internal, format!("the node sent an unexpected answer: {answer:?}"))
     }
 
-    /// Adds a detail.
+    /// Adds a machine-readable detail, replacing an earlier one with the same key.
     #[must_use]
     pub fn with(mut self, key: &str, value: impl Into<Detail>) -> Failure {
         self.details.insert(key.to_owned(), value.into());
         self
     }
 
-    /// The detail `key`, if it is a number.
+    /// The numeric detail named `key`; `None` if it is absent or is a text.
     #[must_use]
     pub fn number(&self, key: &str) -> Option<u64> {
         match self.details.get(key) {

@@ -11,9 +11,9 @@ use serde::{Deserialize, Serialize};
 use super::MAX_MESSAGE_BYTES;
 use super::streams::StreamStart;
 
-/// Size of an item's header.
+/// Size of the header that precedes each item (frame, heartbeat, ...) on a subscribe stream.
 pub const ITEM_BYTES: usize = 24;
-/// Maximum size of a frame.
+/// Maximum size of an encoded log entry, header included. A longer item is malformed.
 pub const MAX_FRAME_BYTES: usize = HEADER_BYTES + MAX_BODY_BYTES;
 
 /// The position at which a subscription starts.
@@ -21,75 +21,78 @@ pub const MAX_FRAME_BYTES: usize = HEADER_BYTES + MAX_BODY_BYTES;
 #[non_exhaustive]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub enum Start {
-    /// The first record of the log. If earlier records were trimmed, the first item reports that,
-    /// so that a program that rebuilds its state from the log notices the missing part.
+    /// The oldest record that the log still has. If earlier records were trimmed, the subscription
+    /// reports that first, so that a program that rebuilds its state notices the missing part.
     Beginning,
     /// The end of the log, after every record acknowledged before the subscription began.
     End,
-    /// The record with this offset.
+    /// The record with this offset. It is an error if the offset is beyond the end of the log.
     Offset(u64),
-    /// This many records before the end, or the first record if there are fewer.
+    /// This many records before the end of the log, or its oldest record if it has fewer.
     Last(u64),
     /// The first record with this timestamp or a later one, in milliseconds since 1970.
     Time(u64),
-    /// The named snapshot, followed by the records that it does not include. The client library
-    /// downloads the snapshot and subscribes at its offset; a node refuses this start.
+    /// The named snapshot, followed by the records after it. Only the client library handles this
+    /// variant: it downloads the snapshot and subscribes at its offset. A node refuses it.
     Snapshot(String),
-    /// A position in a stream. Each frame that follows contains one append to the stream.
+    /// A position in a named stream. Each frame of the subscription then contains one append to
+    /// that stream.
     Stream {
         name: String,
         /// The stream's id, which distinguishes it from earlier streams with the same name.
         id: u64,
-        /// The position, in offsets of the stream.
+        /// Where to start. Offsets count the stream's records, not the log's.
         start: StreamStart,
     },
 }
 
-/// The request that opens a subscription.
+/// The client's only message on a subscribe stream: the range of records that it wants.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct SubscribeRequest {
     pub start: Start,
     /// Exclusive end offset; `None` for a subscription without an end.
     pub until: Option<u64>,
-    /// Whether a start before the first record is answered with a `Trimmed` item instead of a
-    /// failure.
+    /// If `start` was trimmed: whether the node reports the trimmed range and continues, instead of
+    /// failing.
     pub skip_trimmed: bool,
-    /// Whether the client has already received the records before `start`, possibly from a node
-    /// with a longer log. A node whose log ends before `start` then waits instead of answering
+    /// Set when the client continues an interrupted subscription, possibly from a node with a
+    /// longer log. A node whose log ends before `start` then waits instead of answering
     /// `out_of_range`.
     pub resume: bool,
 }
 
-/// The header of an item.
+/// The fixed-size header of each message that a node sends on a subscribe stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub enum ItemHead {
     /// The subscription is accepted. Always the first item.
     Begin {
-        /// The first offset that will be sent.
+        /// Offset of the first record that the node will send.
         from: u64,
     },
-    /// A frame of the log follows.
+    /// A log entry of `len` bytes follows, encoded as on disk.
     Frame { len: usize },
     /// The records `from..to` were trimmed. The stream continues at `to`.
     Trimmed {
         from: u64,
-        /// The first remaining offset.
+        /// Offset of the oldest record that the log still has.
         to: u64,
     },
     /// A heartbeat: all records before this offset were sent.
     Progress { next_offset: u64 },
-    /// Every record that was committed when the node made this item was sent.
+    /// The subscriber has caught up: the node has sent every record that it knows to be committed.
     CaughtUp { next_offset: u64 },
-    /// The subscription has reached `until`. The last item.
+    /// The subscription has reached its requested end offset. Nothing follows on the stream.
     Done,
-    /// An encoded [`Failure`](super::Failure) of `len` bytes follows. The last item.
+    /// The subscription has failed. An encoded [`Failure`](super::Failure) of `len` bytes follows,
+    /// and ends the stream.
     Failed { len: usize },
 }
 
 impl ItemHead {
-    /// Encodes the header.
+    /// Encodes the header into [`ITEM_BYTES`] bytes. The caller sends the payload, if any, after
+    /// it.
     #[must_use]
     pub fn encode(self) -> Bytes {
         let (tag, len, a, b) = match self {
@@ -110,7 +113,7 @@ impl ItemHead {
         bytes.freeze()
     }
 
-    /// Decodes a header.
+    /// Decodes an item's header. The length is bounded here, before the caller buffers the payload.
     ///
     /// # Errors
     /// The bytes are not a valid header.

@@ -17,13 +17,13 @@ pub struct NodeHealth {
     pub elections: u64,
     /// Bytes written to the log since the node's start.
     pub written_bytes: u64,
-    /// Buffers of the socket for the connections to peers.
+    /// Buffer sizes of the socket that the node uses to talk to other nodes.
     pub socket: SocketHealth,
     pub syncs: SyncHealth,
     pub peers: Vec<PeerHealth>,
     /// Expiry of the CA certificate, in RFC 3339 format.
     pub ca_expires: Option<String>,
-    /// File descriptors of the process.
+    /// The number of file descriptors that the process has open, and their limit.
     pub open_files: Option<Usage>,
     /// The data directory and its file system; `None` if the disk did not answer in time.
     pub place: Option<StorageHealth>,
@@ -31,15 +31,15 @@ pub struct NodeHealth {
     pub trouble: Option<String>,
 }
 
-/// Buffer sizes of a socket, in bytes.
+/// The kernel buffer sizes, in bytes, that a node requested and got for a socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct SocketHealth {
-    /// The requested size, for each direction.
+    /// The size that the node requested for the receive buffer, and also for the send buffer.
     pub wanted: u64,
-    /// The granted size of the receive buffer.
+    /// The size of the receive buffer that the kernel granted.
     pub receive: u64,
-    /// The granted size of the send buffer.
+    /// The size of the send buffer that the kernel granted.
     pub send: u64,
 }
 
@@ -55,7 +55,7 @@ pub struct SyncHealth {
 }
 
 impl SyncHealth {
-    /// Summarises these latencies, in microseconds.
+    /// Computes count, median, 99th percentile and maximum of latencies in microseconds.
     #[must_use]
     pub fn of(mut took_us: Vec<u64>) -> SyncHealth {
         took_us.sort_unstable();
@@ -67,20 +67,21 @@ impl SyncHealth {
     }
 }
 
-/// The connection of one node to another member.
+/// The state of the reporting node's connections to one other member.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct PeerHealth {
     pub id: u64,
-    /// Whether both connections to the member are open.
+    /// Whether both connections to the member are open: the one for control messages, and the one
+    /// for log entries.
     pub up: bool,
     /// The highest feature level that the member supports; 0 if it was never connected.
     pub feature_level: u32,
-    /// `None` while disconnected.
+    /// Round-trip time to the member; `None` while disconnected.
     pub rtt_us: Option<u64>,
 }
 
-/// Current use of a limited resource.
+/// Current use of a limited resource, for example file descriptors.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct Usage {
@@ -95,15 +96,16 @@ pub struct StorageHealth {
     /// The type of the file system, for example `ext4` or `tmpfs`.
     pub filesystem: String,
     pub total_bytes: u64,
-    /// Free space for the node's user.
+    /// Free space that is available to the user who runs the node.
     pub free_bytes: u64,
-    /// Free space that the log needs to continue: two more segments.
+    /// Free space that the log needs to keep accepting writes: the size of two segment files.
     pub reserve_bytes: u64,
     /// The value of the setting `wal.sync`.
     pub sync: String,
-    /// Number of files with bytes that recovery truncated from the end of the log.
+    /// Number of files in which crash recovery saved bytes that it truncated from the end of the
+    /// log.
     pub cut_files: u64,
-    /// Total size of these files.
+    /// Total size of the files in which crash recovery saved truncated bytes of the log.
     pub cut_bytes: u64,
     /// Directories to which recovery moved damaged files.
     pub quarantined: Vec<String>,

@@ -13,12 +13,12 @@ use super::{Failure, LeaderView, MAX_MESSAGE_BYTES, MAX_REQUEST_BYTES};
 use crate::tls::Role;
 use crate::wire::{self, ReadMessageError};
 
-/// Maximum size of a value.
+/// Maximum size of a value in the key-value store.
 pub const VALUE_BYTES_MAX: usize = 1 << 20;
-/// The lowest feature level at which nodes accept key streams.
+/// The lowest cluster feature level at which nodes serve the key-value store.
 pub const KEYS_LEVEL: u32 = 5;
 
-/// A request to the key-value store.
+/// The client's only message on a key stream. For a put, the value follows it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 #[allow(missing_docs, reason = "the fields are named after their content")]
@@ -32,15 +32,16 @@ pub enum KeyRequest {
         /// Length of the value, which follows this message.
         value_bytes: u32,
     },
-    /// Deletes a key; at the leader only. Answered when the change is committed. `expected` as in
-    /// [`KeyRequest::Put`].
+    /// Deletes a key; at the leader only. Answered when the change is committed. If `expected` is
+    /// set, the key must have that revision.
     Delete { key: String, expected: Option<u64> },
-    /// Reads keys.
+    /// Reads one key, lists the keys with a prefix, or watches them. Any node answers.
     Read(KeyRange),
     /// [`KeyRequest::Put`] for an ephemeral key, which is deleted when the lease ends.
     PutOnLease {
         key: String,
-        /// As in [`KeyRequest::Put`].
+        /// The key's required revision; 0 if the key must not exist, `None` for an unconditional
+        /// change.
         expected: Option<u64>,
         /// Length of the value, which follows this message.
         value_bytes: u32,
@@ -48,7 +49,7 @@ pub enum KeyRequest {
     },
 }
 
-/// A change that a client requests.
+/// A put or a delete of one key, with its value: a [`KeyRequest`] and the bytes that follow it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct KeyWrite {
@@ -58,12 +59,13 @@ pub struct KeyWrite {
     /// The key's required revision; 0 if the key must not exist, `None` for an unconditional
     /// change.
     pub expected: Option<u64>,
-    /// The lease whose end deletes the key.
+    /// For an ephemeral key: the id of its lease. The key is deleted when the lease ends.
     pub lease: Option<u64>,
 }
 
 impl KeyWrite {
-    /// The request that announces this change. The value is sent after it.
+    /// The wire message for this write. It holds only the value's length: the value is sent after
+    /// it.
     pub(crate) fn request(&self) -> KeyRequest {
         let (key, expected) = (self.key.clone(), self.expected);
         let Some(value) = &self.value else { return KeyRequest::Delete { key, expected } };
@@ -83,12 +85,13 @@ pub struct Change {
     pub key: String,
     /// The new value; `None` deletes the key.
     pub value: Option<Vec<u8>>,
-    /// As in [`KeyWrite`].
+    /// The key's required revision; 0 if the key must not exist, `None` for an unconditional
+    /// change.
     pub expected: Option<u64>,
 }
 
 impl Change {
-    /// Sets the value of a key.
+    /// A change that sets the value of a key unconditionally. [`Change::at`] adds a condition.
     pub fn put(key: impl Into<String>, value: impl Into<Bytes>) -> Change {
         Change { key: key.into(), value: Some(value.into().into()), expected: None }
     }
@@ -98,15 +101,15 @@ impl Change {
         Change { key: key.into(), value: None, expected: None }
     }
 
-    /// Requires the key to have this revision; with 0, not to exist.
+    /// Makes the change conditional: the key must have `revision`. 0 means that it must not exist.
     #[must_use]
     pub fn at(self, revision: u64) -> Change {
         Change { expected: Some(revision), ..self }
     }
 }
 
-/// Makes all of these changes or none. The reply is the revision of the last one; 0 if all of them
-/// delete keys that do not exist.
+/// The operation that applies several key changes atomically. Its reply is the revision of the last
+/// change, or 0 if every change deletes a key that does not exist.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ApplyChanges(pub Vec<Change>);
 
@@ -122,35 +125,35 @@ impl Operation for ApplyChanges {
 #[non_exhaustive]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub enum KeyRange {
-    /// One key. Linearizable.
+    /// Reads one key. The read is linearizable.
     Key(String),
     /// All keys with a prefix, sorted by name. Linearizable.
     Prefix {
-        /// Empty for all keys.
+        /// Only keys that start with this text are listed; empty for all keys.
         prefix: String,
-        /// The list starts after this key; empty for the start.
+        /// Only keys that sort after this one are listed; empty to list from the first key.
         after: String,
     },
     /// A watch: all changes of keys with a prefix, as they are committed. Never ends by itself.
     Changes {
-        /// Empty for all keys.
+        /// Only keys that start with this text are watched; empty for all keys.
         prefix: String,
-        /// The changes start after this revision.
+        /// Only changes with a higher revision than this are sent.
         after: u64,
     },
 }
 
-/// A message of a node on a key stream.
+/// A message that a node sends in answer to a [`KeyRequest`]. Lists and watches get many.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub enum KeyReply {
-    /// The change is committed.
+    /// Answers a put or a delete, once it is committed.
     Changed {
         /// The revision of the change; 0 if the key to delete did not exist.
         revision: u64,
     },
-    /// A key with its value in a list, or a change in a watch.
+    /// One key of a list, or one change of a watch. The value follows this message.
     Item {
         key: String,
         /// The revision of the key's last change.
@@ -158,10 +161,11 @@ pub enum KeyReply {
         /// Length of the value, which follows this message; `None` if the key was deleted.
         value_bytes: Option<u32>,
     },
-    /// The changes up to this revision are included in the items sent so far.
+    /// Ends a page of a list or a watch. The items sent so far reflect all changes up to
+    /// `revision`.
     UpTo {
         revision: u64,
-        /// Whether more items follow.
+        /// Whether another page of items follows on the stream.
         more: bool,
     },
     /// The node is not the leader, which the request needs.
@@ -170,7 +174,7 @@ pub enum KeyReply {
 }
 
 impl KeyReply {
-    /// The result of a change.
+    /// Converts the reply to a put or a delete into the revision of that change.
     ///
     /// # Errors
     /// The change failed, or the node does not lead.
@@ -184,7 +188,7 @@ impl KeyReply {
     }
 }
 
-/// A key's value after a change.
+/// A key with its value and revision, as returned by a get, a list or a watch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct KeyChange {
@@ -202,14 +206,14 @@ impl KeyRequest {
     }
 }
 
-/// A reply with the value that follows it.
+/// A [`KeyReply`] as read from the stream. An item comes with the value that followed it.
 #[derive(Debug)]
 pub(crate) enum Received {
     Item(KeyChange),
     Other(KeyReply),
 }
 
-/// Reads the next reply, with its value.
+/// Reads the next [`KeyReply`] and, if it is an item, the value that follows it.
 ///
 /// # Errors
 /// The stream ended or was lost, or the reply is malformed.

@@ -7,29 +7,30 @@ use serde::{Deserialize, Serialize};
 
 /// The lowest feature level at which nodes support locks.
 pub const LOCKS_LEVEL: u32 = 6;
-/// Flag in an append's fence: the other bits are the fencing token of a lock that must be held.
+/// Flag in an append's `fence` field. If it is set, the other bits are the fencing token of a lock,
+/// and the append is refused unless that lock is still held.
 pub const LOCK_BIT: u64 = 1 << 63;
 /// Maximum length of a lock's or an election's name, in bytes.
 pub const LOCK_NAME_BYTES_MAX: usize = 512;
-/// Maximum length of a candidate's value, in bytes.
+/// Maximum length, in bytes, of the value that a candidate publishes in an election.
 pub const VALUE_BYTES_MAX: usize = 1024;
-/// Maximum number of leases in a request to renew them. Each takes up to 9 bytes.
+/// Maximum number of leases that one request can renew. Each id takes up to 9 bytes of the request.
 pub const RENEWED_MAX: usize = 400;
 
 /// Allowed time to live of a lease, in milliseconds. A shorter lease would expire at every leader
 /// election; a longer one would block its locks for too long after a crash.
 pub const TTL_MS: std::ops::RangeInclusive<u32> = 1_000..=3_600_000;
 
-/// The kind of a lock. Each kind has its own namespace.
+/// Whether a name refers to a lock or to an election. Each kind has its own namespace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum LockKind {
-    /// Mutual exclusion.
+    /// A lock for mutual exclusion: one holder at a time, while other claims wait in order.
     Lock,
-    /// Leader election: as a lock, and other clients read the holder's value.
+    /// A leader election among clients. It works like a lock whose holder publishes a value.
     Election,
 }
 
-/// The name of a lock or an election.
+/// Identifies a lock or an election. A lock and an election may have the same name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct LockName {
@@ -43,7 +44,7 @@ pub struct LockName {
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct LockClaim {
     pub lease: u64,
-    /// Sequence number in the lease: that of the last claim plus 1, or an earlier one for a retry.
+    /// Sequence number of the claim within its lease, from 1. A retry repeats the number.
     pub number: u64,
     pub lock: LockName,
     /// The candidate's value, or an optional description of a lock's holder. Visible to other
@@ -51,7 +52,7 @@ pub struct LockClaim {
     pub value: String,
 }
 
-/// The holder of a lock.
+/// A held lock or a won election, and the client that holds it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct LockHolder {
@@ -63,6 +64,6 @@ pub struct LockHolder {
     pub fence: u64,
     /// When the lock was granted, in milliseconds since 1970.
     pub since_ms: u64,
-    /// Number of waiting claims.
+    /// Number of claims that are queued for this lock.
     pub waiting: u64,
 }

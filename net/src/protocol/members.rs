@@ -22,15 +22,15 @@ pub enum MemberChange {
         old: String,
         new: String,
     },
-    /// Adds a learner at the address of the member `old`, which has lost its data directory. This
-    /// is the first step of a replacement; [`MemberChange::Replace`] is the second.
+    /// Adds a learner at the address of the member `old`, which has lost its data directory. Once
+    /// the learner has caught up, [`MemberChange::Replace`] completes the replacement.
     AddInPlace {
         old: String,
         new: NewMember,
     },
-    /// Changes the addresses of a member, each in the form `HOST:PORT`. Clients send
-    /// [`Request::MoveMember`](super::Request::MoveMember) instead, which older nodes refuse with
-    /// an error message.
+    /// Changes the addresses of a member, each in the form `HOST:PORT`. On the wire the client
+    /// sends [`Request::MoveMember`](super::Request::MoveMember) instead, because older nodes can
+    /// refuse an unknown request with an error message.
     Move {
         name: String,
         peer_address: String,
@@ -38,7 +38,7 @@ pub enum MemberChange {
     },
 }
 
-/// A node to add, as it describes itself.
+/// The identity and the addresses of a node that joins the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct NewMember {
@@ -46,14 +46,15 @@ pub struct NewMember {
     pub id: u64,
     /// The name in the node's certificate.
     pub name: String,
-    /// `HOST:PORT`, as `client_address`.
+    /// `HOST:PORT` at which other nodes reach the node.
     pub peer_address: String,
     pub client_address: String,
-    /// Random id of the data directory, which detects a lost or copied one.
+    /// Random id of the node's data directory. It lets the cluster detect a lost or copied
+    /// directory.
     pub incarnation: [u8; 16],
 }
 
-/// Whether a member votes, and whether a change in progress affects it.
+/// Whether a member votes, or is joining or leaving the voters in an ongoing membership change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
@@ -78,14 +79,14 @@ pub struct MemberEntry {
     /// `HOST:PORT` for clients.
     pub address: String,
     pub peer_address: String,
-    /// The incarnation of the data directory, as 32 hexadecimal digits.
+    /// The random id of the member's data directory, as 32 hexadecimal digits.
     pub incarnation: String,
 }
 
 /// The answer of `graven member list`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberList {
-    /// Sorted by id.
+    /// All voters and learners, sorted by id.
     pub members: Vec<MemberEntry>,
     /// Whether a change of the voters is in progress.
     pub changing: bool,

@@ -46,7 +46,7 @@ pub use crate::tls::ALPN_CLIENT as ALPN;
 pub const VERSION: u16 = 1;
 /// The oldest supported protocol version.
 pub const OLDEST_VERSION: u16 = 1;
-/// The highest supported cluster feature level.
+/// The highest cluster feature level that this software supports.
 ///
 /// | level | adds |
 /// |---|---|
@@ -60,19 +60,19 @@ pub const FEATURE_LEVEL: u32 = 7;
 /// Maximum size of a control message. Most have a few hundred bytes; a report on a cluster of seven
 /// has less than 4 KiB.
 pub const MAX_MESSAGE_BYTES: usize = 64 << 10;
-/// Maximum size of a client's hello, request or subscription. The largest one adds a member with
-/// two addresses, and has a few hundred bytes. A node reserves this much for each stream on which a
-/// request may still arrive.
+/// Maximum size of a client's hello, request or subscribe message. A node reserves this much memory
+/// for each stream on which a request may still arrive. The largest real request, adding a member,
+/// has a few hundred bytes.
 pub const MAX_REQUEST_BYTES: usize = 4 << 10;
 
 /// Close code: a regular close, without an error.
 pub const CLOSE_DONE: u32 = 0;
 /// Close code: the node is shutting down. The client connects to another one.
 pub const CLOSE_SHUTDOWN: u32 = 1;
-/// Close code: the node has no free connection, or the client's earlier connections violated the
-/// protocol too often.
+/// Close code: the node has reached its connection limit, or the client's earlier connections
+/// violated the protocol too often.
 pub const CLOSE_BUSY: u32 = 2;
-/// Close code: protocol violation.
+/// Close code: the client has violated the protocol. The close reason says how.
 pub const CLOSE_PROTOCOL: u32 = 3;
 /// Close code: the certificate is valid, but does not belong to a client of this cluster.
 pub const CLOSE_UNAUTHENTICATED: u32 = 4;
@@ -81,15 +81,16 @@ pub const CLOSE_UNAUTHENTICATED: u32 = 4;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum StreamKind {
-    /// The first bidirectional stream: a [`Hello`], answered by a [`HelloReply`].
+    /// The first bidirectional stream of a connection: a [`Hello`], answered by a [`HelloReply`].
     Hello = 1,
     /// One [`Request`], answered by one [`Response`].
     Unary = 2,
-    /// Append groups, answered by [`append::Answer`]s.
+    /// Batches of records to append, each answered by an [`append::Answer`].
     Append = 3,
-    /// A [`feed::SubscribeRequest`], answered by feed items.
+    /// A [`feed::SubscribeRequest`], answered by log entries and heartbeats.
     Subscribe = 4,
-    /// Opened by the node, unidirectional: a [`LeaderView`] after each change.
+    /// Leader announcements: a unidirectional stream on which the node sends a [`LeaderView`]
+    /// whenever the leader changes.
     Leader = 5,
     /// A [`snapshot::PutRequest`] and a body, answered by [`snapshot::PutAnswer`]s.
     PutSnapshot = 6,
@@ -97,11 +98,11 @@ pub enum StreamKind {
     GetSnapshot = 7,
     /// A [`backup::BackupRequest`], answered by a copy of the whole log.
     Backup = 8,
-    /// A stream of another kind, which follows as the next byte. The node forwards the stream to
-    /// the leader.
+    /// Asks a follower to relay the stream to the leader. The next byte is the kind of the relayed
+    /// stream.
     Forward = 9,
-    /// [`StreamKind::Append`] from a node to the leader. The groups need no session: an answer has
-    /// session 0, and as its sequence number the group's position in the stream, from 1.
+    /// Appends that a node forwards to the leader for its HTTP clients. They need no session: each
+    /// answer identifies its append by position in the stream, from 1, in the `sequence` field.
     NumberedAppend = 10,
     /// A [`keys::KeyRequest`], answered by [`keys::KeyReply`]s.
     Keys = 11,
@@ -112,7 +113,7 @@ pub enum StreamKind {
 }
 
 impl StreamKind {
-    /// Decodes a stream's first byte.
+    /// Decodes a stream's first byte; `None` if this version does not know the kind.
     #[must_use]
     pub fn from_u8(number: u8) -> Option<StreamKind> {
         StreamKind::ALL.into_iter().find(|kind| *kind as u8 == number)
@@ -135,13 +136,11 @@ impl StreamKind {
     ];
 }
 
-/// The first message of a client.
+/// The first message of a client on a connection. It negotiates the protocol version.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct Hello {
-    /// The oldest protocol version that the client supports.
     pub oldest: u16,
-    /// The newest protocol version that the client supports.
     pub newest: u16,
     pub feature_level: u32,
     /// Version of the client library, for the node's log.
@@ -156,7 +155,7 @@ pub enum HelloReply {
     Refused(Failure),
 }
 
-/// Properties of the node and of the connection.
+/// A node's answer to an accepted [`Hello`]: its identity, the protocol version, and its limits.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct Welcome {
@@ -167,7 +166,7 @@ pub struct Welcome {
     pub node: u64,
     pub name: String,
     pub software: String,
-    /// Maximum size of a record.
+    /// The node's limit for the payload of one record. Appends with a larger record are refused.
     pub max_record_bytes: u32,
 }
 
@@ -176,14 +175,14 @@ pub struct Welcome {
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct LeaderView {
     pub term: u64,
-    /// `None` if the leader of this term is unknown.
+    /// The leader's node name; `None` if the leader of this term is unknown.
     pub leader: Option<String>,
-    /// `HOST:PORT` for clients.
+    /// `HOST:PORT` at which clients reach the leader.
     pub address: Option<String>,
 }
 
 impl LeaderView {
-    /// A view of `term` without a known leader.
+    /// The view of a node that is in `term` but knows no leader.
     #[must_use]
     pub fn unknown(term: u64) -> LeaderView {
         LeaderView { term, leader: None, address: None }
@@ -197,8 +196,8 @@ impl LeaderView {
     }
 }
 
-/// A request on a unary stream. The wire format numbers the variants. New requests are
-/// [operations](operation) instead.
+/// A request with a single response. A variant's position is its number on the wire. This enum is
+/// frozen: new requests are [operations](operation) instead.
 ///
 /// Requests marked *leader only* are answered with [`Response::NotLeader`] by other nodes. A change
 /// is answered when it is committed.
@@ -210,34 +209,34 @@ pub enum Request {
     /// session expires.
     OpenSession,
     NodeStatus,
-    /// The first and the next offset of the log.
+    /// Asks for the offset of the log's oldest record, and the offset after its newest one.
     Bounds {
         /// Whether the answer must cover every append acknowledged before the request. The node
-        /// then confirms its commit index with a majority, and waits until it has applied the log
-        /// up to there.
+        /// then confirms its commit index with a majority, and answers once it has applied that
+        /// index.
         linearizable: bool,
     },
     /// Transfers the leadership to the named node. Leader only. Answered when that node leads.
     Transfer {
         node: String,
     },
-    /// Counters of the node's process.
+    /// Asks for the node's counters since its start: CPU time, syncs, appends and others.
     NodeStats,
     /// The members of the cluster, according to the node's log.
     Members,
-    /// Changes the members of the cluster. Leader only. A change with two steps is answered after
-    /// the second one. Safe to repeat.
+    /// Changes the members of the cluster. Leader only. Answered when the final configuration is
+    /// committed. Safe to repeat.
     ChangeMembers(MemberChange),
     /// Health data of the node and its host, for `graven doctor`.
     NodeHealth,
     /// Trims the log: deletes all records before an offset. Leader only. Safe to repeat.
     Trim {
-        /// The first offset to keep.
+        /// Offset of the first record to keep.
         before: u64,
     },
     /// The first damaged range in the log of a node that reports itself `recovering` or `damaged`.
     Damage,
-    /// The offset of a cursor. Linearizable.
+    /// Reads a named cursor, which is a consumer's stored position in the log. Linearizable.
     Cursor {
         name: String,
     },
@@ -251,20 +250,20 @@ pub enum Request {
     AdvanceCursor {
         /// 1 to 64 letters, digits, `.`, `_` and `-`, starting with a letter, a digit or `_`.
         name: String,
-        /// The next record that the cursor's consumer needs.
+        /// Offset of the next record that the cursor's consumer needs.
         offset: u64,
     },
     /// Moves a cursor forward or back. Leader only.
     SetCursor {
         name: String,
-        /// The next record that the cursor's consumer needs.
+        /// Offset of the next record that the cursor's consumer needs.
         offset: u64,
     },
     /// Deletes a cursor. Leader only.
     DropCursor {
         name: String,
     },
-    /// The named snapshots.
+    /// Lists the named snapshots, including those that are still being replicated.
     Snapshots,
     /// Deletes all snapshots with a name. Leader only.
     DropSnapshot {
@@ -276,9 +275,9 @@ pub enum Request {
     StageTimes,
     /// The members that hold each snapshot. Leader only.
     SnapshotHolders,
-    /// Members that have stopped permanently, as far as the node was told.
+    /// Asks which members have told this node that they stopped permanently, and why.
     Stopped,
-    /// Data that the node reports by name: newer fields of its status, and its metrics.
+    /// Asks for the node's metrics and its newer status fields, as pairs of name and value.
     NodeValues,
     /// Changes the addresses of a member, each in the form `HOST:PORT`. Leader only. Safe to
     /// repeat.
@@ -287,14 +286,15 @@ pub enum Request {
         peer_address: String,
         client_address: String,
     },
-    /// Raises the cluster's feature level at once to the highest one that all members support.
-    /// Leader only. Safe to repeat.
+    /// Raises the cluster's feature level, without the usual waiting time, to the highest level
+    /// that all members support. Leader only. Safe to repeat.
     FinishUpgrade,
-    /// The highest fence of all appends so far. Leader only.
+    /// Asks for the highest fencing token that any append has used. Leader only.
     Fence,
-    /// Sets the highest fence, also to a lower value. Leader only. Safe to repeat.
+    /// Overwrites the highest fencing token that appends have used, also with a lower value. Leader
+    /// only. Safe to repeat.
     SetFence {
-        /// Appends with a lower fence are refused from then on. 0 accepts all.
+        /// Appends with a lower fencing token are refused from then on. 0 accepts all.
         fence: u64,
     },
     /// Whether the node can currently forward a client's streams to the leader. Nodes of earlier
@@ -307,32 +307,33 @@ pub enum Request {
     RevokeToken {
         name: String,
     },
-    /// The access tokens. Linearizable.
+    /// Lists the access tokens for the HTTP port. Linearizable.
     Tokens,
     /// Opens a lease, under which the client holds locks. Leader only. Safe to repeat: if the
     /// answer is lost, the unused lease expires.
     OpenLease {
-        /// Time to live without a renewal: 1,000 to 3,600,000.
+        /// How long the lease lasts without a renewal: from 1 second to 1 hour.
         ttl_ms: u32,
     },
-    /// Renews leases. Leader only. The time to live of each starts again when the client sends this
-    /// request.
+    /// Renews leases. Leader only. The client counts each new time to live from the moment it sent
+    /// this request.
     RenewLeases {
-        /// At most [`locks::RENEWED_MAX`] ids.
+        /// Ids of the leases to renew, at most [`locks::RENEWED_MAX`].
         leases: Vec<u64>,
     },
     /// Ends a lease, which releases its locks. Leader only. Safe to repeat.
     EndLease {
         lease: u64,
     },
-    /// Claims a lock. Leader only. The first request is answered when the claim is committed. A
-    /// repeated one is answered when the claim holds the lock, or after a few seconds.
+    /// Queues a claim to a lock. Leader only. Answered when the claim is committed. The client then
+    /// repeats the request as a long poll, which is answered when the lock is granted or after a
+    /// few seconds.
     ClaimLock(LockClaim),
-    /// Releases a lock, or withdraws a claim that waits for it or has not arrived yet. Leader only.
-    /// Safe to repeat.
+    /// Releases a lock, or withdraws a claim that is still queued. It also cancels a claim that
+    /// reaches the leader after this request. Leader only. Safe to repeat.
     ReleaseLock {
         lease: u64,
-        /// Sequence number of the claim.
+        /// The [`LockClaim::number`] of the claim to release.
         number: u64,
     },
     /// A page of the locks or elections that have a holder, sorted by name. Linearizable.
@@ -344,8 +345,8 @@ pub enum Request {
     /// The holder of a lock. Linearizable.
     LockHolder {
         lock: LockName,
-        /// To wait for a change: the fencing token of the last known holder, 0 for none. The node
-        /// then answers when the holder is another one, or after a few seconds.
+        /// Makes the request a long poll: the fencing token of the holder that the client last saw,
+        /// or 0 for no holder. The node answers when the holder changes, or after a few seconds.
         known: Option<u64>,
     },
     /// Creates a stream, unless one with this name exists. Leader only. Safe to repeat.
@@ -353,13 +354,13 @@ pub enum Request {
         name: String,
         attributes: StreamAttributes,
         is_closed: bool,
-        /// For a fork: the stream whose records it shares.
+        /// Set to create a fork: the stream whose earlier records the new stream shares.
         source: Option<StreamSource>,
     },
-    /// Closes a stream. Leader only. Safe to repeat.
+    /// Closes a named stream, so that it accepts no more records. Leader only. Safe to repeat.
     CloseStream {
         id: u64,
-        /// For a producer that numbers its appends: the close counts as one of them.
+        /// Set by an idempotent producer. The close then takes a sequence number, like an append.
         producer: Option<Producer>,
     },
     /// Deletes a stream. Leader only.
@@ -393,20 +394,20 @@ pub struct TokenInfo {
     pub created_ms: u64,
 }
 
-/// Number of the last variant of [`Request`].
+/// Wire number of the last variant of [`Request`].
 #[cfg(feature = "peer")]
 const NEWEST_REQUEST: u8 = 42;
 
-/// Whether these bytes are a request that only later versions know. The client then receives a
-/// failure, whereas malformed bytes close the connection.
+/// Whether `bytes` start with a request number that only later versions know. Such a request is
+/// answered with a failure, whereas malformed bytes close the connection.
 #[cfg(feature = "peer")]
 pub(crate) fn is_newer_request(bytes: &[u8]) -> bool {
-    // A number above 250 would take more than one byte. There will not be that many requests.
+    // bincode encodes variant numbers up to 250 in one byte. There will never be more requests.
     bytes.first().is_some_and(|number| (NEWEST_REQUEST + 1..=250).contains(number))
 }
 
-/// The answer to a [`Request`], usually to the one with the same name. The wire format numbers the
-/// variants.
+/// The answer to a [`Request`]. Most variants are named after their request. A variant's position
+/// is its number on the wire.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 #[allow(missing_docs, reason = "the fields are named after their content")]
@@ -440,24 +441,24 @@ pub enum Response {
     Cursors {
         /// Names and offsets, sorted by name.
         cursors: Vec<(String, u64)>,
-        /// Whether there is another page.
+        /// Whether another page of cursors follows.
         more: bool,
     },
     CursorDropped {
         /// The cursor's last offset; `None` if the cursor did not exist.
         offset: Option<u64>,
     },
-    /// Sorted by name.
+    /// All named snapshots, sorted by name.
     Snapshots(Vec<SnapshotEntry>),
     /// Answers [`Request::DropSnapshot`].
     SnapshotDropped,
     /// Lag by member id; empty if the node does not lead.
     Followers(Vec<(u64, FollowerLag)>),
     StageTimes(StageTimes),
-    /// By name of the member: the ids of the snapshots that are durable on it. Only members that
-    /// have reported to this leader are listed.
+    /// Pairs of a member's name and the ids of the snapshots that it stores durably. Only members
+    /// that have reported to this leader are listed.
     SnapshotHolders(Vec<(String, Vec<u64>)>),
-    /// Members by id, each with the reason for its stop.
+    /// The members that have stopped permanently: pairs of member id and reason.
     Stopped(Vec<(u64, String)>),
     NodeValues(NodeValues),
     UpgradeFinished {
@@ -465,13 +466,13 @@ pub enum Response {
     },
     /// Answers [`Request::Fence`] and [`Request::SetFence`].
     Fence {
-        /// The highest fence so far, or the one that was set; 0 if there is none.
+        /// The highest fencing token that appends have used, or the value just set; 0 if none.
         fence: u64,
     },
     CanForward(bool),
     /// Answers [`Request::AddToken`] and [`Request::RevokeToken`].
     TokenChanged,
-    /// Sorted by name.
+    /// All access tokens, sorted by name.
     Tokens(Vec<TokenInfo>),
     LeaseOpened {
         lease: u64,
@@ -488,16 +489,16 @@ pub enum Response {
     },
     LockReleased,
     Locks {
-        /// Sorted by name of the lock.
+        /// One page of the held locks, sorted by the lock's name.
         holders: Vec<LockHolder>,
-        /// Whether there is another page.
+        /// Whether another page of locks follows.
         more: bool,
     },
     LockHolder(Option<LockHolder>),
     /// Answers [`Request::CreateStream`].
     StreamOpened {
         id: u64,
-        /// Whether this request created the stream.
+        /// `false` if a stream with this name existed already.
         is_new: bool,
     },
     /// Answers [`Request::CloseStream`], [`Request::DropStream`] and [`Request::TouchStream`].
@@ -505,9 +506,9 @@ pub enum Response {
     /// `None` if the stream does not exist.
     StreamInfo(Option<StreamInfo>),
     Streams {
-        /// Sorted by name.
+        /// One page of the named streams, sorted by name.
         streams: Vec<StreamInfo>,
-        /// Whether there is another page.
+        /// Whether another page of streams follows.
         more: bool,
     },
 }
@@ -523,14 +524,14 @@ pub enum Action<'a> {
     Subscribe,
     PutSnapshot,
     GetSnapshot,
-    /// Downloading the whole log, or the state of an embedded state machine.
+    /// Downloading the whole log, or the saved state of a state machine embedded in the node.
     Backup,
 }
 
 /// The least role that an action needs.
 ///
 /// Uploading a snapshot needs the same role as appending: both take disk space on every node.
-/// Deleting one needs the same role as trimming: the data cannot be had back.
+/// Deleting a snapshot needs the same role as trimming: both destroy data for good.
 #[must_use]
 pub fn role_needed(action: Action<'_>) -> Role {
     match action {
@@ -558,7 +559,7 @@ pub fn role_needed(action: Action<'_>) -> Role {
             | Request::LockHolder { .. }
             | Request::StreamInfo { .. }
             | Request::Streams { .. }
-            // Reading a stream counts as use.
+            // Readers may restart a stream's time to live, because reading counts as using it.
             | Request::TouchStream { .. },
         ) => Role::Read,
         Action::Append
@@ -574,7 +575,7 @@ pub fn role_needed(action: Action<'_>) -> Role {
             | Request::CloseStream { .. }
             | Request::DropStream { .. },
         ) => Role::Append,
-        // A backup contains sessions, and records that are trimmed but not yet deleted.
+        // Admin only: a backup exposes append sessions, and trimmed records that are still on disk.
         Action::Backup => Role::Admin,
         Action::Unary(
             Request::Transfer { .. }

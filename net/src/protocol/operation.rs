@@ -1,5 +1,5 @@
-//! Operations: requests that share one envelope, so that a feature adds no kind of stream and no
-//! variant to [`Request`](super::Request).
+//! Operations: named requests in a generic envelope. A new feature can add one without a new kind
+//! of stream or a new variant of [`Request`](super::Request).
 //!
 //! The client sends a u32 length and the envelope: the length of the operation's name (u8), the
 //! name, and the operation in bincode. The node answers as for a [call](super::call), with the
@@ -14,9 +14,10 @@ use crate::wire::{self, WireError};
 
 /// The lowest feature level at which nodes accept operations.
 pub const OPERATIONS_LEVEL: u32 = 7;
-/// Maximum size of an envelope, and of a reply: twice the largest value of a key.
+/// Maximum size of an encoded operation, and of its reply: twice the largest value of a key.
 pub const OPERATION_BYTES_MAX: usize = 2 << 20;
-/// Limit for the decoder, which counts each number with its size in memory.
+/// Size limit for bincode's decoder. It exceeds the wire limit because the decoder counts each
+/// integer with its size in memory, up to 8 times its encoded size.
 const DECODED_BYTES_MAX: usize = 8 * OPERATION_BYTES_MAX;
 
 /// A request with a typed reply. The encoding of a released operation never changes; a new version
@@ -28,22 +29,24 @@ pub trait Operation: Serialize + DeserializeOwned + Send + Sync + 'static {
     const ROLE: Role;
     /// Which node executes the operation, and whether it may be retried.
     const SEMANTICS: Semantics;
-    /// The result of a successful operation.
+    /// What the node sends back if the operation succeeds; at most [`OPERATION_BYTES_MAX`] encoded.
     type Reply: Serialize + DeserializeOwned + Send + 'static;
 }
 
-/// The effect of an operation on the cluster's state.
+/// Whether an operation changes the cluster's state, which decides whether the client may retry it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Semantics {
-    /// It changes nothing. Any node answers it.
+    /// The operation changes nothing. Any node answers it.
     Read,
-    /// A repetition has no further effect, so it is retried after a lost answer.
+    /// Repeating the operation has no further effect, so the client retries after a lost answer.
     Idempotent,
-    /// A repetition could undo a later change, so a lost answer makes the outcome unknown.
+    /// Repeating the operation could undo a later change. After a lost answer the client does not
+    /// retry, and reports an unknown outcome.
     AtMostOnce,
 }
 
-/// Encodes an operation with its name.
+/// Encodes an operation for the wire: the length of its name (u8), the name, and the operation in
+/// bincode.
 ///
 /// # Errors
 /// `too_large` if the envelope exceeds [`OPERATION_BYTES_MAX`].
@@ -56,7 +59,7 @@ pub fn seal<O: Operation>(operation: &O) -> Result<Bytes, Failure> {
     })
 }
 
-/// Splits an envelope into the operation's name and its encoding; `None` if it is malformed.
+/// Splits a received operation into its name and its bincode body; `None` if it is malformed.
 #[must_use]
 pub fn open(envelope: &[u8]) -> Option<(&str, &[u8])> {
     let (len, rest) = envelope.split_first()?;
@@ -64,7 +67,7 @@ pub fn open(envelope: &[u8]) -> Option<(&str, &[u8])> {
     Some((std::str::from_utf8(name).ok()?, body))
 }
 
-/// Decodes the operation in an envelope.
+/// Decodes the bincode body that [`open`] returned.
 ///
 /// # Errors
 /// `usage` if the bytes are not an `O`.
@@ -72,7 +75,7 @@ pub fn decode<O: Operation>(body: &[u8]) -> Result<O, Failure> {
     wire::decode::<DECODED_BYTES_MAX, O>(body).map_err(|cause| Failure::refused(ErrorCode::Usage, cause.to_string()))
 }
 
-/// Encodes the reply to an operation.
+/// Encodes an operation's reply in bincode, on the node.
 ///
 /// # Errors
 /// The reply exceeds [`OPERATION_BYTES_MAX`].
@@ -80,7 +83,7 @@ pub fn encode_reply<O: Operation>(reply: &O::Reply) -> Result<Bytes, Failure> {
     wire::encode::<OPERATION_BYTES_MAX>(reply).map(Bytes::from).map_err(unusable_reply)
 }
 
-/// Decodes the reply to an operation.
+/// Decodes an operation's reply from bincode, on the caller's side.
 ///
 /// # Errors
 /// The bytes are not a reply to an `O`.
@@ -88,7 +91,8 @@ pub fn decode_reply<O: Operation>(reply: &[u8]) -> Result<O::Reply, Failure> {
     wire::decode::<DECODED_BYTES_MAX, O::Reply>(reply).map_err(unusable_reply)
 }
 
-/// The operation was executed, but its caller cannot learn the result.
+/// The failure for a reply that cannot be encoded or decoded. The outcome is not *refused*, because
+/// the operation was executed.
 fn unusable_reply(cause: WireError) -> Failure {
     Failure::unknown(ErrorCode::Internal, cause.to_string())
 }

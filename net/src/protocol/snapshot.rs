@@ -11,14 +11,16 @@ use xxhash_rust::xxh3::Xxh3Default;
 
 use super::{Failure, LeaderView, MAX_MESSAGE_BYTES};
 
-/// A detail of the `out_of_range` failure with which a node reports that it has no saved state. Its
-/// value is 0 if no state machine is embedded in the node, and so in none of the cluster.
+/// Key of a [`Failure`] detail, sent when a node has no saved state of an embedded state machine to
+/// download. The value 0 means that the cluster's nodes embed no state machine at all.
 pub const STATE_MACHINES: &str = "state_machines";
-/// Size of a block's header.
+/// Size of the header of each block in a snapshot transfer: tag, padding, length and CRC32.
 pub const BLOCK_BYTES: usize = 12;
-/// Maximum size of a chunk. All chunks of a stored body except the last have this size.
+/// Maximum size of the chunks in which a snapshot is transferred. In a download, every chunk but
+/// the last has exactly this size.
 pub const CHUNK_BYTES: usize = 1 << 20;
-/// Payload size of the last block: length and digest of the body.
+/// Payload size of the block that ends a snapshot transfer: the snapshot's length and its digest,
+/// both u64.
 pub const END_BYTES: usize = 16;
 
 /// Metadata of a named snapshot.
@@ -26,59 +28,58 @@ pub const END_BYTES: usize = 16;
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct SnapshotInfo {
     pub name: String,
-    /// Random id of this upload.
+    /// Random id, which distinguishes this snapshot from others uploaded under the same name.
     pub id: u64,
     /// The snapshot includes all records before this offset.
     pub offset: u64,
-    /// Size of the body.
+    /// Size of the snapshot's data.
     pub bytes: u64,
-    /// XXH3-64 of the body.
+    /// XXH3-64 hash of the snapshot's data.
     pub digest: u64,
     /// When the snapshot was committed, in milliseconds since 1970, by the leader's clock.
     pub timestamp: u64,
 }
 
-/// Progress of a snapshot towards a majority of the nodes.
+/// Whether a snapshot has been replicated to a majority of the nodes yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum SnapshotState {
-    /// Durable on a majority. Downloads of the name return this snapshot.
+    /// Durable on a majority. A download by name returns this snapshot.
     Committed,
     /// Being replicated. It will replace the previous snapshot with the same name.
     Spreading,
 }
 
-/// An entry in the list of snapshots.
+/// One snapshot as listed by `Client::snapshots`: its metadata and how far it is replicated.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct SnapshotEntry {
     pub info: SnapshotInfo,
     pub state: SnapshotState,
-    /// Sorted names of the nodes on which the snapshot is durable, as far as the leader knows;
-    /// `None` if no leader answered. Not part of the list's encoding: the client fetches it with a
-    /// separate request.
+    /// Sorted names of the nodes that store the snapshot durably; `None` if the leader did not
+    /// answer. Not sent with the list: the client asks the leader in a separate request.
     #[serde(skip)]
     pub held_by: Option<Vec<String>>,
 }
 
-/// The request that uploads a snapshot.
+/// The first message of a snapshot upload. The client sends the data after [`PutAnswer::Go`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PutRequest {
     /// 1 to 64 letters, digits, `.`, `_` and `-`, starting with a letter, a digit or `_`.
     pub name: String,
     /// The snapshot includes all records before this offset.
     pub offset: u64,
-    /// Size of the body, if known. A node without enough disk space then refuses before the upload.
+    /// Size of the snapshot's data, if known. It lets a node that lacks disk space refuse early.
     pub bytes: Option<u64>,
 }
 
-/// An answer to an upload.
+/// A node's message during a snapshot upload. A successful upload gets `Go`, then `Done`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum PutAnswer {
-    /// The client may send the body. Always the first answer to an accepted upload; the second one
-    /// follows the body.
+    /// The node accepts the upload, and the client may send the data. A second answer with the
+    /// result follows once the data has arrived.
     Go,
     /// The snapshot is committed, and so durable on a majority.
     Done(SnapshotInfo),
@@ -88,49 +89,49 @@ pub enum PutAnswer {
     Failed(Failure),
 }
 
-/// The request that downloads a snapshot.
+/// The client's only message in a snapshot download. It can start at any chunk, to resume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GetRequest {
-    /// Empty for the newest saved state of the node's embedded state machine.
+    /// The snapshot's name. The empty name requests the newest saved state of the state machine
+    /// that is embedded in the node.
     pub name: String,
-    /// The snapshot's id, to resume a download.
+    /// The id of the snapshot whose download is resumed; `None` for the name's current snapshot.
     pub id: Option<u64>,
-    /// Index of the first chunk to send.
+    /// Index of the first 1 MiB chunk to send: 0, unless a download is resumed.
     pub chunk: u64,
 }
 
-/// An answer to a download: sent before the chunks, or after some of them if the download fails.
+/// A node's message in a snapshot download: `Begin` before the data, or `Failed` at any point.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub enum GetAnswer {
-    /// The chunks from the requested one on follow, then the end.
+    /// The download is accepted. The requested chunks follow, then a block with length and digest.
     Begin(SnapshotInfo),
     Failed(Failure),
 }
 
-/// The header of a block.
+/// The header of a block, the unit of framing in snapshot uploads and downloads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub enum BlockHead {
-    /// The payload is an encoded message.
+    /// The payload is a bincode message: a request or an answer.
     Message {
-        /// Size of the payload.
         len: usize,
         crc: u32,
     },
-    /// The payload is a chunk of the body.
+    /// The payload is the next piece of the snapshot's data, at most [`CHUNK_BYTES`].
     Chunk {
         /// Size of the payload, at least 1.
         len: usize,
         crc: u32,
     },
-    /// The end of the body. The payload is its length and digest.
+    /// The snapshot's data is complete. The payload is its total length and its digest.
     End { crc: u32 },
 }
 
 impl BlockHead {
-    /// Size of the payload.
+    /// Number of payload bytes that follow this header.
     #[must_use]
     pub fn len(self) -> usize {
         match self {
@@ -145,7 +146,7 @@ impl BlockHead {
         self.len() == 0
     }
 
-    /// Whether `bytes` is the payload, according to length and checksum.
+    /// Whether `bytes` have the length and the CRC32 that this header announces.
     #[must_use]
     pub fn holds(self, bytes: &[u8]) -> bool {
         let (BlockHead::Message { crc, .. } | BlockHead::Chunk { crc, .. } | BlockHead::End { crc }) = self;
@@ -172,19 +173,19 @@ impl BlockHead {
     }
 }
 
-/// Encodes a message as a block.
+/// Prepends a block header to an encoded request or answer.
 #[must_use]
 pub fn message_block(message: &[u8]) -> Bytes {
     block(1, message)
 }
 
-/// The header of a block with this chunk of at most [`CHUNK_BYTES`].
+/// The block header to send before `bytes`, a piece of a snapshot of at most [`CHUNK_BYTES`].
 #[must_use]
 pub fn chunk_head(bytes: &[u8]) -> Bytes {
     head(2, bytes).freeze()
 }
 
-/// The last block of a body with `total` bytes.
+/// Encodes the block that ends a snapshot transfer. `total` is the snapshot's size in bytes.
 #[must_use]
 pub fn end_block(total: u64, digest: u64) -> Bytes {
     let mut bytes = [0; END_BYTES];
@@ -193,7 +194,7 @@ pub fn end_block(total: u64, digest: u64) -> Bytes {
     block(3, &bytes)
 }
 
-/// Decodes the payload of the last block into the body's length and digest.
+/// Decodes the payload of [`BlockHead::End`] into the snapshot's size and digest.
 #[must_use]
 pub fn decode_end(bytes: [u8; END_BYTES]) -> (u64, u64) {
     let number = |at: usize| {
@@ -208,7 +209,7 @@ fn head(tag: u8, bytes: &[u8]) -> BytesMut {
     let mut head = BytesMut::with_capacity(BLOCK_BYTES);
     head.put_u8(tag);
     head.put_bytes(0, 3);
-    // Does not truncate: all callers pass less than 4 GiB.
+    // The cast is lossless: all callers pass less than 4 GiB.
     head.put_u32_le(bytes.len() as u32);
     head.put_u32_le(crc32fast::hash(bytes));
     head
@@ -228,13 +229,13 @@ pub struct BodyDigest {
 }
 
 impl BodyDigest {
-    /// Adds the next bytes.
+    /// Hashes the next bytes of the snapshot. The digest does not depend on how they are split.
     pub fn update(&mut self, bytes: &[u8]) {
         self.state.update(bytes);
         self.bytes += bytes.len() as u64;
     }
 
-    /// The number of bytes so far, and their digest.
+    /// The number of bytes hashed so far, and their digest.
     #[must_use]
     pub fn value(&self) -> (u64, u64) {
         (self.bytes, self.state.digest())

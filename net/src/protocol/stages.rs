@@ -2,41 +2,40 @@
 
 use serde::{Deserialize, Serialize};
 
-/// A stage of an append. Each record counts once, in microseconds.
+/// A stage of an append whose latency is measured, in microseconds and with one sample per record.
 ///
 /// [`Queue`](Stage::Queue), [`Commit`](Stage::Commit) and [`Answer`](Stage::Answer) are
 /// consecutive, and add up to the time that an append spends in the leader. The other stages are
-/// parts of `Commit`. Those of the followers overlap with the leader's own.
+/// parts of `Commit`. The followers' stages run concurrently with the leader's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum Stage {
-    /// Leader: from receiving and verifying an append until its frame is closed. The append waits
-    /// for the protocol thread, then for the previous write to finish. Measured for every eighth
-    /// append.
+    /// Leader: from receiving an append until the log entry that batches it is sealed. The append
+    /// waits for the protocol (Raft) thread, then for the previous disk write. Sampled for every
+    /// eighth append.
     Queue = 0,
-    /// Leader: from closing the frame until the protocol thread learns that it is durable on a
-    /// majority.
+    /// Leader: from sealing a log entry until the protocol (Raft) thread learns that it is durable
+    /// on a majority.
     Commit = 1,
-    /// Leader: from the commit until the protocol thread has passed the answers to the thread that
-    /// sends them.
+    /// Leader: from the commit until the protocol (Raft) thread has passed the acknowledgements to
+    /// the thread that sends them.
     Answer = 2,
-    /// Leader: from closing the frame until the log thread receives it. The protocol thread
-    /// computes the frame's header in this stage, and may do other work first.
+    /// Leader: from sealing a log entry until the thread that writes the log receives it. Meanwhile
+    /// the protocol (Raft) thread computes the entry's header, and may do other work.
     HandOver = 3,
-    /// Any node: from receiving the frame in the log thread until the write starts.
+    /// Any node: how long an entry waits in the thread that writes the log before its write starts.
     LogWait = 4,
-    /// Any node: write and sync.
+    /// Any node: writing an entry to the log file, and syncing it.
     Log = 5,
-    /// Any node: from the end of the sync until the protocol thread receives its completion.
+    /// Any node: from the end of the fsync until the protocol (Raft) thread learns of it.
     Report = 6,
-    /// Leader: from closing the frame until a follower's acknowledgement arrives, once per
-    /// follower. Includes both network directions and the follower's own `LogWait`, `Log` and
-    /// `Report`.
+    /// Leader: from sealing a log entry until a follower acknowledges it, one sample per follower.
+    /// Includes the network round trip and the follower's disk write.
     Follower = 7,
 }
 
 impl Stage {
-    /// All stages, in the order of their numbers.
+    /// All stages, in the order of their histograms in [`StageTimes`].
     pub const ALL: [Stage; 8] = [
         Stage::Queue,
         Stage::Commit,
@@ -48,7 +47,7 @@ impl Stage {
         Stage::Follower,
     ];
 
-    /// The name in JSON and in tables.
+    /// The stage's name in snake case, as printed in JSON and in tables.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -68,7 +67,8 @@ impl Stage {
 /// [`StageTimes::since`].
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct StageTimes {
-    /// Indexed by [`Stage`]. A node of another version may send fewer or more.
+    /// One histogram per stage, indexed by [`Stage`]. A node of another version may send fewer or
+    /// more.
     pub spreads: Vec<LatencyHistogram>,
 }
 
@@ -79,7 +79,7 @@ impl StageTimes {
         self.spreads.get(stage as usize).cloned().unwrap_or_default()
     }
 
-    /// The latencies recorded after `earlier`, a reading of the same process.
+    /// The latencies recorded since `earlier`, which must come from the same run of the same node.
     #[must_use]
     pub fn since(&self, earlier: &StageTimes) -> StageTimes {
         let nothing = LatencyHistogram::default();
@@ -104,10 +104,11 @@ pub type Spread = LatencyHistogram;
 /// Number of buckets in a [`LatencyHistogram`]. The last one counts all latencies of 18 minutes or
 /// more.
 pub const BUCKETS: usize = 432;
-/// Below this limit, each microsecond has a bucket of its own. Above it, each power of two has 16.
+/// Latencies below this limit get one histogram bucket per microsecond. Larger ones get 16 buckets
+/// per power of two.
 const EXACT_US: u64 = 32;
 
-/// The index of the bucket for a latency in microseconds.
+/// The index of the histogram bucket for `us` microseconds; always less than [`BUCKETS`].
 #[must_use]
 pub fn bucket_of(us: u64) -> usize {
     if us < EXACT_US {
@@ -124,14 +125,15 @@ fn middle_us(bucket: u16) -> u64 {
     if bucket < EXACT_US {
         return bucket;
     }
-    // Limits the shift: another version may send an index that is out of range.
+    // Capped so that the shift cannot overflow: a node of another version may send any bucket
+    // index.
     let power = ((bucket - EXACT_US) / 16).min(50);
     let width = 2 << power;
     (16 + (bucket - EXACT_US) % 16) * width + width / 2
 }
 
 impl LatencyHistogram {
-    /// Number of recorded latencies.
+    /// Number of recorded latencies, over all buckets.
     #[must_use]
     pub fn count(&self) -> u64 {
         self.counts.iter().map(|(_, count)| count).sum()
@@ -143,7 +145,8 @@ impl LatencyHistogram {
         self.sum_us as f64 / self.count().max(1) as f64
     }
 
-    /// The quantile `part`, from 0 to 1, in microseconds; 0 for an empty histogram.
+    /// The latency in microseconds at the quantile `part`, for example 0.99; 0 for an empty
+    /// histogram.
     #[must_use]
     pub fn quantile_us(&self, part: f64) -> u64 {
         let wanted = (self.count() as f64 * part).ceil().max(1.0) as u64;

@@ -13,7 +13,7 @@ use super::NodeValue;
 pub struct ClusterStatus {
     /// 32 hexadecimal digits; `None` if no node answered.
     pub cluster_id: Option<String>,
-    /// The leader in the newest term that any node reported.
+    /// Name of the leader in the newest term that any node reported.
     pub leader: Option<String>,
     /// All known nodes, sorted by name.
     #[serde(serialize_with = "with_more")]
@@ -29,20 +29,18 @@ pub struct NodeStatus {
     /// `HOST:PORT` for clients.
     pub address: Option<String>,
     pub peer_address: Option<String>,
-    /// Whether the node answered.
+    /// Whether the node answered the client's status request.
     pub reachable: bool,
     pub role: NodeRole,
     pub state: Option<NodeState>,
     pub term: Option<u64>,
-    /// Index of the last committed entry.
     pub commit_index: Option<u64>,
-    /// Index of the last written entry.
+    /// Index of the last entry written to the node's log, synced or not.
     pub last_index: Option<u64>,
-    /// Index of the last synced entry.
+    /// Index of the last entry that the node has fsynced.
     pub durable_index: Option<u64>,
-    /// Index of the last applied entry.
     pub applied_index: Option<u64>,
-    /// The offset of the first committed record.
+    /// Offset of the oldest committed record that is not trimmed.
     pub first_offset: Option<u64>,
     /// The offset after the last committed record.
     pub next_offset: Option<u64>,
@@ -51,11 +49,10 @@ pub struct NodeStatus {
     pub bytes: Option<u64>,
     /// Free space on the file system of the data directory.
     pub disk_free_bytes: Option<u64>,
-    /// The incarnation of the data directory, as 32 hexadecimal digits.
+    /// The random id of the node's data directory, as 32 hexadecimal digits.
     pub incarnation: Option<String>,
     pub pid: Option<u32>,
     pub version: Option<String>,
-    /// Time since the process started.
     pub uptime_ms: Option<u64>,
     /// Expiry of the node's certificate, in RFC 3339 format.
     pub certificate_expires: Option<String>,
@@ -65,9 +62,9 @@ pub struct NodeStatus {
     pub clock_ms: Option<u64>,
     /// The cluster's feature level, according to the node's log.
     pub feature_level: Option<u32>,
-    /// An error message if peers refuse this node, for example because it is a second process with
-    /// the same identity. For a node that does not answer: the reason for its permanent stop, if it
-    /// told its peers.
+    /// An error message about the node. A reachable node reports here that its peers refuse it, for
+    /// example as a second process with the same identity. For an unreachable node it is the reason
+    /// for a permanent stop, if the node told its peers.
     pub trouble: Option<String>,
     /// The first damaged range of the log, when `state` is `recovering` or `damaged`. Not part of
     /// the wire format: the client fetches it with [`Request::Damage`](super::Request::Damage).
@@ -78,9 +75,9 @@ pub struct NodeStatus {
     /// [`Request::Followers`](super::Request::Followers).
     #[serde(with = "json_only")]
     pub behind: Option<FollowerLag>,
-    /// Further fields by name, which JSON shows beside the others. Not part of the wire format: the
-    /// client fetches them with [`Request::NodeValues`](super::Request::NodeValues), which older
-    /// nodes do not support.
+    /// Status fields added in later versions, by name. JSON shows them like ordinary fields. The
+    /// client fetches them separately, with [`Request::NodeValues`](super::Request::NodeValues),
+    /// which older nodes do not support.
     #[serde(skip)]
     pub more: BTreeMap<String, Option<NodeValue>>,
 }
@@ -106,14 +103,14 @@ fn with_more<S: Serializer>(nodes: &[NodeStatus], to: S) -> Result<S::Ok, S::Err
     }))
 }
 
-/// Replication lag of a follower.
+/// How far a follower lags behind the leader, and whether the lag is growing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct FollowerLag {
     /// Entries of the leader's log that are not known to be durable on the follower.
     pub lag_entries: u64,
-    /// Checkpoints that the leader has sent since it leads, because it had already deleted the
-    /// entries that the follower needed.
+    /// Number of checkpoints (Raft snapshots) that the current leader has sent to this follower,
+    /// because it had already deleted the entries that the follower needed.
     pub checkpoints: u64,
     /// How long the lag has been growing, in milliseconds; 0 if it is not growing.
     pub growing_ms: u64,
@@ -127,10 +124,11 @@ impl FollowerLag {
     }
 }
 
-/// One checkpoint is normal after a long absence; a second one means that the follower fell behind
-/// again.
+/// A follower that needed this many checkpoints (Raft snapshots) from its leader cannot keep up.
+/// One is normal after a long absence; a second means that it fell behind again.
 const FALLS_BEHIND_CHECKPOINTS: u64 = 2;
-/// A follower that can keep up catches up with a burst in less time.
+/// A follower whose lag has grown for this long cannot keep up. The lag after a burst of appends
+/// stops growing sooner.
 const FALLS_BEHIND_GROWING_MS: u64 = 10_000;
 
 /// The former name of [`FollowerLag`].
@@ -142,18 +140,18 @@ pub type Behind = FollowerLag;
 pub struct DamagedRange {
     /// Index of the first unreadable entry.
     pub first: u64,
-    /// Index of the last unreadable entry; `None` if unknown. Less than `first` if no entry is
-    /// lost.
+    /// Index of the last unreadable entry; `None` if unknown. Less than `first` if the damaged
+    /// bytes contain no lost entry.
     pub last: Option<u64>,
     pub segment: String,
     /// Offset of the first damaged byte in the segment file.
     pub from: u64,
-    /// Offset after the last damaged byte.
+    /// Offset after the last damaged byte in the segment file.
     pub to: u64,
 }
 
-/// Serde functions for a field that exists only in JSON. It takes no byte on the wire, because
-/// released nodes do not know it.
+/// Serde functions for a field that exists only in JSON. The binary encoding skips the field,
+/// because released nodes do not know it.
 mod json_only {
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -175,7 +173,7 @@ impl NodeStatus {
     /// [`Client::status`](crate::client::Client::status).
     pub const UNREACHABLE_REASON: &str = "unreachable_reason";
 
-    /// The status of a node that did not answer.
+    /// The status of a node that did not answer: only its name and address are set.
     #[must_use]
     pub fn unreachable(name: impl Into<String>, address: Option<String>) -> NodeStatus {
         NodeStatus {
@@ -212,7 +210,7 @@ impl NodeStatus {
     }
 }
 
-/// Raft role of a node.
+/// A node's Raft role, or `Unknown` if the node did not answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum NodeRole {
@@ -228,7 +226,7 @@ pub enum NodeRole {
     Unknown,
 }
 
-/// Health of a node and its log.
+/// Whether a node works normally, has a damaged or incomplete log, or is out of disk space.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum NodeState {
@@ -236,7 +234,7 @@ pub enum NodeState {
     Ok,
     /// The node fetches missing entries from its peers, and has no vote until its log is complete.
     Recovering,
-    /// Recovery found damage that is not repaired from peers yet.
+    /// The node found damage in its log at startup, and has not repaired it from its peers yet.
     Damaged,
     /// The disk has no space for records. Reads, votes and trims continue.
     DiskFull,
@@ -247,7 +245,7 @@ pub enum NodeState {
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct NodeReport {
     pub status: NodeStatus,
-    /// 32 hexadecimal digits.
+    /// The cluster's random id, as 32 hexadecimal digits.
     pub cluster_id: String,
     /// The leader in `status.term`, if this node knows it.
     pub leader: Option<String>,
@@ -272,7 +270,7 @@ pub struct MemberReport {
 pub struct NodeStats {
     /// Resident anonymous memory.
     pub rss_anon_bytes: u64,
-    /// User and system CPU time, in microseconds.
+    /// User plus system CPU time of the process.
     pub cpu_us: u64,
     pub syncs: u64,
     pub frames: u64,
@@ -282,7 +280,7 @@ pub struct NodeStats {
     pub records_acked: u64,
 }
 
-/// The bounds of the committed log.
+/// The range of record offsets in the committed log, as one node reports it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct Bounds {

@@ -1,18 +1,20 @@
 //! Named streams: subsequences of the log, each with its own offsets from 0.
 //!
-//! An append to a stream is an ordinary append group. Its fence contains [`STREAM_BIT`] and the
-//! stream's id, and the metadata of its first record starts with a [`StreamHead`]. The client
-//! writes that header; the leader fills in the offset of the first record and links to two earlier
-//! groups of the stream. From the newest group a reader can therefore find all others, and software
-//! without support for streams can still read the records.
+//! An append to a stream is an ordinary append with two additions. Its `fence` field holds
+//! [`STREAM_BIT`] and the stream's id, and the metadata of its first record starts with a
+//! [`StreamHead`]. Software without support for streams can therefore still read the records.
+//!
+//! The client writes the header. The leader fills in the stream offset and links to two earlier
+//! appends of the stream, so that a reader can find all appends from the newest one.
 
 use serde::{Deserialize, Serialize};
 
 /// The lowest feature level at which nodes support streams.
 pub const STREAMS_LEVEL: u32 = 6;
-/// Flag in the fence of an append to a stream: the lower bits are the stream's id.
+/// Flag in an append's `fence` field. If it is set, the append belongs to a named stream, and the
+/// lower bits are the stream's id.
 pub const STREAM_BIT: u64 = 1 << 62;
-/// Whether this fence belongs to an append to a stream.
+/// Whether an append's `fence` field holds a stream id, as opposed to a fencing token.
 #[must_use]
 pub fn is_of_stream(fence: u64) -> bool {
     fence >> 62 == 1
@@ -20,7 +22,8 @@ pub fn is_of_stream(fence: u64) -> bool {
 
 /// Maximum length of a stream's name, in bytes.
 pub const STREAM_NAME_BYTES_MAX: usize = 512;
-/// Maximum length of a content type, a producer's id and an ordering key, in bytes.
+/// Maximum length in bytes of each of these texts of a stream: content type, producer id and
+/// ordering key.
 pub const STREAM_TEXT_BYTES_MAX: usize = 256;
 
 /// Whether `name` is valid: 1 to 512 bytes without control characters, and no empty segment, `.` or
@@ -32,14 +35,15 @@ pub fn is_stream_name(name: &str) -> bool {
         && name.split('/').all(|part| !matches!(part, "" | "." | ".."))
 }
 
-/// Identity and sequence number of an append by a producer, which make retries idempotent.
+/// The producer of an append to a stream, and the append's sequence number. They let the cluster
+/// detect a retried append.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Producer {
-    /// Chosen by the producer.
+    /// Identifies the producer across restarts. The producer chooses it.
     pub id: String,
     /// Incremented at each restart of the producer. A higher epoch fences off lower ones.
     pub epoch: u64,
-    /// Number of the append in its epoch, from 0.
+    /// Sequence number of the append within the producer's epoch, from 0.
     pub sequence: u64,
 }
 
@@ -50,16 +54,17 @@ pub struct StreamHead {
     pub name: String,
     /// Whether the stream is closed after these records.
     pub closes: bool,
-    /// Offset of the first record in the stream.
+    /// Stream offset of the append's first record. The leader fills it in.
     pub number: u64,
-    /// Link to the previous group of the stream: the log offset of its first record plus 1; 0 if
-    /// there is none.
+    /// Link to the stream's previous append: the log offset of that append's first record, plus 1.
+    /// 0 if there is no previous append.
     pub previous: u64,
-    /// Link to an earlier group, as in a skip list: any group is found in a few steps.
+    /// Skip-list link to an earlier append of the stream, encoded like `previous`. It lets a reader
+    /// reach any append in a few steps.
     pub jump: u64,
-    /// The fencing token of a lock that must be held; 0 for none.
+    /// The fencing token of a lock. The append is refused unless that lock is held. 0 for no lock.
     pub lock: u64,
-    /// Present if the append is idempotent.
+    /// Set if the append must be deduplicated by its producer's id and sequence number.
     pub producer: Option<Producer>,
     /// Ordering key: must be greater than that of the previous append. Empty for none.
     pub order: String,
@@ -71,7 +76,7 @@ const HAS_PRODUCER: u8 = 2;
 const NUMBERS_BYTES: usize = 36;
 
 impl StreamHead {
-    /// Encodes the header.
+    /// Encodes the header, which the caller puts before the metadata of the append's first record.
     ///
     /// # Panics
     /// Never: the limits of its texts keep the header below 64 KiB.
@@ -142,30 +147,30 @@ pub struct StreamAttributes {
     pub expires_ms: Option<u64>,
 }
 
-/// The fork point of a stream, which shares the earlier records of its source.
+/// Where a forked stream branches off its source stream, whose earlier records it shares.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct StreamSource {
     pub id: u64,
     /// The first offset at which the fork differs from its source.
     pub offset: u64,
-    /// If not 0, the fork's record at `offset` consists of this many bytes of the source's record
-    /// there.
+    /// Non-zero if the fork branches off inside a record: the fork's record at `offset` is then the
+    /// source's record, truncated to this many bytes.
     pub bytes: u32,
-    /// Link to the last group of the source that the fork shares, as in [`StreamHead::previous`]; 0
-    /// if there is none.
+    /// Link to the source's last append that the fork shares: the log offset of that append's first
+    /// record, plus 1. 0 if the fork shares nothing.
     pub place: u64,
 }
 
 impl StreamSource {
-    /// Offset of the first record that is appended to the fork.
+    /// Stream offset of the fork's first own record, after the records shared with its source.
     #[must_use]
     pub fn next_offset(&self) -> u64 {
         self.offset.saturating_add(u64::from(self.bytes > 0))
     }
 }
 
-/// Metadata of a stream.
+/// The state of a named stream: its identity, attributes, size and last use.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct StreamInfo {
@@ -174,15 +179,15 @@ pub struct StreamInfo {
     pub id: u64,
     pub attributes: StreamAttributes,
     pub next_offset: u64,
-    /// Total size of all records ever appended.
+    /// Total size of all records ever appended to the stream.
     pub bytes: u64,
     /// Whether the stream accepts no more records.
     pub is_closed: bool,
     /// Time of the last use, in milliseconds since 1970. Accurate to a tenth of the time to live.
     pub used_ms: u64,
-    /// The fork point, if the stream is a fork.
+    /// Where the stream branches off its source; `None` unless it is a fork.
     pub source: Option<StreamSource>,
-    /// Whether the stream is deleted, and kept only for its forks.
+    /// Whether the stream is deleted, and kept only because forks share its records.
     pub is_dropped: bool,
 }
 
@@ -190,13 +195,13 @@ pub struct StreamInfo {
 /// offsets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StreamStart {
-    /// The first untrimmed record.
+    /// The stream's oldest record that is not trimmed.
     Beginning,
     /// The end of the stream, after every record acknowledged before the request.
     End,
-    /// The record with this offset.
+    /// The record with this offset, counted within the stream and not within the log.
     Offset(u64),
-    /// This many records before the end.
+    /// This many of the stream's records before its end.
     Last(u64),
     /// The first record with this timestamp or a later one, in milliseconds since 1970.
     Time(u64),

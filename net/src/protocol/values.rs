@@ -11,22 +11,23 @@ use super::LatencyHistogram;
 /// The answer to [`Request::NodeValues`](super::Request::NodeValues).
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct NodeValues {
-    /// Additional fields of [`NodeStatus`](super::NodeStatus). Fields with an unknown value are
-    /// missing.
+    /// Additional fields of [`NodeStatus`](super::NodeStatus), by name. A field whose value the
+    /// node does not know is omitted.
     pub status: Vec<(String, NodeValue)>,
-    /// Metrics since the node's start.
+    /// The node's metrics by name, counted since its start.
     pub metrics: Vec<(String, NodeValue)>,
 }
 
-/// Maximum length of each list in [`NodeValues`]. That many names and numbers take a quarter of the
-/// largest message; the rest is for histograms.
+/// Maximum length of each list in [`NodeValues`]. It keeps the plain numbers within a quarter of
+/// the message size limit, which leaves room for histograms.
 pub const VALUES_MAX: usize = 256;
 
-/// A value in a report. No kind can be added, because released clients could not decode it.
+/// The value of a metric or of a status field. No variant can be added, because released clients
+/// could not decode it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub enum NodeValue {
-    /// The name contains the unit.
+    /// A number. Its unit is part of the name under which it is reported.
     Number(u64),
     Text(String),
     Flag(bool),
