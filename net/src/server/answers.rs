@@ -1,4 +1,5 @@
-//! The answers of one append stream, and the number of groups that are still unanswered.
+//! The queue of answers that a node sends on one append stream, and the count of unanswered
+//! appends.
 
 use std::sync::{Arc, Mutex};
 
@@ -11,30 +12,32 @@ use crate::lock::lock;
 use crate::protocol::append::{ANSWER_BYTES, Ack, Answer, Rejection, encode_answer};
 use crate::protocol::{ErrorCode, Failure};
 
-/// Answers one append group. Costs no task and no allocation. Several answers can wake their stream
-/// once.
+/// The handle with which the service answers one append, from any thread. It needs neither a task
+/// nor an allocation.
 #[derive(Debug)]
 pub struct AppendReply {
     answers: Arc<Answers>,
-    /// The group's size, charged to the limits of its connection, its client and the node.
+    /// Counts the append's bytes against three memory limits until it is answered: those of its
+    /// connection, its client and the node.
     _charges: [Charge; 3],
     client: u64,
     session: u64,
     sequence: u64,
     answered: bool,
-    /// Sent instead of a conflict: see [`AppendReply::refuse_with`].
+    /// If set, replaces a `conflict` answer from the service: see [`AppendReply::refuse_with`].
     refusal: Option<Box<Failure>>,
 }
 
 impl AppendReply {
-    /// Answers the group. The answer is sent together with all others that are ready.
+    /// Answers the append. The answer is sent in one write with all others that are ready.
     pub fn done(self, result: Result<Ack, Rejection>) {
         drop(self.done_deferred(result));
     }
 
-    /// Answers the group without waking its stream, which happens when the returned value is
-    /// dropped. A caller with several answers drops that after the last one, so that the stream
-    /// sends all of them at once. `None` if an earlier answer has not been sent yet.
+    /// Queues the answer without waking the task that sends it. Dropping the returned value wakes
+    /// that task, so a caller can queue several answers and have them sent in one write.
+    ///
+    /// Returns `None` if no wake-up is needed, because earlier answers are still queued.
     pub fn done_deferred(mut self, result: Result<Ack, Rejection>) -> Option<DeferredWake> {
         self.answer(result)
     }
@@ -45,26 +48,27 @@ impl AppendReply {
         self.done_deferred(result)
     }
 
-    /// The client's number, from 1. It is the same for all connections of a client, as long as
-    /// there is one.
+    /// The number that the listener gave the appending client, from 1. All connections of a client
+    /// share it. It may change once the client has no connection left.
     #[must_use]
     pub fn client(&self) -> u64 {
         self.client
     }
 
-    /// The group's session.
+    /// The id of the append's session, which is the index of the log entry that opened the session.
     #[must_use]
     pub fn session(&self) -> u64 {
         self.session
     }
 
-    /// The group's sequence number.
+    /// The append's sequence number within its session, from 1.
     #[must_use]
     pub fn sequence(&self) -> u64 {
         self.sequence
     }
 
-    /// Sends `refusal` instead of the service's answer, if that is a conflict with the log.
+    /// Makes this reply send `refusal` if the service answers `conflict`. Other answers are
+    /// unchanged.
     pub(super) fn refuse_with(mut self, refusal: Failure) -> AppendReply {
         self.refusal = Some(Box::new(refusal));
         self
@@ -86,14 +90,14 @@ impl AppendReply {
 impl Drop for AppendReply {
     fn drop(&mut self) {
         if !self.answered {
-            // The service dropped the group because it is shutting down, and may have stored it.
-            // The client can safely retry under its session.
+            // The service is shutting down and dropped the reply, so the append may or may not be
+            // stored. The client can retry safely, because its session detects duplicates.
             drop(self.answer(Err(Rejection::Unsure)));
         }
     }
 }
 
-/// Wakes a stream with answers to send, when dropped.
+/// When dropped, wakes the task that sends the queued answers of an append stream.
 #[derive(Debug)]
 #[must_use = "if it is dropped at once, each answer is sent alone"]
 pub struct DeferredWake(Arc<Answers>);
@@ -109,8 +113,8 @@ impl Drop for DeferredWake {
 pub(super) struct Answers {
     state: Mutex<State>,
     ready: Notify,
-    /// Notified when [`Answers::room`] may resolve: answers were sent, or the stream became
-    /// trusted.
+    /// Wakes [`Answers::room`] when another append may be readable: answers were sent, or an append
+    /// was accepted.
     room_changed: Notify,
 }
 
@@ -119,14 +123,15 @@ struct State {
     /// Encoded answers that are ready to be sent.
     buffer: BytesMut,
     unanswered: usize,
-    /// Number of refused groups, reset by [`Answers::room`] and [`Answers::take_refused`]. Refusals
-    /// for which the client is not responsible do not count.
+    /// Number of appends refused through the client's fault, since [`Answers::room`] or
+    /// [`Answers::take_refused`] last reset it.
     refused: u32,
-    /// Whether the last answered group was accepted.
+    /// Whether the last answered append was accepted. Otherwise the stream may have only a few
+    /// unanswered appends.
     trusted: bool,
-    /// No more groups will arrive.
+    /// No more appends will be read from the stream.
     complete: bool,
-    /// The client reads no more answers.
+    /// The client has stopped reading, so answers are discarded.
     closed: bool,
 }
 
@@ -137,12 +142,12 @@ impl State {
     }
 }
 
-/// Maximum size of the answers that are ready or outstanding on a stream: 20,000 usual ones, more
-/// than a busy client has in flight. A client that does not read its answers is stopped here.
+/// Maximum size of a stream's unsent answers, counting those still to come: about 20,000 answers,
+/// more than a busy client has in flight. It stops a client that appends without reading answers.
 const UNREAD_BYTES_MAX: usize = 1 << 20;
 
 impl Answers {
-    /// Registers a group, and returns its reply.
+    /// Counts one more unanswered append, and returns the handle that answers it.
     pub(super) fn reply(
         self: &Arc<Self>,
         client: u64,
@@ -161,14 +166,14 @@ impl Answers {
         }
     }
 
-    /// Adds an answer for the whole stream.
+    /// Queues a rejection of the whole stream, which is sent with session 0 and sequence 0.
     pub(super) fn push_for_stream(&self, rejection: Rejection) {
         lock(&self.state).unanswered += 1;
         self.push(&Answer { session: 0, sequence: 0, result: Err(rejection) });
         self.ready.notify_one();
     }
 
-    /// Marks the end of the groups: [`Answers::next`] ends when all are answered.
+    /// Records that no more appends will arrive. [`Answers::next`] ends once all are answered.
     pub(super) fn finish(&self) {
         lock(&self.state).complete = true;
         self.ready.notify_one();
@@ -181,8 +186,8 @@ impl Answers {
         state.buffer = BytesMut::new();
     }
 
-    /// Waits until another group may be read: the client has read enough answers, and its last
-    /// groups were accepted. Returns the number of refused groups since the last call.
+    /// Waits until the stream is below its limits on unanswered appends and unsent answers. Returns
+    /// the number of appends refused since the last call.
     pub(super) async fn room(&self) -> u32 {
         loop {
             {
@@ -195,12 +200,12 @@ impl Answers {
         }
     }
 
-    /// The number of refused groups since the last call of this or of [`Answers::room`].
+    /// Returns the number of refused appends, and resets it. [`Answers::room`] resets it, too.
     pub(super) fn take_refused(&self) -> u32 {
         std::mem::take(&mut lock(&self.state).refused)
     }
 
-    /// Takes all answers that are ready, and waits for at least one. `None` when all groups are
+    /// Waits for at least one answer, and takes all that are queued. `None` when all appends are
     /// answered and no more will arrive.
     pub(super) async fn next(&self) -> Option<BytesMut> {
         loop {
@@ -218,7 +223,7 @@ impl Answers {
         }
     }
 
-    /// Adds an answer. Returns whether the stream must be woken.
+    /// Queues an answer. Returns whether the task that sends answers must be woken.
     fn push(&self, answer: &Answer) -> bool {
         let mut state = lock(&self.state);
         state.unanswered = state.unanswered.saturating_sub(1);
@@ -281,7 +286,7 @@ mod tests {
         }
         let reader = answers.clone();
         let read = tokio::spawn(async move { decoded(reader.next().await.unwrap()).len() });
-        // The reader waits here. The first answer would wake it.
+        // Lets the spawned reader start waiting, so that a wake-up by the first answer would show.
         tokio::task::yield_now().await;
         let mut deferred = Vec::new();
         for reply in replies {
@@ -301,7 +306,8 @@ mod tests {
         let failed = |code, text| Err(Rejection::Failed(Failure::refused(code, text)));
         for (told, expected) in [
             (failed(ErrorCode::Conflict, "offset"), failed(ErrorCode::Conflict, "no JSON")),
-            // An earlier copy of the group is stored.
+            // An acknowledgement passes unchanged: it means that an earlier attempt stored the
+            // append.
             (Ok(ack), Ok(ack)),
             (failed(ErrorCode::DiskFull, "full"), failed(ErrorCode::DiskFull, "full")),
         ] {

@@ -1,4 +1,4 @@
-//! One append stream: receives groups, and sends their answers.
+//! One append stream: receives append groups (batches of records), and sends their answers.
 //!
 //! Before the bytes of a group are read, its length is checked and charged to the limits of the
 //! connection, the client and the node. The bytes stay in the chunks in which they arrive, unless
@@ -29,28 +29,29 @@ pub(super) struct AppendContext {
     pub(super) limits: Arc<ClientLimits>,
     pub(super) name: Arc<str>,
     pub(super) window: ReceiveWindow,
-    /// Limits the unanswered groups of the connection.
+    /// Limits the bytes of the connection's unanswered appends.
     pub(super) connection: Arc<ByteBudget>,
-    /// Limits the unanswered groups of the client, on all its connections.
+    /// Limits the bytes of the client's unanswered appends, over all its connections.
     pub(super) client: Arc<ByteBudget>,
     pub(super) number: u64,
-    /// Limits the unanswered groups of all clients.
+    /// Limits the bytes of the unanswered appends of all clients.
     pub(super) server: Arc<ByteBudget>,
-    /// Limits the number of append streams.
+    /// Limits the number of open append streams on the connection.
     pub(super) streams: Semaphore,
     pub(super) max_record_bytes: usize,
-    /// Whether answers contain their group's position in the stream: see
-    /// [`StreamKind::NumberedAppend`].
+    /// Whether answers identify an append by its position in the stream, instead of by session and
+    /// sequence number: see [`StreamKind::NumberedAppend`].
     ///
     /// [`StreamKind::NumberedAppend`]: crate::protocol::StreamKind::NumberedAppend
     pub(super) is_numbered: bool,
-    /// Becomes true when the node shuts down: no more groups are read, but the received ones are
-    /// answered.
+    /// Becomes true when the node shuts down. No more appends are read then, but those already
+    /// received are answered.
     pub(super) draining: watch::Receiver<bool>,
 }
 
 impl AppendContext {
-    /// The context of a client's connection, or of a stream that another node forwards.
+    /// Creates the limits for the appends of one client connection, or of one stream that another
+    /// node forwards.
     pub(super) fn new<S>(context: &ServerContext<S>, caller: &Caller, window: ReceiveWindow) -> AppendContext {
         let (number, client) = context.client_limits.appends(&caller.name);
         AppendContext {
@@ -68,10 +69,11 @@ impl AppendContext {
         }
     }
 
-    /// Counts refused groups, and waits while the client exceeds the rate of refusals.
+    /// Charges `refused` appends to the client's rate limit for refusals, and sleeps if it is
+    /// exceeded.
     async fn delay_after_refusals(&self, refused: u32) {
         let wait = self.limits.delay_after_refusals(&self.name, refused);
-        // Sleeping takes at least a millisecond, even for zero.
+        // Skips a zero wait, because tokio's sleep would still take a millisecond.
         if !wait.is_zero() {
             tokio::time::sleep(wait).await;
         }
@@ -98,11 +100,12 @@ pub(super) async fn serve_checked<S: Service>(
     }
 }
 
-/// Serves an append stream to its end.
+/// Reads appends from a stream, passes them to the service, and writes the answers, until the
+/// stream ends.
 ///
 /// # Errors
-/// The client's bytes are not append groups, or a group is incomplete for too long. The connection
-/// is closed then.
+/// The client's bytes are malformed, or an append stays incomplete for too long. The caller then
+/// closes the connection.
 async fn serve<S: Service>(
     service: &S,
     context: &AppendContext,
@@ -128,7 +131,7 @@ async fn serve<S: Service>(
     tokio::pin!(reader, writer);
     let (ended, reads_answers) = tokio::select! {
         ended = &mut reader => (ended, true),
-        // Both of these end when the client reads no more answers.
+        // `writer` and `stopped` each end when the client stops reading answers.
         () = &mut writer => (Ok(()), false),
         _ = stopped => (Ok(()), false),
     };
@@ -139,7 +142,7 @@ async fn serve<S: Service>(
     ended
 }
 
-/// Refuses a whole append stream.
+/// Sends one rejection for the whole append stream and finishes it, without reading any append.
 async fn refuse(rejection: Rejection, mut send: impl StreamWriter) {
     let answers = Answers::default();
     answers.push_for_stream(rejection);
@@ -163,8 +166,8 @@ async fn read_groups<S: Service>(
     mut recv: impl StreamReader,
 ) -> Result<(), Violation> {
     let mut chunks = ChunkQueue::default();
-    // Refusals on earlier streams count, too. Otherwise a client could evade the limit with new
-    // streams.
+    // Waits out the delay for appends refused on the client's earlier streams. Otherwise a client
+    // could evade that rate limit by opening new streams.
     context.delay_after_refusals(0).await;
     let mut place = 0;
     loop {
@@ -222,27 +225,27 @@ async fn read_groups<S: Service>(
     }
 }
 
-/// Replaces a group that must not be stored by one whose condition can never hold.
+/// Replaces an invalid append by a stand-in that the service can never store, because it expects an
+/// unreachable offset.
 ///
-/// The service looks for an earlier copy before it checks the condition. A group that an earlier
-/// version has stored is therefore acknowledged when the client retries it, and any other one is
-/// answered with `failure`.
+/// The append may be the retry of one that an earlier version accepted. The service checks for
+/// duplicates first, so it acknowledges such a retry. Otherwise the client gets `failure`.
 fn never_stored(group: &Group, reply: AppendReply, failure: Failure) -> (Group, AppendReply) {
     let mut builder = GroupBuilder::new();
-    // Cannot fail: an empty record always fits.
+    // Cannot fail: an empty record always fits into an empty builder.
     let _ = builder.push(&[], &[]);
     let (session, sequence) = (group.header().session, group.header().sequence);
     let spec = GroupHeaderSpec { session, sequence, expected_offset: Some(UNREACHABLE_OFFSET), fence: None };
     (builder.finish(spec), reply.refuse_with(failure))
 }
 
-/// The largest offset that a group can expect. No log reaches it.
+/// The largest expected offset that an append can encode. No log reaches it.
 const UNREACHABLE_OFFSET: u64 = u64::MAX - 1;
 
-/// Reads the `len` bytes of a group; `None` if the stream ends before.
+/// Reads the `len` bytes of one append; `None` if the stream ends first.
 ///
-/// The client must keep sending, and finish before a deadline, because an incomplete group holds
-/// its charges. It must not send tiny pieces, because each packet costs as much as a full one.
+/// Sending too slowly is a violation, because an incomplete append holds memory budget. So is
+/// sending tiny pieces, because a tiny packet costs the node as much as a full one.
 async fn read_group(
     chunks: &mut ChunkQueue,
     recv: &mut impl StreamReader,
@@ -269,15 +272,15 @@ async fn read_group(
     }
 }
 
-/// Decodes and verifies a group. The error is a message for the user.
+/// Decodes an append and verifies its checksum. The error is a message for the user.
 pub(crate) fn parse(parts: Vec<Bytes>, crc: u32) -> Result<Group, String> {
-    // The number of records follows the length. Here it only decides whether to join the chunks;
-    // `Group` verifies it.
+    // Peeks at the record count in bytes 4..8 of the header. It is unverified here, and only
+    // decides whether the chunks are copied into one buffer.
     let count = peek::<8>(&parts).map_or(0, |head| u32::from_le_bytes([head[4], head[5], head[6], head[7]]));
     Group::parse_checked(body_for(parts, count as usize), crc).map_err(|cause| cause.to_string())
 }
 
-/// The size of the first record that exceeds the limit.
+/// The payload size of the first record that exceeds `limit`; `None` if all records fit.
 pub(crate) fn too_large(group: &Group, limit: usize) -> Option<usize> {
     if group.body().len() <= limit {
         return None;
@@ -285,11 +288,13 @@ pub(crate) fn too_large(group: &Group, limit: usize) -> Option<usize> {
     group.records().map(|record| record.payload_len()).find(|size| *size > limit)
 }
 
-/// Waits for more bytes. Returns the number of chunks; 0 if the stream has ended or was lost.
+/// Reads more bytes from the stream into `chunks`. Returns the number of chunks read; 0 if the
+/// stream has ended or was lost.
 async fn fill(chunks: &mut ChunkQueue, recv: &mut impl StreamReader, window: &ReceiveWindow) -> usize {
     let mut parts = [const { Bytes::new() }; CHUNKS_PER_READ];
     let count = recv.read(&mut parts).await;
-    // Counted at once and not per group, because a group may be hundreds of windows long.
+    // Reported after each read, so that the flow-control window can grow in the middle of an
+    // append. One append may be hundreds of times larger than the window.
     window.read(parts[..count].iter().map(Bytes::len).sum());
     parts.into_iter().take(count).for_each(|part| chunks.push(part));
     count
@@ -303,19 +308,20 @@ impl Drop for CloseOnDrop<'_> {
     }
 }
 
-/// Minimum rate at which a client must send a group: 512 kbit/s.
+/// Minimum rate at which a client must send the bytes of an append: 512 kbit/s.
 const GROUP_BYTES_PER_SECOND: usize = 64 << 10;
-/// Maximum number of append streams on a connection. A client needs one, and a second one while it
-/// switches between them. Each may hold a window of unread bytes.
+/// Maximum number of append streams on a connection. Each may buffer a flow-control window of
+/// unread bytes. A correct client needs one stream, and two while it replaces it.
 const STREAMS_MAX: usize = 8;
-/// Memory that a group takes besides its bytes: its place in queues, and its answer.
+/// Memory charged for each append on top of its bytes, for its queue entries and its answer.
 pub(super) const GROUP_OVERHEAD_BYTES: usize = 256;
-/// Number of packets that one read from the socket returns on most systems.
+/// Maximum number of chunks per read from a stream. Most systems return this many packets from one
+/// read of the socket.
 const CHUNKS_PER_READ: usize = 32;
-/// A group may arrive in this many pieces of any size, and one more for each [`PIECE_BYTES`]. A
-/// correct client fills its packets, except for the last one of each write.
+/// Number of pieces in which any append may arrive. It gets one more for every [`PIECE_BYTES`]
+/// received. Correct clients stay below that, because they fill their packets.
 const PIECES_FREE: usize = 32;
 const PIECE_BYTES: usize = 64;
-/// After this time without another byte of a group, its client is considered dead or hostile:
-/// correct clients write a whole group at once.
+/// A client that pauses this long in the middle of an append is considered dead or hostile. Correct
+/// clients write a whole append at once.
 const GROUP_STALL: Duration = Duration::from_secs(10);

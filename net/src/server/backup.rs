@@ -14,15 +14,15 @@ use crate::protocol::feed::ItemHead;
 use crate::protocol::{ErrorCode, MAX_MESSAGE_BYTES};
 use crate::wire;
 
-/// A backup that the service has accepted.
+/// What [`Service::backup`] returns: the header, the checkpoint and the entries to send.
 #[derive(Debug)]
 pub struct OpenedBackup {
-    /// The range of the backup, and other metadata.
+    /// Sent to the client first: the range of log entries, and the size of the checkpoint.
     pub head: BackupHead,
-    /// The state before the first entry. Its size is in the header.
+    /// The replicated state before the backup's first log entry; empty if no checkpoint is sent.
     pub checkpoint: Bytes,
-    /// The frames from `head.first` to `head.last`, verified, in batches of some hundred kilobytes.
-    /// The channel is closed when the client has disconnected.
+    /// The verified log entries `head.first..=head.last`, in batches of some hundred kilobytes. The
+    /// receiver is dropped when the client disconnects.
     pub frames: mpsc::Receiver<Result<Vec<Frame>, Failure>>,
 }
 
@@ -73,6 +73,6 @@ async fn write(send: &mut quinn::SendStream, bytes: Bytes) -> Result<(), ChunkWr
     write_all(send, bytes, WRITE_STALL).await
 }
 
-/// After this time without progress, a client is considered stuck. It would otherwise block a
-/// thread of the node.
+/// A backup is aborted when its client reads nothing for this long. Otherwise the client would
+/// block a thread of the node.
 const WRITE_STALL: Duration = Duration::from_secs(30);

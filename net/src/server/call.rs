@@ -12,7 +12,7 @@ use crate::protocol::operation::OPERATION_BYTES_MAX;
 use crate::protocol::{Action, MAX_MESSAGE_BYTES, StreamKind};
 use crate::wire;
 
-/// Serves a stream with one call or operation.
+/// Serves a stream that carries one operation, or one call to the program that embeds the node.
 ///
 /// # Errors
 /// The client's bytes are not a valid request.
@@ -30,15 +30,15 @@ pub(super) async fn serve<S: Service>(
     let limit = if kind == StreamKind::Call { CALL_BYTES_MAX } else { OPERATION_BYTES_MAX };
     let read = read_value(context, appends, &mut recv, (u32::from_le_bytes(len) as usize, limit)).await?;
     let Some((request, _charge)) = read else { return Ok(()) };
-    // A client that cancels the call stops the stream, which drops the call here.
+    // Resolves if the client cancels. The pending call is then dropped.
     let stopped = send.stopped();
     let answer = async {
         if kind == StreamKind::Operation {
             return operate(context, caller, request).await;
         }
         check_role(&caller, Action::Append)?;
-        // Dropped at once: the program may take long, and the client needs its permits for other
-        // requests.
+        // Waits for the client's request limits, but releases the permit at once. The embedding
+        // program may take long, and must not block the client's other requests.
         drop(streams::acquire_permit(context, &caller).await);
         context.service.call(caller, request).await
     };
@@ -63,8 +63,8 @@ pub(super) async fn serve<S: Service>(
     Ok(())
 }
 
-/// Executes an operation, subject to the caller's limits. The service checks the role, because only
-/// it knows the operations.
+/// Executes an operation within the caller's request limits. The caller's role is not checked here:
+/// only the service knows which role each operation needs.
 async fn operate<S: Service>(
     context: &ServerContext<S>,
     caller: Caller,

@@ -1,8 +1,9 @@
-//! Limits for each client: connections, subscriptions, windows, sessions, requests and refusals.
+//! Per-client limits on connections, subscriptions, flow-control windows, new sessions, requests
+//! and refused appends.
 //!
 //! A client is identified by the name in its certificate. One client can use three quarters of the
-//! node's capacity, because many clusters serve a single program. The last quarter is left for the
-//! others. Rate limits bound what a faulty or hostile client costs the node.
+//! node's capacity, because many clusters serve a single program. The last quarter is left for
+//! other clients. Rate limits bound what a faulty or hostile client costs the node.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -14,17 +15,17 @@ use crate::byte_budget::ByteBudget;
 use crate::lock::lock;
 use crate::rate_limit::TokenBucket;
 
-/// Limits for all clients together, except where noted.
+/// The node's capacity. Each limit is for all clients together, unless its comment says otherwise.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Totals {
-    /// Connections after their handshake.
+    /// Maximum number of connections that have completed their handshake.
     pub(super) connections: usize,
     pub(super) subscriptions: usize,
-    /// Total size of the windows, in addition to the minimum ones.
+    /// Bytes by which all QUIC flow-control windows together may exceed their minimum sizes.
     pub(super) window_bytes: u64,
-    /// Unanswered append groups of one client, in bytes.
+    /// Maximum bytes of unanswered appends for one client.
     pub(super) append_bytes: usize,
-    /// Unanswered append groups of one connection, in bytes.
+    /// Maximum bytes of unanswered appends for one connection.
     pub(super) connection_bytes: usize,
 }
 
@@ -40,7 +41,8 @@ struct State {
     connections: usize,
     subscriptions: usize,
     window_bytes: u64,
-    /// Clients by name. A client without resources and recent activity is removed.
+    /// Clients by name. When the map gets large, disconnected clients without recent activity are
+    /// removed.
     clients: HashMap<Arc<str>, Client>,
     last_number: u64,
 }
@@ -59,32 +61,33 @@ impl State {
 struct Client {
     number: u64,
     connections: usize,
-    /// Connections over TCP: at most as many as over QUIC.
+    /// Number of the client's TCP connections. It may open one for each of its QUIC connections.
     tcp_connections: usize,
     subscriptions: usize,
     sessions: TokenBucket,
     requests: TokenBucket,
     refusals: TokenBucket,
-    /// While the client exceeds the limit for refusals: when its next append stream may be read.
+    /// When the next of the client's append streams may be read. Used only while the client is
+    /// throttled for too many refused appends.
     next_read: Instant,
     violations: TokenBucket,
-    /// Limits new connections after too many violations.
+    /// Rate limit on new connections, applied after too many protocol violations.
     probation: TokenBucket,
-    /// Limits the unanswered append groups. A group is charged before its first byte is read, so a
-    /// client that never completes its groups exhausts only its own limit.
+    /// Limits the bytes of the client's unanswered appends. An append is charged before it is read,
+    /// so a client that never completes its appends blocks only itself.
     appends: Arc<ByteBudget>,
     active_requests: Arc<Semaphore>,
     downloads: Arc<Semaphore>,
     local_appends: LocalAppends,
 }
 
-/// Limits for a client's appends that arrive over HTTP. Together they count as those of one
+/// Limits for a client's appends over HTTP. All its HTTP requests share the limits of one QUIC
 /// connection.
 #[derive(Debug, Clone)]
 pub(super) struct LocalAppends {
-    /// Admits appends one after the other, as on a stream.
+    /// A single permit, so that appends reach the service one at a time and in order.
     pub(super) turn: Arc<Semaphore>,
-    /// Limits the unanswered appends.
+    /// Limits the bytes of the unanswered appends.
     pub(super) bytes: Arc<ByteBudget>,
 }
 
@@ -112,13 +115,14 @@ impl Client {
         }
     }
 
-    /// Whether the rate limits are in the same state as for a new client.
+    /// Whether the client's rate limits have fully recovered, so that forgetting it changes
+    /// nothing.
     fn is_idle(&mut self, now: Instant) -> bool {
         [&mut self.sessions, &mut self.refusals, &mut self.violations].into_iter().all(|bucket| bucket.is_full(now))
     }
 }
 
-/// Why a client gets no other connection or subscription.
+/// Why a client is denied another connection or subscription.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum LimitReached {
     /// All clients together have reached the limit.
@@ -128,8 +132,8 @@ pub(super) enum LimitReached {
 }
 
 impl LimitReached {
-    /// The error message for a client that gets no other of these `things`. `setting` is the name
-    /// of the limit.
+    /// The error message for the client. `things` names the resource, for example "subscriptions",
+    /// and `setting` names the setting that limits it.
     pub(super) fn sentence(&self, things: &str, setting: &str) -> String {
         match self {
             LimitReached::All { limit } => {
@@ -164,8 +168,8 @@ impl ClientLimits {
         Ok(self.reserve(name, Resource::Connection))
     }
 
-    /// Counts a connection over TCP, until the reservation is dropped. `None` if the client has no
-    /// QUIC connection for it.
+    /// Counts a TCP connection, until the reservation is dropped. `None` if the client already has
+    /// as many TCP connections as QUIC connections.
     pub(super) fn connect_tcp(self: &Arc<Self>, name: &Arc<str>) -> Option<Reservation> {
         let mut state = lock(&self.state);
         let client = state.clients.get_mut(name).filter(|client| client.tcp_connections < client.connections)?;
@@ -184,20 +188,19 @@ impl ClientLimits {
         Ok(self.reserve(name, Resource::Subscription))
     }
 
-    /// The client's number, and the limit on its unanswered append groups.
+    /// The number that identifies the client, and the byte budget for its unanswered appends.
     pub(super) fn appends(&self, name: &Arc<str>) -> (u64, Arc<ByteBudget>) {
         let mut state = lock(&self.state);
         let client = state.client(name, &self.totals);
         (client.number, client.appends.clone())
     }
 
-    /// The limits for the client's appends that arrive over HTTP.
     pub(super) fn local_appends(&self, name: &Arc<str>) -> LocalAppends {
         lock(&self.state).client(name, &self.totals).local_appends.clone()
     }
 
-    /// Admits one request, or returns how long it must wait. There is no limit while no other
-    /// client is connected.
+    /// Applies the client's request rate limit: admits one request, or returns how long it must
+    /// wait. The limit is off while no other client is connected.
     pub(super) fn request(&self, name: &Arc<str>) -> Result<(), Duration> {
         let now = Instant::now();
         let mut state = lock(&self.state);
@@ -206,28 +209,29 @@ impl ClientLimits {
         if client.connections == all || client.requests.take(now) { Ok(()) } else { Err(client.requests.wait(now)) }
     }
 
-    /// Limits the client's requests that the service processes concurrently.
+    /// The semaphore that limits how many of the client's requests run at the same time.
     pub(super) fn active_requests(&self, name: &Arc<str>) -> Arc<Semaphore> {
         lock(&self.state).client(name, &self.totals).active_requests.clone()
     }
 
-    /// Limits the client's concurrent downloads of snapshots.
+    /// The semaphore that limits how many snapshots the client downloads at the same time.
     pub(super) fn downloads(&self, name: &Arc<str>) -> Arc<Semaphore> {
         lock(&self.state).client(name, &self.totals).downloads.clone()
     }
 
-    /// Reserves `bytes` for the first additional window of a connection, if available.
+    /// Reserves `bytes` to enlarge a connection's flow-control window for the first time. `None` if
+    /// the budget that all clients share is exhausted.
     pub(super) fn reserve_window(self: &Arc<Self>, name: &Arc<str>, bytes: u64) -> Option<Reservation> {
         self.take_window(name, bytes, self.totals.window_bytes)
     }
 
-    /// Reserves `bytes` for a further window of a connection, if available. The last quarter is
-    /// left for the first ones.
+    /// Reserves `bytes` to enlarge a flow-control window that was enlarged before. This can use
+    /// only three quarters of the budget, so that other connections can still enlarge theirs once.
     pub(super) fn reserve_extra_window(self: &Arc<Self>, name: &Arc<str>, bytes: u64) -> Option<Reservation> {
         self.take_window(name, bytes, self.totals.window_bytes / 4 * 3)
     }
 
-    /// Whether a new connection could reserve `bytes` for a window.
+    /// Whether the budget for flow-control windows has `bytes` left. Reserves nothing.
     pub(super) fn has_window(&self, bytes: u64) -> bool {
         lock(&self.state).window_bytes.saturating_add(bytes) <= self.totals.window_bytes
     }
@@ -241,7 +245,8 @@ impl ClientLimits {
         })
     }
 
-    /// Admits the opening of one session, or returns how long it must wait.
+    /// Applies the client's rate limit for new append sessions: admits one, or returns how long it
+    /// must wait.
     pub(super) fn open_session(&self, name: &Arc<str>) -> Result<(), Duration> {
         let now = Instant::now();
         let mut state = lock(&self.state);
@@ -249,15 +254,17 @@ impl ClientLimits {
         if client.sessions.take(now) { Ok(()) } else { Err(client.sessions.wait(now)) }
     }
 
-    /// Counts refused append groups of a stream that has ended.
+    /// Charges `count` refused appends to the client's rate limit, without computing a delay. For
+    /// streams that have ended.
     pub(super) fn add_refusals(&self, name: &Arc<str>, count: u32) {
         lock(&self.state).client(name, &self.totals).refusals.force_take(count, Instant::now());
     }
 
-    /// Counts refused append groups. Returns how long their stream must not be read.
+    /// Charges `count` refused appends to the client's rate limit. Returns how long the caller must
+    /// wait before it reads the stream again.
     ///
-    /// While a client exceeds the limit, its streams are read one after another. If all were read
-    /// at the same moment, their groups would delay those of other clients by many milliseconds.
+    /// The delays of a throttled client's streams are staggered. If all streams resumed at once,
+    /// their appends would delay other clients by many milliseconds.
     pub(super) fn delay_after_refusals(&self, name: &Arc<str>, count: u32) -> Duration {
         let now = Instant::now();
         let mut state = lock(&self.state);
@@ -272,15 +279,16 @@ impl ClientLimits {
         at - now
     }
 
-    /// Counts a connection that was closed for a deliberate violation.
+    /// Counts a connection that was closed for a protocol violation that no correct client causes.
     pub(super) fn add_violation(&self, name: &Arc<str>) {
         let now = Instant::now();
         lock(&self.state).client(name, &self.totals).violations.force_take(1, now);
     }
 
-    /// Admits a new connection, or returns how long the client must wait. After many violations one
-    /// connection a second is admitted, until the bucket for violations is half full again. Correct
-    /// connections do not prolong this.
+    /// Admits a new connection, or returns how long the client must wait.
+    ///
+    /// A client with many protocol violations gets one connection per second, until its token
+    /// bucket for violations has refilled by half. Only further violations prolong that.
     pub(super) fn admit(&self, name: &Arc<str>) -> Result<(), Duration> {
         let now = Instant::now();
         let mut state = lock(&self.state);
@@ -296,7 +304,7 @@ impl ClientLimits {
         lock(&self.state).clients.values().map(|client| client.tcp_connections).sum()
     }
 
-    /// Total size of the reserved windows.
+    /// Total bytes that all connections have reserved to enlarge their flow-control windows.
     pub(super) fn window_bytes(&self) -> u64 {
         lock(&self.state).window_bytes
     }
@@ -321,12 +329,13 @@ fn check(all: usize, own: usize, limit: usize) -> Result<(), LimitReached> {
     Ok(())
 }
 
-/// The part of a limit that one client can use. At least one, so that a limit of one is usable.
+/// The part of a node-wide limit that one client can use: three quarters, but at least 1.
 fn share(limit: usize) -> usize {
     (limit - limit / 4).max(1)
 }
 
-/// A resource of a client, released on drop.
+/// Counts a connection, a subscription or flow-control window bytes against the limits, until it is
+/// dropped.
 #[derive(Debug)]
 pub(super) struct Reservation {
     limits: Arc<ClientLimits>,
@@ -362,43 +371,45 @@ impl Drop for Reservation {
     }
 }
 
-/// Sessions that one client can open per second. A script that runs a command for each record stays
-/// below it. The cluster keeps a few thousand sessions, and evicts the least recently used one for
-/// a new one.
+/// Append sessions that one client can open per second. Limited because the cluster keeps only a
+/// few thousand sessions, and each new one may evict another. A script that runs one command per
+/// record stays below the limit.
 const SESSIONS_PER_SECOND: u32 = 64;
-/// Sessions that one client can open at once, for the start of a program with many appenders.
+/// Append sessions that one client can open in a burst, as when a program starts many appenders.
 const SESSIONS_AT_ONCE: u32 = 512;
-/// Requests of one client per second, and in a burst, while others are connected. A request with
-/// its stream takes 50 us of the thread that serves all clients, so this is a tenth of its time.
+/// Rate limit and burst size for one client's requests, while other clients are connected. At 50 us
+/// per request, one client can take a tenth of the thread that serves all clients.
 const REQUESTS_PER_SECOND: u32 = 2048;
 /// Maximum number of concurrent requests of one client. A request takes about 20 us, so those of
 /// other clients wait for a millisecond at most.
 const REQUESTS_AT_ONCE: usize = 64;
-/// Refused append groups of one client per second. A refusal costs the node as much as a record.
+/// Refused appends per second beyond which a client is throttled. Refusing an append costs the node
+/// as much as storing a record.
 const REFUSALS_PER_SECOND: u32 = 4096;
-/// Refused append groups of one client in a burst. All groups that a correct client has in flight
-/// are refused when its session ends, or when its conditional append loses a race against another
-/// client.
+/// Refused appends that a client may cause in a burst. Large, because a correct client has all its
+/// in-flight appends refused when its session ends or a conditional append fails.
 const REFUSALS_AT_ONCE: u32 = 16_384;
-/// Maximum number of unanswered groups on a stream whose last group was refused, or whose first one
-/// is not answered yet. Refusals are counted when they are answered: without this limit, a client
-/// could have a hundred thousand more groups in flight by then. Callers that share a stream and
-/// lose races for an expected offset are hardly affected, because one success lifts the limit.
+/// Maximum number of unanswered appends on a stream that is new, or whose last append was refused.
+/// One accepted append lifts the limit.
+///
+/// The rate limit for refusals sees an append only when it is answered. Without this limit, a
+/// client could have sent a hundred thousand more by then.
 pub(super) const UNTRUSTED_GROUPS: usize = 16;
-/// Interval between reads of the streams of a client that exceeds the limit: long enough for the
-/// refusals that one read can cause.
+/// Interval at which the streams of a client that is throttled for refused appends are resumed. It
+/// is the time in which the rate limit allows [`UNTRUSTED_GROUPS`] more refusals.
 const READS_APART: Duration = Duration::from_millis(1000 * UNTRUSTED_GROUPS as u64 / REFUSALS_PER_SECOND as u64 + 1);
-/// Limits the additional delay when many streams of a client wait.
+/// Maximum delay that a throttled client's stream gets from queueing behind its other streams.
 const EXTRA_DELAY_MAX: Duration = Duration::from_secs(1);
-/// Connections of one client per second that may be closed for violations. Each costs a handshake,
-/// and as much as its limits allow after it.
+/// Rate limit for one client's connections that end in a protocol violation. Each costs the node a
+/// handshake, plus the work done before the violation.
 const VIOLATIONS_PER_SECOND: u32 = 1;
 const VIOLATIONS_AT_ONCE: u32 = 16;
-/// Maximum number of concurrent downloads of snapshots. Each holds two chunks and an open file.
+/// Maximum number of concurrent snapshot downloads on a node. Each holds 2 MiB of buffers and an
+/// open file.
 pub(super) const DOWNLOADS_MAX: usize = 16;
-/// Maximum number of concurrent downloads of one client, on all its connections.
+/// Maximum number of concurrent snapshot downloads of one client, over all its connections.
 pub(super) const CLIENT_DOWNLOADS_MAX: usize = DOWNLOADS_MAX * 3 / 4;
-/// Number of known clients from which on idle ones are removed.
+/// Once this many clients are tracked, idle ones are removed at each new connection.
 const CLIENTS_REMEMBERED: usize = 4096;
 
 #[cfg(test)]

@@ -45,8 +45,8 @@ pub(super) async fn serve<S: Service>(context: Arc<ServerContext<S>>, connection
     let mut draining = context.draining.clone();
     let greeted = tokio::select! {
         greeted = tokio::time::timeout(context.handshake_timeout, exchange_hellos(&context, &connection)) => greeted,
-        // A node that shuts down does not wait for the hello, because a client that dials several
-        // nodes does not send one to all of them.
+        // At shutdown, do not wait for the client's hello. It may never come: a client dials
+        // several nodes, and does not greet all of them.
         _ = draining.wait_for(|draining| *draining) => {
             connection.close(CLOSE_SHUTDOWN.into(), b"the node is shutting down");
             return;
@@ -55,8 +55,8 @@ pub(super) async fn serve<S: Service>(context: Arc<ServerContext<S>>, connection
     match greeted {
         Ok(Ok(())) => {}
         Ok(Err(sentence)) => {
-            // A client that dials several nodes concurrently closes all connections but the first
-            // one that answers.
+            // A connection closed before the hello is normal, and logged only for debugging: a
+            // client dials several nodes and keeps the first that answers.
             if connection.close_reason().is_some() {
                 tracing::debug!(client = %caller.name, "connection lost before the hello: {sentence}");
             } else {
@@ -74,7 +74,7 @@ pub(super) async fn serve<S: Service>(context: Arc<ServerContext<S>>, connection
     tokio::select! {
         () = push_leader(context.service.leader(), &connection) => {}
         violation = accept_streams(&context, &caller, &connection) => {
-            // The streams of a lost connection end prematurely, which is no violation.
+            // If the connection is already lost, a truncated stream is not the client's fault.
             if let Some(violation) = violation.filter(|_| connection.close_reason().is_none()) {
                 let Violation { sentence, is_deliberate } = violation;
                 if is_deliberate {
@@ -93,8 +93,9 @@ pub(super) async fn serve<S: Service>(context: Arc<ServerContext<S>>, connection
     }
 }
 
-/// Whether a client may connect again after violations on its earlier connections. A refused
-/// connection is closed with a delay, during which it counts against the client's limit.
+/// Applies the rate limit for clients with many protocol violations. Returns `false` after closing
+/// a refused connection. The close is delayed, and the connection counts against the client's
+/// connection limit meanwhile.
 async fn is_admitted<S>(context: &ServerContext<S>, caller: &Caller, connection: &quinn::Connection) -> bool {
     let Err(wait) = context.client_limits.admit(&caller.name) else { return true };
     tokio::select! {
@@ -112,7 +113,8 @@ async fn is_admitted<S>(context: &ServerContext<S>, caller: &Caller, connection:
     false
 }
 
-/// The client to which the certificate belongs, and its expiry.
+/// Returns the client that a verified certificate names, and the certificate's expiry. Fails unless
+/// it is a client certificate of this cluster.
 pub(super) fn caller_of(verified: Verified, welcome: &Welcome) -> Result<(Caller, UnixTime), String> {
     match verified.identity {
         Identity::Client(client) if client.cluster == welcome.cluster => {
@@ -146,7 +148,7 @@ async fn exchange_hellos<S: Service>(context: &ServerContext<S>, connection: &qu
     if has_common_version { Ok(()) } else { Err("no common protocol version".to_owned()) }
 }
 
-/// Sends the current leader to the client, and every change of it.
+/// Tells the client who the leader is, at first and after every leader change.
 async fn push_leader(mut views: watch::Receiver<LeaderView>, connection: &quinn::Connection) {
     let push = async {
         let mut send = connection.open_uni().await.ok()?;
@@ -158,12 +160,13 @@ async fn push_leader(mut views: watch::Receiver<LeaderView>, connection: &quinn:
         }
     };
     let _: Option<()> = push.await;
-    // The connection or the service is closing. Open streams continue until they end.
+    // Announcements have stopped, because the connection or the service is closing. Returning now
+    // would cancel the connection's other streams.
     connection.closed().await;
 }
 
-/// Accepts streams until the connection ends or the node shuts down. Returns the violation for
-/// which the connection must be closed.
+/// Accepts streams until the connection ends or the node shuts down. Returns `Some` if a stream
+/// violated the protocol, and the caller must close the connection.
 async fn accept_streams<S: Service>(
     context: &Arc<ServerContext<S>>,
     caller: &Caller,
@@ -171,7 +174,7 @@ async fn accept_streams<S: Service>(
 ) -> Option<Violation> {
     let limits = &context.client_limits;
     let budget = WindowBudget { limits: limits.clone(), name: caller.name.clone() };
-    // A client that may not append sends only small requests.
+    // A read-only client sends only small requests, so its receive window never needs to grow.
     let may_append = caller.role >= role_needed(Action::Append);
     let largest = if may_append { context.receive_bytes } else { RECEIVE_WINDOW_MIN };
     let window = ReceiveWindow::new(connection.clone(), budget.clone(), largest);
@@ -200,22 +203,23 @@ async fn accept_streams<S: Service>(
     None
 }
 
-/// Waits until the answers to all appends have been received. Other streams are cancelled.
+/// At shutdown, waits a limited time for the client to receive the answers to its appends. Other
+/// streams are cancelled.
 async fn drain(appends: &AppendContext, tasks: &mut JoinSet<Result<(), Violation>>) {
     let answered = async {
         while appends.connection.used() > 0 && tasks.join_next().await.is_some() {}
-        // The answers are sent, but a close would discard those that have not been received yet.
+        // Gives the answers time to arrive: closing the connection discards those still in transit.
         tokio::time::timeout(DELIVERY, async { while tasks.join_next().await.is_some() {} }).await
     };
     let _ = tokio::time::timeout(DRAIN, answered).await;
 }
 
-/// Maximum delay before a connection of a client with many violations is refused.
+/// Maximum delay before refusing a connection of a client with many protocol violations.
 const REFUSAL_DELAY_MAX: Duration = Duration::from_secs(1);
-/// Maximum number of requests on a connection that are read concurrently. An incomplete request
-/// holds its bytes.
+/// Maximum number of requests on a connection that are read concurrently. It bounds the memory held
+/// by partly received requests.
 const REQUESTS_READ_AT_ONCE: usize = 8;
 /// How long a node that shuts down waits for the service to answer appends.
 const DRAIN: Duration = Duration::from_secs(3);
-/// How long it then waits until the client has received the answers.
+/// How long a node that shuts down waits for its last answers to reach the client.
 const DELIVERY: Duration = Duration::from_millis(500);

@@ -1,4 +1,5 @@
-//! State shared by all connections of a listener, and the reasons to close one.
+//! State shared by all client connections of a listener, and the protocol violations that close a
+//! connection.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,29 +15,30 @@ use crate::rate_limit::LogLimiter;
 pub(super) struct ServerContext<S> {
     pub(super) service: S,
     pub(super) welcome: Welcome,
-    /// Limits the unanswered append groups of all clients.
+    /// Limits the bytes of the unanswered appends of all clients.
     pub(super) appends: Arc<ByteBudget>,
-    /// Maximum size of the unanswered append groups of one connection.
+    /// Maximum bytes of unanswered appends on one connection.
     pub(super) connection_bytes: usize,
     pub(super) max_record_bytes: usize,
     pub(super) handshake_timeout: Duration,
-    /// An upload of a snapshot fails after this time without a complete block.
+    /// A snapshot upload fails if its next chunk takes longer than this to arrive.
     pub(super) upload_idle: Duration,
     /// Limits concurrent downloads of snapshots.
     pub(super) downloads: Semaphore,
     pub(super) draining: watch::Receiver<bool>,
     pub(super) client_limits: Arc<ClientLimits>,
-    /// Maximum receive window of a connection.
+    /// Size to which a connection's QUIC receive window may grow.
     pub(super) receive_bytes: u64,
-    /// Send window of a subscription, a backup or a snapshot.
+    /// Bytes that each subscription, backup or snapshot download adds to its connection's send
+    /// window.
     pub(super) transfer_bytes: u64,
     /// Rate limit for log lines about refused clients and protocol violations.
     pub(super) lines: LogLimiter,
 }
 
 impl<S> ServerContext<S> {
-    /// Runs `write` if the rate limit allows another line about clients. Its argument is a note
-    /// about the number of suppressed lines.
+    /// Calls `write` to log a line about a client, unless the rate limit suppresses it. `write`
+    /// gets a suffix for the line that says how many lines were suppressed, if any.
     pub(super) fn log(&self, write: impl FnOnce(&str)) {
         match self.lines.allow() {
             Some(0) => write(""),
@@ -50,8 +52,8 @@ impl<S> ServerContext<S> {
 #[derive(Debug)]
 pub(super) struct Violation {
     pub(super) sentence: String,
-    /// Whether only a faulty or hostile client can cause it, whatever its version and network. Many
-    /// such violations limit the client's connections.
+    /// Whether the violation proves a faulty or hostile client, as opposed to another version or a
+    /// bad network. After many such violations, the client's new connections are rate-limited.
     pub(super) is_deliberate: bool,
 }
 
@@ -67,7 +69,6 @@ impl From<String> for Violation {
     }
 }
 
-/// Checks that the caller's role allows the action.
 pub(super) fn check_role(caller: &Caller, action: Action<'_>) -> Result<(), Failure> {
     caller.check_role(role_needed(action))
 }

@@ -1,8 +1,8 @@
 //! Flow control of client connections: the sizes of QUIC's receive and send windows.
 //!
-//! The thread that serves all clients also receives and decrypts the bytes in a window. A
-//! connection therefore starts with a small window, which grows as the node reads from it. A client
-//! whose streams are not read keeps the small one.
+//! One thread serves all clients, and it must receive and decrypt whatever a window lets a client
+//! send. A connection therefore starts with a small receive window, which grows only as the node
+//! reads from the connection.
 
 use std::pin::pin;
 use std::sync::{Arc, Mutex};
@@ -18,7 +18,7 @@ pub(super) const RECEIVE_WINDOW_MIN: u64 = 64 << 10;
 /// The initial send window of a connection: large enough for several packets in flight.
 pub(super) const SEND_WINDOW_MIN: u64 = 128 << 10;
 
-/// Reserves a client's additional windows from the budget that all clients share.
+/// A client's handle to the node-wide memory budget for enlarging QUIC flow-control windows.
 #[derive(Debug, Clone)]
 pub(super) struct WindowBudget {
     pub(super) limits: Arc<ClientLimits>,
@@ -30,7 +30,8 @@ impl WindowBudget {
         self.limits.reserve_window(&self.name, bytes)
     }
 
-    /// Reserves a further window for a connection that already has one.
+    /// Reserves `bytes` for a connection whose window was enlarged before. This fails earlier than
+    /// `take`, to leave budget for other connections.
     fn take_extra(&self, bytes: u64) -> Option<Reservation> {
         self.limits.reserve_extra_window(&self.name, bytes)
     }
@@ -39,8 +40,8 @@ impl WindowBudget {
 /// The receive window of one connection. It doubles whenever a whole window was read quickly, as in
 /// TCP's receive buffer autotuning.
 pub(super) struct ReceiveWindow {
-    /// `None` for a stream that another node forwards: the window of that node's connection does
-    /// not change.
+    /// The connection whose window is adjusted. `None` for a forwarded stream and for TCP, where
+    /// there is no window to adjust.
     connection: Option<quinn::Connection>,
     budget: WindowBudget,
     growth: Mutex<Growth>,
@@ -52,26 +53,29 @@ impl ReceiveWindow {
         ReceiveWindow { connection: Some(connection), budget, growth: Mutex::new(Growth::new(largest, Instant::now())) }
     }
 
-    /// The window of a stream that another node forwards, or of one over TCP.
+    /// A placeholder that never grows, for a stream without its own QUIC connection: one that
+    /// another node forwards, or one over TCP.
     pub(super) fn of_another_connection(budget: WindowBudget) -> ReceiveWindow {
         let growth = Mutex::new(Growth::new(RECEIVE_WINDOW_MIN, Instant::now()));
         ReceiveWindow { connection: None, budget, growth }
     }
 
-    /// Waits for `ready` while a stream is not read. If that takes long, the window grows to its
-    /// maximum, so that the unread bytes do not block the other streams of the connection.
+    /// Awaits `ready` on behalf of a stream that is not read meanwhile. If that takes long, the
+    /// receive window grows to its maximum, so that the stream's unread bytes do not block the
+    /// connection's other streams.
     pub(super) async fn wait<T>(&self, ready: impl Future<Output = T>) -> T {
         let mut ready = pin!(ready);
         loop {
             match tokio::time::timeout(LONG_WAIT, &mut ready).await {
                 Ok(done) => return done,
-                // Retried, because the budget may be exhausted at first.
+                // Tried after every timeout, because the budget for larger windows may be exhausted
+                // at first.
                 Err(_) => self.grow(|growth, take| growth.widen(growth.largest, take)),
             }
         }
     }
 
-    /// Counts `bytes` that were read from any stream of the connection.
+    /// Records that `bytes` were read from a stream of the connection, which may grow the window.
     pub(super) fn read(&self, bytes: usize) {
         let Some(connection) = &self.connection else { return };
         self.grow(|growth, take| {
@@ -96,10 +100,10 @@ impl ReceiveWindow {
 struct Growth {
     largest: u64,
     window: u64,
-    /// Bytes read since the last time that a whole window was read.
+    /// Bytes read in the current measurement, which ends when they reach the size of the window.
     read: u64,
     since: Instant,
-    /// The reservation for the part beyond the minimum window.
+    /// Budget reserved for growing beyond the minimum window; `None` until the first growth.
     reserved: Option<Reservation>,
 }
 
@@ -108,8 +112,9 @@ impl Growth {
         Growth { largest, window: RECEIVE_WINDOW_MIN, read: 0, since: now, reserved: None }
     }
 
-    /// The new window after a whole one was read; `None` if it does not grow. If that took longer
-    /// than `quick` and [`FAST_READ`], the window does not slow the client down.
+    /// Decides whether the window grows, after a window's worth of bytes was read, and returns the
+    /// new size. It does not grow if reading took longer than both `quick` and [`FAST_READ`],
+    /// because then the window is not what limits the client.
     fn after_whole_window(
         &mut self,
         now: Instant,
@@ -126,7 +131,8 @@ impl Growth {
             return None;
         }
         if self.reserved.is_none() {
-            // Reserves the maximum at once, because the window reaches it within a few round trips.
+            // Reserves budget for the largest window at once: a growing window reaches that size
+            // within a few round trips.
             self.reserved = Some(take(self.largest - RECEIVE_WINDOW_MIN)?);
         }
         self.window = wider.min(self.largest);
@@ -134,16 +140,16 @@ impl Growth {
     }
 }
 
-/// The send window of one connection. Each subscription, backup or snapshot adds a share to it.
+/// The QUIC send window of one connection. It grows by a fixed share for each subscription, backup
+/// or snapshot download, as far as the node's budget allows.
 ///
-/// When a send window is full, quinn wakes the waiting streams in the wrong order: the last one
-/// first. With several slow subscriptions on a connection, some streams, and even answers to
-/// appends, could wait for seconds. With a share for each transfer, a stream waits only for its own
-/// reader. The budget of all clients limits the shares.
+/// This keeps the window from filling up. When it is full, quinn wakes the most recently blocked
+/// stream first, so slow subscriptions could delay other streams, even answers to appends, for
+/// seconds.
 pub(super) struct SendWindow {
     connection: quinn::Connection,
     budget: WindowBudget,
-    /// Size of the share of each transfer.
+    /// Bytes that each subscription, backup or snapshot download adds to the send window.
     transfer_bytes: u64,
     state: Mutex<Sending>,
 }
@@ -155,14 +161,15 @@ struct Sending {
 }
 
 impl SendWindow {
-    /// Starts with the minimum window, which is enough for answers. Each transfer adds
-    /// `transfer_bytes`.
+    /// Starts with the minimum send window, which is enough for answers to requests. Each
+    /// subscription, backup or snapshot download later adds `transfer_bytes`.
     pub(super) fn new(connection: quinn::Connection, budget: WindowBudget, transfer_bytes: u64) -> SendWindow {
         let state = Mutex::new(Sending { transfers: 0, bytes: SEND_WINDOW_MIN });
         SendWindow { connection, budget, transfer_bytes, state }
     }
 
-    /// Adds a transfer, with its share of the window if the budget allows it.
+    /// Enlarges the send window for one more subscription, backup or snapshot download, if the
+    /// node's budget allows it. Dropping the result undoes that.
     pub(super) fn add_transfer(&self) -> WindowShare<'_> {
         let mut state = lock(&self.state);
         let reserved = match state.transfers {
@@ -172,8 +179,8 @@ impl SendWindow {
         self.widen(&mut state, self.transfer_bytes, reserved)
     }
 
-    /// Adds a share for a long transfer to a distant client: the bandwidth-delay product of the
-    /// path. `None` if the client is nearby, or the budget is exhausted.
+    /// Enlarges the send window by the path's bandwidth-delay product, for a long transfer to a
+    /// distant client. `None` if the client is nearby, or the node's budget is exhausted.
     pub(super) fn add_long_path(&self) -> Option<WindowShare<'_>> {
         let bytes = bandwidth_delay_bytes(min_rtt(&self.connection));
         if bytes < LONG_PATH_BYTES {
@@ -193,7 +200,7 @@ impl SendWindow {
     }
 }
 
-/// A transfer's share of a [`SendWindow`], removed on drop.
+/// The bytes that one transfer added to a [`SendWindow`]. The window shrinks again on drop.
 pub(super) struct WindowShare<'a> {
     window: &'a SendWindow,
     bytes: u64,
@@ -201,8 +208,8 @@ pub(super) struct WindowShare<'a> {
 }
 
 impl WindowShare<'_> {
-    /// Shrinks the window by this share. The reservation stays until drop, for the bytes that are
-    /// still in flight.
+    /// Removes this share from the send window. Its memory budget stays reserved until drop,
+    /// because its bytes may still be in flight.
     fn close(&mut self) {
         let bytes = std::mem::take(&mut self.bytes);
         if self.reserved.is_some() {
@@ -220,12 +227,13 @@ impl Drop for WindowShare<'_> {
     }
 }
 
-/// Adds the share for a long path to a subscription that has much to send.
+/// Enlarges the send window while a distant subscriber catches up with the log.
 pub(super) struct LongPathWindow<'a> {
     window: &'a SendWindow,
-    /// Bytes sent since the client was last at the end of the log.
+    /// Bytes sent since the subscriber last reached the end of the log.
     sent: usize,
-    /// `Some(None)` if the share was requested but not granted. It is requested only once.
+    /// The enlargement of the send window. `Some(None)` if it was denied: it is not requested again
+    /// until the subscriber has caught up.
     share: Option<Option<WindowShare<'a>>>,
 }
 
@@ -234,7 +242,8 @@ impl<'a> LongPathWindow<'a> {
         LongPathWindow { window, sent: 0, share: None }
     }
 
-    /// Counts `bytes` that are about to be sent.
+    /// Counts `bytes` that are about to be sent. Beyond [`LONG_TRANSFER_BYTES`], tries to enlarge
+    /// the send window.
     pub(super) fn add_sent(&mut self, bytes: usize) {
         self.sent = self.sent.saturating_add(bytes);
         if self.sent > LONG_TRANSFER_BYTES {
@@ -242,25 +251,28 @@ impl<'a> LongPathWindow<'a> {
         }
     }
 
-    /// Shrinks the window, because the client has reached the end of the log.
+    /// Undoes the enlargement of the send window. Called when the subscriber has caught up.
     pub(super) fn close(&mut self) {
         if let Some(Some(share)) = &mut self.share {
             share.close();
         }
     }
 
-    /// Releases the share once its bytes are acknowledged. The next long transfer requests another
-    /// one.
+    /// Frees the memory budget of the enlarged window, and restarts the count of sent bytes. Call
+    /// it only when the bytes in flight fit into the smaller window.
     pub(super) fn release(&mut self) {
         (self.sent, self.share) = (0, None);
     }
 }
 
-/// Twice the amount after which a client itself switches to a connection with larger windows.
+/// A subscriber that is sent this much without catching up gets a larger send window. Twice the
+/// threshold at which the client library moves to a connection with larger windows by itself.
 const LONG_TRANSFER_BYTES: usize = 2 * CATCH_UP_BYTES;
-/// A client that takes longer to fill the minimum window sends less than 650 kB a second.
+/// The receive window grows only if a client fills it within this time, or within two round trips.
+/// For the minimum window, that takes 650 kB/s.
 const FAST_READ: Duration = Duration::from_millis(100);
-/// A longer wait widens the window. A cluster with a leader accepts an append sooner.
+/// If a stream is left unread for this long, the receive window grows to its maximum. A cluster
+/// with a leader accepts an append sooner.
 const LONG_WAIT: Duration = Duration::from_millis(100);
 
 #[cfg(test)]
@@ -275,7 +287,7 @@ mod tests {
         WindowBudget { limits: ClientLimits::new(totals), name: "app".into() }
     }
 
-    /// The new window after `read` bytes were read within `took`.
+    /// Simulates reading `read` bytes in the time `took`. Returns the new window size if it grew.
     fn after(growth: &mut Growth, budget: &WindowBudget, read: u64, took: Duration) -> Option<u64> {
         growth.read = read;
         growth.after_whole_window(growth.since + took, Duration::ZERO, &|bytes| budget.take(bytes))

@@ -1,10 +1,11 @@
 //! Forwarding: for clients that cannot reach the leader, a follower relays their streams to it.
 //!
-//! The follower has authenticated the client, and sends its name and role to the leader. The leader
-//! trusts them, because only a node of the cluster can open such a stream. It checks the role and
-//! applies all limits as for its own clients. Only streams that need the leader are forwarded:
-//! requests, appends, changes of keys, calls, operations and
-//! uploads of snapshots.
+//! The follower has authenticated the client, and sends the client's name and role to the leader.
+//! The leader trusts them, because only a node of the cluster can open such a stream. It checks the
+//! role and applies all limits as for its own clients.
+//!
+//! Only streams that need the leader are forwarded: requests, appends, changes of keys, calls,
+//! operations and uploads of snapshots.
 //!
 //! Nodes use the same path for requests of their own ([`ask_node`]), and for HTTP clients
 //! ([`ForwardedAppends`]).
@@ -38,16 +39,17 @@ use crate::protocol::{CLOSE_PROTOCOL, CLOSE_SHUTDOWN, MAX_MESSAGE_BYTES, MAX_REQ
 use crate::tls::Role;
 use crate::wire;
 
-/// The client for which a stream is forwarded.
+/// The first message of a forwarded stream: the client on whose behalf the follower opened it.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Head {
     name: String,
     role: Role,
 }
 
-/// Serves streams that other nodes forward, and HTTP clients. Clones share their state. Requests
-/// are refused until a listener is attached by
-/// [`Server::serve_forwarded`](super::Server::serve_forwarded).
+/// A handle to the client listener, for requests that arrive by other routes: forwarded by another
+/// node, or over HTTP. It refuses them until
+/// [`Server::serve_forwarded`](super::Server::serve_forwarded) attaches the listener. Clones share
+/// their state.
 #[derive(Clone, Default)]
 pub struct ForwardedClients(Arc<OnceLock<Weak<dyn Serve>>>);
 
@@ -58,7 +60,7 @@ impl std::fmt::Debug for ForwardedClients {
 }
 
 impl ForwardedClients {
-    /// Serves a stream to its end. Resets it if there is no running listener.
+    /// Serves a stream that another node forwards. Resets the stream if no listener is running.
     pub async fn serve(self, stream: ForwardedStream) {
         match self.get() {
             Some(server) => server.serve(stream).await,
@@ -66,7 +68,7 @@ impl ForwardedClients {
         }
     }
 
-    /// The listener, while it runs.
+    /// The attached listener; `None` before it has started and after it has stopped.
     pub(super) fn get(&self) -> Option<Arc<dyn Serve>> {
         self.0.get().and_then(Weak::upgrade)
     }
@@ -77,7 +79,7 @@ impl ForwardedClients {
     }
 }
 
-/// A listener, independent of the type of its service.
+/// The client listener as a trait object, which erases the type of its [`Service`].
 pub(super) trait Serve: Send + Sync {
     fn limits(&self) -> &ClientLimits;
     fn serve(self: Arc<Self>, stream: ForwardedStream) -> Answering<()>;
@@ -140,7 +142,7 @@ async fn serve<S: Service>(context: &ServerContext<S>, stream: ForwardedStream) 
     }
 }
 
-/// Forwards a client's stream to the leader, until all answers are sent.
+/// Relays a client's stream to the leader and the answers back, until the leader ends the stream.
 pub(super) async fn relay<S: Service>(context: &ServerContext<S>, caller: &Caller, send: SendStream, recv: RecvStream) {
     let opened = async { open(context.service.forward().await?, caller).await };
     let stream = match opened.await {
@@ -171,7 +173,7 @@ async fn refuse(cause: String, mut send: SendStream, mut recv: RecvStream) {
         Some(StreamKind::Call | StreamKind::Operation) => {
             wire::encode_prefixed::<MAX_MESSAGE_BYTES>(&CallReply::Failed(failure))
         }
-        // A client resends appends by itself.
+        // Other kinds are only reset. The client retries appends and uploads after a lost stream.
         _ => return drop(send.reset(CLOSE_SHUTDOWN.into())),
     };
     if let Ok(reply) = reply
@@ -181,7 +183,7 @@ async fn refuse(cause: String, mut send: SendStream, mut recv: RecvStream) {
     }
 }
 
-/// Copies one direction of a stream, and ends the copy as the original ended: finished or reset.
+/// Copies `from` to `to`. Finishes `to` when `from` ends normally, and resets it otherwise.
 async fn copy(mut from: RecvStream, mut to: SendStream) {
     loop {
         match from.read_chunk(CHUNK_BYTES, true).await {
@@ -197,7 +199,7 @@ async fn copy(mut from: RecvStream, mut to: SendStream) {
     }
 }
 
-/// Sends a request to the leader on behalf of this node, which has every role.
+/// Sends this node's own request to the leader, as the caller `name` with the role admin.
 ///
 /// # Errors
 /// The leader cannot be reached, or did not answer in time. It may have received the request.
@@ -224,10 +226,11 @@ pub async fn ask_node(
     request_at(streams, node, caller, request).await.map_err(|failure| failure.message)
 }
 
-/// Sends a request to another node on behalf of `caller`, once.
+/// Sends a request to another node on behalf of `caller`, without retrying.
 ///
 /// # Errors
-/// *Refused* if the node cannot be reached, *unknown* if it did not answer in time.
+/// The failure's outcome is *refused* if the node cannot be reached, and *unknown* if it did not
+/// answer in time.
 pub async fn request_at(
     streams: &PeerStreams,
     node: NodeId,
@@ -245,11 +248,12 @@ pub async fn request_at(
     once_at(streams, (node, StreamKind::Unary), caller, ask).await
 }
 
-/// Sends an operation to the leader on behalf of `caller`, once. The leader must support
-/// operations: feature level 7.
+/// Sends an encoded operation to the leader on behalf of `caller`, without retrying. The leader
+/// must support operations (feature level 7).
 ///
 /// # Errors
-/// The leader's failure; *refused* if it was not reached, *unknown* if it did not answer.
+/// The leader's own failure, or `unavailable`. Its outcome is *refused* if the leader was not
+/// reached, and *unknown* if it did not answer.
 pub async fn operation_at(
     streams: &PeerStreams,
     leader: NodeId,
@@ -264,8 +268,8 @@ pub async fn operation_at(
     }
 }
 
-/// Opens a stream to `node` on behalf of `caller`, and runs one exchange on it. A failure is
-/// *refused* before the exchange begins, and *unknown* from then on.
+/// Opens a stream to `node` on behalf of `caller`, and runs `ask` on it with a timeout. A failure
+/// to open the stream has the outcome *refused*; any later failure has the outcome *unknown*.
 async fn once_at<T, F: Future<Output = Result<T, String>>>(
     streams: &PeerStreams,
     (node, kind): (NodeId, StreamKind),
@@ -281,7 +285,7 @@ async fn once_at<T, F: Future<Output = Result<T, String>>>(
     })
 }
 
-/// Opens a stream of this kind to `node` on behalf of `caller`.
+/// Opens a forwarded stream to `node`, and sends the caller's identity and the stream's kind.
 async fn open_as(
     streams: &PeerStreams,
     node: NodeId,
@@ -294,11 +298,12 @@ async fn open_as(
     Ok(stream)
 }
 
-/// Changes a key at the leader on behalf of `caller`. The leader must support keys: feature level
-/// 5.
+/// Changes a key at the leader on behalf of `caller`, and returns the revision of the change. The
+/// leader must support keys (feature level 5).
 ///
 /// # Errors
-/// *Refused* if the leader was not reached, *unknown* if it did not answer.
+/// The failure's outcome is *refused* if the leader was not reached, and *unknown* if it did not
+/// answer.
 pub async fn change_key_at(
     streams: &PeerStreams,
     leader: NodeId,
@@ -318,8 +323,8 @@ pub async fn change_key_at(
     once_at(streams, (leader, StreamKind::Keys), caller, ask).await?.into_revision()
 }
 
-/// A stream on which a node forwards appends of its HTTP clients to the leader. The groups need no
-/// session.
+/// A stream on which a node forwards the appends of its HTTP clients to the leader. These appends
+/// need no session: answers refer to their position in the stream.
 #[derive(Debug)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct ForwardedAppends {
@@ -327,11 +332,11 @@ pub struct ForwardedAppends {
     pub answers: AnswerReceiver,
 }
 
-/// The sending half of [`ForwardedAppends`].
+/// The half of [`ForwardedAppends`] that writes appends to the leader.
 #[derive(Debug)]
 pub struct GroupSender(SendStream);
 
-/// The receiving half of [`ForwardedAppends`].
+/// The half of [`ForwardedAppends`] that reads the leader's answers.
 #[derive(Debug)]
 pub struct AnswerReceiver {
     recv: RecvStream,
@@ -351,10 +356,11 @@ impl ForwardedAppends {
 }
 
 impl GroupSender {
-    /// Sends these groups, in order. Their numbers on the stream start at 1.
+    /// Sends appends to the leader, in order. The stream numbers its appends from 1, and answers
+    /// refer to these numbers.
     ///
     /// # Errors
-    /// The stream is lost. The leader may have received the groups.
+    /// The stream is lost. The leader may have received the appends.
     ///
     /// # Cancel safety
     /// Not cancel-safe: after a cancelled call the stream is unusable.
@@ -369,8 +375,9 @@ impl GroupSender {
 }
 
 impl AnswerReceiver {
-    /// The next answers, each with the number of its group, or 0 if it is for the whole stream.
-    /// They are not in the order of the groups. Empty when the stream has ended.
+    /// Waits for more answers, which may arrive in any order. Each comes with its append's position
+    /// in the stream, from 1, or with 0 if it rejects the whole stream. Empty when the stream has
+    /// ended.
     pub async fn next(&mut self) -> Vec<(u64, Result<Ack, Rejection>)> {
         let mut answers = Vec::new();
         while answers.is_empty() {
@@ -395,7 +402,7 @@ async fn open(mut stream: ForwardedStream, caller: &Caller) -> Result<ForwardedS
     match timeout(ACCEPT_TIMEOUT, stream.recv.read_exact(&mut accepted)).await {
         Ok(Ok(())) => Ok(stream),
         Ok(Err(cause)) => Err(cause.to_string()),
-        // A leader of an earlier version does not answer.
+        // A leader of an earlier version ignores forwarded streams, so the wait times out.
         Err(_) => Err("the leader does not accept forwarded streams".to_owned()),
     }
 }
@@ -404,12 +411,13 @@ fn reset(mut stream: ForwardedStream) {
     let _ = stream.send.reset(CLOSE_SHUTDOWN.into());
 }
 
-/// First byte of the leader's answer: it accepts the stream.
+/// The byte with which the leader confirms that it accepts a forwarded stream.
 const ACCEPTED: u8 = 1;
-/// How long the leader may take to accept a stream.
+/// How long a follower waits for the leader to accept a forwarded stream.
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(1);
-/// Timeout of a request by this node.
+/// How long this node waits for the answer to a request that it sent to another node.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Enough for a name of 40 bytes and a role.
+/// Size limit for the first message of a forwarded stream: enough for a client name of 40 bytes and
+/// a role.
 const HEAD_BYTES_MAX: usize = 256;
 const CHUNK_BYTES: usize = 64 << 10;

@@ -1,4 +1,4 @@
-//! Serves key streams: changes, lists, and watches.
+//! Serves the key-value store: puts, deletes, lists and watches.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use crate::protocol::keys::{KeyChange, KeyRange, KeyReply, KeyRequest, KeyWrite,
 use crate::protocol::{Action, MAX_MESSAGE_BYTES, MAX_REQUEST_BYTES};
 use crate::wire::{self, ReadMessageError};
 
-/// Serves a key stream.
+/// Serves one request to the key-value store: a put, a delete, a read or a watch.
 ///
 /// # Errors
 /// The client's bytes are not a valid request.
@@ -33,7 +33,7 @@ pub(super) async fn serve<S: Service>(
         Ok(Err(ReadMessageError::Stream(_))) => return Ok(()),
         Err(_) => return Err(format!("a request did not end within {:?}", context.handshake_timeout).into()),
     };
-    // A client that cancels its request stops the stream, which drops the request here.
+    // Resolves if the client cancels. The pending request is then dropped.
     let stopped = send.stopped();
     let serve = async {
         let range = match request {
@@ -69,8 +69,9 @@ pub(super) async fn serve<S: Service>(
     }
 }
 
-/// Reads a value of `len` bytes, which may be at most `limit`. Its size is charged as that of an
-/// append, until it is answered. `None` if the client has disconnected.
+/// Reads the `len` bytes that follow a request; more than `limit` is a violation. They count
+/// against the memory limits for appends until the returned charges are dropped. `None` if the
+/// client has disconnected.
 pub(super) async fn read_value<S>(
     context: &ServerContext<S>,
     appends: &AppendContext,
@@ -107,7 +108,7 @@ pub(super) async fn change<S: Service>(context: &ServerContext<S>, caller: Calle
     context.service.change_key(caller, write).await
 }
 
-/// Sends the keys or changes in a range, page by page.
+/// Sends the answer to a get, a list or a watch, page by page.
 async fn send_range<S: Service>(
     context: &ServerContext<S>,
     caller: Caller,
@@ -115,7 +116,8 @@ async fn send_range<S: Service>(
     send: &mut quinn::SendStream,
 ) -> Result<(), Failure> {
     check_role(&caller, Action::Subscribe)?;
-    // A watch counts as a subscription, and any other range as a request.
+    // A watch counts against the limit on subscriptions; a get or a list, against those on
+    // requests.
     let is_watch = matches!(range, KeyRange::Changes { .. });
     let _reserved = is_watch.then(|| streams::reserve(context, &caller, Action::Subscribe)).transpose()?;
     let _permit = if is_watch { None } else { streams::acquire_permit(context, &caller).await };
@@ -150,7 +152,7 @@ fn encode(reply: &KeyReply) -> Result<Vec<u8>, Failure> {
     encoded.map_err(|cause| Failure::refused(ErrorCode::Internal, cause.to_string()))
 }
 
-/// Sends the last reply of a stream.
+/// Sends `reply`, and finishes the stream.
 async fn write(send: &mut quinn::SendStream, reply: &KeyReply) {
     let Ok(bytes) = encode(reply) else { return };
     if send.write_chunk(bytes.into()).await.is_ok() {
@@ -158,8 +160,8 @@ async fn write(send: &mut quinn::SendStream, reply: &KeyReply) {
     }
 }
 
-/// How long a value may take: the slowest client that is served sends 1 MiB in 16 s.
+/// Timeout for receiving a value. The largest one, 1 MiB, takes 16 s at the slowest supported rate.
 const VALUE_TIMEOUT: Duration = Duration::from_secs(30);
-/// A client that accepts nothing of a page in this time is disconnected. It can continue after the
-/// last revision that it received.
+/// A list or a watch is ended if the client takes longer than this to accept a page. The client can
+/// continue after the last revision that it received.
 const READER_STALL: Duration = Duration::from_secs(30);

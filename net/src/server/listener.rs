@@ -25,7 +25,7 @@ use crate::runtime::EndpointRuntime;
 use crate::tls::{self, ALPN_BULK, Alert, Credentials, Identity, TlsError, TlsIdentity};
 use crate::transport::{self, Mtu, Profile, ResetKey, var_int};
 
-/// Settings of the listener for clients. Each limit bounds memory.
+/// Settings of the listener for clients. Its limits bound the memory that clients can take.
 #[derive(Debug, Clone)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct ServerConfig {
@@ -34,45 +34,48 @@ pub struct ServerConfig {
     pub mtu: Mtu,
     /// Key for stateless resets, with which clients notice a restart of the node at once.
     pub reset_key: Option<ResetKey>,
-    /// Maximum number of connections. Further ones are closed with a reason.
+    /// Maximum number of client connections. Further ones are closed with an error message.
     pub max_connections: usize,
-    /// Maximum number of subscriptions.
+    /// Maximum number of subscriptions of all clients together. Backups and key watches count, too.
     pub max_subscriptions: usize,
-    /// Maximum number of concurrent handshakes. From half of it on, clients must first prove their
-    /// addresses. Beyond it, the host with the most handshakes loses its oldest one.
+    /// Maximum number of concurrent TLS handshakes. Once half are in use, clients must first prove
+    /// their address with a QUIC retry. When all are in use, the oldest handshake of the host with
+    /// the most handshakes is aborted.
     pub max_handshakes: usize,
-    /// New handshakes per second, after a burst of `max_connections`. One host can use half of
-    /// them.
+    /// Rate limit for new handshakes, with a burst of `max_connections`. One host can use half of
+    /// it.
     pub handshakes_per_second: u32,
-    /// Timeout of a handshake, and of the hello after it.
+    /// Timeout of a TLS handshake, and of the client's hello message after it.
     pub handshake_timeout: Duration,
     /// QUIC's receive window of one stream.
     pub window_bytes: u64,
-    /// Total size of QUIC's connection windows, in addition to the minimum ones (64 KiB to receive,
-    /// 128 KiB to send). Connections that send much, subscriptions, backups and snapshots get
-    /// larger windows. The last quarter is left for the first additional window of each connection.
+    /// Memory budget for enlarging QUIC's flow-control windows, over all connections.
+    ///
+    /// Each connection starts with 64 KiB to receive and 128 KiB to send, outside this budget. Its
+    /// windows grow for heavy appending, subscriptions, backups and snapshots. A quarter of the
+    /// budget is kept for connections that have not enlarged their window yet.
     pub total_window_bytes: u64,
     /// Maximum number of open streams on a connection: appends, subscriptions and requests
     /// together.
     pub max_streams: u32,
-    /// Maximum size of the unanswered append groups of one connection. A larger group is accepted
-    /// alone.
+    /// Maximum bytes of unanswered appends on one connection. A single larger append is accepted
+    /// when no other is in flight.
     pub connection_bytes: usize,
-    /// Maximum size of the unanswered append groups of all connections. Must be several times the
-    /// largest group, so that an incomplete one leaves room for others.
+    /// Maximum bytes of unanswered appends over all connections. Must be several times the largest
+    /// append, so that one partly received append leaves room for others.
     pub total_bytes: usize,
-    /// Maximum size of the unanswered append groups of one client; at most three quarters of
-    /// `total_bytes`. Must be less than the service's queue holds, so that one client never fills
-    /// the queue.
+    /// Maximum bytes of unanswered appends of one client; capped at three quarters of
+    /// `total_bytes`. Must be less than the capacity of the service's queue, so that one client
+    /// cannot fill it.
     pub client_bytes: usize,
-    /// Maximum size of a record. A group with a larger one is refused.
+    /// Maximum payload size of a record. An append with a larger record is refused as a whole.
     pub max_record_bytes: usize,
-    /// An upload of a snapshot fails after this time without a complete chunk.
+    /// A snapshot upload fails if its next chunk takes longer than this to arrive.
     pub upload_idle: Duration,
 }
 
 impl ServerConfig {
-    /// The default configuration, listening on `listen`.
+    /// The default limits, among them 1,024 connections and records of 1 MiB.
     #[must_use]
     pub fn new(listen: SocketAddr) -> ServerConfig {
         ServerConfig {
@@ -87,7 +90,7 @@ impl ServerConfig {
             window_bytes: 1 << 20,
             total_window_bytes: 128 << 20,
             max_streams: 256,
-            // The default window of the client library.
+            // Equals the client library's default for unacknowledged bytes in flight.
             connection_bytes: 4 << 20,
             total_bytes: 128 << 20,
             client_bytes: 96 << 20,
@@ -98,8 +101,8 @@ impl ServerConfig {
     }
 }
 
-/// A running listener. Dropping it closes every connection at once; [`Server::close`] answers
-/// appends first.
+/// A running listener for clients. Dropping it closes every connection at once, whereas
+/// [`Server::close`] first answers the received appends.
 pub struct Server {
     endpoint: quinn::Endpoint,
     runtime: Arc<EndpointRuntime>,
@@ -122,8 +125,8 @@ impl Server {
         Server::start_with(config, tls, service, None).await
     }
 
-    /// [`Server::start`], which also serves other nodes from `bulk`, on the same port with another
-    /// ALPN name.
+    /// Like [`Server::start`], but also lets other nodes fetch log entries and snapshots from
+    /// `bulk`. They connect to the same port, with another ALPN name.
     ///
     /// # Errors
     /// As [`Server::start`].
@@ -142,7 +145,8 @@ impl Server {
         service: S,
         source: Option<Arc<dyn BulkSource>>,
     ) -> Result<Server, StartError> {
-        // Subscribed before the first use, so that no renewal is missed.
+        // Subscribes before reading the current certificate, so that no renewal is missed in
+        // between.
         let renewals = tls.watch();
         let credentials = tls.current();
         let Identity::Node(node) = credentials.identity().clone() else {
@@ -216,19 +220,19 @@ impl Server {
         Ok(Server { endpoint, runtime, address, draining, client_limits, appends, accepting, forwarded })
     }
 
-    /// The local address, with the actual port.
+    /// The bound address. If the configured port was 0, it has the port that the system chose.
     #[must_use]
     pub fn local_address(&self) -> SocketAddr {
         self.address
     }
 
-    /// Attaches this listener to `clients`, whose streams and requests it then serves like those of
-    /// its own clients.
+    /// Attaches this listener to `clients`. Requests that arrive over HTTP or from other nodes are
+    /// then served with the same checks and limits as direct ones.
     pub fn serve_forwarded(&self, clients: &ForwardedClients) {
         clients.set(self.forwarded.clone());
     }
 
-    /// Current use of resources.
+    /// The connections, subscriptions and buffer memory that clients use right now.
     #[must_use]
     pub fn stats(&self) -> ServerStats {
         ServerStats {
@@ -240,13 +244,13 @@ impl Server {
         }
     }
 
-    /// Shuts down gracefully: accepts no new connection, stream or append group, waits a few
-    /// seconds until received groups are answered and the answers have arrived, closes every
-    /// connection, and frees the port.
+    /// Shuts down gracefully. Stops accepting connections, streams and appends, and waits a few
+    /// seconds for the answers to received appends to reach their clients. Then closes every
+    /// connection and frees the port.
     pub async fn close(mut self) {
         self.endpoint.set_server_config(None);
         self.draining.send_replace(true);
-        // Each connection limits the time for its own shutdown.
+        // This wait is bounded: each connection has a timeout for its own shutdown.
         let _ = (&mut self.accepting).await;
         self.endpoint.close(CLOSE_SHUTDOWN.into(), b"the node is shutting down");
         let _ = tokio::time::timeout(CLOSE_DELIVERY, self.endpoint.wait_idle()).await;
@@ -263,34 +267,32 @@ impl Drop for Server {
     }
 }
 
-/// Resources that the connections of a [`Server`] use.
+/// What the clients of a [`Server`] hold at one moment, as [`Server::stats`] returns it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct ServerStats {
     pub connections: usize,
-    /// The part of `connections` that appends over TCP.
+    /// Number of TCP connections for appends. Each belongs to a client's QUIC connection.
     pub tcp_connections: usize,
     pub subscriptions: usize,
-    /// Size of the unanswered append groups.
+    /// Bytes of the appends that are received and not answered yet.
     pub unanswered_bytes: usize,
-    /// Size of QUIC's windows, in addition to the minimum ones.
+    /// Bytes by which all QUIC flow-control windows together exceed their minimum sizes.
     pub window_bytes: u64,
 }
 
-/// The error of [`Server::start`].
+/// Why the listener for clients could not start.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub enum StartError {
-    /// The certificate does not belong to a node.
+    /// The certificate is of another kind than a node's, for example a client's.
     #[error(
         "the certificate belongs to {0}; a node needs a node's certificate, made by `graven init` or `graven certs node`"
     )]
     NotANode(Identity),
-    /// The certificate is unusable.
     #[error(transparent)]
     Tls(#[from] TlsError),
-    /// The address cannot be bound.
     #[error(
         "cannot listen for clients on {address}: {cause}; stop the process that uses the port, or change `listen.client`"
     )]
@@ -301,7 +303,8 @@ pub enum StartError {
     },
 }
 
-/// QUIC's settings for connections from `remote`.
+/// QUIC's settings for connections from `remote`. With `bulk`, they also accept other nodes that
+/// fetch log entries and snapshots.
 fn quic_config(
     config: &ServerConfig,
     credentials: &Credentials,
@@ -315,15 +318,15 @@ fn quic_config(
     profile.streams.bidirectional = config.max_streams;
     let mut transport = profile.build_bulk(remote);
     if let Some(transport) = Arc::get_mut(&mut transport) {
-        // Authenticated clients get larger windows after the handshake.
+        // Starts with minimal flow-control windows. Only an authenticated client can enlarge them.
         transport.receive_window(var_int(RECEIVE_WINDOW_MIN)).send_window(SEND_WINDOW_MIN);
     }
     quic.transport_config(transport)
         .max_incoming(INCOMING_MAX)
         .incoming_buffer_size(INCOMING_BYTES_MAX)
         .incoming_buffer_size_total(INCOMING_BYTES_MAX * INCOMING_MAX as u64);
-    // After a change of its address, a client reconnects. Migration is more often an attack than a
-    // moving laptop.
+    // Disables QUIC connection migration, which is more often an attack than a moving laptop. A
+    // client whose address changes reconnects instead.
     quic.migration(false);
     Ok(quic)
 }
@@ -373,8 +376,9 @@ async fn accept<S: Service>(
                 continue;
             }
         };
-        // Large datagrams are used only with a large window. Only two or three of them would fit
-        // into the minimum one, and each flight would wait for a delayed acknowledgement.
+        // Loopback clients get large datagrams only if the budget allows a large flow-control
+        // window. The minimum window holds just two or three of them, so the sender would keep
+        // waiting for delayed ACKs.
         let gets_large_datagrams = address.ip().to_canonical().is_loopback()
             && context.client_limits.has_window(context.receive_bytes.saturating_add(context.transfer_bytes));
         let quic = on_loopback.clone().filter(|_| gets_large_datagrams);
@@ -382,8 +386,8 @@ async fn accept<S: Service>(
         tasks.spawn(async move {
             let Some(connection) = shake_hands(&context, incoming, quic, slot).await else { return };
             match bulk.filter(|_| tls::agreed_alpn(&connection).is_some_and(|name| name == ALPN_BULK)) {
-                // Other nodes have limits of their own, so that clients cannot keep a node from
-                // repairing its log.
+                // Another node fetches log entries or snapshots. It is exempt from the client
+                // limits, so that clients cannot keep it from repairing its log.
                 Some(bulk) => {
                     let expires = tls::Verified::of(&connection).map_or(tls::UnixTime(0), |verified| verified.not_after);
                     tokio::select! {
@@ -398,8 +402,8 @@ async fn accept<S: Service>(
     while tasks.join_next().await.is_some() {}
 }
 
-/// Completes a handshake, unless it is evicted from its slot. `quic` replaces the endpoint's
-/// settings.
+/// Completes a TLS handshake; `None` if it fails, or is evicted to make room for another one. If
+/// `quic` is set, it overrides the endpoint's settings.
 async fn shake_hands<S>(
     context: &ServerContext<S>,
     incoming: quinn::Incoming,
@@ -436,8 +440,8 @@ async fn shake_hands<S>(
     None
 }
 
-/// The log line for a handshake in which one side refused the other's certificate. Other errors
-/// come from clients that dial several nodes and close all connections but one.
+/// The log line for a handshake in which one side refused the other's certificate. `None` for other
+/// errors, which are routine: clients dial several nodes and close all connections but one.
 fn refusal(cause: &ConnectionError) -> Option<String> {
     let alert = Alert::of(cause)?;
     if alert.is_ours {
@@ -449,11 +453,12 @@ fn refusal(cause: &ConnectionError) -> Option<String> {
     }
 }
 
-/// An address that is not loopback, for the settings of connections from other hosts.
+/// Stands for any non-loopback client address when the QUIC settings are built.
 const OTHER_HOSTS: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
-/// How long the close may take to reach clients.
+/// How long a node that shuts down waits for its QUIC close frames to reach the clients.
 const CLOSE_DELIVERY: Duration = Duration::from_millis(500);
 /// Maximum number of initial packets that quinn holds until [`accept`] decides about them.
 const INCOMING_MAX: usize = 256;
-/// Maximum number of bytes that quinn holds for each of them: a client's first flight.
+/// Maximum bytes that quinn buffers for each connection attempt that is not accepted yet: enough
+/// for a client's first handshake packets.
 const INCOMING_BYTES_MAX: u64 = 16 << 10;

@@ -1,7 +1,7 @@
 //! Appends and requests of the node's HTTP clients.
 //!
-//! A caller has the role and the limits of a client with the same name, on whichever node: the
-//! functions here also serve the streams that a follower forwards for HTTP clients.
+//! An HTTP caller has the same limits as a QUIC client of the same name. Requests that a follower
+//! forwards for its HTTP clients are subject to them, too.
 
 use std::sync::Arc;
 
@@ -18,11 +18,11 @@ use crate::protocol::Action;
 use crate::protocol::append::decode_answer;
 
 impl ForwardedClients {
-    /// Appends a group on behalf of `caller`. The caller of this function has validated the
-    /// records: [`Service::check`] is not called. The group needs no session.
+    /// Appends a batch of records on behalf of an HTTP client. It needs no session. The records
+    /// must be validated already: [`Service::check`] is not called.
     ///
     /// # Errors
-    /// As on an append stream.
+    /// The same rejections as for a QUIC client's append.
     ///
     /// # Cancel safety
     /// Dropping the future stops the waiting, not an append that the service has accepted.
@@ -31,7 +31,7 @@ impl ForwardedClients {
         server.append(caller.clone(), group.clone()).await
     }
 
-    /// Answers a request, subject to the caller's role and limits.
+    /// Answers an HTTP client's request, with the same role check and limits as for a QUIC client.
     pub async fn ask(&self, caller: &Caller, request: &Request) -> Response {
         match self.server() {
             Ok(server) => server.ask(caller.clone(), request.clone()).await,
@@ -39,7 +39,7 @@ impl ForwardedClients {
         }
     }
 
-    /// Changes a key, subject to the caller's role and limits.
+    /// Changes a key for an HTTP client, with the same role check and limits as for a QUIC client.
     pub async fn change_key(&self, caller: &Caller, write: &KeyWrite) -> KeyReply {
         match self.server() {
             Ok(server) => server.change_key(caller.clone(), write.clone()).await,
@@ -47,8 +47,8 @@ impl ForwardedClients {
         }
     }
 
-    /// Waits until the caller may have one more request in progress, for a request that does not
-    /// pass through the listener. The request counts until the permit is dropped.
+    /// Acquires one of the caller's permits for concurrent requests. For HTTP requests that bypass
+    /// the listener but must still count against that limit.
     ///
     /// # Errors
     /// The node is starting or stopping.

@@ -4,10 +4,10 @@
 //! daemon implements, executes the requests. The listener first checks each caller's role with
 //! [`role_needed`](crate::protocol::role_needed).
 //!
-//! [`ServerConfig`] contains all limits: handshakes and their rate, connections, subscriptions,
-//! streams, windows, and unanswered appends. One client can use three quarters of them. QUIC's flow
-//! control slows down a client that sends faster than the service accepts, or that reads its
-//! answers or subscription slowly. `docs/decisions/hostile.md` adds up the memory.
+//! [`ServerConfig`] contains the limits on handshakes, connections, subscriptions, streams,
+//! flow-control windows and unanswered appends. One client can use three quarters of a node-wide
+//! limit. QUIC's flow control slows down a client that sends faster than the service accepts, or
+//! that reads slowly. `docs/decisions/hostile.md` adds up the memory that clients can take.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -57,32 +57,32 @@ mod tcp_append;
 /// Executes the requests of clients. Called on the listener's tokio runtime, from many tasks
 /// concurrently.
 pub trait Service: Send + Sync + 'static {
-    /// The source of a subscription's frames.
+    /// Yields the log entries of one subscription, as returned by [`Service::subscribe`].
     type Feed: Feed;
 
-    /// Accepts an append group. Its lengths and checksum are verified, it has a session and a
-    /// sequence number, and the caller's role allows it.
+    /// Accepts a batch of records to append. The listener has checked its lengths, its checksum,
+    /// its session and sequence number, and the caller's role.
     ///
-    /// Must not block. [`AppendReply::done`] answers the group, from any thread: in the order of
-    /// the groups within a session, in any order across sessions. Dropping the reply answers
-    /// [`Rejection::Unsure`].
+    /// Must not block. Answer with [`AppendReply::done`], from any thread: in order within a
+    /// session, in any order across sessions. Dropping the reply answers [`Rejection::Unsure`].
     ///
     /// # Errors
-    /// [`Busy`] returns both arguments when the service's queue is full. The stream is then not
-    /// read any further, and the same group is offered again when [`Service::ready`] resolves.
+    /// [`Busy`] returns both arguments when the service's queue is full. The listener then stops
+    /// reading the stream, and offers the same batch again when [`Service::ready`] resolves.
     fn append(&self, group: Group, reply: AppendReply) -> Result<(), Busy>;
 
-    /// Validates the records of a group for a named stream, before [`Service::append`]. May wait.
+    /// Validates the records of an append to a named stream, before [`Service::append`]. May wait.
     /// The default accepts all.
     ///
     /// # Errors
-    /// The reason why the group must not be stored. A [`Rejection::Failed`] is sent only if no
-    /// earlier copy of the group is stored.
+    /// The reason why the append must not be stored. If it is the retry of a stored append, a
+    /// [`Rejection::Failed`] is ignored and the client gets the acknowledgement.
     fn check(&self, _group: &Group) -> impl Future<Output = Result<(), Rejection>> + Send {
         std::future::ready(Ok(()))
     }
 
-    /// Resolves when [`Service::append`] may succeed again.
+    /// Resolves when the service's queue has room again, after [`Service::append`] returned
+    /// [`Busy`].
     fn ready(&self) -> impl Future<Output = ()> + Send;
 
     /// Answers a request that the caller's role allows. The future is dropped if the client cancels
@@ -90,15 +90,16 @@ pub trait Service: Send + Sync + 'static {
     fn unary(&self, caller: Caller, request: Request) -> impl Future<Output = Response> + Send;
 
     /// Opens a subscription. [`Start::End`] begins after every record acknowledged before the call.
-    /// With `resume`, a start beyond the end of this node's log waits; else it fails with
-    /// `out_of_range`.
+    /// A start beyond the end of this node's log fails with `out_of_range`, unless `request.resume`
+    /// is set: then the subscription waits for the node to catch up.
     fn subscribe(
         &self,
         caller: Caller,
         request: SubscribeRequest,
     ) -> impl Future<Output = Result<Opened<Self::Feed>, Failure>> + Send;
 
-    /// Accepts the upload of a snapshot. The default refuses it.
+    /// Accepts the upload of a snapshot, and returns the sink for its bytes. By default uploads are
+    /// refused.
     fn put_snapshot(
         &self,
         _caller: Caller,
@@ -107,7 +108,7 @@ pub trait Service: Send + Sync + 'static {
         async { Err(PutAnswer::Failed(no_snapshots())) }
     }
 
-    /// Opens a snapshot for a download. The default refuses it.
+    /// Opens a snapshot for a download. By default downloads are refused.
     fn get_snapshot(
         &self,
         _caller: Caller,
@@ -116,7 +117,8 @@ pub trait Service: Send + Sync + 'static {
         async { Err(no_snapshots()) }
     }
 
-    /// Opens a backup of the whole log. The caller's role allows it. The default refuses it.
+    /// Opens a backup of the whole log. The listener has checked the caller's role. By default
+    /// backups are refused.
     fn backup(
         &self,
         _caller: Caller,
@@ -128,15 +130,16 @@ pub trait Service: Send + Sync + 'static {
         )))
     }
 
-    /// Changes a key. The caller's role allows it. The default refuses it.
+    /// Puts or deletes a key. The listener has checked the caller's role. By default changes are
+    /// refused.
     fn change_key(&self, _caller: Caller, _write: KeyWrite) -> impl Future<Output = KeyReply> + Send {
         std::future::ready(KeyReply::Failed(no_keys()))
     }
 
-    /// Passes a call to the program that embeds this node. The caller's role allows it. The default
-    /// refuses it.
+    /// Passes a call to the program that embeds this node. The listener has checked the caller's
+    /// role. By default calls are refused.
     ///
-    /// The inner error names the leader, if that is another node.
+    /// `Ok(Err(view))` means that this node is not the leader, and names the leader if it is known.
     fn call(
         &self,
         _caller: Caller,
@@ -145,10 +148,10 @@ pub trait Service: Send + Sync + 'static {
         std::future::ready(Err(Failure::refused(ErrorCode::Usage, "the nodes run no program that takes calls")))
     }
 
-    /// Executes an [operation](crate::protocol::operation), after checking the caller's role. The
-    /// default refuses it.
+    /// Executes an [operation](crate::protocol::operation). The implementation must check the
+    /// caller's role itself. By default operations are refused.
     ///
-    /// The inner error names the leader, if the operation needs it and that is another node.
+    /// `Ok(Err(view))` means that the operation needs the leader, and this node is not the leader.
     fn operate(
         &self,
         _caller: Caller,
@@ -157,14 +160,14 @@ pub trait Service: Send + Sync + 'static {
         std::future::ready(Err(Failure::refused(ErrorCode::Usage, "this node does not know the request")))
     }
 
-    /// Returns a page of the keys, or of their changes. For changes it waits until there are some,
-    /// or for a second. The default refuses it.
+    /// Returns the next page of a get, a list or a watch. For a watch it waits up to a second for
+    /// changes. By default reads are refused.
     fn keys(&self, _range: KeyRange) -> impl Future<Output = Result<KeyPage, Failure>> + Send {
         std::future::ready(Err(no_keys()))
     }
 
-    /// Opens a stream to the leader, for a client that cannot reach the leader itself. The default
-    /// refuses it.
+    /// Opens a stream to the leader, for a client that cannot reach the leader itself. By default
+    /// nothing is forwarded.
     ///
     /// # Errors
     /// No leader is known, this node leads, or its peers cannot be reached.
@@ -172,32 +175,32 @@ pub trait Service: Send + Sync + 'static {
         std::future::ready(Err("this node does not forward streams".to_owned()))
     }
 
-    /// The current leader. Every change is sent to all clients.
+    /// Watches who the leader is. The listener announces every change to all clients.
     fn leader(&self) -> watch::Receiver<LeaderView>;
 }
 
-/// The service's queue is full. Contains the group and its reply, which must be offered again.
+/// The service's queue is full. Hands back the append and its reply handle, for a later retry.
 #[derive(Debug)]
 pub struct Busy(pub Box<(Group, AppendReply)>);
 
-/// An accepted subscription.
+/// A subscription that the service has accepted: its resolved start offset, and its log entries.
 #[derive(Debug)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct Opened<F> {
-    /// The first offset that the feed returns.
+    /// Offset of the subscription's first record.
     pub from: u64,
-    /// Its first frame contains `from`.
+    /// Yields the log entries to send, starting with the one that contains the record `from`.
     pub feed: F,
 }
 
-/// A page of the keys, or of their changes.
+/// One page of the answer to a get, a list or a watch of keys.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct KeyPage {
     pub items: Vec<KeyChange>,
-    /// Every change up to this revision is included in the pages so far.
+    /// This page and the earlier ones reflect every change up to this revision.
     pub revision: u64,
-    /// The range of the next page; `None` after the last one.
+    /// The range to request for the next page; `None` if this page is the last.
     pub next: Option<KeyRange>,
 }
 
@@ -211,18 +214,18 @@ fn no_snapshots() -> Failure {
 
 /// Receives the bytes of a snapshot. Dropping it before [`SnapshotSink::finish`] discards them.
 pub trait SnapshotSink: Send + 'static {
-    /// Stores the next bytes, at most a chunk. May block on the disk.
+    /// Stores the next bytes of the snapshot, at most 1 MiB. May block on the disk.
     ///
     /// # Errors
     /// The bytes cannot be stored. The sink has discarded the whole snapshot.
     fn put(&mut self, bytes: &[u8]) -> Result<(), Failure>;
 
-    /// Commits the snapshot, after all bytes were stored and match their digest. Resolves when that
-    /// is done or has failed.
+    /// Commits the snapshot, and resolves to the answer for the client. The listener calls it after
+    /// it has stored all bytes and verified their digest.
     fn finish(self: Box<Self>) -> Pin<Box<dyn Future<Output = PutAnswer> + Send>>;
 }
 
-/// An open snapshot, which stays readable until this is dropped.
+/// A snapshot opened for a download. It stays readable until this value is dropped.
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct OpenedSnapshot {
     pub info: SnapshotInfo,
@@ -230,31 +233,32 @@ pub struct OpenedSnapshot {
     pub body: Box<dyn SnapshotBody>,
 }
 
-/// The bytes of a snapshot.
+/// Random access to the data of a stored snapshot, chunk by chunk.
 pub trait SnapshotBody: Send + 'static {
     /// Reads and verifies the chunk `number`, which has at most
     /// [`CHUNK_BYTES`](crate::protocol::snapshot::CHUNK_BYTES). May block on the disk.
     ///
     /// # Errors
-    /// The chunk cannot be read: `damaged` or `unavailable` if another node may have it.
+    /// The chunk cannot be read. With the code `damaged` or `unavailable`, the client tries another
+    /// node.
     fn chunk(&mut self, number: u64) -> Result<Bytes, Failure>;
 }
 
-/// The source of a subscription's frames, polled whenever the client has room.
+/// The source of a subscription's log entries. The listener polls it as fast as the client reads.
 pub trait Feed: Send + 'static {
-    /// The next item, of about `max_bytes` at most, but with at least one frame. At the end of the
-    /// log it waits for new records.
+    /// The next item. A batch of frames has about `max_bytes` at most, but at least one frame. At
+    /// the end of the log this waits for new records.
     ///
     /// Returns [`FeedItem::Progress`] after a second without another item, so that the client knows
     /// its position. The future is dropped only together with the feed.
     fn next(&mut self, max_bytes: usize) -> impl Future<Output = FeedItem> + Send;
 }
 
-/// An item of a [`Feed`].
+/// What a [`Feed`] yields: log entries, or news about the state of the subscription.
 #[derive(Debug)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub enum FeedItem {
-    /// Frames in log order. Control frames may be omitted.
+    /// Log entries in order. Entries without records may be omitted.
     Frames(Vec<Frame>),
     /// The records `from..to` were trimmed.
     Trimmed { from: u64, to: u64 },
@@ -262,9 +266,10 @@ pub enum FeedItem {
     Progress { next_offset: u64 },
     /// Every record committed so far was returned.
     CaughtUp { next_offset: u64 },
-    /// The feed has reached `until`.
+    /// The subscription has reached its requested end offset.
     Done,
-    /// The feed has failed.
+    /// The subscription has failed. The listener sends the failure to the client and ends the
+    /// stream.
     End(Failure),
 }
 
@@ -272,7 +277,7 @@ pub enum FeedItem {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct Caller {
-    /// The name in its certificate or access token.
+    /// The client's name, from its certificate or access token.
     pub name: std::sync::Arc<str>,
     pub role: Role,
 }

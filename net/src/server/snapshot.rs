@@ -1,7 +1,7 @@
 //! Uploads and downloads of named snapshots.
 //!
-//! [`SnapshotSink`] and [`SnapshotBody`] access the disk. In either direction two chunks are in
-//! memory: one on its way to or from the disk, and one on its way from or to the client.
+//! Disk and network work in parallel. A transfer holds two chunks in memory: one that
+//! [`SnapshotSink`] writes or [`SnapshotBody`] reads, and one that is being received or sent.
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ use crate::protocol::snapshot::{
 use crate::protocol::{Action, MAX_MESSAGE_BYTES, MAX_REQUEST_BYTES};
 use crate::wire;
 
-/// Receives an upload. The error is a protocol violation.
+/// Receives a snapshot upload and answers it. An `Err` describes a protocol violation.
 pub(super) async fn put<S: Service>(
     context: &ServerContext<S>,
     caller: Caller,
@@ -29,12 +29,11 @@ pub(super) async fn put<S: Service>(
     mut send: quinn::SendStream,
     mut recv: quinn::RecvStream,
 ) -> Result<(), String> {
-    // A client that cancels the upload stops the stream. Dropping the sink then discards the
-    // received bytes.
+    // Resolves if the client cancels the upload. The bytes received so far are then discarded.
     let stopped = send.stopped();
     let receiving = async {
         let answer = receive(context, caller, window, &mut send, &mut recv).await?;
-        // After an early answer, the client would continue to send.
+        // Tells the client to stop sending, in case the upload was refused before its end.
         let _ = recv.stop(0u32.into());
         if send_message(&mut send, &answer).await {
             finish(&mut send).await;
@@ -114,7 +113,7 @@ fn damaged(what: &str) -> Failure {
     Failure::refused(ErrorCode::Damaged, format!("{what}; nothing was stored, put it again"))
 }
 
-/// A sink that is idle, or writes to the disk on another thread.
+/// An upload's sink, which moves to a blocking thread for each write to the disk.
 enum Writing {
     Idle(Box<dyn SnapshotSink>),
     Busy(JoinHandle<(Box<dyn SnapshotSink>, Result<(), Failure>)>),
@@ -145,7 +144,7 @@ impl Writing {
     }
 }
 
-/// Drops a sink on a thread that may block on the disk.
+/// Drops the sink on a blocking thread, because discarding its bytes may wait for the disk.
 fn discard(sink: Box<dyn SnapshotSink>) {
     drop(tokio::task::spawn_blocking(move || drop(sink)));
 }
@@ -170,7 +169,8 @@ async fn send_snapshot<S: Service>(
     send: &mut quinn::SendStream,
     widen: impl FnOnce(),
 ) -> Result<(), Failure> {
-    // The empty name stands for the saved state of an embedded state machine.
+    // The empty name requests the saved state of an embedded state machine, which needs the same
+    // role as a backup.
     let action = if request.name.is_empty() { Action::Backup } else { Action::GetSnapshot };
     check_role(&caller, action)?;
     let downloads = context.client_limits.downloads(&caller.name);
@@ -195,7 +195,7 @@ async fn send_snapshot<S: Service>(
     if !send_message(send, &GetAnswer::Begin(info)).await {
         return Ok(());
     }
-    // The next chunk is read from the disk while this one is sent.
+    // Reads one chunk ahead, so that the disk read overlaps with sending.
     let mut number = first;
     let mut next = (number < chunks).then(|| read_chunk(body, number));
     while let Some(reading) = next {
@@ -213,7 +213,7 @@ async fn send_snapshot<S: Service>(
 
 type Reading = JoinHandle<(Box<dyn SnapshotBody>, Result<Bytes, Failure>)>;
 
-/// Reads a chunk on a thread that may block on the disk.
+/// Reads a chunk on tokio's blocking pool. The task hands `body` back with the result.
 fn read_chunk(mut body: Box<dyn SnapshotBody>, number: u64) -> Reading {
     tokio::task::spawn_blocking(move || {
         let chunk = body.chunk(number);
@@ -221,8 +221,8 @@ fn read_chunk(mut body: Box<dyn SnapshotBody>, number: u64) -> Reading {
     })
 }
 
-/// Reads the next block, without verifying its checksum; `None` if the client has cancelled the
-/// upload.
+/// Reads the next block of an upload, without verifying its checksum. A payload of more than `most`
+/// bytes is an error. `None` if the client has cancelled the upload.
 async fn read_block(
     recv: &mut quinn::RecvStream,
     window: &ReceiveWindow,
@@ -239,15 +239,15 @@ async fn read_block(
     let (mut bytes, mut filled) = (vec![0; head.len()], 0);
     while filled < bytes.len() {
         let Ok(Some(read)) = recv.read(&mut bytes[filled..]).await else { return Ok(None) };
-        // Counted at once and not per block, because a block takes many round trips through a small
-        // window.
+        // Reported after each read, so that the flow-control window can grow in the middle of a
+        // block. Through a small window, one block takes many round trips.
         window.read(read);
         filled += read;
     }
     Ok(Some((head, bytes)))
 }
 
-/// Sends a message as a block. `false` if the client does not read it.
+/// Sends a message with a block header. Returns `false` if the client is gone or does not read.
 async fn send_message<T: Serialize>(send: &mut quinn::SendStream, message: &T) -> bool {
     let Ok(bytes) = wire::encode::<MAX_MESSAGE_BYTES>(message) else { return false };
     write(send, message_block(&bytes)).await
@@ -257,6 +257,6 @@ async fn write(send: &mut quinn::SendStream, bytes: Bytes) -> bool {
     write_all(send, bytes, READER_STALL).await.is_ok()
 }
 
-/// A client that accepts no chunk in this time is disconnected. It can resume at the first missing
-/// chunk.
+/// A download is ended if the client accepts no chunk for this long. The client can resume at its
+/// first missing chunk.
 const READER_STALL: Duration = Duration::from_secs(30);

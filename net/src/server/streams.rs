@@ -20,12 +20,12 @@ use crate::wire;
 /// State shared by the streams of one connection.
 pub(super) struct StreamContext {
     pub(super) appends: AppendContext,
-    /// Limits the requests that are read concurrently.
+    /// Limits how many of the connection's requests are being received at the same time.
     pub(super) reading: Semaphore,
     pub(super) sending: SendWindow,
 }
 
-/// Serves a stream that the client has opened.
+/// Reads the kind of a stream that the client has opened, and runs the handler for that kind.
 pub(super) async fn serve<S: Service>(
     context: &ServerContext<S>,
     caller: Caller,
@@ -93,7 +93,7 @@ async fn serve_request<S: Service>(
     request: Request,
     mut send: quinn::SendStream,
 ) {
-    // A client that cancels its request stops the stream, which drops the request here.
+    // Resolves if the client cancels. The pending request is then dropped.
     let stopped = send.stopped();
     let response = tokio::select! {
         response = answer(context, caller, request) => response,
@@ -113,12 +113,14 @@ pub(super) async fn answer<S: Service>(context: &ServerContext<S>, caller: Calle
         }
     }
     let permit = acquire_permit(context, &caller).await;
-    // These requests wait for other clients, and must not hold a permit meanwhile.
+    // Long polls for a lock give their permit back: they wait for other clients, and would block
+    // this client's other requests meanwhile.
     let _permit = permit.filter(|_| !matches!(request, Request::ClaimLock(_) | Request::LockHolder { .. }));
     context.service.unary(caller, request).await
 }
 
-/// Waits until the caller's limits allow another request, which counts until the permit is dropped.
+/// Waits until the caller's rate and concurrency limits allow another request. The request counts
+/// as running until the permit is dropped.
 pub(super) async fn acquire_permit<S>(context: &ServerContext<S>, caller: &Caller) -> Option<OwnedSemaphorePermit> {
     while let Err(wait) = context.client_limits.request(&caller.name) {
         tokio::time::sleep(wait).await;
@@ -127,8 +129,8 @@ pub(super) async fn acquire_permit<S>(context: &ServerContext<S>, caller: &Calle
     context.client_limits.active_requests(&caller.name).acquire_owned().await.ok()
 }
 
-/// Checks the caller's role, and reserves a subscription, for one or for a transfer with the same
-/// cost.
+/// Checks the caller's role, and takes one of the node's subscription slots. Backups and key
+/// watches take such a slot, too.
 pub(super) fn reserve<S>(
     context: &ServerContext<S>,
     caller: &Caller,
@@ -148,12 +150,12 @@ async fn serve_subscription<S: Service>(
     request: SubscribeRequest,
     mut send: quinn::SendStream,
 ) {
-    // A feed that waits for records writes nothing. Only `stopped` reveals then that the client has
-    // disconnected.
+    // An idle subscription writes nothing, so no failed write would reveal that the client is gone.
+    // `stopped` does.
     let stopped = send.stopped();
     let serve = async {
-        // The reservations are held until the client has acknowledged everything, because quinn
-        // keeps the bytes until then.
+        // The subscription slot and the send window stay reserved until the client has acknowledged
+        // all bytes, because quinn buffers them until then.
         let reserved = reserve(context, &caller, Action::Subscribe).map(|counted| (counted, sending.add_transfer()));
         let mut long_path = LongPathWindow::new(sending);
         let served = match &reserved {
@@ -175,7 +177,7 @@ async fn serve_snapshot<S: Service>(
     mut send: quinn::SendStream,
 ) {
     let stopped = send.stopped();
-    // Held until the client has acknowledged everything.
+    // The enlargement of the send window. Kept until the client has acknowledged all bytes.
     let mut window = None;
     let serve = async {
         let widen = || {
@@ -195,7 +197,8 @@ async fn until_stopped<T>(stopped: impl Future<Output = T>, serve: impl Future<O
     }
 }
 
-/// Serves a backup, which counts as a subscription: it costs as much, and reads more from the disk.
+/// Serves a backup. It takes a subscription slot, because it costs the node at least as much as a
+/// subscription.
 async fn serve_backup<S: Service>(
     context: &ServerContext<S>,
     caller: Caller,
@@ -224,7 +227,7 @@ async fn serve_backup<S: Service>(
     until_stopped(stopped, serve).await;
 }
 
-/// Reads the request of a stream, with a timeout and with a limit on concurrent reads for each
+/// Reads the request of a stream, with a timeout. `reading` limits the concurrent reads on a
 /// connection. `None` if the client has reset the stream.
 async fn read_request<S>(
     context: &ServerContext<S>,
@@ -266,7 +269,6 @@ pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
     wire::decode::<MAX_REQUEST_BYTES, T>(bytes).map_err(|cause| cause.to_string())
 }
 
-/// Sends one message, and finishes the stream.
 pub(super) async fn write_message<T: Serialize>(send: &mut quinn::SendStream, message: &T) {
     let Ok(bytes) = wire::encode::<MAX_MESSAGE_BYTES>(message) else {
         tracing::error!("an answer exceeds {MAX_MESSAGE_BYTES} bytes and was not sent");

@@ -28,8 +28,8 @@ pub(super) async fn serve<S: Service>(
     };
     send.write_chunk(ItemHead::Begin { from }.encode()).await?;
     loop {
-        // The next batch is requested when quinn has accepted the previous one. A slow client
-        // therefore holds one batch of frames, and one that the feed has read ahead.
+        // Backpressure: the next batch is requested only after quinn has accepted the previous one.
+        // A slow client therefore costs two batches of memory, counting the feed's read-ahead.
         let head = match feed.next(BATCH_BYTES).await {
             FeedItem::Frames(frames) => {
                 let mut chunks = frame_items(&frames);
@@ -50,8 +50,8 @@ pub(super) async fn serve<S: Service>(
         }
         send.write_chunk(head.encode()).await?;
         if is_at_end {
-            // quinn has accepted this item into the smaller window, so all bytes in flight fit into
-            // that.
+            // The write above succeeded after the send window shrank, so the bytes in flight fit
+            // into the small window. The budget for the large one can be freed.
             long_path.release();
         }
         if head == ItemHead::Done {
@@ -60,7 +60,7 @@ pub(super) async fn serve<S: Service>(
     }
 }
 
-/// Ends the subscription with a failure.
+/// Sends `failure` as the last item of a subscription or a backup.
 pub(super) async fn fail(mut failure: Failure, send: &mut quinn::SendStream) -> Result<(), quinn::WriteError> {
     failure.outcome = Outcome::Refused;
     let bytes = wire::encode::<MAX_MESSAGE_BYTES>(&failure).unwrap_or_default();
@@ -68,7 +68,8 @@ pub(super) async fn fail(mut failure: Failure, send: &mut quinn::SendStream) -> 
     send.write_chunk(bytes.into()).await
 }
 
-/// Encodes frames as items. Large chunks borrow the mapped segment.
+/// Encodes log entries for a subscribe stream, each after an item header. Large bodies are not
+/// copied, and keep referring to the memory-mapped segment.
 pub(super) fn frame_items(frames: &[Frame]) -> Vec<Bytes> {
     let mut buffer = ChunkBuffer::default();
     for frame in frames {
@@ -79,8 +80,9 @@ pub(super) fn frame_items(frames: &[Frame]) -> Vec<Bytes> {
     buffer.take()
 }
 
-/// Size of the batches requested from the feed, and so the memory of a subscription that is not
-/// read. Between batches, the send window keeps a fast reader busy.
+/// Size of the batches of log entries that a subscription fetches. It bounds the memory that a
+/// stalled subscriber holds. A fast subscriber does not wait between batches, because QUIC's send
+/// window buffers more.
 const BATCH_BYTES: usize = 64 << 10;
 
 #[cfg(test)]

@@ -1,8 +1,8 @@
 //! Accepts append streams over TCP: see [`crate::append_io`].
 //!
-//! Each connection is one append stream. Its client is also connected over QUIC, where it has
-//! exchanged hellos and receives leader announcements. The client's limits and those on handshakes
-//! apply to both.
+//! Each TCP connection is one append stream. Its client is also connected over QUIC, where it has
+//! exchanged hellos and receives leader announcements. TCP and QUIC connections share the
+//! per-client limits and the limits on handshakes.
 
 use std::io;
 use std::net::SocketAddr;
@@ -26,8 +26,8 @@ use crate::socket::BoundSocket;
 use crate::tls::{ALPN_APPEND, Credentials, UnixTime, Verified};
 use crate::transport;
 
-/// Binds the same port for UDP and TCP. If the system chooses the port, and that is free only for
-/// UDP, another one is tried.
+/// Binds the same port for UDP and TCP. With port 0, tries several ports to find one that is free
+/// for both. A failure to bind TCP is not fatal, and is returned in the inner result.
 ///
 /// # Errors
 /// The port is in use for UDP.
@@ -47,7 +47,7 @@ fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     transport::listen(address).and_then(TcpListener::from_std)
 }
 
-/// Waits until the TCP port is free, and returns its listener. Until then clients append over QUIC.
+/// Retries binding the TCP port until it succeeds. Meanwhile clients append over QUIC.
 async fn free(mut listener: io::Result<TcpListener>, address: SocketAddr) -> TcpListener {
     let mut is_told = false;
     loop {
@@ -66,7 +66,7 @@ async fn free(mut listener: io::Result<TcpListener>, address: SocketAddr) -> Tcp
     }
 }
 
-/// Accepts connections until the node shuts down, and returns when they have ended.
+/// Accepts TCP connections until the node shuts down, then waits for the open ones to end.
 pub(super) async fn accept<S: Service>(
     (listener, address): (io::Result<TcpListener>, SocketAddr),
     mut renewals: watch::Receiver<Arc<Credentials>>,
@@ -87,18 +87,19 @@ pub(super) async fn accept<S: Service>(
             accepted = listener.accept() => accepted,
             Some(_) = tasks.join_next() => continue,
             Ok(()) = renewals.changed() => {
-                // The QUIC listener reports an unusable certificate.
+                // If the renewed certificate is unusable, keeps the old one. The QUIC listener logs
+                // the error.
                 current = acceptor(&renewals.borrow_and_update()).ok().or(current);
                 continue;
             }
             _ = draining.wait_for(|draining| *draining) => break,
         };
         let Ok((stream, address)) = accepted else {
-            // The process has no free file descriptor. Another client may disconnect.
+            // Usually the process is out of file descriptors. Waits for other connections to close.
             tokio::time::sleep(ACCEPT_AGAIN).await;
             continue;
         };
-        // The TCP handshake has already proven the address.
+        // Passes `true` for "address validated": the TCP handshake has proven the client's address.
         let Decision::Accept(slot) = admission.decide(address, true, Instant::now()) else { continue };
         let Some(acceptor) = current.clone() else { continue };
         tasks.spawn(runtime.fairly(serve(context.clone(), acceptor, stream, slot)));
@@ -133,7 +134,8 @@ async fn serve<S: Service>(
         Err(_) => return,
     };
     drop(slot);
-    // After many violations, a client's connections are delayed. Meanwhile it appends over QUIC.
+    // Drops the connection of a client that is throttled for protocol violations. The client keeps
+    // appending over QUIC.
     if context.client_limits.admit(&caller.name).is_err() {
         return;
     }
@@ -162,9 +164,10 @@ async fn serve_appends<S: Service>(
     }
 }
 
-/// Number of ports to try before one is used for UDP alone.
+/// With port 0: how many ports are tried for one that is free for both UDP and TCP. The last one is
+/// kept even without TCP.
 const PORT_CHOICES: u32 = 16;
-/// Interval of the attempts to bind a port that is in use.
+/// Interval between attempts to bind the TCP port while it is in use.
 const BIND_AGAIN: Duration = Duration::from_secs(1);
-/// Delay after a connection could not be accepted.
+/// Delay before the next `accept` after one has failed.
 const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
