@@ -1,4 +1,4 @@
-//! Single appends. The calls on all clones of a client share sessions.
+//! [`Client::append`] and its variants. All clones of a client share their append sessions.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use super::{AppendError, Appender, Client, Inner, unexpected};
 use crate::protocol::append::Ack;
 use crate::protocol::{ErrorCode, Failure, Outcome, Request, Response};
 
-/// Conditions of an append.
+/// Conditions under which the leader accepts an append. The default has none.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct AppendOptions {
     /// Append only if the first record gets this offset. Otherwise the append fails with `conflict`
@@ -22,12 +22,13 @@ pub struct AppendOptions {
     pub fence: Option<u64>,
 }
 
-/// A session shared by several calls. Its mutex preserves their order.
+/// An append session that concurrent `append` calls share. They queue on the mutex around it, which
+/// keeps them in order.
 #[derive(Debug, Default)]
 pub(super) struct SharedSession {
     session: Option<Arc<Session>>,
-    /// Time and failure of the last attempt to open a session. Calls that were already waiting
-    /// return the same failure.
+    /// When and why the last attempt to open a session failed. Calls that were already queued then
+    /// return that failure instead of trying again.
     failed: Option<(Instant, Failure)>,
 }
 
@@ -84,12 +85,14 @@ impl Inner {
                 Ok(session)
             }
             Ok(other) => Err(unexpected(&other)),
-            // Refused even if a session was opened: the append was not sent.
+            // Reported as refused, even if the session may have been opened: no records were sent.
             Err(failure) => Err(Failure { outcome: Outcome::Refused, ..failure }),
         }
     }
 
-    /// Returns the open session in `shared`, or opens one.
+    /// Returns the session in `shared`, and replaces it first if it is missing or has failed.
+    /// `called` is when the caller started to wait: a failure to open a session since then is
+    /// returned as is.
     async fn shared_session(&self, shared: &mut SharedSession, called: Instant) -> Result<Arc<Session>, Failure> {
         if let Some(session) = &shared.session {
             if session.is_open() {
@@ -113,7 +116,7 @@ impl Inner {
         }
     }
 
-    /// Appends in a shared session, with other calls in flight.
+    /// Appends through the session in `shared`, pipelined with other calls.
     async fn append_together(
         &self,
         shared: &AsyncMutex<SharedSession>,
@@ -126,8 +129,8 @@ impl Inner {
             let (mut waiter, answer) = waiter();
             loop {
                 let session = self.shared_session(&mut shared, called).await?;
-                // An error means that the failure of another call closed the session while this
-                // call waited for room. This batch was not sent, and goes into the next session.
+                // `push` fails if another call's failure closed the session while this call waited.
+                // The batch was not sent then, so it is retried in a new session.
                 let Ok(announce) = session.push(&mut batch, conditions, &mut waiter).await else { continue };
                 if announce {
                     self.sessions.announce(&session);
@@ -153,8 +156,8 @@ impl Inner {
             return self.append_alone(batch, conditions).await;
         }
         match self.append_together(&self.of_streams, batch.copy(), conditions).await {
-            // A refused append closes the session, which also fails later appends to other streams.
-            // Retried alone, each append gets a result of its own.
+            // The refusal may be caused by an earlier append to another stream, which closed the
+            // shared session. Retrying this append alone gives its own result.
             Err(failure) if is_log_condition(failure.code) && failure.outcome == Outcome::Refused => {
                 self.append_alone(batch, conditions).await
             }
@@ -162,7 +165,8 @@ impl Inner {
         }
     }
 
-    /// Appends without other calls in flight, because a refused append also fails those behind it.
+    /// Appends with nothing else in flight in the session. Conditional appends need this, because a
+    /// refused append would also fail all those pipelined after it.
     async fn append_alone(&self, mut batch: Batch, conditions: Conditions<'_>) -> Result<Ack, Failure> {
         let called = Instant::now();
         let mut shared = self.conditional.lock().await;

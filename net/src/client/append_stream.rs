@@ -1,8 +1,8 @@
-//! Sends the append groups of all sessions of a client to the leader over one stream, and delivers
-//! the answers.
+//! Sends the appends of all sessions of a client to the leader over one stream, and delivers the
+//! answers.
 //!
 //! After a leader change or a lost connection, the sending task opens another stream and resends
-//! all unanswered groups in order. Nodes detect duplicates by session and sequence number.
+//! all unanswered appends in order. Nodes detect duplicates by session and sequence number.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -23,24 +23,22 @@ use crate::lock::lock;
 use crate::protocol::append::{Answer, Rejection, decode_answer};
 use crate::protocol::{ErrorCode, Failure, LeaderView, Outcome, Request, Response, StreamKind};
 
-/// All append sessions of a client.
+/// All append sessions of a client, and the queues through which its background tasks serve them.
 #[derive(Debug, Default)]
 pub(super) struct Sessions {
     by_id: Mutex<HashMap<u64, Arc<Session>>>,
-    /// Queue of sessions with groups to send.
+    /// The sessions that have unsent appends, served round-robin.
     unsent: Mutex<VecDeque<Arc<Session>>>,
-    /// Notified when a session has groups to send.
+    /// Wakes the sending task when a session has unsent appends.
     work: Notify,
-    /// Notified when groups are in flight, which starts the timeout checks.
+    /// Wakes the task that checks timeouts, which sleeps while no append is in flight.
     in_flight: Notify,
-    /// Sessions that expired while idle, and continue under a new id.
+    /// Sessions that the cluster expired while they were idle. They wait here for a new session id.
     expired: Mutex<Vec<Arc<Session>>>,
-    /// Notified when `expired` is not empty.
     has_expired: Notify,
 }
 
 impl Sessions {
-    /// Adds a new session, and removes finished ones.
     pub(super) fn add(&self, session: &Arc<Session>) {
         let mut sessions = lock(&self.by_id);
         sessions.retain(|_, session| !session.is_over());
@@ -51,14 +49,14 @@ impl Sessions {
         lock(&self.by_id).remove(&session.id());
     }
 
-    /// Queues a session that has groups to send.
+    /// Queues a session that has unsent appends, and wakes the sending and the timeout task.
     pub(super) fn announce(&self, session: &Arc<Session>) {
         lock(&self.unsent).push_back(session.clone());
         self.work.notify_one();
         self.in_flight.notify_one();
     }
 
-    /// Collects the next chunks to write, round-robin over the sessions.
+    /// Fills `out` with about [`WRITE_BYTES`] of unsent appends, round-robin over the sessions.
     fn collect(&self, out: &mut ChunkBuffer) {
         let mut budget = WRITE_BYTES;
         while budget > 0 {
@@ -69,7 +67,7 @@ impl Sessions {
         }
     }
 
-    /// Marks all unanswered groups as unsent, to resend them on another stream.
+    /// Marks all unanswered appends as unsent, so that they are resent on the next stream.
     fn rewind(&self) {
         let mut ready = lock(&self.unsent);
         ready.clear();
@@ -98,7 +96,8 @@ impl Sessions {
     }
 }
 
-/// Runs until the client is dropped.
+/// The client's background task for appends: sends them, times them out, and replaces expired
+/// sessions. Runs until the client is dropped.
 pub(super) async fn run(pool: Arc<ConnectionPool>, sessions: Arc<Sessions>) {
     tokio::join!(
         send_to_leader(&pool, &sessions),
@@ -107,7 +106,8 @@ pub(super) async fn run(pool: Arc<ConnectionPool>, sessions: Arc<Sessions>) {
     );
 }
 
-/// Gives a new id to each session that expired while idle.
+/// Opens a replacement for each session that the cluster expired while it was idle, and moves the
+/// session's appends to it.
 async fn renew_expired(pool: &Arc<ConnectionPool>, sessions: &Sessions) {
     loop {
         let Some(session) = lock(&sessions.expired).pop() else {
@@ -136,10 +136,11 @@ async fn expire_unanswered(pool: &ConnectionPool, sessions: &Sessions) {
 }
 
 async fn send_to_leader(pool: &Arc<ConnectionPool>, sessions: &Sessions) {
-    // A TCP connection to use next, with the link to the same node.
+    // A TCP connection that is ready to take over the appends, and the QUIC link to the same node.
     let mut over_tcp = None;
     loop {
-        // No stream is open here. All unanswered groups must be resent on the next one.
+        // The previous stream, if any, is gone. All unanswered appends must be resent on the next
+        // one.
         sessions.rewind();
         while !sessions.has_work() {
             sessions.work.notified().await;
@@ -184,33 +185,32 @@ async fn send_to_leader(pool: &Arc<ConnectionPool>, sessions: &Sessions) {
     }
 }
 
-/// Why an append stream ends.
+/// Why the client stopped using an append stream, which decides how it continues.
 enum End {
-    /// Another node leads, or a forwarded stream is no longer needed because the leader is
-    /// reachable again.
+    /// There is a better stream to open: another node leads now, or the leader can be reached
+    /// directly instead of through a follower.
     Superseded,
-    /// Appends continue over TCP. No answer is outstanding.
+    /// A TCP connection to the leader is ready to take over, and all sent appends are answered.
     SwitchToTcp(Box<(TcpWriter, TcpReader)>),
-    /// The stream or its connection was lost.
     Lost,
     NotLeader(LeaderView),
-    /// Some groups must be resent in order.
+    /// The node refused an append temporarily. All unanswered appends are resent on a new stream.
     Resend,
-    /// The node refused the whole stream.
+    /// The node refused the whole stream, which fails all sessions.
     Refused(Failure),
 }
 
-/// Connects to the leader over TCP once the client has been appending for a while. Never resolves
-/// for a forwarded stream.
+/// Connects to the leader over TCP after a delay, and retries until that succeeds. Never resolves
+/// if `link` goes through a follower.
 async fn connect_tcp(pool: &ConnectionPool, link: &Link) -> (TcpWriter, TcpReader) {
     if link.is_forwarded {
-        // The leader may not be reachable directly.
+        // The link goes through a follower, so a direct TCP connection to the leader is unlikely to
+        // work.
         return std::future::pending().await;
     }
     let mut wait = tcp_delay(link.tcp_losses.load(Ordering::Relaxed));
     loop {
-        // With jitter: a node refuses some connections if a thousand clients start at the same
-        // time.
+        // Jitter spreads the connections: a node refuses some if a thousand clients dial at once.
         tokio::time::sleep(wait.mul_f64(rand::random_range(0.5..1.0))).await;
         match pool.dial_tcp(link).await {
             Ok(stream) => return stream,
@@ -220,13 +220,14 @@ async fn connect_tcp(pool: &ConnectionPool, link: &Link) -> (TcpWriter, TcpReade
     }
 }
 
-/// The delay before the next TCP connection, after this many consecutive losses: 200 ms, 800 ms,
+/// Backoff before dialling TCP, after `losses` TCP connections in a row were lost: 200 ms, 800 ms,
 /// 3.2 s and so on.
 fn tcp_delay(losses: u32) -> Duration {
     TCP_DELAY.saturating_mul(4_u32.saturating_pow(losses)).min(TCP_DELAY_MAX)
 }
 
-/// Serves an append stream until it ends, or until `other` resolves to a replacement.
+/// Sends appends and reads answers on one stream until it ends. When `other` yields a TCP
+/// connection, waits for the outstanding answers and then hands over to it.
 async fn serve(
     pool: &ConnectionPool,
     sessions: &Sessions,
@@ -249,8 +250,8 @@ async fn serve(
             if tokio::time::timeout(SWITCH_TIMEOUT, answered()).await.is_ok() {
                 return End::SwitchToTcp(Box::new(stream));
             }
-            // The disks are slow, or there is no majority. Meanwhile new appends must still reach
-            // the leader.
+            // The outstanding answers are late: the disks are slow, or there is no majority.
+            // Postpones the switch to TCP, and resumes sending on the old stream.
             is_leaving.store(false, Ordering::Relaxed);
             sessions.work.notify_one();
             tokio::time::sleep(wait).await;
@@ -264,7 +265,7 @@ async fn serve(
         () = superseded(pool, &last_answer, link) => End::Superseded,
         () = pool.leader_reachable(link) => End::Superseded,
     };
-    // A reset makes the node discard a partially written group.
+    // A reset makes the node discard a partially written append.
     send.reset();
     end
 }
@@ -293,7 +294,8 @@ async fn read(sessions: &Sessions, last_answer: &LastAnswer, mut recv: impl Stre
     loop {
         match recv.read(&mut parts).await {
             0 => return End::Lost,
-            // Copied, because each chunk keeps the buffer of its datagram alive.
+            // Copies the bytes, because keeping a chunk would keep its whole datagram buffer
+            // allocated.
             count => parts[..count].iter_mut().for_each(|part| bytes.extend_from_slice(&std::mem::take(part))),
         }
         loop {
@@ -310,7 +312,7 @@ async fn read(sessions: &Sessions, last_answer: &LastAnswer, mut recv: impl Stre
     }
 }
 
-/// Delivers answers to their sessions. Returns the reason to leave the stream, if there is one.
+/// Passes answers to their sessions. Returns `Some` if an answer requires abandoning the stream.
 fn deliver(sessions: &Sessions, answers: &mut Vec<Answer>) -> Option<End> {
     let mut end = None;
     let by_id = lock(&sessions.by_id);
@@ -318,7 +320,7 @@ fn deliver(sessions: &Sessions, answers: &mut Vec<Answer>) -> Option<End> {
         let verdict = match (by_id.get(&session), result) {
             (Some(session), result) => session.on_answer(sequence, result),
             (None, Err(Rejection::Failed(failure))) if session == 0 => return Some(End::Refused(failure)),
-            // The user has dropped the session.
+            // An answer for an unknown session is ignored: the user has dropped that session.
             (None, _) => Verdict::Continue,
         };
         match verdict {
@@ -335,7 +337,7 @@ fn deliver(sessions: &Sessions, answers: &mut Vec<Answer>) -> Option<End> {
     end
 }
 
-/// Resolves when another node leads and this one has stopped answering.
+/// Resolves when another node leads, and the node of `link` has stopped answering appends.
 async fn superseded(pool: &ConnectionPool, last_answer: &LastAnswer, link: &Link) {
     pool.superseded(link).await;
     while let Some(left) = SILENT_LEADER_TIMEOUT.checked_sub(last_answer.elapsed()).filter(|left| !left.is_zero()) {
@@ -343,12 +345,11 @@ async fn superseded(pool: &ConnectionPool, last_answer: &LastAnswer, link: &Link
     }
 }
 
-/// Time of the last answer on a stream. Leaving a stream too early costs a retransmission, but
-/// never loses a record.
+/// When the last answer arrived on an append stream. The client keeps using a former leader's
+/// stream while answers still arrive, which saves resending those appends.
 #[derive(Debug)]
 struct LastAnswer {
     at: Mutex<Instant>,
-    /// Notified at each answer.
     arrived: Notify,
 }
 
@@ -367,18 +368,19 @@ impl LastAnswer {
     }
 }
 
-/// Size of one write: small enough to alternate between sessions, and large enough to fill the
-/// window in a few writes.
+/// Bytes of appends per write to the stream: small enough to be fair between sessions, and large
+/// enough to fill the flow-control window in a few writes.
 const WRITE_BYTES: usize = 256 << 10;
-/// Maximum number of chunks per read: a few hundred answers.
+/// Maximum number of chunks per read from the append stream: enough for a few hundred answers.
 const CHUNKS_PER_READ: usize = 16;
-/// Delay before connecting over TCP: a program that appends once and exits needs no second
-/// connection.
+/// How long a client appends over QUIC before it dials TCP. A program that appends once and exits
+/// is spared the second connection.
 const TCP_DELAY: Duration = Duration::from_millis(200);
-/// How long to wait for outstanding answers before switching to another stream: a few syncs.
+/// How long sending pauses for outstanding answers before a switch to TCP is postponed. Long enough
+/// for a few fsyncs.
 const SWITCH_TIMEOUT: Duration = Duration::from_millis(100);
-/// Maximum delay between connection attempts. A connection that lasted longer resets the count of
-/// consecutive losses.
+/// Maximum backoff between attempts to dial TCP. Losing a TCP connection that lasted longer than
+/// this restarts the backoff.
 const TCP_DELAY_MAX: Duration = Duration::from_secs(60);
-/// Interval of the timeout checks. The timeouts themselves are seconds.
+/// How often sessions are checked for timed-out appends. Precise enough for timeouts of seconds.
 const EXPIRE_INTERVAL: Duration = Duration::from_millis(50);

@@ -12,7 +12,7 @@ use crate::protocol::append::Ack;
 /// [`Client::appender`](super::Client::appender).
 ///
 /// At most 256 batches and [`window_bytes`](super::ClientConfig::window_bytes) are in flight. After
-/// a leader change or a lost connection the appender sends unacknowledged batches again: if that
+/// a leader change or a lost connection the appender resends unacknowledged batches. If that
 /// succeeds within the timeout, every batch is stored exactly once. After an error the appender is
 /// closed, and all batches after the failed one were refused.
 ///
@@ -24,8 +24,8 @@ pub struct Appender {
     sending: Sending,
 }
 
-/// The sending side of an appender, before and after [`Appender::split`]. The session ends when it
-/// is dropped.
+/// The sending state of an [`Appender`] or an [`AppendSender`]. Dropping it ends the append
+/// session.
 #[derive(Debug)]
 struct Sending {
     inner: Arc<Inner>,
@@ -58,11 +58,12 @@ impl Appender {
         Appender { sending: Sending { inner, session, stream } }
     }
 
-    /// Sends a batch; waits while the window is full.
+    /// Sends a batch without waiting for its acknowledgement. Waits only while the limit on batches
+    /// or bytes in flight is reached.
     ///
     /// # Errors
-    /// The batch is too large or empty, and the appender remains usable; or an earlier batch has
-    /// failed, and the appender is closed. In both cases this batch was not sent.
+    /// This batch was not sent. If it is too large or empty, the appender remains usable. If an
+    /// earlier batch has failed, the appender is closed.
     ///
     /// # Cancel safety
     /// If the future is dropped while it waits, the batch was not sent.
@@ -70,7 +71,8 @@ impl Appender {
         self.sending.send(batch, AppendOptions::default()).await
     }
 
-    /// [`Appender::send`] with conditions.
+    /// [`Appender::send`] with an expected offset or a fencing token. A failed condition closes the
+    /// appender.
     ///
     /// # Errors
     /// As [`Appender::send`].
@@ -87,7 +89,7 @@ impl Appender {
         self.sending.session.next_ack().await.map(|ack| ack.map_err(AppendError::from))
     }
 
-    /// The number of unacknowledged batches.
+    /// The number of batches that were passed to `send` and are not acknowledged yet; at most 256.
     #[must_use]
     pub fn in_flight(&self) -> usize {
         self.sending.session.in_flight()
@@ -120,7 +122,7 @@ pub struct AppendSender {
 }
 
 impl AppendSender {
-    /// As [`Appender::send`].
+    /// Sends a batch, like [`Appender::send`]. Also waits while 1024 acknowledgements are unread.
     ///
     /// # Errors
     /// As [`Appender::send`].
@@ -128,7 +130,7 @@ impl AppendSender {
         self.sending.send(batch, AppendOptions::default()).await
     }
 
-    /// As [`Appender::send_with`].
+    /// Sends a batch with an expected offset or a fencing token, like [`Appender::send_with`].
     ///
     /// # Errors
     /// As [`Appender::send`].
@@ -136,7 +138,7 @@ impl AppendSender {
         self.sending.send(batch, options).await
     }
 
-    /// The number of unacknowledged batches.
+    /// The number of batches that were passed to `send` and are not acknowledged yet; at most 256.
     #[must_use]
     pub fn in_flight(&self) -> usize {
         self.sending.session.in_flight()
@@ -152,8 +154,8 @@ pub struct AckStream {
 }
 
 impl AckStream {
-    /// The next acknowledgement; `None` when the sender was dropped and everything is acknowledged,
-    /// and after an error.
+    /// The next acknowledgement. `None` after an error, or once the sender is dropped and all its
+    /// batches are acknowledged.
     ///
     /// # Cancel safety
     /// Dropping the future loses nothing.
@@ -164,7 +166,7 @@ impl AckStream {
 
 impl Drop for AckStream {
     fn drop(&mut self) {
-        // Unread acknowledgements must no longer block the sender.
+        // Nobody reads acknowledgements any more, so they must not block the sender.
         self.session.set_unread(Unread::DropOldest);
     }
 }

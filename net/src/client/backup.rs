@@ -1,8 +1,8 @@
 //! Downloads the whole log from any node, and continues at another one if that fails.
 //!
-//! Each frame is verified: its checksums, its index, and that it continues the chain of the
-//! previous frame, also after a change of nodes. The chain value before the first frame can only be
-//! verified with the checkpoint.
+//! Each log entry is verified: its checksums, its index, and its hash chain to the previous entry,
+//! also after a change of nodes. The first entry's chain can only be verified against the
+//! checkpoint, which is left to the caller.
 
 use std::sync::Arc;
 
@@ -22,7 +22,7 @@ use crate::wire;
 
 pub use crate::protocol::backup::BackupHead;
 
-/// A backup in progress: see [`Client::backup`].
+/// A download of the log in progress, which yields one entry at a time. Made by [`Client::backup`].
 #[derive(Debug)]
 pub struct BackupStream {
     inner: Arc<Inner>,
@@ -30,22 +30,22 @@ pub struct BackupStream {
     head: BackupHead,
     checkpoint: Bytes,
     reader: Option<Reader>,
-    /// Index of the next entry, and the chain value that it must continue.
+    /// Index of the next log entry to receive.
     next: u64,
     prev: Option<Chain>,
-    /// Time of the last frame, or of the start. The timeout is measured from here.
+    /// When the last entry arrived, or the backup started. The timeout is measured from this time.
     progress: Instant,
-    /// The last node that failed.
+    /// The node that was tried last. A reconnect prefers any other node.
     avoid: Option<String>,
-    /// Why the last stream was lost.
+    /// Why the last stream was lost. Returned to the user if no other node sends entries in time.
     last_error: Option<Failure>,
     notices: Vec<String>,
 }
 
 impl Client {
-    /// Downloads the log up to the last entry committed at the time of the call. That includes
-    /// every append acknowledged before the call, control entries, and the checkpoint before the
-    /// first entry. The backup comes from `node`, or from any node.
+    /// Downloads the log from `node`, or from any node, up to the last entry committed at the time
+    /// of the call. The backup contains every append acknowledged before the call, the cluster's
+    /// internal entries, and a checkpoint of the state before its first entry.
     ///
     /// Needs the role admin: the backup contains sessions, with which appends could be forged.
     ///
@@ -75,21 +75,21 @@ impl Client {
 }
 
 impl BackupStream {
-    /// The range of the backup, and other metadata.
+    /// Describes the backup: its cluster, and its range of log entries and record offsets.
     #[must_use]
     pub fn head(&self) -> &BackupHead {
         &self.head
     }
 
-    /// The checkpoint before the first entry, in the format of a node's checkpoint file. Empty when
-    /// the first entry has index 1.
+    /// The replicated state before the backup's first entry, in the format of a node's checkpoint
+    /// file. Empty when the backup starts at index 1.
     #[must_use]
     pub fn checkpoint(&self) -> &Bytes {
         &self.checkpoint
     }
 
-    /// Continues an earlier backup, whose last entry has the index `next - 1` and the chain value
-    /// `prev`.
+    /// Skips the entries that an earlier backup already has, and continues at the index `next`.
+    /// `prev` is the hash chain value of the earlier backup's last entry.
     ///
     /// # Errors
     /// `trimmed` if the log now starts after `next`, which also ends this stream.
@@ -116,14 +116,15 @@ impl BackupStream {
     /// Not cancel-safe.
     pub async fn extend(&mut self) -> Result<(), RequestError> {
         self.progress = Instant::now();
-        // Only the header is used: the entries of this stream would start from the first one again.
+        // Starts a new backup only to learn the log's current end from its header. Its stream is
+        // discarded, because it would repeat the log from the start.
         let begun = self.connect(BackupRequest::Begin).await;
         self.reader = None;
         self.progress = Instant::now();
         match begun {
             Ok((head, _)) if head.cluster == self.head.cluster => {
-                // A node without confirmation by a majority may have a shorter log than the backup.
-                // Then nothing is added.
+                // The end never moves back: a node that could not confirm its commit index with a
+                // majority may report a shorter log than the backup has.
                 if head.last > self.head.last {
                     self.head =
                         BackupHead { first: self.head.first, checkpoint_bytes: self.head.checkpoint_bytes, ..head };
@@ -135,7 +136,7 @@ impl BackupStream {
         }
     }
 
-    /// The next frame; `None` at the end.
+    /// The next log entry, verified; `None` at the end of the backup.
     ///
     /// # Errors
     /// `unavailable` when no node sent a frame within the timeout; `trimmed` when the rest was
@@ -149,7 +150,8 @@ impl BackupStream {
                 return None;
             }
             let Some(reader) = &mut self.reader else {
-                // Limits the retries while nodes accept the request but send no frames.
+                // Gives up after the timeout, even if nodes keep accepting the request and then
+                // send nothing.
                 if self.progress.elapsed() > self.inner.pool.timeout
                     && let Some(failure) = self.last_error.take()
                 {
@@ -178,7 +180,7 @@ impl BackupStream {
         }
     }
 
-    /// Messages for the user since the last call, about lost nodes.
+    /// Takes the messages for the user about nodes that were lost since the last call.
     pub fn take_notices(&mut self) -> Vec<String> {
         std::mem::take(&mut self.notices)
     }
@@ -198,7 +200,7 @@ impl BackupStream {
         failure.into()
     }
 
-    /// Opens a stream within the timeout. Returns its header and the checkpoint.
+    /// Requests the backup, with retries until the timeout. Returns its header and the checkpoint.
     async fn connect(&mut self, request: BackupRequest) -> Result<(BackupHead, Bytes), Failure> {
         let pool = self.inner.pool.clone();
         let deadline = self.progress + pool.timeout;
@@ -223,7 +225,8 @@ impl BackupStream {
         };
         let link = link.map_err(|failure| match failure.code {
             ErrorCode::Unavailable => End::Lost(failure.message),
-            // Other nodes may accept this client. `fatal_failure` detects if none does.
+            // Treated as temporary, because another node may accept the client's certificate. The
+            // retry loop gives up once no node does.
             ErrorCode::Unauthenticated if self.node.is_none() => End::Lost(failure.message),
             _ => End::Failed(failure),
         })?;
@@ -248,7 +251,7 @@ impl BackupStream {
         if !makes_sense {
             return Err(reader_says_nonsense(&reader));
         }
-        // Does not truncate: the size was checked above.
+        // The cast is lossless: `checkpoint_bytes` was checked to be at most 65 MiB.
         let checkpoint = reader.bytes(head.checkpoint_bytes as usize).await?;
         self.reader = Some(reader);
         Ok((head, checkpoint))
@@ -274,7 +277,8 @@ async fn reply(reader: &mut Reader) -> Result<BackupHead, End> {
     }
 }
 
-/// Reads the next frame, which must have the index `next` and continue the chain value `prev`.
+/// Reads and verifies the next log entry. It must have the index `next`, and its hash chain must
+/// continue from `prev`.
 async fn frame(reader: &mut Reader, next: u64, prev: Option<Chain>) -> Result<Frame, End> {
     let len = match reader.head_within_timeout().await? {
         ItemHead::Frame { len } => len,
@@ -282,7 +286,7 @@ async fn frame(reader: &mut Reader, next: u64, prev: Option<Chain>) -> Result<Fr
         _ => return Err(End::Lost("the stream ended before the last entry".to_owned())),
     };
     let (head, body) = reader.frame(len).await?;
-    // Retried at another node, whose log may be intact.
+    // `End::Damaged` makes the caller retry at another node, whose log may be intact.
     let wrong = |what: String| {
         let message = format!("node {} sent a damaged entry {next}: {what}", reader.link.name);
         End::Damaged(Failure::refused(ErrorCode::Damaged, message))
@@ -297,5 +301,5 @@ async fn frame(reader: &mut Reader, next: u64, prev: Option<Chain>) -> Result<Fr
     Ok(frame)
 }
 
-/// Maximum number of messages that the user has not read.
+/// Maximum number of unread messages about lost nodes. Further ones are dropped.
 const NOTICES_MAX: usize = 16;

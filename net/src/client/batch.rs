@@ -11,20 +11,23 @@ use crate::protocol::{ErrorCode, Failure};
 pub struct Batch {
     builder: GroupBuilder,
     largest: usize,
-    /// Metadata size of the first record. The header of an append to a stream is inserted there.
+    /// Metadata size of the first record. An append to a named stream adds a header to that
+    /// metadata, which must still fit.
     first_meta: usize,
-    /// Position and error of the first record that did not fit, in a batch made from a collection.
+    /// Index and error of the first record that did not fit. Collecting records into a batch cannot
+    /// fail, so the append reports the error later.
     overflow: Option<(u32, RecordError)>,
 }
 
 impl Batch {
-    /// An empty batch.
+    /// An empty batch. It needs at least one record before it can be appended.
     #[must_use]
     pub fn new() -> Batch {
         Batch::default()
     }
 
-    /// Whether a stream header of this size fits before the first record's metadata.
+    /// Whether `bytes` can be added to the first record's metadata, for the header of a named
+    /// stream.
     pub(super) fn has_room(&self, bytes: usize) -> bool {
         self.len_bytes() + bytes <= MAX_GROUP_BYTES && self.first_meta + bytes <= MAX_META_BYTES
     }
@@ -33,7 +36,7 @@ impl Batch {
         Batch { builder: self.builder.clone(), overflow: None, ..*self }
     }
 
-    /// Adds a record.
+    /// Adds a record without metadata. The payload is copied, and may be empty.
     ///
     /// # Errors
     /// The record is too large, or the batch is full. The batch is unchanged.
@@ -54,13 +57,13 @@ impl Batch {
         Ok(())
     }
 
-    /// The number of records.
+    /// The number of records, which is also the number of offsets that the append takes.
     #[must_use]
     pub fn len(&self) -> usize {
         self.builder.count() as usize
     }
 
-    /// Whether the batch has no record.
+    /// Whether the batch has no record. Appending an empty batch fails with `usage`.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.builder.count() == 0
@@ -72,7 +75,7 @@ impl Batch {
         self.builder.len_bytes()
     }
 
-    /// Validates the batch before it is sent.
+    /// Fails if the batch is empty, has overflowed, or has a record larger than `max_record_bytes`.
     pub(super) fn check(mut self, max_record_bytes: usize) -> Result<Batch, Failure> {
         if let Some((position, cause)) = self.overflow {
             return Err(Failure::refused(ErrorCode::TooLarge, format!("record {position} of the batch: {cause}"))
@@ -100,7 +103,7 @@ impl Batch {
         self.builder.finish(spec)
     }
 
-    /// Copies the records of a group that was not stored, to resend them in another session.
+    /// Copies the records out of an encoded append, so that they can be resent in another session.
     pub(super) fn of_group(group: &Group) -> Batch {
         group.records().fold(Batch::new(), |mut batch, record| {
             batch.note(record.meta(), record.payload());
@@ -123,10 +126,10 @@ impl fmt::Debug for Batch {
     }
 }
 
-/// Conversion into a [`Batch`], from a batch or from a collection of byte strings. If a record is
-/// too large, the append fails and not the conversion.
+/// Conversion into a [`Batch`], from a batch or from a collection of byte strings. The conversion
+/// never fails: a record that is too large is reported by the append.
 pub trait IntoBatch {
-    /// Encodes the records.
+    /// Makes a batch with one record for each byte string, in order.
     fn into_batch(self) -> Batch;
 }
 

@@ -13,10 +13,12 @@ use crate::protocol::operation::{self, OPERATIONS_LEVEL, Operation, Semantics};
 use crate::protocol::{ErrorCode, Failure, Outcome, StreamKind};
 
 impl Client {
-    /// Sends an operation, for the `graven` command.
+    /// Sends an [`Operation`] to the leader and returns its reply. Public only for the `graven`
+    /// command.
     ///
     /// # Errors
-    /// The operation's own; `unavailable` or `timeout` when there is no leader; `forbidden`.
+    /// The operation's own failure; `unavailable` or `timeout` when there is no leader;
+    /// `forbidden`.
     #[doc(hidden)]
     pub async fn run<O: Operation>(&self, operation: &O) -> Result<O::Reply, RequestError> {
         Ok(self.inner.run(operation).await?)
@@ -85,7 +87,8 @@ impl Inner {
 }
 
 async fn exchange(link: Arc<Link>, kind: StreamKind, request: Bytes) -> Result<Reply<Bytes>, String> {
-    // An older node closes the connection at a kind of stream that it does not know.
+    // Checked before sending, because an older node closes the connection when it sees an unknown
+    // kind of stream.
     if link.feature_level < if kind == StreamKind::Call { CALLS_LEVEL } else { OPERATIONS_LEVEL } {
         let message = format!("node {} does not support this request; upgrade it first", link.name);
         return Ok(Reply::Failed(Failure::refused(ErrorCode::Unavailable, message)));

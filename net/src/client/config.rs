@@ -18,13 +18,14 @@ use crate::transport::Mtu;
 pub struct ClientConfig {
     /// `HOST:PORT` by node name. Some of the nodes suffice: the client discovers the others.
     pub endpoints: BTreeMap<String, String>,
-    /// File with the CA certificate.
+    /// Path of the certificate of the cluster's CA, against which nodes are verified.
     pub ca: PathBuf,
     pub certificate: PathBuf,
     pub key: PathBuf,
-    /// Timeout of a call without progress. Default: 10 s.
+    /// How long a call may go without progress before it fails. Default: 10 s.
     pub timeout: Duration,
-    /// Maximum size of a record, if less than the cluster's limit. Default: the cluster's limit.
+    /// The client's own limit on the size of a record. It applies only if it is below the cluster's
+    /// limit, which by default it is not.
     pub max_record_bytes: usize,
     /// Maximum size of an appender's unacknowledged records. Default: 4 MiB.
     pub window_bytes: usize,
@@ -33,7 +34,7 @@ pub struct ClientConfig {
 }
 
 impl ClientConfig {
-    /// A configuration with default values.
+    /// A configuration with a timeout of 10 s, and 4 MiB in flight for each appender.
     #[must_use]
     pub fn new(endpoints: BTreeMap<String, String>, ca: PathBuf, certificate: PathBuf, key: PathBuf) -> ClientConfig {
         ClientConfig {
@@ -48,9 +49,9 @@ impl ClientConfig {
         }
     }
 
-    /// Reads a `client.toml`. Relative paths in it are relative to its directory. If `path` is a
-    /// symbolic link, they are relative to the directory of the link or of its target, whichever
-    /// contains more of the files.
+    /// Reads a `client.toml`. Relative paths in it are resolved against the file's directory. If
+    /// `path` is a symbolic link, the directories of the link and of its target are both
+    /// candidates, and the one with more of the certificate and key files is used.
     ///
     /// # Errors
     /// The file cannot be read, is not valid TOML, has an unknown or missing key, or names no valid
@@ -96,24 +97,24 @@ struct File {
 }
 
 impl File {
-    /// The directory to which the paths in the file at `path` are relative.
+    /// The directory against which the relative paths of the configuration file at `path` are
+    /// resolved. If `path` is a symbolic link, it is the candidate that lacks the fewest files.
     fn directory(&self, path: &Path) -> PathBuf {
         let missing = |dir: &PathBuf| {
             let files = [&self.ca, &self.certificate, &self.key];
             files.into_iter().filter(|file| !dir.join(file).exists()).count()
         };
         let directories = text_file::linked_paths(path).filter_map(|path| path.parent().map(Path::to_owned));
-        // In a tie, the first directory is used.
+        // In a tie, the link's directory wins over its target's.
         directories.min_by_key(missing).unwrap_or_default()
     }
 }
 
-/// The error for an unusable `client.toml`.
+/// Why [`ClientConfig::load`] failed. Each message names the file.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub enum ConfigError {
-    /// The file cannot be read.
     #[error("cannot read {}: {cause}; `graven init` and `graven dev` write it, and `graven certs client NAME --role ROLE --dir DIR` makes another one", path.display())]
     Read {
         path: PathBuf,
@@ -128,13 +129,14 @@ pub enum ConfigError {
         line: usize,
         message: String,
     },
-    /// The table `endpoints` has no valid node.
+    /// The table `endpoints` is empty, or has an invalid node name or address.
     #[error("{}: endpoints: {what}", path.display())]
     Endpoint { path: PathBuf, what: String },
 }
 
 impl ConfigError {
-    /// Always [`ErrorCode::Config`].
+    /// Always [`ErrorCode::Config`]. It lets callers handle this error like the client's other
+    /// errors.
     #[must_use]
     pub fn code(&self) -> ErrorCode {
         ErrorCode::Config
@@ -188,7 +190,7 @@ mod tests {
             at(place).join("c.key").canonicalize().ok()
         };
         assert_eq!(found(), None);
-        // A file left over from another cluster.
+        // A stray file from another cluster beside the link must not decide the directory.
         std::fs::write(at("user/ca.crt"), "").unwrap();
         for place in ["cluster", "system", "user"] {
             let key = put(place);

@@ -1,8 +1,8 @@
 //! The client's connection pool, with the known nodes and the current leader.
 //!
-//! A client keeps connections to the leader and to one more node, which announces the next leader
-//! if the first one fails. It discovers nodes from its configuration, from leader announcements and
-//! from status reports.
+//! A client keeps connections to the leader and to one more node, which announces the new leader if
+//! the old one fails. The client discovers nodes from its configuration, from leader announcements
+//! and from status reports.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
@@ -71,13 +71,13 @@ impl ConnectionPool {
         lock(&self.nodes).keys().cloned().collect()
     }
 
-    /// The configured or first discovered address of a node.
+    /// A node's primary address: the one in the configuration, or else the first that was
+    /// discovered.
     pub(super) fn address(&self, name: &str) -> Option<String> {
         lock(&self.nodes).get(name).map(|node| node.address.clone())
     }
 
-    /// The addresses at which a node is tried, starting with the configured or first discovered
-    /// one.
+    /// A node's primary address, and the alternative one that other nodes reported, if any.
     pub(super) fn addresses(&self, name: &str) -> Vec<String> {
         let nodes = lock(&self.nodes);
         let node = nodes.get(name).into_iter();
@@ -99,12 +99,11 @@ impl ConnectionPool {
         }
     }
 
-    /// Subscribes to changes of the leader.
     pub(super) fn view(&self) -> watch::Receiver<LeaderView> {
         self.view.subscribe()
     }
 
-    /// Updates the leader from a node's announcement, unless that is outdated.
+    /// Updates the known leader from a node's announcement, unless the announcement is outdated.
     pub(super) fn merge_view(&self, seen: &LeaderView) {
         let (Some(leader), address) = (&seen.leader, &seen.address) else { return };
         if let Some(address) = address {
@@ -119,15 +118,15 @@ impl ConnectionPool {
         });
     }
 
-    /// Resolves when a node other than `link`'s leads, in the same or a newer term.
+    /// Resolves when the known leader is another node than the one that `link` leads to.
     pub(super) async fn superseded(&self, link: &Link) {
         let mut views = self.view();
-        // Fails only if the pool is dropped, which outlives its users.
+        // The wait fails only if the pool is dropped, which cannot happen while `self` is borrowed.
         let _ = views.wait_for(|view| view.leader.as_ref().is_some_and(|leader| *leader != link.name)).await;
     }
 
     /// Returns a connection to the named node, and dials if there is none. During the backoff after
-    /// a failed attempt, returns its failure without dialling.
+    /// a failed dial, returns that dial's failure at once.
     pub(super) async fn link_to(self: &Arc<Self>, name: &str) -> Result<Arc<Link>, Failure> {
         let unknown = |nodes: &KnownNodes| {
             let names: Vec<&str> = nodes.keys().map(String::as_str).collect();
@@ -158,7 +157,7 @@ impl ConnectionPool {
         }
         let dialled = dial(&self.endpoint, &self.tls, self.mtu, (name, &address), CONNECTION_WINDOW_BYTES).await;
         let mut nodes = lock(&self.nodes);
-        // The node may have been evicted from the known nodes during the dial.
+        // The lock was released during the dial, so the node may have been evicted meanwhile.
         let Some(node) = nodes.get_mut(name) else { return Err(unknown(&nodes)) };
         match dialled {
             Ok(link) => {
@@ -172,7 +171,8 @@ impl ConnectionPool {
                 Ok(link)
             }
             Err(failure) => {
-                // A node that has moved is at its other address, which is tried without delay.
+                // No backoff if the next attempt uses the node's alternative address: it may have
+                // moved there.
                 let is_other_next = node.alternative.is_some() && node.attempts % 2 == 1;
                 let wait = if is_other_next { Duration::ZERO } else { backoff(node.failures) };
                 node.next_try = Instant::now() + wait;
@@ -191,21 +191,21 @@ impl ConnectionPool {
         dial_tcp(&self.tls, link).await
     }
 
-    /// Opens a separate connection to the same node for a single transfer, with windows that match
-    /// the path.
+    /// Opens a separate connection to the node of `link` for a single transfer, with flow-control
+    /// windows sized for the path's round-trip time.
     ///
     /// A transfer that is not read, or that waits for a slow disk, fills the windows of its whole
-    /// connection. Appends and subscriptions must not be blocked by that.
+    /// connection. On a shared connection it would block appends and subscriptions.
     pub(super) async fn dedicated_link(&self, link: &Link) -> Result<Arc<Link>, Failure> {
         let window = link.long_path_bytes().unwrap_or_default().max(CONNECTION_WINDOW_BYTES);
         let dedicated_link = dial(&self.endpoint, &self.tls, self.mtu, (&link.name, &link.address), window).await?;
-        // Leader announcements arrive on the first connection only.
+        // Shares the original link's view of the leader: nobody reads announcements on the new
+        // connection.
         Ok(Arc::new(Link { view: link.view.clone(), ..dedicated_link }))
     }
 
-    /// The connection for a long transfer: a dedicated one if the path's bandwidth-delay product
-    /// exceeds the default windows. If that cannot be opened, the transfer uses the existing one,
-    /// and is slower.
+    /// The connection to use for a long transfer. A distant node gets a dedicated connection with
+    /// larger flow-control windows. Falls back to `link`, which is slower, if that dial fails.
     pub(super) async fn link_for_transfer(&self, link: Arc<Link>) -> Arc<Link> {
         match link.long_path_bytes() {
             Some(_) => self.dedicated_link(&link).await.unwrap_or(link),
@@ -213,13 +213,14 @@ impl ConnectionPool {
         }
     }
 
-    /// A connection to the leader. If another node announces a successor while a dead leader is
-    /// dialled, the successor is used instead.
+    /// A connection to the leader, through a follower if it cannot be reached directly. If a new
+    /// leader is announced during the dial, switches to it.
     pub(super) async fn leader_link(self: &Arc<Self>) -> Result<Arc<Link>, Failure> {
         let mut views = self.view();
         loop {
             let Some(leader) = views.borrow_and_update().leader.clone() else {
-                // Any connected node will announce the next leader.
+                // Makes sure that some node is connected, so that the client hears of the next
+                // leader.
                 self.any_link(None).await?;
                 return Err(Failure::refused(ErrorCode::Unavailable, "no leader is known"));
             };
@@ -241,7 +242,7 @@ impl ConnectionPool {
         }
     }
 
-    /// Whether the last attempt to connect to this node failed.
+    /// Whether the named node is disconnected, and the last attempt to dial it failed.
     fn is_failing(&self, name: &str) -> bool {
         lock(&self.nodes).get(name).is_some_and(|node| node.live().is_none() && node.failure.is_some())
     }
@@ -259,8 +260,8 @@ impl ConnectionPool {
         None
     }
 
-    /// Resolves when a forwarded stream is no longer needed, because the leader is reachable again.
-    /// Never resolves for a direct link.
+    /// For a link that goes through a follower: resolves when the leader can be reached directly
+    /// again. Never resolves for a direct link.
     pub(super) async fn leader_reachable(&self, link: &Link) {
         if !link.is_forwarded {
             std::future::pending::<()>().await;
@@ -305,8 +306,8 @@ impl ConnectionPool {
         avoided.ok_or(failure)
     }
 
-    /// The failure that makes retries useless: the client was closed; or every node was tried, none
-    /// is connected, and a certificate was refused.
+    /// Returns a failure if retrying is useless. That is so if the client was closed, or if
+    /// dialling failed for every node and at least once over a certificate.
     pub(super) fn fatal_failure(&self) -> Option<Failure> {
         if self.closed.load(Ordering::Relaxed) {
             return Some(Failure::refused(ErrorCode::Unavailable, "the client was closed"));
@@ -319,20 +320,22 @@ impl ConnectionPool {
         failures.find(|failure| failure.code == ErrorCode::Unauthenticated).cloned()
     }
 
-    /// [`ConnectionPool::fatal_failure`] for requests to the leader. Retries are also useless if
-    /// certificates were refused at every address of the leader, and no other node took over.
+    /// Returns a failure if retrying a request to the leader is useless. Besides the cases of
+    /// [`ConnectionPool::fatal_failure`], that is so if handshakes with the leader keep failing
+    /// over a certificate, and no follower can forward.
     pub(super) fn fatal_leader_failure(&self) -> Option<Failure> {
         self.fatal_failure().or_else(|| self.leader_refused(LEADER_REFUSED).filter(|_| !self.has_forwarding_node()))
     }
 
-    /// Whether a connected node forwards streams to the leader, or was not asked yet.
+    /// Whether a connected node may forward streams to the leader. A node that was not asked yet
+    /// counts as able to.
     fn has_forwarding_node(&self) -> bool {
         let forwards = |link: Arc<Link>| link.can_forward.get().copied().unwrap_or(true);
         lock(&self.nodes).values().filter_map(Node::live).any(forwards)
     }
 
-    /// The leader's failure, if certificates have been refused at all its addresses for at least
-    /// `least`.
+    /// The last failure to dial the leader, if handshakes at all its addresses have been failing
+    /// over a certificate for at least the duration `least`.
     fn leader_refused(&self, least: Duration) -> Option<Failure> {
         let leader = self.view.borrow().leader.clone()?;
         let nodes = lock(&self.nodes);
@@ -346,8 +349,8 @@ impl ConnectionPool {
         Some(Failure { message: format!("{leader} leads and cannot be used: {}", failure.message), ..failure })
     }
 
-    /// Explains in an error message why no leader is reachable: the last failure of each node, or
-    /// the leader that it announces.
+    /// Text for an error message that explains why no leader is reachable. It gives the last dial
+    /// failure of each disconnected node, and the leader that each connected node announces.
     pub(super) fn connection_errors(&self) -> String {
         let nodes = lock(&self.nodes);
         let told = nodes.iter().filter_map(|(name, node)| match node.live() {
@@ -362,8 +365,8 @@ impl ConnectionPool {
         if told.is_empty() { "no node says that it leads".to_owned() } else { told.join("; ") }
     }
 
-    /// Sends a request to the leader, with retries at its successors, until it is answered or the
-    /// timeout has passed. Only for idempotent requests.
+    /// Sends a request to the leader, with retries across leader changes, until it is answered or
+    /// the timeout has passed. Only for idempotent requests.
     pub(super) async fn ask_leader(self: &Arc<Self>, request: &Request) -> Result<Response, Failure> {
         let deadline = Instant::now() + self.timeout;
         // Whether a node received the request without answering, which makes the outcome unknown.
@@ -392,7 +395,7 @@ impl ConnectionPool {
             }
             match answer {
                 Ok(Some(Response::NotLeader(view))) => self.merge_view(&view),
-                // A temporary failure, which is retried.
+                // `unavailable` is temporary, so the request is retried.
                 Ok(Some(Response::Failed(failure))) if failure.code == ErrorCode::Unavailable => {
                     asked |= failure.outcome == Outcome::Unknown;
                     last_failure = Some(failure)
@@ -408,19 +411,21 @@ impl ConnectionPool {
         }
     }
 
-    /// Resolves when the node has not answered for a while, and another one leads.
+    /// Resolves after a short grace period, once another node than that of `link` leads. Callers
+    /// race it against the answer, to give up on a former leader.
     pub(super) async fn superseded_while_silent(&self, link: &Link) {
         tokio::time::sleep(SILENT_LEADER_TIMEOUT).await;
         self.superseded(link).await;
     }
 
-    /// Resolves when the node of `link` has missed a leader change for a while: it is dead or
-    /// partitioned.
+    /// Resolves when the node of `link` has stayed in an older term than the known leader's for a
+    /// while. Such a node is dead or partitioned.
     pub(super) async fn missed_leader_change(&self, link: &Link) {
         let mut views = self.view();
         let is_behind = |view: &LeaderView| view.leader.is_some() && view.term > link.view.borrow().term;
         loop {
-            // Fails only if the pool is dropped, which outlives its users.
+            // The wait fails only if the pool is dropped, which cannot happen while `self` is
+            // borrowed.
             let _ = views.wait_for(is_behind).await;
             tokio::time::sleep(SILENT_LEADER_TIMEOUT).await;
             if is_behind(&views.borrow()) {
@@ -429,15 +434,15 @@ impl ConnectionPool {
         }
     }
 
-    /// Waits a few milliseconds, or until the leader changes.
+    /// The delay between retries: 20 to 50 ms, cut short if the leader changes.
     pub(super) async fn pause(&self) {
         let mut views = self.view();
         views.borrow_and_update();
         let _ = tokio::time::timeout(Duration::from_millis(rand::random_range(20..50)), views.changed()).await;
     }
 
-    /// Waits before a retry. Fails if retries are useless, and after `deadline` with the failure of
-    /// `too_late`.
+    /// Sleeps before a retry. Fails instead if retrying is useless, or with `too_late()` if
+    /// `deadline` has passed.
     pub(super) async fn before_retry(
         &self,
         deadline: Instant,
@@ -453,16 +458,15 @@ impl ConnectionPool {
         Ok(())
     }
 
-    /// The failure when no node did something within the timeout. `did` completes the sentence, as
-    /// in "sent its log".
+    /// The failure "no node {did} within N s", where `did` is for example "sent its log".
     pub(super) fn no_node(&self, did: &str, last_error: Option<String>) -> Failure {
         let waited = self.timeout.as_secs_f32();
         let cause = last_error.unwrap_or_else(|| self.connection_errors());
         Failure::refused(ErrorCode::Unavailable, format!("no node {did} within {waited} s: {cause}"))
     }
 
-    /// The failure of a request that timed out. If a node received it (`asked`), the outcome is
-    /// unknown.
+    /// The failure of a request that timed out. `asked` says whether a node may have received it,
+    /// which makes the outcome unknown.
     pub(super) fn timed_out(&self, asked: bool) -> Failure {
         let waited = self.timeout.as_secs_f32();
         if asked {
@@ -497,16 +501,17 @@ impl ConnectionPool {
             nodes.iter().map(|(name, node)| (name.clone(), node.live().is_some())).partition(|(_, live)| *live)
         };
         let has_leader = leader.as_ref().is_none_or(|leader| live.iter().any(|(name, _)| name == leader));
-        // Unless the leader itself confirms that it leads, all nodes are dialled: the leader may
-        // have changed, and nodes that know no leader may be partitioned, removed, or not members
-        // yet.
+        // Two connections suffice only if the leader itself confirms that it leads. Otherwise all
+        // nodes are dialled, because the connected ones may be outdated, partitioned, or not
+        // members.
         let is_sure = leader.as_ref().is_some_and(|leader| self.announces_itself(leader));
         let all = live.len() + dead.len();
         let wanted = if is_sure { CONNECTIONS.min(all) } else { all };
         if has_leader && live.len() >= wanted {
             return is_sure;
         }
-        // Concurrently, because dead nodes only time out.
+        // Sorts the leader first. The nodes are then dialled concurrently, because dialling a dead
+        // node ends only by timeout.
         dead.sort_by_key(|(name, _)| leader.as_ref() != Some(name));
         if live.len() >= wanted {
             dead.truncate(1);
@@ -518,7 +523,8 @@ impl ConnectionPool {
         }
         while let Some(attempt) = attempts.join_next().await {
             if attempt.is_ok_and(|connected| connected) {
-                // The caller calls this again. The remaining attempts are cancelled.
+                // One new connection is enough for now: `maintain` calls this again if more are
+                // needed. Returning cancels the other dials.
                 return false;
             }
         }
@@ -536,7 +542,7 @@ impl ConnectionPool {
         self.endpoint.close(crate::protocol::CLOSE_DONE.into(), b"done");
     }
 
-    /// Waits until the nodes have received the close, for a limited time.
+    /// Waits up to [`CLOSE_DELIVERY`] for the QUIC close frames to reach the nodes.
     pub(super) async fn closed(&self) {
         let _ = tokio::time::timeout(CLOSE_DELIVERY, self.endpoint.wait_idle()).await;
     }
@@ -556,9 +562,10 @@ async fn follow(pool: std::sync::Weak<ConnectionPool>, link: Arc<Link>) {
             link.view.send_replace(view.clone());
             let known = pool.upgrade()?;
             known.merge_view(&view);
-            // After a leader has stepped down, the client looks for the next one.
+            // Wakes `maintain`, which dials more nodes if the leader has stepped down.
             known.changed.notify_one();
-            // An announcement also follows each membership change.
+            // Nodes also announce the leader after each membership change, so the members may be
+            // new.
             tokio::spawn(discover_members(pool.clone(), link.clone()));
         }
     };
@@ -570,8 +577,8 @@ async fn follow(pool: std::sync::Weak<ConnectionPool>, link: Arc<Link>) {
     }
 }
 
-/// Fetches the members from a node, because all of them may be replaced while this client is
-/// connected.
+/// Asks a node for the current members. That keeps a long-running client connected even if all
+/// configured nodes are replaced over time.
 ///
 /// A random delay spreads the requests of many clients after an election.
 async fn discover_members(pool: std::sync::Weak<ConnectionPool>, link: Arc<Link>) {
@@ -579,7 +586,7 @@ async fn discover_members(pool: std::sync::Weak<ConnectionPool>, link: Arc<Link>
         return;
     }
     tokio::time::sleep(Duration::from_millis(rand::random_range(20..200))).await;
-    // A later change triggers another request.
+    // Cleared before the request is sent, so that a membership change during it triggers another.
     link.asking_members.store(false, Ordering::Release);
     let answer = tokio::time::timeout(MEMBERS_TIMEOUT, link.unary(&Request::NodeStatus)).await;
     let (Some(pool), Ok(Ok(Response::NodeStatus(report)))) = (pool.upgrade(), answer) else { return };
@@ -608,21 +615,21 @@ fn backoff(failures: u32) -> Duration {
     base.mul_f32(rand::random_range(0.5..1.5))
 }
 
-/// Number of connections that a client maintains, if there are as many nodes.
+/// Number of nodes to which a client stays connected: the leader, and one to announce its
+/// successor.
 const CONNECTIONS: usize = 2;
-/// Default limit of a node, assumed until a node has announced its own.
+/// The default size limit for a record, assumed until a node has announced the actual one.
 const DEFAULT_RECORD_LIMIT: u32 = 1 << 20;
 const BACKOFF_MIN: Duration = Duration::from_millis(25);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
-/// After this time without an answer, while another node is known to lead, a node is considered a
-/// former leader.
+/// How long a client still waits for a node's answer when it knows that another node leads.
 pub(super) const SILENT_LEADER_TIMEOUT: Duration = Duration::from_millis(100);
 const MEMBERS_TIMEOUT: Duration = Duration::from_secs(2);
-/// Interval at which a client with a forwarded stream checks whether the leader is reachable
-/// directly.
+/// How often a client that reaches the leader through a follower checks whether a direct connection
+/// works again.
 const DIRECT_INTERVAL: Duration = Duration::from_millis(500);
 const CLOSE_DELIVERY: Duration = Duration::from_millis(500);
-/// How long the leader's certificate must be refused before requests fail. A leader whose
-/// certificate expires loses its connections to peers within a second, and then its leadership. The
-/// other nodes have this long to elect another leader.
+/// How long handshakes with the leader must fail over a certificate before requests fail. A leader
+/// whose certificate expires loses its peers within a second, and this leaves them time to elect
+/// another.
 const LEADER_REFUSED: Duration = Duration::from_secs(3);

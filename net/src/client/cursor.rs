@@ -7,7 +7,7 @@ use crate::protocol::{Request, Response};
 /// A named position in the log, stored by the cluster: the offset of the next record that its
 /// consumer needs.
 ///
-/// A cursor is as durable as the log. It does not prevent trims, and a trim does not move it: a
+/// A cursor is as durable as the log. It does not prevent trims, and a trim does not move it. A
 /// subscription that starts at a trimmed offset ends with `trimmed`, or begins with
 /// [`Item::Trimmed`](super::Item::Trimmed). A consumer that advances its cursor after it has
 /// processed a record sees each record at least once.
@@ -35,7 +35,7 @@ pub struct Cursor {
 }
 
 impl Cursor {
-    /// Its name.
+    /// The name that was passed to [`Client::cursor`]. It is not validated until a request uses it.
     #[must_use]
     pub fn name(&self) -> &str {
         &self.name
@@ -56,10 +56,10 @@ impl Cursor {
         }
     }
 
-    /// Moves the cursor forward to `offset`, or creates it. Returns its offset once that is
-    /// committed and fsynced on a majority: `offset`, or a higher one if the cursor was there
-    /// already, because this never moves it back. Safe to repeat. Needs the role read, so that
-    /// every reader of the log can store its position.
+    /// Moves the cursor forward to `offset`, or creates it. Never moves it back, so it is safe to
+    /// repeat. Returns the cursor's offset, which may be higher than `offset`, once that is
+    /// committed and fsynced on a majority. Needs only the role read, so that every reader can
+    /// store its position.
     ///
     /// # Errors
     /// `out_of_range` for an offset beyond the end of the log, with the detail `next_offset`;
@@ -82,7 +82,7 @@ impl Cursor {
     /// # Cancel safety
     /// Dropping the future stops the waiting, not the move.
     pub async fn set(&self, offset: u64) -> Result<u64, RequestError> {
-        // Sent once: a retry could undo another client's later advance.
+        // Not retried after a lost answer: a retry could undo another client's later advance.
         let request = Request::SetCursor { name: self.name.clone(), offset };
         moved(self.client.inner.pool.ask_leader_once(&request).await?)
     }
@@ -97,7 +97,8 @@ impl Cursor {
     /// # Cancel safety
     /// Dropping the future stops the waiting, not the removal.
     pub async fn remove(&self) -> Result<Option<u64>, RequestError> {
-        // Sent once: a retry could delete a cursor that another client has created since.
+        // Not retried after a lost answer: a retry could delete a cursor that was created again
+        // since.
         let request = Request::DropCursor { name: self.name.clone() };
         match self.client.inner.pool.ask_leader_once(&request).await? {
             Response::CursorDropped { offset } => Ok(offset),
@@ -126,7 +127,8 @@ impl Client {
 
     /// All cursors and their offsets, sorted by name. Needs the role read.
     ///
-    /// The list is fetched in parts of some hundred cursors. Each part is linearizable by itself.
+    /// The list is fetched in pages of a few hundred cursors. Each page is linearizable, but the
+    /// list as a whole is not.
     ///
     /// # Errors
     /// `unavailable` or `timeout` when there is no leader; `forbidden`.
@@ -138,7 +140,8 @@ impl Client {
         loop {
             let after = all.last().map(|(name, _)| name.clone()).unwrap_or_default();
             match self.inner.pool.ask_leader(&Request::Cursors { after: after.clone() }).await? {
-                // Stops if the names do not ascend, which would otherwise loop forever.
+                // Also stops at a page that does not advance past `after`, which would otherwise
+                // loop forever.
                 Response::Cursors { cursors, more } => {
                     let ends = !more || cursors.last().is_none_or(|(name, _)| *name <= after);
                     all.extend(cursors);

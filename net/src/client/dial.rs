@@ -22,7 +22,7 @@ use crate::tls::{ALPN_APPEND, Alert, TlsError, TlsIdentity, server_name};
 use crate::transport::{LONG_PATH_BYTES, Mtu, Profile, bandwidth_delay_bytes};
 use crate::wire;
 
-/// An accepted connection to a node.
+/// A QUIC connection to a node, after the TLS handshake and the exchange of hellos.
 pub(super) struct Link {
     pub(super) name: String,
     pub(super) address: String,
@@ -31,13 +31,15 @@ pub(super) struct Link {
     pub(super) view: watch::Sender<LeaderView>,
     pub(super) max_record_bytes: u32,
     pub(super) feature_level: u32,
-    /// Whether a request for the members is scheduled.
+    /// Whether a request for the cluster's members is already scheduled, which avoids duplicates.
     pub(super) asking_members: AtomicBool,
     /// Whether the node forwards streams to the leader. Unset until the node was asked.
     pub(super) can_forward: OnceCell<bool>,
-    /// Consecutive TCP connections for appends that were lost soon after they were made.
+    /// Number of TCP append connections to this node that were lost in a row. It sets the backoff
+    /// before the next one.
     pub(super) tcp_losses: AtomicU32,
-    /// Whether the connection is that of a follower, which forwards each stream to this node.
+    /// Whether `name` is a leader that is reached indirectly. `connection` then goes to a follower,
+    /// which relays each stream.
     pub(super) is_forwarded: bool,
 }
 
@@ -48,12 +50,14 @@ impl Link {
         self.connection.close_reason().is_none()
     }
 
-    /// The bandwidth-delay product of the path in bytes, if it exceeds the default windows.
+    /// The bandwidth-delay product of the path in bytes; `None` if the default flow-control windows
+    /// cover it.
     pub(super) fn long_path_bytes(&self) -> Option<u64> {
         Some(bandwidth_delay_bytes(min_rtt(&self.connection))).filter(|bytes| *bytes >= LONG_PATH_BYTES)
     }
 
-    /// A link to `leader` whose streams this node forwards.
+    /// Makes a link to `leader` that reuses this follower's connection. The follower relays its
+    /// streams.
     pub(super) fn forwarding_to(&self, leader: &str) -> Link {
         Link {
             name: leader.to_owned(),
@@ -69,7 +73,8 @@ impl Link {
         }
     }
 
-    /// Whether the node forwards streams to the leader. Nodes of earlier versions do not.
+    /// Whether the node forwards streams to the leader; nodes of earlier versions do not. Asks
+    /// once, and caches the answer.
     pub(super) async fn can_forward(&self) -> bool {
         let ask = async || matches!(self.unary(&Request::CanForward).await, Ok(Response::CanForward(true)));
         *self.can_forward.get_or_init(ask).await
@@ -96,21 +101,20 @@ impl Link {
         answer.await.map_err(|cause| self.lost(&cause))
     }
 
-    /// The error message for a lost connection.
     pub(super) fn lost(&self, cause: &str) -> String {
         format!("lost node {} at {}: {cause}", self.name, self.address)
     }
 }
 
-/// Connects to the node's port over TCP, for an append stream.
+/// Opens a TLS connection over TCP to the node of `link`, for an append stream.
 ///
 /// # Errors
 /// TCP cannot be used. Nodes of earlier versions do not listen there, and some networks block it.
 pub(super) async fn dial_tcp(tls: &TlsIdentity, link: &Link) -> Result<(TcpWriter, TcpReader), String> {
     let connect = async {
         let config = tls.current().tcp_client(ALPN_APPEND).map_err(|cause| cause.to_string())?;
-        // The QUIC socket is dual-stack, and reports IPv4 addresses as IPv6-mapped ones. A TCP
-        // socket for IPv6 may not reach those.
+        // Converts an IPv4-mapped IPv6 address, as the dual-stack QUIC socket reports it, back to
+        // IPv4. A TCP socket for IPv6 may not reach the mapped form.
         let remote = link.connection.remote_address();
         let remote = SocketAddr::new(remote.ip().to_canonical(), remote.port());
         let stream = TcpStream::connect(remote).await.map_err(|cause| cause.to_string())?;
@@ -162,7 +166,8 @@ pub(super) async fn dial(
                 });
             }
             Ok((_, welcome)) => failure = unavailable(&format!("the node there is called {}", welcome.name)),
-            // Returned only if no host at another address of the name answers.
+            // A certificate error is only remembered: the host name's other addresses may still
+            // succeed.
             Err(DialError::Unauthenticated(sentence)) => {
                 let message = format!("node {name} at {address}: {sentence}");
                 failure = Failure::refused(ErrorCode::Unauthenticated, message).with("node", name);
@@ -177,8 +182,8 @@ pub(super) async fn dial(
     Err(failure)
 }
 
-/// The failure for an unusable client certificate. It has the code that a node's refusal would
-/// have.
+/// Converts a problem with the client's own certificate files into a failure. An expired or wrongly
+/// signed certificate is `unauthenticated`, as if a node had refused it.
 pub(super) fn tls_failure(cause: TlsError) -> Failure {
     let code = match cause {
         TlsError::Expired { .. } | TlsError::NotYetValid { .. } | TlsError::NotSigned { .. } => {
@@ -193,27 +198,25 @@ pub(super) fn tls_failure(cause: TlsError) -> Failure {
 enum DialError {
     /// One side refused the other's certificate.
     Unauthenticated(String),
-    /// The node refused the connection.
+    /// The node answered the hello with a failure, for example over the protocol version.
     Refused(Failure),
-    /// A temporary failure.
+    /// A temporary failure, for example a timeout.
     Other(String),
 }
 
 fn transport_config(mtu: Mtu, window_bytes: u64, remote: IpAddr) -> Arc<quinn::TransportConfig> {
     let mut profile = Profile::client(window_bytes);
     profile.mtu = mtu;
-    // With the default delay, the acknowledgement of a request travels with its answer. An answer
-    // needs syncs on two disks, which under load takes longer than the shorter delay of other
-    // connections. That delay would cost an additional packet per request.
+    // Keeps QUIC's default ACK delay, so that the ACK of a request travels with its answer. Under
+    // load an answer waits for fsyncs, and a shorter delay would cost an extra packet per request.
     profile.ack_delay = None;
-    // A node opens one stream, for leader announcements.
+    // The node may open only one stream: the unidirectional one for leader announcements.
     profile.streams.bidirectional = 0;
     profile.streams.unidirectional = 1;
     let mut transport = profile.build(remote);
     if let Some(transport) = Arc::get_mut(&mut transport) {
-        // Each stream is limited by its own window, and the client opens all of them. With a limit
-        // for the connection, two unread subscriptions would block the others, and the answers to
-        // appends.
+        // No connection-wide receive limit: with one, two unread subscriptions would block all
+        // other streams. Memory stays bounded, because each stream has its own flow-control window.
         transport.receive_window(quinn::VarInt::MAX);
     }
     transport
@@ -245,8 +248,9 @@ async fn greet(
         match answer.await {
             Ok(HelloReply::Welcome(welcome)) => Ok((connection, welcome)),
             Ok(HelloReply::Refused(failure)) => Err(DialError::Refused(failure)),
-            // In TLS 1.3 the client's handshake completes before the node has verified its
-            // certificate. A refusal therefore arrives as the reason for the close.
+            // Looks at the close reason for a refused certificate. In TLS 1.3 the client's
+            // handshake completes before the node has verified the client, so the refusal shows up
+            // only now.
             Err(cause) => Err(connection.close_reason().map_or(DialError::Other(cause), |cause| DialError::of(&cause))),
         }
     };
@@ -273,7 +277,7 @@ impl DialError {
     }
 }
 
-/// Sends one message on a new stream, finishes it, and reads the answer.
+/// Writes `message`, finishes the stream, and reads the node's answer.
 pub(super) async fn exchange<T: serde::de::DeserializeOwned>(
     send: quinn::SendStream,
     mut recv: quinn::RecvStream,
@@ -281,27 +285,27 @@ pub(super) async fn exchange<T: serde::de::DeserializeOwned>(
 ) -> Result<T, String> {
     let mut send = ResetOnDrop(send);
     send.0.write_chunk(message.into()).await.map_err(|cause| cause.to_string())?;
-    // Fails only if the node has stopped the stream. The read below returns the reason.
+    // Fails only if the node has stopped the stream. Reading the answer then reveals why.
     let _ = send.0.finish();
     let answer = recv.read_to_end(MAX_MESSAGE_BYTES).await.map_err(|cause| cause.to_string())?;
     wire::decode::<MAX_MESSAGE_BYTES, T>(&answer).map_err(|cause| cause.to_string())
 }
 
-/// Resets a stream that is dropped before its end. quinn would finish it, and the node would take a
-/// partial request for a complete one.
+/// Resets the stream on drop. By default quinn would finish it, and the node would mistake a partly
+/// written request for a complete one.
 struct ResetOnDrop(quinn::SendStream);
 
 impl Drop for ResetOnDrop {
     fn drop(&mut self) {
-        // Without effect if the node has already received the end.
+        // The reset has no effect if the node has already received the whole stream.
         let _ = self.0.reset(0u32.into());
     }
 }
 
-/// Long enough for a handshake and a hello with a distant node.
+/// Timeout of one dial: long enough for the TLS handshake and the hello with a distant node.
 const DIAL_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Maximum number of addresses tried for one host name.
 const ADDRESSES_MAX: usize = 8;
-/// Receive window of a connection to a nearby node. A larger one would slow down quinn, which
-/// searches all packets in flight for each packet.
+/// Default receive window of each stream, enough for a nearby node. A larger one would slow down
+/// quinn, whose work per packet grows with the number of packets in flight.
 pub(super) const CONNECTION_WINDOW_BYTES: u64 = 1 << 20;

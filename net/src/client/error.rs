@@ -11,13 +11,13 @@ macro_rules! operation_error {
         pub struct $name(Box<Failure>);
 
         impl $name {
-            /// The kind of error.
+            /// The kind of error, for programs to match on. The message is meant for people.
             #[must_use]
             pub fn code(&self) -> ErrorCode {
                 self.0.code
             }
 
-            /// Whether the operation may have happened.
+            /// Whether the operation certainly did not take effect, or may have.
             #[must_use]
             pub fn outcome(&self) -> Outcome {
                 self.0.outcome
@@ -29,7 +29,7 @@ macro_rules! operation_error {
                 &self.0
             }
 
-            /// Converts into the wrapped [`Failure`].
+            /// Unwraps the [`Failure`], for callers that handle all of the client's errors alike.
             #[must_use]
             pub fn into_failure(self) -> Failure {
                 *self.0
@@ -53,7 +53,7 @@ operation_error! {
     AppendError
 }
 operation_error! {
-    /// A subscription could not be opened.
+    /// A subscription could not be opened. Errors after its start are a [`StreamError`].
     SubscribeError
 }
 operation_error! {
@@ -61,6 +61,6 @@ operation_error! {
     StreamError
 }
 operation_error! {
-    /// A request failed.
+    /// The error of any call that is not a connect, an append or a subscription.
     RequestError
 }

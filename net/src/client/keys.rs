@@ -21,12 +21,12 @@ use crate::protocol::keys::{
 };
 use crate::protocol::{ErrorCode, Failure, StreamKind};
 
-/// A condition for a change of a key.
+/// The condition under which a put or a delete is applied, for compare-and-swap.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum If {
-    /// The change is unconditional.
+    /// No condition: the change is applied whether or not the key exists.
     Any,
-    /// The key has this revision; 0 if it must not exist.
+    /// Only if the key has this revision. 0 means: only if the key does not exist.
     Revision(u64),
 }
 
@@ -43,9 +43,10 @@ impl If {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct KeyList {
-    /// Sorted by name.
+    /// The keys with their values and revisions, sorted by key.
     pub keys: Vec<KeyChange>,
-    /// Every change up to this revision is in the list. [`Client::watch`] continues from here.
+    /// The list reflects every change up to this revision. Pass it to [`Client::watch`] to get the
+    /// later changes.
     pub revision: u64,
 }
 
@@ -53,8 +54,8 @@ impl Client {
     /// Sets the value of a key. Returns the revision of the change once it is committed and fsynced
     /// on a majority. Needs the role append.
     ///
-    /// A key has 1 to 512 bytes without control characters, a value up to 1 MiB; all together may
-    /// have 32 MiB.
+    /// A key has 1 to 512 bytes without control characters, and a value up to 1 MiB. The whole
+    /// store holds at most 32 MiB.
     ///
     /// ```no_run
     /// # use graven_net::client::{Client, If};
@@ -93,7 +94,7 @@ impl Client {
     }
 
     /// Makes several changes atomically: all of them or none. Each change gets its own revision, in
-    /// order. Returns the last one once it is committed; 0 if no key changed. Needs the role
+    /// order. Returns the last revision once it is committed; 0 if no key changed. Needs the role
     /// append.
     ///
     /// ```no_run
@@ -125,7 +126,7 @@ impl Client {
 
     /// All keys with a prefix, sorted by name; all keys for an empty prefix. Needs the role read.
     ///
-    /// Each value is that of the list's revision or of a later one.
+    /// A long list is not a point-in-time view: a value may be newer than [`KeyList::revision`].
     ///
     /// # Errors
     /// As [`Client::get`].
@@ -161,8 +162,9 @@ impl Client {
     ///
     /// # Errors
     /// `unavailable` when no node is reached within the timeout; `forbidden`. [`KeyWatch::next`]
-    /// returns `trimmed` when the nodes no longer have the changes after `revision`, with the
-    /// oldest usable one as the detail `revision`: list the keys again, and watch from there.
+    /// returns `trimmed` when the nodes no longer have the changes after `revision`. Its detail
+    /// `revision` is the oldest revision that can be watched. List the keys again then, and watch
+    /// from the list's revision.
     pub async fn watch(&self, prefix: &str, revision: u64) -> Result<KeyWatch, RequestError> {
         let mut position = Position { prefix: prefix.to_owned(), after: revision, avoid: None };
         let stream = position.connect(&self.inner).await?;
@@ -173,7 +175,8 @@ impl Client {
 }
 
 impl Inner {
-    /// Sends a change to the leader. Retried only while no leader can have made the change.
+    /// Sends a put or a delete to the leader. Retries only if the previous attempt certainly had no
+    /// effect.
     pub(super) async fn change_key(&self, write: &KeyWrite) -> Result<u64, Failure> {
         let value = write.value.clone().unwrap_or_default();
         if value.len() > VALUE_BYTES_MAX {
@@ -185,7 +188,8 @@ impl Inner {
         send_once(&self.pool, deadline, |link| change(link, head.clone(), value.clone()), unknown).await
     }
 
-    /// Reads a finite range of keys, from any node.
+    /// Reads one key or a list of keys from any node, with retries at other nodes until the
+    /// timeout.
     async fn read_keys(&self, range: KeyRange) -> Result<KeyList, Failure> {
         let deadline = Instant::now() + self.pool.timeout;
         let mut avoid = None;
@@ -216,8 +220,8 @@ fn unavailable(cause: String) -> Failure {
     Failure::refused(ErrorCode::Unavailable, cause)
 }
 
-/// Sends a request on a new key stream. The caller has checked the feature level, because older
-/// nodes would close the connection.
+/// Writes an encoded key request and its value, and finishes the stream. Call `check_level` first:
+/// a node too old for keys would close the connection.
 async fn send(
     (mut send, recv): (quinn::SendStream, quinn::RecvStream),
     head: &[u8],
@@ -266,8 +270,8 @@ async fn read_all(link: &Link, range: KeyRange) -> Result<KeyList, Failure> {
         match next_reply(link, &mut recv).await? {
             Received::Item(change) => keys.push(change),
             Received::Other(KeyReply::UpTo { revision, more }) => {
-                // Later pages may include later changes. A watch from the first page's revision
-                // returns those again.
+                // Keeps the first page's revision, because only that holds for all pages. A watch
+                // from it may repeat changes that later pages already show, but misses none.
                 let revision = *first.get_or_insert(revision);
                 if !more {
                     return Ok(KeyList { keys, revision });
@@ -278,7 +282,7 @@ async fn read_all(link: &Link, range: KeyRange) -> Result<KeyList, Failure> {
     }
 }
 
-/// The next reply. [`KeyReply::Failed`] is returned as an error.
+/// Reads the node's next reply. A [`KeyReply::Failed`], a lost stream and a silent node are errors.
 async fn next_reply(link: &Link, recv: &mut quinn::RecvStream) -> Result<Received, Failure> {
     match timeout(SILENCE_TIMEOUT, read_reply(recv)).await {
         Ok(Ok(Received::Other(KeyReply::Failed(failure)))) => Err(failure),
@@ -288,8 +292,8 @@ async fn next_reply(link: &Link, recv: &mut quinn::RecvStream) -> Result<Receive
     }
 }
 
-/// The changes of watched keys, as a [`Stream`]. [`KeyWatch::next`] reads it without that trait.
-/// Ends after an error.
+/// The changes of watched keys, made by [`Client::watch`]. Read it with [`KeyWatch::next`] or as a
+/// [`Stream`]. It ends after an error.
 #[derive(Debug)]
 pub struct KeyWatch {
     changes: mpsc::Receiver<Result<KeyChange, RequestError>>,
@@ -299,7 +303,7 @@ pub struct KeyWatch {
 }
 
 impl KeyWatch {
-    /// The next change.
+    /// Waits for the next change, in revision order; `None` after an error has ended the watch.
     ///
     /// # Cancel safety
     /// Dropping the future loses nothing.
@@ -322,11 +326,12 @@ impl Drop for KeyWatch {
     }
 }
 
-/// State of a watch.
+/// What a watch needs to resume at another node: its prefix, and the last revision that it has
+/// seen.
 struct Position {
     prefix: String,
     after: u64,
-    /// The last node that failed.
+    /// The node that was tried last. A reconnect prefers any other node.
     avoid: Option<String>,
 }
 
@@ -385,5 +390,5 @@ impl Position {
     }
 }
 
-/// Maximum number of changes buffered ahead of the reader.
+/// Maximum number of changes that a watch buffers until the user reads them.
 const CHANGES: usize = 16;

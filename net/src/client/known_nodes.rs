@@ -16,27 +16,30 @@ use crate::protocol::Failure;
 #[derive(Debug, Default)]
 pub(super) struct KnownNodes {
     nodes: BTreeMap<String, Node>,
-    /// Logical clock, which counts reports of nodes.
+    /// Logical clock for LRU eviction. It advances each time another node's address is reported.
     clock: u64,
 }
 
 #[derive(Debug)]
 pub(super) struct Node {
     pub(super) address: String,
-    /// An alternative address reported by other nodes. Attempts alternate between both addresses.
+    /// A second address that other nodes reported for this node. Dials alternate between the two.
     pub(super) alternative: Option<String>,
     pub(super) link: Option<Arc<Link>>,
-    /// Locked during a dial. Other callers wait for its result.
+    /// Held while the node is dialled, so that concurrent callers wait for that dial instead of
+    /// starting their own.
     pub(super) dialling: Arc<AsyncMutex<()>>,
     pub(super) failures: u32,
-    /// Attempts since the last connection, including cancelled ones. Its parity selects the
-    /// address.
+    /// Dials since the last successful one, including cancelled dials. When it is odd, the next
+    /// dial uses the alternative address.
     pub(super) attempts: u32,
     pub(super) next_try: Instant,
     pub(super) failure: Option<Failure>,
-    /// Time of the first, and number of the consecutive refusals of a certificate by either side.
+    /// Set while dials keep failing over a certificate: when the first one failed, and how many
+    /// have.
     pub(super) refused: Option<(Instant, u32)>,
-    /// Logical time of the last report; `None` for a configured node, which is never evicted.
+    /// When the node was last reported, by [`KnownNodes::clock`]. `None` for a configured node,
+    /// which is never evicted.
     reported_at: Option<u64>,
 }
 
@@ -47,8 +50,8 @@ impl KnownNodes {
 
     /// Adds a node, or an alternative address of a known one. Returns whether the node is new.
     ///
-    /// The configured address is tried first, because only that one is known to be meant for this
-    /// client.
+    /// A reported address never replaces a configured one, because it may not be reachable from
+    /// this client.
     pub(super) fn discover(&mut self, name: &str, address: &str) -> bool {
         self.clock += 1;
         if let Some(node) = self.nodes.get_mut(name) {
@@ -57,8 +60,8 @@ impl KnownNodes {
             }
             if node.address != address && node.alternative.as_deref() != Some(address) {
                 node.alternative = Some(address.to_owned());
-                // An unreachable node may have moved to this address, which is therefore tried at
-                // once.
+                // If dials have been failing, the node may have moved. Tries the new address next,
+                // without backoff.
                 if node.attempts > 0 {
                     (node.attempts, node.next_try) = (1, Instant::now());
                 }
@@ -116,7 +119,8 @@ impl Node {
     }
 }
 
-/// Maximum number of nodes besides the configured ones: several times the largest cluster.
+/// Maximum number of discovered nodes that a client remembers, besides the configured ones. Several
+/// times the size of the largest cluster.
 const DISCOVERED_MAX: usize = 64;
 
 #[cfg(test)]
@@ -128,7 +132,8 @@ mod tests {
         let mut nodes = KnownNodes::default();
         nodes.configure("first", "host:1");
         for newest in 2..=10 * DISCOVERED_MAX {
-            // The members as reported by a node. One of them is new.
+            // Each round reports three members, of which one replaces the oldest of the round
+            // before.
             let members: Vec<String> = (newest - 2..=newest).map(|number| format!("n{number}")).collect();
             for name in &members {
                 nodes.discover(name, "host:2");

@@ -1,12 +1,12 @@
 //! The lease of a [`Session`](super::Session), renewed by a background task of the client.
 //!
-//! The time to live of a lease starts when the client sends a renewal. The clock also runs while
-//! the host is suspended. The client subtracts 1 % from the time to live, because its clock may be
-//! slower than the leader's. Three renewals fit into the time to live, so one may be lost.
+//! The client counts a lease's time to live from the moment it sends a renewal, on a clock that
+//! keeps running while the host is suspended. It subtracts 1 %, because its clock may be slower
+//! than the leader's. It renews after a third of the time to live, so one renewal may be lost.
 //!
-//! A cancelled claim may still hold a lock. If the cluster does not confirm the release of a claim
-//! within a third of the time to live, the lease is not renewed any more. The lock is then free
-//! when the lease expires.
+//! A cancelled lock request may still have been granted, so the client releases it. If the cluster
+//! does not confirm a release within a third of the time to live, the client stops renewing the
+//! lease. The lock is then freed when the lease expires.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
@@ -41,16 +41,17 @@ pub(super) struct Lease {
     ttl: Duration,
     /// Expiry, by the clock of [`since_boot`]; zero once the lease has ended.
     end: watch::Sender<Duration>,
-    /// Claims whose release is not confirmed yet: sequence number, and when the release was
-    /// requested.
+    /// Lock claims whose release the cluster has not confirmed yet. Maps each claim's sequence
+    /// number to the time when its release was requested.
     releasing: Mutex<BTreeMap<u64, Duration>>,
-    /// Sequence number of the last claim. Locked until that claim is committed, because nodes
-    /// expect claims in order.
+    /// Sequence number of the lease's last lock claim. The mutex is held until that claim is
+    /// committed, because nodes expect claims in order.
     pub(super) last_claim: AsyncMutex<u64>,
 }
 
 impl Lease {
-    /// A lease that the client requested at the time `sent`.
+    /// Creates the client's record of a lease. Its time to live counts from `sent`, when the client
+    /// requested it.
     pub(super) fn new(id: u64, ttl: Duration, sent: Duration) -> Lease {
         let ttl = ttl - ttl / 100;
         let end = watch::Sender::new(sent + ttl);
@@ -72,15 +73,17 @@ impl Lease {
             if left.is_zero() {
                 return;
             }
-            // Fails only if the lease is dropped, and `self` borrows it.
+            // The timeout is the expiry. `changed` cannot fail, because `self` owns the sender.
             let _ = tokio::time::timeout(left, end.changed()).await;
         }
     }
 
-    /// Processes the answer to a renewal that was sent at the time `sent`.
+    /// Applies the answer to a renewal: the lease has ended, or lasts for its time to live from
+    /// `sent`.
     fn renewed(&self, sent: Duration, has_ended: bool) {
         let next = if has_ended { Duration::ZERO } else { sent + self.ttl };
-        // An ended lease stays ended, because its user was notified.
+        // A late renewal must not revive an expired lease: the user may have been told that it is
+        // lost.
         self.end.send_if_modified(|end| {
             let changes = (has_ended || next > *end) && since_boot() < *end;
             if changes {
@@ -90,40 +93,43 @@ impl Lease {
         });
     }
 
-    /// Marks the lease as ended. Returns when it would have expired.
+    /// Marks the lease as ended, on the client only. Returns the time at which it would have
+    /// expired.
     pub(super) fn close(&self) -> Duration {
         self.end.send_replace(Duration::ZERO)
     }
 
-    /// Whether the lease is due at `now` or soon after, and no release of a claim is overdue.
+    /// Whether to renew the lease now. `false` while the release of a lock is overdue, so that the
+    /// lease expires and frees the lock.
     fn wants_renewal(&self, now: Duration) -> bool {
         let is_stuck = lock(&self.releasing).values().any(|since| *since + self.ttl / 3 < now);
         self.due() <= now + self.ttl / 10 && !is_stuck
     }
 
-    /// When the next renewal is due.
+    /// When the next renewal is due: after a third of the time to live.
     fn due(&self) -> Duration {
         (*self.end.borrow()).saturating_sub(self.ttl / 3 * 2)
     }
 }
 
-/// A job for the task that renews leases.
 #[derive(Debug)]
 pub(super) enum LeaseJob {
-    /// Renews this lease from now on.
+    /// Starts renewing this lease periodically, until it ends or is dropped.
     Keep(Weak<Lease>),
-    /// Releases a claim. Until that is confirmed, the lease is renewed only for a limited time.
+    /// Releases the lease's lock claim with this sequence number, in the background.
     Release(Arc<Lease>, u64),
-    /// Ends a lease that expires at this time. The channel is notified when it has ended.
+    /// Asks the cluster to end the lease, with retries until the given expiry time. The channel is
+    /// notified afterwards.
     End(Arc<Lease>, Duration, Option<oneshot::Sender<()>>),
 }
 
-/// Releases a claim. Returns when that is confirmed, or the lease has ended.
+/// Releases the lock claim `number`, with retries until the leader confirms it or the lease ends.
 pub(super) async fn release(pool: &Arc<ConnectionPool>, lease: &Lease, number: u64) {
     let request = Request::ReleaseLock { lease: lease.id, number };
     lock(&lease.releasing).insert(number, since_boot());
     let confirmed = async {
-        // Also retried with a leader: a full disk prevents the commit, too.
+        // Retries after every kind of failure: even a reachable leader cannot commit while disks
+        // are full.
         while !matches!(pool.ask_leader(&request).await, Ok(Response::LockReleased)) {
             tokio::time::sleep(RETRY_DELAY).await;
         }
@@ -134,7 +140,7 @@ pub(super) async fn release(pool: &Arc<ConnectionPool>, lease: &Lease, number: u
     }
 }
 
-/// Ends a lease. Returns when that is confirmed, or when the lease expires at `end`.
+/// Asks the leader to end a lease, with retries until it confirms or the lease expires at `end`.
 async fn end(pool: &Arc<ConnectionPool>, lease: &Lease, end: Duration) {
     let request = Request::EndLease { lease: lease.id };
     while since_boot() < end && !matches!(pool.ask_leader(&request).await, Ok(Response::LeaseEnded)) {
@@ -142,7 +148,8 @@ async fn end(pool: &Arc<ConnectionPool>, lease: &Lease, end: Duration) {
     }
 }
 
-/// Renews leases until the client and all its sessions are dropped.
+/// The background task that renews a client's leases and runs [`LeaseJob`]s. Ends when the client
+/// and all its sessions are dropped.
 pub(super) async fn renew_leases(pool: Arc<ConnectionPool>, mut jobs: mpsc::UnboundedReceiver<LeaseJob>) {
     let mut leases: BTreeMap<u64, Weak<Lease>> = BTreeMap::new();
     let mut next_check = Duration::ZERO;
@@ -153,7 +160,8 @@ pub(super) async fn renew_leases(pool: Arc<ConnectionPool>, mut jobs: mpsc::Unbo
             Ok(None) => return,
             Err(_) => {}
         }
-        // Checked after every job, so that a busy queue cannot delay renewals.
+        // Checked after every job and not only on timeout, so that many jobs cannot starve the
+        // renewals.
         if since_boot() >= next_check {
             leases.retain(|_, lease| lease.upgrade().is_some_and(|lease| lease.is_live()));
             renew(&pool, &leases).await;
@@ -177,7 +185,7 @@ fn start(pool: &Arc<ConnectionPool>, leases: &mut BTreeMap<u64, Weak<Lease>>, jo
             tokio::spawn(async move {
                 end(&pool, &lease, until).await;
                 if let Some(ended) = ended {
-                    // Fails if nobody waits for the end.
+                    // Fails only if the caller has stopped waiting for the lease to end.
                     let _ = ended.send(());
                 }
             });
@@ -185,7 +193,7 @@ fn start(pool: &Arc<ConnectionPool>, leases: &mut BTreeMap<u64, Weak<Lease>>, jo
     }
 }
 
-/// Renews the leases that are due now or soon.
+/// Renews the leases that are due, batched into as few requests as possible.
 async fn renew(pool: &Arc<ConnectionPool>, leases: &BTreeMap<u64, Weak<Lease>>) {
     let now = since_boot();
     let due = leases.values().filter_map(Weak::upgrade).filter(|lease| lease.wants_renewal(now));
@@ -193,16 +201,16 @@ async fn renew(pool: &Arc<ConnectionPool>, leases: &BTreeMap<u64, Weak<Lease>>) 
     for some in due.chunks(RENEWED_MAX) {
         let request = Request::RenewLeases { leases: some.iter().map(|lease| lease.id).collect() };
         let sent = since_boot();
-        // Without an answer the leases stay due, and are renewed in the next iteration.
+        // A failure is ignored: the leases stay due, so the next periodic check retries them.
         if let Ok(Response::LeasesRenewed { ended }) = pool.ask_leader(&request).await {
             some.iter().for_each(|lease| lease.renewed(sent, ended.contains(&lease.id)));
         }
     }
 }
 
-/// Delay between attempts to release a claim or to end a lease.
+/// Delay between attempts to release a lock or to end a lease.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
-/// Interval of the checks for due leases: at most a tenth of the shortest time to live.
+/// How often the client looks for leases to renew: a tenth of the shortest allowed time to live.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 #[cfg(test)]

@@ -18,8 +18,8 @@ use crate::protocol::{ErrorCode, Failure, Request, Response};
 
 /// A session, under which a client holds locks, leaderships and ephemeral keys. Clones share it.
 ///
-/// The client renews the session in the background. It ends with [`Session::end`], when the last
-/// clone is dropped, and when the cluster was unreachable for its time to live. Then
+/// The client renews the session in the background. The session ends with [`Session::end`], when
+/// its last clone is dropped, or when the cluster was unreachable for its time to live. Then
 /// [`Session::lost`] resolves, and other clients can get its locks.
 #[derive(Debug, Clone)]
 pub struct Session {
@@ -41,7 +41,7 @@ pub struct Held {
     is_over: bool,
 }
 
-/// The leader of an election.
+/// The client that currently leads an election, as [`Client::observe`] reports it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct Leader {
@@ -52,8 +52,8 @@ pub struct Leader {
 }
 
 impl Client {
-    /// Opens a session, under which the client can hold locks. It survives a loss of contact to the
-    /// cluster for `ttl`: 1 s to 1 hour. Needs the role append.
+    /// Opens a session, under which the client can hold locks. `ttl`, from 1 s to 1 hour, is how
+    /// long the session survives without contact to the cluster. Needs the role append.
     ///
     /// ```no_run
     /// # use std::time::Duration;
@@ -82,8 +82,8 @@ impl Client {
         Ok(Session { handle: Arc::new(Handle { lease, inner: self.inner.clone() }) })
     }
 
-    /// Renews the session with this id once, on behalf of another process of the same client that
-    /// cannot do so now. Returns whether the session is alive; its time to live then starts again.
+    /// Renews the session `id` once, on behalf of another process with the same client name.
+    /// Returns whether the session is still alive, in which case its time to live starts again.
     ///
     /// # Errors
     /// `unavailable` or `timeout` when there is no leader: the session may have been renewed.
@@ -107,9 +107,8 @@ impl Client {
         }
     }
 
-    /// Follows an election. The first item is the current leader, or `None` if there is none; the
-    /// next ones are its changes. Rapid changes may be merged into one item with the latest leader.
-    /// Needs the role read.
+    /// Watches an election. The first item is its current leader, or `None` if there is none. Each
+    /// later item is a change of leader; rapid changes may be merged into one. Needs the role read.
     ///
     /// # Errors
     /// `unavailable` or `timeout` when the cluster has no leader; `usage` for an invalid name;
@@ -143,15 +142,16 @@ impl Client {
         }
     }
 
-    /// Options for an append that is refused unless the lock with this fencing token is held. For a
-    /// process that got the token from another one, as from `graven lock`; with a [`Held`] use
-    /// [`AppendOptions::held`].
+    /// Options for an append that is refused unless the lock with the fencing token `fence` is
+    /// held. For a process that got the token from another process, such as `graven lock`. If this
+    /// process holds the lock itself, use [`AppendOptions::held`].
     ///
     /// # Errors
     /// `unavailable` or `timeout` when the cluster does not support locks, or has no leader.
     pub async fn under_lock(&self, fence: u64) -> Result<AppendOptions, RequestError> {
-        // Checks that the node supports locks. Otherwise it would take the token for a plain fence,
-        // and refuse all other appends from then on.
+        // Queries an arbitrary lock, only to check that the cluster supports locks. An older node
+        // would mistake `fence | LOCK_BIT` for a huge plain fencing token, and refuse all later
+        // appends.
         let any = LockName { kind: LockKind::Lock, name: "-".to_owned() };
         self.inner.holder(&any, None).await?;
         Ok(AppendOptions { expect: None, fence: Some(fence | LOCK_BIT) })
@@ -168,7 +168,8 @@ impl AppendOptions {
 }
 
 impl Session {
-    /// The session's id, which the HTTP API uses.
+    /// The id that the cluster gave the session. The HTTP API and [`Client::renew_session`] take
+    /// it.
     #[must_use]
     pub fn id(&self) -> u64 {
         self.handle.lease.id
@@ -189,7 +190,8 @@ impl Session {
         self.handle.lease.end()
     }
 
-    /// Waits for a lock. The cluster grants it in the order of the claims, also within a session.
+    /// Waits for a lock. The cluster grants it first come, first served, also between calls in the
+    /// same session.
     ///
     /// # Errors
     /// `session_expired` when the session ends meanwhile; `usage` for an invalid name; `conflict`
@@ -255,7 +257,8 @@ impl Session {
         *last += 1;
         let lock = LockName { kind, name: name.to_owned() };
         let claim = LockClaim { lease: lease.id, number: *last, lock, value: value.to_owned() };
-        // From here on, dropping `held` withdraws the claim, also when this future is cancelled.
+        // Created before the request is sent: if this future is cancelled, dropping `held`
+        // withdraws the claim.
         let mut held = Held { session: self.clone(), number: *last, fence: 0, is_over: false };
         let request = Request::ClaimLock(claim);
         let mut fence = self.ask_claim(&request).await?;
@@ -271,15 +274,15 @@ impl Session {
         Ok(held)
     }
 
-    /// Sends a claim, with retries until it is answered. Returns the fencing token if the claim
-    /// holds the lock.
+    /// Sends a lock claim, with retries until it is answered or the session ends. Returns the
+    /// fencing token if the lock is granted, and `None` if the claim is still queued.
     async fn ask_claim(&self, request: &Request) -> Result<Option<u64>, Failure> {
         let answered = async {
             loop {
                 match self.handle.inner.pool.ask_leader(request).await {
                     Ok(Response::LockClaimed { fence }) => return Ok(fence),
                     Ok(other) => return Err(unexpected(&other)),
-                    // Nodes detect a repeated claim by its sequence number.
+                    // Retrying is safe: nodes recognise a repeated claim by its sequence number.
                     Err(failure) if matches!(failure.code, ErrorCode::Unavailable | ErrorCode::Timeout) => {
                         tokio::time::sleep(PAUSE).await;
                     }
@@ -347,14 +350,13 @@ impl Drop for Handle {
 }
 
 impl Inner {
-    /// Queues a job for the task that renews leases.
     fn queue_lease_job(&self, job: LeaseJob) {
         // Fails only after the runtime has shut down, when nothing is renewed any more.
         let _ = self.lease_jobs.send(job);
     }
 
-    /// The holder of a lock. With `known`, the node answers when the fencing token is another one,
-    /// or after a few seconds.
+    /// Asks who holds a lock. With `known`, this is a long poll: the node answers when the holder's
+    /// fencing token differs from `known`, or after a few seconds.
     async fn holder(&self, lock: &LockName, known: Option<u64>) -> Result<Option<LockHolder>, Failure> {
         match self.ask(None, &Request::LockHolder { lock: lock.clone(), known }).await? {
             Response::LockHolder(holder) => Ok(holder),
@@ -381,7 +383,8 @@ async fn follow(
         let known = fence(&last);
         let _permit = inner.blocking_requests.acquire().await;
         match inner.holder(&lock, Some(known)).await {
-            // A lagging node may report an earlier holder.
+            // Ignores a holder with a lower fencing token than the known one: it comes from a
+            // lagging node.
             Ok(holder) => {
                 is_new = fence(&holder) != known && (holder.is_none() || fence(&holder) > known);
                 if is_new {
@@ -402,8 +405,8 @@ fn over() -> Failure {
 
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// The successive leaders of an election, as a [`Stream`]. [`Leaders::next`] reads it without that
-/// trait.
+/// The successive leaders of an election, made by [`Client::observe`]. Read it with
+/// [`Leaders::next`] or as a [`Stream`].
 #[derive(Debug)]
 pub struct Leaders {
     changes: mpsc::Receiver<Option<Leader>>,
@@ -411,7 +414,7 @@ pub struct Leaders {
 }
 
 impl Leaders {
-    /// The next leader; `Some(None)` while there is none.
+    /// Waits for the next change of leader. `Some(None)` means that the election has no leader now.
     ///
     /// # Cancel safety
     /// Dropping the future loses nothing.

@@ -32,7 +32,7 @@
 //! | `subscription`, `reader`, `backup` | reading the log |
 //! | `keys` | the key-value store |
 //! | `locks`, `lease` | locks, elections, and their sessions |
-//! | `call`, `send_once` | operations, calls to embedded programs; requests that are not idempotent |
+//! | `call`, `send_once` | operations, calls to embedded programs; non-idempotent requests |
 //! | `streams` | named streams |
 //! | `snapshot`, `cursor` | named snapshots and cursors |
 //! | `tokens`, `status` | access tokens, status reports |
@@ -108,7 +108,7 @@ pub struct Client {
     inner: Arc<Inner>,
 }
 
-/// The consistency of a read.
+/// Whether a read must be up to date, or may come from a node that lags behind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Consistency {
     /// The result includes every append acknowledged before the request, on any node. Needs a
@@ -124,17 +124,18 @@ struct Inner {
     sessions: Arc<Sessions>,
     max_record_bytes: usize,
     window_bytes: usize,
-    /// The session of all unconditional appends to the log.
+    /// The append session shared by all unconditional appends to the log.
     plain: AsyncMutex<SharedSession>,
-    /// The session of all unconditional appends to streams.
+    /// The append session shared by all unconditional appends to named streams.
     of_streams: AsyncMutex<SharedSession>,
-    /// The session of conditional appends, which are sent one at a time.
+    /// The append session for appends with an expected offset or a fencing token. They are sent one
+    /// at a time.
     conditional: AsyncMutex<SharedSession>,
-    /// Jobs for the task that renews leases. Limited by the number of sessions and locks, because
-    /// each causes at most two.
+    /// Jobs for the task that renews leases. The channel needs no bound, because each session or
+    /// lock causes at most two jobs.
     lease_jobs: mpsc::UnboundedSender<LeaseJob>,
-    /// Permits for requests that wait for actions of other clients. Limited, so that other requests
-    /// still find a free stream.
+    /// Limits concurrent long polls for locks and elections, so that they cannot use up the
+    /// connection's QUIC streams.
     blocking_requests: Semaphore,
     tasks: [AbortHandle; 2],
 }
@@ -172,7 +173,8 @@ impl Client {
         let pool = ConnectionPool::new(&config)?;
         let sessions = Arc::new(Sessions::default());
         let (lease_jobs, jobs) = mpsc::unbounded_channel();
-        // Not aborted with the client, because it still has to end the client's leases.
+        // Unlike the other tasks, this one outlives the client: it must still end the client's
+        // leases.
         tokio::spawn(lease::renew_leases(pool.clone(), jobs));
         let tasks = [
             tokio::spawn(pool.clone().maintain()).abort_handle(),
@@ -201,7 +203,8 @@ impl Client {
         self.inner.max_record_bytes()
     }
 
-    /// Subscribes to the log from `start` on.
+    /// Subscribes to the log from `start` on, without an end. Continues at another node if one
+    /// fails.
     ///
     /// # Errors
     /// See [`Client::subscribe_with`].
@@ -209,7 +212,8 @@ impl Client {
         self.subscribe_with(SubscribeOptions::new(start)).await
     }
 
-    /// Subscribes to the log.
+    /// Subscribes to the log with options, such as an end offset or a fixed node. Returns when a
+    /// node has accepted the subscription.
     ///
     /// # Errors
     /// `out_of_range` for a start beyond the end of the log; `trimmed` for one before its first
@@ -219,11 +223,12 @@ impl Client {
         Ok(subscription::open(self.inner.clone(), options).await?)
     }
 
-    /// The first and the next offset of the committed log, from `node` or from any node.
+    /// The offset of the oldest record and the offset after the newest committed one, from `node`
+    /// or from any node.
     ///
     /// # Errors
-    /// `unavailable` or `timeout`, with [`Consistency::Linearizable`] also when there is no leader;
-    /// `usage` for an unknown node.
+    /// `unavailable` or `timeout` when no node answers, or when a linearizable read finds no
+    /// leader; `usage` for an unknown node.
     pub async fn bounds(&self, how: Consistency, node: Option<&str>) -> Result<Bounds, RequestError> {
         let request = Request::Bounds { linearizable: how == Consistency::Linearizable };
         match self.inner.ask(node, &request).await? {
@@ -251,10 +256,10 @@ impl Client {
     /// trimmed already. The nodes free the disk space soon after, in whole segments.
     ///
     /// # Errors
-    /// `out_of_range` for an offset beyond the end of the log, with the detail `next_offset`;
-    /// `conflict` for one beyond the lowest offset of a named snapshot, with the detail
-    /// `snapshot_offset`. Nothing was deleted then.
-    /// `unavailable` or `timeout` when there is no leader; `forbidden`.
+    /// `out_of_range` for an offset beyond the end of the log, with the detail `next_offset`.
+    /// `conflict` if a named snapshot still needs the records, with the detail `snapshot_offset`.
+    /// In both cases nothing was deleted. `unavailable` or `timeout` when there is no leader;
+    /// `forbidden`.
     ///
     /// # Cancel safety
     /// Dropping the future stops the waiting, not the trim.
@@ -276,9 +281,8 @@ impl Client {
         }
     }
 
-    /// Changes the members of the cluster. Returns when the change is committed; a change with two
-    /// steps, when the second one is. Safe to repeat: a change that is already complete succeeds.
-    /// Needs the role admin.
+    /// Changes the members of the cluster. Returns when the final configuration is committed. Safe
+    /// to repeat: a change that is already complete succeeds. Needs the role admin.
     ///
     /// # Errors
     /// `usage` for an unknown name; `conflict` for a change that is not allowed, for a learner that
@@ -302,9 +306,9 @@ impl Client {
     }
 
     /// Raises the cluster's feature level to the highest one that all members support, and returns
-    /// it when that is committed. Otherwise the leader does so an hour after the last node was
-    /// upgraded. Afterwards nodes of older versions cannot start in this cluster. Safe to repeat.
-    /// Needs the role admin.
+    /// the committed level. Afterwards nodes of older versions cannot start in this cluster.
+    /// Without this call, the leader raises the level an hour after the last node was upgraded.
+    /// Safe to repeat. Needs the role admin.
     ///
     /// # Errors
     /// `conflict` when a member is not known to support that level; `unavailable` or `timeout` when
@@ -316,8 +320,8 @@ impl Client {
         }
     }
 
-    /// The highest [`AppendOptions::fence`] so far: appends with a lower one fail with `fenced`.
-    /// `None` if no append had one.
+    /// The highest fencing token ([`AppendOptions::fence`]) that any append has used; `None` if no
+    /// append had one. Appends with a lower token fail with `fenced`.
     ///
     /// # Errors
     /// `unavailable` or `timeout` when there is no leader.
@@ -328,8 +332,8 @@ impl Client {
         }
     }
 
-    /// Sets the highest fence, also to a lower value: appends with `fence` or a higher one are
-    /// accepted again. 0 accepts all. Returns when the change is committed. Needs the role admin.
+    /// Sets the lowest fencing token that appends may use. Unlike an append, this can also lower
+    /// it; 0 accepts all tokens. Returns when the change is committed. Needs the role admin.
     ///
     /// After lowering the fence, writers that were fenced off can append again: stop them first.
     ///
@@ -350,7 +354,8 @@ impl Client {
         self.inner.pool.names()
     }
 
-    /// The leader, if it is known.
+    /// The name of the leader that the nodes last announced. Sends no request, so it may be
+    /// outdated.
     #[must_use]
     pub fn leader(&self) -> Option<String> {
         self.inner.pool.view().borrow().leader.clone()
@@ -378,8 +383,8 @@ impl Inner {
                     None => pool.any_link(avoid.as_deref()).await?,
                 };
                 asked = true;
-                // The connection to a node that has just died still looks open. If other nodes can
-                // be asked, the wait is short.
+                // A dead node's connection still looks open, so only a timeout reveals it. The
+                // timeout is short if another node can be asked instead.
                 let timeout = if node.is_some() { pool.timeout } else { ANSWER_TIMEOUT };
                 let answer = tokio::select! {
                     answer = link.unary(request) => answer,
@@ -402,7 +407,7 @@ impl Inner {
             };
             match failure {
                 Some(failure) if failure.code == ErrorCode::Unavailable => last_failure = Some(failure),
-                // Another node may accept the client's certificate.
+                // Retried, because another node may accept the client's certificate.
                 Some(failure) if failure.code == ErrorCode::Unauthenticated && node.is_none() => {
                     last_failure = Some(failure)
                 }
@@ -425,8 +430,8 @@ fn unexpected(response: &Response) -> Failure {
     Failure::unexpected(response)
 }
 
-/// Maximum number of requests that wait for other clients: half of the streams that a node accepts
-/// on a connection.
+/// Maximum number of concurrent long polls for locks and elections: half of the streams that a node
+/// allows on a connection.
 const BLOCKING_REQUESTS_MAX: usize = 128;
-/// How long to wait for an answer if another node can be asked.
+/// How long a read waits for one node's answer before it tries another node.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);

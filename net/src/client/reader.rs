@@ -1,4 +1,4 @@
-//! Reads a stream of items from one node, for subscriptions and backups.
+//! Reads the log entries and heartbeats that one node sends for a subscription or a backup.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,25 +13,25 @@ use crate::protocol::feed::{ITEM_BYTES, ItemHead, SubscribeRequest};
 use crate::protocol::{ErrorCode, Failure, MAX_MESSAGE_BYTES, StreamKind};
 use crate::wire;
 
-/// Why a stream ended.
+/// Why a node's subscribe or backup stream ended, which decides whether to retry elsewhere.
 pub(super) enum End {
     /// Everything was delivered, or the user dropped the subscription.
     Done,
     /// The stream was lost. It can be continued at another node, or on a new connection.
     Lost(String),
-    /// The node's log is damaged at the current position. Another node can continue.
+    /// The node's copy of the next entry is damaged. Another node may have an intact one.
     Damaged(Failure),
-    /// The next record was trimmed, but is included in a snapshot.
+    /// The next record was trimmed. The subscription can continue from a newer snapshot.
     NeedsSnapshot(Failure),
-    /// A permanent failure, whichever node is used.
+    /// A permanent failure: retrying at another node would not help.
     Failed(Failure),
 }
 
 impl End {
-    /// Classifies a failure that a node has sent.
+    /// Decides from a node's failure whether another node is worth trying.
     pub(super) fn of(failure: Failure) -> End {
         match failure.code {
-            // Another node may succeed.
+            // Treated like a lost connection, because another node may succeed.
             ErrorCode::Unavailable | ErrorCode::Timeout => End::Lost(failure.message),
             ErrorCode::Damaged => End::Damaged(failure),
             _ => End::Failed(failure),
@@ -67,7 +67,7 @@ impl Reader {
         Ok(Reader { link, recv, chunks: ChunkQueue::default() })
     }
 
-    /// [`Reader::head`] with a timeout.
+    /// Reads the next item's header. Fails if the node sends nothing for [`SILENCE_TIMEOUT`].
     pub(super) async fn head_within_timeout(&mut self) -> Result<ItemHead, End> {
         while self.chunks.len() < ITEM_BYTES {
             self.fill_within_timeout().await?;
@@ -75,7 +75,7 @@ impl Reader {
         self.head().await
     }
 
-    /// Reads the next `len` bytes. The caller has limited `len`.
+    /// Reads the next `len` bytes into memory. The caller must bound `len`.
     pub(super) async fn bytes(&mut self, len: usize) -> Result<Bytes, End> {
         while self.chunks.len() < len {
             self.fill_within_timeout().await?;
@@ -94,7 +94,7 @@ impl Reader {
     }
 
     pub(super) async fn frame(&mut self, len: usize) -> Result<([u8; HEADER_BYTES], Vec<Bytes>), End> {
-        // `len` is limited: it was checked when the header was decoded.
+        // Buffering `len` bytes is safe: `ItemHead::decode` has bounded it.
         while self.chunks.len() < len {
             self.fill_within_timeout().await?;
         }
@@ -102,7 +102,7 @@ impl Reader {
         parts.ok_or_else(|| End::Lost("a frame is truncated".to_owned()))
     }
 
-    /// Reads the failure that ends the stream.
+    /// Reads the `len` bytes of an encoded [`Failure`], and classifies it.
     pub(super) async fn failure(&mut self, len: usize) -> End {
         while self.chunks.len() < len {
             if let Err(end) = self.fill_within_timeout().await {
@@ -133,7 +133,7 @@ impl Reader {
         }
     }
 
-    /// The failure for corrupt data from this node.
+    /// The `damaged` failure for corrupt data that this node sent at the record offset `next`.
     pub(super) fn damage(&self, next: u64, what: &str) -> Failure {
         let message = format!(
             "node {} sent damaged data at offset {next}: {what}; read from another node (--node), and check this one with `graven wal verify`",
@@ -143,8 +143,9 @@ impl Reader {
     }
 }
 
-/// Maximum number of packets that one read from the socket returns on most systems.
+/// Maximum number of chunks per read from a stream. Most systems return at most this many packets
+/// from one read of the socket.
 const CHUNKS_A_READ: usize = 32;
-/// Nodes send an item at least once a second. After this time without one, the node or the path to
-/// it is considered failed.
+/// A node that sends nothing on a subscription for this long is considered lost. Healthy nodes send
+/// a heartbeat every second.
 pub(super) const SILENCE_TIMEOUT: Duration = Duration::from_secs(5);

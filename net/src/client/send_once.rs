@@ -1,5 +1,5 @@
-//! Requests to the leader that are not idempotent. They are retried only while no leader can have
-//! executed them.
+//! Requests to the leader that are not idempotent. They are retried only if the previous attempt
+//! certainly had no effect.
 
 use std::sync::Arc;
 
@@ -20,14 +20,16 @@ pub(super) enum Reply<T> {
 }
 
 impl<T> Reply<T> {
-    /// The reply if no stream could be opened, so that nothing was sent.
+    /// The reply for a request that was never sent, because no stream could be opened. Safe to
+    /// retry.
     pub(super) fn not_sent(link: &Link, cause: &str) -> Reply<T> {
         Reply::Failed(Failure::refused(ErrorCode::Unavailable, link.lost(cause)))
     }
 }
 
 impl ConnectionPool {
-    /// [`ConnectionPool::ask_leader`] for a request whose retry could undo another client's later
+    /// Sends a request to the leader at most once: unlike [`ConnectionPool::ask_leader`], it does
+    /// not retry after a lost answer. For requests whose repetition could undo another client's
     /// change.
     pub(super) async fn ask_leader_once(self: &Arc<Self>, request: &Request) -> Result<Response, Failure> {
         let unencoded = |cause: wire::WireError| Failure::refused(ErrorCode::Usage, cause.to_string());
@@ -51,7 +53,8 @@ impl ConnectionPool {
     }
 }
 
-/// Sends a request to the leader with `exchange`, which returns an error if the connection is lost.
+/// Runs `exchange` on a link to the leader, and retries only if the request certainly had no
+/// effect. `exchange` returns `Err` if the connection is lost.
 ///
 /// # Errors
 /// The leader's failure; no leader was reached in time; or, if the connection was lost, the failure

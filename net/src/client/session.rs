@@ -1,4 +1,5 @@
-//! Client side of an append session: the groups in flight, and their results.
+//! Client side of an append session: the append groups (batches of records) in flight, and their
+//! results.
 //!
 //! Invariants:
 //! - the groups in flight have consecutive sequence numbers, starting with the oldest unanswered
@@ -6,8 +7,8 @@
 //! - the groups before `next_unsent` were written to the current stream, and the others were not;
 //! - `maybe_stored` is set when a node may have stored a group without answering, and is never
 //!   cleared. It decides whether the outcome of a failure is *unknown* or *refused*;
-//! - a session that expired while idle is renewed: its groups move to a new session. That is safe
-//!   only while no group is `maybe_stored`;
+//! - if the cluster has expired an idle session, its groups move to a newly opened one. That is
+//!   safe only while no group is `maybe_stored`;
 //! - a permanent refusal is kept in `rejected` until all earlier groups are answered. A node with a
 //!   full disk refuses new groups at once, while earlier ones are still being written, and their
 //!   acknowledgements must not be lost.
@@ -28,24 +29,26 @@ use crate::lock::lock;
 use crate::protocol::append::{Ack, Rejection, encode_prefix};
 use crate::protocol::{ErrorCode, Failure, LeaderView, Outcome};
 
-/// Maximum number of groups of a session in flight. To detect duplicates, nodes remember the last
-/// 512 answers.
+/// Maximum number of appends that a session has in flight. It must stay within the 512 answers per
+/// session that nodes remember to detect duplicates.
 pub(super) const WINDOW_GROUPS: usize = 256;
-/// Maximum number of acknowledgements that the user has not read.
+/// Maximum number of acknowledgements that are buffered until the user reads them.
 const UNREAD_ACKS: usize = 1024;
-/// Maximum number of consecutive renewals of a session.
+/// How often an expired session is replaced, without an acknowledgement in between, before its
+/// appends fail.
 const RENEWALS_MAX: u32 = 3;
 
-/// A session, shared by its user, the task that sends its groups, and the calls that wait for
-/// answers.
+/// An append session. Shared by the user's calls, which add batches and await results, and by the
+/// background task that sends the batches.
 #[derive(Debug)]
 pub(super) struct Session {
     window_bytes: usize,
     state: Mutex<State>,
-    /// Notified when an answer has arrived or the session has failed. Only the reader of
-    /// acknowledgements waits for it.
+    /// Notified when an answer has arrived or the session has failed. It has a single waiter: the
+    /// task that reads acknowledgements.
     answered: Notify,
-    /// Notified when the window has room or the session has failed. Only the sender waits for it.
+    /// Notified when another batch may fit in flight, or the session has failed. It has a single
+    /// waiter: the caller of `push`.
     room: Notify,
 }
 
@@ -56,36 +59,37 @@ struct State {
     in_flight: VecDeque<InFlight>,
     bytes: usize,
     next_unsent: usize,
-    /// Whether the session is in the queue of the sending task.
+    /// Whether the session is already in the sending task's queue, so that it is not queued twice.
     queued: bool,
     progress: Instant,
     failure: Option<Failure>,
-    /// The first permanently refused group, while earlier ones are unanswered. Neither it nor later
-    /// ones are resent.
+    /// Sequence number and failure of the first permanently refused append. Kept here until all
+    /// earlier appends are answered. Appends from that number on are not resent.
     rejected: Option<(u64, Failure)>,
-    /// Whether `next_ack` has returned the failure.
+    /// Whether `next_ack` has returned the session's failure, which it does only once.
     failure_returned: bool,
     acks: VecDeque<Ack>,
     last_ack: Option<Ack>,
     unread: Unread,
-    /// The user sends no more groups.
+    /// The user will add no more batches.
     finished: bool,
-    /// The session has expired, and a new one is being opened. Nothing is sent meanwhile.
+    /// The cluster has expired the session, and a replacement is being opened. Nothing is sent
+    /// meanwhile.
     renewing: bool,
-    /// Renewals since the last acknowledgement.
+    /// How often the session was replaced after expiry, since the last acknowledgement.
     renewals: u32,
 }
 
-/// Policy for acknowledgements that the user does not read.
+/// What happens when the buffer of unread acknowledgements is full.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Unread {
-    /// Drop the oldest ones.
+    /// Discard the oldest acknowledgement for each new one.
     DropOldest,
-    /// Block the sender, because another task reads them.
+    /// Make `push` wait until another task has read an acknowledgement.
     Block,
 }
 
-/// Conditions and target stream of an append group.
+/// What an append carries besides its records: expected offset, fencing token, and named stream.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Conditions<'a> {
     expect: Option<u64>,
@@ -98,7 +102,8 @@ impl<'a> Conditions<'a> {
         Conditions { expect: options.expect, fence: options.fence, stream }
     }
 
-    /// Adds the stream's header to the group's first record, if the group is for a stream.
+    /// For an append to a named stream, sets the stream's id and prepends the stream header to the
+    /// first record's metadata. Other appends are returned unchanged.
     fn mark(&self, group: Group) -> Group {
         let Some((fence, mut head)) = self.stream.map(|stream| stream.seal(self.fence)) else { return group };
         head.extend(group.records().next().map(|first| first.meta()).unwrap_or_default());
@@ -106,8 +111,8 @@ impl<'a> Conditions<'a> {
     }
 }
 
-/// Whether the code is for a failed condition on the state of the log. Nodes check these conditions
-/// after they have looked for an earlier copy of the group.
+/// Whether `code` means that a condition of the append failed, such as its expected offset. Nodes
+/// check conditions only after looking for a duplicate, so such an append is certainly not stored.
 pub(super) fn is_log_condition(code: ErrorCode) -> bool {
     matches!(code, ErrorCode::Conflict | ErrorCode::Fenced | ErrorCode::NotFound | ErrorCode::Closed)
 }
@@ -123,16 +128,16 @@ struct InFlight {
     waiter: Option<Waiter>,
 }
 
-/// How an answer affects the stream on which it arrived.
+/// What the sending task must do with the append stream after an answer.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
-    /// The stream remains usable.
+    /// Keep using the stream.
     Continue,
-    /// The node is not the leader.
+    /// Abandon the stream, and resend at the leader.
     NotLeader(LeaderView),
-    /// Groups must be resent, in order, on another stream.
+    /// Abandon the stream, and resend all unanswered appends in order on a new one.
     Resend,
-    /// The session expired while idle, and needs a new id.
+    /// Open a replacement for the session, which the cluster expired while it was idle.
     Renew,
 }
 
@@ -167,7 +172,8 @@ impl Session {
         lock(&self.state).id
     }
 
-    /// Moves all groups in flight to the new session `id`.
+    /// Continues as the newly opened session `id`. The appends in flight are renumbered from 1, and
+    /// marked for resending.
     pub(super) fn renew(&self, id: u64) {
         let mut state = lock(&self.state);
         let state = &mut *state;
@@ -190,8 +196,8 @@ impl Session {
         state.renewals += 1;
     }
 
-    /// Adds a batch to the groups in flight, after waiting for room. Returns whether the sending
-    /// task must be notified.
+    /// Queues a batch for sending, and first waits while too much is in flight. Returns whether the
+    /// caller must announce the session to the sending task.
     ///
     /// # Cancel safety
     /// If the future is dropped while it waits, the batch was not added.
@@ -215,8 +221,8 @@ impl Session {
                         fence: conditions.fence.filter(|_| conditions.stream.is_none()),
                     };
                     let group = conditions.mark(batch.seal(spec));
-                    // Computes the checksum here and caches it: other sessions wait for the sending
-                    // task.
+                    // Computes and caches the checksum in the caller's task, to keep that work off
+                    // the sending task, which all sessions share.
                     let _ = group.crc();
                     return Ok(state.launch(InFlight {
                         group,
@@ -231,7 +237,8 @@ impl Session {
         }
     }
 
-    /// Copies unsent groups of about `budget` bytes to `out`. Returns whether there are more.
+    /// Moves unsent appends to `out` until `budget` bytes are used up. Returns whether unsent ones
+    /// remain.
     pub(super) fn take_unsent(&self, budget: &mut usize, out: &mut ChunkBuffer) -> bool {
         let mut state = lock(&self.state);
         let end = state.sendable();
@@ -251,12 +258,14 @@ impl Session {
         more
     }
 
-    /// Processes the answer to the group with this sequence number.
+    /// Applies a node's answer to the append with this sequence number. Returns what the sending
+    /// task must do next.
     pub(super) fn on_answer(&self, sequence: u64, result: Result<Ack, Rejection>) -> Verdict {
         let mut state = lock(&self.state);
         let Some(at) = state.position(sequence).filter(|_| !state.renewing) else { return Verdict::Continue };
         if state.rejected.as_ref().is_some_and(|(rejected, _)| sequence > *rejected) {
-            // An earlier group was refused permanently. This refusal is a consequence of the gap.
+            // Ignored: an earlier append was refused permanently, and the node refuses all later
+            // ones.
             return Verdict::Continue;
         }
         let rejection = match result {
@@ -288,8 +297,9 @@ impl Session {
                 Verdict::Renew
             }
             Rejection::Failed(mut failure) => {
-                // An earlier copy of the group may be stored: nodes look for duplicates before they
-                // check the conditions of `is_log_condition`, but after all other checks.
+                // If an earlier attempt may have stored this append, the refusal does not prove
+                // that it is absent. Failed conditions are the exception: nodes check those after
+                // looking for a duplicate.
                 if !is_log_condition(failure.code) && state.in_flight[at].maybe_stored {
                     failure.outcome = Outcome::Unknown;
                 }
@@ -302,8 +312,8 @@ impl Session {
         }
     }
 
-    /// Marks all groups as unsent after the stream was lost. Those that were written to it without
-    /// an answer may be stored. Returns whether there are groups to send.
+    /// Marks all appends as unsent after the stream was lost. Those already written to the stream
+    /// become `maybe_stored`. Returns whether there is anything to send.
     pub(super) fn rewind(&self) -> bool {
         let mut state = lock(&self.state);
         for flight in &mut state.in_flight {
@@ -315,14 +325,15 @@ impl Session {
         state.queued
     }
 
-    /// Fails the session if no answer has arrived within `timeout`.
+    /// Fails the session if appends are in flight and none was acknowledged within `timeout`.
     pub(super) fn expire(&self, now: Instant, timeout: Duration, last_error: impl FnOnce() -> String) {
         let mut state = lock(&self.state);
         if state.in_flight.is_empty() || now.duration_since(state.progress) < timeout {
             return;
         }
         if let Some((sequence, failure)) = state.rejected.take() {
-            // The groups before the refused one were never answered.
+            // An append was refused, but earlier ones were never answered. The outcome is therefore
+            // unknown.
             let at = state.position(sequence).unwrap_or(0);
             state.fail(at, Failure { outcome: Outcome::Unknown, ..failure });
             drop(state);
@@ -341,7 +352,8 @@ impl Session {
         self.wake();
     }
 
-    /// Fails the session and all groups in flight.
+    /// Fails the session and all appends in flight. The outcome becomes unknown if any of them was
+    /// sent.
     pub(super) fn abort(&self, failure: Failure) {
         let mut state = lock(&self.state);
         let failure = if state.in_flight.iter().any(|flight| flight.sent || flight.maybe_stored) {
@@ -354,8 +366,8 @@ impl Session {
         self.wake();
     }
 
-    /// Frees the sequence number of a refused group, if no other group is in flight. Returns
-    /// whether the session is open.
+    /// Makes the session usable again after the append `sequence` was refused, by reusing that
+    /// number. Works only if no later append was added. Returns whether the session is usable.
     pub(super) fn reopen(&self, sequence: u64) -> bool {
         let mut state = lock(&self.state);
         let clean = state.failure.as_ref().is_some_and(|failure| failure.outcome == Outcome::Refused);
@@ -365,8 +377,9 @@ impl Session {
         state.failure.is_none()
     }
 
-    /// The next acknowledgement in order; `None` when nothing is in flight and, with
-    /// [`Unread::Block`], the user sends no more. A failure is returned once.
+    /// Waits for the next acknowledgement, in order. A failure is returned once. Returns `None`
+    /// when nothing is in flight; after an appender was split, only once its sender has finished,
+    /// too.
     pub(super) async fn next_ack(&self) -> Option<Result<Ack, Failure>> {
         loop {
             {
@@ -408,7 +421,7 @@ impl Session {
         lock(&self.state).in_flight.len()
     }
 
-    /// Whether an answer is outstanding.
+    /// Whether an append was written to the current stream and is not answered yet.
     pub(super) fn has_sent(&self) -> bool {
         lock(&self.state).in_flight.iter().any(|flight| flight.sent && flight.ack.is_none())
     }
@@ -426,13 +439,13 @@ impl Session {
         self.room.notify_one();
     }
 
-    /// Records that the user sends no more groups.
+    /// Records that the user will add no more batches, and wakes the reader of acknowledgements.
     pub(super) fn finish(&self) {
         lock(&self.state).finished = true;
         self.answered.notify_one();
     }
 
-    /// Whether the session can be removed: the user sends no more groups, and none is in flight.
+    /// Whether the session can be removed: the user adds no more batches, and none is in flight.
     pub(super) fn is_over(&self) -> bool {
         let state = lock(&self.state);
         state.finished && state.in_flight.is_empty()
@@ -447,7 +460,7 @@ impl Session {
 impl State {
     fn has_room(&self, bytes: usize, window_bytes: usize) -> bool {
         let unread = self.unread == Unread::DropOldest || self.acks.len() < UNREAD_ACKS;
-        // A batch larger than the window is sent alone.
+        // A batch larger than `window_bytes` is allowed when nothing else is in flight.
         unread && self.in_flight.len() < WINDOW_GROUPS && (self.bytes == 0 || self.bytes + bytes <= window_bytes)
     }
 
@@ -461,18 +474,20 @@ impl State {
         !std::mem::replace(&mut self.queued, true)
     }
 
-    /// The failure because of which no group can be added.
+    /// The failure that keeps the session from accepting more batches, if there is one.
     fn closed_by(&self) -> Option<&Failure> {
         self.failure.as_ref().or(self.rejected.as_ref().map(|(_, failure)| failure))
     }
 
-    /// Whether the session can be renewed, because no node may have stored a group in flight. A
-    /// limited number of times: only under extreme load do new sessions expire at once.
+    /// Whether the appends of an expired session may move to a new one. Not if a node may have
+    /// stored one of them, because the new session would not detect the duplicate. Attempts are
+    /// limited, because under extreme load new sessions expire at once.
     fn may_renew(&self) -> bool {
         self.renewals < RENEWALS_MAX && self.in_flight.iter().all(|flight| !flight.maybe_stored)
     }
 
-    /// Number of groups that may be sent: those before a refused one.
+    /// How many of the appends in flight may be sent: all before the first permanently refused one.
+    /// 0 while the session is being replaced.
     fn sendable(&self) -> usize {
         if self.renewing {
             return 0;
@@ -481,7 +496,8 @@ impl State {
         rejected.unwrap_or(self.in_flight.len())
     }
 
-    /// Records the permanent refusal of a group.
+    /// Records that the append `sequence` was refused permanently. Only the earliest refusal is
+    /// kept.
     fn reject(&mut self, sequence: u64, failure: Failure) {
         if self.rejected.as_ref().is_none_or(|(rejected, _)| sequence < *rejected) {
             self.rejected = Some((sequence, failure));
@@ -489,7 +505,7 @@ impl State {
         self.maybe_fail();
     }
 
-    /// Fails the session once all groups before the refused one are answered.
+    /// Fails the session if an append was refused permanently and all earlier ones are answered.
     fn maybe_fail(&mut self) {
         if let Some((sequence, failure)) = self.rejected.clone()
             && self.position(sequence).is_none_or(|at| at == 0)
@@ -504,8 +520,8 @@ impl State {
         (at < self.in_flight.len()).then_some(at)
     }
 
-    /// Records the temporary refusal of the group at `at`. The node also refuses the later groups
-    /// on the stream, because of the gap, unless it had stored an earlier copy of this one.
+    /// Records that the node did not store the append `in_flight[at]`, and so none of the later
+    /// ones. If an earlier attempt may have stored that append, the later ones remain in doubt.
     fn mark_not_stored(&mut self, at: usize) {
         let sure = !self.in_flight[at].maybe_stored;
         self.in_flight[at].sent = false;
@@ -514,7 +530,7 @@ impl State {
         }
     }
 
-    /// Delivers the acknowledgements at the front of the window.
+    /// Hands acknowledgements to the user in order, up to the oldest unanswered append.
     fn deliver(&mut self) {
         while let Some(ack) = self.in_flight.front().and_then(|flight| flight.ack) {
             let Some(flight) = self.in_flight.pop_front() else { return };
@@ -522,7 +538,7 @@ impl State {
             self.next_unsent = self.next_unsent.saturating_sub(1);
             self.last_ack = Some(ack);
             match flight.waiter {
-                // Fails if the caller no longer waits.
+                // The send fails only if the `append` call was cancelled.
                 Some(waiter) => drop(waiter.send(Ok(ack))),
                 None => {
                     if self.acks.len() >= UNREAD_ACKS && self.unread == Unread::DropOldest {
@@ -534,12 +550,12 @@ impl State {
         }
     }
 
-    /// Fails the session. The group at `at` and all later ones were refused. Earlier unanswered
-    /// ones are *unknown* if they were sent.
+    /// Fails the session and every append in flight. If `failure` is a refusal, the appends from
+    /// index `at` on are reported as refused. Any other append is *unknown* if it was ever sent.
     fn fail(&mut self, at: usize, failure: Failure) {
         for (position, flight) in std::mem::take(&mut self.in_flight).into_iter().enumerate() {
             let unknown = flight.sent || flight.maybe_stored;
-            // Groups after a refused one are refused because of the gap.
+            // A node stores a session's appends in order, so none after a refused one is stored.
             let outcome = match failure.outcome {
                 Outcome::Refused if position >= at => Outcome::Refused,
                 _ if unknown => Outcome::Unknown,
@@ -582,8 +598,8 @@ mod tests {
         Err(Rejection::Failed(Failure::refused(ErrorCode::DiskFull, "full")))
     }
 
-    /// A node with a full disk refuses new groups at once, while earlier ones are still being
-    /// written.
+    /// A node with a full disk refuses new appends at once, while it is still writing earlier ones.
+    /// Their acknowledgements must still reach the user.
     #[tokio::test]
     async fn refusal_that_overtakes_acknowledgements_waits_for_them() {
         let session = session_with(4).await;

@@ -1,8 +1,8 @@
 //! Uploads and downloads of named snapshots.
 //!
-//! The source of an upload cannot be read twice, so an upload begins only after the leader has
-//! accepted it. A download can use any node, and resumes at another one with the first missing
-//! chunk. Each transfer has a connection of its own.
+//! The source of an upload cannot be read twice, so the client reads it only after the leader has
+//! accepted the upload. A download can use any node, and resumes at another node with the first
+//! missing chunk. Each transfer has a connection of its own.
 
 use std::fmt;
 use std::io;
@@ -94,12 +94,12 @@ impl Client {
         Ok((opened.info.clone(), opened.read()))
     }
 
-    /// Opens the newest state that the embedded state machine of `node`, or of any node, has saved.
-    /// Returns its metadata, without a name, and a reader of it; `None` if no node has a state at
-    /// or after the offset `least`. Needs the role admin.
+    /// Downloads the newest saved state of the state machine embedded in `node`, or in any node.
+    /// Returns its metadata, with an empty name, and a reader of its bytes. `None` if no node has a
+    /// state whose offset is at least `least`. Needs the role admin.
     ///
     /// A backup of a cluster with embedded state machines must include such a state, because the
-    /// nodes trim the log up to it.
+    /// nodes trim the records that a saved state covers.
     ///
     /// # Errors
     /// `unavailable`: a node that may have a state was not reached. `forbidden`; `usage` for an
@@ -116,11 +116,11 @@ impl Client {
         Ok(opened.map(|opened| (opened.info.clone(), opened.read())))
     }
 
-    /// Reads this snapshot from `node`, or from any node. `info` comes from [`Client::snapshots`]
-    /// or from the log. Must be called on a tokio runtime.
+    /// Reads the snapshot that `info` describes, from `node` or from any node. `info` comes from
+    /// [`Client::snapshots`] or from the log. Must be called on a tokio runtime.
     ///
-    /// The reader fails with `conflict` if the name was dropped or replaced before the body was
-    /// opened. Once it is open, the body can be read to the end, as long as its node lives.
+    /// The reader fails with `conflict` if the snapshot was dropped or replaced before the download
+    /// began. A download that has begun can finish, as long as the node that serves it stays up.
     #[must_use]
     pub fn read_snapshot(&self, info: SnapshotInfo, node: Option<&str>) -> SnapshotReader {
         let mut download = Download::unopened(self.inner.clone(), info);
@@ -151,8 +151,8 @@ impl Client {
         Ok(list)
     }
 
-    /// The ids of the snapshots that each node holds; `None` without a leader that supports the
-    /// request.
+    /// Asks the leader for the ids of the snapshots that each node stores. `None` if the leader is
+    /// unreachable, or too old for the request.
     async fn snapshot_holders(&self) -> Option<Vec<(String, Vec<u64>)>> {
         let pool = &self.inner.pool;
         let _ = pool.view().wait_for(|view| view.leader.is_some()).await;
@@ -181,7 +181,7 @@ impl Client {
     }
 }
 
-/// The receiving half of a stream.
+/// The receiving half of a snapshot upload or download, which reads blocks and verifies their CRC.
 struct Incoming {
     link: Arc<Link>,
     recv: quinn::RecvStream,
@@ -232,15 +232,14 @@ fn unavailable(sentence: impl Into<String>) -> Failure {
     Failure::refused(ErrorCode::Unavailable, sentence)
 }
 
-/// An upload that the leader has accepted.
+/// A snapshot upload that the leader has accepted, before any data is sent.
 struct Upload {
     send: quinn::SendStream,
     incoming: Incoming,
 }
 
 impl Upload {
-    /// Sends the request to the leader, with retries at its successors, until it is accepted or
-    /// refused.
+    /// Asks the leader to accept an upload, with retries across leader changes until the timeout.
     async fn accepted(inner: &Arc<Inner>, request: &PutRequest) -> Result<Upload, Failure> {
         let pool = &inner.pool;
         let message = message_block(&encode(request)?);
@@ -285,7 +284,8 @@ impl Upload {
         }
     }
 
-    /// Sends the body, and waits until the snapshot is committed.
+    /// Sends the snapshot's data, and waits until it is committed. `bytes` is the announced size,
+    /// and `patience` the timeout for writing one chunk.
     async fn send(
         self,
         mut body: impl AsyncRead + Send + Unpin,
@@ -294,7 +294,7 @@ impl Upload {
     ) -> Result<SnapshotInfo, Failure> {
         let Upload { mut send, mut incoming } = self;
         let link = incoming.link.clone();
-        // An answer that arrives before the end of the body ends the upload.
+        // Polled while the data is sent, because the node may refuse the upload at any point.
         let mut answer = Box::pin(async move { incoming.message::<PutAnswer>().await });
         let mut digest = BodyDigest::default();
         loop {
@@ -321,8 +321,8 @@ impl Upload {
                 }
                 Ok::<_, quinn::WriteError>(())
             };
-            // The write may block because the node has stopped reading. Its answer contains the
-            // reason.
+            // Also waits for the node's answer: if the node has stopped reading, the write blocks,
+            // and the answer says why.
             let written = tokio::select! {
                 biased;
                 early = &mut answer => return early_end(early, &link),
@@ -338,7 +338,7 @@ impl Upload {
                 }
             }
         }
-        // Fails only if the node has stopped the stream. The answer contains the reason.
+        // Fails only if the node has stopped the stream. Its answer, awaited next, says why.
         let _ = send.finish();
         match answer.await {
             Ok(PutAnswer::Done(info)) => Ok(info),
@@ -358,7 +358,7 @@ impl Upload {
     }
 }
 
-/// The result of an answer that arrives before the end of the body was sent.
+/// The error for an upload that the node answered, or lost, before all data was sent.
 fn early_end(answer: Result<PutAnswer, String>, link: &Link) -> Result<SnapshotInfo, Failure> {
     match answer {
         Ok(PutAnswer::Failed(failure)) => Err(failure),
@@ -372,7 +372,8 @@ fn early_end(answer: Result<PutAnswer, String>, link: &Link) -> Result<SnapshotI
     }
 }
 
-/// Reads the next chunk: a full one, the rest of the body, or an empty one at its end.
+/// Reads up to [`CHUNK_BYTES`] from `body`. The result is shorter only at the end of `body`, and
+/// empty after it.
 async fn next_chunk(body: &mut (impl AsyncRead + Unpin)) -> io::Result<Bytes> {
     let mut chunk = Vec::with_capacity(CHUNK_BYTES);
     while chunk.len() < CHUNK_BYTES {
@@ -384,17 +385,17 @@ async fn next_chunk(body: &mut (impl AsyncRead + Unpin)) -> io::Result<Bytes> {
     Ok(chunk.into())
 }
 
-/// State of a download.
+/// A snapshot download, with what it needs to resume at another node.
 pub(super) struct Download {
     inner: Arc<Inner>,
-    /// Set if no other node may be used.
+    /// The only node to download from; `None` allows any node.
     node: Option<String>,
     pub(super) info: SnapshotInfo,
     incoming: Option<Incoming>,
-    /// Index of the next chunk.
+    /// Index of the next chunk to fetch, at which the download resumes after a lost node.
     chunk: u64,
     digest: BodyDigest,
-    /// The nodes that have failed since the last chunk.
+    /// The nodes that have failed since the last chunk arrived. A reconnect prefers other nodes.
     avoid: Vec<String>,
 }
 
@@ -410,10 +411,11 @@ enum Piece {
 }
 
 impl Download {
-    /// Opens the named snapshot on any node.
+    /// Starts downloading the current snapshot of this name, from any node.
     pub(super) async fn open(inner: &Arc<Inner>, name: &str) -> Result<Download, Failure> {
         if name.is_empty() {
-            // On the wire, the empty name stands for the saved state of an embedded state machine.
+            // Refused here, because to a node the empty name means the state of its embedded state
+            // machine.
             return Err(Failure::refused(
                 ErrorCode::Usage,
                 "the name of a snapshot is empty; `graven snapshot list` shows them",
@@ -449,7 +451,8 @@ impl Download {
                 }
                 Ok(Ok(_)) => has_older = true,
                 Ok(Err(failure)) if failure.code == ErrorCode::OutOfRange => {
-                    // The cluster has no embedded state machines.
+                    // The node embeds no state machine, so no node does, and there is no state to
+                    // find.
                     if failure.number(STATE_MACHINES) == Some(0) {
                         return Ok(None);
                     }
@@ -462,14 +465,15 @@ impl Download {
             }
         }
         match last_error {
-            // The log is trimmed only up to a state that a majority has saved. No state is
-            // therefore needed if more than half of the nodes have none, or if nothing was trimmed.
+            // Some node could not be asked. That is no error if nothing was trimmed (`least` is 0),
+            // or if a majority has no state: the log is trimmed only up to a state that a majority
+            // has saved.
             Some(failure) if has_older || have_none == 0 || (least > 0 && have_none * 2 <= count) => Err(failure),
             _ => Ok(None),
         }
     }
 
-    /// A download from the first chunk on, which is not open yet.
+    /// Prepares a download from the start, without connecting. The first read connects.
     fn unopened(inner: Arc<Inner>, info: SnapshotInfo) -> Download {
         Download { inner, node: None, info, incoming: None, chunk: 0, digest: BodyDigest::default(), avoid: Vec::new() }
     }
@@ -482,14 +486,14 @@ impl Download {
 
     async fn run(mut self, chunks: mpsc::Sender<Result<Bytes, Failure>>) {
         loop {
-            // Waits for buffer space first, so that chunks are fetched only as they are read. If
-            // the node has dropped a slow reader, the next fetch reconnects.
+            // Reserves buffer space before fetching, so that the download advances only as the user
+            // reads.
             let Ok(place) = chunks.reserve().await else { return };
             match self.next().await {
                 Ok(Piece::Chunk(bytes)) => place.send(Ok(bytes)),
                 Ok(Piece::End) => {
-                    // An empty chunk marks the end. If the channel closes without it, the task has
-                    // failed.
+                    // An empty chunk tells the reader that the download is complete. A channel that
+                    // closes without one means that it was aborted.
                     place.send(Ok(Bytes::new()));
                     return;
                 }
@@ -501,7 +505,8 @@ impl Download {
         }
     }
 
-    /// Fetches the next chunk, from this node or another one.
+    /// Fetches the next chunk of the snapshot, and resumes at another node if the current one
+    /// fails.
     async fn next(&mut self) -> Result<Piece, Failure> {
         let deadline = Instant::now() + self.inner.pool.timeout;
         loop {
@@ -559,7 +564,6 @@ impl Download {
     }
 }
 
-/// Whether another node may succeed.
 fn may_succeed_elsewhere(failure: &Failure) -> bool {
     matches!(
         failure.code,
@@ -567,7 +571,8 @@ fn may_succeed_elsewhere(failure: &Failure) -> bool {
     )
 }
 
-/// Opens the snapshot on `node`, or on any node. Adds failed nodes to `avoid`.
+/// Requests the snapshot from `node`, or from any node, with retries until `deadline`. Adds the
+/// nodes that fail to `avoid`.
 async fn connect(
     inner: &Arc<Inner>,
     node: Option<&str>,
@@ -588,7 +593,7 @@ async fn connect(
             asked = Some(link.name.clone());
             let link = pool.dedicated_link(&link).await?;
             let (mut send, mut incoming) = open(link, StreamKind::GetSnapshot, &message).await.map_err(unavailable)?;
-            // Fails only if the node has stopped the stream. The answer contains the reason.
+            // Fails only if the node has stopped the stream. Its answer, read next, says why.
             let _ = send.finish();
             match tokio::time::timeout(ACCEPT_TIMEOUT, incoming.message::<GetAnswer>()).await {
                 Ok(Ok(GetAnswer::Begin(info))) => Ok((info, incoming)),
@@ -606,7 +611,7 @@ async fn connect(
         if let Some(name) = asked {
             avoid.push(name);
             if pool.names().iter().all(|name| avoid.contains(name)) {
-                // All nodes have failed. The first ones may have recovered since.
+                // Every node has failed once. Starts over, because some may have recovered.
                 avoid.clear();
             }
         }
@@ -616,15 +621,16 @@ async fn connect(
 
 /// Reads the body of a snapshot, as an [`AsyncRead`].
 ///
-/// It holds a few chunks of at most 1 MiB, and fetches no more until they are read. When its node
-/// is lost it continues at another one. Errors contain a [`Failure`]: `conflict` when the snapshot
-/// was dropped or replaced, `damaged` when the received bytes differ from the uploaded ones, and
-/// `unavailable`. It reports the end only after the size and the digest of the body were verified.
-/// Dropping it ends the download.
+/// It buffers a few chunks of at most 1 MiB, and fetches no more until they are read. When its node
+/// is lost it continues at another one. It reports the end only after the size and the digest of
+/// the body were verified. Dropping it ends the download.
+///
+/// Errors contain a [`Failure`]: `conflict` when the snapshot was dropped or replaced, `damaged`
+/// when the received bytes differ from the uploaded ones, and `unavailable`.
 #[derive(Debug)]
 pub struct SnapshotReader {
     chunks: mpsc::Receiver<Result<Bytes, Failure>>,
-    /// The rest of the current chunk.
+    /// The bytes of the last received chunk that the user has not read yet.
     chunk: Bytes,
     ended: bool,
     task: AbortHandle,
@@ -665,8 +671,9 @@ fn io_error(failure: Failure) -> io::Error {
     io::Error::new(kind, failure)
 }
 
-/// A snapshot in a subscription: the state after all records before [`SnapshotItem::offset`], which
-/// replaces any earlier state. The next record has that offset. Cheap to clone.
+/// A snapshot delivered by a subscription: the application's state after all records before
+/// [`SnapshotItem::offset`]. It replaces the subscriber's state, and records continue at that
+/// offset. Cheap to clone.
 #[derive(Debug, Clone)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct SnapshotItem {
@@ -685,11 +692,12 @@ impl SnapshotItem {
         SnapshotItem { name: info.name.clone(), offset: info.offset, info, inner, opened }
     }
 
-    /// Reads the body from its beginning. The subscription also continues if the body is not read.
-    /// Must be called on a tokio runtime.
+    /// Reads the snapshot's data from the beginning. The subscription continues whether or not it
+    /// is read. Must be called on a tokio runtime.
     ///
-    /// The first reader uses a body that is already open. A newer snapshot of the same name does
-    /// not affect it, as long as its node lives.
+    /// The first call uses the download that the subscription has already opened. That download
+    /// works even if the snapshot is replaced meanwhile, as long as the node that serves it stays
+    /// up.
     #[must_use]
     pub fn reader(&self) -> SnapshotReader {
         let opened = lock(&self.opened).take();
@@ -697,18 +705,19 @@ impl SnapshotItem {
     }
 }
 
-/// The list of holders is optional, and not worth a longer wait.
+/// How long listing snapshots waits for the leader to say which nodes store them. Short, because
+/// that information is optional.
 const HOLDERS_TIMEOUT: Duration = Duration::from_secs(1);
-/// The lowest feature level at which a leader reports the holders of snapshots.
+/// The lowest feature level at which a leader reports which nodes store each snapshot.
 const HOLDERS_LEVEL: u32 = 3;
 /// The lowest feature level at which nodes support snapshots.
 const SNAPSHOTS_LEVEL: u32 = 2;
-/// Number of chunks fetched ahead of the reader.
+/// Number of snapshot chunks that a download fetches before the user reads them.
 const CHUNKS_AHEAD: usize = 1;
-/// How long a node may take to open a snapshot: it first asks the leader for the newest one.
+/// How long a node may take to accept a download. It first asks the leader which snapshot is the
+/// newest.
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(5);
-/// After this time without a chunk, the download continues at another node: the disk or the path
-/// has failed.
+/// A download that gets no chunk for this long continues at another node.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long to wait for the reason after a node has stopped reading.
+/// How long an upload waits for the node's error message, after a write has failed or timed out.
 const REASON_TIMEOUT: Duration = Duration::from_secs(1);

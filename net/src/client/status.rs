@@ -12,12 +12,12 @@ use crate::protocol::{
 };
 
 impl Client {
-    /// Reports of all nodes. A node that does not answer within a second is listed as unreachable,
-    /// with the reason.
+    /// Asks all nodes for their status. A node that does not answer within a second is listed as
+    /// unreachable, with the reason.
     pub async fn status(&self) -> ClusterStatus {
         let mut reports: BTreeMap<String, Result<NodeReport, String>> = BTreeMap::new();
-        // The second round asks members discovered in the first one, and nodes with an alternative
-        // address.
+        // Two rounds. The second asks the members that the first one discovered, and retries
+        // unreachable nodes at their alternative address.
         for _ in 0..2 {
             let mut asked = JoinSet::new();
             let may_answer = |name: &String| match reports.get(name) {
@@ -81,7 +81,7 @@ impl Client {
         ClusterStatus { cluster_id, leader, nodes: nodes.into_values().collect() }
     }
 
-    /// The report of one node.
+    /// The status that `node` reports about itself, and the members and the leader that it knows.
     ///
     /// # Errors
     /// `usage` for an unknown node; `unavailable` or `timeout`.
@@ -92,7 +92,7 @@ impl Client {
         }
     }
 
-    /// Data that one node reports by name: newer fields of its status, and its metrics.
+    /// The metrics of `node` and its newer status fields, as pairs of name and value.
     ///
     /// # Errors
     /// `usage` for an unknown node, and from a node of an earlier version; `unavailable` or
@@ -104,7 +104,7 @@ impl Client {
         }
     }
 
-    /// The counters of one node's process.
+    /// The counters of `node` since its process started: CPU time, syncs, appends and others.
     ///
     /// # Errors
     /// `usage` for an unknown node; `unavailable` or `timeout`.
@@ -140,11 +140,10 @@ impl Client {
 }
 
 impl Inner {
-    /// Sends a request to one node, with a short timeout. Nodes of earlier versions refuse some
-    /// requests.
+    /// Sends a request to one node, without retries and with a timeout of [`STATUS_TIMEOUT`].
     ///
     /// # Errors
-    /// The reason, for the user.
+    /// A message for the user that says why the node did not answer.
     async fn ask_briefly(&self, node: &str, request: Request) -> Result<Response, String> {
         let ask = async {
             let link = self.pool.link_to(node).await.map_err(|failure| failure.message)?;
@@ -167,14 +166,14 @@ impl Inner {
         {
             report.status.recovering = range;
         }
-        // Nodes of earlier versions refuse this request. Their additional fields stay unknown.
+        // Nodes of earlier versions refuse `NodeValues`. Their `status.more` then stays empty.
         if let Ok(Response::NodeValues(values)) = self.ask_briefly(name, Request::NodeValues).await {
             report.status.more = values.status.into_iter().map(|(name, value)| (name, Some(value))).collect();
         }
         Ok(*report)
     }
 
-    /// The lag of the followers by id; empty if the leader does not report it.
+    /// Asks `leader` for the lag of each follower, by member id. Empty if the request fails.
     async fn followers_of(&self, leader: &str) -> Vec<(u64, FollowerLag)> {
         match self.ask_briefly(leader, Request::Followers).await {
             Ok(Response::Followers(followers)) => followers,
@@ -182,7 +181,7 @@ impl Inner {
         }
     }
 
-    /// Adds the reasons for permanent stops to the unreachable nodes, as reported by other nodes.
+    /// Sets `trouble` for each unreachable node that told its peers why it stopped permanently.
     async fn add_stop_reasons(&self, nodes: &mut BTreeMap<String, NodeStatus>) {
         if nodes.values().all(|node| node.reachable) {
             return;

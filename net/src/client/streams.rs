@@ -16,7 +16,7 @@ use crate::protocol::{ErrorCode, Failure, Request, Response};
 /// A handle to a named stream. Its records are numbered from 0, and its readers see no other
 /// records.
 ///
-/// Made by [`Client::stream`]. The handle is bound to a stream at the first append. If that stream
+/// Made by [`Client::stream`]. The handle caches the stream's id at the first append. If the stream
 /// is removed and created again, get a new handle.
 #[derive(Debug, Clone)]
 pub struct NamedStream {
@@ -27,11 +27,11 @@ pub struct NamedStream {
 #[derive(Debug)]
 struct Shared {
     name: String,
-    /// Unset until the first append or [`NamedStream::create`].
+    /// The stream's id, cached by the first append or by [`NamedStream::create`].
     id: OnceCell<u64>,
 }
 
-/// The stream to which an append belongs.
+/// Identifies the named stream that an append goes to.
 #[derive(Debug, Clone)]
 pub(super) struct StreamMark {
     pub(super) id: u64,
@@ -39,7 +39,8 @@ pub(super) struct StreamMark {
 }
 
 impl StreamMark {
-    /// Checks that a batch can be appended to the stream with these options.
+    /// Checks that an append to the stream has no plain fencing token, and has room for the stream
+    /// header.
     pub(super) fn check(&self, batch: &Batch, options: AppendOptions) -> Result<(), Failure> {
         if options.fence.is_some_and(|fence| fence & LOCK_BIT == 0) {
             let message = "an append to a stream cannot have a plain fence; use that of a lock: `AppendOptions::held`";
@@ -52,7 +53,9 @@ impl StreamMark {
         Ok(())
     }
 
-    /// The fence and the encoded stream header of an append with the option `fence`.
+    /// Returns the two things that mark an append as part of this stream: the value of its `fence`
+    /// field, and the encoded stream header. A lock's fencing token in `fence` moves into the
+    /// header.
     pub(super) fn seal(&self, fence: Option<u64>) -> (u64, Vec<u8>) {
         let lock = fence.filter(|fence| fence & LOCK_BIT != 0).map_or(0, |fence| fence & !LOCK_BIT);
         let head = StreamHead { name: self.name.to_string(), lock, ..StreamHead::default() };
@@ -101,7 +104,7 @@ impl Client {
 }
 
 impl NamedStream {
-    /// Its name.
+    /// The name that was passed to [`Client::stream`]. The stream need not exist.
     #[must_use]
     pub fn name(&self) -> &str {
         &self.shared.name
@@ -116,7 +119,7 @@ impl NamedStream {
     /// 6; `forbidden`.
     pub async fn create(&self, attributes: StreamAttributes) -> Result<bool, RequestError> {
         let (id, is_new) = self.open(attributes).await?;
-        // Without effect if the handle already has an id: it stays bound to that stream.
+        // Fails if the handle already has an id. It then keeps referring to that earlier stream.
         let _ = self.shared.id.set(id);
         Ok(is_new)
     }
@@ -175,14 +178,14 @@ impl NamedStream {
 
     async fn mark(&self) -> Result<StreamMark, Failure> {
         let open = async || Ok::<u64, Failure>(self.open(StreamAttributes::default()).await?.0);
-        // Refused even if the stream was created: the append was not sent.
+        // Reported as refused, even if the stream may have been created: no records were sent.
         let refused = |failure| Failure { outcome: crate::protocol::Outcome::Refused, ..failure };
         let id = *self.shared.id.get_or_try_init(open).await.map_err(refused)?;
         Ok(StreamMark { id, name: self.shared.name.as_str().into() })
     }
 
-    /// Appends `records` as one batch. As [`Client::append`], but with offsets of the stream.
-    /// Concurrent calls may be stored in any order; an [`Appender`] preserves it.
+    /// Appends `records` as one batch, like [`Client::append`]. The acknowledged offsets are those
+    /// of the stream. Concurrent calls may be stored in any order; an [`Appender`] keeps the order.
     ///
     /// # Errors
     /// As [`Client::append`]; `closed`; `not_found` when the stream was removed.
@@ -193,8 +196,8 @@ impl NamedStream {
         self.append_with(records, AppendOptions::default()).await
     }
 
-    /// [`NamedStream::append`] with conditions. The expected offset is one of the stream. The only
-    /// allowed fence is that of a lock: [`AppendOptions::held`].
+    /// [`NamedStream::append`] with conditions. The expected offset counts within the stream. The
+    /// only allowed fencing token is that of a lock: see [`AppendOptions::held`].
     ///
     /// # Errors
     /// As [`NamedStream::append`].
@@ -208,7 +211,8 @@ impl NamedStream {
         Ok(self.inner.append_to_stream(batch, options, &mark).await?)
     }
 
-    /// Opens an appender to the stream, as [`Client::appender`].
+    /// Opens an [`Appender`], which pipelines batches to this stream in order. Creates the stream
+    /// if necessary.
     ///
     /// # Errors
     /// As [`Client::appender`].
@@ -218,8 +222,9 @@ impl NamedStream {
         Ok(Appender::new(self.inner.clone(), session, Some(mark)))
     }
 
-    /// Subscribes to the stream from `start` on. As [`Client::subscribe`], but with the stream's
-    /// records and offsets only. The subscription to a closed stream ends after the last record.
+    /// Subscribes to the stream from `start` on, like [`Client::subscribe`]. It delivers only this
+    /// stream's records, with the stream's offsets. If the stream is closed, it ends after the last
+    /// record.
     ///
     /// # Errors
     /// As [`Client::subscribe`]; `not_found`.
@@ -227,7 +232,8 @@ impl NamedStream {
         self.subscribe_with(SubscribeOptions::new(start)).await
     }
 
-    /// [`NamedStream::subscribe`] with options.
+    /// [`NamedStream::subscribe`] with options, such as an end offset. It cannot start at a
+    /// snapshot.
     ///
     /// # Errors
     /// As [`NamedStream::subscribe`].
@@ -249,7 +255,7 @@ impl NamedStream {
     }
 }
 
-/// Converts the start of a subscription into a position in a stream.
+/// Converts `start` into the equivalent start within a named stream, given as (name, id).
 pub(super) fn start_in(stream: &(String, u64), start: &Start) -> Start {
     let start = match start {
         Start::End => StreamStart::End,

@@ -40,21 +40,22 @@ use crate::transport::CATCH_UP_BYTES;
 #[non_exhaustive]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub enum Item {
-    /// Records with consecutive offsets, which continue the earlier ones.
+    /// Records with consecutive offsets, directly after those of the previous item.
     Records(Records),
     /// The records `from..to` were trimmed. The next record has the offset `to`.
     Trimmed { from: u64, to: u64 },
-    /// The snapshot of [`Start::Snapshot`]: the state after all records before its offset, which
-    /// replaces all earlier items. It is the first item. A newer one follows if the subscription
-    /// was so slow that its next records were trimmed.
+    /// The snapshot requested with [`Start::Snapshot`], delivered as the first item. It replaces
+    /// the subscriber's state. A newer snapshot is delivered if the subscriber falls so far behind
+    /// that its next records are trimmed.
     Snapshot(SnapshotItem),
     /// A heartbeat: there are no new records, and all before this offset were delivered.
     Progress { next_offset: u64 },
-    /// Every record that was committed when the node sent this item was delivered.
+    /// The subscription has caught up: it has delivered every record that its node knew to be
+    /// committed.
     CaughtUp { next_offset: u64 },
 }
 
-/// Records received in one frame. Clones share the bytes.
+/// Consecutive records from one log entry. Clones share the bytes.
 #[derive(Debug, Clone)]
 pub struct Records {
     frame: Frame,
@@ -73,7 +74,7 @@ impl Records {
         Ok((from < to).then_some(Records { frame, from, to }))
     }
 
-    /// The records in order.
+    /// Iterates over the records in offset order. Each one is decoded when it is reached.
     #[must_use]
     pub fn iter(&self) -> RecordsIter<'_> {
         RecordsIter {
@@ -89,23 +90,23 @@ impl Records {
     #[must_use]
     #[allow(clippy::len_without_is_empty, reason = "there is always a record")]
     pub fn len(&self) -> usize {
-        // Does not truncate: a frame has at most u32::MAX records.
+        // The cast is lossless: a frame has at most `u32::MAX` records.
         (self.to - self.from) as usize
     }
 
-    /// The offset of the first record.
+    /// The offset of the first of these records. The others follow without gaps.
     #[must_use]
     pub fn first(&self) -> u64 {
         self.from
     }
 
-    /// The offset of the last record.
+    /// The offset of the last of these records, inclusive.
     #[must_use]
     pub fn last(&self) -> u64 {
         self.to - 1
     }
 
-    /// The term in which they were committed.
+    /// The Raft term of the log entry that contains these records.
     #[must_use]
     pub fn term(&self) -> u64 {
         self.frame.header().term
@@ -121,11 +122,11 @@ impl<'a> IntoIterator for &'a Records {
     }
 }
 
-/// Iterator over [`Records`].
+/// Iterator that decodes the records of one [`Records`] item, in offset order.
 #[derive(Debug)]
 pub struct RecordsIter<'a> {
     records: graven_frame::Records<'a>,
-    /// Stream of the last returned record.
+    /// Name of the stream that the last returned record belongs to, if any.
     stream: Option<String>,
     timestamp: u64,
     from: u64,
@@ -140,8 +141,8 @@ impl RecordsIter<'_> {
         self.stream.as_deref()
     }
 
-    /// Removes the stream header, which precedes the user's metadata in the first record of an
-    /// append to a stream.
+    /// Returns the user's part of a record's metadata. The first record of an append to a named
+    /// stream starts with a stream header, which is stripped and sets `self.stream`.
     fn own_meta(&mut self, meta: Bytes) -> Bytes {
         match self.records.fence() {
             (Some(fence), true) if is_of_stream(fence) => {
@@ -163,7 +164,7 @@ impl Iterator for RecordsIter<'_> {
 
     fn next(&mut self) -> Option<Record> {
         loop {
-            // Never an error: the groups were verified before the frame was delivered.
+            // Decoding cannot fail: the frame's structure was verified before it was delivered.
             let (offset, record) = self.records.next()?.ok()?;
             if offset >= self.to {
                 return None;
@@ -177,7 +178,7 @@ impl Iterator for RecordsIter<'_> {
     }
 }
 
-/// One record.
+/// A committed record, as a subscription delivers it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct Record {
@@ -190,22 +191,22 @@ pub struct Record {
     pub payload: Bytes,
 }
 
-/// Options of a subscription.
+/// Where a subscription starts and ends, which node serves it, and how much it buffers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SubscribeOptions {
-    /// The position of the first record.
+    /// Where the subscription begins: at an offset, a time, a snapshot, or either end of the log.
     pub start: Start,
     /// The only node to use. By default any node is used, and replaced when it fails.
     pub node: Option<String>,
-    /// Exclusive end offset.
+    /// The subscription ends before the record with this offset. `None` follows the log forever.
     pub until: Option<u64>,
     /// Report trimmed records as [`Item::Trimmed`] and continue. Otherwise they end the
     /// subscription with an error.
     pub skip_trimmed: bool,
-    /// Maximum size of the items buffered ahead of the reader.
+    /// Maximum bytes that the subscription buffers until the user reads them. Default: 4 MiB.
     pub window_bytes: usize,
-    /// The name and id of a stream: see [`NamedStream::subscribe`](super::NamedStream::subscribe).
+    /// Set to subscribe to a named stream instead of the log: the stream's name and id.
     pub(super) stream: Option<(String, u64)>,
 }
 
@@ -217,9 +218,9 @@ impl SubscribeOptions {
     }
 }
 
-/// A subscription to the log, as a [`Stream`]. [`Subscription::next`] reads it without that trait.
+/// A subscription to the log. Read it with [`Subscription::next`] or as a [`Stream`].
 ///
-/// It ends when `until` is reached, and after an error.
+/// It ends when [`SubscribeOptions::until`] is reached, and after an error.
 #[derive(Debug)]
 pub struct Subscription {
     items: mpsc::Receiver<(Delivery, Charge)>,
@@ -233,7 +234,8 @@ pub struct Subscription {
 type Delivery = Result<Item, StreamError>;
 
 impl Subscription {
-    /// The next item.
+    /// Waits for the next item; `None` once the subscription has reached its end offset or has
+    /// failed.
     ///
     /// # Cancel safety
     /// Dropping the future loses nothing.
@@ -246,21 +248,22 @@ impl Subscription {
         self.items.try_recv().ok().map(|(item, _)| item)
     }
 
-    /// The first offset of the subscription.
+    /// The offset at which the subscription began, also if its start was a time or the end of the
+    /// log.
     #[must_use]
     pub fn from(&self) -> u64 {
         self.from
     }
 
-    /// Messages for the user since the last call: lost nodes, and where the subscription continued.
-    /// Only the first few are kept.
+    /// Takes the messages for the user since the last call: which nodes were lost, and where the
+    /// subscription continued. At most 16 are buffered; later ones are dropped.
     pub fn take_notices(&mut self) -> Vec<String> {
         let Some(notices) = &mut self.notices else { return Vec::new() };
         std::iter::from_fn(|| notices.try_recv().ok()).collect()
     }
 
-    /// The messages of [`Subscription::take_notices`] as a channel, for another task. `None` after
-    /// the first call.
+    /// Hands out the channel of messages about lost nodes, so that another task can await them
+    /// instead of polling [`Subscription::take_notices`]. `None` after the first call.
     pub fn notices(&mut self) -> Option<mpsc::Receiver<String>> {
         self.notices.take()
     }
@@ -270,7 +273,8 @@ impl Stream for Subscription {
     type Item = Result<Item, StreamError>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        // Dropping the charge frees buffer space for the next item.
+        // The tuple's second part is the item's share of the buffer. Dropping it lets the task read
+        // on.
         Poll::Ready(ready!(self.items.poll_recv(cx)).map(|(item, _)| item))
     }
 }
@@ -295,12 +299,13 @@ pub(super) async fn open(inner: Arc<Inner>, options: SubscribeOptions) -> Result
     if let Some(trimmed) = trimmed {
         out.give(Ok(trimmed), 0).await;
     }
-    // The task keeps the client open, and ends when the subscription is dropped.
+    // The task holds a reference to the client, which keeps its connections open. Dropping the
+    // subscription aborts the task.
     let task = tokio::spawn(task_state.run(snapshot, reader, out)).abort_handle();
     Ok(Subscription { items: received, notices: Some(noticed), from, task, _inner: inner })
 }
 
-/// The channels from the task to the subscription.
+/// The channels on which the background task passes items and notices to the [`Subscription`].
 struct Out {
     items: mpsc::Sender<(Delivery, Charge)>,
     notices: mpsc::Sender<String>,
@@ -308,7 +313,8 @@ struct Out {
 }
 
 impl Out {
-    /// Sends an item, after waiting for buffer space. `false` if the subscription was dropped.
+    /// Passes an item to the user, after waiting for `bytes` of buffer space. Returns `false` if
+    /// the subscription was dropped.
     async fn give(&self, item: Delivery, bytes: usize) -> bool {
         let charge = self.budget.charge(bytes).await;
         self.items.send((item, charge)).await.is_ok()
@@ -319,14 +325,15 @@ struct SubscriptionTask {
     inner: Arc<Inner>,
     options: SubscribeOptions,
     position: Position,
-    /// The last node that failed.
+    /// The last node that failed. A reconnect prefers any other node.
     avoid: Option<String>,
-    /// Time of the last item, or of the loss of a stream that had items. The timeout is measured
-    /// from here.
+    /// When the timeout for reconnecting starts: at the last item received, or when a stream that
+    /// had delivered items was lost.
     progress: Instant,
-    /// Whether a node has accepted the subscription before.
+    /// Whether the next offset is known to be valid, so that a lagging node must wait for it
+    /// instead of refusing. Set once a node has accepted the subscription.
     begun: bool,
-    /// Nodes with a damaged log at this position.
+    /// Nodes that reported damage at the next offset. They are avoided until records arrive again.
     damaged: BTreeSet<String>,
 }
 
@@ -348,18 +355,20 @@ impl SubscriptionTask {
         }
     }
 
-    /// Opens the snapshot of [`Start::Snapshot`], if there is one, and moves the position to its
-    /// offset.
+    /// For [`Start::Snapshot`], opens the snapshot and makes the records start at its offset.
+    /// `None` for any other start.
     async fn snapshot(&mut self) -> Result<Option<SnapshotItem>, Failure> {
         let Start::Snapshot(name) = &self.options.start else { return Ok(None) };
         let download = Download::open(&self.inner, name).await?;
         self.position.next = Some(download.info.offset);
-        // The snapshot is committed, so a lagging node must wait for its offset.
+        // The snapshot's offset is committed, so a lagging node must wait for it instead of
+        // refusing.
         self.begun = true;
         Ok(Some(SnapshotItem::new(download)))
     }
 
-    /// Opens a newer snapshot, after the next record was trimmed.
+    /// Finds a snapshot beyond the current position, after the next record was trimmed. Fails if
+    /// none appears within the timeout.
     async fn newer_snapshot(&mut self, mut cause: Failure) -> Result<SnapshotItem, Failure> {
         let Start::Snapshot(name) = self.options.start.clone() else { return Err(cause) };
         let deadline = Instant::now() + self.inner.pool.timeout;
@@ -370,7 +379,7 @@ impl SubscriptionTask {
                     self.position.stream = None;
                     return Ok(SnapshotItem::new(download));
                 }
-                // This node does not know the newest snapshot yet.
+                // The node that answered has only an older snapshot so far. Tries again.
                 Ok(_) => {}
                 Err(failure) => cause = failure,
             }
@@ -389,7 +398,7 @@ impl SubscriptionTask {
             let (link, opened) = (reader.link.clone(), Instant::now());
             let lost = match self.read(reader, &out).await {
                 End::Done => return,
-                // Every record of the closed stream was delivered.
+                // For a named stream, `closed` is the normal end: every record was delivered.
                 End::Failed(failure) if failure.code == ErrorCode::Closed && self.options.stream.is_some() => return,
                 End::Failed(failure) => {
                     out.give(Err(failure.into()), ITEM_COST_BYTES).await;
@@ -419,8 +428,8 @@ impl SubscriptionTask {
             if self.progress > opened {
                 self.progress = Instant::now();
             } else {
-                // Delays the next attempt, because this node accepted the subscription but sent
-                // nothing.
+                // Backs off before reconnecting, because the node accepted the subscription but
+                // sent nothing.
                 self.inner.pool.pause().await;
             }
             self.avoid = Some(link.name.clone());
@@ -433,12 +442,13 @@ impl SubscriptionTask {
             };
             let next = self.position.next.unwrap_or_default();
             let notice = format!("{}; continued at offset {next} from node {}", link.lost(&lost), reader.link.name);
-            // Dropped if the channel is full.
+            // The notice is dropped if the user has not read the earlier ones.
             let _ = out.notices.try_send(notice);
         }
     }
 
-    /// Opens a stream on the selected node or on any, within the timeout.
+    /// Subscribes at the current position, on the configured node or on any. Retries until the
+    /// timeout.
     async fn connect(&mut self) -> Result<Reader, Failure> {
         let pool = self.inner.pool.clone();
         let deadline = self.progress + pool.timeout;
@@ -459,8 +469,8 @@ impl SubscriptionTask {
         }
     }
 
-    /// Excludes a node whose log is damaged at the current position. Returns the failure if no
-    /// other node can be used: this one is the only one allowed, or all others are damaged, too.
+    /// Marks `node` as damaged at the current position, so that another node is tried. Returns
+    /// `failure` as an error if the user chose this node, or if it was marked already.
     fn exclude_damaged(&mut self, node: &str, failure: Failure) -> Result<String, Failure> {
         if self.options.node.is_some() || !self.damaged.insert(node.to_owned()) {
             return Err(failure);
@@ -479,7 +489,8 @@ impl SubscriptionTask {
         };
         let link = link.map_err(|failure| match failure.code {
             ErrorCode::Unavailable => End::Lost(failure.message),
-            // Other nodes may accept this client. `fatal_failure` detects if none does.
+            // Treated as temporary, because another node may accept the client's certificate. The
+            // retry loop gives up once no node does.
             ErrorCode::Unauthenticated if self.options.node.is_none() => End::Lost(failure.message),
             _ => End::Failed(failure),
         })?;
@@ -504,8 +515,8 @@ impl SubscriptionTask {
         }
     }
 
-    /// Opens a dedicated connection to the same node and continues there. `None` if that fails: the
-    /// old connection still works, and is only slower.
+    /// Resubscribes at the same node over a new connection with larger flow-control windows. `None`
+    /// if that fails, in which case the old, slower connection still works.
     async fn dedicated_link(&mut self, link: &Link) -> Option<Reader> {
         let opened = async {
             let link = self.inner.pool.dedicated_link(link).await.ok()?;
@@ -517,8 +528,8 @@ impl SubscriptionTask {
     }
 
     async fn read(&mut self, mut reader: Reader, out: &Out) -> End {
-        // Bytes received since the subscription was last at the end of the log; `None` after the
-        // decision about a dedicated connection.
+        // Bytes received without reaching the end of the log. Past a threshold, a subscription to a
+        // distant node moves to a faster connection. `None` once that was decided.
         let mut behind = Some(0);
         while !self.position.is_done() {
             let head = match self.head(&mut reader).await {
@@ -581,12 +592,12 @@ impl SubscriptionTask {
         End::Done
     }
 
-    /// Waits for the next item. A silent node is left at once if it has missed a leader change,
-    /// because it is dead or partitioned. Otherwise it is left after several missed heartbeats.
+    /// Waits for the header of the next item. Gives up on a silent node after [`SILENCE_TIMEOUT`],
+    /// or sooner if the node has missed a leader change and so is dead or partitioned.
     async fn head(&self, reader: &mut Reader) -> Result<ItemHead, End> {
         let pool = &self.inner.pool;
         let link = reader.link.clone();
-        // Cancelling `Reader::head` loses nothing.
+        // `Reader::head` is cancel-safe, so no bytes are lost if another branch wins.
         tokio::select! {
             biased;
             head = reader.head() => head,
@@ -612,13 +623,15 @@ impl SubscriptionTask {
         Ok(range.map(|(from, to)| Item::Records(Records { frame, from, to })))
     }
 
-    /// Whether the next record was trimmed, and the subscription can continue with a snapshot.
+    /// Whether the subscription started from a snapshot, and its next record is below the log's
+    /// `first_offset`. It then continues from a newer snapshot.
     fn needs_snapshot(&self, first_offset: u64) -> bool {
         let wants_snapshot = matches!(self.options.start, Start::Snapshot(_));
         wants_snapshot && self.position.next.is_none_or(|next| next < first_offset)
     }
 
-    /// Whether the node has missed a leader change. A partitioned node commits nothing.
+    /// Whether the node of `link` is in an older term than the known leader, and so gets no new
+    /// records. Always `false` if the user chose the node.
     fn has_missed_leader_change(&self, link: &Link) -> bool {
         let known = self.inner.pool.view().borrow().clone();
         self.options.node.is_none() && known.leader.is_some() && link.view.borrow().term < known.term
@@ -630,13 +643,14 @@ struct Position {
     /// The offset of the next record; `None` until a node has resolved the start.
     next: Option<u64>,
     until: Option<u64>,
-    /// End offset of the last frame in the current stream.
+    /// The offset at which the next frame must start: the end of the previous one. `None` after a
+    /// reconnect or a trimmed range.
     stream: Option<u64>,
 }
 
 impl Position {
-    /// Starts a stream at the offset `from`. If that is not the current position, an item for a
-    /// trimmed range must follow.
+    /// Called when a node accepts the subscription at the offset `from`. Only the first call sets
+    /// the position: if a later `from` is higher, the node must report the gap as trimmed.
     fn begin(&mut self, from: u64) {
         self.stream = None;
         self.next.get_or_insert(from);
@@ -646,8 +660,8 @@ impl Position {
         matches!((self.next, self.until), (Some(next), Some(until)) if next >= until)
     }
 
-    /// Checks that a frame continues the stream, and advances the position. Returns the range of
-    /// its records to deliver.
+    /// Checks that `frame` follows the previous one without a gap, and advances the position.
+    /// Returns the range of offsets to deliver, or `None` if the frame has no wanted record.
     fn frame(&mut self, frame: &Frame) -> Result<Option<(u64, u64)>, String> {
         let header = frame.header();
         let (base, end) = (header.base_offset, header.next_offset());
@@ -678,17 +692,19 @@ impl Position {
         if to <= next {
             return None;
         }
-        // Starts at the current position even if `from` is higher, so that there is no gap.
+        // The reported range starts at `next` even if `from` is higher, so that no offset is
+        // skipped silently.
         self.next = Some(to);
         Some((next, to))
     }
 }
 
-/// Maximum number of buffered items. `window_bytes` limits their size.
+/// Maximum number of items that a subscription buffers. Its `window_bytes` limits their total size.
 const ITEMS: usize = 256;
-/// Maximum number of messages that the user has not read.
+/// Maximum number of unread messages about lost nodes. Further ones are dropped.
 const NOTICES: usize = 16;
-/// Memory that an item takes besides its bytes.
+/// Bytes of buffer space charged for each item on top of its payload.
 const ITEM_COST_BYTES: usize = 256;
-/// How long a node may take to accept a subscription. For a start by time, it searches the log.
+/// How long a node may take to accept a subscription. A start by timestamp makes it search the log
+/// first.
 pub(super) const ACCEPT_TIMEOUT: Duration = Duration::from_secs(5);

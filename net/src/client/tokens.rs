@@ -36,8 +36,7 @@ impl Client {
     ///
     /// # Errors
     /// `usage` when there is no such token; `unavailable` or `timeout` when there is no leader;
-    /// `forbidden`. With the outcome
-    /// *unknown* the token may be revoked.
+    /// `forbidden`. With the outcome *unknown* the token may be revoked.
     pub async fn revoke_token(&self, name: &str) -> Result<(), RequestError> {
         match self.inner.pool.ask_leader_once(&Request::RevokeToken { name: name.to_owned() }).await? {
             Response::TokenChanged => Ok(()),
