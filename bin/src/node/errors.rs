@@ -76,9 +76,7 @@ pub enum StartError {
     /// The configuration has a `[retention]` section, which is not allowed on a node with a state
     /// machine: snapshots decide how far its log is trimmed.
     #[error("[retention] in {} has no effect on a log with a state machine: remove it and see [snapshot]", file.display())]
-    Retention {
-        file: PathBuf,
-    },
+    Retention { file: PathBuf },
     /// A socket cannot be bound, or the peers' endpoint does not start.
     #[error(transparent)]
     Peers(#[from] graven_net::peer::StartError),

@@ -188,6 +188,23 @@ fn a_trim_is_taken_by_full_disks_and_makes_room() {
     assert_eq!(pids(&bare, 3), before, "without a restart");
 }
 
+#[test]
+fn trims_and_drops_of_streams_make_room_on_full_disks() {
+    let Some(bare) = cluster(&[LARGE, SMALL, SMALL]) else { return };
+    bare.run(&["append", "--stream", "old"], b"first\n").expect(0);
+    let append = ["append", "--json", "--batch", "500", "--stream", "bulk"];
+    let acknowledged = refused_as_full(bare.run(&append, &lines(0, TOO_MANY)));
+    bare.fill_more(2, "rest");
+    bare.fill_more(3, "rest");
+    bare.run(&["stream", "create", "new"], b"").expect(4);
+    bare.run(&["stream", "drop", "old"], b"").expect(0);
+    bare.run(&["stream", "trim", "bulk", "--before", "10"], b"").expect(0);
+    bare.run(&["stream", "set", "bulk", "--keep-bytes", "199000"], b"").expect(0);
+    wait_for("appends to resume", || (bare.run(&["append"], b"after\n").code() == 0).then_some(()));
+    let read = bare.run(&["read", "--stream", "bulk", "--linearizable"], b"").expect(0).stdout;
+    assert!(read == lines(acknowledged as usize - 1000, 1000), "the newest records are kept");
+}
+
 /// A follower was full when the others trimmed entries that it lacks. It needs a checkpoint, for
 /// which it has no space either.
 #[test]

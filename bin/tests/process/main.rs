@@ -41,6 +41,7 @@ mod stall;
 mod start;
 mod states;
 mod stream;
+mod stream_retention;
 mod surroundings;
 mod terminal;
 mod trim;

@@ -116,10 +116,7 @@ pub enum GetAnswer {
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub enum BlockHead {
     /// The payload is a bincode message: a request or an answer.
-    Message {
-        len: usize,
-        crc: u32,
-    },
+    Message { len: usize, crc: u32 },
     /// The payload is the next piece of the snapshot's data, at most [`CHUNK_BYTES`].
     Chunk {
         /// Size of the payload, at least 1.

@@ -9,6 +9,7 @@ mod locks;
 mod monitoring;
 mod page;
 mod requests;
+mod rights;
 mod shares;
 mod stream_reads;
 

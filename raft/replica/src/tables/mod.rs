@@ -139,3 +139,34 @@ impl Tables {
 /// Tag of the checkpoint section that holds the idempotency keys. They do not implement [`Table`],
 /// because ordinary appends change them.
 const KEYS_SECTION: u32 = 3;
+
+#[cfg(test)]
+mod tests {
+    use graven_net::tls::SCOPE_QUERY_BYTES_MAX;
+
+    use super::*;
+    use crate::append::{idempotency_keys, sessions};
+
+    /// A node cannot continue if its state does not fit into a checkpoint.
+    #[test]
+    fn all_tables_together_fit_into_a_checkpoint() {
+        const VARINT: usize = 10;
+        // Beyond its counted size, a stream has an owner, a front, and a place for each bit of its
+        // number of appends.
+        let uncounted = 4 + 17 + 6 * VARINT + 40 * 8;
+        let largest = [
+            sessions::SESSIONS_MAX * 64 + sessions::RESULTS_MAX * (1 + 6 * VARINT),
+            idempotency_keys::KEYS_MAX * (16 + 5 * VARINT),
+            cursors::CURSORS_MAX * 512,
+            snapshot_catalogue::NAMES_MAX * 4096,
+            tokens::TOKENS_MAX * (256 + SCOPE_QUERY_BYTES_MAX),
+            keys::TOTAL_BYTES_MAX,
+            locks::LOCKS_BYTES_MAX,
+            streams::STREAMS_BYTES_MAX + streams::STREAMS_MAX * uncounted,
+        ];
+        // The trims are in the checkpoint's header; sessions and idempotency keys are no tables.
+        assert_eq!(largest.len(), Tables::default().all().len() + 1, "a new table needs a budget");
+        let sum: usize = largest.iter().sum();
+        assert!(sum <= graven_snapshot::STATE_BYTES_MAX, "{sum} bytes");
+    }
+}
