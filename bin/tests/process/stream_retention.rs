@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
-use graven::client::{Keep, StreamAttributes, StreamChanges, StreamRetention};
+use graven::{Keep, StreamAttributes, StreamChanges, StreamRetention};
 use serde_json::{Value, json};
 
 use crate::common::{Dev, connect, wait_for};
@@ -98,7 +98,7 @@ fn many_streams_cost_no_entries_until_they_expire_and_then_few() {
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().expect("a runtime");
     let client = runtime.block_on(connect(&dev.client));
-    let streams = || futures_util::stream::iter(0..count).map(|number| client.stream(format!("s/{number}")));
+    let streams = || futures_util::stream::iter(0..count).map(|number| client.stream(&format!("s/{number}")));
     runtime.block_on(streams().for_each_concurrent(32, async |stream| {
         let retention = StreamRetention { keep: Keep::For(Duration::from_secs(86_400)), keep_bytes: Some(1 << 20) };
         stream.create_with(StreamAttributes::default(), retention).await.expect("created");
