@@ -1,9 +1,9 @@
 //! The leader's trims: of streams by their retention, and of the log up to the first record that
 //! is still needed.
 //!
-//! A record is needed unless its stream has trimmed it or is dropped, and no fork has it. The search
-//! for that record reads the log once from its front. Both kinds of trims together add at most one
-//! entry a second to the log.
+//! A record is needed unless its stream has trimmed it or is dropped, and no fork has it. The
+//! search for that record reads the log once from its front. Both kinds of trims together add at
+//! most one entry a second to the log.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -140,8 +140,8 @@ fn appends_in(frames: &[Frame], from: u64) -> Result<(Vec<Append>, u64), Failure
         for group in frame.groups() {
             let group = group.map_err(|cause| Failure::unknown(ErrorCode::Damaged, cause.to_string()))?;
             let count = u64::from(group.header().count);
-            // Appends from before streams existed may have a fence that looks like a stream's, so the
-            // head is required too.
+            // Appends from before streams existed may have a fence that looks like a stream's, so
+            // the head is required too.
             let head = group.records().next().and_then(|record| StreamHead::decode(&record.meta()));
             let offsets = head.map(|(head, _)| head.number..head.number.saturating_add(count));
             let stream = stream_of(group.header().fence).zip(offsets);

@@ -133,7 +133,8 @@ impl NamedStream {
     /// ```no_run
     /// # use graven_net::client::{Client, Keep, StreamAttributes, StreamRetention};
     /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
-    /// let a_day = StreamRetention { keep: Keep::For(std::time::Duration::from_secs(86_400)), keep_bytes: None };
+    /// let keep = Keep::For(std::time::Duration::from_secs(86_400));
+    /// let a_day = StreamRetention { keep, keep_bytes: None };
     /// client.stream("clicks").create_with(StreamAttributes::default(), a_day).await?;
     /// # Ok(())
     /// # }

@@ -85,7 +85,8 @@ impl DueStreams {
         let counted = |record: &Record| if record.offset < own { 0 } else { record.bytes };
         let (mut bytes_before, mut is_whole) = (old.bytes_before, true);
         if begins > old.offset.max(own) {
-            // A trim of the whole log has removed records of unknown size, so the others are counted.
+            // A trim of the whole log has removed records of unknown size, so the others are
+            // counted.
             bytes_before = stream.info.bytes;
             is_whole = self.walk(reader, stream, cursor.clone(), |record| {
                 bytes_before = bytes_before.saturating_sub(counted(&record));

@@ -291,7 +291,8 @@ impl Streams {
         violated("P2", format!("node {node} at entry {readable} begins stream {id} at {first_offset}, not {known}"))
     }
 
-    /// Checks that a plan trims the records that exceed the retention of their stream, and no others.
+    /// Checks that a plan trims the records that exceed the retention of their stream, and no
+    /// others.
     ///
     /// # Errors
     /// It trims more or less.

@@ -1,4 +1,5 @@
-//! Requests to create, change, trim and drop [streams](crate::tables::streams), and expiry of idle ones.
+//! Requests to create, change, trim and drop [streams](crate::tables::streams), and expiry of idle
+//! ones.
 //!
 //! Appends to streams are handled like any other append: see [`crate::append::proposals`].
 
@@ -86,7 +87,8 @@ impl Command for PlannedTrims {
 }
 
 impl StreamQueue {
-    /// Takes the space for one more command from the reserve, unless more than `most` would be used.
+    /// Takes the space for one more command from the reserve, unless more than `most` would be
+    /// used.
     fn reserve(&mut self, is_first: bool, most: usize) -> bool {
         let used = self.reserve_used + FREEING_BYTES + if is_first { ENTRY_BYTES } else { 0 };
         if used <= most {

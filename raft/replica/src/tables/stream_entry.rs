@@ -13,8 +13,8 @@
 //! 4. Touch: id (8).
 //! 5. Exclude time without a leader from idle time: milliseconds (8).
 //! 6. Create as in 1, followed by the owner (4) and the retention.
-//! 7. Set: id (8), which settings change (1: 1 age, 2 size, 4 time to live), the retention, the time
-//!    to live (4).
+//! 7. Set: id (8), which settings change (1: 1 age, 2 size, 4 time to live), the retention, the
+//!    time to live (4).
 //! 8. Trim: id (8), first offset (8).
 //! 9. Advance: id (8), and the five fields of a [`Mark`] (8 each).
 //!
