@@ -2,6 +2,7 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use graven_net::protocol::streams::StreamStart;
 use time::OffsetDateTime;
 use time::format_description::well_known::Iso8601;
 
@@ -19,6 +20,18 @@ pub(crate) enum Until {
     End,
     Offset(u64),
     Time(u64),
+}
+
+impl From {
+    pub(crate) fn in_stream(self) -> StreamStart {
+        match self {
+            From::Start => StreamStart::Beginning,
+            From::End => StreamStart::End,
+            From::Last(count) => StreamStart::Last(count),
+            From::Time(ms) => StreamStart::Time(ms),
+            From::Offset(offset) => StreamStart::Offset(offset),
+        }
+    }
 }
 
 pub(crate) fn parse_from(text: &str) -> Result<From, String> {

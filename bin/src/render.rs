@@ -9,6 +9,8 @@ use base64::engine::general_purpose::STANDARD;
 use graven_net::client::{Change, KeyChange, LockHolder};
 use graven_net::protocol::stream_retention::Keep;
 use graven_net::protocol::streams::{StreamAttributes, StreamInfo};
+use graven_net::protocol::work::WorkRecord;
+use graven_net::protocol::{ErrorCode, Failure};
 use graven_net::tls::UnixTime;
 use serde::Serialize;
 use serde_json::{Map, Value};
@@ -17,6 +19,7 @@ use serde_json::{Map, Value};
 #[derive(Serialize)]
 struct Line<'a> {
     offset: u64,
+    id: RecordId,
     #[serde(skip_serializing_if = "Option::is_none")]
     stream: Option<&'a str>,
     timestamp: u64,
@@ -26,14 +29,65 @@ struct Line<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     base64: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    meta: Option<Meta<'a>>,
+    meta: Option<JsonMeta<'a>>,
 }
 
 #[derive(Serialize)]
 #[serde(untagged)]
-enum Meta<'a> {
+pub(crate) enum JsonMeta<'a> {
     Text(&'a str),
     Bytes { base64: String },
+}
+
+impl JsonMeta<'_> {
+    pub(crate) fn of(meta: &[u8]) -> Option<JsonMeta<'_>> {
+        let bytes = |_| JsonMeta::Bytes { base64: STANDARD.encode(meta) };
+        (!meta.is_empty()).then(|| std::str::from_utf8(meta).map_or_else(bytes, JsonMeta::Text))
+    }
+}
+
+/// `OFFSET-TIMESTAMP`. It tells a record from one that has its offset after a drop or a restore.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct RecordId {
+    pub(crate) offset: u64,
+    pub(crate) timestamp: u64,
+}
+
+impl RecordId {
+    pub(crate) fn parse(text: &str) -> Result<RecordId, String> {
+        let numbers = text.split_once('-').and_then(|(offset, time)| offset.parse().ok().zip(time.parse().ok()));
+        let (offset, timestamp) =
+            numbers.ok_or_else(|| format!("{text:?} is not the id of a record: OFFSET-TIMESTAMP"))?;
+        Ok(RecordId { offset, timestamp })
+    }
+
+    /// Checks the timestamp of the record at this id's offset; `None` if there is no record.
+    pub(crate) fn check(self, timestamp: Option<u64>) -> Result<(), Failure> {
+        if timestamp == Some(self.timestamp) {
+            return Ok(());
+        }
+        let message = format!("the record {self} no longer exists: its stream was dropped or restored since");
+        Err(Failure::refused(ErrorCode::Conflict, message))
+    }
+}
+
+impl std::fmt::Display for RecordId {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}-{}", self.offset, self.timestamp)
+    }
+}
+
+impl Serialize for RecordId {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(self)
+    }
+}
+
+/// Appends a record of a work queue to `out` as a line of JSON, with its attempt and hold.
+pub(crate) fn json_task(out: &mut Vec<u8>, record: &WorkRecord, hold: u64) {
+    json_record(out, (record.offset, record.timestamp, None), &record.meta, &record.payload);
+    out.truncate(out.len() - "}\n".len());
+    out.extend(format!(",\"attempt\":{},\"hold\":{hold}}}\n", record.attempt).as_bytes());
 }
 
 /// Appends a record to `out` as a line of JSON. Callers pass the stream's name only if the output
@@ -45,14 +99,22 @@ pub(crate) fn json_record(
     payload: &[u8],
 ) {
     let text = std::str::from_utf8(payload).ok();
-    let meta = (!meta.is_empty()).then(|| match std::str::from_utf8(meta) {
-        Ok(text) => Meta::Text(text),
-        Err(_) => Meta::Bytes { base64: STANDARD.encode(meta) },
-    });
+    let meta = JsonMeta::of(meta);
     let base64 = text.is_none().then(|| STANDARD.encode(payload));
     // Writing into memory cannot fail.
-    let _ =
-        serde_json::to_writer(&mut *out, &Line { offset, stream, timestamp, size: payload.len(), text, base64, meta });
+    let _ = serde_json::to_writer(
+        &mut *out,
+        &Line {
+            offset,
+            id: RecordId { offset, timestamp },
+            stream,
+            timestamp,
+            size: payload.len(),
+            text,
+            base64,
+            meta,
+        },
+    );
     out.push(b'\n');
 }
 
@@ -180,12 +242,14 @@ impl<'a> JsonStream<'a> {
     }
 }
 
-/// Parses a stream's limit of age: a duration, `forever`, or `log` for the retention of the log.
+/// Parses a stream's limit of age: a duration, `forever`, `until-read`, or `log` for the retention
+/// of the log.
 pub(crate) fn parse_keep(text: &str) -> Result<Keep, String> {
     match text {
         "forever" => Ok(Keep::Forever),
         "log" => Ok(Keep::AsLog),
-        age => parse_duration(age).map(Keep::For).map_err(|why| format!("{why}; or forever, or log")),
+        "until-read" => Ok(Keep::UntilRead),
+        age => parse_duration(age).map(Keep::For).map_err(|why| format!("{why}; or forever, until-read or log")),
     }
 }
 

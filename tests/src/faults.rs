@@ -122,6 +122,7 @@ impl Cluster {
             Fault::Snapshot if self.rng.chance(80) => self.lose_snapshot(node)?,
             Fault::Snapshot => self.put_or_drop_snapshot(node),
             Fault::Cursor => self.move_somewhere(node),
+            Fault::Key if self.rng.chance(300) => self.use_some_queue(node)?,
             Fault::Key if self.rng.chance(500) => self.use_some_stream(node)?,
             Fault::Key => self.change_some_key(node),
             Fault::Depose(node) => {

@@ -36,6 +36,7 @@ mod snapshots;
 mod streams;
 pub mod trace;
 pub mod transcript;
+mod work;
 mod workload;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};

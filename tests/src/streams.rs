@@ -18,7 +18,7 @@ use crate::cluster::Cluster;
 use crate::workload::Request;
 
 /// Few, so that streams grow long, and requests meet closed or dropped ones.
-const NAMES: [&str; 4] = ["a", "b", "c", "d"];
+pub(crate) const NAMES: [&str; 4] = ["a", "b", "c", "d"];
 
 #[derive(Debug, Clone)]
 pub(crate) enum StreamRequest {

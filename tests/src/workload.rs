@@ -16,6 +16,7 @@ use crate::cluster::{Cluster, Event, LANES, first_broken};
 use crate::locks::LockRequest;
 use crate::node::Node;
 use crate::streams::StreamRequest;
+use crate::work::WorkRequest;
 
 /// A request that was sent to a node.
 #[derive(Debug, Clone)]
@@ -78,6 +79,7 @@ pub(crate) enum Request {
     Lock(LockRequest),
     /// A request about a stream.
     Stream(StreamRequest),
+    Work(WorkRequest),
     /// An append of a test, which takes the answer from `answered`.
     Outside {
         group: Group,
@@ -125,6 +127,7 @@ impl Cluster {
             Request::ChangeKey { wanted, .. } => self.on_change_key(node, request, wanted),
             Request::ReadKey { key, .. } => self.on_read_key(node, request, key),
             Request::Lock(wanted) => self.on_lock_request(node, request, wanted),
+            Request::Work(wanted) => self.on_work_request(node, request, wanted),
             Request::Stream(wanted) => self.on_stream_request(node, request, wanted),
             Request::Outside { group } => self.input(node, |replica, now| {
                 replica.append(id, group);
@@ -198,6 +201,10 @@ impl Cluster {
             Request::Lock(request) => {
                 let request = request.clone();
                 return self.lock_answered(node, &request, answer);
+            }
+            Request::Work(request) => {
+                let request = request.clone();
+                return self.work_answered(&request, answer);
             }
             Request::Stream(request) => {
                 let request = request.clone();

@@ -101,11 +101,14 @@ struct Restriction {
     /// Like --only, for reading. May be repeated
     #[arg(long, value_name = "PREFIX")]
     read: Vec<String>,
+    /// Allow this cursor in the streams of --read. May be repeated
+    #[arg(long, value_name = "NAME", requires = "read")]
+    cursor: Vec<String>,
 }
 
 impl Restriction {
     fn scope(&self) -> CliResult<Option<Scope>> {
-        let scope = Scope { only: self.only.clone(), read: self.read.clone(), ..Scope::default() };
+        let scope = Scope { only: self.only.clone(), read: self.read.clone(), cursors: self.cursor.clone() };
         if scope == Scope::default() {
             return Ok(None);
         }
@@ -309,7 +312,7 @@ async fn list_tokens(global: &Global) -> CliResult {
         let mut row = json!({"name": token.name, "role": token.role.as_str(), "created": created});
         lines += &format!("{} {} {created}", token.name, token.role);
         if let Some((_, scope)) = scopes.iter().find(|(name, _)| *name == token.name) {
-            (row["only"], row["read"]) = (json!(scope.only), json!(scope.read));
+            (row["only"], row["read"], row["cursors"]) = (json!(scope.only), json!(scope.read), json!(scope.cursors));
             lines += &format!(" {scope}");
         }
         lines.push('\n');

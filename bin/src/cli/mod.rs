@@ -45,6 +45,7 @@ mod completions;
 mod context;
 mod cursor;
 mod damage;
+mod delivered;
 mod dev;
 mod doctor;
 mod error;
@@ -72,6 +73,7 @@ mod trial;
 mod trim;
 mod version;
 mod wal;
+mod work;
 
 subcommands! {
     /// All commands, in the order of `graven --help`.
@@ -88,6 +90,7 @@ subcommands! {
         Trim(trim::Trim),
         Snapshot(snapshot::Snapshot),
         Cursor(cursor::Cursor),
+        Work(work::Work),
         Key(key::Key),
         Lock(lock::Lock),
         Elect(lock::Elect),

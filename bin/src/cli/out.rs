@@ -24,11 +24,16 @@ use serde::Serialize;
 use tokio::sync::Notify;
 
 use super::Global;
+use super::delivered::Delivered;
 use super::error::{CliResult, Failure, Outcome, stdout_failed};
 
 pub(crate) struct Out {
     buffer: Vec<u8>,
     file: File,
+    /// Set by [`Out::track`].
+    delivered: Option<Arc<Delivered>>,
+    /// For each record in the buffer: its end, and the offset after it.
+    ends: Vec<(usize, u64)>,
 }
 
 /// The output buffer is flushed at this size: large enough to make system calls negligible, small
@@ -38,7 +43,26 @@ const BUFFER_BYTES: usize = 256 << 10;
 impl Out {
     pub(crate) fn stdout() -> CliResult<Out> {
         let fd = io::stdout().as_fd().try_clone_to_owned().map_err(|error| stdout_failed(&error))?;
-        Ok(Out { buffer: Vec::with_capacity(BUFFER_BYTES + (64 << 10)), file: File::from(fd) })
+        Ok(Out {
+            buffer: Vec::with_capacity(BUFFER_BYTES + (64 << 10)),
+            file: File::from(fd),
+            delivered: None,
+            ends: Vec::new(),
+        })
+    }
+
+    /// Tracks which records the reader of stdout has received, from the record `offset` on.
+    pub(super) fn track(&mut self, offset: u64) -> Arc<Delivered> {
+        Arc::clone(self.delivered.insert(Arc::new(Delivered::new(&self.file, offset))))
+    }
+
+    /// Notes that the output so far contains all records before `offset`.
+    pub(super) fn reached(&mut self, offset: u64) {
+        if self.delivered.is_some() {
+            // Records without output replace each other, so that the list stays bounded.
+            self.ends.pop_if(|(end, _)| *end == self.buffer.len());
+            self.ends.push((self.buffer.len(), offset));
+        }
     }
 
     /// The buffer to append to. Call [`Out::maybe_flush`] after each record.
@@ -52,10 +76,16 @@ impl Out {
 
     pub(crate) fn flush(&mut self) -> CliResult {
         let mut rest = self.buffer.as_slice();
+        let delivered = self.delivered.as_deref();
+        delivered.inspect(|delivered| delivered.expect(self.ends.drain(..)));
+        let most = delivered.map_or(usize::MAX, Delivered::write_bytes_max);
         while !rest.is_empty() {
-            match self.file.write(rest) {
+            match self.file.write(&rest[..rest.len().min(most)]) {
                 Ok(0) => return Err(Failure::StdoutClosed),
-                Ok(written) => rest = &rest[written..],
+                Ok(written) => {
+                    delivered.inspect(|delivered| delivered.wrote(written));
+                    rest = &rest[written..];
+                }
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 // Another process that shares this pipe made it non-blocking, and the pipe is full.
                 // Retries until the reader has made room.

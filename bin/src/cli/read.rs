@@ -15,13 +15,17 @@ use tokio::sync::oneshot;
 
 use super::Global;
 use super::context::{self, Signals};
+use super::cursor::AnyCursor;
+use super::delivered::{Delivered, keep_committed};
 use super::error::{CliResult, ErrorCode, Failure};
 use super::out::{self, ClosedWatch, Out, note};
 use crate::range::{From, Until, now_ms, parse_from, parse_until};
-use crate::render;
+use crate::render::{self, RecordId};
+use std::sync::Arc;
+use tokio::task::JoinHandle;
 
 /// Read records, and follow new ones
-#[derive(Debug, Args)]
+#[derive(Debug, Clone, Args)]
 #[command(
     after_help = "Examples:\n  graven read --from -3\n  graven read --from @-1h --until @-5m\n  graven read --follow --from end --format json\n\nTIME is as in 2026-01-31T12:00:00Z (RFC 3339), or a time ago: -30s, -5m, -1h, -7d."
 )]
@@ -29,6 +33,13 @@ pub(super) struct Read {
     /// First record: start, end, OFFSET, -N (the last N) or @TIME
     #[arg(long, value_name = "WHERE", default_value = "start", allow_hyphen_values = true, value_parser = parse_from)]
     from: From,
+    /// Start behind the record with this id; exit 4 if another record has its offset
+    #[arg(long, value_name = "ID", value_parser = RecordId::parse, conflicts_with_all = ["from", "cursor"])]
+    after: Option<RecordId>,
+    /// Start at this cursor, and move it past the records that the next program has received. A new
+    /// cursor starts at --from
+    #[arg(long, value_name = "NAME")]
+    cursor: Option<String>,
     /// Stop before this OFFSET or @TIME, or at the end [default: end; with --follow never]
     #[arg(long, value_name = "WHERE", value_parser = parse_until)]
     until: Option<Until>,
@@ -93,20 +104,96 @@ async fn read(args: &Read, global: &Global) -> CliResult {
     };
     let left = args.count.unwrap_or(u64::MAX);
     let until_time = args.until_time().unwrap_or(u64::MAX);
-    let mut printer =
-        Printer { out, format, ending, json: global.json, printed: 0, left, next: 0, from_time: 0, until_time };
+    let mut printer = Printer {
+        out,
+        format,
+        ending,
+        json: global.json,
+        printed: 0,
+        left,
+        next: 0,
+        from_time: 0,
+        until_time,
+        after: None,
+    };
+    if left == 0 {
+        return printer.finish();
+    }
+    let mut committer = None;
+    let run = async {
+        let (client, mut args) = (context::connect(global).await?, args.clone());
+        if let Some(id) = args.after {
+            (args.from, printer.after) = (From::Offset(id.offset), Some(id));
+        }
+        let Some(name) = args.cursor.clone() else {
+            return follow(&client, &args, global, &mut printer, watch.as_ref()).await;
+        };
+        let cursor = AnyCursor::new(&client, args.stream.as_deref(), &name);
+        let (offset, _) = cursor.create(args.from).await?;
+        args.from = From::Offset(offset);
+        let Committer { task, delivered, .. } =
+            committer.insert(Committer::start(cursor, offset, printer.out.track(offset)));
+        let deliver = async {
+            follow(&client, &args, global, &mut printer, watch.as_ref()).await?;
+            printer.out.flush()?;
+            while !delivered.is_complete() {
+                wait(tokio::time::sleep(DRAIN_POLL), None, watch.as_ref()).await?;
+            }
+            Ok(())
+        };
+        tokio::select! {
+            delivered = deliver => delivered,
+            ended = Committer::ended(task) => ended,
+        }
+    };
     let result = tokio::select! {
         biased;
-        result = follow(args, global, &mut printer, watch.as_ref()) => result,
+        result = run => result,
         _ = stopped => if args.follow { Ok(()) } else { Err(interrupted()) },
     };
-    match result {
+    let result = match result {
         Err(Failure::StdoutClosed) => Ok(()),
-        Err(failure) => {
-            printer.out.flush()?;
-            Err(failure)
-        }
+        Err(failure) => printer.out.flush().and(Err(failure)),
         Ok(()) => printer.finish(),
+    };
+    match committer {
+        Some(committer) => result.and(committer.finish().await),
+        None => result,
+    }
+}
+
+/// How often the end of `read --cursor` checks whether the next program has emptied the pipe.
+const DRAIN_POLL: Duration = Duration::from_millis(5);
+
+/// The task that moves the cursor of `read --cursor`. It runs even while a write to stdout blocks.
+struct Committer {
+    /// `None` after it has failed.
+    task: Option<JoinHandle<CliResult>>,
+    delivered: Arc<Delivered>,
+    end: oneshot::Sender<()>,
+}
+
+impl Committer {
+    fn start(cursor: AnyCursor, offset: u64, delivered: Arc<Delivered>) -> Committer {
+        let (end, ended) = oneshot::channel();
+        Committer {
+            task: Some(tokio::spawn(keep_committed(cursor, offset, Arc::clone(&delivered), ended))),
+            delivered,
+            end,
+        }
+    }
+
+    async fn ended(task: &mut Option<JoinHandle<CliResult>>) -> CliResult {
+        let Some(running) = task else { return Ok(()) };
+        let result = running.await;
+        *task = None;
+        result.map_err(Failure::internal)?
+    }
+
+    /// Commits a last time.
+    async fn finish(mut self) -> CliResult {
+        drop(self.end);
+        Committer::ended(&mut self.task).await
     }
 }
 
@@ -135,11 +222,13 @@ fn stop_by_signal(follow: bool) -> CliResult<oneshot::Receiver<()>> {
 /// Maximum duration of the last write after a signal.
 const LAST_WRITE: Duration = Duration::from_secs(1);
 
-async fn follow(args: &Read, global: &Global, printer: &mut Printer, watch: Option<&ClosedWatch>) -> CliResult {
-    if printer.left == 0 {
-        return Ok(());
-    }
-    let client = context::connect(global).await?;
+async fn follow(
+    client: &Client,
+    args: &Read,
+    global: &Global,
+    printer: &mut Printer,
+    watch: Option<&ClosedWatch>,
+) -> CliResult {
     if let Some(name) = &args.node {
         if !client.nodes().contains(name) {
             // The node may have joined after the client file was written. The status names all
@@ -152,7 +241,10 @@ async fn follow(args: &Read, global: &Global, printer: &mut Printer, watch: Opti
         }
     }
     let named = args.stream.as_deref().map(|name| client.stream(name));
-    let (known, pin) = bounds(&client, named.as_ref(), args, global).await?;
+    let (known, pin) = bounds(client, named.as_ref(), args, global).await?;
+    if let Some(id) = args.after.filter(|id| id.offset >= known.end) {
+        id.check(None)?;
+    }
     let Some(plan) = plan(args, known)? else { return Ok(()) };
     if let Some(trimmed) = plan.trimmed {
         printer.trimmed(trimmed.start, trimmed.end, global)?;
@@ -174,7 +266,7 @@ async fn follow(args: &Read, global: &Global, printer: &mut Printer, watch: Opti
             }
             stream.subscribe_with(options).await?
         }
-        None => subscribe(&client, options, global.timeout).await?,
+        None => subscribe(client, options, global.timeout).await?,
     };
     printer.next = subscription.from();
     if !args.follow {
@@ -186,7 +278,7 @@ async fn follow(args: &Read, global: &Global, printer: &mut Printer, watch: Opti
         () = passed(args.until_time()) => {}
     }
     // Later records are outside of the range. Earlier ones may not have arrived yet.
-    let (known, _) = bounds(&client, named.as_ref(), args, global).await?;
+    let (known, _) = bounds(client, named.as_ref(), args, global).await?;
     stream(&mut subscription, printer, Some(known.end), Some(global.timeout), watch, global).await
 }
 
@@ -393,6 +485,8 @@ struct Printer {
     from_time: u64,
     /// Ends the output at the first record with at least this timestamp.
     until_time: u64,
+    /// The id that the first record must have. That record is not printed.
+    after: Option<RecordId>,
 }
 
 impl Printer {
@@ -402,6 +496,10 @@ impl Printer {
         while let Some(record) = records.next() {
             if record.offset >= until || self.left == 0 {
                 break;
+            }
+            if let Some(id) = self.after.take().filter(|id| id.offset == record.offset) {
+                id.check(Some(record.timestamp))?;
+                continue;
             }
             if record.timestamp < self.from_time {
                 continue;
@@ -415,7 +513,7 @@ impl Printer {
             self.printed += 1;
             let buffer = self.out.buffer();
             match self.format {
-                Format::None => continue,
+                Format::None => {}
                 Format::Raw => buffer.extend_from_slice(&record.payload),
                 Format::Hex => render::hex(buffer, &record.payload),
                 Format::Json => {
@@ -423,15 +521,17 @@ impl Printer {
                     render::json_record(buffer, place, &record.meta, &record.payload)
                 }
             }
-            if self.format != Format::Json {
+            if matches!(self.format, Format::Raw | Format::Hex) {
                 self.out.buffer().extend(self.ending);
             }
+            self.out.reached(record.offset + 1);
             self.out.maybe_flush()?;
         }
         Ok(())
     }
 
     fn trimmed(&mut self, from: u64, to: u64, global: &Global) -> CliResult {
+        self.out.reached(to);
         if self.format == Format::Json {
             let line = serde_json::json!({"trimmed": {"from": from, "to": to}});
             self.out.line(&line.to_string())

@@ -16,6 +16,7 @@ use super::context::{self, Signals};
 use super::error::{CliResult, ErrorCode, Failure};
 use super::out::{self, Out, human_size};
 use crate::node::{STATUS_FIELDS, StatusField};
+use graven_net::protocol::work::{CursorInfo, DescribeCursors};
 
 /// Show the leader and the state of every node
 #[derive(Debug, Args)]
@@ -38,8 +39,14 @@ impl Status {
             if self.watch {
                 return watch(global).await.map(|()| ExitCode::SUCCESS);
             }
-            let status = cluster_status(global, &mut None).await?;
-            show(&mut Out::stdout()?, &status, global)?;
+            let mut client = None;
+            let status = cluster_status(global, &mut client).await?;
+            let mut cursors = match client.filter(|_| status.leader.is_some()) {
+                Some(client) => lagging_cursors(&client).await,
+                None => Vec::new(),
+            };
+            cursors.truncate(CURSORS_SHOWN);
+            show(&mut Out::stdout()?, &status, &cursors, global)?;
             Ok(match status.leader {
                 Some(_) => ExitCode::SUCCESS,
                 None => ErrorCode::Unavailable.exit_code().into(),
@@ -62,7 +69,7 @@ async fn watch(global: &Global) -> CliResult {
                 if clear {
                     out.buffer().extend_from_slice(b"\x1b[H\x1b[2J");
                 }
-                show(&mut out, &status, global)?;
+                show(&mut out, &status, &[], global)?;
             }
             () = signals.recv() => return Ok(()),
         }
@@ -126,9 +133,26 @@ async fn reported_status(global: &Global, client: &mut Option<Client>) -> CliRes
     }
 }
 
-fn show(out: &mut Out, status: &ClusterStatus, global: &Global) -> CliResult {
+/// The cursors of streams with the largest lag, if any lags. Empty if the leader does not tell.
+pub(super) async fn lagging_cursors(client: &Client) -> Vec<CursorInfo> {
+    let asked = tokio::time::timeout(CURSORS_TIMEOUT, client.run(&DescribeCursors::Lagging)).await;
+    asked.ok().and_then(Result::ok).unwrap_or_default().0.into_iter().filter(|cursor| cursor.lag > 0).collect()
+}
+
+const CURSORS_TIMEOUT: Duration = Duration::from_secs(1);
+const CURSORS_SHOWN: usize = 5;
+
+#[derive(serde::Serialize)]
+struct JsonStatus<'a> {
+    #[serde(flatten)]
+    status: &'a ClusterStatus,
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    cursors: &'a [CursorInfo],
+}
+
+fn show(out: &mut Out, status: &ClusterStatus, cursors: &[CursorInfo], global: &Global) -> CliResult {
     if global.json {
-        return out.json(status);
+        return out.json(&JsonStatus { status, cursors });
     }
     let (nodes, now) = (&status.nodes, OffsetDateTime::now_utc());
     let id = status.cluster_id.as_deref().unwrap_or("unknown");
@@ -138,7 +162,8 @@ fn show(out: &mut Out, status: &ClusterStatus, global: &Global) -> CliResult {
     let warnings = warnings.into_iter().flat_map(|warning| nodes.iter().filter_map(warning));
     let warnings = warnings.chain(nodes.iter().filter_map(|node| certificate_expires(node, now)));
     let warnings: String = warnings.map(|warning| warning + "\n").collect();
-    out.text(&format!("cluster {id}, leader {leader}\n{}{warnings}", table(nodes, STATUS_FIELDS)))
+    let cursors = if cursors.is_empty() { String::new() } else { format!("\n{}", super::cursor::table(cursors)) };
+    out.text(&format!("cluster {id}, leader {leader}\n{}{warnings}{cursors}", table(nodes, STATUS_FIELDS)))
 }
 
 /// Warns of a node that is in the client file or runs, but is no member of the cluster.

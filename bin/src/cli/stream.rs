@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use graven_net::client::{Client, Keep, StreamAttributes, StreamChanges, StreamDetails, StreamRetention};
+use graven_net::client::{Client, CursorInfo, Keep, StreamAttributes, StreamChanges, StreamDetails, StreamRetention};
 use serde::Serialize;
 use serde_json::json;
 
@@ -92,7 +92,7 @@ enum Action {
 
 #[derive(Debug, Args)]
 struct Retention {
-    /// Keep records for this time, `forever`, or as long as the `log` does
+    /// Keep records for this time, `forever`, `until-read` by all cursors, or as the `log` does
     #[arg(long, value_name = "AGE", value_parser = parse_keep)]
     keep: Option<Keep>,
     /// Keep the newest records up to this size, or `all`
@@ -120,16 +120,18 @@ struct JsonDetails<'a> {
     keep: String,
     keep_ms: Option<u64>,
     keep_bytes: Option<u64>,
+    cursors: &'a [CursorInfo],
 }
 
 impl JsonDetails<'_> {
-    fn of(details: &StreamDetails) -> JsonDetails<'_> {
+    fn of<'a>(details: &'a StreamDetails, cursors: &'a [CursorInfo]) -> JsonDetails<'a> {
         let StreamRetention { keep, keep_bytes } = details.retention;
         let (keep, keep_ms) = match keep {
             Keep::For(age) => {
                 let ms = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
                 (exact_age(ms), Some(ms))
             }
+            Keep::UntilRead => ("until-read".to_owned(), None),
             Keep::AsLog if keep_bytes.is_none() => ("log".to_owned(), None),
             _ => ("forever".to_owned(), None),
         };
@@ -139,6 +141,7 @@ impl JsonDetails<'_> {
             keep,
             keep_ms,
             keep_bytes,
+            cursors,
         }
     }
 
@@ -146,6 +149,7 @@ impl JsonDetails<'_> {
         let size = self.keep_bytes.map_or_else(|| "all".to_owned(), out::human_size);
         let row = [&row(&self.stream)[..], &[self.first_offset.to_string(), self.keep.clone(), size]].concat();
         out::table(&[&HEADINGS[..], &["first_offset", "keep", "keep_bytes"]].concat(), 1..3, [row])
+            + &if self.cursors.is_empty() { String::new() } else { format!("\n{}", super::cursor::table(self.cursors)) }
     }
 }
 
@@ -203,7 +207,8 @@ impl Action {
             }
             Action::Info { name } => {
                 let details = client.stream(name).details().await?.ok_or_else(|| unknown(name))?;
-                let details = JsonDetails::of(&details);
+                let cursors = client.stream_cursors(Some(name)).await?;
+                let details = JsonDetails::of(&details, &cursors);
                 out::print_result(global, &details, || details.table())
             }
             Action::Close { name } => {

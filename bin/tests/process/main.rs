@@ -47,3 +47,4 @@ mod terminal;
 mod trim;
 mod upgrade;
 mod wal;
+mod work;

@@ -55,14 +55,17 @@ pub use self::keys::*;
 pub use self::lease::since_boot;
 pub use self::locks::{Held, Leader, Leaders, Session};
 pub use self::snapshot::{SnapshotItem, SnapshotReader};
+pub use self::stream_cursor::StreamCursor;
 pub use self::streams::NamedStream;
 pub use self::subscription::{Item, Record, Records, RecordsIter, SubscribeOptions, Subscription};
+pub use self::work::{Task, Work, WorkOptions};
 pub use crate::protocol::append::Ack;
 pub use crate::protocol::feed::Start;
 pub use crate::protocol::keys::KeyChange;
 pub use crate::protocol::locks::{LockHolder, LockKind};
 pub use crate::protocol::stream_retention::{Keep, StreamChanges, StreamDetails, StreamRetention};
 pub use crate::protocol::streams::{StreamAttributes, StreamInfo};
+pub use crate::protocol::work::{CursorInfo, Unfinished, WorkRecord};
 #[allow(deprecated, reason = "former names stay")]
 pub use crate::protocol::{
     Behind, Bounds, ClusterStatus, DamagedRange, Detail, ErrorCode, Failure, FollowerLag, LatencyHistogram,
@@ -100,9 +103,11 @@ mod send_once;
 mod session;
 mod snapshot;
 mod status;
+mod stream_cursor;
 mod streams;
 mod subscription;
 mod tokens;
+mod work;
 
 /// A connection to a cluster. Clones share it, and it is closed when the last one is dropped.
 #[derive(Debug, Clone)]

@@ -7,7 +7,7 @@ use tokio::sync::OnceCell;
 use super::batch::{Batch, IntoBatch};
 use super::call::if_supported;
 use super::{AppendError, AppendOptions, Appender, Client, Inner, RequestError, SubscribeError, SubscribeOptions};
-use super::{Subscription, subscription, unexpected};
+use super::{StreamCursor, Subscription, Work, WorkOptions, subscription, unexpected};
 use crate::protocol::append::Ack;
 use crate::protocol::feed::Start;
 use crate::protocol::locks::LOCK_BIT;
@@ -15,6 +15,7 @@ use crate::protocol::stream_retention::{
     CreateStream, DescribeStream, SetStream, StreamChanges, StreamDetails, StreamRetention, TrimStream,
 };
 use crate::protocol::streams::{STREAM_BIT, StreamAttributes, StreamHead, StreamInfo, StreamStart};
+use crate::protocol::work::CursorName;
 use crate::protocol::{ErrorCode, Failure, Request, Response};
 
 /// A handle to a named stream. Its records are numbered from 0, and its readers see no other
@@ -190,6 +191,33 @@ impl NamedStream {
         }
     }
 
+    /// The cursor of this stream with this name, which need not exist yet. Sends no request.
+    #[must_use]
+    pub fn cursor(&self, name: impl Into<String>) -> StreamCursor {
+        StreamCursor {
+            inner: self.inner.clone(),
+            name: CursorName { stream: self.shared.name.clone(), name: name.into() },
+        }
+    }
+
+    /// Joins the work queue that `cursor` names, and creates the cursor at the beginning if needed.
+    ///
+    /// # Errors
+    /// As for a [`StreamCursor`].
+    pub async fn work(&self, cursor: impl Into<String>) -> Result<Work, RequestError> {
+        self.work_with(cursor, &WorkOptions::default()).await
+    }
+
+    /// [`NamedStream::work`] with other settings than the default ones.
+    ///
+    /// # Errors
+    /// As for a [`StreamCursor`].
+    pub async fn work_with(&self, cursor: impl Into<String>, options: &WorkOptions) -> Result<Work, RequestError> {
+        let cursor = self.cursor(cursor);
+        cursor.create(options.start.clone()).await?;
+        Ok(Work::new(cursor, options))
+    }
+
     async fn open(&self, attributes: StreamAttributes) -> Result<(u64, bool), Failure> {
         let request =
             Request::CreateStream { name: self.shared.name.clone(), attributes, is_closed: false, source: None };
@@ -319,12 +347,15 @@ impl NamedStream {
 
 /// Converts `start` into the equivalent start within a named stream, given as (name, id).
 pub(super) fn start_in(stream: &(String, u64), start: &Start) -> Start {
-    let start = match start {
+    Start::Stream { name: stream.0.clone(), id: stream.1, start: stream_start(start) }
+}
+
+pub(super) fn stream_start(start: &Start) -> StreamStart {
+    match start {
         Start::End => StreamStart::End,
         Start::Offset(offset) => StreamStart::Offset(*offset),
         Start::Last(count) => StreamStart::Last(*count),
         Start::Time(ms) => StreamStart::Time(*ms),
         _ => StreamStart::Beginning,
-    };
-    Start::Stream { name: stream.0.clone(), id: stream.1, start }
+    }
 }

@@ -28,6 +28,7 @@ pub mod stream_retention;
 pub mod streams;
 pub mod tokens;
 mod values;
+pub mod work;
 
 #[allow(deprecated, reason = "former names stay")]
 pub use self::{health::PlaceHealth, stages::Spread, status::Behind};
@@ -57,7 +58,7 @@ pub const OLDEST_VERSION: u16 = 1;
 /// | 4 | entries that set the fence |
 /// | 5 | idempotency keys, access tokens, keys with values |
 /// | 6 | locks, streams, calls of embedded programs |
-/// | 7 | entries that exclude time without a leader from idle time; [operations](operation); retention of streams; restricted callers; shares of tables |
+/// | 7 | [operations](operation); stream retention and cursors; scopes; shares; idle time |
 pub const FEATURE_LEVEL: u32 = 7;
 /// Maximum size of a control message. Most have a few hundred bytes; a report on a cluster of seven
 /// has less than 4 KiB.

@@ -22,6 +22,9 @@ pub enum Keep {
     Forever,
     /// At least this long. Rounded down to milliseconds.
     For(Duration),
+    /// Until every cursor of the stream has passed them. A stream without cursors keeps all
+    /// records.
+    UntilRead,
 }
 
 /// The limits beyond which the oldest records of a stream are trimmed. A record goes when it

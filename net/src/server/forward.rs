@@ -161,9 +161,14 @@ async fn serve<S: Service>(context: &ServerContext<S>, stream: ForwardedStream) 
 }
 
 /// Relays a client's stream to the leader and the answers back, until the leader ends the stream.
-pub(super) async fn relay<S: Service>(context: &ServerContext<S>, caller: &Caller, send: SendStream, recv: RecvStream) {
+pub(super) async fn relay<S: Service>(
+    context: &ServerContext<S>,
+    caller: &Caller,
+    send: SendStream,
+    mut recv: RecvStream,
+) {
     let opened = async { open(context.service.forward().await?, caller).await };
-    let stream = match opened.await {
+    let mut stream = match opened.await {
         Ok(stream) => stream,
         Err(cause) => {
             tracing::debug!(client = %caller.name, "a stream was not forwarded: {cause}");
@@ -171,6 +176,15 @@ pub(super) async fn relay<S: Service>(context: &ServerContext<S>, caller: &Calle
             return drop(refused.await);
         }
     };
+    if caller.scope.is_some() {
+        // The leader does not check the session of a numbered append, because nodes derive it from
+        // the caller's name. A restricted client must not choose it.
+        let kind = timeout(context.handshake_timeout, streams::read_kind(&mut recv)).await.ok().flatten();
+        let Some(kind) = kind.filter(|kind| *kind != StreamKind::NumberedAppend as u8) else { return };
+        if stream.send.write_all(&[kind]).await.is_err() {
+            return;
+        }
+    }
     let requests = async {
         copy(recv, stream.send).await;
         std::future::pending::<()>().await;

@@ -18,6 +18,12 @@ impl Replica {
     /// Returns whether it proposed any.
     pub(crate) fn propose_waiting(&mut self, now: Now) -> bool {
         self.refuse_without_room(now);
+        if self.ctx.leads() && self.proposals.commands.len() > 0 && self.ctx.no_room() == Some(Rejection::DiskFull) {
+            // The commands that are left free space, so they need not wait for disks that have
+            // some.
+            let time_ms = cluster_time(&self.ctx, &self.reports, now).filter(|_| !self.ctx.disk.is_writing());
+            return time_ms.is_some_and(|time_ms| self.propose_commands(now, time_ms, |queue| queue.len() > 0) > 0);
+        }
         if self.proposals.gathers(now.tick) || !self.proposals.may_propose(&self.ctx, now.tick, 0) {
             return false;
         }
@@ -27,7 +33,7 @@ impl Replica {
         let counted = self.propose_time(now, time_ms);
         // Table commands share a disk write with the appends. Otherwise each kind would have to
         // wait for the other's write.
-        let moved = counted + self.propose_commands(now, time_ms);
+        let moved = counted + self.propose_commands(now, time_ms, |_| true);
         let mut proposed = moved;
         while self.proposals.is_next_due(&self.ctx, now.tick, proposed, proposed - moved) {
             proposed += self.propose_one(now);
@@ -87,10 +93,13 @@ impl Replica {
 
     /// Proposes at most one entry for each table with queued commands. Returns the total size in
     /// bytes.
-    fn propose_commands(&mut self, now: Now, time_ms: u64) -> usize {
+    fn propose_commands(&mut self, now: Now, time_ms: u64, is_due: fn(&dyn Queue) -> bool) -> usize {
         let mut bytes = 0;
         for at in 0..self.proposals.commands.0.len() {
             let (queue, mut leader) = self.queue(at, now, time_ms);
+            if !is_due(queue) {
+                continue;
+            }
             let Draft { body, uses_reserve, replies, deferred, judged } = queue.draft(&mut leader);
             let len = body.as_ref().map_or(0, Vec::len);
             let kind = if uses_reserve { Kind::Trim } else { Kind::Cursor };

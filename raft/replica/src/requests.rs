@@ -6,6 +6,7 @@
 
 use graven_frame::{Group, GroupHeader, Kind};
 use graven_net::protocol::ErrorCode;
+use graven_net::protocol::stream_retention::Keep;
 use graven_raft::NodeId;
 
 use crate::append::idempotency_keys::{KEYS_LEVEL, has_key};
@@ -271,8 +272,11 @@ impl Replica {
     pub fn due_streams(&mut self, now: Now, request: RequestId, most: usize) {
         let time_ms = trim_time(&self.ctx, &self.reports, now);
         let log_first = self.tables.trims.visible().first_offset;
-        let streams = self.tables.streams.due(time_ms.unwrap_or(0), log_first, most);
-        self.ctx.answer(request, Ok(Answer::of(DueStreams { streams, time_ms, log_first })));
+        let cursors = self.tables.stream_cursors.visible();
+        let streams = self.tables.streams.due((time_ms.unwrap_or(0), log_first), cursors, most);
+        let until_read = streams.iter().filter(|stream| stream.retention().keep == Keep::UntilRead);
+        let read = until_read.map(|stream| (stream.info.id, cursors.slowest(stream.info.id))).collect();
+        self.ctx.answer(request, Ok(Answer::of(DueStreams { streams, read, time_ms, log_first })));
     }
 
     /// Requests to renew leases of the client `owner`; see [`crate::leases`].

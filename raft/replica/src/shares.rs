@@ -2,13 +2,12 @@
 //!
 //! A table takes any change while it is less than three quarters full. Beyond that, a caller may
 //! grow only as long as it holds no more than a sixteenth of the table. Rows therefore record their
-//! [`Owner`]. Admins are exempt, because they can delete the rows of others anyway.
+//! [`Owner`]. Unrestricted admins are exempt, because they can delete the rows of others anyway.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
 use graven_net::protocol::{ErrorCode, Failure};
-use graven_net::tls::Role;
 
 use crate::codec::Fields;
 
@@ -17,7 +16,7 @@ pub(crate) const SHARES_LEVEL: u32 = 7;
 
 /// The caller whose share a row counts against: a hash of its name. Callers with the same hash have
 /// one share together. The default is no caller.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
 pub struct Owner(u32);
 
 impl Owner {
@@ -46,17 +45,17 @@ pub struct Submitter {
 }
 
 impl Submitter {
-    /// The client with this name and role.
+    /// The client with this name. `is_exempt` frees it from the limits on its share of each table.
     #[must_use]
-    pub fn new(name: Arc<str>, role: Role) -> Submitter {
-        Submitter { owner: if role == Role::Admin { Owner::default() } else { Owner::of(&name) }, name }
+    pub fn new(name: Arc<str>, is_exempt: bool) -> Submitter {
+        Submitter { owner: if is_exempt { Owner::default() } else { Owner::of(&name) }, name }
     }
 }
 
-/// A client that is exempt from shares.
+/// A client that may fill any table.
 impl From<&str> for Submitter {
     fn from(name: &str) -> Submitter {
-        Submitter::new(name.into(), Role::Admin)
+        Submitter::new(name.into(), true)
     }
 }
 

@@ -178,6 +178,12 @@ impl Replica {
         self.tables.cursors.visible().after(name)
     }
 
+    /// The cursors of streams, as of the last entry that is committed and durable here.
+    #[must_use]
+    pub fn stream_cursors(&self) -> &crate::tables::stream_cursors::StreamCursors {
+        self.tables.stream_cursors.visible()
+    }
+
     /// A counter that increases whenever the committed cursors change.
     #[must_use]
     pub fn cursors_version(&self) -> u64 {

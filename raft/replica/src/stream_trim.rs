@@ -4,6 +4,7 @@
 //! and submits the resulting [`PlannedTrims`], which share one entry. Followers only apply it, so
 //! their clocks do not matter.
 
+use std::collections::HashMap;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
@@ -25,6 +26,9 @@ const READ_BYTES: usize = 1 << 20;
 pub struct DueStreams {
     /// Their visible rows.
     pub streams: Vec<Arc<Stream>>,
+    /// For the streams that keep records until they are read: the offset of the slowest cursor, by
+    /// stream id.
+    pub(crate) read: HashMap<u64, u64>,
     /// The time by which age is judged; `None` while the clocks of the nodes are unknown.
     pub time_ms: Option<u64>,
     /// The first offset of the log.
@@ -40,6 +44,9 @@ pub(crate) struct PlannedTrim {
     pub(crate) id: u64,
     /// The retention that was applied. The trim is void if it has changed since.
     pub(crate) retention: StreamRetention,
+    /// The offset of the slowest cursor, if it was applied. The trim is void if a cursor is before
+    /// it by now.
+    pub(crate) read: u64,
     pub(crate) mark: Mark,
 }
 
@@ -66,7 +73,12 @@ impl DueStreams {
         for stream in &self.streams {
             match self.first_kept(reader, stream, &mut budget) {
                 Ok(mark) if mark == stream.mark() => {}
-                Ok(mark) => trims.push(PlannedTrim { id: stream.info.id, retention: stream.retention(), mark }),
+                Ok(mark) => trims.push(PlannedTrim {
+                    id: stream.info.id,
+                    retention: stream.retention(),
+                    read: self.read(stream),
+                    mark,
+                }),
                 Err(cause) => error = Some(cause),
             }
             if budget == 0 {
@@ -74,6 +86,10 @@ impl DueStreams {
             }
         }
         (PlannedTrims(trims), error)
+    }
+
+    fn read(&self, stream: &Stream) -> u64 {
+        self.read.get(&stream.info.id).copied().unwrap_or(0)
     }
 
     fn first_kept(&self, reader: &LogReader, stream: &Stream, budget: &mut u64) -> Result<Mark, StreamReadError> {
@@ -94,11 +110,12 @@ impl DueStreams {
             })?;
         }
         let oldest_ms = self.time_ms.zip(age_ms(&retention)).map_or(0, |(time_ms, age)| time_ms.saturating_sub(age));
+        let floor = stream.first_offset().max(self.read(stream));
         let mut mark = Mark { offset: end, ..Mark::default() };
         is_whole &= self.walk(reader, stream, cursor, |record| {
             let later_bytes = stream.info.bytes.saturating_sub(bytes_before + counted(&record));
             let is_surplus = retention.keep_bytes.is_some_and(|keep| later_bytes >= keep);
-            let goes = record.offset < stream.first_offset() || record.timestamp_ms < oldest_ms || is_surplus;
+            let goes = record.offset < floor || record.timestamp_ms < oldest_ms || is_surplus;
             if !goes || *budget == 0 {
                 // 0 would mean that the record is unknown.
                 let timestamp_ms = record.timestamp_ms.max(1);

@@ -23,6 +23,7 @@
 //! | P1, P2, P8: keys match the committed changes | [`keys`] |
 //! | one holder of a lock at a time, with increasing fences | [`locks`] |
 //! | P1, P2, P4, P7, P10: streams have dense offsets and valid appends only | [`streams`] |
+//! | work queues lose no record, and respect leases and holds | [`work`] |
 //! | quorums of consecutive memberships overlap; one change at a time | [`membership`] |
 //! | a divergent tail costs at most one refusal more than it has terms | [`repair`] |
 //! | records never use the segment reserved for votes and control entries | [`reserve`] |
@@ -55,6 +56,7 @@ pub mod stalls;
 pub mod streams;
 pub mod subscriptions;
 pub mod trims;
+pub mod work;
 
 use graven_frame::{Frame, Group, Kind};
 use graven_raft::AppendHead;
@@ -115,6 +117,8 @@ pub struct Checkers {
     pub locks: locks::Locks,
     /// Streams.
     pub streams: streams::Streams,
+    #[allow(missing_docs, reason = "named after its module")]
+    pub work: work::Work,
     voters: u64,
     /// Length of the log when the cluster was founded from a survivor. The old cluster had the
     /// snapshots that these entries name.
@@ -150,6 +154,7 @@ impl Checkers {
             keys: keys::Keys::default(),
             locks: locks::Locks::default(),
             streams: streams::Streams::default(),
+            work: work::Work::default(),
             voters: nodes,
             inherited: 0,
             membership_changes: 0,

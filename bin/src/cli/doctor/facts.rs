@@ -29,6 +29,8 @@ pub(super) struct ClusterFacts {
     pub(super) members: Option<MemberList>,
     /// The record that keeps the leader from reclaiming the space of streams.
     pub(super) front: Option<LogFront>,
+    /// The cursors of streams that lag most.
+    pub(super) cursors: Vec<graven_net::client::CursorInfo>,
     /// The expiry dates and key permissions of this client's own credentials.
     pub(super) client: Credentials,
     /// The error message if connecting failed because a certificate was refused, by either side.

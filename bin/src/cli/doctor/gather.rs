@@ -46,6 +46,7 @@ async fn cluster_facts(config: &ClientConfig, global: &Global) -> CliResult<Clus
                 nodes: [].into(),
                 members: None,
                 front: None,
+                cursors: Vec::new(),
                 client: credentials,
                 refused: Some(error.message),
                 refusals: [].into(),
@@ -70,6 +71,7 @@ async fn cluster_facts(config: &ClientConfig, global: &Global) -> CliResult<Clus
         nodes: [].into(),
         members: None,
         front: None,
+        cursors: Vec::new(),
         client: credentials,
         refused: None,
         refusals: [].into(),
@@ -78,6 +80,7 @@ async fn cluster_facts(config: &ClientConfig, global: &Global) -> CliResult<Clus
     if facts.status.leader.is_some() {
         facts.members = client.members().await.ok();
         facts.front = client.run(&DescribeFront).await.ok().flatten();
+        facts.cursors = crate::cli::status::lagging_cursors(&client).await;
     }
     let mut asked = JoinSet::new();
     for node in facts.status.nodes.iter().filter(|node| node.reachable) {

@@ -7,6 +7,8 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use crate::node::service::cursor_info::lagging;
+use graven_net::protocol::work::CursorInfo;
 use graven_net::protocol::{LatencyHistogram, NodeState, NodeValue, Stage, bucket_of};
 use graven_raft::Role;
 use hyper::Response;
@@ -34,12 +36,17 @@ pub(super) async fn answer(port: &HttpPort) -> Result<Response<Body>, HttpError>
         DiskSpace { total_bytes: place.total_bytes, free_bytes: place.free_bytes }
     });
     let disk = tokio::time::timeout(DISK_TIMEOUT, disk).await.ok().and_then(Result::ok);
+    // Only the leader reports cursors, so that each has one time series.
+    let leads = node.view.borrow().role == Role::Leader;
+    let cursors = if leads { tokio::time::timeout(DISK_TIMEOUT, lagging(node, None)).await.ok() } else { None };
+    let cursors = cursors.and_then(Result::ok).unwrap_or_default();
     let mut of_node = Registry::with_prefix("graven");
     of_node.register_collector(Box::new(NodeMetrics {
         node: Arc::clone(node),
         disk,
         followers: port.live.followers(),
         requests: port.requests.read(),
+        cursors,
     }));
     let mut of_process = Registry::with_prefix("process");
     of_process.register_collector(Box::new(ProcessMetrics { started: port.started }));
@@ -61,6 +68,7 @@ struct NodeMetrics {
     disk: Option<DiskSpace>,
     followers: usize,
     requests: Vec<(&'static str, u64)>,
+    cursors: Vec<CursorInfo>,
 }
 
 struct DiskSpace {
@@ -80,6 +88,16 @@ impl Collector for NodeMetrics {
         self.position(&mut out)?;
         self.host(&mut out)?;
         self.peers(&mut out)?;
+        let cursors = &self.cursors;
+        out.of_cursors("cursor_lag_records", "Records that the cursor has not acknowledged.", cursors, |it| {
+            it.lag as f64
+        })?;
+        out.of_cursors("cursor_lag_seconds", "Age of the oldest of those records.", cursors, |it| {
+            it.lag_ms as f64 / 1e3
+        })?;
+        out.of_cursors("cursor_still_seconds", "Time since the cursor last moved.", cursors, |it| {
+            it.still_ms as f64 / 1e3
+        })?;
         for stat in self.node.metrics.read() {
             match stat.value {
                 NodeValue::Number(number) => out.counter(stat.name, stat.help, number as f64)?,
@@ -232,6 +250,27 @@ impl Out<'_> {
         let mut metric = self.describe(name, help, MetricType::Gauge)?;
         for (label, of, value) in values {
             metric.encode_family(&[(*label, *of)])?.encode_gauge(value)?;
+        }
+        Ok(())
+    }
+
+    fn of_cursors(
+        &mut self,
+        name: &str,
+        help: &str,
+        cursors: &[CursorInfo],
+        value: fn(&CursorInfo) -> f64,
+    ) -> fmt::Result {
+        if cursors.is_empty() {
+            return Ok(());
+        }
+        let mut metric = self.describe(name, help, MetricType::Gauge)?;
+        for cursor in cursors {
+            // The encoder does not escape labels. Names have no control characters.
+            let stream = cursor.stream.replace('\\', "\\\\").replace('"', "\\\"");
+            metric
+                .encode_family(&[("stream", stream.as_str()), ("cursor", &cursor.name)])?
+                .encode_gauge(&value(cursor))?;
         }
         Ok(())
     }

@@ -45,6 +45,7 @@ mod stream_events;
 mod stream_reads;
 mod streams;
 mod tokens;
+mod work;
 
 use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;

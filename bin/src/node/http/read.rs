@@ -29,13 +29,15 @@ use crate::node::service::ask::check_up_to_date;
 use crate::node::service::stream_feed::ClientFeed;
 use crate::node::service::subscriptions::{NodeFeed, start_offset};
 use crate::range::{From, Until, parse_from, parse_until};
-use crate::render::json_record;
+use crate::render::{RecordId, json_record};
 
 pub(super) const READ_BYTES: usize = 64 << 10;
 
 /// The query parameters of `GET /v1/log`.
 struct Range {
     from: From,
+    /// The record before `from`, which must still be the same.
+    after: Option<RecordId>,
     until: Option<Until>,
     count: Option<u64>,
     is_live: bool,
@@ -49,7 +51,11 @@ struct Range {
 impl Range {
     fn of(parts: &Parts) -> Result<Range, HttpError> {
         let mut query = Query::of(parts)?;
-        let mut from = query.parsed("from", parse_from)?.unwrap_or(From::Start);
+        let (from, after) = (query.parsed("from", parse_from)?, query.parsed("after", RecordId::parse)?);
+        if from.is_some() && after.is_some() {
+            return Err(HttpError::usage("the parameters from and after exclude each other"));
+        }
+        let mut from = after.map(|id| From::Offset(id.offset.saturating_add(1))).or(from).unwrap_or(From::Start);
         let (until, count) = (query.parsed("until", parse_until)?, query.number("count")?);
         let is_live = query.parsed("live", |text| match text {
             "sse" => Ok(true),
@@ -65,7 +71,15 @@ impl Range {
             let offset = last.to_str().ok().and_then(events::offset_after);
             from = From::Offset(offset.ok_or_else(|| HttpError::usage("Last-Event-ID is not an offset"))?);
         }
-        Ok(Range { from, until, count, is_live, resumes: last.is_some(), stream })
+        Ok(Range {
+            from,
+            after: after.filter(|_| last.is_none()),
+            until,
+            count,
+            is_live,
+            resumes: last.is_some(),
+            stream,
+        })
     }
 }
 
@@ -80,6 +94,10 @@ pub(super) async fn answer(port: &HttpPort, by: &Admitted, parts: &Parts) -> Res
         }
         None => (None, by.read_log().await?),
     };
+    if let Some(id) = range.after {
+        let stream = stream.as_ref().map(|stream| stream.id);
+        id.check(if id.offset < next { timestamp_at(by, stream, id.offset).await? } else { None })?;
+    }
     let mut limits = Limits { until: None, until_ms: None, left: range.count.unwrap_or(u64::MAX) };
     match range.until {
         Some(Until::Offset(until)) => limits.until = Some(if range.is_live { until } else { until.min(next) }),
@@ -115,16 +133,38 @@ pub(super) async fn answer(port: &HttpPort, by: &Admitted, parts: &Parts) -> Res
     Ok(typed(kind, body))
 }
 
+/// The timestamp of the record at `offset` of the log, or of the stream with the id `stream`.
+async fn timestamp_at(by: &Admitted, stream: Option<u64>, offset: u64) -> Result<Option<u64>, Failure> {
+    let request =
+        SubscribeRequest { start: Start::Beginning, until: Some(offset + 1), skip_trimmed: false, resume: false };
+    let mut feed = match stream {
+        Some(id) => {
+            ClientFeed::Stream(Box::new(by.read_stream((id, StreamStart::Offset(offset)), &request).await?.feed))
+        }
+        None => ClientFeed::Log(Box::new(NodeFeed::new(&by.node, offset, request.until))),
+    };
+    loop {
+        match feed.next(1).await {
+            FeedItem::Frames(frames) => {
+                if let Some(frame) = frames.iter().find(|it| it.next_offset() > offset) {
+                    return Ok(Some(frame.header().timestamp_ms));
+                }
+            }
+            FeedItem::Trimmed { to, .. } => {
+                let message = format!("offset {offset} was trimmed; the first record is at {to}");
+                return Err(Failure::refused(ErrorCode::Trimmed, message).with("first_offset", to));
+            }
+            FeedItem::End(failure) => return Err(failure),
+            FeedItem::Done => return Ok(None),
+            _ => {}
+        }
+    }
+}
+
 /// Opens stream `id` for reading. Returns the offset at which the read starts, and a feed of the
 /// records.
 async fn stream_feed(by: &Admitted, range: &Range, id: u64, until: Option<u64>) -> Result<(u64, ClientFeed), Failure> {
-    let start = match range.from {
-        From::Start => StreamStart::Beginning,
-        From::End => StreamStart::End,
-        From::Last(count) => StreamStart::Last(count),
-        From::Time(ms) => StreamStart::Time(ms),
-        From::Offset(offset) => StreamStart::Offset(offset),
-    };
+    let start = range.from.in_stream();
     let request = SubscribeRequest { start: Start::Beginning, until, skip_trimmed: false, resume: range.resumes };
     let Opened { from, feed } = by.read_stream((id, start), &request).await?;
     Ok((from, ClientFeed::Stream(Box::new(feed))))

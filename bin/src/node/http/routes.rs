@@ -16,7 +16,7 @@ use super::connections::Peer;
 use super::errors::HttpError;
 use super::locks::{self, LockPath};
 use super::tokens::{Resource, digest_of};
-use super::{append, caller_share, events, health, keys, metrics, read, request_headers, status, streams};
+use super::{append, caller_share, events, health, keys, metrics, read, request_headers, status, streams, work};
 use crate::node::service::Admitted;
 
 /// Entry point for every HTTP request: checks host and origin, routes the request, and adds the
@@ -144,6 +144,10 @@ async fn route(
         "/v1/log" => Err(HttpError::method("GET, HEAD, POST")),
         "/v1/streams" if reads => streams::list(&by()?, parts).await,
         "/v1/streams" => Err(HttpError::method("GET, HEAD")),
+        "/v1/cursors" if reads => work::list(&by()?, parts).await,
+        "/v1/cursors" => Err(HttpError::method("GET, HEAD")),
+        _ if let Some(name) = path.strip_prefix("/v1/cursors/") => work::cursor(port, &by()?, parts, body, name).await,
+        _ if let Some(rest) = path.strip_prefix("/v1/work/") => work::answer(port, &by()?, parts, body, rest).await,
         "/v1/keys" => keys::answer(port, &by()?, parts, body, "").await,
         _ if let Some(key) = path.strip_prefix(keys::PATH) => keys::answer(port, &by()?, parts, body, key).await,
         _ if let Some(name) = path.strip_prefix(streams::PATH) => {

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use graven_frame::Group;
 use graven_net::protocol::operation::{self, OPERATIONS_LEVEL, Semantics};
 use graven_net::protocol::streams::{StreamInfo, StreamStart};
+use graven_net::protocol::work::CursorName;
 use graven_net::protocol::{Action, role_needed};
 use graven_net::server::{
     Ack, Caller, Failure, KeyPage, KeyRange, KeyWrite, Opened, Request, Response, SubscribeRequest, change_key_at,
@@ -19,7 +20,7 @@ use super::ask::{Execute, check_level, read_index, until_led};
 use super::forward::{self, ForwardedCallers};
 use super::leader::{Again, LEADER_WAIT, Leader, at_leader};
 use super::stream_feed::{self, StreamFeed};
-use super::{keys, operations, requests, streams};
+use super::{keys, operations, requests, streams, work};
 use crate::node::context::NodeContext;
 
 /// An authenticated caller's access to the node. The caller has the rights and the limits of a
@@ -130,6 +131,17 @@ impl Admitted {
     pub(crate) async fn keys(&self, range: &KeyRange) -> Result<KeyPage, Failure> {
         let page = || keys::page(&self.node, &self.caller, range.clone());
         if matches!(range, KeyRange::Changes { .. }) { page().await } else { self.read_here(page).await }
+    }
+
+    /// Waits until this node sees records that a take of `cursor` would get. Returns `false` at the
+    /// time `until`. The wait does not count against the caller's concurrent requests.
+    pub(crate) async fn wait_for_work(
+        &self,
+        cursor: &CursorName,
+        until: tokio::time::Instant,
+    ) -> Result<bool, Failure> {
+        let stream = work::stream_of(&self.node, &self.caller, cursor).await?;
+        work::wait(&self.node, (&stream, &cursor.name), until).await
     }
 
     /// Begins a read of the whole log. Returns the offset after all acknowledged records.

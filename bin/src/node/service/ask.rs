@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use graven_net::protocol::operation::Operation;
 use graven_net::server::{Caller, ErrorCode, Failure, LeaderView, Outcome, Response};
+use graven_net::tls::Role;
 use tokio::sync::{oneshot, watch};
 
 use super::errors::{Refused, client_error};
@@ -50,7 +51,7 @@ pub(crate) async fn ask(
 /// Proposes a command that changes replicated state, such as keys or locks, and waits for the
 /// result. Fails unless this node is the leader.
 pub(super) async fn submit(context: &NodeContext, caller: &Caller, command: impl Command) -> Result<Answer, Refused> {
-    let by = Submitter::new(caller.name.clone(), caller.role);
+    let by = Submitter::new(caller.name.clone(), caller.role == Role::Admin && caller.scope.is_none());
     ask(context, move |replica, now, request| replica.submit(now, request, by, command)).await
 }
 

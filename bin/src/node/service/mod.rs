@@ -15,7 +15,9 @@ mod admitted;
 pub(crate) mod ask;
 mod audit;
 mod backup;
+pub(crate) mod cursor_info;
 mod cursors;
+pub(crate) mod dead_letters;
 pub(crate) mod errors;
 mod forward;
 pub(crate) mod keys;
@@ -34,6 +36,7 @@ pub(crate) mod stream_types;
 mod streams;
 pub(crate) mod subscriptions;
 mod tokens;
+mod work;
 
 pub(crate) use admitted::Admitted;
 pub(crate) use forward::ForwardedCallers;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use graven_net::protocol::{keys, operation, stream_retention, tokens};
+use graven_net::protocol::{keys, operation, stream_retention, tokens, work};
 use graven_net::server::Caller;
 
 use super::ask::Execute;
@@ -25,6 +25,11 @@ const OPERATIONS: &[(&str, Handler)] = &[
     entry::<stream_retention::TrimStream>(),
     entry::<tokens::AddRestrictedToken>(),
     entry::<tokens::TokenScopes>(),
+    entry::<work::DescribeCursors>(),
+    entry::<work::FinishWork>(),
+    entry::<work::ManageCursor>(),
+    entry::<work::MoveCursor>(),
+    entry::<work::TakeWork>(),
 ];
 
 type Handler = for<'a> fn(&'a Arc<NodeContext>, &'a Caller, &'a [u8]) -> BoxFuture<'a, Result<Bytes, Refused>>;

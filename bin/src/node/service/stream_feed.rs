@@ -160,7 +160,7 @@ fn behind(frame: &Frame, offset: u64) -> Option<(u64, u32)> {
     None
 }
 
-async fn follow(context: &NodeContext, id: u64) -> Result<Following, Failure> {
+pub(super) async fn follow(context: &NodeContext, id: u64) -> Result<Following, Failure> {
     let followers = Arc::clone(&context.stream_followers);
     look(context, move |replica| followers.follow(id, replica.streams().get(id).cloned())).await
 }

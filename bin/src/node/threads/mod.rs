@@ -198,6 +198,7 @@ impl NodeThreads {
         tokio::spawn(divergence::compare_all(Arc::clone(&context), comparisons_end));
         tokio::spawn(snapshot_files::keep(Arc::clone(&context), snapshot_files_end));
         tokio::spawn(snapshot_files::scrub(Arc::downgrade(&context)));
+        tokio::spawn(super::service::dead_letters::keep_moving(Arc::downgrade(&context)));
         tokio::spawn(log_front::keep_trimmed(Arc::downgrade(&context)));
         if state_machine {
             // Only an embedded node needs this task. The daemon reloads certificates itself, also

@@ -12,6 +12,7 @@ mod requests;
 mod rights;
 mod shares;
 mod stream_reads;
+mod work;
 
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};

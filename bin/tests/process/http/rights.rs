@@ -55,7 +55,7 @@ fn a_restricted_token_reaches_only_its_names_on_every_node() {
             ("GET", "/v1/log", &[]),
             ("POST", "/v1/log", &bytes),
             ("GET", "/v1/log?stream=chatter", &[]),
-            ("POST", "/v1/log?stream=chatter", &bytes),
+            ("POST", "/v1/work/billing?stream=prices", &[]),
             ("GET", "/v1/keys/billing/invoices", &[]),
             ("PUT", "/v1/keys/prices", &bytes),
             ("POST", "/v1/locks/billing", &[]),
@@ -149,7 +149,7 @@ fn a_caller_cannot_fill_the_table_of_keys() {
     let dir = cluster.path("").display().to_string();
     let put = |name: &str, key: &str| {
         let file = cluster.path(&format!("client-{name}/client.toml"));
-        finish(&mut client_command(&file, &["key", "put", key]), &vec![b'x'; 1_000_000])
+        finish(&mut client_command(&file, &["key", "put", key, "-"]), &vec![b'x'; 1_000_000])
     };
     for name in ["greedy", "modest"] {
         cluster.graven(&["certs", "client", name, "--role", "append", "--dir", &dir]).expect(0);

@@ -10,6 +10,7 @@ pub mod cursors;
 pub mod keys;
 pub mod locks;
 pub(crate) mod queue;
+pub mod stream_cursors;
 pub mod streams;
 
 use std::any::Any;
@@ -29,6 +30,7 @@ impl Default for Queues {
             Box::<locks::LockQueue>::default(),
             Box::<keys::KeyQueue>::default(),
             Box::<streams::StreamQueue>::default(),
+            Box::<stream_cursors::StreamCursorQueue>::default(),
         ])
     }
 }

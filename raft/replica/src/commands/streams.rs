@@ -15,6 +15,7 @@ use super::queue::{Command, Draft, Leader, Queue, Waiting, busy};
 use crate::effect::{Answer, Rejection, RequestId};
 use crate::shares::{Submitter, Usage};
 use crate::stream_trim::{PlannedTrim, PlannedTrims};
+use crate::tables::Tables;
 use crate::tables::streams::{
     NewStream, SOURCES_MAX, STREAM_BYTES, STREAM_COUNT, STREAMS_MAX, Stream, StreamCommand, Streams, encode_commands,
     streams_full,
@@ -24,20 +25,20 @@ use crate::tables::streams::{
 const COMMANDS_MAX: usize = 512;
 /// Maximum growth of the stream table by one command.
 const COMMAND_BYTES_MAX: usize = 2 * STREAM_NAME_BYTES_MAX;
-/// The part of a full disk's reserve that stream commands may use, so that the rest is left for the
-/// trims of the log. Planned trims get half of it, and clients the rest.
-const RESERVE_BYTES: usize = 32 << 10;
-/// Size of an entry without its commands, and of a command that frees space; upper bounds.
-const ENTRY_BYTES: usize = 96;
-const FREEING_BYTES: usize = 49;
+/// How many stream commands of clients a leader accepts while the disk is full, and how many trims
+/// it plans by itself. With 150 bytes each they leave most of the disk's reserve to trims of the
+/// log.
+const ON_FULL_DISK_MAX: usize = 64;
 
 /// Stream commands that are not in the log yet.
 #[derive(Debug, Default)]
 pub struct StreamQueue {
     waiting: Waiting<(Submitter, StreamCommand)>,
     planned: Waiting<PlannedTrims>,
-    /// Bytes of the reserve that this leader has used since its disk became full.
-    reserve_used: usize,
+    /// Commands of clients that this leader has logged since the disk became full.
+    requested_on_full_disk: usize,
+    /// Planned trims that this leader has logged since the disk became full.
+    planned_on_full_disk: usize,
     /// Requests in the last draft that create a stream, with its name.
     creating: Vec<(RequestId, String)>,
     /// The highest stream id before the last draft.
@@ -87,23 +88,20 @@ impl Command for PlannedTrims {
 }
 
 impl StreamQueue {
-    /// Takes the space for one more command from the reserve, unless more than `most` would be
-    /// used.
-    fn reserve(&mut self, is_first: bool, most: usize) -> bool {
-        let used = self.reserve_used + FREEING_BYTES + if is_first { ENTRY_BYTES } else { 0 };
-        if used <= most {
-            self.reserve_used = used;
-        }
-        used <= most
-    }
-
     /// Adds the trims of the next plan that are still valid. They come first in the entry, so that
     /// no change of a retention precedes them.
-    fn draft_planned(&mut self, streams: &Streams, draft: &mut Draft, commands: &mut Vec<StreamCommand>) {
+    fn draft_planned(&mut self, tables: &Tables, draft: &mut Draft, commands: &mut Vec<StreamCommand>) {
         let Some((request, PlannedTrims(trims))) = self.planned.pop() else { return };
-        for PlannedTrim { id, retention, mark } in trims {
-            let is_valid = streams.latest(id).is_some_and(|row| row.retention() == retention);
-            if is_valid && (!draft.uses_reserve || self.reserve(commands.is_empty(), RESERVE_BYTES / 2)) {
+        for PlannedTrim { id, retention, read, mark } in trims {
+            let is_valid = tables.streams.latest(id).is_some_and(|row| row.retention() == retention)
+                && (read == 0 || tables.stream_cursors.latest().slowest(id) >= read);
+            // Only the stream that holds the front of the log can free space. A client's command
+            // needs one more planned trim to take effect.
+            let is_first =
+                tables.streams.latest(id).map(|row| row.mark().place.saturating_sub(1)) <= tables.streams.first_kept();
+            let is_worth_it = is_first && self.planned_on_full_disk < ON_FULL_DISK_MAX + self.requested_on_full_disk;
+            if is_valid && (!draft.uses_reserve || is_worth_it) {
+                self.planned_on_full_disk += usize::from(draft.uses_reserve);
                 commands.push(StreamCommand::Advance { id, mark });
             }
         }
@@ -135,25 +133,25 @@ impl Queue for StreamQueue {
         let ended = if may_end { streams.ended(*time_ms) } else { Vec::new() };
         let mut draft = Draft { uses_reserve: ctx.no_room().is_some(), ..Draft::default() };
         if !draft.uses_reserve {
-            self.reserve_used = 0;
+            (self.requested_on_full_disk, self.planned_on_full_disk) = (0, 0);
         }
         if ended.is_empty() && self.len() == 0 {
             return draft;
         }
         let mut commands = Vec::new();
-        self.draft_planned(streams, &mut draft, &mut commands);
+        self.draft_planned(tables, &mut draft, &mut commands);
         commands.extend(ended.iter().copied().map(StreamCommand::Drop));
         let mut judge = Judge::new(streams, ended);
         self.last_id = streams.last_id();
         // Older nodes do not know stream commands in `Trim` entries.
-        let reserve = if ctx.feature_level() >= STREAM_RETENTION_LEVEL { RESERVE_BYTES } else { 0 };
+        let most = if ctx.feature_level() >= STREAM_RETENTION_LEVEL { ON_FULL_DISK_MAX } else { 0 };
         for _ in 0..COMMANDS_MAX {
             let Some((request, (by, command))) = self.waiting.pop() else { break };
             let judged = if ctx.config.state_machine {
                 // An embedded node trims the log after its state machine's snapshots, which would
                 // delete the records of streams.
                 Err(embedded())
-            } else if draft.uses_reserve && !(command.frees_space() && self.reserve(commands.is_empty(), reserve)) {
+            } else if draft.uses_reserve && !(command.frees_space() && self.requested_on_full_disk < most) {
                 Err(Rejection::DiskFull)
             } else {
                 judge.judge(&by, &command)
@@ -169,6 +167,7 @@ impl Queue for StreamQueue {
                 }
                 _ => draft.replies.push((request, Answer::StreamChanged)),
             }
+            self.requested_on_full_disk += usize::from(draft.uses_reserve);
             commands.push(command);
         }
         draft.body = (!commands.is_empty()).then(|| encode_commands(&commands));

@@ -12,6 +12,7 @@ pub mod locks;
 pub mod retention;
 pub mod snapshot_catalogue;
 pub mod snapshot_files;
+pub mod stream_cursors;
 pub(crate) mod stream_entry;
 pub(crate) mod stream_front;
 pub(crate) mod stream_row;
@@ -19,6 +20,7 @@ pub mod streams;
 pub(crate) mod table;
 pub mod tokens;
 pub(crate) mod trims;
+pub mod work_queue;
 
 use graven_frame::{Frame, FrameError};
 
@@ -28,6 +30,7 @@ use cursors::Cursors;
 use keys::Keys;
 use locks::Locks;
 use snapshot_catalogue::SnapshotCatalogue;
+use stream_cursors::StreamCursors;
 use streams::Streams;
 use table::{LogTable, Replicated};
 use tokens::Tokens;
@@ -42,15 +45,25 @@ pub(crate) struct Tables {
     pub(crate) keys: Replicated<Keys>,
     pub(crate) locks: Replicated<Locks>,
     pub(crate) streams: Streams,
+    pub(crate) stream_cursors: Replicated<StreamCursors>,
 }
 
 impl Tables {
     /// All tables, in the order of their sections in a checkpoint.
-    fn all(&self) -> [&dyn LogTable; 7] {
-        [&self.trims, &self.cursors, &self.snapshots, &self.tokens, &self.keys, &self.locks, &self.streams]
+    fn all(&self) -> [&dyn LogTable; 8] {
+        [
+            &self.trims,
+            &self.cursors,
+            &self.snapshots,
+            &self.tokens,
+            &self.keys,
+            &self.locks,
+            &self.streams,
+            &self.stream_cursors,
+        ]
     }
 
-    fn all_mut(&mut self) -> [&mut dyn LogTable; 7] {
+    fn all_mut(&mut self) -> [&mut dyn LogTable; 8] {
         [
             &mut self.trims,
             &mut self.cursors,
@@ -59,6 +72,7 @@ impl Tables {
             &mut self.keys,
             &mut self.locks,
             &mut self.streams,
+            &mut self.stream_cursors,
         ]
     }
 
@@ -162,6 +176,7 @@ mod tests {
             tokens::TOKENS_MAX * (256 + SCOPE_QUERY_BYTES_MAX),
             keys::TOTAL_BYTES_MAX,
             locks::LOCKS_BYTES_MAX,
+            stream_cursors::STREAM_CURSORS_BYTES_MAX,
             streams::STREAMS_BYTES_MAX + streams::STREAMS_MAX * uncounted,
         ];
         // The trims are in the checkpoint's header; sessions and idempotency keys are no tables.

@@ -19,8 +19,8 @@
 //! 9. Advance: id (8), and the five fields of a [`Mark`] (8 each).
 //!
 //! Types 6 to 9 need feature level 7. Strings are prefixed with their length (2). A retention is
-//! its kind (1: 0 as the log, 1 forever, 2 by age), the age in milliseconds (8) and the size (8).
-//! Zero stands for an absent limit or time.
+//! its kind (1: 0 as the log, 1 forever, 2 by age, 3 until read), the age in milliseconds (8) and
+//! the size (8). Zero stands for an absent limit or time.
 
 use graven_frame::{Frame, FrameError, Kind};
 use graven_net::protocol::stream_retention::{StreamChanges, StreamRetention};

@@ -102,6 +102,7 @@ pub(super) fn put_retention(retention: &StreamRetention, out: &mut Vec<u8>) {
     out.push(match retention.keep {
         Keep::AsLog => 0,
         Keep::For(_) => 2,
+        Keep::UntilRead => 3,
         _ => 1,
     });
     out.extend(age_ms(retention).unwrap_or(0).to_le_bytes());
@@ -113,6 +114,7 @@ pub(super) fn read_retention(from: &mut Fields<'_>) -> Option<StreamRetention> {
         ([0], 0) => Keep::AsLog,
         ([1], 0) => Keep::Forever,
         ([2], ms) => Keep::For(Duration::from_millis(ms)),
+        ([3], 0) => Keep::UntilRead,
         _ => return None,
     };
     Some(StreamRetention { keep, keep_bytes: Some(from.u64()?).filter(|bytes| *bytes > 0) })

@@ -16,7 +16,9 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::ops::{Bound, Range};
 use std::sync::Arc;
 
+use crate::tables::stream_cursors::StreamCursors;
 use graven_frame::{Frame, FrameError, GROUP_HEADER_BYTES, Group, Kind, RECORD_HEADER_BYTES};
+use graven_net::protocol::stream_retention::Keep;
 use graven_net::protocol::streams::{STREAM_BIT, STREAM_TEXT_BYTES_MAX, STREAMS_LEVEL, StreamHead, is_of_stream};
 use graven_net::protocol::{ErrorCode, Failure};
 
@@ -106,6 +108,8 @@ pub(crate) struct Summary {
     ending: BTreeSet<(u64, u64)>,
     due: BTreeSet<(u64, u64)>,
     pins: BTreeSet<(u64, u64)>,
+    /// First offset and id of the streams that keep records until their cursors have passed them.
+    until_read: BTreeSet<(u64, u64)>,
 }
 
 impl Summary {
@@ -131,6 +135,7 @@ impl Summary {
         reorder(&mut self.ending, Stream::end_ms);
         reorder(&mut self.due, Stream::due_ms);
         reorder(&mut self.pins, Stream::pin);
+        reorder(&mut self.until_read, |row| (row.retention().keep == Keep::UntilRead).then(|| row.first_offset()));
     }
 }
 
@@ -227,9 +232,15 @@ impl Streams {
 
     /// At most `most` streams that need a [plan](crate::stream_trim) at `time_ms`, if the log
     /// starts at `log_first`. Those with the oldest records come first.
-    pub(crate) fn due(&self, time_ms: u64, log_first: u64, most: usize) -> Vec<Arc<Stream>> {
-        let Summary { due, pins, .. } = &self.summary;
-        let ids = due.range(..=(time_ms, u64::MAX)).chain(pins.range(..=(log_first, u64::MAX)));
+    pub(crate) fn due(
+        &self,
+        (time_ms, log_first): (u64, u64),
+        cursors: &StreamCursors,
+        most: usize,
+    ) -> Vec<Arc<Stream>> {
+        let Summary { due, pins, until_read, .. } = &self.summary;
+        let read = until_read.iter().filter(|(first, id)| cursors.slowest(*id) > *first);
+        let ids = due.range(..=(time_ms, u64::MAX)).chain(pins.range(..=(log_first, u64::MAX))).chain(read);
         // Plans use the visible row, so they wait while a change of its mark is in flight.
         let settled = |id: u64| self.get(id).filter(|row| self.latest(id).is_some_and(|it| it.mark() == row.mark()));
         let mut found: Vec<_> = ids.filter_map(|(_, id)| settled(*id)).collect();
@@ -571,7 +582,7 @@ impl LogTable for Streams {
 mod tests {
     use graven_frame::{Body, Chain, GroupBuilder, GroupHeaderSpec, HeaderSpec};
 
-    use graven_net::protocol::stream_retention::{Keep, StreamRetention};
+    use graven_net::protocol::stream_retention::StreamRetention;
     use graven_net::protocol::streams::{Producer, StreamAttributes, StreamSource};
 
     use super::*;

@@ -40,6 +40,24 @@ pub(super) fn judge(cluster: &ClusterFacts, now_ms: u64, found: &mut Found) {
     if let Some(front) = &cluster.front {
         log_front(front, found);
     }
+    cluster
+        .cursors
+        .iter()
+        .filter(|it| it.still_ms.min(it.lag_ms) >= STALLED_MS)
+        .for_each(|it| cursor_stalled(it, found));
+}
+
+/// A cursor is stalled if it has not moved for this long although records have been waiting.
+const STALLED_MS: u64 = 600_000;
+
+fn cursor_stalled(cursor: &graven_net::client::CursorInfo, found: &mut Found) {
+    let graven_net::client::CursorInfo { name, stream, offset, lag, still_ms, .. } = cursor;
+    let what = format!(
+        "the cursor {name} of {stream:?} has been at record {offset} for {} min, and {lag} records wait",
+        still_ms / 60_000
+    );
+    let advice = "`graven cursor info NAME --stream STREAM` shows who holds the record; start its consumer, or use `graven cursor skip` or `drop`";
+    found.add(Level::Warning, "cursor_stalled", None, what, advice);
 }
 
 /// Names the record that keeps the space of dropped and trimmed streams in use.

@@ -1,0 +1,134 @@
+//! Describes the cursors of streams: their lag, and their unfinished records.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+
+use graven_net::protocol::work::{CursorInfo, DescribeCursors, Unfinished};
+use graven_net::server::{Caller, Failure};
+use graven_net::tls::{Access, Scope};
+
+use super::ask::{Execute, look, look_linearizable};
+use super::errors::Refused;
+use super::rights::streams_of;
+use super::work::{allows, named, read, stream_of};
+use crate::node::context::NodeContext;
+use crate::range::now_ms;
+use crate::replica::Replica;
+use crate::replica::tables::streams::Stream;
+use crate::replica::tables::work_queue::{Delivery, State, UNFINISHED_MAX, WorkQueue};
+
+/// Cursors per page. The age of each one's lag takes a read of the log.
+const PAGE: usize = 256;
+
+type Found = Vec<(Arc<Stream>, CursorInfo)>;
+
+impl Execute for DescribeCursors {
+    const CHECKS_SCOPE: bool = true;
+
+    async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<(Vec<CursorInfo>, bool), Refused> {
+        let scope = caller.scope.clone();
+        let mut found = match self {
+            DescribeCursors::One(cursor) => {
+                let key = (stream_of(context, caller, &cursor).await?.info.id, cursor.name);
+                let find = move |replica: &Replica| {
+                    let (stream, queue) = (replica.streams().get(key.0)?, replica.stream_cursors().get(&key)?);
+                    let (stream, info) = describe(stream, &key.1, queue);
+                    Some((stream, CursorInfo { unfinished: queue.unfinished.iter().map(unfinished).collect(), ..info }))
+                };
+                Vec::from_iter(look_linearizable(context, find).await?)
+            }
+            DescribeCursors::List { stream, after } => {
+                if let Some(stream) = &stream {
+                    caller.check_stream(stream, Access::Read)?;
+                    named(context, stream).await?;
+                }
+                let after = after.map(|after| (after.stream, after.name)).unwrap_or_default();
+                look_linearizable(context, move |replica| list(replica, scope.as_deref(), stream.as_deref(), &after))
+                    .await?
+            }
+            DescribeCursors::Lagging => return Ok((lagging(context, scope).await?, false)),
+        };
+        let more = found.len() > PAGE;
+        found.truncate(PAGE);
+        Ok((with_ages(context, found).await?, more))
+    }
+}
+
+/// One more than a page of the cursors of one stream or all, behind the stream and cursor `after`.
+fn list(replica: &Replica, scope: Option<&Scope>, only: Option<&str>, after: &(String, String)) -> Found {
+    let current = replica.streams().named(only.unwrap_or(&after.0));
+    let later = streams_of(replica, (scope, Access::Read), "", &after.0).take_while(|_| only.is_none());
+    let streams = current.map(|stream| (stream, after.1.as_str())).into_iter().chain(later.map(|stream| (stream, "")));
+    let cursors = streams.flat_map(|(stream, after)| {
+        replica.stream_cursors().of_stream(stream.info.id, after).map(move |(name, queue)| (stream, name, queue))
+    });
+    let allowed = cursors.filter(|(stream, name, _)| scope.is_none_or(|scope| allows(scope, &stream.info.name, name)));
+    allowed.take(PAGE + 1).map(|(stream, name, queue)| describe(stream, name, queue)).collect()
+}
+
+/// A page of the cursors with the largest lag, as this node knows them.
+pub(crate) async fn lagging(context: &NodeContext, scope: Option<Arc<Scope>>) -> Result<Vec<CursorInfo>, Failure> {
+    let find = move |replica: &Replica| -> Found {
+        let all = replica
+            .stream_cursors()
+            .iter()
+            .filter_map(|((id, name), queue)| Some((replica.streams().get(*id)?, name, queue)));
+        let mut all: Vec<_> = all
+            .filter(|(stream, name, _)| scope.as_ref().is_none_or(|it| allows(it, &stream.info.name, name)))
+            .collect();
+        all.sort_by_cached_key(|(stream, _, queue)| {
+            std::cmp::Reverse(stream.info.next_offset.saturating_sub(queue.offset()))
+        });
+        all.into_iter().take(PAGE).map(|(stream, name, queue)| describe(stream, name, queue)).collect()
+    };
+    with_ages(context, look(context, find).await?).await
+}
+
+fn describe(stream: &Arc<Stream>, name: &str, queue: &WorkQueue) -> (Arc<Stream>, CursorInfo) {
+    let now_ms = now_ms();
+    let held = queue.unfinished.values().filter(|it| it.state == State::Held && it.until_ms > now_ms);
+    let info = CursorInfo {
+        name: name.to_owned(),
+        stream: stream.info.name.clone(),
+        offset: queue.offset(),
+        lag: stream.info.next_offset.saturating_sub(queue.next) + queue.unfinished.len() as u64,
+        still_ms: now_ms.saturating_sub(queue.moved_ms),
+        workers: held.map(|it| &it.holder).collect::<HashSet<_>>().len() as u64,
+        failed: queue.failed,
+        full: queue.unfinished.len() >= UNFINISHED_MAX,
+        ..CursorInfo::default()
+    };
+    (Arc::clone(stream), info)
+}
+
+fn unfinished((offset, it): (&u64, &Delivery)) -> Unfinished {
+    let state = match it.state {
+        State::Held => "held",
+        State::Waiting => "waiting",
+        State::Failed { .. } => "failed",
+    };
+    let (holder, error) = (it.holder.clone(), it.error.clone());
+    Unfinished {
+        offset: *offset,
+        state: state.to_owned(),
+        attempt: it.failures + 1,
+        holder,
+        since: it.since_ms,
+        until: it.until_ms,
+        error,
+    }
+}
+
+/// Fills in the age of each cursor's oldest unacknowledged record.
+async fn with_ages(context: &NodeContext, found: Found) -> Result<Vec<CursorInfo>, Failure> {
+    let mut infos = Vec::new();
+    for (stream, mut info) in found {
+        if info.offset < stream.info.next_offset {
+            // The time of a trimmed record is unknown. It is at least as old as the last move.
+            let oldest = read(context, stream, vec![(info.offset, 0)], 0).await?.found.pop();
+            info.lag_ms = oldest.map_or(info.still_ms, |record| now_ms().saturating_sub(record.timestamp));
+        }
+        infos.push(info);
+    }
+    Ok(infos)
+}

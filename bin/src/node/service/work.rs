@@ -1,0 +1,308 @@
+//! Cursors of streams and work queues; their rules are in [`crate::replica::tables::work_queue`].
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use graven_net::protocol::streams::StreamStart;
+use graven_net::protocol::work::{
+    CursorName, FinishWork, Finished, ManageCursor, Management, MoveCursor, Report, TakeWork, Taken, Terms, WorkRecord,
+};
+use graven_net::server::{Caller, ErrorCode, Failure};
+use graven_net::tls::{Access, Scope};
+use tokio::time::{Instant, timeout_at};
+
+use super::ask::{Execute, look, look_linearizable, submit};
+use super::dead_letters;
+use super::errors::Refused;
+use super::stream_feed::{first_offset, follow, unread};
+use crate::node::context::NodeContext;
+use crate::node::disk_calls::with_permit;
+use crate::range::now_ms;
+use crate::replica::Replica;
+use crate::replica::stream_cursor::{StreamCursor, StreamReadError, StreamStep};
+use crate::replica::tables::stream_cursors::{Applied, CursorChange, CursorCommand};
+use crate::replica::tables::streams::Stream;
+use crate::replica::tables::work_queue::TRIMMED;
+
+/// The most that the records of one take add up to, so that they fit into an operation's reply.
+const TAKE_BYTES_MAX: usize = 1900 << 10;
+/// How long a take waits for records.
+const TAKE_WAIT: Duration = Duration::from_secs(1);
+/// A waiting take is woken by appends. It checks for redeliveries at this interval.
+const CHECK_EVERY: Duration = Duration::from_millis(100);
+
+/// Whether a restricted caller may use a cursor: all of a stream that it may change, and those that
+/// it was given of a stream that it may read.
+pub(super) fn allows(scope: &Scope, stream: &str, cursor: &str) -> bool {
+    let is_given = scope.cursors.iter().any(|given| given == cursor);
+    scope.allows_stream(stream, if is_given { Access::Read } else { Access::Write })
+}
+
+/// Checks the caller's right to a cursor, and looks up its stream.
+pub(super) async fn stream_of(
+    context: &NodeContext,
+    caller: &Caller,
+    cursor: &CursorName,
+) -> Result<Arc<Stream>, Failure> {
+    let CursorName { stream, name } = cursor;
+    caller.check_scope(|scope| allows(scope, stream, name), || format!("use the cursor {name:?} of {stream:?}"))?;
+    named(context, stream).await
+}
+
+/// The stream with this name. Asks the leader only if this node does not know it.
+pub(super) async fn named(context: &NodeContext, name: &str) -> Result<Arc<Stream>, Failure> {
+    let owned = name.to_owned();
+    let find = move |replica: &Replica| replica.streams().named(&owned).filter(|it| !it.info.is_dropped).cloned();
+    if let Some(stream) = look(context, find.clone()).await? {
+        return Ok(stream);
+    }
+    let found = look_linearizable(context, find).await?;
+    found.ok_or_else(|| Failure::refused(ErrorCode::NotFound, format!("there is no stream {name:?}")))
+}
+
+/// Submits a change of the cursor `name` of `stream`; leader only.
+pub(super) async fn change(
+    context: &NodeContext,
+    caller: &Caller,
+    (stream, name): (&Stream, &str),
+    change: CursorChange,
+) -> Result<Applied, Refused> {
+    Ok(submit(context, caller, CursorCommand::new(stream.info.id, name.to_owned(), change)).await?.typed()?)
+}
+
+/// The offset that `start` stands for in the stream with this name, including all acknowledged
+/// appends.
+async fn resolve(context: &NodeContext, name: &str, start: StreamStart) -> Result<u64, Failure> {
+    if let StreamStart::Offset(offset) = start {
+        return Ok(offset);
+    }
+    look_linearizable(context, |_| ()).await?;
+    let (stream, reader, first) =
+        (named(context, name).await?, context.reader.clone(), context.view.borrow().first_offset);
+    let found =
+        with_permit(&context.disk_reads.old, move || StreamCursor::open(&reader, &stream, first, start)).await?;
+    Ok(found.map_err(|error| unread(context, &error))?.1)
+}
+
+impl Execute for MoveCursor {
+    const CHECKS_SCOPE: bool = true;
+
+    async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<(u64, bool), Refused> {
+        let (MoveCursor::Create { cursor, .. } | MoveCursor::Advance { cursor, .. }) = &self;
+        let stream = stream_of(context, caller, cursor).await?;
+        let wanted = match self {
+            MoveCursor::Create { start, .. } => CursorChange::Create(resolve(context, &cursor.stream, start).await?),
+            MoveCursor::Advance { offset, expected, .. } => CursorChange::Advance { offset, expected },
+        };
+        let applied = change(context, caller, (&stream, &cursor.name), wanted).await?;
+        if matches!(self, MoveCursor::Advance { offset, expected: Some(_), .. } if offset != applied.offset) {
+            let message = format!("something else has moved the cursor {:?} to {}", cursor.name, applied.offset);
+            return Err(Failure::refused(ErrorCode::Conflict, message).with("offset", applied.offset).into());
+        }
+        Ok((applied.offset, applied.is_new))
+    }
+}
+
+impl Execute for ManageCursor {
+    const CHECKS_SCOPE: bool = true;
+
+    async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<u64, Refused> {
+        let ManageCursor(cursor, management) = self;
+        let stream = stream_of(context, caller, &cursor).await?;
+        let wanted = match management {
+            Management::Set(start) => CursorChange::Set(resolve(context, &cursor.stream, start).await?),
+            Management::Drop => CursorChange::Drop,
+            Management::Retry(offsets) => CursorChange::Retry(offsets),
+            Management::Skip(offsets) => return skip(context, caller, (&stream, &cursor.name), offsets).await,
+        };
+        Ok(change(context, caller, (&stream, &cursor.name), wanted).await?.offset)
+    }
+}
+
+/// Moves records to the dead letters. Returns the cursor's offset afterwards.
+async fn skip(
+    context: &NodeContext,
+    caller: &Caller,
+    cursor: (&Stream, &str),
+    mut offsets: Vec<u64>,
+) -> Result<u64, Refused> {
+    offsets.sort_unstable();
+    let (key, end) = ((cursor.0.info.id, cursor.1.to_owned()), cursor.0.info.next_offset);
+    let next = {
+        let key = key.clone();
+        look_linearizable(context, move |replica| replica.stream_cursors().get(&key).map(|queue| queue.next)).await?
+    };
+    // Each skipped record at the cursor's next offset makes the following one the next.
+    let reach = next
+        .map_or(u64::MAX, |next| offsets.iter().fold(next, |next, offset| next + u64::from(*offset == next)).min(end));
+    if let Some(early) = offsets.last().filter(|last| **last >= reach) {
+        let message = format!("nothing was skipped: the cursor has not reached record {early}");
+        return Err(Failure::refused(ErrorCode::OutOfRange, message).into());
+    }
+    let error = format!("skipped by {}", caller.name);
+    let skipped = change(context, caller, cursor, CursorChange::Skip { offsets, error, end }).await?;
+    // If this fails, the leader's loop moves them.
+    Ok(dead_letters::move_all(context, &key).await.ok().flatten().unwrap_or(skipped.offset))
+}
+
+impl Execute for FinishWork {
+    const CHECKS_SCOPE: bool = true;
+
+    async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<Finished, Refused> {
+        let FinishWork { cursor, hold, offsets, report } = self;
+        let stream = stream_of(context, caller, &cursor).await?;
+        Ok(change(context, caller, (&stream, &cursor.name), CursorChange::Report { hold, offsets, report })
+            .await?
+            .finished)
+    }
+}
+
+impl Execute for TakeWork {
+    const CHECKS_SCOPE: bool = true;
+
+    async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<Taken, Refused> {
+        let TakeWork { cursor, mut terms, waits } = self;
+        terms.worker =
+            if terms.worker.is_empty() { caller.name.to_string() } else { format!("{}/{}", caller.name, terms.worker) };
+        let stream = stream_of(context, caller, &cursor).await?;
+        let taken = take(context, caller, (&stream, &cursor), &terms).await?;
+        let is_done = !waits || taken.is_drained || !taken.records.is_empty();
+        if is_done || !wait(context, (&stream, &cursor.name), Instant::now() + TAKE_WAIT).await? {
+            return Ok(taken);
+        }
+        take(context, caller, (&stream, &cursor), &terms).await
+    }
+}
+
+/// Waits until this node's state has records for a take. Returns `false` at the time `until`.
+pub(super) async fn wait(
+    context: &NodeContext,
+    (stream, name): (&Stream, &str),
+    until: Instant,
+) -> Result<bool, Failure> {
+    let (key, mut followed) = ((stream.info.id, name.to_owned()), follow(context, stream.info.id).await?);
+    while Instant::now() < until {
+        let (key, end) =
+            (key.clone(), followed.stream.borrow_and_update().as_ref().map_or(0, |it| it.info.next_offset));
+        // A take reports that the cursor is gone.
+        let has_work =
+            move |replica: &Replica| replica.stream_cursors().get(&key).is_none_or(|it| it.has_work(end, now_ms()));
+        if look(context, has_work).await? {
+            return Ok(true);
+        }
+        let _ = timeout_at(until.min(Instant::now() + CHECK_EVERY), followed.stream.changed()).await;
+    }
+    Ok(false)
+}
+
+/// Takes records and reads them.
+async fn take(
+    context: &NodeContext,
+    caller: &Caller,
+    (stream, cursor): (&Stream, &CursorName),
+    terms: &Terms,
+) -> Result<Taken, Refused> {
+    let (at, id, mut first) = ((stream, cursor.name.as_str()), stream.info.id, 0);
+    loop {
+        let Applied { hold, taken, offset, .. } =
+            change(context, caller, at, CursorChange::Take { terms: terms.clone(), first, end: 0 }).await?;
+        if taken.is_empty() {
+            let is_drained = stream.info.is_closed && offset == stream.info.next_offset;
+            return Ok(Taken { is_drained, ..Taken::default() });
+        }
+        // A failure from here on is not a refusal: the records are held until the lease ends.
+        let unknown = |failure| Failure { outcome: graven_net::server::Outcome::Unknown, ..failure };
+        let stream = look(context, move |replica| replica.streams().get(id).cloned()).await.map_err(unknown)?;
+        let stream = stream.ok_or_else(super::stream_feed::gone)?;
+        let Records { mut found, trimmed, mut left } =
+            read(context, Arc::clone(&stream), taken, TAKE_BYTES_MAX).await.map_err(unknown)?;
+        let mut skipped = (trimmed, TRIMMED);
+        if found.first().is_some_and(|record| size(record) > TAKE_BYTES_MAX) {
+            left.append(&mut skipped.0);
+            skipped = (found.drain(..).map(|record| record.offset).collect(), "too large for a work queue");
+        }
+        if !left.is_empty() {
+            change(context, caller, at, CursorChange::Report { hold, offsets: left, report: Report::Release(0) })
+                .await?;
+        }
+        if let (offsets @ [_, ..], error) = (&skipped.0[..], skipped.1) {
+            change(
+                context,
+                caller,
+                at,
+                CursorChange::Skip { offsets: offsets.to_vec(), error: error.to_owned(), end: 0 },
+            )
+            .await?;
+        }
+        if !found.is_empty() {
+            return Ok(Taken { hold, records: found, is_drained: false });
+        }
+        // The table does not know what trims of the whole log have removed.
+        first = first_offset(context, stream).await?;
+    }
+}
+
+/// The result of [`read`]. Each requested offset is in one of the lists.
+#[derive(Default)]
+pub(super) struct Records {
+    pub(super) found: Vec<WorkRecord>,
+    pub(super) trimmed: Vec<u64>,
+    /// Beyond the limit of size.
+    pub(super) left: Vec<u64>,
+}
+
+/// Upper bound of a record's size in a reply.
+fn size(record: &WorkRecord) -> usize {
+    record.meta.len() + record.payload.len() + 40
+}
+
+/// Reads the committed records with the `wanted` offsets, which ascend, and gives each its attempt.
+/// Reads one record at least, and further ones up to `max_bytes` in all.
+pub(super) async fn read(
+    context: &NodeContext,
+    stream: Arc<Stream>,
+    wanted: Vec<(u64, u32)>,
+    max_bytes: usize,
+) -> Result<Records, Failure> {
+    let (reader, first) = (context.reader.clone(), context.view.borrow().first_offset);
+    let read = move || -> Result<Records, StreamReadError> {
+        let (mut records, mut bytes, mut wanted) = (Records::default(), 0, wanted.into_iter().peekable());
+        let mut cursor = None::<StreamCursor>;
+        while let Some((offset, _)) = wanted.peek().copied().filter(|_| bytes <= max_bytes) {
+            let cursor = match cursor.take().filter(|cursor| cursor.next_offset() == offset) {
+                Some(next) => cursor.insert(next),
+                None => cursor.insert(StreamCursor::open(&reader, &stream, first, StreamStart::Offset(offset))?.0),
+            };
+            let frames = match cursor.read(&reader, &stream, first, 1)? {
+                StreamStep::Frames(frames) if frames.is_empty() => break,
+                StreamStep::Frames(frames) => frames,
+                StreamStep::Trimmed { to, .. } => {
+                    records.trimmed.extend(std::iter::from_fn(|| wanted.next_if(|(at, _)| *at < to)).map(|(at, _)| at));
+                    continue;
+                }
+            };
+            for frame in frames {
+                let (timestamp, last) = (frame.header().timestamp_ms, wanted.clone().last().map_or(0, |(at, _)| at));
+                for (offset, record) in frame.records().flatten().take_while(|(at, _)| *at <= last) {
+                    let Some((_, attempt)) = wanted.next_if(|(at, _)| *at == offset) else { continue };
+                    let record = WorkRecord {
+                        offset,
+                        timestamp,
+                        attempt,
+                        meta: record.meta().into(),
+                        payload: record.payload().into(),
+                    };
+                    bytes += size(&record);
+                    if bytes <= max_bytes || records.found.is_empty() {
+                        records.found.push(record)
+                    } else {
+                        records.left.push(offset)
+                    }
+                }
+            }
+        }
+        records.left.extend(wanted.map(|(offset, _)| offset));
+        Ok(records)
+    };
+    with_permit(&context.disk_reads.old, read).await?.map_err(|error| unread(context, &error))
+}

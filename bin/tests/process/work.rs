@@ -1,0 +1,207 @@
+//! Cursors of streams and work queues, on real processes.
+
+use std::collections::BTreeSet;
+use std::io::Read as _;
+use std::path::Path;
+use std::process::{Child, Stdio};
+
+use rustix::process::Signal;
+use serde_json::{Value, json};
+
+use crate::common::{Dev, PATIENCE, connect, signal, wait_for, wait_for_exit};
+
+/// A process that is killed when the test ends.
+pub(crate) struct Running(pub(crate) Child);
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+impl Running {
+    fn signal(&self, which: Signal) {
+        signal(self.0.id() as i32, which);
+    }
+}
+
+fn cluster(nodes: u16, records: u64) -> Dev {
+    let dev = Dev::start(nodes, &[]);
+    let lines: String = (0..records).map(|number| format!("{number}\n")).collect();
+    dev.run_with(&["append", "--stream", "orders"], lines.as_bytes()).expect(0);
+    dev
+}
+
+fn work<'a>(options: &[&'a str], script: &'a str) -> Vec<&'a str> {
+    [&["work", "orders", "--cursor", "billing"], options, &["--", "sh", "-c", script]].concat()
+}
+
+/// Starts a worker whose shell script runs in `dir`.
+fn worker(dev: &Dev, dir: &Path, options: &[&str], script: &str) -> Running {
+    Running(dev.command(&work(options, script)).current_dir(dir).stdin(Stdio::null()).spawn().expect("it starts"))
+}
+
+/// The state of the cursor; `null` while it is missing or there is no leader.
+fn info(dev: &Dev) -> Value {
+    serde_json::from_slice(&dev.run(&["cursor", "info", "billing", "--stream", "orders", "--json"]).stdout)
+        .unwrap_or_default()
+}
+
+fn wait_for_offset(dev: &Dev, offset: u64) {
+    wait_for(&format!("the cursor at {offset}"), || (info(dev)["offset"] == offset).then_some(()));
+}
+
+fn handled(dir: &Path) -> Vec<u64> {
+    std::fs::read_to_string(dir.join("done")).unwrap_or_default().lines().filter_map(|line| line.parse().ok()).collect()
+}
+
+fn dead_letters(dev: &Dev) -> Vec<(String, Value)> {
+    let text = dev.run(&["read", "--stream", "orders/failed", "--format", "json"]).expect(0).text();
+    let letter = |line: &str| {
+        let record: Value = serde_json::from_str(line).ok()?;
+        Some((record["text"].as_str()?.to_owned(), serde_json::from_str(record["meta"].as_str()?).ok()?))
+    };
+    text.lines().map(|line| letter(line).expect("a dead letter")).collect()
+}
+
+#[test]
+fn every_record_is_handled_while_workers_and_the_leader_are_killed() {
+    let (dev, dir) = (cluster(3, 300), tempfile::tempdir().expect("a directory"));
+    // The commands stall after 100 records, until the faults have happened.
+    let script = "while [ $GRAVEN_OFFSET -ge 100 ] && [ ! -e go ] && [ -e done ]; do sleep 0.05; done; cat >> done";
+    let start = || worker(&dev, dir.path(), &["--lease", "3s", "--retry", "10ms", "--batch", "5"], script);
+    let (killed, stopped, _survivor) = (start(), start(), start());
+    wait_for("three busy workers", || Some(info(&dev)).filter(|it| it["workers"] == 3 && it["offset"] == 100));
+    drop(killed);
+    stopped.signal(Signal::STOP);
+    dev.kill(&dev.leader());
+    std::fs::write(dir.path().join("go"), "").expect("a file");
+    wait_for_offset(&dev, 300);
+    stopped.signal(Signal::CONT);
+    let done = handled(dir.path());
+    assert_eq!(BTreeSet::from_iter(done.iter().copied()), (0..300).collect());
+    assert_eq!(done.iter().filter(|number| **number < 100).count(), 100, "no needless redelivery");
+    assert_eq!(info(&dev)["failed"], 0);
+}
+
+#[test]
+fn a_record_that_always_fails_leaves_its_batch_and_can_be_handled_later() {
+    let (dev, dir) = (cluster(1, 10), tempfile::tempdir().expect("a directory"));
+    dev.run(&["stream", "close", "orders"]).expect(0);
+    let script =
+        "all=$(cat); if echo \"$all\" | grep -qx 7; then echo no customer >&2; exit 1; fi; echo \"$all\" >> done";
+    let mut running = worker(&dev, dir.path(), &["--batch", "4", "--attempts", "2", "--retry", "10ms"], script);
+    assert!(wait_for_exit(&mut running.0, PATIENCE).success(), "a closed stream ends its workers");
+    assert_eq!(BTreeSet::from_iter(handled(dir.path())), (0..10).filter(|number| *number != 7).collect());
+    let [(text, meta)] = &dead_letters(&dev)[..] else { panic!("not one dead letter") };
+    assert_eq!((text.as_str(), &meta["offset"], &meta["attempts"]), ("7", &json!(7), &json!(2)));
+    assert_eq!((&meta["cursor"], &meta["error"]), (&json!("billing"), &json!("no customer")));
+
+    dev.run(&work(&["--failed"], "exit 1")).expect(4);
+    assert_eq!(dev.run(&["work", "orders", "--cursor", "other", "--failed", "--", "cat"]).expect(0).text(), "");
+    assert_eq!(dev.run(&work(&["--failed"], "echo $GRAVEN_OFFSET; cat")).expect(0).text(), "7\n7\n");
+    assert_eq!(dev.run(&work(&["--failed"], "cat")).expect(0).text(), "");
+}
+
+#[test]
+fn an_operator_finds_skips_replays_and_removes() {
+    let (dev, dir) = (cluster(1, 3), tempfile::tempdir().expect("a directory"));
+    let script = "if [ $GRAVEN_OFFSET = 1 ] && [ ! -e fixed ]; then echo stuck >&2; exit 1; fi; cat >> done";
+    let mut running = worker(&dev, dir.path(), &["--retry", "1h"], script);
+    let found = wait_for("a blocked cursor", || {
+        Some(info(&dev)).filter(|it| it["lag"] == 1 && it["unfinished"][0]["error"] == "stuck")
+    });
+    assert_eq!((&found["offset"], &found["unfinished"][0]["state"]), (&json!(1), &json!("waiting")));
+    assert!(dev.run(&["status"]).expect(0).text().contains("billing"));
+    let cursor = |args: &[&str]| dev.run(&[&["cursor"], args, &["--stream", "orders"]].concat());
+    cursor(&["retry", "billing"]).expect(0);
+    wait_for("a second failure", || (info(&dev)["unfinished"][0]["attempt"] == 3).then_some(()));
+    cursor(&["skip", "billing", "3"]).expect(4);
+    cursor(&["skip", "billing", "1"]).expect(0);
+    wait_for_offset(&dev, 3);
+    assert_eq!(dead_letters(&dev).len(), 1);
+
+    std::fs::write(dir.path().join("fixed"), "").expect("a file");
+    cursor(&["set", "billing", "@-1h"]).expect(0);
+    wait_for("the replay", || (handled(dir.path()) == [0, 2, 0, 1, 2]).then_some(()));
+    cursor(&["drop", "billing"]).expect(0);
+    assert_eq!(wait_for_exit(&mut running.0, PATIENCE).code(), Some(4));
+}
+
+#[test]
+fn handled_records_are_freed_and_trimmed_ones_are_reported() {
+    let (dev, dir) = (cluster(1, 10), tempfile::tempdir().expect("a directory"));
+    dev.run(&["stream", "set", "orders", "--keep", "until-read"]).expect(0);
+    for (cursor, offset) in [("billing", "0"), ("slow", "8")] {
+        dev.run(&["cursor", "advance", cursor, offset, "--stream", "orders"]).expect(0);
+    }
+    dev.run(&["stream", "trim", "orders", "--before", "2"]).expect(0);
+    dev.run(&["trim", "--before", "4"]).expect(0);
+    let _running = worker(&dev, dir.path(), &[], "cat >> done");
+    wait_for_offset(&dev, 10);
+    assert_eq!(handled(dir.path()), [4, 5, 6, 7, 8, 9]);
+    assert_eq!(info(&dev)["failed"], 4);
+    assert_eq!(dead_letters(&dev)[0].1["trimmed"]["from"], 0);
+    wait_for("a trim", || (dev.run(&["read", "--stream", "orders"]).text() == "8\n9\n").then_some(()));
+}
+
+#[test]
+fn read_commits_only_what_has_left_the_pipe() {
+    let dev = cluster(1, 10);
+    let read = ["read", "--stream", "orders", "--cursor", "billing"];
+    let follow = || {
+        Running(dev.command(&[&read[..], &["--follow"]].concat()).stdout(Stdio::piped()).spawn().expect("it starts"))
+    };
+    let mut reader = follow();
+    // Three records, and the fourth without its line feed.
+    reader.0.stdout.as_mut().expect("a pipe").read_exact(&mut [0; 7]).expect("records");
+    wait_for_offset(&dev, 3);
+    drop(reader.0.stdout.take());
+    assert!(wait_for_exit(&mut reader.0, PATIENCE).success());
+    assert_eq!(dev.run(&[&read[..], &["--count", "2"]].concat()).expect(0).text(), "3\n4\n");
+
+    let mut reader = follow();
+    reader.0.stdout.as_mut().expect("a pipe").read_exact(&mut [0; 2]).expect("a record");
+    wait_for_offset(&dev, 6);
+    dev.run(&["cursor", "set", "billing", "start", "--stream", "orders"]).expect(0);
+    reader.0.stdout.as_mut().expect("a pipe").read_exact(&mut [0; 2]).expect("a record");
+    assert_eq!(wait_for_exit(&mut reader.0, PATIENCE).code(), Some(4));
+
+    assert_eq!(dev.run(&["read", "--cursor", "all", "--from", "-2"]).expect(0).text(), "8\n9\n");
+    assert_eq!(dev.run(&["read", "--cursor", "all"]).expect(0).text(), "");
+}
+
+#[test]
+fn a_read_continues_behind_an_id_only_if_that_record_is_still_there() {
+    let dev = cluster(1, 3);
+    let first = dev.run(&["read", "--stream", "orders", "--count", "1", "--format", "json"]).expect(0).stdout;
+    let id = serde_json::from_slice::<Value>(&first).expect("JSON")["id"].as_str().expect("an id").to_owned();
+    let after = || dev.run(&["read", "--stream", "orders", "--after", &id]);
+    assert_eq!(after().expect(0).text(), "1\n2\n");
+    dev.run(&["stream", "drop", "orders"]).expect(0);
+    dev.run_with(&["append", "--stream", "orders"], b"a\nb\n").expect(0);
+    assert_eq!(after().expect(4).text(), "");
+}
+
+#[test]
+fn a_task_survives_a_restart_and_is_released_when_dropped() {
+    let mut dev = cluster(3, 2);
+    let runtime =
+        tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().expect("a runtime");
+    let mut work =
+        runtime.block_on(async { connect(&dev.client).await.stream("orders").work("billing").await }).expect("a queue");
+    let task = runtime.block_on(work.next()).expect("a task").expect("taken");
+    let held = info(&dev)["unfinished"].clone();
+    dev.stop();
+    dev.resume(&[]).expect("the cluster starts again");
+    assert_eq!(wait_for("a leader", || info(&dev).get("unfinished").cloned())[0]["since"], held[0]["since"]);
+    runtime.block_on(async {
+        let second = work.next().await.expect("a task").expect("taken");
+        assert_eq!((task.offset, second.offset), (0, 1));
+        task.ack().await.expect("still held");
+        drop(second);
+        let again = work.next().await.expect("a task").expect("taken");
+        assert_eq!((again.offset, again.attempt, &again.payload[..]), (1, 1, &b"1"[..]));
+    });
+}

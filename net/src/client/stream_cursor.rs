@@ -1,0 +1,100 @@
+//! Cursors of streams.
+
+use std::sync::Arc;
+
+use super::call::if_supported;
+use super::streams::stream_start;
+use super::{Client, Inner, RequestError, Start};
+use crate::protocol::work::{CursorInfo, CursorName, DescribeCursors, ManageCursor, Management, MoveCursor};
+
+/// A named position in a stream, stored by the cluster: the first record that its consumer has not
+/// acknowledged. See [`NamedStream::cursor`](super::NamedStream::cursor).
+///
+/// It works like a [`Cursor`](super::Cursor) of the log, and is also the state of a
+/// [work queue](super::Work). It is dropped with its stream.
+///
+/// # Errors
+/// All methods fail with `not_found` if there is no such stream, `usage` for an invalid name,
+/// `forbidden`, and `unavailable` or `timeout` without a leader or below feature level 7.
+#[derive(Debug, Clone)]
+pub struct StreamCursor {
+    pub(super) inner: Arc<Inner>,
+    pub(super) name: CursorName,
+}
+
+#[allow(clippy::missing_errors_doc, reason = "the type lists the errors of all methods")]
+impl StreamCursor {
+    /// The cursor's offset; `None` if it does not exist. Linearizable.
+    pub async fn get(&self) -> Result<Option<u64>, RequestError> {
+        Ok(self.info().await?.map(|info| info.offset))
+    }
+
+    /// The cursor's lag and unfinished records; `None` if it does not exist. Linearizable.
+    pub async fn info(&self) -> Result<Option<CursorInfo>, RequestError> {
+        Ok(self.inner.run(&DescribeCursors::One(self.name.clone())).await?.0.pop())
+    }
+
+    /// Creates the cursor at `start` unless it exists. Returns its offset, and whether it is new.
+    pub async fn create(&self, start: Start) -> Result<(u64, bool), RequestError> {
+        Ok(self.inner.run(&MoveCursor::Create { cursor: self.name.clone(), start: stream_start(&start) }).await?)
+    }
+
+    /// Moves the cursor forward to `offset`, or creates it there. Returns its offset, which may be
+    /// higher. Safe to repeat. Fails with `out_of_range` beyond the end of the stream.
+    pub async fn advance(&self, offset: u64) -> Result<u64, RequestError> {
+        Ok(self.inner.run(&MoveCursor::Advance { cursor: self.name.clone(), offset, expected: None }).await?.0)
+    }
+
+    /// Moves the cursor from `expected` forward to `offset`. Safe to repeat. Fails with `conflict`
+    /// if something else has moved it.
+    pub async fn advance_from(&self, expected: u64, offset: u64) -> Result<(), RequestError> {
+        self.inner.run(&MoveCursor::Advance { cursor: self.name.clone(), offset, expected: Some(expected) }).await?;
+        Ok(())
+    }
+
+    /// Moves the cursor anywhere, or creates it. Running workers continue from there. Returns its
+    /// offset. Needs the role admin, as do all following methods.
+    pub async fn set(&self, start: Start) -> Result<u64, RequestError> {
+        self.manage(Management::Set(stream_start(&start))).await
+    }
+
+    /// Deletes the cursor, which ends its workers. Returns its last offset.
+    pub async fn remove(&self) -> Result<u64, RequestError> {
+        self.manage(Management::Drop).await
+    }
+
+    /// Moves up to 1,000 unfinished records to the stream `STREAM/failed`, whoever holds them.
+    /// Returns the cursor's offset.
+    pub async fn skip(&self, offsets: &[u64]) -> Result<u64, RequestError> {
+        self.manage(Management::Skip(offsets.to_vec())).await
+    }
+
+    /// Gives out now the records that wait for redelivery; all of them if `offsets` is empty.
+    /// Returns the cursor's offset.
+    pub async fn retry(&self, offsets: &[u64]) -> Result<u64, RequestError> {
+        self.manage(Management::Retry(offsets.to_vec())).await
+    }
+
+    async fn manage(&self, management: Management) -> Result<u64, RequestError> {
+        Ok(self.inner.run(&ManageCursor(self.name.clone(), management)).await?)
+    }
+}
+
+impl Client {
+    /// The cursors of one stream, or of all streams, sorted by stream and name.
+    ///
+    /// # Errors
+    /// As for a [`StreamCursor`].
+    pub async fn stream_cursors(&self, stream: Option<&str>) -> Result<Vec<CursorInfo>, RequestError> {
+        let mut all: Vec<CursorInfo> = Vec::new();
+        loop {
+            let after = all.last().map(|last| CursorName { stream: last.stream.clone(), name: last.name.clone() });
+            let request = DescribeCursors::List { stream: stream.map(str::to_owned), after };
+            let (page, more) = if_supported(self.inner.run(&request).await)?.unwrap_or_default();
+            all.extend(page);
+            if !more {
+                return Ok(all);
+            }
+        }
+    }
+}

@@ -1,0 +1,233 @@
+//! Work queues: the records of a stream, distributed over workers.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep_until, timeout_at};
+
+use super::{RequestError, Start, StreamCursor};
+use crate::protocol::work::{FinishWork, Finished, Report, TakeWork, Terms, WorkRecord};
+use crate::protocol::{ErrorCode, Failure};
+
+/// Settings of a [`Work`].
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct WorkOptions {
+    /// Where the cursor is created if it does not exist. The default is the beginning.
+    pub start: Start,
+    /// The most records in a task, up to 1,000. The default is 1.
+    pub batch: u32,
+    /// How long the records of a dead worker stay reserved: 1 s to 1 h. The default is a minute.
+    pub lease: Duration,
+    /// After this many failures a record moves to `STREAM/failed`. The default is 12.
+    pub attempts: u32,
+    /// The delay after a record's first failure. It doubles each time. The default is a second.
+    pub retry: Duration,
+    /// Shown to operators as part of the holder of a record; at most 100 bytes.
+    pub name: String,
+}
+
+impl Default for WorkOptions {
+    fn default() -> WorkOptions {
+        let Terms { max, lease_ms, attempts, retry_ms, .. } = Terms::default();
+        let (lease, retry) = (Duration::from_millis(lease_ms), Duration::from_millis(retry_ms));
+        WorkOptions { start: Start::Beginning, batch: max, lease, attempts, retry, name: "worker".to_owned() }
+    }
+}
+
+/// A worker of a work queue. All workers with the same cursor share the stream's records. Delivery
+/// is at least once. Needs the role append.
+///
+/// ```no_run
+/// # use graven_net::client::Client;
+/// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
+/// let mut work = client.stream("orders").work("billing").await?;
+/// while let Some(task) = work.next().await {
+///     let task = task?;
+///     println!("{}: {:?}", task.id(), task.payload);
+///     task.ack().await?;
+/// }
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Debug)]
+pub struct Work {
+    cursor: StreamCursor,
+    terms: Terms,
+}
+
+impl Work {
+    pub(super) fn new(cursor: StreamCursor, options: &WorkOptions) -> Work {
+        static WORKERS: AtomicU64 = AtomicU64::new(0);
+        let WorkOptions { batch, lease, attempts, retry, name, .. } = options;
+        let worker = format!("{name}-{}-{:08x}", WORKERS.fetch_add(1, Ordering::Relaxed), rand::random::<u32>());
+        let terms = Terms {
+            max: *batch,
+            lease_ms: milliseconds(*lease),
+            attempts: *attempts,
+            retry_ms: milliseconds(*retry),
+            worker,
+            take: 1,
+        };
+        Work { cursor, terms }
+    }
+
+    /// Waits for the next task. Returns `None` when the stream is closed and all its records are
+    /// acknowledged. After `unavailable` or `timeout` it can be called again; `not_found` means
+    /// that the cursor or the stream was dropped.
+    ///
+    /// # Cancel safety
+    /// The next call returns the records that a cancelled one has taken.
+    pub async fn next(&mut self) -> Option<Result<Task, RequestError>> {
+        loop {
+            match self.take(true).await {
+                Ok((None, false)) => {}
+                Ok((task, _)) => return task.map(Ok),
+                Err(error) => return Some(Err(error)),
+            }
+        }
+    }
+
+    /// Returns a task if records are available now, or within a second if `waits`. Also returns
+    /// whether the stream is closed and all its records are acknowledged.
+    ///
+    /// # Errors
+    /// As [`Work::next`].
+    pub async fn take(&mut self, waits: bool) -> Result<(Option<Task>, bool), RequestError> {
+        let (mut asked, lease) = (Instant::now(), Duration::from_millis(self.terms.lease_ms));
+        let request = TakeWork { cursor: self.cursor.name.clone(), terms: self.terms.clone(), waits };
+        let mut taken = self.cursor.inner.run(&request).await?;
+        // This worker counts the lease from its request. If the request has waited for much of that
+        // time, repeating it renews the lease.
+        if !taken.records.is_empty() && asked.elapsed() > lease / 4 {
+            asked = Instant::now();
+            taken = self.cursor.inner.run(&TakeWork { waits: false, ..request }).await?;
+        }
+        if taken.records.is_empty() {
+            return Ok((None, taken.is_drained));
+        }
+        self.terms.take += 1;
+        let offsets = taken.records.iter().map(|record| record.offset).collect();
+        let hold = Hold { cursor: self.cursor.clone(), number: taken.hold, offsets };
+        let (tell, lost) = watch::channel(());
+        let extender = tokio::spawn(hold.clone().extend(asked, lease, tell));
+        Ok((Some(Task { records: taken.records, hold: Some(hold), extender, lost }), false))
+    }
+}
+
+fn milliseconds(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+}
+
+#[derive(Debug, Clone)]
+struct Hold {
+    cursor: StreamCursor,
+    number: u64,
+    offsets: Vec<u64>,
+}
+
+impl Hold {
+    async fn report(&self, report: Report) -> Result<Finished, Failure> {
+        let (cursor, offsets) = (self.cursor.name.clone(), self.offsets.clone());
+        self.cursor.inner.run(&FinishWork { cursor, hold: self.number, offsets, report }).await
+    }
+
+    /// Renews the lease, which began no earlier than `renewed`, after each third of it. Drops
+    /// `_tell` when no record is left, or when a tenth of the lease is.
+    async fn extend(self, mut renewed: Instant, lease: Duration, _tell: watch::Sender<()>) {
+        let mut next = renewed + lease / 3;
+        loop {
+            let attempt = async {
+                sleep_until(next).await;
+                // An attempt at a dead leader must leave time for another one.
+                let asked = Instant::now();
+                (asked, timeout_at(asked + lease / 3, self.report(Report::Extend(milliseconds(lease)))).await)
+            };
+            match timeout_at(renewed + lease / 10 * 9, attempt).await {
+                Ok((asked, Ok(Ok(finished)))) if !finished.held.is_empty() => {
+                    (renewed, next) = (asked, asked + lease / 3)
+                }
+                Ok((_, Ok(Err(failure)))) if failure.code == ErrorCode::NotFound => return,
+                Ok((_, Ok(Err(_)) | Err(_))) => next = Instant::now() + lease / 50,
+                Ok((_, Ok(Ok(_)))) | Err(_) => return,
+            }
+        }
+    }
+}
+
+/// Records that a worker holds. The lease is extended in the background, and dropping the task
+/// releases them. Dereferences to the first record.
+#[derive(Debug)]
+pub struct Task {
+    records: Vec<WorkRecord>,
+    /// `None` once the outcome is reported.
+    hold: Option<Hold>,
+    extender: JoinHandle<()>,
+    lost: watch::Receiver<()>,
+}
+
+impl std::ops::Deref for Task {
+    type Target = WorkRecord;
+
+    fn deref(&self) -> &WorkRecord {
+        &self.records[0]
+    }
+}
+
+impl Task {
+    /// At least one record, in ascending order of offsets.
+    #[must_use]
+    pub fn records(&self) -> &[WorkRecord] {
+        &self.records
+    }
+
+    /// Resolves when the lease cannot be extended. Another worker may get the records soon, so work
+    /// on them should stop.
+    pub async fn lost(&self) {
+        let _ = self.lost.clone().changed().await;
+    }
+
+    /// Acknowledges the records, so that they are not given out again.
+    ///
+    /// # Errors
+    /// `conflict` if another worker has some of them by now; the others are acknowledged.
+    /// Otherwise as [`Work::next`].
+    pub async fn ack(self) -> Result<(), RequestError> {
+        self.finish(Report::Ack).await
+    }
+
+    /// Reports a failed attempt. The records are given out again after a delay, one at a time.
+    ///
+    /// # Errors
+    /// As [`Task::ack`].
+    pub async fn fail(self, error: impl Into<String>) -> Result<(), RequestError> {
+        self.finish(Report::Fail(error.into())).await
+    }
+
+    /// Returns the records to the queue after `delay`, without counting an attempt.
+    ///
+    /// # Errors
+    /// As [`Task::ack`].
+    pub async fn release(self, delay: Duration) -> Result<(), RequestError> {
+        self.finish(Report::Release(milliseconds(delay))).await
+    }
+
+    async fn finish(mut self, report: Report) -> Result<(), RequestError> {
+        let Some(hold) = self.hold.take() else { return Ok(()) };
+        let Some(first) = hold.report(report).await?.foreign.first().copied() else { return Ok(()) };
+        let message = format!("record {first} was taken from this worker: its lease ended, or the cursor was changed");
+        Err(Failure::refused(ErrorCode::Conflict, message).with("offset", first).into())
+    }
+}
+
+impl Drop for Task {
+    fn drop(&mut self) {
+        self.extender.abort();
+        // Without a runtime, or if the release fails, the lease runs out.
+        if let (Some(hold), Ok(runtime)) = (self.hold.take(), tokio::runtime::Handle::try_current()) {
+            runtime.spawn(async move { hold.report(Report::Release(0)).await });
+        }
+    }
+}

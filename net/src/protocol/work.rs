@@ -1,0 +1,243 @@
+//! Cursors of streams, and work queues. A work queue is a cursor that also tracks the records which
+//! workers have taken and not yet acknowledged.
+
+use serde::{Deserialize, Serialize};
+
+use super::operation::{Operation, Semantics};
+use super::streams::StreamStart;
+use crate::tls::Role;
+
+/// The lowest feature level at which streams have cursors.
+pub const WORK_LEVEL: u32 = 7;
+/// Maximum number of records in one take, and of offsets in one request.
+pub const TAKE_MAX: usize = 1000;
+/// Errors and the names of workers are cut to this many bytes.
+pub const WORK_TEXT_BYTES_MAX: usize = 200;
+
+/// Identifies a cursor: its stream's name, and its own.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the fields are named after their content")]
+pub struct CursorName {
+    pub stream: String,
+    pub name: String,
+}
+
+/// Creates a cursor or moves it forward. The reply is its offset, and whether it is new.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the fields are named after their content")]
+pub enum MoveCursor {
+    /// Creates the cursor at `start`, unless it exists.
+    Create { cursor: CursorName, start: StreamStart },
+    /// Moves the cursor forward to `offset`, or creates it there. With `expected`, fails with
+    /// `conflict` unless the cursor is at that offset or at `offset` already.
+    Advance { cursor: CursorName, offset: u64, expected: Option<u64> },
+}
+
+impl Operation for MoveCursor {
+    const NAME: &'static str = "cursors.move";
+    const ROLE: Role = Role::Read;
+    const SEMANTICS: Semantics = Semantics::Idempotent;
+    type Reply = (u64, bool);
+}
+
+/// An operator's change of a cursor. The reply is the cursor's offset.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ManageCursor(pub CursorName, pub Management);
+
+/// What [`ManageCursor`] does.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Management {
+    /// Moves the cursor anywhere, or creates it. Workers lose the records that they hold.
+    Set(StreamStart),
+    /// Deletes the cursor. The reply is its last offset.
+    Drop,
+    /// Moves the records with these offsets to the dead letters, whoever holds them.
+    Skip(Vec<u64>),
+    /// Ends the delay before the redelivery of these records; of all if there are no offsets.
+    Retry(Vec<u64>),
+}
+
+impl Operation for ManageCursor {
+    const NAME: &'static str = "cursors.manage";
+    const ROLE: Role = Role::Admin;
+    const SEMANTICS: Semantics = Semantics::AtMostOnce;
+    type Reply = u64;
+}
+
+/// Describes cursors, one page at a time. The reply also says whether another page follows.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the fields are named after their content")]
+pub enum DescribeCursors {
+    /// One cursor with its unfinished records; an empty page if it does not exist.
+    One(CursorName),
+    /// The cursors of one stream or of all, sorted by stream and name, starting behind `after`.
+    List { stream: Option<String>, after: Option<CursorName> },
+    /// The 256 cursors whose lag is most records, the largest first.
+    Lagging,
+}
+
+impl Operation for DescribeCursors {
+    const NAME: &'static str = "cursors.describe";
+    const ROLE: Role = Role::Read;
+    const SEMANTICS: Semantics = Semantics::Read;
+    type Reply = (Vec<CursorInfo>, bool);
+}
+
+/// The state of a stream's cursor. Times are milliseconds since 1970.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the fields are named after their content")]
+pub struct CursorInfo {
+    pub name: String,
+    pub stream: String,
+    /// The first record that is not acknowledged.
+    pub offset: u64,
+    /// The number of records that are not acknowledged.
+    pub lag: u64,
+    /// The age of the record at `offset`; 0 without lag.
+    pub lag_ms: u64,
+    /// How long `offset` has not changed.
+    pub still_ms: u64,
+    /// The number of workers that hold records.
+    pub workers: u64,
+    /// The number of records that were moved to the dead letters.
+    pub failed: u64,
+    /// Whether so many records are unfinished that no new ones are given out.
+    pub full: bool,
+    /// Empty in lists.
+    pub unfinished: Vec<Unfinished>,
+}
+
+/// A record that was given to a worker and is not acknowledged.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the fields are named after their content")]
+pub struct Unfinished {
+    pub offset: u64,
+    /// `held` by a worker, `waiting` for redelivery, or `failed` and about to become a dead letter.
+    pub state: String,
+    /// The number of the current or next attempt, from 1.
+    pub attempt: u32,
+    /// The last worker: its client's name, and the name that it gave itself.
+    pub holder: String,
+    /// When that worker took the record, in milliseconds since 1970.
+    pub since: u64,
+    /// When the lease ends, or when the record is given out again.
+    pub until: u64,
+    /// Why the last attempt failed; empty if none did.
+    pub error: String,
+}
+
+/// A worker's terms for the records that it takes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Terms {
+    /// The most records to take, up to [`TAKE_MAX`].
+    pub max: u32,
+    /// How long the records are reserved for the worker: from a second to an hour.
+    pub lease_ms: u64,
+    /// After this many failures a record becomes a dead letter.
+    pub attempts: u32,
+    /// The delay after the first failure. It doubles with each further one, up to an hour.
+    pub retry_ms: u64,
+    /// A name that is new at each start of the worker.
+    pub worker: String,
+    /// Numbers the worker's takes. Repeating a number other than 0 returns the same records with a
+    /// new lease.
+    pub take: u64,
+}
+
+impl Default for Terms {
+    fn default() -> Terms {
+        Terms { max: 1, lease_ms: 60_000, attempts: 12, retry_ms: 1000, worker: String::new(), take: 0 }
+    }
+}
+
+/// Takes records from a work queue.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the fields are named after their content")]
+pub struct TakeWork {
+    pub cursor: CursorName,
+    pub terms: Terms,
+    /// Whether to wait up to a second for records.
+    pub waits: bool,
+}
+
+impl Operation for TakeWork {
+    const NAME: &'static str = "work.take";
+    const ROLE: Role = Role::Append;
+    // Without a number in `Terms::take`, the records of a lost reply wait for their lease to end.
+    const SEMANTICS: Semantics = Semantics::Idempotent;
+    type Reply = Taken;
+}
+
+/// The reply to [`TakeWork`].
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Taken {
+    /// Identifies this take in [`FinishWork`]. Later takes get higher numbers.
+    pub hold: u64,
+    /// In ascending order; empty if nothing is available.
+    pub records: Vec<WorkRecord>,
+    /// Whether the stream is closed and all of its records are acknowledged.
+    pub is_drained: bool,
+}
+
+/// A record that a worker has taken.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the fields are named after their content")]
+pub struct WorkRecord {
+    /// The offset in its stream.
+    pub offset: u64,
+    /// When it was appended, in milliseconds since 1970.
+    pub timestamp: u64,
+    /// One more than the number of its failures.
+    pub attempt: u32,
+    pub meta: Vec<u8>,
+    pub payload: Vec<u8>,
+}
+
+impl WorkRecord {
+    /// `OFFSET-TIMESTAMP`: the same at each redelivery, and different for any other record that a
+    /// stream of this name ever has. Store it with the result to handle a record exactly once.
+    #[must_use]
+    pub fn id(&self) -> String {
+        format!("{}-{}", self.offset, self.timestamp)
+    }
+}
+
+/// Reports on records that a worker took with the number `hold`. No offsets stand for all of them.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the fields are named after their content")]
+pub struct FinishWork {
+    pub cursor: CursorName,
+    pub hold: u64,
+    pub offsets: Vec<u64>,
+    pub report: Report,
+}
+
+/// What a worker reports about records. Part of the log's format: new variants go last.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Report {
+    /// They are handled.
+    Ack,
+    /// The worker needs a new lease of this many milliseconds.
+    Extend(u64),
+    /// They could not be handled, for this reason.
+    Fail(String),
+    /// They are to be given out again after this many milliseconds, and no attempt counts.
+    Release(u64),
+}
+
+impl Operation for FinishWork {
+    const NAME: &'static str = "work.finish";
+    const ROLE: Role = Role::Append;
+    const SEMANTICS: Semantics = Semantics::Idempotent;
+    type Reply = Finished;
+}
+
+/// The reply to [`FinishWork`].
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Finished {
+    /// The offsets that the worker still holds.
+    pub held: Vec<u64>,
+    /// The requested offsets that another take has by now, or that are dead letters. They are
+    /// unchanged.
+    pub foreign: Vec<u64>,
+}

@@ -1,0 +1,293 @@
+//! The cursors of all streams; each is a [`WorkQueue`].
+//!
+//! Commands are stored in `Cursor` entries. The body: version 5 (`u32`, little-endian), then a
+//! [`Batch`] in bincode's standard encoding. An entry that drops a stream removes its cursors.
+//! Checkpoint format: `snapshot/FORMAT.md`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+
+use graven_frame::{Frame, Kind};
+use graven_net::protocol::work::{Finished, Report, Terms};
+use graven_net::wire;
+use serde::{Deserialize, Serialize};
+
+use super::stream_entry::{StreamCommand, changes_streams, commands_of};
+use super::table::Table;
+use super::work_queue::{Clock, WorkQueue};
+use crate::codec::Fields;
+use crate::shares::{Owner, Usage};
+
+const ENTRY_VERSION: u32 = 5;
+/// Maximum size of all cursors in a checkpoint.
+pub const STREAM_CURSORS_BYTES_MAX: usize = 32 << 20;
+/// Upper bound of the size of a cursor in a checkpoint, without its unfinished records.
+pub(crate) const CURSOR_BYTES: usize = 128;
+/// Bound on decoding. bincode counts each integer with its size in memory.
+const DECODED_BYTES_MAX: usize = 8 * STREAM_CURSORS_BYTES_MAX;
+
+/// The id of a cursor's stream, and the cursor's name.
+pub type CursorKey = (u64, String);
+
+/// A change of one cursor. Part of the log's format: new variants go last.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "each variant is a method of `WorkQueue`")]
+pub enum CursorChange {
+    /// Creates the cursor at this offset, unless it exists.
+    Create(u64),
+    /// Creates the cursor if needed, as does `Set`. With `expected`, the cursor must be there.
+    Advance {
+        offset: u64,
+        expected: Option<u64>,
+    },
+    Set(u64),
+    Drop,
+    /// The leader sets `end`, and raises `first`, from the stream's committed state.
+    Take {
+        terms: Terms,
+        first: u64,
+        end: u64,
+    },
+    Report {
+        hold: u64,
+        offsets: Vec<u64>,
+        report: Report,
+    },
+    Skip {
+        offsets: Vec<u64>,
+        error: String,
+        end: u64,
+    },
+    Retry(Vec<u64>),
+    Moved(u64),
+}
+
+/// A command for the cursor `key`; see [`Replica::submit`](crate::Replica::submit). Its answer is
+/// an [`Applied`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CursorCommand {
+    pub(crate) key: CursorKey,
+    pub(crate) change: CursorChange,
+    /// Whose share a new cursor counts against.
+    pub(crate) owner: Owner,
+}
+
+/// The result of a [`CursorCommand`].
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Applied {
+    /// The cursor's first unacknowledged offset afterwards; its last one if it was dropped.
+    pub offset: u64,
+    /// Whether the command created the cursor.
+    pub is_new: bool,
+    /// The time at which it was applied, in milliseconds since 1970.
+    pub time_ms: u64,
+    /// The number of a take.
+    pub hold: u64,
+    /// The offsets of a take, each with the number of its attempt.
+    pub taken: Vec<(u64, u32)>,
+    /// The result of a worker's report.
+    pub finished: Finished,
+}
+
+impl CursorCommand {
+    /// A change of the cursor `name` of the stream with the id `stream`.
+    #[must_use]
+    pub fn new(stream: u64, name: String, change: CursorChange) -> CursorCommand {
+        CursorCommand { key: (stream, name), change, owner: Owner::default() }
+    }
+
+    /// The offset that the command names for the cursor; `Some` if it creates a missing cursor.
+    pub(crate) fn creates_at(&self) -> Option<u64> {
+        match self.change {
+            CursorChange::Create(offset)
+            | CursorChange::Set(offset)
+            | CursorChange::Advance { offset, expected: None } => Some(offset),
+            _ => None,
+        }
+    }
+
+    /// Applies the command to its cursor. Returns `None` if there is no such cursor.
+    pub(crate) fn run(&self, row: &mut Option<WorkQueue>, clock: &mut Clock<'_>) -> Option<Applied> {
+        let mut applied = Applied { is_new: row.is_none(), time_ms: clock.now_ms, ..Applied::default() };
+        if row.is_none() {
+            *row = Some(WorkQueue {
+                owner: self.owner,
+                next: self.creates_at()?,
+                moved_ms: clock.now_ms,
+                ..WorkQueue::default()
+            });
+        }
+        let queue = row.as_mut()?;
+        let before = queue.offset();
+        match &self.change {
+            CursorChange::Create(_) => {}
+            CursorChange::Advance { expected: Some(expected), .. } if *expected != before => {}
+            CursorChange::Advance { offset, .. } => queue.advance(*offset),
+            CursorChange::Set(offset) => queue.set(*offset),
+            CursorChange::Drop => {
+                *row = None;
+                return Some(Applied { offset: before, ..applied });
+            }
+            CursorChange::Take { terms, first, end } => {
+                (applied.hold, applied.taken) = queue.take(terms, (*first, *end), clock)
+            }
+            CursorChange::Report { hold, offsets, report } => {
+                applied.finished = queue.report(*hold, offsets, report, clock)
+            }
+            CursorChange::Skip { offsets, error, end } => queue.skip(offsets, error, *end, clock),
+            CursorChange::Retry(offsets) => queue.retry(offsets, clock.now_ms),
+            CursorChange::Moved(last) => queue.moved(*last),
+        }
+        if queue.offset() != before {
+            queue.moved_ms = clock.now_ms;
+        }
+        Some(Applied { offset: queue.offset(), ..applied })
+    }
+}
+
+/// The commands of one entry.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct Batch {
+    /// The time that the clocks of a majority have reached, in milliseconds since 1970.
+    pub(crate) time_ms: u64,
+    pub(crate) commands: Vec<CursorCommand>,
+}
+
+impl Batch {
+    pub(crate) fn encode(&self) -> Option<Vec<u8>> {
+        Some([&ENTRY_VERSION.to_le_bytes()[..], &wire::encode::<DECODED_BYTES_MAX>(self).ok()?].concat())
+    }
+}
+
+pub(crate) fn changes_stream_cursors(body: &[u8]) -> bool {
+    body.starts_with(&ENTRY_VERSION.to_le_bytes())
+}
+
+/// The cursors of all streams, as of one log entry.
+#[derive(Debug, Clone, Default)]
+pub struct StreamCursors {
+    rows: BTreeMap<CursorKey, WorkQueue>,
+    /// The last number of a hold or a dead letter.
+    pub(crate) counter: u64,
+    /// Upper bound of the size of all rows in a checkpoint, and the part of each owner.
+    pub(crate) bytes: usize,
+    pub(crate) usage: Usage,
+    /// The cursors with records that wait to be moved to the dead letters.
+    failing: BTreeSet<CursorKey>,
+}
+
+impl StreamCursors {
+    /// The cursor with this stream id and name.
+    #[must_use]
+    pub fn get(&self, key: &CursorKey) -> Option<&WorkQueue> {
+        self.rows.get(key)
+    }
+
+    /// The cursors of the stream with this id whose names sort after `after`, in ascending order.
+    pub fn of_stream(&self, stream: u64, after: &str) -> impl Iterator<Item = (&str, &WorkQueue)> + use<'_> {
+        let behind = self.rows.range((Bound::Excluded((stream, after.to_owned())), Bound::Unbounded));
+        behind.take_while(move |((of, _), _)| *of == stream).map(|((_, name), row)| (name.as_str(), row))
+    }
+
+    /// All cursors, by stream id and name.
+    pub fn iter(&self) -> impl Iterator<Item = (&CursorKey, &WorkQueue)> {
+        self.rows.iter()
+    }
+
+    /// The cursors with records that wait to be moved to the dead letters.
+    pub fn failing(&self) -> impl Iterator<Item = &CursorKey> {
+        self.failing.iter()
+    }
+
+    /// The offset that all cursors of a stream have reached; 0 if it has none.
+    pub(crate) fn slowest(&self, stream: u64) -> u64 {
+        self.of_stream(stream, "").map(|(_, row)| row.offset()).min().unwrap_or(0)
+    }
+
+    fn remove(&mut self, key: &CursorKey) -> Option<WorkQueue> {
+        let row = self.rows.remove(key)?;
+        let bytes = CURSOR_BYTES + row.cost();
+        self.bytes -= bytes;
+        self.usage.remove(row.owner, bytes);
+        self.failing.remove(key);
+        Some(row)
+    }
+
+    fn insert(&mut self, key: CursorKey, row: WorkQueue) {
+        let bytes = CURSOR_BYTES + row.cost();
+        self.bytes += bytes;
+        self.usage.add(row.owner, bytes);
+        self.failing.extend(row.has_dead_letters().then(|| key.clone()));
+        self.rows.insert(key, row);
+    }
+}
+
+/// An entry that concerns the cursors.
+#[derive(Debug)]
+pub(crate) enum CursorEntry {
+    Batch(Batch),
+    /// The ids of streams that the entry drops.
+    Dropped(Vec<u64>),
+}
+
+impl Table for StreamCursors {
+    type Command = CursorEntry;
+    const KIND: Kind = Kind::Cursor;
+    const SECTION: Option<u32> = Some(8);
+
+    fn concerns(frame: &Frame) -> bool {
+        match frame.header().kind {
+            Kind::Cursor => [changes_stream_cursors, changes_streams].iter().any(|is| is(&frame.body().concat())),
+            Kind::Trim => changes_streams(&frame.body().concat()),
+            _ => false,
+        }
+    }
+
+    fn command(frame: &Frame) -> Option<CursorEntry> {
+        if let Some(commands) = commands_of(frame).ok()? {
+            let dropped = |command| if let StreamCommand::Drop(id) = command { Some(id) } else { None };
+            return Some(CursorEntry::Dropped(commands.into_iter().filter_map(dropped).collect()));
+        }
+        wire::decode::<DECODED_BYTES_MAX, Batch>(frame.body().concat().get(4..)?).ok().map(CursorEntry::Batch)
+    }
+
+    fn apply(&mut self, entry: &CursorEntry) {
+        match entry {
+            CursorEntry::Dropped(streams) => {
+                let keys =
+                    |id: &u64| self.of_stream(*id, "").map(|(name, _)| (*id, name.to_owned())).collect::<Vec<_>>();
+                for key in streams.iter().flat_map(keys).collect::<Vec<_>>() {
+                    self.remove(&key);
+                }
+            }
+            CursorEntry::Batch(Batch { time_ms, commands }) => {
+                // Each cursor is taken out once per entry, because inserting it scans its records.
+                let mut touched = BTreeMap::new();
+                for command in commands {
+                    let row = touched.entry(&command.key).or_insert_with(|| self.remove(&command.key));
+                    command.run(row, &mut Clock { now_ms: *time_ms, counter: &mut self.counter });
+                }
+                for (key, row) in touched {
+                    row.into_iter().for_each(|row| self.insert(key.clone(), row));
+                }
+            }
+        }
+    }
+
+    fn encode(&self) -> Option<Vec<u8>> {
+        // Earlier versions do not know the section.
+        let is_used = self.counter > 0 || !self.rows.is_empty();
+        is_used.then(|| wire::encode::<DECODED_BYTES_MAX>(&(self.counter, &self.rows)).expect("the table has a budget"))
+    }
+
+    fn decode(from: &mut Fields<'_>) -> Option<StreamCursors> {
+        let bytes = from.bytes(from.rest().len())?;
+        let (counter, rows) = wire::decode::<DECODED_BYTES_MAX, (u64, Vec<(CursorKey, WorkQueue)>)>(bytes).ok()?;
+        let mut table = StreamCursors { counter, ..StreamCursors::default() };
+        if !rows.is_sorted_by(|one, next| one.0 < next.0) {
+            return None;
+        }
+        rows.into_iter().for_each(|(key, row)| table.insert(key, row));
+        Some(table)
+    }
+}

@@ -1,0 +1,333 @@
+//! One cursor of a stream, with the rules of a work queue.
+//!
+//! A cursor is the next offset to give out, and the unfinished records below it. Nothing happens
+//! by a timer: a lease that has ended is noticed by the next take. All times are those of the
+//! commands, so every node computes the same state, and a change of leader affects no lease.
+
+use std::collections::BTreeMap;
+
+use graven_net::protocol::work::{Finished, Report, Terms, WORK_TEXT_BYTES_MAX};
+use serde::{Deserialize, Serialize};
+
+use crate::shares::Owner;
+
+/// A cursor gives out no new records while this many are unfinished.
+pub const UNFINISHED_MAX: usize = 4096;
+/// The longest delay before a redelivery.
+const DELAY_MS_MAX: u64 = 3_600_000;
+/// Upper bound of the size of a [`Delivery`] in a checkpoint. It includes the longest texts, so
+/// that a full table never refuses a worker's report.
+pub(crate) const DELIVERY_BYTES: usize = 96 + 2 * WORK_TEXT_BYTES_MAX;
+/// The error of a record that a trim removed before it was acknowledged.
+pub const TRIMMED: &str = "trimmed before it was handled";
+
+/// A cursor of a stream. Its fields and those of [`Delivery`] are part of the checkpoint format.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WorkQueue {
+    pub(crate) owner: Owner,
+    /// The first offset that was never given out.
+    pub next: u64,
+    /// The records below `next` that are not acknowledged, by offset.
+    pub unfinished: BTreeMap<u64, Delivery>,
+    /// Number of records that were moved to the dead letters.
+    pub failed: u64,
+    /// When [`WorkQueue::offset`] last changed, in milliseconds since 1970.
+    pub moved_ms: u64,
+}
+
+/// A record that is not acknowledged, and the last take that had it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the fields are named after their content")]
+pub struct Delivery {
+    pub state: State,
+    /// The number that identifies the take.
+    pub hold: u64,
+    /// [`Terms::worker`] and [`Terms::take`] of the take, by which a repetition is recognised.
+    pub holder: String,
+    take: u64,
+    pub since_ms: u64,
+    /// The end of the lease, or of the delay before redelivery.
+    pub until_ms: u64,
+    pub failures: u32,
+    /// [`Terms::attempts`] and [`Terms::retry_ms`] of the take.
+    attempts: u32,
+    retry_ms: u64,
+    /// Whether the take had other records too. Its failure is then not blamed on this one.
+    is_in_batch: bool,
+    /// Whether the record has been part of a failure, so that it is given out alone from now on.
+    is_suspect: bool,
+    /// The reason of the last failure.
+    pub error: String,
+}
+
+/// The stage of an unfinished record.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum State {
+    /// A worker has it, also after the end of the lease until somebody else takes it.
+    #[default]
+    Held,
+    /// It failed or was released, and will be given out again.
+    Waiting,
+    /// The leader will append it to the dead letters.
+    Failed {
+        /// The order in which it does so; also detects a repeated append.
+        number: u64,
+        /// More than 1 if the entry stands for a range of trimmed records.
+        records: u64,
+    },
+}
+
+/// The time of a command, and the source of the numbers of holds and dead letters.
+pub(crate) struct Clock<'a> {
+    pub(crate) now_ms: u64,
+    pub(crate) counter: &'a mut u64,
+}
+
+impl Clock<'_> {
+    /// A number above all earlier ones. It follows the time, so that a cluster that is restored
+    /// from a backup does not repeat numbers. It stays below 2^53, which JavaScript needs.
+    fn number(&mut self) -> u64 {
+        *self.counter = self.counter.saturating_add(1).max(self.now_ms.saturating_mul(1000));
+        *self.counter
+    }
+}
+
+impl Delivery {
+    /// The time from which another take may have the record; `None` for a dead letter.
+    fn due_ms(&self) -> Option<u64> {
+        match self.state {
+            State::Held => Some(self.until_ms.saturating_add(self.delay_ms(self.failures))),
+            State::Waiting => Some(self.until_ms),
+            State::Failed { .. } => None,
+        }
+    }
+
+    fn is_due(&self, now_ms: u64) -> bool {
+        self.due_ms().is_some_and(|due| due <= now_ms)
+    }
+
+    /// The delay after a failure that follows `failures` earlier ones.
+    fn delay_ms(&self, failures: u32) -> u64 {
+        self.retry_ms.saturating_mul(1 << failures.min(32)).min(DELAY_MS_MAX)
+    }
+
+    /// Notes a failure at the time `at_ms`.
+    fn fail(&mut self, error: &str, at_ms: u64, clock: &mut Clock<'_>) {
+        (self.state, self.until_ms) = (State::Waiting, at_ms.saturating_add(self.delay_ms(self.failures)));
+        (self.is_suspect, self.error) = (true, error.to_owned());
+        self.failures += u32::from(!self.is_in_batch);
+        if !self.is_in_batch && self.failures >= self.attempts {
+            self.give_up(error, 1, clock);
+        }
+    }
+
+    fn give_up(&mut self, error: &str, records: u64, clock: &mut Clock<'_>) {
+        (self.state, self.error) = (State::Failed { number: clock.number(), records }, error.to_owned());
+    }
+
+    fn is_failed(&self) -> bool {
+        matches!(self.state, State::Failed { .. })
+    }
+}
+
+impl WorkQueue {
+    /// The first record that is not acknowledged.
+    #[must_use]
+    pub fn offset(&self) -> u64 {
+        self.unfinished.keys().next().map_or(self.next, |first| self.next.min(*first))
+    }
+
+    /// Whether a take at `now_ms` would change the queue, if the stream ends at `end`.
+    #[must_use]
+    pub fn has_work(&self, end: u64, now_ms: u64) -> bool {
+        self.next < end && self.unfinished.len() < UNFINISHED_MAX
+            || self.unfinished.values().any(|delivery| delivery.is_due(now_ms))
+    }
+
+    pub(crate) fn has_dead_letters(&self) -> bool {
+        self.unfinished.values().any(Delivery::is_failed)
+    }
+
+    /// Upper bound of the size of the unfinished records in a checkpoint.
+    pub(crate) fn cost(&self) -> usize {
+        self.unfinished.len() * DELIVERY_BYTES
+    }
+
+    /// Acknowledges all records before `offset`, except pending dead letters.
+    pub(crate) fn advance(&mut self, offset: u64) {
+        self.unfinished.retain(|at, delivery| *at >= offset || delivery.is_failed());
+        self.next = self.next.max(offset);
+    }
+
+    /// Makes `offset` the next record, and forgets all unfinished ones except pending dead letters
+    /// before it.
+    pub(crate) fn set(&mut self, offset: u64) {
+        self.unfinished.retain(|at, delivery| *at < offset && delivery.is_failed());
+        self.next = offset;
+    }
+
+    /// Gives out records of a stream that has the offsets `first..end`. Returns the hold, and each
+    /// offset with the number of its attempt.
+    pub(crate) fn take(
+        &mut self,
+        terms: &Terms,
+        (first, end): (u64, u64),
+        clock: &mut Clock<'_>,
+    ) -> (u64, Vec<(u64, u32)>) {
+        let (now_ms, until_ms) = (clock.now_ms, clock.now_ms.saturating_add(terms.lease_ms));
+        let is_repeated =
+            |it: &Delivery| it.state == State::Held && (it.take, &it.holder) == (terms.take, &terms.worker);
+        if let Some(hold) = self.unfinished.values().find(|it| terms.take > 0 && is_repeated(it)).map(|it| it.hold) {
+            self.report(hold, &[], &Report::Extend(terms.lease_ms), clock);
+            return (hold, self.held_by(hold).map(|(offset, it)| (offset, it.failures + 1)).collect());
+        }
+        self.notice_losses(first, clock);
+        let mut due = self.unfinished.iter().filter(|(_, it)| it.is_due(now_ms)).peekable();
+        let mut offsets: Vec<u64> = Vec::from_iter(due.next_if(|(_, it)| it.is_suspect).map(|(offset, _)| *offset));
+        if offsets.is_empty() {
+            offsets.extend(due.filter(|(_, it)| !it.is_suspect).map(|(offset, _)| *offset).take(terms.max as usize));
+            let room = (terms.max as usize - offsets.len()).min(UNFINISHED_MAX.saturating_sub(self.unfinished.len()));
+            let next = end.min(self.next + room as u64).max(self.next);
+            offsets.extend(std::mem::replace(&mut self.next, next)..next);
+        }
+        let (hold, is_in_batch) = (if offsets.is_empty() { 0 } else { clock.number() }, offsets.len() > 1);
+        let give = |offset| {
+            let it = self.unfinished.entry(offset).or_default();
+            (it.state, it.hold, it.is_in_batch, it.since_ms, it.until_ms) =
+                (State::Held, hold, is_in_batch, now_ms, until_ms);
+            (it.take, it.attempts, it.retry_ms) = (terms.take, terms.attempts, terms.retry_ms);
+            it.holder.clone_from(&terms.worker);
+            (offset, it.failures + 1)
+        };
+        (hold, offsets.into_iter().map(give).collect())
+    }
+
+    /// Counts ended leases as failures, and gives up records before `first`, which were trimmed.
+    fn notice_losses(&mut self, first: u64, clock: &mut Clock<'_>) {
+        let now_ms = clock.now_ms;
+        for (offset, delivery) in self.unfinished.iter_mut().filter(|(_, it)| it.is_due(now_ms)) {
+            if *offset < first {
+                delivery.give_up(TRIMMED, 1, clock);
+            } else if delivery.state == State::Held {
+                delivery.fail("the lease ended", delivery.until_ms, clock);
+            }
+        }
+        if self.next < first && self.unfinished.len() < UNFINISHED_MAX {
+            self.unfinished.entry(self.next).or_default().give_up(TRIMMED, first - self.next, clock);
+            self.next = first;
+        }
+    }
+
+    fn held_by(&self, hold: u64) -> impl Iterator<Item = (u64, &Delivery)> {
+        self.unfinished
+            .iter()
+            .filter(move |(_, it)| it.hold == hold && it.state == State::Held)
+            .map(|(at, it)| (*at, it))
+    }
+
+    /// Applies a worker's report to the records that `hold` still has.
+    pub(crate) fn report(&mut self, hold: u64, offsets: &[u64], report: &Report, clock: &mut Clock<'_>) -> Finished {
+        let all = || self.held_by(hold).map(|(offset, _)| offset).collect();
+        let mut foreign = Vec::new();
+        for offset in if offsets.is_empty() { all() } else { offsets.to_vec() } {
+            let Some(it) = self.unfinished.get_mut(&offset) else {
+                // The cursor was set back, so the record will be given out again.
+                foreign.extend((offset >= self.next).then_some(offset));
+                continue;
+            };
+            match (report, it.state) {
+                _ if it.hold != hold => foreign.push(offset),
+                (Report::Ack, State::Held | State::Waiting) => drop(self.unfinished.remove(&offset)),
+                (Report::Extend(ms), State::Held) => it.until_ms = it.until_ms.max(clock.now_ms.saturating_add(*ms)),
+                (Report::Fail(error), State::Held) => it.fail(error, clock.now_ms, clock),
+                (Report::Release(ms), State::Held) => {
+                    (it.state, it.until_ms) = (State::Waiting, clock.now_ms.saturating_add(*ms))
+                }
+                (Report::Ack | Report::Extend(_), _) => foreign.push(offset),
+                // A repeated report.
+                (Report::Fail(_) | Report::Release(_), _) => {}
+            }
+        }
+        Finished { held: self.held_by(hold).map(|(offset, _)| offset).collect(), foreign }
+    }
+
+    /// Makes dead letters of unfinished records, and of the next one if the stream has it: it ends
+    /// at `end`.
+    pub(crate) fn skip(&mut self, offsets: &[u64], error: &str, end: u64, clock: &mut Clock<'_>) {
+        for offset in offsets {
+            if *offset == self.next && *offset < end {
+                self.unfinished.entry(*offset).or_default();
+                self.next += 1;
+            }
+            if let Some(delivery) = self.unfinished.get_mut(offset).filter(|it| !it.is_failed()) {
+                delivery.give_up(error, 1, clock);
+            }
+        }
+    }
+
+    /// Ends the delay of waiting records; of all if `offsets` is empty.
+    pub(crate) fn retry(&mut self, offsets: &[u64], now_ms: u64) {
+        let waiting = self.unfinished.iter_mut().filter(|(_, it)| it.state == State::Waiting);
+        for (_, delivery) in waiting.filter(|(offset, _)| offsets.is_empty() || offsets.contains(offset)) {
+            delivery.until_ms = delivery.until_ms.min(now_ms);
+        }
+    }
+
+    /// Acknowledges the dead letters up to the number `last`, which the leader has appended.
+    pub(crate) fn moved(&mut self, last: u64) {
+        self.unfinished.retain(|_, delivery| match delivery.state {
+            State::Failed { number, records } if number <= last => {
+                self.failed += records;
+                false
+            }
+            _ => true,
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at<T>(now_ms: u64, act: impl FnOnce(&mut Clock<'_>) -> T) -> T {
+        act(&mut Clock { now_ms, counter: &mut 0 })
+    }
+
+    fn take(queue: &mut WorkQueue, max: u32, now_ms: u64) -> (u64, Vec<(u64, u32)>) {
+        at(now_ms, |clock| queue.take(&Terms { max, ..Terms::default() }, (0, 3), clock))
+    }
+
+    #[test]
+    fn ten_minutes_of_failures_make_no_dead_letter_and_twelve_attempts_do() {
+        let mut queue = WorkQueue::default();
+        let mut first_dead_ms = None;
+        for now_ms in (1..4000).map(|seconds| seconds * 1000) {
+            let (hold, _) = take(&mut queue, 3, now_ms);
+            at(now_ms, |clock| queue.report(hold, &[], &Report::Fail("down".to_owned()), clock));
+            first_dead_ms = first_dead_ms.or(queue.has_dead_letters().then_some(now_ms));
+        }
+        assert!(first_dead_ms > Some(30 * 60_000), "{first_dead_ms:?}");
+        assert!(queue.unfinished.values().all(|it| it.is_failed() && it.failures == 12));
+        queue.moved(u64::MAX);
+        assert_eq!((queue.offset(), queue.failed), (3, 3));
+    }
+
+    #[test]
+    fn a_late_worker_keeps_its_records_until_another_one_takes_them() {
+        let mut queue = WorkQueue::default();
+        let (late, _) = take(&mut queue, 3, 1);
+        assert_eq!(take(&mut queue, 3, 61_000).1, []);
+        assert_eq!(take(&mut queue, 3, 61_001).1, [(0, 1)], "alone, and the batch's failure does not count");
+        let finished = at(70_000, |clock| queue.report(late, &[0, 1], &Report::Ack, clock));
+        assert_eq!((finished.foreign, Vec::from_iter(queue.unfinished.keys())), (vec![0], vec![&0, &2]));
+    }
+
+    #[test]
+    fn a_repeated_take_returns_the_same_records_and_trimmed_ones_are_reported() {
+        let mut queue = WorkQueue::default();
+        let terms = Terms { worker: "w".to_owned(), take: 1, ..Terms::default() };
+        let first = at(1, |clock| queue.take(&terms, (5, 9), clock));
+        assert_eq!((&first.1, &first), (&vec![(5, 1)], &at(2, |clock| queue.take(&terms, (5, 9), clock))));
+        assert!(matches!(queue.unfinished[&0].state, State::Failed { records: 5, .. }));
+    }
+}

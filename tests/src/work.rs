@@ -1,0 +1,79 @@
+//! Workers of one queue in each stream. They take records, and acknowledge, extend, fail or release
+//! them, also long after their lease has ended.
+
+use graven_net::protocol::work::{Report, Terms};
+use graven_replica::tables::stream_cursors::{Applied, CursorChange, CursorCommand};
+use graven_replica::{Answer, Rejection, RequestId};
+
+use crate::check::Checked;
+use crate::cluster::Cluster;
+use crate::streams::NAMES;
+use crate::workload::Request;
+
+const CURSOR: &str = "workers";
+/// The shortest lease, so that many end during a run.
+const LEASE_MS: u64 = 1000;
+
+#[derive(Debug, Clone)]
+pub(crate) struct WorkRequest {
+    stream: u64,
+    change: CursorChange,
+    /// The offsets of a report that a later hold was known to have when it was sent.
+    superseded: Vec<u64>,
+}
+
+impl Cluster {
+    /// Checks a queue as `node` sees it, and sends a random request to it.
+    pub(crate) fn use_some_queue(&mut self, node: u64) -> Checked {
+        let name = *self.rng.pick(&NAMES);
+        let Some(replica) = self.replica(node).filter(|replica| !replica.view().diverged) else { return Ok(()) };
+        let Some(stream) = replica.streams().named(name).map(|stream| stream.info.id) else { return Ok(()) };
+        let queue = replica.stream_cursors().get(&(stream, CURSOR.to_owned())).cloned();
+        if let Some(queue) = &queue {
+            self.checkers.work.shows(node, stream, queue)?;
+        }
+        let held = self.checkers.work.some_hold(stream, self.rng.below(1 << 20)).filter(|_| self.rng.chance(500));
+        let mut superseded = Vec::new();
+        let change = match (queue, held) {
+            (None, _) => CursorChange::Create(0),
+            (Some(_), Some((hold, offsets))) => {
+                let reports = [
+                    Report::Ack,
+                    Report::Ack,
+                    Report::Extend(LEASE_MS),
+                    Report::Fail(String::new()),
+                    Report::Release(0),
+                ];
+                let report = self.rng.pick(&reports).clone();
+                superseded = self.checkers.work.reporting(stream, hold, &offsets, &report);
+                CursorChange::Report { hold, offsets, report }
+            }
+            (Some(_), None) => {
+                let (max, retry_ms) = (1 + self.rng.below(3) as u32, self.rng.below(100));
+                let terms = Terms { max, lease_ms: LEASE_MS, attempts: 3, retry_ms, ..Terms::default() };
+                CursorChange::Take { terms, first: 0, end: 0 }
+            }
+        };
+        let node = if self.rng.chance(900) { self.leader().unwrap_or(node) } else { node };
+        self.ask(node, Request::Work(WorkRequest { stream, change, superseded }));
+        Ok(())
+    }
+
+    pub(crate) fn on_work_request(&mut self, node: u64, request: u64, wanted: WorkRequest) -> Checked {
+        let command = CursorCommand::new(wanted.stream, CURSOR.to_owned(), wanted.change);
+        self.input(node, |replica, now| replica.submit(now, RequestId(request), "", command))
+    }
+
+    pub(crate) fn work_answered(&mut self, request: &WorkRequest, answer: Result<Answer, Rejection>) -> Checked {
+        let Some(applied) = answer.ok().and_then(|answer| answer.typed::<Applied>().ok()) else { return Ok(()) };
+        let (work, until_ms) = (&mut self.checkers.work, applied.time_ms + LEASE_MS);
+        match &request.change {
+            CursorChange::Take { .. } => work.taken(request.stream, &applied, until_ms),
+            CursorChange::Report { hold, report, .. } => {
+                let extended = matches!(report, Report::Extend(_)).then_some(until_ms);
+                work.reported((request.stream, *hold), &request.superseded, &applied.finished, extended)
+            }
+            _ => Ok(()),
+        }
+    }
+}
