@@ -172,3 +172,14 @@ groups:
             {{ $labels.job }} has had {{ $value | printf "%.0f" }} new leaders within an hour; appends wait during each change.
             Run `graven doctor`, which names slow disks and nodes that do not reach each other. If it names none,
             raise raft.election_ms on all nodes: "Hanging disk" in docs/operations.md.
+
+      - alert: GravenCursorStalled
+        expr: max by (job, stream, cursor) (graven_cursor_still_seconds > 600 and graven_cursor_lag_seconds > 600)
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The cursor {{ $labels.cursor }} of {{ $labels.stream }} stands still"
+          description: >-
+            Records of {{ $labels.stream }} have been waiting for more than 10 minutes, and the cursor has not moved.
+            `graven cursor info {{ $labels.cursor }} --stream {{ $labels.stream }}` shows who holds the first one: docs/work.md.

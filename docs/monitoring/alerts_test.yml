@@ -206,3 +206,16 @@ tests:
         eval_time: 60m
         exp_samples: [{ labels: '{alertname="GravenLeaderChanges"}', value: 1 }]
       - { expr: *alerts, eval_time: 110m, exp_samples: [] }
+
+  - name: one cursor stands still, another has nothing to do
+    interval: 1m
+    input_series:
+      - { series: 'graven_cursor_still_seconds{job="graven",instance="n1",stream="orders",cursor="billing"}', values: "0+60x30" }
+      - { series: 'graven_cursor_lag_seconds{job="graven",instance="n1",stream="orders",cursor="billing"}', values: "0+60x30" }
+      - { series: 'graven_cursor_still_seconds{job="graven",instance="n1",stream="orders",cursor="idle"}', values: "0+60x30" }
+      - { series: 'graven_cursor_lag_seconds{job="graven",instance="n1",stream="orders",cursor="idle"}', values: "0x30" }
+    promql_expr_test:
+      - { expr: *alerts, eval_time: 9m, exp_samples: [] }
+      - expr: *alerts
+        eval_time: 15m
+        exp_samples: [{ labels: '{alertname="GravenCursorStalled"}', value: 1 }]
