@@ -576,8 +576,9 @@ impl DiskFile for RealFile {
             Err(Errno::WOULDBLOCK) => Err(io::ErrorKind::NotFound.into()),
             // The file was removed after it was opened, and may have been truncated since.
             _ if self.file.metadata()?.nlink() == 0 => Err(io::ErrorKind::NotFound.into()),
-            // Other `flock` errors are harmless: without working locks, `give_back` never
-            // truncates.
+            // The shared lock only keeps a removed file from being truncated under its reader. If
+            // `flock` does not work here, the reader is safe too: truncation needs an exclusive
+            // lock.
             _ => Ok(()),
         }
     }

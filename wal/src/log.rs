@@ -242,8 +242,8 @@ impl<D: Disk> Wal<D> {
             && (self.takes_sync_point() || self.pool.len() > 1)
     }
 
-    /// Whether a sync-point record fits into the active segment. Appends always leave space for
-    /// one, but each restart of the node uses up one more.
+    /// Whether the active segment has room for a sync point, the empty record that marks earlier
+    /// writes as synced. Appends leave room for one, but repeated restarts can use that room up.
     fn takes_sync_point(&self) -> bool {
         self.fill().takes(0)
     }

@@ -122,8 +122,8 @@ pub(crate) fn replay_all<D: Disk>(
             (SegmentVerdict::Use, Some(opening)) => opening,
             _ => return Err(refuse(segment, *verdict, replay, next)),
         };
-        // Pass on the next header block only if it is of the directly following segment: no other
-        // says where this segment ends. A missing segment is reported in the next iteration.
+        // A segment's header names the last entry of the segment before it. So use the next header
+        // only if no segment is missing in between; the next iteration reports a missing one.
         let next = next.filter(|next| next.id == segment.id + 1 && next.is_own()).and_then(Surveyed::good);
         replay.segment(disk, opening, segment.len, next)?;
     }

@@ -419,9 +419,11 @@ impl Replay {
         self.lost_up_to(next.index - 1, next.term)
     }
 
-    /// The indexes lost in a damaged range that ends with entry `last`, after which the log
-    /// continues in `term`. If the term changed, the range may have overwritten earlier entries, so
-    /// all uncommitted ones count as lost.
+    /// The log indexes that a damaged byte range has lost. `last` is the last index in the damage,
+    /// and `term` is the Raft term of the intact data after it.
+    ///
+    /// If the term changed, a new leader's entries in the damage may have replaced earlier ones.
+    /// All uncommitted entries then count as lost.
     fn lost_up_to(&self, last: u64, term: u64) -> RangeInclusive<u64> {
         let settled = self.known_commit.max(self.index.base.index).min(self.tail.index);
         let superseded = term != self.tail.term || last < self.tail.index;

@@ -44,7 +44,8 @@ pub(crate) enum Probe {
 }
 
 impl Probe {
-    /// The damage message for finding this instead of a record that is known to have been written.
+    /// Describes this scan result for a damage report. Call it only for a file position at which a
+    /// record is known to have been written.
     pub(crate) fn flaw(&self) -> &'static str {
         match self {
             Probe::Bad(what) => what,
@@ -112,7 +113,7 @@ impl Behind {
     }
 }
 
-/// Default of [`Scanner::at_once`].
+/// Default read-ahead when a segment file is scanned.
 pub(crate) const WINDOW_BYTES: usize = 1 << 20;
 
 impl<'a, F: DiskFile> Scanner<'a, F> {
@@ -178,7 +179,8 @@ impl<'a, F: DiskFile> Scanner<'a, F> {
         Ok(at == to)
     }
 
-    /// The prefix at `at`, if it is intact and was written there in the current use of the file.
+    /// Reads the record prefix (the fixed-size header) at file position `at`. Returns `None` if it
+    /// is damaged, belongs at another position, or is left over from before the file was recycled.
     fn own_prefix(&mut self, at: u64) -> io::Result<Option<Prefix>> {
         Ok(match self.bytes(at, PREFIX_BYTES)?.first_chunk().map(Prefix::decode) {
             Some(PrefixFound::Good(prefix)) if matches!(self.place(&prefix, at), Place::Ours) => Some(prefix),

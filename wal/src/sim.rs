@@ -93,8 +93,7 @@ struct State {
 struct Image {
     live: Vec<u8>,
     durable: Vec<u8>,
-    /// The file's length, which is also its allocated space. Bytes beyond the stored vectors read
-    /// as zero.
+    /// Length of the simulated file. It may exceed `live.len()`; the rest reads as zeros.
     len: u64,
     durable_len: u64,
     dirty: BTreeSet<u64>,

@@ -161,8 +161,8 @@ impl View {
     }
 }
 
-/// One read's access to the written bytes of a segment. Loads them before use, so that a bad block
-/// gives an error instead of SIGBUS.
+/// A memory-mapped segment, opened for one read of the log. It faults pages in explicitly before
+/// they are accessed, so that a bad disk block gives an I/O error instead of SIGBUS.
 pub(crate) struct Source {
     pub(crate) view: Arc<View>,
     map: Arc<dyn DiskMap>,

@@ -203,7 +203,8 @@ pub(super) fn info_of<F: DiskFile>(file: &F, name: &str) -> Result<Info, BodyErr
     let len = file.len().map_err(failed("read the length of", name))?;
     let mut bytes = [0; INFO_BYTES];
     if len < INFO_BYTES as u64 {
-        // A newer format may be shorter, so check the header for its version first.
+        // The file is too short for this format. Decode its header anyway, so that a file of a
+        // newer format is reported as such, and not as truncated.
         let have = file.read_at(0, &mut bytes).map_err(unread(name, BodyFlaw::Unreadable { part: "header" }))?;
         let flaw = super::Header::decode(&bytes[..have]).err();
         return Err(flawed(name)(flaw.unwrap_or(BodyFlaw::Short { have: len })));

@@ -32,8 +32,8 @@ pub(crate) struct Target {
 pub(crate) enum Item {
     Reset(LogBase),
     Run(Run),
-    /// Entries to fetch: the number of their gap, and the id of the last segment that they may
-    /// extend into.
+    /// A range of missing entries to fetch from another node. The first field is its index in
+    /// [`Plan::gaps`]; the second is the id of the last segment that the entries may be written to.
     Gap(usize, u64),
 }
 

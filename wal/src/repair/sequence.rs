@@ -24,20 +24,20 @@ pub(crate) struct Sequence {
     pub(crate) pieces: Vec<Piece>,
     /// Id of the segment with the last reset record, which discarded all earlier entries.
     pub(crate) reset_in: Option<u64>,
-    /// Damaged ranges that lost no entries.
+    /// Damaged byte ranges that cost no log entries, so nothing has to be fetched for them.
     pub(crate) spare: Vec<Broken>,
     pub(crate) known_commit: u64,
     pub(crate) hard_state: HardState,
     /// Damaged ranges that may have held a newer hard state than any readable one.
     pub(crate) hidden: Vec<Broken>,
-    /// Set while the scan has passed damage and not yet found data that shows what was lost. Holds
-    /// the highest index that the damaged bytes cannot have overwritten.
+    /// Set after damage, until later intact data shows which entries were lost. The value is the
+    /// highest log index that entries in the damaged bytes cannot have replaced.
     doubt: Option<u64>,
     /// The damaged ranges for which the scan does not know yet whether they lost entries.
     passed: Vec<Broken>,
     any_damage: bool,
-    /// Segment, file position and index of an entry whose predecessor was in a deleted segment.
-    /// That is an error unless a reset record follows.
+    /// The segment, file position and index of an entry whose predecessor was in a deleted segment.
+    /// The repair fails on it, unless a later reset record discards that part of the log.
     unanchored: Option<(u64, u64, u64)>,
 }
 
@@ -55,8 +55,8 @@ pub(crate) struct Gap {
     pub(crate) last: Option<u64>,
     pub(crate) after: Option<After>,
     pub(crate) places: Vec<Broken>,
-    /// Missing entries above this index must have been in the damaged bytes. Lower ones may be
-    /// intact elsewhere, and are fetched only because they may have been overwritten.
+    /// Missing entries above this index were certainly in the damaged bytes. Those up to it may be
+    /// intact on disk, but are fetched again in case a lost entry had replaced them.
     pub(crate) only_above: u64,
 }
 
@@ -68,8 +68,8 @@ impl Piece {
         }
     }
 
-    /// The last entry of this run or gap; `None` for a gap whose last entry no header or footer
-    /// names.
+    /// The last log entry of this piece. For a range of missing entries, it is known only if a
+    /// segment header or footer names it.
     pub(crate) fn tail(&self) -> Option<LogBase> {
         match self {
             Piece::Run(run) => Some(run.tail),
@@ -133,8 +133,8 @@ impl Sequence {
                         self.hidden.push(*broken);
                     }
                 }
-                // The first segment's header block is lost, so the log's starting point is a guess
-                // until an entry follows from it.
+                // The first segment's header is lost, so the log's starting point is only a guess.
+                // Treat the damage as unresolved until an intact entry confirms the guess.
                 Part::Spare(broken) if first && segment.opening.is_none() && broken.from == 0 => {
                     self.any_damage = true;
                     self.doubt = Some(self.base.index);
@@ -181,9 +181,9 @@ impl Sequence {
         Ok(())
     }
 
-    /// Truncates the sequence at the gap that begins with index `from`, turning that gap into a
-    /// damaged end of the log. Returns false if there is no such gap, or if `from` is known to be
-    /// committed.
+    /// Discards everything after the range of missing entries that starts at index `from`, so that
+    /// the log ends in that damage. Returns `false`, changing nothing, if no such range exists or
+    /// `from` is committed.
     ///
     /// # Errors
     /// As [`Sequence::segment`].
@@ -194,8 +194,8 @@ impl Sequence {
         });
         let Some(gap) = gap.filter(|_| from > self.known_commit) else { return Ok(false) };
         self.cut(from, again)?;
-        // The truncation listed the gap's damaged ranges as harmless. Undo that: they now belong to
-        // the gap at the end of the log.
+        // `cut` moved the gap's damaged byte ranges to `spare`, the list of harmless damage. Take
+        // them out again, because the gap is added back below.
         self.spare.retain(|broken| !gap.places.contains(broken));
         self.pieces.push(Piece::Gap(Gap { last: None, after: None, ..gap }));
         Ok(true)
@@ -207,8 +207,8 @@ impl Sequence {
         self.pieces.last().map_or(Some(self.base), Piece::tail)
     }
 
-    /// Takes in a readable hard state. It is at least as new as any written before it, so earlier
-    /// damage can no longer hide a newer one.
+    /// Records an intact hard state (term and vote). It supersedes all earlier ones, so it no
+    /// longer matters whether earlier damage destroyed one.
     fn add_hard_state(&mut self, hard_state: HardState) {
         self.hard_state = crate::salvage::higher(self.hard_state, hard_state);
         self.hidden.clear();
@@ -230,8 +230,8 @@ impl Sequence {
         }
     }
 
-    /// Marks the pending damaged ranges as harmless, because intact data shows that they lost no
-    /// live entries.
+    /// Marks the damage seen since the last intact data as harmless: the data after it has shown
+    /// that no needed entry was lost.
     fn confirm(&mut self) {
         self.doubt = None;
         let passed = std::mem::take(&mut self.passed);
@@ -243,8 +243,8 @@ impl Sequence {
         let wrong = || OpenError::WrongChain { segment: SegmentId(run.segment), at: run.from, index: head.index };
         if head.index <= self.base.index {
             if self.reset_in.is_none() {
-                // The run begins before the log's base. That is valid only if a later reset record
-                // discards it.
+                // These entries start before the log's first index. That is valid only if a later
+                // reset record discards them.
                 self.unanchored = Some((run.segment, run.from, head.index));
                 return Ok(());
             }

@@ -373,7 +373,8 @@ fn record_of<D: Disk>(disk: &D, run: &Run, index: u64) -> Result<(Header, Record
     Err(OpenError::Damaged(Damage::new(id, at..run.to, index..=index, "the segment was damaged during the repair")))
 }
 
-/// The part of a run after the entry `origin`; `None` if the run has another entry at that index.
+/// Shortens `run`, a range of intact log entries, so that it starts just after the entry `origin`.
+/// Returns `None` if the run's entry at that index differs from `origin`.
 ///
 /// # Errors
 /// Disk errors, and [`OpenError::Damaged`] if the run was damaged since it was read.
