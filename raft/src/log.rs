@@ -267,7 +267,8 @@ mod tests {
         assert_eq!(log.term_at(Index(3)), None);
     }
 
-    /// Raft paper 5.3: one refusal skips one term of either log.
+    /// After a rejected append, the leader backs up by a whole term, not by one entry (Raft paper
+    /// 5.3).
     #[test]
     fn hints_step_over_whole_terms_of_both_logs() {
         let leader = log(&[1, 1, 3, 3, 3, 3, 7]);

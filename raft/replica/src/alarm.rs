@@ -51,8 +51,7 @@ pub enum Alarm {
     TransferStartsOver {
         peer: NodeId,
         index: u64,
-        /// Why the leader stopped keeping the entries after the old checkpoint, for the log
-        /// message.
+        /// The reason for restarting the checkpoint transfer, as text for the operator.
         why: &'static str,
     },
     /// A write to the log has been pending for `for_ms`. If this node leads, it hands over

@@ -159,8 +159,8 @@ pub enum Answer {
     MembersChanged,
     /// The cluster is at the highest feature level that all members support.
     UpgradeFinished { feature_level: u32 },
-    /// The fence, after a request to read or set it. Appends with a lower fencing token are
-    /// refused.
+    /// The answer to a request that reads or sets the log's minimum fencing token. Appends that
+    /// carry a lower token are refused.
     Fence {
         /// The lowest fencing token that an append may carry; 0 if none was set.
         fence: u64,

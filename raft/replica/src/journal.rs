@@ -77,8 +77,8 @@ impl Journal {
         self.trimmed = Some((self.trimmed.map_or(from, |(first, _)| first), to));
     }
 
-    /// Logs dropped streams. Those that had expired by `time_ms`, the log's last timestamp, are
-    /// only counted for a summary.
+    /// Writes a message for each stream that was dropped. Streams that had expired by `time_ms` get
+    /// no message of their own; they are counted for a periodic summary.
     pub(crate) fn note_streams(&mut self, dropped: Dropped, time_ms: u64, now: Tick) {
         for (name, end_ms) in dropped.streams {
             if end_ms.is_some_and(|end| end <= time_ms) {

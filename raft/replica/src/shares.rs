@@ -1,4 +1,4 @@
-//! Shares: no caller can fill a table that all callers use (P11).
+//! Shares: per-client quotas that keep one client from filling a replicated table.
 //!
 //! A table takes any change while it is less than three quarters full. Beyond that, a caller may
 //! grow only as long as it holds no more than a sixteenth of the table. Rows therefore record their
@@ -11,11 +11,11 @@ use graven_net::protocol::{ErrorCode, Failure};
 
 use crate::codec::Fields;
 
-/// The lowest feature level at which rows record their owner.
+/// The lowest cluster feature level at which table rows store their owner, for per-client quotas.
 pub(crate) const SHARES_LEVEL: u32 = 7;
 
-/// The caller whose share a row counts against: a hash of its name. Callers with the same hash have
-/// one share together. The default is no caller.
+/// The client whose quota a table row counts against, as a hash of its name. Clients with the same
+/// hash share one quota. The default value means that nobody is charged.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
 pub struct Owner(u32);
 
@@ -37,7 +37,7 @@ impl Owner {
     }
 }
 
-/// The client that submits a command.
+/// The client that submits a command: its name for access checks, and the quota to charge.
 #[derive(Debug, Clone)]
 pub struct Submitter {
     pub(crate) name: Arc<str>,
@@ -45,21 +45,21 @@ pub struct Submitter {
 }
 
 impl Submitter {
-    /// The client with this name. `is_exempt` frees it from the limits on its share of each table.
+    /// The client with this name. If `is_exempt`, no per-client quota applies to it.
     #[must_use]
     pub fn new(name: Arc<str>, is_exempt: bool) -> Submitter {
         Submitter { owner: if is_exempt { Owner::default() } else { Owner::of(&name) }, name }
     }
 }
 
-/// A client that may fill any table.
+/// Makes a client with this name that is exempt from quotas.
 impl From<&str> for Submitter {
     fn from(name: &str) -> Submitter {
         Submitter::new(name.into(), true)
     }
 }
 
-/// The amount of a table that each owner holds, in bytes or rows.
+/// How much of a table each client uses, in bytes or rows, for enforcing quotas.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Usage(HashMap<Owner, usize>);
 
@@ -84,23 +84,24 @@ impl Usage {
     }
 }
 
-/// The capacity of a table, or of the disk.
+/// The size limit of a table or of the disk, from which the per-client quota is derived.
 #[derive(Debug, Clone, Copy)]
 pub struct Capacity {
-    /// In the unit that `of` names.
+    /// The limit for all clients together, in bytes or rows.
     pub limit: usize,
-    /// Follows a number in a message, as "streams" or "bytes of keys".
+    /// The unit for error messages, such as "streams" or "bytes of keys".
     pub of: &'static str,
 }
 
 impl Capacity {
-    /// Whether shares apply when all callers together hold `used`.
+    /// Whether the total usage `used` is high enough for per-client quotas to apply.
     #[must_use]
     pub fn is_scarce(self, used: usize) -> bool {
         used > self.limit / 4 * 3
     }
 
-    /// Checks a change after which all callers hold `used`, and the client `name` holds `own`.
+    /// Checks a change against the quota of the client `name`. `used` is the total usage after the
+    /// change, and `own` is that client's part of it.
     ///
     /// # Errors
     /// `conflict`, with the details `share` and `caller`.
@@ -116,7 +117,7 @@ impl Capacity {
         Err(Failure::refused(ErrorCode::Conflict, message).with("share", share as u64).with("caller", name))
     }
 
-    /// [`Capacity::check`] for a command of `by`.
+    /// Like [`Capacity::check`], but always passes for a client that is exempt from quotas.
     pub(crate) fn admit(self, by: &Submitter, used: usize, own: usize) -> Result<(), Failure> {
         if by.owner.is_some() { self.check(&by.name, used, own) } else { Ok(()) }
     }

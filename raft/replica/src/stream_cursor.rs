@@ -15,33 +15,37 @@ use graven_wal::{Age, LogReader, ReadError};
 
 use crate::tables::streams::{Limit, Stream, stream_of};
 
-/// A reader's position in a stream; see the module's documentation.
+/// A reader's position in a stream. It finds the stream's records in the log by following the links
+/// between its appends.
 #[derive(Debug, Clone)]
 pub struct StreamCursor {
-    /// The stream and its fork sources, each with the offset up to which its records belong to the
-    /// stream.
+    /// The streams whose records this cursor returns: the stream itself and, for a fork, its
+    /// ancestors up to each fork point.
     limits: Vec<Limit>,
     /// The stream offset of the next record to return.
     next: u64,
-    /// Place of the last append that was returned or skipped; 0 if none.
+    /// Log position (offset plus one) of the last append that was returned or skipped; 0 if none.
     passed: u64,
-    /// Places of later appends, the next one last.
+    /// Stack of the log positions of appends still to be read. The next one is on top.
     ahead: Vec<u64>,
-    /// Cache of the last parts read, most of which are needed again soon.
+    /// Cache of the stream's records from the log entries read last. A search usually needs them
+    /// again.
     recent: VecDeque<Part>,
 }
 
-/// The records that one log entry contains of the stream.
+/// One stream's records within one log entry.
 #[derive(Debug, Clone)]
 struct Part {
-    /// The records as a frame of their own, with stream offsets.
+    /// The records, repackaged as a log entry that is numbered with stream offsets instead of log
+    /// offsets.
     frame: Frame,
     /// The stream offset of the first record that is not trimmed.
     begins: u64,
-    /// Places of the first and the last append.
+    /// Log position (offset plus one) of the stream's first append in the entry.
     first: u64,
     last: u64,
-    /// The two places that the first append links to.
+    /// Log position (offset plus one) of the stream's last append before this entry. `jump` is a
+    /// skip-list link to one further back.
     previous: u64,
     jump: u64,
 }
@@ -63,11 +67,11 @@ pub enum StreamStep {
 /// Why a stream cannot be read on this node.
 #[derive(Debug)]
 pub enum StreamReadError {
-    /// The log's files cannot be read.
+    /// Reading the log's files failed; the cause is attached.
     Log(ReadError),
-    /// An entry fails its checksum.
+    /// A log entry with records of the stream fails its checksum.
     Damaged {
-        /// Index of the entry.
+        /// Log index of the damaged entry.
         index: u64,
     },
 }
@@ -78,12 +82,13 @@ impl From<ReadError> for StreamReadError {
     }
 }
 
-/// Size of the cache of recent parts.
+/// Number of log entries whose records a cursor caches.
 const RECENT: usize = 8;
 
 impl StreamCursor {
-    /// Opens a cursor on `stream` at `start`. Also returns the first available offset from there
-    /// on. Records before the log offset `first_offset` are trimmed.
+    /// Opens a cursor on `stream` at `start`. Also returns the stream offset of the first untrimmed
+    /// record at or after `start`. `first_offset` is the oldest offset that the whole log still
+    /// has.
     ///
     /// # Errors
     /// The log cannot be read.
@@ -96,7 +101,8 @@ impl StreamCursor {
         StreamCursor::open_from(reader, stream, (first_offset, stream.first_offset()), start)
     }
 
-    /// [`StreamCursor::open`] as if the stream's first offset were `floor`.
+    /// Like [`StreamCursor::open`], but treats the stream as trimmed up to the stream offset
+    /// `floor`, whatever its real first offset is.
     pub(crate) fn open_from(
         reader: &LogReader,
         stream: &Stream,
@@ -126,7 +132,8 @@ impl StreamCursor {
         Ok((cursor, begins))
     }
 
-    /// Place of the next append, if any; valid only before the first read.
+    /// Log position (offset plus one) of the next append to read, if any. Valid only before the
+    /// first read.
     #[must_use]
     pub fn next_place(&self) -> Option<u64> {
         self.ahead.last().copied()
@@ -138,14 +145,15 @@ impl StreamCursor {
         self.next
     }
 
-    /// Whether all remaining records are in the active segment, and so in memory.
+    /// Whether all unread records are in the log's newest segment, so that they can be read from
+    /// memory.
     #[must_use]
     pub fn is_near_end(&self, reader: &LogReader) -> bool {
         self.passed > 0 && reader.age_at(self.passed - 1) == Age::Current
     }
 
-    /// Finds the earliest part that satisfies `is_wanted`, which must hold for all later parts too.
-    /// Pushes the places of the parts that it passes to `ahead`.
+    /// Searches the stream backwards for the earliest log entry whose records satisfy `is_wanted`.
+    /// The predicate must also hold for all later entries. Stores the positions passed in `ahead`.
     fn seek(
         &mut self,
         reader: &LogReader,
@@ -195,7 +203,8 @@ impl StreamCursor {
         self.read_on(reader, stream, first_offset, max_bytes)
     }
 
-    /// [`StreamCursor::read`] regardless of the stream's first offset.
+    /// Like [`StreamCursor::read`], but also returns records that the stream has trimmed, as long
+    /// as the log still has them.
     pub(crate) fn read_on(
         &mut self,
         reader: &LogReader,
@@ -213,7 +222,8 @@ impl StreamCursor {
             }
             let Some(place) = self.ahead.last().copied() else { break };
             let Some(part) = self.part(reader, first_offset, place)? else {
-                // This append and all earlier ones were trimmed after its place was stored.
+                // The log was trimmed past this append after the cursor noted its position. Skip
+                // it.
                 self.passed = place;
                 continue;
             };
@@ -248,7 +258,8 @@ impl StreamCursor {
         Ok(StreamStep::Frames(frames))
     }
 
-    /// Place of an earlier part that is neither returned nor trimmed.
+    /// Follows the back links of `part`. Returns the log position of an earlier append that still
+    /// has to be read, if there is one.
     fn before(&mut self, reader: &LogReader, first_offset: u64, part: &Part) -> Result<Option<u64>, StreamReadError> {
         for place in [part.jump, part.previous] {
             if place > self.passed && self.part(reader, first_offset, place)?.is_some() {
@@ -258,7 +269,8 @@ impl StreamCursor {
         Ok(None)
     }
 
-    /// The part that contains the append at `place`; `None` if it is trimmed or `place` is 0.
+    /// Reads the stream's records from the log entry at `place`, a log offset plus one. `None` if
+    /// the entry is trimmed or `place` is 0.
     fn part(&mut self, reader: &LogReader, first_offset: u64, place: u64) -> Result<Option<Part>, StreamReadError> {
         let Some(offset) = place.checked_sub(1) else { return Ok(None) };
         let known = self.recent.iter().find(|part| (part.first..=part.last).contains(&place));
@@ -290,8 +302,8 @@ fn limits_of(stream: &Stream) -> Vec<Limit> {
 }
 
 impl Part {
-    /// Extracts the stream that the append at `place` belongs to from the entry, cut off at its
-    /// limit.
+    /// Extracts one stream's records from the log entry `frame`. The stream is that of the append
+    /// at `place`, a log offset plus one. Records beyond a fork point in `limits` are left out.
     fn of(frame: &Frame, place: u64, limits: &[Limit], first_offset: u64) -> Option<Part> {
         let placed = |at: &mut u64, group: Group| {
             let place = *at + 1;
@@ -302,8 +314,8 @@ impl Part {
         let named = groups().find(|(at, _)| *at == place).and_then(|(_, group)| stream_of(group.header().fence))?;
         let limit = limits.iter().find(|limit| limit.id == named)?;
         let (mut count, mut len, mut crc, mut chunks) = (0, 0, 0, Vec::new());
-        // Header of the first append, the places of the first and the last one, and the number of
-        // trimmed records in the first.
+        // The first matching append's header, the log positions of the first and last match, and
+        // the number of trimmed records in the first.
         let mut found: Option<(StreamHead, u64, u64, u64)> = None;
         for (place, group) in groups() {
             let is_trimmed = place - 1 + u64::from(group.header().count) <= first_offset;
@@ -333,8 +345,8 @@ impl Part {
     }
 }
 
-/// Cuts a group off after `bytes` bytes of the record at `offset`; `None` if nothing is left.
-/// `number` is the offset of the first record.
+/// Cuts a batch of records off at a fork point: after `bytes` bytes of the record at `offset`.
+/// `number` is the stream offset of the batch's first record. `None` if nothing is left.
 fn up_to(group: Group, number: u64, (offset, bytes): (u64, u32)) -> Option<Group> {
     if number + u64::from(group.header().count) <= offset {
         return Some(group);

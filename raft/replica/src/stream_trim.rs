@@ -16,22 +16,25 @@ use crate::stream_cursor::{StreamCursor, StreamReadError, StreamStep};
 use crate::tables::stream_front::{Mark, age_ms};
 use crate::tables::streams::Stream;
 
-/// A plan ends after it has read this much. The next one continues.
+/// Maximum bytes of records to read in one round of planning trims. The next round does the rest.
 const PLAN_BYTES: u64 = 256 << 20;
-/// Maximum size of a read. Reads start small, because the first one is often the last.
+/// Maximum size of one read of a stream. Reads start small and grow, because often only the first
+/// few records are needed.
 const READ_BYTES: usize = 1 << 20;
 
-/// The answer to [`Replica::due_streams`](crate::Replica::due_streams).
+/// The streams that may have exceeded their retention, with the inputs for planning their trims.
+/// Returned by [`Replica::due_streams`](crate::Replica::due_streams).
 #[derive(Debug, Clone)]
 pub struct DueStreams {
-    /// Their visible rows.
+    /// The committed state of each stream to check, those with the oldest records first.
     pub streams: Vec<Arc<Stream>>,
     /// For the streams that keep records until they are read: the offset of the slowest cursor, by
     /// stream id.
     pub(crate) read: HashMap<u64, u64>,
-    /// The time by which age is judged; `None` while the clocks of the nodes are unknown.
+    /// The current time, for computing the age of records. `None` while the nodes' clocks are
+    /// unknown; nothing is then trimmed by age.
     pub time_ms: Option<u64>,
-    /// The first offset of the log.
+    /// The oldest offset that the whole log still has.
     pub log_first: u64,
 }
 
@@ -42,22 +45,23 @@ pub struct PlannedTrims(pub(crate) Vec<PlannedTrim>);
 #[derive(Debug, Clone)]
 pub(crate) struct PlannedTrim {
     pub(crate) id: u64,
-    /// The retention that was applied. The trim is void if it has changed since.
+    /// The retention on which this trim is based. The trim is discarded if the retention has
+    /// changed since.
     pub(crate) retention: StreamRetention,
-    /// The offset of the slowest cursor, if it was applied. The trim is void if a cursor is before
-    /// it by now.
+    /// For a stream that keeps records until they are read: its slowest cursor's offset, else 0.
+    /// The trim is discarded if a cursor has since moved below this offset.
     pub(crate) read: u64,
     pub(crate) mark: Mark,
 }
 
 impl PlannedTrims {
-    /// Whether there is nothing to submit.
+    /// Whether no stream needs a trim, so that no log entry has to be submitted.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// The new first offset of stream `id`, if it is part of the plan.
+    /// The first offset that stream `id` will have after these trims; `None` if it is not trimmed.
     #[must_use]
     pub fn first_offset(&self, id: u64) -> Option<u64> {
         self.0.iter().find(|trim| trim.id == id).map(|trim| trim.mark.offset)
@@ -65,8 +69,8 @@ impl PlannedTrims {
 }
 
 impl DueStreams {
-    /// Finds the first record that each stream keeps. Streams that cannot be read are left out, and
-    /// the last such error is returned too.
+    /// Computes how far to trim each stream, by reading its oldest records. Skips streams that
+    /// cannot be read, and returns the last such error.
     #[must_use]
     pub fn plan(&self, reader: &LogReader) -> (PlannedTrims, Option<StreamReadError>) {
         let (mut trims, mut error, mut budget) = (Vec::new(), None, PLAN_BYTES);
@@ -101,8 +105,8 @@ impl DueStreams {
         let counted = |record: &Record| if record.offset < own { 0 } else { record.bytes };
         let (mut bytes_before, mut is_whole) = (old.bytes_before, true);
         if begins > old.offset.max(own) {
-            // A trim of the whole log has removed records of unknown size, so the others are
-            // counted.
+            // A trim of the whole log removed some of this stream's records, and their size is
+            // unknown. Compute it as the stream's total size minus that of the remaining records.
             bytes_before = stream.info.bytes;
             is_whole = self.walk(reader, stream, cursor.clone(), |record| {
                 bytes_before = bytes_before.saturating_sub(counted(&record));
@@ -117,7 +121,7 @@ impl DueStreams {
             let is_surplus = retention.keep_bytes.is_some_and(|keep| later_bytes >= keep);
             let goes = record.offset < floor || record.timestamp_ms < oldest_ms || is_surplus;
             if !goes || *budget == 0 {
-                // 0 would mean that the record is unknown.
+                // Avoid timestamp 0, which in a `Mark` means "not looked up yet".
                 let timestamp_ms = record.timestamp_ms.max(1);
                 mark = Mark { offset: record.offset, timestamp_ms, record_bytes: counted(&record), ..mark };
                 return ControlFlow::Break(());
@@ -130,7 +134,8 @@ impl DueStreams {
         Ok(if is_whole { Mark { bytes_before, place: place.max(self.log_first + 1), ..mark } } else { old })
     }
 
-    /// Passes the records from `cursor` on to `visit`. Returns `false` if some have vanished.
+    /// Calls `visit` for each record from `cursor` onwards, until it breaks. Returns `false` if a
+    /// concurrent trim of the log removed some of them.
     fn walk(
         &self,
         reader: &LogReader,
@@ -143,7 +148,7 @@ impl DueStreams {
             let from = cursor.next_offset();
             let frames = match cursor.read_on(reader, stream, self.log_first, most)? {
                 StreamStep::Frames(frames) => frames,
-                // The log was trimmed in the meantime, so the sizes would be wrong.
+                // The log was trimmed during the walk, so the caller's byte counts would be wrong.
                 StreamStep::Trimmed { .. } => return Ok(false),
             };
             for frame in frames {
@@ -164,7 +169,8 @@ impl DueStreams {
     }
 }
 
-/// What reading a record costs beyond its size, so that [`PLAN_BYTES`] also bounds empty records.
+/// Bytes charged against [`PLAN_BYTES`] for each record on top of its size, so that the number of
+/// empty records read is bounded too.
 const RECORD_COST: u64 = 64;
 
 struct Record {

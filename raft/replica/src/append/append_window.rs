@@ -37,7 +37,8 @@ pub(crate) struct AppendWindow {
     shared_until: Tick,
     /// Entries that are proposed but not yet committed and durable here.
     under_way: VecDeque<UnderWay>,
-    /// Until this time, clients that sent more than their round-robin share must wait.
+    /// End of the pause that follows a large entry. Until then, clients that exceeded their
+    /// round-robin byte quota may not append.
     rest_until: Option<Tick>,
 }
 
@@ -106,8 +107,8 @@ impl AppendWindow {
         }
     }
 
-    /// Removes the entries up to `index`, which are now committed and durable. A large entry starts
-    /// a pause if several clients are appending.
+    /// Stops tracking the entries up to `index`, which are now committed and durable. If one was
+    /// large and several clients are appending, heavy clients pause to let the others through.
     pub(crate) fn readable(&mut self, index: u64, now: Tick) {
         while let Some(entry) = self.under_way.front().copied().filter(|entry| entry.index <= index) {
             self.under_way.pop_front();
@@ -117,7 +118,6 @@ impl AppendWindow {
         }
     }
 
-    /// Forgets the entries in flight after a loss of leadership.
     pub(crate) fn forget(&mut self) {
         self.under_way.clear();
         self.rest_until = None;
@@ -176,7 +176,8 @@ mod tests {
             (window.limit_for(now, Some(greedy)), window.limit_for(now, Some(small))),
             (Some(SHARED_BYTES), None)
         );
-        // A client whose small appends add up to `TURN_BYTES` is limited too.
+        // The limit also applies to a client once its small appends in flight add up to
+        // `TURN_BYTES`.
         window.proposed(2, (2, TURN_BYTES), now);
         assert_eq!(window.limit_for(now, Some(small)), Some(SHARED_BYTES));
         // After the large append, only its client pauses.

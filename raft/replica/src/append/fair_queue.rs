@@ -86,8 +86,8 @@ impl<T> FairQueue<T> {
         }
         lane.credit -= i64::try_from(bytes).unwrap_or(i64::MAX / 2) + OVERHEAD_BYTES;
         if lane.queue.is_empty() {
-            // Forget the client, including any debt. Its next item will queue behind the other
-            // clients anyway.
+            // The client has nothing queued, so drop its state, even if it has overdrawn its byte
+            // quota. That is fair: its next item starts at the back of the round-robin order.
             self.lanes.remove(&client);
             self.order.pop_front();
         } else if lane.credit <= 0 {

@@ -32,11 +32,11 @@ const AWAIT_MAX_US: u64 = 5_000;
 /// The `Gathered` policy waits for just-answered clients to append again. It is abandoned after
 /// more than this many waits in a row in which hardly any did.
 const EMPTY_WAITS_MAX: u32 = 2;
-/// Time until the next trial of another batching policy, while the choice is not stable yet. It is
+/// Time until the next trial of another batching policy, until one policy has won repeatedly. It is
 /// short because the last trial may have seen only the start of a load.
 const TRY_SOON_US: u64 = 500_000;
-/// The batching policy counts as stable after this many trials in a row without a clear
-/// improvement. By then both alternatives have been tried.
+/// The batching policy counts as stable after this many trials in a row found no clearly better
+/// one. That is enough to try both other policies.
 const SETTLED: u32 = 3;
 /// Once the batching policy is stable, the pause between trials of another policy is this many
 /// times the length of a trial. So only about one append in 200 meets a worse policy, which does
@@ -94,10 +94,10 @@ pub(crate) struct GroupCommit {
     /// the trial.
     before: Option<(Policy, Measured, Tick)>,
     next_trial: Tick,
-    /// The measurement from just before the last trial, to detect growing load. `None` once growth
-    /// was detected.
+    /// The throughput and latency from just before the last trial of a batching policy. Much higher
+    /// throughput triggers an early new trial, and resets this to `None`.
     judged: Option<Measured>,
-    /// Trials in a row that did not change the policy.
+    /// Number of trials in a row that found no clearly better batching policy.
     unchanged: u32,
     measured: Measured,
     /// How many more entries to leave out of the measurement, as warm-up after a change of policy.
@@ -105,8 +105,8 @@ pub(crate) struct GroupCommit {
     /// Index and number of appends of each entry that is not committed yet.
     in_flight: VecDeque<(u64, usize)>,
     appends_in_flight: usize,
-    /// The number of unanswered appends (queued or uncommitted), and when they were counted. While
-    /// the number is 0, the time is when the last append was answered.
+    /// The number of unanswered appends (queued or uncommitted), and the time of that count. While
+    /// the number is 0, the time stays at the last answer.
     in_progress: (usize, Tick),
     /// Estimated number of clients that were answered since the last proposal and have not appended
     /// again yet.
@@ -130,13 +130,13 @@ struct Awaited {
 
 impl Awaited {
     fn lacks(self, waiting: usize) -> bool {
-        // A sixteenth of the expected appends may be missing, so that clients that append rarely do
+        // Stop waiting once 15/16 of the expected appends are queued, so that a few slow clients do
         // not delay the others.
         waiting < self.appends - self.appends / 16
     }
 
-    /// Whether the wait was useless: at most an eighth of the answered clients appended again. If
-    /// more did, the rest may just be slow.
+    /// Whether waiting for the just-answered clients was useless: at most an eighth of them
+    /// appended again.
     fn is_empty(self, waiting: usize) -> bool {
         let came = (waiting + self.answered).saturating_sub(self.appends);
         8 * came <= self.answered
@@ -164,8 +164,8 @@ impl Measured {
         }
     }
 
-    /// This measurement's throughput, scaled so that it can be compared with
-    /// `other.answered_beside(self)` without a division.
+    /// This throughput multiplied by the durations of both measurements. Comparing it with
+    /// `other.answered_beside(self)` compares the two throughputs without a division.
     fn answered_beside(self, other: Measured) -> u128 {
         u128::from(self.appends) * u128::from(other.watched_us)
     }
@@ -196,7 +196,7 @@ impl GroupCommit {
                 if passed >= FORGET_US {
                     *self = GroupCommit { next_trial: now, ..GroupCommit::default() };
                 }
-                // Count little of an idle period: it says nothing about the batching policy.
+                // Cap the idle time that is counted: it says nothing about the batching policy.
                 passed = passed.min(AWAIT_MAX_US);
             }
             self.measured.us = self.measured.us.saturating_add(passed.saturating_mul(before as u64));
@@ -232,7 +232,7 @@ impl GroupCommit {
         self.paused_until.or(self.awaited.map(|awaited| awaited.until))
     }
 
-    /// Records that the entry at `index` was proposed with this number of appends.
+    /// Records that the entry at `index`, a batch of `appends` appends, was proposed.
     pub(crate) fn closed(&mut self, index: u64, appends: usize) {
         self.in_flight.push_back((index, appends));
         self.appends_in_flight += appends;
@@ -518,7 +518,8 @@ mod tests {
         assert!(commit.policy != Policy::Gathered);
     }
 
-    /// Not all clients append again in time if they share the nodes' processors.
+    /// When clients share processors with the nodes, some of them always append too late. That must
+    /// not make the leader abandon the `Gathered` policy.
     #[test]
     fn clients_are_awaited_again_when_most_of_them_append_again() {
         let mut commit = GroupCommit { policy: Policy::Gathered, next_trial: Tick(u64::MAX), ..GroupCommit::default() };

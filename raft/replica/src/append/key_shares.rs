@@ -1,7 +1,7 @@
-//! Each client's [share](crate::shares) of the idempotency keys.
+//! Per-client [quotas](crate::shares) for the table of idempotency keys.
 //!
-//! The leader counts the keys that it accepts. The counts are not replicated, so a client gets one
-//! more share from each new leader. That is harmless, because keys expire after five minutes.
+//! The leader counts the keys that it accepts. The counts are not replicated, so a new leader
+//! starts every client at zero. That is harmless, because keys expire after five minutes.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -21,7 +21,8 @@ pub(crate) struct KeyShares {
 }
 
 impl KeyShares {
-    /// Checks that `client` may add a key to the `held` ones of all clients.
+    /// Checks that one more idempotency key is within the quota of `client`. `held` is the number
+    /// of keys of all clients together.
     pub(crate) fn check(&mut self, client: u64, held: usize, now_ms: u64) -> Result<(), Failure> {
         while self.accepted.front().is_some_and(|(at_ms, _)| at_ms + KEY_MS <= now_ms)
             && let Some((_, expired)) = self.accepted.pop_front()

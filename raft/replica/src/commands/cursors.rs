@@ -53,8 +53,8 @@ impl Queue for CursorQueue {
 }
 
 impl CursorQueue {
-    /// Validates queued changes against `latest`, the cursors at the end of the log, whose next
-    /// record gets `next_offset`.
+    /// Validates the queued cursor changes and builds a log entry from the valid ones. `latest` and
+    /// `next_offset` are the cursors and the next record offset as of the end of the log.
     fn next_entry(&mut self, latest: &Cursors, next_offset: u64) -> Draft {
         let (mut draft, mut moves, mut count) = (Draft::default(), Vec::new(), latest.len());
         let mut owners = Vec::new();
@@ -109,7 +109,8 @@ mod tests {
         Move::Drop(name.into())
     }
 
-    /// The draft for `wanted`, in a log with the cursors `existing` whose next offset is 100.
+    /// Builds the log entry for the moves `wanted`, given the cursors `existing` and a log that
+    /// ends at offset 100.
     fn draft(existing: BTreeMap<String, u64>, wanted: impl IntoIterator<Item = Move>) -> Draft {
         let mut section = (existing.len() as u32).to_le_bytes().to_vec();
         for (name, offset) in existing {

@@ -15,12 +15,12 @@ use crate::tables::keys::{
 };
 use crate::tables::locks::Locks;
 
-/// An entry takes no further request once it has this size, which is less than that of an entry of
-/// records.
+/// No more key changes are added to a log entry once it has this size.
 const ENTRY_BYTES: usize = 256 << 10;
-/// Maximum number of changes in one request: a sixteenth of those that nodes keep for watchers.
+/// Maximum number of key changes in one request. It is a sixteenth of the history that nodes keep
+/// for watchers.
 const BATCH_MAX: usize = 1024;
-/// Size of the queued changes from which on more are refused.
+/// New key changes are refused while the queued ones exceed this size.
 const WAITING_BYTES_MAX: usize = 8 << 20;
 
 const CAPACITY: Capacity = Capacity { limit: TOTAL_BYTES_MAX, of: "bytes of keys" };
@@ -35,8 +35,7 @@ pub struct KeyRequest {
     pub expected: Option<u64>,
 }
 
-/// Changes of different keys that are made together or not at all. The answer has the revision of
-/// the last one.
+/// An atomic batch of changes to distinct keys. The answer has the revision of the last change.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeyBatch(pub Vec<KeyRequest>);
 
@@ -48,13 +47,13 @@ pub struct KeyQueue {
     orphans: Orphans,
 }
 
-/// What a draft does about keys whose leases have ended.
+/// Whether the log entry being built deletes all orphans: the keys whose lease has ended.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum Orphans {
-    /// Some may be left after the draft's entry.
+    /// Keys with an ended lease may remain after the entry.
     #[default]
     Left,
-    /// The draft's entry deletes all of them.
+    /// The entry deletes every key whose lease has ended.
     Deleted,
 }
 
@@ -144,7 +143,6 @@ impl Queue for KeyQueue {
 }
 
 impl KeyQueue {
-    /// Adds queued requests to `entry` until it is full.
     fn fill(&mut self, entry: &mut Entry<'_>, locks: &Locks) -> Draft {
         let mut draft = Draft::default();
         while entry.bytes < ENTRY_BYTES
@@ -162,16 +160,17 @@ impl KeyQueue {
     }
 }
 
-/// The changes of the next entry, on top of the keys at the end of the log.
+/// A log entry of key changes that is being built. It overlays `latest`, the keys as of the end of
+/// the log, so that each change is validated against the ones before it.
 struct Entry<'a> {
     latest: &'a Keys,
     changes: Vec<KeyChange>,
     bytes: usize,
-    /// The last revision after the changes.
+    /// The key table's revision once this entry is applied.
     revision: u64,
-    /// The size of all keys after the changes.
+    /// The size of all keys and values once this entry is applied.
     total: usize,
-    /// The growth of the table by each owner in this entry.
+    /// Bytes that this entry adds to each client's quota usage.
     written: Usage,
     /// New revisions and sizes of the changed keys; revision 0 for deleted ones.
     touched: BTreeMap<String, (u64, usize)>,
@@ -201,7 +200,8 @@ impl Entry<'_> {
         Orphans::Deleted
     }
 
-    /// Revision and size of a key after the changes so far; zeros if it does not exist.
+    /// The revision and size of `key`, including this entry's changes so far. `(0, 0)` if the key
+    /// does not exist.
     fn found(&self, key: &str) -> (u64, usize) {
         let untouched = || {
             let found = self.latest.get(key);
@@ -258,7 +258,8 @@ impl Entry<'_> {
             .unwrap_or(0))
     }
 
-    /// Fails if replacing keys of `before` bytes with keys of `after` bytes overfills the table.
+    /// Fails if the key table would exceed its size limit. `before` and `after` are the old and new
+    /// total size of the keys being changed.
     fn check_room(&self, before: usize, after: usize) -> Result<(), Rejection> {
         if after <= before || self.total - before + after <= TOTAL_BYTES_MAX {
             return Ok(());
@@ -271,7 +272,8 @@ impl Entry<'_> {
     }
 }
 
-/// The error for a batch in which `key` is at `revision`, and not at the expected one.
+/// The error for a batch of key changes whose precondition on `key` failed. `revision` is the key's
+/// actual revision, or 0 if it does not exist.
 #[must_use]
 pub fn conflict(key: &str, revision: u64) -> Failure {
     let state = if revision == 0 { "does not exist".to_owned() } else { format!("is at revision {revision}") };
@@ -279,7 +281,6 @@ pub fn conflict(key: &str, revision: u64) -> Failure {
     Failure::refused(ErrorCode::Conflict, message).with("key", key).with("revision", revision)
 }
 
-/// The size of a key in the table after this change.
 fn size_after(change: &KeyChange) -> usize {
     if change.value.is_some() { change.len_bytes() } else { 0 }
 }
@@ -306,7 +307,8 @@ mod tests {
         keys
     }
 
-    /// The draft for `commands`, and the keys after its entry. No lease exists.
+    /// Builds the log entry for `commands`, as if all leases had ended. Also returns the keys after
+    /// that entry is applied.
     fn draft<C: Command<Queue = KeyQueue>>(latest: &Keys, commands: impl IntoIterator<Item = C>) -> (Draft, Keys) {
         let (mut queue, mut entry) = (KeyQueue::default(), Entry::after(latest));
         for (request, command) in (1..).zip(commands) {

@@ -19,7 +19,7 @@ use crate::tables::locks::{ClaimState, LOCKS_BYTES_MAX, LockCommand, LockEvent, 
 const COMMANDS_MAX: usize = 512;
 const CAPACITY: Capacity = Capacity { limit: LOCKS_BYTES_MAX, of: "bytes of sessions and locks" };
 
-/// Queued lock commands, and claims that wait for their locks.
+/// The leader's lock commands that are not in the log yet, and the requests that wait for a lock.
 #[derive(Debug, Default)]
 pub struct LockQueue {
     waiting: Waiting<(Submitter, LockCommand)>,
@@ -31,15 +31,17 @@ pub struct LockQueue {
 #[derive(Debug, Default)]
 struct LockDraft {
     commands: Vec<LockCommand>,
-    /// The request of each command; `None` if the leader itself ends an expired lease.
+    /// The client request behind each item of `commands`; `None` where the leader itself ends an
+    /// expired lease.
     requests: Vec<Option<RequestId>>,
-    /// Answers that do not need an entry.
+    /// Answers to requests that were rejected or change nothing, and so are not logged.
     judged: Vec<Ready>,
-    /// Retried claims that are already in the log.
+    /// Retried lock requests whose claim is already in the log, each with its lease id and claim
+    /// number.
     known: Vec<(RequestId, (u64, u64))>,
-    /// The size of the table after the commands.
+    /// Size of the lock table once `commands` are applied.
     bytes: usize,
-    /// The growth of the table by each owner in these commands.
+    /// Bytes that `commands` add to each client's quota usage.
     added: Usage,
 }
 
@@ -101,7 +103,8 @@ impl Queue for LockQueue {
 }
 
 impl LockDraft {
-    /// Validates a command against the leases at the end of the log.
+    /// Validates a lock command against the lock table at the end of the log. Adds it to the next
+    /// entry only if it changes the table.
     fn judge(&mut self, locks: &Locks, request: RequestId, by: &Submitter, command: LockCommand) {
         let (id, ended) = match &command {
             LockCommand::Open { .. } => return self.add(locks, request, by, command),
@@ -153,8 +156,8 @@ impl LockDraft {
 }
 
 impl LockQueue {
-    /// Schedules the answers that follow from the entry at `index`: to its own requests, and to
-    /// waiting claims that it grants or removes.
+    /// Prepares the answers to send when the entry at `index` commits. They go to the requests in
+    /// that entry, and to waiting clients whose lock it grants or whose claim it removes.
     fn answer(
         &mut self,
         leader: &mut Leader<'_>,
@@ -195,7 +198,8 @@ impl LockQueue {
         for event in locks.events() {
             match event {
                 LockEvent::Opened { .. } => {}
-                // Checked because the same entry may also have ended the lease.
+                // The same entry may have granted the lock and then ended the lease, so check that
+                // the claim still exists.
                 LockEvent::Granted { lease, number, fence } if locks.claim(*lease, *number).is_some() => {
                     let request = self.claims.remove(&(*lease, *number));
                     answers.extend(request.map(|request| (request, Answer::LockClaimed { fence: Some(*fence) })));
@@ -213,14 +217,16 @@ impl LockQueue {
         leader.ctx.hold(leader.now, index, gone);
     }
 
-    /// Answers a retried claim once it holds the lock.
+    /// Handles a retried lock request: answers now if its claim holds the lock or is gone, and
+    /// otherwise keeps the request until the lock is granted.
     fn await_lock(&mut self, leader: &mut Leader<'_>, request: RequestId, claim: (u64, u64)) {
         match leader.tables.locks.latest().claim(claim.0, claim.1) {
             Some(ClaimState::Holds { fence }) => {
                 leader.ctx.hold_one(leader.now, request, Ok(Answer::LockClaimed { fence: Some(fence) }));
             }
             Some(ClaimState::Waits) => {
-                // The client retried and no longer waits for the earlier answer.
+                // This retry replaces an earlier request for the same claim. Answer the earlier one
+                // with "not granted yet".
                 if let Some(before) = self.claims.insert(claim, request) {
                     leader.ctx.answer(before, Ok(Answer::LockClaimed { fence: None }));
                 }
@@ -230,12 +236,12 @@ impl LockQueue {
     }
 }
 
-/// Why a claim is no longer in its queue.
+/// The error for a lock claim that no longer exists: it was released, or its lease ended.
 fn why_gone(locks: &Locks, lease: u64) -> Rejection {
     if locks.lease(lease).is_some() { Rejection::ClaimGivenUp } else { Rejection::LeaseEnded }
 }
 
-/// Checks a command independently of the existing leases.
+/// Validates the fields of a lock command, without looking at the lock table.
 fn check(command: &LockCommand) -> Result<(), Rejection> {
     let message = match command {
         LockCommand::Open { ttl_ms, .. } if !TTL_MS.contains(ttl_ms) => {
@@ -255,7 +261,7 @@ fn is_valid(LockClaim { number, lock, value, .. }: &LockClaim) -> bool {
     *number > 0 && is_lock_name(&lock.name) && value.len() <= VALUE_BYTES_MAX && has_value
 }
 
-/// The rejection of a request that uses the lease of the client `owner`.
+/// The error for a client that uses a lease of another client, `owner`.
 pub(super) fn foreign_lease(owner: &str) -> Rejection {
     Rejection::refused(
         ErrorCode::Forbidden,

@@ -18,7 +18,7 @@ use std::any::Any;
 use self::queue::{Command, Queue};
 use crate::effect::RequestId;
 
-/// All queues, in the order of their entries within one write.
+/// The leader's command queues, one per replicated table. Their entries are logged in this order.
 #[derive(Debug)]
 pub(crate) struct Queues(pub(crate) Vec<Box<dyn Queue>>);
 
@@ -26,7 +26,8 @@ impl Default for Queues {
     fn default() -> Queues {
         Queues(vec![
             Box::<cursors::CursorQueue>::default(),
-            // Before the keys, which are deleted in the same write when their lease ends.
+            // Locks come before keys, so that the end of a lease and the deletion of its keys share
+            // one disk write.
             Box::<locks::LockQueue>::default(),
             Box::<keys::KeyQueue>::default(),
             Box::<streams::StreamQueue>::default(),
@@ -36,7 +37,6 @@ impl Default for Queues {
 }
 
 impl Queues {
-    /// The queue for commands of type `C`.
     pub(crate) fn of<C: Command>(&mut self) -> &mut C::Queue {
         let found = self.0.iter_mut().find_map(|queue| (&mut **queue as &mut dyn Any).downcast_mut());
         found.expect("every queue is listed in `Queues::default`")

@@ -1,4 +1,4 @@
-//! The traits that a feature implements for its commands.
+//! The traits through which the leader queues, validates and logs commands for a replicated table.
 
 use std::any::Any;
 use std::collections::VecDeque;
@@ -15,14 +15,14 @@ use crate::tables::Tables;
 
 /// A client's request to change a replicated table; see [`crate::Replica::submit`].
 pub trait Command: Send + 'static {
-    /// The queue in which the command waits for the next entry.
+    /// The leader's queue in which this command waits until it is put into a log entry.
     type Queue: Any;
 
     /// The lowest feature level at which all nodes understand the command's entry.
     fn level(&self) -> u32;
 
-    /// Whether the command can free disk space. It is then accepted on a full disk, and its queue
-    /// must keep it in [`Queue::drain_without_room`].
+    /// Whether the command can free disk space. Such a command is accepted on a full disk, so its
+    /// queue's [`Queue::drain_without_room`] must not remove it.
     fn frees_space(&self) -> bool {
         false
     }
@@ -34,11 +34,11 @@ pub trait Command: Send + 'static {
     fn enqueue(self, queue: &mut Self::Queue, request: RequestId, by: Submitter) -> Result<(), Rejection>;
 }
 
-/// The commands of one feature that are not in the log yet.
+/// The leader's queue of commands for one replicated table that are not in the log yet.
 pub(crate) trait Queue: Any + Debug + Send {
     fn len(&self) -> usize;
 
-    /// Removes all queued commands, which are then refused.
+    /// Removes all queued commands. Returns their requests, for the caller to refuse.
     fn drain(&mut self) -> Vec<RequestId>;
 
     /// Removes the commands that must be refused because the disk is full.
@@ -46,45 +46,49 @@ pub(crate) trait Queue: Any + Debug + Send {
         self.drain()
     }
 
-    /// Validates queued commands against the tables at the end of the log, and builds the next
-    /// entry from them and from changes that the leader makes by itself. Called for every write,
-    /// also when the queue is empty.
+    /// Builds the next log entry from the valid queued commands. Called before every log write,
+    /// even if the queue is empty, so that the leader can add its own changes, such as expiries.
     fn draft(&mut self, leader: &mut Leader<'_>) -> Draft;
 
-    /// Follows each [`Queue::draft`]. `index` is that of the entry, if one was added to the log;
-    /// the tables then include it.
+    /// Called after each [`Queue::draft`]. `index` is the log index of the drafted entry, which the
+    /// tables already include; `None` if no entry was logged.
     fn finish(&mut self, _leader: &mut Leader<'_>, _index: Option<u64>) {}
 
-    /// Removes the requests that wait for a later entry, after a loss of leadership.
+    /// Called on loss of leadership. Removes and returns the requests that wait for a future entry,
+    /// such as those that wait for a lock.
     fn deposed(&mut self) -> Vec<RequestId> {
         Vec::new()
     }
 }
 
-/// The state of the leader that a queue may use.
+/// The parts of the leader's state that a command queue needs to build a log entry.
 pub(crate) struct Leader<'a> {
     pub(crate) ctx: &'a mut Context,
     pub(crate) tables: &'a Tables,
     pub(crate) leases: &'a mut LeaseTimers,
     pub(crate) now: Now,
-    /// The time that the clocks of a majority have reached, in milliseconds since the epoch.
+    /// Wall-clock time in milliseconds since the epoch: the latest that a majority of the nodes'
+    /// clocks has reached.
     pub(crate) time_ms: u64,
-    /// Whether the time before this leader's election is excluded from idle time already.
+    /// Whether the leaderless time before this term was already excluded from the streams' idle
+    /// time. Until then, no stream may expire.
     pub(crate) counts_idle_time: bool,
 }
 
-/// The next entry of a queue.
+/// The log entry that a command queue wants to append next, with the answers to its requests.
 #[derive(Debug, Default)]
 pub(crate) struct Draft {
-    /// Body of a `Cursor` entry; `None` if no command changes anything.
+    /// The encoded commands, to be logged as an entry of kind `Cursor`; `None` if there is nothing
+    /// to log.
     pub(crate) body: Option<Vec<u8>>,
-    /// Whether the entry is of the kind `Trim` instead, which may use the reserve of a full disk.
+    /// Whether to log the entry with kind `Trim`, which may use the space reserved for a full disk.
     pub(crate) uses_reserve: bool,
     /// Answers to send when the entry is committed.
     pub(crate) replies: Vec<(RequestId, Answer)>,
-    /// Requests in the entry that [`Queue::finish`] answers.
+    /// Requests in the entry whose answer is known only after it is applied. [`Queue::finish`]
+    /// answers them.
     pub(crate) deferred: Vec<RequestId>,
-    /// Answers to requests that are not part of the entry.
+    /// Answers to requests that were rejected or change nothing, and so are not logged.
     pub(crate) judged: Vec<Ready>,
 }
 
@@ -99,7 +103,8 @@ impl<T> Default for Waiting<T> {
 }
 
 impl<T> Waiting<T> {
-    /// Adds a command. `things` names what it changes, for the error of a full queue.
+    /// Queues a command, or fails if the queue is full. `things` is a noun for the error message,
+    /// such as "keys".
     pub(crate) fn push(&mut self, request: RequestId, command: T, things: &str) -> Result<(), Rejection> {
         if self.0.len() >= WAITING_MAX {
             return Err(busy(things));
@@ -120,7 +125,7 @@ impl<T> Waiting<T> {
         self.0.drain(..).map(|(request, _)| request).collect()
     }
 
-    /// Removes the commands for which `stays` is false.
+    /// Removes the commands for which `stays` is false, and returns their requests.
     pub(crate) fn drain_except(&mut self, stays: impl Fn(&T) -> bool) -> Vec<RequestId> {
         let (kept, removed) = self.0.drain(..).partition(|(_, command)| stays(command));
         self.0 = kept;
@@ -128,7 +133,7 @@ impl<T> Waiting<T> {
     }
 }
 
-/// The rejection of a command that may succeed in the next entry.
+/// A retryable error: too many `things` (such as "keys") are being changed at once.
 pub(crate) fn busy(things: &str) -> Rejection {
     Rejection::refused(
         ErrorCode::Unavailable,
@@ -136,5 +141,6 @@ pub(crate) fn busy(things: &str) -> Rejection {
     )
 }
 
-/// Equal to the capacity of the protocol thread's queue.
+/// Maximum number of commands in one queue. It equals the capacity of the channel that brings
+/// requests to the protocol thread.
 const WAITING_MAX: usize = 16_384;

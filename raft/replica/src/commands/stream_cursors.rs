@@ -19,7 +19,7 @@ use crate::tables::stream_cursors::{
 use crate::tables::work_queue::{Clock, DELIVERY_BYTES, WorkQueue};
 
 const CAPACITY: Capacity = Capacity { limit: STREAM_CURSORS_BYTES_MAX, of: "bytes of cursors and unfinished records" };
-/// Maximum number of commands per entry; about 2 MB if all have the most offsets.
+/// Maximum number of cursor commands per log entry, which keeps an entry under about 2 MB.
 const COMMANDS_MAX: usize = 256;
 const HOUR_MS: u64 = 3_600_000;
 
@@ -44,7 +44,7 @@ impl Command for CursorCommand {
     }
 }
 
-/// Checks the limits of a change, and shortens its texts.
+/// Validates the numbers and lengths in a cursor change. Truncates an error text that is too long.
 fn check(change: &mut CursorChange) -> Result<(), &'static str> {
     let lease = |ms| if (1000..=HOUR_MS).contains(&ms) { Ok(()) } else { Err("a lease lasts from 1s to 1h") };
     match change {
@@ -98,7 +98,8 @@ impl Queue for StreamCursorQueue {
                 Err(rejection) => draft.judged.push((request, Err(rejection))),
             }
         }
-        // Commands that cancel each other out may still have used numbers, on which others depend.
+        // If any command drew an id from `counter`, log them all, even for cursors that end up
+        // unchanged. Otherwise followers would assign different ids.
         let is_changed = |key: &CursorKey| counter != latest.counter || touched[key].as_ref() != latest.get(key);
         let changed: BTreeMap<&CursorKey, bool> = touched.keys().map(|key| (key, is_changed(key))).collect();
         let mut batch = Batch { time_ms: leader.time_ms, commands: Vec::new() };
@@ -115,21 +116,24 @@ impl Queue for StreamCursorQueue {
     }
 }
 
-/// Validates the commands of one entry against their streams and the table's budget.
+/// Validates the cursor commands of one log entry against their streams and the size limit of the
+/// cursor table.
 struct Judge<'a> {
     tables: &'a Tables,
     latest: &'a StreamCursors,
-    /// Upper bound of the bytes that the entry adds to the table, and the part of each owner.
+    /// Upper bound of the bytes that this log entry adds to the cursor table.
     growth: usize,
     growth_by_owner: Usage,
 }
 
 impl Judge<'_> {
-    /// Checks a command for the cursor `row`, and fills in the bounds of its stream.
+    /// Validates a command for the cursor `row` (`None` if it does not exist yet). Writes the
+    /// stream's current offset range into commands that need it.
     fn admit(&mut self, by: &Submitter, command: &mut CursorCommand, row: Option<&WorkQueue>) -> Result<(), Rejection> {
         let streams = &self.tables.streams;
         let latest = streams.latest(command.key.0).filter(|it| !it.info.is_dropped).ok_or(Rejection::StreamGone)?;
-        // Workers can read only committed records. A cursor may follow a reader of any node.
+        // Workers are given only committed records. Cursor moves are checked against the end of the
+        // log instead, because a reader on another node may be ahead of this node.
         let readable = streams.get(command.key.0).map_or(0, |it| it.info.next_offset);
         let (named, creates) = (command.creates_at(), row.is_none());
         match &mut command.change {
@@ -137,7 +141,8 @@ impl Judge<'_> {
                 (*first, *end) = (latest.first_offset().max(*first).min(readable), readable);
                 let new = row.map_or(0, |row| readable.saturating_sub(row.next)).min(terms.max.into()) as usize;
                 let new = new + usize::from(row.is_some_and(|row| row.next < *first));
-                // Without room, unfinished records are still given out again, which frees it.
+                // If the cursor table is full, give out no new records, but still redeliver
+                // unfinished ones: finishing them frees space.
                 match self.grow(by, row, new * DELIVERY_BYTES) {
                     Err(_) if row.is_some_and(|row| !row.unfinished.is_empty()) => (*first, *end) = (0, 0),
                     grown => grown?,

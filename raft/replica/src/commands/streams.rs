@@ -23,11 +23,11 @@ use crate::tables::streams::{
 
 /// Maximum number of commands per entry; 400 KiB with the longest names.
 const COMMANDS_MAX: usize = 512;
-/// Maximum growth of the stream table by one command.
+/// Maximum number of bytes that one command adds to the stream table.
 const COMMAND_BYTES_MAX: usize = 2 * STREAM_NAME_BYTES_MAX;
-/// How many stream commands of clients a leader accepts while the disk is full, and how many trims
-/// it plans by itself. With 150 bytes each they leave most of the disk's reserve to trims of the
-/// log.
+/// Limit on the stream commands that a leader logs on a full disk; it applies separately to
+/// clients' commands and to retention trims. At 150 bytes each, they use little of the reserved
+/// space.
 const ON_FULL_DISK_MAX: usize = 64;
 
 /// Stream commands that are not in the log yet.
@@ -37,11 +37,11 @@ pub struct StreamQueue {
     planned: Waiting<PlannedTrims>,
     /// Commands of clients that this leader has logged since the disk became full.
     requested_on_full_disk: usize,
-    /// Planned trims that this leader has logged since the disk became full.
+    /// Retention trims that this leader has logged since the disk became full.
     planned_on_full_disk: usize,
-    /// Requests in the last draft that create a stream, with its name.
+    /// The create requests in the log entry being built, each with its stream's name.
     creating: Vec<(RequestId, String)>,
-    /// The highest stream id before the last draft.
+    /// The highest stream id before the log entry being built. Streams with higher ids are new.
     last_id: u64,
 }
 
@@ -88,15 +88,16 @@ impl Command for PlannedTrims {
 }
 
 impl StreamQueue {
-    /// Adds the trims of the next plan that are still valid. They come first in the entry, so that
-    /// no change of a retention precedes them.
+    /// Adds the next batch of retention trims to `commands`, skipping outdated ones. Call it first:
+    /// an earlier command in the same entry could change the retention that a trim is based on.
     fn draft_planned(&mut self, tables: &Tables, draft: &mut Draft, commands: &mut Vec<StreamCommand>) {
         let Some((request, PlannedTrims(trims))) = self.planned.pop() else { return };
         for PlannedTrim { id, retention, read, mark } in trims {
             let is_valid = tables.streams.latest(id).is_some_and(|row| row.retention() == retention)
                 && (read == 0 || tables.stream_cursors.latest().slowest(id) >= read);
-            // Only the stream that holds the front of the log can free space. A client's command
-            // needs one more planned trim to take effect.
+            // On a full disk, trim only the stream that pins the oldest part of the log; no other
+            // frees space. Each client command raises the limit on trims, as it needs one to take
+            // effect.
             let is_first =
                 tables.streams.latest(id).map(|row| row.mark().place.saturating_sub(1)) <= tables.streams.first_kept();
             let is_worth_it = is_first && self.planned_on_full_disk < ON_FULL_DISK_MAX + self.requested_on_full_disk;
@@ -143,13 +144,14 @@ impl Queue for StreamQueue {
         commands.extend(ended.iter().copied().map(StreamCommand::Drop));
         let mut judge = Judge::new(streams, ended);
         self.last_id = streams.last_id();
-        // Older nodes do not know stream commands in `Trim` entries.
+        // On a full disk, stream commands are logged in `Trim` entries. Allow none until all nodes
+        // understand that.
         let most = if ctx.feature_level() >= STREAM_RETENTION_LEVEL { ON_FULL_DISK_MAX } else { 0 };
         for _ in 0..COMMANDS_MAX {
             let Some((request, (by, command))) = self.waiting.pop() else { break };
             let judged = if ctx.config.state_machine {
-                // An embedded node trims the log after its state machine's snapshots, which would
-                // delete the records of streams.
+                // With an embedded state machine, the log is trimmed after each snapshot, which
+                // would delete the streams' records. So streams are refused.
                 Err(embedded())
             } else if draft.uses_reserve && !(command.frees_space() && self.requested_on_full_disk < most) {
                 Err(Rejection::DiskFull)
@@ -187,7 +189,8 @@ impl Queue for StreamQueue {
                     let is_new = id > self.last_id && told.insert(id);
                     leader.ctx.replies.on_commit(index, request, Answer::StreamOpened { id, is_new });
                 }
-                // The fork's source was dropped or trimmed in the same entry.
+                // The new stream was to be a fork, but the same entry dropped or trimmed its
+                // source.
                 None => refused.push((request, Err(Rejection::StreamGone))),
             }
         }
@@ -200,7 +203,7 @@ struct Judge<'a> {
     streams: &'a Streams,
     gone: HashSet<u64>,
     closed: HashSet<u64>,
-    /// Upper bounds of the entry's growth of the table: in streams and bytes, in all and by owner.
+    /// Upper bound of the number of streams that this log entry creates.
     count: usize,
     growth: usize,
     count_by_owner: Usage,
@@ -219,7 +222,8 @@ impl Judge<'_> {
         found.map(|found| &**found).ok_or(Rejection::StreamGone)
     }
 
-    /// Reserves table space for `count` new streams and `bytes`.
+    /// Reserves room in the stream table for `count` more streams and `bytes` more bytes. Fails if
+    /// the table is full or the client is over its quota.
     fn grow(&mut self, by: &Submitter, count: usize, bytes: usize) -> Result<(), Rejection> {
         let (summary, all) = (&self.streams.summary, self.streams.latest_len() + self.count + count);
         if all > STREAMS_MAX || !self.streams.has_room(self.growth + bytes) {
@@ -240,7 +244,8 @@ impl Judge<'_> {
         Ok(())
     }
 
-    /// The answer to a command that changes nothing; `None` if the command must be logged.
+    /// Validates a stream command. Returns `None` if it must be logged, or its answer if it changes
+    /// nothing.
     fn judge(&mut self, by: &Submitter, command: &StreamCommand) -> Result<Option<Answer>, Rejection> {
         match command {
             StreamCommand::Create(NewStream { name, source, .. }) => {
@@ -271,8 +276,8 @@ impl Judge<'_> {
                 }
                 let head = StreamHead { producer: producer.clone(), closes: true, ..StreamHead::default() };
                 found.judge(&head).map_err(Rejection::Stream)?;
-                // The stream was validated without the other close in this entry; the client
-                // retries.
+                // The check above does not see an earlier close of this stream in the same entry.
+                // So refuse a second one; the client retries.
                 if !self.closed.insert(*id) {
                     return Err(busy("streams"));
                 }
@@ -290,7 +295,7 @@ impl Judge<'_> {
                     return Ok(Some(Answer::StreamChanged));
                 }
             }
-            // Only the leader itself writes these commands.
+            // These commands are internal to the leader; a client must not send them.
             StreamCommand::Exclude(_) | StreamCommand::Advance { .. } => return Err(malformed()),
             StreamCommand::Drop(id) => {
                 self.find(*id)?;
@@ -301,7 +306,7 @@ impl Judge<'_> {
     }
 }
 
-/// Checks a command independently of the existing streams.
+/// Validates the names and lengths in a command, without looking at the stream table.
 fn is_valid(command: &StreamCommand) -> bool {
     match command {
         StreamCommand::Create(NewStream { name, attributes, .. }) => {

@@ -195,8 +195,8 @@ impl Checkpoints {
         self.grown = self.grown.max(ctx.config.checkpoint_bytes);
     }
 
-    /// Deletes the log up to the newest checkpoint that covers only records before `needed`, the
-    /// first offset that this node still needs. `pins` may hold entries back for followers.
+    /// Compacts the log up to a checkpoint, keeping all records from the offset `needed` on. `pins`
+    /// may keep more of the log for followers that are catching up.
     pub(crate) fn maybe_release(&mut self, ctx: &mut Context, pins: &mut LogPins, needed: u64, now: Tick) {
         // Never delete beyond the applied index, even if the state machine's newest snapshot is
         // ahead of it. The Raft core would still try to send followers the deleted entries.

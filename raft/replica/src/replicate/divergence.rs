@@ -1,5 +1,5 @@
-//! Handling of a log that conflicts with the leader's at an entry where both must be equal. One of
-//! the two is wrong, and neither node can tell which.
+//! Handles divergence: a follower's entry differs from the leader's at an index where Raft
+//! guarantees that they are equal. One log is wrong, and the two nodes cannot tell which.
 //!
 //! The follower that finds the difference immediately stops serving requests, accepting entries,
 //! voting and campaigning. It then asks the other members for their entry at that index. Each entry
@@ -67,8 +67,9 @@ impl Difference {
         said.iter().find(|said| said.node == node).map(|said| said.agrees)
     }
 
-    /// `Ok` if a majority of the voters has this node's entry, `Err` if that is no longer possible,
-    /// and `None` while it depends on missing answers.
+    /// Decides from the voters' answers whether this node's log is the correct one. Returns
+    /// `Some(Ok)` if a majority has the same entry as this node, `Some(Err)` if no such majority is
+    /// possible, and `None` while more answers are needed.
     fn judge(&self, own: NodeId, voters: &Membership, said: &[Said]) -> Option<Result<(), Standing>> {
         match quorum::verdict(voters, |node| self.agrees(own, said, node)) {
             Some(Verdict::Won) => Some(Ok(())),

@@ -23,7 +23,8 @@ const ENTRY_VERSION: u32 = 5;
 pub const STREAM_CURSORS_BYTES_MAX: usize = 32 << 20;
 /// Upper bound of the size of a cursor in a checkpoint, without its unfinished records.
 pub(crate) const CURSOR_BYTES: usize = 128;
-/// Bound on decoding. bincode counts each integer with its size in memory.
+/// Memory limit for bincode when it decodes cursors. It exceeds the encoded size, because bincode
+/// counts each varint at its full in-memory width.
 const DECODED_BYTES_MAX: usize = 8 * STREAM_CURSORS_BYTES_MAX;
 
 /// The id of a cursor's stream, and the cursor's name.
@@ -35,14 +36,16 @@ pub type CursorKey = (u64, String);
 pub enum CursorChange {
     /// Creates the cursor at this offset, unless it exists.
     Create(u64),
-    /// Creates the cursor if needed, as does `Set`. With `expected`, the cursor must be there.
+    /// Moves the cursor forward to `offset`. With `expected`, it moves only if it is at that
+    /// offset; without, a missing cursor is created.
     Advance {
         offset: u64,
         expected: Option<u64>,
     },
     Set(u64),
     Drop,
-    /// The leader sets `end`, and raises `first`, from the stream's committed state.
+    /// Leases records to a worker. The leader fills in `first..end`, the stream's committed
+    /// offsets.
     Take {
         terms: Terms,
         first: u64,
@@ -68,24 +71,26 @@ pub enum CursorChange {
 pub struct CursorCommand {
     pub(crate) key: CursorKey,
     pub(crate) change: CursorChange,
-    /// Whose share a new cursor counts against.
+    /// The client whose quota is charged if this command creates the cursor.
     pub(crate) owner: Owner,
 }
 
-/// The result of a [`CursorCommand`].
+/// The result of a [`CursorCommand`]. Fields that do not apply to the command have their defaults.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Applied {
-    /// The cursor's first unacknowledged offset afterwards; its last one if it was dropped.
+    /// The cursor's first unacknowledged offset after the command. For a drop, the offset just
+    /// before it.
     pub offset: u64,
     /// Whether the command created the cursor.
     pub is_new: bool,
-    /// The time at which it was applied, in milliseconds since 1970.
+    /// When the command was applied, in milliseconds since 1970.
     pub time_ms: u64,
-    /// The number of a take.
+    /// If the command leased records to a worker: the id of that lease. Otherwise 0.
     pub hold: u64,
-    /// The offsets of a take, each with the number of its attempt.
+    /// The offsets of the records leased to the worker, each with its attempt number, counted from
+    /// 1.
     pub taken: Vec<(u64, u32)>,
-    /// The result of a worker's report.
+    /// After a worker's report on its records: which ones it still holds, and which it had lost.
     pub finished: Finished,
 }
 
@@ -96,7 +101,8 @@ impl CursorCommand {
         CursorCommand { key: (stream, name), change, owner: Owner::default() }
     }
 
-    /// The offset that the command names for the cursor; `Some` if it creates a missing cursor.
+    /// The offset at which this command creates its cursor if that is missing. `None` if the
+    /// command needs an existing cursor.
     pub(crate) fn creates_at(&self) -> Option<u64> {
         match self.change {
             CursorChange::Create(offset)
@@ -145,10 +151,11 @@ impl CursorCommand {
     }
 }
 
-/// The commands of one entry.
+/// The cursor commands in one log entry.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Batch {
-    /// The time that the clocks of a majority have reached, in milliseconds since 1970.
+    /// The time at which all nodes apply the commands, in milliseconds since 1970. The leader picks
+    /// a time that a majority of the clocks has reached.
     pub(crate) time_ms: u64,
     pub(crate) commands: Vec<CursorCommand>,
 }
@@ -167,9 +174,9 @@ pub(crate) fn changes_stream_cursors(body: &[u8]) -> bool {
 #[derive(Debug, Clone, Default)]
 pub struct StreamCursors {
     rows: BTreeMap<CursorKey, WorkQueue>,
-    /// The last number of a hold or a dead letter.
+    /// The last id assigned to a worker's lease or to a dead letter. Both draw from this counter.
     pub(crate) counter: u64,
-    /// Upper bound of the size of all rows in a checkpoint, and the part of each owner.
+    /// Upper bound of the size of all cursors in a checkpoint.
     pub(crate) bytes: usize,
     pub(crate) usage: Usage,
     /// The cursors with records that wait to be moved to the dead letters.
@@ -177,7 +184,7 @@ pub struct StreamCursors {
 }
 
 impl StreamCursors {
-    /// The cursor with this stream id and name.
+    /// Looks up a cursor by stream id and name. Dropping a stream deletes its cursors.
     #[must_use]
     pub fn get(&self, key: &CursorKey) -> Option<&WorkQueue> {
         self.rows.get(key)
@@ -199,7 +206,7 @@ impl StreamCursors {
         self.failing.iter()
     }
 
-    /// The offset that all cursors of a stream have reached; 0 if it has none.
+    /// The offset of the slowest cursor of a stream; 0 if the stream has no cursors.
     pub(crate) fn slowest(&self, stream: u64) -> u64 {
         self.of_stream(stream, "").map(|(_, row)| row.offset()).min().unwrap_or(0)
     }
@@ -222,11 +229,11 @@ impl StreamCursors {
     }
 }
 
-/// An entry that concerns the cursors.
+/// A decoded log entry that changes stream cursors: cursor commands, or the drop of streams.
 #[derive(Debug)]
 pub(crate) enum CursorEntry {
     Batch(Batch),
-    /// The ids of streams that the entry drops.
+    /// The ids of dropped streams, whose cursors must be deleted.
     Dropped(Vec<u64>),
 }
 
@@ -261,7 +268,8 @@ impl Table for StreamCursors {
                 }
             }
             CursorEntry::Batch(Batch { time_ms, commands }) => {
-                // Each cursor is taken out once per entry, because inserting it scans its records.
+                // Remove each cursor from the table once, run all its commands, and reinsert it.
+                // Reinserting per command would scan its unfinished records each time.
                 let mut touched = BTreeMap::new();
                 for command in commands {
                     let row = touched.entry(&command.key).or_insert_with(|| self.remove(&command.key));
@@ -275,7 +283,8 @@ impl Table for StreamCursors {
     }
 
     fn encode(&self) -> Option<Vec<u8>> {
-        // Earlier versions do not know the section.
+        // Omit this checkpoint section while it is unused, so that older versions can read the
+        // checkpoint.
         let is_used = self.counter > 0 || !self.rows.is_empty();
         is_used.then(|| wire::encode::<DECODED_BYTES_MAX>(&(self.counter, &self.rows)).expect("the table has a budget"))
     }

@@ -32,7 +32,7 @@ use crate::shares::Owner;
 
 const ENTRY_VERSION: u32 = 4;
 
-/// A stream to create.
+/// The settings of a stream to create, as stored in the log.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct NewStream {
@@ -42,7 +42,7 @@ pub struct NewStream {
     /// The source stream and position, if the new stream is a fork.
     pub source: Option<StreamSource>,
     pub retention: StreamRetention,
-    /// Set by the leader.
+    /// The client whose quota the stream counts against. The leader fills it in.
     pub owner: Owner,
 }
 
@@ -54,8 +54,8 @@ pub enum StreamCommand {
     Create(NewStream),
     Close {
         id: u64,
-        /// The producer that closes the stream, if it numbers its appends. The close counts as one
-        /// of them.
+        /// Set if a producer with sequence numbers closes the stream. The close then uses up a
+        /// sequence number, like an append.
         producer: Option<Producer>,
     },
     /// Drop a stream. Its records stay in the log.
@@ -69,12 +69,12 @@ pub enum StreamCommand {
         id: u64,
         changes: StreamChanges,
     },
-    /// Remove the records before an offset.
+    /// Trim the stream `id` at a client's request: remove its records before the offset `before`.
     Trim {
         id: u64,
         before: u64,
     },
-    /// Remove the records before a mark, and store it. Only leaders propose it
+    /// Trim the stream `id` up to `mark` to enforce its retention. Only leaders propose it
     /// ([`crate::stream_trim`]).
     Advance {
         id: u64,
@@ -149,15 +149,15 @@ pub(crate) fn encode_commands(commands: &[StreamCommand]) -> Vec<u8> {
     out
 }
 
-/// Body of the `Cursor` entry that excludes `ms` milliseconds from idle time
-/// ([`crate::idle_time`]).
+/// Encodes a log entry that subtracts an outage of `ms` milliseconds from the idle time of all
+/// streams, so that they do not expire because of it ([`crate::idle_time`]).
 #[must_use]
 pub fn encode_excluded(ms: u64) -> Vec<u8> {
     encode_commands(&[StreamCommand::Exclude(ms)])
 }
 
-/// The milliseconds that a `Cursor` entry excludes from idle time; `None` for other entries. Such
-/// an entry has no other commands.
+/// The inverse of [`encode_excluded`]: the length of the outage in milliseconds. `None` if `body`
+/// is any other entry.
 pub(crate) fn excluded_ms(body: &[u8]) -> Option<u64> {
     let ms = <[u8; 8]>::try_from(body.get(9..)?).ok()?;
     let ms = u64::from_le_bytes(ms);

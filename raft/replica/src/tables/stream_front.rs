@@ -1,8 +1,9 @@
-//! The front of a stream: its retention, its first offset, and what is known of its first record.
+//! A stream's retention state: its limits, its first offset, and the time and size of its oldest
+//! record.
 //!
-//! The table cannot read the log, so the leader's [plan](crate::stream_trim) stores the time and
-//! size of the first record with each trim. They determine when the next trim is due, so that
-//! streams cost nothing until then, also after an election.
+//! The stream table cannot read the log, so the leader [stores](crate::stream_trim) that time and
+//! size with each trim. They tell when the next trim is due. No record has to be read until then,
+//! even by a new leader.
 
 use std::time::Duration;
 
@@ -11,17 +12,19 @@ use graven_net::protocol::streams::StreamInfo;
 
 use crate::codec::{Fields, put_varint};
 
-/// A stream exceeds its limits by this fraction before it is trimmed, so that trims are rare.
+/// A stream may exceed its retention limits by a sixteenth before it is trimmed, so that trims are
+/// rare.
 const SLACK_PARTS: u64 = 16;
 const SLACK_MS_MAX: u64 = 3_600_000;
 
-/// A position in a stream, with what is known of the record there.
+/// The position, time and size of a stream's oldest kept record. They tell when retention must trim
+/// the stream next.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Mark {
     pub(crate) offset: u64,
-    /// The part of [`StreamInfo::bytes`] that belongs to earlier records.
+    /// Total size of the stream's records before `offset`.
     pub(crate) bytes_before: u64,
-    /// At most the record's log offset plus one.
+    /// A lower bound of the record's position in the log, as log offset plus one.
     pub(crate) place: u64,
     /// The record's timestamp; 0 if the record has not been looked up.
     pub(crate) timestamp_ms: u64,
@@ -33,7 +36,7 @@ impl Mark {
         [self.offset, self.bytes_before, self.place, self.timestamp_ms, self.record_bytes]
     }
 
-    /// The inverse of [`Mark::numbers`].
+    /// Builds a `Mark` from five calls of `number`, in the order of [`Mark::numbers`].
     pub(super) fn read(mut number: impl FnMut() -> Option<u64>) -> Option<Mark> {
         let (offset, bytes_before) = (number()?, number()?);
         Some(Mark { offset, bytes_before, place: number()?, timestamp_ms: number()?, record_bytes: number()? })
@@ -44,7 +47,8 @@ impl Mark {
 pub(super) struct Front {
     pub(super) retention: StreamRetention,
     pub(super) first_offset: u64,
-    /// At `first_offset`, or before it from a client's trim until the next plan.
+    /// Describes the record at `first_offset`. After a client's trim it is outdated, until the
+    /// leader has looked up the new first record.
     pub(super) mark: Mark,
 }
 
@@ -56,14 +60,16 @@ impl Front {
         }
     }
 
-    /// A place from which the log must be kept for this stream: for its retention, or to count the
-    /// bytes that a client has trimmed.
+    /// The log position (offset plus one) from which the log must be kept for this stream, if any.
+    /// That is needed if the stream has its own retention, or the bytes of a client's trim are not
+    /// counted yet.
     pub(super) fn pin(&self, info: &StreamInfo) -> Option<u64> {
         let is_needed = self.retention != StreamRetention::default() || self.mark.offset < self.first_offset;
         (is_needed && !info.is_dropped && self.mark.offset < info.next_offset).then_some(self.mark.place)
     }
 
-    /// The time from which the stream needs a plan; 0 for at once, `None` for not yet known.
+    /// The time at which the leader must next check this stream for records to trim. 0 means at
+    /// once; `None` means that no check is scheduled.
     pub(super) fn due_ms(&self, info: &StreamInfo) -> Option<u64> {
         self.pin(info)?;
         let Front { retention, first_offset, mark } = self;

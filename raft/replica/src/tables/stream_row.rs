@@ -15,21 +15,21 @@ use crate::tables::stream_front::{Front, Mark};
 
 /// Maximum number of producers of a stream. New ones are then refused; none is evicted.
 pub const PRODUCERS_MAX: usize = 1024;
-/// Maximum depth of forks.
+/// Maximum length of a chain of forks: a fork of a fork of a stream has length 2.
 pub const SOURCES_MAX: usize = 64;
 
-/// Size of a stream in a checkpoint without strings and lists, and size of the elements of each
-/// list.
+/// Approximate size of a stream's fixed fields in a checkpoint.
 const ROW_BYTES: usize = 88;
 const LIMIT_BYTES: usize = 12;
 const PRODUCER_BYTES: usize = 12;
 
-/// The part of a source stream that belongs to its fork.
+/// The prefix of a source stream that a fork inherits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limit {
-    /// Id of the source stream.
+    /// Id of the stream from which the records are inherited.
     pub id: u64,
-    /// End of that part: all records before this offset, and this many bytes of the record at it.
+    /// The fork point. The fork inherits all records before the offset `end.0`, and the first
+    /// `end.1` bytes of the record at that offset.
     pub end: (u64, u32),
 }
 
@@ -43,19 +43,21 @@ pub struct Stream {
     /// The information that clients can query.
     pub info: StreamInfo,
     groups: u64,
-    /// Number (from 1) and place of the groups that later ones may link to: the newest group, and
-    /// those whose numbers result from clearing its lowest bits. The newest one is last.
+    /// Skip-list state: the serial number and log position of each append that a future append may
+    /// link to, oldest first. These are the newest append, number n, and those numbered n with its
+    /// lowest set bits cleared.
     places: Vec<(u64, u64)>,
-    /// The creator, whose share of the table the stream counts against.
+    /// The client that created the stream, whose quota it counts against.
     pub(crate) owner: Owner,
     /// Number of existing forks of this stream.
     pub(super) forks: u32,
     rare: Option<Box<Rare>>,
-    /// `None` until the stream is trimmed or gets a retention.
+    /// Retention settings and trim position. `None` until the stream is trimmed or given a
+    /// retention.
     front: Option<Box<Front>>,
 }
 
-/// The fields that most streams do not use.
+/// The fields that most streams do not use, boxed separately to keep `Stream` small.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Rare {
     producers: Option<Arc<Producers>>,
@@ -63,7 +65,7 @@ struct Rare {
     producer_bytes: usize,
     /// The producer whose append closed the stream.
     closed_by: Option<Producer>,
-    /// The last order string of an append.
+    /// The last ordering key given by an append. The next one must be greater.
     order: String,
     sources: Vec<Limit>,
 }
@@ -92,7 +94,7 @@ impl Stream {
         self.rare.as_deref().unwrap_or(&UNUSED)
     }
 
-    /// The source of a fork, followed by that stream's own sources.
+    /// The streams that this one was forked from: its parent first, then the parent's ancestors.
     pub(crate) fn sources(&self) -> &[Limit] {
         &self.rare().sources
     }
@@ -104,7 +106,7 @@ impl Stream {
         self.front.as_ref().map_or(0, |front| front.first_offset)
     }
 
-    /// The stream's own retention.
+    /// The stream's own retention limits. The default means that the log's retention applies.
     #[must_use]
     pub fn retention(&self) -> StreamRetention {
         self.front.as_ref().map(|front| front.retention).unwrap_or_default()
@@ -114,18 +116,18 @@ impl Stream {
         self.front.as_ref().map(|front| front.mark).unwrap_or_default()
     }
 
-    /// Size of the stream's own records that it has not trimmed.
+    /// Bytes of the stream's untrimmed records, without those inherited from a fork's source.
     #[must_use]
     pub fn kept_bytes(&self) -> u64 {
         self.info.bytes.saturating_sub(self.mark().bytes_before)
     }
 
-    /// See [`Front::due_ms`].
+    /// When the leader must next check this stream for records to trim; see [`Front::due_ms`].
     pub(super) fn due_ms(&self) -> Option<u64> {
         self.front.as_ref()?.due_ms(&self.info)
     }
 
-    /// See [`Front::pin`].
+    /// The log position from which the log must be kept for this stream; see [`Front::pin`].
     pub(super) fn pin(&self) -> Option<u64> {
         self.front.as_ref()?.pin(&self.info)
     }
@@ -146,14 +148,14 @@ impl Stream {
         }
     }
 
-    /// Removes the records before `offset`.
     pub(super) fn trim(&mut self, offset: u64) {
         if offset > self.first_offset() && offset <= self.info.next_offset {
             self.front.get_or_insert_default().trim(offset, &self.info);
         }
     }
 
-    /// Removes the records before `mark`, and stores it.
+    /// Trims the stream up to `mark.offset`, and stores `mark` as the description of its new first
+    /// record. Ignores an outdated `mark`.
     pub(super) fn advance(&mut self, mark: Mark) {
         if mark != self.mark() && (self.mark().offset..=self.info.next_offset).contains(&mark.offset) {
             self.trim(mark.offset);
@@ -169,7 +171,8 @@ impl Stream {
             std::iter::once(Limit { id: source.id, end }).chain(earlier).collect();
         self.info.next_offset = source.next_offset();
         self.info.source = Some(source);
-        // A virtual group 0, so that the first groups link to the source.
+        // Enter the source's append at the fork point as append number 0, so that the fork's
+        // appends link back into the source.
         self.places.extend((source.place > 0).then_some((0, source.place)));
         self.advance(Mark { offset: parent.first_offset(), ..Mark::default() });
     }
@@ -180,7 +183,7 @@ impl Stream {
         is_kept && source.next_offset() <= self.info.next_offset && source.place <= self.newest()
     }
 
-    /// The place of the newest group; 0 if there is none.
+    /// Log position (offset plus one) of the stream's newest append; 0 if there is none.
     #[must_use]
     pub fn newest(&self) -> u64 {
         self.places.last().map_or(0, |(_, place)| *place)
@@ -197,8 +200,8 @@ impl Stream {
         by_use.into_iter().chain(*expires_ms).min()
     }
 
-    /// Adds a group of `count` records with `bytes` in all. Its first record has `first_bytes` and
-    /// the log offset `at`.
+    /// Applies an append that starts at the log offset `at`. `sizes` has its number of records,
+    /// their total bytes, and the bytes of the first record.
     pub(super) fn append(&mut self, head: &StreamHead, sizes: (u32, usize, usize), at: u64, now_ms: u64) {
         let (count, bytes, first_bytes) = sizes;
         if let Some(front) = self.front.as_mut().filter(|front| front.mark.offset == self.info.next_offset) {
@@ -227,7 +230,7 @@ impl Stream {
         self.rare().producers.as_ref()?.get(id).copied()
     }
 
-    /// Records the producer's position, and closes the stream if `closes`.
+    /// Stores the producer's latest epoch and sequence number, and closes the stream if `closes`.
     pub(super) fn take(&mut self, producer: Option<&Producer>, closes: bool) {
         if let Some(producer) = producer {
             let rare = self.rare.get_or_insert_default();
@@ -244,7 +247,8 @@ impl Stream {
         }
     }
 
-    /// The places that the next group links to: the newest group, and an earlier one.
+    /// The two skip-list links for the next append: the log positions of the newest append, and of
+    /// one further back.
     pub(super) fn next_places(&self) -> (u64, u64) {
         let next = self.groups + 1;
         let further = next & (next - 1);
@@ -252,8 +256,8 @@ impl Stream {
         (self.newest(), jump)
     }
 
-    /// Approximate size in a checkpoint, without the owner and the [`Front`]: a full table must not
-    /// prevent a trim.
+    /// Approximate size in a checkpoint, charged against the stream table's limit. It omits the
+    /// owner and the trim state, so that a trim never fails because the table is full.
     pub(super) fn cost(&self) -> usize {
         let (info, Rare { order, sources, producer_bytes, closed_by, .. }) = (&self.info, self.rare());
         let texts = info.name.len() + info.attributes.content_type.len() + order.len();
@@ -261,7 +265,7 @@ impl Stream {
         ROW_BYTES + texts + producer_bytes + closer + LIMIT_BYTES * sources.len()
     }
 
-    /// Growth of [`Stream::cost`] by an append.
+    /// Bytes that an append with the header `head` would add to this stream's size in a checkpoint.
     pub(super) fn growth(&self, head: &StreamHead) -> usize {
         let producer = |producer: &Producer| {
             let is_new = self.producer(&producer.id).is_none();
@@ -322,7 +326,6 @@ impl Stream {
         }
     }
 
-    /// Decodes the output of [`Stream::encode`].
     pub(super) fn decode(from: &mut Fields<'_>) -> Option<Stream> {
         let name = read_text(from).filter(|name| is_stream_name(name))?;
         let (content_type, order) = (read_text(from)?, read_text(from)?);
@@ -334,8 +337,8 @@ impl Stream {
         let (forks, groups) = (u32::try_from(from.varint_u64()?).ok()?, from.varint_u64()?);
         let mut places = Vec::new();
         let (mut number, mut later) = (groups, 0u64);
-        // The newest group comes first. Clearing the lowest set bit gives the number of the next
-        // one.
+        // Only the skip list's log positions are stored, newest first. Each append's serial number
+        // is the previous one with its lowest set bit cleared.
         while number > 0 {
             let behind = from.varint_u64()?;
             later = if places.is_empty() { behind } else { later.checked_sub(behind)? };
@@ -411,7 +414,7 @@ impl Stream {
 /// Why a stream rejects an append.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StreamRefusal {
-    /// The stream is closed.
+    /// The stream was closed, and takes no more records.
     Closed,
     /// The producer has already started a later epoch.
     OldEpoch {
@@ -420,7 +423,7 @@ pub enum StreamRefusal {
     },
     /// The producer's append is already in the stream.
     Repeated {
-        /// The last sequence number of the epoch.
+        /// The producer's last accepted sequence number in its current epoch.
         sequence: u64,
     },
     /// An earlier append of the producer is missing.
@@ -432,7 +435,7 @@ pub enum StreamRefusal {
     EpochBegins,
     /// The limit of producers per stream is reached.
     TooManyProducers,
-    /// The order string is not greater than that of the last append.
+    /// The append's ordering key is not greater than that of the previous append.
     Order,
 }
 

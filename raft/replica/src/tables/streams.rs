@@ -43,14 +43,15 @@ pub(crate) const STREAM_COUNT: Capacity = Capacity { limit: STREAMS_MAX, of: "st
 pub(crate) const STREAM_BYTES: Capacity =
     Capacity { limit: STREAMS_BYTES_MAX, of: "bytes of stream names and producers" };
 
-/// The stream id in a group's fence field, if it contains one.
+/// Extracts the stream id from an append's fence field, which holds either a stream id or a fencing
+/// token. `None` if the append is not to a stream.
 #[must_use]
 pub fn stream_of(fence: Option<u64>) -> Option<u64> {
     let marked = fence.filter(|fence| is_of_stream(*fence));
     marked.map(|fence| fence & !STREAM_BIT)
 }
 
-/// The rejection of a change for which the table has no room.
+/// The error for a change that would exceed the limits of the stream table.
 pub(crate) fn streams_full() -> Rejection {
     let message = format!(
         "the limit of {STREAMS_MAX} streams, or of {SOURCES_MAX} forks of forks, is reached; drop those that nobody \
@@ -65,7 +66,6 @@ struct Rows {
     by_id: HashMap<u64, Arc<Stream>>,
     by_name: BTreeMap<Arc<str>, u64>,
     last_id: u64,
-    /// Ids of the streams that are forks.
     forks: BTreeSet<u64>,
 }
 
@@ -97,14 +97,14 @@ impl Rows {
     }
 }
 
-/// Sums and orders of the streams at the end of the log.
+/// Totals and sorted indexes over all streams, as of the end of the log.
 #[derive(Debug, Default)]
 pub(crate) struct Summary {
-    /// Size in a checkpoint: of all streams, and of those of each owner.
+    /// Size of all streams in a checkpoint.
     pub(crate) bytes: usize,
     pub(crate) bytes_by_owner: Usage,
     pub(crate) count_by_owner: Usage,
-    /// Ids by [`Stream::end_ms`], by [`Stream::due_ms`], and by [`Stream::pin`].
+    /// Expiry time and id of each stream that can expire, soonest first.
     ending: BTreeSet<(u64, u64)>,
     due: BTreeSet<(u64, u64)>,
     pins: BTreeSet<(u64, u64)>,
@@ -113,7 +113,8 @@ pub(crate) struct Summary {
 }
 
 impl Summary {
-    /// Accounts for the replacement of a row.
+    /// Updates the totals and indexes when stream `id` changes from `before` to `after`. `None`
+    /// means that the stream does not exist.
     fn replace(&mut self, id: u64, before: Option<&Stream>, after: Option<&Stream>) {
         if let Some(row) = after {
             self.bytes += row.cost();
@@ -139,35 +140,38 @@ impl Summary {
     }
 }
 
-/// The stream table; see the module's documentation.
+/// The table of all streams, in two versions. `latest` is as of the end of the log, for validating
+/// commands; `visible` is as of the last committed and durable entry, for readers.
 #[derive(Debug)]
 pub struct Streams {
     latest: Rows,
     visible: Rows,
-    /// Changed rows that are not visible yet, as entry index, stream id and new row, in log order.
+    /// Changes that readers cannot see yet, in log order: the entry's index, the stream's id, and
+    /// its new state (`None` if removed).
     pending: VecDeque<(u64, u64, Option<Arc<Stream>>)>,
-    /// Entries that raised the last id and are not visible yet, with the new value.
+    /// Jumps of the stream id counter that readers cannot see yet: the entry's index, and the
+    /// counter's new value.
     lifted: VecDeque<(u64, u64)>,
     pub(crate) summary: Summary,
-    /// The last entry applied to `latest`.
+    /// Index of the last log entry applied to `latest`.
     noted: u64,
-    /// Streams whose visible state changed since the last [`Streams::take_changed`]; `None` if any
-    /// stream may have changed.
+    /// Ids of the streams that changed for readers since the last [`Streams::take_changed`]; `None`
+    /// if any stream may have changed.
     changed: Option<HashSet<u64>>,
     dropped: Dropped,
     version: u64,
 }
 
-/// Streams that were visibly dropped since the last [`Streams::take_dropped`].
+/// The streams whose drop was committed since the last [`Streams::take_dropped`], for log messages.
 #[derive(Debug, Default)]
 pub(crate) struct Dropped {
     /// Name and expiry time of each stream, the latter in milliseconds since the epoch.
     pub(crate) streams: Vec<(Arc<str>, Option<u64>)>,
-    /// Number of further streams beyond [`DROPPED_MAX`].
+    /// Number of dropped streams that are not listed, because the list had reached [`DROPPED_MAX`].
     pub(crate) more: usize,
 }
 
-/// Twice the number of streams that expire in one entry.
+/// Maximum number of dropped streams remembered by name: twice as many as can expire in one entry.
 const DROPPED_MAX: usize = 2 * ENDED_AT_ONCE;
 
 impl Default for Streams {
@@ -187,20 +191,23 @@ impl Default for Streams {
 }
 
 impl Streams {
-    /// The visible stream with this name.
+    /// Looks up a stream by name in the committed state. Includes a dropped stream that still has
+    /// forks.
     #[must_use]
     pub fn named(&self, name: &str) -> Option<&Arc<Stream>> {
         self.visible.named(name)
     }
 
-    /// The visible stream with this id.
+    /// Looks up a stream by id in the committed state. Includes a dropped stream that still has
+    /// forks.
     #[must_use]
     pub fn get(&self, id: u64) -> Option<&Arc<Stream>> {
         self.visible.by_id.get(&id)
     }
 
-    /// The offsets of the records appended to stream `id` that it or a fork can still return, now
-    /// or after entries that are not visible yet.
+    /// The offset ranges of stream `id` that must stay in the log, because the stream or one of its
+    /// forks can still return them. For a stream whose creation is not committed yet, that is
+    /// everything.
     #[must_use]
     pub fn wanted(&self, id: u64) -> Vec<Range<u64>> {
         if id > self.visible.last_id {
@@ -208,7 +215,8 @@ impl Streams {
         }
         let Some(row) = self.get(id) else { return Vec::new() };
         let own = (!row.info.is_dropped).then(|| row.first_offset()..u64::MAX);
-        // A new fork starts within its source's range, so it needs no look at later entries.
+        // Uncommitted forks can be ignored: a new fork inherits only records that its source still
+        // keeps.
         let forks = self.visible.forks.iter().take_while(|_| row.forks > 0).filter_map(|fork| self.get(*fork));
         let inherited = forks.filter(|fork| !fork.info.is_dropped).filter_map(|fork| {
             let (offset, bytes) = fork.sources().iter().find(|limit| limit.id == id)?.end;
@@ -224,14 +232,15 @@ impl Streams {
         *last_id > by_id.len() as u64 || by_id.values().any(|row| row.info.is_dropped || row.first_offset() > 0)
     }
 
-    /// The log offset from which streams with their own retention need the log.
+    /// The oldest log offset that a stream's own retention still needs. The log must not be trimmed
+    /// beyond it.
     #[must_use]
     pub fn first_kept(&self) -> Option<u64> {
         self.summary.pins.first().map(|(place, _)| place.saturating_sub(1))
     }
 
-    /// At most `most` streams that need a [plan](crate::stream_trim) at `time_ms`, if the log
-    /// starts at `log_first`. Those with the oldest records come first.
+    /// Up to `most` streams to [check for trimming](crate::stream_trim), those with the oldest
+    /// records first. `time_ms` is the current time, and `log_first` the log's first offset.
     pub(crate) fn due(
         &self,
         (time_ms, log_first): (u64, u64),
@@ -241,7 +250,8 @@ impl Streams {
         let Summary { due, pins, until_read, .. } = &self.summary;
         let read = until_read.iter().filter(|(first, id)| cursors.slowest(*id) > *first);
         let ids = due.range(..=(time_ms, u64::MAX)).chain(pins.range(..=(log_first, u64::MAX))).chain(read);
-        // Plans use the visible row, so they wait while a change of its mark is in flight.
+        // Trims are planned from committed state, so skip a stream whose last trim is still
+        // uncommitted.
         let settled = |id: u64| self.get(id).filter(|row| self.latest(id).is_some_and(|it| it.mark() == row.mark()));
         let mut found: Vec<_> = ids.filter_map(|(_, id)| settled(*id)).collect();
         found.sort_unstable_by_key(|row| (row.mark().place, row.info.id));
@@ -249,7 +259,8 @@ impl Streams {
         found.into_iter().take(most).cloned().collect()
     }
 
-    /// The visible streams with this prefix whose names sort after `after`, in ascending order.
+    /// The committed, undropped streams whose names start with `prefix` and sort after `after`, in
+    /// order of name.
     pub fn list<'a>(&'a self, prefix: &'a str, after: &'a str) -> impl Iterator<Item = &'a Arc<Stream>> {
         let start = if after < prefix { Bound::Included(prefix) } else { Bound::Excluded(after) };
         let behind = self.visible.by_name.range::<str, _>((start, Bound::Unbounded));
@@ -259,7 +270,7 @@ impl Streams {
         found.filter(|stream| !stream.info.is_dropped)
     }
 
-    /// The stream with this name at the end of the log.
+    /// Looks up a stream by name, including uncommitted changes.
     pub(crate) fn latest_named(&self, name: &str) -> Option<&Arc<Stream>> {
         self.latest.named(name)
     }
@@ -276,24 +287,24 @@ impl Streams {
         self.latest.last_id
     }
 
-    /// Expired streams, at most [`ENDED_AT_ONCE`].
+    /// Ids of the streams that have expired by `now_ms`, at most [`ENDED_AT_ONCE`].
     pub(crate) fn ended(&self, now_ms: u64) -> Vec<u64> {
         let ended = self.summary.ending.iter().take_while(|(end, _)| *end <= now_ms);
         ended.take(ENDED_AT_ONCE).map(|(_, id)| *id).collect()
     }
 
-    /// Expiry time of the next stream, at the end of the log.
+    /// The earliest expiry time of any stream, including uncommitted changes.
     pub(crate) fn next_end(&self) -> Option<u64> {
         self.summary.ending.first().map(|(end, _)| *end)
     }
 
-    /// Ids of the streams whose visible state changed since the last call; `None` if any stream may
-    /// have changed.
+    /// Ids of the streams with changes committed since the last call; `None` if any stream may have
+    /// changed.
     pub fn take_changed(&mut self) -> Option<HashSet<u64>> {
         self.changed.replace(HashSet::new())
     }
 
-    /// Streams that were visibly dropped since the last call.
+    /// The streams whose drop was committed since the last call.
     pub(crate) fn take_dropped(&mut self) -> Dropped {
         std::mem::take(&mut self.dropped)
     }
@@ -324,14 +335,15 @@ impl Streams {
         self.summary.bytes + bytes <= STREAMS_BYTES_MAX
     }
 
-    /// Whether the head of an append names another stream than `id`.
+    /// Whether the stream name inside the append `group` is missing, or differs from the name of
+    /// stream `id`.
     pub(crate) fn is_misnamed(&self, id: u64, group: &Group) -> bool {
         let head = group.records().next().and_then(|first| StreamHead::decode(&first.meta()));
         self.latest(id).is_some_and(|row| head.is_none_or(|(head, _)| head.name != row.info.name))
     }
 
-    /// Validates an append as the next one in the log and assigns its position in the stream.
-    /// Returns the completed header and the group to log.
+    /// Validates an append to stream `id`, and fills in its stream offset and its links to earlier
+    /// appends. Returns the completed stream header, and the records to log with that header.
     ///
     /// # Errors
     /// Why the append is refused.
@@ -363,7 +375,8 @@ impl Streams {
         Ok((head, placed))
     }
 
-    /// Applies an append group in entry `index`, whose first record has the log offset `at`.
+    /// Applies an append to its stream. `index` is its log entry, and `at` the log offset of its
+    /// first record.
     pub(crate) fn append(&mut self, index: u64, group: &Group, head: &StreamHead, at: u64, now_ms: u64) {
         self.noted = self.noted.max(index);
         let Some(row) = stream_of(group.header().fence).and_then(|id| self.latest(id)) else { return };

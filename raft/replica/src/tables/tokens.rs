@@ -23,7 +23,8 @@ use crate::tables::table::Table;
 
 /// The lowest feature level at which all nodes support access tokens.
 pub(crate) const TOKENS_LEVEL: u32 = 5;
-/// The lowest feature level at which all nodes obey the restriction of a token or session.
+/// The lowest feature level at which all nodes enforce that a token or session is restricted to
+/// certain names.
 pub(crate) const SCOPES_LEVEL: u32 = 7;
 /// Maximum number of tokens; a list of them must fit into a message.
 pub const TOKENS_MAX: usize = 512;
@@ -35,9 +36,9 @@ pub struct Token {
     pub role: Role,
     /// Creation time by the clock of the client that created it, in milliseconds since the epoch.
     pub created_ms: u64,
-    /// SHA-256 of the token.
+    /// SHA-256 of the token's secret. The secret itself is never stored.
     pub digest: [u8; 32],
-    /// The names to which the token is restricted; `None` if it may use all.
+    /// The streams, keys and locks to which the token is restricted; `None` if it may use all.
     pub scope: Option<Arc<Scope>>,
 }
 
@@ -103,12 +104,12 @@ impl TokenCommand {
     }
 }
 
-/// Access tokens by name.
+/// The replicated table of access tokens, by name; at most [`TOKENS_MAX`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Tokens(BTreeMap<String, Token>);
 
 impl Tokens {
-    /// The token with this name.
+    /// The token with this name; `None` if there never was one, or it was revoked.
     #[must_use]
     pub fn get(&self, name: &str) -> Option<&Token> {
         self.0.get(name)

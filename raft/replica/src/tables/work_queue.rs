@@ -1,8 +1,9 @@
 //! One cursor of a stream, with the rules of a work queue.
 //!
-//! A cursor is the next offset to give out, and the unfinished records below it. Nothing happens
-//! by a timer: a lease that has ended is noticed by the next take. All times are those of the
-//! commands, so every node computes the same state, and a change of leader affects no lease.
+//! A cursor consists of the next offset to give out, and the unfinished records below it. A *take*
+//! leases records to a worker, and a *hold* is the id of that lease. There are no timers: the next
+//! take notices an expired lease. Times come from the logged commands, so every node computes the
+//! same state, and a change of leader affects no lease.
 
 use std::collections::BTreeMap;
 
@@ -15,10 +16,10 @@ use crate::shares::Owner;
 pub const UNFINISHED_MAX: usize = 4096;
 /// The longest delay before a redelivery.
 const DELAY_MS_MAX: u64 = 3_600_000;
-/// Upper bound of the size of a [`Delivery`] in a checkpoint. It includes the longest texts, so
-/// that a full table never refuses a worker's report.
+/// Upper bound of the size of a [`Delivery`] in a checkpoint. It reserves room for the longest
+/// worker name and error text, so that a failure can be recorded even when the table is full.
 pub(crate) const DELIVERY_BYTES: usize = 96 + 2 * WORK_TEXT_BYTES_MAX;
-/// The error of a record that a trim removed before it was acknowledged.
+/// The error text for a record that was trimmed from its stream before a worker acknowledged it.
 pub const TRIMMED: &str = "trimmed before it was handled";
 
 /// A cursor of a stream. Its fields and those of [`Delivery`] are part of the checkpoint format.
@@ -35,57 +36,63 @@ pub struct WorkQueue {
     pub moved_ms: u64,
 }
 
-/// A record that is not acknowledged, and the last take that had it.
+/// The delivery state of a work queue's unacknowledged record, including its most recent lease.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct Delivery {
     pub state: State,
-    /// The number that identifies the take.
+    /// Id of the record's most recent lease. A worker's report must quote it.
     pub hold: u64,
-    /// [`Terms::worker`] and [`Terms::take`] of the take, by which a repetition is recognised.
+    /// Name of the worker that last leased the record. Together with the request id in `take`, it
+    /// identifies a retried request.
     pub holder: String,
     take: u64,
     pub since_ms: u64,
     /// The end of the lease, or of the delay before redelivery.
     pub until_ms: u64,
     pub failures: u32,
-    /// [`Terms::attempts`] and [`Terms::retry_ms`] of the take.
+    /// Number of failures after which the record becomes a dead letter, as set by its last worker.
     attempts: u32,
     retry_ms: u64,
-    /// Whether the take had other records too. Its failure is then not blamed on this one.
+    /// Whether the record was leased together with others. A failure of such a batch does not count
+    /// against the record's attempts.
     is_in_batch: bool,
-    /// Whether the record has been part of a failure, so that it is given out alone from now on.
+    /// Whether the record, or a batch with it, has failed. It is then always redelivered alone.
     is_suspect: bool,
-    /// The reason of the last failure.
+    /// The error text of the record's last failure; empty if it has not failed.
     pub error: String,
 }
 
 /// The stage of an unfinished record.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum State {
-    /// A worker has it, also after the end of the lease until somebody else takes it.
+    /// Leased to a worker. The record stays in this state after the lease expires, until a worker
+    /// next asks for records.
     #[default]
     Held,
-    /// It failed or was released, and will be given out again.
+    /// The record failed or its worker released it. It is redelivered after a delay.
     Waiting,
-    /// The leader will append it to the dead letters.
+    /// The queue has given up on the record. The leader will move it to the stream `STREAM/failed`.
     Failed {
-        /// The order in which it does so; also detects a repeated append.
+        /// Serial number of this dead letter. It orders the appends to `STREAM/failed`, and
+        /// deduplicates them.
         number: u64,
-        /// More than 1 if the entry stands for a range of trimmed records.
+        /// Number of records covered: 1, unless this stands for a whole range of trimmed records.
         records: u64,
     },
 }
 
-/// The time of a command, and the source of the numbers of holds and dead letters.
+/// The time of the command being applied, and the counter that assigns ids to leases and dead
+/// letters.
 pub(crate) struct Clock<'a> {
     pub(crate) now_ms: u64,
     pub(crate) counter: &'a mut u64,
 }
 
 impl Clock<'_> {
-    /// A number above all earlier ones. It follows the time, so that a cluster that is restored
-    /// from a backup does not repeat numbers. It stays below 2^53, which JavaScript needs.
+    /// Returns a new id, greater than all earlier ones. Ids are based on the time, so that a
+    /// cluster restored from a backup does not reuse any. They stay below 2^53, for JavaScript
+    /// clients.
     fn number(&mut self) -> u64 {
         *self.counter = self.counter.saturating_add(1).max(self.now_ms.saturating_mul(1000));
         *self.counter
@@ -93,7 +100,7 @@ impl Clock<'_> {
 }
 
 impl Delivery {
-    /// The time from which another take may have the record; `None` for a dead letter.
+    /// The time from which the record may be redelivered; `None` if the queue has given up on it.
     fn due_ms(&self) -> Option<u64> {
         match self.state {
             State::Held => Some(self.until_ms.saturating_add(self.delay_ms(self.failures))),
@@ -106,12 +113,14 @@ impl Delivery {
         self.due_ms().is_some_and(|due| due <= now_ms)
     }
 
-    /// The delay after a failure that follows `failures` earlier ones.
+    /// Exponential backoff: the delay before redelivering a record that had failed `failures` times
+    /// before.
     fn delay_ms(&self, failures: u32) -> u64 {
         self.retry_ms.saturating_mul(1 << failures.min(32)).min(DELAY_MS_MAX)
     }
 
-    /// Notes a failure at the time `at_ms`.
+    /// Records a failure at `at_ms`. Schedules a redelivery, or gives up if the attempts are used
+    /// up.
     fn fail(&mut self, error: &str, at_ms: u64, clock: &mut Clock<'_>) {
         (self.state, self.until_ms) = (State::Waiting, at_ms.saturating_add(self.delay_ms(self.failures)));
         (self.is_suspect, self.error) = (true, error.to_owned());
@@ -137,7 +146,8 @@ impl WorkQueue {
         self.unfinished.keys().next().map_or(self.next, |first| self.next.min(*first))
     }
 
-    /// Whether a take at `now_ms` would change the queue, if the stream ends at `end`.
+    /// Whether a worker that asks at `now_ms` would find new records, or ones due for redelivery.
+    /// `end` is the stream's next offset.
     #[must_use]
     pub fn has_work(&self, end: u64, now_ms: u64) -> bool {
         self.next < end && self.unfinished.len() < UNFINISHED_MAX
@@ -153,21 +163,22 @@ impl WorkQueue {
         self.unfinished.len() * DELIVERY_BYTES
     }
 
-    /// Acknowledges all records before `offset`, except pending dead letters.
+    /// Acknowledges all records before `offset`. Failed records stay until they are moved to
+    /// `STREAM/failed`.
     pub(crate) fn advance(&mut self, offset: u64) {
         self.unfinished.retain(|at, delivery| *at >= offset || delivery.is_failed());
         self.next = self.next.max(offset);
     }
 
-    /// Makes `offset` the next record, and forgets all unfinished ones except pending dead letters
-    /// before it.
+    /// Moves the cursor to `offset`, forwards or backwards, and forgets its unfinished records.
+    /// Only failed records before `offset` stay, until they are moved to `STREAM/failed`.
     pub(crate) fn set(&mut self, offset: u64) {
         self.unfinished.retain(|at, delivery| *at < offset && delivery.is_failed());
         self.next = offset;
     }
 
-    /// Gives out records of a stream that has the offsets `first..end`. Returns the hold, and each
-    /// offset with the number of its attempt.
+    /// Leases records to a worker; `first..end` are the stream's offsets. Returns the lease's id,
+    /// and each record's offset with its attempt number.
     pub(crate) fn take(
         &mut self,
         terms: &Terms,
@@ -202,7 +213,8 @@ impl WorkQueue {
         (hold, offsets.into_iter().map(give).collect())
     }
 
-    /// Counts ended leases as failures, and gives up records before `first`, which were trimmed.
+    /// Counts expired leases as failures. Gives up on the records before `first`, the stream's
+    /// first untrimmed offset.
     fn notice_losses(&mut self, first: u64, clock: &mut Clock<'_>) {
         let now_ms = clock.now_ms;
         for (offset, delivery) in self.unfinished.iter_mut().filter(|(_, it)| it.is_due(now_ms)) {
@@ -225,13 +237,15 @@ impl WorkQueue {
             .map(|(at, it)| (*at, it))
     }
 
-    /// Applies a worker's report to the records that `hold` still has.
+    /// Applies a worker's report (ack, fail, release or extend) to `offsets` of the lease `hold`.
+    /// Empty `offsets` means all records of that lease.
     pub(crate) fn report(&mut self, hold: u64, offsets: &[u64], report: &Report, clock: &mut Clock<'_>) -> Finished {
         let all = || self.held_by(hold).map(|(offset, _)| offset).collect();
         let mut foreign = Vec::new();
         for offset in if offsets.is_empty() { all() } else { offsets.to_vec() } {
             let Some(it) = self.unfinished.get_mut(&offset) else {
-                // The cursor was set back, so the record will be given out again.
+                // The record is already acknowledged, unless the cursor was moved back before it.
+                // In that case, tell the worker that it no longer holds the record.
                 foreign.extend((offset >= self.next).then_some(offset));
                 continue;
             };
@@ -244,15 +258,17 @@ impl WorkQueue {
                     (it.state, it.until_ms) = (State::Waiting, clock.now_ms.saturating_add(*ms))
                 }
                 (Report::Ack | Report::Extend(_), _) => foreign.push(offset),
-                // A repeated report.
+                // The record is no longer leased, so this is a retry of an earlier report. Ignore
+                // it.
                 (Report::Fail(_) | Report::Release(_), _) => {}
             }
         }
         Finished { held: self.held_by(hold).map(|(offset, _)| offset).collect(), foreign }
     }
 
-    /// Makes dead letters of unfinished records, and of the next one if the stream has it: it ends
-    /// at `end`.
+    /// Gives up on the records at `offsets`, so that they move to `STREAM/failed`. Each must be
+    /// unfinished, or the next one to give out; others are ignored. `end` is the stream's next
+    /// offset.
     pub(crate) fn skip(&mut self, offsets: &[u64], error: &str, end: u64, clock: &mut Clock<'_>) {
         for offset in offsets {
             if *offset == self.next && *offset < end {
@@ -265,7 +281,8 @@ impl WorkQueue {
         }
     }
 
-    /// Ends the delay of waiting records; of all if `offsets` is empty.
+    /// Makes the records at `offsets` due for redelivery now, if they wait for it. Empty `offsets`
+    /// means all waiting records.
     pub(crate) fn retry(&mut self, offsets: &[u64], now_ms: u64) {
         let waiting = self.unfinished.iter_mut().filter(|(_, it)| it.state == State::Waiting);
         for (_, delivery) in waiting.filter(|(offset, _)| offsets.is_empty() || offsets.contains(offset)) {
@@ -273,7 +290,8 @@ impl WorkQueue {
         }
     }
 
-    /// Acknowledges the dead letters up to the number `last`, which the leader has appended.
+    /// Removes the failed records with serial numbers up to `last`, after the leader has appended
+    /// them to `STREAM/failed`.
     pub(crate) fn moved(&mut self, last: u64) {
         self.unfinished.retain(|_, delivery| match delivery.state {
             State::Failed { number, records } if number <= last => {
