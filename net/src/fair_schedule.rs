@@ -139,8 +139,8 @@ mod tests {
 
     use super::*;
 
-    /// A task that is polled `times` times for longer than [`LONG`], and counts these polls in
-    /// `done`.
+    /// Simulates a CPU-heavy task: `times` times, it spins for longer than [`LONG`], increments
+    /// `done` and yields.
     async fn work(times: usize, done: Arc<AtomicUsize>) {
         for _ in 0..times {
             let begun = Instant::now();

@@ -41,7 +41,7 @@ pub(crate) fn wide_encoding(bytes: &[u8]) -> Option<&'static str> {
     }
 }
 
-/// Yields `path` and, while the last path is a symbolic link, that link's target.
+/// Follows a chain of symbolic links. Yields `path` itself, then the target of each link in turn.
 pub fn linked_paths(path: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     let next = |link: &PathBuf| Some(link.parent()?.join(fs::read_link(link).ok()?));
     std::iter::successors(Some(path.to_owned()), next).take(LINKS_MAX)

@@ -161,8 +161,8 @@ pub enum FrameFilter {
     /// values before and after the range, and so can itself reject entries that are not the
     /// committed ones.
     Durable,
-    /// Any entry on stable storage, even if the serving node's log may be damaged. The fetching
-    /// node only compares these entries with its own, and does not store them.
+    /// For checking whether two logs have diverged: any entry on stable storage, even from a node
+    /// that suspects its own log. The requester only compares the entries and never stores them.
     Compared,
 }
 

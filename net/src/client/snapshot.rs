@@ -451,8 +451,8 @@ impl Download {
                 }
                 Ok(Ok(_)) => has_older = true,
                 Ok(Err(failure)) if failure.code == ErrorCode::OutOfRange => {
-                    // The node embeds no state machine, so no node does, and there is no state to
-                    // find.
+                    // This node runs no embedded state machine. Then no node of the cluster does,
+                    // so there is no snapshot to look for.
                     if failure.number(STATE_MACHINES) == Some(0) {
                         return Ok(None);
                     }

@@ -361,8 +361,8 @@ impl SubscriptionTask {
         let Start::Snapshot(name) = &self.options.start else { return Ok(None) };
         let download = Download::open(&self.inner, name).await?;
         self.position.next = Some(download.info.offset);
-        // The snapshot's offset is committed, so a lagging node must wait for it instead of
-        // refusing.
+        // Subscribe as if resuming. A lagging node then waits until it has the snapshot's offset,
+        // instead of rejecting that offset as beyond the end of the log.
         self.begun = true;
         Ok(Some(SnapshotItem::new(download)))
     }

@@ -26,10 +26,12 @@ impl Client {
         }
     }
 
-    /// [`Client::add_token`] for a token that may use only the names in `scope`.
+    /// Creates an access token that may use only the streams, keys and locks that `scope` allows.
+    /// Returns the token's secret.
     ///
     /// # Errors
-    /// As [`Client::add_token`], below feature level 7; `usage` if [`Scope::check`] fails.
+    /// The errors of [`Client::add_token`], except that the cluster needs feature level 7. Also
+    /// `usage` if `scope` is invalid ([`Scope::check`]).
     pub async fn add_restricted_token(&self, name: &str, role: Role, scope: Scope) -> Result<String, RequestError> {
         let (token, secret) = new_token(name, role);
         self.run(&AddRestrictedToken { token, digest: token_digest(&secret), scope }).await?;

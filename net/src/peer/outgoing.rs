@@ -325,12 +325,12 @@ async fn dial(
     }
 }
 
-/// Handles a dial for `peer` that node `other` answered at `address`, by noting where a node may
-/// have moved.
+/// Guesses a node's new address after a dial reached the wrong node: `peer` was dialled at
+/// `address`, but `other` answered.
 ///
-/// Normally `address` becomes an alternative address of `other`. If `other` is this node itself,
-/// the two may have swapped addresses, so this node's old address becomes an alternative for
-/// `peer`. A wrong guess costs only one attempt, because every dial verifies the certificate.
+/// Normally `other` has moved to `address`. If this node reached itself, it may have swapped
+/// addresses with `peer`, so `peer` is tried at this node's old address. A wrong guess is harmless,
+/// because every dial verifies the certificate.
 fn learn_address(context: &PeerContext, peer: NodeId, address: &str, other: &NodeIdentity) {
     let roster = context.roster.borrow().clone();
     let (moved, address, source) = match (NodeId(other.node), roster.members.get(&context.local.node)) {

@@ -27,7 +27,7 @@ pub enum Refusal {
     CertificateOfOther {
         /// The node id for which the certificate was issued.
         certificate: u64,
-        /// The node id that the other side claimed, or was dialled as.
+        /// The node id that the connection's handshake gives for the certificate's holder.
         hello: u64,
     },
     #[error("node of cluster {seen}, this is cluster {expected}; check the address in the membership")]

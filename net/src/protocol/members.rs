@@ -16,8 +16,8 @@ pub enum MemberChange {
     Remove {
         name: String,
     },
-    /// Promotes a learner that has caught up to a voter, and removes another member in the same
-    /// step.
+    /// Replaces the member `old` with the learner `new` in one membership change: `new` becomes a
+    /// voter and `old` is removed. `new` must have caught up with the log.
     Replace {
         old: String,
         new: String,

@@ -12,15 +12,15 @@ use crate::tls::{Access, Role, Scope};
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct Caller {
-    /// The name in its certificate or access token.
+    /// The client's name, from its certificate or access token.
     pub name: Arc<str>,
     pub role: Role,
-    /// The names to which the client is restricted; `None` if it may use all.
+    /// The streams, keys and locks to which the client is restricted; `None` if it may use all.
     pub scope: Option<Arc<Scope>>,
 }
 
 impl Caller {
-    /// A caller that may use all names.
+    /// An unrestricted caller: only its role limits what it may do.
     pub fn new(name: impl Into<Arc<str>>, role: Role) -> Caller {
         Caller { name: name.into(), role, scope: None }
     }
@@ -41,7 +41,8 @@ impl Caller {
         Err(Failure::refused(ErrorCode::Forbidden, message).with("role", role.as_str()).with("needed", needed.as_str()))
     }
 
-    /// Checks that the caller may use the whole cluster. `what` completes "may not ..".
+    /// Checks that the caller is not restricted to certain names. `what` is the action for the
+    /// error message "client X may not `what`".
     ///
     /// # Errors
     /// `forbidden`, naming the allowed prefixes.
@@ -49,7 +50,8 @@ impl Caller {
         self.check_scope(|_| false, || what.to_owned())
     }
 
-    /// Checks the right to a key, lock or election. `kind` says which of these it is.
+    /// Checks that the caller has `access` to a key, lock or election. `kind` is the noun for the
+    /// error message, such as "key".
     ///
     /// # Errors
     /// `forbidden`, naming the allowed prefixes.
@@ -57,7 +59,7 @@ impl Caller {
         self.check_scope(|scope| scope.allows(name, access), || format!("{} the {kind} {name:?}", verb(access)))
     }
 
-    /// Checks the right to a stream.
+    /// Checks that the caller's scope gives `access` to the stream `name`. Does not check its role.
     ///
     /// # Errors
     /// `forbidden`, naming the allowed prefixes.
@@ -65,8 +67,8 @@ impl Caller {
         self.check_scope(|scope| scope.allows_stream(name, access), || format!("{} the stream {name:?}", verb(access)))
     }
 
-    /// Checks that the caller is unrestricted, or that `allows` holds for its scope. `what`
-    /// completes "may not ..".
+    /// Checks that the caller is unrestricted, or that `allows` accepts its scope. `what` returns
+    /// the action for the error message "client X may not `what`".
     ///
     /// # Errors
     /// `forbidden`, naming the allowed prefixes.
@@ -80,17 +82,17 @@ impl Caller {
         Err(Failure::refused(ErrorCode::Forbidden, message).with("allowed", scope.to_string()))
     }
 
-    /// The number in the high bits of this caller's session ids: a hash of its name if it is
-    /// restricted, else 0.
+    /// The tag in the high bits of this caller's session ids, which identifies their owner. It is a
+    /// hash of the caller's name, or 0 for an unrestricted caller.
     #[must_use]
     pub fn session_tag(&self) -> u32 {
-        // The top bit of a session field marks an idempotency key.
+        // Tags must leave the top bit of a session id clear: that bit marks an idempotency key.
         const TAGS: u32 = (1 << (63 - SESSION_TAG_SHIFT)) - 1;
         if self.scope.is_some() { crc32fast::hash(self.name.as_bytes()) % TAGS + 1 } else { 0 }
     }
 
-    /// Checks the right to append this group. The name in its stream head suffices, because the
-    /// leader refuses a group whose name does not belong to its stream id.
+    /// Checks that the caller may append this batch of records. The stream name in the batch can be
+    /// trusted, because the leader rejects a name that does not match the batch's stream id.
     pub(super) fn check_append(&self, group: &Group) -> Result<(), Failure> {
         if self.scope.is_none() {
             return Ok(());

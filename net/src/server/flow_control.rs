@@ -30,8 +30,8 @@ impl WindowBudget {
         self.limits.reserve_window(&self.name, bytes)
     }
 
-    /// Reserves `bytes` for a connection whose window was enlarged before. This fails earlier than
-    /// `take`, to leave budget for other connections.
+    /// Like `take`, but for a connection whose send window is already enlarged. It fails sooner, to
+    /// leave budget for other connections.
     fn take_extra(&self, bytes: u64) -> Option<Reservation> {
         self.limits.reserve_extra_window(&self.name, bytes)
     }
@@ -100,7 +100,7 @@ impl ReceiveWindow {
 struct Growth {
     largest: u64,
     window: u64,
-    /// Bytes read in the current measurement, which ends when they reach the size of the window.
+    /// Bytes read since `since`. Once they amount to a whole receive window, that window may grow.
     read: u64,
     since: Instant,
     /// Budget reserved for growing beyond the minimum window; `None` until the first growth.
@@ -112,9 +112,9 @@ impl Growth {
         Growth { largest, window: RECEIVE_WINDOW_MIN, read: 0, since: now, reserved: None }
     }
 
-    /// Decides whether the window grows, after a window's worth of bytes was read, and returns the
-    /// new size. It does not grow if reading took longer than both `quick` and [`FAST_READ`],
-    /// because then the window is not what limits the client.
+    /// Called after a receive window's worth of bytes was read. Returns the window's new size if it
+    /// grows. It grows only if the bytes arrived quickly; otherwise the window is not the
+    /// bottleneck.
     fn after_whole_window(
         &mut self,
         now: Instant,
@@ -265,14 +265,14 @@ impl<'a> LongPathWindow<'a> {
     }
 }
 
-/// A subscriber that is sent this much without catching up gets a larger send window. Twice the
-/// threshold at which the client library moves to a connection with larger windows by itself.
+/// A subscriber that is still behind after this many bytes gets a larger send window. The value is
+/// twice the point at which the client library switches to a connection with larger windows.
 const LONG_TRANSFER_BYTES: usize = 2 * CATCH_UP_BYTES;
 /// The receive window grows only if a client fills it within this time, or within two round trips.
-/// For the minimum window, that takes 650 kB/s.
+/// Filling the initial window this fast takes 650 kB/s.
 const FAST_READ: Duration = Duration::from_millis(100);
-/// If a stream is left unread for this long, the receive window grows to its maximum. A cluster
-/// with a leader accepts an append sooner.
+/// If a QUIC stream is left unread for this long, the receive window grows to its maximum. That is
+/// rare: while there is a leader, appends do not wait this long.
 const LONG_WAIT: Duration = Duration::from_millis(100);
 
 #[cfg(test)]

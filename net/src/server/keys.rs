@@ -69,9 +69,10 @@ pub(super) async fn serve<S: Service>(
     }
 }
 
-/// Reads the `len` bytes that follow a request; more than `limit` is a violation. They count
-/// against the memory limits for appends until the returned charges are dropped. `None` if the
-/// client has disconnected.
+/// Reads the `len`-byte payload that follows a request. A `len` above `limit` is a protocol
+/// violation. Returns `None` if the client has disconnected.
+///
+/// The payload counts against the node's memory budget until the returned `Charge`s are dropped.
 pub(super) async fn read_value<S>(
     context: &ServerContext<S>,
     appends: &AppendContext,

@@ -453,7 +453,8 @@ fn refusal(cause: &ConnectionError) -> Option<String> {
     }
 }
 
-/// Stands for any non-loopback client address when the QUIC settings are built.
+/// A dummy client address for building the default QUIC settings. Loopback clients get different
+/// settings, so any other address will do.
 const OTHER_HOSTS: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
 /// How long a node that shuts down waits for its QUIC close frames to reach the clients.
 const CLOSE_DELIVERY: Duration = Duration::from_millis(500);
