@@ -15,8 +15,8 @@ fn main() {
         return;
     };
     let reflog = git.join("logs/HEAD");
-    // Picks a file in git's directory that commits do not change. If the sources are moved out of
-    // their checkout, the file is missing, and cargo runs this script again.
+    // Find a git file for cargo to watch. It must not change with commits, which would cause
+    // rebuilds. It disappears if the sources leave the checkout, and cargo then reruns this script.
     let Some(lasting) =
         ["commondir", "description", "config"].map(|name| git.join(name)).into_iter().find(|it| it.exists())
     else {

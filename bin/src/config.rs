@@ -343,11 +343,11 @@ pub const CONFIG_VERSION: u32 = 1;
 
 const LOG_LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
 
-/// Validates a name. Names are used for directories, in output, and as labels of DNS names in
-/// certificates.
+/// Validates the name of a node. The rules are strict because such a name becomes a
+/// directory name and part of a DNS name in a certificate.
 ///
 /// # Errors
-/// Why the name is invalid, worded to follow the name of a key or option: `is "ca", ..`.
+/// The end of an error message, such as `is "ca", ..`. The caller puts the setting's name in front.
 pub fn check_name(name: &str) -> Result<(), String> {
     if graven_net::tls::check_name(name).is_err() {
         return Err(format!(

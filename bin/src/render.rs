@@ -46,7 +46,8 @@ impl JsonMeta<'_> {
     }
 }
 
-/// `OFFSET-TIMESTAMP`. It tells a record from one that has its offset after a drop or a restore.
+/// A record's id, written `OFFSET-TIMESTAMP`. The timestamp is included because offsets are reused
+/// after a stream is dropped or a backup is restored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct RecordId {
     pub(crate) offset: u64,
@@ -61,7 +62,8 @@ impl RecordId {
         Ok(RecordId { offset, timestamp })
     }
 
-    /// Checks the timestamp of the record at this id's offset; `None` if there is no record.
+    /// Fails unless this id still refers to the same record. `timestamp` is that of the record now
+    /// at this offset, or `None` if there is none.
     pub(crate) fn check(self, timestamp: Option<u64>) -> Result<(), Failure> {
         if timestamp == Some(self.timestamp) {
             return Ok(());
@@ -83,7 +85,8 @@ impl Serialize for RecordId {
     }
 }
 
-/// Appends a record of a work queue to `out` as a line of JSON, with its attempt and hold.
+/// Appends a work queue's record to `out` as a line of JSON, with its attempt number and `hold`,
+/// the id of the worker's lease.
 pub(crate) fn json_task(out: &mut Vec<u8>, record: &WorkRecord, hold: u64) {
     json_record(out, (record.offset, record.timestamp, None), &record.meta, &record.payload);
     out.truncate(out.len() - "}\n".len());
@@ -141,8 +144,8 @@ impl<'a> JsonKey<'a> {
     }
 }
 
-/// Maximum size of the input of [`parse_changes`]: room for the largest request in base64, with
-/// the names of its fields.
+/// Maximum size of a batch of key changes in JSON. It leaves room for the largest request after
+/// base64 encoding, plus the field names.
 pub(crate) const CHANGES_BYTES_MAX: usize = 4 << 20;
 
 /// Parses changes of keys, a JSON object in each line. Blank lines are skipped.
@@ -215,7 +218,7 @@ pub(crate) fn quoted(path: &Path) -> String {
     format!("'{}'", text.replace('\'', "'\\''"))
 }
 
-/// A stream in lists.
+/// A stream's JSON form in listings.
 #[derive(Serialize)]
 pub(crate) struct JsonStream<'a> {
     pub(crate) name: &'a str,
@@ -224,7 +227,7 @@ pub(crate) struct JsonStream<'a> {
     pub(crate) closed: bool,
     #[serde(rename = "type", skip_serializing_if = "str::is_empty")]
     pub(crate) content_type: &'a str,
-    /// In seconds.
+    /// Seconds without use after which the stream is dropped.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) ttl: Option<u32>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -253,7 +256,7 @@ pub(crate) fn parse_keep(text: &str) -> Result<Keep, String> {
     }
 }
 
-/// A stream's limit of size; `None` for `all`.
+/// A stream's retention limit in bytes; `None` if the user wrote `all`, for no limit.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct KeepBytes(pub(crate) Option<u64>);
 

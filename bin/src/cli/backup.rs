@@ -197,8 +197,8 @@ async fn fill(stream: &mut BackupStream, writer: &mut Writer, global: &Global) -
 /// Maximum number of rounds of copying the log and then its snapshots. Another round is needed only
 /// if a snapshot is replaced just before it is opened, or a node is lost.
 const ROUNDS: usize = 8;
-/// Number of snapshots that are copied concurrently. More is better, because a snapshot cannot be
-/// replaced once it is open. A node serves at most 12 to one client.
+/// Number of snapshots that a backup downloads concurrently. Opening them early keeps them from
+/// being replaced during the backup. Must not exceed 12, a node's limit per client.
 const BODIES_AT_ONCE: usize = 8;
 const PIECE_BYTES: usize = 256 << 10;
 

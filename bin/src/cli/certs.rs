@@ -117,7 +117,7 @@ impl Restriction {
     }
 }
 
-/// The directory of a cluster, with its authority.
+/// The `--dir` option: the directory that holds the certificate authority of a cluster.
 #[derive(Debug, Args)]
 struct Cluster {
     /// The directory that `graven init` or `graven dev` made

@@ -205,7 +205,8 @@ impl AnyCursor {
             AnyCursor::Log(_, cursor) => cursor,
             AnyCursor::Stream(cursor) => return Ok(cursor.advance_from(expected, offset).await?),
         };
-        // A cursor of the log has no conditional move, so a `set` between these requests is missed.
+        // Cursors of the whole log have no compare-and-set, so read first and then advance. A
+        // concurrent change between the two requests can go unnoticed.
         let is_in_place = cursor.get().await?.is_some_and(|found| found == expected || found == offset);
         if is_in_place && cursor.advance(offset).await? == offset {
             return Ok(());
@@ -235,7 +236,8 @@ async fn list(client: &Client, stream: Option<&str>, all: bool, global: &Global)
     let of_log = match stream {
         Some(_) => Vec::new(),
         None => match client.cursors().await {
-            // A restricted client has no access to the log.
+            // A client that is restricted to some streams may not list the whole log's cursors.
+            // With `--all`, show only the cursors of its streams.
             Err(error) if all && error.code() == ErrorCode::Forbidden => Vec::new(),
             cursors => cursors?,
         },
@@ -254,7 +256,6 @@ async fn list(client: &Client, stream: Option<&str>, all: bool, global: &Global)
     })
 }
 
-/// Formats cursors of streams.
 pub(super) fn table(cursors: &[CursorInfo]) -> String {
     let row = |it: &CursorInfo| {
         let numbers = [it.offset, it.lag, it.lag_ms / 1000, it.workers, it.failed].map(|number| number.to_string());
@@ -263,7 +264,6 @@ pub(super) fn table(cursors: &[CursorInfo]) -> String {
     out::table(&["cursor", "stream", "offset", "lag", "lag_seconds", "workers", "failed"], 2.., cursors.iter().map(row))
 }
 
-/// The output of `cursor info`.
 fn describe(info: &CursorInfo) -> String {
     const SHOWN: usize = 20;
     let time = |ms: u64| UnixTime(i64::try_from(ms / 1000).unwrap_or(i64::MAX)).to_string();
@@ -292,7 +292,7 @@ fn describe(info: &CursorInfo) -> String {
     text
 }
 
-/// Accepts only values that `graven read --from` accepts.
+/// Validates `--default`. It is printed for use in `graven read --from`, so it has that syntax.
 fn parse_default(text: &str) -> Result<String, String> {
     parse_from(text).map(|_| text.to_owned())
 }

@@ -1,4 +1,5 @@
-//! Which records of `graven read --cursor` the next program has received.
+//! Tracks which records printed by `graven read --cursor` have reached the program that reads
+//! stdout.
 //!
 //! A record that is still in the pipe is lost if that program dies. So a record counts as delivered
 //! only when all its bytes are written, and the kernel reports that they have left the pipe.
@@ -15,13 +16,14 @@ use super::cursor::AnyCursor;
 use super::error::{CliResult, ErrorCode, Failure};
 
 const COMMIT_EVERY: Duration = Duration::from_millis(250);
-/// POSIX writes this much to a pipe at once or not at all.
+/// The largest write to a pipe that POSIX guarantees to be atomic.
 const PIPE_BUF: usize = 4096;
 
-/// The progress of stdout, shared by the thread that writes and the task that commits.
+/// Tracks which printed records the reader of stdout has consumed. Shared by the thread that prints
+/// and the task that advances the cursor.
 #[derive(Debug)]
 pub(super) struct Delivered {
-    /// Stdout, if it is a pipe.
+    /// A duplicate of stdout, to query how many bytes are unread. `None` if stdout is not a pipe.
     pipe: Option<File>,
     progress: Mutex<Progress>,
 }
@@ -30,14 +32,15 @@ pub(super) struct Delivered {
 struct Progress {
     /// Bytes written to stdout so far.
     written: u64,
-    /// For each undelivered record: its end in the output, and the offset after it.
+    /// For each record that stdout's reader has not consumed yet: the byte position in the output
+    /// at which it ends, and its record offset plus one.
     ends: VecDeque<(u64, u64)>,
-    /// The offset after the last delivered record.
+    /// The offset after the last record that stdout's reader has consumed.
     offset: u64,
 }
 
 impl Delivered {
-    /// Tracks the output to `stdout`, which begins with the record `offset`.
+    /// Starts tracking `stdout`. `offset` is that of the first record to be printed.
     pub(super) fn new(stdout: &File, offset: u64) -> Delivered {
         let is_pipe = stdout.metadata().is_ok_and(|metadata| metadata.file_type().is_fifo());
         let pipe = is_pipe.then(|| stdout.try_clone().ok()).flatten();
@@ -48,15 +51,17 @@ impl Delivered {
         self.progress.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The largest write that keeps the count of written bytes exact while the pipe is full.
+    /// Maximum size of one write to stdout. Writes to a pipe must be atomic: a blocked, partial
+    /// write would put bytes in the pipe that are not counted yet.
     pub(super) fn write_bytes_max(&self) -> usize {
         if self.pipe.is_some() { PIPE_BUF } else { usize::MAX }
     }
 
-    /// Announces records that are about to be written: each one's end within the next bytes, and
-    /// the offset after it.
+    /// Registers the records in a buffer that is about to be written. Each item is a record's end
+    /// position in that buffer, and its record offset plus one.
     pub(super) fn expect(&self, ends: impl Iterator<Item = (usize, u64)>) {
-        // Forgets delivered records, which bounds the queue.
+        // Called for its side effect: it removes delivered records from `ends`, which bounds its
+        // size.
         self.offset();
         let progress = &mut *self.progress();
         progress.ends.extend(ends.map(|(end, offset)| (progress.written + end as u64, offset)));
@@ -66,10 +71,12 @@ impl Delivered {
         self.progress().written += bytes as u64;
     }
 
-    /// The offset after the last delivered record.
+    /// The offset after the last record that stdout's reader has consumed. The cursor may advance
+    /// to it.
     fn offset(&self) -> u64 {
         let mut progress = self.progress();
-        // A write that is not counted yet makes the result too low, never too high.
+        // Bytes consumed are bytes written minus bytes still in the pipe. A concurrent write can
+        // only make that too low, which is safe.
         let unread = self.pipe.as_ref().map_or(0, |pipe| rustix::io::ioctl_fionread(pipe).unwrap_or(u64::MAX));
         let taken = progress.written.saturating_sub(unread);
         while let Some((_, offset)) = progress.ends.front().copied().filter(|(end, _)| *end <= taken) {
@@ -79,23 +86,23 @@ impl Delivered {
         progress.offset
     }
 
-    /// Whether the next program has taken all records.
+    /// Whether the program that reads stdout has consumed all printed records.
     pub(super) fn is_complete(&self) -> bool {
         self.offset();
         self.progress().ends.is_empty()
     }
 }
 
-/// Commits delivered records to `cursor`, which is at `committed`: four times a second, and a last
-/// time when `end` resolves.
+/// Advances `cursor` past the records that stdout's reader has consumed: four times a second, and
+/// once more when `end` resolves. `committed` is the cursor's offset at the start.
 pub(super) async fn keep_committed(
     cursor: AnyCursor,
     mut committed: u64,
     delivered: Arc<Delivered>,
     mut end: oneshot::Receiver<()>,
 ) -> CliResult {
-    // A move whose outcome is unknown is repeated unchanged, because the cursor may be at either
-    // end.
+    // The target offset of a cursor update that may or may not have been applied. The same update
+    // must be retried before any other, because the cursor's position is unknown until then.
     let mut unsure = None;
     let mut is_last = false;
     loop {

@@ -162,12 +162,12 @@ async fn read(args: &Read, global: &Global) -> CliResult {
     }
 }
 
-/// How often the end of `read --cursor` checks whether the next program has emptied the pipe.
+/// Before `read --cursor` exits, it polls at this interval until the stdout pipe is empty.
 const DRAIN_POLL: Duration = Duration::from_millis(5);
 
 /// The task that moves the cursor of `read --cursor`. It runs even while a write to stdout blocks.
 struct Committer {
-    /// `None` after it has failed.
+    /// `None` once the task has ended and its result was taken.
     task: Option<JoinHandle<CliResult>>,
     delivered: Arc<Delivered>,
     end: oneshot::Sender<()>,
@@ -190,7 +190,7 @@ impl Committer {
         result.map_err(Failure::internal)?
     }
 
-    /// Commits a last time.
+    /// Stops the task after one last update of the cursor.
     async fn finish(mut self) -> CliResult {
         drop(self.end);
         Committer::ended(&mut self.task).await
@@ -209,8 +209,8 @@ fn stop_by_signal(follow: bool) -> CliResult<oneshot::Receiver<()>> {
     tokio::spawn(async move {
         signals.recv().await;
         let _ = stop.send(());
-        // The main thread may be blocked in a write to a pipe that nobody reads. The process then
-        // exits without it.
+        // The main thread may be blocked in a write to a pipe that nobody reads. So force the exit
+        // after a grace period.
         std::thread::spawn(move || {
             std::thread::sleep(LAST_WRITE);
             std::process::exit(if follow { 0 } else { i32::from(ErrorCode::Unavailable.exit_code()) });
@@ -219,7 +219,8 @@ fn stop_by_signal(follow: bool) -> CliResult<oneshot::Receiver<()>> {
     Ok(stopped)
 }
 
-/// Maximum duration of the last write after a signal.
+/// How long output may still be written after SIGINT or SIGTERM, before the process is forced to
+/// exit.
 const LAST_WRITE: Duration = Duration::from_secs(1);
 
 async fn follow(
@@ -258,7 +259,8 @@ async fn follow(
     options.skip_trimmed = args.skip_trimmed;
     let mut subscription = match &named {
         Some(stream) => {
-            // Only the node knows the stream's first untrimmed record.
+            // This command does not know how much of the stream is trimmed, so let the node resolve
+            // relative start positions.
             match args.from {
                 From::Start => options.start = Start::Beginning,
                 From::Last(count) => options.start = Start::Last(count),
@@ -277,7 +279,8 @@ async fn follow(
         followed = followed => return followed,
         () = passed(args.until_time()) => {}
     }
-    // Later records are outside of the range. Earlier ones may not have arrived yet.
+    // The `--until` time has passed. Records from before it may still be on their way, so read on
+    // to the current end of the log.
     let (known, _) = bounds(client, named.as_ref(), args, global).await?;
     stream(&mut subscription, printer, Some(known.end), Some(global.timeout), watch, global).await
 }
@@ -290,8 +293,8 @@ async fn passed(time: Option<u64>) {
     }
 }
 
-/// Subscribes. The start was checked against the leader's log, so a node that refuses it lags
-/// behind, and the request is retried.
+/// Subscribes to the log, retrying `OutOfRange` for up to `patience`. The caller has checked the
+/// start offset with the leader, so that error only means that the serving node lags.
 pub(super) async fn subscribe(
     client: &Client,
     options: SubscribeOptions,
@@ -309,11 +312,11 @@ pub(super) async fn subscribe(
     }
 }
 
-/// About a heartbeat, which is the usual lag of a follower.
+/// Pause before retrying a subscription on a lagging follower: about one heartbeat interval.
 const BEHIND_FOR: Duration = Duration::from_millis(20);
 
-/// Returns the first offset and the next one of the log or stream, and the node to read from if
-/// only one is suitable.
+/// Returns the offset range of the log or stream. Also returns a node's name if the records must be
+/// read from that node: because of `--node`, or because there is no leader.
 async fn bounds(
     client: &Client,
     stream: Option<&NamedStream>,
@@ -343,7 +346,8 @@ async fn bounds(
         global,
         format_args!("no leader answers; reading the records that {node} knows to be committed, there may be more"),
     );
-    // Without a leader, other nodes may never learn that these records are committed.
+    // Read from this same node: without a leader, the others may never learn that its records are
+    // committed.
     Ok((range_of(&bounds), Some(node)))
 }
 
@@ -351,8 +355,8 @@ fn range_of(bounds: &Bounds) -> Range<u64> {
     bounds.first_offset..bounds.next_offset
 }
 
-/// An election takes a fraction of a second. Without a leader for this long, a majority is probably
-/// down.
+/// How long to wait for a leader before reading one node's local records instead. An election takes
+/// under a second, so after this long a majority is probably down.
 const LEADER_PATIENCE: Duration = Duration::from_secs(3);
 
 #[derive(Debug, PartialEq, Eq)]
@@ -363,7 +367,8 @@ struct Plan {
     trimmed: Option<Range<u64>>,
 }
 
-/// Converts the options to offsets. Returns `None` if the range is empty.
+/// Resolves `--from` and `--until` against `known`, the offsets that exist. Returns `None` if there
+/// is nothing to read.
 fn plan(args: &Read, known: Range<u64>) -> CliResult<Option<Plan>> {
     let Range { start: first, end: next } = known;
     let offset = match args.from {
@@ -398,7 +403,7 @@ fn plan(args: &Read, known: Range<u64>) -> CliResult<Option<Plan>> {
     let trimmed = (offset < begin).then(|| offset..until.map_or(begin, |until| until.min(begin)));
     let start = match args.from {
         From::Time(time) => Start::Time(time),
-        // The first record may be trimmed before the subscription begins.
+        // Not a fixed offset, because a trim may remove that record before the subscription begins.
         From::Start => Start::Beginning,
         _ => Start::Offset(begin),
     };
@@ -434,14 +439,14 @@ async fn stream(
                 printer.records(&records, until)?;
                 printer.next = records.last() + 1;
             }
-            // The trimmed records are before the requested start.
+            // Ignore a trim that removed only records before the read position.
             Some(Ok(Item::Trimmed { to, .. })) if to <= printer.next => {}
             Some(Ok(Item::Trimmed { from, to })) => {
                 printer.trimmed(from, to, global)?;
                 printer.next = to;
             }
             Some(Ok(Item::Progress { next_offset } | Item::CaughtUp { next_offset })) => {
-                // After a failover, the new node may lag behind.
+                // Never move back: after a failover, the new node may report a lower offset.
                 printer.next = printer.next.max(next_offset);
             }
             Some(Ok(_)) => {}
@@ -485,7 +490,7 @@ struct Printer {
     from_time: u64,
     /// Ends the output at the first record with at least this timestamp.
     until_time: u64,
-    /// The id that the first record must have. That record is not printed.
+    /// For `--after`: the id that the first received record must have. That record is not printed.
     after: Option<RecordId>,
 }
 

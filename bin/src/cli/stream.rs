@@ -110,13 +110,12 @@ fn parse_ttl(text: &str) -> Result<u32, String> {
 #[derive(Debug, Clone, Copy)]
 struct Ttl(Option<u32>);
 
-/// The output of `stream info`.
 #[derive(Serialize)]
 struct JsonDetails<'a> {
     #[serde(flatten)]
     stream: JsonStream<'a>,
     first_offset: u64,
-    /// As `--keep` takes it.
+    /// The retention by age, in the syntax of the option `--keep`.
     keep: String,
     keep_ms: Option<u64>,
     keep_bytes: Option<u64>,
@@ -153,7 +152,7 @@ impl JsonDetails<'_> {
     }
 }
 
-/// Formats milliseconds in the largest unit that divides them.
+/// Formats a duration without rounding, in the largest possible unit: 120 000 ms is `2m`.
 fn exact_age(ms: u64) -> String {
     let units = [(86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1000, "s")];
     let (size, unit) = units.into_iter().find(|(size, _)| ms.is_multiple_of(*size)).unwrap_or((1, "ms"));

@@ -291,8 +291,8 @@ fn is_gone(error: &OpenError) -> bool {
 /// Maximum number of scans of a log that keeps changing. An entry that is merely being written does
 /// not look damaged in this many scans in a row.
 const MAX_SCANS: u32 = 5;
-/// Maximum number of scans while a trim deletes segments. They take about ten seconds, enough to
-/// delete a few thousand segments on a slow disk.
+/// How often to rescan a log whose segments a running node keeps deleting. All scans together take
+/// about ten seconds, in which even a slow disk deletes a few thousand segments.
 const MAX_SCANS_DURING_TRIM: u32 = 1000;
 /// Pause between two scans, in which a running node finishes the entry that it is writing.
 const SCAN_INTERVAL: Duration = Duration::from_millis(10);

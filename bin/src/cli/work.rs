@@ -75,22 +75,22 @@ enum Format {
     Json,
 }
 
-/// `EX_TEMPFAIL`: the records are not at fault.
+/// `EX_TEMPFAIL` of sysexits.h. A command that exits with it returns its records to the queue
+/// without using up an attempt.
 const TEMPORARY_FAILURE: i32 = 75;
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 /// Time between SIGTERM and SIGKILL for a command beyond `--limit`.
 const GRACE: Duration = Duration::from_secs(5);
 
-/// How a command ended.
 enum Outcome {
     Done,
     Failed(String),
-    /// It exited with [`TEMPORARY_FAILURE`].
+    /// The command exited with [`TEMPORARY_FAILURE`]; its records go back to the queue.
     Postponed,
-    /// It was asked to stop by a signal.
+    /// A signal stopped the command or this process. Does not count as a failed attempt.
     Interrupted,
-    /// It was killed because the lease could not be extended.
+    /// The command was killed because the lease on its records could not be extended.
     Lost,
 }
 
@@ -110,7 +110,8 @@ impl Work {
                 }
                 let options = self.options();
                 let workers = try_join_all((0..self.at_once).map(|_| stream.work_with(&self.cursor, &options))).await?;
-                // After an error the other workers finish their commands first.
+                // If one worker fails, tell the others to stop once their current command has
+                // finished.
                 let work = async |worker| {
                     self.work(worker, &stop, global).await.inspect_err(|_| stop.send_modify(|stop| *stop = true))
                 };
@@ -137,11 +138,13 @@ impl Work {
         options
     }
 
-    /// Handles one task after the other, until `stop` is set or the queue ends.
+    /// Takes records from the queue and runs the command on them, until `stop` is set or the stream
+    /// is closed and drained.
     async fn work(&self, mut worker: Worker, stop: &watch::Sender<bool>, global: &Global) -> CliResult {
         let mut pause = FIRST_PAUSE;
         while !*stop.borrow() {
-            // The take is not cancelled by a signal: its records would wait for their lease to end.
+            // Do not cancel this request on a signal: records that it had already leased would be
+            // blocked until the lease expires.
             let task = match worker.take(true).await {
                 Ok((Some(task), _)) => task,
                 Ok((None, true)) => break,
@@ -177,8 +180,8 @@ impl Work {
         Ok(())
     }
 
-    /// Handles this cursor's dead letters. A cursor with the same name in `STREAM/failed` records
-    /// which ones are done.
+    /// Implements `--failed`: runs the command again on the records that this cursor moved to
+    /// `STREAM/failed`. Progress is stored in a cursor of the same name on that stream.
     async fn redrive(&self, client: &Client, stop: &watch::Sender<bool>, global: &Global) -> CliResult {
         let letters = client.stream(&format!("{}/failed", self.stream));
         if letters.info().await?.is_none() {
@@ -192,7 +195,7 @@ impl Work {
         let mut options = self.options();
         options.attempts = u32::MAX;
         let mut worker = letters.work_with(&self.cursor, &options).await?;
-        // Failed tasks stay held until the end, so that this run does not get them again.
+        // Keep the lease on records that fail again, so that this run does not receive them twice.
         let mut failed = Vec::new();
         while !*stop.borrow()
             && let (Some(task), _) = worker.take(false).await?
@@ -218,7 +221,6 @@ impl Work {
         Err(Failure::new(ErrorCode::Conflict, message).with("failed", count))
     }
 
-    /// What the command gets on stdin.
     fn input(&self, records: &[WorkRecord]) -> Vec<u8> {
         let mut input = Vec::new();
         for WorkRecord { offset, timestamp, meta, payload, .. } in records {
@@ -232,19 +234,22 @@ impl Work {
         input
     }
 
-    /// Runs the command for `records`, at least one, while `task` holds them.
+    /// Runs the command with `records`, which must not be empty, on stdin. Kills the command if the
+    /// lease of `task` is lost.
     async fn execute(&self, records: &[WorkRecord], task: &Task, stop: &watch::Sender<bool>) -> CliResult<Outcome> {
         let (first, input) = (&records[0], self.input(records));
         let mut command = Command::new(&self.command[0]);
         command.args(&self.command[1..]).stdin(Stdio::piped()).stderr(Stdio::piped());
         command.env("GRAVEN_STREAM", &self.stream).env("GRAVEN_OFFSET", first.offset.to_string());
         command.env("GRAVEN_ID", first.id()).env("GRAVEN_ATTEMPT", first.attempt.to_string());
-        // A group of its own lets the command be ended with its children, and keeps Ctrl-C from it.
+        // Start the command in its own process group. It can then be killed together with its
+        // children, and Ctrl-C in the terminal does not reach it.
         let cannot = |cause| Failure::usage(format!("cannot run {}: {cause}", self.command[0].display()));
         let mut child = command.process_group(0).spawn().map_err(cannot)?;
         let group = child.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?));
         let signal = |signal| group.map(|group| kill_process_group(group, signal));
-        // A command need not read its input.
+        // Write stdin from a separate task and ignore errors, because the command may never read
+        // it.
         let feeder = child.stdin.take().map(|mut stdin| tokio::spawn(async move { stdin.write_all(&input).await }));
         let (last_line, seen) = watch::channel(Vec::new());
         let copier = child.stderr.take().map(|stderr| tokio::spawn(copy_stderr(stderr, last_line)));
@@ -273,7 +278,7 @@ impl Work {
             Some(status) => status,
         };
         if let Some(copier) = copier {
-            // A child of the command may keep stderr open.
+            // Wait only briefly for the rest of stderr: a child of the command may keep it open.
             let _ = tokio::time::timeout(FIRST_PAUSE, copier).await;
         }
         Ok(failure_of(status, String::from_utf8_lossy(&seen.borrow()).trim(), *stop.borrow()))
@@ -291,7 +296,8 @@ fn failure_of(status: ExitStatus, last_line: &str, is_stopping: bool) -> Outcome
     }
 }
 
-/// Passes the command's stderr on, and keeps the beginning of its last line that is not empty.
+/// Copies the command's stderr to this process's stderr. Publishes the start of the last non-empty
+/// line in `last_line`, for use as the error message.
 async fn copy_stderr(mut from: ChildStderr, last_line: watch::Sender<Vec<u8>>) {
     const KEPT_BYTES: usize = 256;
     let (mut buffer, mut is_ended) = ([0; 4096], true);
@@ -308,7 +314,8 @@ async fn copy_stderr(mut from: ChildStderr, last_line: watch::Sender<Vec<u8>>) {
     }
 }
 
-/// Reports an error after which a worker goes on, and returns any other.
+/// Prints a transient error and returns `Ok`, so that the worker continues. Returns any other
+/// error.
 fn passing(error: RequestError, global: &Global) -> CliResult {
     if !matches!(error.code(), ErrorCode::Unavailable | ErrorCode::Timeout | ErrorCode::DiskFull | ErrorCode::Conflict)
     {
@@ -322,8 +329,8 @@ async fn sleep(time: Duration, stop: &watch::Sender<bool>) {
     let _ = tokio::time::timeout(time, stop.subscribe().wait_for(|stop| *stop)).await;
 }
 
-/// The record that a dead letter stands for; `None` if it belongs to another cursor, or only
-/// reports trimmed records.
+/// Rebuilds the original record from its copy in `STREAM/failed`. Returns `None` if `letter` is
+/// from another cursor, or is only a notice that records were trimmed.
 fn original(letter: &WorkRecord, own_cursor: &str) -> Option<WorkRecord> {
     #[derive(Deserialize)]
     struct Letter {

@@ -186,8 +186,8 @@ fn found_cluster<D: Disk>(
     let mut frames = vec![next_entry(&tail, term, Kind::Membership, members.encode_voiding_sessions()?, now_ms)];
     let founded = LogBase::after(frames[0].header());
     if members.feature_level >= IDLE_TIME_LEVEL {
-        // Do not let streams expire for being idle since the majority was lost: clients could not
-        // use them.
+        // Clients could not use their streams during the outage. Log an entry that excludes the
+        // outage from idle time, so that streams with a time to live do not expire because of it.
         let excluded = encode_excluded(founded.timestamp_ms - tail.timestamp_ms);
         frames.push(next_entry(&founded, term, Kind::Cursor, excluded, now_ms));
     }

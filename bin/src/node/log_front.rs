@@ -1,9 +1,9 @@
-//! The leader's trims: of streams by their retention, and of the log up to the first record that
-//! is still needed.
+//! The leader's background trimming. It trims each stream according to its retention, and trims the
+//! log up to the oldest record that is still needed.
 //!
-//! A record is needed unless its stream has trimmed it or is dropped, and no fork has it. The
-//! search for that record reads the log once from its front. Both kinds of trims together add at
-//! most one entry a second to the log.
+//! A record is no longer needed once its stream has trimmed it or was dropped, unless a fork of the
+//! stream includes it. The search for the oldest needed record reads each part of the log only
+//! once. Trimming adds at most one entry a second to the log.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -27,17 +27,19 @@ use crate::replica::Replica;
 use crate::replica::stream_trim::DueStreams;
 use crate::replica::tables::streams::stream_of;
 
-/// Pause between two rounds. Every second round checks the front of the log first.
+/// Pause between two rounds of trimming. Rounds alternate between trimming only streams, and first
+/// trying to trim the log itself.
 const PAUSE: Duration = Duration::from_secs(1);
-/// Maximum number of streams that one entry trims; about 200 KB.
+/// Maximum number of streams trimmed by one log entry, which then has about 200 KB.
 const STREAMS_AT_ONCE: usize = 4096;
 const READ_BYTES: usize = 1 << 20;
 
-/// The first record that may be needed, as far as the search has come.
+/// Progress of the search for the oldest log record that is still needed. Nothing before `offset`
+/// is needed.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Front {
     offset: u64,
-    /// The append at `offset`, if it was needed at the last check.
+    /// The append at `offset` that blocked further trimming at the last check, if any.
     append: Option<Append>,
 }
 
@@ -45,11 +47,13 @@ pub(super) struct Front {
 struct Append {
     offset: u64,
     timestamp_ms: u64,
-    /// The id of its stream, and its offsets there; `None` outside of streams.
+    /// The id of the stream appended to, and the stream offsets of the records. `None` for a plain
+    /// append to the log.
     stream: Option<(u64, Range<u64>)>,
 }
 
-/// Trims streams and the log while this node leads, until it stops.
+/// Background task that trims streams and the log whenever this node is the leader. Ends when the
+/// node shuts down.
 pub(super) async fn keep_trimmed(context: Weak<NodeContext>) {
     for checks_front in [false, true].into_iter().cycle() {
         tokio::time::sleep(PAUSE).await;
@@ -58,7 +62,7 @@ pub(super) async fn keep_trimmed(context: Weak<NodeContext>) {
         if context.view.borrow().role != Role::Leader || context.is_embedded {
             continue;
         }
-        // An error means that a snapshot needs the records, or that another node leads now.
+        // A failed trim is routine: a snapshot still needs the records, or leadership has moved.
         let failed = |failure| debug!("cannot trim now: {failure}");
         if !(checks_front && trim_log(&context).await.map_err(failed).unwrap_or(false)) {
             let _ = trim_streams(&context).await.map_err(failed);
@@ -66,7 +70,6 @@ pub(super) async fn keep_trimmed(context: Weak<NodeContext>) {
     }
 }
 
-/// Trims the streams that exceed their retention.
 async fn trim_streams(context: &NodeContext) -> Result<(), Failure> {
     if context.members.borrow().feature_level < STREAM_RETENTION_LEVEL {
         return Ok(());
@@ -109,7 +112,8 @@ fn stored(context: &NodeContext) -> MutexGuard<'_, Front> {
     context.log_front.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Moves the front to the first record before `end` that is needed.
+/// Moves `front` forward to the oldest record that is still needed, but not beyond the offset
+/// `end`.
 async fn advance(context: &Arc<NodeContext>, front: &mut Front, end: u64) -> Result<(), Failure> {
     if let Some(append) = front.append.clone() {
         front.append = look(context, move |replica| first_needed(replica, vec![append])).await?;
@@ -132,7 +136,8 @@ async fn advance(context: &Arc<NodeContext>, front: &mut Front, end: u64) -> Res
     Ok(())
 }
 
-/// The appends with records from offset `from` on, and the offset after them.
+/// Lists the appends in `frames` that have records at log offset `from` or later. Also returns the
+/// offset after the last record in `frames`.
 fn appends_in(frames: &[Frame], from: u64) -> Result<(Vec<Append>, u64), Failure> {
     let (mut appends, mut next) = (Vec::new(), from);
     for frame in frames.iter().filter(|frame| frame.header().kind == Kind::Records) {
@@ -140,8 +145,8 @@ fn appends_in(frames: &[Frame], from: u64) -> Result<(Vec<Append>, u64), Failure
         for group in frame.groups() {
             let group = group.map_err(|cause| Failure::unknown(ErrorCode::Damaged, cause.to_string()))?;
             let count = u64::from(group.header().count);
-            // Appends from before streams existed may have a fence that looks like a stream's, so
-            // the head is required too.
+            // The fence field doubles as the stream id, but an old append may have a real fencing
+            // token that looks like one. So also require a valid `StreamHead`.
             let head = group.records().next().and_then(|record| StreamHead::decode(&record.meta()));
             let offsets = head.map(|(head, _)| head.number..head.number.saturating_add(count));
             let stream = stream_of(group.header().fence).zip(offsets);
@@ -163,7 +168,8 @@ fn first_needed(replica: &Replica, appends: Vec<Append>) -> Option<Append> {
     })
 }
 
-/// The record that keeps the leader from reclaiming the space of dropped and trimmed streams.
+/// Describes the oldest record that is still needed, which keeps the log from being trimmed
+/// further. `None` if no dropped or trimmed stream has space to reclaim.
 pub(super) async fn describe(context: &NodeContext) -> Result<Option<LogFront>, Failure> {
     let Some(Append { offset, timestamp_ms, stream }) = stored(context).append.clone() else { return Ok(None) };
     let (age_ms, log_bytes) = (now_ms().saturating_sub(timestamp_ms), context.reader.stats().bytes);

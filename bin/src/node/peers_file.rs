@@ -59,7 +59,8 @@ impl MovedPeers {
         MovedPeers(moved.collect())
     }
 
-    /// The moved members, with their new addresses, for which the log still has the old addresses.
+    /// The members whose address change in `peers.toml` has not reached the cluster's membership
+    /// yet. Each is returned with its new addresses.
     pub(super) fn still_moved<'a>(&'a self, members: &'a Members) -> impl Iterator<Item = &'a Peer> {
         let is_old = |moved: &&MovedPeer| {
             let now = members.by_id(moved.to.id).map(|member| (&member.peer_address, &member.client_address));

@@ -249,8 +249,8 @@ fn exit_code(status: ExitStatus) -> u8 {
     code.and_then(|code| u8::try_from(code).ok()).unwrap_or(1)
 }
 
-/// The command gets SIGTERM when `1 / WARNED_AT` of the session's time to live is left, and SIGKILL
-/// at `1 / KILLED_AT`. The remainder gives its processes time to exit.
+/// The guarded command gets SIGTERM when only a quarter of its session's time to live is left.
+/// SIGKILL follows at a tenth (`KILLED_AT`), so that it is dead before the session expires.
 const WARNED_AT: u32 = 4;
 const KILLED_AT: u32 = 10;
 /// Interval at which the session's deadline is checked. A single long timer would not notice that

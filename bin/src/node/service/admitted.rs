@@ -1,7 +1,7 @@
-//! The service as the protocols of this crate call it.
+//! The node's service, for the protocols other than graven's native one, such as HTTP.
 //!
-//! The listener for native clients redirects them to the leader. Other protocols cannot, so each
-//! method here also routes to the leader, and waits while there is none.
+//! Native clients are redirected to the leader. Other clients cannot be, so the methods here
+//! forward to the leader themselves, and wait while there is none.
 
 use std::sync::Arc;
 
@@ -37,13 +37,14 @@ impl Admitted {
         Admitted { node: Arc::clone(node), caller, forwarded: Arc::clone(forwarded) }
     }
 
-    /// Fails if the caller may not write. For a protocol that refuses a request before it reads the
-    /// body; the methods that write check this themselves.
+    /// Fails if the caller's role may not write. Lets a protocol refuse a request before reading
+    /// its body. Optional, because every writing method checks the role again.
     pub(crate) fn may_write(&self) -> Result<(), Failure> {
         self.caller.check_role(role_needed(Action::Append))
     }
 
-    /// Appends a group, which needs no session.
+    /// Appends a batch of records through the leader, without a client session. `again` says which
+    /// failures are retried.
     pub(crate) async fn append(&self, group: &Group, again: Again) -> Result<Ack, Failure> {
         let Admitted { node, caller, forwarded } = self;
         let attempt = |leader| async move {
@@ -72,7 +73,7 @@ impl Admitted {
         at_leader(node, Again::Always, attempt).await
     }
 
-    /// Changes a key. Returns the revision of the change.
+    /// Puts or deletes a key through the leader. Returns the revision of the change.
     pub(crate) async fn change_key(&self, write: &KeyWrite) -> Result<u64, Failure> {
         let Admitted { node, caller, .. } = self;
         let attempt = |leader| async move {
@@ -84,7 +85,7 @@ impl Admitted {
         at_leader(node, Again::IfRefused, attempt).await
     }
 
-    /// Executes an operation: a read on this node, any other one at the leader.
+    /// Executes `request`. Reads run on this node; writes are forwarded to the leader.
     pub(crate) async fn run<O: Execute>(&self, request: &O) -> Result<O::Reply, Failure> {
         let Admitted { node, caller, .. } = self;
         let here = || async move { Ok(operations::execute(node, caller, request.clone()).await?) };
@@ -93,7 +94,8 @@ impl Admitted {
             Semantics::Idempotent => Again::Always,
             Semantics::AtMostOnce => Again::IfRefused,
         };
-        // An older leader would drop the stream, which leaves the outcome unknown.
+        // Refuse early if the leader may be too old for this request. It would close the QUIC
+        // stream without an answer, and the client would not know the outcome.
         check_level(node.members.borrow().feature_level, OPERATIONS_LEVEL)?;
         let envelope = &operation::seal(request)?;
         let attempt = |leader| async move {
@@ -106,7 +108,7 @@ impl Admitted {
         at_leader(node, again, attempt).await
     }
 
-    /// Answers a request that changes nothing, on this node.
+    /// Answers a read-only request on this node, without forwarding it to the leader.
     pub(crate) async fn query(&self, request: &Request) -> Result<Response, Failure> {
         self.caller.check_role(role_needed(Action::Unary(request)))?;
         self.read_here(|| async { Ok(requests::answer(&self.node, &self.caller, request.clone()).await?) }).await
@@ -126,15 +128,16 @@ impl Admitted {
         streams::seen(&self.node, name.to_owned()).await
     }
 
-    /// Returns a page of keys, or of their changes. A read of changes is a long poll: it takes no
-    /// turn, and fails without a retry when this node falls behind.
+    /// Returns a page of keys, or of their changes. A read of changes is a long poll, so it does
+    /// not count against the caller's concurrent requests. It is not retried if this node lags.
     pub(crate) async fn keys(&self, range: &KeyRange) -> Result<KeyPage, Failure> {
         let page = || keys::page(&self.node, &self.caller, range.clone());
         if matches!(range, KeyRange::Changes { .. }) { page().await } else { self.read_here(page).await }
     }
 
-    /// Waits until this node sees records that a take of `cursor` would get. Returns `false` at the
-    /// time `until`. The wait does not count against the caller's concurrent requests.
+    /// Waits until the work queue `cursor` has records to give out, as far as this node knows.
+    /// Returns `false` at the deadline `until`. Does not count against the caller's concurrent
+    /// requests.
     pub(crate) async fn wait_for_work(
         &self,
         cursor: &CursorName,
@@ -144,13 +147,13 @@ impl Admitted {
         work::wait(&self.node, (&stream, &cursor.name), until).await
     }
 
-    /// Begins a read of the whole log. Returns the offset after all acknowledged records.
+    /// Checks that the caller may read the whole log, and returns the log's linearizable end
+    /// offset.
     pub(crate) async fn read_log(&self) -> Result<u64, Failure> {
         self.caller.check_unrestricted("read the whole log")?;
         self.read_here(|| read_index(&self.node)).await
     }
 
-    /// Opens the stream with this id for reading.
     pub(crate) async fn read_stream(
         &self,
         from: (u64, StreamStart),
@@ -159,7 +162,8 @@ impl Admitted {
         stream_feed::open(&self.node, &self.caller, from, request).await
     }
 
-    /// Runs a linearizable read in the caller's turn. Retries while no leader confirms it.
+    /// Runs a linearizable read on this node, within the caller's limit on concurrent requests.
+    /// Retries while there is no leader to confirm the read.
     async fn read_here<T, F: Future<Output = Result<T, Failure>>>(&self, read: impl Fn() -> F) -> Result<T, Failure> {
         let in_turn = || async {
             let _turn = self.node.forwarded_clients.turn(&self.caller).await?;

@@ -17,7 +17,8 @@ use crate::replica::Replica;
 use crate::replica::tables::streams::Stream;
 use crate::replica::tables::work_queue::{Delivery, State, UNFINISHED_MAX, WorkQueue};
 
-/// Cursors per page. The age of each one's lag takes a read of the log.
+/// Cursors per page of a listing. Kept small because each cursor may cost a read of the log, to
+/// find the age of its oldest record.
 const PAGE: usize = 256;
 
 type Found = Vec<(Arc<Stream>, CursorInfo)>;
@@ -54,7 +55,8 @@ impl Execute for DescribeCursors {
     }
 }
 
-/// One more than a page of the cursors of one stream or all, behind the stream and cursor `after`.
+/// Lists the cursors that sort after `after`, a stream name and a cursor name. `only` limits the
+/// list to one stream. Returns up to `PAGE + 1`, so that the caller can tell whether more follow.
 fn list(replica: &Replica, scope: Option<&Scope>, only: Option<&str>, after: &(String, String)) -> Found {
     let current = replica.streams().named(only.unwrap_or(&after.0));
     let later = streams_of(replica, (scope, Access::Read), "", &after.0).take_while(|_| only.is_none());
@@ -124,7 +126,8 @@ async fn with_ages(context: &NodeContext, found: Found) -> Result<Vec<CursorInfo
     let mut infos = Vec::new();
     for (stream, mut info) in found {
         if info.offset < stream.info.next_offset {
-            // The time of a trimmed record is unknown. It is at least as old as the last move.
+            // If the record was trimmed, its timestamp is unknown. Use the time since the cursor
+            // last moved instead.
             let oldest = read(context, stream, vec![(info.offset, 0)], 0).await?.found.pop();
             info.lag_ms = oldest.map_or(info.still_ms, |record| now_ms().saturating_sub(record.timestamp));
         }

@@ -1,8 +1,9 @@
-//! Moves the records that a work queue has given up to the stream `STREAM/failed`.
+//! Moves dead letters, the records that a work queue has given up on, to the stream
+//! `STREAM/failed`.
 //!
-//! The leader appends each dead letter, and then acknowledges it in the queue. It appends as a
-//! producer whose epoch is the letter's number. A leader that repeats the append after a crash is
-//! therefore refused, and each dead letter is stored exactly once.
+//! The leader appends each dead letter there, and then acknowledges it in the queue. It appends as
+//! an idempotent producer, with the letter's serial number as the epoch. An append that is repeated
+//! after a crash is therefore refused, and each dead letter is stored exactly once.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -26,11 +27,12 @@ use crate::replica::tables::work_queue::{Delivery, State};
 use crate::replica::{Answer, Replica};
 
 const PAUSE: Duration = Duration::from_millis(500);
-/// Metadata beyond this size is left out, so that a dead letter's own metadata stays within the
-/// limit even if every byte is escaped.
+/// A failed record's metadata is copied into its dead letter only up to this size. The copy is
+/// JSON, and must fit the limit on metadata even if every byte is escaped.
 const META_BYTES_MAX: usize = 8 << 10;
 
-/// Moves dead letters while this node leads, until it stops.
+/// Background task that moves failed records to `STREAM/failed` whenever this node is the leader.
+/// Ends when the node shuts down.
 pub(crate) async fn keep_moving(context: Weak<NodeContext>) {
     let mut last_warning = String::new();
     loop {
@@ -53,7 +55,8 @@ pub(crate) async fn keep_moving(context: Weak<NodeContext>) {
     }
 }
 
-/// Moves the dead letters of one cursor. Returns the cursor's offset, if there were any.
+/// Moves one cursor's failed records to `STREAM/failed`. Returns the cursor's new offset, or `None`
+/// if there was nothing to move.
 pub(super) async fn move_all(context: &NodeContext, key: &CursorKey) -> Result<Option<u64>, Failure> {
     let owned = key.clone();
     let find = move |replica: &Replica| {
@@ -91,7 +94,8 @@ pub(super) async fn move_all(context: &NodeContext, key: &CursorKey) -> Result<O
 /// Creates the stream for the dead letters of `source`, unless it exists. Returns its id and name.
 async fn open_target(context: &NodeContext, node: &Caller, source: &Stream) -> Result<(u64, String), Failure> {
     let name = format!("{}/failed", source.info.name);
-    // What the log's retention spares in the source, it must spare here too.
+    // A source stream with its own retention is exempt from the log's retention. Exempt its dead
+    // letters too, by keeping them forever.
     let keep = if source.retention() == StreamRetention::default() { Keep::AsLog } else { Keep::Forever };
     let new =
         NewStream { name: name.clone(), retention: StreamRetention { keep, keep_bytes: None }, ..NewStream::default() };
@@ -101,7 +105,8 @@ async fn open_target(context: &NodeContext, node: &Caller, source: &Stream) -> R
     }
 }
 
-/// Appends a dead letter, unless it or a later one of the same cursor is stored already.
+/// Appends a dead letter to the stream `id`. Succeeds without a duplicate if an earlier attempt
+/// already stored it.
 async fn append(
     context: &NodeContext,
     node: &Caller,
@@ -115,7 +120,7 @@ async fn append(
     pushed.map_err(|cause| Failure::refused(ErrorCode::TooLarge, cause.to_string()))?;
     let group = group.finish(GroupHeaderSpec { fence: Some(id | STREAM_BIT), ..GroupHeaderSpec::default() });
     match context.forwarded_clients.append(node, &group).await.map_err(forward::failure) {
-        // The producer has a later epoch, or has used the sequence number 0 of this one.
+        // Both errors come from deduplication: an earlier attempt already stored this dead letter.
         Err(failure) if failure.code == ErrorCode::Fenced => Ok(()),
         Err(failure) if failure.code == ErrorCode::Conflict && failure.number("limit") == Some(0) => Ok(()),
         appended => appended.map(drop),

@@ -198,9 +198,10 @@ pub(crate) fn client_error(rejection: Rejection) -> Failure {
     }
 }
 
-/// Converts the reason why a stream refused an append to a client error. Epochs and sequence
-/// numbers are stored in the details `fence` and `limit`, the only ones that an append response can
-/// carry.
+/// Converts a stream's refusal of an append to an error for the client.
+///
+/// An append response has only two numeric fields, so they are reused: `fence` carries a producer's
+/// epoch, and `limit` a sequence number.
 fn stream_refused(why: StreamRefusal) -> Failure {
     let conflict = |message: String| Failure::refused(ErrorCode::Conflict, message);
     match why {

@@ -133,7 +133,8 @@ async fn next_offset_of(context: Arc<NodeContext>, member: NodeId) -> Option<u64
     }
 }
 
-/// A feed that ends when this node lacks records that other nodes have.
+/// Wraps a subscription's source of records, and ends the subscription if this node falls behind
+/// the cluster. The client can then reconnect to a node that is up to date.
 #[derive(Debug)]
 pub(crate) struct GuardedFeed<F> {
     feed: F,

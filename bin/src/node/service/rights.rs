@@ -1,4 +1,4 @@
-//! The rights of callers that are restricted to some names (P11).
+//! Authorization of callers that are restricted to certain streams, keys and locks.
 //!
 //! Requests are refused unless they are listed here. Appends are checked by the listener, because
 //! they contain their stream's name: see [`Caller`].
@@ -19,14 +19,15 @@ use crate::replica::Replica;
 use crate::replica::shares::Capacity;
 use crate::replica::tables::streams::Stream;
 
-/// Checks a unary request. Lists are filtered where they are built.
+/// Checks whether a restricted caller may make `request`. List requests always pass, because their
+/// results are filtered later.
 pub(super) async fn check_request(context: &NodeContext, caller: &Caller, request: &Request) -> Result<(), Failure> {
     if caller.scope.is_none() {
         return Ok(());
     }
     match request {
         Request::OpenSession | Request::CanForward | Request::Locks { .. } | Request::Streams { .. } => Ok(()),
-        // The state of the cluster contains no names of applications.
+        // Cluster status is open to all callers: it reveals no names of streams, keys or locks.
         Request::NodeStatus | Request::NodeValues | Request::Followers | Request::Stopped | Request::Members => Ok(()),
         Request::Bounds { .. } => Ok(()),
         // The leader checks that a lease belongs to the caller.
@@ -39,7 +40,8 @@ pub(super) async fn check_request(context: &NodeContext, caller: &Caller, reques
         Request::CloseStream { id, .. } | Request::DropStream { id } => {
             check_stream_id(context, caller, *id, Access::Write).await
         }
-        // Reading a stream restarts its time to live.
+        // A touch only restarts the stream's time to live. A read does that too, so read access
+        // suffices.
         Request::TouchStream { id } => check_stream_id(context, caller, *id, Access::Read).await,
         _ => caller.check_unrestricted("make requests about the whole log or cluster"),
     }
@@ -61,8 +63,8 @@ pub(super) async fn check_create(
     check_stream_id(context, caller, source, Access::Read).await
 }
 
-/// Checks the right to the stream with this id. An id without a stream fails too, because another
-/// caller's next stream may get it.
+/// Checks the caller's access to the stream with this id. Fails for an unknown id too, because that
+/// id may be assigned to another caller's stream next.
 pub(super) async fn check_stream_id(
     context: &NodeContext,
     caller: &Caller,
@@ -77,17 +79,18 @@ pub(super) async fn check_stream_id(
         Some(stream) => stream,
         None => look_linearizable(context, find).await?.ok_or_else(gone)?,
     };
-    // The error does not reveal the name.
+    // Give only the id in the error, so as not to leak the stream's name.
     caller
         .check_scope(|scope| scope.allows_stream(&stream.info.name, access), || format!("use stream {id} in this way"))
 }
 
-/// The prefixes in which to search for the readable names that begin with `prefix`, ascending.
+/// Narrows a listing by `prefix` to what `scope` may read. Returns the prefixes to search, sorted.
 pub(super) fn ranges<'a>(scope: Option<&'a Scope>, prefix: &'a str) -> Vec<&'a str> {
     scope.map_or_else(|| vec![prefix], |scope| scope.ranges(prefix))
 }
 
-/// The streams with a prefix after the name `after` to which `scope` has `access`, ascending.
+/// The streams whose names start with `prefix` and sort after `after`, in order of name. Omits
+/// those to which `scope` lacks `access`.
 pub(super) fn streams_of<'a>(
     replica: &'a Replica,
     (scope, access): (Option<&'a Scope>, Access),
@@ -98,17 +101,18 @@ pub(super) fn streams_of<'a>(
     found.filter(move |stream| scope.is_none_or(|scope| scope.allows_stream(&stream.info.name, access)))
 }
 
-/// Restricted callers' shares of the disk. A caller holds the records that its streams keep.
+/// Enforces the disk quota of restricted callers, and caches the result per caller. A caller is
+/// charged for the untrimmed records of all streams that it may write.
 #[derive(Debug, Default)]
 pub(super) struct DiskShares(Mutex<HashMap<Arc<str>, Checked>>);
 
 type Checked = (Instant, Result<(), Failure>);
 
-/// How long the result of a check is used.
+/// How long the result of a caller's disk quota check is cached.
 const CHECK_AGAIN: Duration = Duration::from_secs(1);
 
 impl DiskShares {
-    /// Checks that the caller may append.
+    /// Fails if the disk is nearly full and the caller has exceeded its quota.
     pub(super) async fn check(&self, context: &NodeContext, caller: &Caller) -> Result<(), Failure> {
         let is_fresh = |(at, _): &(Instant, _)| at.elapsed() < CHECK_AGAIN;
         let results = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -135,6 +139,6 @@ async fn check_disk(context: &NodeContext, caller: &Caller) -> Result<(), Failur
     let held = move |replica: &Replica| {
         streams_of(replica, (scope.as_deref(), Access::Write), "", "").map(|stream| stream.kept_bytes()).sum()
     };
-    // A node that is stopping refuses the append itself.
+    // `look` fails only while the node shuts down. Pass then: the append will be refused anyway.
     look(context, held).await.map_or(Ok(()), |held| disk.check(&caller.name, used, size(held)))
 }

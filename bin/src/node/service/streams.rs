@@ -20,13 +20,13 @@ use crate::node::log_front;
 use crate::replica::tables::streams::{NewStream, StreamCommand};
 use crate::replica::{Answer, Replica};
 
-/// A page ends after the stream that exceeds this size.
+/// Approximate size limit of one page of a stream listing. The last stream may exceed it.
 const PAGE_BYTES: usize = 32 << 10;
-/// Size of a stream's numbers and lengths.
+/// Allowance per listed stream for its numeric fields and the length prefixes of its strings.
 const NUMBERS_BYTES: usize = 64;
 
-/// Rejects attributes that HTTP headers cannot carry, and zeros, which the log uses for absent
-/// values.
+/// Validates a stream's settings. The content type must be valid in an HTTP header. Limits must not
+/// be zero, because the log's encoding uses zero for "not set".
 fn check(attributes: &StreamAttributes, retention: StreamRetention) -> Result<(), Failure> {
     let StreamAttributes { content_type, ttl_seconds, expires_ms } = attributes;
     let usage = |message: String| Err(Failure::refused(ErrorCode::Usage, message));
@@ -45,7 +45,7 @@ fn check(attributes: &StreamAttributes, retention: StreamRetention) -> Result<()
     Ok(())
 }
 
-/// Creates a stream unless it exists; leader only. The caller's rights are checked already.
+/// Creates a stream unless it exists; leader only. Does not check the client's rights.
 pub(super) async fn create(context: &NodeContext, caller: &Caller, new: NewStream) -> Result<Answer, Refused> {
     check(&new.attributes, new.retention)?;
     submit(context, caller, StreamCommand::Create(new)).await
@@ -88,7 +88,8 @@ impl Execute for TrimStream {
         check_stream_id(context, caller, id, Access::Write).await?;
         submit(context, caller, StreamCommand::Trim { id, before }).await?;
         let first = look(context, move |replica| replica.streams().get(id).map(|stream| stream.first_offset())).await;
-        // The trim is committed, even if the stream or this node has gone since.
+        // The trim is committed, so report success even if the lookup of the new first offset
+        // failed.
         Ok(first.ok().flatten().unwrap_or(0).max(before))
     }
 }
@@ -126,7 +127,8 @@ pub(super) async fn seen(context: &NodeContext, name: String) -> Result<Option<S
     look(context, named).await?
 }
 
-/// Lists one page of the streams with a prefix that the caller may read, after the name `after`.
+/// Returns one page of the streams whose names start with `prefix` and sort after `after`. Omits
+/// those that the caller may not read.
 pub(super) async fn list(
     context: &NodeContext,
     caller: &Caller,

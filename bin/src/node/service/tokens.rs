@@ -25,7 +25,7 @@ pub(super) async fn add(
     ask(context, move |replica, now, request| replica.add_token(now, request, name, token)).await
 }
 
-/// Lists all tokens without their digests.
+/// Lists all access tokens, leaving out the hashes of their secrets.
 pub(super) async fn list(context: &NodeContext) -> Result<Response, Refused> {
     let found = |replica: &Replica| -> Vec<TokenInfo> {
         let info = |(name, token): (&str, &Token)| TokenInfo {

@@ -24,15 +24,16 @@ use crate::replica::tables::stream_cursors::{Applied, CursorChange, CursorComman
 use crate::replica::tables::streams::Stream;
 use crate::replica::tables::work_queue::TRIMMED;
 
-/// The most that the records of one take add up to, so that they fit into an operation's reply.
+/// Maximum total size of the records handed to a worker at once, so that they fit into one reply.
 const TAKE_BYTES_MAX: usize = 1900 << 10;
-/// How long a take waits for records.
+/// How long a worker's request for records waits if the queue is empty.
 const TAKE_WAIT: Duration = Duration::from_secs(1);
-/// A waiting take is woken by appends. It checks for redeliveries at this interval.
+/// How often a waiting worker's request polls for records that are due for redelivery. New appends
+/// wake it at once.
 const CHECK_EVERY: Duration = Duration::from_millis(100);
 
-/// Whether a restricted caller may use a cursor: all of a stream that it may change, and those that
-/// it was given of a stream that it may read.
+/// Whether `scope` permits using a cursor. Write access to a stream covers all its cursors. Read
+/// access covers only the cursors that the scope names.
 pub(super) fn allows(scope: &Scope, stream: &str, cursor: &str) -> bool {
     let is_given = scope.cursors.iter().any(|given| given == cursor);
     scope.allows_stream(stream, if is_given { Access::Read } else { Access::Write })
@@ -60,7 +61,6 @@ pub(super) async fn named(context: &NodeContext, name: &str) -> Result<Arc<Strea
     found.ok_or_else(|| Failure::refused(ErrorCode::NotFound, format!("there is no stream {name:?}")))
 }
 
-/// Submits a change of the cursor `name` of `stream`; leader only.
 pub(super) async fn change(
     context: &NodeContext,
     caller: &Caller,
@@ -70,7 +70,7 @@ pub(super) async fn change(
     Ok(submit(context, caller, CursorCommand::new(stream.info.id, name.to_owned(), change)).await?.typed()?)
 }
 
-/// The offset that `start` stands for in the stream with this name, including all acknowledged
+/// Converts `start` to an offset in the named stream. Linearizable: it sees all acknowledged
 /// appends.
 async fn resolve(context: &NodeContext, name: &str, start: StreamStart) -> Result<u64, Failure> {
     if let StreamStart::Offset(offset) = start {
@@ -119,7 +119,8 @@ impl Execute for ManageCursor {
     }
 }
 
-/// Moves records to the dead letters. Returns the cursor's offset afterwards.
+/// Gives up on the records at `offsets` and moves them to `STREAM/failed`. Returns the cursor's new
+/// offset.
 async fn skip(
     context: &NodeContext,
     caller: &Caller,
@@ -132,7 +133,8 @@ async fn skip(
         let key = key.clone();
         look_linearizable(context, move |replica| replica.stream_cursors().get(&key).map(|queue| queue.next)).await?
     };
-    // Each skipped record at the cursor's next offset makes the following one the next.
+    // The first offset that cannot be skipped. Records not yet given out can be skipped only as an
+    // unbroken run from the cursor's next offset.
     let reach = next
         .map_or(u64::MAX, |next| offsets.iter().fold(next, |next, offset| next + u64::from(*offset == next)).min(end));
     if let Some(early) = offsets.last().filter(|last| **last >= reach) {
@@ -141,7 +143,7 @@ async fn skip(
     }
     let error = format!("skipped by {}", caller.name);
     let skipped = change(context, caller, cursor, CursorChange::Skip { offsets, error, end }).await?;
-    // If this fails, the leader's loop moves them.
+    // Best effort: on failure, the leader's background task moves the skipped records later.
     Ok(dead_letters::move_all(context, &key).await.ok().flatten().unwrap_or(skipped.offset))
 }
 
@@ -174,7 +176,8 @@ impl Execute for TakeWork {
     }
 }
 
-/// Waits until this node's state has records for a take. Returns `false` at the time `until`.
+/// Waits until the work queue has records to give out, as far as this node knows. Returns `false`
+/// at the deadline `until`.
 pub(super) async fn wait(
     context: &NodeContext,
     (stream, name): (&Stream, &str),
@@ -184,7 +187,7 @@ pub(super) async fn wait(
     while Instant::now() < until {
         let (key, end) =
             (key.clone(), followed.stream.borrow_and_update().as_ref().map_or(0, |it| it.info.next_offset));
-        // A take reports that the cursor is gone.
+        // A deleted cursor ends the wait too, so that the worker's next request gets the error.
         let has_work =
             move |replica: &Replica| replica.stream_cursors().get(&key).is_none_or(|it| it.has_work(end, now_ms()));
         if look(context, has_work).await? {
@@ -195,7 +198,7 @@ pub(super) async fn wait(
     Ok(false)
 }
 
-/// Takes records and reads them.
+/// Leases the next records of the work queue to a worker, and reads them from the log.
 async fn take(
     context: &NodeContext,
     caller: &Caller,
@@ -210,7 +213,8 @@ async fn take(
             let is_drained = stream.info.is_closed && offset == stream.info.next_offset;
             return Ok(Taken { is_drained, ..Taken::default() });
         }
-        // A failure from here on is not a refusal: the records are held until the lease ends.
+        // The records are leased now, so a later error must not claim that the request had no
+        // effect.
         let unknown = |failure| Failure { outcome: graven_net::server::Outcome::Unknown, ..failure };
         let stream = look(context, move |replica| replica.streams().get(id).cloned()).await.map_err(unknown)?;
         let stream = stream.ok_or_else(super::stream_feed::gone)?;
@@ -237,7 +241,8 @@ async fn take(
         if !found.is_empty() {
             return Ok(Taken { hold, records: found, is_drained: false });
         }
-        // The table does not know what trims of the whole log have removed.
+        // No leased record was usable. A trim of the whole log may have removed them unknown to the
+        // queue, so retry from the stream's real first offset.
         first = first_offset(context, stream).await?;
     }
 }
@@ -247,7 +252,7 @@ async fn take(
 pub(super) struct Records {
     pub(super) found: Vec<WorkRecord>,
     pub(super) trimmed: Vec<u64>,
-    /// Beyond the limit of size.
+    /// Offsets left out because the result had reached its size limit.
     pub(super) left: Vec<u64>,
 }
 
@@ -256,8 +261,8 @@ fn size(record: &WorkRecord) -> usize {
     record.meta.len() + record.payload.len() + 40
 }
 
-/// Reads the committed records with the `wanted` offsets, which ascend, and gives each its attempt.
-/// Reads one record at least, and further ones up to `max_bytes` in all.
+/// Reads records of `stream` from the log. `wanted` has their offsets, ascending, each with the
+/// attempt number to put in the result. Stops at `max_bytes`, but reads at least one record.
 pub(super) async fn read(
     context: &NodeContext,
     stream: Arc<Stream>,

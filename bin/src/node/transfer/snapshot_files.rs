@@ -69,8 +69,8 @@ pub(crate) async fn keep(context: Arc<NodeContext>, mut tasks: mpsc::Receiver<Sn
                 continue;
             }
             (id, ended) = under_way(&mut fetching) => (id, ended.err()),
-            // The snapshot was dropped during its download. Counts as a failure, whose empty
-            // message is never shown.
+            // The snapshot was deleted during its download, so abort the download as failed. The
+            // error text is empty because failures of deleted snapshots are not logged.
             id = unwanted(&mut names, wanted) => (id, Some(String::new())),
         };
         fetching = None;

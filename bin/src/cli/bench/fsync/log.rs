@@ -1,4 +1,5 @@
-//! graven's log as a measured target: one frame per batch, one sync per frame.
+//! The part of the fsync benchmark that measures graven's own write-ahead log. Each batch is
+//! appended as one log entry and then synced.
 
 use std::path::Path;
 
