@@ -66,7 +66,7 @@ enum Action {
         /// The cursor
         name: String,
         /// The next record to read: start, end, OFFSET or @TIME
-        #[arg(value_name = "OFFSET", value_parser = parse_from)]
+        #[arg(value_name = "OFFSET", value_parser = parse_position)]
         offset: From,
     },
     /// Move records of a work queue to STREAM/failed, whoever holds them
@@ -295,6 +295,11 @@ fn describe(info: &CursorInfo) -> String {
 /// Validates `--default`. It is printed for use in `graven read --from`, so it has that syntax.
 fn parse_default(text: &str) -> Result<String, String> {
     parse_from(text).map(|_| text.to_owned())
+}
+
+fn parse_position(text: &str) -> Result<From, String> {
+    let wrong = || format!("{text:?} is not start, end, OFFSET or @TIME");
+    parse_from(text).and_then(|from| if matches!(from, From::Last(_)) { Err(wrong()) } else { Ok(from) })
 }
 
 fn to_json(name: &str, offset: u64) -> Value {

@@ -79,6 +79,7 @@ enum Format {
 /// without using up an attempt.
 const TEMPORARY_FAILURE: i32 = 75;
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
+const SIGNAL_DELAY: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 /// Time between SIGTERM and SIGKILL for a command beyond `--limit`.
 const GRACE: Duration = Duration::from_secs(5);
@@ -281,6 +282,10 @@ impl Work {
             // Wait only briefly for the rest of stderr: a child of the command may keep it open.
             let _ = tokio::time::timeout(FIRST_PAUSE, copier).await;
         }
+        if status.signal().is_some() {
+            // A service manager signals all processes of a service, and maybe the command first.
+            sleep(SIGNAL_DELAY, stop).await;
+        }
         Ok(failure_of(status, String::from_utf8_lossy(&seen.borrow()).trim(), *stop.borrow()))
     }
 }
@@ -288,9 +293,7 @@ impl Work {
 fn failure_of(status: ExitStatus, last_line: &str, is_stopping: bool) -> Outcome {
     match (status.code(), status.signal()) {
         (Some(TEMPORARY_FAILURE), _) => Outcome::Postponed,
-        (_, Some(signal)) if is_stopping || [Signal::TERM, Signal::INT].map(Signal::as_raw).contains(&signal) => {
-            Outcome::Interrupted
-        }
+        (_, Some(_)) if is_stopping => Outcome::Interrupted,
         _ if last_line.is_empty() => Outcome::Failed(status.to_string()),
         _ => Outcome::Failed(last_line.to_owned()),
     }

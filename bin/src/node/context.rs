@@ -70,6 +70,7 @@ pub(super) struct NodeContext {
     pub(super) log_health: watch::Receiver<LogHealth>,
     pub(super) damage_reports: DamageReports,
     pub(super) snapshot_readers: SnapshotReaders,
+    pub(super) work_reads: super::service::work_reads::WorkReads,
     pub(super) disk_reads: DiskReads,
     pub(super) inputs: mpsc::Sender<Input>,
     pub(super) reset_key: Option<ResetKey>,

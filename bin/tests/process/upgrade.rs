@@ -79,12 +79,12 @@ async fn wait_for_level(client: &Client, level: u32) {
     tokio::time::timeout(PATIENCE, reached).await.expect("the level is in force everywhere");
 }
 
-/// Waits until n1 knows that the other nodes support these levels.
-async fn wait_for_known(client: &Client, mut wanted: [u32; 2]) {
+/// Waits until `node` knows that the other nodes support these levels.
+async fn wait_for_known(client: &Client, node: &str, mut wanted: [u32; 2]) {
     wanted.sort_unstable();
     let told = async {
         loop {
-            let health = client.node_health("n1").await.expect("answers");
+            let health = client.node_health(node).await.expect("answers");
             let mut known: Vec<u32> = health.peers.iter().map(|peer| peer.feature_level).collect();
             known.sort_unstable();
             if known == wanted {
@@ -93,7 +93,7 @@ async fn wait_for_known(client: &Client, mut wanted: [u32; 2]) {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, told).await.expect("n1 knows what both others announced");
+    tokio::time::timeout(PATIENCE, told).await.expect("the node knows what both others announced");
 }
 
 fn runtime() -> tokio::runtime::Runtime {
@@ -113,7 +113,7 @@ fn the_level_is_that_of_the_oldest_member_and_software_that_is_older_still_is_re
         // The leader has heard from all three nodes, and one does not support the next level.
         client.append(["one"]).await.expect("appended");
         wait_for_level(&client, NOW).await;
-        wait_for_known(&client, [NOW, NEXT]).await;
+        wait_for_known(&client, "n1", [NOW, NEXT]).await;
         client.append(["two"]).await.expect("appended");
         assert_eq!(levels(&client).await, [Some(NOW); 3], "the oldest member keeps the level down");
 
@@ -149,14 +149,16 @@ fn an_upgrade_can_be_taken_back_until_it_is_finished() {
             nodes.push(start(file, NEXT, hour).await.expect("starts"));
         }
         let client = connect(&client_file).await;
-        wait_for_known(&client, [NEXT; 2]).await;
+        wait_for_known(&client, "n1", [NEXT; 2]).await;
         client.append(["one"]).await.expect("appended");
         assert_eq!(levels(&client).await, [Some(NOW); 3], "all know the next level, and the hour is not over");
 
         // One node returns to the older version, and prevents the end of the upgrade.
         nodes.pop().expect("three run").shutdown().await.expect("it runs");
         nodes.push(start(&files[2], NOW, hour).await.expect("going back is possible"));
-        wait_for_known(&client, [NOW, NEXT]).await;
+        for may_lead in ["n1", "n2"] {
+            wait_for_known(&client, may_lead, [NOW, NEXT]).await;
+        }
         let refused = client.finish_upgrade().await.expect_err("n3 does not know the next level");
         assert_eq!(refused.code(), ErrorCode::Conflict, "{refused}");
 

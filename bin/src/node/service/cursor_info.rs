@@ -10,7 +10,8 @@ use graven_net::tls::{Access, Scope};
 use super::ask::{Execute, look, look_linearizable};
 use super::errors::Refused;
 use super::rights::streams_of;
-use super::work::{allows, named, read, stream_of};
+use super::work::{allows, named, stream_of};
+use super::work_reads::read;
 use crate::node::context::NodeContext;
 use crate::range::now_ms;
 use crate::replica::Replica;
@@ -128,7 +129,7 @@ async fn with_ages(context: &NodeContext, found: Found) -> Result<Vec<CursorInfo
         if info.offset < stream.info.next_offset {
             // If the record was trimmed, its timestamp is unknown. Use the time since the cursor
             // last moved instead.
-            let oldest = read(context, stream, vec![(info.offset, 0)], 0).await?.found.pop();
+            let oldest = read(context, (stream, None), vec![(info.offset, 0)], 0).await?.found.pop();
             info.lag_ms = oldest.map_or(info.still_ms, |record| now_ms().saturating_sub(record.timestamp));
         }
         infos.push(info);

@@ -18,7 +18,8 @@ use serde_json::json;
 
 use super::ask::{look, submit};
 use super::forward;
-use super::work::{change, read};
+use super::work::change;
+use super::work_reads::read;
 use crate::node::context::NodeContext;
 use crate::render::JsonMeta;
 use crate::replica::tables::stream_cursors::{CursorChange, CursorKey};
@@ -38,6 +39,7 @@ pub(crate) async fn keep_moving(context: Weak<NodeContext>) {
     loop {
         tokio::time::sleep(PAUSE).await;
         let Some(context) = context.upgrade() else { return };
+        context.work_reads.clear();
         if context.view.borrow().role != graven_raft::Role::Leader {
             continue;
         }
@@ -73,8 +75,11 @@ pub(super) async fn move_all(context: &NodeContext, key: &CursorKey) -> Result<O
     let node = Caller::new(context.config.name.as_str(), Role::Admin);
     let target = open_target(context, &node, &stream).await?;
     for (number, offset, records, delivery) in letters {
-        let record =
-            read(context, Arc::clone(&stream), vec![(offset, 0)], 0).await?.found.pop().filter(|_| records == 1);
+        let record = read(context, (Arc::clone(&stream), None), vec![(offset, 0)], 0)
+            .await?
+            .found
+            .pop()
+            .filter(|_| records == 1);
         let mut meta =
             json!({"offset": offset, "cursor": key.1, "attempts": delivery.failures, "error": delivery.error});
         match &record {

@@ -37,6 +37,7 @@ mod streams;
 pub(crate) mod subscriptions;
 mod tokens;
 mod work;
+pub(crate) mod work_reads;
 
 pub(crate) use admitted::Admitted;
 pub(crate) use forward::ForwardedCallers;

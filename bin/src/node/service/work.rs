@@ -5,21 +5,22 @@ use std::time::Duration;
 
 use graven_net::protocol::streams::StreamStart;
 use graven_net::protocol::work::{
-    CursorName, FinishWork, Finished, ManageCursor, Management, MoveCursor, Report, TakeWork, Taken, Terms, WorkRecord,
+    CursorName, FinishWork, Finished, ManageCursor, Management, MoveCursor, Report, TakeWork, Taken, Terms,
 };
 use graven_net::server::{Caller, ErrorCode, Failure};
-use graven_net::tls::{Access, Scope};
+use graven_net::tls::{Access, Role, Scope};
 use tokio::time::{Instant, timeout_at};
 
 use super::ask::{Execute, look, look_linearizable, submit};
 use super::dead_letters;
 use super::errors::Refused;
 use super::stream_feed::{first_offset, follow, unread};
+use super::work_reads::{Records, read, size};
 use crate::node::context::NodeContext;
 use crate::node::disk_calls::with_permit;
 use crate::range::now_ms;
 use crate::replica::Replica;
-use crate::replica::stream_cursor::{StreamCursor, StreamReadError, StreamStep};
+use crate::replica::stream_cursor::StreamCursor;
 use crate::replica::tables::stream_cursors::{Applied, CursorChange, CursorCommand};
 use crate::replica::tables::streams::Stream;
 use crate::replica::tables::work_queue::TRIMMED;
@@ -31,6 +32,7 @@ const TAKE_WAIT: Duration = Duration::from_secs(1);
 /// How often a waiting worker's request polls for records that are due for redelivery. New appends
 /// wake it at once.
 const CHECK_EVERY: Duration = Duration::from_millis(100);
+const EMPTY_PAUSE: Duration = Duration::from_millis(10);
 
 /// Whether `scope` permits using a cursor. Write access to a stream covers all its cursors. Read
 /// access covers only the cursors that the scope names.
@@ -92,7 +94,9 @@ impl Execute for MoveCursor {
         let stream = stream_of(context, caller, cursor).await?;
         let wanted = match self {
             MoveCursor::Create { start, .. } => CursorChange::Create(resolve(context, &cursor.stream, start).await?),
-            MoveCursor::Advance { offset, expected, .. } => CursorChange::Advance { offset, expected },
+            MoveCursor::Advance { offset, expected, .. } => {
+                CursorChange::Advance { offset, expected, by_admin: caller.role == Role::Admin }
+            }
         };
         let applied = change(context, caller, (&stream, &cursor.name), wanted).await?;
         if matches!(self, MoveCursor::Advance { offset, expected: Some(_), .. } if offset != applied.offset) {
@@ -172,7 +176,13 @@ impl Execute for TakeWork {
         if is_done || !wait(context, (&stream, &cursor.name), Instant::now() + TAKE_WAIT).await? {
             return Ok(taken);
         }
-        take(context, caller, (&stream, &cursor), &terms).await
+        let taken = take(context, caller, (&stream, &cursor), &terms).await?;
+        if taken.records.is_empty() {
+            // The records may look available for a long time, for example while the table is full
+            // or this node's clock is ahead. The worker must not retry in a busy loop.
+            tokio::time::sleep(EMPTY_PAUSE).await;
+        }
+        Ok(taken)
     }
 }
 
@@ -219,7 +229,7 @@ async fn take(
         let stream = look(context, move |replica| replica.streams().get(id).cloned()).await.map_err(unknown)?;
         let stream = stream.ok_or_else(super::stream_feed::gone)?;
         let Records { mut found, trimmed, mut left } =
-            read(context, Arc::clone(&stream), taken, TAKE_BYTES_MAX).await.map_err(unknown)?;
+            read(context, (Arc::clone(&stream), Some(&cursor.name)), taken, TAKE_BYTES_MAX).await.map_err(unknown)?;
         let mut skipped = (trimmed, TRIMMED);
         if found.first().is_some_and(|record| size(record) > TAKE_BYTES_MAX) {
             left.append(&mut skipped.0);
@@ -245,69 +255,4 @@ async fn take(
         // queue, so retry from the stream's real first offset.
         first = first_offset(context, stream).await?;
     }
-}
-
-/// The result of [`read`]. Each requested offset is in one of the lists.
-#[derive(Default)]
-pub(super) struct Records {
-    pub(super) found: Vec<WorkRecord>,
-    pub(super) trimmed: Vec<u64>,
-    /// Offsets left out because the result had reached its size limit.
-    pub(super) left: Vec<u64>,
-}
-
-/// Upper bound of a record's size in a reply.
-fn size(record: &WorkRecord) -> usize {
-    record.meta.len() + record.payload.len() + 40
-}
-
-/// Reads records of `stream` from the log. `wanted` has their offsets, ascending, each with the
-/// attempt number to put in the result. Stops at `max_bytes`, but reads at least one record.
-pub(super) async fn read(
-    context: &NodeContext,
-    stream: Arc<Stream>,
-    wanted: Vec<(u64, u32)>,
-    max_bytes: usize,
-) -> Result<Records, Failure> {
-    let (reader, first) = (context.reader.clone(), context.view.borrow().first_offset);
-    let read = move || -> Result<Records, StreamReadError> {
-        let (mut records, mut bytes, mut wanted) = (Records::default(), 0, wanted.into_iter().peekable());
-        let mut cursor = None::<StreamCursor>;
-        while let Some((offset, _)) = wanted.peek().copied().filter(|_| bytes <= max_bytes) {
-            let cursor = match cursor.take().filter(|cursor| cursor.next_offset() == offset) {
-                Some(next) => cursor.insert(next),
-                None => cursor.insert(StreamCursor::open(&reader, &stream, first, StreamStart::Offset(offset))?.0),
-            };
-            let frames = match cursor.read(&reader, &stream, first, 1)? {
-                StreamStep::Frames(frames) if frames.is_empty() => break,
-                StreamStep::Frames(frames) => frames,
-                StreamStep::Trimmed { to, .. } => {
-                    records.trimmed.extend(std::iter::from_fn(|| wanted.next_if(|(at, _)| *at < to)).map(|(at, _)| at));
-                    continue;
-                }
-            };
-            for frame in frames {
-                let (timestamp, last) = (frame.header().timestamp_ms, wanted.clone().last().map_or(0, |(at, _)| at));
-                for (offset, record) in frame.records().flatten().take_while(|(at, _)| *at <= last) {
-                    let Some((_, attempt)) = wanted.next_if(|(at, _)| *at == offset) else { continue };
-                    let record = WorkRecord {
-                        offset,
-                        timestamp,
-                        attempt,
-                        meta: record.meta().into(),
-                        payload: record.payload().into(),
-                    };
-                    bytes += size(&record);
-                    if bytes <= max_bytes || records.found.is_empty() {
-                        records.found.push(record)
-                    } else {
-                        records.left.push(offset)
-                    }
-                }
-            }
-        }
-        records.left.extend(wanted.map(|(offset, _)| offset));
-        Ok(records)
-    };
-    with_permit(&context.disk_reads.old, read).await?.map_err(|error| unread(context, &error))
 }

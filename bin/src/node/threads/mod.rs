@@ -177,6 +177,7 @@ impl NodeThreads {
             log_health: log_health_end,
             damage_reports: damage_reports.clone(),
             snapshot_readers: SnapshotReaders::default(),
+            work_reads: super::service::work_reads::WorkReads::default(),
             disk_reads: DiskReads::default(),
             inputs: inputs.clone(),
             reset_key: open::reset_key(&config),

@@ -119,6 +119,8 @@ fn a_restricted_certificate_reaches_only_its_names_also_by_id() {
     run(&["append", "--stream", "chat/2"]).expect(0);
     run(&["lock", "chat/lock", "--", "true"]).expect(0);
     run(&["status"]).expect(0);
+    run(&["read", "--stream", "prices", "--cursor", "mine"]).expect(5);
+    run(&["read", "--stream", "chat/2", "--cursor", "mine"]).expect(0);
     assert_eq!(run(&["read", "--stream", "prices"]).expect(0).text(), "secret\n");
     for list in ["stream", "key"] {
         let text = run(&[list, "list"]).expect(0).text();
@@ -159,4 +161,18 @@ fn a_caller_cannot_fill_the_table_of_keys() {
     // Three quarters of 32 MiB.
     assert!(number == 25 && refused.stderr.contains("greedy has used up its share"), "{number}: {}", refused.stderr);
     put("modest", "other").expect(0);
+}
+
+#[test]
+fn a_reader_uses_the_cursors_that_it_was_given_but_cannot_move_a_work_queue() {
+    let cluster = cluster();
+    let dir = cluster.path("").display().to_string();
+    let rights = ["--role", "read", "--read", "prices", "--cursor", "own", "--cursor", "queue"];
+    cluster.graven(&[&["certs", "client", "reader", "--dir", &dir], &rights[..]].concat()).expect(0);
+    cluster.graven(&["stream", "close", "prices"]).expect(0);
+    cluster.graven(&["work", "prices", "--cursor", "queue", "--", "true"]).expect(0);
+    for (cursor, code) in [("own", 0), ("other", 5), ("queue", 5)] {
+        let advance = ["cursor", "advance", cursor, "1", "--stream", "prices"];
+        finish(&mut client_command(&cluster.path("client-reader/client.toml"), &advance), b"").expect(code);
+    }
 }

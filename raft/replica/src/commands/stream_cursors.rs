@@ -148,6 +148,11 @@ impl Judge<'_> {
                     grown => grown?,
                 }
             }
+            CursorChange::Advance { by_admin: false, .. } if row.is_some_and(|row| row.has_workers) => {
+                let message =
+                    "this cursor is a work queue, and moving it would discard records; that needs the role admin";
+                return Err(Rejection::refused(ErrorCode::Forbidden, message));
+            }
             CursorChange::Skip { end, offsets, .. } => {
                 *end = readable;
                 let new = offsets.iter().filter(|offset| row.is_some_and(|row| **offset >= row.next)).count();

@@ -41,6 +41,7 @@ pub enum CursorChange {
     Advance {
         offset: u64,
         expected: Option<u64>,
+        by_admin: bool,
     },
     Set(u64),
     Drop,
@@ -107,7 +108,7 @@ impl CursorCommand {
         match self.change {
             CursorChange::Create(offset)
             | CursorChange::Set(offset)
-            | CursorChange::Advance { offset, expected: None } => Some(offset),
+            | CursorChange::Advance { offset, expected: None, .. } => Some(offset),
             _ => None,
         }
     }

@@ -32,6 +32,8 @@ pub struct WorkQueue {
     pub unfinished: BTreeMap<u64, Delivery>,
     /// Number of records that were moved to the dead letters.
     pub failed: u64,
+    /// Whether a worker has ever taken records. Only admins may then move the cursor.
+    pub(crate) has_workers: bool,
     /// When [`WorkQueue::offset`] last changed, in milliseconds since 1970.
     pub moved_ms: u64,
 }
@@ -202,6 +204,7 @@ impl WorkQueue {
             offsets.extend(std::mem::replace(&mut self.next, next)..next);
         }
         let (hold, is_in_batch) = (if offsets.is_empty() { 0 } else { clock.number() }, offsets.len() > 1);
+        self.has_workers |= !offsets.is_empty();
         let give = |offset| {
             let it = self.unfinished.entry(offset).or_default();
             (it.state, it.hold, it.is_in_batch, it.since_ms, it.until_ms) =
