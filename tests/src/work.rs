@@ -23,9 +23,18 @@ pub(crate) struct WorkRequest {
 }
 
 impl Cluster {
-    /// Checks a queue as `node` sees it, and sends a random request to it.
+    /// Sends a few requests to a random queue. They often share an entry.
     pub(crate) fn use_some_queue(&mut self, node: u64) -> Checked {
-        let name = *self.rng.pick(&NAMES);
+        let has_records = |name: &&str| {
+            let stream = self.replica(node).and_then(|replica| replica.streams().named(name));
+            stream.is_some_and(|stream| stream.info.next_offset > 0)
+        };
+        let Some(name) = NAMES.into_iter().find(has_records) else { return self.use_some_stream(node) };
+        (0..=self.rng.below(4)).try_for_each(|_| self.use_queue(node, name))
+    }
+
+    /// Checks the queue of the stream `name` as `node` sees it, and sends a random request to it.
+    fn use_queue(&mut self, node: u64, name: &str) -> Checked {
         let Some(replica) = self.replica(node).filter(|replica| !replica.view().diverged) else { return Ok(()) };
         let Some(stream) = replica.streams().named(name).map(|stream| stream.info.id) else { return Ok(()) };
         let queue = replica.stream_cursors().get(&(stream, CURSOR.to_owned())).cloned();
