@@ -5,7 +5,7 @@ use std::time::Instant;
 use serde_json::Value;
 
 use crate::bare::{Bare, SMALL_SEGMENTS, lines, skipped};
-use crate::common::{Done, PATIENCE, until_taken, wait_for};
+use crate::common::{Done, PATIENCE, client_command, finish, until_taken, wait_for};
 use crate::http::{Follower, has_curl};
 
 /// Size in MiB of a file system that these tests fill. A node needs 18 MiB before the first record.
@@ -203,6 +203,24 @@ fn trims_and_drops_of_streams_make_room_on_full_disks() {
     wait_for("appends to resume", || (bare.run(&["append"], b"after\n").code() == 0).then_some(()));
     let read = bare.run(&["read", "--stream", "bulk", "--linearizable"], b"").expect(0).stdout;
     assert!(read == lines(acknowledged as usize - 1000, 1000), "the newest records are kept");
+}
+
+#[test]
+fn a_restricted_caller_cannot_take_the_last_quarter_of_the_disk() {
+    let Some(bare) = cluster(&[150]) else { return };
+    let dir = bare.dir.display().to_string();
+    for name in ["greedy", "modest"] {
+        bare.run(&["certs", "client", name, "--role", "append", "--only", name, "--dir", &dir], b"").expect(0);
+    }
+    let append = |name: &str, records: &[u8]| {
+        let file = bare.dir.join(format!("client-{name}/client.toml"));
+        finish(&mut client_command(&file, &["append", "--stream", name]), records)
+    };
+    let (five_megabytes, size) = (lines(0, 25_000), |key| bare.says(1, key).as_u64().expect("a size"));
+    while size("bytes") < 13 * size("disk_free_bytes") / 4 && append("greedy", &five_megabytes).code() == 0 {}
+    let refused = wait_for("a refusal", || Some(append("greedy", b"more\n")).filter(|done| done.code() != 0));
+    assert!(refused.stderr.contains("greedy has used up its share"), "{}", refused.stderr);
+    append("modest", b"small\n").expect(0);
 }
 
 /// A follower was full when the others trimmed entries that it lacks. It needs a checkpoint, for

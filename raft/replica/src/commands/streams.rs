@@ -345,3 +345,28 @@ fn embedded() -> Rejection {
     let message = "a cluster with an embedded state machine has no streams, because its log is trimmed by the machine's snapshots";
     Rejection::refused(ErrorCode::Usage, message)
 }
+
+#[cfg(test)]
+mod tests {
+    use graven_frame::{Body, Chain, Frame, HeaderSpec, Kind};
+
+    use super::*;
+    use crate::tables::table::LogTable as _;
+
+    #[test]
+    fn the_last_quarter_of_the_streams_is_left_for_other_callers() {
+        let [greedy, modest] = ["greedy", "modest"].map(|name| Submitter::new(name.into(), false));
+        let create = |number: usize| {
+            StreamCommand::Create(NewStream { name: number.to_string(), owner: greedy.owner, ..NewStream::default() })
+        };
+        let body =
+            Body::from_chunks(vec![encode_commands(&Vec::from_iter((0..STREAMS_MAX / 4 * 3).map(create))).into()]);
+        let spec = HeaderSpec { kind: Kind::Cursor, term: 1, index: 1, base_offset: 0, count: 0, timestamp_ms: 1 };
+        let (crc, mut streams) = (body.crc(), Streams::default());
+        streams.note(&Frame::seal(spec, Chain::START, body, crc)).expect("well formed");
+        let judge = |by: &Submitter| Judge::new(&streams, Vec::new()).judge(by, &create(STREAMS_MAX));
+        let refused = format!("{:?}", judge(&greedy));
+        assert!(refused.contains("greedy has used up its share of 6250 streams"), "{refused}");
+        assert_eq!((judge(&modest), judge(&"admin".into())), (Ok(None), Ok(None)));
+    }
+}
