@@ -9,7 +9,7 @@ use base64::engine::general_purpose::STANDARD;
 use graven_net::client::{Change, KeyChange, LockHolder};
 use graven_net::protocol::stream_retention::Keep;
 use graven_net::protocol::streams::{StreamAttributes, StreamInfo};
-use graven_net::protocol::work::WorkRecord;
+use graven_net::protocol::work::{CursorInfo, WorkRecord};
 use graven_net::protocol::{ErrorCode, Failure};
 use graven_net::tls::UnixTime;
 use serde::Serialize;
@@ -263,6 +263,13 @@ pub(crate) struct KeepBytes(pub(crate) Option<u64>);
 pub(crate) fn parse_keep_bytes(text: &str) -> Result<KeepBytes, String> {
     let size = (text != "all").then(|| parse_size(text)).transpose();
     size.map(KeepBytes).map_err(|why| format!("{why}; or all"))
+}
+
+/// A cursor in lists, which do not have its unfinished records.
+pub(crate) fn json_listed_cursor(info: &CursorInfo) -> Value {
+    let mut value = serde_json::json!(info);
+    value.as_object_mut().map(|fields| fields.remove("unfinished"));
+    value
 }
 
 #[cfg(test)]

@@ -244,7 +244,7 @@ async fn list(client: &Client, stream: Option<&str>, all: bool, global: &Global)
     };
     let of_streams = if all || stream.is_some() { client.stream_cursors(stream).await? } else { Vec::new() };
     let values = of_log.iter().map(|(name, offset)| to_json(name, *offset));
-    let values: Vec<Value> = values.chain(of_streams.iter().map(|info| json!(info))).collect();
+    let values: Vec<Value> = values.chain(of_streams.iter().map(crate::render::json_listed_cursor)).collect();
     out::print_result(global, &json!({"cursors": values}), || {
         let rows = of_log.iter().map(|(name, offset)| [out::column(name), offset.to_string()]);
         let log = out::table(&["name", "offset"], 2.., rows);
@@ -306,6 +306,9 @@ fn to_json(name: &str, offset: u64) -> Value {
     json!({"name": name, "offset": offset})
 }
 
-fn unknown(name: &str) -> Failure {
-    Failure::new(ErrorCode::OutOfRange, format!("no cursor is named {name}; `graven cursor list` shows all cursors"))
+pub(super) fn unknown(name: &str) -> Failure {
+    Failure::new(
+        ErrorCode::OutOfRange,
+        format!("no cursor is named {name}; `graven cursor list --all` shows all cursors"),
+    )
 }

@@ -130,6 +130,17 @@ impl Work {
         })
     }
 
+    fn describe_failure(&self, task: &Task) -> String {
+        let WorkRecord { offset, attempt, .. } = &**task;
+        match task.records().len() {
+            1 if *attempt >= self.attempts => {
+                format!("record {offset} failed for good and moves to {}/failed", self.stream)
+            }
+            1 => format!("record {offset} failed in attempt {attempt}"),
+            count => format!("a batch of {count} records from offset {offset} failed, and they will come singly"),
+        }
+    }
+
     fn options(&self) -> WorkOptions {
         let mut options = WorkOptions::default();
         (options.batch, options.lease, options.attempts, options.retry) =
@@ -161,7 +172,7 @@ impl Work {
             let reported = match &outcome {
                 Ok(Outcome::Done) => task.ack().await,
                 Ok(Outcome::Failed(error)) => {
-                    note(global, format_args!("record {} failed in attempt {}: {error}", task.offset, task.attempt));
+                    note(global, format_args!("{}: {error}", self.describe_failure(&task)));
                     task.fail(error).await
                 }
                 Ok(Outcome::Lost) => {
@@ -172,6 +183,7 @@ impl Work {
             };
             reported.or_else(|error| passing(error, global))?;
             if matches!(outcome?, Outcome::Postponed) {
+                note(global, format_args!("the command reports a temporary failure; pausing for {pause:?}"));
                 sleep(pause, stop).await;
                 pause = (pause * 2).min(PAUSE_MAX);
             } else {
@@ -185,13 +197,11 @@ impl Work {
     /// `STREAM/failed`. Progress is stored in a cursor of the same name on that stream.
     async fn redrive(&self, client: &Client, stop: &watch::Sender<bool>, global: &Global) -> CliResult {
         let letters = client.stream(&format!("{}/failed", self.stream));
+        if client.stream(&self.stream).cursor(&self.cursor).get().await?.is_none() {
+            return Err(super::cursor::unknown(&self.cursor));
+        }
         if letters.info().await?.is_none() {
-            return client
-                .stream(&self.stream)
-                .info()
-                .await?
-                .map(drop)
-                .ok_or_else(|| super::stream::unknown(&self.stream));
+            return Ok(());
         }
         let mut options = self.options();
         options.attempts = u32::MAX;
@@ -218,7 +228,7 @@ impl Work {
         if count == 0 {
             return Ok(());
         }
-        let message = format!("{count} records failed again, and stay in {}", letters.name());
+        let message = format!("the command failed again for {count} of the records, which stay in {}", letters.name());
         Err(Failure::new(ErrorCode::Conflict, message).with("failed", count))
     }
 

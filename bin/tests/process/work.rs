@@ -99,6 +99,8 @@ fn a_record_that_always_fails_leaves_its_batch_and_can_be_handled_later() {
     assert_eq!((&meta["cursor"], &meta["error"]), (&json!("billing"), &json!("no customer")));
 
     dev.run(&work(&["--failed"], "exit 1")).expect(4);
+    dev.run(&["work", "orders", "--cursor", "other", "--failed", "--", "cat"]).expect(4);
+    dev.run(&["cursor", "advance", "other", "0", "--stream", "orders"]).expect(0);
     assert_eq!(dev.run(&["work", "orders", "--cursor", "other", "--failed", "--", "cat"]).expect(0).text(), "");
     assert_eq!(dev.run(&work(&["--failed"], "echo $GRAVEN_OFFSET; cat")).expect(0).text(), "7\n7\n");
     assert_eq!(dev.run(&work(&["--failed"], "cat")).expect(0).text(), "");

@@ -72,7 +72,7 @@ pub(super) async fn answer(
     if matches!(parts.method, Method::GET | Method::HEAD) {
         // Refuses the parameters of `/v1/log`, a likely mistake. Other unknown parameters are
         // ignored, because caches may add some.
-        if let Some(of_log) = ["from", "until", "count"].into_iter().find(|name| query.take(name).is_some()) {
+        if let Some(of_log) = ["from", "after", "until", "count"].into_iter().find(|name| query.take(name).is_some()) {
             let message =
                 format!("the parameter {of_log} belongs to /v1/log?stream=NAME; this path takes offset and live");
             return Err(HttpError::usage(message));

@@ -20,7 +20,7 @@ use super::query::{Query, path_name};
 use crate::config::parse_duration;
 use crate::node::service::Admitted;
 use crate::range::{From, parse_from};
-use crate::render::json_task;
+use crate::render::{json_listed_cursor, json_task};
 
 const BODY_LIMIT: BodyLimit = BodyLimit { bytes: 64 << 10, of: "a list of offsets may have" };
 const WAIT_MAX: Duration = Duration::from_secs(60);
@@ -48,7 +48,7 @@ pub(super) async fn list(by: &Admitted, parts: &Parts) -> Result<Response<Body>,
         let request =
             if is_lagging { DescribeCursors::Lagging } else { DescribeCursors::List { stream: stream.clone(), after } };
         let (mut page, more) = by.run(&request).await?;
-        lines.extend(page.iter().map(|info| format!("{}\n", json!(info))));
+        lines.extend(page.iter().map(|info| format!("{}\n", json_listed_cursor(info))));
         after = page.pop().map(|last| CursorName { stream: last.stream, name: last.name });
         if !more {
             return Ok(typed(LINES, full(lines)));
@@ -132,7 +132,7 @@ pub(super) async fn answer(
     };
     Ok(match finished {
         Finished { foreign, .. } if !foreign.is_empty() => {
-            let message = "another hold has some of the records by now; the others are done";
+            let message = "some of the records do not belong to this hold, or no longer do; the others are done";
             let error =
                 json!({"code": "conflict", "message": message, "outcome": "refused", "details": {"offsets": foreign}});
             let mut response = json_response(&json!({"error": error}));
@@ -162,8 +162,11 @@ async fn take(
     let start = query.parsed("from", parse_from)?.map_or(StreamStart::Beginning, From::in_stream);
     let wait = Duration::from_millis(milliseconds(&mut query, "wait")?.unwrap_or(0));
     query.finish()?;
-    if wait > WAIT_MAX || terms.take > 0 && terms.worker.is_empty() {
-        return Err(HttpError::usage("wait is at most 60s, and take needs worker"));
+    if wait > WAIT_MAX {
+        return Err(HttpError::usage("the parameter wait is at most 60s"));
+    }
+    if terms.take > 0 && terms.worker.is_empty() {
+        return Err(HttpError::usage("the parameter take needs the parameter worker"));
     }
     let (until, request) = (Instant::now() + wait, TakeWork { cursor: cursor.clone(), terms, waits: false });
     let mut taken = match by.run(&request).await {

@@ -106,8 +106,8 @@ fn describe(stream: &Arc<Stream>, name: &str, queue: &WorkQueue) -> (Arc<Stream>
 
 fn unfinished((offset, it): (&u64, &Delivery)) -> Unfinished {
     let state = match it.state {
-        State::Held => "held",
-        State::Waiting => "waiting",
+        State::Held if it.until_ms > now_ms() => "held",
+        State::Held | State::Waiting => "waiting",
         State::Failed { .. } => "failed",
     };
     let (holder, error) = (it.holder.clone(), it.error.clone());

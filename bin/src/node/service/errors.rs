@@ -76,7 +76,7 @@ pub(crate) fn client_error(rejection: Rejection) -> Failure {
             Failure::refused(ErrorCode::Conflict, message).with("snapshot_offset", offset)
         }
         Rejection::Beyond { next_offset } => {
-            let message = format!("that offset is not committed yet; the next record gets offset {next_offset}");
+            let message = format!("that offset is beyond the end; the next record gets offset {next_offset}");
             Failure::refused(ErrorCode::OutOfRange, message).with("next_offset", next_offset)
         }
         Rejection::TrimmedAway { first_offset } => {

@@ -60,7 +60,9 @@ pub(super) async fn named(context: &NodeContext, name: &str) -> Result<Arc<Strea
         return Ok(stream);
     }
     let found = look_linearizable(context, find).await?;
-    found.ok_or_else(|| Failure::refused(ErrorCode::NotFound, format!("there is no stream {name:?}")))
+    found.ok_or_else(|| {
+        Failure::refused(ErrorCode::NotFound, format!("there is no stream {name:?}; `graven stream create` makes one"))
+    })
 }
 
 pub(super) async fn change(
@@ -94,8 +96,9 @@ impl Execute for MoveCursor {
         let stream = stream_of(context, caller, cursor).await?;
         let wanted = match self {
             MoveCursor::Create { start, .. } => CursorChange::Create(resolve(context, &cursor.stream, start).await?),
+            // `graven read --cursor` names `expected`. It must not discard work, even for an admin.
             MoveCursor::Advance { offset, expected, .. } => {
-                CursorChange::Advance { offset, expected, by_admin: caller.role == Role::Admin }
+                CursorChange::Advance { offset, expected, by_admin: caller.role == Role::Admin && expected.is_none() }
             }
         };
         let applied = change(context, caller, (&stream, &cursor.name), wanted).await?;
