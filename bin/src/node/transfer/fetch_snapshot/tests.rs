@@ -167,7 +167,17 @@ impl House {
         let lost = Box::new(move |id| lost.store(id, Ordering::SeqCst));
         let source = SnapshotSource::new(self.disk(node), self.readers.clone(), lost);
         let giver = Giver { node, source, given: given.clone() };
-        let server = Server::start_with_bulk(config, self.tls(node), NoService, Arc::new(giver)).await.unwrap();
+        let (giver, until) = (Arc::new(giver), std::time::Instant::now() + Duration::from_secs(30));
+        let server = loop {
+            match Server::start_with_bulk(config.clone(), self.tls(node), NoService, giver.clone()).await {
+                // A child that another test has forked keeps the previous server's socket until
+                // `exec`.
+                Err(graven_net::server::StartError::Bind { .. }) if std::time::Instant::now() < until => {
+                    tokio::task::yield_now().await
+                }
+                started => break started.unwrap(),
+            }
+        };
         let address = server.local_address().to_string();
         (server, Peer { name: format!("n{node}"), id: node, address, peer_address: String::new() })
     }
@@ -415,7 +425,7 @@ async fn what_nobody_has_or_what_does_not_fit_is_told_in_a_sentence() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rate_and_the_room_of_the_log_are_kept() {
     let house = House::new();
-    let info = house.put(&[1], name(), 3 * MIB);
+    let info = house.put(&[1], name(), 12 * MIB);
     let (server, peer) = house.serve(1, None, &Arc::default()).await;
     let peers = move || vec![peer.clone()];
     let mut fetcher = house.fetcher(0);
@@ -425,9 +435,9 @@ async fn a_rate_and_the_room_of_the_log_are_kept() {
     assert_eq!(std::fs::read_dir(house.disk(SELF).path()).unwrap().count(), 0);
     let start = std::time::Instant::now();
     house.fetcher(6 * MIB).fetch(SnapshotWanted::Id(77), &peers, ANY).await.unwrap();
-    // 3 MiB at 6 MiB/s take about half a second. Only a lower bound is checked, because a busy
-    // machine may be slower.
-    assert!(start.elapsed() > Duration::from_millis(400), "{:?}", start.elapsed());
+    // 12 MiB at 6 MiB/s take two seconds, less the last read, which no pause follows. Only a lower
+    // bound is checked, because a busy machine may be slower.
+    assert!(start.elapsed() > Duration::from_secs(1), "{:?}", start.elapsed());
     house.check(&info);
     server.close().await;
 }
