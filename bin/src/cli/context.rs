@@ -96,6 +96,7 @@ pub(crate) fn block_on_load<T>(
     connections: u32,
     work: impl Future<Output = CliResult<T>>,
 ) -> CliResult<T> {
+    super::input::raise_open_files_limit();
     let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
     match load_threads(cores, connections) {
         1 => run(global, &mut Builder::new_current_thread(), Box::pin(work)),

@@ -277,6 +277,13 @@ fn failover_tells_how_long_a_dead_leader_is_missed() {
 }
 
 #[test]
+fn failover_tells_when_all_clients_append_again_after_a_restart() {
+    let report = measured("failover --runs 1 --restart 20");
+    let [median, elections] = positive(&report, ["median_ms", "elections"]);
+    assert!(median >= 100.0 && elections >= 1.0, "{report}");
+}
+
+#[test]
 fn catch_up_tells_how_fast_a_follower_has_what_it_missed() {
     let report = measured("catch-up --missed 16M --rate 1000");
     let [mb, seconds, missed] = positive(&report, ["mb_per_second", "seconds", "missed_bytes"]);

@@ -9,8 +9,9 @@
 //!
 //! It needs `graven` and `nats-server` on the PATH. Both run three nodes on this machine, sync each
 //! record on a majority before they acknowledge it, and encrypt everything. Each caller has its own
-//! connection and one append of 256 bytes in flight. `graven bench append` loads graven; NATS is
-//! loaded by the minimal client in [`nats`], which does less per request than a real one.
+//! connection and one append of 256 bytes in flight. The clock starts before the first connection,
+//! and a caller's first latency includes its connecting. `graven bench append` loads graven; NATS
+//! is loaded by the minimal client in [`nats`], which does less per request than a real one.
 
 mod nats;
 
@@ -31,7 +32,7 @@ struct Figures {
     node_us: f64,
 }
 
-const CALLERS: [usize; 4] = [1, 64, 256, 700];
+const CALLERS: [usize; 5] = [1, 64, 256, 700, 1000];
 
 fn main() -> Result<()> {
     let numbers: Vec<u64> = std::env::args().skip(1).map(|text| text.parse()).collect::<std::result::Result<_, _>>()?;
@@ -70,7 +71,7 @@ fn median(all: &[Figures], figure: fn(&Figures) -> f64) -> f64 {
 
 fn graven(callers: usize, seconds: u64) -> Result<Figures> {
     let mut command = Command::new("graven");
-    command.args(["bench", "append", "--dev", "--json", "--in-flight", "1", "--batch", "1", "--size", "256"]);
+    command.args(["bench", "append", "--dev", "--cold", "--json", "--in-flight", "1", "--batch", "1", "--size", "256"]);
     for option in ["--clients", "--connections"] {
         command.args([option, &callers.to_string()]);
     }

@@ -124,12 +124,12 @@ fn certify(dir: &Path) -> Result<TlsConnector> {
 struct Caller(BufStream<TlsStream<TcpStream>>, String);
 
 impl Caller {
-    async fn connect(cluster: &Cluster, node: usize) -> Result<Caller> {
-        let mut plain = TcpStream::connect(("127.0.0.1", cluster.ports[node])).await?;
+    async fn connect(connector: &TlsConnector, port: u16) -> Result<Caller> {
+        let mut plain = TcpStream::connect(("127.0.0.1", port)).await?;
         plain.set_nodelay(true)?;
         // The server sends an INFO line before the TLS handshake.
         while plain.read_u8().await? != b'\n' {}
-        let stream = cluster.connector.connect(ServerName::try_from("localhost")?, plain).await?;
+        let stream = connector.connect(ServerName::try_from("localhost")?, plain).await?;
         let mut caller = Caller(BufStream::new(stream), format!("answer.{:x}", rand::random::<u64>()));
         let begin = format!("CONNECT {{\"verbose\":false,\"tls_required\":true}}\r\nSUB {} 1\r\n", caller.1);
         caller.0.write_all(begin.as_bytes()).await?;
@@ -171,7 +171,7 @@ async fn create_stream(cluster: &Cluster) -> Result<usize> {
     let begun = Instant::now();
     loop {
         let asked = async {
-            let mut caller = Caller::connect(cluster, 0).await?;
+            let mut caller = Caller::connect(&cluster.connector, cluster.ports[0]).await?;
             let answer = tokio::time::timeout(
                 Duration::from_secs(2),
                 caller.ask("$JS.API.STREAM.CREATE.LOG", STREAM.as_bytes()),
@@ -189,22 +189,26 @@ async fn create_stream(cluster: &Cluster) -> Result<usize> {
 
 async fn load(cluster: &Cluster, callers: usize, time: Duration) -> Result<Figures> {
     let leader = create_stream(cluster).await?;
-    let mut connected = Vec::new();
-    for _ in 0..callers {
-        connected.push(Caller::connect(cluster, leader).await?);
-    }
     let (begun, cpu_before) = (Instant::now(), cluster.cpu_seconds()?);
-    let tasks = connected.into_iter().map(|mut caller| {
+    let tasks = (0..callers).map(|_| {
+        let (connector, port) = (cluster.connector.clone(), cluster.ports[leader]);
         tokio::spawn(async move {
+            // A busy server closes connections whose handshake takes too long; real clients retry.
+            let mut caller = loop {
+                match Caller::connect(&connector, port).await {
+                    Err(_) if begun.elapsed() < time => {}
+                    connected => break connected?,
+                }
+            };
             let payload: [u8; 256] = std::array::from_fn(|_| rand::random());
-            let mut times = Vec::new();
+            let (mut times, mut asked) = (Vec::new(), begun);
             while begun.elapsed() < time {
-                let asked = Instant::now();
                 let answer = caller.ask("log", &payload).await?;
                 if answer["seq"].as_u64().is_none() {
                     return Err(answer.to_string().into());
                 }
                 times.push(asked.elapsed().as_secs_f64() * 1e3);
+                asked = Instant::now();
             }
             Ok::<_, Box<dyn std::error::Error + Send + Sync>>(times)
         })

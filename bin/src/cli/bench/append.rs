@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use graven_net::client::ClientConfig;
+use graven_net::client::{Client, ClientConfig};
 use serde_json::{Value, json};
 
 use super::cluster::{Counters, Target, per_million};
@@ -28,6 +28,9 @@ pub(super) struct Append {
     /// Seconds to measure
     #[arg(long, value_name = "T", default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=86_400))]
     seconds: u64,
+    /// Start the clock before the first connection, and connect all clients at once
+    #[arg(long)]
+    cold: bool,
     /// Report how long each stage of an append took in the nodes
     #[arg(long)]
     stages: bool,
@@ -58,18 +61,29 @@ impl Append {
 
     /// Measures once. Returns the figures, and whether a signal ended the measurement early.
     async fn measure(&self, config: &ClientConfig, signals: &mut Signals, global: &Global) -> CliResult<(Value, bool)> {
-        let mut clients = self.load.connect(config).await?;
+        let client = &Client::connect(config.clone()).await?;
         let mut stages = self.stages.then(Stages::default);
-        let begin = Instant::now() + WARM_UP;
-        let end = begin + Duration::from_secs(self.seconds);
-        let running = clients.start(begin, end);
-        let client = &clients.connections[0];
-        tokio::time::sleep_until(begin.into()).await;
+        let length = Duration::from_secs(self.seconds);
+        let mut warm = None;
+        if !self.cold {
+            let mut clients = self.load.connect(config).await?;
+            let begin = Instant::now() + WARM_UP;
+            warm = Some((begin, clients.start(begin, begin + length)));
+            tokio::time::sleep_until(begin.into()).await;
+        }
         let before = Counters::read(client).await;
         if let Some(stages) = &mut stages {
             stages.begin(client).await;
         }
         let cpu_before = own_cpu_seconds();
+        let (begin, running) = match warm {
+            Some(warm) => warm,
+            None => {
+                let begin = Instant::now();
+                (begin, self.load.unconnected(config)?.start(begin, begin + length))
+            }
+        };
+        let end = begin + length;
         let is_interrupted = tokio::select! {
             () = tokio::time::sleep_until(end.into()) => false,
             () = signals.recv() => true,

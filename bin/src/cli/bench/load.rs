@@ -36,10 +36,11 @@ pub(super) struct Load {
     rate: Option<u64>,
 }
 
-/// Benchmark clients that are connected and have opened their sessions, but do not append yet.
+/// Benchmark clients that do not append yet.
 pub(super) struct Clients {
     load: Load,
     pub(super) connections: Vec<Client>,
+    /// Empty if each client opens its session when it starts.
     appenders: Vec<Appender>,
 }
 
@@ -69,13 +70,17 @@ impl Load {
         for _ in 0..self.connections() {
             connections.push(Client::connect(config.clone()).await?);
         }
-        // With many clients this loop takes seconds: a node rate-limits new sessions to 64 a second
-        // after a burst of some hundred.
         let mut appenders = Vec::new();
         for number in 0..self.clients {
             appenders.push(connections[number as usize % connections.len()].appender().await?);
         }
         Ok(Clients { load: self.clone(), connections, appenders })
+    }
+
+    /// Creates clients that all connect and open their sessions at once, when they start.
+    pub(super) fn unconnected(&self, config: &ClientConfig) -> CliResult<Clients> {
+        let connections = (0..self.connections()).map(|_| Client::lazy(config.clone())).collect::<Result<_, _>>()?;
+        Ok(Clients { load: self.clone(), connections, appenders: Vec::new() })
     }
 }
 
@@ -86,14 +91,25 @@ impl Clients {
         let stop = Arc::new(AtomicBool::new(false));
         let mut tasks = JoinSet::new();
         let mut calls = Vec::new();
-        for appender in self.appenders.drain(..) {
+        for connection in self.connections.iter().cycle().take(self.load.clients as usize) {
             let due = self.load.rate.map(|_| {
                 let (call, due) = mpsc::channel(WAITING_CALLS);
                 calls.push(call);
                 due
             });
-            let client = Appending { load: self.load.clone(), begin, end, stop: Arc::clone(&stop), due };
-            tasks.spawn(client.run(appender));
+            let mut client =
+                Appending { load: self.load.clone(), begin, end, stop: Arc::clone(&stop), due, first_due: None };
+            let (connection, appender) = (connection.clone(), self.appenders.pop());
+            tasks.spawn(async move {
+                if let Some(appender) = appender {
+                    return client.run(appender).await;
+                }
+                client.first_due = Some(begin);
+                match connection.appender().await {
+                    Ok(appender) => client.run(appender).await,
+                    Err(error) => Outcome::new()?.ended_by(error.into()),
+                }
+            });
         }
         if let Some(rate) = self.load.rate {
             let stop = Arc::clone(&stop);
@@ -175,6 +191,8 @@ struct Appending {
     stop: Arc<AtomicBool>,
     /// With a rate: the times at which this client's calls are due.
     due: Option<mpsc::Receiver<Instant>>,
+    /// When the first call was due, if its latency includes the time to connect.
+    first_due: Option<Instant>,
 }
 
 impl Appending {
@@ -183,7 +201,7 @@ impl Appending {
     async fn next_call(&mut self) -> Option<Instant> {
         let at = match &mut self.due {
             Some(due) => due.recv().await?,
-            None => Instant::now(),
+            None => self.first_due.take().unwrap_or_else(Instant::now),
         };
         (Instant::now() < self.end && !self.stop.load(Ordering::Relaxed)).then_some(at)
     }

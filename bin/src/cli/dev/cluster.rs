@@ -105,6 +105,16 @@ impl Cluster {
         }
     }
 
+    /// Starts all nodes that have ended, without waiting until they are ready.
+    pub(crate) fn restart_ended(&mut self) -> CliResult {
+        for place in 0..self.nodes.len() {
+            if self.nodes[place].pid.is_none() {
+                self.nodes[place] = self.spawn(self.nodes[place].at)?;
+            }
+        }
+        self.note_started()
+    }
+
     fn note_started(&mut self) -> CliResult {
         let started = |node: &NodeProcess| Some((node_name(node.at), node.pid?.as_raw_nonzero().get()));
         let started: BTreeMap<_, _> = self.nodes.iter().filter_map(started).collect();
