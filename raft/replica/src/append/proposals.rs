@@ -105,7 +105,7 @@ impl ProposalQueue {
         let waiting = self.queue.len();
         self.group_commit.count(now, waiting);
         // A full entry gains nothing from waiting.
-        waiting > 0 && self.queue.bytes() < self.frame_bytes(now) && self.group_commit.holds(waiting)
+        waiting > 0 && self.queue.bytes() < self.frame_bytes(now) && self.group_commit.holds()
     }
 
     /// The time at which the queued appends are proposed even if no further one arrives.
