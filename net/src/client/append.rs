@@ -78,6 +78,7 @@ impl Client {
 
 impl Inner {
     pub(super) async fn open_session(&self) -> Result<Arc<Session>, Failure> {
+        self.sessions.expect_appends();
         match self.pool.ask_leader(&Request::OpenSession).await {
             Ok(Response::SessionOpened { session }) => {
                 let session = Arc::new(Session::new(session, self.window_bytes));

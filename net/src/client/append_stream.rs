@@ -31,6 +31,8 @@ pub(super) struct Sessions {
     unsent: Mutex<VecDeque<Arc<Session>>>,
     /// Wakes the sending task when a session has unsent appends.
     work: Notify,
+    /// Set when a session is being opened, so that the stream is ready for its first append.
+    is_expected: AtomicBool,
     /// Wakes the task that checks timeouts, which sleeps while no append is in flight.
     in_flight: Notify,
     /// Sessions that the cluster expired while they were idle. They wait here for a new session id.
@@ -43,6 +45,12 @@ impl Sessions {
         let mut sessions = lock(&self.by_id);
         sessions.retain(|_, session| !session.is_over());
         sessions.insert(session.id(), session.clone());
+    }
+
+    /// Makes the sending task open its stream now, although there is no append yet.
+    pub(super) fn expect_appends(&self) {
+        self.is_expected.store(true, Ordering::Relaxed);
+        self.work.notify_one();
     }
 
     pub(super) fn remove(&self, session: &Session) {
@@ -131,7 +139,7 @@ async fn expire_unanswered(pool: &ConnectionPool, sessions: &Sessions) {
         }
         let now = Instant::now();
         open.iter().for_each(|session| session.expire(now, pool.timeout, || pool.connection_errors()));
-        tokio::time::sleep(EXPIRE_INTERVAL).await;
+        tokio::time::sleep(pool.timeout / EXPIRE_CHECKS).await;
     }
 }
 
@@ -142,7 +150,7 @@ async fn send_to_leader(pool: &Arc<ConnectionPool>, sessions: &Sessions) {
         // The previous stream, if any, is gone. All unanswered appends must be resent on the next
         // one.
         sessions.rewind();
-        while !sessions.has_work() {
+        while !sessions.is_expected.swap(false, Ordering::Relaxed) && !sessions.has_work() {
             sessions.work.notified().await;
         }
         if let Some(failure) = pool.fatal_leader_failure() {
@@ -150,7 +158,11 @@ async fn send_to_leader(pool: &Arc<ConnectionPool>, sessions: &Sessions) {
             continue;
         }
         let Ok(link) = pool.leader_link().await else {
+            // No leader is known yet, as always at a client's start.
             pool.pause().await;
+            if pool.view().borrow().leader.is_some() {
+                sessions.expect_appends();
+            }
             continue;
         };
         let end = match over_tcp.take().filter(|(of, _)| Arc::ptr_eq(of, &link)) {
@@ -200,7 +212,7 @@ enum End {
     Refused(Failure),
 }
 
-/// Connects to the leader over TCP after a delay, and retries until that succeeds. Never resolves
+/// Connects to the leader over TCP, and retries until that succeeds. Never resolves
 /// if `link` goes through a follower.
 async fn connect_tcp(pool: &ConnectionPool, link: &Link) -> (TcpWriter, TcpReader) {
     if link.is_forwarded {
@@ -210,19 +222,23 @@ async fn connect_tcp(pool: &ConnectionPool, link: &Link) -> (TcpWriter, TcpReade
     }
     let mut wait = tcp_delay(link.tcp_losses.load(Ordering::Relaxed));
     loop {
-        // Jitter spreads the connections: a node refuses some if a thousand clients dial at once.
-        tokio::time::sleep(wait.mul_f64(rand::random_range(0.5..1.0))).await;
+        if !wait.is_zero() {
+            tokio::time::sleep(wait.mul_f64(rand::random_range(0.5..1.0))).await;
+        }
         match pool.dial_tcp(link).await {
             Ok(stream) => return stream,
             Err(cause) => tracing::debug!(node = link.name, "appends stay on QUIC for now: {cause}"),
         }
-        wait = (2 * wait).min(TCP_DELAY_MAX);
+        wait = (2 * wait).clamp(TCP_DELAY, TCP_DELAY_MAX);
     }
 }
 
-/// Backoff before dialling TCP, after `losses` TCP connections in a row were lost: 200 ms, 800 ms,
+/// Backoff before dialling TCP, after `losses` TCP connections in a row were lost: none, 800 ms,
 /// 3.2 s and so on.
 fn tcp_delay(losses: u32) -> Duration {
+    if losses == 0 {
+        return Duration::ZERO;
+    }
     TCP_DELAY.saturating_mul(4_u32.saturating_pow(losses)).min(TCP_DELAY_MAX)
 }
 
@@ -373,8 +389,7 @@ impl LastAnswer {
 const WRITE_BYTES: usize = 256 << 10;
 /// Maximum number of chunks per read from the append stream: enough for a few hundred answers.
 const CHUNKS_PER_READ: usize = 16;
-/// How long a client appends over QUIC before it dials TCP. A program that appends once and exits
-/// is spared the second connection.
+/// First backoff after a failed TCP dial or a postponed switch to TCP.
 const TCP_DELAY: Duration = Duration::from_millis(200);
 /// How long sending pauses for outstanding answers before a switch to TCP is postponed. Long enough
 /// for a few fsyncs.
@@ -382,5 +397,5 @@ const SWITCH_TIMEOUT: Duration = Duration::from_millis(100);
 /// Maximum backoff between attempts to dial TCP. Losing a TCP connection that lasted longer than
 /// this restarts the backoff.
 const TCP_DELAY_MAX: Duration = Duration::from_secs(60);
-/// How often sessions are checked for timed-out appends. Precise enough for timeouts of seconds.
-const EXPIRE_INTERVAL: Duration = Duration::from_millis(50);
+/// Checks for timed-out appends per timeout: an append fails at most a twentieth late.
+const EXPIRE_CHECKS: u32 = 20;

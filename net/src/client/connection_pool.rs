@@ -3,6 +3,9 @@
 //! A client keeps connections to the leader and to one more node, which announces the new leader if
 //! the old one fails. The client discovers nodes from its configuration, from leader announcements
 //! and from status reports.
+//!
+//! A handshake costs a node as much as fifty appends, so the client dials one node at a time, and
+//! opens the second connection only after a while or at the first retry.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
@@ -15,6 +18,7 @@ use tokio::time::Instant;
 use super::ClientConfig;
 use super::dial::{CONNECTION_WINDOW_BYTES, Link, dial, dial_tcp, tls_failure};
 use super::known_nodes::{KnownNodes, Node};
+use super::probe;
 use crate::append_io::{TcpReader, TcpWriter};
 use crate::lock::lock;
 use crate::protocol::{
@@ -35,6 +39,8 @@ pub(super) struct ConnectionPool {
     view: watch::Sender<LeaderView>,
     /// Notified when a connection is made or lost, or a node is discovered.
     changed: Notify,
+    /// Whether the client connects to a second node although it is connected to the leader.
+    wants_standby: AtomicBool,
     closed: AtomicBool,
     /// The cluster's limit for the size of a record, as announced by the last connected node.
     record_limit: AtomicU32,
@@ -57,6 +63,7 @@ impl ConnectionPool {
             nodes: Mutex::new(nodes),
             view: watch::Sender::new(LeaderView::default()),
             changed: Notify::new(),
+            wants_standby: AtomicBool::new(false),
             closed: AtomicBool::new(false),
             record_limit: AtomicU32::new(DEFAULT_RECORD_LIMIT),
         };
@@ -164,7 +171,7 @@ impl ConnectionPool {
                 self.record_limit.store(link.max_record_bytes, Ordering::Relaxed);
                 let link = Arc::new(link);
                 (node.link, node.failure, node.failures, node.refused) = (Some(link.clone()), None, 0, None);
-                node.attempts = 0;
+                (node.attempts, node.linked_at) = (0, Instant::now());
                 drop(nodes);
                 tokio::spawn(follow(Arc::downgrade(self), link.clone()));
                 self.changed.notify_one();
@@ -288,22 +295,34 @@ impl ConnectionPool {
         if let Some(link) = best.filter(|link| !avoid(&link.name)) {
             return Ok(link);
         }
-        let mut attempts = JoinSet::new();
-        for name in self.names() {
-            let pool = self.clone();
-            attempts.spawn(async move { pool.link_to(&name).await });
-        }
-        let mut avoided = None;
+        let mut names = self.names();
+        names.sort_by_key(|name| (avoid(name), leader.as_ref() != Some(name)));
+        self.link_to_first(names).await
+    }
+
+    /// Dials the named nodes in order, and returns the first connection. The next dial begins when
+    /// the previous one has failed, or its node seems dead.
+    async fn link_to_first(self: &Arc<Self>, names: Vec<String>) -> Result<Arc<Link>, Failure> {
+        let (mut names, mut attempts) = (names.into_iter(), JoinSet::new());
         let mut failure = Failure::refused(ErrorCode::Unavailable, "no node is known");
-        while let Some(attempt) = attempts.join_next().await {
-            match attempt {
-                Ok(Ok(link)) if avoid(&link.name) => avoided = Some(link),
-                Ok(Ok(link)) => return Ok(link),
-                Ok(Err(cause)) if failure.code != ErrorCode::Unauthenticated => failure = cause,
-                _ => {}
+        loop {
+            let mut address = None;
+            if let Some(name) = names.next() {
+                address = self.address(&name).filter(|_| names.len() > 0);
+                let pool = self.clone();
+                attempts.spawn(async move { pool.link_to(&name).await });
+            }
+            tokio::select! {
+                biased;
+                attempt = attempts.join_next() => match attempt {
+                    None => return Err(failure),
+                    Some(Ok(Ok(link))) => return Ok(link),
+                    Some(Ok(Err(cause))) if failure.code != ErrorCode::Unauthenticated => failure = cause,
+                    Some(_) => {}
+                },
+                () = seems_dead(address) => {}
             }
         }
-        avoided.ok_or(failure)
     }
 
     /// Returns a failure if retrying is useless. That is so if the client was closed, or if
@@ -436,9 +455,18 @@ impl ConnectionPool {
 
     /// The delay between retries: 20 to 50 ms, cut short if the leader changes.
     pub(super) async fn pause(&self) {
+        if self.view.borrow().leader.is_some() {
+            self.want_standby();
+        }
         let mut views = self.view();
         views.borrow_and_update();
         let _ = tokio::time::timeout(Duration::from_millis(rand::random_range(20..50)), views.changed()).await;
+    }
+
+    fn want_standby(&self) {
+        if !self.wants_standby.swap(true, Ordering::Relaxed) {
+            self.changed.notify_one();
+        }
     }
 
     /// Sleeps before a retry. Fails instead if retrying is useless, or with `too_late()` if
@@ -481,6 +509,14 @@ impl ConnectionPool {
 
     /// Maintains connections to the leader and to a second node, until the client is dropped.
     pub(super) async fn maintain(self: Arc<Self>) {
+        let standby = async {
+            tokio::time::sleep(STANDBY_DELAY.mul_f32(rand::random_range(0.5..1.5))).await;
+            self.want_standby();
+        };
+        tokio::join!(standby, self.keep_connected());
+    }
+
+    async fn keep_connected(self: &Arc<Self>) {
         let mut views = self.view();
         loop {
             views.borrow_and_update();
@@ -506,29 +542,25 @@ impl ConnectionPool {
         // members.
         let is_sure = leader.as_ref().is_some_and(|leader| self.announces_itself(leader));
         let all = live.len() + dead.len();
-        let wanted = if is_sure { CONNECTIONS.min(all) } else { all };
-        if has_leader && live.len() >= wanted {
-            return is_sure;
+        let enough = if self.wants_standby.load(Ordering::Relaxed) { CONNECTIONS } else { 1 };
+        let wanted = if is_sure { enough.min(all) } else { all };
+        if (has_leader && live.len() >= wanted) || self.awaits_announcement() {
+            return is_sure && live.len() >= wanted;
         }
-        // Sorts the leader first. The nodes are then dialled concurrently, because dialling a dead
-        // node ends only by timeout.
         dead.sort_by_key(|(name, _)| leader.as_ref() != Some(name));
         if live.len() >= wanted {
             dead.truncate(1);
         }
-        let mut attempts = JoinSet::new();
-        for (name, _) in dead {
-            let pool = self.clone();
-            attempts.spawn(async move { pool.link_to(&name).await.is_ok() });
-        }
-        while let Some(attempt) = attempts.join_next().await {
-            if attempt.is_ok_and(|connected| connected) {
-                // One new connection is enough for now: `maintain` calls this again if more are
-                // needed. Returning cancels the other dials.
-                return false;
-            }
-        }
+        // One new connection is enough for now: the caller tries again if more are needed.
+        let _ = self.link_to_first(dead.into_iter().map(|(name, _)| name).collect()).await;
         false
+    }
+
+    /// Whether a node was connected a moment ago, and has not yet said who leads.
+    fn awaits_announcement(&self) -> bool {
+        let is_silent = |link: Arc<Link>| *link.view.borrow() == LeaderView::default();
+        let is_new = |node: &&Node| node.linked_at.elapsed() < ANNOUNCEMENT_TIMEOUT;
+        lock(&self.nodes).values().filter(is_new).filter_map(Node::live).any(is_silent)
     }
 
     /// Whether the named node is connected and announces itself as leader.
@@ -545,6 +577,16 @@ impl ConnectionPool {
     /// Waits up to [`CLOSE_DELIVERY`] for the QUIC close frames to reach the nodes.
     pub(super) async fn closed(&self) {
         let _ = tokio::time::timeout(CLOSE_DELIVERY, self.endpoint.wait_idle()).await;
+    }
+}
+
+/// Resolves when the node at `address`, which is being dialled, does not answer a probe. Never
+/// resolves for `None`.
+async fn seems_dead(address: Option<String>) {
+    let Some(address) = address else { return std::future::pending().await };
+    tokio::time::sleep(PROBE_DELAY).await;
+    while probe::is_alive(&address).await {
+        tokio::time::sleep(PROBE_INTERVAL).await;
     }
 }
 
@@ -618,6 +660,14 @@ fn backoff(failures: u32) -> Duration {
 /// Number of nodes to which a client stays connected: the leader, and one to announce its
 /// successor.
 const CONNECTIONS: usize = 2;
+/// Mean time until a client opens its second connection. Short-lived clients never do.
+const STANDBY_DELAY: Duration = Duration::from_secs(2);
+/// A nearby node that is idle completes a dial within this time, and needs no probe.
+const PROBE_DELAY: Duration = Duration::from_millis(20);
+const PROBE_INTERVAL: Duration = Duration::from_millis(500);
+/// How long a client waits for a new connection's first leader announcement before it dials more
+/// nodes.
+const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_millis(200);
 /// The default size limit for a record, assumed until a node has announced the actual one.
 const DEFAULT_RECORD_LIMIT: u32 = 1 << 20;
 const BACKOFF_MIN: Duration = Duration::from_millis(25);

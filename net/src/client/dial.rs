@@ -12,6 +12,7 @@ use tokio::sync::{OnceCell, watch};
 use tokio::task::JoinSet;
 use tokio_rustls::TlsConnector;
 
+use super::probe;
 use crate::append_io::{self, TcpReader, TcpWriter};
 use crate::congestion::min_rtt;
 use crate::protocol::{
@@ -123,7 +124,7 @@ pub(super) async fn dial_tcp(tls: &TlsIdentity, link: &Link) -> Result<(TcpWrite
         let stream = TlsConnector::from(config).connect(name, stream).await.map_err(|cause| cause.to_string())?;
         Ok(append_io::split(stream))
     };
-    tokio::time::timeout(DIAL_TIMEOUT, connect).await.unwrap_or_else(|_| Err("no answer".to_owned()))
+    tokio::time::timeout(BUSY_DIAL_TIMEOUT, connect).await.unwrap_or_else(|_| Err("no answer".to_owned()))
 }
 
 /// Dials all addresses of a node's host name concurrently, and uses the first that answers.
@@ -254,8 +255,18 @@ async fn greet(
             Err(cause) => Err(connection.close_reason().map_or(DialError::Other(cause), |cause| DialError::of(&cause))),
         }
     };
-    let timed_out = || DialError::Other(format!("no answer from {address} within {} ms", DIAL_TIMEOUT.as_millis()));
-    tokio::time::timeout(DIAL_TIMEOUT, greet).await.unwrap_or_else(|_| Err(timed_out()))
+    let patience = async {
+        tokio::time::sleep(DIAL_TIMEOUT).await;
+        if !probe::is_alive(&address.to_string()).await {
+            return DIAL_TIMEOUT;
+        }
+        tokio::time::sleep(BUSY_DIAL_TIMEOUT - DIAL_TIMEOUT).await;
+        BUSY_DIAL_TIMEOUT
+    };
+    tokio::select! {
+        greeted = greet => greeted,
+        waited = patience => Err(DialError::Other(format!("no answer from {address} within {} ms", waited.as_millis()))),
+    }
 }
 
 impl DialError {
@@ -304,6 +315,9 @@ impl Drop for ResetOnDrop {
 
 /// Timeout of one dial: long enough for the TLS handshake and the hello with a distant node.
 const DIAL_TIMEOUT: Duration = Duration::from_millis(1500);
+/// Timeout of a dial to a node that is alive, but has other handshakes queued. Dialling again would
+/// only lengthen its queue.
+const BUSY_DIAL_TIMEOUT: Duration = Duration::from_secs(4);
 /// Maximum number of addresses tried for one host name.
 const ADDRESSES_MAX: usize = 8;
 /// Default receive window of each stream, enough for a nearby node. A larger one would slow down

@@ -26,6 +26,8 @@ pub(super) struct Node {
     /// A second address that other nodes reported for this node. Dials alternate between the two.
     pub(super) alternative: Option<String>,
     pub(super) link: Option<Arc<Link>>,
+    /// When `link` was established.
+    pub(super) linked_at: Instant,
     /// Held while the node is dialled, so that concurrent callers wait for that dial instead of
     /// starting their own.
     pub(super) dialling: Arc<AsyncMutex<()>>,
@@ -98,6 +100,7 @@ impl Node {
             address: address.to_owned(),
             alternative: None,
             link: None,
+            linked_at: Instant::now(),
             dialling: Arc::default(),
             failures: 0,
             attempts: 0,

@@ -98,6 +98,7 @@ mod keys;
 mod known_nodes;
 mod lease;
 mod locks;
+mod probe;
 mod reader;
 mod send_once;
 mod session;
