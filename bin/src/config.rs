@@ -124,7 +124,7 @@ pub struct Limits {
     pub max_record_bytes: usize,
     /// Clients are slowed down when this many bytes of appends wait in the node.
     pub queue_bytes: usize,
-    /// Maximum number of open client connections, from 1 to 65,536. The default is 1024.
+    /// Maximum number of open client connections, from 1 to 65,536. The default is 2048.
     pub connections: usize,
 }
 
@@ -496,7 +496,7 @@ struct RawLimits {
 
 impl Default for RawLimits {
     fn default() -> RawLimits {
-        RawLimits { max_record_bytes: Size(1 << 20), queue_bytes: Size(64 << 20), connections: 1024 }
+        RawLimits { max_record_bytes: Size(1 << 20), queue_bytes: Size(64 << 20), connections: 2048 }
     }
 }
 

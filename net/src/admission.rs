@@ -22,6 +22,7 @@
 //! it cannot starve the others. A host that fills the slots with handshakes that it never completes
 //! is the first to be evicted.
 
+use std::collections::HashMap;
 use std::collections::hash_map::RandomState;
 use std::hash::BuildHasher;
 use std::net::{IpAddr, SocketAddr};
@@ -49,8 +50,8 @@ pub(crate) struct HandshakeLimits {
 pub(crate) struct Admission {
     limits: HandshakeLimits,
     state: Mutex<State>,
-    /// When the most recent handshake began. Handshakes queue for this lock, and its holder begins
-    /// next.
+    /// When the most recent handshake was due. Handshakes queue for this lock, and its holder
+    /// begins next.
     queue: tokio::sync::Mutex<Option<Instant>>,
 }
 
@@ -157,11 +158,14 @@ impl State {
     /// keep their slots: if each newcomer evicted a handshake that is almost complete, none would
     /// complete under load.
     fn evict(&mut self, now: Instant) -> bool {
-        let held = |source: Source| self.pending.iter().filter(|pending| pending.source == source).count();
-        let most = self.pending.iter().map(|pending| held(pending.source)).max().unwrap_or(0);
+        let mut held = HashMap::<Source, usize>::new();
+        self.pending.iter().for_each(|pending| *held.entry(pending.source).or_default() += 1);
+        let most = held.values().copied().max().unwrap_or(0);
         let had_time = |begun: Instant| now.saturating_duration_since(begun) >= HANDSHAKE_TIME;
-        let found =
-            self.pending.iter().position(|pending| pending.begun.is_some_and(had_time) && held(pending.source) == most);
+        let found = self
+            .pending
+            .iter()
+            .position(|pending| pending.begun.is_some_and(had_time) && held[&pending.source] == most);
         if let Some(at) = found {
             self.pending.remove(at).evicted.notify_one();
         }
@@ -178,7 +182,7 @@ pub(crate) struct HandshakeSlot {
 }
 
 impl HandshakeSlot {
-    /// Waits until this handshake may begin, at least [`INTERVAL`] after the previous one began.
+    /// Waits until this handshake may begin. Handshakes begin [`INTERVAL`] apart on average.
     ///
     /// # Cancel safety
     /// When the future is dropped, the next handshake in the queue moves up.
@@ -186,11 +190,12 @@ impl HandshakeSlot {
         let mut last = self.admission.queue.lock().await;
         // tokio's timers have a resolution of one millisecond: a handshake that needs no delay must
         // not wait for one.
-        if let Some(next) = last.map(|last| last + INTERVAL).filter(|next| *next > Instant::now()) {
-            tokio::time::sleep_until(next.into()).await;
+        let due = last.map(|last| last + INTERVAL).filter(|due| due.elapsed() <= TIMER_SLACK);
+        if let Some(due) = due.filter(|due| *due > Instant::now()) {
+            tokio::time::sleep_until(due.into()).await;
         }
         let now = Instant::now();
-        *last = Some(now);
+        *last = Some(due.unwrap_or(now));
         self.begin(now);
     }
 
@@ -213,10 +218,11 @@ impl Drop for HandshakeSlot {
     }
 }
 
-/// Minimum time between the starts of two handshakes. A handshake occupies the thread that serves
-/// all connections for 0.5 ms, so the gap leaves time for established connections. A thousand
-/// clients can still reconnect within two seconds.
-const INTERVAL: Duration = Duration::from_millis(2);
+/// Mean time between the starts of two handshakes. A handshake occupies the thread that serves all
+/// connections for 0.5 ms, so the gap leaves time for established connections.
+const INTERVAL: Duration = Duration::from_millis(1);
+/// Lateness of the timer that the following handshakes may make up for.
+const TIMER_SLACK: Duration = Duration::from_millis(8);
 /// How long a running handshake is protected from eviction. An honest client completes its
 /// handshake in this time, even over a slow network.
 const HANDSHAKE_TIME: Duration = Duration::from_millis(500);

@@ -2,8 +2,8 @@
 //!
 //! A client with a connection of its own sends one packet for each append and receives one for each
 //! answer, so handling packets is most of its cost. TCP packets cost less, because the kernel does
-//! the work that quinn does for QUIC (`docs/decisions/transport.md`). So a client that keeps
-//! appending moves its append stream to a TCP connection to the same port number. All other traffic
+//! the work that quinn does for QUIC (`docs/decisions/transport.md`). So a client that
+//! appends moves its append stream to a TCP connection to the same port number. All other traffic
 //! stays on QUIC, and so do appends where a firewall blocks TCP.
 
 use std::future::poll_fn;
@@ -79,14 +79,18 @@ impl StreamWriter for quinn::SendStream {
 }
 
 #[derive(Debug)]
-pub(crate) struct TcpReader(ReadHalf<TlsStream<TcpStream>>);
+pub(crate) struct TcpReader {
+    stream: ReadHalf<TlsStream<TcpStream>>,
+    /// Bytes read since the task last had to wait.
+    turn_bytes: usize,
+}
 
 #[derive(Debug)]
 pub(crate) struct TcpWriter(WriteHalf<TlsStream<TcpStream>>);
 
 pub(crate) fn split(stream: impl Into<TlsStream<TcpStream>>) -> (TcpWriter, TcpReader) {
     let (read, write) = tokio::io::split(stream.into());
-    (TcpWriter(write), TcpReader(read))
+    (TcpWriter(write), TcpReader { stream: read, turn_bytes: 0 })
 }
 
 /// Disables Nagle's algorithm and enables keep-alive probes.
@@ -108,12 +112,18 @@ pub(crate) fn prepare(stream: &TcpStream) -> io::Result<()> {
 
 impl StreamReader for TcpReader {
     async fn read(&mut self, parts: &mut [Bytes]) -> usize {
+        if self.turn_bytes >= TURN_BYTES {
+            self.turn_bytes = 0;
+            tokio::task::yield_now().await;
+        }
         let read = poll_fn(|context| {
             // The buffer is on the stack: one buffer for each connection would take 16 MiB for a
             // thousand connections.
             let mut buffer = [const { MaybeUninit::uninit() }; TLS_RECORD_BYTES];
             let mut buffer = ReadBuf::uninit(&mut buffer);
-            ready!(Pin::new(&mut self.0).poll_read(context, &mut buffer))?;
+            let polled = Pin::new(&mut self.stream).poll_read(context, &mut buffer);
+            self.turn_bytes = if polled.is_ready() { self.turn_bytes + buffer.filled().len() } else { 0 };
+            ready!(polled)?;
             io::Result::Ok(Bytes::copy_from_slice(buffer.filled())).into()
         });
         match (read.await, parts.first_mut()) {
@@ -160,6 +170,9 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// packet. Unacknowledged data has the same 8 s limit. Appends time out after 10 s by default, so
 /// the client still has time to retry over QUIC.
 const PROBES: u32 = 5;
+/// Bytes that one connection may bring before the other connections of its thread have their turn.
+/// They take about 100 us.
+const TURN_BYTES: usize = 64 << 10;
 /// The largest plaintext of a TLS record (RFC 8446, 5.1).
 const TLS_RECORD_BYTES: usize = 16 << 10;
 

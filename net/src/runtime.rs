@@ -44,13 +44,6 @@ impl EndpointRuntime {
         EndpointRuntime { schedule: Some(Arc::default()), ..EndpointRuntime::default() }
     }
 
-    /// Wraps `task`, so that it takes turns with the endpoint's connections when its polls are
-    /// slow.
-    #[cfg(feature = "peer")]
-    pub(crate) fn fairly(&self, task: impl Future<Output = ()> + Send + 'static) -> FairTask {
-        FairTask::new(self.schedule.clone().unwrap_or_default(), Box::pin(task))
-    }
-
     /// Ends every task, and waits until the socket is closed and its port is free.
     ///
     /// The caller must have dropped its handles of the endpoint. If a stream elsewhere still holds

@@ -76,6 +76,8 @@ pub(super) struct NodeContext {
     pub(super) reset_key: Option<ResetKey>,
     /// Opens streams to other nodes; set when the peers' endpoint runs.
     pub(super) peer_streams: OnceLock<PeerStreams>,
+    /// Runs TCP append streams on the protocol thread; set when that thread has started.
+    pub(super) tcp_executor: OnceLock<graven_net::server::TcpExecutor>,
     /// Serves clients that other nodes forward to this node. Usable once the client listener runs.
     pub(super) forwarded_clients: ForwardedClients,
     /// Handler of client calls; set by the program that embeds this node.

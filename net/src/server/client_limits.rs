@@ -375,8 +375,9 @@ impl Drop for Reservation {
 /// few thousand sessions, and each new one may evict another. A script that runs one command per
 /// record stays below the limit.
 const SESSIONS_PER_SECOND: u32 = 64;
-/// Append sessions that one client can open in a burst, as when a program starts many appenders.
-const SESSIONS_AT_ONCE: u32 = 512;
+/// Append sessions that one client can open in a burst: one for each connection that it may have by
+/// default.
+const SESSIONS_AT_ONCE: u32 = 1536;
 /// Rate limit and burst size for one client's requests, while other clients are connected. At 50 us
 /// per request, one client can take a tenth of the thread that serves all clients.
 const REQUESTS_PER_SECOND: u32 = 2048;

@@ -1,12 +1,14 @@
 //! State shared by all client connections of a listener, and the protocol violations that close a
 //! connection.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
+
 use std::time::Duration;
 
 use tokio::sync::{Semaphore, watch};
 
 use super::client_limits::ClientLimits;
+use super::tcp_executor::TcpExecutor;
 use super::{Caller, Failure};
 use crate::byte_budget::ByteBudget;
 use crate::protocol::{Action, Welcome, role_needed};
@@ -34,6 +36,7 @@ pub(super) struct ServerContext<S> {
     pub(super) transfer_bytes: u64,
     /// Rate limit for log lines about refused clients and protocol violations.
     pub(super) lines: LogLimiter,
+    pub(super) tcp_executor: Arc<OnceLock<TcpExecutor>>,
 }
 
 impl<S> ServerContext<S> {

@@ -2,7 +2,7 @@
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use quinn::ConnectionError;
@@ -14,6 +14,7 @@ use super::client_limits::{ClientLimits, DOWNLOADS_MAX, Totals};
 use super::context::ServerContext;
 use super::flow_control::{RECEIVE_WINDOW_MIN, SEND_WINDOW_MIN};
 use super::forward::{self, ForwardedClients};
+use super::tcp_executor::TcpExecutor;
 use super::{connection, tcp_append};
 use crate::admission::{Admission, Decision, HandshakeLimits, HandshakeSlot};
 use crate::bulk::server::Bulk;
@@ -38,9 +39,9 @@ pub struct ServerConfig {
     pub max_connections: usize,
     /// Maximum number of subscriptions of all clients together. Backups and key watches count, too.
     pub max_subscriptions: usize,
-    /// Maximum number of concurrent TLS handshakes. Once half are in use, clients must first prove
-    /// their address with a QUIC retry. When all are in use, the oldest handshake of the host with
-    /// the most handshakes is aborted.
+    /// Maximum number of concurrent TLS handshakes over QUIC, and as many over TCP. Once half are
+    /// in use, clients must first prove their address with a QUIC retry. When all are in use, the
+    /// oldest handshake of the host with the most handshakes is aborted.
     pub max_handshakes: usize,
     /// Rate limit for new handshakes, with a burst of `max_connections`. One host can use half of
     /// it.
@@ -75,16 +76,16 @@ pub struct ServerConfig {
 }
 
 impl ServerConfig {
-    /// The default limits, among them 1,024 connections and records of 1 MiB.
+    /// The default limits, among them 2,048 connections and records of 1 MiB.
     #[must_use]
     pub fn new(listen: SocketAddr) -> ServerConfig {
         ServerConfig {
             listen,
             mtu: Mtu::Auto,
             reset_key: None,
-            max_connections: 1024,
-            max_subscriptions: 2048,
-            max_handshakes: 128,
+            max_connections: 2048,
+            max_subscriptions: 4096,
+            max_handshakes: 1024,
             handshakes_per_second: 256,
             handshake_timeout: Duration::from_secs(5),
             window_bytes: 1 << 20,
@@ -112,6 +113,7 @@ pub struct Server {
     appends: Arc<ByteBudget>,
     accepting: tokio::task::JoinHandle<()>,
     forwarded: Weak<dyn forward::Serve>,
+    tcp_executor: Arc<OnceLock<TcpExecutor>>,
 }
 
 hide_connections!(Server);
@@ -184,6 +186,7 @@ impl Server {
             connection_bytes: config.connection_bytes,
         });
         let profile = Profile::client(config.window_bytes);
+        let tcp_executor = Arc::<OnceLock<TcpExecutor>>::default();
         let context = Arc::new(ServerContext {
             service,
             welcome,
@@ -198,26 +201,22 @@ impl Server {
             receive_bytes: profile.receive_window_bytes(),
             transfer_bytes: profile.stream_bytes(),
             lines: LogLimiter::default(),
+            tcp_executor: tcp_executor.clone(),
         });
         let forwarded: Weak<dyn forward::Serve> = Arc::downgrade(&context) as _;
         let bulk = source.map(|source| Arc::new(Bulk::new(source, config.handshake_timeout, drains)));
-        let admission = Admission::new(HandshakeLimits {
+        let handshakes = HandshakeLimits {
             slots: config.max_handshakes,
             per_second: config.handshakes_per_second,
             burst: u32::try_from(config.max_connections).unwrap_or(u32::MAX),
-        });
-        let over_tcp = tcp_append::accept(
-            (over_tcp, address),
-            renewals.clone(),
-            context.clone(),
-            admission.clone(),
-            runtime.clone(),
-        );
-        let over_quic = accept(endpoint.clone(), config, renewals, context, bulk, admission);
+        };
+        let over_tcp =
+            tcp_append::accept((over_tcp, address), renewals.clone(), context.clone(), Admission::new(handshakes));
+        let over_quic = accept(endpoint.clone(), config, renewals, context, bulk, Admission::new(handshakes));
         let accepting = tokio::spawn(async {
             tokio::join!(over_quic, over_tcp);
         });
-        Ok(Server { endpoint, runtime, address, draining, client_limits, appends, accepting, forwarded })
+        Ok(Server { endpoint, runtime, address, draining, client_limits, appends, accepting, forwarded, tcp_executor })
     }
 
     /// The bound address. If the configured port was 0, it has the port that the system chose.
@@ -230,6 +229,12 @@ impl Server {
     /// then served with the same checks and limits as direct ones.
     pub fn serve_forwarded(&self, clients: &ForwardedClients) {
         clients.set(self.forwarded.clone());
+    }
+
+    /// Serves TCP append streams on the thread of `executor`, once their handshake is done. Only
+    /// the first call has an effect.
+    pub fn serve_tcp_appends_on(&self, executor: TcpExecutor) {
+        let _ = self.tcp_executor.set(executor);
     }
 
     /// The connections, subscriptions and buffer memory that clients use right now.
@@ -321,10 +326,12 @@ fn quic_config(
         // Starts with minimal flow-control windows. Only an authenticated client can enlarge them.
         transport.receive_window(var_int(RECEIVE_WINDOW_MIN)).send_window(SEND_WINDOW_MIN);
     }
+    // quinn also counts the handshakes that wait in the admission queue.
+    let incoming = config.max_handshakes + INCOMING_MAX;
     quic.transport_config(transport)
-        .max_incoming(INCOMING_MAX)
+        .max_incoming(incoming)
         .incoming_buffer_size(INCOMING_BYTES_MAX)
-        .incoming_buffer_size_total(INCOMING_BYTES_MAX * INCOMING_MAX as u64);
+        .incoming_buffer_size_total(INCOMING_BYTES_MAX * incoming as u64);
     // Disables QUIC connection migration, which is more often an attack than a moving laptop. A
     // client whose address changes reconnects instead.
     quic.migration(false);

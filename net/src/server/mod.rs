@@ -37,6 +37,7 @@ pub use forward::{
     request_at,
 };
 pub use listener::{Server, ServerConfig, ServerStats, StartError};
+pub use tcp_executor::TcpExecutor;
 
 mod answers;
 pub(crate) mod append;
@@ -55,6 +56,7 @@ mod snapshot;
 mod streams;
 mod subscribe;
 mod tcp_append;
+mod tcp_executor;
 
 /// Executes the requests of clients. Called on the listener's tokio runtime, from many tasks
 /// concurrently.

@@ -2,7 +2,7 @@
 //!
 //! Each TCP connection is one append stream. Its client is also connected over QUIC, where it has
 //! exchanged hellos and receives leader announcements. TCP and QUIC connections share the
-//! per-client limits and the limits on handshakes.
+//! per-client limits.
 
 use std::io;
 use std::net::SocketAddr;
@@ -18,10 +18,9 @@ use super::append::{self, AppendContext};
 use super::connection::caller_of;
 use super::context::{ServerContext, Violation};
 use super::flow_control::{ReceiveWindow, WindowBudget};
-use super::{Caller, Service};
+use super::{Caller, Service, tcp_executor};
 use crate::admission::{Admission, Decision, HandshakeSlot};
 use crate::append_io;
-use crate::runtime::EndpointRuntime;
 use crate::socket::BoundSocket;
 use crate::tls::{ALPN_APPEND, Credentials, UnixTime, Verified};
 use crate::transport;
@@ -72,7 +71,6 @@ pub(super) async fn accept<S: Service>(
     mut renewals: watch::Receiver<Arc<Credentials>>,
     context: Arc<ServerContext<S>>,
     admission: Arc<Admission>,
-    runtime: Arc<EndpointRuntime>,
 ) {
     let acceptor = |credentials: &Credentials| credentials.tcp_server(ALPN_APPEND).map(TlsAcceptor::from);
     let mut current = acceptor(&renewals.borrow()).ok();
@@ -102,7 +100,7 @@ pub(super) async fn accept<S: Service>(
         // Passes `true` for "address validated": the TCP handshake has proven the client's address.
         let Decision::Accept(slot) = admission.decide(address, true, Instant::now()) else { continue };
         let Some(acceptor) = current.clone() else { continue };
-        tasks.spawn(runtime.fairly(serve(context.clone(), acceptor, stream, slot)));
+        tasks.spawn(serve(context.clone(), acceptor, stream, slot));
     }
     drop(listener);
     while tasks.join_next().await.is_some() {}
@@ -128,7 +126,7 @@ async fn serve<S: Service>(
         () = slot.evicted() => return,
         _ = draining.wait_for(|draining| *draining) => return,
     };
-    let (stream, (caller, expires)) = match greeted {
+    let (mut stream, (caller, expires)) = match greeted {
         Ok(Ok(greeted)) => greeted,
         Ok(Err(cause)) => return tracing::debug!("handshake over TCP failed: {cause}"),
         Err(_) => return,
@@ -140,7 +138,15 @@ async fn serve<S: Service>(
         return;
     }
     let Some(_counted) = context.client_limits.connect_tcp(&caller.name) else { return };
-    serve_appends(&context, &caller, expires, stream.into()).await;
+    let Some(executor) = context.tcp_executor.get().cloned() else {
+        return serve_appends(&context, &caller, expires, stream.into()).await;
+    };
+    let moved = async move {
+        if tcp_executor::adopt(stream.get_mut().0).is_ok() {
+            serve_appends(&context, &caller, expires, stream.into()).await;
+        }
+    };
+    executor.run(moved).await;
 }
 
 async fn serve_appends<S: Service>(

@@ -102,8 +102,15 @@ pub(crate) async fn start_server(context: &Arc<NodeContext>) -> Result<Server, S
     };
     let server = Server::start_with_bulk(config, context.tls.clone(), service, bulk).await?;
     server.serve_forwarded(&context.forwarded_clients);
+    let processors = std::thread::available_parallelism().map_or(1, usize::from);
+    if let Some(executor) = context.tcp_executor.get().filter(|_| processors <= ONE_THREAD_PROCESSORS_MAX) {
+        server.serve_tcp_appends_on(executor.clone());
+    }
     Ok(server)
 }
+
+/// With at most this many processors, the protocol thread also serves the TCP append streams.
+const ONE_THREAD_PROCESSORS_MAX: usize = 2;
 
 impl Service for NodeService {
     type Feed = GuardedFeed<ClientFeed>;

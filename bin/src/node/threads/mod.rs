@@ -21,7 +21,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use graven_net::peer::{PeerConfig, PeerPlane, Roster};
-use graven_net::server::{ForwardedClients, LeaderView};
+use graven_net::server::{ForwardedClients, LeaderView, TcpExecutor};
 use graven_raft::NodeId;
 use tokio::sync::{mpsc, oneshot, watch};
 use tracing::{error, warn};
@@ -182,6 +182,7 @@ impl NodeThreads {
             inputs: inputs.clone(),
             reset_key: open::reset_key(&config),
             peer_streams: OnceLock::new(),
+            tcp_executor: OnceLock::new(),
             forwarded_clients: ForwardedClients::default(),
             calls: OnceLock::new(),
             is_embedded: state_machine,
@@ -276,6 +277,8 @@ async fn start_protocol(
                     // `set` cannot fail: the peer transport starts only once per node context.
                     let _ = context.peer_streams.set(plane.streams());
                     peers.moved_to.into_iter().for_each(|(node, address)| plane.set_address(node, address));
+                    let (executor, tcp_appends) = TcpExecutor::new();
+                    let _ = context.tcp_executor.set(executor);
                     let _ = ready.send(Ok(()));
                     // `Protocol` runs in a spawned task, not directly in `block_on`: tokio polls
                     // for I/O each time the future of `block_on` is woken.
@@ -283,7 +286,11 @@ async fn start_protocol(
                     // Drops this reference to the context, which holds a sender to this thread's
                     // queue. Keeping it would prevent the queue from ever closing.
                     drop(context);
-                    let _ = tokio::spawn(protocol.run()).await;
+                    let mut running = tokio::spawn(protocol.run());
+                    tokio::select! {
+                        _ = &mut running => {}
+                        () = tcp_appends => drop(running.await),
+                    }
                 }
                 Err(cause) => drop(ready.send(Err(cause.into()))),
             }
