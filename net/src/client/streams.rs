@@ -10,6 +10,7 @@ use super::{AppendError, AppendOptions, Appender, Client, Inner, RequestError, S
 use super::{StreamCursor, Subscription, Work, WorkOptions, subscription, unexpected};
 use crate::protocol::append::Ack;
 use crate::protocol::feed::Start;
+use crate::protocol::kafka::{CreateTopic, Settings};
 use crate::protocol::locks::LOCK_BIT;
 use crate::protocol::stream_retention::{
     CreateStream, DescribeStream, SetStream, StreamChanges, StreamDetails, StreamRetention, TrimStream,
@@ -154,6 +155,25 @@ impl NamedStream {
         let create =
             CreateStream { name: self.shared.name.clone(), attributes, is_closed: false, source: None, retention };
         let (id, is_new) = self.inner.run(&create).await?;
+        let _ = self.shared.id.set(id);
+        Ok(is_new)
+    }
+
+    /// [`NamedStream::create_with`] as a topic for Kafka's clients. This stream is partition 0, and
+    /// the streams `NAME/1`, `NAME/2` and so on are created with it.
+    ///
+    /// # Errors
+    /// As [`NamedStream::create`], below feature level 8; `conflict` if a partition's name is
+    /// taken; `out_of_range` for more than 1,024 partitions.
+    pub async fn create_partitioned(
+        &self,
+        attributes: StreamAttributes,
+        retention: StreamRetention,
+        partitions: u32,
+    ) -> Result<bool, RequestError> {
+        let stream =
+            CreateStream { name: self.shared.name.clone(), attributes, is_closed: false, source: None, retention };
+        let (id, is_new) = self.inner.run(&CreateTopic { stream, partitions, settings: Settings::new() }).await?;
         let _ = self.shared.id.set(id);
         Ok(is_new)
     }

@@ -17,6 +17,7 @@ pub mod call;
 mod failure;
 pub mod feed;
 mod health;
+pub mod kafka;
 pub mod keys;
 pub mod locks;
 mod members;
@@ -59,7 +60,7 @@ pub const OLDEST_VERSION: u16 = 1;
 /// | 5 | idempotency keys, access tokens, keys with values |
 /// | 6 | locks, streams, calls of embedded programs |
 /// | 7 | [operations](operation); stream retention and cursors; scopes; shares; idle time |
-pub const FEATURE_LEVEL: u32 = 7;
+pub const FEATURE_LEVEL: u32 = 8;
 /// Maximum size of a control message. Most have a few hundred bytes; a report on a cluster of seven
 /// has less than 4 KiB.
 pub const MAX_MESSAGE_BYTES: usize = 64 << 10;

@@ -25,6 +25,9 @@ pub enum Keep {
     /// Until every cursor of the stream has passed them. A stream without cursors keeps all
     /// records.
     UntilRead,
+    /// For this long after every cursor of the stream has passed them, and up to a quarter longer.
+    /// Needs feature level 8.
+    AfterRead(Duration),
 }
 
 /// The limits beyond which the oldest records of a stream are trimmed. A record goes when it

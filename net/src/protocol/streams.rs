@@ -76,6 +76,19 @@ const HAS_PRODUCER: u8 = 2;
 const NUMBERS_BYTES: usize = 36;
 
 impl StreamHead {
+    /// The producer, unless it is [one of Kafka](Producer::of_kafka). Only these are stored in
+    /// their stream's row.
+    #[must_use]
+    pub fn named_producer(&self) -> Option<&Producer> {
+        self.producer.as_ref().filter(|producer| producer.kafka_id().is_none())
+    }
+
+    /// Whether the header at the start of `meta` has a producer. Cheaper than decoding it.
+    #[must_use]
+    pub fn has_producer(meta: &[u8]) -> bool {
+        matches!(meta, [VERSION, flags, ..] if flags & HAS_PRODUCER > 0)
+    }
+
     /// Encodes the header, which the caller puts before the metadata of the append's first record.
     ///
     /// # Panics

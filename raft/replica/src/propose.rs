@@ -9,6 +9,7 @@ use crate::context::ControlEntry;
 use crate::effect::{Now, Rejection, RequestId};
 use crate::idle_time::{IDLE_TIME_LEVEL, IdleTime};
 use crate::replica::Replica;
+use crate::tables::Tables;
 use crate::tables::retention::{cluster_time, timestamp};
 use crate::tables::streams::encode_excluded;
 use crate::tables::table::LogTable as _;
@@ -63,7 +64,8 @@ impl Replica {
     fn propose_one(&mut self, now: Now) -> usize {
         let timestamp_ms = timestamp(&self.ctx, &self.reports, now);
         let mut draft = {
-            let tables = (&mut self.sessions, &mut self.tables.streams, self.tables.locks.latest());
+            let Tables { streams, locks, producers, .. } = &mut self.tables;
+            let tables = (&mut self.sessions, streams, locks.latest(), producers.latest());
             self.proposals.next_entry(&self.ctx, tables, now.tick, timestamp_ms)
         };
         let last = self.ctx.log.last();

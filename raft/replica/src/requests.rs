@@ -6,7 +6,7 @@
 
 use graven_frame::{Group, GroupHeader, Kind};
 use graven_net::protocol::ErrorCode;
-use graven_net::protocol::stream_retention::Keep;
+use graven_net::protocol::kafka::KAFKA_LEVEL;
 use graven_raft::NodeId;
 
 use crate::append::idempotency_keys::{KEYS_LEVEL, has_key};
@@ -20,6 +20,7 @@ use crate::membership::change::MemberChange;
 use crate::replica::Replica;
 use crate::shares::{Owner, SHARES_LEVEL, Submitter};
 use crate::stream_trim::DueStreams;
+use crate::tables::producers::Batch;
 use crate::tables::retention::trim_time;
 use crate::tables::snapshot_catalogue::{SnapshotCommand, SnapshotMeta, is_name};
 use crate::tables::snapshot_files::needed_by_snapshot;
@@ -48,6 +49,9 @@ impl Replica {
         }
         if has_key(header) && self.ctx.feature_level() < KEYS_LEVEL {
             return self.ctx.answer(request, Err(Rejection::Level { needed: KEYS_LEVEL }));
+        }
+        if self.ctx.feature_level() < KAFKA_LEVEL && Batch::of(&group).is_some() {
+            return self.ctx.answer(request, Err(Rejection::Level { needed: KAFKA_LEVEL }));
         }
         self.proposals.push(client, Proposal::Append(request, group));
     }
@@ -274,8 +278,7 @@ impl Replica {
         let log_first = self.tables.trims.visible().first_offset;
         let cursors = self.tables.stream_cursors.visible();
         let streams = self.tables.streams.due((time_ms.unwrap_or(0), log_first), cursors, most);
-        let until_read = streams.iter().filter(|stream| stream.retention().keep == Keep::UntilRead);
-        let read = until_read.map(|stream| (stream.info.id, cursors.slowest(stream.info.id))).collect();
+        let read = streams.iter().map(|stream| (stream.info.id, cursors.slowest(stream.info.id))).collect();
         self.ctx.answer(request, Ok(Answer::of(DueStreams { streams, read, time_ms, log_first })));
     }
 

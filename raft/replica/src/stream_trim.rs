@@ -13,7 +13,7 @@ use graven_net::protocol::streams::StreamStart;
 use graven_wal::LogReader;
 
 use crate::stream_cursor::{StreamCursor, StreamReadError, StreamStep};
-use crate::tables::stream_front::{Mark, age_ms};
+use crate::tables::stream_front::{Mark, Reading, age_ms};
 use crate::tables::streams::Stream;
 
 /// Maximum bytes of records to read in one round of planning trims. The next round does the rest.
@@ -28,8 +28,7 @@ const READ_BYTES: usize = 1 << 20;
 pub struct DueStreams {
     /// The committed state of each stream to check, those with the oldest records first.
     pub streams: Vec<Arc<Stream>>,
-    /// For the streams that keep records until they are read: the offset of the slowest cursor, by
-    /// stream id.
+    /// The offset of each stream's slowest cursor, by stream id.
     pub(crate) read: HashMap<u64, u64>,
     /// The current time, for computing the age of records. `None` while the nodes' clocks are
     /// unknown; nothing is then trimmed by age.
@@ -48,10 +47,12 @@ pub(crate) struct PlannedTrim {
     /// The retention on which this trim is based. The trim is discarded if the retention has
     /// changed since.
     pub(crate) retention: StreamRetention,
-    /// For a stream that keeps records until they are read: its slowest cursor's offset, else 0.
-    /// The trim is discarded if a cursor has since moved below this offset.
+    /// For a stream that keeps records until they are read: the offset up to which they may go,
+    /// else 0. The trim is discarded if a cursor has since moved below this offset.
     pub(crate) read: u64,
     pub(crate) mark: Mark,
+    /// Whether the position of the stream's slowest cursor is logged with the trim.
+    pub(crate) needs_sample: bool,
 }
 
 impl PlannedTrims {
@@ -75,13 +76,15 @@ impl DueStreams {
     pub fn plan(&self, reader: &LogReader) -> (PlannedTrims, Option<StreamReadError>) {
         let (mut trims, mut error, mut budget) = (Vec::new(), None, PLAN_BYTES);
         for stream in &self.streams {
+            let Reading { floor: read, needs_sample } = self.reading(stream);
             match self.first_kept(reader, stream, &mut budget) {
-                Ok(mark) if mark == stream.mark() => {}
+                Ok(mark) if mark == stream.mark() && !needs_sample => {}
                 Ok(mark) => trims.push(PlannedTrim {
                     id: stream.info.id,
                     retention: stream.retention(),
-                    read: self.read(stream),
+                    read,
                     mark,
+                    needs_sample,
                 }),
                 Err(cause) => error = Some(cause),
             }
@@ -92,8 +95,8 @@ impl DueStreams {
         (PlannedTrims(trims), error)
     }
 
-    fn read(&self, stream: &Stream) -> u64 {
-        self.read.get(&stream.info.id).copied().unwrap_or(0)
+    fn reading(&self, stream: &Stream) -> Reading {
+        stream.reading(self.read.get(&stream.info.id).copied().unwrap_or(0), self.time_ms.unwrap_or(0))
     }
 
     fn first_kept(&self, reader: &LogReader, stream: &Stream, budget: &mut u64) -> Result<Mark, StreamReadError> {
@@ -114,7 +117,7 @@ impl DueStreams {
             })?;
         }
         let oldest_ms = self.time_ms.zip(age_ms(&retention)).map_or(0, |(time_ms, age)| time_ms.saturating_sub(age));
-        let floor = stream.first_offset().max(self.read(stream));
+        let floor = stream.first_offset().max(self.reading(stream).floor);
         let mut mark = Mark { offset: end, ..Mark::default() };
         is_whole &= self.walk(reader, stream, cursor, |record| {
             let later_bytes = stream.info.bytes.saturating_sub(bytes_before + counted(&record));

@@ -21,6 +21,7 @@ use crate::context::Context;
 use crate::effect::{Answer, Rejection, RequestId};
 use crate::entry::placed;
 use crate::tables::locks::Locks;
+use crate::tables::producers::{Batch, ProducerJudge, Producers};
 use crate::tables::streams::{Streams, stream_of};
 
 /// Size limit of an entry that batches several appends. It is a quarter of the bytes that may be in
@@ -145,7 +146,7 @@ impl ProposalQueue {
     pub(crate) fn next_entry(
         &mut self,
         ctx: &Context,
-        (sessions, streams, locks): (&mut Sessions, &mut Streams, &Locks),
+        tables: (&mut Sessions, &mut Streams, &Locks, &Producers),
         now: Tick,
         timestamp_ms: u64,
     ) -> Draft {
@@ -174,12 +175,12 @@ impl ProposalQueue {
                 let (session, body) = (session_id(index, tag), encode_open(tag));
                 draft.crc = crc32fast::hash(&body);
                 draft.chunks.extend((!body.is_empty()).then(|| body.into()));
-                sessions.open_as(index, session);
+                tables.0.open_as(index, session);
                 draft.replies.push((request, Answer::SessionOpened { session }));
             }
         } else {
             let most = self.frame_bytes(now);
-            draft.gather((&mut self.queue, &mut self.key_shares), (sessions, streams, locks), most);
+            draft.gather((&mut self.queue, &mut self.key_shares), tables, most);
         }
         draft
     }
@@ -223,9 +224,10 @@ impl Draft {
     fn gather(
         &mut self,
         (queue, key_shares): (&mut FairQueue<Proposal>, &mut KeyShares),
-        (sessions, streams, locks): (&mut Sessions, &mut Streams, &Locks),
+        (sessions, streams, locks, producers): (&mut Sessions, &mut Streams, &Locks, &Producers),
         most: usize,
     ) {
+        let mut producers = ProducerJudge::new(producers);
         while let Some(Proposal::Append(_, group)) = queue.front() {
             if self.bytes > 0 && self.bytes + group.body().len() > most {
                 return;
@@ -238,6 +240,17 @@ impl Draft {
             // answer.
             let stream = stream_of(group.header().fence);
             let first = stream.and_then(|id| streams.latest(id)).map_or(at, |stream| stream.info.next_offset);
+            // A group with the name of another stream must not reveal that stream's producers.
+            let batch = Batch::of(&group).filter(|_| {
+                stream.is_some_and(|id| {
+                    !streams.is_misnamed(id, &group) && streams.latest(id).is_some_and(|it| !it.info.is_dropped)
+                })
+            });
+            if let Some(verdict) = batch.and_then(|batch| producers.judge(&batch).transpose()) {
+                let stored = |first| Answer::Appended(placed(group.header(), index, first, term, timestamp_ms));
+                self.judged.push((request, verdict.map(stored).map_err(Rejection::from)));
+                continue;
+            }
             let answer = match sessions.judge_at(group.header(), first, timestamp_ms) {
                 Verdict::Accept if !is_held(group.header(), locks) => Err(Rejection::LockLost),
                 Verdict::Accept
@@ -261,6 +274,7 @@ impl Draft {
                     };
                     let placed = placed(group.header(), index, first, term, timestamp_ms);
                     sessions.append(group.header(), placed);
+                    batch.into_iter().for_each(|batch| producers.accept(batch, first));
                     if has_key(group.header()) {
                         key_shares.add(client, timestamp_ms);
                     }

@@ -6,12 +6,14 @@
 //! [`Queues::default`]. Results are [`Answer::of`](crate::Answer::of) any type, errors
 //! [`Rejection::refused`](crate::Rejection::refused).
 
+pub mod consumer_groups;
 pub mod cursors;
 pub mod keys;
 pub mod locks;
 pub(crate) mod queue;
 pub mod stream_cursors;
 pub mod streams;
+pub mod topics;
 
 use std::any::Any;
 
@@ -32,6 +34,7 @@ impl Default for Queues {
             Box::<keys::KeyQueue>::default(),
             Box::<streams::StreamQueue>::default(),
             Box::<stream_cursors::StreamCursorQueue>::default(),
+            Box::<consumer_groups::GroupQueue>::default(),
         ])
     }
 }

@@ -11,7 +11,7 @@ use graven_net::protocol::work::{Report, TAKE_MAX, Terms, WORK_LEVEL, WORK_TEXT_
 use super::cursors::check_name;
 use super::queue::{Command, Draft, Leader, Queue, Waiting};
 use crate::effect::{Answer, Rejection, RequestId};
-use crate::shares::{Capacity, Submitter, Usage};
+use crate::shares::{Capacity, Owner, Submitter, Usage};
 use crate::tables::Tables;
 use crate::tables::stream_cursors::{
     Applied, Batch, CURSOR_BYTES, CursorChange, CursorCommand, CursorKey, STREAM_CURSORS_BYTES_MAX, StreamCursors,
@@ -84,7 +84,7 @@ impl Queue for StreamCursorQueue {
 
     fn draft(&mut self, leader: &mut Leader<'_>) -> Draft {
         let (mut draft, latest) = (Draft::default(), leader.tables.stream_cursors.latest());
-        let mut judge = Judge { tables: leader.tables, latest, growth: 0, growth_by_owner: Usage::default() };
+        let mut judge = Judge { tables: leader.tables, room: Room::new(latest) };
         let (mut touched, mut counter) = (BTreeMap::<CursorKey, Option<WorkQueue>>::new(), latest.counter);
         let mut ran: Vec<(RequestId, CursorCommand, Applied)> = Vec::new();
         for (request, (by, mut command)) in std::iter::from_fn(|| self.waiting.pop()).take(COMMANDS_MAX) {
@@ -120,10 +120,7 @@ impl Queue for StreamCursorQueue {
 /// cursor table.
 struct Judge<'a> {
     tables: &'a Tables,
-    latest: &'a StreamCursors,
-    /// Upper bound of the bytes that this log entry adds to the cursor table.
-    growth: usize,
-    growth_by_owner: Usage,
+    room: Room<'a>,
 }
 
 impl Judge<'_> {
@@ -171,7 +168,26 @@ impl Judge<'_> {
 
     /// Reserves table space for a new cursor or new unfinished records.
     fn grow(&mut self, by: &Submitter, row: Option<&WorkQueue>, bytes: usize) -> Result<(), Rejection> {
-        let (owner, used) = (row.map_or(by.owner, |row| row.owner), self.latest.bytes + self.growth + bytes);
+        self.room.take(by, row.map_or(by.owner, |row| row.owner), bytes)
+    }
+}
+
+/// The space that one log entry may still take in the cursor table.
+pub(super) struct Room<'a> {
+    latest: &'a StreamCursors,
+    /// Upper bound of the bytes that the entry adds.
+    growth: usize,
+    growth_by_owner: Usage,
+}
+
+impl Room<'_> {
+    pub(super) fn new(latest: &StreamCursors) -> Room<'_> {
+        Room { latest, growth: 0, growth_by_owner: Usage::default() }
+    }
+
+    /// Reserves `bytes` for a row of `owner`.
+    pub(super) fn take(&mut self, by: &Submitter, owner: Owner, bytes: usize) -> Result<(), Rejection> {
+        let used = self.latest.bytes + self.growth + bytes;
         if bytes == 0 {
             return Ok(());
         }

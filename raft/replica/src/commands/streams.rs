@@ -5,20 +5,22 @@
 
 use std::collections::HashSet;
 
-use graven_net::protocol::stream_retention::{STREAM_RETENTION_LEVEL, StreamRetention};
+use graven_net::protocol::kafka::KAFKA_LEVEL;
+use graven_net::protocol::stream_retention::{Keep, STREAM_RETENTION_LEVEL, StreamChanges, StreamRetention};
 use graven_net::protocol::streams::{
     STREAM_NAME_BYTES_MAX, STREAM_TEXT_BYTES_MAX, STREAMS_LEVEL, StreamHead, is_stream_name,
 };
 use graven_net::protocol::{ErrorCode, Failure};
 
 use super::queue::{Command, Draft, Leader, Queue, Waiting, busy};
+use super::topics::{self, TopicCommand};
 use crate::effect::{Answer, Rejection, RequestId};
 use crate::shares::{Submitter, Usage};
 use crate::stream_trim::{PlannedTrim, PlannedTrims};
 use crate::tables::Tables;
 use crate::tables::streams::{
-    NewStream, SOURCES_MAX, STREAM_BYTES, STREAM_COUNT, STREAMS_MAX, Stream, StreamCommand, Streams, encode_commands,
-    streams_full,
+    NewStream, SOURCES_MAX, STREAM_BYTES, STREAM_COUNT, STREAMS_MAX, Stream, StreamCommand, Streams, Topic,
+    encode_commands, streams_full,
 };
 
 /// Maximum number of commands per entry; 400 KiB with the longest names.
@@ -35,6 +37,7 @@ const ON_FULL_DISK_MAX: usize = 64;
 pub struct StreamQueue {
     waiting: Waiting<(Submitter, StreamCommand)>,
     planned: Waiting<PlannedTrims>,
+    topics: Waiting<(Submitter, TopicCommand)>,
     /// Commands of clients that this leader has logged since the disk became full.
     requested_on_full_disk: usize,
     /// Retention trims that this leader has logged since the disk became full.
@@ -50,6 +53,10 @@ impl Command for StreamCommand {
 
     fn level(&self) -> u32 {
         match self {
+            StreamCommand::Create(NewStream {
+                retention: StreamRetention { keep: Keep::AfterRead(_), .. }, ..
+            })
+            | StreamCommand::Set { changes: StreamChanges { keep: Some(Keep::AfterRead(_)), .. }, .. } => KAFKA_LEVEL,
             StreamCommand::Create(new) if new.retention != StreamRetention::default() => STREAM_RETENTION_LEVEL,
             StreamCommand::Set { .. } | StreamCommand::Trim { .. } => STREAM_RETENTION_LEVEL,
             _ => STREAMS_LEVEL,
@@ -87,12 +94,52 @@ impl Command for PlannedTrims {
     }
 }
 
+impl Command for TopicCommand {
+    type Queue = StreamQueue;
+
+    fn level(&self) -> u32 {
+        KAFKA_LEVEL
+    }
+
+    fn enqueue(mut self, queue: &mut StreamQueue, request: RequestId, by: Submitter) -> Result<(), Rejection> {
+        if let TopicCommand::Create(new, ..) = &mut self {
+            new.owner = by.owner;
+            if !is_valid(&StreamCommand::Create(new.clone())) {
+                return Err(malformed());
+            }
+        }
+        queue.topics.push(request, (by, self), "topics")
+    }
+}
+
 impl StreamQueue {
+    /// Adds the requests about topics to `commands`. Call it last: the other commands are checked
+    /// against the partitions that exist before the entry.
+    fn draft_topics(&mut self, judge: &mut Judge<'_>, draft: &mut Draft, commands: &mut Vec<StreamCommand>) {
+        while commands.len() < COMMANDS_MAX
+            && let Some((request, (by, command))) = self.topics.pop()
+        {
+            let created = if let TopicCommand::Create(new, ..) = &command { Some(new.name.clone()) } else { None };
+            if let Some(answer) = created.as_ref().and_then(|name| judge.existing(name).transpose()) {
+                draft.judged.push((request, answer));
+                continue;
+            }
+            match (judge.topic(&by, command, commands), created) {
+                (Err(rejection), _) => draft.judged.push((request, Err(rejection))),
+                (Ok(()), None) => draft.replies.push((request, Answer::StreamChanged)),
+                (Ok(()), Some(name)) => {
+                    self.creating.push((request, name));
+                    draft.deferred.push(request);
+                }
+            }
+        }
+    }
+
     /// Adds the next batch of retention trims to `commands`, skipping outdated ones. Call it first:
     /// an earlier command in the same entry could change the retention that a trim is based on.
     fn draft_planned(&mut self, tables: &Tables, draft: &mut Draft, commands: &mut Vec<StreamCommand>) {
         let Some((request, PlannedTrims(trims))) = self.planned.pop() else { return };
-        for PlannedTrim { id, retention, read, mark } in trims {
+        for PlannedTrim { id, retention, read, mark, needs_sample } in trims {
             let is_valid = tables.streams.latest(id).is_some_and(|row| row.retention() == retention)
                 && (read == 0 || tables.stream_cursors.latest().slowest(id) >= read);
             // On a full disk, trim only the stream that pins the oldest part of the log; no other
@@ -104,6 +151,8 @@ impl StreamQueue {
             if is_valid && (!draft.uses_reserve || is_worth_it) {
                 self.planned_on_full_disk += usize::from(draft.uses_reserve);
                 commands.push(StreamCommand::Advance { id, mark });
+                let sample = || StreamCommand::Read { id, offset: tables.stream_cursors.latest().slowest(id) };
+                commands.extend(needs_sample.then(sample));
             }
         }
         if commands.is_empty() {
@@ -116,15 +165,15 @@ impl StreamQueue {
 
 impl Queue for StreamQueue {
     fn len(&self) -> usize {
-        self.waiting.len() + self.planned.len()
+        self.waiting.len() + self.planned.len() + self.topics.len()
     }
 
     fn drain(&mut self) -> Vec<RequestId> {
-        [self.waiting.drain(), self.planned.drain()].concat()
+        [self.waiting.drain(), self.planned.drain(), self.topics.drain()].concat()
     }
 
     fn drain_without_room(&mut self) -> Vec<RequestId> {
-        self.waiting.drain_except(|(_, command)| command.frees_space())
+        [self.waiting.drain_except(|(_, command)| command.frees_space()), self.topics.drain()].concat()
     }
 
     fn draft(&mut self, leader: &mut Leader<'_>) -> Draft {
@@ -141,8 +190,8 @@ impl Queue for StreamQueue {
         }
         let mut commands = Vec::new();
         self.draft_planned(tables, &mut draft, &mut commands);
-        commands.extend(ended.iter().copied().map(StreamCommand::Drop));
-        let mut judge = Judge::new(streams, ended);
+        let mut judge = Judge::new(streams);
+        ended.into_iter().for_each(|id| judge.accept(topics::expire(streams, id, *time_ms), &mut commands));
         self.last_id = streams.last_id();
         // On a full disk, stream commands are logged in `Trim` entries. Allow none until all nodes
         // understand that.
@@ -170,7 +219,12 @@ impl Queue for StreamQueue {
                 _ => draft.replies.push((request, Answer::StreamChanged)),
             }
             self.requested_on_full_disk += usize::from(draft.uses_reserve);
-            commands.push(command);
+            judge.accept(command, &mut commands);
+        }
+        if ctx.config.state_machine {
+            draft.judged.extend(self.topics.drain().into_iter().map(|request| (request, Err(embedded()))));
+        } else if !draft.uses_reserve {
+            self.draft_topics(&mut judge, &mut draft, &mut commands);
         }
         draft.body = (!commands.is_empty()).then(|| encode_commands(&commands));
         draft
@@ -203,6 +257,8 @@ struct Judge<'a> {
     streams: &'a Streams,
     gone: HashSet<u64>,
     closed: HashSet<u64>,
+    /// The names of the streams that this log entry creates or changes.
+    changed: HashSet<String>,
     /// Upper bound of the number of streams that this log entry creates.
     count: usize,
     growth: usize,
@@ -211,10 +267,76 @@ struct Judge<'a> {
 }
 
 impl Judge<'_> {
-    fn new(streams: &Streams, ended: Vec<u64>) -> Judge<'_> {
-        let (gone, closed) = (ended.into_iter().collect(), HashSet::new());
-        let (count_by_owner, growth_by_owner) = Default::default();
-        Judge { streams, gone, closed, count: 0, growth: 0, count_by_owner, growth_by_owner }
+    fn new(streams: &Streams) -> Judge<'_> {
+        let (gone, closed, changed, count_by_owner, growth_by_owner) = Default::default();
+        Judge { streams, gone, closed, changed, count: 0, growth: 0, count_by_owner, growth_by_owner }
+    }
+
+    /// Adds a valid command to the entry, with those that it implies for a topic's partitions.
+    fn accept(&mut self, command: StreamCommand, commands: &mut Vec<StreamCommand>) {
+        let implied = topics::for_partitions(self.streams, &command);
+        for command in std::iter::once(command).chain(implied) {
+            match &command {
+                StreamCommand::Create(new) => drop(self.changed.insert(new.name.clone())),
+                StreamCommand::Drop(id) => drop(self.gone.insert(*id)),
+                StreamCommand::Close { id, .. } | StreamCommand::Set { id, .. } => {
+                    self.changed.extend(self.streams.latest(*id).map(|stream| stream.info.name.clone()));
+                }
+                _ => {}
+            }
+            commands.push(command);
+        }
+    }
+
+    /// The answer to a request to create `name`, if such a stream exists.
+    fn existing(&self, name: &str) -> Result<Option<Answer>, Rejection> {
+        match self.streams.latest_named(name) {
+            Some(found) if found.info.is_dropped => Err(kept()),
+            Some(found) if !self.gone.contains(&found.info.id) => {
+                Ok(Some(Answer::StreamOpened { id: found.info.id, is_new: false }))
+            }
+            _ => Ok(None),
+        }
+    }
+
+    /// Validates a request about a topic, and adds its commands to the entry.
+    fn topic(
+        &mut self,
+        by: &Submitter,
+        command: TopicCommand,
+        entry: &mut Vec<StreamCommand>,
+    ) -> Result<(), Rejection> {
+        let commands = match command {
+            TopicCommand::Create(new, ..) if self.streams.latest_named(&new.name).is_some() => {
+                return Err(busy("topics"));
+            }
+            TopicCommand::Create(new, partitions, settings) => {
+                topics::create(self.streams, new, Topic { partitions, settings })?
+            }
+            TopicCommand::Change(change) => topics::change(self.streams, self.find(change.id)?, change)?,
+        };
+        let (mut names, mut count, mut bytes) = (Vec::new(), 0, 0);
+        for command in &commands {
+            match command {
+                StreamCommand::Create(new) => {
+                    names.push(new.name.clone());
+                    (count, bytes) = (count + 1, bytes + COMMAND_BYTES_MAX);
+                }
+                StreamCommand::Topic(name, topic) => {
+                    names.push(name.clone());
+                    bytes += topic.cost();
+                }
+                _ => {}
+            }
+        }
+        // The checks above do not see the earlier commands of this entry. The client retries.
+        if names.iter().any(|name| self.changed.contains(name)) {
+            return Err(busy("topics"));
+        }
+        self.grow(by, count, bytes)?;
+        self.changed.extend(names);
+        entry.extend(commands);
+        Ok(())
     }
 
     fn find(&self, id: u64) -> Result<&Stream, Rejection> {
@@ -249,11 +371,8 @@ impl Judge<'_> {
     fn judge(&mut self, by: &Submitter, command: &StreamCommand) -> Result<Option<Answer>, Rejection> {
         match command {
             StreamCommand::Create(NewStream { name, source, .. }) => {
-                let found = self.streams.latest_named(name);
-                match found.filter(|found| found.info.is_dropped || !self.gone.contains(&found.info.id)) {
-                    Some(found) if found.info.is_dropped => return Err(kept()),
-                    Some(found) => return Ok(Some(Answer::StreamOpened { id: found.info.id, is_new: false })),
-                    None => {}
+                if let Some(answer) = self.existing(name)? {
+                    return Ok(Some(answer));
                 }
                 if let Some(source) = source {
                     let parent = self.find(source.id)?;
@@ -271,6 +390,7 @@ impl Judge<'_> {
             }
             StreamCommand::Close { id, producer } => {
                 let found = self.find(*id)?;
+                topics::check_whole(self.streams, found)?;
                 if found.info.is_closed && producer.is_none() {
                     return Ok(Some(Answer::StreamChanged));
                 }
@@ -285,6 +405,10 @@ impl Judge<'_> {
                     self.grow(by, 0, COMMAND_BYTES_MAX)?;
                 }
             }
+            StreamCommand::Drop(id)
+            | StreamCommand::Set { id, changes: StreamChanges { ttl_seconds: Some(_), .. } } => {
+                topics::check_whole(self.streams, self.find(*id)?)?;
+            }
             StreamCommand::Touch(id) | StreamCommand::Set { id, .. } => drop(self.find(*id)?),
             StreamCommand::Trim { id, before } => {
                 let found = self.find(*id)?;
@@ -296,10 +420,11 @@ impl Judge<'_> {
                 }
             }
             // These commands are internal to the leader; a client must not send them.
-            StreamCommand::Exclude(_) | StreamCommand::Advance { .. } => return Err(malformed()),
-            StreamCommand::Drop(id) => {
-                self.find(*id)?;
-                self.gone.insert(*id);
+            StreamCommand::Exclude(_)
+            | StreamCommand::Advance { .. }
+            | StreamCommand::Read { .. }
+            | StreamCommand::Topic(..) => {
+                return Err(malformed());
             }
         }
         Ok(None)
@@ -318,7 +443,10 @@ fn is_valid(command: &StreamCommand) -> bool {
         StreamCommand::Drop(_) | StreamCommand::Touch(_) | StreamCommand::Set { .. } | StreamCommand::Trim { .. } => {
             true
         }
-        StreamCommand::Exclude(_) | StreamCommand::Advance { .. } => false,
+        StreamCommand::Exclude(_)
+        | StreamCommand::Advance { .. }
+        | StreamCommand::Read { .. }
+        | StreamCommand::Topic(..) => false,
     }
 }
 
@@ -364,7 +492,7 @@ mod tests {
         let spec = HeaderSpec { kind: Kind::Cursor, term: 1, index: 1, base_offset: 0, count: 0, timestamp_ms: 1 };
         let (crc, mut streams) = (body.crc(), Streams::default());
         streams.note(&Frame::seal(spec, Chain::START, body, crc)).expect("well formed");
-        let judge = |by: &Submitter| Judge::new(&streams, Vec::new()).judge(by, &create(STREAMS_MAX));
+        let judge = |by: &Submitter| Judge::new(&streams).judge(by, &create(STREAMS_MAX));
         let refused = format!("{:?}", judge(&greedy));
         assert!(refused.contains("greedy has used up its share of 6250 streams"), "{refused}");
         assert_eq!((judge(&modest), judge(&"admin".into())), (Ok(None), Ok(None)));

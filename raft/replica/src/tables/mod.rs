@@ -6,9 +6,11 @@
 //!
 //! In a checkpoint, the tables follow the sessions as tagged sections: `snapshot/FORMAT.md`.
 
+pub mod consumer_groups;
 pub mod cursors;
 pub mod keys;
 pub mod locks;
+pub mod producers;
 pub mod retention;
 pub mod snapshot_catalogue;
 pub mod snapshot_files;
@@ -29,6 +31,7 @@ use crate::codec::Fields;
 use cursors::Cursors;
 use keys::Keys;
 use locks::Locks;
+use producers::Producers;
 use snapshot_catalogue::SnapshotCatalogue;
 use stream_cursors::StreamCursors;
 use streams::Streams;
@@ -46,11 +49,12 @@ pub(crate) struct Tables {
     pub(crate) locks: Replicated<Locks>,
     pub(crate) streams: Streams,
     pub(crate) stream_cursors: Replicated<StreamCursors>,
+    pub(crate) producers: Replicated<Producers>,
 }
 
 impl Tables {
     /// All tables, in the order of their sections in a checkpoint.
-    fn all(&self) -> [&dyn LogTable; 8] {
+    fn all(&self) -> [&dyn LogTable; 9] {
         [
             &self.trims,
             &self.cursors,
@@ -60,10 +64,11 @@ impl Tables {
             &self.locks,
             &self.streams,
             &self.stream_cursors,
+            &self.producers,
         ]
     }
 
-    fn all_mut(&mut self) -> [&mut dyn LogTable; 8] {
+    fn all_mut(&mut self) -> [&mut dyn LogTable; 9] {
         [
             &mut self.trims,
             &mut self.cursors,
@@ -73,6 +78,7 @@ impl Tables {
             &mut self.locks,
             &mut self.streams,
             &mut self.stream_cursors,
+            &mut self.producers,
         ]
     }
 
@@ -167,7 +173,7 @@ mod tests {
         const VARINT: usize = 10;
         // Beyond its counted size, a stream has an owner, a front, and a place for each bit of its
         // number of appends.
-        let uncounted = 4 + 17 + 6 * VARINT + 40 * 8;
+        let uncounted = 4 + 17 + 6 * VARINT + stream_front::SAMPLES_MAX * 16 + 40 * 8;
         let largest = [
             sessions::SESSIONS_MAX * 64 + sessions::RESULTS_MAX * (1 + 6 * VARINT),
             idempotency_keys::KEYS_MAX * (16 + 5 * VARINT),
@@ -177,6 +183,7 @@ mod tests {
             keys::TOTAL_BYTES_MAX,
             locks::LOCKS_BYTES_MAX,
             stream_cursors::STREAM_CURSORS_BYTES_MAX,
+            producers::PRODUCERS_BYTES_MAX,
             streams::STREAMS_BYTES_MAX + streams::STREAMS_MAX * uncounted,
         ];
         // The trims are in the checkpoint's header; sessions and idempotency keys are no tables.

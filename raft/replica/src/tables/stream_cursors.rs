@@ -12,7 +12,8 @@ use graven_net::protocol::work::{Finished, Report, Terms};
 use graven_net::wire;
 use serde::{Deserialize, Serialize};
 
-use super::stream_entry::{StreamCommand, changes_streams, commands_of};
+use super::consumer_groups::{self, ConsumerGroup, ConsumerGroups, GroupBatch, GroupChange, GroupCommand};
+use super::stream_entry::{changes_streams, dropped_by};
 use super::table::Table;
 use super::work_queue::{Clock, WorkQueue};
 use crate::codec::Fields;
@@ -167,8 +168,15 @@ impl Batch {
     }
 }
 
+impl GroupBatch {
+    pub(crate) fn encode(&self) -> Option<Vec<u8>> {
+        let version = consumer_groups::ENTRY_VERSION.to_le_bytes();
+        Some([&version[..], &wire::encode::<DECODED_BYTES_MAX>(self).ok()?].concat())
+    }
+}
+
 pub(crate) fn changes_stream_cursors(body: &[u8]) -> bool {
-    body.starts_with(&ENTRY_VERSION.to_le_bytes())
+    [ENTRY_VERSION, consumer_groups::ENTRY_VERSION].iter().any(|version| body.starts_with(&version.to_le_bytes()))
 }
 
 /// The cursors of all streams, as of one log entry.
@@ -177,11 +185,12 @@ pub struct StreamCursors {
     rows: BTreeMap<CursorKey, WorkQueue>,
     /// The last id assigned to a worker's lease or to a dead letter. Both draw from this counter.
     pub(crate) counter: u64,
-    /// Upper bound of the size of all cursors in a checkpoint.
+    /// Upper bound of the size of all cursors and groups in a checkpoint.
     pub(crate) bytes: usize,
     pub(crate) usage: Usage,
     /// The cursors with records that wait to be moved to the dead letters.
     failing: BTreeSet<CursorKey>,
+    groups: ConsumerGroups,
 }
 
 impl StreamCursors {
@@ -207,9 +216,72 @@ impl StreamCursors {
         self.failing.iter()
     }
 
-    /// The offset of the slowest cursor of a stream; 0 if the stream has no cursors.
+    /// Kafka's consumer groups, whose committed offsets are cursors in this table.
+    #[must_use]
+    pub fn groups(&self) -> &ConsumerGroups {
+        &self.groups
+    }
+
+    /// The offset of the slowest cursor of a stream; 0 if the stream has no cursors. Those of
+    /// consumer groups without members do not count.
     pub(crate) fn slowest(&self, stream: u64) -> u64 {
-        self.of_stream(stream, "").map(|(_, row)| row.offset()).min().unwrap_or(0)
+        let cursors = self.of_stream(stream, "").filter(|(name, _)| !self.groups.is_abandoned(stream, name));
+        cursors.map(|(_, row)| row.offset()).min().unwrap_or(0)
+    }
+
+    fn change_group(&mut self, GroupCommand { name, change, owner }: &GroupCommand, time_ms: u64) {
+        let mut group = self.remove_group(name).unwrap_or(ConsumerGroup { owner: *owner, ..ConsumerGroup::default() });
+        let mut forgotten = Vec::new();
+        match change {
+            GroupChange::Members(protocol_type, members) => {
+                (group.protocol_type, group.members) = (protocol_type.clone(), members.clone());
+            }
+            GroupChange::Commit(offsets) => {
+                for (stream, committed) in offsets {
+                    let key = (*stream, name.clone());
+                    let mut row = self.remove(&key).unwrap_or(WorkQueue { owner: *owner, ..WorkQueue::default() });
+                    if row.offset() != committed.cursor || row.moved_ms == 0 {
+                        row.set(committed.cursor);
+                        row.moved_ms = time_ms;
+                    }
+                    self.insert(key, row);
+                    group.offsets.insert(*stream, committed.clone());
+                }
+            }
+            GroupChange::Forget(streams) => forgotten.clone_from(streams),
+            GroupChange::Delete => forgotten.extend(group.offsets.keys()),
+        }
+        for stream in forgotten {
+            // A cursor that a work queue has taken over stays.
+            let key = (stream, name.clone());
+            if group.offsets.remove(&stream).is_some() && self.get(&key).is_some_and(|row| !row.has_workers) {
+                self.remove(&key);
+            }
+        }
+        if *change != GroupChange::Delete {
+            self.insert_group(name.clone(), ConsumerGroup { used_ms: time_ms, ..group });
+        }
+    }
+
+    /// Deletes what a group has committed with a cursor that is gone.
+    fn forget_commit(&mut self, (stream, name): &CursorKey) {
+        if let Some(mut group) = self.remove_group(name) {
+            group.offsets.remove(stream);
+            self.insert_group(name.clone(), group);
+        }
+    }
+
+    fn remove_group(&mut self, name: &str) -> Option<ConsumerGroup> {
+        let group = self.groups.remove(name)?;
+        self.bytes -= group.cost(name);
+        self.usage.remove(group.owner, group.cost(name));
+        Some(group)
+    }
+
+    fn insert_group(&mut self, name: String, group: ConsumerGroup) {
+        self.bytes += group.cost(&name);
+        self.usage.add(group.owner, group.cost(&name));
+        self.groups.insert(name, group);
     }
 
     fn remove(&mut self, key: &CursorKey) -> Option<WorkQueue> {
@@ -234,6 +306,7 @@ impl StreamCursors {
 #[derive(Debug)]
 pub(crate) enum CursorEntry {
     Batch(Batch),
+    Groups(GroupBatch),
     /// The ids of dropped streams, whose cursors must be deleted.
     Dropped(Vec<u64>),
 }
@@ -252,11 +325,14 @@ impl Table for StreamCursors {
     }
 
     fn command(frame: &Frame) -> Option<CursorEntry> {
-        if let Some(commands) = commands_of(frame).ok()? {
-            let dropped = |command| if let StreamCommand::Drop(id) = command { Some(id) } else { None };
-            return Some(CursorEntry::Dropped(commands.into_iter().filter_map(dropped).collect()));
+        let body = frame.body().concat();
+        match body.split_first_chunk::<4>().map(|(version, rest)| (u32::from_le_bytes(*version), rest))? {
+            (ENTRY_VERSION, rest) => wire::decode::<DECODED_BYTES_MAX, _>(rest).ok().map(CursorEntry::Batch),
+            (consumer_groups::ENTRY_VERSION, rest) => {
+                wire::decode::<DECODED_BYTES_MAX, _>(rest).ok().map(CursorEntry::Groups)
+            }
+            _ => dropped_by(frame).map(CursorEntry::Dropped),
         }
-        wire::decode::<DECODED_BYTES_MAX, Batch>(frame.body().concat().get(4..)?).ok().map(CursorEntry::Batch)
     }
 
     fn apply(&mut self, entry: &CursorEntry) {
@@ -266,7 +342,11 @@ impl Table for StreamCursors {
                     |id: &u64| self.of_stream(*id, "").map(|(name, _)| (*id, name.to_owned())).collect::<Vec<_>>();
                 for key in streams.iter().flat_map(keys).collect::<Vec<_>>() {
                     self.remove(&key);
+                    self.forget_commit(&key);
                 }
+            }
+            CursorEntry::Groups(GroupBatch { time_ms, commands }) => {
+                commands.iter().for_each(|command| self.change_group(command, *time_ms));
             }
             CursorEntry::Batch(Batch { time_ms, commands }) => {
                 // Remove each cursor from the table once, run all its commands, and reinsert it.
@@ -277,7 +357,10 @@ impl Table for StreamCursors {
                     command.run(row, &mut Clock { now_ms: *time_ms, counter: &mut self.counter });
                 }
                 for (key, row) in touched {
-                    row.into_iter().for_each(|row| self.insert(key.clone(), row));
+                    match row {
+                        Some(row) => self.insert(key.clone(), row),
+                        None => self.forget_commit(key),
+                    }
                 }
             }
         }
@@ -286,18 +369,29 @@ impl Table for StreamCursors {
     fn encode(&self) -> Option<Vec<u8>> {
         // Omit this checkpoint section while it is unused, so that older versions can read the
         // checkpoint.
-        let is_used = self.counter > 0 || !self.rows.is_empty();
-        is_used.then(|| wire::encode::<DECODED_BYTES_MAX>(&(self.counter, &self.rows)).expect("the table has a budget"))
+        let encoded = if !self.groups.rows.is_empty() {
+            wire::encode::<DECODED_BYTES_MAX>(&(self.counter, &self.rows, &self.groups.rows))
+        } else if self.counter > 0 || !self.rows.is_empty() {
+            wire::encode::<DECODED_BYTES_MAX>(&(self.counter, &self.rows))
+        } else {
+            return None;
+        };
+        Some(encoded.expect("the table has a budget"))
     }
 
     fn decode(from: &mut Fields<'_>) -> Option<StreamCursors> {
+        type Rows = Vec<(CursorKey, WorkQueue)>;
         let bytes = from.bytes(from.rest().len())?;
-        let (counter, rows) = wire::decode::<DECODED_BYTES_MAX, (u64, Vec<(CursorKey, WorkQueue)>)>(bytes).ok()?;
+        let without_groups =
+            || wire::decode::<DECODED_BYTES_MAX, (u64, Rows)>(bytes).map(|it| (it.0, it.1, BTreeMap::new()));
+        let (counter, rows, groups): (_, Rows, _) =
+            wire::decode::<DECODED_BYTES_MAX, _>(bytes).or_else(|_| without_groups()).ok()?;
         let mut table = StreamCursors { counter, ..StreamCursors::default() };
         if !rows.is_sorted_by(|one, next| one.0 < next.0) {
             return None;
         }
         rows.into_iter().for_each(|(key, row)| table.insert(key, row));
+        groups.into_iter().for_each(|(name, group)| table.insert_group(name, group));
         Some(table)
     }
 }

@@ -17,12 +17,16 @@
 //!    time to live (4).
 //! 8. Trim: id (8), first offset (8).
 //! 9. Advance: id (8), and the five fields of a [`Mark`] (8 each).
+//! 10. Read: id (8), the offset of the slowest cursor (8).
+//! 11. Topic: the name, the number of partitions (4), the number of settings (4), and the name and
+//!     value of each.
 //!
-//! Types 6 to 9 need feature level 7. Strings are prefixed with their length (2). A retention is
-//! its kind (1: 0 as the log, 1 forever, 2 by age, 3 until read), the age in milliseconds (8) and
-//! the size (8). Zero stands for an absent limit or time.
+//! Types 6 to 9 need feature level 7, the later ones level 8. Strings are prefixed with their
+//! length (2). A retention is its kind (1: 0 as the log, 1 forever, 2 by age, 3 until read, 4 after
+//! read), the age in milliseconds (8) and the size (8). Zero stands for an absent limit or time.
 
 use graven_frame::{Frame, FrameError, Kind};
+use graven_net::protocol::kafka::{PARTITIONS_MAX, Settings};
 use graven_net::protocol::stream_retention::{StreamChanges, StreamRetention};
 use graven_net::protocol::streams::{Producer, StreamAttributes, StreamSource, is_stream_name};
 
@@ -80,6 +84,40 @@ pub enum StreamCommand {
         id: u64,
         mark: Mark,
     },
+    /// Note that all cursors of the stream `id` have reached `offset`. Only leaders propose it.
+    Read {
+        id: u64,
+        offset: u64,
+    },
+    /// Set the partitions and settings of the named stream. Only leaders propose it, after the
+    /// commands that create the partitions.
+    Topic(String, Topic),
+}
+
+/// What a stream has as partition 0 of a topic.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Topic {
+    pub(crate) partitions: u32,
+    pub(crate) settings: Settings,
+}
+
+impl Topic {
+    /// The size of the encoding.
+    pub(crate) fn cost(&self) -> usize {
+        8 + self.settings.iter().map(|(name, value)| 4 + name.len() + value.len()).sum::<usize>()
+    }
+
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        out.extend(self.partitions.to_le_bytes());
+        out.extend((self.settings.len() as u32).to_le_bytes());
+        self.settings.iter().flat_map(|(name, value)| [name, value]).for_each(|text| put_text(text, out));
+    }
+
+    pub(super) fn decode(from: &mut Fields<'_>) -> Option<Topic> {
+        let partitions = from.u32().filter(|count| (1..=PARTITIONS_MAX).contains(count))?;
+        let settings = (0..from.u32()?).map(|_| Some((read_text(from)?, read_text(from)?))).collect::<Option<_>>()?;
+        Some(Topic { partitions, settings })
+    }
 }
 
 impl StreamCommand {
@@ -97,6 +135,11 @@ impl StreamCommand {
                 }
                 return;
             }
+            StreamCommand::Topic(name, topic) => {
+                out.push(11);
+                put_text(name, out);
+                return topic.encode(out);
+            }
             StreamCommand::Close { id, .. } => (2, id),
             StreamCommand::Drop(id) => (3, id),
             StreamCommand::Touch(id) => (4, id),
@@ -104,13 +147,16 @@ impl StreamCommand {
             StreamCommand::Set { id, .. } => (7, id),
             StreamCommand::Trim { id, .. } => (8, id),
             StreamCommand::Advance { id, .. } => (9, id),
+            StreamCommand::Read { id, .. } => (10, id),
         };
         out.push(what);
         out.extend(id.to_le_bytes());
         match self {
             StreamCommand::Close { producer, .. } => put_producer(producer.as_ref(), out),
             StreamCommand::Set { changes, .. } => put_changes(changes, out),
-            StreamCommand::Trim { before, .. } => out.extend(before.to_le_bytes()),
+            StreamCommand::Trim { before: offset, .. } | StreamCommand::Read { offset, .. } => {
+                out.extend(offset.to_le_bytes())
+            }
             StreamCommand::Advance { mark, .. } => out.extend(mark.numbers().into_iter().flat_map(u64::to_le_bytes)),
             _ => {}
         }
@@ -134,6 +180,8 @@ impl StreamCommand {
             7 => StreamCommand::Set { id: from.u64()?, changes: read_changes(from)? },
             8 => StreamCommand::Trim { id: from.u64()?, before: from.u64()? },
             9 => StreamCommand::Advance { id: from.u64()?, mark: Mark::read(|| from.u64())? },
+            10 => StreamCommand::Read { id: from.u64()?, offset: from.u64()? },
+            11 => StreamCommand::Topic(read_text(from)?, Topic::decode(from)?),
             _ => return None,
         })
     }
@@ -184,6 +232,12 @@ pub(super) fn commands_of(frame: &Frame) -> Result<Option<Vec<StreamCommand>>, F
         return Ok(None);
     }
     decode_commands(&body).map(Some).ok_or(FrameError::Malformed { what: "stream entry", at: 0 })
+}
+
+/// The ids of the streams that an entry drops; `None` if it is not a valid entry about streams.
+pub(super) fn dropped_by(frame: &Frame) -> Option<Vec<u64>> {
+    let dropped = |command| if let StreamCommand::Drop(id) = command { Some(id) } else { None };
+    Some(commands_of(frame).ok()??.into_iter().filter_map(dropped).collect())
 }
 
 fn put_changes(&StreamChanges { keep, keep_bytes, ttl_seconds }: &StreamChanges, out: &mut Vec<u8>) {

@@ -5,13 +5,14 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use graven_net::protocol::kafka::Settings;
 use graven_net::protocol::stream_retention::{StreamChanges, StreamRetention};
 use graven_net::protocol::streams::{Producer, StreamAttributes, StreamHead, StreamInfo, StreamSource, is_stream_name};
 
 use crate::codec::{Fields, put_varint};
 use crate::shares::Owner;
-use crate::tables::stream_entry::{put_text, read_text};
-use crate::tables::stream_front::{Front, Mark};
+use crate::tables::stream_entry::{Topic, put_text, read_text};
+use crate::tables::stream_front::{Front, Mark, Reading};
 
 /// Maximum number of producers of a stream. New ones are then refused; none is evicted.
 pub const PRODUCERS_MAX: usize = 1024;
@@ -68,10 +69,18 @@ struct Rare {
     /// The last ordering key given by an append. The next one must be greater.
     order: String,
     sources: Vec<Limit>,
+    /// Set in partition 0 of a topic that has more partitions, or settings.
+    topic: Option<Arc<Topic>>,
 }
 
-static UNUSED: Rare =
-    Rare { producers: None, producer_bytes: 0, closed_by: None, order: String::new(), sources: Vec::new() };
+static UNUSED: Rare = Rare {
+    producers: None,
+    producer_bytes: 0,
+    closed_by: None,
+    order: String::new(),
+    sources: Vec::new(),
+    topic: None,
+};
 
 impl Stream {
     pub(super) fn new(id: u64, name: &str, attributes: &StreamAttributes, is_closed: bool, now_ms: u64) -> Stream {
@@ -97,6 +106,33 @@ impl Stream {
     /// The streams that this one was forked from: its parent first, then the parent's ancestors.
     pub(crate) fn sources(&self) -> &[Limit] {
         &self.rare().sources
+    }
+
+    /// The number of partitions of the topic that this stream is partition 0 of; at least 1.
+    #[must_use]
+    pub fn partitions(&self) -> u32 {
+        self.rare().topic.as_ref().map_or(1, |topic| topic.partitions)
+    }
+
+    /// The settings that a Kafka client gave this stream's topic.
+    #[must_use]
+    pub fn settings(&self) -> &Settings {
+        static NONE: Settings = Settings::new();
+        self.rare().topic.as_ref().map_or(&NONE, |topic| &topic.settings)
+    }
+
+    pub(super) fn set_topic(&mut self, topic: &Topic) {
+        self.rare.get_or_insert_default().topic = Some(Arc::new(topic.clone()));
+    }
+
+    pub(crate) fn reading(&self, slowest: u64, time_ms: u64) -> Reading {
+        self.front.as_ref().map(|front| front.reading(slowest, time_ms)).unwrap_or_default()
+    }
+
+    pub(super) fn note_read(&mut self, slowest: u64, now_ms: u64) {
+        if let Some(front) = &mut self.front {
+            front.note_read(slowest, now_ms);
+        }
     }
 
     /// The first offset that no trim of this stream has removed. A trim of the whole log may have
@@ -134,7 +170,7 @@ impl Stream {
 
     pub(super) fn set_retention(&mut self, retention: StreamRetention) {
         if retention != self.retention() {
-            self.front.get_or_insert_default().retention = retention;
+            self.front.get_or_insert_default().set_retention(retention);
         }
     }
 
@@ -218,7 +254,7 @@ impl Stream {
         self.info.next_offset += u64::from(count);
         self.info.bytes += bytes as u64;
         self.info.used_ms = now_ms;
-        self.take(head.producer.as_ref(), head.closes);
+        self.take(head.named_producer(), head.closes);
         if !head.order.is_empty() {
             self.rare.get_or_insert_default().order.clone_from(&head.order);
         }
@@ -262,7 +298,8 @@ impl Stream {
         let (info, Rare { order, sources, producer_bytes, closed_by, .. }) = (&self.info, self.rare());
         let texts = info.name.len() + info.attributes.content_type.len() + order.len();
         let closer = closed_by.as_ref().map_or(0, |by| by.id.len() + PRODUCER_BYTES);
-        ROW_BYTES + texts + producer_bytes + closer + LIMIT_BYTES * sources.len()
+        let topic = self.rare().topic.as_deref().map_or(0, Topic::cost);
+        ROW_BYTES + topic + texts + producer_bytes + closer + LIMIT_BYTES * sources.len()
     }
 
     /// Bytes that an append with the header `head` would add to this stream's size in a checkpoint.
@@ -271,13 +308,13 @@ impl Stream {
             let is_new = self.producer(&producer.id).is_none();
             (producer.id.len() + PRODUCER_BYTES) * (usize::from(is_new) + usize::from(head.closes))
         };
-        head.order.len().saturating_sub(self.rare().order.len()) + head.producer.as_ref().map_or(0, producer)
+        head.order.len().saturating_sub(self.rare().order.len()) + head.named_producer().map_or(0, producer)
     }
 
     /// Encodes the stream for a checkpoint; see `snapshot/FORMAT.md`.
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         let Stream { info, groups, places, owner, forks, front, .. } = self;
-        let Rare { producers, closed_by, order, sources, .. } = self.rare();
+        let Rare { producers, closed_by, order, sources, topic, .. } = self.rare();
         put_text(&info.name, out);
         put_text(&info.attributes.content_type, out);
         put_text(order, out);
@@ -288,6 +325,7 @@ impl Stream {
             info.source.is_some(),
             owner.is_some(),
             front.is_some(),
+            topic.is_some(),
         ];
         out.push(flags.iter().rev().fold(0, |flags, flag| flags << 1 | u8::from(*flag)));
         let (ttl, expires) = (info.attributes.ttl_seconds.unwrap_or(0), info.attributes.expires_ms.unwrap_or(0));
@@ -324,14 +362,17 @@ impl Stream {
         if let Some(front) = front {
             front.encode(out);
         }
+        if let Some(topic) = topic {
+            topic.encode(out);
+        }
     }
 
     pub(super) fn decode(from: &mut Fields<'_>) -> Option<Stream> {
         let name = read_text(from).filter(|name| is_stream_name(name))?;
         let (content_type, order) = (read_text(from)?, read_text(from)?);
-        let [flags @ 0..64] = *from.bytes(1)?.first_chunk::<1>()? else { return None };
-        let [is_closed, is_dropped, has_closer, is_fork, has_owner, has_front] =
-            [1, 2, 4, 8, 16, 32].map(|flag| flags & flag > 0);
+        let [flags @ 0..128] = *from.bytes(1)?.first_chunk::<1>()? else { return None };
+        let [is_closed, is_dropped, has_closer, is_fork, has_owner, has_front, has_topic] =
+            [1, 2, 4, 8, 16, 32, 64].map(|flag| flags & flag > 0);
         let (id, next_offset, bytes) = (from.varint_u64()?, from.varint_u64()?, from.varint_u64()?);
         let (used_ms, ttl, expires) = (from.varint_u64()?, from.varint_u64()?, from.varint_u64()?);
         let (forks, groups) = (u32::try_from(from.varint_u64()?).ok()?, from.varint_u64()?);
@@ -368,9 +409,11 @@ impl Stream {
         let closed_by = closer.map(|(id, (epoch, sequence))| Producer { id, epoch, sequence });
         let producers = (!producers.is_empty()).then(|| Arc::new(producers));
         let name = info.name.as_str().into();
-        let rare = Some(Rare { producers, producer_bytes, closed_by, order, sources }).filter(|rare| *rare != UNUSED);
         let owner = if has_owner { Owner::decode(from)? } else { Owner::default() };
         let front = if has_front { Some(Box::new(Front::decode(from, next_offset)?)) } else { None };
+        let topic = if has_topic { Some(Arc::new(Topic::decode(from)?)) } else { None };
+        let rare =
+            Some(Rare { producers, producer_bytes, closed_by, order, sources, topic }).filter(|it| *it != UNUSED);
         Some(Stream { name, info, groups, places, owner, forks, rare: rare.map(Box::new), front })
     }
 
@@ -381,10 +424,10 @@ impl Stream {
     pub fn judge(&self, head: &StreamHead) -> Result<(), StreamRefusal> {
         if self.info.is_closed {
             let last = |producer: &Producer| self.producer(&producer.id).filter(|(epoch, _)| *epoch == producer.epoch);
-            let repeated = head.producer.as_ref().and_then(|it| last(it).filter(|(_, last)| it.sequence <= *last));
+            let repeated = head.named_producer().and_then(|it| last(it).filter(|(_, last)| it.sequence <= *last));
             return Err(repeated.map_or(StreamRefusal::Closed, |(_, sequence)| StreamRefusal::Repeated { sequence }));
         }
-        if let Some(producer) = &head.producer {
+        if let Some(producer) = head.named_producer() {
             let known = self.producer(&producer.id);
             match known {
                 Some((epoch, _)) if producer.epoch < epoch => return Err(StreamRefusal::OldEpoch { epoch }),

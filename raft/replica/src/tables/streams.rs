@@ -18,6 +18,7 @@ use std::sync::Arc;
 
 use crate::tables::stream_cursors::StreamCursors;
 use graven_frame::{Frame, FrameError, GROUP_HEADER_BYTES, Group, Kind, RECORD_HEADER_BYTES};
+use graven_net::protocol::kafka::partition_name;
 use graven_net::protocol::stream_retention::Keep;
 use graven_net::protocol::streams::{STREAM_BIT, STREAM_TEXT_BYTES_MAX, STREAMS_LEVEL, StreamHead, is_of_stream};
 use graven_net::protocol::{ErrorCode, Failure};
@@ -29,7 +30,7 @@ use crate::shares::{Capacity, Usage};
 use crate::tables::keys::lifted_revision;
 use crate::tables::locks::Locks;
 use crate::tables::stream_entry::commands_of;
-pub use crate::tables::stream_entry::{NewStream, StreamCommand, encode_excluded};
+pub use crate::tables::stream_entry::{NewStream, StreamCommand, Topic, encode_excluded};
 pub(crate) use crate::tables::stream_entry::{changes_streams, encode_commands, excluded_ms};
 pub use crate::tables::stream_row::{Limit, PRODUCERS_MAX, SOURCES_MAX, Stream, StreamRefusal};
 use crate::tables::table::LogTable;
@@ -136,7 +137,9 @@ impl Summary {
         reorder(&mut self.ending, Stream::end_ms);
         reorder(&mut self.due, Stream::due_ms);
         reorder(&mut self.pins, Stream::pin);
-        reorder(&mut self.until_read, |row| (row.retention().keep == Keep::UntilRead).then(|| row.first_offset()));
+        reorder(&mut self.until_read, |row| {
+            matches!(row.retention().keep, Keep::UntilRead | Keep::AfterRead(_)).then(|| row.first_offset())
+        });
     }
 }
 
@@ -205,6 +208,13 @@ impl Streams {
         self.visible.by_id.get(&id)
     }
 
+    /// The stream of a partition of `topic`, in the committed state.
+    #[must_use]
+    pub fn partition(&self, topic: &Stream, partition: u32) -> Option<&Arc<Stream>> {
+        let exists = !topic.info.is_dropped && partition < topic.partitions();
+        self.named(&partition_name(&topic.info.name, partition)).filter(|_| exists)
+    }
+
     /// The offset ranges of stream `id` that must stay in the log, because the stream or one of its
     /// forks can still return them. For a stream whose creation is not committed yet, that is
     /// everything.
@@ -248,7 +258,10 @@ impl Streams {
         most: usize,
     ) -> Vec<Arc<Stream>> {
         let Summary { due, pins, until_read, .. } = &self.summary;
-        let read = until_read.iter().filter(|(first, id)| cursors.slowest(*id) > *first);
+        let read = until_read.iter().filter(|(first, id)| {
+            let reading = self.latest(*id).map(|row| row.reading(cursors.slowest(*id), time_ms)).unwrap_or_default();
+            reading.floor > *first || reading.needs_sample
+        });
         let ids = due.range(..=(time_ms, u64::MAX)).chain(pins.range(..=(log_first, u64::MAX))).chain(read);
         // Trims are planned from committed state, so skip a stream whose last trim is still
         // uncommitted.
@@ -429,6 +442,12 @@ impl Streams {
             StreamCommand::Set { id, changes } => self.update(index, *id, |row| row.change(changes, now_ms)),
             StreamCommand::Trim { id, before } => self.update(index, *id, |row| row.trim(*before)),
             StreamCommand::Advance { id, mark } => self.update(index, *id, |row| row.advance(*mark)),
+            StreamCommand::Read { id, offset } => self.update(index, *id, |row| row.note_read(*offset, now_ms)),
+            StreamCommand::Topic(name, topic) => {
+                if let Some(id) = self.latest_named(name).map(|row| row.info.id) {
+                    self.update(index, id, |row| row.set_topic(topic));
+                }
+            }
         }
     }
 
