@@ -5,6 +5,7 @@
 //! paths are relative to the file, so that a node's directory can be copied to its host as a whole.
 
 mod http;
+mod kafka;
 mod load;
 
 use std::fmt;
@@ -19,6 +20,7 @@ use serde::de::{self, Deserializer, Visitor};
 
 pub use self::http::HttpSection;
 use self::http::RawHttp;
+pub use self::kafka::KafkaSection;
 
 /// A validated configuration with all paths resolved.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -42,6 +44,7 @@ pub struct NodeConfig {
     pub log: LogSection,
     /// The settings of the HTTP port, from `listen.http` and `[http]`.
     pub http: HttpSection,
+    pub kafka: KafkaSection,
     /// The highest cluster feature level that this node supports. Not a key of the file: a program
     /// that embeds nodes lowers it to test clusters of mixed versions.
     #[doc(hidden)]
@@ -219,14 +222,16 @@ impl NodeConfig {
             }
         }
         let dir = file.parent().unwrap_or(Path::new("."));
+        let client =
+            advertised(raw.advertise.client, raw.listen.client).map_err(|why| fail("advertise.client", why))?;
+        let kafka = KafkaSection::new(raw.listen.kafka, raw.advertise.kafka, &client);
         let config = NodeConfig {
             file: file.to_owned(),
             name: raw.name,
             data_dir: dir.join(raw.data_dir),
             advertise: Advertise {
                 peer: advertised(raw.advertise.peer, raw.listen.peer).map_err(|why| fail("advertise.peer", why))?,
-                client: advertised(raw.advertise.client, raw.listen.client)
-                    .map_err(|why| fail("advertise.client", why))?,
+                client,
             },
             listen: Listen { peer: raw.listen.peer, client: raw.listen.client },
             tls: TlsFiles {
@@ -262,6 +267,7 @@ impl NodeConfig {
                 file: raw.log.file.map(|file| dir.join(file)),
             },
             http: raw.http.listening_on(raw.listen.http),
+            kafka,
             feature_level: graven_net::protocol::FEATURE_LEVEL,
             feature_level_wait: crate::replica::config::LEVEL_WAIT,
         };
@@ -322,6 +328,7 @@ impl NodeConfig {
             return Err(("listen.client", format!("is {}, the same as listen.peer", self.listen.client)));
         }
         self.http.check()?;
+        self.kafka.check(self.http.plain)?;
         if !LOG_LEVELS.contains(&self.log.level.as_str()) {
             return Err((
                 "log.level",
@@ -429,6 +436,7 @@ struct RawListen {
     peer: SocketAddr,
     client: SocketAddr,
     http: Option<SocketAddr>,
+    kafka: Option<SocketAddr>,
 }
 
 #[derive(Deserialize, Default)]
@@ -436,6 +444,7 @@ struct RawListen {
 struct RawAdvertise {
     peer: Option<String>,
     client: Option<String>,
+    kafka: Option<String>,
 }
 
 #[derive(Deserialize)]

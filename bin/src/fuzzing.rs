@@ -24,6 +24,12 @@ pub fn manifest(bytes: &[u8]) {
     }
 }
 
+/// Converts `bytes` as a batch of Kafka's protocol, with a valid length and checksum. Asserts that
+/// its records survive a fetch.
+pub fn kafka_batch(bytes: &[u8]) {
+    crate::node::kafka::batch::fuzz(bytes);
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;

@@ -34,7 +34,7 @@ pub(super) struct ClusterFiles {
     /// The directory of the cluster's files
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
-    /// A node and its address for peers; PORT+1 is for clients, PORT+2 for HTTP
+    /// A node and its address for peers; PORT+1 is for clients, PORT+2 for HTTP, PORT+3 for Kafka
     #[arg(long = "node", value_name = "NAME=HOST:PORT")]
     nodes: Vec<String>,
     /// A setting for every node's graven.toml, for example wal.segment_bytes=16M

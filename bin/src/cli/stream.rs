@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use graven_net::client::{Client, CursorInfo, Keep, StreamAttributes, StreamChanges, StreamDetails, StreamRetention};
+use graven_net::protocol::kafka::PARTITIONS_MAX;
 use serde::Serialize;
 use serde_json::json;
 
@@ -47,12 +48,15 @@ enum Action {
         /// Drop it at this time, as in 2027-01-31T12:00:00Z
         #[arg(long, value_name = "TIME", value_parser = parse_time)]
         expires: Option<u64>,
+        /// Also create NAME/1 to NAME/N-1, which Kafka's clients see as partitions of one topic
+        #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=PARTITIONS_MAX.into()))]
+        partitions: u32,
         #[command(flatten)]
         retention: Retention,
     },
     /// Change the retention or the time to live of a stream
     #[command(
-        group = clap::ArgGroup::new("change").args(["keep", "keep_bytes", "ttl"]).multiple(true).required(true),
+        group = clap::ArgGroup::new("change").args(["keep", "keep_read", "keep_bytes", "ttl"]).multiple(true).required(true),
         after_help = "Example: graven stream set clicks --keep 1d --keep-bytes 10G\n\nRecords beyond the new limits are deleted within seconds."
     )]
     Set {
@@ -98,6 +102,20 @@ struct Retention {
     /// Keep the newest records up to this size, or `all`
     #[arg(long, value_name = "SIZE", value_parser = parse_keep_bytes)]
     keep_bytes: Option<KeepBytes>,
+    /// Keep records for this time after all cursors have passed them; implies `--keep until-read`
+    #[arg(long, value_name = "AGE", value_parser = parse_duration)]
+    keep_read: Option<Duration>,
+}
+
+impl Retention {
+    fn keep(&self) -> CliResult<Option<Keep>> {
+        match (self.keep, self.keep_read) {
+            (keep, None) => Ok(keep),
+            (None | Some(Keep::UntilRead), Some(Duration::ZERO)) => Ok(Some(Keep::UntilRead)),
+            (None | Some(Keep::UntilRead), Some(age)) => Ok(Some(Keep::AfterRead(age))),
+            (Some(_), Some(_)) => Err(Failure::usage("--keep-read goes only with --keep until-read")),
+        }
+    }
 }
 
 /// Parses the time without use after which a stream is dropped. Returns seconds.
@@ -118,6 +136,7 @@ struct JsonDetails<'a> {
     /// The retention by age, in the syntax of the option `--keep`.
     keep: String,
     keep_ms: Option<u64>,
+    keep_read_ms: Option<u64>,
     keep_bytes: Option<u64>,
     cursors: &'a [CursorInfo],
 }
@@ -125,12 +144,13 @@ struct JsonDetails<'a> {
 impl JsonDetails<'_> {
     fn of<'a>(details: &'a StreamDetails, cursors: &'a [CursorInfo]) -> JsonDetails<'a> {
         let StreamRetention { keep, keep_bytes } = details.retention;
+        let keep_read_ms = if let Keep::AfterRead(age) = keep { u64::try_from(age.as_millis()).ok() } else { None };
         let (keep, keep_ms) = match keep {
             Keep::For(age) => {
                 let ms = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
                 (exact_age(ms), Some(ms))
             }
-            Keep::UntilRead => ("until-read".to_owned(), None),
+            Keep::UntilRead | Keep::AfterRead(_) => ("until-read".to_owned(), None),
             Keep::AsLog if keep_bytes.is_none() => ("log".to_owned(), None),
             _ => ("forever".to_owned(), None),
         };
@@ -139,6 +159,7 @@ impl JsonDetails<'_> {
             first_offset: details.first_offset,
             keep,
             keep_ms,
+            keep_read_ms,
             keep_bytes,
             cursors,
         }
@@ -146,7 +167,8 @@ impl JsonDetails<'_> {
 
     fn table(&self) -> String {
         let size = self.keep_bytes.map_or_else(|| "all".to_owned(), out::human_size);
-        let row = [&row(&self.stream)[..], &[self.first_offset.to_string(), self.keep.clone(), size]].concat();
+        let keep = self.keep_read_ms.map_or_else(|| self.keep.clone(), |ms| format!("until-read + {}", exact_age(ms)));
+        let row = [&row(&self.stream)[..], &[self.first_offset.to_string(), keep, size]].concat();
         out::table(&[&HEADINGS[..], &["first_offset", "keep", "keep_bytes"]].concat(), 1..3, [row])
             + &if self.cursors.is_empty() { String::new() } else { format!("\n{}", super::cursor::table(self.cursors)) }
     }
@@ -184,19 +206,24 @@ impl Action {
                     out::table(&HEADINGS, 1..3, values.iter().map(row))
                 })
             }
-            Action::Create { name, content_type, ttl, expires, retention: Retention { keep, keep_bytes } } => {
+            Action::Create { name, content_type, ttl, expires, partitions, retention } => {
                 let attributes =
                     StreamAttributes { content_type: content_type.clone(), ttl_seconds: *ttl, expires_ms: *expires };
-                let retention =
-                    StreamRetention { keep: keep.unwrap_or_default(), keep_bytes: keep_bytes.and_then(|it| it.0) };
-                if !client.stream(name).create_with(attributes, retention).await? {
+                let (keep, keep_bytes) =
+                    (retention.keep()?.unwrap_or_default(), retention.keep_bytes.and_then(|it| it.0));
+                let (stream, retention) = (client.stream(name), StreamRetention { keep, keep_bytes });
+                let is_new = match partitions {
+                    1 => stream.create_with(attributes, retention).await?,
+                    _ => stream.create_partitioned(attributes, retention, *partitions).await?,
+                };
+                if !is_new {
                     return Err(Failure::new(ErrorCode::Conflict, format!("there is a stream {name:?} already")));
                 }
                 out::print_done(global, &json!({"name": name}), format_args!("{name:?} is created"))
             }
-            Action::Set { name, retention: Retention { keep, keep_bytes }, ttl } => {
-                let (keep_bytes, ttl_seconds) = (keep_bytes.map(|it| it.0), ttl.map(|it| it.0));
-                client.stream(name).set(StreamChanges { keep: *keep, keep_bytes, ttl_seconds }).await?;
+            Action::Set { name, retention, ttl } => {
+                let (keep_bytes, ttl_seconds) = (retention.keep_bytes.map(|it| it.0), ttl.map(|it| it.0));
+                client.stream(name).set(StreamChanges { keep: retention.keep()?, keep_bytes, ttl_seconds }).await?;
                 out::print_done(global, &json!({"name": name}), format_args!("{name:?} is changed"))
             }
             Action::Trim { name, before } => {

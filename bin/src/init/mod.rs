@@ -33,7 +33,8 @@ pub struct NewNode {
     pub name: String,
     /// Host name or address at which other hosts reach the node.
     pub host: String,
-    /// The port for traffic between nodes. Clients use `port + 1`, and HTTP uses `port + 2`.
+    /// The port for traffic between nodes. Clients use `port + 1`, HTTP `port + 2` and Kafka `port
+    /// + 3`.
     pub port: u16,
 }
 
@@ -428,7 +429,10 @@ impl NewNode {
             ("tls.certificate", "node.crt".into()),
             ("tls.key", "node.key".into()),
         ];
-        let own = own.map(|(key, value)| Setting { key: key.to_owned(), value });
+        // Kafka's TCP port cannot collide with the next node's port for peers, which is UDP.
+        let kafka = self.port.checked_add(3).map(|port| ("listen.kafka", self.listen(port).into()));
+        let own: Vec<Setting> =
+            own.into_iter().chain(kafka).map(|(key, value)| Setting { key: key.to_owned(), value }).collect();
         let mut sections: Vec<(&str, Vec<(&str, &toml::Value)>)> = Vec::new();
         for setting in own.iter().chain(settings) {
             let (section, key) = setting.key.split_once('.').unwrap_or(("", &setting.key));

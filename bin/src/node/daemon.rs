@@ -20,6 +20,7 @@ use crate::node::context::NodeContext;
 use crate::node::disk_calls::with_timeout;
 use crate::node::errors::{Fatal, StartError};
 use crate::node::http::HttpServer;
+use crate::node::kafka::KafkaServer;
 use crate::node::metrics::{Counter, Metric};
 use crate::node::service;
 use crate::node::service_manager::ServiceManager;
@@ -133,7 +134,7 @@ async fn serve(
         () = signals.stopped() => return Ok(()),
         () = stdin_closed(), if options.exit_with_stdin => return Ok(()),
     };
-    let Started { mut threads, server, http } = started;
+    let Started { mut threads, server, http, kafka } = started;
     info!(
         peers = %threads.context.config.listen.peer,
         clients = %server.local_address(),
@@ -163,6 +164,9 @@ async fn serve(
     signs.abort();
     let in_order = async {
         threads.step_down().await;
+        if let Some(kafka) = kafka {
+            kafka.close().await;
+        }
         server.close().await;
         if let Some(http) = http {
             http.close().await;
@@ -179,6 +183,7 @@ struct Started {
     threads: NodeThreads,
     server: Server,
     http: Option<HttpServer>,
+    kafka: Option<KafkaServer>,
 }
 
 /// Starts the node; retries while the cause of a failure may go away by itself.
@@ -219,12 +224,12 @@ async fn start_once(config: NodeConfig, ready: Arc<Ready>) -> Result<Started, St
         Ok(http) => service::start_server(&threads.context).await.map(|server| (server, http)),
         Err(cause) => Err(cause),
     };
-    match started {
-        Ok((server, http)) => {
+    match started.and_then(|(server, http)| Ok((server, http, KafkaServer::start(&threads.context)?))) {
+        Ok((server, http, kafka)) => {
             if let Some(http) = &http {
                 http.serve(&threads.context);
             }
-            Ok(Started { threads, server, http })
+            Ok(Started { threads, server, http, kafka })
         }
         Err(cause) => {
             if tokio::time::timeout(STOP_MAX, threads.stop()).await.is_err() {

@@ -90,6 +90,13 @@ pub enum StartError {
         #[source]
         cause: std::io::Error,
     },
+    /// The address in `listen.kafka` cannot be bound.
+    #[error("cannot listen on {address} for Kafka: {cause}; change listen.kafka, or remove it to have no Kafka port")]
+    Kafka {
+        address: std::net::SocketAddr,
+        #[source]
+        cause: std::io::Error,
+    },
     /// The system refused a thread or a runtime.
     #[error("cannot start a thread: {0}")]
     Thread(#[source] std::io::Error),
@@ -101,7 +108,8 @@ impl StartError {
         match self {
             StartError::Peers(graven_net::peer::StartError::Bind { cause, .. })
             | StartError::Clients(graven_net::server::StartError::Bind { cause, .. })
-            | StartError::Http { cause, .. } => Some(cause),
+            | StartError::Http { cause, .. }
+            | StartError::Kafka { cause, .. } => Some(cause),
             _ => None,
         }
     }

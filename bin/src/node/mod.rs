@@ -13,6 +13,7 @@ mod embedded;
 mod errors;
 mod http;
 mod input;
+pub(crate) mod kafka;
 mod last_answer;
 mod log_front;
 mod log_place;

@@ -22,7 +22,7 @@ struct Followed {
 
 /// A subscription to the state of one stream, ended on drop.
 #[derive(Debug)]
-pub(super) struct Following {
+pub(crate) struct Following {
     id: u64,
     pub(super) stream: watch::Receiver<Seen>,
     all: Arc<StreamFollowers>,

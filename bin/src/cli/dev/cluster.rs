@@ -59,7 +59,8 @@ impl Cluster {
         let mut cluster = Cluster { home, nodes: Vec::new(), events, events_in };
         cluster.wait_for_earlier().await;
         let running: Vec<bool> = (0..cluster.home.record.nodes).map(|at| cluster.home.running(at).is_some()).collect();
-        cluster.home.record.check_ports(|at| !running[usize::from(at)], |at| cluster.home.http_port(at))?;
+        let tcp = |at| [cluster.home.http_port(at), cluster.home.kafka_port(at)].into_iter().flatten().collect();
+        cluster.home.record.check_ports(|at| !running[usize::from(at)], tcp)?;
         for at in 0..cluster.home.record.nodes {
             let node = if running[usize::from(at)] { NodeProcess::foreign(at) } else { cluster.spawn(at)? };
             cluster.nodes.push(node);

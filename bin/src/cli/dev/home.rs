@@ -229,6 +229,11 @@ impl Home {
         self.dir.join(node_name(at)).join("graven.toml")
     }
 
+    /// The Kafka port of node `at`. `None` if its configuration has none or cannot be read.
+    pub(crate) fn kafka_port(&self, at: u16) -> Option<u16> {
+        Some(NodeConfig::load(self.config_file(at)).ok()?.kafka.listen?.port())
+    }
+
     /// The HTTP port of node `at`. `None` if its configuration has none or cannot be read.
     pub(crate) fn http_port(&self, at: u16) -> Option<u16> {
         Some(NodeConfig::load(self.config_file(at)).ok()?.http.listen?.port())
@@ -272,7 +277,7 @@ impl Record {
             return Err(Failure::usage(message));
         }
         let record = Record { version: 1, nodes, base_port, complete: false };
-        record.check_ports(|_| true, |at| Some(record.port(at) + 2))?;
+        record.check_ports(|_| true, |at| vec![record.port(at) + 2, record.port(at) + 3])?;
         Ok(record)
     }
 
@@ -310,14 +315,14 @@ impl Record {
         (0..self.nodes).map(node).collect::<Result<_, _>>().map_err(Failure::usage)
     }
 
-    /// The port of node `at` for its peers. The next two ports are for clients and for HTTP.
+    /// The port of node `at` for its peers. The next three ports are for clients, HTTP and Kafka.
     pub(crate) fn port(&self, at: u16) -> u16 {
         self.base_port + PORT_STEP * at
     }
 
     /// Fails if a node that is about to start needs a port that is in use. `starts` selects those
-    /// nodes by index, and `http` returns a node's HTTP port if it has one.
-    pub(crate) fn check_ports(&self, starts: impl Fn(u16) -> bool, http: impl Fn(u16) -> Option<u16>) -> CliResult {
+    /// nodes by index, and `tcp` returns a node's ports for HTTP and Kafka.
+    pub(crate) fn check_ports(&self, starts: impl Fn(u16) -> bool, tcp: impl Fn(u16) -> Vec<u16>) -> CliResult {
         let taken = |at, port: u16, protocol: &str, error: io::Error| {
             let node = node_name(at);
             let message =
@@ -328,7 +333,7 @@ impl Record {
             for port in [self.port(at), self.port(at) + 1] {
                 UdpSocket::bind((Ipv4Addr::LOCALHOST, port)).map_err(|error| taken(at, port, "UDP", error))?;
             }
-            if let Some(port) = http(at) {
+            for port in tcp(at) {
                 TcpListener::bind((Ipv4Addr::LOCALHOST, port)).map_err(|error| taken(at, port, "TCP", error))?;
             }
         }

@@ -23,7 +23,7 @@ pub(crate) use home::{Home, Request, free_base_port};
 /// Create and run a cluster on this machine, for development
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Example: graven dev --nodes 5 --set raft.election_ms=300\n\nNode K listens on 127.0.0.1: on UDP port base+10(K-1) for peers, on the next one for clients, on the TCP port after that for HTTP. Its log is DIR/nK/graven.log.\n\nA second start in the same directory continues the cluster with its ports and data. Ctrl-C stops all nodes."
+    after_help = "Example: graven dev --nodes 5 --set raft.election_ms=300\n\nNode K listens on 127.0.0.1: on UDP port base+10(K-1) for peers, on the next one for clients, on the two TCP ports after that for HTTP and Kafka. Its log is DIR/nK/graven.log.\n\nA second start in the same directory continues the cluster with its ports and data. Ctrl-C stops all nodes."
 )]
 pub(crate) struct Dev {
     /// The cluster's directory
@@ -112,6 +112,9 @@ fn first_commands(request: &Request, home: &Home) -> String {
     } else {
         format!(" --client {}", quoted(&home.client_file()))
     };
+    let kafka = home.kafka_port(0).map(|port| format!("  kcat -b localhost:{port} -L\n")).unwrap_or_default();
     let page = home.http_port(0).map(|port| format!("  http://localhost:{port}/\n")).unwrap_or_default();
-    format!("  graven append{option} /etc/services\n  graven read{option} --from -3\n  graven status{option}\n{page}")
+    format!(
+        "  graven append{option} /etc/services\n  graven read{option} --from -3\n  graven status{option}\n{kafka}{page}"
+    )
 }

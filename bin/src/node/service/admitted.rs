@@ -164,7 +164,10 @@ impl Admitted {
 
     /// Runs a linearizable read on this node, within the caller's limit on concurrent requests.
     /// Retries while there is no leader to confirm the read.
-    async fn read_here<T, F: Future<Output = Result<T, Failure>>>(&self, read: impl Fn() -> F) -> Result<T, Failure> {
+    pub(super) async fn read_here<T, F: Future<Output = Result<T, Failure>>>(
+        &self,
+        read: impl Fn() -> F,
+    ) -> Result<T, Failure> {
         let in_turn = || async {
             let _turn = self.node.forwarded_clients.turn(&self.caller).await?;
             read().await

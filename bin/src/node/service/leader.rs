@@ -20,6 +20,8 @@ pub(crate) const LEADER_WAIT: Duration = Duration::from_secs(10);
 /// The retry policy of a request to the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Again {
+    /// Make one attempt. For pipelined appends, which a retry would reorder.
+    Never,
     /// Retry only if the previous attempt was certainly not executed.
     IfRefused,
     /// Retry even if the previous attempt's outcome is unknown. Only for requests whose duplicates
@@ -70,6 +72,7 @@ async fn until_answered<T, F: Future<Output = Result<T, Failure>>>(
         // Only `Unavailable` is retried, and not if it has the detail `limit`: that means a
         // replicated table is full.
         Err(failure) if failure.code != ErrorCode::Unavailable || failure.number("limit").is_some() => Ok(Err(failure)),
+        Err(failure) if again == Again::Never => Ok(Err(failure)),
         Err(failure) if failure.outcome == Outcome::Refused => Err(failure),
         Err(failure) if again == Again::Always => {
             is_unsure.store(true, Ordering::Relaxed);

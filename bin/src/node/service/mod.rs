@@ -3,7 +3,7 @@
 //! | caller | entry | routing |
 //! |---|---|---|
 //! | native clients, over QUIC or TCP | [`NodeService`], from the listener | a redirect |
-//! | HTTP | [`Admitted`] | [`leader`] |
+//! | HTTP, Kafka | [`Admitted`] | [`leader`] |
 //!
 //! Both entries apply the same role check and the same limits by caller name, which the listener
 //! keeps. Appends go to the protocol thread through a bounded channel, limited by a budget in
@@ -35,7 +35,9 @@ pub(crate) mod stream_feed;
 pub(crate) mod stream_types;
 mod streams;
 pub(crate) mod subscriptions;
+pub(crate) mod token_cache;
 mod tokens;
+mod topics;
 mod work;
 pub(crate) mod work_reads;
 
@@ -46,6 +48,7 @@ pub(crate) use members::change_members;
 pub(crate) use status::{process_usage, report as own_report, stalled_ms};
 pub(crate) use status_fields::values as own_values;
 use std::sync::Arc;
+pub(crate) use topics::Partition;
 
 use bytes::Bytes;
 use graven_frame::Group;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use graven_net::protocol::{keys, operation, stream_retention, tokens, work};
+use graven_net::protocol::{kafka, keys, operation, stream_retention, tokens, work};
 use graven_net::server::Caller;
 
 use super::ask::Execute;
@@ -17,6 +17,8 @@ use crate::node::context::NodeContext;
 
 /// The handler of each client operation, by the name that identifies it on the wire.
 const OPERATIONS: &[(&str, Handler)] = &[
+    entry::<kafka::ChangeTopic>(),
+    entry::<kafka::CreateTopic>(),
     entry::<keys::ApplyChanges>(),
     entry::<stream_retention::CreateStream>(),
     entry::<stream_retention::DescribeFront>(),

@@ -31,6 +31,9 @@ impl StatusField {
     }
 }
 
+/// The field with the `HOST:PORT` of a node's Kafka port.
+pub(crate) const KAFKA_ADDRESS: &str = "kafka_address";
+
 /// All named status fields, in the order of their columns in `graven status`.
 pub(crate) const FIELDS: &[StatusField] = &[
     StatusField {
@@ -52,6 +55,11 @@ pub(crate) const FIELDS: &[StatusField] = &[
             let (host, _) = context.config.advertise.client.rsplit_once(':')?;
             Some(NodeValue::Text(format!("{host}:{port}")))
         },
+    },
+    StatusField {
+        name: KAFKA_ADDRESS,
+        heading: None,
+        read: |context| context.config.kafka.advertise.clone().filter(|_| !context.is_embedded).map(NodeValue::Text),
     },
     StatusField {
         name: "unreachable_peers",

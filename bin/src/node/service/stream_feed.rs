@@ -198,6 +198,18 @@ impl StreamFeed {
         self.followed.stream.borrow().as_ref().map(|stream| (stream.info.next_offset, stream.info.is_closed))
     }
 
+    /// The stream as it is now; `None` if it is gone. [`StreamFeed::changed`] waits for a later
+    /// state.
+    pub(crate) fn stream(&mut self) -> Option<Arc<Stream>> {
+        self.followed.stream.borrow_and_update().clone().filter(|stream| !stream.info.is_dropped)
+    }
+
+    /// Waits until the stream differs from the last state that this feed has seen.
+    pub(crate) async fn changed(&mut self) {
+        // The sender lives as long as `followed`.
+        let _ = self.followed.stream.changed().await;
+    }
+
     /// Reads the stream's next records: inline if they are certainly in memory, otherwise on the
     /// blocking pool.
     async fn read(&mut self, stream: Arc<Stream>, max_bytes: usize) -> Result<StreamStep, Failure> {

@@ -79,11 +79,11 @@ impl StreamTypes {
     }
 }
 
-fn is_json_type(content_type: &str) -> bool {
+pub(crate) fn is_json_type(content_type: &str) -> bool {
     content_type.split(';').next().unwrap_or_default().trim().eq_ignore_ascii_case("application/json")
 }
 
-fn check_json(group: &Group) -> Result<(), Failure> {
+pub(crate) fn check_json(group: &Group) -> Result<(), Failure> {
     for (number, record) in group.records().enumerate() {
         let payload = record.payload();
         if !is_json(&payload) {

@@ -27,7 +27,7 @@ const NUMBERS_BYTES: usize = 64;
 
 /// Validates a stream's settings. The content type must be valid in an HTTP header. Limits must not
 /// be zero, because the log's encoding uses zero for "not set".
-fn check(attributes: &StreamAttributes, retention: StreamRetention) -> Result<(), Failure> {
+pub(super) fn check(attributes: &StreamAttributes, retention: StreamRetention) -> Result<(), Failure> {
     let StreamAttributes { content_type, ttl_seconds, expires_ms } = attributes;
     let usage = |message: String| Err(Failure::refused(ErrorCode::Usage, message));
     if content_type.chars().any(char::is_control) {
@@ -39,7 +39,9 @@ fn check(attributes: &StreamAttributes, retention: StreamRetention) -> Result<()
     if *expires_ms == Some(0) {
         return usage("the stream would expire in 1970; choose a time in the future".to_owned());
     }
-    if retention.keep_bytes == Some(0) || matches!(retention.keep, Keep::For(age) if age < Duration::from_millis(1)) {
+    if retention.keep_bytes == Some(0)
+        || matches!(retention.keep, Keep::For(age) | Keep::AfterRead(age) if age < Duration::from_millis(1))
+    {
         return usage("a stream keeps at least a millisecond and a byte; `graven stream trim` empties it".to_owned());
     }
     Ok(())

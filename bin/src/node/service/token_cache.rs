@@ -11,16 +11,12 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use graven_net::server::{Caller, ErrorCode, Failure};
-use graven_net::tls::token_digest;
-use hyper::header::HeaderValue;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until};
 
+use super::ask::{look, read_index};
 use crate::node::context::NodeContext;
-use crate::node::service::ask::{look, read_index};
 use crate::replica::Replica;
 
 /// How long access tokens are cached; a revoked token may be accepted for this long.
@@ -33,7 +29,7 @@ const REFRESH_PAUSE: Duration = Duration::from_millis(50);
 const LEADERLESS_MAX: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Resource {
+pub(crate) enum Resource {
     /// The log, streams, keys and locks.
     Data,
     /// Status and metrics.
@@ -41,10 +37,10 @@ pub(super) enum Resource {
 }
 
 /// The SHA-256 of a token.
-pub(super) type Digest = [u8; 32];
+pub(crate) type Digest = [u8; 32];
 
 #[derive(Debug, Default)]
-pub(super) struct TokenCache {
+pub(crate) struct TokenCache {
     cached: Mutex<CachedTokens>,
     /// Held during a refresh, so that there is one at a time.
     refreshing: tokio::sync::Mutex<()>,
@@ -65,7 +61,7 @@ impl TokenCache {
     ///
     /// # Errors
     /// The token is unknown, or this node cannot tell whether it was revoked.
-    pub(super) async fn caller(
+    pub(crate) async fn caller(
         &self,
         node: &NodeContext,
         token: &Digest,
@@ -85,7 +81,7 @@ impl TokenCache {
     }
 
     /// Resolves when the token is no longer accepted.
-    pub(super) async fn revoked(&self, node: &NodeContext, token: &Digest) {
+    pub(crate) async fn revoked(&self, node: &NodeContext, token: &Digest) {
         let is_removed = async {
             loop {
                 let removed = self.removed.notified();
@@ -139,39 +135,5 @@ impl TokenCache {
             self.removed.notify_waiters();
         }
         Ok(cached)
-    }
-}
-
-/// The digest of the token in an `Authorization` header. A header without a token is an error.
-pub(super) fn digest_of(header: &HeaderValue) -> Result<Digest, Failure> {
-    let message = "the Authorization header has no token; send `Bearer TOKEN`, or the token as the password of `Basic`";
-    let token = token_of(header).ok_or_else(|| Failure::refused(ErrorCode::Unauthenticated, message))?;
-    Ok(token_digest(&token))
-}
-
-/// Extracts a `Bearer` token, or the password of `Basic`, for which browsers prompt.
-fn token_of(header: &HeaderValue) -> Option<String> {
-    let (scheme, rest) = header.to_str().ok()?.trim().split_once(' ')?;
-    if scheme.eq_ignore_ascii_case("bearer") {
-        return Some(rest.trim().to_owned());
-    }
-    let basic = scheme.eq_ignore_ascii_case("basic").then(|| STANDARD.decode(rest.trim()).ok()).flatten()?;
-    let text = String::from_utf8(basic).ok()?;
-    text.split_once(':').map(|(_, password)| password.to_owned())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_token_is_a_bearer_token_or_a_password() {
-        let token = |text: &str| token_of(&HeaderValue::from_str(text).expect("a header"));
-        assert_eq!(token("Bearer graven_7").as_deref(), Some("graven_7"));
-        assert_eq!(token("bearer  graven_7 ").as_deref(), Some("graven_7"));
-        assert_eq!(token("Basic OmdyYXZlbl83").as_deref(), Some("graven_7"));
-        for wrong in ["", "graven_7", "Digest graven_7", "Basic graven_7", "Basic Z3JhdmVu"] {
-            assert_eq!(token(wrong), None, "{wrong}");
-        }
     }
 }

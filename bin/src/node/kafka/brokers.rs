@@ -1,0 +1,159 @@
+//! The nodes as Kafka's clients see them, and whether this one is fit to serve.
+//!
+//! Clients prefer an open connection, even to ask who leads. So a node that lags, or has had no
+//! leader for three seconds, closes its connections and takes none until it has caught up.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use graven_net::protocol::NodeValue;
+use graven_net::server::{Caller, Request, Response, ask_node};
+use graven_net::tls::Role;
+use graven_raft::NodeId;
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::session::KafkaPort;
+use crate::members::MemberRole;
+use crate::node::context::NodeContext;
+use crate::node::service::ask::check_up_to_date;
+use crate::node::service::own_values;
+use crate::node::service::status_fields::KAFKA_ADDRESS;
+
+const CHECK_EVERY: Duration = Duration::from_secs(1);
+const ASK_TIMEOUT: Duration = Duration::from_millis(500);
+/// A node that has not answered for this long is left out of the list of brokers.
+const SILENT_MAX: Duration = Duration::from_secs(5);
+/// How long a request waits for a leader.
+const LEADER_WAIT: Duration = Duration::from_secs(2);
+
+#[derive(Debug, Default)]
+pub(super) struct Brokers {
+    /// By node id: when it last answered, and the address of its Kafka port if it has one.
+    heard: Mutex<BTreeMap<u64, (Instant, Option<Broker>)>>,
+    /// When all nodes were last asked.
+    asked: watch::Sender<Option<Instant>>,
+    wanted: Notify,
+    is_unfit: watch::Sender<bool>,
+    /// Each open connection holds a clone.
+    connections: Arc<()>,
+}
+
+#[derive(Debug, Clone)]
+pub(super) struct Broker {
+    pub(super) id: i32,
+    pub(super) host: String,
+    pub(super) port: u16,
+}
+
+/// The cluster for one response.
+#[derive(Debug)]
+pub(super) struct Cluster {
+    pub(super) brokers: Vec<Broker>,
+    /// The Raft leader, unless it is unknown or has no Kafka port.
+    pub(super) leader: Option<Broker>,
+    /// The broker that clients should produce to and fetch from: the leader, or else this node.
+    pub(super) serving: Option<i32>,
+    pub(super) voters: Vec<i32>,
+}
+
+impl Brokers {
+    fn heard(&self) -> MutexGuard<'_, BTreeMap<u64, (Instant, Option<Broker>)>> {
+        self.heard.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Counts a connection until the result is dropped. Without connections, nothing is checked.
+    pub(super) fn connection(&self) -> Arc<()> {
+        self.wanted.notify_one();
+        Arc::clone(&self.connections)
+    }
+
+    async fn in_use(&self) {
+        while Arc::strong_count(&self.connections) == 1 {
+            self.wanted.notified().await;
+        }
+    }
+
+    /// Resolves when this node should not serve Kafka's clients.
+    pub(super) async fn unfit(&self) {
+        let _ = self.is_unfit.subscribe().wait_for(|is_unfit| *is_unfit).await;
+    }
+
+    pub(super) async fn cluster(&self, node: &NodeContext) -> Cluster {
+        let mut asked = self.asked.subscribe();
+        let is_recent = |asked: &Option<Instant>| asked.is_some_and(|at| at.elapsed() < SILENT_MAX / 2);
+        let _ = timeout(CHECK_EVERY + ASK_TIMEOUT, asked.wait_for(is_recent)).await;
+        await_leader(node).await;
+        let (leader_id, members, heard) =
+            (node.view.borrow().leader.map(|id| id.0), node.members.borrow(), self.heard());
+        let broker = |id: u64| {
+            let (_, broker) = heard.get(&id).filter(|(at, _)| at.elapsed() < SILENT_MAX || Some(id) == leader_id)?;
+            broker.clone()
+        };
+        let leader = leader_id.and_then(broker);
+        let voters = members.present().filter(|member| member.role != MemberRole::Learner);
+        Cluster {
+            brokers: members.present().filter_map(|member| broker(member.id)).collect(),
+            serving: leader_id.map(|_| leader.as_ref().map_or(node.identity.node as i32, |leader| leader.id)),
+            leader,
+            voters: voters.map(|member| member.id as i32).collect(),
+        }
+    }
+}
+
+/// Waits a moment if this node knows no leader.
+pub(super) async fn await_leader(node: &NodeContext) {
+    if node.view.borrow().leader.is_none() {
+        let _ = timeout(LEADER_WAIT, node.view.clone().wait_for(|view| view.leader.is_some())).await;
+    }
+}
+
+/// While the port is in use, asks all nodes for their addresses and checks this node, once a
+/// second.
+pub(super) async fn keep_current(port: Arc<KafkaPort>) {
+    let KafkaPort { node, brokers, .. } = &*port;
+    let addresses = async {
+        let mut leader = node.leader.clone();
+        loop {
+            let ids: Vec<u64> = node.members.borrow().present().map(|member| member.id).collect();
+            brokers.heard().retain(|id, _| ids.contains(id));
+            join_all(ids.into_iter().map(|id| ask(node, brokers, id))).await;
+            brokers.asked.send_replace(Some(Instant::now()));
+            let _ = timeout(CHECK_EVERY, leader.changed()).await;
+            brokers.in_use().await;
+        }
+    };
+    let fitness = async {
+        loop {
+            sleep(CHECK_EVERY).await;
+            if Arc::strong_count(&brokers.connections) > 1 || *brokers.is_unfit.borrow() {
+                let is_unfit = check_up_to_date(node).await.is_err();
+                brokers.is_unfit.send_if_modified(|was| std::mem::replace(was, is_unfit) != is_unfit);
+            }
+        }
+    };
+    tokio::join!(addresses, fitness);
+}
+
+async fn ask(node: &NodeContext, brokers: &Brokers, id: u64) {
+    let answer = match node.peer_streams.get() {
+        _ if id == node.identity.node => Some(own_values(node)),
+        Some(streams) => {
+            let caller = Caller::new(node.config.name.as_str(), Role::Read);
+            timeout(ASK_TIMEOUT, ask_node(streams, NodeId(id), &caller, &Request::NodeValues))
+                .await
+                .ok()
+                .and_then(Result::ok)
+        }
+        None => None,
+    };
+    let Some(Response::NodeValues(values)) = answer else { return };
+    let broker = values.status.into_iter().find(|(name, _)| name == KAFKA_ADDRESS).and_then(|(_, address)| {
+        let NodeValue::Text(address) = address else { return None };
+        let (host, port) = address.rsplit_once(':')?;
+        Some(Broker { id: id as i32, host: host.trim_matches(['[', ']']).to_owned(), port: port.parse().ok()? })
+    });
+    brokers.heard().insert(id, (Instant::now(), broker));
+}

@@ -1,0 +1,310 @@
+//! Accepts connections, and answers their requests in order.
+//!
+//! Produce requests are pipelined, so that a client's batches share a sync. Any other request waits
+//! for the earlier ones, and the next request waits for it, as in Kafka.
+
+use std::collections::VecDeque;
+use std::io;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::{Buf as _, BytesMut};
+use graven_frame::MAX_GROUP_BYTES;
+use graven_net::protocol::kafka::KAFKA_LEVEL;
+use graven_net::tls::Verified;
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::Semaphore;
+use tokio::time::timeout;
+use tokio_rustls::TlsAcceptor;
+use tracing::{debug, info, warn};
+
+use super::apis::{self, Api, Request};
+use super::fetch::Readers;
+use super::memory::Charge;
+use super::produce::{Produced, Writers};
+use super::sasl::{Login, Step};
+use super::session::{KafkaPort, Session};
+use super::wire::{Decoded, Malformed};
+use super::{commits, configs, group_admin, membership, metadata, offsets, produce, topics};
+
+/// Accepts connections until the port's runtime ends.
+pub(super) async fn accept(listener: std::net::TcpListener, port: Arc<KafkaPort>) {
+    let listener = match TcpListener::from_std(listener) {
+        Ok(listener) => listener,
+        Err(cause) => return warn!("cannot use the Kafka port: {cause}"),
+    };
+    if let Ok(address) = listener.local_addr() {
+        info!(%address, plain = port.node.config.http.plain, "Kafka port open");
+    }
+    let strangers = Arc::new(Semaphore::new(port.node.config.limits.connections));
+    let (mut credentials, mut acceptor) = (port.node.tls.watch(), None);
+    let mut is_level_told = false;
+    loop {
+        let Ok((stream, address)) = listener.accept().await else {
+            // Usually the process has reached its limit of open files.
+            tokio::time::sleep(ACCEPT_AGAIN).await;
+            continue;
+        };
+        if port.node.members.borrow().feature_level < KAFKA_LEVEL {
+            if !std::mem::replace(&mut is_level_told, true) {
+                info!("Kafka clients are refused until the cluster is at feature level {KAFKA_LEVEL}");
+            }
+            continue;
+        }
+        let Ok(stranger) = Arc::clone(&strangers).try_acquire_owned() else { continue };
+        if !port.node.config.http.plain && (acceptor.is_none() || credentials.has_changed().unwrap_or(false)) {
+            acceptor = credentials.borrow_and_update().https_server().map(TlsAcceptor::from).ok().or(acceptor);
+        }
+        let (port, acceptor) = (Arc::clone(&port), acceptor.clone());
+        tokio::spawn(async move {
+            let _open = port.brokers.connection();
+            let ended = tokio::select! {
+                biased;
+                () = port.brokers.unfit() => Ok(()),
+                ended = serve(&port, (stream, address.ip()), acceptor, stranger) => ended,
+            };
+            if let Err(cause) = ended {
+                debug!(%address, "Kafka connection ended: {cause}");
+            }
+        });
+    }
+}
+
+trait Socket: AsyncRead + AsyncWrite + Unpin + Send {}
+impl<S: AsyncRead + AsyncWrite + Unpin + Send> Socket for S {}
+
+/// Serves one connection. `stranger` is released when its caller is authenticated.
+async fn serve(
+    port: &Arc<KafkaPort>,
+    (stream, address): (TcpStream, IpAddr),
+    acceptor: Option<TlsAcceptor>,
+    stranger: impl Send,
+) -> io::Result<()> {
+    stream.set_nodelay(true)?;
+    let greet = async {
+        let (socket, certificate): (Box<dyn Socket>, _) = match acceptor {
+            None if port.node.config.http.plain => (Box::new(stream), None),
+            None => return Err(io::Error::other("the node's certificate cannot be used")),
+            Some(acceptor) => {
+                let stream = acceptor.accept(stream).await?;
+                let certificate =
+                    stream.get_ref().1.peer_certificates().and_then(|chain| Verified::of_chain(chain).ok());
+                (Box::new(stream), certificate)
+            }
+        };
+        let mut link = Link { socket, buffer: BytesMut::new() };
+        let mut login = Login::new(port, certificate);
+        // A client with a certificate may connect long before it asks anything.
+        if login.is_known() {
+            return Ok((link, login));
+        }
+        log_in(&mut link, &mut login).await?;
+        Ok((link, login))
+    };
+    let (mut link, mut login) = timeout(LOGIN_TIMEOUT, greet).await??;
+    let mut counted = login.count()?;
+    drop(stranger);
+    if login.may_begin_sasl() {
+        timeout(IDLE_TIMEOUT, log_in(&mut link, &mut login)).await??;
+        drop(counted);
+        counted = login.count()?;
+    }
+    let session = Session { port: Arc::clone(port), service: Arc::new(port.admit(login.caller()?)), address };
+    let mut connection = Connection { link, session, writers: Writers::default(), readers: Readers::default() };
+    let ended = tokio::select! {
+        ended = connection.run() => ended,
+        () = login.ended() => Ok(()),
+    };
+    drop(counted);
+    ended
+}
+
+/// Answers requests until SASL has succeeded, or until a request arrives that is not part of a
+/// login.
+async fn log_in(link: &mut Link, login: &mut Login<'_>) -> io::Result<()> {
+    loop {
+        let len = link.next_len().await?;
+        if len > BUFFER_BYTES - 4 {
+            return Ok(());
+        }
+        link.fill(4 + len).await?;
+        let Some(Step { response, is_last }) = login.answer(&link.buffer[4..4 + len]).await? else { return Ok(()) };
+        link.buffer.advance(4 + len);
+        link.write(&response).await?;
+        if is_last {
+            return Ok(());
+        }
+    }
+}
+
+/// A socket, and the bytes of requests that were read from it.
+struct Link {
+    socket: Box<dyn Socket>,
+    buffer: BytesMut,
+}
+
+impl Link {
+    /// Reads until the buffer has `len` bytes. Cancel safe.
+    async fn fill(&mut self, len: usize) -> io::Result<()> {
+        while self.buffer.len() < len {
+            self.buffer.reserve((len - self.buffer.len()).max(READ_BYTES));
+            if self.socket.read_buf(&mut self.buffer).await? == 0 {
+                return Err(io::ErrorKind::UnexpectedEof.into());
+            }
+        }
+        Ok(())
+    }
+
+    /// The length of the next request, which stays in the buffer. Cancel safe.
+    async fn next_len(&mut self) -> io::Result<usize> {
+        self.fill(4).await?;
+        let len = (&self.buffer[..]).get_u32() as usize;
+        if len > REQUEST_BYTES_MAX {
+            return Err(io::Error::other(format!("a request has {len} bytes, the limit is {REQUEST_BYTES_MAX}")));
+        }
+        Ok(len)
+    }
+
+    async fn write(&mut self, response: &[u8]) -> io::Result<()> {
+        let write = async {
+            self.socket.write_all(response).await?;
+            self.socket.flush().await
+        };
+        timeout(TRANSFER_TIMEOUT, write).await?
+    }
+}
+
+struct Connection {
+    link: Link,
+    session: Session,
+    writers: Writers,
+    readers: Readers,
+}
+
+impl Connection {
+    async fn run(&mut self) -> io::Result<()> {
+        let mut produced = VecDeque::<Produced>::new();
+        loop {
+            let ended = match self.step(&mut produced).await {
+                Ok(()) => continue,
+                Err(ended) => ended,
+            };
+            // A client may close its side and still read; one without acknowledgements just leaves.
+            while let Some(oldest) = produced.pop_front() {
+                self.respond(oldest).await?;
+            }
+            return Err(ended);
+        }
+    }
+
+    /// Answers the oldest produce request, or handles the next request, whichever is ready first.
+    async fn step(&mut self, produced: &mut VecDeque<Produced>) -> io::Result<()> {
+        let has_room = produced.len() < PIPELINE_MAX;
+        let len = match produced.front_mut() {
+            None => Some(timeout(IDLE_TIMEOUT, self.link.next_len()).await??),
+            Some(oldest) => tokio::select! {
+                biased;
+                () = oldest.finished() => None,
+                len = self.link.next_len(), if has_room => Some(len?),
+            },
+        };
+        let Some(len) = len else {
+            return match produced.pop_front() {
+                Some(oldest) => self.respond(oldest).await,
+                None => Ok(()),
+            };
+        };
+        let (frame, _charge) = self.receive(len).await?;
+        let mut request = Request::parse(&frame)?;
+        if request.api == Api::Produce {
+            produced.push_back(produce::produce(&self.session, &mut self.writers, request).await?);
+            return Ok(());
+        }
+        while let Some(oldest) = produced.pop_front() {
+            self.respond(oldest).await?;
+        }
+        if len > OTHER_REQUEST_BYTES_MAX {
+            return Err(Malformed.into());
+        }
+        // Boxed, so that an idle connection does not carry the state of the largest handler.
+        Box::pin(self.answer(&mut request)).await?;
+        self.link.write(&request.to.finish()).await
+    }
+
+    /// Reads a request of `len` bytes. A large one is charged to the caller's budget first.
+    async fn receive(&mut self, len: usize) -> io::Result<(BytesMut, Option<Charge>)> {
+        let (Session { port, service, .. }, is_large) = (&self.session, len > BUFFER_BYTES);
+        let charge = if is_large { port.requests.charge(&service.caller.name, len).await } else { None };
+        if self.link.buffer.len() < 4 + len {
+            timeout(TRANSFER_TIMEOUT, self.link.fill(4 + len)).await??;
+        }
+        self.link.buffer.advance(4);
+        let frame = self.link.buffer.split_to(len);
+        if is_large {
+            self.link.buffer = BytesMut::from(&self.link.buffer[..]);
+        }
+        Ok((frame, charge))
+    }
+
+    async fn respond(&mut self, produced: Produced) -> io::Result<()> {
+        match produced.response().await? {
+            Some(response) => self.link.write(&response).await,
+            None => Ok(()),
+        }
+    }
+
+    async fn answer(&mut self, Request { api, client_id, from, to }: &mut Request<'_>) -> Decoded<()> {
+        let session = &self.session;
+        match api {
+            Api::Versions => apis::versions(to),
+            Api::Metadata => metadata::metadata(session, from, to).await?,
+            Api::FindCoordinator => metadata::find_coordinator(session, from, to).await?,
+            Api::InitProducerId => produce::init_producer(session, from, to)?,
+            Api::Fetch => self.readers.fetch(session, from, to).await?,
+            Api::ListOffsets => offsets::list(session, from, to).await?,
+            Api::DeleteRecords => offsets::delete_records(session, from, to).await?,
+            Api::CreateTopics => topics::create(session, from, to).await?,
+            Api::CreatePartitions => topics::grow(session, from, to).await?,
+            Api::DeleteTopics => topics::delete(session, from, to).await?,
+            Api::DescribeConfigs => configs::describe(session, from, to).await?,
+            Api::IncrementalAlterConfigs => configs::alter(session, from, to).await?,
+            Api::JoinGroup => membership::join(session, client_id, from, to).await?,
+            Api::SyncGroup => membership::sync(session, from, to).await?,
+            Api::Heartbeat => membership::heartbeat(session, from, to)?,
+            Api::LeaveGroup => membership::leave(session, from, to)?,
+            Api::OffsetCommit => commits::commit(session, from, to).await?,
+            Api::OffsetFetch => commits::fetch(session, from, to).await?,
+            Api::OffsetDelete => commits::delete(session, from, to).await?,
+            Api::ListGroups => group_admin::list(session, to).await,
+            Api::DescribeGroups => group_admin::describe(session, from, to).await?,
+            Api::DeleteGroups => group_admin::delete(session, from, to).await?,
+            Api::Produce | Api::SaslHandshake | Api::SaslAuthenticate => return Err(Malformed),
+        }
+        Ok(())
+    }
+}
+
+impl From<Malformed> for io::Error {
+    fn from(_: Malformed) -> io::Error {
+        io::Error::other("a request is malformed, out of place, or of an unsupported kind or version")
+    }
+}
+
+/// Maximum size of a produce request: room for the largest record.
+const REQUEST_BYTES_MAX: usize = MAX_GROUP_BYTES;
+/// Maximum size of any other request: room for the assignments of the largest group.
+const OTHER_REQUEST_BYTES_MAX: usize = 2 << 20;
+/// A request up to this size needs no budget.
+const BUFFER_BYTES: usize = 64 << 10;
+const READ_BYTES: usize = 4 << 10;
+/// Maximum number of unanswered produce requests on a connection.
+const PIPELINE_MAX: usize = 64;
+/// Time limit for the TLS handshake and SASL.
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time limit for receiving a request that has begun, and for sending a response.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(60);
+/// As Kafka's `connections.max.idle.ms`, which clients expect.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
+const ACCEPT_AGAIN: Duration = Duration::from_millis(100);

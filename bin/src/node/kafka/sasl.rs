@@ -1,0 +1,138 @@
+//! Authentication: a client certificate, or SASL/PLAIN with an access token as the password. With
+//! both, the token counts.
+
+use std::io;
+use std::sync::Arc;
+
+use graven_net::server::{Caller, ErrorCode};
+use graven_net::tls::{Identity, Role, Verified, token_digest};
+
+use super::apis::{self, Api, Request};
+use super::errors::{Code, Error};
+use super::memory::Charge;
+use super::session::KafkaPort;
+use crate::node::service::token_cache::{Digest, Resource};
+
+/// The name of every caller on a port without TLS.
+const PLAIN_CALLER: &str = "local";
+const MECHANISM: &str = "PLAIN";
+
+/// The authentication of one connection.
+#[derive(Debug)]
+pub(super) struct Login<'a> {
+    port: &'a KafkaPort,
+    certificate: Option<Verified>,
+    caller: Option<Caller>,
+    token: Option<Digest>,
+    stage: Stage,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Stage {
+    New,
+    /// After `SaslHandshake` version 1: a `SaslAuthenticate` request follows.
+    AwaitsRequest,
+    /// After `SaslHandshake` version 0: the credentials follow without a request header.
+    AwaitsBytes,
+    Done,
+}
+
+/// The response to a request of the login.
+#[derive(Debug)]
+pub(super) struct Step {
+    pub(super) response: Vec<u8>,
+    /// Whether SASL has ended, with or without success.
+    pub(super) is_last: bool,
+}
+
+impl Login<'_> {
+    pub(super) fn new(port: &KafkaPort, certificate: Option<Verified>) -> Login<'_> {
+        let caller = match &certificate {
+            _ if port.node.config.http.plain => Some(Caller::new(PLAIN_CALLER, Role::Admin)),
+            Some(Verified { identity: Identity::Client(client), scope, .. }) => {
+                Some(Caller { scope: scope.clone().map(Arc::new), ..Caller::new(client.name.as_str(), client.role) })
+            }
+            _ => None,
+        };
+        Login { port, certificate, caller, token: None, stage: Stage::New }
+    }
+
+    pub(super) fn is_known(&self) -> bool {
+        self.caller.is_some()
+    }
+
+    pub(super) fn may_begin_sasl(&self) -> bool {
+        self.stage == Stage::New
+    }
+
+    pub(super) fn caller(&self) -> io::Result<Caller> {
+        self.caller.clone().ok_or_else(|| io::Error::other("the client has neither a certificate nor a valid token"))
+    }
+
+    /// Counts the connection against its caller's limit.
+    pub(super) fn count(&self) -> io::Result<Charge> {
+        let counted = self.port.connections.try_one(&self.caller()?.name);
+        counted.ok_or_else(|| io::Error::other("the limit of connections is reached (limits.connections)"))
+    }
+
+    /// Answers a request of the login; `None` if `frame` is any other request.
+    pub(super) async fn answer(&mut self, frame: &[u8]) -> io::Result<Option<Step>> {
+        if self.stage == Stage::AwaitsBytes {
+            self.authenticate(frame).await?.map_err(|error| io::Error::other(error.message))?;
+            return Ok(Some(Step { response: vec![0; 4], is_last: true }));
+        }
+        let Request { api, mut from, mut to, .. } = Request::parse(frame)?;
+        match api {
+            Api::Versions => apis::versions(&mut to),
+            Api::SaslHandshake => {
+                let chosen = if from.string()? == MECHANISM { Ok(()) } else { Err(Code::UnsupportedSaslMechanism) };
+                self.caller = None;
+                self.stage = match (chosen, from.version) {
+                    (Err(_), _) => Stage::Done,
+                    (Ok(()), 0) => Stage::AwaitsBytes,
+                    (Ok(()), _) => Stage::AwaitsRequest,
+                };
+                to.code(&chosen).array([MECHANISM], |to, name| to.string(name));
+            }
+            Api::SaslAuthenticate => {
+                let result = match self.stage {
+                    Stage::AwaitsRequest => self.authenticate(from.bytes()?).await?,
+                    _ => Err(Code::IllegalSaslState.because("SaslHandshake comes first")),
+                };
+                self.stage = Stage::Done;
+                // A lifetime of 0 asks for no re-authentication.
+                to.error(&result).bytes(&[]).since(1, |to| to.i64(0));
+            }
+            _ => return Ok(None),
+        }
+        Ok(Some(Step { response: to.finish(), is_last: self.stage == Stage::Done }))
+    }
+
+    /// Checks the credentials of RFC 4616: an identity, a user name and a password, separated by
+    /// NUL. The outer error means that this node cannot tell. Clients would not retry after a
+    /// refusal.
+    async fn authenticate(&mut self, credentials: &[u8]) -> io::Result<Result<(), Error>> {
+        self.stage = Stage::Done;
+        if self.port.node.config.http.plain {
+            self.caller = Some(Caller::new(PLAIN_CALLER, Role::Admin));
+            return Ok(Ok(()));
+        }
+        let password = credentials.splitn(3, |byte| *byte == 0).nth(2).unwrap_or_default();
+        let token = token_digest(&String::from_utf8_lossy(password));
+        match self.port.tokens.caller(&self.port.node, &token, Resource::Data).await {
+            Ok(caller) => (self.caller, self.token) = (Some(caller), Some(token)),
+            Err(failure) if failure.code == ErrorCode::Unavailable => return Err(io::Error::other(failure.message)),
+            Err(failure) => return Ok(Err(Code::SaslAuthenticationFailed.because(failure.message))),
+        }
+        Ok(Ok(()))
+    }
+
+    /// Resolves when the token is revoked, or the certificate is no longer valid.
+    pub(super) async fn ended(&self) {
+        match (&self.token, &self.certificate) {
+            (Some(token), _) => self.port.tokens.revoked(&self.port.node, token).await,
+            (None, Some(certificate)) => certificate.not_after.passed().await,
+            (None, None) => std::future::pending().await,
+        }
+    }
+}
