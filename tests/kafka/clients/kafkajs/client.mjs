@@ -1,0 +1,32 @@
+// The adapter of kafkajs: client.mjs BOOTSTRAP MODE TOPIC ARGUMENT.
+import { once } from "node:events"
+import kafkajs from "kafkajs"
+
+const [bootstrap, mode, topic, argument] = process.argv.slice(2)
+// The default logger writes to stdout.
+const logCreator = () => entry => console.error(JSON.stringify(entry.log))
+const kafka = new kafkajs.Kafka({ brokers: bootstrap.split(","), logCreator })
+
+if (mode === "produce") {
+    const producer = kafka.producer({ idempotent: true })
+    const compression = kafkajs.CompressionTypes[argument === "gzip" ? "GZIP" : "None"]
+    await producer.connect()
+    let partial = ""
+    for await (const chunk of process.stdin) {
+        const lines = (partial + chunk).split("\n")
+        partial = lines.pop()
+        const messages = lines.map(line => line.split(" ")).map(([key, value]) => ({ key, value }))
+        if (messages.length > 0) await producer.send({ topic, compression, messages })
+    }
+    await producer.disconnect()
+} else {
+    // kafkajs cannot assign partitions; the only member of a group gets all of them.
+    const consumer = kafka.consumer({ groupId: mode === "group" ? argument : `${topic}-alone` })
+    const closed = once(process.stdin.resume(), "end")
+    await consumer.connect()
+    await consumer.subscribe({ topic, fromBeginning: true })
+    const eachMessage = async ({ partition, message }) => console.log(`${partition} ${message.offset} ${message.value}`)
+    await consumer.run({ eachMessage })
+    await closed
+    await consumer.disconnect()
+}

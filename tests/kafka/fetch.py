@@ -1,0 +1,122 @@
+"""Downloads and builds the clients in the work directory. Each function returns the start of a command."""
+
+import hashlib
+import shutil
+import subprocess
+import sys
+import threading
+from pathlib import Path
+
+from harness import Failed, Skipped
+
+SOURCES = Path(__file__).resolve().parent / "clients"
+PYTHON_PACKAGES = {
+    "confluent-kafka": "confluent-kafka==2.16.2",
+    "kafka-python": "kafka-python==3.0.13 lz4==4.4.5 python-snappy==0.7.3 cramjam==2.15.0 zstandard==0.26.0"
+    " xxhash==4.1.0",
+    "aiokafka": "aiokafka==0.15.0 cramjam==2.15.0",
+}
+lock = threading.Lock()
+
+
+def prepare(directory, sources, download, build="true"):
+    """Copies `sources` and runs two shell commands, unless an earlier run did the same.
+
+    A failed download skips the check; a failed build fails it.
+    """
+    files = sorted((SOURCES / sources).iterdir()) if sources else []
+    digest = hashlib.sha256(repr([download, build, *map(Path.read_bytes, files)]).encode()).hexdigest()
+    stamp = directory / "prepared"
+    with lock:
+        if stamp.exists() and stamp.read_text() == digest:
+            return directory
+        directory.mkdir(parents=True, exist_ok=True)
+        for file in files:
+            shutil.copy(file, directory)
+        for command, problem in ((download, Skipped), (build, Failed)):
+            result = subprocess.run(
+                command,
+                shell=True,
+                cwd=directory,
+                text=True,
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.STDOUT,
+            )
+            if result.returncode != 0:
+                raise problem(f"`{command}` failed: {result.stdout.strip()[-800:]}")
+        stamp.write_text(digest)
+    return directory
+
+
+def python(work, library):
+    home = prepare(
+        work / library, None, f"'{sys.executable}' -m venv . && bin/pip install -q {PYTHON_PACKAGES[library]}"
+    )
+    return [home / "bin/python", SOURCES / "client.py", library]
+
+
+def kafkajs(work):
+    return [
+        "node",
+        prepare(work / "kafkajs", "kafkajs", "npm install --no-audit --no-fund --no-package-lock") / "client.mjs",
+    ]
+
+
+def debian(work, name, packages):
+    """Unpacks Debian packages without installing them. Their libraries are in `lib`."""
+    return prepare(
+        work / name,
+        None,
+        f"rm -f *.deb && apt-get download {packages}",
+        "for deb in *.deb; do dpkg -x $deb . || exit; done; ln -sfn usr/lib/*-linux-gnu lib",
+    )
+
+
+def kcat(work):
+    if shutil.which("kcat"):
+        return ["kcat"]
+    home = debian(work, "kcat", "kcat librdkafka1 libyajl2 libsasl2-2")
+    return ["env", f"LD_LIBRARY_PATH={home}/lib", home / "usr/bin/kcat"]
+
+
+def kcat_adapter(work):
+    *environment, program = kcat(work)
+    return [*environment, "sh", SOURCES / "kcat.sh", program]
+
+
+def java(work):
+    home = prepare(
+        work / "java",
+        "java",
+        "mvn -q -B dependency:copy-dependencies -DoutputDirectory=jars",
+        "javac -proc:none -cp 'jars/*' -d classes *.java",
+    )
+    return ["java", "-Xmx512m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-cp", f"{home}/classes:{home}/jars/*"]
+
+
+def go(work, library):
+    return [prepare(work / "go", "go", "go mod tidy", "go build -buildvcs=false -o client .") / "client", library]
+
+
+def franz_suite(work):
+    go(work, "franz-go")
+    package = "github.com/twmb/franz-go/pkg/kgo"
+    return [
+        prepare(
+            work / "suite",
+            None,
+            f"cp ../go/go.* . && go list -mod=mod -test -deps {package} >/dev/null",
+            f"go test -vet=off -c -o suite {package}",
+        )
+        / "suite"
+    ]
+
+
+def rdkafka(work):
+    lib = debian(work, "librdkafka", "librdkafka1 librdkafka-dev libsasl2-2") / "lib"
+    (lib / "rdkafka.pc").write_text(f"Name: rdkafka\nDescription: unpacked\nVersion: 2.0.2\nLibs: -L{lib} -lrdkafka\n")
+    home = prepare(
+        work / "rdkafka", "rdkafka", "cargo fetch", f"PKG_CONFIG_PATH='{lib}' cargo build --target-dir target"
+    )
+    return ["env", f"LD_LIBRARY_PATH={lib}", home / "target/debug/client"]

@@ -1,0 +1,394 @@
+"""Raw requests whose responses must match those of a real Kafka. With --compare, they go to one as well."""
+
+import contextlib
+import struct
+import time
+
+import wire
+from harness import require
+from probe import Probe, flatten
+from wire import APIS, Record, batch, one, only
+
+
+def versions(api):
+    return range(APIS[api].first, APIS[api].last + 1)
+
+
+def values(*items, **options):
+    return batch([Record(item) for item in items], **options)
+
+
+def api_versions(p):
+    window = {api.key: (0 if name == "Produce" else api.first, api.last) for name, api in APIS.items()}
+    lists = [
+        {row["key"]: (row["first"], row["last"]) for row in p.connection.call("ApiVersions", v)["apis"]}
+        for v in (0, 1, 2)
+    ]
+    # Version 3 has tagged fields and compact strings and arrays, but its response header is that of version 0.
+    reader = p.connection.receive_raw(p.connection.send_raw(18, 3, b"\0\x05test\x021\0"))
+    p.expect(reader.decode("h"), 0, "the error of version 3")
+    rows = [struct.unpack(">hhhb", reader.take(7)) for _ in range(reader.take(1)[0] - 1)]
+    for offered in [*lists, {key: (first, last) for key, first, last, _ in rows}]:
+        if p.is_graven:
+            p.expect(offered, window, "the offered versions")
+        else:
+            p.expect(
+                [key for key, (first, last) in window.items() if offered[key][0] > first or offered[key][1] < last],
+                [],
+                "APIs of which Kafka lacks a version",
+            )
+    refusal = p.connection.receive(("ApiVersions", 0, p.connection.send_raw(18, 99, b"\0\x05test\x021\0")))
+    p.expect((refusal["error"], 18 in [row["key"] for row in refusal["apis"]]), (35, True), "the refusal of version 99")
+
+
+def unknown_requests(p):
+    for what, key, version, body in (
+        ("an unknown API", 999, 0, b""),
+        ("an unknown version", 3, 99, b""),
+        ("a truncated request", 3, 1, b"\0\0"),
+        ("an array beyond the request", 3, 1, b"\x7f\xff\xff\xff"),
+    ):
+        connection = wire.leader(p.test, p.topic)
+        with contextlib.suppress(ConnectionError):
+            p.expect(connection.receive_raw(connection.send_raw(key, version, body)).data, "a closed connection", what)
+
+
+def transactions(p):
+    p.differs("transaction coordinator", p.error("FindCoordinator", key=p.topic, type=1))
+    p.differs("transactional producer", p.error("InitProducerId", transaction=p.topic))
+
+
+def every_version(p):
+    records = [Record(b"v", b"k", ((b"h", b"1"), (b"h", None))), Record(None, b"", time=5), Record(b"")]
+    for at, version in enumerate(versions("Produce")):
+        p.expect(p.produce(batch(records), version), (0, 3 * at), f"Produce v{version}")
+    for version in versions("Fetch"):
+        answer = p.fetch(0, version, isolation=version % 2)
+        p.expect(
+            answer["records"],
+            [record._replace(offset=at) for at, record in enumerate(records * 6)],
+            f"Fetch v{version}",
+        )
+        p.expect(
+            (answer["end"], answer["stable"], answer.get("preferred", -1)), (18, 18, -1), f"offsets of Fetch v{version}"
+        )
+    for version in versions("ListOffsets"):
+        p.expect([p.offset_at(-2, version), p.offset_at(-1, version)], [(0, 0), (0, 18)], f"ListOffsets v{version}")
+    for version in versions("Metadata"):
+        answer = p.call("Metadata", version, topics=[p.topic])
+        p.expect(
+            only(answer)["leader"] in [broker["node"] for broker in answer["brokers"]],
+            True,
+            f"leader in Metadata v{version}",
+        )
+        everything = p.connection.call("Metadata", version, topics=None if version else [])["topics"]
+        p.expect(p.topic in [topic["name"] for topic in everything], True, f"all topics in Metadata v{version}")
+    p.expect(p.call("Metadata", topics=[])["topics"], [], "Metadata for no topics")
+    p.call("Fetch", session_epoch=0, topics=one(p.topic, offset=18))
+    p.differs("fetch session opened", p.responses[-1][1]["session"] != 0)
+
+
+def missing_topics(p):
+    for where in ({"topic": p.topic + "-missing"}, {"index": 7}):
+        p.expect(
+            (p.produce(values(b"a"), **where)[0], p.fetch(0, **where)["error"]), (3, 3), f"Produce and Fetch at {where}"
+        )
+    p.expect(p.offset_at(-1, topic=p.topic + "-missing"), (3, -1), "ListOffsets")
+    p.expect(p.error("Metadata", topics=[p.topic + "-missing"]), 3, "Metadata without creation")
+    p.expect(p.error("Metadata", topics=["not legal"], create=1), 17, "Metadata for an illegal name")
+    p.expect(p.error("DeleteTopics", topics=[p.topic + "-missing"]), 3, "DeleteTopics")
+    p.expect(p.error("DescribeConfigs", resources=[{"name": p.topic + "-missing"}]), 3, "DescribeConfigs")
+    p.eventually("creation by Metadata", lambda: p.error("Metadata", topics=[p.topic + "-new"], create=1) == 0)
+
+
+def offsets_out_of_range(p):
+    p.produce(values(b"a", b"b", b"c", b"d"))
+    p.expect(p.values(2), [b"c", b"d"], "a fetch inside a batch")
+    p.expect([p.fetch(offset)["error"] for offset in (4, 5, -1)], [0, 1, 1], "fetches at 4, 5 and -1 of 4 records")
+    p.expect(p.error("DeleteRecords", 0, topics=one(p.topic, offset=5)), 1, "DeleteRecords beyond the end")
+    p.expect(only(p.call("DeleteRecords", topics=one(p.topic, offset=3)))["start"], 3, "DeleteRecords")
+    p.expect((p.fetch(2)["error"], p.values(3), p.offset_at(-2)), (1, [b"d"], (0, 3)), "reads after DeleteRecords")
+    p.expect(only(p.call("DeleteRecords", topics=one(p.topic, offset=-1)))["start"], 4, "DeleteRecords up to the end")
+    p.expect((p.values(4), p.produce(values(b"e"))), ([], (0, 4)), "the emptied partition")
+
+
+def offsets_by_time(p):
+    def now():
+        start = time.time_ns() // 10**6
+        return p.test.wait("the next millisecond", lambda: time.time_ns() // 10**6 > start + 1 and start + 1)
+
+    for at in range(3):
+        before = now()
+        p.produce(batch([Record(b"a", time=before), Record(b"b", time=before)]))
+        p.expect(p.offset_at(before), (0, 2 * at), f"the offset of batch {at} by its time")
+        only(p.responses[-1][1])["time"] = None
+    p.expect(p.offset_at(now() + 60_000), (0, -1), "the offset of a time after all records")
+
+
+def bad_batches(p):
+    good = values(b"abc")
+    p.expect(p.produce(good[:-2] + b"X\0")[0], 2, "a wrong CRC")
+    p.expect(p.produce(values(bytes(1_100_000)))[0], 10, "an oversized record")
+    p.expect(p.produce(good, acks=2)[0], 21, "acks=2")
+    p.expect(p.offset_at(-1), (0, 0), "the end after refused batches")
+    p.expect(p.produce(values(b"a", b"b", zipped=True)), (0, 0), "gzip")
+    p.expect(p.values(0), [b"a", b"b"], "records sent with gzip")
+    p.differs("inflated record", p.produce(values(bytes(20 << 20), zipped=True))[0])
+    p.differs("large key", p.produce(batch([Record(b"v", bytes(70_000))]))[0])
+
+
+def acks(p):
+    # A response to acks=0 would show as a wrong correlation id.
+    p.connection.send("Produce", acks=0, topics=one(p.topic, records=values(b"0")))
+    p.expect([p.produce(values(b"1"), acks=1), p.produce(values(b"all"))], [(0, 1), (0, 2)], "acks=1 and acks=all")
+    p.expect(p.values(0), [b"0", b"1", b"all"], "the records")
+
+
+def long_polls(p):
+    start = time.monotonic()
+    p.expect(
+        (p.values(0, wait=300), time.monotonic() - start >= 0.28), ([], True), "an idle fetch, and whether it waited"
+    )
+    waiting, start = wire.leader(p.test, p.topic), time.monotonic()
+    ticket = waiting.send("Fetch", wait=20_000, topics=one(p.topic))
+    following = waiting.send("Metadata", topics=[])
+    p.produce(values(b"a"))
+    p.expect(
+        (len(wire.unbatch(only(waiting.receive(ticket))["records"])), time.monotonic() - start < 10),
+        (1, True),
+        "the records of a waiting fetch, and whether an append woke it",
+    )
+    waiting.receive(following)
+    start = time.monotonic()
+    p.expect(
+        (p.values(0, wait=300, min_bytes=10_000), time.monotonic() - start >= 0.28),
+        ([b"a"], True),
+        "a fetch below min_bytes, and whether it waited",
+    )
+
+
+def fetch_limits(p):
+    items = [bytes([n]) * 10_000 for n in range(5)]
+    for item in items:
+        p.produce(values(item))
+    for limit in ("limit", "max_bytes"):
+        p.expect(p.values(1, **{limit: 1}), items[1:2], f"a record larger than {limit}")
+        p.expect(p.values(0, **{limit: 25_000}), items[:2], f"records within {limit}")
+    both = [{"name": p.topic, "partitions": [{"index": 0, "offset": 5}, {"index": 1}]}]
+    answers = p.connection.call("Fetch", topics=both)["topics"][0]["partitions"]
+    p.expect({part["index"]: part["error"] for part in answers}, {0: 0, 1: 3}, "an idle partition beside a missing one")
+
+
+def idempotence(p):
+    p.eventually("a producer id", lambda: p.error("InitProducerId", 0) == 0)
+    producer, stranger = (p.call("InitProducerId")["producer"] for _ in range(2))
+
+    def data(sequence, epoch=0, producer=producer):
+        return values(b"%d" % sequence, b"+", producer=producer, epoch=epoch, sequence=sequence)
+
+    for sequences in (range(0, 10, 2), range(0, 10, 2), range(4, 14, 2)):
+        tickets = [p.connection.send("Produce", topics=one(p.topic, records=data(sequence))) for sequence in sequences]
+        p.expect(
+            [(answer["error"], answer["offset"]) for answer in (only(p.connection.receive(t)) for t in tickets)],
+            [(0, sequence) for sequence in sequences],
+            f"five batches in flight from {sequences[0]}",
+        )
+    p.differs("old repetition", p.produce(data(0))[0])
+    p.expect(p.produce(data(16))[0], 45, "a gap")
+    p.expect(p.produce(data(14, epoch=1))[0], 45, "a new epoch that does not begin at 0")
+    p.expect(p.produce(data(0, epoch=1)), (0, 14), "a new epoch")
+    p.expect(p.produce(data(14))[0], 47, "the old epoch")
+    p.expect(p.values(0)[::2], [b"%d" % n for n in (*range(0, 14, 2), 0)], "the records")
+    # graven lets a producer begin only at 0, so reaching the wrap there would take 2^31 records.
+    p.differs("unknown producer", error := p.produce(data(2**31 - 1, producer=stranger))[0])
+    if error == 0:
+        after = only(p.connection.call("Produce", topics=one(p.topic, records=data(1, producer=stranger))))
+        p.expect((after["error"], after["offset"]), (0, 18), "the batch after a wrap")
+
+
+def commits(p):
+    group = p.topic
+    p.produce(values(*[b"a"] * 10))
+    p.connection = wire.coordinator(p.test, group)
+
+    def stored(version=None, topic=p.topic):
+        answer = only(p.call("OffsetFetch", version, group=group, topics=[{"name": topic, "partitions": [0]}]))
+        return answer["error"], answer["offset"], answer["text"]
+
+    p.expect([stored(), stored(topic=p.topic + "-missing")], [(0, -1, "")] * 2, "offsets before a commit")
+    p.expect(
+        [p.error("FindCoordinator", version, key=group) for version in versions("FindCoordinator")],
+        [0] * 3,
+        "FindCoordinator",
+    )
+    for version in versions("OffsetCommit"):  # The offsets go backwards.
+        p.eventually(
+            "a commit",
+            lambda: (
+                p.error(
+                    "OffsetCommit", version, group=group, topics=one(p.topic, offset=10 - version, text=f"é{version}")
+                )
+                == 0
+            ),
+        )
+        p.expect(
+            stored(min(version - 1, 5)), (0, 10 - version, f"é{version}"), f"the offset after OffsetCommit v{version}"
+        )
+    p.expect(only(p.call("OffsetFetch", group=group, topics=None))["offset"], 3, "all offsets of the group")
+    p.expect(p.error("OffsetCommit", group=group, topics=one(p.topic + "-missing")), 3, "a commit to a missing topic")
+    p.expect(
+        p.error("OffsetCommit", group=group, topics=one(p.topic, text="x" * 5000)), 12, "a commit with a long text"
+    )
+    p.expect(
+        (p.error("OffsetCommit", group=group, topics=one(p.topic, offset=99)), stored()),
+        (0, (0, 99, "")),
+        "a commit beyond the end",
+    )
+    p.expect(
+        (p.error("OffsetDelete", group=group, topics=[{"name": p.topic, "partitions": [0]}]), stored()),
+        (0, (0, -1, "")),
+        "OffsetDelete",
+    )
+
+
+def groups(p):
+    group, protocols = p.topic, [{"name": "p", "data": b"subscription"}]
+    p.connection, other = wire.coordinator(p.test, group), wire.coordinator(p.test, group)
+    p.expect(p.error("JoinGroup", group=group, protocols=protocols, session_timeout=1), 26, "a session timeout of 1 ms")
+    first = p.call("JoinGroup", group=group, protocols=protocols)
+    p.expect(first["error"], 79, "a join without a member id")
+    me = {"group": group, "member": first["member"], "generation": 1}
+    for version in versions("JoinGroup"):  # Each join of the leader begins a generation.
+        joined = p.call("JoinGroup", version, protocols=protocols, **me)
+        me["generation"] = joined["generation"]
+        p.expect(
+            (joined["generation"], joined["leader"], len(joined["members"])),
+            (version + 1, me["member"], 1),
+            f"JoinGroup v{version}",
+        )
+        synced = p.call("SyncGroup", min(version, 3), assignments=[{"member": me["member"], "data": b"all"}], **me)
+        p.expect(
+            (synced["data"], p.error("Heartbeat", min(version, 3), **me)),
+            (b"all", 0),
+            f"sync after JoinGroup v{version}",
+        )
+    for version in versions("DescribeGroups"):
+        p.expect(
+            p.call("DescribeGroups", version, groups=[group])["groups"][0]["state"],
+            "Stable",
+            f"DescribeGroups v{version}",
+        )
+    for version in versions("ListGroups"):
+        p.expect(
+            {"group": group, "type": "test"} in p.connection.call("ListGroups", version)["groups"],
+            True,
+            f"ListGroups v{version}",
+        )
+    for wrong, error in (({"generation": 1}, 22), ({"member": "nobody"}, 25)):
+        p.expect(
+            [p.error(api, **me | wrong, topics=one(p.topic)) for api in ("Heartbeat", "SyncGroup", "OffsetCommit")],
+            [error] * 3,
+            f"Heartbeat, SyncGroup and OffsetCommit with {wrong}",
+        )
+    p.expect(p.error("OffsetCommit", group=group, topics=one(p.topic)), 25, "a commit from outside an active group")
+    p.expect(
+        p.error("JoinGroup", 3, group=group, protocols=[{"name": "other", "data": b""}]),
+        23,
+        "a join with another protocol",
+    )
+    p.expect(p.error("DeleteGroups", 0, groups=[group]), 68, "the deletion of an active group")
+    ticket = other.send("JoinGroup", 3, group=group, protocols=protocols)
+    p.eventually("a rebalance", lambda: p.error("Heartbeat", **me) == 27)
+    p.expect(p.error("OffsetCommit", topics=one(p.topic), **me), 0, "a commit before joining again")
+    p.expect(p.error("LeaveGroup", 1, **me), 0, "LeaveGroup")
+    second = other.receive(ticket)
+    p.expect((second["generation"], second["leader"]), (7, second["member"]), "the join of the remaining member")
+    p.expect([p.error("LeaveGroup", group=group, members=[second]) for _ in range(2)], [0, 25], "leaving twice")
+    p.expect(p.call("DescribeGroups", groups=[group])["groups"][0]["state"], "Empty", "the group without members")
+    p.expect([p.error("DeleteGroups", groups=[group]) for _ in range(2)], [0, 69], "deleting the group twice")
+    p.expect(p.call("DescribeGroups", groups=[group])["groups"][0]["state"], "Dead", "the deleted group")
+
+
+def topics(p):
+    def create(version=None, validate=0, **fields):
+        return p.error(
+            "CreateTopics", version, topics=[{"name": p.topic + "-2", "factor": 3, **fields}], validate=validate
+        )
+
+    def settings(version=None, keys=None):
+        answer = p.connection.call("DescribeConfigs", version, resources=[{"name": p.topic, "keys": keys}])
+        return {config["name"]: config["value"] for config in answer["resources"][0]["configs"]}
+
+    p.expect(
+        [create(2, name=p.topic), create(3, name="not legal"), create(count=0), create(validate=1)],
+        [36, 17, 37, 0],
+        "CreateTopics: existing, illegal, without partitions, validated",
+    )
+    p.expect(p.error("Metadata", topics=[p.topic + "-2"]), 3, "a topic that was only validated")
+    p.differs("replication factor 5", create(factor=5))
+    p.expect(
+        {"cleanup.policy", "retention.ms", "retention.bytes", "max.message.bytes"} - settings().keys(),
+        set(),
+        "missing settings",
+    )
+    changes = {"retention.ms": "86400000", "cleanup.policy": "compact", "max.message.bytes": "1000"}
+    resources = [{"name": p.topic, "configs": [{"name": name, "value": value} for name, value in changes.items()]}]
+    p.expect(p.error("IncrementalAlterConfigs", resources=resources), 0, "IncrementalAlterConfigs")
+    for version in versions("DescribeConfigs"):
+        p.test.wait("the changed settings", lambda: settings(version, list(changes)) == changes)
+    p.eventually("max.message.bytes to apply", lambda: p.produce(batch([Record(bytes(2000), b"k")]))[0] == 10)
+    p.expect(
+        [
+            p.error("CreatePartitions", version, topics=[{"name": p.topic, "count": count, "assignments": None}])
+            for version, count in ((0, 3), (1, 2))
+        ],
+        [0, 37],
+        "growing to 3 partitions, and shrinking to 2",
+    )
+    p.eventually("three partitions", lambda: len(p.call("Metadata", topics=[p.topic])["topics"][0]["partitions"]) == 3)
+    p.expect(
+        [p.error("DeleteTopics", version, topics=[p.topic]) for version in versions("DeleteTopics")],
+        [0, 3, 3],
+        "DeleteTopics",
+    )
+
+
+SCENARIOS = (
+    api_versions,
+    unknown_requests,
+    transactions,
+    every_version,
+    missing_topics,
+    offsets_out_of_range,
+    offsets_by_time,
+    bad_batches,
+    acks,
+    long_polls,
+    fetch_limits,
+    idempotence,
+    commits,
+    groups,
+    topics,
+)
+
+
+def check_protocol(test):
+    test.connect()
+    own, problems = test.bootstrap, []
+    for scenario in SCENARIOS:
+        test.bootstrap = own
+        probe = Probe(test, scenario, is_graven=bool(test.cluster), side="a")
+        found = probe.problems
+        if test.options.compare:
+            test.bootstrap = test.options.compare
+            reference = Probe(test, scenario, is_graven=False, side="b")
+            found += [f"Kafka: {problem}" for problem in reference.problems]
+            for at, ((api, ours), (_, theirs)) in enumerate(zip(probe.responses, reference.responses)):
+                ours, theirs = flatten(ours, api), flatten(theirs, api)
+                found += [
+                    f"response {at}, {path}: {ours[path]!r:.100}, but Kafka has {theirs[path]!r:.100}"
+                    for path in ours
+                    if path in theirs and ours[path] != theirs[path]
+                ]
+        problems += [f"{scenario.__name__}: {problem}" for problem in found]
+    require(not problems, "\n    ".join([f"{len(problems)} problems", *problems[:60]]))

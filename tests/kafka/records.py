@@ -1,0 +1,186 @@
+"""Checks of what Kafka's port shares with graven's other ports: records and credentials."""
+
+import base64
+import contextlib
+import json
+import ssl
+import urllib.request
+
+import fetch
+import wire
+from harness import NODES, equal, require
+from wire import Record, batch, one, only
+
+
+def payloads(lines):
+    rows = map(json.loads, lines)
+    return [(row["offset"], row["text"].encode() if "text" in row else base64.b64decode(row["base64"])) for row in rows]
+
+
+def check_records(test):
+    test.connect(needs_graven=True)
+    cluster, topic = test.cluster, wire.create(test, "shared", 2)
+
+    def http(node, path, body=None):
+        request = urllib.request.Request(
+            f"http://127.0.0.1:{cluster.port(node) + 2}/v1/{path}",
+            body,
+            {"content-type": "application/octet-stream"} if body else {},
+        )
+        with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=30) as response:
+            return response.read().decode().splitlines()
+
+    def produce(topic, records, index=0):
+        answer = only(wire.leader(test, topic, index).call("Produce", topics=one(topic, index, records=batch(records))))
+        return answer["error"], answer["offset"]
+
+    def fetched(address, index):
+        found = []
+
+        def reaches_end():
+            answer = only(wire.Connection(address).call("Fetch", topics=one(topic, index, offset=len(found))))
+            found.extend(wire.unbatch(answer["records"]))
+            return answer["error"] == 0 and len(found) >= answer["end"]
+
+        test.wait(f"a fetch from {address}", lambda: suppressed(reaches_end))
+        return found
+
+    headers = ((), ((b"", b""),), ((b"a", None), (b"a", b"\xff"), ("é".encode(), b"")))
+    records = [
+        Record(value, key, header)
+        for value in (b"text", None, b"", bytes(range(256)))
+        for key in (None, b"", b"\0key")
+        for header in headers
+    ]
+    records += [Record(b"time", time=time_ms) for time_ms in (-1, 0, 1, 2**42)]
+    count = len(records)
+    for index, stream in enumerate((topic, f"{topic}/1")):
+        equal(produce(topic, records, index), (0, 0), "the first batch")
+        cluster.graven("append", "--stream", stream, text="from the command line\n\n")
+        http("n2", f"stream/{stream}", b"from HTTP")
+        equal(produce(topic, records[:1], index), (0, count + 3), "the batch after other writers")
+    expected = [record.value for record in records] + [b"from the command line", b"", b"from HTTP", b"text"]
+
+    for _ in ("before", "after a kill"):
+        for index, stream in enumerate((topic, f"{topic}/1")):
+            plain = [(offset, value or b"") for offset, value in enumerate(expected)]
+            equal(
+                payloads(cluster.graven("read", "--stream", stream, "--format", "json")),
+                plain,
+                f"graven read of {stream}",
+            )
+            for node, address in zip(NODES, test.bootstrap.split(",")):
+                equal(payloads(http(node, f"log?stream={stream}")), plain, f"HTTP read of {stream} at {node}")
+                found = fetched(address, index)
+                equal([(r.offset, r.value) for r in found], list(enumerate(expected)), f"Fetch at {node}")
+                for offset, record in enumerate(records):
+                    equal(found[offset], record._replace(offset=offset), f"record {offset} of {stream} at {node}")
+                for record in found[count : count + 3]:
+                    require(
+                        record.key is None and record.time > 0, f"a record of another writer is fetched as {record}"
+                    )
+        test.maybe_kill_leader()
+
+    listed = wire.leader(test, topic).call("Metadata", topics=None)["topics"]
+    equal([(entry["name"], len(entry["partitions"])) for entry in listed], [(topic, 2)], "the listed topics")
+    cluster.graven("stream", "create", "json", "--type", "application/json")
+    equal(
+        [produce("json", [Record(value)])[0] for value in (b"{}", b"{", None)],
+        [0, 87, 87],
+        "JSON, text and null in a JSON stream",
+    )
+    cluster.graven("stream", "close", "json")
+    equal(produce("json", [Record(b"{}")])[0], 44, "an append to a closed stream")
+
+
+def suppressed(request):
+    """The result of `request`, or None if the node refuses or ends the connection."""
+    with contextlib.suppress(ConnectionError, ssl.SSLError):
+        return request()
+
+
+def check_tls(test):
+    test.connect(needs_graven=True, tls=True)
+    cluster, ca = test.cluster, test.cluster.dir / "ca.crt"
+    writer, reader, billing = (
+        cluster.graven("certs", "token", *arguments.split())[0]
+        for arguments in ("writer --role append", "reader --role read", "billing --role append --only bills")
+    )
+    cluster.graven("certs", "client", "holder", "--role", "append", "--dir", cluster.dir)
+    certificate, key = cluster.dir / "client-holder/client.crt", cluster.dir / "client-holder/client.key"
+
+    def kcat(settings, *arguments, text=""):
+        settings = [part for setting in (f"ssl.ca.location={ca}", *settings) for part in ("-X", setting)]
+        return test.run("kcat", [*fetch.kcat(test.work), "-b", test.bootstrap, *settings, *arguments], text).lines
+
+    def sasl(token):
+        return ["security.protocol=SASL_SSL", "sasl.mechanism=PLAIN", "sasl.username=any", f"sasl.password={token}"]
+
+    mutual = ["security.protocol=SSL", f"ssl.certificate.location={certificate}", f"ssl.key.location={key}"]
+    kcat(sasl(writer), "-P", "-t", "orders", text="token\n")
+    kcat(mutual, "-P", "-t", "orders", text="certificate\n")
+    kcat(sasl(billing), "-P", "-t", "bills", "-X", "enable.idempotence=true", text="restricted\n")
+    equal(kcat(mutual, "-C", "-e", "-t", "bills"), ["restricted"], "a read with a certificate")
+    equal(
+        kcat(sasl(reader), "-e", "-X", "auto.offset.reset=earliest", "-G", "audit", "orders"),
+        ["token", "certificate"],
+        "a group with a read-only token",
+    )
+
+    def connect(token=None):
+        connection = wire.Connection(
+            f"127.0.0.1:{cluster.port(cluster.leader()) + 3}", ssl.create_default_context(cafile=ca)
+        )
+        if token:
+            equal(connection.call("SaslHandshake", mechanism="PLAIN")["error"], 0, "the handshake")
+            connection.login = connection.call("SaslAuthenticate", data=f"\0any\0{token}".encode())["error"]
+        return connection
+
+    def errors(connection, topic):
+        """The error codes of Produce, Fetch, ListOffsets and OffsetCommit."""
+        partition = one(topic, records=batch([Record(b"raw")]), time=-1)
+        return [
+            only(connection.call(api, group="raw", topics=partition))["error"]
+            for api in ("Produce", "Fetch", "ListOffsets", "OffsetCommit")
+        ]
+
+    equal(errors(connect(reader), "orders"), [29, 0, 0, 0], "a read-only token")
+    equal(errors(connect(billing), "bills"), [0, 0, 0, 0], "a restricted token at its topic")
+    equal(errors(connect(billing), "orders"), [29] * 4, "a restricted token at another topic")
+    equal(
+        [topic["name"] for topic in connect(billing).call("Metadata", topics=None)["topics"]],
+        ["bills"],
+        "its list of topics",
+    )
+    for token in (reader, billing):
+        connection = connect(token)
+        connection.call("Metadata", topics=["new"], create=1)
+        equal(
+            [
+                connection.call("CreateTopics", topics=[{"name": "new"}])["topics"][0]["error"],
+                connection.call("DeleteTopics", topics=["orders"])["topics"][0]["error"],
+                only(connection.call("DeleteRecords", topics=one("orders", offset=1)))["error"],
+            ],
+            [29] * 3,
+            "CreateTopics, DeleteTopics and DeleteRecords without the right",
+        )
+    equal(
+        sorted(topic["name"] for topic in connect(writer).call("Metadata", topics=None)["topics"]),
+        ["bills", "orders"],
+        "all topics",
+    )
+    equal(cluster.graven("read", "--stream", "orders"), ["token", "certificate"], "the records after refused requests")
+
+    equal(
+        connect().call("SaslHandshake", mechanism="GSSAPI"), {"error": 33, "mechanisms": ["PLAIN"]}, "another mechanism"
+    )
+    wrong = connect("graven_" + "0" * 64)
+    equal(wrong.login, 58, "a wrong token")
+    revoked = connect(writer)
+    cluster.graven("certs", "token", "revoke", "writer")
+
+    def reads(connection):
+        return suppressed(lambda: only(connection.call("Fetch", topics=one("orders")))["records"])
+
+    require(not reads(connect()) and not reads(wrong), "a caller without valid credentials reads records")
+    test.wait("the revocation to reach an open connection", lambda: not reads(revoked))

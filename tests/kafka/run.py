@@ -1,0 +1,97 @@
+#!/usr/bin/env python3
+"""Runs Kafka clients and raw requests against three graven nodes. See README.md."""
+
+import argparse
+import contextlib
+import shutil
+import signal
+import sys
+import tempfile
+import time
+import traceback
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from pathlib import Path
+
+sys.dont_write_bytecode = True
+
+import delivery
+import fetch
+import harness
+import programs
+import protocol
+import records
+from delivery import ADAPTERS
+
+# Each check with the downloads that it needs.
+CHECKS = {
+    "protocol": (protocol.check_protocol,),
+    "pipeline": (delivery.check_pipeline,),
+    "records": (records.check_records,),
+    "tls": (records.check_tls, fetch.kcat),
+    **{client: (partial(delivery.check_client, client=client), adapter) for client, adapter in ADAPTERS.items()},
+    **{
+        f"cutoff-{client}": (partial(delivery.check_cutoff, client=client), adapter)
+        for client, adapter in ADAPTERS.items()
+    },
+    "tools": (programs.check_tools, fetch.java),
+    "connect": (programs.check_connect, fetch.java, fetch.kcat),
+    "streams": (programs.check_streams, fetch.java, fetch.kcat),
+    "suite": (programs.check_suite, fetch.franz_suite),
+}
+QUICK = ["kafkajs", "kafka-python", "confluent-kafka", "kcat", "protocol", "pipeline", "records", "tls"]
+
+
+def run(options, name):
+    """Runs one check, prints its result, and returns whether it passed or was skipped."""
+    if harness.interrupted.is_set():
+        return False
+    check, *downloads = CHECKS[name]
+    home = Path(tempfile.mkdtemp(prefix=f"{name}-", dir=options.work / "runs"))
+    try:
+        for download in downloads:
+            download(options.work)
+        start = time.monotonic()
+        with harness.Test(options, name, home) as test:
+            check(test)
+            test.require_health()
+        kills = [f"{test.cluster.kills} nodes killed"] if test.cluster and test.cluster.kills else []
+        result = f"ok {name}: " + ", ".join([f"{time.monotonic() - start:.1f} s", *test.notes, *kills])
+    except harness.Skipped as reason:
+        result = f"SKIPPED {name}: {reason}"
+    except Exception as error:
+        problem = error if isinstance(error, harness.Failed) else traceback.format_exc()
+        print(f"FAILED {name}: {problem}\n    logs: {home}\n", end="", flush=True)
+        return False
+    print(result + "\n", end="", flush=True)
+    shutil.rmtree(home)
+    return True
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__, epilog="checks: " + " ".join(CHECKS))
+    parser.add_argument("graven", type=lambda path: Path(shutil.which(path) or path).resolve(), help="the program")
+    parser.add_argument("work", type=lambda path: Path(path).resolve(), help="the directory for downloads and logs")
+    parser.add_argument("names", nargs="*", help="the checks to run")
+    parser.add_argument("--bootstrap", metavar="HOST:PORT", help="test this broker instead of graven")
+    parser.add_argument("--compare", metavar="HOST:PORT", help="compare the responses of `protocol` with this Kafka's")
+    parser.add_argument("--jobs", type=int, help="checks that run at once (default: 1, or 6 for the quick set)")
+    options = parser.parse_intermixed_args()
+    if unknown := set(options.names) - CHECKS.keys():
+        parser.error(f"unknown checks: {' '.join(unknown)}")
+    names = options.names or (list(CHECKS) if harness.LONG else QUICK)
+    (options.work / "runs").mkdir(parents=True, exist_ok=True)
+    print(f"GRAVEN_SEED={harness.SEED}", flush=True)
+
+    # Builds would disturb running checks. `run` reports the errors.
+    for download in {download for name in names for download in CHECKS[name][1:]}:
+        with contextlib.suppress(harness.Skipped, harness.Failed):
+            download(options.work)
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        signal.signal(number, lambda *_: harness.interrupted.set())
+    with ThreadPoolExecutor(options.jobs or (6 if names is QUICK else 1)) as pool:
+        return 0 if all(list(pool.map(partial(run, options), names))) else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,367 @@
+"""Kafka's wire format without the flexible encodings, independent of the client libraries.
+
+A schema is a list of `name:type`, optionally followed by `@FIRST` or `@FIRST-LAST` for its versions and by
+`=DEFAULT`. The types are the integers of `struct` (b, h, i, q), `s` for a string, `y` for bytes, `type*` for an
+array, and `[ schema ]` for an array of structures.
+"""
+
+import gzip
+import re
+import socket
+import struct
+from collections import namedtuple
+
+from harness import PATIENCE_S, Failed, equal, require
+
+Api = namedtuple("Api", "key first last request response")
+# For each API: name, key, first and last version, the request after `>`, the response after `<`.
+SCHEMAS = """
+Produce 0 3 8
+  > transaction:s acks:h=-1 timeout:i=30000 topics:[ name:s partitions:[ index:i records:y ] ]
+  < topics:[ name:s partitions:[ index:i error:h offset:q append_time:q start:q@5 record_errors:[@8 index:i message:s
+    ] message:s@8 ] ] throttle:i
+Fetch 1 4 11
+  > replica:i=-1 wait:i min_bytes:i=1 max_bytes:i=52428800 isolation:b session:i@7 session_epoch:i@7=-1 topics:[
+    name:s partitions:[ index:i leader_epoch:i@9=-1 offset:q start:q@5=-1 limit:i=1048576 ] ] forgotten:[@7 name:s
+    partitions:i* ] rack:s@11=
+  < throttle:i error:h@7 session:i@7 topics:[ name:s partitions:[ index:i error:h end:q stable:q start:q@5 aborted:[
+    producer:q offset:q ] preferred:i@11 records:y ] ]
+ListOffsets 2 1 5
+  > replica:i=-1 isolation:b@2 topics:[ name:s partitions:[ index:i leader_epoch:i@4=-1 time:q ] ]
+  < throttle:i@2 topics:[ name:s partitions:[ index:i error:h time:q offset:q leader_epoch:i@4 ] ]
+Metadata 3 0 8
+  > topics:s* create:b@4 cluster_operations:b@8 topic_operations:b@8
+  < throttle:i@3 brokers:[ node:i host:s port:i rack:s@1 ] cluster:s@2 controller:i@1 topics:[ error:h name:s
+    internal:b@1 partitions:[ error:h index:i leader:i leader_epoch:i@7 replicas:i* in_sync:i* offline:i*@5 ]
+    operations:i@8 ] operations:i@8
+OffsetCommit 8 2 7
+  > group:s generation:i=-1 member:s= instance:s@7 retention:q@2-4=-1 topics:[ name:s partitions:[ index:i offset:q
+    leader_epoch:i@6=-1 text:s= ] ]
+  < throttle:i@3 topics:[ name:s partitions:[ index:i error:h ] ]
+OffsetFetch 9 1 5
+  > group:s topics:[ name:s partitions:i* ]
+  < throttle:i@3 topics:[ name:s partitions:[ index:i offset:q leader_epoch:i@5 text:s error:h ] ] error:h@2
+FindCoordinator 10 0 2
+  > key:s type:b@1
+  < throttle:i@1 error:h message:s@1 node:i host:s port:i
+JoinGroup 11 0 5
+  > group:s session_timeout:i=30000 rebalance_timeout:i@1=30000 member:s= instance:s@5 type:s=test protocols:[ name:s
+    data:y ]
+  < throttle:i@2 error:h generation:i protocol:s leader:s member:s members:[ member:s instance:s@5 data:y ]
+Heartbeat 12 0 3
+  > group:s generation:i member:s instance:s@3
+  < throttle:i@1 error:h
+LeaveGroup 13 0 3
+  > group:s member:s@0-2 members:[@3 member:s instance:s ]
+  < throttle:i@1 error:h members:[@3 member:s instance:s error:h ]
+SyncGroup 14 0 3
+  > group:s generation:i member:s instance:s@3 assignments:[ member:s data:y ]
+  < throttle:i@1 error:h data:y
+DescribeGroups 15 0 4
+  > groups:s* operations:b@3
+  < throttle:i@1 groups:[ error:h group:s state:s type:s protocol:s members:[ member:s instance:s@4 client:s host:s
+    data:y assignment:y ] operations:i@3 ]
+ListGroups 16 0 2
+  >
+  < throttle:i@1 error:h groups:[ group:s type:s ]
+SaslHandshake 17 0 1
+  > mechanism:s
+  < error:h mechanisms:s*
+ApiVersions 18 0 3
+  >
+  < error:h apis:[ key:h first:h last:h ] throttle:i@1
+CreateTopics 19 2 4
+  > topics:[ name:s count:i=1 factor:h=-1 assignments:[ index:i nodes:i* ] configs:[ name:s value:s ] ]
+    timeout:i=30000 validate:b
+  < throttle:i topics:[ name:s error:h message:s ]
+DeleteTopics 20 1 3
+  > topics:s* timeout:i=30000
+  < throttle:i topics:[ name:s error:h ]
+DeleteRecords 21 0 1
+  > topics:[ name:s partitions:[ index:i offset:q ] ] timeout:i=30000
+  < throttle:i topics:[ name:s partitions:[ index:i start:q error:h ] ]
+InitProducerId 22 0 1
+  > transaction:s timeout:i=60000
+  < throttle:i error:h producer:q epoch:h
+DescribeConfigs 32 1 3
+  > resources:[ type:b=2 name:s keys:s* ] synonyms:b documentation:b@3
+  < throttle:i resources:[ error:h message:s type:b name:s configs:[ name:s value:s read_only:b source:b sensitive:b
+    synonyms:[ name:s value:s source:b ] type:b@3 documentation:s@3 ] ]
+SaslAuthenticate 36 0 1
+  > data:y
+  < error:h message:s data:y lifetime:q@1
+CreatePartitions 37 0 1
+  > topics:[ name:s count:i assignments:[ nodes:i* ] ] timeout:i=30000 validate:b
+  < throttle:i topics:[ name:s error:h message:s ]
+DeleteGroups 42 0 1
+  > groups:s*
+  < throttle:i groups:[ group:s error:h ]
+IncrementalAlterConfigs 44 0 0
+  > resources:[ type:b=2 name:s configs:[ name:s operation:b value:s ] ] validate:b
+  < throttle:i resources:[ error:h message:s type:b name:s ]
+OffsetDelete 47 0 0
+  > group:s topics:[ name:s partitions:i* ]
+  < error:h throttle:i topics:[ name:s partitions:[ index:i error:h ] ]
+"""
+APIS = {
+    name: Api(int(key), int(first), int(last), request, response)
+    for name, key, first, last, request, response in re.findall(
+        r"(\w+) (\d+) (\d+) (\d+)\s+>([^<]*)<((?: .*\n)+)", SCHEMAS
+    )
+}
+Record = namedtuple("Record", "value key headers time offset", defaults=(None, (), 1_700_000_000_000, None))
+
+
+def parse(words, version):
+    """Turns the words of a schema into (name, type, default) for one version."""
+    fields = []
+    for word in words:
+        if word == "]":
+            break
+        word, has_default, default = word.partition("=")
+        word, _, versions = word.partition("@")
+        name, kind = word.split(":")
+        if kind == "[" or kind.endswith("*"):
+            kind, default = [parse(words, version) if kind == "[" else kind[0]], []
+        else:
+            default = (default if has_default else None) if kind in "sy" else int(default or 0)
+        first, _, last = versions.partition("-")
+        if int(first or 0) <= version <= int(last or version):
+            fields.append((name, kind, default))
+    return tuple(fields)
+
+
+def encode(kind, value):
+    if isinstance(kind, tuple):
+        return b"".join(encode(field, value.get(name, default)) for name, field, default in kind)
+    if isinstance(kind, str) and kind not in "sy":
+        return struct.pack(">" + kind, value)
+    if value is None:
+        return encode("h" if kind == "s" else "i", -1)
+    if isinstance(kind, list):
+        return encode("i", len(value)) + b"".join(encode(kind[0], item) for item in value)
+    return encode("h", len(value.encode())) + value.encode() if kind == "s" else encode("i", len(value)) + value
+
+
+class Reader:
+    def __init__(self, data):
+        self.data, self.at = data, 0
+
+    def left(self):
+        return len(self.data) - self.at
+
+    def take(self, size):
+        if not 0 <= size <= self.left():
+            raise Failed(f"a field of {size} bytes at byte {self.at} of {self.data[:200]!r}")
+        self.at += size
+        return self.data[self.at - size : self.at]
+
+    def decode(self, kind):
+        if isinstance(kind, tuple):
+            return {name: self.decode(field) for name, field, _ in kind}
+        if isinstance(kind, str) and kind not in "sy":
+            return struct.unpack(">" + kind, self.take(struct.calcsize(">" + kind)))[0]
+        if (size := self.decode("h" if kind == "s" else "i")) == -1:
+            return None
+        if isinstance(kind, list):
+            return [self.decode(kind[0]) for _ in range(size)]
+        return self.take(size).decode() if kind == "s" else self.take(size)
+
+    def varint(self):
+        value = shift = 0
+        while (byte := self.take(1)[0]) & 128:
+            value, shift = value | (byte & 127) << shift, shift + 7
+        value |= byte << shift
+        return value >> 1 ^ -(value & 1)
+
+    def blob(self):
+        return None if (size := self.varint()) == -1 else self.take(size)
+
+
+def varint(value):
+    value, result = value << 1 ^ value >> 63, b""
+    while value > 127:
+        value, result = value >> 7, result + bytes([value & 127 | 128])
+    return result + bytes([value])
+
+
+def blob(data):
+    return varint(-1) if data is None else varint(len(data)) + data
+
+
+CRC_TABLE = list(range(256))
+for _ in range(8):
+    CRC_TABLE = [crc >> 1 ^ (0x82F63B78 if crc & 1 else 0) for crc in CRC_TABLE]
+
+
+def crc32c(data):
+    crc = 0xFFFFFFFF
+    for byte in data:
+        crc = CRC_TABLE[(crc ^ byte) & 255] ^ crc >> 8
+    return struct.pack(">I", crc ^ 0xFFFFFFFF)
+
+
+BATCH_HEADER = struct.Struct(">hiqqqhii")
+
+
+def batch(records, producer=-1, epoch=-1, sequence=-1, zipped=False):
+    first_time, body = records[0].time, b""
+    for delta, record in enumerate(records):
+        headers = varint(len(record.headers)) + b"".join(blob(key) + blob(value) for key, value in record.headers)
+        body += blob(
+            b"\0" + varint(record.time - first_time) + varint(delta) + blob(record.key) + blob(record.value) + headers
+        )
+    covered = BATCH_HEADER.pack(
+        zipped,
+        len(records) - 1,
+        first_time,
+        max(record.time for record in records),
+        producer,
+        epoch,
+        sequence,
+        len(records),
+    ) + (gzip.compress(body) if zipped else body)
+    return struct.pack(">qiib", 0, len(covered) + 9, -1, 2) + crc32c(covered) + covered
+
+
+def unbatch(data):
+    """Decodes and validates batches. Like the clients, it ignores a truncated last batch."""
+    batches, records = Reader(data or b""), []
+    while batches.left() >= 12:
+        base, size = batches.decode("q"), batches.decode("i")
+        if size > batches.left():
+            break
+        whole = batches.take(size)
+        equal((whole[4], whole[5:9]), (2, crc32c(whole[9:])), "magic and CRC of a batch")
+        attributes, last, first_time, max_time, *_, count = BATCH_HEADER.unpack_from(whole, 9)
+        require(count == last + 1 > 0, f"a batch of {count} records has the last offset delta {last}")
+        body = whole[9 + BATCH_HEADER.size :]
+        body = Reader(gzip.decompress(body) if attributes & 7 == 1 else body)
+        for _ in range(count):
+            fields = Reader(body.blob())
+            _, time, delta, key, value = fields.take(1), fields.varint(), fields.varint(), fields.blob(), fields.blob()
+            headers = tuple((fields.blob(), fields.blob()) for _ in range(fields.varint()))
+            records.append(Record(value, key, headers, max_time if attributes & 8 else first_time + time, base + delta))
+        equal(
+            (body.left(), max_time),
+            (0, max(record.time for record in records[-count:])),
+            "spare bytes and time of a batch",
+        )
+    return records
+
+
+class Connection:
+    def __init__(self, address, tls=None):
+        host, port = address.rsplit(":", 1)
+        self.socket = socket.create_connection((host, int(port)), PATIENCE_S)
+        self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        if tls:
+            self.socket = tls.wrap_socket(self.socket, server_hostname=host)
+        self.input, self.correlation = self.socket.makefile("rb"), 0
+
+    def send_raw(self, key, version, body):
+        self.correlation += 1
+        self.socket.sendall(
+            encode("y", struct.pack(">hhi", key, version, self.correlation) + encode("s", "test") + body)
+        )
+        return self.correlation
+
+    def receive_raw(self, correlation):
+        if len(size := self.input.read(4)) < 4 or len(data := self.input.read(int.from_bytes(size, "big"))) < 4:
+            raise ConnectionError("the broker closed the connection")
+        reader = Reader(data)
+        equal(reader.decode("i"), correlation, "the correlation id")
+        return reader
+
+    def send(self, api, version=None, **fields):
+        version = APIS[api].last if version is None else version
+        body = encode(parse(iter(APIS[api].request.split()), version), fields)
+        return api, version, self.send_raw(APIS[api].key, version, body)
+
+    def receive(self, ticket):
+        api, version, correlation = ticket
+        reader = self.receive_raw(correlation)
+        response = reader.decode(parse(iter(APIS[api].response.split()), version))
+        equal(reader.left(), 0, f"bytes after the response to {api} v{version}")
+        return response
+
+    def call(self, api, version=None, **fields):
+        return self.receive(self.send(api, version, **fields))
+
+
+def one(topic, index=0, **fields):
+    """The `topics` of a request for one partition."""
+    return [{"name": topic, "partitions": [{"index": index, **fields}]}]
+
+
+def only(response):
+    """The only partition of a response."""
+    [topic] = response["topics"]
+    [partition] = topic["partitions"]
+    return partition
+
+
+def ask(test, what, request):
+    """Repeats `request` on connections to the brokers in turn until it returns a true value."""
+    addresses = test.bootstrap.split(",")
+
+    def attempt():
+        addresses.append(addresses.pop(0))
+        try:
+            return request(Connection(addresses[0]))
+        except ConnectionError:
+            return None
+
+    return test.wait(what, attempt)
+
+
+def leader(test, topic, index=0):
+    """Connects to the leader of a partition, once that serves it."""
+
+    def find(connection):
+        metadata = connection.call("Metadata", topics=[topic])
+        leaders = [p["leader"] for p in metadata["topics"][0]["partitions"] if p["index"] == index]
+        for broker in metadata["brokers"]:
+            if broker["node"] in leaders:
+                connection = Connection(f"{broker['host']}:{broker['port']}")
+                return (
+                    only(connection.call("ListOffsets", topics=one(topic, index, time=-1)))["error"] == 0 and connection
+                )
+
+    return ask(test, f"a leader of {topic}", find)
+
+
+def coordinator(test, group):
+    """Connects to the coordinator of a group, once that has loaded it."""
+
+    def find(connection):
+        if (found := connection.call("FindCoordinator", key=group))["error"] == 0:
+            connection = Connection(f"{found['host']}:{found['port']}")
+            return connection.call("OffsetFetch", group=group)["error"] == 0 and connection
+
+    return ask(test, f"a coordinator of {group}", find)
+
+
+def create(test, topic, count=1):
+    def request(connection):  # 36: an earlier attempt has created it.
+        return connection.call("CreateTopics", topics=[{"name": topic, "count": count}])["topics"][0]["error"] in (
+            0,
+            36,
+        )
+
+    ask(test, f"the creation of {topic}", request)
+    for index in range(count):
+        leader(test, topic, index)
+    return topic
+
+
+def committed(test, group, topic, count):
+    """The group's committed offset in each partition; 0 where it has none."""
+
+    def request(_):
+        response = coordinator(test, group).call(
+            "OffsetFetch", group=group, topics=[{"name": topic, "partitions": range(count)}]
+        )
+        return response["error"] == 0 and {p["index"]: max(p["offset"], 0) for p in response["topics"][0]["partitions"]}
+
+    return ask(test, f"the offsets of {group}", request)
