@@ -10,6 +10,7 @@ use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
 use rustix::cmsg_space;
+use rustix::io::{FdFlags, fcntl_setfd};
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags,
     recvmsg, sendmsg,
@@ -153,7 +154,7 @@ impl GuardEnd {
         let mut bytes = [0; NOTICE_BYTES];
         let mut space = [MaybeUninit::uninit(); cmsg_space!(ScmRights(1))];
         let mut message = RecvAncillaryBuffer::new(&mut space);
-        recvmsg(&socket, &mut [IoSliceMut::new(&mut bytes)], &mut message, RecvFlags::CMSG_CLOEXEC)?;
+        recvmsg(&socket, &mut [IoSliceMut::new(&mut bytes)], &mut message, RecvFlags::empty())?;
         let received = message.drain().find_map(|message| match message {
             RecvAncillaryMessage::ScmRights(mut fds) => fds.next(),
             _ => None,
@@ -161,6 +162,8 @@ impl GuardEnd {
         let (Some(stdin), Some(Notice::Until(until))) = (received, Notice::decode(bytes)) else {
             return Err(std::io::ErrorKind::InvalidData.into());
         };
+        // macOS has no `MSG_CMSG_CLOEXEC`. The guard has not started a process yet.
+        fcntl_setfd(&stdin, FdFlags::CLOEXEC)?;
         socket.set_nonblocking(true)?;
         Ok((GuardEnd { socket, unread: Vec::new(), is_alone: false }, stdin, until))
     }
