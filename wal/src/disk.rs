@@ -365,7 +365,7 @@ impl Disk for RealDisk {
         let file = Self::options(mode).create_new(true).open(self.path.join(name))?;
         #[cfg(target_os = "linux")]
         overwrite_in_place(&file);
-        Ok(RealFile { file })
+        Ok(RealFile::new(file, mode))
     }
 
     fn open(&self, name: &str, mode: Option<WriteMode>) -> io::Result<RealFile> {
@@ -380,7 +380,7 @@ impl Disk for RealDisk {
             }
             None => File::open(path)?,
         };
-        Ok(RealFile { file })
+        Ok(RealFile::new(file, mode.unwrap_or_default()))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
@@ -515,6 +515,14 @@ fn knows_direct(_: &Path) -> io::Result<bool> {
 #[derive(Debug)]
 pub struct RealFile {
     file: File,
+    /// Whether each write ends with a sync. On macOS `O_DSYNC` does not flush the drive's cache.
+    syncs_writes: bool,
+}
+
+impl RealFile {
+    fn new(file: File, mode: WriteMode) -> RealFile {
+        RealFile { file, syncs_writes: cfg!(target_os = "macos") && mode == WriteMode::Durable }
+    }
 }
 
 /// The most slices of one vectored write on Linux and macOS (`IOV_MAX`).
@@ -552,7 +560,7 @@ impl DiskFile for RealFile {
                 Err(error) => return Err(error.into()),
             }
         }
-        Ok(())
+        if self.syncs_writes { self.sync_data() } else { Ok(()) }
     }
 
     #[cfg(target_os = "macos")]
