@@ -255,7 +255,9 @@ impl DiskMap for FileMap {
         let mut at = from as usize / page * page;
         let mut pages = [0; PAGES_AT_ONCE];
         while at < to {
-            let len = (to - at).min(PAGES_AT_ONCE * page);
+            // Sized by the smallest page: under emulation the kernel's pages may be smaller than
+            // `page`, which divides this length.
+            let len = (to - at).min(PAGES_AT_ONCE * PAGE as usize);
             // SAFETY: `at..at + len` is inside the live mapping and begins at a page boundary.
             // `mincore` writes one byte per page, and `len` covers at most `pages.len()` pages.
             let answer = unsafe { libc::mincore(self.raw.as_mut_ptr().add(at).cast(), len, pages.as_mut_ptr()) };
@@ -286,7 +288,8 @@ impl DiskMap for FileMap {
     }
 }
 
-/// Pages per `mincore` call: enough for most ranges between two points of the sparse index.
+/// Pages of [`PAGE`] bytes per `mincore` call: enough for most ranges between two points of the
+/// sparse index.
 #[cfg(target_os = "linux")]
 const PAGES_AT_ONCE: usize = 128;
 
