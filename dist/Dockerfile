@@ -6,5 +6,5 @@ COPY graven /usr/bin/graven
 USER graven
 # Data must be on a volume: other files are lost with the container.
 VOLUME /var/lib/graven
-EXPOSE 5470/udp 5471/udp 5471/tcp 5472/tcp
+EXPOSE 5470/udp 5471/udp 5471/tcp 5472/tcp 5473/tcp
 ENTRYPOINT ["/usr/bin/graven"]
