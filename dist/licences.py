@@ -1,5 +1,8 @@
 #!/usr/bin/env python3
-"""Prints the licences of all crates compiled into `graven`: one section per text, with its crates."""
+"""Prints the licences of all crates compiled into `graven`: one section per text, with its crates.
+
+Usage: licences.py TARGET
+"""
 
 import json
 import pathlib
@@ -10,7 +13,7 @@ NAMES = ("license", "licence", "copying", "notice", "copyright", "unlicense")
 
 
 def metadata():
-    command = ["cargo", "metadata", "--locked", "--format-version=1", "--filter-platform=x86_64-unknown-linux-gnu"]
+    command = ["cargo", "metadata", "--locked", "--format-version=1", f"--filter-platform={sys.argv[1]}"]
     return json.loads(subprocess.run(command, check=True, stdout=subprocess.PIPE).stdout)
 
 
