@@ -7,7 +7,7 @@ use crate::config::{parse_duration, parse_size};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use graven_net::client::{Change, KeyChange, LockHolder};
-use graven_net::protocol::stream_retention::Keep;
+use graven_net::protocol::stream_retention::{Keep, StreamRetention};
 use graven_net::protocol::streams::{StreamAttributes, StreamInfo};
 use graven_net::protocol::work::{CursorInfo, WorkRecord};
 use graven_net::protocol::{ErrorCode, Failure};
@@ -30,6 +30,40 @@ struct Line<'a> {
     base64: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     meta: Option<JsonMeta<'a>>,
+    #[serde(flatten)]
+    cut: Option<Cut>,
+}
+
+/// The fields that mark a shortened record or value.
+#[derive(Serialize)]
+struct Cut {
+    /// The size of the whole payload or value.
+    bytes: usize,
+    cut: bool,
+}
+
+/// The number of bytes to which payloads, metadata and values are shortened.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Preview(pub(crate) usize);
+
+impl Preview {
+    pub(crate) const WHOLE: Preview = Preview(usize::MAX);
+
+    /// The beginning of `bytes`: as text if all of them are UTF-8, otherwise in base64. Text ends
+    /// before a character that would be split.
+    fn encode(self, bytes: &[u8]) -> Result<&str, String> {
+        match std::str::from_utf8(bytes) {
+            Ok(text) => {
+                let end = (0..=self.0.min(text.len())).rfind(|end| text.is_char_boundary(*end));
+                Ok(&text[..end.unwrap_or(0)])
+            }
+            Err(_) => Err(STANDARD.encode(&bytes[..self.0.min(bytes.len())])),
+        }
+    }
+
+    fn mark(self, payload: &[u8], meta: &[u8]) -> Option<Cut> {
+        (payload.len().max(meta.len()) > self.0).then_some(Cut { bytes: payload.len(), cut: true })
+    }
 }
 
 #[derive(Serialize)]
@@ -41,8 +75,12 @@ pub(crate) enum JsonMeta<'a> {
 
 impl JsonMeta<'_> {
     pub(crate) fn of(meta: &[u8]) -> Option<JsonMeta<'_>> {
-        let bytes = |_| JsonMeta::Bytes { base64: STANDARD.encode(meta) };
-        (!meta.is_empty()).then(|| std::str::from_utf8(meta).map_or_else(bytes, JsonMeta::Text))
+        JsonMeta::shortened(meta, Preview::WHOLE)
+    }
+
+    fn shortened(meta: &[u8], preview: Preview) -> Option<JsonMeta<'_>> {
+        (!meta.is_empty())
+            .then(|| preview.encode(meta).map_or_else(|base64| JsonMeta::Bytes { base64 }, JsonMeta::Text))
     }
 }
 
@@ -95,15 +133,24 @@ pub(crate) fn json_task(out: &mut Vec<u8>, record: &WorkRecord, hold: u64) {
 
 /// Appends a record to `out` as a line of JSON. Callers pass the stream's name only if the output
 /// may mix records of several streams.
-pub(crate) fn json_record(
+pub(crate) fn json_record(out: &mut Vec<u8>, place: (u64, u64, Option<&str>), meta: &[u8], payload: &[u8]) {
+    json_preview(out, place, meta, payload, Preview::WHOLE);
+}
+
+/// Like [`json_record`], but shortens the payload and the metadata.
+pub(crate) fn json_preview(
     out: &mut Vec<u8>,
     (offset, timestamp, stream): (u64, u64, Option<&str>),
     meta: &[u8],
     payload: &[u8],
+    preview: Preview,
 ) {
-    let text = std::str::from_utf8(payload).ok();
-    let meta = JsonMeta::of(meta);
-    let base64 = text.is_none().then(|| STANDARD.encode(payload));
+    let cut = preview.mark(payload, meta);
+    let meta = JsonMeta::shortened(meta, preview);
+    let (text, base64) = match preview.encode(payload) {
+        Ok(text) => (Some(text), None),
+        Err(base64) => (None, Some(base64)),
+    };
     // Writing into memory cannot fail.
     let _ = serde_json::to_writer(
         &mut *out,
@@ -116,6 +163,7 @@ pub(crate) fn json_record(
             text,
             base64,
             meta,
+            cut,
         },
     );
     out.push(b'\n');
@@ -133,14 +181,24 @@ pub(crate) struct JsonKey<'a> {
     base64: Option<String>,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     deleted: bool,
+    #[serde(flatten)]
+    cut: Option<Cut>,
 }
 
 impl<'a> JsonKey<'a> {
     pub(crate) fn of(change: &'a KeyChange) -> JsonKey<'a> {
+        JsonKey::shortened(change, Preview::WHOLE)
+    }
+
+    pub(crate) fn shortened(change: &'a KeyChange, preview: Preview) -> JsonKey<'a> {
         let KeyChange { key, revision, value: bytes } = change;
-        let value = bytes.as_ref().and_then(|bytes| std::str::from_utf8(bytes).ok());
-        let base64 = bytes.as_ref().filter(|_| value.is_none()).map(|bytes| STANDARD.encode(bytes));
-        JsonKey { key, revision: *revision, value, base64, deleted: bytes.is_none() }
+        let (value, base64) = match bytes.as_ref().map(|bytes| preview.encode(bytes)) {
+            Some(Ok(text)) => (Some(text), None),
+            Some(Err(base64)) => (None, Some(base64)),
+            None => (None, None),
+        };
+        let cut = bytes.as_ref().and_then(|bytes| preview.mark(bytes, &[]));
+        JsonKey { key, revision: *revision, value, base64, deleted: bytes.is_none(), cut }
     }
 }
 
@@ -243,6 +301,37 @@ impl<'a> JsonStream<'a> {
         let (next_offset, bytes, closed) = (*next_offset, *bytes, *is_closed);
         JsonStream { name, next_offset, bytes, closed, content_type, ttl: *ttl_seconds, expires }
     }
+}
+
+/// A stream's retention as JSON.
+#[derive(Serialize)]
+pub(crate) struct JsonRetention {
+    /// The retention by age, in the syntax of the option `--keep`.
+    pub(crate) keep: String,
+    pub(crate) keep_ms: Option<u64>,
+    pub(crate) keep_bytes: Option<u64>,
+}
+
+impl JsonRetention {
+    pub(crate) fn of(StreamRetention { keep, keep_bytes }: StreamRetention) -> JsonRetention {
+        let (keep, keep_ms) = match keep {
+            Keep::For(age) => {
+                let ms = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
+                (exact_age(ms), Some(ms))
+            }
+            Keep::UntilRead => ("until-read".to_owned(), None),
+            Keep::AsLog if keep_bytes.is_none() => ("log".to_owned(), None),
+            _ => ("forever".to_owned(), None),
+        };
+        JsonRetention { keep, keep_ms, keep_bytes }
+    }
+}
+
+/// Formats a duration without rounding, in the largest possible unit: 120 000 ms is `2m`.
+fn exact_age(ms: u64) -> String {
+    let units = [(86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1000, "s")];
+    let (size, unit) = units.into_iter().find(|(size, _)| ms.is_multiple_of(*size)).unwrap_or((1, "ms"));
+    format!("{}{unit}", ms / size)
 }
 
 /// Parses a stream's limit of age: a duration, `forever`, `until-read`, or `log` for the retention

@@ -2,7 +2,8 @@
 //!
 //! `GET /v1/keys/KEY` returns a value, and its revision as `graven-revision` and `ETag`. With
 //! `?list` it lists all keys with the prefix KEY, one line of JSON each. With `?watch=REVISION` it
-//! sends their changes after that revision as server-sent events.
+//! sends their changes after that revision as server-sent events. A list accepts `prefix`, `after`,
+//! `count` and `preview`.
 //!
 //! `PUT` and `DELETE` change a key. `?if=REVISION`, `If-Match` and `If-None-Match` make the change
 //! conditional. `?session=ID` deletes the key when that session ends.
@@ -29,7 +30,7 @@ use super::body::{Body, BodyError, BodyLimit, LINES, full, json_response, typed}
 use super::errors::HttpError;
 use super::events::EVENTS;
 use super::live::{BEGIN, COMMENT, KEEP_ALIVE, LiveEvents};
-use super::query::{Query, path_name};
+use super::query::{Query, Selection, path_name};
 use super::request_headers::{Preconditions, check_storable, entity_tag};
 use crate::node::service::errors::client_error;
 use crate::node::service::{Admitted, keys};
@@ -56,9 +57,9 @@ pub(super) async fn answer(
     match parts.method {
         Method::GET | Method::HEAD => {
             let (lists, watch) = (query.take("list").is_some(), query.number("watch")?);
-            query.finish()?;
             let after = last_event(parts)?.or(watch);
             if after.is_none() && !lists && !name.is_empty() {
+                query.finish()?;
                 return get(by, name, &conditions).await;
             }
             if parts.headers.contains_key(IF_MATCH) {
@@ -67,10 +68,11 @@ pub(super) async fn answer(
             match after {
                 Some(_) if lists => Err(HttpError::usage("`list` and `watch` cannot be combined; send two requests")),
                 Some(after) => {
+                    query.finish()?;
                     keys::check_remembered(&by.node, after).await?;
                     Ok(watch_events(port, by, name, after))
                 }
-                None => list(by, name).await,
+                None => list(by, name, query).await,
             }
         }
         Method::PUT | Method::DELETE => {
@@ -172,23 +174,34 @@ fn tag_value(revision: u64) -> HeaderValue {
 
 /// Lists the keys with a prefix. A watch that starts at the revision in the response header misses
 /// no later change.
-async fn list(by: &Admitted, prefix: String) -> Result<Response<Body>, HttpError> {
-    let first = by.keys(&KeyRange::Prefix { prefix, after: String::new() }).await?;
+async fn list(by: &Admitted, path: String, mut query: Query) -> Result<Response<Body>, HttpError> {
+    let (Selection { prefix, after, count }, preview) = (query.selection()?, query.preview()?);
+    query.finish()?;
+    if !path.is_empty() && !prefix.is_empty() {
+        return Err(HttpError::usage("the prefix is in the path already; leave out the parameter prefix"));
+    }
+    let first = by.keys(&KeyRange::Prefix { prefix: path + &prefix, after }).await?;
     let revision = first.revision;
     let by = by.clone();
-    let lines = futures_util::stream::unfold(Some(Ok(first)), move |state| {
+    let lines = futures_util::stream::unfold((Some(Ok(first)), count), move |(state, left)| {
         let by = by.clone();
         async move {
             let page: KeyPage = match state? {
                 Ok(page) => page,
-                Err(cause) => return Some((Err(cause), None)),
+                Err(cause) => return Some((Err(cause), (None, 0))),
             };
-            let lines = page.items.iter().flat_map(|key| json_line(key, "")).collect::<Vec<u8>>();
-            let next = match page.next {
+            let lines = page
+                .items
+                .iter()
+                .take(left)
+                .flat_map(|key| json_line(&JsonKey::shortened(key, preview), ""))
+                .collect::<Vec<u8>>();
+            let left = left.saturating_sub(page.items.len());
+            let next = match page.next.filter(|_| left > 0) {
                 Some(range) => Some(by.keys(&range).await.map_err(|failure| BodyError(failure.message))),
                 None => None,
             };
-            Some((Ok(Bytes::from(lines)), next))
+            Some((Ok(Bytes::from(lines)), (next, left)))
         }
     });
     let mut response = typed(LINES, streamed(lines));
@@ -268,13 +281,13 @@ fn streamed(chunks: impl Stream<Item = Result<Bytes, BodyError>> + Send + 'stati
 }
 
 fn event(change: &KeyChange) -> Vec<u8> {
-    json_line(change, &format!("id: {}\ndata: ", change.revision)).into_iter().chain([b'\n']).collect()
+    json_line(&JsonKey::of(change), &format!("id: {}\ndata: ", change.revision)).into_iter().chain([b'\n']).collect()
 }
 
-fn json_line(change: &KeyChange, before: &str) -> Vec<u8> {
+fn json_line(key: &JsonKey<'_>, before: &str) -> Vec<u8> {
     let mut line = before.as_bytes().to_vec();
     // Writing to a `Vec` cannot fail.
-    let _ = serde_json::to_writer(&mut line, &JsonKey::of(change));
+    let _ = serde_json::to_writer(&mut line, key);
     line.push(b'\n');
     line
 }

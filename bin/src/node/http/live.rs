@@ -25,6 +25,7 @@ use super::read::{READ_BYTES, each_record, event, trimmed_event};
 use crate::node::context::NodeContext;
 use crate::node::service::ask::check_up_to_date;
 use crate::node::service::subscriptions::NodeFeed;
+use crate::render::Preview;
 
 /// Capacity of the buffer of recently encoded events, which serves slightly lagging HTTP clients
 /// without a read of the log.
@@ -118,10 +119,12 @@ impl LiveEvents {
             let mut events = Vec::new();
             let from = next;
             match feed.next(READ_BYTES).await {
-                FeedItem::Frames(frames) => match each_record(frames, next, |record| event(record, &mut events)) {
-                    Ok(to) => next = to,
-                    Err(_) => break,
-                },
+                FeedItem::Frames(frames) => {
+                    match each_record(frames, next, |record| event(record, Preview::WHOLE, &mut events)) {
+                        Ok(to) => next = to,
+                        Err(_) => break,
+                    }
+                }
                 FeedItem::Trimmed { from, to } => {
                     events = trimmed_event(from, to);
                     next = to;
@@ -231,7 +234,7 @@ impl Follower {
                 match feed.next(READ_BYTES).await {
                     FeedItem::Frames(frames) => {
                         let mut events = Vec::new();
-                        match each_record(frames, self.next, |record| event(record, &mut events)) {
+                        match each_record(frames, self.next, |record| event(record, Preview::WHOLE, &mut events)) {
                             Ok(next) => self.next = next,
                             Err(cause) => return Some(Err(cause)),
                         }

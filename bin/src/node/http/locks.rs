@@ -17,7 +17,7 @@ use tokio::time::{Instant, timeout};
 use super::HttpPort;
 use super::body::{Body, LINES, full, json_response, typed};
 use super::errors::HttpError;
-use super::query::{Query, path_name};
+use super::query::{Query, Selection, path_name};
 use crate::config::{parse_duration, parse_ttl};
 use crate::node::service::Admitted;
 use crate::render::JsonLock;
@@ -59,8 +59,9 @@ pub(super) async fn answer(
     }
     match place {
         LockPath::Lock(kind, "") if reads => {
+            let selection = query.selection()?;
             query.finish()?;
-            list(by, kind).await
+            list(by, kind, selection).await
         }
         LockPath::Lock(kind, name) if reads || parts.method == Method::POST && !name.is_empty() => {
             let lock = LockName { kind, name: path_name(name)? };
@@ -202,23 +203,35 @@ async fn holder(by: &Admitted, lock: &LockName) -> Result<Option<LockHolder>, Ht
     }
 }
 
-/// Lists all locks or elections, one line of JSON each.
-async fn list(by: &Admitted, kind: LockKind) -> Result<Response<Body>, HttpError> {
-    let (mut lines, mut after) = (String::new(), String::new());
+/// Lists locks or elections, one line of JSON each.
+async fn list(by: &Admitted, kind: LockKind, selection: Selection) -> Result<Response<Body>, HttpError> {
+    let Selection { prefix, after, count: mut left } = selection;
+    let (mut lines, mut after) = (String::new(), after.max(just_before(&prefix)));
     loop {
-        match by.query(&Request::Locks { kind, after }).await? {
-            Answer::Locks { holders, more } => {
-                for holder in &holders {
-                    lines += &format!("{}\n", json!(JsonLock::of(holder)));
-                }
-                after = holders.last().map(|last| last.name.clone()).unwrap_or_default();
-                if !more {
-                    return Ok(typed(LINES, full(lines)));
-                }
-            }
+        let (holders, more) = match by.query(&Request::Locks { kind, after }).await? {
+            Answer::Locks { holders, more } => (holders, more),
             other => return Err(Failure::unexpected(&other).into()),
+        };
+        for holder in holders.iter().filter(|holder| holder.name.starts_with(&prefix)).take(left) {
+            lines += &format!("{}\n", json!(JsonLock::of(holder)));
+            left -= 1;
+        }
+        after = holders.last().map(|last| last.name.clone()).unwrap_or_default();
+        let is_past_prefix = after > prefix && !after.starts_with(&prefix);
+        if !more || left == 0 || is_past_prefix {
+            return Ok(typed(LINES, full(lines)));
         }
     }
+}
+
+/// A name that sorts shortly before all names with this prefix. A listing that starts after it
+/// skips the earlier locks.
+fn just_before(prefix: &str) -> String {
+    let mut name = prefix.to_owned();
+    if let Some(previous) = name.pop().and_then(|last| char::from_u32(u32::from(last).checked_sub(1)?)) {
+        name.extend([previous, char::MAX]);
+    }
+    name
 }
 
 #[cfg(test)]

@@ -8,6 +8,7 @@ use super::HttpPort;
 use super::body::BodyLimit;
 use super::errors::HttpError;
 use super::request_headers::media_type;
+use crate::render::Preview;
 
 /// The request's parameters that its handler has not consumed yet.
 #[derive(Debug)]
@@ -62,6 +63,21 @@ impl Query {
         self.parsed(name, |text| text.parse().map_err(|_| format!("{text:?} is not a number")))
     }
 
+    /// Removes `preview`. Without it, nothing is shortened.
+    pub(super) fn preview(&mut self) -> Result<Preview, HttpError> {
+        Ok(self.size("preview")?.map_or(Preview::WHOLE, Preview))
+    }
+
+    /// Removes `prefix`, `after` and `count`.
+    pub(super) fn selection(&mut self) -> Result<Selection, HttpError> {
+        let (prefix, after) = (self.take("prefix").unwrap_or_default(), self.take("after").unwrap_or_default());
+        Ok(Selection { prefix, after, count: self.size("count")?.unwrap_or(usize::MAX) })
+    }
+
+    fn size(&mut self, name: &str) -> Result<Option<usize>, HttpError> {
+        Ok(self.number(name)?.map(|number| usize::try_from(number).unwrap_or(usize::MAX)))
+    }
+
     /// Refuses the request if any parameter was not consumed. Silently ignoring one would let the
     /// client believe that it took effect.
     pub(super) fn finish(self) -> Result<(), HttpError> {
@@ -72,6 +88,15 @@ impl Query {
             }
         }
     }
+}
+
+/// The requested part of a list of streams, keys or locks: the first `count` names that begin with
+/// `prefix` and sort after `after`.
+#[derive(Debug)]
+pub(super) struct Selection {
+    pub(super) prefix: String,
+    pub(super) after: String,
+    pub(super) count: usize,
 }
 
 /// Size limit for parameters sent as a form in the body; the same as for parameters in the URL.

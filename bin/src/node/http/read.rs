@@ -29,7 +29,7 @@ use crate::node::service::ask::check_up_to_date;
 use crate::node::service::stream_feed::ClientFeed;
 use crate::node::service::subscriptions::{NodeFeed, start_offset};
 use crate::range::{From, Until, parse_from, parse_until};
-use crate::render::{RecordId, json_record};
+use crate::render::{Preview, RecordId, json_preview};
 
 pub(super) const READ_BYTES: usize = 64 << 10;
 
@@ -40,6 +40,7 @@ struct Range {
     after: Option<RecordId>,
     until: Option<Until>,
     count: Option<u64>,
+    preview: Preview,
     is_live: bool,
     /// Whether `from` comes from a `Last-Event-ID`.
     resumes: bool,
@@ -61,7 +62,7 @@ impl Range {
             "sse" => Ok(true),
             _ => Err(format!("{text:?} is not sse")),
         })?;
-        let stream = query.take("stream");
+        let (stream, preview) = (query.take("stream"), query.preview()?);
         query.finish()?;
         let is_live = is_live.unwrap_or(false);
         // A browser sends this header when it reconnects, with the offset of the last record that
@@ -76,6 +77,7 @@ impl Range {
             after: after.filter(|_| last.is_none()),
             until,
             count,
+            preview,
             is_live,
             resumes: last.is_some(),
             stream,
@@ -124,11 +126,12 @@ pub(super) async fn answer(port: &HttpPort, by: &Admitted, parts: &Parts) -> Res
     let (kind, body) = if is_done {
         (LINES, full(""))
     } else if !range.is_live {
-        (LINES, body(node, feed, from, limits, Format::Lines))
-    } else if limits.is_endless() && stream.is_none() {
+        (LINES, body(node, feed, from, limits, Format::Lines(range.preview)))
+    } else if limits.is_endless() && stream.is_none() && range.preview == Preview::WHOLE {
+        // The events that followers share contain whole records.
         (EVENTS, Follower::new(&port.live, node, from).into_body())
     } else {
-        (EVENTS, body(node, feed, from, limits, Format::Events))
+        (EVENTS, body(node, feed, from, limits, Format::Events(range.preview)))
     };
     Ok(typed(kind, body))
 }
@@ -220,24 +223,29 @@ impl Limits {
 #[derive(Debug, Clone, Copy)]
 enum Format {
     /// One line of JSON per record.
-    Lines,
+    Lines(Preview),
     /// One server-sent event per record.
-    Events,
+    Events(Preview),
 }
 
 impl Format {
+    fn preview(self) -> Preview {
+        let (Format::Lines(preview) | Format::Events(preview)) = self;
+        preview
+    }
+
     fn write(self, record: &RecordRef<'_>, out: &mut Vec<u8>) {
         match self {
-            Format::Lines => record.write(out),
-            Format::Events => event(record, out),
+            Format::Lines(preview) => record.write(preview, out),
+            Format::Events(preview) => event(record, preview, out),
         }
     }
 
     /// Encodes a marker for records that were trimmed before the reader received them.
     fn trimmed(self, from: u64, to: u64) -> Vec<u8> {
         match self {
-            Format::Lines => (trimmed(from, to) + "\n").into_bytes(),
-            Format::Events => trimmed_event(from, to),
+            Format::Lines(_) => (trimmed(from, to) + "\n").into_bytes(),
+            Format::Events(_) => trimmed_event(from, to),
         }
     }
 }
@@ -252,18 +260,18 @@ pub(super) struct RecordRef<'a> {
 }
 
 impl RecordRef<'_> {
-    fn write(&self, out: &mut Vec<u8>) {
-        json_record(out, (self.offset, self.timestamp, self.stream), self.meta, self.payload);
+    fn write(&self, preview: Preview, out: &mut Vec<u8>) {
+        json_preview(out, (self.offset, self.timestamp, self.stream), self.meta, self.payload, preview);
     }
 }
 
 /// Appends a record to `out` as a server-sent event. The offset is the event's id. The data is one
 /// line of JSON, which escapes newlines, so a record cannot terminate the event.
-pub(super) fn event(record: &RecordRef<'_>, out: &mut Vec<u8>) {
+pub(super) fn event(record: &RecordRef<'_>, preview: Preview, out: &mut Vec<u8>) {
     out.extend_from_slice(b"id: ");
     out.extend_from_slice(record.offset.to_string().as_bytes());
     out.extend_from_slice(b"\ndata: ");
-    record.write(out);
+    record.write(preview, out);
     out.push(b'\n');
 }
 
@@ -311,7 +319,7 @@ struct RangeBody {
 
 fn body(node: &Arc<NodeContext>, feed: ClientFeed, from: u64, limits: Limits, format: Format) -> Body {
     let node = Arc::clone(node);
-    let begin = matches!(format, Format::Events).then(|| Ok(BodyFrame::data(Bytes::from_static(BEGIN))));
+    let begin = matches!(format, Format::Events(_)).then(|| Ok(BodyFrame::data(Bytes::from_static(BEGIN))));
     let records = RangeBody { node, feed, from, limits, format, sent: Instant::now(), has_id: false };
     let records = futures_util::stream::unfold(Some(records), |records| async move {
         let mut records = records?;
@@ -341,17 +349,22 @@ impl RangeBody {
                         Ok(next) => self.from = next,
                         Err(cause) => return Some(Err(cause)),
                     }
+                    // Previews of large records do not fill the socket's buffer, so without this
+                    // the read would not let other requests run.
+                    if format.preview() != Preview::WHOLE {
+                        tokio::task::yield_now().await;
+                    }
                 }
                 FeedItem::Trimmed { from, to } => {
                     out = self.format.trimmed(from, to);
                     self.from = to;
                 }
                 FeedItem::Progress { .. } | FeedItem::CaughtUp { .. }
-                    if matches!(self.format, Format::Events) && !self.has_id =>
+                    if matches!(self.format, Format::Events(_)) && !self.has_id =>
                 {
                     out.extend_from_slice(&events::position(self.from));
                 }
-                FeedItem::Progress { .. } if matches!(self.format, Format::Events) => {
+                FeedItem::Progress { .. } if matches!(self.format, Format::Events(_)) => {
                     check_up_to_date(&self.node).await.ok()?;
                     if self.sent.elapsed() > KEEP_ALIVE {
                         out.extend_from_slice(COMMENT);

@@ -144,6 +144,13 @@ async fn route(
         "/v1/log" => Err(HttpError::method("GET, HEAD, POST")),
         "/v1/streams" if reads => streams::list(&by()?, parts).await,
         "/v1/streams" => Err(HttpError::method("GET, HEAD")),
+        _ if let Some(name) = path.strip_prefix("/v1/streams/") => {
+            if reads {
+                streams::info(&by()?, parts, name).await
+            } else {
+                Err(HttpError::method("GET, HEAD"))
+            }
+        }
         "/v1/cursors" if reads => work::list(&by()?, parts).await,
         "/v1/cursors" => Err(HttpError::method("GET, HEAD")),
         _ if let Some(name) = path.strip_prefix("/v1/cursors/") => work::cursor(port, &by()?, parts, body, name).await,
@@ -156,7 +163,7 @@ async fn route(
         _ if let Some(place) = LockPath::of(path) => locks::answer(port, &by()?, parts, body, place).await,
         "/" | "/v1/status" if !reads => Err(HttpError::method("GET, HEAD")),
         "/" => Ok(status::page()),
-        "/v1/status" => status::answer(port).await,
+        "/v1/status" => Ok(status::answer(port, &by()?).await),
         _ => Err(HttpError::not_found(path)),
     }
 }

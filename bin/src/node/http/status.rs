@@ -1,5 +1,5 @@
-//! `/v1/status`: the output of `graven status --json`, collected by this node. `/`: a page that
-//! shows it.
+//! `/v1/status`: the output of `graven status --json`, collected by this node, and the caller's
+//! rights. `/`: a page that shows them, and the data that the caller may read.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -16,16 +16,16 @@ use graven_raft::NodeId;
 use hyper::Response;
 use hyper::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE, HeaderValue};
 use serde::Serialize;
+use serde_json::json;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::HttpPort;
 use super::body::{Body, full, json_response};
-use super::errors::HttpError;
 use crate::members::Member;
 use crate::node::context::NodeContext;
 use crate::node::service::status_fields::FIELDS;
-use crate::node::service::{own_report, own_values};
+use crate::node::service::{Admitted, own_report, own_values};
 
 const NODE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the collected cluster status is cached. This bounds the load on the nodes, however many
@@ -40,14 +40,17 @@ struct Answered<'a> {
     status: ClusterStatus,
 }
 
-pub(super) async fn answer(port: &HttpPort) -> Result<Response<Body>, HttpError> {
-    let node = port.node()?;
+pub(super) async fn answer(port: &HttpPort, by: &Admitted) -> Response<Body> {
+    let node = &by.node;
     let ask = async {
         let status = Answered { node: &node.config.name, status: cluster_status(node).await };
         Arc::<str>::from(serde_json::to_string(&status).unwrap_or_default())
     };
     let text = port.last_status.get((), FRESH, ask).await;
-    Ok(json_response(&text))
+    // All callers share the cached object, so the caller is appended to a copy of it.
+    let Caller { name, role, scope } = &by.caller;
+    let caller = json!({"name": &**name, "role": role.as_str(), "scope": scope.as_deref()});
+    json_response(&format!("{},\"caller\":{caller}}}", text.strip_suffix('}').unwrap_or(&text)))
 }
 
 /// Collects the status of all members, including this node.
@@ -136,29 +139,35 @@ async fn ask(node: &NodeContext, id: u64, request: Request) -> Result<Answer, St
     answer.unwrap_or_else(|_| Err(format!("no answer within {} s", NODE_TIMEOUT.as_secs())))
 }
 
-/// The status page: a single file, whose `Content-Security-Policy` allows no other script or style.
+/// The status page: a single document, whose `Content-Security-Policy` allows no other script or
+/// style, and no assignment of text as HTML.
 pub(super) fn page() -> Response<Body> {
-    static POLICY: OnceLock<HeaderValue> = OnceLock::new();
-    let policy = POLICY.get_or_init(|| {
-        let hash = |tag: &str| {
-            let (open, close) = (format!("<{tag}>"), format!("</{tag}>"));
-            let inside =
-                PAGE.split_once(&open).and_then(|(_, rest)| rest.split_once(&close)).map_or("", |(text, _)| text);
-            STANDARD.encode(ring::digest::digest(&ring::digest::SHA256, inside.as_bytes()))
-        };
+    static PAGE: OnceLock<(String, HeaderValue)> = OnceLock::new();
+    let (page, policy) = PAGE.get_or_init(|| {
+        let hash = |text: &str| STANDARD.encode(ring::digest::digest(&ring::digest::SHA256, text.as_bytes()));
         let policy = format!(
             "default-src 'none'; connect-src 'self'; img-src data:; script-src 'sha256-{}'; style-src 'sha256-{}'; \
-             base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
-            hash("script"),
-            hash("style")
+             base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'",
+            hash(SCRIPT),
+            hash(STYLE)
         );
-        HeaderValue::from_str(&policy).unwrap_or(HeaderValue::from_static("default-src 'none'"))
+        let page = MARKUP.replacen("<style>", &format!("<style>{STYLE}"), 1);
+        let page = page.replacen("<script>", &format!("<script>{SCRIPT}"), 1);
+        (page, HeaderValue::from_str(&policy).unwrap_or(HeaderValue::from_static("default-src 'none'")))
     });
-    let mut response = Response::new(full(PAGE));
+    let mut response = Response::new(full(page.as_str()));
     let headers = response.headers_mut();
     headers.insert(CONTENT_SECURITY_POLICY, policy.clone());
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/html; charset=utf-8"));
     response
 }
 
-const PAGE: &str = include_str!("page.html");
+const MARKUP: &str = include_str!("page.html");
+const STYLE: &str = include_str!("page.css");
+const SCRIPT: &str = concat!(
+    include_str!("page.base.js"),
+    include_str!("page.cluster.js"),
+    include_str!("page.lists.js"),
+    include_str!("page.records.js"),
+    include_str!("page.main.js"),
+);

@@ -9,10 +9,11 @@
 
 use bytes::Bytes;
 use graven_frame::{GroupHeaderSpec, MAX_GROUP_BYTES};
-use graven_net::protocol::stream_retention::{CreateStream, SetStream, StreamChanges, StreamRetention};
+use graven_net::protocol::stream_retention::{CreateStream, DescribeStream, SetStream, StreamChanges, StreamRetention};
 use graven_net::protocol::streams::{
     Producer, STREAM_BIT, STREAM_TEXT_BYTES_MAX, StreamAttributes, StreamHead, StreamInfo, StreamSource,
 };
+use graven_net::protocol::work::DescribeCursors;
 use graven_net::server::{ErrorCode, Failure, Request, Response as Answer};
 use graven_net::tls::{Access, UnixTime};
 use hyper::body::Incoming;
@@ -20,21 +21,24 @@ use hyper::header::{CONTENT_TYPE, HOST, HeaderMap, HeaderName, HeaderValue, LOCA
 use hyper::http::request::Parts;
 use hyper::{Method, Response, StatusCode};
 use percent_encoding::percent_decode_str;
+use serde::Serialize;
+use serde_json::json;
 use serde_json::value::RawValue;
 
 use super::HttpPort;
 use super::append::{REQUEST_LIMIT, append, group, idempotency_key, set_idempotency_key};
-use super::body::{Body, LINES, Received, empty, full, typed};
+use super::body::{Body, LINES, Received, empty, full, json_response, typed};
 use super::errors::HttpError;
-use super::query::{Query, path_name};
+use super::query::{Query, Selection, path_name};
 use super::request_headers::{charset, is_utf8};
 use super::stream_reads::{self, parse_offset};
 use crate::node::service::Admitted;
+use crate::node::service::ask::look;
 use crate::node::service::errors::client_error;
 use crate::node::service::stream_feed::fork_point;
 use crate::range::parse_time;
-use crate::render::{JsonStream, parse_keep, parse_keep_bytes};
-use crate::replica::Rejection;
+use crate::render::{JsonRetention, JsonStream, json_listed_cursor, parse_keep, parse_keep_bytes};
+use crate::replica::{Rejection, Replica};
 
 pub(super) const PATH: &str = "/v1/stream/";
 
@@ -72,7 +76,9 @@ pub(super) async fn answer(
     if matches!(parts.method, Method::GET | Method::HEAD) {
         // Refuses the parameters of `/v1/log`, a likely mistake. Other unknown parameters are
         // ignored, because caches may add some.
-        if let Some(of_log) = ["from", "after", "until", "count"].into_iter().find(|name| query.take(name).is_some()) {
+        if let Some(of_log) =
+            ["from", "after", "until", "count", "preview"].into_iter().find(|name| query.take(name).is_some())
+        {
             let message =
                 format!("the parameter {of_log} belongs to /v1/log?stream=NAME; this path takes offset and live");
             return Err(HttpError::usage(message));
@@ -107,23 +113,72 @@ pub(super) async fn answer(
     }
 }
 
-/// `GET /v1/streams?prefix=P`: lists streams, one line of JSON each.
+/// `GET /v1/streams`: lists streams, one line of JSON each. `?details` adds their retention.
 pub(super) async fn list(by: &Admitted, parts: &Parts) -> Result<Response<Body>, HttpError> {
     let mut query = Query::of(parts)?;
-    let prefix = query.take("prefix").unwrap_or_default();
+    let Selection { prefix, mut after, count: mut left } = query.selection()?;
+    let has_details = query.take("details").is_some();
     query.finish()?;
-    let (mut lines, mut after) = (String::new(), String::new());
+    let mut lines = String::new();
     loop {
-        let (streams, more) = match by.query(&Request::Streams { prefix: prefix.clone(), after }).await? {
+        let (mut streams, more) = match by.query(&Request::Streams { prefix: prefix.clone(), after }).await? {
             Answer::Streams { streams, more } => (streams, more),
             other => return Err(Failure::unexpected(&other).into()),
         };
-        lines.extend(streams.iter().map(|info| format!("{}\n", serde_json::json!(JsonStream::of(info)))));
-        after = streams.last().map(|last| last.name.clone()).unwrap_or_default();
-        if !more {
+        streams.truncate(left);
+        left -= streams.len();
+        if has_details {
+            lines.extend(with_retention(by, &streams).await?.iter().map(|stream| format!("{}\n", json!(stream))));
+        } else {
+            lines.extend(streams.iter().map(|info| format!("{}\n", json!(JsonStream::of(info)))));
+        }
+        after = streams.pop().map(|last| last.name).unwrap_or_default();
+        if !more || left == 0 {
             return Ok(typed(LINES, full(lines)));
         }
     }
+}
+
+/// `GET /v1/streams/NAME`: one stream with its first offset and the first page of its cursors.
+/// `name` is still percent-encoded.
+pub(super) async fn info(by: &Admitted, parts: &Parts, name: &str) -> Result<Response<Body>, HttpError> {
+    Query::of(parts)?.finish()?;
+    let name = path_name(name)?;
+    let details = by.run(&DescribeStream(name.clone())).await?.ok_or_else(|| missing(&name))?;
+    let stream = with_retention(by, std::slice::from_ref(&details.info)).await?.pop().ok_or_else(|| missing(&name))?;
+    let (cursors, more) = by.run(&DescribeCursors::List { stream: Some(name), after: None }).await?;
+    let mut json = json!(stream);
+    json["first_offset"] = details.first_offset.into();
+    json["cursors"] = cursors.iter().map(json_listed_cursor).collect();
+    json["more_cursors"] = more.into();
+    Ok(json_response(&json))
+}
+
+#[derive(Serialize)]
+struct DetailedStream<'a> {
+    #[serde(flatten)]
+    stream: JsonStream<'a>,
+    /// Distinguishes the stream from earlier ones with the same name.
+    id: u64,
+    /// Size of the records that the stream has not trimmed itself. A trim of the whole log does not
+    /// lower it.
+    kept_bytes: u64,
+    #[serde(flatten)]
+    retention: JsonRetention,
+}
+
+/// Adds the retention to streams that the caller may read. Omits those that no longer exist.
+async fn with_retention<'a>(by: &Admitted, streams: &'a [StreamInfo]) -> Result<Vec<DetailedStream<'a>>, Failure> {
+    let ids: Vec<u64> = streams.iter().map(|info| info.id).collect();
+    let find = move |replica: &Replica| -> Vec<_> {
+        ids.into_iter().map(|id| replica.streams().get(id).map(|it| (it.kept_bytes(), it.retention()))).collect()
+    };
+    let detailed = streams.iter().zip(look(&by.node, find).await?).filter_map(|(info, found)| {
+        let (kept_bytes, retention) = found?;
+        let (stream, retention) = (JsonStream::of(info), JsonRetention::of(retention));
+        Some(DetailedStream { stream, id: info.id, kept_bytes, retention })
+    });
+    Ok(detailed.collect())
 }
 
 struct StreamRequest<'a> {

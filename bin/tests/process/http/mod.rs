@@ -1,6 +1,7 @@
 //! The HTTP port of real nodes, tested with curl.
 
 mod access;
+mod browser;
 mod cut;
 mod follow;
 mod health;
@@ -8,6 +9,7 @@ mod keys;
 mod locks;
 mod monitoring;
 mod page;
+mod preview;
 mod requests;
 mod rights;
 mod shares;
