@@ -236,6 +236,9 @@ pub fn endpoint(buffers: SocketBuffers, reset_key: Option<&ResetKey>) -> Endpoin
             // So the id generator is keyed in the same way after every restart.
             let seal = key.connection_id_seal();
             config.cid_generator(move || Box::new(HashedConnectionIdGenerator::from_key(seal)));
+            // By default quinn sends 50 resets a second, and further clients would wait for their
+            // idle timeout. A reset is smaller than the packet that it answers.
+            config.min_reset_interval(Duration::ZERO);
             config
         }
         None => EndpointConfig::default(),

@@ -476,7 +476,7 @@ async fn the_session_rate_is_limited_for_each_client() {
         })
         .collect();
     let opened = || cluster.world.lock().unwrap().opened;
-    while opened() < 512 {
+    while opened() < 1536 {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     let client = cluster.client().await;
@@ -485,7 +485,7 @@ async fn the_session_rate_is_limited_for_each_client() {
     let (opened, passed) = (opened(), begun.elapsed());
     openers.iter().for_each(tokio::task::JoinHandle::abort);
     // The burst, the rate since then, and the session of the honest client.
-    let limit = 512 + passed.as_secs() * 64 + 64 + 2;
+    let limit = 1536 + passed.as_secs() * 64 + 64 + 2;
     assert!(opened <= limit, "{opened} sessions in {passed:?}");
 }
 
