@@ -5,9 +5,11 @@
 use std::time::Duration;
 
 use graven_frame::{Group, GroupBuilder, GroupHeaderSpec};
+use graven_net::protocol::kafka::Settings;
 use graven_net::protocol::stream_retention::{Keep, StreamChanges, StreamRetention};
 use graven_net::protocol::streams::{Producer, STREAM_BIT, StreamHead, StreamSource, StreamStart};
 use graven_replica::append::idempotency_keys::KEY_BIT;
+use graven_replica::commands::topics::TopicCommand;
 use graven_replica::stream_cursor::{StreamCursor, StreamReadError};
 use graven_replica::stream_trim::{DueStreams, PlannedTrims};
 use graven_replica::tables::streams::{NewStream, Stream, StreamCommand, StreamRefusal};
@@ -19,10 +21,13 @@ use crate::workload::Request;
 
 /// Few, so that streams grow long, and requests meet closed or dropped ones.
 pub(crate) const NAMES: [&str; 4] = ["a", "b", "c", "d"];
+/// Number of records in each batch of Kafka's producers.
+const BATCH_RECORDS: u64 = 2;
 
 #[derive(Debug, Clone)]
 pub(crate) enum StreamRequest {
     Change(StreamCommand),
+    Topic(TopicCommand),
     Append { id: u64, group: Group },
     Due,
     Planned(PlannedTrims),
@@ -41,9 +46,13 @@ impl Cluster {
         let Some(stream) = known.filter(|_| dice > 20) else {
             let source = self.some_source(node);
             let retention = if self.rng.chance(400) { self.some_retention() } else { StreamRetention::default() };
-            let create =
-                StreamCommand::Create(NewStream { name: name.to_owned(), source, retention, ..NewStream::default() });
-            self.ask(node, Request::Stream(StreamRequest::Change(create)));
+            let new = NewStream { name: name.to_owned(), source, retention, ..NewStream::default() };
+            let create = if source.is_none() && self.rng.chance(150) {
+                StreamRequest::Topic(TopicCommand::Create(new, 2, Settings::new()))
+            } else {
+                StreamRequest::Change(StreamCommand::Create(new))
+            };
+            self.ask(node, Request::Stream(create));
             return Ok(());
         };
         let id = stream.info.id;
@@ -102,8 +111,12 @@ impl Cluster {
             };
             head.producer = Some(Producer { id, epoch, sequence });
         }
+        let mut records = 1 + self.rng.below(3);
+        if dice % 3 == 1 && self.rng.chance(700) {
+            (head.producer, records) = (Some(self.kafka_producer(stream.info.id)), BATCH_RECORDS);
+        }
         let mut builder = GroupBuilder::new();
-        for at in 0..=self.rng.below(3) {
+        for at in 0..records {
             let meta = if at == 0 { head.encode() } else { Vec::new() };
             // A few bytes are within every bound.
             let _ = builder.push(&meta, format!("{}.{at}", self.next_request).as_bytes());
@@ -113,6 +126,22 @@ impl Cluster {
         let expected_offset = self.rng.chance(200).then_some(stream.info.next_offset);
         let fence = Some(STREAM_BIT | stream.info.id);
         builder.finish(GroupHeaderSpec { session, sequence: Some(1), expected_offset, fence })
+    }
+
+    /// One of Kafka's producers with its next batch, an earlier or a later one, or another epoch.
+    fn kafka_producer(&mut self, stream: u64) -> Producer {
+        let first = Producer::of_kafka(self.rng.below(2), 0, 0);
+        let Some((epoch, last)) = self.checkers.streams.last_of(stream, &first) else {
+            return Producer { sequence: BATCH_RECORDS * (self.rng.below(4) / 3), ..first };
+        };
+        let (epoch, sequence) = match self.rng.below(20) {
+            0 => (epoch + 1, 0),
+            1 => (epoch.saturating_sub(1), 0),
+            2..6 => (epoch, BATCH_RECORDS * self.rng.below((last + 1) / BATCH_RECORDS)),
+            6..10 => (epoch, last + 1 + BATCH_RECORDS),
+            _ => (epoch, last + 1),
+        };
+        Producer { epoch, sequence, ..first }
     }
 
     /// A random position at which a stream can be forked.
@@ -169,6 +198,7 @@ impl Cluster {
         let id = RequestId(request);
         match wanted {
             StreamRequest::Change(command) => self.input(node, |replica, now| replica.submit(now, id, "", command)),
+            StreamRequest::Topic(command) => self.input(node, |replica, now| replica.submit(now, id, "", command)),
             StreamRequest::Due => self.input(node, |replica, now| replica.due_streams(now, id, 3)),
             StreamRequest::Planned(trims) => self.input(node, |replica, now| replica.submit(now, id, "", trims)),
             StreamRequest::Append { group, .. } => {
@@ -192,6 +222,19 @@ impl Cluster {
         }
         let StreamRequest::Append { id, group } = request else { return Ok(()) };
         let key = group.header().session.unwrap_or(0);
+        let head = group.records().next().and_then(|first| Some(StreamHead::decode(&first.meta())?.0));
+        if let Some(producer) = head.and_then(|head| head.producer).filter(|it| it.kafka_id().is_some()) {
+            // A repeated batch is answered like the first one, which had another key.
+            match &answer {
+                Ok(Answer::Appended(placed)) => {
+                    return self.checkers.streams.stored(*id, &producer, Some(placed.first));
+                }
+                Err(Rejection::Failed(failure)) if failure.number("next_offset").is_some() => {
+                    return self.checkers.streams.stored(*id, &producer, None);
+                }
+                _ => {}
+            }
+        }
         let rejection = match answer {
             Ok(Answer::Appended(placed)) => {
                 let frame = self.checkers.log().get(placed.index as usize - 1);

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use graven_frame::{Frame, Group, Kind};
 use graven_net::protocol::stream_retention::{Keep, StreamRetention};
-use graven_net::protocol::streams::{STREAM_BIT, StreamHead, is_of_stream};
+use graven_net::protocol::streams::{Producer, STREAM_BIT, StreamHead, is_of_stream};
 use graven_replica::stream_cursor::StreamStep;
 use graven_replica::stream_trim::{DueStreams, PlannedTrims};
 
@@ -31,6 +31,9 @@ struct Known {
     /// Places of the stream's appends, the newest last.
     places: Vec<u64>,
     producers: BTreeMap<String, (u64, u64)>,
+    /// The stream offsets of the batches of Kafka's producers, by producer, epoch and sequence
+    /// number.
+    batches: BTreeMap<(String, u64, u64), u64>,
     /// Indexes of the entries that closed and dropped the stream.
     closed: Option<u64>,
     dropped: Option<u64>,
@@ -117,6 +120,10 @@ impl Streams {
 
     fn command(&mut self, index: u64, from: &mut Bytewise<'_>) -> Option<()> {
         let what = from.number(1)?;
+        if what == 11 {
+            let (_name, _partitions) = (from.text()?, from.number(4)?);
+            return (0..2 * from.number(4)?).try_for_each(|_| from.text().map(|_| ()));
+        }
         if what != 1 && what != 6 {
             let id = from.number(8)?;
             if what == 2 && from.number(1)? == 1 {
@@ -128,6 +135,7 @@ impl Streams {
                 2 => drop(self.streams.get_mut(&id).map(|it| it.closed.get_or_insert(index))),
                 3 => self.drop(index, id),
                 7 => drop(from.take(22)?),
+                10 => drop(from.take(8)?),
                 8 | 9 => {
                     let first = from.number(8)?;
                     from.take(if what == 9 { 32 } else { 0 })?;
@@ -205,7 +213,10 @@ impl Streams {
             return wrong(format!("{head:?} does not lead to the appends at {:?}", it.places));
         }
         if let Some(producer) = &head.producer {
-            let before = it.producers.insert(producer.id.clone(), (producer.epoch, producer.sequence));
+            // Kafka's producers number their records, the others their appends.
+            let numbers = if producer.kafka_id().is_some() { u64::from(group.header().count) } else { 1 };
+            let before = it.producers.insert(producer.id.clone(), (producer.epoch, producer.sequence + numbers - 1));
+            it.batches.insert((producer.id.clone(), producer.epoch, producer.sequence), next);
             let follows = match before {
                 Some((epoch, last)) if epoch == producer.epoch => producer.sequence == last + 1,
                 before => producer.sequence == 0 && before.is_none_or(|(epoch, _)| epoch < producer.epoch),
@@ -242,6 +253,25 @@ impl Streams {
             property: "P1",
             detail: format!("append {key:x} was acknowledged at {first} of its stream, but is not there"),
         })
+    }
+
+    /// The epoch and the last sequence number that `producer` has committed in stream `id`.
+    #[must_use]
+    pub fn last_of(&self, id: u64, producer: &Producer) -> Option<(u64, u64)> {
+        self.streams.get(&id)?.producers.get(&producer.id).copied()
+    }
+
+    /// Checks the answer that this batch of `producer` is stored in stream `id`, at the offset
+    /// `first` if the answer names one.
+    ///
+    /// # Errors
+    /// It is not committed there.
+    pub fn stored(&self, id: u64, producer: &Producer, first: Option<u64>) -> Checked {
+        let key = (producer.id.clone(), producer.epoch, producer.sequence);
+        match self.streams.get(&id).and_then(|it| it.batches.get(&key)) {
+            Some(at) if first.is_none_or(|first| first == *at) => Ok(()),
+            at => violated("P1", format!("stream {id}: {producer:?} is called stored at {first:?}, but is at {at:?}")),
+        }
     }
 
     /// Notes that the append with this key was refused because of the state of the log.
@@ -360,7 +390,6 @@ impl Streams {
 #[cfg(test)]
 mod tests {
     use graven_frame::{GroupBuilder, GroupHeaderSpec};
-    use graven_net::protocol::streams::Producer;
 
     use super::super::testing::frame;
     use super::*;
