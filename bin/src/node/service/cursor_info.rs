@@ -1,6 +1,7 @@
 //! Describes the cursors of streams: their lag, and their unfinished records.
 
-use std::collections::HashSet;
+use std::collections::hash_map::Entry;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use graven_net::protocol::work::{CursorInfo, DescribeCursors, Unfinished};
@@ -124,13 +125,20 @@ fn unfinished((offset, it): (&u64, &Delivery)) -> Unfinished {
 
 /// Fills in the age of each cursor's oldest unacknowledged record.
 async fn with_ages(context: &NodeContext, found: Found) -> Result<Vec<CursorInfo>, Failure> {
-    let mut infos = Vec::new();
+    // Cursors that are at the same record share one read.
+    let (mut infos, mut timestamps) = (Vec::new(), HashMap::new());
     for (stream, mut info) in found {
         if info.offset < stream.info.next_offset {
+            let timestamp = match timestamps.entry((stream.info.id, info.offset)) {
+                Entry::Occupied(known) => *known.get(),
+                Entry::Vacant(new) => {
+                    let oldest = read(context, (stream, None), vec![(info.offset, 0)], 0).await?.found.pop();
+                    *new.insert(oldest.map(|record| record.timestamp))
+                }
+            };
             // If the record was trimmed, its timestamp is unknown. Use the time since the cursor
             // last moved instead.
-            let oldest = read(context, (stream, None), vec![(info.offset, 0)], 0).await?.found.pop();
-            info.lag_ms = oldest.map_or(info.still_ms, |record| now_ms().saturating_sub(record.timestamp));
+            info.lag_ms = timestamp.map_or(info.still_ms, |timestamp| now_ms().saturating_sub(timestamp));
         }
         infos.push(info);
     }
