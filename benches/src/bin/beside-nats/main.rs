@@ -4,7 +4,7 @@
 //! ```sh
 //! cargo install --locked --profile dist --path bin
 //! # By default, 5 rounds of 8 seconds for each load:
-//! cargo run --release -p graven-benches --bin beside-nats -- [ROUNDS] [SECONDS]
+//! cargo run --release -p graven-benches --bin beside-nats -- [ROUNDS] [SECONDS] [CALLERS | work]...
 //! ```
 //!
 //! It needs `graven` and `nats-server` on the PATH. Both run three nodes on this machine, sync each
@@ -12,13 +12,17 @@
 //! connection and one append of 256 bytes in flight. The clock starts before the first connection,
 //! and a caller's first latency includes its connecting. `graven bench append` loads graven; NATS
 //! is loaded by the minimal client in [`nats`], which does less per request than a real one.
+//! The last load is a [`work`] queue.
 
 mod nats;
+mod work;
 
 use std::error::Error;
 use std::process::Command;
+use std::time::Instant;
 
 use serde_json::Value;
+use tokio::task::JoinHandle;
 
 type Result<T> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
 
@@ -32,28 +36,83 @@ struct Figures {
     node_us: f64,
 }
 
-const CALLERS: [usize; 5] = [1, 64, 256, 700, 1000];
+impl Figures {
+    /// Waits for the callers, which return their latencies in milliseconds.
+    async fn of(
+        callers: Vec<JoinHandle<Result<Vec<f64>>>>,
+        begun: Instant,
+        cpu_seconds: impl FnOnce() -> Result<f64>,
+    ) -> Result<Figures> {
+        let mut times = Vec::new();
+        for caller in callers {
+            times.extend(caller.await??);
+        }
+        let (took, cpu, records) = (begun.elapsed().as_secs_f64(), cpu_seconds()?, times.len() as f64);
+        times.sort_by(f64::total_cmp);
+        let at = |per_mille: usize| times[times.len() * per_mille / 1000];
+        Ok(Figures {
+            records_per_second: records / took,
+            p99_ms: at(990),
+            p999_ms: at(999),
+            node_us: cpu * 1e6 / records,
+        })
+    }
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Load {
+    /// Appends of this many callers.
+    Appends(usize),
+    Work,
+}
+
+impl Load {
+    fn callers(self) -> usize {
+        if let Load::Appends(callers) = self { callers } else { work::CALLERS }
+    }
+}
+
+/// Processor time of these processes so far, in seconds.
+fn cpu_seconds(pids: &[u32]) -> Result<f64> {
+    let mut ticks = 0.0;
+    for pid in pids {
+        let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
+        // User and system time are the 12th and 13th field after the name.
+        let fields = stat.rsplit_once(") ").ok_or("stat")?.1.split(' ').skip(11).take(2);
+        ticks += fields.map(str::parse::<f64>).sum::<std::result::Result<f64, _>>()?;
+    }
+    Ok(ticks / 100.0)
+}
 
 fn main() -> Result<()> {
-    let numbers: Vec<u64> = std::env::args().skip(1).map(|text| text.parse()).collect::<std::result::Result<_, _>>()?;
-    let rounds = numbers.first().copied().unwrap_or(5);
-    let seconds = numbers.get(1).copied().unwrap_or(8);
-    let mut found = vec![[vec![], vec![]]; CALLERS.len()];
+    let mut args = std::env::args().skip(1);
+    let rounds: u64 = args.next().map_or(Ok(5), |text| text.parse())?;
+    let seconds: u64 = args.next().map_or(Ok(8), |text| text.parse())?;
+    let parse = |text: String| if text == "work" { Ok(Load::Work) } else { text.parse().map(Load::Appends) };
+    let mut loads = args.map(parse).collect::<std::result::Result<Vec<Load>, _>>()?;
+    if loads.is_empty() {
+        loads.extend([1, 64, 256, 700, 1000].map(Load::Appends).into_iter().chain([Load::Work]));
+    }
+    let mut found = vec![[vec![], vec![]]; loads.len()];
     for round in 0..rounds {
-        for (callers, found) in CALLERS.into_iter().zip(&mut found) {
+        for (load, found) in loads.iter().copied().zip(&mut found) {
             // Alternate the order, because the machine may be busier for the second system.
             for system in if round % 2 == 0 { [0, 1] } else { [1, 0] } {
-                let figures = if system == 0 { graven(callers, seconds)? } else { nats::measure(callers, seconds)? };
-                eprintln!("{} with {callers} callers: {figures:?}", ["graven", "NATS"][system]);
+                let figures = match (system, load) {
+                    (0, Load::Appends(callers)) => graven(callers, seconds)?,
+                    (0, Load::Work) => work::graven(seconds)?,
+                    _ => nats::measure(load, seconds)?,
+                };
+                eprintln!("{}, {load:?}: {figures:?}", ["graven", "NATS"][system]);
                 found[system].push(figures);
             }
         }
     }
-    println!("| callers | | graven | NATS | ratio |\n|---|---|---|---|---|");
-    for (callers, [graven, nats]) in CALLERS.into_iter().zip(&found) {
+    println!("| load | | graven | NATS | ratio |\n|---|---|---|---|---|");
+    for (load, [graven, nats]) in loads.iter().zip(&found) {
         let row = |what: &str, figure: fn(&Figures) -> f64| {
             let [graven, nats] = [median(graven, figure), median(nats, figure)];
-            println!("| {callers} | {what} | {graven:.1} | {nats:.1} | {:.2} |", graven / nats);
+            println!("| {load:?} | {what} | {graven:.1} | {nats:.1} | {:.2} |", graven / nats);
         };
         row("records/s", |figures| figures.records_per_second);
         row("p99, ms", |figures| figures.p99_ms);

@@ -21,19 +21,20 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use super::{Figures, Result};
+use super::{Figures, Load, Result, cpu_seconds, work};
 
 const NODES: usize = 3;
 const STREAM: &str =
     r#"{"name":"LOG","subjects":["log"],"storage":"file","retention":"limits","num_replicas":3,"max_consumers":-1}"#;
+const CONSUMER: &str = r#"{"stream_name":"LOG","config":{"durable_name":"W","ack_policy":"explicit"}}"#;
 /// The servers first have to find each other.
 const START_WITHIN: Duration = Duration::from_secs(30);
 
-/// Measures a new cluster with this many callers.
-pub(super) fn measure(callers: usize, seconds: u64) -> Result<Figures> {
+/// Measures a new cluster.
+pub(super) fn measure(kind: Load, seconds: u64) -> Result<Figures> {
     let cluster = Cluster::start()?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
-    runtime.block_on(load(&cluster, callers, Duration::from_secs(seconds)))
+    runtime.block_on(load(&cluster, kind, Duration::from_secs(seconds)))
 }
 
 struct Cluster {
@@ -85,18 +86,6 @@ impl Cluster {
         }
         Ok(cluster)
     }
-
-    /// Processor time of all servers so far, in seconds.
-    fn cpu_seconds(&self) -> Result<f64> {
-        let mut ticks = 0.0;
-        for server in &self.servers {
-            let stat = fs::read_to_string(format!("/proc/{}/stat", server.id()))?;
-            // User and system time are the 12th and 13th field after the name.
-            let fields = stat.rsplit_once(") ").ok_or("stat")?.1.split(' ').skip(11).take(2);
-            ticks += fields.map(str::parse::<f64>).sum::<std::result::Result<f64, _>>()?;
-        }
-        Ok(ticks / 100.0)
-    }
 }
 
 /// Creates a certificate authority, and one certificate for servers and clients.
@@ -136,8 +125,18 @@ impl Caller {
         Ok(caller)
     }
 
-    /// Publishes a message, and waits for the reply.
+    /// Publishes a message, and waits for the reply in JSON.
     async fn ask(&mut self, subject: &str, payload: &[u8]) -> Result<Value> {
+        Ok(serde_json::from_slice(&self.exchange(subject, payload).await?.1)?)
+    }
+
+    async fn append(&mut self, record: &[u8]) -> Result<()> {
+        let answer = self.ask("log", record).await?;
+        answer["seq"].as_u64().map(drop).ok_or_else(|| answer.to_string().into())
+    }
+
+    /// Publishes a message. Returns the reply, and the subject for replying to that.
+    async fn exchange(&mut self, subject: &str, payload: &[u8]) -> Result<(String, Vec<u8>)> {
         self.0.write_all(format!("PUB {subject} {} {}\r\n", self.1, payload.len()).as_bytes()).await?;
         self.0.write_all(payload).await?;
         self.0.write_all(b"\r\n").await?;
@@ -157,7 +156,8 @@ impl Caller {
                     let len: usize = line.split_whitespace().next_back().ok_or("no length")?.parse()?;
                     let mut answer = vec![0; len + 2];
                     self.0.read_exact(&mut answer).await?;
-                    return Ok(serde_json::from_slice(&answer[..len])?);
+                    answer.truncate(len);
+                    return Ok((line.split_whitespace().nth(3).unwrap_or_default().to_owned(), answer));
                 }
                 Some("-ERR") => return Err(line.into()),
                 _ => {}
@@ -166,16 +166,13 @@ impl Caller {
     }
 }
 
-/// Creates the stream, and returns the node that leads it.
-async fn create_stream(cluster: &Cluster) -> Result<usize> {
+/// Creates a stream or a consumer, and returns the node that leads it.
+async fn create(cluster: &Cluster, subject: &str, config: &str) -> Result<usize> {
     let begun = Instant::now();
     loop {
         let asked = async {
             let mut caller = Caller::connect(&cluster.connector, cluster.ports[0]).await?;
-            let answer = tokio::time::timeout(
-                Duration::from_secs(2),
-                caller.ask("$JS.API.STREAM.CREATE.LOG", STREAM.as_bytes()),
-            );
+            let answer = tokio::time::timeout(Duration::from_secs(2), caller.ask(subject, config.as_bytes()));
             let answer = answer.await??;
             let leader = answer["cluster"]["leader"].as_str().ok_or_else(|| answer.to_string())?;
             Ok::<_, Box<dyn std::error::Error + Send + Sync>>(leader.trim_start_matches('n').parse()?)
@@ -187,10 +184,16 @@ async fn create_stream(cluster: &Cluster) -> Result<usize> {
     }
 }
 
-async fn load(cluster: &Cluster, callers: usize, time: Duration) -> Result<Figures> {
-    let leader = create_stream(cluster).await?;
-    let (begun, cpu_before) = (Instant::now(), cluster.cpu_seconds()?);
-    let tasks = (0..callers).map(|_| {
+async fn load(cluster: &Cluster, kind: Load, time: Duration) -> Result<Figures> {
+    let is_work = matches!(kind, Load::Work);
+    let stream = if is_work { STREAM.replace("limits", "workqueue") } else { STREAM.to_owned() };
+    let leader = create(cluster, "$JS.API.STREAM.CREATE.LOG", &stream).await?;
+    if is_work {
+        create(cluster, "$JS.API.CONSUMER.DURABLE.CREATE.LOG.W", CONSUMER).await?;
+    }
+    let pids: Vec<u32> = cluster.servers.iter().map(Child::id).collect();
+    let (begun, cpu_before) = (Instant::now(), cpu_seconds(&pids)?);
+    let tasks = (0..kind.callers()).map(|_| {
         let (connector, port) = (cluster.connector.clone(), cluster.ports[leader]);
         tokio::spawn(async move {
             // A busy server closes connections whose handshake takes too long; real clients retry.
@@ -203,23 +206,19 @@ async fn load(cluster: &Cluster, callers: usize, time: Duration) -> Result<Figur
             let payload: [u8; 256] = std::array::from_fn(|_| rand::random());
             let (mut times, mut asked) = (Vec::new(), begun);
             while begun.elapsed() < time {
-                let answer = caller.ask("log", &payload).await?;
-                if answer["seq"].as_u64().is_none() {
-                    return Err(answer.to_string().into());
+                if is_work {
+                    caller.append(&work::record(begun)).await?;
+                    let (ack, record) = caller.exchange("$JS.API.CONSUMER.MSG.NEXT.LOG.W", b"1").await?;
+                    caller.exchange(&ack, b"+ACK").await?;
+                    times.push(work::age_ms(begun, &record)?);
+                    continue;
                 }
+                caller.append(&payload).await?;
                 times.push(asked.elapsed().as_secs_f64() * 1e3);
                 asked = Instant::now();
             }
-            Ok::<_, Box<dyn std::error::Error + Send + Sync>>(times)
+            Ok(times)
         })
     });
-    let mut times = Vec::new();
-    for task in tasks.collect::<Vec<_>>() {
-        times.extend(task.await??);
-    }
-    let (took, cpu) = (begun.elapsed().as_secs_f64(), cluster.cpu_seconds()? - cpu_before);
-    times.sort_by(f64::total_cmp);
-    let at = |per_mille: usize| times[times.len() * per_mille / 1000];
-    let records = times.len() as f64;
-    Ok(Figures { records_per_second: records / took, p99_ms: at(990), p999_ms: at(999), node_us: cpu * 1e6 / records })
+    Figures::of(tasks.collect(), begun, || Ok(cpu_seconds(&pids)? - cpu_before)).await
 }
