@@ -44,6 +44,8 @@ pub mod node;
 #[cfg(feature = "node")]
 mod range;
 #[cfg(feature = "node")]
+mod receipts;
+#[cfg(feature = "node")]
 mod render;
 #[cfg(feature = "node")]
 #[doc(hidden)]

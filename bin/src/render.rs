@@ -7,6 +7,7 @@ use crate::config::{parse_duration, parse_size};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use graven_net::client::{Change, KeyChange, LockHolder};
+use graven_net::protocol::kafka::RecordMeta;
 use graven_net::protocol::stream_retention::{Keep, StreamRetention};
 use graven_net::protocol::streams::{StreamAttributes, StreamInfo};
 use graven_net::protocol::work::{CursorInfo, WorkRecord};
@@ -30,8 +31,29 @@ struct Line<'a> {
     base64: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     meta: Option<JsonMeta<'a>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    kafka: Option<JsonKafka<'a>>,
     #[serde(flatten)]
     cut: Option<Cut>,
+}
+
+/// The decoded metadata of a record that a Kafka client wrote.
+#[derive(Serialize)]
+struct JsonKafka<'a> {
+    key: Option<JsonMeta<'a>>,
+    headers: Vec<(JsonMeta<'a>, Option<JsonMeta<'a>>)>,
+    timestamp: i64,
+    /// Whether the value is null, as opposed to empty.
+    null: bool,
+}
+
+impl JsonKafka<'_> {
+    fn of(meta: &[u8]) -> Option<JsonKafka<'_>> {
+        let meta = RecordMeta::decode(meta)?;
+        let json = |bytes| JsonMeta::new(bytes, Preview::WHOLE);
+        let headers = meta.headers().map(|(name, value)| (json(name), value.map(json))).collect();
+        Some(JsonKafka { key: meta.key.map(json), headers, timestamp: meta.timestamp_ms, null: meta.is_null })
+    }
 }
 
 /// The fields that mark a shortened record or value.
@@ -79,8 +101,11 @@ impl JsonMeta<'_> {
     }
 
     fn shortened(meta: &[u8], preview: Preview) -> Option<JsonMeta<'_>> {
-        (!meta.is_empty())
-            .then(|| preview.encode(meta).map_or_else(|base64| JsonMeta::Bytes { base64 }, JsonMeta::Text))
+        (!meta.is_empty()).then(|| JsonMeta::new(meta, preview))
+    }
+
+    fn new(bytes: &[u8], preview: Preview) -> JsonMeta<'_> {
+        preview.encode(bytes).map_or_else(|base64| JsonMeta::Bytes { base64 }, JsonMeta::Text)
     }
 }
 
@@ -146,6 +171,7 @@ pub(crate) fn json_preview(
     preview: Preview,
 ) {
     let cut = preview.mark(payload, meta);
+    let kafka = JsonKafka::of(meta).filter(|_| meta.len() <= preview.0);
     let meta = JsonMeta::shortened(meta, preview);
     let (text, base64) = match preview.encode(payload) {
         Ok(text) => (Some(text), None),
@@ -163,6 +189,7 @@ pub(crate) fn json_preview(
             text,
             base64,
             meta,
+            kafka,
             cut,
         },
     );
@@ -309,26 +336,28 @@ pub(crate) struct JsonRetention {
     /// The retention by age, in the syntax of the option `--keep`.
     pub(crate) keep: String,
     pub(crate) keep_ms: Option<u64>,
+    pub(crate) keep_read_ms: Option<u64>,
     pub(crate) keep_bytes: Option<u64>,
 }
 
 impl JsonRetention {
     pub(crate) fn of(StreamRetention { keep, keep_bytes }: StreamRetention) -> JsonRetention {
+        let keep_read_ms = if let Keep::AfterRead(age) = keep { u64::try_from(age.as_millis()).ok() } else { None };
         let (keep, keep_ms) = match keep {
             Keep::For(age) => {
                 let ms = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
                 (exact_age(ms), Some(ms))
             }
-            Keep::UntilRead => ("until-read".to_owned(), None),
+            Keep::UntilRead | Keep::AfterRead(_) => ("until-read".to_owned(), None),
             Keep::AsLog if keep_bytes.is_none() => ("log".to_owned(), None),
             _ => ("forever".to_owned(), None),
         };
-        JsonRetention { keep, keep_ms, keep_bytes }
+        JsonRetention { keep, keep_ms, keep_read_ms, keep_bytes }
     }
 }
 
 /// Formats a duration without rounding, in the largest possible unit: 120 000 ms is `2m`.
-fn exact_age(ms: u64) -> String {
+pub(crate) fn exact_age(ms: u64) -> String {
     let units = [(86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1000, "s")];
     let (size, unit) = units.into_iter().find(|(size, _)| ms.is_multiple_of(*size)).unwrap_or((1, "ms"));
     format!("{}{unit}", ms / size)

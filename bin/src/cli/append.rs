@@ -11,7 +11,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
-use graven_net::client::{Ack, AckStream, AppendError, AppendOptions, AppendSender};
+use graven_net::client::{Ack, AckStream, AppendError, AppendOptions, AppendSender, Client};
+use graven_net::protocol::audit::AUDIT_LEVEL;
+use graven_net::protocol::receipt::{IssueReceipt, RECEIPT_RECORDS_MAX};
 use serde::Serialize;
 use serde_json::{Value, json};
 use tokio::task::JoinHandle;
@@ -42,6 +44,9 @@ pub(super) struct Append {
     /// Print `FIRST..LAST` for each acknowledged call
     #[arg(long)]
     acks: bool,
+    /// Print a signed receipt for each call, as a line of JSON; `graven verify` checks it
+    #[arg(long, conflicts_with = "acks")]
+    receipt: bool,
     /// Append only if the first record gets this offset
     #[arg(long, value_name = "OFFSET")]
     expect: Option<u64>,
@@ -90,6 +95,9 @@ impl Append {
             (_, Some(size)) => Split::Chunks(size),
             _ => Split::Lines,
         };
+        if self.receipt {
+            signals.interrupt(check_receipts(&client)).await.map_err(nothing)?;
+        }
         let appender = async {
             Ok(match &self.stream {
                 Some(name) => client.stream(name).appender().await?,
@@ -113,6 +121,7 @@ impl Append {
             acknowledged: Acknowledged::default(),
             progress: Progress::new(global, size, BYTES),
             acks: self.acks,
+            receipts: self.receipt.then(|| (client.clone(), self.stream.clone())),
             json: global.json,
         };
         let result = run.follow(acks, sending, &queue, &mut signals, global.timeout).await;
@@ -120,7 +129,7 @@ impl Append {
         drop(progress);
         match result {
             // With --acks, each offset range was already printed when it was acknowledged.
-            Ok(()) if self.acks => Ok(()),
+            Ok(()) if self.acks || self.receipt => Ok(()),
             // The records are stored even if the summary cannot be printed, so such an error must
             // not report the append as refused.
             Ok(()) => acknowledged.print(&mut out, global.json).map_err(|failure| match failure {
@@ -131,6 +140,16 @@ impl Append {
             Err(failure) => Err(acknowledged.add_to(failure)),
         }
     }
+}
+
+/// Fails if the cluster gives no receipts, before anything is appended.
+async fn check_receipts(client: &Client) -> CliResult {
+    if client.status().await.nodes.iter().any(|node| node.feature_level >= Some(AUDIT_LEVEL)) {
+        return Ok(());
+    }
+    let message =
+        format!("receipts need feature level {AUDIT_LEVEL}; upgrade all nodes, then `graven member finish-upgrade`");
+    Err(Failure::new(ErrorCode::Unavailable, message))
 }
 
 async fn send(queue: Arc<Queue>, mut sender: AppendSender, mut options: AppendOptions) -> Result<(), Halted> {
@@ -155,6 +174,8 @@ struct Run {
     acknowledged: Acknowledged,
     progress: Progress,
     acks: bool,
+    /// With `--receipt`: the client, and the stream if there is one.
+    receipts: Option<(Client, Option<String>)>,
     json: bool,
 }
 
@@ -178,7 +199,7 @@ impl Run {
             tokio::select! {
                 biased;
                 ack = acks.next() => match ack {
-                    Some(Ok(ack)) => self.on_ack(&ack, queue)?,
+                    Some(Ok(ack)) => self.on_ack(&ack, queue).await?,
                     Some(Err(error)) => {
                         queue.stop();
                         return Err(error.into());
@@ -211,10 +232,19 @@ impl Run {
         }
     }
 
-    fn on_ack(&mut self, ack: &Ack, queue: &Queue) -> CliResult {
+    async fn on_ack(&mut self, ack: &Ack, queue: &Queue) -> CliResult {
         self.acknowledged.add(ack);
         let records = self.acknowledged.records;
         self.progress.show(queue.bytes_read(), format_args!("{records} records acknowledged"));
+        if let Some((client, stream)) = &self.receipts {
+            // Later calls may be stored too, so a failure here must not say "refused".
+            let unknown = |failure: Failure| failure.with_outcome(Outcome::Unknown);
+            for first in (ack.first..=ack.last).step_by(RECEIPT_RECORDS_MAX as usize) {
+                let count = (ack.last - first + 1).min(RECEIPT_RECORDS_MAX.into());
+                let receipt = client.run(&IssueReceipt { stream: stream.clone(), offset: first, count }).await;
+                self.out.json(&receipt.map_err(|error| unknown(error.into()))?).map_err(unknown)?;
+            }
+        }
         if !self.acks {
             return Ok(());
         }

@@ -8,6 +8,7 @@ use std::time::Duration;
 use clap::Args;
 use futures_util::{StreamExt, stream};
 use graven_net::client::{BackupStream, Client, SnapshotInfo, SnapshotReader};
+use graven_net::protocol::receipt::StoreAuthorities;
 use serde_json::{Value, json};
 use tokio::io::AsyncReadExt;
 
@@ -86,9 +87,13 @@ pub(super) fn verified(dir: &Path, global: &Global) -> CliResult<(backup::Backup
 /// Maximum number of attempts at a copy. For example, a trim may delete entries that are not copied
 /// yet, and the copy must then restart from the log's new first entry.
 const ATTEMPTS: usize = 3;
+const AUTHORITIES_TIMEOUT: Duration = Duration::from_secs(1);
 
 async fn make(args: &Backup, old: Option<(backup::Backup, ReplayedState)>, global: &Global) -> CliResult<Manifest> {
     let client = context::connect(global).await?;
+    // Best effort: a backup must also work without a leader, on a full disk, and with earlier
+    // versions.
+    let _ = tokio::time::timeout(AUTHORITIES_TIMEOUT, client.run(&StoreAuthorities)).await;
     if let Some((backup, replayed)) = old {
         return update(&client, args, &backup, replayed, global).await;
     }

@@ -1,15 +1,18 @@
 //! `graven certs`: certificates of nodes and clients, issued by the authority in `DIR/ca`.
 
 use std::fs;
-use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::io;
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use graven_net::client::{Client, ClientConfig};
 use graven_net::text_file;
 use graven_net::tls::{self, Authority, CertReport, Issued, Role, Scope, UnixTime};
 use serde_json::{Value, json};
 
+use super::client_file::{endpoints_line, replace_file};
 use super::context;
 use super::error::{CliResult, ErrorCode, Failure};
 use super::{Global, out};
@@ -51,7 +54,7 @@ enum Action {
         #[command(flatten)]
         cluster: Cluster,
     },
-    /// Create, list and revoke access tokens for the HTTP port
+    /// Create, list and revoke access tokens for HTTP and Kafka
     #[command(
         args_conflicts_with_subcommands = true,
         subcommand_negates_reqs = true,
@@ -69,6 +72,7 @@ enum Action {
         #[command(subcommand)]
         action: Option<TokenAction>,
     },
+    Authority(super::authority::Replace),
     /// Show the holder, expiry and validity of certificates
     #[command(
         after_help = "Example: graven certs check cluster/ca.crt cluster/n1/node.crt\n\nA certificate is verified against the authorities among the files. One that cannot be used: exit 5."
@@ -132,6 +136,7 @@ impl Certs {
             Action::Client { name, role, restriction, cluster } => {
                 cluster.issue_client(name, *role, restriction.scope()?, global)
             }
+            Action::Authority(replace) => replace.run(global),
             Action::Check { files } => check(files, global),
             Action::Token { action: Some(TokenAction::List), .. } => context::block_on(global, list_tokens(global)),
             Action::Token { action: Some(TokenAction::Revoke { name }), .. } => {
@@ -207,7 +212,7 @@ impl Cluster {
         let issued = issued.map_err(Failure::usage)?;
         let home = self.dir.join(format!("client-{name}"));
         let shown = home.display();
-        let endpoints = self.endpoints()?;
+        let endpoints = self.members(global).map_or_else(|| self.endpoints(), Ok)?;
         fs::DirBuilder::new().mode(0o700).create(&home).map_err(|error| match error.kind() {
             io::ErrorKind::AlreadyExists => Failure::usage(format!(
                 "{shown} exists already; use the client.toml in it, or move it away to make a new certificate for {name}"
@@ -217,12 +222,24 @@ impl Cluster {
         let [certificate, key, file] = ["client.crt", "client.key", "client.toml"].map(|name| home.join(name));
         issued.save(&certificate, &key).map_err(Failure::usage)?;
         let text = format!("{endpoints}ca = \"ca.crt\"\ncertificate = \"client.crt\"\nkey = \"client.key\"\n");
-        let written = fs::copy(self.dir.join("ca.crt"), home.join("ca.crt")).and_then(|_| fs::write(&file, text));
+        let written = fs::write(home.join("ca.crt"), authority.trusted_pem()).and_then(|()| fs::write(&file, text));
         written.map_err(|error| Failure::usage(format!("cannot write into {shown}: {error}")))?;
         print_files(&certificate, &key, Some(&file), global)
     }
 
-    /// The line `endpoints = ..` for a new client.toml. It is copied from the cluster's
+    /// The line `endpoints = ..` with the present members; `None` if the cluster does not answer at
+    /// once.
+    fn members(&self, global: &Global) -> Option<String> {
+        let config = ClientConfig::load(self.dir.join("client.toml")).ok()?;
+        let ask = async {
+            let members = async { Client::connect(config).await.ok()?.members().await.ok() };
+            Ok(tokio::time::timeout(MEMBERS_TIMEOUT, members).await.ok().flatten())
+        };
+        let members = context::block_on_this_thread(global, ask).ok()??.members;
+        Some(endpoints_line(members.into_iter().map(|member| (member.name, member.address)).collect()) + "\n")
+    }
+
+    /// The line `endpoints = ..` while the cluster does not answer. It is copied from the cluster's
     /// client.toml, or built from the nodes' configurations if that file is missing.
     fn endpoints(&self) -> CliResult<String> {
         let file = self.dir.join("client.toml");
@@ -246,7 +263,8 @@ impl Cluster {
     }
 }
 
-const NAME_THE_DIR: &str = "name the directory that `graven init` or `graven dev` made with --dir";
+const MEMBERS_TIMEOUT: Duration = Duration::from_secs(1);
+pub(super) const NAME_THE_DIR: &str = "name the directory that `graven init` or `graven dev` made with --dir";
 
 /// Appends a dummy port to an address without one, so that it parses as `HOST:PORT`.
 fn with_port(address: &str) -> String {
@@ -260,18 +278,11 @@ fn with_port(address: &str) -> String {
 
 /// Replaces a node's key and then its certificate, each by an atomic rename. A running node that
 /// reloads between the two renames finds a mismatched pair, and keeps its old one.
-fn replace(issued: &Issued, certificate: &Path, key: &Path) -> CliResult {
+pub(super) fn replace(issued: &Issued, certificate: &Path, key: &Path) -> CliResult {
     let pair = [(key, &issued.key_pem, 0o600), (certificate, &issued.certificate_pem, 0o644)];
     for (path, pem, mode) in pair {
-        let fresh = path.with_extension("new");
-        let write = || -> io::Result<()> {
-            let _ = fs::remove_file(&fresh);
-            let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(mode).open(&fresh)?;
-            file.write_all(pem.as_bytes())?;
-            file.sync_all()?;
-            fs::rename(&fresh, path)
-        };
-        write().map_err(|error| Failure::internal(format!("cannot write {}: {error}", path.display())))?;
+        replace_file(path, pem.as_bytes(), mode)
+            .map_err(|error| Failure::internal(format!("cannot write {}: {error}", path.display())))?;
     }
     Ok(())
 }

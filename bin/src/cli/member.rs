@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use super::error::{CliResult, ErrorCode, Failure};
 use super::out::{self, note, print_done};
-use super::{Global, context};
+use super::{Global, client_file, context};
 use crate::init::NewNode;
 
 /// Show and change the members of the cluster
@@ -89,13 +89,28 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Member {
     pub(super) fn run(&self, global: &Global) -> CliResult {
-        context::with_client(global, async |client| match &self.action {
+        context::with_client(global, async |client| {
+            if matches!(self.action, Action::List | Action::FinishUpgrade) {
+                return self.execute(&client, global).await;
+            }
+            let before = client.members().await?.members;
+            self.execute(&client, global).await?;
+            // The change is made, whether or not the new leader answers in time.
+            match client.members().await {
+                Ok(after) => client_file::follow_members(&before, &after.members, global),
+                Err(_) => Ok(()),
+            }
+        })
+    }
+
+    async fn execute(&self, client: &Client, global: &Global) -> CliResult {
+        match &self.action {
             Action::List => {
                 let members = client.members().await?;
                 out::print_result(global, &members, || table(&members))
             }
             Action::Add { name, address } => {
-                let id = add(&client, name, address, None, global).await?;
+                let id = add(client, name, address, None, global).await?;
                 // Looks up the role, because the node may have been a member already and kept its
                 // old role.
                 let members = client.members().await?.members;
@@ -108,15 +123,15 @@ impl Member {
                 print_done(global, &json!({"name": name, "id": id, "role": role}), text)
             }
             Action::Promote { name } => {
-                when_caught_up(&client, &MemberChange::Promote { name: name.clone() }, global).await?;
+                when_caught_up(client, &MemberChange::Promote { name: name.clone() }, global).await?;
                 print_done(global, &json!({"name": name, "role": "voter"}), format_args!("{name} is a voter"))
             }
             Action::Remove { name } => {
-                remove(&client, name).await?;
+                remove(client, name).await?;
                 print_done(global, &json!({"name": name, "role": null}), format_args!("{name} is removed; stop it"))
             }
             Action::Replace { old, new, address } => {
-                let text = match replace(&client, old, new, address, global).await? {
+                let text = match replace(client, old, new, address, global).await? {
                     Replaced::Now => format!("{new} is a voter in the place of {old}; stop {old}"),
                     Replaced::Before => {
                         format!("nothing was changed: {new} is a voter already, and {old} is no member")
@@ -132,7 +147,6 @@ impl Member {
                 let members = client.members().await?.members;
                 client.change_members(&MemberChange::Move { name: name.clone(), peer_address, client_address }).await?;
                 note_swapped(&members, &node, global);
-                note_endpoint(&node, global)?;
                 print_done(global, &value, text)
             }
             Action::FinishUpgrade => {
@@ -140,7 +154,7 @@ impl Member {
                 let text = format!("the cluster is at feature level {level}");
                 print_done(global, &json!({"feature_level": level}), text)
             }
-        })
+        }
     }
 }
 
@@ -189,7 +203,6 @@ async fn add(client: &Client, name: &str, address: &str, old: Option<&str>, glob
         None => MemberChange::Add(new),
     };
     client.change_members(&change).await?;
-    note_endpoint(&node, global)?;
     Ok(id)
 }
 
@@ -206,17 +219,6 @@ fn note_swapped(members: &[MemberEntry], moved: &NewNode, global: &Global) {
             ),
         );
     }
-}
-
-/// Advises the user to add the node to the endpoints in client.toml, unless it is listed already.
-fn note_endpoint(node: &NewNode, global: &Global) -> CliResult {
-    let (name, at) = (&node.name, node.client_address());
-    if !context::client_config(global)?.endpoints.iter().any(|(known, address)| known == name && *address == at) {
-        let file = context::client_file(global.client.as_deref())?;
-        let text = format!("clients find it through the other nodes; put {name} = \"{at}\" into the endpoints of");
-        note(global, format_args!("{text} {} as well", file.display()));
-    }
-    Ok(())
 }
 
 /// Asks a node that is not yet a member for its id.

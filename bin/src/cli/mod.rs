@@ -38,9 +38,12 @@ macro_rules! subcommands {
 
 mod append;
 mod arguments;
+mod audit;
+mod authority;
 mod backup;
 mod bench;
 mod certs;
+mod client_file;
 mod completions;
 mod context;
 mod cursor;
@@ -71,6 +74,7 @@ mod stream;
 mod transfer;
 mod trial;
 mod trim;
+mod verify;
 mod version;
 mod wal;
 mod work;
@@ -100,6 +104,8 @@ subcommands! {
         Restore(restore::Restore),
         Recover(recover::Recover),
         Certs(certs::Certs),
+        Audit(audit::Audit),
+        Verify(verify::Verify),
         Wal(wal::Wal),
         Bench(bench::Bench),
         Completions(completions::Completions),

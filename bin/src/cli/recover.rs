@@ -12,6 +12,7 @@ use super::error::{CliResult, ErrorCode, Failure};
 use super::out::{self, note};
 use crate::config::NodeConfig;
 use crate::init::recover::{self, RecoverError, RecoveredCluster, Survivor};
+use crate::init::survivor::Tokens;
 
 /// Create a new cluster from one surviving node, when a majority is lost
 #[derive(Debug, Args)]
@@ -25,6 +26,9 @@ pub(super) struct Recover {
     /// Recover, and lose the acknowledged records that only the lost nodes had
     #[arg(long)]
     accept_data_loss: bool,
+    /// Keep the access tokens, also those whose revocation only the lost nodes had
+    #[arg(long)]
+    keep_tokens: bool,
 }
 
 impl Recover {
@@ -43,7 +47,8 @@ impl Recover {
             };
             return Err(Failure::usage(message).with("plan", plan_json(&survivor)));
         }
-        let made = recover::recover(&config).map_err(|error| failure(&error, &config))?;
+        let tokens = if self.keep_tokens { Tokens::Keep } else { Tokens::Void };
+        let (made, voided) = recover::recover_with(&config, tokens).map_err(|error| failure(&error, &config))?;
         if global.json {
             let value = json!({
                 "cluster_id": format!("{:032x}", made.cluster),
@@ -52,12 +57,14 @@ impl Recover {
                 "before": made.kept_files.display().to_string(),
                 "membership_index": made.index,
                 "plan": plan_json(&survivor),
+                "voided_tokens": voided,
             });
             return out::print_json(&value);
         }
         if !survivor.interrupted {
             out::print(&plan(&survivor, &config, true))?;
         }
+        super::restore::note_voided(&voided, global);
         self.next_steps(&made, global)
     }
 
@@ -105,7 +112,9 @@ fn plan(survivor: &Survivor, config: &NodeConfig, done: bool) -> String {
     }
     text.push_str("may lose\n");
     text.push_str("  acknowledged records that this node never received; their number cannot be known here\n");
-    text.push_str("  the revocation of an access token among them: check `graven certs token list` afterwards\n");
+    text.push_str(
+        "  the revocation of an access token among them; so all tokens become void, unless you add --keep-tokens\n",
+    );
     if let Some(cut) = survivor.was_cut {
         text.push_str(&format!(
             "  entries after {last_index}, up to {} or more: this log had a damaged end, which was cut\n",

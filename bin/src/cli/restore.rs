@@ -27,6 +27,9 @@ pub(super) struct Restore {
     /// Restore only what was there before this OFFSET or @TIME
     #[arg(long, value_name = "WHERE", allow_hyphen_values = true, value_parser = parse_until)]
     until: Option<Until>,
+    /// Keep the access tokens, also those that were revoked after the backup was made
+    #[arg(long)]
+    keep_tokens: bool,
     #[command(flatten)]
     files: ClusterFiles,
 }
@@ -39,7 +42,7 @@ impl Restore {
         let restoration = Restoration::prepare(cluster.clone()).map_err(failure)?;
         let (backup, replayed) = backup::verified(&self.backup, global)?;
         let manifest = backup.manifest();
-        let (prefix, undone) = match self.until {
+        let (mut prefix, undone) = match self.until {
             None => (Prefix::whole(&backup, replayed), Undone::default()),
             Some(until) => {
                 let mut prefix = Prefix::until(&backup, until).map_err(backup::failure)?;
@@ -47,7 +50,11 @@ impl Restore {
                 (prefix, undone)
             }
         };
-        let tokens = prefix.tokens(&undone);
+        let (mut tokens, mut voided) = (prefix.tokens(&undone), Vec::new());
+        if !self.keep_tokens {
+            prefix.state.void_tokens();
+            voided = std::mem::take(&mut tokens);
+        }
         let (offsets, missing) = (prefix.offsets(), prefix.missing_snapshots(&backup));
         let bar = Progress::new(global, manifest.bytes * cluster.nodes.len() as u64, BYTES);
         let created = restoration.restore_prefix(&backup, prefix, |bytes| bar.show(bytes, "written")).map_err(failure);
@@ -61,6 +68,7 @@ impl Restore {
             value["missing_snapshots"] = json!(missing);
             value["revoked_tokens"] = json!(undone.revoked);
             value["tokens"] = json!(tokens);
+            value["voided_tokens"] = json!(voided);
             value["trimmed_later"] = json!(undone.trimmed);
             value["dropped_later"] = json!(undone.dropped);
             return out::print_json(&value);
@@ -74,6 +82,7 @@ impl Restore {
         init::next_steps(global, &cluster, &created, done)?;
         backup::note_skipped(&missing, global);
         note_undone(&undone, offsets.start, global);
+        note_voided(&voided, global);
         if !tokens.is_empty() {
             let made = UnixTime(i64::try_from(manifest.created_ms / 1000).unwrap_or(i64::MAX));
             let next = "revoke each that was revoked since with `graven certs token revoke NAME`";
@@ -83,6 +92,13 @@ impl Restore {
             );
         }
         Ok(())
+    }
+}
+
+pub(super) fn note_voided(tokens: &[String], global: &Global) {
+    if !tokens.is_empty() {
+        let why = "because this copy cannot know which were revoked later; make new ones with `graven certs token`";
+        out::note(global, format_args!("these access tokens are void: {}, {why}", tokens.join(", ")));
     }
 }
 

@@ -12,7 +12,7 @@ use super::error::{CliResult, ErrorCode, Failure};
 use super::{Global, context, out};
 use crate::config::parse_duration;
 use crate::range::parse_time;
-use crate::render::{JsonStream, KeepBytes, parse_keep, parse_keep_bytes};
+use crate::render::{JsonRetention, JsonStream, KeepBytes, exact_age, parse_keep, parse_keep_bytes};
 
 /// List, create, change and drop streams: parts of the log with offsets of their own
 #[derive(Debug, Args)]
@@ -133,52 +133,25 @@ struct JsonDetails<'a> {
     #[serde(flatten)]
     stream: JsonStream<'a>,
     first_offset: u64,
-    /// The retention by age, in the syntax of the option `--keep`.
-    keep: String,
-    keep_ms: Option<u64>,
-    keep_read_ms: Option<u64>,
-    keep_bytes: Option<u64>,
+    #[serde(flatten)]
+    retention: JsonRetention,
     cursors: &'a [CursorInfo],
 }
 
 impl JsonDetails<'_> {
     fn of<'a>(details: &'a StreamDetails, cursors: &'a [CursorInfo]) -> JsonDetails<'a> {
-        let StreamRetention { keep, keep_bytes } = details.retention;
-        let keep_read_ms = if let Keep::AfterRead(age) = keep { u64::try_from(age.as_millis()).ok() } else { None };
-        let (keep, keep_ms) = match keep {
-            Keep::For(age) => {
-                let ms = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
-                (exact_age(ms), Some(ms))
-            }
-            Keep::UntilRead | Keep::AfterRead(_) => ("until-read".to_owned(), None),
-            Keep::AsLog if keep_bytes.is_none() => ("log".to_owned(), None),
-            _ => ("forever".to_owned(), None),
-        };
-        JsonDetails {
-            stream: JsonStream::of(&details.info),
-            first_offset: details.first_offset,
-            keep,
-            keep_ms,
-            keep_read_ms,
-            keep_bytes,
-            cursors,
-        }
+        let (stream, retention) = (JsonStream::of(&details.info), JsonRetention::of(details.retention));
+        JsonDetails { stream, first_offset: details.first_offset, retention, cursors }
     }
 
     fn table(&self) -> String {
-        let size = self.keep_bytes.map_or_else(|| "all".to_owned(), out::human_size);
-        let keep = self.keep_read_ms.map_or_else(|| self.keep.clone(), |ms| format!("until-read + {}", exact_age(ms)));
+        let JsonRetention { keep, keep_read_ms, keep_bytes, .. } = &self.retention;
+        let size = keep_bytes.map_or_else(|| "all".to_owned(), out::human_size);
+        let keep = keep_read_ms.map_or_else(|| keep.clone(), |ms| format!("until-read + {}", exact_age(ms)));
         let row = [&row(&self.stream)[..], &[self.first_offset.to_string(), keep, size]].concat();
         out::table(&[&HEADINGS[..], &["first_offset", "keep", "keep_bytes"]].concat(), 1..3, [row])
             + &if self.cursors.is_empty() { String::new() } else { format!("\n{}", super::cursor::table(self.cursors)) }
     }
-}
-
-/// Formats a duration without rounding, in the largest possible unit: 120 000 ms is `2m`.
-fn exact_age(ms: u64) -> String {
-    let units = [(86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1000, "s")];
-    let (size, unit) = units.into_iter().find(|(size, _)| ms.is_multiple_of(*size)).unwrap_or((1, "ms"));
-    format!("{}{unit}", ms / size)
 }
 
 const HEADINGS: [&str; 5] = ["name", "next_offset", "bytes", "closed", "expires"];

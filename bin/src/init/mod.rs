@@ -401,14 +401,14 @@ fn stage_node(
 
 /// Writes the CA certificate and a newly issued node certificate and key into `dir`.
 fn write_node_certificates(dir: &Path, ca: &Authority, name: &str, id: u64, host: &str) -> Result<(), InitError> {
-    write_file(&dir.join("ca.crt"), ca.certificate_pem().as_bytes())?;
+    write_file(&dir.join("ca.crt"), ca.trusted_pem().as_bytes())?;
     Ok(ca.issue_node(name, id, [host])?.save(dir.join("node.crt"), dir.join("node.key"))?)
 }
 
 /// Writes `client.toml` for an administrator, with the CA certificate and a new admin certificate
 /// and key.
 fn write_client_files(dir: &Path, ca: &Authority, nodes: &[NewNode]) -> Result<(), InitError> {
-    write_file(&dir.join("ca.crt"), ca.certificate_pem().as_bytes())?;
+    write_file(&dir.join("ca.crt"), ca.trusted_pem().as_bytes())?;
     ca.issue_client("admin", Role::Admin)?.save(dir.join("client.crt"), dir.join("client.key"))?;
     write_file(&dir.join(CLIENT_FILE), client_toml(nodes).as_bytes())
 }

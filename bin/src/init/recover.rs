@@ -28,7 +28,7 @@ use graven_wal::repair::{Marker, MarkerError};
 use graven_wal::{AppendError, Identity, OpenError, Options, RealDisk, change_identity, inspect};
 
 use super::join::NEWEST_FILE;
-use super::survivor::{self, SurvivorLog};
+use super::survivor::{self, SurvivorLog, Tokens};
 use super::{
     CLIENT_FILE, InitError, NewNode, make_dir, now_ms, remove, sync_dir, sync_tree, write_client_files, write_file,
     write_node_certificates,
@@ -182,6 +182,15 @@ fn cut_mark(disk: &RealDisk) -> Result<Option<u64>, RecoverError> {
 /// [`RecoverError`]. If the initial checks fail, nothing was changed. After any later error, the
 /// next call continues the recovery.
 pub fn recover(config: &NodeConfig) -> Result<RecoveredCluster, RecoverError> {
+    recover_with(config, Tokens::Keep).map(|(recovered, _)| recovered)
+}
+
+/// [`recover`] with a choice about access tokens. Also returns the names of those that it made
+/// void.
+///
+/// # Errors
+/// As [`recover`].
+pub fn recover_with(config: &NodeConfig, tokens: Tokens) -> Result<(RecoveredCluster, Vec<String>), RecoverError> {
     let disk = RealDisk::open(&config.data_dir);
     let home = config.file.parent().unwrap_or(Path::new(".")).to_owned();
     let options = Options { segment_bytes: config.wal.segment_bytes, ..Options::default() };
@@ -190,7 +199,8 @@ pub fn recover(config: &NodeConfig) -> Result<RecoveredCluster, RecoverError> {
         None => survivor::new_identity(&disk, &options, rand::random())?,
     };
     let place = Place::prepare(&home, config, wanted)?;
-    let log = SurvivorLog::adopt(disk, options, wanted, |identity| member_of(config, identity), now_ms())?;
+    let (log, voided) =
+        SurvivorLog::adopt_with(disk, options, (wanted, tokens), |identity| member_of(config, identity), now_ms())?;
     place.note_newest(log.newest_id)?;
     log.forget_lost_end()?;
     place.install(config)?;
@@ -199,13 +209,14 @@ pub fn recover(config: &NodeConfig) -> Result<RecoveredCluster, RecoverError> {
     // Remove the staged copy of the node's private key. The key is installed now, and a second copy
     // would only be a risk.
     let _ = fs::remove_file(dir.join(&config.name).join("node.key"));
-    Ok(RecoveredCluster {
+    let recovered = RecoveredCluster {
         cluster: wanted.cluster,
         client_file: dir.join(CLIENT_FILE),
         kept_files: dir.join(BEFORE),
         dir,
         index,
-    })
+    };
+    Ok((recovered, voided))
 }
 
 /// This node's record in the new cluster's membership, as a voter.

@@ -12,7 +12,8 @@ use super::next_entry;
 use super::recover::RecoverError;
 use crate::members::{Member, MemberRole, Members};
 use crate::replica::IDLE_TIME_LEVEL;
-use crate::replica::disk::restore;
+use crate::replica::disk::replay::ReplayedState;
+use crate::replica::disk::restore::{self, RestoreError};
 use crate::replica::tables::streams::encode_excluded;
 
 /// A surviving node's log while it is converted to a new cluster. The node cannot start on it until
@@ -42,12 +43,30 @@ impl<D: Disk> SurvivorLog<D> {
         me: impl FnOnce(&Identity) -> Member,
         now_ms: u64,
     ) -> Result<SurvivorLog<D>, RecoverError> {
+        SurvivorLog::adopt_with(disk, options, (wanted, Tokens::Keep), me, now_ms).map(|(log, _)| log)
+    }
+
+    /// [`SurvivorLog::adopt`] with a choice about access tokens. Also returns the names of those
+    /// that this call made void.
+    ///
+    /// # Errors
+    /// [`RecoverError`].
+    pub fn adopt_with(
+        disk: D,
+        options: Options,
+        (wanted, tokens): (Identity, Tokens),
+        me: impl FnOnce(&Identity) -> Member,
+        now_ms: u64,
+    ) -> Result<(SurvivorLog<D>, Vec<String>), RecoverError> {
         check_room(&disk, wanted.cluster)?;
         let (mut wal, recovered) = change_identity::change_identity(disk, options, wanted)?;
         rename_checkpoints(wal.disk(), recovered.identity.cluster)?;
         rename_snapshots(wal.disk(), recovered.identity.cluster)?;
-        let (members, index) = found_cluster(&mut wal, &recovered, me(&recovered.identity), now_ms)?;
-        Ok(SurvivorLog { wal, newest_id: members.newest_id(), index })
+        let mut state = if tokens == Tokens::Void { state_of(&wal, &recovered)? } else { ReplayedState::default() };
+        state.void_tokens();
+        let (members, index) =
+            found_cluster(&mut wal, &recovered, me(&recovered.identity), state.prohibitions(), now_ms)?;
+        Ok((SurvivorLog { wal, newest_id: members.newest_id(), index }, state.tokens()))
     }
 
     /// Removes the marker file that says a damaged tail was cut off the log, if there is one. A
@@ -69,6 +88,29 @@ impl<D: Disk> SurvivorLog<D> {
         self.wal.close()?;
         Ok(self.index)
     }
+}
+
+/// What a recovery does with the access tokens.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Tokens {
+    /// They stay valid, also those whose revocation the survivor has missed.
+    Keep,
+    /// All are revoked.
+    Void,
+}
+
+/// The replicated state at the end of the log.
+fn state_of<D: Disk>(wal: &Wal<D>, recovered: &Recovered) -> Result<ReplayedState, RecoverError> {
+    let reader = wal.reader();
+    let checkpoint = restore::restore(wal.disk(), recovered, &reader)?.0.checkpoint;
+    let index = checkpoint.as_ref().map_or(0, |checkpoint| checkpoint.base.index);
+    let mut state = ReplayedState::new(checkpoint.as_ref()).map_err(|cause| RestoreError::State { index, cause })?;
+    for index in index + 1..=wal.tail().index {
+        state
+            .push(&reader.frame(index).map_err(RestoreError::Read)?)
+            .map_err(|_| RestoreError::Contradicted { index })?;
+    }
+    Ok(state)
 }
 
 /// Checks that the log can be moved to the new cluster `cluster`, and returns the identity that it
@@ -165,6 +207,7 @@ fn found_cluster<D: Disk>(
     wal: &mut Wal<D>,
     recovered: &Recovered,
     me: Member,
+    revocations: &[Vec<u8>],
     now_ms: u64,
 ) -> Result<(Members, u64), RecoverError> {
     let before = members_of(wal, recovered)?;
@@ -183,8 +226,15 @@ fn found_cluster<D: Disk>(
     let term = recovered.hard_state.term.max(recovered.last_term) + 1;
     wal.set_hard_state(HardState { term, vote: Some(identity.node) })?;
     let tail = wal.tail();
-    let mut frames = vec![next_entry(&tail, term, Kind::Membership, members.encode_voiding_sessions()?, now_ms)];
-    let founded = LogBase::after(frames[0].header());
+    // The revocations come first, because a rerun takes the membership as proof that all is
+    // written.
+    let bodies = revocations.iter().map(|body| (Kind::Session, body.clone()));
+    let (mut frames, mut founded) = (Vec::new(), tail);
+    for (kind, body) in bodies.chain([(Kind::Membership, members.encode_voiding_sessions()?)]) {
+        let frame = next_entry(&founded, term, kind, body, now_ms);
+        founded = LogBase::after(frame.header());
+        frames.push(frame);
+    }
     if members.feature_level >= IDLE_TIME_LEVEL {
         // Clients could not use their streams during the outage. Log an entry that excludes the
         // outage from idle time, so that streams with a time to live do not expire because of it.

@@ -8,6 +8,7 @@ use std::sync::Weak;
 use std::time::{Duration, Instant};
 
 use graven_net::tls::{Reload, TlsIdentity, UnixTime};
+use tokio_rustls::rustls;
 use tracing::{info, warn};
 
 use super::context::NodeContext;
@@ -33,6 +34,13 @@ pub(crate) fn problem(config: &NodeConfig, tls: &TlsIdentity) -> Option<String> 
         "the certificate of {name} does not name {host}, so HTTP clients reject the node; create one that does with \
         `graven certs node {name} --address {host} --dir DIR`"
     ))
+}
+
+/// Whether a TLS handshake has failed because the client refused this node's certificate. OpenSSL
+/// sends that alert unencrypted, so it may also show as a record that cannot be decrypted.
+pub(crate) fn is_refusal(cause: &std::io::Error) -> bool {
+    let cause = cause.get_ref().and_then(|cause| cause.downcast_ref());
+    matches!(cause, Some(rustls::Error::AlertReceived(_) | rustls::Error::DecryptError))
 }
 
 /// Checks the certificate every [`RELOAD_EVERY`], until the node stops.

@@ -71,6 +71,7 @@ pub(super) struct NodeContext {
     pub(super) damage_reports: DamageReports,
     pub(super) snapshot_readers: SnapshotReaders,
     pub(super) work_reads: super::service::work_reads::WorkReads,
+    pub(super) pending_events: super::service::audit::PendingEvents,
     pub(super) disk_reads: DiskReads,
     pub(super) inputs: mpsc::Sender<Input>,
     pub(super) reset_key: Option<ResetKey>,
@@ -91,6 +92,11 @@ pub(super) type CallHandler =
     dyn Fn(Caller, Bytes) -> Pin<Box<dyn Future<Output = Result<Bytes, Failure>> + Send>> + Send + Sync;
 
 impl NodeContext {
+    /// Whether the cluster has an audit log, so that requests may carry their origin to the leader.
+    pub(super) fn audits(&self) -> bool {
+        self.members.borrow().feature_level >= graven_net::protocol::audit::AUDIT_LEVEL
+    }
+
     /// Identity that this node presents when it fetches entries, checkpoints or snapshots.
     pub(super) fn bulk_identity(&self) -> BulkIdentity {
         bulk_identity(self.identity)

@@ -20,12 +20,13 @@ use tracing::debug;
 use super::context::NodeContext;
 use super::disk_calls::with_permit;
 use super::service::ask::{ask, look};
+use super::service::audit::record_retention;
 use super::service::stream_feed::unread;
 use super::service::subscriptions::NodeFeed;
 use crate::range::now_ms;
-use crate::replica::Replica;
 use crate::replica::stream_trim::DueStreams;
 use crate::replica::tables::streams::stream_of;
+use crate::replica::{Replica, View};
 
 /// Pause between two rounds of trimming. Rounds alternate between trimming only streams, and first
 /// trying to trim the log itself.
@@ -55,22 +56,31 @@ struct Append {
 /// Background task that trims streams and the log whenever this node is the leader. Ends when the
 /// node shuts down.
 pub(super) async fn keep_trimmed(context: Weak<NodeContext>) {
+    // What the audit log has not been told: trims of the log from this offset on, and trims of
+    // streams.
+    let (mut audited_first, mut has_trimmed_streams) = (None, false);
     for checks_front in [false, true].into_iter().cycle() {
         tokio::time::sleep(PAUSE).await;
         let Some(context) = context.upgrade() else { return };
+        let View { role, first_offset, .. } = *context.view.borrow();
+        let seen = *audited_first.get_or_insert(first_offset);
         // Logs of embedded state machines have no streams.
-        if context.view.borrow().role != Role::Leader || context.is_embedded {
+        if role != Role::Leader || context.is_embedded {
+            audited_first = Some(first_offset);
             continue;
+        }
+        if record_retention(&context, seen, has_trimmed_streams).await {
+            (audited_first, has_trimmed_streams) = (Some(first_offset), false);
         }
         // A failed trim is routine: a snapshot still needs the records, or leadership has moved.
         let failed = |failure| debug!("cannot trim now: {failure}");
         if !(checks_front && trim_log(&context).await.map_err(failed).unwrap_or(false)) {
-            let _ = trim_streams(&context).await.map_err(failed);
+            let _ = trim_streams(&context, &mut has_trimmed_streams).await.map_err(failed);
         }
     }
 }
 
-async fn trim_streams(context: &NodeContext) -> Result<(), Failure> {
+async fn trim_streams(context: &NodeContext, has_trimmed: &mut bool) -> Result<(), Failure> {
     if context.members.borrow().feature_level < STREAM_RETENTION_LEVEL {
         return Ok(());
     }
@@ -79,9 +89,12 @@ async fn trim_streams(context: &NodeContext) -> Result<(), Failure> {
     if due.streams.is_empty() {
         return Ok(());
     }
+    let firsts: HashMap<u64, u64> = due.streams.iter().map(|stream| (stream.info.id, stream.first_offset())).collect();
     let (trims, error) = with_permit(&context.disk_reads.old, move || due.plan(&reader)).await?;
+    let deletes = trims.first_offsets().any(|(id, first)| firsts.get(&id) < Some(&first));
     if !trims.is_empty() {
         ask(context, move |replica, now, request| replica.submit(now, request, "", trims)).await?;
+        *has_trimmed |= deletes;
     }
     error.map_or(Ok(()), |error| Err(unread(context, &error)))
 }

@@ -49,6 +49,6 @@ pub use metrics::{Counter, Stat};
 #[cfg(feature = "cli")]
 pub(crate) use open::check_may_start;
 #[cfg(feature = "cli")]
-pub(crate) use service::status_fields::{FIELDS as STATUS_FIELDS, StatusField};
+pub(crate) use service::status_fields::{FIELDS as STATUS_FIELDS, OLD_AUTHORITY_CLIENTS, StatusField};
 #[cfg(feature = "cli")]
 pub(crate) use threads::log as log_thread;

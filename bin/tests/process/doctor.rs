@@ -100,7 +100,10 @@ fn a_node_with_a_wrong_certificate_and_a_removed_one_are_told_from_a_dead_one() 
 
     dev.kill("other/n2");
     let n4 = new_node(&mut dev, "n4");
+    // The file of another client, which the command does not rewrite.
+    let outdated = std::fs::read(&dev.client).expect("a client's file");
     dev.run(&["member", "replace", "n2", "n4", "--address", &n4]).expect(0);
+    std::fs::write(&dev.client, outdated).expect("written");
     let replaced = wait_for("the new member to be reached by all", || {
         let done = dev.run(&["doctor", "--json"]);
         (findings(&done) == [finding("note", "no_member", Some("n2"))]).then_some(done)

@@ -28,7 +28,7 @@ fn every_node_logs_trims_and_deletions_once_and_the_leader_who_asked() {
             assert_eq!(bare.words(node).matches(line).count(), 1, "{line}");
         }
     }
-    let asked = "asked to trim the log before offset 2: done";
+    let asked = "asked for: trim, log before 2";
     let told = (1..=3).filter(|node| bare.words(*node).contains(asked)).count();
     assert_eq!(told, 1, "the leader says who asked");
 }

@@ -119,7 +119,7 @@ fn copied(dev: &Dev) -> (PathBuf, String) {
     let old = dev.base_port + 20;
     let move_port =
         |text: String, port: u16| text.replace(&format!(":{}\"", old + port), &format!(":{}\"", base + port));
-    let text = (0..3).fold(text, move_port);
+    let text = (0..4).fold(text, move_port);
     std::fs::write(&config, text).expect("written");
     (config, format!("127.0.0.1:{}", base + 1))
 }

@@ -6,6 +6,8 @@ mod attacker;
 mod common;
 
 mod addresses;
+mod audit;
+mod authority;
 mod backup;
 mod bare;
 mod bench;

@@ -16,19 +16,7 @@ pub(crate) fn new_node(dev: &mut Dev, name: &str) -> String {
     let join = format!("{name}={address}");
     run(["init", "--join", &join, "--dir", dev.dir.to_str().expect("UTF-8")]).expect(0);
     dev.start_node(name);
-    list_endpoint(dev, name);
     address
-}
-
-/// Adds the node to the client file, as `graven member add` advises.
-fn list_endpoint(dev: &Dev, name: &str) {
-    let config = std::fs::read_to_string(dev.config(name)).expect("a configuration");
-    let config: toml::Table = config.parse().expect("TOML");
-    let endpoint = &config["advertise"]["client"];
-    let text = std::fs::read_to_string(&dev.client).expect("a client's file");
-    let with = text.replacen("endpoints = { ", &format!("endpoints = {{ {name} = {endpoint}, "), 1);
-    assert_ne!(with, text);
-    std::fs::write(&dev.client, with).expect("written");
 }
 
 /// Name and role of each member, and whether a change is in progress.
@@ -143,6 +131,8 @@ fn all_nodes_are_replaced_under_load_and_no_append_fails() {
         left.push(new.to_owned());
         assert_eq!(voters(&dev), left);
     }
+    let file: toml::Table = std::fs::read_to_string(&dev.client).expect("a client's file").parse().expect("TOML");
+    assert_eq!(Vec::from_iter(file["endpoints"].as_table().expect("a table").keys().cloned()), left);
     let lines = load.end();
     for node in ["n4", "n5", "n6"] {
         is_whole(&dev, node, lines);
@@ -287,7 +277,6 @@ fn a_member_that_moved_takes_part_again() {
     let port = move_node(&dev, "n3", port);
     dev.start_node("n3");
     update(&dev, port);
-    // The client file still has the old address.
     wait_for("the status of the node that moved", || {
         let status = dev.status();
         let node = status["nodes"].as_array()?.iter().find(|node| node["name"] == "n3")?;

@@ -28,7 +28,8 @@ fn a_revoked_token_stays_revoked_in_a_cluster_of_the_time_before() {
 
     let mut command = restore_command(&backup, &temp.path().join("as-json"), 1);
     let told: Value =
-        serde_json::from_slice(&finish(command.args(["--until", "2"]), b"").expect(0).stdout).expect("JSON");
+        serde_json::from_slice(&finish(command.args(["--until", "2", "--keep-tokens"]), b"").expect(0).stdout)
+            .expect("JSON");
     assert_eq!((&told["revoked_tokens"], &told["tokens"]), (&json!(["renewed", "stolen"]), &json!(["kept"])));
     assert_eq!((&told["trimmed_later"], &told["dropped_later"]), (&json!(1), &json!(["private"])));
     let mut bare = Bare::over(temp.path().join("as-json"), 1, tempfile::tempdir().expect("a directory"));
@@ -41,7 +42,7 @@ fn a_revoked_token_stays_revoked_in_a_cluster_of_the_time_before() {
 
 /// The backup cannot contain revocations that were made after it.
 #[test]
-fn a_restore_names_the_tokens_that_are_valid_again() {
+fn a_restore_voids_all_tokens_unless_told_to_keep_them() {
     let dev = Dev::start(1, &[]);
     dev.run(&["certs", "token", "stolen", "--role", "admin"]).expect(0);
     let temp = tempfile::tempdir().expect("a temporary directory");
@@ -50,6 +51,12 @@ fn a_restore_names_the_tokens_that_are_valid_again() {
     dev.run(&["certs", "token", "revoke", "stolen"]).expect(0);
     let mut command = crate::common::graven();
     command.arg("restore").arg(&backup).arg("--dir").arg(temp.path().join("restored"));
-    let said = finish(command.args(["--node", "n1=127.0.0.1:5470"]), b"").expect(0).stderr;
+    let said = finish(command.args(["--node", "n1=127.0.0.1:5470", "--keep-tokens"]), b"").expect(0).stderr;
     assert!(said.contains("stolen") && said.contains("`graven certs token revoke NAME`"), "{said}");
+
+    let told = finish(&mut restore_command(&backup, &temp.path().join("voided"), 1), b"").expect(0).stdout;
+    assert_eq!(serde_json::from_slice::<Value>(&told).expect("JSON")["voided_tokens"], json!(["stolen"]));
+    let mut bare = Bare::over(temp.path().join("voided"), 1, tempfile::tempdir().expect("a directory"));
+    bare.start_all();
+    assert_eq!(bare.run(&["certs", "token", "list"], b"").expect(0).text(), "");
 }

@@ -126,3 +126,32 @@ fn many_streams_cost_no_entries_until_they_expire_and_then_few() {
     let seconds = (began.elapsed() - set_at).as_secs();
     assert!(set > before && entries <= seconds + 2, "{entries} entries in {seconds} s");
 }
+
+#[test]
+fn partitions_are_created_changed_and_dropped_with_their_stream() {
+    let dev = Dev::start(1, &[]);
+    dev.run(&["stream", "create", "taken/2"]).expect(0);
+    dev.run(&["stream", "create", "taken", "--partitions", "3"]).expect(4);
+    dev.run(&["stream", "info", "taken/1"]).expect(4);
+    dev.run(&["stream", "create", "orders", "--partitions", "3"]).expect(0);
+    dev.run(&["stream", "set", "orders", "--keep", "2d"]).expect(0);
+    assert_eq!(json_of(&dev, &["stream", "info", "orders/2"])["keep"], "2d");
+    dev.run(&["stream", "drop", "orders/1"]).expect(4);
+    dev.run(&["stream", "close", "orders"]).expect(0);
+    assert_eq!(json_of(&dev, &["stream", "info", "orders/1"])["closed"], true);
+    dev.run(&["stream", "drop", "orders"]).expect(0);
+    assert!(!dev.run(&["stream", "list"]).expect(0).text().contains("orders"));
+}
+
+#[test]
+fn records_stay_for_a_time_after_they_were_read() {
+    let dev = Dev::start(1, &[]);
+    for (stream, time) in [("long", "1h"), ("short", "1s")] {
+        dev.run(&["stream", "create", stream, "--keep-read", time]).expect(0);
+        dev.run_with(&["append", "--stream", stream], numbers(0, 10).as_bytes()).expect(0);
+        dev.run(&["cursor", "advance", "billing", "6", "--stream", stream]).expect(0);
+    }
+    wait_for_first(&dev, "short", 6);
+    let long = json_of(&dev, &["stream", "info", "long"]);
+    assert_eq!((&long["first_offset"], &long["keep_read_ms"]), (&json!(0), &json!(3_600_000)));
+}

@@ -86,6 +86,32 @@ fn every_record_is_handled_while_workers_and_the_leader_are_killed() {
 }
 
 #[test]
+fn leader_changes_take_no_record_from_its_worker_and_do_not_save_a_dead_one() {
+    let (mut dev, dir) = (cluster(3, 2), tempfile::tempdir().expect("a directory"));
+    let script = "touch has$GRAVEN_OFFSET; while [ ! -e go ] && [ -e has0 ]; do sleep 0.05; done; cat >> done";
+    let start = |offset: u64| {
+        let running = worker(&dev, dir.path(), &["--lease", "15s", "--retry", "10ms"], script);
+        wait_for("a busy worker", || dir.path().join(format!("has{offset}")).exists().then_some(running.0.id()));
+        running
+    };
+    let (_survivor, stopped) = (start(0), start(1));
+    stopped.signal(Signal::STOP);
+    // Each leader lives for less than a lease.
+    wait_for("the lease of the stopped worker to end", || {
+        let leader = dev.leader();
+        dev.kill(&leader);
+        dev.start_node(&leader);
+        dev.run(&["key", "put", "progress", "1"]).expect(0);
+        std::thread::sleep(std::time::Duration::from_secs(3));
+        (info(&dev)["workers"] == 1).then_some(())
+    });
+    let first = &info(&dev)["unfinished"][0];
+    assert_eq!((&first["offset"], &first["attempt"]), (&json!(0), &json!(1)), "{first}");
+    std::fs::write(dir.path().join("go"), "").expect("a file");
+    wait_for_offset(&dev, 2);
+}
+
+#[test]
 fn a_record_that_always_fails_leaves_its_batch_and_can_be_handled_later() {
     let (dev, dir) = (cluster(1, 10), tempfile::tempdir().expect("a directory"));
     dev.run(&["stream", "close", "orders"]).expect(0);

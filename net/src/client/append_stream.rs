@@ -280,6 +280,7 @@ async fn serve(
         end = switch => end,
         () = superseded(pool, &last_answer, link) => End::Superseded,
         () = pool.leader_reachable(link) => End::Superseded,
+        () = link.closed_here() => End::Superseded,
     };
     // A reset makes the node discard a partially written append.
     send.reset();

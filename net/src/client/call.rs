@@ -7,9 +7,10 @@ use tokio::time::Instant;
 
 use super::dial::Link;
 use super::send_once::{Reply, send_once};
-use super::{Client, Inner, RequestError};
+use super::{Ack, Client, Inner, RequestError};
 use crate::protocol::call::{self, CALL_BYTES_MAX, CALLS_LEVEL, CallReply};
 use crate::protocol::operation::{self, OPERATIONS_LEVEL, Operation, Semantics};
+use crate::protocol::receipt::{IssueReceipt, Receipt};
 use crate::protocol::{ErrorCode, Failure, Outcome, StreamKind};
 
 impl Client {
@@ -22,6 +23,35 @@ impl Client {
     #[doc(hidden)]
     pub async fn run<O: Operation>(&self, operation: &O) -> Result<O::Reply, RequestError> {
         Ok(self.inner.run(operation).await?)
+    }
+
+    /// Sends an operation that only reads to the named node, once. Public only for the `graven`
+    /// command.
+    ///
+    /// # Errors
+    /// The operation's own failure; `usage` for an unknown node; `unavailable`; `forbidden`.
+    #[doc(hidden)]
+    pub async fn run_at<O: Operation>(&self, node: &str, operation: &O) -> Result<O::Reply, RequestError> {
+        let (link, envelope) = (self.inner.pool.link_to(node).await?, operation::seal(operation)?);
+        let lost = |cause: String| Failure::refused(ErrorCode::Unavailable, link.lost(&cause));
+        let answer =
+            tokio::time::timeout(self.inner.pool.timeout, exchange(link.clone(), StreamKind::Operation, envelope));
+        match answer.await.unwrap_or_else(|_| Err("no answer".to_owned())).map_err(lost)? {
+            Reply::Done(reply) => Ok(operation::decode_reply::<O>(&reply)?),
+            Reply::Failed(failure) => Err(failure.into()),
+            Reply::NotLeader(_) => Err(Failure::leader_changed().into()),
+        }
+    }
+
+    /// Gets the signed receipt for an acknowledged append to the log, or to the named stream.
+    /// `graven verify` checks its JSON. Needs the role append.
+    ///
+    /// # Errors
+    /// `too_large` for more than 16,384 records; `trimmed`; `unavailable` or `timeout` when there
+    /// is no leader, or the cluster's feature level is below 8; `forbidden`. The append stands in
+    /// any case.
+    pub async fn receipt(&self, stream: Option<&str>, ack: &Ack) -> Result<Receipt, RequestError> {
+        self.run(&IssueReceipt { stream: stream.map(str::to_owned), offset: ack.first, count: ack.records }).await
     }
 
     /// Calls the program that embeds the nodes of the cluster, on the leader, and returns its

@@ -25,7 +25,7 @@ use crate::protocol::{
     ErrorCode, Failure, LeaderView, MAX_MESSAGE_BYTES, NodeReport, Outcome, Request, Response, StreamKind,
 };
 use crate::runtime::EndpointRuntime;
-use crate::tls::{TlsFiles, TlsIdentity};
+use crate::tls::{Reload, TlsFiles, TlsIdentity};
 use crate::transport::{self, Mtu};
 use crate::wire;
 
@@ -159,9 +159,7 @@ impl ConnectionPool {
         };
         // Lets a long-running client use renewed certificates. If the new files are unusable, the
         // old certificate stays in use.
-        if let Err(cause) = self.tls.reload_if_changed() {
-            tracing::warn!("certificate files changed and cannot be used: {cause}");
-        }
+        self.reload_certificate();
         let dialled = dial(&self.endpoint, &self.tls, self.mtu, (name, &address), CONNECTION_WINDOW_BYTES).await;
         let mut nodes = lock(&self.nodes);
         // The lock was released during the dial, so the node may have been evicted meanwhile.
@@ -513,7 +511,34 @@ impl ConnectionPool {
             tokio::time::sleep(STANDBY_DELAY.mul_f32(rand::random_range(0.5..1.5))).await;
             self.want_standby();
         };
-        tokio::join!(standby, self.keep_connected());
+        let renewals = async {
+            loop {
+                tokio::time::sleep(RELOAD_INTERVAL).await;
+                self.reload_certificate();
+            }
+        };
+        tokio::join!(standby, renewals, self.keep_connected());
+    }
+
+    /// Loads changed certificate files. Existing connections then get no new requests, and are
+    /// closed when those in flight have had their time.
+    fn reload_certificate(&self) {
+        let known = self.tls.reload_error();
+        match self.tls.reload_if_changed() {
+            Ok(Reload::Unchanged) => return,
+            Ok(Reload::Replaced) => {}
+            Err(cause) if known == Some(cause.to_string()) => return,
+            Err(cause) => return tracing::warn!("certificate files changed and cannot be used: {cause}"),
+        }
+        let outdated = lock(&self.nodes).take_links();
+        let grace = self.timeout.min(RELOAD_INTERVAL);
+        tokio::spawn(async move {
+            tokio::time::sleep(grace).await;
+            outdated
+                .iter()
+                .for_each(|link| link.connection.close(crate::protocol::CLOSE_DONE.into(), b"new certificate"));
+        });
+        self.changed.notify_one();
     }
 
     async fn keep_connected(self: &Arc<Self>) {
@@ -558,7 +583,7 @@ impl ConnectionPool {
 
     /// Whether a node was connected a moment ago, and has not yet said who leads.
     fn awaits_announcement(&self) -> bool {
-        let is_silent = |link: Arc<Link>| *link.view.borrow() == LeaderView::default();
+        let is_silent = |link: Arc<Link>| link.view.borrow().leader.is_none();
         let is_new = |node: &&Node| node.linked_at.elapsed() < ANNOUNCEMENT_TIMEOUT;
         lock(&self.nodes).values().filter(is_new).filter_map(Node::live).any(is_silent)
     }
@@ -668,6 +693,8 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a client waits for a new connection's first leader announcement before it dials more
 /// nodes.
 const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_millis(200);
+/// How often the certificate files are checked for changes; as on nodes.
+const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
 /// The default size limit for a record, assumed until a node has announced the actual one.
 const DEFAULT_RECORD_LIMIT: u32 = 1 << 20;
 const BACKOFF_MIN: Duration = Duration::from_millis(25);

@@ -51,6 +51,14 @@ impl Link {
         self.connection.close_reason().is_none()
     }
 
+    /// Resolves when this client has closed the connection. An append stream over TCP must end with
+    /// it.
+    pub(super) async fn closed_here(&self) {
+        if self.connection.closed().await != ConnectionError::LocallyClosed {
+            std::future::pending::<()>().await;
+        }
+    }
+
     /// The bandwidth-delay product of the path in bytes; `None` if the default flow-control windows
     /// cover it.
     pub(super) fn long_path_bytes(&self) -> Option<u64> {

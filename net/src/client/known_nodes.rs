@@ -81,6 +81,11 @@ impl KnownNodes {
         true
     }
 
+    /// Makes all nodes count as disconnected, and returns their connections.
+    pub(super) fn take_links(&mut self) -> Vec<Arc<Link>> {
+        self.nodes.values_mut().filter_map(|node| node.link.take()).collect()
+    }
+
     pub(super) fn get_mut(&mut self, name: &str) -> Option<&mut Node> {
         self.nodes.get_mut(name)
     }

@@ -63,6 +63,7 @@ pub use crate::protocol::append::Ack;
 pub use crate::protocol::feed::Start;
 pub use crate::protocol::keys::KeyChange;
 pub use crate::protocol::locks::{LockHolder, LockKind};
+pub use crate::protocol::receipt::Receipt;
 pub use crate::protocol::stream_retention::{Keep, StreamChanges, StreamDetails, StreamRetention};
 pub use crate::protocol::streams::{StreamAttributes, StreamInfo};
 pub use crate::protocol::work::{CursorInfo, Unfinished, WorkRecord};

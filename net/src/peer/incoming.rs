@@ -31,7 +31,7 @@ use super::{
 };
 use crate::{
     admission::{Admission, Decision, HandshakeLimits},
-    tls::{UnixTime, Verified},
+    tls::{Verified, lapsed},
     wire,
 };
 
@@ -97,7 +97,6 @@ async fn shake_hands(context: &Arc<PeerContext>, incoming: Incoming) {
 
 struct AdmittedPeer {
     hello: Hello,
-    certificate_expires: UnixTime,
     /// Startup ids of other processes with the same node id. Their connections must be closed.
     replaced: Vec<u64>,
 }
@@ -154,12 +153,12 @@ async fn admit(
     let connections = || context.connections(from);
     let replaced = incarnations::decide(hello.boot, address, member_address, connections).await;
     let replaced = replaced.map_err(|stays| stays.refusal(from))?;
-    Ok((AdmittedPeer { hello, certificate_expires: verified.not_after, replaced }, admitted.welcome))
+    Ok((AdmittedPeer { hello, replaced }, admitted.welcome))
 }
 
 /// Replaces older connections of the peer by this one, and starts to read from it.
 async fn take_over(context: &Arc<PeerContext>, admitted: AdmittedPeer, connection: Connection) {
-    let AdmittedPeer { hello, certificate_expires, replaced } = admitted;
+    let AdmittedPeer { hello, replaced } = admitted;
     let accepted = &context.accepted;
     let replacing = accepted.replacing.lock().await;
     let entry = context.roster.borrow().members.get(&hello.from).cloned();
@@ -191,20 +190,14 @@ async fn take_over(context: &Arc<PeerContext>, admitted: AdmittedPeer, connectio
         peer.set_other_address(&entry.address, announced);
     }
     peer.connected_to_us(hello.boot);
-    let reader = read_lane(context.clone(), peer, hello.from, hello.lane, connection.clone(), certificate_expires);
+    let reader = read_lane(context.clone(), peer, hello.from, hello.lane, connection.clone());
     let reader = context.runtime.spawn(reader);
     accepted.insert(key, Accepted { connection, boot: hello.boot, entry, reader });
     drop(replacing);
 }
 
-async fn read_lane(
-    context: Arc<PeerContext>,
-    peer: Arc<PeerLinks>,
-    from: NodeId,
-    lane: Lane,
-    connection: Connection,
-    expires: UnixTime,
-) {
+async fn read_lane(context: Arc<PeerContext>, peer: Arc<PeerLinks>, from: NodeId, lane: Lane, connection: Connection) {
+    let trusted = context.tls.trust_peer(&connection);
     let read = async {
         loop {
             // Read the peer's streams one after the other: when it resets a stream, it continues on
@@ -234,9 +227,9 @@ async fn read_lane(
             }
         }
         () = forward::accept(&context, &connection) => {}
-        () = expires.passed() => {
-            tracing::warn!(node = from.0, lane = lane.as_str(), "connection of a peer is closed: its certificate expired at {expires}");
-            close(&connection, CLOSE_EXPIRED, &format!("certificate expired at {expires}"));
+        lapse = lapsed(trusted.as_ref()) => {
+            tracing::warn!(node = from.0, lane = lane.as_str(), "connection of a peer is closed: its certificate {lapse}");
+            close(&connection, CLOSE_EXPIRED, &format!("certificate {lapse}"));
         }
     }
 }

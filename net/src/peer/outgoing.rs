@@ -30,7 +30,7 @@ use super::{
 use crate::{
     chunk_writer::ChunkBuffer,
     lock::lock,
-    tls::{ALPN_PEER, Identity, NodeIdentity, UnixTime, Verified, server_name},
+    tls::{ALPN_PEER, Identity, NodeIdentity, Verified, lapsed, server_name},
     transport::Profile,
     wire,
 };
@@ -150,13 +150,13 @@ struct Dialled {
     address: String,
     connection: Connection,
     welcome: Welcome,
-    certificate_expires: UnixTime,
 }
 
 /// Sends queued messages on a newly dialled connection until it ends. Reports to the Raft driver
 /// when the peer becomes reachable and when it is lost.
 async fn serve(context: &PeerContext, peer: &Arc<PeerLinks>, lane: Lane, dialled: Dialled, entry: &RosterEntry) {
-    let Dialled { address, connection, welcome, certificate_expires } = dialled;
+    let Dialled { address, connection, welcome } = dialled;
+    let trusted = context.tls.trust_peer(&connection);
     context.refusals.forget(peer.node, RefusedBy::Us);
     context.refusals.forget(peer.node, RefusedBy::Them);
     let both_up = peer.lane_up(lane, &connection, &welcome);
@@ -184,9 +184,9 @@ async fn serve(context: &PeerContext, peer: &Arc<PeerLinks>, lane: Lane, dialled
                 other => other.to_string(),
             }
         }
-        () = certificate_expires.passed() => {
-            close(&connection, CLOSE_EXPIRED, "certificate expired");
-            format!("its certificate expired at {certificate_expires}")
+        lapse = lapsed(trusted.as_ref()) => {
+            close(&connection, CLOSE_EXPIRED, &format!("certificate {lapse}"));
+            format!("its certificate {lapse}")
         }
         () = entry_changed => {
             close(&connection, CLOSE_NORMAL, "roster changed");
@@ -374,7 +374,7 @@ async fn send_hello(
                 return Err(refuse(Refusal::WrongNode { expected: peer.node.0, seen: welcome.node.0 }));
             }
             check_incarnation(peer.node, entry.incarnation, welcome.incarnation).map_err(&refuse)?;
-            Ok(Dialled { address, welcome, certificate_expires: verified.not_after, connection: connection.clone() })
+            Ok(Dialled { address, welcome, connection: connection.clone() })
         }
     }
 }

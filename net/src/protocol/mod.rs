@@ -12,6 +12,7 @@ use self::streams::{Producer, StreamAttributes, StreamInfo, StreamSource};
 use crate::tls::Role;
 
 pub mod append;
+pub mod audit;
 pub mod backup;
 pub mod call;
 mod failure;
@@ -22,6 +23,7 @@ pub mod keys;
 pub mod locks;
 mod members;
 pub mod operation;
+pub mod receipt;
 pub mod snapshot;
 mod stages;
 mod status;

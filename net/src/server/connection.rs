@@ -9,19 +9,20 @@ use tokio::task::JoinSet;
 use super::append::AppendContext;
 use super::context::{ServerContext, Violation};
 use super::flow_control::{RECEIVE_WINDOW_MIN, ReceiveWindow, SendWindow, WindowBudget};
+use super::origin::Origin;
 use super::streams::{self, StreamContext};
 use super::{Caller, ErrorCode, Failure, LeaderView, Service};
 use crate::protocol::{
     Action, CLOSE_BUSY, CLOSE_PROTOCOL, CLOSE_SHUTDOWN, CLOSE_UNAUTHENTICATED, Hello, HelloReply, MAX_MESSAGE_BYTES,
     OLDEST_VERSION, StreamKind, VERSION, Welcome, role_needed,
 };
-use crate::tls::{Identity, UnixTime, Verified};
+use crate::tls::{Identity, Verified, lapsed};
 use crate::wire;
 
 /// Serves a connection until it ends.
 pub(super) async fn serve<S: Service>(context: Arc<ServerContext<S>>, connection: quinn::Connection) {
     let verified = Verified::of(&connection).map_err(|cause| cause.to_string());
-    let (caller, expires) = match verified.and_then(|verified| caller_of(verified, &context.welcome)) {
+    let caller = match verified.and_then(|verified| caller_of(verified, &context.welcome)) {
         Ok(found) => found,
         Err(sentence) => {
             let address = connection.remote_address();
@@ -39,6 +40,7 @@ pub(super) async fn serve<S: Service>(context: Arc<ServerContext<S>>, connection
             return;
         }
     };
+    let trusted = context.tls.trust_peer(&connection);
     if !is_admitted(&context, &caller, &connection).await {
         return;
     }
@@ -71,9 +73,10 @@ pub(super) async fn serve<S: Service>(context: Arc<ServerContext<S>>, connection
         }
     }
     tracing::debug!(client = %caller.name, role = %caller.role, address = %connection.remote_address(), "client connected");
+    let origin = Origin::of_certificate(trusted.as_ref().map(|it| it.certificate()), connection.remote_address());
     tokio::select! {
         () = push_leader(context.service.leader(), &connection) => {}
-        violation = accept_streams(&context, &caller, &connection) => {
+        violation = accept_streams(&context, (&caller, origin), &connection) => {
             // If the connection is already lost, a truncated stream is not the client's fault.
             if let Some(violation) = violation.filter(|_| connection.close_reason().is_none()) {
                 let Violation { sentence, is_deliberate } = violation;
@@ -84,8 +87,9 @@ pub(super) async fn serve<S: Service>(context: Arc<ServerContext<S>>, connection
                 connection.close(CLOSE_PROTOCOL.into(), sentence.as_bytes());
             }
         }
-        () = expires.passed() => {
-            connection.close(CLOSE_UNAUTHENTICATED.into(), b"the client's certificate expired; issue a new one with `graven certs client`");
+        lapse = lapsed(trusted.as_ref()) => {
+            let sentence = format!("the client's certificate {lapse}; issue a new one with `graven certs client`");
+            connection.close(CLOSE_UNAUTHENTICATED.into(), sentence.as_bytes());
         }
     }
     if *draining.borrow_and_update() {
@@ -113,14 +117,13 @@ async fn is_admitted<S>(context: &ServerContext<S>, caller: &Caller, connection:
     false
 }
 
-/// Returns the client that a verified certificate names, and the certificate's expiry. Fails unless
+/// Returns the client that a verified certificate names. Fails unless
 /// it is a client certificate of this cluster.
-pub(super) fn caller_of(verified: Verified, welcome: &Welcome) -> Result<(Caller, UnixTime), String> {
+pub(super) fn caller_of(verified: Verified, welcome: &Welcome) -> Result<Caller, String> {
     match verified.identity {
-        Identity::Client(client) if client.cluster == welcome.cluster => Ok((
-            Caller { name: client.name.into(), role: client.role, scope: verified.scope.map(Arc::new) },
-            verified.not_after,
-        )),
+        Identity::Client(client) if client.cluster == welcome.cluster => {
+            Ok(Caller { name: client.name.into(), role: client.role, scope: verified.scope.map(Arc::new) })
+        }
         other => Err(format!("{other} is no client of this cluster; use a certificate made by `graven certs client`")),
     }
 }
@@ -170,7 +173,7 @@ async fn push_leader(mut views: watch::Receiver<LeaderView>, connection: &quinn:
 /// violated the protocol, and the caller must close the connection.
 async fn accept_streams<S: Service>(
     context: &Arc<ServerContext<S>>,
-    caller: &Caller,
+    (caller, origin): (&Caller, Origin),
     connection: &quinn::Connection,
 ) -> Option<Violation> {
     let limits = &context.client_limits;
@@ -190,7 +193,8 @@ async fn accept_streams<S: Service>(
             accepted = connection.accept_bi() => {
                 let (send, recv) = accepted.ok()?;
                 let (context, caller, shared) = (context.clone(), caller.clone(), shared.clone());
-                tasks.spawn(async move { streams::serve(&context, caller, &shared, send, recv).await });
+                let origin = context.service.audits().then_some(origin);
+                tasks.spawn(Origin::scope(origin, async move { streams::serve(&context, caller, &shared, send, recv).await }));
             }
             Some(ended) = tasks.join_next() => {
                 if let Ok(Err(violation)) = ended {

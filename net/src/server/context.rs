@@ -17,6 +17,7 @@ use crate::rate_limit::LogLimiter;
 pub(super) struct ServerContext<S> {
     pub(super) service: S,
     pub(super) welcome: Welcome,
+    pub(super) tls: crate::tls::TlsIdentity,
     /// Limits the bytes of the unanswered appends of all clients.
     pub(super) appends: Arc<ByteBudget>,
     /// Maximum bytes of unanswered appends on one connection.

@@ -27,8 +27,8 @@ use super::client_limits::ClientLimits;
 use super::context::{ServerContext, Violation};
 use super::flow_control::{ReceiveWindow, WindowBudget};
 use super::{
-    Ack, Caller, ErrorCode, Failure, KeyReply, Rejection, Request, Response, Service, call, keys, local, snapshot,
-    streams,
+    Ack, Caller, ErrorCode, Failure, KeyReply, Origin, Rejection, Request, Response, Service, call, keys, local,
+    snapshot, streams,
 };
 use crate::chunk_writer::{ChunkBuffer, finish};
 use crate::peer::{ForwardedStream, PeerStreams};
@@ -50,19 +50,28 @@ struct Head {
 /// earlier version refuses the bytes after the head, and so never ignores a restriction.
 fn encode_caller(caller: &Caller) -> Result<Vec<u8>, wire::WireError> {
     let head = Head { name: caller.name.to_string(), role: caller.role };
-    match caller.scope.as_deref() {
-        None => wire::encode_prefixed::<HEAD_BYTES_MAX>(&head),
-        Some(scope) => wire::encode_prefixed::<HEAD_BYTES_MAX>(&(head, scope)),
+    match (caller.scope.as_deref(), Origin::current()) {
+        (scope, Some(origin)) => wire::encode_prefixed::<HEAD_BYTES_MAX>(&(head, HAS_ORIGIN, origin, scope)),
+        (Some(scope), None) => wire::encode_prefixed::<HEAD_BYTES_MAX>(&(head, scope)),
+        (None, None) => wire::encode_prefixed::<HEAD_BYTES_MAX>(&head),
     }
 }
 
-async fn read_caller(recv: &mut RecvStream) -> Option<Caller> {
+/// Follows the head of a caller with an [`Origin`]. No scope begins with this byte.
+const HAS_ORIGIN: u8 = 0xFF;
+
+async fn read_caller(recv: &mut RecvStream) -> Option<(Caller, Option<Origin>)> {
     let bytes = wire::read_prefixed_bytes::<HEAD_BYTES_MAX>(recv).await.ok()?;
     if let Ok(Head { name, role }) = wire::decode::<HEAD_BYTES_MAX, _>(&bytes) {
-        return Some(Caller::new(name, role));
+        return Some((Caller::new(name, role), None));
+    }
+    if let Ok((Head { name, role }, HAS_ORIGIN, origin, scope)) =
+        wire::decode::<HEAD_BYTES_MAX, (_, _, _, Option<Scope>)>(&bytes)
+    {
+        return Some((Caller { scope: scope.map(Arc::new), ..Caller::new(name, role) }, Some(origin)));
     }
     let (Head { name, role }, scope) = wire::decode::<HEAD_BYTES_MAX, (Head, Scope)>(&bytes).ok()?;
-    Some(Caller { scope: Some(Arc::new(scope)), ..Caller::new(name, role) })
+    Some((Caller { scope: Some(Arc::new(scope)), ..Caller::new(name, role) }, None))
 }
 
 /// A handle to the client listener, for requests that arrive by other routes: forwarded by another
@@ -142,7 +151,16 @@ async fn serve<S: Service>(context: &ServerContext<S>, stream: ForwardedStream) 
         send.write_all(&[ACCEPTED]).await.ok()?;
         Some((caller, streams::read_kind(&mut recv).await?))
     };
-    let Ok(Some((caller, kind))) = timeout(context.handshake_timeout, begin).await else { return Ok(()) };
+    let Ok(Some(((caller, origin), kind))) = timeout(context.handshake_timeout, begin).await else { return Ok(()) };
+    Origin::scope(origin, serve_as(context, (caller, kind), send, recv)).await
+}
+
+async fn serve_as<S: Service>(
+    context: &ServerContext<S>,
+    (caller, kind): (Caller, u8),
+    send: SendStream,
+    recv: RecvStream,
+) -> Result<(), Violation> {
     let budget = WindowBudget { limits: context.client_limits.clone(), name: caller.name.clone() };
     let mut appends = AppendContext::new(context, &caller, ReceiveWindow::of_another_connection(budget));
     appends.is_numbered = kind == StreamKind::NumberedAppend as u8;
@@ -448,6 +466,6 @@ const ACCEPTED: u8 = 1;
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long this node waits for the answer to a request that it sent to another node.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Enough for a name of 64 bytes, a role and the largest scope.
+/// Enough for a name of 64 bytes, a role, an origin and the largest scope.
 const HEAD_BYTES_MAX: usize = 2048;
 const CHUNK_BYTES: usize = 64 << 10;

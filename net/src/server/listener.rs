@@ -190,6 +190,7 @@ impl Server {
         let context = Arc::new(ServerContext {
             service,
             welcome,
+            tls,
             appends: appends.clone(),
             connection_bytes: config.connection_bytes,
             max_record_bytes: config.max_record_bytes,
@@ -396,10 +397,12 @@ async fn accept<S: Service>(
                 // Another node fetches log entries or snapshots. It is exempt from the client
                 // limits, so that clients cannot keep it from repairing its log.
                 Some(bulk) => {
-                    let expires = tls::Verified::of(&connection).map_or(tls::UnixTime(0), |verified| verified.not_after);
+                    let trusted = context.tls.trust_peer(&connection);
                     tokio::select! {
                         () = bulk::server::serve(bulk, connection.clone()) => {}
-                        () = expires.passed() => connection.close(CLOSE_UNAUTHENTICATED.into(), b"the node's certificate expired"),
+                        lapse = tls::lapsed(trusted.as_ref()) => {
+                            connection.close(CLOSE_UNAUTHENTICATED.into(), format!("the node's certificate {lapse}").as_bytes());
+                        }
                     }
                 }
                 None => connection::serve(context, connection).await,
@@ -439,7 +442,12 @@ async fn shake_hands<S>(
     match ended {
         Ok(Ok(connection)) => return Some(connection),
         Ok(Err(cause)) => match refusal(&cause) {
-            Some(sentence) => context.log(|more| tracing::info!(%address, "{sentence}{more}")),
+            Some(sentence) => {
+                if Alert::of(&cause).is_some_and(|alert| !alert.is_ours) {
+                    context.tls.note_refusal(address.ip());
+                }
+                context.log(|more| tracing::info!(%address, "{sentence}{more}"));
+            }
             None => tracing::debug!(%address, "handshake with a client failed: {cause}"),
         },
         Err(_) => tracing::debug!(%address, "handshake with a client did not finish in time"),

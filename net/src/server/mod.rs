@@ -37,6 +37,7 @@ pub use forward::{
     request_at,
 };
 pub use listener::{Server, ServerConfig, ServerStats, StartError};
+pub use origin::{Credential, Origin};
 pub use tcp_executor::TcpExecutor;
 
 mod answers;
@@ -52,6 +53,7 @@ mod forward;
 mod keys;
 mod listener;
 mod local;
+mod origin;
 mod snapshot;
 mod streams;
 mod subscribe;
@@ -195,6 +197,11 @@ pub trait Service: Send + Sync + 'static {
     /// No leader is known, this node leads, or its peers cannot be reached.
     fn forward(&self) -> impl Future<Output = Result<ForwardedStream, String>> + Send {
         std::future::ready(Err("this node does not forward streams".to_owned()))
+    }
+
+    /// Whether requests run with their [`Origin`].
+    fn audits(&self) -> bool {
+        false
     }
 
     /// Watches who the leader is. The listener announces every change to all clients.

@@ -22,7 +22,7 @@ use super::{Caller, Service, tcp_executor};
 use crate::admission::{Admission, Decision, HandshakeSlot};
 use crate::append_io;
 use crate::socket::BoundSocket;
-use crate::tls::{ALPN_APPEND, Credentials, UnixTime, Verified};
+use crate::tls::{ALPN_APPEND, Credentials, Trusted, Verified, lapsed};
 use crate::transport;
 
 /// Binds the same port for UDP and TCP. With port 0, tries several ports to find one that is free
@@ -118,7 +118,8 @@ async fn serve<S: Service>(
         let stream = acceptor.accept(stream).await.map_err(|cause| cause.to_string())?;
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
         let verified = Verified::of_chain(chain).map_err(|cause| cause.to_string())?;
-        Ok::<_, String>((stream, caller_of(verified, &context.welcome)?))
+        let trusted = chain.first().map(|leaf| context.tls.trust(leaf.clone()));
+        Ok::<_, String>((stream, (caller_of(verified, &context.welcome)?, trusted)))
     };
     let mut draining = context.draining.clone();
     let greeted = tokio::select! {
@@ -126,7 +127,7 @@ async fn serve<S: Service>(
         () = slot.evicted() => return,
         _ = draining.wait_for(|draining| *draining) => return,
     };
-    let (mut stream, (caller, expires)) = match greeted {
+    let (mut stream, (caller, trusted)) = match greeted {
         Ok(Ok(greeted)) => greeted,
         Ok(Err(cause)) => return tracing::debug!("handshake over TCP failed: {cause}"),
         Err(_) => return,
@@ -139,11 +140,11 @@ async fn serve<S: Service>(
     }
     let Some(_counted) = context.client_limits.connect_tcp(&caller.name) else { return };
     let Some(executor) = context.tcp_executor.get().cloned() else {
-        return serve_appends(&context, &caller, expires, stream.into()).await;
+        return serve_appends(&context, &caller, trusted, stream.into()).await;
     };
     let moved = async move {
         if tcp_executor::adopt(stream.get_mut().0).is_ok() {
-            serve_appends(&context, &caller, expires, stream.into()).await;
+            serve_appends(&context, &caller, trusted, stream.into()).await;
         }
     };
     executor.run(moved).await;
@@ -152,7 +153,7 @@ async fn serve<S: Service>(
 async fn serve_appends<S: Service>(
     context: &ServerContext<S>,
     caller: &Caller,
-    expires: UnixTime,
+    trusted: Option<Trusted>,
     stream: tokio_rustls::TlsStream<TcpStream>,
 ) {
     let budget = WindowBudget { limits: context.client_limits.clone(), name: caller.name.clone() };
@@ -160,7 +161,7 @@ async fn serve_appends<S: Service>(
     let (send, recv) = append_io::split(stream);
     let ended = tokio::select! {
         ended = append::serve_checked(context, caller, &appends, send, recv) => ended,
-        () = expires.passed() => Ok(()),
+        _ = lapsed(trusted.as_ref()) => Ok(()),
     };
     if let Err(Violation { sentence, is_deliberate }) = ended {
         if is_deliberate {

@@ -28,6 +28,9 @@ use crate::text_file;
 pub struct Authority {
     cluster: u128,
     certificate_pem: String,
+    /// The certificates of this authority and, during a replacement, of the other one; the older
+    /// first.
+    trusted_pem: String,
     key: KeyPair,
     validity: Option<Validity>,
 }
@@ -38,20 +41,50 @@ impl Authority {
     /// # Errors
     /// [`AuthorityError::Generate`] when the system gives no random bytes.
     pub fn create(cluster: u128) -> Result<Self, AuthorityError> {
+        Self::create_named(cluster, format!("graven {cluster:032x}"))
+    }
+
+    /// Creates another authority of the same cluster. Its name differs, because verifiers look up
+    /// an authority by its name.
+    ///
+    /// # Errors
+    /// As [`Authority::create`].
+    pub fn successor(&self) -> Result<Self, AuthorityError> {
+        Self::create_named(self.cluster, format!("graven {:032x} {:08x}", self.cluster, rand::random::<u32>()))
+    }
+
+    fn create_named(cluster: u128, name: String) -> Result<Self, AuthorityError> {
         let key = KeyPair::generate().map_err(AuthorityError::Generate)?;
         let validity = Validity::from_now(AUTHORITY_LIFE);
-        let mut params = parameters(Identity::Authority { cluster }.uri(), format!("graven {cluster:032x}"), validity)?;
+        let mut params = parameters(Identity::Authority { cluster }.uri(), name, validity)?;
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::DigitalSignature];
         let certificate = params.self_signed(&key).map_err(AuthorityError::Generate)?;
-        Ok(Self { cluster, certificate_pem: certificate.pem(), key, validity: None })
+        Ok(Self { cluster, certificate_pem: certificate.pem(), trusted_pem: certificate.pem(), key, validity: None })
+    }
+
+    /// Reads the authority in `dir` that signs. That is the one in `ca.crt` and `ca.key`, unless
+    /// its replacement has come further: see [`Replacement`].
+    ///
+    /// # Errors
+    /// As [`Authority::load_one`].
+    pub fn load(dir: impl AsRef<Path>) -> Result<Self, AuthorityError> {
+        let (dir, stage) = (dir.as_ref(), Replacement::of(dir.as_ref()));
+        let second = || Self::load_one(dir.join(Replacement::DIR));
+        let (first, second) = match stage {
+            Replacement::None => return Self::load_one(dir),
+            Replacement::Retired => return second(),
+            Replacement::Renewed | Replacement::Switched => (Self::load_one(dir)?, second()?),
+        };
+        let trusted_pem = format!("{}\n{}", first.certificate_pem.trim_end(), second.certificate_pem);
+        Ok(Self { trusted_pem, ..if stage == Replacement::Switched { second } else { first } })
     }
 
     /// Reads `ca.crt` and `ca.key` from `dir`.
     ///
     /// # Errors
     /// When a file cannot be read, or was not written by [`Authority::save`].
-    pub fn load(dir: impl AsRef<Path>) -> Result<Self, AuthorityError> {
+    pub fn load_one(dir: impl AsRef<Path>) -> Result<Self, AuthorityError> {
         let damaged = |file: &Path, what: String| AuthorityError::Damaged { file: file.to_owned(), what };
         let read = |name: &str| {
             let file = dir.as_ref().join(name);
@@ -80,7 +113,7 @@ impl Authority {
         if !holds_key(&der, &key) {
             return Err(AuthorityError::Mismatch { certificate: certificate_file, key: key_file });
         }
-        Ok(Self { cluster, certificate_pem, key, validity: None })
+        Ok(Self { cluster, trusted_pem: certificate_pem.clone(), certificate_pem, key, validity: None })
     }
 
     /// Writes `ca.crt` and `ca.key` into `dir`, the key readable by its owner only. Existing files
@@ -100,7 +133,14 @@ impl Authority {
         self.cluster
     }
 
-    /// The authority's certificate, which every node and client needs as `ca`.
+    /// What every node and client needs as `ca`: this authority's certificate and, during a
+    /// replacement, the other one's.
+    #[must_use]
+    pub fn trusted_pem(&self) -> &str {
+        &self.trusted_pem
+    }
+
+    /// The authority's own certificate.
     #[must_use]
     pub fn certificate_pem(&self) -> &str {
         &self.certificate_pem
@@ -181,6 +221,41 @@ impl Authority {
         let key = KeyPair::generate().map_err(AuthorityError::Generate)?;
         let certificate = params.signed_by(&key, &issuer).map_err(AuthorityError::Generate)?;
         Ok(Issued { certificate_pem: certificate.pem(), key_pem: key.serialize_pem() })
+    }
+}
+
+/// How far the replacement of an authority has come. The second one is in a subdirectory of the
+/// first one's, and each later stage adds an empty file there, so every step is atomic.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Replacement {
+    /// There is one authority.
+    None,
+    /// Both are trusted, and the first signs.
+    Renewed,
+    /// Both are trusted, and the second signs.
+    Switched,
+    /// Only the second counts. Its files are about to replace those of the first.
+    Retired,
+}
+
+impl Replacement {
+    /// The subdirectory of the second authority.
+    pub const DIR: &str = "second";
+    /// The file that marks [`Replacement::Switched`].
+    pub const SWITCHED: &str = "signs";
+    /// The file that marks [`Replacement::Retired`].
+    pub const RETIRED: &str = "alone";
+
+    /// The stage of the authority in `dir`.
+    #[must_use]
+    pub fn of(dir: &Path) -> Replacement {
+        let second = dir.join(Replacement::DIR);
+        let stages = [
+            (Replacement::RETIRED, Replacement::Retired),
+            (Replacement::SWITCHED, Replacement::Switched),
+            ("", Replacement::Renewed),
+        ];
+        stages.into_iter().find(|(file, _)| second.join(file).exists()).map_or(Replacement::None, |(_, stage)| stage)
     }
 }
 

@@ -145,7 +145,7 @@ fn is_self_issued(der: &CertificateDer<'static>) -> bool {
 /// The error of [`check`]: a file cannot be read, or contains no certificate.
 pub type CheckError = TlsError;
 
-fn vouched(
+pub(super) fn vouched(
     roots: &std::sync::Arc<RootCertStore>,
     der: &CertificateDer<'_>,
     cluster: u128,

@@ -52,6 +52,8 @@ struct Shared {
     files: TlsFiles,
     current: watch::Sender<Arc<Credentials>>,
     seen: Mutex<Seen>,
+    #[cfg(feature = "peer")]
+    users: Mutex<super::trust::Users>,
 }
 
 /// What the most recent reload found in the certificate and key files.
@@ -78,7 +80,19 @@ impl TlsIdentity {
         let credentials = Credentials::parse(&files, &contents, UnixTime::now())?;
         let current = watch::Sender::new(Arc::new(credentials));
         let seen = Seen { contents, invalid: None, unreadable: None };
-        Ok(Self { shared: Arc::new(Shared { files, current, seen: Mutex::new(seen) }) })
+        let shared = Shared {
+            files,
+            current,
+            seen: Mutex::new(seen),
+            #[cfg(feature = "peer")]
+            users: Mutex::default(),
+        };
+        Ok(Self { shared: Arc::new(shared) })
+    }
+
+    #[cfg(feature = "peer")]
+    pub(super) fn users(&self) -> &Mutex<super::trust::Users> {
+        &self.shared.users
     }
 
     /// Loads the files again if they have changed. It reads and compares three small files, so it
@@ -162,7 +176,8 @@ pub struct Credentials {
     identity: Identity,
     not_after: UnixTime,
     roots: Arc<RootCertStore>,
-    key: Arc<CertifiedKey>,
+    authorities: Vec<CertificateDer<'static>>,
+    pub(super) key: Arc<CertifiedKey>,
 }
 
 impl Credentials {
@@ -176,6 +191,36 @@ impl Credentials {
     #[must_use]
     pub fn not_after(&self) -> UnixTime {
         self.not_after
+    }
+
+    /// The certificate in DER.
+    #[must_use]
+    pub fn certificate(&self) -> &[u8] {
+        self.key.cert.first().map_or(&[], |leaf| leaf)
+    }
+
+    /// The certificates of the trusted authorities in DER, in the order of the `ca` file.
+    pub fn authorities(&self) -> impl Iterator<Item = &[u8]> {
+        self.authorities.iter().map(|der| &der[..])
+    }
+
+    /// The name of the first authority, if there is more than one.
+    #[cfg(feature = "peer")]
+    pub(super) fn first_of_two(&self) -> Option<&[u8]> {
+        self.roots.roots.first().filter(|_| self.roots.len() > 1).map(|root| &root.subject[..])
+    }
+
+    #[cfg(feature = "peer")]
+    pub(super) fn has_authority(&self, name: &[u8]) -> bool {
+        self.roots.roots.iter().any(|root| &root.subject[..] == name)
+    }
+
+    /// Whether a trusted authority has signed `leaf`, even if it has expired since.
+    #[cfg(feature = "peer")]
+    pub(super) fn vouches_for(&self, leaf: &CertificateDer<'_>) -> bool {
+        dates(leaf).is_ok_and(|dates| {
+            super::check::vouched(&self.roots, leaf, self.identity.cluster(), dates.not_after).is_ok()
+        })
     }
 
     /// Whether programs that verify host names accept the certificate for `host`, a host name or an
@@ -327,7 +372,8 @@ impl Credentials {
             }
             other => TlsError::Parse { file: files.key.clone(), what: other.to_string() },
         })?;
-        Ok(Self { identity, not_after, roots, key: Arc::new(key) })
+        let authorities = parse_certificates(&files.ca, &contents.ca)?;
+        Ok(Self { identity, not_after, roots, authorities, key: Arc::new(key) })
     }
 }
 

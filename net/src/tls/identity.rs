@@ -272,6 +272,15 @@ const NODE_DOMAIN: &str = ".node.graven.internal";
 /// label (63 bytes) and a Unix socket path (108 bytes).
 const NAME_BYTES_MAX: usize = 40;
 
+/// The name of the authority that signed a certificate, as rustls has it in a trust anchor: without
+/// the header of its DER sequence.
+#[cfg(feature = "peer")]
+pub(super) fn issuer_of(der: &[u8]) -> Option<Vec<u8>> {
+    use x509_parser::asn1_rs::{Any, FromDer as _};
+    let (_, parsed) = x509_parser::parse_x509_certificate(der).ok()?;
+    Some(Any::from_der(parsed.issuer().as_raw()).ok()?.1.data.to_vec())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -20,20 +20,26 @@ mod check;
 mod credentials;
 mod identity;
 mod scope;
+mod signature;
 mod time;
 mod token;
+#[cfg(feature = "peer")]
+mod trust;
 mod verifier;
 
 pub(crate) use alert::Alert;
-pub use authority::{AUTHORITY_CERTIFICATE, AUTHORITY_KEY, Authority, AuthorityError, Issued, Validity};
+pub use authority::{AUTHORITY_CERTIFICATE, AUTHORITY_KEY, Authority, AuthorityError, Issued, Replacement, Validity};
 pub use check::{CertReport, CheckError, check};
 pub use credentials::{
     Credentials, Reload, TlsError, TlsFiles, TlsIdentity, Verified, agreed_alpn, hide_keys, looks_like_key,
 };
 pub use identity::{ClientIdentity, Identity, IdentityError, NodeIdentity, Role, check_name, server_name};
 pub use scope::{Access, SCOPE_QUERY_BYTES_MAX, Scope};
+pub use signature::{SignatureError, authorities_in, check_authority, check_signature};
 pub use time::UnixTime;
 pub use token::token_digest;
+#[cfg(feature = "peer")]
+pub use trust::{Lapse, Trusted, lapsed};
 #[cfg(feature = "peer")]
 pub(crate) use verifier::sentence;
 

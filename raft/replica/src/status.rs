@@ -148,6 +148,12 @@ impl Replica {
         self.lags.iter()
     }
 
+    /// The audit log, as committed and durable here.
+    #[must_use]
+    pub fn audit(&self) -> &crate::tables::audit::Audit {
+        self.tables.audit.visible()
+    }
+
     /// The table of streams, with both its committed state and its state at the end of the log.
     #[must_use]
     pub fn streams(&self) -> &Streams {

@@ -62,6 +62,11 @@ impl PlannedTrims {
         self.0.is_empty()
     }
 
+    /// The id of each stream in these trims, with the first offset that it will have.
+    pub fn first_offsets(&self) -> impl Iterator<Item = (u64, u64)> {
+        self.0.iter().map(|trim| (trim.id, trim.mark.offset))
+    }
+
     /// The first offset that stream `id` will have after these trims; `None` if it is not trimmed.
     #[must_use]
     pub fn first_offset(&self, id: u64) -> Option<u64> {

@@ -4,6 +4,8 @@
 //! leader detects duplicates.
 
 use graven_frame::{Group, GroupBuilder, GroupHeaderSpec, MAX_GROUP_BYTES, RecordError};
+use graven_net::protocol::audit::AUDIT_LEVEL;
+use graven_net::protocol::receipt::{IssueReceipt, RECEIPT_RECORDS_MAX};
 use graven_net::server::{Ack, Caller, ErrorCode, Failure};
 use hyper::Response;
 use hyper::body::Incoming;
@@ -17,7 +19,9 @@ use super::errors::HttpError;
 use super::query::Query;
 use super::request_headers::{check_storable, media_type};
 use super::{HttpPort, streams};
+use crate::node::service::errors::client_error;
 use crate::node::service::{Admitted, Again, locks};
+use crate::replica::Rejection;
 use crate::replica::append::idempotency_keys::{KEY_BIT, has_key};
 
 pub(super) async fn answer(
@@ -31,6 +35,7 @@ pub(super) async fn answer(
     let mut query = Query::of(parts)?;
     let expected_offset = query.number("expect")?;
     let lock = query.number("lock")?;
+    let wants_receipt = wants_receipt(by, &mut query)?;
     if let Some(stream) = query.take("stream") {
         let path = utf8_percent_encode(&stream, PATH_ESCAPES);
         return Err(HttpError::usage(format!("POST to {}{path} to append to the stream {stream:?}", streams::PATH)));
@@ -59,8 +64,48 @@ pub(super) async fn answer(
     } else {
         group(std::iter::once(&received.bytes[..]), record_bytes, spec)?
     };
+    if wants_receipt {
+        check_receipt_size(&group)?;
+    }
     let ack = append(by, &group, false).await?;
+    if wants_receipt {
+        return receipt(by, None, &ack).await;
+    }
     Ok(json_response(&format_args!("{{\"first\":{},\"last\":{}}}", ack.first, ack.last)))
+}
+
+/// Reads `?receipt=true`. Fails before the append if the cluster cannot give one.
+pub(super) fn wants_receipt(by: &Admitted, query: &mut Query) -> Result<bool, HttpError> {
+    match query.take("receipt").as_deref() {
+        None | Some("false") => Ok(false),
+        Some("true") if by.node.audits() => Ok(true),
+        Some("true") => Err(client_error(Rejection::Level { needed: AUDIT_LEVEL }).into()),
+        Some(other) => Err(HttpError::usage(format!("receipt is {other:?}, it must be true or false"))),
+    }
+}
+
+pub(super) fn check_receipt_size(group: &Group) -> Result<(), Failure> {
+    let message = || format!("an append with a receipt has at most {RECEIPT_RECORDS_MAX} records");
+    if group.header().count > RECEIPT_RECORDS_MAX {
+        Err(Failure::refused(ErrorCode::TooLarge, message()))
+    } else {
+        Ok(())
+    }
+}
+
+/// The answer to an append with its receipt, which also has the fields of the usual answer.
+pub(super) async fn receipt(by: &Admitted, stream: Option<&str>, ack: &Ack) -> Result<Response<Body>, HttpError> {
+    let issue = IssueReceipt { stream: stream.map(str::to_owned), offset: ack.first, count: ack.records };
+    let receipt = by.run(&issue).await.map_err(|failure| {
+        let message = format!(
+            "the records are stored at {}..{}, but there is no receipt: {}",
+            ack.first, ack.last, failure.message
+        );
+        Failure::unknown(ErrorCode::Unavailable, message).with("first", ack.first).with("last", ack.last)
+    })?;
+    let mut answer = serde_json::json!(receipt);
+    (answer["first"], answer["last"]) = (ack.first.into(), ack.last.into());
+    Ok(json_response(&answer))
 }
 
 pub(super) fn idempotency_key(parts: &Parts) -> Result<Option<&[u8]>, HttpError> {

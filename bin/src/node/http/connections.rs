@@ -11,10 +11,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
-use graven_net::tls::{Credentials, Verified};
+use graven_net::server::{Credential, Origin};
+use graven_net::tls::{Credentials, Verified, lapsed};
 use http_body_util::{BodyExt as _, BodyStream, StreamBody};
 use hyper::Version;
 use hyper::body::Body as _;
+use hyper::header::{AUTHORIZATION, HeaderMap};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
@@ -27,7 +29,9 @@ use tracing::{debug, info, warn};
 
 use super::body::Body;
 use super::stall_guard::{StallGuard, Unfinished};
+use super::tokens::digest_of;
 use super::{HttpPort, routes};
+use crate::node::certificate::is_refusal;
 
 #[derive(Debug, Default)]
 pub(super) struct Peer {
@@ -36,6 +40,8 @@ pub(super) struct Peer {
     /// health checks and metrics.
     pub(super) is_beyond_limit: bool,
     unfinished: Unfinished,
+    /// The origin of requests without a token.
+    origin: Option<Origin>,
 }
 
 /// Accepts connections until the port is stopped. Requests in flight then get [`SHUTDOWN_GRACE`] to
@@ -57,8 +63,8 @@ pub(super) async fn accept(listener: TcpListener, port: Arc<HttpPort>, mut stop:
             // Also resolves, with an error, if the `HttpServer` that holds the sender was dropped.
             _ = stop.wait_for(|stop| *stop) => break,
         };
-        let stream = match accepted {
-            Ok((stream, _)) => stream,
+        let (stream, address) = match accepted {
+            Ok(accepted) => accepted,
             Err(cause) => {
                 // Usually the process has reached its limit of open files.
                 debug!("cannot accept an HTTP connection: {cause}");
@@ -70,7 +76,7 @@ pub(super) async fn accept(listener: TcpListener, port: Arc<HttpPort>, mut stop:
         let is_beyond_limit = permit.is_err();
         let Ok(permit) = permit.or_else(|_| Arc::clone(&reserve).try_acquire_owned()) else { continue };
         let _ = stream.set_nodelay(true);
-        let peer = Peer { is_beyond_limit, ..Peer::default() };
+        let peer = Peer { is_beyond_limit, origin: Some(Origin::new(Credential::None, address)), ..Peer::default() };
         tokio::spawn(acceptor.clone().serve(Arc::clone(&port), stream, peer, permit, stop.clone()));
     }
     drop(listener);
@@ -101,15 +107,27 @@ impl Acceptor {
         let Some(acceptor) = self.with_certificate_of(&port) else { return };
         let stream = match timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
             Ok(Ok(stream)) => stream,
-            Ok(Err(cause)) => return debug!("TLS handshake failed: {cause}"),
+            Ok(Err(cause)) => {
+                if let (Some(tls), Some(origin), true) = (port.tls(), peer.origin, is_refusal(&cause)) {
+                    tls.note_refusal(origin.address.0);
+                }
+                return debug!("TLS handshake failed: {cause}");
+            }
             Err(_) => return,
         };
         let chain = stream.get_ref().1.peer_certificates();
         peer.certificate = chain.and_then(|chain| Verified::of_chain(chain).ok());
-        let expires = peer.certificate.as_ref().map(|certificate| certificate.not_after);
+        let leaf = chain.and_then(|chain| chain.first()).cloned();
+        peer.origin = peer.origin.map(|origin| Origin::of_certificate(leaf.as_deref(), origin.address.into()));
+        // The node's own identity replaces the port's when the node has started, and only that is
+        // reloaded.
+        let lapse = async {
+            let tls = &port.node.wait().await.tls;
+            lapsed(leaf.map(|leaf| tls.trust(leaf)).as_ref()).await
+        };
         tokio::select! {
-            () = serve_http(port, stream, peer, stop) => {}
-            () = async { match expires { Some(at) => at.passed().await, None => std::future::pending().await } } => {}
+            () = serve_http(Arc::clone(&port), stream, peer, stop) => {}
+            _ = lapse => {}
         }
     }
 
@@ -146,7 +164,8 @@ where
         async move {
             let active = ActiveRequest::begin(requests);
             let version = request.version();
-            let mut response = routes::answer(&port, &peer, request).await;
+            let origin = origin_of(&port, &peer, request.headers());
+            let mut response = Origin::scope(origin, routes::answer(&port, &peer, request)).await;
             if version == Version::HTTP_10 && response.body().size_hint().exact().is_none() {
                 response = response.map(|body| ends_with_connection(body, Arc::clone(&peer.unfinished)));
             }
@@ -187,6 +206,12 @@ where
     if let Err(cause) = ended {
         debug!("HTTP connection ended: {cause}");
     }
+}
+
+fn origin_of(port: &HttpPort, peer: &Peer, headers: &HeaderMap) -> Option<Origin> {
+    let origin = peer.origin.filter(|_| port.node.get().is_some_and(|node| node.audits()))?;
+    let token = headers.get(AUTHORIZATION).filter(|_| !port.config.plain).and_then(|header| digest_of(header).ok());
+    Some(Origin { credential: token.map_or(origin.credential, Credential::Token), ..origin })
 }
 
 /// Wraps `body` so that the flag `unfinished` is set until all of the body has been handed to the

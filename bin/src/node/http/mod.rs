@@ -15,6 +15,8 @@
 //! | `PUT /v1/stream/NAME` | append | creates a stream: [`streams`] |
 //! | `POST /v1/stream/NAME` | append | appends to a stream or closes it |
 //! | `DELETE /v1/stream/NAME` | append | drops a stream |
+//! | `GET /v1/streams`, `/v1/streams/NAME` | read | lists streams, or describes one |
+//! | `/v1/cursors`, `/v1/work` | read, append | cursors and work queues: [`work`] |
 //! | `GET /livez`, `GET /readyz` | none | liveness and readiness probes: [`health`] |
 //! | `GET /metrics` | read | metrics for Prometheus: [`metrics`] |
 //! | `GET /v1/status`, `GET /` | read | the state of all nodes, as JSON and as a page: [`status`] |

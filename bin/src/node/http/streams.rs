@@ -14,7 +14,7 @@ use graven_net::protocol::streams::{
     Producer, STREAM_BIT, STREAM_TEXT_BYTES_MAX, StreamAttributes, StreamHead, StreamInfo, StreamSource,
 };
 use graven_net::protocol::work::DescribeCursors;
-use graven_net::server::{ErrorCode, Failure, Request, Response as Answer};
+use graven_net::server::{Ack, ErrorCode, Failure, Request, Response as Answer};
 use graven_net::tls::{Access, UnixTime};
 use hyper::body::Incoming;
 use hyper::header::{CONTENT_TYPE, HOST, HeaderMap, HeaderName, HeaderValue, LOCATION};
@@ -26,7 +26,9 @@ use serde_json::json;
 use serde_json::value::RawValue;
 
 use super::HttpPort;
-use super::append::{REQUEST_LIMIT, append, group, idempotency_key, set_idempotency_key};
+use super::append::{
+    REQUEST_LIMIT, append, check_receipt_size, group, idempotency_key, receipt, set_idempotency_key, wants_receipt,
+};
 use super::body::{Body, LINES, Received, empty, full, json_response, typed};
 use super::errors::HttpError;
 use super::query::{Query, Selection, path_name};
@@ -87,14 +89,17 @@ pub(super) async fn answer(
     }
     by.may_write()?;
     by.caller.check_stream(&name, Access::Write)?;
-    let mut conditions = Conditions::default();
+    let (mut conditions, mut has_receipt) = (Conditions::default(), false);
     match parts.method {
-        Method::POST => conditions = Conditions { offset: query.number("expect")?, lock: query.number("lock")? },
+        Method::POST => {
+            conditions = Conditions { offset: query.number("expect")?, lock: query.number("lock")? };
+            has_receipt = wants_receipt(by, &mut query)?;
+        }
         Method::DELETE => query.add_form(port, parts, body).await?,
         _ => {}
     }
     query.finish()?;
-    let request = StreamRequest { port, by, parts, name, conditions };
+    let request = StreamRequest { port, by, parts, name, conditions, has_receipt };
     match parts.method {
         Method::PUT => request.create(body).await,
         Method::POST => request.append(body).await,
@@ -187,6 +192,8 @@ struct StreamRequest<'a> {
     parts: &'a Parts,
     name: String,
     conditions: Conditions,
+    /// Whether an append is answered with a receipt.
+    has_receipt: bool,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -432,7 +439,13 @@ impl StreamRequest<'_> {
             set_idempotency_key(&mut spec, &self.by.caller, key, Some(info.id), &received.bytes, false);
         }
         match self.send(info.id, &head, messages, spec).await {
-            Ok(next_offset) => self.appended(next_offset, head.producer.as_ref(), closes, true),
+            Ok(ack) if self.has_receipt => {
+                let mut response = receipt(self.by, Some(&self.name), &ack).await?;
+                let usual = self.appended(ack.last + 1, None, closes, true)?;
+                response.headers_mut().extend(usual.into_parts().0.headers);
+                Ok(response)
+            }
+            Ok(ack) => self.appended(ack.last + 1, head.producer.as_ref(), closes, true),
             Err(error) => match error.into_failure() {
                 Ok(failure) => self.repeated(failure, head.producer.as_ref()).await,
                 Err(error) => Err(error),
@@ -443,6 +456,9 @@ impl StreamRequest<'_> {
     /// Refuses preconditions that the leader could not check atomically with the rest of the
     /// request.
     fn check_conditions(&self, has_producer: bool, is_close_only: bool) -> Result<(), HttpError> {
+        if self.has_receipt && (has_producer || is_close_only) {
+            return Err(HttpError::usage("a receipt needs records, and an Idempotency-Key instead of a Producer-Id"));
+        }
         if self.conditions == Conditions::default() {
             return Ok(());
         }
@@ -461,14 +477,14 @@ impl StreamRequest<'_> {
         if self.conditions.lock == Some(0) { Err(client_error(Rejection::LockLost).into()) } else { Ok(()) }
     }
 
-    /// Appends `messages` to stream `id` atomically. Returns the offset after the last one.
+    /// Appends `messages` to stream `id` atomically.
     async fn send(
         &self,
         id: u64,
         head: &StreamHead,
         messages: Vec<Bytes>,
         spec: GroupHeaderSpec,
-    ) -> Result<u64, HttpError> {
+    ) -> Result<Ack, HttpError> {
         let record_bytes = self.by.node.config.limits.max_record_bytes;
         let records = group(messages.iter().map(|message| &message[..]), record_bytes, spec)?;
         let records = records.with_first_meta(&head.encode(), Some(id | STREAM_BIT));
@@ -478,9 +494,10 @@ impl StreamRequest<'_> {
             );
             return Err(Failure::refused(ErrorCode::TooLarge, message).with("limit", MAX_GROUP_BYTES as u64).into());
         }
-        let is_numbered = head.producer.is_some();
-        let ack = append(self.by, &records, is_numbered).await?;
-        Ok(ack.last + 1)
+        if self.has_receipt {
+            check_receipt_size(&records)?;
+        }
+        append(self.by, &records, head.producer.is_some()).await
     }
 
     fn producer(&self) -> Result<Option<Producer>, HttpError> {

@@ -5,13 +5,14 @@
 
 use std::collections::VecDeque;
 use std::io;
-use std::net::IpAddr;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf as _, BytesMut};
 use graven_frame::MAX_GROUP_BYTES;
 use graven_net::protocol::kafka::KAFKA_LEVEL;
+use graven_net::server::Origin;
 use graven_net::tls::Verified;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
@@ -28,6 +29,7 @@ use super::sasl::{Login, Step};
 use super::session::{KafkaPort, Session};
 use super::wire::{Decoded, Malformed};
 use super::{commits, configs, group_admin, membership, metadata, offsets, produce, topics};
+use crate::node::certificate::is_refusal;
 
 /// Accepts connections until the port's runtime ends.
 pub(super) async fn accept(listener: std::net::TcpListener, port: Arc<KafkaPort>) {
@@ -63,7 +65,7 @@ pub(super) async fn accept(listener: std::net::TcpListener, port: Arc<KafkaPort>
             let ended = tokio::select! {
                 biased;
                 () = port.brokers.unfit() => Ok(()),
-                ended = serve(&port, (stream, address.ip()), acceptor, stranger) => ended,
+                ended = serve(&port, (stream, address), acceptor, stranger) => ended,
             };
             if let Err(cause) = ended {
                 debug!(%address, "Kafka connection ended: {cause}");
@@ -78,7 +80,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Socket for S {}
 /// Serves one connection. `stranger` is released when its caller is authenticated.
 async fn serve(
     port: &Arc<KafkaPort>,
-    (stream, address): (TcpStream, IpAddr),
+    (stream, address): (TcpStream, SocketAddr),
     acceptor: Option<TlsAcceptor>,
     stranger: impl Send,
 ) -> io::Result<()> {
@@ -88,9 +90,11 @@ async fn serve(
             None if port.node.config.http.plain => (Box::new(stream), None),
             None => return Err(io::Error::other("the node's certificate cannot be used")),
             Some(acceptor) => {
-                let stream = acceptor.accept(stream).await?;
+                let note = |cause: &io::Error| is_refusal(cause).then(|| port.node.tls.note_refusal(address.ip()));
+                let stream = acceptor.accept(stream).await.inspect_err(|cause| _ = note(cause))?;
+                let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
                 let certificate =
-                    stream.get_ref().1.peer_certificates().and_then(|chain| Verified::of_chain(chain).ok());
+                    Verified::of_chain(chain).ok().zip(chain.first().map(|leaf| port.node.tls.trust(leaf.clone())));
                 (Box::new(stream), certificate)
             }
         };
@@ -111,10 +115,11 @@ async fn serve(
         drop(counted);
         counted = login.count()?;
     }
-    let session = Session { port: Arc::clone(port), service: Arc::new(port.admit(login.caller()?)), address };
+    let session =
+        Session { port: Arc::clone(port), service: Arc::new(port.admit(login.caller()?)), address: address.ip() };
     let mut connection = Connection { link, session, writers: Writers::default(), readers: Readers::default() };
     let ended = tokio::select! {
-        ended = connection.run() => ended,
+        ended = Origin::scope(Some(login.origin(address)), connection.run()) => ended,
         () = login.ended() => Ok(()),
     };
     drop(counted);

@@ -2,10 +2,11 @@
 //! both, the token counts.
 
 use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
 
-use graven_net::server::{Caller, ErrorCode};
-use graven_net::tls::{Identity, Role, Verified, token_digest};
+use graven_net::server::{Caller, Credential, ErrorCode, Origin};
+use graven_net::tls::{Identity, Role, Trusted, Verified, lapsed, token_digest};
 
 use super::apis::{self, Api, Request};
 use super::errors::{Code, Error};
@@ -21,7 +22,7 @@ const MECHANISM: &str = "PLAIN";
 #[derive(Debug)]
 pub(super) struct Login<'a> {
     port: &'a KafkaPort,
-    certificate: Option<Verified>,
+    certificate: Option<Trusted>,
     caller: Option<Caller>,
     token: Option<Digest>,
     stage: Stage,
@@ -46,8 +47,9 @@ pub(super) struct Step {
 }
 
 impl Login<'_> {
-    pub(super) fn new(port: &KafkaPort, certificate: Option<Verified>) -> Login<'_> {
-        let caller = match &certificate {
+    pub(super) fn new(port: &KafkaPort, certificate: Option<(Verified, Trusted)>) -> Login<'_> {
+        let (verified, certificate) = certificate.unzip();
+        let caller = match &verified {
             _ if port.node.config.http.plain => Some(Caller::new(PLAIN_CALLER, Role::Admin)),
             Some(Verified { identity: Identity::Client(client), scope, .. }) => {
                 Some(Caller { scope: scope.clone().map(Arc::new), ..Caller::new(client.name.as_str(), client.role) })
@@ -129,10 +131,16 @@ impl Login<'_> {
 
     /// Resolves when the token is revoked, or the certificate is no longer valid.
     pub(super) async fn ended(&self) {
-        match (&self.token, &self.certificate) {
-            (Some(token), _) => self.port.tokens.revoked(&self.port.node, token).await,
-            (None, Some(certificate)) => certificate.not_after.passed().await,
-            (None, None) => std::future::pending().await,
+        match &self.token {
+            Some(token) => self.port.tokens.revoked(&self.port.node, token).await,
+            None => _ = lapsed(self.certificate.as_ref()).await,
+        }
+    }
+
+    pub(super) fn origin(&self, address: SocketAddr) -> Origin {
+        match self.token {
+            Some(token) => Origin::new(Credential::Token(token), address),
+            None => Origin::of_certificate(self.certificate.as_ref().map(Trusted::certificate), address),
         }
     }
 }

@@ -3,7 +3,7 @@
 //! Only rejections that code must tell apart are listed here. Any other one is a
 //! [`Rejection::Failed`], whose message is written where it is detected.
 
-use graven_net::server::{ErrorCode, Failure, LeaderView};
+use graven_net::server::{ErrorCode, Failure, LeaderView, Outcome};
 use graven_wal::ReadError;
 
 use crate::members::change::ChangeRefused;
@@ -21,6 +21,14 @@ pub(crate) enum Refused {
 }
 
 impl Refused {
+    /// Whether the outcome is *unknown*.
+    pub(super) fn may_have_happened(&self) -> bool {
+        match self {
+            Refused::Rejected(rejection) => client_error(rejection.clone()).outcome == Outcome::Unknown,
+            Refused::Failed(failure) => failure.outcome == Outcome::Unknown,
+        }
+    }
+
     /// If the request failed because this node is not the leader or is transferring leadership,
     /// returns the leader at which the client should retry.
     ///

@@ -13,7 +13,7 @@
 
 mod admitted;
 pub(crate) mod ask;
-mod audit;
+pub(crate) mod audit;
 mod backup;
 pub(crate) mod cursor_info;
 mod cursors;
@@ -26,6 +26,7 @@ mod leader;
 pub(crate) mod locks;
 mod members;
 mod operations;
+mod receipts;
 mod requests;
 mod rights;
 mod snapshots;
@@ -219,6 +220,10 @@ impl Service for NodeService {
         let leader = self.context.view.borrow().leader.ok_or("no leader is known")?;
         let streams = self.context.peer_streams.get().ok_or("the peers' endpoint does not run yet")?;
         streams.open(leader).await
+    }
+
+    fn audits(&self) -> bool {
+        self.context.audits()
     }
 
     fn leader(&self) -> watch::Receiver<LeaderView> {

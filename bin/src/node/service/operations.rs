@@ -7,19 +7,25 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use graven_net::protocol::{kafka, keys, operation, stream_retention, tokens, work};
+use graven_net::protocol::{audit, kafka, keys, operation, receipt, stream_retention, tokens, work};
 use graven_net::server::Caller;
 
 use super::ask::Execute;
+use super::audit::audited;
 use super::errors::Refused;
 use super::requests::unknown_request;
 use crate::node::context::NodeContext;
 
 /// The handler of each client operation, by the name that identifies it on the wire.
 const OPERATIONS: &[(&str, Handler)] = &[
+    entry::<audit::ReadAudit>(),
+    entry::<audit::RecordEvent>(),
     entry::<kafka::ChangeTopic>(),
     entry::<kafka::CreateTopic>(),
     entry::<keys::ApplyChanges>(),
+    entry::<receipt::FindEvidence>(),
+    entry::<receipt::IssueReceipt>(),
+    entry::<receipt::StoreAuthorities>(),
     entry::<stream_retention::CreateStream>(),
     entry::<stream_retention::DescribeFront>(),
     entry::<stream_retention::DescribeStream>(),
@@ -63,5 +69,7 @@ pub(super) async fn execute<O: Execute>(
     if !O::CHECKS_SCOPE {
         caller.check_unrestricted(&format!("run the operation {}", O::NAME))?;
     }
-    request.execute(context, caller).await
+    let Some(change) = request.change() else { return request.execute(context, caller).await };
+    let (node, by) = (Arc::clone(context), caller.clone());
+    audited(context, caller, change, async move { request.execute(&node, &by).await }).await
 }

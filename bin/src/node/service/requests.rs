@@ -39,14 +39,13 @@ pub(super) async fn answer(context: &Arc<NodeContext>, caller: &Caller, request:
         Request::LockHolder { lock, known } => Response::LockHolder(locks::holder(context, lock, known).await?),
         Request::StreamInfo { name } => Response::StreamInfo(streams::info(context, name).await?),
         Request::Streams { prefix, after } => streams::list(context, caller, prefix, after).await?,
-        request => {
-            let irreversible = audit::describe(&request);
-            let answer = change(context, caller, request).await?;
-            if let Some(change) = irreversible {
-                info!("{:?} asked {change}: done", caller.name);
+        request => response(match audit::change_of(&request) {
+            None => change(context, caller, request).await?,
+            Some(audited) => {
+                let (node, by) = (Arc::clone(context), caller.clone());
+                audit::audited(context, caller, audited, async move { change(&node, &by, request).await }).await?
             }
-            response(answer)
-        }
+        }),
     })
 }
 
@@ -59,8 +58,12 @@ async fn change(context: &Arc<NodeContext>, caller: &Caller, request: Request) -
         Request::MoveMember { name, peer_address, client_address } => {
             members::change(context, MemberChange::Move { name, peer_address, client_address }).await
         }
-        Request::Transfer { node } => members::transfer(context, &node).await,
-        Request::FinishUpgrade => ask(context, |replica, now, id| replica.finish_upgrade(now, id)).await,
+        Request::Transfer { node } => members::transfer(context, &node)
+            .await
+            .inspect(|_| info!("{owner:?} asked to hand the leadership to {node:?}: done")),
+        Request::FinishUpgrade => ask(context, |replica, now, id| replica.finish_upgrade(now, id))
+            .await
+            .inspect(|_| info!("{owner:?} asked to finish the upgrade: done")),
         Request::Trim { before } => ask(context, move |replica, now, id| replica.trim(now, id, before)).await,
         Request::Fence => ask(context, |replica, now, id| replica.fence(now, id)).await,
         Request::SetFence { fence } => ask(context, move |replica, now, id| replica.set_fence(now, id, fence)).await,

@@ -34,6 +34,10 @@ impl StatusField {
 /// The field with the `HOST:PORT` of a node's Kafka port.
 pub(crate) const KAFKA_ADDRESS: &str = "kafka_address";
 
+/// The field that names who still uses the first authority, while a node trusts two.
+pub(crate) const OLD_AUTHORITY_CLIENTS: &str = "old_authority_clients";
+const USERS_SHOWN: usize = 50;
+
 /// All named status fields, in the order of their columns in `graven status`.
 pub(crate) const FIELDS: &[StatusField] = &[
     StatusField {
@@ -82,6 +86,17 @@ pub(crate) const FIELDS: &[StatusField] = &[
         // Why HTTP clients reject this node's certificate, or why new certificate files are not in
         // use.
         read: |context| certificate::problem(&context.config, &context.tls).map(NodeValue::Text),
+    },
+    StatusField {
+        name: OLD_AUTHORITY_CLIENTS,
+        heading: None,
+        read: |context| {
+            let mut users = context.tls.users_of_first_authority();
+            if let Some(more @ 1..) = users.len().checked_sub(USERS_SHOWN) {
+                users.splice(USERS_SHOWN.., [format!("{more} more")]);
+            }
+            (!users.is_empty()).then(|| NodeValue::Text(users.join(", ")))
+        },
     },
 ];
 

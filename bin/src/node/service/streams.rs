@@ -11,7 +11,8 @@ use graven_net::protocol::streams::{STREAMS_LEVEL, StreamAttributes, StreamInfo}
 use graven_net::server::{Caller, ErrorCode, Failure, Response};
 use graven_net::tls::Access;
 
-use super::ask::{Execute, check_level, look, look_linearizable, page_of, read_index, submit};
+use super::ask::{Change, Execute, Target, check_level, look, look_linearizable, page_of, read_index, submit};
+use super::audit::describe_retention;
 use super::errors::Refused;
 use super::rights::{check_create, check_stream_id, streams_of};
 use super::stream_feed::first_offset;
@@ -70,6 +71,10 @@ impl Execute for CreateStream {
 impl Execute for SetStream {
     const CHECKS_SCOPE: bool = true;
 
+    fn change(&self) -> Option<Change> {
+        Some(("retention", Target::Other(format!("stream {}{}", self.name, describe_retention(&self.changes)))))
+    }
+
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<(), Refused> {
         let SetStream { name, changes } = self;
         caller.check_stream(&name, Access::Write)?;
@@ -84,6 +89,10 @@ impl Execute for SetStream {
 
 impl Execute for TrimStream {
     const CHECKS_SCOPE: bool = true;
+
+    fn change(&self) -> Option<Change> {
+        Some(("trim", Target::Stream(self.id, Some(self.before), format!(" before {}", self.before))))
+    }
 
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<u64, Refused> {
         let TrimStream { id, before } = self;

@@ -7,7 +7,7 @@ use graven_net::protocol::tokens::{AddRestrictedToken, TokenScopes};
 use graven_net::server::{Caller, ErrorCode, Failure, Response};
 use graven_net::tls::Scope;
 
-use super::ask::{Execute, ask, look_linearizable};
+use super::ask::{Change, Execute, Target, ask, look_linearizable};
 use super::errors::Refused;
 use crate::node::context::NodeContext;
 use crate::replica::tables::tokens::Token;
@@ -39,6 +39,11 @@ pub(super) async fn list(context: &NodeContext) -> Result<Response, Refused> {
 }
 
 impl Execute for AddRestrictedToken {
+    fn change(&self) -> Option<Change> {
+        let TokenInfo { name, role, .. } = &self.token;
+        Some(("token", Target::Other(format!("token {name} with the role {role} and {}", self.scope))))
+    }
+
     async fn execute(self, context: &Arc<NodeContext>, _: &Caller) -> Result<(), Refused> {
         self.scope.check().map_err(|why| Failure::refused(ErrorCode::Usage, why))?;
         add(context, self.token, self.digest, Some(self.scope)).await.map(drop)

@@ -9,7 +9,8 @@ use graven_net::protocol::streams::StreamAttributes;
 use graven_net::server::{Caller, ErrorCode, Failure};
 use graven_net::tls::Access;
 
-use super::ask::{Execute, look, read_index, submit};
+use super::ask::{Change, Execute, Target, look, read_index, submit};
+use super::audit::describe_retention;
 use super::errors::Refused;
 use super::rights::{check_stream_id, streams_of};
 use super::stream_feed::{first_offset, follow};
@@ -43,6 +44,11 @@ impl Execute for CreateTopic {
 
 impl Execute for ChangeTopic {
     const CHECKS_SCOPE: bool = true;
+
+    fn change(&self) -> Option<Change> {
+        let changes = Some(describe_retention(&self.changes)).filter(|changes| !changes.is_empty());
+        Some(("retention", Target::Stream(self.id, None, changes?)))
+    }
 
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<(), Refused> {
         let (id, StreamChanges { keep, keep_bytes, ttl_seconds }) = (self.id, self.changes);

@@ -11,7 +11,7 @@ use graven_net::server::{Caller, ErrorCode, Failure};
 use graven_net::tls::{Access, Role, Scope};
 use tokio::time::{Instant, timeout_at};
 
-use super::ask::{Execute, look, look_linearizable, submit};
+use super::ask::{Change, Execute, Target, look, look_linearizable, submit};
 use super::dead_letters;
 use super::errors::Refused;
 use super::stream_feed::{first_offset, follow, unread};
@@ -112,6 +112,12 @@ impl Execute for MoveCursor {
 
 impl Execute for ManageCursor {
     const CHECKS_SCOPE: bool = true;
+
+    fn change(&self) -> Option<Change> {
+        let ManageCursor(CursorName { stream, name }, management) = self;
+        matches!(management, Management::Drop)
+            .then(|| ("drop", Target::Other(format!("cursor {name} of stream {stream}"))))
+    }
 
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<u64, Refused> {
         let ManageCursor(cursor, management) = self;

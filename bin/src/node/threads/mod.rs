@@ -178,6 +178,7 @@ impl NodeThreads {
             damage_reports: damage_reports.clone(),
             snapshot_readers: SnapshotReaders::default(),
             work_reads: super::service::work_reads::WorkReads::default(),
+            pending_events: super::service::audit::PendingEvents::default(),
             disk_reads: DiskReads::default(),
             inputs: inputs.clone(),
             reset_key: open::reset_key(&config),

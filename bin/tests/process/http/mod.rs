@@ -236,3 +236,19 @@ fn wait_for_status(status: u16, args: &[&str]) -> Reply {
 
 /// Time limit for requests that need no leader.
 const AT_ONCE: Duration = Duration::from_secs(5);
+
+#[test]
+fn an_append_through_any_node_returns_a_receipt() {
+    if !has_curl() {
+        return;
+    }
+    let dev = Dev::start(3, &[]);
+    dev.run(&["stream", "create", "orders"]).expect(0);
+    for (node, path) in (1..=3).flat_map(|node| [(node, "/v1/log"), (node, "/v1/stream/orders")]) {
+        let url = dev.url(node, &format!("{path}?receipt=true"));
+        let reply = curl(&[&url, "-H", "content-type: application/octet-stream", "-d", "hello"]).expect(200);
+        assert_eq!(reply.json()["stream"].is_null(), path == "/v1/log");
+        dev.run(&["verify", &reply.body]).expect(0);
+    }
+    curl(&[&dev.url(1, "/v1/log?receipt=yes"), "-d", "hello"]).expect(400);
+}

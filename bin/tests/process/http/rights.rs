@@ -79,7 +79,7 @@ fn a_restricted_token_reaches_only_its_names_on_every_node() {
         send("PUT", &own, &["-H", "stream-forked-from: /v1/stream/prices", "-H", "stream-keep-bytes: 1000"])
             .expect(200);
         let info = cluster.graven(&["stream", "info", "--json", &own["/v1/stream/".len()..]]).expect(0).text();
-        assert!(info.contains(r#""keep_ms":604800000,"keep_bytes":1000"#), "{info}");
+        assert!(info.contains(r#""keep_ms":604800000,"keep_read_ms":null,"keep_bytes":1000"#), "{info}");
         send("DELETE", &own, &[]).expect(204);
     }
     cluster.graven(&["stream", "trim", "prices", "--before", "1"]).expect(0);

@@ -6,6 +6,7 @@
 //! [`Queues::default`]. Results are [`Answer::of`](crate::Answer::of) any type, errors
 //! [`Rejection::refused`](crate::Rejection::refused).
 
+pub mod audit;
 pub mod consumer_groups;
 pub mod cursors;
 pub mod keys;
@@ -35,6 +36,7 @@ impl Default for Queues {
             Box::<streams::StreamQueue>::default(),
             Box::<stream_cursors::StreamCursorQueue>::default(),
             Box::<consumer_groups::GroupQueue>::default(),
+            Box::<audit::AuditQueue>::default(),
         ])
     }
 }

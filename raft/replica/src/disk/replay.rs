@@ -89,6 +89,18 @@ impl ReplayedState {
         self.members.as_ref().map(|(_, members)| members)
     }
 
+    /// The table of streams.
+    #[must_use]
+    pub fn streams(&self) -> &crate::tables::streams::Streams {
+        &self.tables.streams
+    }
+
+    /// The audit log.
+    #[must_use]
+    pub fn audit(&self) -> &crate::tables::audit::Audit {
+        self.tables.audit.visible()
+    }
+
     /// All snapshot names, including uploads that are not committed.
     #[must_use]
     pub fn names(&self) -> Vec<String> {

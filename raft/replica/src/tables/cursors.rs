@@ -26,6 +26,7 @@ use super::snapshot_catalogue::is_name;
 use super::streams::changes_streams;
 use crate::codec::Fields;
 use crate::shares::Owner;
+use crate::tables::audit::changes_audit;
 use crate::tables::stream_cursors::changes_stream_cursors;
 use crate::tables::table::Table;
 
@@ -173,8 +174,9 @@ impl Table for Cursors {
 
     fn command(frame: &Frame) -> Option<Moves> {
         let body = frame.body().concat();
-        let is_other =
-            changes_keys(&body) || changes_locks(&body) || changes_streams(&body) || changes_stream_cursors(&body);
+        let is_other = [changes_keys, changes_locks, changes_streams, changes_stream_cursors, changes_audit]
+            .iter()
+            .any(|is| is(&body));
         if is_other { Some(Moves::default()) } else { decode_moves(&body, frame.header().base_offset) }
     }
 

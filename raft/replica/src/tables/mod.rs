@@ -6,6 +6,7 @@
 //!
 //! In a checkpoint, the tables follow the sessions as tagged sections: `snapshot/FORMAT.md`.
 
+pub mod audit;
 pub mod consumer_groups;
 pub mod cursors;
 pub mod keys;
@@ -28,6 +29,7 @@ use graven_frame::{Frame, FrameError};
 
 use crate::append::idempotency_keys::IdempotencyKeys;
 use crate::codec::Fields;
+use audit::Audit;
 use cursors::Cursors;
 use keys::Keys;
 use locks::Locks;
@@ -50,11 +52,12 @@ pub(crate) struct Tables {
     pub(crate) streams: Streams,
     pub(crate) stream_cursors: Replicated<StreamCursors>,
     pub(crate) producers: Replicated<Producers>,
+    pub(crate) audit: Replicated<Audit>,
 }
 
 impl Tables {
     /// All tables, in the order of their sections in a checkpoint.
-    fn all(&self) -> [&dyn LogTable; 9] {
+    fn all(&self) -> [&dyn LogTable; 10] {
         [
             &self.trims,
             &self.cursors,
@@ -65,10 +68,11 @@ impl Tables {
             &self.streams,
             &self.stream_cursors,
             &self.producers,
+            &self.audit,
         ]
     }
 
-    fn all_mut(&mut self) -> [&mut dyn LogTable; 9] {
+    fn all_mut(&mut self) -> [&mut dyn LogTable; 10] {
         [
             &mut self.trims,
             &mut self.cursors,
@@ -79,6 +83,7 @@ impl Tables {
             &mut self.streams,
             &mut self.stream_cursors,
             &mut self.producers,
+            &mut self.audit,
         ]
     }
 
@@ -184,6 +189,7 @@ mod tests {
             locks::LOCKS_BYTES_MAX,
             stream_cursors::STREAM_CURSORS_BYTES_MAX,
             producers::PRODUCERS_BYTES_MAX,
+            audit::AUDIT_BYTES_MAX,
             streams::STREAMS_BYTES_MAX + streams::STREAMS_MAX * uncounted,
         ];
         // The trims are in the checkpoint's header; sessions and idempotency keys are no tables.

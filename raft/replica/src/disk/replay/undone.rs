@@ -43,6 +43,15 @@ impl ReplayedState {
         }
     }
 
+    /// Adds the revocation of every access token to [`ReplayedState::prohibitions`].
+    pub fn void_tokens(&mut self) {
+        for revocation in self.tokens().into_iter().map(|name| TokenCommand::Revoke(name).encode()) {
+            if !self.prohibitions.contains(&revocation) {
+                self.prohibitions.push(revocation);
+            }
+        }
+    }
+
     /// Bodies of the `Session` entries that revoke tokens and raise the fence again after a
     /// restore. Empty before [`ReplayedState::keep_prohibitions`] is called.
     #[must_use]

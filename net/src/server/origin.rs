@@ -1,0 +1,59 @@
+//! From where and with which credential a request came, for the audit log.
+//!
+//! The origin belongs to the task that serves the request, not to its [`Caller`](super::Caller):
+//! programs that embed a node build and match that struct.
+
+use std::net::{IpAddr, SocketAddr};
+
+use ring::digest::{SHA256, digest};
+use serde::{Deserialize, Serialize};
+
+tokio::task_local! {
+    static ORIGIN: Option<Origin>;
+}
+
+/// The origin of a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the fields are named after their content")]
+pub struct Origin {
+    pub credential: Credential,
+    pub address: (IpAddr, u16),
+}
+
+/// How a caller has authenticated.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Credential {
+    /// Not at all, on a port without TLS.
+    None,
+    /// With the certificate that has this SHA-256.
+    Certificate([u8; 32]),
+    /// With the token that has this SHA-256.
+    Token([u8; 32]),
+}
+
+impl Origin {
+    /// A caller at `address` with this credential.
+    #[must_use]
+    pub fn new(credential: Credential, address: SocketAddr) -> Origin {
+        Origin { credential, address: (address.ip().to_canonical(), address.port()) }
+    }
+
+    /// A caller at `address` with this certificate in DER, if any.
+    #[must_use]
+    pub fn of_certificate(certificate: Option<&[u8]>, address: SocketAddr) -> Origin {
+        let fingerprint = certificate.and_then(|der| digest(&SHA256, der).as_ref().try_into().ok());
+        Origin::new(fingerprint.map_or(Credential::None, Credential::Certificate), address)
+    }
+
+    /// Runs `request` with this origin. Requests that it forwards to the leader carry the origin,
+    /// which needs feature level 8.
+    pub fn scope<F: Future>(origin: Option<Origin>, request: F) -> impl Future<Output = F::Output> {
+        ORIGIN.scope(origin, request)
+    }
+
+    /// The origin of the request that the current task serves.
+    #[must_use]
+    pub fn current() -> Option<Origin> {
+        ORIGIN.try_with(|origin| *origin).ok().flatten()
+    }
+}

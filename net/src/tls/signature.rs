@@ -1,0 +1,71 @@
+//! Signatures with a node's key that outlive its connections: ECDSA with P-256 and SHA-256.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use ring::signature::{ECDSA_P256_SHA256_ASN1, UnparsedPublicKey};
+use rustls::pki_types::CertificateDer;
+use rustls::{RootCertStore, SignatureScheme};
+
+use super::check::vouched;
+use super::credentials::{parse_certificates, read_small};
+use super::identity::dates;
+use super::{Credentials, Identity, NodeIdentity, TlsError};
+
+/// Why a signature cannot be made or is not accepted.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct SignatureError(String);
+
+fn error(why: impl ToString) -> SignatureError {
+    SignatureError(why.to_string())
+}
+
+impl Credentials {
+    /// Signs `message`. It must not begin with a space, as the messages that TLS signs do.
+    ///
+    /// # Errors
+    /// The key is of another kind than those that `graven certs` makes.
+    pub fn sign(&self, message: &[u8]) -> Result<Vec<u8>, SignatureError> {
+        let signer = self.key.key.choose_scheme(&[SignatureScheme::ECDSA_NISTP256_SHA256]);
+        let signer =
+            signer.ok_or_else(|| error("the node's key is not for ECDSA with P-256; see `graven certs node`"))?;
+        signer.sign(message).map_err(error)
+    }
+}
+
+/// Checks that the node with this `certificate`, in DER, has signed `message`, and returns that
+/// node. Does not check who signed the certificate: see [`check_authority`].
+///
+/// # Errors
+/// The certificate is not a node's, or the signature is wrong.
+pub fn check_signature(certificate: &[u8], message: &[u8], signature: &[u8]) -> Result<NodeIdentity, SignatureError> {
+    let Identity::Node(node) = Identity::of_certificate(&CertificateDer::from(certificate)).map_err(error)? else {
+        return Err(error("the certificate is not a node's"));
+    };
+    let (_, parsed) = x509_parser::parse_x509_certificate(certificate).map_err(error)?;
+    let key = UnparsedPublicKey::new(&ECDSA_P256_SHA256_ASN1, &parsed.public_key().subject_public_key.data);
+    key.verify(message, signature).map(|()| node).map_err(|_| error("the signature is wrong"))
+}
+
+/// Checks that one of the `authorities` has signed `certificate`, which may have expired since. All
+/// are in DER.
+///
+/// # Errors
+/// None of them has.
+pub fn check_authority(certificate: &[u8], authorities: &[Vec<u8>]) -> Result<(), SignatureError> {
+    let (certificate, mut roots) = (CertificateDer::from(certificate), RootCertStore::empty());
+    roots.add_parsable_certificates(authorities.iter().map(|der| CertificateDer::from(&der[..])));
+    let (cluster, dates) =
+        (Identity::of_certificate(&certificate).map_err(error)?.cluster(), dates(&certificate).map_err(error)?);
+    vouched(&Arc::new(roots), &certificate, cluster, dates.not_after)
+        .map_err(|_| error("the signer's authority is unknown"))
+}
+
+/// The certificates in a PEM file, in DER.
+///
+/// # Errors
+/// The file cannot be read, or has no certificate.
+pub fn authorities_in(file: &Path) -> Result<Vec<Vec<u8>>, TlsError> {
+    Ok(parse_certificates(file, &read_small(file)?)?.iter().map(|der| der.to_vec()).collect())
+}

@@ -1,0 +1,171 @@
+//! Open connections and the authorities that they rest on.
+//!
+//! A handshake verifies a certificate once. Its connection must still end when the certificate
+//! expires, or when its authority leaves the `ca` file. While an authority is being replaced,
+//! operators also need to know who still uses the first one.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use rustls::pki_types::CertificateDer;
+use tokio::sync::watch;
+
+use super::identity::{dates, issuer_of};
+use super::{Credentials, Identity, TlsIdentity, UnixTime};
+use crate::lock::lock;
+
+/// Maximum number of clients, and of addresses, that a node remembers.
+const USERS_MAX: usize = 4096;
+/// For how long a disconnected client counts as a user of its authority: a day, for nightly jobs.
+const USE_SECONDS: i64 = 86_400;
+/// For how long an address counts after it has refused this node's certificate.
+const REFUSAL_SECONDS: i64 = 3600;
+
+/// The verified certificate of an open connection.
+pub struct Trusted {
+    tls: TlsIdentity,
+    changes: watch::Receiver<Arc<Credentials>>,
+    leaf: CertificateDer<'static>,
+    issuer: Vec<u8>,
+    /// The client's name; `None` for a node.
+    client: Option<String>,
+}
+
+/// Why a connection's certificate is no longer accepted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Lapse {
+    /// It was valid until this time.
+    Expired(UnixTime),
+    /// Its authority was removed from the `ca` file.
+    Distrusted,
+}
+
+/// Who has connected lately.
+#[derive(Debug, Default)]
+pub(super) struct Users {
+    /// By a client's name and the name of its authority: its open connections, and its last use.
+    clients: BTreeMap<(String, Vec<u8>), (usize, UnixTime)>,
+    /// When a caller at each address last refused this node's certificate.
+    refusals: BTreeMap<IpAddr, UnixTime>,
+}
+
+impl TlsIdentity {
+    /// Begins to watch the certificate that the other side of a connection has presented.
+    #[must_use]
+    pub fn trust(&self, leaf: CertificateDer<'static>) -> Trusted {
+        let issuer = issuer_of(&leaf).unwrap_or_default();
+        let client =
+            if let Ok(Identity::Client(client)) = Identity::of_certificate(&leaf) { Some(client.name) } else { None };
+        if let Some(name) = &client {
+            let (clients, now) = (&mut lock(self.users()).clients, UnixTime::now());
+            let of_name = clients.range((name.clone(), Vec::new())..).take_while(|((other, _), _)| other == name);
+            let outdated: Vec<_> = of_name.filter(|(_, (open, _))| *open == 0).map(|(key, _)| key.clone()).collect();
+            outdated.iter().for_each(|key| _ = clients.remove(key));
+            if clients.len() >= USERS_MAX {
+                clients.retain(|_, (open, _)| *open > 0);
+            }
+            let (open, last) = clients.entry((name.clone(), issuer.clone())).or_insert((0, now));
+            (*open, *last) = (*open + 1, now);
+        }
+        Trusted { tls: self.clone(), changes: self.watch(), leaf, issuer, client }
+    }
+
+    /// [`TlsIdentity::trust`] for a QUIC connection; `None` if it has no certificate.
+    pub(crate) fn trust_peer(&self, connection: &quinn::Connection) -> Option<Trusted> {
+        let chain = connection.peer_identity()?.downcast::<Vec<CertificateDer<'static>>>().ok()?;
+        Some(self.trust(chain.into_iter().next()?))
+    }
+
+    /// Notes that a caller at `address` has broken off a handshake. That counts as a use of the
+    /// first authority if this side's certificate is from the second.
+    pub fn note_refusal(&self, address: IpAddr) {
+        let current = self.current();
+        if current.first_of_two().is_some_and(|first| Some(first) != issuer_of(current.certificate()).as_deref()) {
+            let (refusals, now) = (&mut lock(self.users()).refusals, UnixTime::now());
+            if refusals.len() >= USERS_MAX {
+                refusals.pop_first();
+            }
+            refusals.insert(address.to_canonical(), now);
+        }
+    }
+
+    /// While two authorities are trusted: a phrase for each client that still depends on the first.
+    #[must_use]
+    pub fn users_of_first_authority(&self) -> Vec<String> {
+        let (current, now) = (self.current(), UnixTime::now());
+        let Some(first) = current.first_of_two() else { return Vec::new() };
+        let Users { clients, refusals } = &*lock(self.users());
+        let clients =
+            clients.iter().filter(|((_, issuer), _)| issuer == first).filter_map(|((name, _), used)| match used {
+                (1.., _) => Some(format!("{name} (connected)")),
+                (0, last) => (now.0 - last.0 < USE_SECONDS).then(|| format!("{name} (last at {last})")),
+            });
+        let refusals = refusals.iter().filter(|(_, last)| now.0 - last.0 < REFUSAL_SECONDS);
+        clients.chain(refusals.map(|(at, last)| format!("{at} (refused this node's certificate at {last})"))).collect()
+    }
+}
+
+impl Trusted {
+    /// The certificate in DER.
+    #[must_use]
+    pub fn certificate(&self) -> &[u8] {
+        &self.leaf
+    }
+
+    /// Resolves when the connection must be closed.
+    pub async fn lapsed(&self) -> Lapse {
+        let not_after = dates(&self.leaf).map_or(UnixTime(0), |dates| dates.not_after);
+        let mut changes = self.changes.clone();
+        let distrusted = async {
+            // The files may have changed between the handshake and the call of `trust`.
+            let mut is_trusted = self.tls.current().has_authority(&self.issuer);
+            while is_trusted && changes.changed().await.is_ok() {
+                is_trusted = self.tls.current().vouches_for(&self.leaf);
+            }
+        };
+        tokio::select! {
+            () = not_after.passed() => Lapse::Expired(not_after),
+            () = distrusted => Lapse::Distrusted,
+        }
+    }
+}
+
+/// [`Trusted::lapsed`], which never resolves without a certificate.
+pub async fn lapsed(trusted: Option<&Trusted>) -> Lapse {
+    match trusted {
+        Some(trusted) => trusted.lapsed().await,
+        None => std::future::pending().await,
+    }
+}
+
+impl fmt::Debug for Trusted {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Trusted").field("client", &self.client).finish_non_exhaustive()
+    }
+}
+
+impl Drop for Trusted {
+    fn drop(&mut self) {
+        let Some(name) = self.client.take() else { return };
+        let (clients, key) = (&mut lock(self.tls.users()).clients, (name, std::mem::take(&mut self.issuer)));
+        let Some((open, last)) = clients.get_mut(&key) else { return };
+        (*open, *last) = (*open - 1, UnixTime::now());
+        // A client that has moved to the other authority no longer uses this one.
+        let mut of_name = clients.range((key.0.clone(), Vec::new())..).take_while(|((name, _), _)| *name == key.0);
+        if clients[&key].0 == 0 && of_name.any(|(_, (open, _))| *open > 0) {
+            clients.remove(&key);
+        }
+    }
+}
+
+/// Continues a sentence whose subject is the certificate.
+impl fmt::Display for Lapse {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Lapse::Expired(at) => write!(f, "expired at {at}"),
+            Lapse::Distrusted => f.write_str("is from an authority that is no longer trusted"),
+        }
+    }
+}
