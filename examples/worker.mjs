@@ -1,6 +1,5 @@
 // A worker of the queue `billing` in the stream `orders`: node worker.mjs NODE ...
-const nodes = process.argv.length > 2 ? process.argv.slice(2) : ["http://localhost:5472"];
-const worker = Math.random().toString(36).slice(2);
+const nodes = process.argv[2] ? process.argv.slice(2) : ["http://localhost:5472"], worker = Math.random().toString(36).slice(2);
 
 async function post(path, query, body) {
   for (;; nodes.push(nodes.shift()), await new Promise((go) => setTimeout(go, 200))) {
@@ -12,9 +11,8 @@ async function post(path, query, body) {
   }
 }
 
-for (let take = 1; ; take++) {
+for (let take = 1; ; take++)
   for (const task of (await post("", `wait=20s&worker=${worker}&take=${take}`)).split("\n").filter(Boolean).map(JSON.parse)) {
     console.log(task.text); // Handle the record here.
     await post("/ack", `hold=${task.hold}`, JSON.stringify([task.offset]));
   }
-}

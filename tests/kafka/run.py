@@ -16,6 +16,7 @@ from pathlib import Path
 sys.dont_write_bytecode = True
 
 import delivery
+import examples
 import fetch
 import harness
 import programs
@@ -34,12 +35,14 @@ CHECKS = {
         f"cutoff-{client}": (partial(delivery.check_cutoff, client=client), adapter)
         for client, adapter in ADAPTERS.items()
     },
+    "shop": (examples.check_shop, fetch.kcat),
+    "mirror": (examples.check_mirror, ADAPTERS["confluent-kafka"]),
     "tools": (programs.check_tools, fetch.java),
     "connect": (programs.check_connect, fetch.java, fetch.kcat),
     "streams": (programs.check_streams, fetch.java, fetch.kcat),
     "suite": (programs.check_suite, fetch.franz_suite),
 }
-QUICK = ["kafkajs", "kafka-python", "confluent-kafka", "kcat", "protocol", "pipeline", "records", "tls"]
+QUICK = ["kafkajs", "kafka-python", "confluent-kafka", "kcat", "protocol", "pipeline", "records", "tls", "shop", "mirror"]
 
 
 def run(options, name):

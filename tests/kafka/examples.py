@@ -1,0 +1,69 @@
+"""Checks of the programs in `examples/` that use a Kafka client."""
+
+import json
+import os
+import re
+import shlex
+import shutil
+from pathlib import Path
+
+import fetch
+import wire
+from harness import NODES, Cluster, Skipped, equal
+from wire import Record, batch, one, only
+
+EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
+
+
+def check_shop(test):
+    """Types the commands of the shop's README into one shell, and compares what they print."""
+    if missing := [program for program in ("curl", "jq") if not shutil.which(program)]:
+        raise Skipped(f"{missing[0]} is not installed")
+    test.connect(needs_graven=True)
+    cluster = test.cluster
+    for file in (EXAMPLES / "shop").glob("*.*"):
+        text = re.sub(r"localhost:(54\d\d)", lambda port: f"127.0.0.1:{cluster.base + int(port[1]) - 5470}", file.read_text())
+        (test.home / file.name).write_text(text)
+    (test.home / "graven-dev").symlink_to(cluster.dir)
+    (test.home / "bin").mkdir()
+    (test.home / "bin/graven").symlink_to(test.options.graven)
+    (cluster.dir / "n1/graven.pid").write_text(str(cluster.nodes["n1"].child.pid))
+    cluster.nodes["n1"].is_ending = True
+
+    environment = {**os.environ, "PATH": f"{test.home}/bin:{os.environ['PATH']}", "no_proxy": "127.0.0.1"}
+    shell = test.spawn("shell", ["bash"], cwd=test.home, env=environment)
+    shell.write(f'kcat() {{ command {shlex.join(map(str, fetch.kcat(test.work)))} "$@"; }}\n')
+    blocks = re.findall(r"```console\n(.*?)```", (test.home / "README.md").read_text(), re.S)
+    for line, *printed in (step.splitlines() for step in re.split(r"^\$ ", "".join(blocks), flags=re.M)[1:]):
+        shell.lines.clear()
+        shell.write(f"{{ {line}\n}} </dev/null; echo exit $?\n")
+        test.wait(line, lambda: shell.lines and shell.lines[-1].startswith("exit "))
+        equal(shell.lines, [*printed, "exit 0"], line)
+
+
+def check_mirror(test):
+    """Copies a topic in two runs, from the Kafka of `--compare` or else from another graven."""
+    test.connect(needs_graven=True)
+    target, home = test.bootstrap, test.home
+    if test.options.compare:
+        test.bootstrap = test.options.compare
+    else:
+        test.home = home / "source"
+        test.home.mkdir()
+        source = Cluster(test)
+        test.bootstrap = ",".join(f"127.0.0.1:{source.port(node) + 3}" for node in NODES)
+    topic = wire.create(test, test.prefix, 2)
+    python = fetch.python(test.work, "confluent-kafka")[0]
+    records = [Record(b"a", b"key", ((b"name", b"value"),), time=5), Record(None, None, time=6)]
+    copies = [
+        {"key": "key", "headers": [["name", "value"]], "timestamp": 5, "null": False},
+        {"key": None, "headers": [], "timestamp": 6, "null": True},
+    ]
+    for runs in (1, 2):
+        for index in (0, 1):
+            answer = wire.leader(test, topic, index).call("Produce", topics=one(topic, index, records=batch(records)))
+            equal(only(answer)["error"], 0, "the source's answer")
+        test.run("mirror", [python, EXAMPLES / "mirror.py", test.bootstrap, target, topic])
+        for stream in (topic, f"{topic}/1"):
+            lines = test.cluster.graven("read", "--stream", stream, "--format", "json", "--linearizable")
+            equal([json.loads(line)["kafka"] for line in lines], runs * copies, stream)
