@@ -4,7 +4,7 @@
 //! ```sh
 //! cargo install --locked --profile dist --path bin
 //! # By default, 5 rounds of 8 seconds for each load:
-//! cargo run --release -p graven-benches --bin beside-nats -- [ROUNDS] [SECONDS] [CALLERS | work]...
+//! cargo run --release -p graven-benches --bin beside-nats -- [ROUNDS] [SECONDS] [CALLERS|work]..
 //! ```
 //!
 //! It needs `graven` and `nats-server` on the PATH. Both run three nodes on this machine, sync each
