@@ -152,6 +152,10 @@ def check_tls(test):
         ["bills"],
         "its list of topics",
     )
+    joining = {"group": "raw", "protocols": [{"name": "range", "data": b""}]}
+    equal(connect(billing).call("JoinGroup", **joining)["error"], 30, "its joining of another application's group")
+    deleted = connect(writer).call("DeleteGroups", groups=["raw"])
+    equal(deleted["groups"][0]["error"], 30, "DeleteGroups without the role admin")
     for token in (reader, billing):
         connection = connect(token)
         connection.call("Metadata", topics=["new"], create=1)

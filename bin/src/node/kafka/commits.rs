@@ -1,10 +1,10 @@
 //! `OffsetCommit`, `OffsetFetch` and `OffsetDelete`. A group's offset in a partition is the cursor
 //! of the group's name in that partition's stream.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 
 use graven_net::protocol::kafka::split_partition;
-use graven_net::tls::Access;
+use graven_net::tls::{Access, Role};
 
 use super::coordinator::Use;
 use super::errors::Code;
@@ -120,7 +120,10 @@ pub(super) async fn fetch(session: &Session, from: &mut Reader<'_>, to: &mut Wri
     let mut failed =
         session.with_group(name, Use::Visit, |_, _| Ok(())).err().filter(|it| *it != Code::GroupAuthorizationFailed);
     let all = if asked.is_none() { partitions_of(session, name).await.unwrap_or_default().0 } else { BTreeMap::new() };
-    let asked = asked.unwrap_or_else(|| all.iter().map(|(topic, numbers)| (&**topic, numbers.clone())).collect());
+    let mut asked = asked.unwrap_or_else(|| all.iter().map(|(topic, numbers)| (&**topic, numbers.clone())).collect());
+    // Repetitions would let a small request cause a huge response.
+    let mut seen = HashSet::new();
+    asked.iter_mut().for_each(|(topic, numbers)| numbers.retain(|(number, ())| seen.insert((*topic, *number))));
     let mut topics = resolve(session, name, asked, failed).await;
     let (group, ids) = (name.to_owned(), found(&topics).map(|(id, ())| *id).collect::<Vec<_>>());
     let read =
@@ -151,7 +154,7 @@ pub(super) async fn fetch(session: &Session, from: &mut Reader<'_>, to: &mut Wri
 pub(super) async fn delete(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
     let (name, asked) = (from.string()?, from.topics(|_| Ok(()))?);
     let forget = async {
-        session.service.may_write().map_err(|it| Code::of_group(&it))?;
+        session.service.caller.check_role(Role::Admin).map_err(|it| Code::of_group(&it))?;
         let in_use =
             session.with_group(name, Use::Visit, |group, _| subscriptions(group).ok_or(Code::NonEmptyGroup))?;
         let mut topics = resolve(session, name, asked, None).await;

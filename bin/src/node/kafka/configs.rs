@@ -7,6 +7,7 @@
 //! | `max.message.bytes` | larger batches are refused |
 //! | any other | is stored and reported |
 
+use std::collections::HashSet;
 use std::time::Duration;
 
 use graven_net::protocol::kafka::{ChangeTopic, Settings};
@@ -110,7 +111,10 @@ fn defaults(session: &Session, kind: i8) -> Vec<(&'static str, String)> {
 }
 
 pub(super) async fn describe(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
-    let resources = from.array(|from| Ok((from.i8()?, from.string()?, from.array(Reader::string)?)))?;
+    let mut resources = from.array(|from| Ok((from.i8()?, from.string()?, from.array(Reader::string)?)))?;
+    // Repetitions would let a small request cause a huge response.
+    let mut seen = HashSet::new();
+    resources.retain(|(kind, name, _)| seen.insert((*kind, *name)));
     let (has_synonyms, mut lookup, mut results) = (from.bool()?, session.lookup(), Vec::new());
     for (kind, name, keys) in resources {
         let own = match kind {

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use graven_net::tls::Role;
+
 use super::commits::partitions_of;
 use super::coordinator::Use;
 use super::errors::Code;
@@ -89,7 +91,7 @@ pub(super) async fn delete(session: &Session, from: &mut Reader<'_>, to: &mut Wr
             session.with_group(name, Use::Visit, |it, _| {
                 if it.members.is_empty() { Ok(()) } else { Err(Code::NonEmptyGroup) }
             })?;
-            if !may_see_all || session.service.may_write().is_err() {
+            if !may_see_all || session.service.caller.check_role(Role::Admin).is_err() {
                 return Err(Code::GroupAuthorizationFailed);
             }
             session.service.change_group(name, GroupChange::Delete).await.map_err(|it| Code::of_group(&it))

@@ -48,7 +48,13 @@ pub(super) async fn join(session: &Session, client_id: &str, from: &mut Reader<'
     // A client that times out while it waits, and joins again without an id, would leave a ghost
     // member behind. So newer clients get their id first.
     let needs_id = given.is_empty() && instance.is_none() && from.version >= 4;
+    // Otherwise a restricted caller could occupy another application's group while that is empty.
+    let is_foreign = session.service.caller.scope.is_some()
+        && super::commits::partitions_of(session, name).await.is_ok_and(|(_, may_see_all)| !may_see_all);
     let waiting = session.with_group(name, Use::Join(member.bytes() + protocol_type.len()), |group, now| {
+        if is_foreign {
+            return Err(Code::GroupAuthorizationFailed);
+        }
         if !SESSION_MS.contains(&session_ms) {
             return Err(Code::InvalidSessionTimeout);
         }

@@ -176,7 +176,10 @@ impl Produced {
         };
         to.topics(self.topics, |to, appending| {
             let result = result(appending);
-            let (offset, first) = result.as_ref().map_or((-1, -1), |it| (it.offset as i64, it.first_offset as i64));
+            // With a first offset of -1, Java's producer would repeat the batch instead of starting
+            // a new epoch.
+            let failed = |error: &Error| (-1, if error.code == Code::UnknownProducerId { 0 } else { -1 });
+            let (offset, first) = result.as_ref().map_or_else(failed, |it| (it.offset as i64, it.first_offset as i64));
             // The records keep their producer's timestamps, so no time of the append is reported.
             to.i16(result.as_ref().err().map_or(0, |error| error.code as i16)).i64(offset).i64(-1);
             to.since(5, |to| to.i64(first));

@@ -10,7 +10,7 @@ use graven_net::server::{Caller, ErrorCode, Failure};
 use graven_net::tls::Access;
 
 use super::ask::{Change, Execute, Target, look, read_index, submit};
-use super::audit::describe_retention;
+use super::audit::{audited, describe_retention};
 use super::errors::Refused;
 use super::rights::{check_stream_id, streams_of};
 use super::stream_feed::{first_offset, follow};
@@ -136,7 +136,16 @@ impl Admitted {
     /// Changes a consumer group. Fails unless this node leads. Does not check the caller's rights.
     pub(crate) async fn change_group(&self, group: &str, change: GroupChange) -> Result<(), Failure> {
         let _turn = self.node.forwarded_clients.turn(&self.caller).await?;
-        submit(&self.node, &self.caller, GroupCommand::new(group.to_owned(), change)).await?;
+        let is_drop = matches!(change, GroupChange::Delete | GroupChange::Forget(_));
+        let (node, by, command) =
+            (Arc::clone(&self.node), self.caller.clone(), GroupCommand::new(group.to_owned(), change));
+        let work = async move { submit(&node, &by, command).await };
+        if is_drop {
+            audited(&self.node, &self.caller, ("drop", Target::Other(format!("cursors of group {group}"))), work)
+                .await?;
+        } else {
+            work.await?;
+        }
         Ok(())
     }
 }

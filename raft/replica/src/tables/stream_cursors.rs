@@ -263,6 +263,16 @@ impl StreamCursors {
         }
     }
 
+    /// Counts the use of a group's cursor over another protocol as a use of the group, whose expiry
+    /// would delete the cursor.
+    fn keep_group(&mut self, (stream, name): &CursorKey, time_ms: u64) {
+        if self.groups.get(name).is_some_and(|group| group.offsets.contains_key(stream))
+            && let Some(group) = self.remove_group(name)
+        {
+            self.insert_group(name.clone(), ConsumerGroup { used_ms: time_ms, ..group });
+        }
+    }
+
     /// Deletes what a group has committed with a cursor that is gone.
     fn forget_commit(&mut self, (stream, name): &CursorKey) {
         if let Some(mut group) = self.remove_group(name) {
@@ -358,7 +368,10 @@ impl Table for StreamCursors {
                 }
                 for (key, row) in touched {
                     match row {
-                        Some(row) => self.insert(key.clone(), row),
+                        Some(row) => {
+                            self.insert(key.clone(), row);
+                            self.keep_group(key, *time_ms);
+                        }
                         None => self.forget_commit(key),
                     }
                 }
@@ -393,5 +406,25 @@ impl Table for StreamCursors {
         rows.into_iter().for_each(|(key, row)| table.insert(key, row));
         groups.into_iter().for_each(|(name, group)| table.insert_group(name, group));
         Some(table)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::consumer_groups::Committed;
+    use super::*;
+
+    #[test]
+    fn a_group_is_in_use_while_its_cursor_is_moved_over_another_protocol() {
+        let (mut table, name) = (StreamCursors::default(), "billing".to_owned());
+        let commit = GroupCommand::new(name.clone(), GroupChange::Commit(vec![(1, Committed::default())]));
+        table.apply(&CursorEntry::Groups(GroupBatch { time_ms: 10, commands: vec![commit] }));
+        for (stream, time_ms) in [(1, 20), (2, 30)] {
+            let advance = CursorChange::Advance { offset: 5, expected: None, by_admin: false };
+            let commands = vec![CursorCommand::new(stream, name.clone(), advance)];
+            table.apply(&CursorEntry::Batch(Batch { time_ms, commands }));
+        }
+        let used_ms = table.groups().get(&name).map(|group| group.used_ms);
+        assert_eq!(used_ms, Some(20), "the group has no offset in stream 2");
     }
 }
