@@ -18,7 +18,7 @@ def check(error, _record):
     if error:
         raise KafkaException(error)
 
-consumer.assign([TopicPartition(topic, partition) for partition in unfinished])
+consumer.subscribe([topic])
 while unfinished:
     copied = {}
     for record in consumer.consume(10_000, timeout=1):

@@ -4,6 +4,7 @@
 use std::fmt::Write as _;
 
 use graven_frame::{Frame, Group};
+use graven_net::protocol::kafka::split_partition;
 use graven_net::protocol::receipt::{Finding, Receipt};
 use graven_net::protocol::streams::StreamHead;
 use ring::digest::{SHA256, digest};
@@ -111,9 +112,14 @@ impl LogCopy<'_> {
 
     fn removed(&self, receipt: &Receipt) -> Finding {
         let stream = receipt.stream.as_deref();
-        let event = self.audit.after(receipt.index).find(|event| {
-            event.removed.is_some_and(|it| it.covers(None, receipt.log_offset) || it.covers(stream, receipt.offset))
-        });
+        let find = |stream| {
+            self.audit.after(receipt.index).find(move |event| {
+                event.removed.is_some_and(|it| it.covers(None, receipt.log_offset) || it.covers(stream, receipt.offset))
+            })
+        };
+        // The drop of a topic names only its partition 0.
+        let topic = stream.map(|name| split_partition(name).0);
+        let event = find(stream).or_else(|| find(topic).filter(|event| event.what == "drop"));
         Finding::Removed(event.cloned())
     }
 }

@@ -25,7 +25,9 @@ pub(super) struct Audit {
 fn parse_since(text: &str) -> Result<u64, String> {
     let ago =
         || parse_duration(text.trim_start_matches('-')).map(|ago| now_ms().saturating_sub(ago.as_millis() as u64));
-    parse_time(text.trim_start_matches('@')).or_else(|why| ago().map_err(|_| why))
+    parse_time(text.trim_start_matches('@'))
+        .or_else(|_| ago())
+        .map_err(|_| "write a time such as 2027-01-31T12:00:00Z, or a duration such as 24h".to_owned())
 }
 
 /// A time in RFC 3339 with milliseconds, as `restore --until` takes it.
@@ -60,5 +62,5 @@ fn print(out: &mut Out, event: &AuditEvent, global: &Global) -> CliResult {
     }
     let with = fingerprint.as_ref().map(|hex| format!(" with {credential} {hex:.16}")).unwrap_or_default();
     let from = address.as_ref().map(|address| format!(" from {address}")).unwrap_or_default();
-    out.line(&out::column(&format!("{time}  {what:<9}  {target}, by {by}{with}{from}")))
+    out.line(&out::printable(&format!("{time}  {what:<9}  {target}, by {by}{with}{from}")).replace('\n', "\\n"))
 }

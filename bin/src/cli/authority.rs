@@ -138,8 +138,9 @@ impl Replace {
         };
         let next = format!(
             "1. Renew ONE node's certificate, and copy its node.key and node.crt to its host. `graven status --json` then\n   \
-             shows clients that refuse it, under {OLD_AUTHORITY_CLIENTS}. When there are none, go on with the others.\n{}\
-             2. Give each client a new certificate: graven certs client NAME --role ROLE --dir {dir}\n\
+             shows clients that refuse it, under {OLD_AUTHORITY_CLIENTS}. When no new ones appear, go on with the others.\n{}\
+             2. For each client, move its directory client-NAME away and run `graven certs client NAME --dir {dir}` with the\n   \
+             same role and restrictions as before. This directory's own client.crt and client.key are renewed: replace any copies.\n\
              3. graven certs authority --retire --dir {dir}\n",
             members.iter().map(renew).collect::<String>()
         );
@@ -167,7 +168,9 @@ impl Replace {
         };
         if !users.is_empty() {
             let message = format!(
-                "the first authority is in use: {}; replace those certificates, or add --force",
+                "the first authority is in use: {}; give each node and client a new certificate, and each address the new \
+                 ca.crt. A client stays listed for a day and an address for an hour: if all times are from before \
+                 your changes, add --force",
                 users.join("; ")
             );
             return Err(Failure::new(ErrorCode::Conflict, message).with("users", users));

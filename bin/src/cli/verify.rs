@@ -47,7 +47,11 @@ impl Verify {
             receipts.iter().zip(certificates).zip(evidence)
         {
             let vouched = check_authority(&certificate, trusted.as_ref().unwrap_or(&authorities));
-            let vouched = vouched.map_err(|cause| forged(receipt, &format!("{cause}; name its certificate with --ca")));
+            let vouched = vouched.map_err(|cause| {
+                let (records, cluster) = (describe(receipt), &receipt.cluster_id);
+                let message = format!("the receipt for {records} cannot be verified: {cause}; name cluster {cluster} with --client or --backup, or its authority with --ca");
+                Failure::new(ErrorCode::Unauthenticated, message)
+            });
             match vouched.and_then(|()| self.judge(receipt, finding)) {
                 Ok(()) => {
                     let value = json!({"confirmed": true, "stream": receipt.stream, "offset": receipt.offset, "records": receipt.records.len()});

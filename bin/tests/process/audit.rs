@@ -42,6 +42,8 @@ fn events_name_who_made_a_change_and_survive_a_trim_a_node_and_a_restore() {
         assert_eq!((&event["credential"], &event["by"]), (&json!("certificate"), &events[0]["by"]));
         assert!(event["address"].as_str().is_some_and(|address| address.starts_with("127.0.0.1:")), "{event}");
     }
+    let first = dev.run(&["audit", "--since", "1h"]).expect(0).text();
+    assert_eq!(first.split(' ').next(), events[0]["time"].as_str());
     assert_eq!(dev.run(&["audit", "--since", "2099-01-01T00:00:00Z"]).expect(0).text(), "");
 
     let temp = tempfile::tempdir().expect("a temporary directory");

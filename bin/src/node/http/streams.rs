@@ -421,7 +421,8 @@ impl StreamRequest<'_> {
             return Err(HttpError::usage("the body has no Content-Type"));
         };
         if !is_same_type(content_type, &info.attributes.content_type) {
-            let message = format!("the stream is of type {:?}, not {content_type:?}", info.attributes.content_type);
+            let own = Some(&*info.attributes.content_type).filter(|own| !own.is_empty()).unwrap_or(DEFAULT_TYPE);
+            let message = format!("the stream is of type {own:?}, not {content_type:?}; send that Content-Type");
             return Err(Failure::refused(ErrorCode::Conflict, message).into());
         }
         let messages = messages(content_type, &received.bytes)?;
