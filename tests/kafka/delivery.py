@@ -147,7 +147,9 @@ def check_client(test, client):
     third.finish()
     second.finish()
     log, delivered = set(printed(reader)), printed(first) + printed(second) + printed(third)
-    equal(sorted(log - set(delivered)), [], "records that the group skipped")
+    skipped = sorted(log - set(delivered))
+    # A signal can end kcat after it has stored a record's offset and before it has printed the record.
+    require(len(skipped) <= (client == "kcat"), f"the group skipped {skipped[:10]}")
     equal(sorted(set(delivered) - log), [], "records of the group that are not in the topic")
 
     late, resumed = Producer(topic, "none"), topic.member()

@@ -1,6 +1,7 @@
 """The adapters of the three Python clients: client.py LIBRARY BOOTSTRAP MODE TOPIC ARGUMENT."""
 
 import asyncio
+import os
 import sys
 import threading
 
@@ -86,6 +87,8 @@ async def aiokafka():
             for messages in (await consumer.getmany(timeout_ms=100)).values():
                 for message in messages:
                     show(message.partition, message.offset, message.value)
+        # If its coordinator dies while it closes, aiokafka repeats its last commit forever.
+        asyncio.get_running_loop().call_later(15, lambda: (sys.stdout.flush(), os._exit(0)))
 
 
 if mode != "produce":

@@ -32,7 +32,7 @@ const META_HEADER: &[u8] = b"graven.meta";
 pub(super) struct Batch<'a> {
     pub(super) codec: i16,
     base_timestamp: i64,
-    producer: Option<Producer>,
+    pub(super) producer: Option<Producer>,
     count: i32,
     records: &'a [u8],
 }

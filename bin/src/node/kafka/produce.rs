@@ -44,6 +44,8 @@ pub(super) struct Produced {
     /// `None` with `acks=0`.
     to: Option<Writer>,
     deadline: Instant,
+    /// Whether the batches are from an idempotent producer.
+    is_idempotent: bool,
 }
 
 #[derive(Debug)]
@@ -64,7 +66,7 @@ pub(super) async fn produce(session: &Session, writers: &mut Writers, request: R
     let Request { mut from, to, .. } = request;
     let (_transaction, acks, timeout_ms) = (from.nullable_string()?, from.i16()?, from.i32()?);
     let deadline = Instant::now() + Duration::from_millis(timeout_ms.clamp(TIMEOUT_MS_MIN, TIMEOUT_MS_MAX) as u64);
-    let (mut topics, mut lookup) = (Vec::new(), session.lookup());
+    let (mut topics, mut lookup, mut is_idempotent) = (Vec::new(), session.lookup(), false);
     await_leader(&session.port.node).await;
     for (name, partitions) in from.topics(Reader::bytes)? {
         let mut appends = Vec::with_capacity(partitions.len());
@@ -74,7 +76,7 @@ pub(super) async fn produce(session: &Session, writers: &mut Writers, request: R
                     return Err(Code::InvalidRequiredAcks.because("acks is -1, 0 or 1"));
                 }
                 let target = writers.target(session, &mut lookup, name, number).await?;
-                let started = start(session, &target, records, from.version).await;
+                let started = start(session, &target, records, from.version, &mut is_idempotent).await;
                 writers.keep(name, number, target);
                 started
             };
@@ -82,7 +84,7 @@ pub(super) async fn produce(session: &Session, writers: &mut Writers, request: R
         }
         topics.push((name.to_owned(), appends));
     }
-    Ok(Produced { topics, to: (acks != 0).then_some(to), deadline })
+    Ok(Produced { topics, to: (acks != 0).then_some(to), deadline, is_idempotent })
 }
 
 impl Writers {
@@ -119,7 +121,13 @@ impl Writers {
     }
 }
 
-async fn start(session: &Session, target: &Target, records: &[u8], version: i16) -> Result<Appending, Error> {
+async fn start(
+    session: &Session,
+    target: &Target,
+    records: &[u8],
+    version: i16,
+    is_idempotent: &mut bool,
+) -> Result<Appending, Error> {
     let (Session { port, service, .. }, stream) = (session, &target.partition.stream);
     let topic = target.topic.stream.borrow().clone().unwrap_or_else(|| Arc::clone(&target.partition.topic));
     if let Some(limit) = max_message_bytes(topic.settings()).filter(|limit| records.len() > *limit) {
@@ -127,6 +135,7 @@ async fn start(session: &Session, target: &Target, records: &[u8], version: i16)
         return Err(Code::MessageTooLarge.because(why));
     }
     let batch = Batch::parse(records)?;
+    *is_idempotent |= batch.producer.is_some();
     if batch.codec == ZSTD && version < 7 {
         return Err(Code::UnsupportedCompressionType.because("zstd needs version 7 of Produce"));
     }
@@ -166,6 +175,15 @@ impl Produced {
     /// connection is closed.
     pub(super) async fn response(mut self) -> io::Result<Option<Vec<u8>>> {
         self.finished().await;
+        // librdkafka counts a batch that has timed out as stored, and fails for good if the next
+        // one is then out of order. After a lost connection, all clients resend their batches in
+        // order.
+        let is_unknown =
+            |it: &Appending| matches!(it, Appending::Done(Err(error)) if error.code == Code::RequestTimedOut);
+        if self.is_idempotent && self.topics.iter().flat_map(|(_, partitions)| partitions).any(|(_, it)| is_unknown(it))
+        {
+            return Err(io::Error::other("the outcome of an idempotent batch is unknown"));
+        }
         let result = |appending| if let Appending::Done(result) = appending { result } else { Err(late()) };
         let Some(mut to) = self.to else {
             let mut results = self.topics.into_iter().flat_map(|(_, partitions)| partitions).map(|(_, it)| result(it));

@@ -25,8 +25,16 @@ if (mode === "produce") {
     const closed = once(process.stdin.resume(), "end")
     await consumer.connect()
     await consumer.subscribe({ topic, fromBeginning: true })
-    const eachMessage = async ({ partition, message }) => console.log(`${partition} ${message.offset} ${message.value}`)
+    // After rejoining, a member repeats what it could not commit; a reader by assignment would not.
+    const printed = new Set()
+    const eachMessage = async ({ partition, message }) => {
+        const line = `${partition} ${message.offset} ${message.value}`
+        if (mode === "group" || !printed.has(line)) console.log(line)
+        printed.add(line)
+    }
     await consumer.run({ eachMessage })
     await closed
+    // If its coordinator changes while it disconnects, kafkajs may wait forever.
+    setTimeout(() => process.exit(0), 15_000).unref()
     await consumer.disconnect()
 }
