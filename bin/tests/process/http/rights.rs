@@ -7,7 +7,7 @@ use graven_net::protocol::streams::{StreamAttributes, StreamSource};
 
 use super::access::Secured;
 use super::{Reply, curl, has_curl};
-use crate::common::{client_command, connect, finish};
+use crate::common::{client_command, connect, finish, wait_for};
 
 const RESTRICTION: [&str; 6] = ["--role", "admin", "--only", "chat/", "--read", "prices"];
 
@@ -151,7 +151,11 @@ fn a_caller_cannot_fill_the_table_of_keys() {
     let dir = cluster.path("").display().to_string();
     let put = |name: &str, key: &str| {
         let file = cluster.path(&format!("client-{name}/client.toml"));
-        finish(&mut client_command(&file, &["key", "put", key, "-"]), &vec![b'x'; 1_000_000])
+        // An election can leave the outcome unknown. A repeated put takes no more space.
+        wait_for("a certain outcome", || {
+            let done = finish(&mut client_command(&file, &["key", "put", key, "-"]), &vec![b'x'; 1_000_000]);
+            Some(done).filter(|done| done.code() != 3)
+        })
     };
     for name in ["greedy", "modest"] {
         cluster.graven(&["certs", "client", name, "--role", "append", "--dir", &dir]).expect(0);
