@@ -5,7 +5,7 @@ import struct
 import time
 
 import wire
-from harness import require
+from harness import LONG, require
 from probe import Probe, flatten
 from wire import APIS, Record, batch, one, only
 
@@ -392,3 +392,26 @@ def check_protocol(test):
                 ]
         problems += [f"{scenario.__name__}: {problem}" for problem in found]
     require(not problems, "\n    ".join([f"{len(problems)} problems", *problems[:60]]))
+
+
+def check_mutations(test):
+    """Sends the requests of `protocol` with changed bytes. No node may panic, and all must still serve."""
+    check_protocol(test)
+    kinds = [(kind, list(bodies)) for kind, bodies in sorted(wire.samples.items())]
+    address, count = f"127.0.0.1:{test.cluster.port(test.cluster.leader()) + 3}", 100_000 if LONG else 20_000
+    extremes = (b"\xff\xff", b"\x7f\xff\xff\xff", b"\x80\0\0\0", b"\xff" * 8, b"\x7f" + b"\xff" * 7, b"\0" * 4, b"")
+    for _ in range(count):
+        (key, version), bodies = test.random.choice(kinds)
+        body = bytearray(test.random.choice(bodies))
+        for _ in range(test.random.randint(1, 3)):
+            at, new = test.random.randint(0, len(body)), test.random.choice((*extremes, test.random.randbytes(1)))
+            body[at : at + (len(new) or len(body))] = new
+        connection = wire.Connection(address)
+        connection.socket.settimeout(0.005)  # Fetches and joins may wait for long.
+        with connection.socket, connection.input, contextlib.suppress(OSError):
+            connection.send_raw(key, version, bytes(body))
+            connection.socket.recv(1)
+    logs = "".join(node.log.read_text(errors="replace") for node in test.cluster.nodes.values())
+    require("panic" not in logs, "a node has panicked")
+    wire.create(test, f"{test.prefix}-afterwards")
+    test.notes.append(f"{count} requests")

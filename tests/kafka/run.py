@@ -27,6 +27,7 @@ from delivery import ADAPTERS
 # Each check with the downloads that it needs.
 CHECKS = {
     "protocol": (protocol.check_protocol,),
+    "mutations": (protocol.check_mutations,),
     "pipeline": (delivery.check_pipeline,),
     "records": (records.check_records,),
     "tls": (records.check_tls, fetch.kcat),

@@ -5,6 +5,7 @@ A schema is a list of `name:type`, optionally followed by `@FIRST` or `@FIRST-LA
 array, and `[ schema ]` for an array of structures.
 """
 
+import collections
 import gzip
 import re
 import socket
@@ -250,6 +251,10 @@ def unbatch(data):
     return records
 
 
+# The latest small requests of each API and version, for the check `mutations`.
+samples = collections.defaultdict(lambda: collections.deque(maxlen=20))
+
+
 class Connection:
     def __init__(self, address, tls=None):
         host, port = address.rsplit(":", 1)
@@ -261,6 +266,8 @@ class Connection:
 
     def send_raw(self, key, version, body):
         self.correlation += 1
+        if len(body) < 2000:
+            samples[key, version].append(body)
         self.socket.sendall(
             encode("y", struct.pack(">hhi", key, version, self.correlation) + encode("s", "test") + body)
         )
