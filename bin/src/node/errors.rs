@@ -140,6 +140,9 @@ pub enum Fatal {
 impl std::fmt::Display for Fatal {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
+            Fatal::Log(DiskError::Log(error @ graven_wal::AppendError::Closed { cause, .. })) => {
+                write!(f, "{error}: {cause}")
+            }
             Fatal::Log(cause) => write!(f, "{cause}"),
             Fatal::Alarm(alarm) => write!(f, "{alarm}"),
             Fatal::Machine(cause) => write!(f, "the state machine failed: {cause}"),

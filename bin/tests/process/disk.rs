@@ -68,7 +68,7 @@ fn fails_on(segments: Range<u64>, call: &str, when: &str, line_bytes: usize, wor
     let complaints = bare.complaints(1);
     assert_eq!(complaints.len(), 1, "{}", bare.words(1));
     // Checkpoints make the same calls as segments. The order depends on the machine.
-    for expected in [words, &["segment", "checkpoint"]] {
+    for expected in [words, &["segment", "checkpoint"], &["Input/output error"]] {
         assert!(expected.iter().any(|word| complaints[0].contains(word)), "{complaints:?}");
     }
 
@@ -90,17 +90,18 @@ const LONG: usize = 50_000;
 
 #[test]
 fn a_failed_sync_ends_the_node_with_one_line_and_loses_nothing_acknowledged() {
-    fails("fdatasync", "100+", SHORT, &["sync"]);
+    // The creation of a segment includes a sync.
+    fails("fdatasync", "100+", SHORT, &["sync", "create"]);
 }
 
 #[test]
 fn a_failed_write_ends_the_node_with_one_line_and_loses_nothing_acknowledged() {
-    fails("pwritev", "450+", SHORT, &["write", "zero-fill"]);
+    fails("pwritev", "450+", SHORT, &["write", "zero-fill", "create"]);
 }
 
 #[test]
 fn a_failed_write_while_segments_are_made_ready_ends_the_node_with_one_line() {
-    fails("pwritev", "60+", LONG, &["zero-fill", "write"]);
+    fails("pwritev", "60+", LONG, &["zero-fill", "write", "create"]);
 }
 
 #[test]
