@@ -3,10 +3,11 @@
 use std::path::Path;
 
 use graven::replica::View;
+use graven::replica::archive::RecordReader;
 use graven::replica::read_cursor::{ReadCursor, Step};
 use graven_frame::{Body, Chain, Frame, GroupBuilder, GroupHeaderSpec, HeaderSpec, Kind};
 use graven_raft::{Role, Term};
-use graven_wal::{Identity, LogReader, Options, RealDisk, Wal};
+use graven_wal::{Identity, Options, RealDisk, Wal};
 
 /// Bytes per read, as in the node.
 const READ_BYTES: usize = 64 << 10;
@@ -15,7 +16,7 @@ const READ_BYTES: usize = 64 << 10;
 #[derive(Debug)]
 pub struct Reading {
     _wal: Wal<RealDisk>,
-    reader: LogReader,
+    reader: RecordReader,
     view: View,
     feed: ReadCursor,
 }
@@ -69,7 +70,7 @@ impl Reading {
             recovering: false,
             unsynced_since: None,
         };
-        Reading { reader: wal.reader(), _wal: wal, view, feed: ReadCursor::new(0) }
+        Reading { reader: RecordReader::without_archive(wal.reader()), _wal: wal, view, feed: ReadCursor::new(0) }
     }
 
     /// Reads and verifies the next frames. Returns the number of their records; 0 at the end, after

@@ -17,6 +17,8 @@ pub(crate) struct LogCopy<'a> {
     /// Index, term and timestamp of the last entry.
     pub(crate) last: (u64, u64, u64),
     pub(crate) first_offset: u64,
+    /// The archive's front, before which the copy lacks the records that streams have trimmed.
+    pub(crate) archived: u64,
     pub(crate) streams: &'a Streams,
     pub(crate) audit: &'a Audit,
 }
@@ -99,7 +101,9 @@ impl LogCopy<'_> {
         let is_trimmed = receipt.log_offset < self.first_offset;
         let found = match entry {
             Some(Some(found)) => found,
-            None if is_trimmed => return self.removed(receipt),
+            None if is_trimmed || (receipt.stream.is_some() && receipt.log_offset < self.archived) => {
+                return self.removed(receipt);
+            }
             _ => return Finding::Contradicted(format!("its entry {index} does not have such records")),
         };
         if let Some(difference) = found.difference(receipt) {

@@ -247,6 +247,7 @@ fn subscriptions(all: &mut Captures) {
         ("begin", ItemHead::Begin { from: 300 }),
         ("frame", ItemHead::Frame { len: 4096 }),
         ("trimmed", ItemHead::Trimmed { from: 1, to: 2 }),
+        ("gap", ItemHead::Gap { from: 1, to: 2 }),
         ("progress", ItemHead::Progress { next_offset: 7 }),
         ("caught-up", ItemHead::CaughtUp { next_offset: 8 }),
         ("done", ItemHead::Done),

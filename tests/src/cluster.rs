@@ -59,6 +59,8 @@ pub struct Cluster {
     pub(crate) leader_requests: u64,
     /// The node whose log was damaged.
     pub(crate) damaged: Option<Damaged>,
+    /// Whether all records are being read at the end of a run, so that none may be missing.
+    pub(crate) is_reading_back: bool,
     /// The append that is the input of this step: sender and head.
     appending: Option<(u64, AppendHead)>,
     /// Whether each step of the core is compared with the previous one. Only in some runs, because
@@ -86,6 +88,7 @@ pub(crate) enum Event {
     Fetched { node: u64, life: u64, fetch: Fetch },
     SnapshotFetched { node: u64, life: u64, id: u64 },
     Scrub { node: u64, life: u64 },
+    Archive { node: u64, life: u64 },
     Start { node: u64 },
     Request { node: u64, request: u64 },
     Answer { request: u64, answer: Result<Answer, Rejection> },
@@ -113,6 +116,7 @@ impl Event {
             | Event::Fetched { node, .. }
             | Event::SnapshotFetched { node, .. }
             | Event::Scrub { node, .. }
+            | Event::Archive { node, .. }
             | Event::Request { node, .. } => Some(*node),
             Event::Start { .. }
             | Event::Answer { .. }
@@ -205,6 +209,7 @@ impl Cluster {
             leader_requests: 0,
             appending: None,
             damaged: None,
+            is_reading_back: false,
             steps_checked: rng.chance(150),
             stats: Stats::default(),
             trace,
@@ -332,6 +337,7 @@ impl Cluster {
             Event::Fetched { node, life, fetch } => self.on_fetched(node, life, fetch),
             Event::SnapshotFetched { node, life, id } => self.on_snapshot_fetched(node, life, id),
             Event::Scrub { node, life } => self.on_scrub(node, life),
+            Event::Archive { node, life } => self.on_archive(node, life),
             Event::Start { node } => self.on_start(node),
             Event::Request { node, request } => self.on_request(node, request),
             Event::Answer { request, answer } => {
@@ -535,6 +541,7 @@ impl Cluster {
                 self.states_reach(before)?;
             }
         }
+        (known..self.checkers.log().len()).try_for_each(|at| self.check_completion(at))?;
         self.check_names(node)?;
         self.maybe_repaired(node)?;
         self.check_cursors(node)?;
@@ -678,9 +685,12 @@ impl Cluster {
         }
         self.checkers.started(node, &recovered.base, &frames, recovered.known_commit)?;
         self.begins_elsewhere(node, recovered.base.next_offset)?;
+        let life = self.node(node).life;
         if self.profile.scrubs {
-            let life = self.node(node).life;
             self.after(1_000, 20_000, Event::Scrub { node, life });
+        }
+        if self.profile.archive {
+            self.after(0, 8_000, Event::Archive { node, life });
         }
         self.carry_out(node)
     }

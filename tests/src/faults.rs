@@ -122,6 +122,14 @@ impl Cluster {
             Fault::Snapshot if self.rng.chance(80) => self.lose_snapshot(node)?,
             Fault::Snapshot => self.put_or_drop_snapshot(node),
             Fault::Cursor => self.move_somewhere(node),
+            Fault::Key if self.profile.archive => match self.rng.below(100) {
+                0..3 => self.rot_archive(node),
+                3..8 => {
+                    let from = self.rng.below(self.checkers.committed_records() + 1);
+                    self.read_log(node, from, 40)?;
+                }
+                _ => self.use_some_stream(node)?,
+            },
             Fault::Key if self.rng.chance(300) => self.use_some_queue(node)?,
             Fault::Key if self.rng.chance(500) => self.use_some_stream(node)?,
             Fault::Key => self.change_some_key(node),

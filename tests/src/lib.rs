@@ -6,6 +6,7 @@
 //! event.
 #![doc = include_str!("../README.md")]
 
+mod archive;
 #[cfg(feature = "node")]
 pub mod chaos;
 pub mod check;

@@ -10,6 +10,7 @@ use graven_frame::{Frame, FrameError};
 use graven_raft::NodeId;
 use graven_replica::Retention;
 use graven_replica::StatesKept;
+use graven_replica::archive::RecordReader;
 use graven_replica::disk::jobs::{self, DiskReport};
 use graven_replica::disk::restore::RestoreError;
 use graven_replica::{DiskJob, Replica, ReplicaConfig, StateError};
@@ -17,6 +18,7 @@ use graven_snapshot::CheckpointError;
 use graven_wal::sim::SimDisk;
 use graven_wal::{FreeSpace, Identity, LogReader, OpenError, Options, Recovered, SyncMethod, Wal};
 
+use crate::archive::ArchiveThread;
 use crate::check::retention;
 use crate::check::stalls::End;
 use crate::clock::Clock;
@@ -78,6 +80,9 @@ pub struct Process {
     pub wal: Wal<SimDisk>,
     /// Reader of that log.
     pub reader: LogReader,
+    /// Reader of that log and of the archive.
+    pub records: RecordReader,
+    pub(crate) archive: ArchiveThread,
     /// The clock of the process.
     pub clock: Clock,
     /// Maximum number of bytes in flight to a follower.
@@ -212,7 +217,7 @@ impl Node {
             raft.window_messages = *rng.pick(&WINDOW_MESSAGES);
         }
         let window_bytes = raft.window_bytes;
-        let state_machine = (rng.chance(250) && !profile.retention) || profile.states > 0;
+        let state_machine = (rng.chance(250) && !profile.retention && !profile.archive) || profile.states > 0;
         let config = ReplicaConfig {
             raft,
             ring_bytes: RING_BYTES,
@@ -226,7 +231,10 @@ impl Node {
         let behind = frames.iter().filter(|frame| frame.header().index >= restored.next_index());
         let replica = Replica::new(config, &restored, behind.cloned().map(Ok::<_, FoundError>), clock.now(now_us))
             .map_err(|error| StartError::Read(error.0))?;
+        let records = replica.record_reader(reader.clone(), self.disk.clone());
         self.process = Some(Process {
+            archive: ArchiveThread::new(self.disk.clone(), records.clone()),
+            records,
             replica,
             wal,
             reader,

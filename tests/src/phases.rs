@@ -64,6 +64,7 @@ impl Cluster {
     pub fn run_until_done(&mut self) -> Checked {
         self.settle()?;
         self.trace.line(self.now_us, format_args!("done"));
+        self.read_all_records()?;
         self.read_back()
     }
 
@@ -194,6 +195,7 @@ impl Cluster {
             leaderless: self.leader().is_none(),
             changing,
             snapshots: self.lacking_snapshots(),
+            archives: self.lacking_archive(),
             damaged: self.damaged.as_ref().filter(|_| self.profile.scrubs).map(Damaged::node),
         }
     }

@@ -79,6 +79,9 @@ pub struct Profile {
     pub states: u64,
     /// Whether nodes trim by size and age. If so, the clock of node 1 is wrong by years.
     pub retention: bool,
+    /// Whether nodes archive their logs. Most requests are then appends of large records to
+    /// streams, and archive files rot.
+    pub archive: bool,
     /// Share of leaders that crash or are cut off within 30 ms of their election, before their
     /// entries are on a majority.
     pub depose: u64,
@@ -124,6 +127,7 @@ impl Profile {
         key_us: 0,
         states: 0,
         retention: false,
+        archive: false,
         depose: 0,
         drift: 10,
         client_loss: 0,
@@ -329,6 +333,22 @@ impl Profile {
         ],
         ..Profile::TRIMS
     };
+    /// Streams leave dead records among live ones, which the nodes archive, while power fails,
+    /// disks fill up, archive files rot and members are replaced.
+    pub const ARCHIVE: Profile = Profile {
+        name: "archive",
+        archive: true,
+        key_us: 3_000,
+        trim_us: 2_500_000,
+        member_us: 400_000,
+        crash_us: 700_000,
+        down_us: 500_000,
+        partition_us: 1_500_000,
+        disk_fault_us: 1_500_000,
+        pace: 12,
+        promises: &[Counter::RELEASES, Counter::INSTALLS, Counter::ARCHIVED, Counter::ARCHIVE_REPAIRS],
+        ..Profile::TRIMS
+    };
     /// All nodes trim by size and by age, and the clock of one is wrong by years.
     pub const RETENTION: Profile = Profile {
         name: "retention",
@@ -388,6 +408,7 @@ impl Profile {
         key_us: 0,
         states: 0,
         retention: false,
+        archive: false,
         depose: 150,
         drift: 50,
         client_loss: 20,
@@ -414,7 +435,7 @@ impl Profile {
     };
     /// The profiles that are selected by seed. [`Profile::RETENTION`], [`Profile::ROT`] and
     /// [`Profile::SCRUB`] run only when named.
-    pub const ALL: [Profile; 16] = [
+    pub const ALL: [Profile; 17] = [
         Profile::CHAOS,
         Profile::MEMBERS,
         Profile::CRASHES,
@@ -431,6 +452,7 @@ impl Profile {
         Profile::SNAPSHOTS,
         Profile::STATES,
         Profile::CURSORS,
+        Profile::ARCHIVE,
     ];
 
     /// The profile of this name.
@@ -452,13 +474,14 @@ impl Profile {
         sum.unmoved(ALWAYS).or_else(|| sum.unmoved(self.promises))
     }
 
-    /// The default profile of a seed. Profiles take turns; `chaos` has two turns, `trims` and
-    /// `cursors` share one.
+    /// The default profile of a seed. Profiles take turns. `trims` and `cursors` share one, and
+    /// `archive` shares the second one of `chaos`.
     #[must_use]
     pub fn of_seed(seed: u64) -> Profile {
-        let turns = Profile::ALL.len() as u64;
+        let turns = Profile::ALL.len() as u64 - 1;
         let (round, turn) = (seed / turns, (seed % turns) as usize);
         match Profile::ALL[turn] {
+            profile if profile.name == Profile::CURSORS.name && round % 2 == 1 => Profile::ARCHIVE,
             profile if profile.name == Profile::CURSORS.name => Profile::CHAOS,
             profile if profile.name == Profile::TRIMS.name && round % 2 == 1 => Profile::CURSORS,
             profile => profile,

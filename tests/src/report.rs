@@ -118,6 +118,12 @@ pub struct Stats {
     /// Segments repaired by running nodes.
     #[serde(skip)]
     pub scrub_mended: u64,
+    /// Archive files that came into force.
+    #[serde(skip)]
+    pub archived: u64,
+    /// Damaged archive files that were noticed.
+    #[serde(skip)]
+    pub archive_repairs: u64,
 }
 
 /// A counter that a profile must increase.
@@ -149,7 +155,8 @@ counters! {
     STALLS stalls, FULL_DISKS full_disks, FLIPS flips, TRANSFERS transfers, DEPOSED deposed, READS reads, JUDGED judged,
     RETRIES retries, CHECKPOINTS checkpoints, RELEASES releases, INSTALLS installs, STARTED_OVER started_over,
     SNAPSHOTS snapshots, SPREAD spread, STATES states, CURSORS cursors, KEYS keys, HOLDS holds, STREAM_APPENDS stream_appends, TRIMS_BY_AGE trims_by_age,
-    ROTS rots, MENDED mended, CUT_ENDS cut_ends, SCRUBBED scrubbed, SCRUB_MENDED scrub_mended,
+    ROTS rots, MENDED mended, CUT_ENDS cut_ends, SCRUBBED scrubbed, SCRUB_MENDED scrub_mended, ARCHIVED archived,
+    ARCHIVE_REPAIRS archive_repairs,
 }
 
 impl std::fmt::Debug for Counter {

@@ -2,6 +2,7 @@
 //! expected offset or as a producer that repeats itself, and read from any node. Leaders plan the
 //! trims that retention requires, as the daemon does.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use graven_frame::{Group, GroupBuilder, GroupHeaderSpec};
@@ -9,8 +10,9 @@ use graven_net::protocol::kafka::Settings;
 use graven_net::protocol::stream_retention::{Keep, StreamChanges, StreamRetention};
 use graven_net::protocol::streams::{Producer, STREAM_BIT, StreamHead, StreamSource, StreamStart};
 use graven_replica::append::idempotency_keys::KEY_BIT;
+use graven_replica::archive::RecordReadError;
 use graven_replica::commands::topics::TopicCommand;
-use graven_replica::stream_cursor::{StreamCursor, StreamReadError};
+use graven_replica::stream_cursor::StreamCursor;
 use graven_replica::stream_trim::{DueStreams, PlannedTrims};
 use graven_replica::tables::streams::{NewStream, Stream, StreamCommand, StreamRefusal};
 use graven_replica::{Answer, Rejection, RequestId};
@@ -79,7 +81,8 @@ impl Cluster {
     fn some_retention(&mut self) -> StreamRetention {
         let age = Keep::For(Duration::from_millis(1 + self.rng.below(2000)));
         let keep = *self.rng.pick(&[Keep::AsLog, Keep::Forever, age, age]);
-        StreamRetention { keep, keep_bytes: self.rng.chance(600).then(|| 1 + self.rng.below(40)) }
+        let most = if self.profile.archive { 20_000 } else { 40 };
+        StreamRetention { keep, keep_bytes: self.rng.chance(600).then(|| 1 + self.rng.below(most)) }
     }
 
     /// Plans the trims of the streams that `node` has found due, checks the plan, and submits it.
@@ -87,9 +90,12 @@ impl Cluster {
         let Some(process) = self.node(node).process.as_ref().filter(|it| !it.replica.view().diverged) else {
             return Ok(());
         };
-        let (trims, _) = due.plan(&process.reader);
+        let (trims, _) = due.plan(&process.records);
         // A later trim of the log may have removed more than the plan knows.
-        if process.replica.view().first_offset == due.log_first {
+        // So may the archive, after a later trim or drop of a stream.
+        let now = |stream: &Arc<Stream>| process.replica.streams().get(stream.info.id).map(Arc::as_ptr);
+        let is_current = !self.profile.archive || due.streams.iter().all(|it| now(it) == Some(Arc::as_ptr(it)));
+        if process.replica.view().first_offset == due.log_first && is_current {
             self.checkers.streams.planned(due, &trims)?;
         }
         if !trims.is_empty() {
@@ -118,8 +124,9 @@ impl Cluster {
         let mut builder = GroupBuilder::new();
         for at in 0..records {
             let meta = if at == 0 { head.encode() } else { Vec::new() };
-            // A few bytes are within every bound.
-            let _ = builder.push(&meta, format!("{}.{at}", self.next_request).as_bytes());
+            let padding = if self.profile.archive { self.rng.below(1500) as usize } else { 0 };
+            // So few bytes are within every bound.
+            let _ = builder.push(&meta, format!("{}.{at}{:padding$}", self.next_request, "").as_bytes());
         }
         // The checkers identify an append by its idempotency key.
         let session = Some(KEY_BIT | 1 << 61 | self.next_request);
@@ -152,7 +159,7 @@ impl Cluster {
         let stream = process.replica.streams().named(name).filter(|stream| stream.info.next_offset > 0)?;
         let (first_offset, offset) = (process.replica.view().first_offset, further % stream.info.next_offset);
         let start = StreamStart::Offset(offset);
-        let (cursor, begins) = StreamCursor::open(&process.reader, stream, first_offset, start).ok()?;
+        let (cursor, begins) = StreamCursor::open(&process.records, stream, first_offset, start).ok()?;
         let place = cursor.next_place().filter(|_| begins == offset)?;
         Some(StreamSource { id: stream.info.id, offset, bytes: 1 + (further % 2) as u32, place })
     }
@@ -160,25 +167,34 @@ impl Cluster {
     /// Reads a stream on `node` from a random position to its end.
     fn read_some_stream(&mut self, node: u64) -> Checked {
         let (name, further) = (*self.rng.pick(&NAMES), self.rng.below(1 << 20));
-        let Some(process) = self.node(node).process.as_ref() else { return Ok(()) };
+        let stream = self.replica(node).and_then(|replica| replica.streams().named(name));
+        // The archive lacks the records of a dropped stream that its forks do not have.
+        let stream = stream.filter(|stream| !(self.profile.archive && stream.info.is_dropped));
+        stream.map_or(Ok(()), |stream| self.read_stream(node, stream, further % (stream.info.next_offset + 1)))
+    }
+
+    /// Reads a stream on `node` from the offset `from` to its end.
+    pub(crate) fn read_stream(&self, node: u64, stream: &Stream, from: u64) -> Checked {
+        let Some(process) = self.node(node).process.as_ref().filter(|it| !it.replica.view().diverged) else {
+            return Ok(());
+        };
         let view = process.replica.view();
-        let Some(stream) = process.replica.streams().named(name).filter(|_| !view.diverged) else { return Ok(()) };
         let (id, end) = (stream.info.id, stream.info.next_offset);
         let checker = &self.checkers.streams;
         checker.shows(node, view.readable_index, (id, end, stream.info.is_closed))?;
         checker.begins(node, view.readable_index, id, stream.first_offset())?;
-        let unread = |error: StreamReadError| match error {
-            _ if self.damaged.as_ref().is_some_and(|it| it.is(node)) => Ok(()),
+        let unread = |error: RecordReadError| match error {
+            _ if self.damaged.as_ref().is_some_and(|it| it.is(node)) || self.may_lack_records(node, &error) => Ok(()),
             error => violated("P4", format!("node {node} cannot read stream {id}: {error:?}")),
         };
-        let start = StreamStart::Offset(further % (end + 1));
-        let mut cursor = match StreamCursor::open(&process.reader, stream, view.first_offset, start) {
+        let start = StreamStart::Offset(from);
+        let mut cursor = match StreamCursor::open(&process.records, stream, view.first_offset, start) {
             Ok((cursor, _)) => cursor,
             Err(error) => return unread(error),
         };
         let mut next = cursor.next_offset();
         while next < end {
-            let step = match cursor.read(&process.reader, stream, view.first_offset, 2048) {
+            let step = match cursor.read(&process.records, stream, view.first_offset, 2048) {
                 Ok(step) => step,
                 Err(error) => return unread(error),
             };

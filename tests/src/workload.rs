@@ -2,6 +2,7 @@
 
 use graven_frame::{Group, GroupBuilder, GroupHeaderSpec};
 use graven_raft::NodeId;
+use graven_replica::archive::RecordReadError;
 use graven_replica::commands::keys::KeyRequest;
 use graven_replica::membership::change::MemberChange;
 use graven_replica::read_cursor::{ReadCursor, Step};
@@ -359,14 +360,14 @@ impl Cluster {
             match feed.step(&view) {
                 Step::Read => {
                     // Read from memory first, then from files, like a node.
-                    let read = match feed.read_in_memory(&process.reader, &view, READ_BYTES) {
-                        none if none.is_empty() => feed.read(&process.reader, &view, READ_BYTES),
+                    let read = match feed.read_in_memory(&process.records, &view, READ_BYTES) {
+                        none if none.is_empty() => feed.read(&process.records, &view, READ_BYTES),
                         frames => Ok(frames),
                     };
                     let mut frames = match read {
                         Ok(frames) => frames,
                         // The subscriber gets an error, and connects to another node.
-                        Err(ReadError::Damaged(damage))
+                        Err(RecordReadError::Log(ReadError::Damaged(damage)))
                             if self.damaged.as_ref().is_some_and(|it| it.is(subscriber.node)) =>
                         {
                             let node = subscriber.node;
@@ -375,13 +376,19 @@ impl Cluster {
                             return Ok(());
                         }
                         // The view is from before a trim.
-                        Err(ReadError::Trimmed { .. }) if feed.next_offset() < news.first_offset => {
+                        Err(RecordReadError::Log(ReadError::Trimmed { .. }))
+                            if feed.next_offset() < news.first_offset =>
+                        {
                             view = news;
                             continue;
                         }
                         Err(error) => {
-                            let detail =
-                                format!("node {} cannot read for its reader at {next}: {error}", subscriber.node);
+                            let node = subscriber.node;
+                            subscriber.feed = None;
+                            if self.may_lack_records(node, &error) {
+                                return Ok(());
+                            }
+                            let detail = format!("node {node} cannot read for its reader at {next}: {error:?}");
                             return Err(Violation { property: "P4", detail });
                         }
                     };

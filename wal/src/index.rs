@@ -57,6 +57,18 @@ impl SegmentIndex {
         self.points.first().map(|point| (point.index, self.last))
     }
 
+    /// Looks up the segment's last index point whose key is at most `at_most`.
+    pub(crate) fn look_up(&self, key: impl Fn(&Point) -> u64, at_most: u64) -> Option<Lookup> {
+        let (view, last) = (Arc::clone(&self.view), self.last);
+        let points = match &self.points {
+            Points::Resident(points) => points,
+            Points::InFile(points) => return Some(Lookup { view, last, point: FoundPoint::InFile(*points) }),
+        };
+        let after = points.partition_point(|point| key(point) <= at_most);
+        let found = FoundPoint::Known(points[after.checked_sub(1)?], points.get(after).copied());
+        Some(Lookup { view, last, point: found })
+    }
+
     /// Drops the segment's sparse index from memory, once the footer holds a copy at file position
     /// `at`.
     pub(crate) fn leave_points_in_file(&mut self, at: u64) {
@@ -390,15 +402,7 @@ impl LogIndex {
     /// Looks up the last index point whose key (index, offset or timestamp) is at most `at_most`.
     /// The key must never decrease along the log.
     pub(crate) fn look_up(&self, key: impl Fn(&Point) -> u64, at_most: u64) -> Option<Lookup> {
-        let segment = &self.segments[self.last_segment(|point| key(point) <= at_most)?];
-        let (view, last) = (Arc::clone(&segment.view), segment.last);
-        let points = match &segment.points {
-            Points::Resident(points) => points,
-            Points::InFile(points) => return Some(Lookup { view, last, point: FoundPoint::InFile(*points) }),
-        };
-        let after = points.partition_point(|point| key(point) <= at_most);
-        let found = FoundPoint::Known(points[after.checked_sub(1)?], points.get(after).copied());
-        Some(Lookup { view, last, point: found })
+        self.segments[self.last_segment(|point| key(point) <= at_most)?].look_up(key, at_most)
     }
 
     /// Binary search for the last segment whose first index point passes `test`. `test` must hold

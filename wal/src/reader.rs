@@ -296,6 +296,28 @@ impl LogReader {
         self.find(located, |header| header.timestamp_ms >= timestamp_ms)
     }
 
+    /// The entry that is stored at or next to this one of the log's [`ReaderStats::bytes`], for
+    /// sampling the log evenly. `None` beyond the end, or in a segment without entries.
+    ///
+    /// # Errors
+    /// As [`LogReader::frame`].
+    pub fn frame_at_byte(&self, mut byte: u64) -> Result<Option<Frame>, ReadError> {
+        let mut lookup = None;
+        for segment in &self.shared.read().segments {
+            let Some(left) = byte.checked_sub(segment.view.written()) else {
+                byte = segment.points.first().map_or(byte, |first| byte.max(first.position));
+                lookup = segment.look_up(|point| point.position, byte);
+                break;
+            };
+            byte = left;
+        }
+        let Some(lookup) = lookup else { return Ok(None) };
+        let located = self.resolve(lookup, |point| point.position, byte)?;
+        let is_there = |met: &Met| met.frame_at + met.header.frame_len() as u64 > byte;
+        let met = walk(&located, |met| is_there(met) || met.header.index + 1 >= located.until)?;
+        frame_of(&located.source, &met).map(Some)
+    }
+
     /// Lists candidate trim points up to the entry `upto`, ascending: the start of each segment,
     /// the index points that are in memory (one per 128 KiB), and `upto` itself. `upto` must be in
     /// the log. Reads from the disk only around `upto`.

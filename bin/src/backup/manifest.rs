@@ -8,6 +8,7 @@ use xxhash_rust::xxh3::xxh3_128;
 use graven_snapshot::body;
 
 use super::{BackupError, Damage, FORMAT_VERSION};
+use crate::replica::tables::archive::FileList;
 use crate::replica::tables::snapshot_catalogue::SnapshotMeta;
 
 /// The manifest's file name. A backup directory without this file is unfinished.
@@ -58,6 +59,11 @@ pub struct Manifest {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub checkpoint: Option<PlainFile>,
     pub frames: Vec<FramesFile>,
+    /// The files with the live records before the backup's entries. `None` if all those records are
+    /// trimmed, and before format version 4.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub archive: Option<FileList>,
 }
 
 /// The manifest's entry for a file that has only a name, size and digest: the checkpoint.
@@ -142,6 +148,15 @@ impl Manifest {
         self.next_offset - self.first_offset
     }
 
+    /// The names of all files but the manifest.
+    #[must_use]
+    pub fn files(&self) -> Vec<String> {
+        let frames = self.frames.iter().map(|file| &file.name);
+        let bodies = self.snapshots.iter().chain(&self.state).map(|file| &file.name);
+        let named = frames.chain(bodies).chain(self.checkpoint.iter().map(|file| &file.name)).cloned();
+        named.chain(self.archive.iter().flat_map(|list| &list.files).map(|file| file.id.name())).collect()
+    }
+
     /// Encodes the manifest as TOML with a final digest line. Fails if a number is too large for
     /// TOML.
     pub(crate) fn encode(&self) -> Result<Vec<u8>, String> {
@@ -195,14 +210,18 @@ impl Manifest {
             next = file.last_index.saturating_add(1);
         }
         let checkpoint = self.checkpoint.as_ref();
+        let is_checkpoint =
+            |name: &str| name == super::CHECKPOINT || name == super::later_checkpoint_name(self.first_index - 1);
         if self.first_index == 0 || next != self.last_index.saturating_add(1) || self.frames.is_empty() {
             Err("its files do not contain its entries")
         } else if self.first_offset > self.next_offset {
             Err("its offsets contradict each other")
         } else if checkpoint.is_some() != (self.first_index > 1)
-            || checkpoint.is_some_and(|it| it.name != super::CHECKPOINT)
+            || checkpoint.is_some_and(|it| !is_checkpoint(&it.name))
         {
             Err("its checkpoint is not that of its first entry")
+        } else if !self.archive.as_ref().is_none_or(|list| self.version >= 4 && list.is_valid()) {
+            Err("its list of archive files is not valid")
         } else if !(if self.version == 1 { self.snapshots.is_empty() } else { self.skipped_snapshots.is_empty() }) {
             Err("its version has no such snapshots")
         } else if self.snapshots.iter().any(|file| file.id() == 0) {

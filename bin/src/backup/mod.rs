@@ -1,5 +1,5 @@
-//! Backups: a directory with a cluster's checkpoint, log entries and snapshots, and a manifest with
-//! the digests of all files.
+//! Backups: a directory with a cluster's checkpoint, log entries, archive and snapshots, and a
+//! manifest with the digests of all files.
 //!
 //! [`Writer`] writes a backup, and removes it if it is not finished. [`Backup`] opens one, verifies
 //! every byte, and returns the log entries, from which [`crate::init::restore`] makes a new
@@ -7,6 +7,7 @@
 #![doc = "\n\n"]
 #![doc = include_str!("FORMAT.md")]
 
+mod earlier;
 mod manifest;
 mod prefix;
 mod read;
@@ -23,12 +24,18 @@ pub use prefix::{Prefix, Until};
 pub use read::{Backup, Frames};
 pub use write::{BodyFile, Writer, lock};
 
-/// The backup format version that this code writes, and the newest that it reads.
-pub const FORMAT_VERSION: u32 = 3;
+/// The newest backup format version. A backup that needs nothing of it is written in the one
+/// before.
+pub const FORMAT_VERSION: u32 = 4;
 const CHECKPOINT: &str = "checkpoint";
 /// Size at which a backup starts a new file of log entries; the last entry may exceed it. Keeps the
 /// number of files low, and each file quick to copy again.
 pub const FILE_BYTES: u64 = 64 << 20;
+
+/// The name of the checkpoint after entry `index`, in a backup that an update has begun anew.
+fn later_checkpoint_name(index: u64) -> String {
+    format!("{CHECKPOINT}-{index:016x}")
+}
 
 fn frames_name(first: u64) -> String {
     format!("frames-{first:016x}")
@@ -38,7 +45,7 @@ fn frames_name(first: u64) -> String {
 /// `base`, the index just before the log's first entry.
 ///
 /// Returns `None` if there is none, if it is not before `last`, or if it covers records at or after
-/// `first_offset`, which the backup must contain.
+/// `first_offset`, which the backup must contain as entries.
 ///
 /// # Errors
 /// [`CheckpointError`]: the checkpoint is damaged or cannot be read.

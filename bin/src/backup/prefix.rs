@@ -3,10 +3,12 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-use graven_frame::{Body, Chain, Frame, Group, GroupBuilder, GroupHeader, GroupHeaderSpec, HeaderSpec};
+use graven_frame::{Body, Chain, Frame, Group, GroupBuilder, GroupHeader, GroupHeaderSpec, Header, HeaderSpec};
 use graven_net::protocol::streams::StreamHead;
+use graven_net::tls::UnixTime;
 
 use super::{Backup, BackupError, SnapshotFile};
+use crate::replica::archive::live::removes_records;
 use crate::replica::disk::replay::{ReplayedState, Undone};
 use crate::replica::tables::streams::stream_of;
 
@@ -25,6 +27,8 @@ pub enum Until {
 pub struct Prefix {
     pub(crate) state: ReplayedState,
     pub(crate) entries: Entries,
+    /// The offset before which the backup lacks records that were not trimmed yet at that point.
+    pub(crate) lacks_before: Option<u64>,
 }
 
 #[derive(Debug)]
@@ -40,7 +44,7 @@ impl Prefix {
     /// Selects the whole backup for restoring. `state` is the result of [`Backup::verify`].
     #[must_use]
     pub fn whole(backup: &Backup, state: ReplayedState) -> Prefix {
-        Prefix { state, entries: Entries { last: backup.manifest().last_index, rest: None } }
+        Prefix { state, entries: Entries { last: backup.manifest().last_index, rest: None }, lacks_before: None }
     }
 
     /// Selects the entries before `until` for restoring. The backup must have been verified.
@@ -90,6 +94,12 @@ impl Prefix {
             break;
         }
         let last = state.at().index;
+        if let Some(needed) = last_needed(backup, last)? {
+            let (offset, time) = (needed.next_offset(), UnixTime((needed.timestamp_ms / 1000 + 1) as i64));
+            return Err(refused(format!(
+                "its log was archived after that; the earliest moment is offset {offset}, or @{time}"
+            )));
+        }
         if let Some(frame) = &rest {
             state.push(frame).map_err(source)?;
         }
@@ -103,13 +113,14 @@ impl Prefix {
         {
             return Err(refused(format!("state machines can continue from offset {} on only", file.offset)));
         }
-        Ok(Prefix { state, entries: Entries { last, rest } })
+        let lacks_before = Some(base.next_offset).filter(|it| *it > state.first_offset() && manifest.archive.is_none());
+        Ok(Prefix { state, entries: Entries { last, rest }, lacks_before })
     }
 
     /// The offsets of the records that will be readable after the restore.
     #[must_use]
     pub fn offsets(&self) -> Range<u64> {
-        self.state.first_offset()..self.state.at().next_offset
+        self.lacks_before.unwrap_or(self.state.first_offset())..self.state.at().next_offset
     }
 
     /// Carries over token revocations and the fencing token from after the restore point, so that a
@@ -143,6 +154,25 @@ impl Entries {
             move |frame: &Result<Frame, BackupError>| frame.as_ref().map_or(true, |frame| frame.header().index <= last);
         backup.frames().take_while(is_whole).chain(self.rest.clone().map(Ok))
     }
+}
+
+/// The last entry after entry `after` without which the backup's archive would be wrong: the
+/// archive has its records, or may lack those that it has trimmed or dropped.
+fn last_needed(backup: &Backup, after: u64) -> Result<Option<Header>, BackupError> {
+    let (as_of, front) = backup.manifest().archive.as_ref().map_or((0, 0), |list| (list.as_of, list.front));
+    let is_archived = |header: &Header| header.count > 0 && header.base_offset < front;
+    let mut found = None;
+    for frame in backup.frames().take_while(|_| after < as_of) {
+        let frame = frame?;
+        match frame.header().index {
+            index if index > as_of => break,
+            index if index > after && (is_archived(frame.header()) || removes_records(&frame)) => {
+                found = Some(*frame.header())
+            }
+            _ => {}
+        }
+    }
+    Ok(found)
 }
 
 /// Returns a copy of the entry with only its first `count` records. `before` is the running hash of

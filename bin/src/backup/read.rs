@@ -7,11 +7,14 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use graven_frame::{Body, Chain, Frame, FrameError, HEADER_BYTES, decode_header};
 use graven_snapshot::{Checkpoint, body, file_bytes_max};
+use graven_wal::RealDisk;
 use xxhash_rust::xxh3::{Xxh3, xxh3_128};
 
 use super::manifest::{BYTES_MAX, UNFINISHED};
 use super::{BackupError, CHECKPOINT, Damage, FramesFile, MANIFEST, Manifest, SnapshotFile};
+use crate::replica::archive::file::assemble;
 use crate::replica::disk::replay::ReplayedState;
+use crate::replica::tables::archive::{ArchiveFile, FileId};
 
 /// An open backup with a valid manifest.
 #[derive(Debug, Clone)]
@@ -55,13 +58,13 @@ impl Backup {
     /// [`BackupError::Damaged`], [`BackupError::Io`].
     pub fn checkpoint(&self) -> Result<Option<Checkpoint>, BackupError> {
         let Some(file) = &self.manifest.checkpoint else { return Ok(None) };
-        let path = self.dir.join(CHECKPOINT);
-        let damaged = |what: String| self.damaged(CHECKPOINT, 0, file.bytes, what);
+        let path = self.dir.join(&file.name);
+        let damaged = |what: String| self.damaged(&file.name, 0, file.bytes, what);
         let bytes = match read_up_to(&path, file_bytes_max() as u64) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Err(damaged("it is missing".to_owned())),
             read => read.map_err(BackupError::io("read", &path))?,
         };
-        self.check_len(CHECKPOINT, bytes.len() as u64, file.bytes)?;
+        self.check_len(&file.name, bytes.len() as u64, file.bytes)?;
         if xxh3_128(&bytes) != file.digest {
             return Err(damaged("its digest does not match".to_owned()));
         }
@@ -86,8 +89,8 @@ impl Backup {
     /// [`BackupError::Io`].
     pub fn verify(&self, mut progress: impl FnMut(u64)) -> Result<ReplayedState, BackupError> {
         let checkpoint = self.checkpoint()?;
-        let checkpoint_bytes = self.manifest.checkpoint.as_ref().map_or(0, |it| it.bytes);
-        let senseless = |what: String| self.damaged(CHECKPOINT, 0, checkpoint_bytes, what);
+        let (name, checkpoint_bytes) = self.manifest.checkpoint.as_ref().map_or(("", 0), |it| (&it.name, it.bytes));
+        let senseless = |what: String| self.damaged(name, 0, checkpoint_bytes, what);
         let mut replayed = ReplayedState::new(checkpoint.as_ref()).map_err(|cause| senseless(cause.to_string()))?;
         let begins_at = replayed.at().next_offset;
         let (mut read, mut told) = (checkpoint_bytes, 0);
@@ -121,9 +124,26 @@ impl Backup {
             }
         }
         if let Some(file) = &self.manifest.state {
-            self.body(file, count)?;
+            self.body(file, &mut count)?;
+        }
+        let archive = self.manifest.archive.as_ref();
+        for file in archive.iter().flat_map(|list| &list.files) {
+            count(&self.archive_file(file)?)?;
+        }
+        if begins_at > replayed.first_offset().max(archive.map_or(0, |list| list.front)) {
+            return Err(self.damaged(MANIFEST, 0, 0, format!("it lists no files for the records before {begins_at}")));
         }
         Ok(replayed)
+    }
+
+    /// Reads and verifies a file of the backup's archive.
+    pub(crate) fn archive_file(&self, file: &ArchiveFile) -> Result<Vec<u8>, BackupError> {
+        let name = file.id.name();
+        let len = fs::metadata(self.dir.join(&name)).map(|found| found.len());
+        let len = len.map_err(|_| self.damaged(&name, 0, file.bytes, "it is missing".to_owned()))?;
+        self.check_len(&name, len, file.bytes)?;
+        assemble(&RealDisk::open(&self.dir), file, |_, _| None)
+            .map_err(|chunk| self.damaged(&name, chunk.start, chunk.end, "its checksum does not match".to_owned()))
     }
 
     /// Reads a snapshot file of the backup and passes its bytes to `take` in pieces. Returns their
@@ -367,6 +387,8 @@ pub(super) fn is_part(name: &str) -> bool {
     name == CHECKPOINT
         || name == UNFINISHED
         || ["frames-", "state-"].iter().any(|prefix| name.starts_with(prefix))
+        || name.strip_prefix("checkpoint-").is_some_and(|it| it.len() == 16 && u64::from_str_radix(it, 16).is_ok())
+        || FileId::of_name(name).is_some()
         || body::id_of(name).is_some()
 }
 

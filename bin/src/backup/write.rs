@@ -1,5 +1,6 @@
 //! Writes new backups, and updates existing ones incrementally.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufWriter, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
@@ -15,11 +16,12 @@ use xxhash_rust::xxh3::{Xxh3, xxh3_128};
 use super::manifest::UNFINISHED;
 use super::read::is_part;
 use super::{
-    Backup, BackupError, CHECKPOINT, FORMAT_VERSION, FramesFile, MANIFEST, Manifest, PlainFile, SnapshotFile,
-    frames_name,
+    Backup, BackupError, CHECKPOINT, FORMAT_VERSION, FramesFile, MANIFEST, Manifest, PlainFile, SnapshotFile, earlier,
+    frames_name, later_checkpoint_name,
 };
 use crate::range::now_ms;
 use crate::replica::disk::replay::ReplayedState;
+use crate::replica::tables::archive::{ArchiveFile, FileId, FileList};
 use crate::replica::tables::snapshot_catalogue::SnapshotMeta;
 
 /// Writes a backup into an empty directory, or updates a finished one.
@@ -42,6 +44,12 @@ pub struct Writer {
     frames: Vec<FramesFile>,
     snapshots: Vec<SnapshotFile>,
     state: Option<SnapshotFile>,
+    /// The archive of the finished backup that is continued; `None` if the entries begin anew.
+    kept_archive: Option<Option<FileList>>,
+    /// The archive files in the directory, or passed on.
+    archived: BTreeSet<FileId>,
+    /// The manifest of the old backup, if the update begins anew.
+    earlier: Option<Manifest>,
     open: Option<OpenFile>,
     /// Total size of the checkpoint and the log entries, without snapshots.
     bytes: u64,
@@ -99,15 +107,7 @@ impl Writer {
     /// [`BackupError::NotEmpty`], [`BackupError::Source`] for an invalid checkpoint,
     /// [`BackupError::Io`].
     pub fn create(dir: &Path, cluster: u128, checkpoint: &[u8], file_bytes: u64) -> Result<Writer, BackupError> {
-        let source = |what: String| BackupError::Source(what);
-        let found = match checkpoint {
-            [] => None,
-            bytes => Some(Checkpoint::decode(bytes).map_err(|flaw| source(format!("its checkpoint: {flaw}")))?),
-        };
-        if found.as_ref().is_some_and(|found| found.cluster != cluster) {
-            return Err(source("its checkpoint is of another cluster".to_owned()));
-        }
-        let replayed = ReplayedState::new(found.as_ref()).map_err(|cause| source(cause.to_string()))?;
+        let replayed = state_in(checkpoint, cluster)?;
         let made_dir = claim(dir)?;
         let mut writer = Writer {
             dir: dir.to_owned(),
@@ -122,6 +122,9 @@ impl Writer {
             frames: Vec::new(),
             snapshots: Vec::new(),
             state: None,
+            kept_archive: None,
+            archived: BTreeSet::new(),
+            earlier: None,
             open: None,
             bytes: 0,
             written: Vec::new(),
@@ -129,13 +132,17 @@ impl Writer {
             replaced: Vec::new(),
             sink: None,
         };
-        if found.is_some() {
-            writer.write_whole(CHECKPOINT, checkpoint)?;
-            let bytes = checkpoint.len() as u64;
-            writer.checkpoint = Some(PlainFile { name: CHECKPOINT.to_owned(), bytes, digest: xxh3_128(checkpoint) });
-            writer.bytes = bytes;
-        }
+        writer.write_checkpoint(CHECKPOINT.to_owned(), checkpoint)?;
         Ok(writer)
+    }
+
+    fn write_checkpoint(&mut self, name: String, checkpoint: &[u8]) -> Result<(), BackupError> {
+        self.bytes = checkpoint.len() as u64;
+        if !checkpoint.is_empty() {
+            self.write_whole(&name, checkpoint)?;
+            self.checkpoint = Some(PlainFile { name, bytes: self.bytes, digest: xxh3_128(checkpoint) });
+        }
+        Ok(())
     }
 
     /// Begins an update of a finished backup. The caller holds the [`lock`], and `replayed` is the
@@ -162,12 +169,66 @@ impl Writer {
             frames: manifest.frames,
             snapshots: manifest.snapshots,
             state: manifest.state,
+            archived: manifest.archive.iter().flat_map(|list| &list.files).map(|file| file.id).collect(),
+            kept_archive: Some(manifest.archive),
+            earlier: None,
             open: None,
             written: Vec::new(),
             is_update: true,
             replaced: Vec::new(),
             sink: None,
         })
+    }
+
+    /// Makes an update of `old` begin anew after `checkpoint`, because the log no longer has the
+    /// entries that follow the old ones. Returns the directory to which the old backup will move.
+    ///
+    /// Returns `None` and changes nothing if the cluster never had streams. Only trims move its
+    /// log, so that a backup which falls behind them is a mistake.
+    pub(crate) fn begin_anew(&mut self, old: &Backup, checkpoint: &[u8]) -> Result<Option<PathBuf>, BackupError> {
+        let replayed = state_in(checkpoint, self.cluster)?;
+        if replayed.streams().committed_last_id() == 0 {
+            return Ok(None);
+        }
+        let at = *replayed.at();
+        (self.first_index, self.begins_at, self.base_chain) = (at.index + 1, at.next_offset, at.chain.0);
+        (self.replayed, self.kept_archive, self.earlier) = (replayed, None, Some(old.manifest().clone()));
+        self.replaced.extend(self.frames.drain(..).map(|file| file.name));
+        self.replaced.extend(self.checkpoint.take().map(|file| file.name));
+        self.write_checkpoint(later_checkpoint_name(at.index), checkpoint)?;
+        Ok(Some(earlier::place(&self.dir, old.manifest())))
+    }
+
+    /// The archive that the backup needs for the records before its entries, if any.
+    fn archive(&self) -> Option<&FileList> {
+        match &self.kept_archive {
+            Some(kept) => kept.as_ref(),
+            None => Some(self.replayed.archive()).filter(|_| self.begins_at > self.replayed.first_offset()),
+        }
+    }
+
+    /// Lists the archive files that still have to be copied, the newest first, because those are
+    /// replaced soonest. Also discards copied files that are no longer needed.
+    pub(crate) fn wanted_archive(&mut self) -> Result<Vec<ArchiveFile>, BackupError> {
+        let mut files = self.archive().map(|list| list.files.clone()).unwrap_or_default();
+        let needed: BTreeSet<FileId> = files.iter().map(|file| file.id).collect();
+        for id in &self.archived - &needed {
+            self.archived.remove(&id);
+            // A file that was passed on cannot be taken back, and is ignored in the backup.
+            if self.sink.is_none() {
+                self.discard(id.name())?;
+            }
+        }
+        files.retain(|file| !self.archived.contains(&file.id));
+        files.reverse();
+        Ok(files)
+    }
+
+    /// Adds an archive file, whose `bytes` the caller has verified.
+    pub(crate) fn keep_archive(&mut self, id: FileId, bytes: &[u8]) -> Result<(), BackupError> {
+        self.write_whole(&id.name(), bytes)?;
+        self.archived.insert(id);
+        self.pass(&id.name())
     }
 
     /// Streams the backup: each completed file is passed to `take` and then removed from the
@@ -340,9 +401,16 @@ impl Writer {
                 state.title()
             )));
         }
+        let archive = self.archive().cloned();
+        let front = archive.as_ref().map_or(0, |list| list.front);
+        if self.begins_at > first_offset.max(front) || !self.wanted_archive()?.is_empty() {
+            return Err(BackupError::Source(format!("records before offset {} are missing", self.begins_at)));
+        }
+        self.bytes += archive.as_ref().map_or(0, FileList::bytes);
+        let is_plain = archive.is_none() && self.checkpoint.as_ref().is_none_or(|file| file.name == CHECKPOINT);
         self.snapshots.sort_by(|one, other| one.snapshot.cmp(&other.snapshot));
         let manifest = Manifest {
-            version: FORMAT_VERSION,
+            version: FORMAT_VERSION - u32::from(is_plain),
             software: env!("CARGO_PKG_VERSION").to_owned(),
             created_ms: now_ms(),
             cluster_id: self.cluster,
@@ -359,6 +427,7 @@ impl Writer {
             state: self.state.take(),
             checkpoint: self.checkpoint.take(),
             frames: std::mem::take(&mut self.frames),
+            archive,
         };
         let text = manifest.encode().map_err(BackupError::Source)?;
         if self.sink.is_some() {
@@ -373,6 +442,9 @@ impl Writer {
 
     /// Writes the manifest atomically and durably, which completes the backup.
     fn complete(&mut self, manifest: &[u8]) -> Result<(), BackupError> {
+        if let Some(old) = &self.earlier {
+            earlier::preserve(&self.dir, old).map_err(BackupError::io("make", &earlier::place(&self.dir, old)))?;
+        }
         // Sync the directory first, so that a durable manifest never lists a file that a crash
         // lost.
         sync_dir(&self.dir)?;
@@ -503,6 +575,16 @@ impl Drop for BodyFile {
     }
 }
 
+/// The state in an encoded checkpoint of `cluster`; the initial state if `checkpoint` is empty.
+fn state_in(checkpoint: &[u8], cluster: u128) -> Result<ReplayedState, BackupError> {
+    let found = (!checkpoint.is_empty()).then(|| Checkpoint::decode(checkpoint)).transpose();
+    let found = found.map_err(|flaw| BackupError::Source(format!("its checkpoint: {flaw}")))?;
+    if found.as_ref().is_some_and(|found| found.cluster != cluster) {
+        return Err(BackupError::Source("its checkpoint is of another cluster".to_owned()));
+    }
+    ReplayedState::new(found.as_ref()).map_err(|cause| BackupError::Source(cause.to_string()))
+}
+
 /// Creates the directory, accessible only to its owner. If it exists, checks that it is empty.
 /// Returns whether it was created.
 fn claim(dir: &Path) -> Result<bool, BackupError> {
@@ -552,13 +634,11 @@ pub fn lock(dir: &Path) -> Result<File, BackupError> {
 /// Removes backup files that the manifest does not list. Interrupted updates leave such files
 /// behind.
 fn remove_unlisted(dir: &Path, manifest: &Manifest) -> Result<(), BackupError> {
-    let frames = manifest.frames.iter().map(|file| &file.name);
-    let bodies = manifest.snapshots.iter().chain(&manifest.state).map(|file| &file.name);
-    let listed: Vec<&String> = frames.chain(bodies).chain(manifest.checkpoint.iter().map(|file| &file.name)).collect();
+    let listed: BTreeSet<String> = manifest.files().into_iter().collect();
     for entry in fs::read_dir(dir).map_err(BackupError::io("list", dir))? {
         let name = entry.map_err(BackupError::io("list", dir))?.file_name();
         let Some(name) = name.to_str().filter(|name| is_part(name)) else { continue };
-        if !listed.iter().any(|listed| *listed == name) {
+        if !listed.contains(name) {
             remove(&dir.join(name))?;
         }
     }

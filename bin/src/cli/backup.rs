@@ -8,6 +8,7 @@ use std::time::Duration;
 use clap::Args;
 use futures_util::{StreamExt, stream};
 use graven_net::client::{BackupStream, Client, SnapshotInfo, SnapshotReader};
+use graven_net::protocol::archive::ArchiveRange;
 use graven_net::protocol::receipt::StoreAuthorities;
 use serde_json::{Value, json};
 use tokio::io::AsyncReadExt;
@@ -20,6 +21,7 @@ use super::snapshot::read_failed;
 use super::{Global, trial};
 use crate::backup::{self, BackupError, BodyFile, FILE_BYTES, Manifest, SnapshotFile, Writer};
 use crate::replica::disk::replay::ReplayedState;
+use crate::replica::tables::archive::ArchiveFile;
 use crate::replica::tables::snapshot_catalogue::SnapshotMeta;
 
 /// Back up the log and the snapshots of a running cluster, or verify a backup
@@ -97,7 +99,9 @@ async fn make(args: &Backup, old: Option<(backup::Backup, ReplayedState)>, globa
     if let Some((backup, replayed)) = old {
         return update(&client, args, &backup, replayed, global).await;
     }
-    retrying(&[ErrorCode::Trimmed], global, async || copy(&client, args, global).await).await
+    // What was written to stdout cannot be taken back.
+    let codes: &[ErrorCode] = if args.is_for_stdout() { &[] } else { &[ErrorCode::Trimmed] };
+    retrying(codes, global, async || copy(&client, args, global).await).await
 }
 
 /// Runs `work` up to [`ATTEMPTS`] times, as long as it fails with one of these codes.
@@ -147,10 +151,19 @@ async fn update(
             quoted(&args.dir)
         )));
     }
-    let writer = Writer::update(old, replayed, FILE_BYTES).map_err(failure)?;
+    let mut writer = Writer::update(old, replayed, FILE_BYTES).map_err(failure)?;
     let at = *writer.at();
-    stream.skip_to(at.index + 1, at.chain)?;
-    complete(client, args, stream, writer, global).await
+    let has_moved_on = stream.head().first > at.index + 1;
+    let earlier = if has_moved_on { writer.begin_anew(old, stream.checkpoint()).map_err(failure)? } else { None };
+    if earlier.is_none() {
+        stream.skip_to(at.index + 1, at.chain)?;
+    }
+    let manifest = complete(client, args, stream, writer, global).await?;
+    if let Some(earlier) = earlier {
+        let moved = format!("the earlier backup is now in {}", quoted(&earlier));
+        note(global, format_args!("the log had moved beyond the end of the backup, which begins anew; {moved}"));
+    }
+    Ok(manifest)
 }
 
 /// Copies the entries, named snapshots and state machine snapshot that the backup still lacks, and
@@ -165,7 +178,8 @@ async fn complete(
     let (node, mut has_state) = (args.node.as_deref(), false);
     for _ in 0..ROUNDS {
         fill(&mut stream, &mut writer, global).await?;
-        if bodies(client, node, &mut writer, global).await? {
+        let has_archive = archive(client, node, stream.source(), &mut writer, global).await?;
+        if has_archive && bodies(client, node, &mut writer, global).await? {
             if !has_state {
                 let codes = [ErrorCode::Unavailable, ErrorCode::Damaged];
                 retrying(&codes, global, async || newest_state(client, node, &mut writer, global).await).await?;
@@ -178,9 +192,13 @@ async fn complete(
                 return writer.finish(head.last, head.first_offset, head.next_offset).map_err(failure);
             }
         }
-        // A snapshot changed during the copy. Extends the log stream, so that the next round copies
-        // the entries that the new snapshot needs.
+        // A snapshot or an archive file was replaced during the copy. Extends the log stream, so
+        // that the next round learns of the new one.
         stream.extend().await?;
+    }
+    if let Some(file) = writer.wanted_archive().map_err(failure)?.first() {
+        let message = format!("no node that answers has {} intact; see `graven doctor`", file.id.name());
+        return Err(Failure::new(ErrorCode::Unavailable, message));
     }
     let message = "snapshots are replaced faster than they are copied; the unfinished backup was removed, try again when fewer are stored";
     Err(Failure::new(ErrorCode::Unavailable, message))
@@ -206,6 +224,47 @@ const ROUNDS: usize = 8;
 /// being replaced during the backup. Must not exceed 12, a node's limit per client.
 const BODIES_AT_ONCE: usize = 8;
 const PIECE_BYTES: usize = 256 << 10;
+
+/// Number of chunks of an archive file that are requested at once.
+const CHUNKS_AT_ONCE: usize = 4;
+
+/// Copies the archive files that the backup lacks. Returns `false` if one is gone from all nodes.
+/// `source` has sent the log. It is asked first, because it keeps its files while it is read.
+async fn archive(
+    client: &Client,
+    node: Option<&str>,
+    source: Option<&str>,
+    writer: &mut Writer,
+    global: &Global,
+) -> CliResult<bool> {
+    let wanted = writer.wanted_archive().map_err(failure)?;
+    if wanted.is_empty() {
+        return Ok(true);
+    }
+    let reachable = async || client.status().await.nodes.into_iter().filter(|it| it.reachable).map(|it| it.name);
+    let mut nodes: Vec<_> = if let Some(node) = node { vec![node.to_owned()] } else { reachable().await.collect() };
+    nodes.sort_by_key(|node| Some(node.as_str()) != source);
+    let (bar, mut copied) = (Progress::new(global, wanted.iter().map(|file| file.bytes).sum::<u64>(), BYTES), 0);
+    for file in &wanted {
+        let fetch = async |(range, crc): (std::ops::Range<u64>, &u32)| {
+            let request = ArchiveRange { serial: file.id.serial, crc: file.id.crc, from: range.start, to: range.end };
+            for node in &nodes {
+                let bytes = client.run_at(node, &request).await.ok().flatten();
+                if bytes.as_ref().is_some_and(|bytes| crc32fast::hash(bytes) == *crc) {
+                    return bytes;
+                }
+            }
+            None
+        };
+        let chunks = stream::iter(ArchiveFile::chunks(file.bytes).zip(&file.checksums)).map(fetch);
+        let chunks: Vec<_> = chunks.buffered(CHUNKS_AT_ONCE).collect().await;
+        let Some(chunks) = chunks.into_iter().collect::<Option<Vec<_>>>() else { return Ok(false) };
+        writer.keep_archive(file.id, &chunks.concat()).map_err(failure)?;
+        copied += file.bytes;
+        bar.show(copied, "archive");
+    }
+    Ok(true)
+}
 
 /// Copies the named snapshots that the backup lacks. Returns `false` if any of them has been
 /// replaced by a newer version and is gone from all nodes.
@@ -341,8 +400,8 @@ pub(super) fn to_json(dir: &Path, manifest: &Manifest) -> Value {
         "next_offset": manifest.next_offset,
         "records": manifest.records(),
         "bytes": manifest.bytes,
-        "files": manifest.frames.len() + manifest.snapshots.len() + usize::from(manifest.state.is_some())
-            + usize::from(manifest.checkpoint.is_some()) + 1,
+        "files": manifest.files().len() + 1,
+        "archive_bytes": manifest.archive.as_ref().map_or(0, |list| list.bytes()),
         "snapshots": manifest.snapshots.iter().map(snapshot).collect::<Vec<_>>(),
         "state": manifest.state.as_ref().map(state),
         "skipped_snapshots": manifest.skipped_snapshots,

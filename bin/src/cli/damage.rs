@@ -9,7 +9,9 @@ use graven_wal::inspect::{self, Inspection};
 use graven_wal::repair::{Hole, Marker, MarkerError, find_holes};
 use graven_wal::{Disk, LogBase, OpenError, SegmentId};
 
+use crate::replica::archive::file::is_intact;
 use crate::replica::disk::restore::origin;
+use crate::replica::tables::archive::FileId;
 
 /// What [`check`] found in a data directory.
 #[derive(Debug)]
@@ -70,6 +72,8 @@ pub(super) enum Flaw {
     Marker,
     /// A damaged snapshot, of an application or of the embedded state machine.
     Snapshot { file: String, chunk: Option<Chunk>, flaw: BodyFlaw },
+    /// A damaged file of the archive.
+    Archive { file: String },
 }
 
 /// Why an undamaged checkpoint does not belong to the log.
@@ -118,6 +122,7 @@ impl std::fmt::Display for Flaw {
                 write!(f, "{file} bytes {}..{}: {flaw}", chunk.from, chunk.to)
             }
             Flaw::Snapshot { file, chunk: None, flaw } => write!(f, "{file}: {flaw}"),
+            Flaw::Archive { file } => write!(f, "{file} does not match its checksum"),
         }
     }
 }
@@ -127,7 +132,10 @@ impl Flaw {
     pub(super) fn file(&self) -> Option<&str> {
         match self {
             Flaw::Hole(_) | Flaw::Log(_) | Flaw::Headless { .. } => None,
-            Flaw::Checkpoint { file, .. } | Flaw::Misplaced { file, .. } | Flaw::Snapshot { file, .. } => Some(file),
+            Flaw::Checkpoint { file, .. }
+            | Flaw::Misplaced { file, .. }
+            | Flaw::Snapshot { file, .. }
+            | Flaw::Archive { file } => Some(file),
             Flaw::Released { .. } => Some("released"),
             Flaw::Marker => Some("recovering"),
         }
@@ -154,6 +162,9 @@ impl Flaw {
             }
             Flaw::Snapshot { .. } => {
                 "when the program that embeds this node starts, it sets the damaged state aside and uses the one before it or that of another node".to_owned()
+            }
+            Flaw::Archive { .. } => {
+                "the running node fetches the damaged parts from the other nodes; a single node gets the file of that name from a backup".to_owned()
             }
             _ => next_step(dir),
         }
@@ -267,6 +278,9 @@ impl Checked {
         if matches!(Marker::read(disk), Err(MarkerError::Damaged)) {
             self.flaws.push(Flaw::Marker);
         }
+        let names = disk.list().unwrap_or_default().into_iter();
+        let damaged = names.filter(|name| FileId::of_name(name).is_some_and(|id| !is_intact(disk, id)));
+        self.flaws.extend(damaged.map(|file| Flaw::Archive { file }));
         self.snapshots(disk)
     }
 

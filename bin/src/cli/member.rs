@@ -245,21 +245,25 @@ async fn report(node: &NewNode, global: &Global) -> CliResult<NodeReport> {
 /// Retries a promotion or replacement until the learner has caught up. Fails if the learner's lag
 /// does not shrink for `--timeout`.
 async fn when_caught_up(client: &Client, change: &MemberChange, global: &Global) -> CliResult {
-    let mut least = u64::MAX;
+    // The least lag so far: in entries, and then in files of the archive.
+    let mut least = (u64::MAX, 0);
     let mut since = Instant::now();
     loop {
         let Err(error) = client.change_members(change).await else { return Ok(()) };
         let failure = Failure::from(error);
-        let behind = match &failure {
-            Failure::Error(error) => error.details.get("behind_entries").and_then(Value::as_u64),
+        let number = |name| match &failure {
+            Failure::Error(error) => error.details.get(name).and_then(Value::as_u64),
             Failure::StdoutClosed => None,
         };
-        let Some(behind) = behind else { return Err(failure) };
-        if behind < least {
-            if least == u64::MAX {
-                note(global, format_args!("waiting until it has caught up; it lacks at most {behind} entries"));
+        let Some(entries) = number("behind_entries") else { return Err(failure) };
+        let files = number("missing_files").unwrap_or(0);
+        if (entries, files) < least {
+            if files > 0 && least.1 == 0 {
+                note(global, format_args!("waiting for the archive; at most {files} files are missing"));
+            } else if least.0 == u64::MAX {
+                note(global, format_args!("waiting until it has caught up; it lacks at most {entries} entries"));
             }
-            (least, since) = (behind, Instant::now());
+            (least, since) = ((entries, files), Instant::now());
         } else if since.elapsed() >= global.timeout {
             return Err(failure);
         }

@@ -257,6 +257,7 @@ async fn follow(
     options.until = plan.until;
     options.node = pin;
     options.skip_trimmed = args.skip_trimmed;
+    options.skip_gaps = args.from == From::Start;
     let mut subscription = match &named {
         Some(stream) => {
             // This command does not know how much of the stream is trimmed, so let the node resolve

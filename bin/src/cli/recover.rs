@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use graven_wal::OpenError;
+use graven_wal::{OpenError, RealDisk};
 use serde_json::{Value, json};
 
 use super::Global;
@@ -13,6 +13,7 @@ use super::out::{self, note};
 use crate::config::NodeConfig;
 use crate::init::recover::{self, RecoverError, RecoveredCluster, Survivor};
 use crate::init::survivor::Tokens;
+use crate::init::survivor_archive::archive_lacks;
 
 /// Create a new cluster from one surviving node, when a majority is lost
 #[derive(Debug, Args)]
@@ -35,9 +36,12 @@ impl Recover {
     pub(super) fn run(&self, global: &Global) -> CliResult {
         let config = node_config(&self.config)?;
         let survivor = recover::survey(&config).map_err(|error| failure(&error, &config))?;
+        let options = graven_wal::Options { segment_bytes: config.wal.segment_bytes, ..Default::default() };
+        let lacks = (!survivor.interrupted).then(|| archive_lacks(&RealDisk::open(&config.data_dir), &options));
+        let lacks = lacks.transpose().map_err(|error| failure(&error, &config))?.flatten();
         if !self.accept_data_loss {
             if !global.json {
-                out::print(&plan(&survivor, &config, false))?;
+                out::print(&plan(&survivor, lacks, &config, false))?;
             }
             let command = format!("graven recover --config {} --accept-data-loss", quoted(&self.config));
             let message = if survivor.interrupted {
@@ -45,7 +49,7 @@ impl Recover {
             } else {
                 format!("nothing was changed; `{command}` carries out the listed steps")
             };
-            return Err(Failure::usage(message).with("plan", plan_json(&survivor)));
+            return Err(Failure::usage(message).with("plan", plan_json(&survivor, lacks)));
         }
         let tokens = if self.keep_tokens { Tokens::Keep } else { Tokens::Void };
         let (made, voided) = recover::recover_with(&config, tokens).map_err(|error| failure(&error, &config))?;
@@ -56,13 +60,13 @@ impl Recover {
                 "client": made.client_file.display().to_string(),
                 "before": made.kept_files.display().to_string(),
                 "membership_index": made.index,
-                "plan": plan_json(&survivor),
+                "plan": plan_json(&survivor, lacks),
                 "voided_tokens": voided,
             });
             return out::print_json(&value);
         }
         if !survivor.interrupted {
-            out::print(&plan(&survivor, &config, true))?;
+            out::print(&plan(&survivor, lacks, &config, true))?;
         }
         super::restore::note_voided(&voided, global);
         self.next_steps(&made, global)
@@ -91,8 +95,9 @@ impl Recover {
     }
 }
 
-/// Describes the steps of a recovery, and what may be lost.
-fn plan(survivor: &Survivor, config: &NodeConfig, done: bool) -> String {
+/// Describes the steps of a recovery, and what may be lost. `lacks` is the result of
+/// [`archive_lacks`].
+fn plan(survivor: &Survivor, lacks: Option<u64>, config: &NodeConfig, done: bool) -> String {
     if survivor.interrupted {
         return String::new();
     }
@@ -121,6 +126,11 @@ fn plan(survivor: &Survivor, config: &NodeConfig, done: bool) -> String {
             cut.max(last_index + 1)
         ));
     }
+    if let Some(offset) = lacks {
+        text.push_str(&format!(
+            "  archived records before offset {offset}: this node lacks some; prefer another survivor, copy missing `archive-*` files here from a backup first,\n  or give those records up afterwards with `graven trim --before {offset}`\n"
+        ));
+    }
     if !done {
         let data = quoted(&config.data_dir);
         text.push_str(&format!(
@@ -131,7 +141,7 @@ fn plan(survivor: &Survivor, config: &NodeConfig, done: bool) -> String {
     text
 }
 
-fn plan_json(survivor: &Survivor) -> Value {
+fn plan_json(survivor: &Survivor, lacks: Option<u64>) -> Value {
     if survivor.interrupted {
         return json!({"interrupted": true});
     }
@@ -145,6 +155,7 @@ fn plan_json(survivor: &Survivor) -> Value {
         "next_offset": survivor.next_offset,
         "known_commit_index": survivor.known_commit,
         "was_cut_below": survivor.was_cut,
+        "archive_incomplete_before": lacks,
     })
 }
 

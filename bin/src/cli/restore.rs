@@ -56,6 +56,10 @@ impl Restore {
             voided = std::mem::take(&mut tokens);
         }
         let (offsets, missing) = (prefix.offsets(), prefix.missing_snapshots(&backup));
+        if let Some(offset) = prefix.lacks_before {
+            let lacks = format!("records before offset {offset} existed then, but were deleted before this backup");
+            out::note(global, format_args!("{lacks}; the log and the streams are restored without them"));
+        }
         let bar = Progress::new(global, manifest.bytes * cluster.nodes.len() as u64, BYTES);
         let created = restoration.restore_prefix(&backup, prefix, |bytes| bar.show(bytes, "written")).map_err(failure);
         drop(bar);
@@ -113,7 +117,7 @@ fn note_undone(undone: &Undone, first: u64, global: &Global) {
     if let Some(fence) = fence {
         out::note(global, format_args!("the fence stays at {fence}, to which it was raised later"));
     }
-    if let Some(trimmed) = trimmed {
+    if let Some(trimmed) = trimmed.filter(|trimmed| *trimmed > first) {
         let next = format!("`graven trim --before {trimmed}` deletes them again");
         out::note(global, format_args!("records {first} to {} were trimmed later and are back; {next}", trimmed - 1));
     }

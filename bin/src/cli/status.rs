@@ -157,8 +157,16 @@ fn show(out: &mut Out, status: &ClusterStatus, cursors: &[CursorInfo], global: &
     let (nodes, now) = (&status.nodes, OffsetDateTime::now_utc());
     let id = status.cluster_id.as_deref().unwrap_or("unknown");
     let leader = status.leader.as_deref().unwrap_or("none");
-    let warnings =
-        [no_member, unreachable, unreachable_peers, certificate_problem, stopped, disk_stalled, falling_behind];
+    let warnings = [
+        no_member,
+        unreachable,
+        unreachable_peers,
+        certificate_problem,
+        stopped,
+        disk_stalled,
+        falling_behind,
+        lacks_archive,
+    ];
     let warnings = warnings.into_iter().flat_map(|warning| nodes.iter().filter_map(warning));
     let warnings = warnings.chain(nodes.iter().filter_map(|node| certificate_expires(node, now)));
     let warnings: String = warnings.map(|warning| warning + "\n").collect();
@@ -188,6 +196,14 @@ fn unreachable_peers(node: &NodeStatus) -> Option<String> {
 
 fn certificate_problem(node: &NodeStatus) -> Option<String> {
     text_of(node, CERTIFICATE_PROBLEM).map(str::to_owned)
+}
+
+/// Warns of a node that cannot serve all archived records.
+pub(super) fn lacks_archive(node: &NodeStatus) -> Option<String> {
+    let Some(Some(NodeValue::Number(files @ 1..))) = node.more.get(crate::node::ARCHIVE_MISSING_FILES) else {
+        return None;
+    };
+    Some(format!("{} lacks {files} files of the archive, and is fetching them from the other nodes", node.name))
 }
 
 /// Warns of a node that has stopped and must not start again.

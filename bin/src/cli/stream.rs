@@ -87,7 +87,7 @@ enum Action {
         /// The name
         name: String,
     },
-    /// Drop a stream; the name can be used anew, and its records go when the log is trimmed
+    /// Drop a stream; the name can be used anew, and the space of its records is freed later
     Drop {
         /// The name
         name: String,

@@ -13,6 +13,7 @@ use super::audit::exact_time;
 use super::error::{CliResult, ErrorCode, Failure};
 use super::{Global, backup, context, out};
 use crate::receipts::{LogCopy, Statement};
+use crate::replica::archive::file::frames_in;
 
 /// Check receipts of `graven append --receipt` against a node or a backup
 #[derive(Debug, Args)]
@@ -171,15 +172,31 @@ fn ask_backup(dir: &Path, receipts: &[Receipt], global: &Global) -> CliResult<Ve
             entries.insert(frame.header().index, frame);
         }
     }
+    let archive = backup.manifest().archive.clone().unwrap_or_default();
+    let offsets: BTreeSet<u64> = receipts.iter().map(|receipt| receipt.log_offset).collect();
+    let mut archived = BTreeMap::new();
+    for file in archive.files.iter().filter(|file| offsets.range(file.first_offset..file.next_offset).count() > 0) {
+        for frame in frames_in(backup.archive_file(file).map_err(backup::failure)?) {
+            let wanted = offsets.range(frame.header().base_offset..frame.next_offset());
+            archived.extend(wanted.map(|offset| (*offset, frame.clone())));
+        }
+    }
     // A backup of an earlier version has no authorities; the client's file may have the right one.
     let own =
         context::client_config(global).ok().and_then(|config| authorities_in(&config.ca).ok()).unwrap_or_default();
     let (at, authorities): (_, Vec<_>) = (state.at(), state.audit().authorities().cloned().chain(own).collect());
     let last = (at.index, at.term, at.timestamp_ms);
-    let copy = LogCopy { last, first_offset: state.first_offset(), streams: state.streams(), audit: state.audit() };
+    let copy = LogCopy {
+        last,
+        first_offset: state.first_offset(),
+        archived: archive.front,
+        streams: state.streams(),
+        audit: state.audit(),
+    };
     let evidence = |receipt: &Receipt| {
         let entry = entries
             .get(&receipt.index)
+            .or_else(|| archived.get(&receipt.log_offset))
             .map(|frame| Statement::of(frame, receipt.log_offset, receipt.records.len() as u64));
         Evidence { finding: copy.compare(receipt, entry.as_ref()), authorities: authorities.clone() }
     };

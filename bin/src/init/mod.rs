@@ -11,6 +11,7 @@ pub mod recover;
 pub mod restore;
 pub mod restored;
 pub mod survivor;
+pub mod survivor_archive;
 
 use std::fs;
 use std::io::{self, Write};

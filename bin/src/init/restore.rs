@@ -5,6 +5,7 @@
 //! on all nodes:
 //!
 //! - a membership with the new nodes, which also voids the sessions;
+//! - the list of the backup's archive files, in place of the one that the entries leave;
 //! - the removal of snapshot names for which the backup has no file;
 //! - the prohibitions from the rest of the backup, such as revoked access tokens.
 //!
@@ -34,6 +35,7 @@ use super::{Created, InitError, NewCluster, STAGING, now_ms};
 use crate::backup::{Backup, BackupError, Prefix, SnapshotFile};
 use crate::config::NodeConfig;
 use crate::members::MembersError;
+use crate::replica::archive::file::store;
 use crate::replica::disk::replay::ReplayedState;
 
 /// Why a cluster was not restored. No files were made.
@@ -158,7 +160,9 @@ impl Restoration {
         prefix: Prefix,
         mut progress: impl FnMut(u64),
     ) -> Result<Created, RestoreError> {
-        let Prefix { state: replayed, entries } = prefix;
+        let Prefix { state: mut replayed, entries, .. } = prefix;
+        let archive = backup.manifest().archive.clone().unwrap_or_default();
+        replayed.restore_archive(archive.clone());
         let before = replayed.members().ok_or(RestoreError::NoMembers)?;
         if before.feature_level > FEATURE_LEVEL {
             return Err(RestoreError::FeatureLevel { in_force: before.feature_level });
@@ -193,6 +197,11 @@ impl Restoration {
                     }
                 });
                 log.fill(frames, base.as_ref(), &end, &mut wrote)?;
+                for file in &archive.files {
+                    let stored = store(&disk, file.id, &backup.archive_file(file)?, &mut |_| {});
+                    stored.map_err(InitError::io("write", &config.data_dir.join(file.id.name())))?;
+                    wrote(file.bytes);
+                }
                 for snapshot in &snapshots {
                     snapshot.write(backup, &disk, &config.name, cluster, &mut wrote)?;
                 }

@@ -49,6 +49,7 @@ impl End {
         // could not use them.
         let excluded = replayed.excluded_until(now_ms, members.feature_level);
         let bodies = std::iter::once((Kind::Membership, members.encode_voiding_sessions()?))
+            .chain(replayed.archive_entry().map(|entry| (Kind::Trim, entry.to_vec())))
             .chain(excluded.map(|excluded| (Kind::Cursor, excluded)))
             .chain(words.into_iter().map(|word| (Kind::Snapshot, word)))
             .chain(prohibitions.into_iter().map(|prohibition| (Kind::Session, prohibition)));

@@ -10,6 +10,7 @@ use graven_wal::{Disk, HardState, Identity, LogBase, Options, Recovered, Wal, ch
 
 use super::next_entry;
 use super::recover::RecoverError;
+use super::survivor_archive::{SurvivorArchive, examine};
 use crate::members::{Member, MemberRole, Members};
 use crate::replica::IDLE_TIME_LEVEL;
 use crate::replica::disk::replay::ReplayedState;
@@ -64,8 +65,11 @@ impl<D: Disk> SurvivorLog<D> {
         rename_snapshots(wal.disk(), recovered.identity.cluster)?;
         let mut state = if tokens == Tokens::Void { state_of(&wal, &recovered)? } else { ReplayedState::default() };
         state.void_tokens();
-        let (members, index) =
-            found_cluster(&mut wal, &recovered, me(&recovered.identity), state.prohibitions(), now_ms)?;
+        let mut first: Vec<_> = state.prohibitions().iter().map(|body| (Kind::Session, body.clone())).collect();
+        if let SurvivorArchive::Earlier(entry) = examine(&wal, &recovered)? {
+            first.push((Kind::Trim, entry));
+        }
+        let (members, index) = found_cluster(&mut wal, &recovered, me(&recovered.identity), first, now_ms)?;
         Ok((SurvivorLog { wal, newest_id: members.newest_id(), index }, state.tokens()))
     }
 
@@ -100,7 +104,7 @@ pub enum Tokens {
 }
 
 /// The replicated state at the end of the log.
-fn state_of<D: Disk>(wal: &Wal<D>, recovered: &Recovered) -> Result<ReplayedState, RecoverError> {
+pub(super) fn state_of<D: Disk>(wal: &Wal<D>, recovered: &Recovered) -> Result<ReplayedState, RecoverError> {
     let reader = wal.reader();
     let checkpoint = restore::restore(wal.disk(), recovered, &reader)?.0.checkpoint;
     let index = checkpoint.as_ref().map_or(0, |checkpoint| checkpoint.base.index);
@@ -207,7 +211,7 @@ fn found_cluster<D: Disk>(
     wal: &mut Wal<D>,
     recovered: &Recovered,
     me: Member,
-    revocations: &[Vec<u8>],
+    first: Vec<(Kind, Vec<u8>)>,
     now_ms: u64,
 ) -> Result<(Members, u64), RecoverError> {
     let before = members_of(wal, recovered)?;
@@ -226,11 +230,10 @@ fn found_cluster<D: Disk>(
     let term = recovered.hard_state.term.max(recovered.last_term) + 1;
     wal.set_hard_state(HardState { term, vote: Some(identity.node) })?;
     let tail = wal.tail();
-    // The revocations come first, because a rerun takes the membership as proof that all is
+    // The membership comes after the other entries, because a rerun takes it as proof that they are
     // written.
-    let bodies = revocations.iter().map(|body| (Kind::Session, body.clone()));
     let (mut frames, mut founded) = (Vec::new(), tail);
-    for (kind, body) in bodies.chain([(Kind::Membership, members.encode_voiding_sessions()?)]) {
+    for (kind, body) in first.into_iter().chain([(Kind::Membership, members.encode_voiding_sessions()?)]) {
         let frame = next_entry(&founded, term, kind, body, now_ms);
         founded = LogBase::after(frame.header());
         frames.push(frame);

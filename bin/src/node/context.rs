@@ -17,6 +17,7 @@ use graven_net::transport::ResetKey;
 use graven_wal::LogReader;
 use tokio::sync::{mpsc, watch};
 
+use super::archive_state::ArchiveState;
 use super::background_io::LogActivity;
 use super::damage::{DamageReports, LogHealth};
 use super::disk_calls::DiskReads;
@@ -29,6 +30,7 @@ use super::stream_followers::StreamFollowers;
 use super::write_times::WriteTimes;
 use crate::config::NodeConfig;
 use crate::members::Members;
+use crate::replica::archive::RecordReader;
 use crate::replica::tables::snapshot_catalogue::SnapshotCatalogue;
 use crate::replica::{Stages, View};
 
@@ -40,6 +42,9 @@ pub(super) struct NodeContext {
     /// When the node's startup began. All [`Tick`](graven_raft::Tick)s count from this instant.
     pub(super) started: Instant,
     pub(super) reader: LogReader,
+    /// Reads records by offset, also from the archive.
+    pub(super) records: RecordReader,
+    pub(super) archive: ArchiveState,
     pub(super) metrics: Metrics,
     /// Latencies of the stages that an append passes through, from arrival to acknowledgement.
     pub(super) stages: Arc<Stages>,

@@ -11,6 +11,7 @@ use tokio::sync::{Notify, oneshot};
 
 use super::replica_requests::ReplicaRequest;
 use crate::replica::append::sessions::Placed;
+use crate::replica::archive::ArchiveReport;
 use crate::replica::replicate::divergence::Said;
 use crate::replica::{Rejection, Replica, StatesKept};
 
@@ -29,6 +30,8 @@ pub(super) enum Input {
     SnapshotFetched(u64, bool),
     /// The local file of the named snapshot with this id is missing or damaged.
     SnapshotLost(u64),
+    /// The result of a round of the archive thread.
+    ArchiveKept(Box<ArchiveReport>),
     /// Reports the offsets of the state machine snapshots that this node has on disk.
     StatesKept(StatesKept),
     /// The download of a checkpoint from another node has ended; `None` if it failed.

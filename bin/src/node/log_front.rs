@@ -85,7 +85,7 @@ async fn trim_streams(context: &NodeContext, has_trimmed: &mut bool) -> Result<(
         return Ok(());
     }
     let due = ask(context, |replica, now, request| replica.due_streams(now, request, STREAMS_AT_ONCE)).await?;
-    let (due, reader) = (due.typed::<DueStreams>()?, context.reader.clone());
+    let (due, reader) = (due.typed::<DueStreams>()?, context.records.clone());
     if due.streams.is_empty() {
         return Ok(());
     }
@@ -139,7 +139,11 @@ async fn advance(context: &Arc<NodeContext>, front: &mut Front, end: u64) -> Res
         let frames = match feed.next(READ_BYTES).await {
             FeedItem::Frames(frames) => frames,
             FeedItem::End(failure) => return Err(failure),
-            FeedItem::Trimmed { .. } | FeedItem::Done => break,
+            FeedItem::Trimmed { to, .. } => {
+                front.offset = to;
+                continue;
+            }
+            FeedItem::Done => break,
             FeedItem::Progress { .. } | FeedItem::CaughtUp { .. } => continue,
         };
         let (appends, next) = appends_in(&frames, front.offset)?;
@@ -182,7 +186,7 @@ fn first_needed(replica: &Replica, appends: Vec<Append>) -> Option<Append> {
 }
 
 /// Describes the oldest record that is still needed, which keeps the log from being trimmed
-/// further. `None` if no dropped or trimmed stream has space to reclaim.
+/// further. `None` if no dropped or trimmed stream has space to reclaim, or the record is archived.
 pub(super) async fn describe(context: &NodeContext) -> Result<Option<LogFront>, Failure> {
     let Some(Append { offset, timestamp_ms, stream }) = stored(context).append.clone() else { return Ok(None) };
     let (age_ms, log_bytes) = (now_ms().saturating_sub(timestamp_ms), context.reader.stats().bytes);
@@ -193,7 +197,13 @@ pub(super) async fn describe(context: &NodeContext) -> Result<Option<LogFront>, 
             None => None,
         };
         let stream_bytes = streams.list("", "").map(|stream| stream.kept_bytes()).sum();
-        streams.has_dead_records().then_some(LogFront { stream, offset, age_ms, log_bytes, stream_bytes })
+        (streams.has_dead_records() && offset >= replica.archive().front).then_some(LogFront {
+            stream,
+            offset,
+            age_ms,
+            log_bytes,
+            stream_bytes,
+        })
     };
     look(context, describe).await
 }

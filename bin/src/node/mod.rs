@@ -3,6 +3,7 @@
 //! All parts share a [`NodeContext`](context::NodeContext) and communicate through its queues and
 //! views, which avoids import cycles between them.
 
+mod archive_state;
 mod background_io;
 pub(crate) mod certificate;
 mod context;
@@ -49,6 +50,8 @@ pub use metrics::{Counter, Stat};
 #[cfg(feature = "cli")]
 pub(crate) use open::check_may_start;
 #[cfg(feature = "cli")]
-pub(crate) use service::status_fields::{FIELDS as STATUS_FIELDS, OLD_AUTHORITY_CLIENTS, StatusField};
+pub(crate) use service::status_fields::{
+    ARCHIVE_MISSING_FILES, FIELDS as STATUS_FIELDS, OLD_AUTHORITY_CLIENTS, StatusField,
+};
 #[cfg(feature = "cli")]
 pub(crate) use threads::log as log_thread;

@@ -15,7 +15,7 @@ use crate::common::{Dev, Done, connect, finish, free_base_port, graven, now_ms, 
 use crate::member::Load;
 
 /// Makes a hundred segments from a few megabytes.
-const TINY_SEGMENTS: &str = "wal.segment_bytes=64K";
+pub(crate) const TINY_SEGMENTS: &str = "wal.segment_bytes=64K";
 
 fn text(path: &Path) -> &str {
     path.to_str().expect("UTF-8")

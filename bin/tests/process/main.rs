@@ -6,6 +6,7 @@ mod attacker;
 mod common;
 
 mod addresses;
+mod archive;
 mod audit;
 mod authority;
 mod backup;

@@ -21,6 +21,7 @@ use super::{
 use crate::congestion::min_rtt;
 use crate::peer;
 use crate::peer::hello::{HELLO_BYTES_MAX, HelloError, write_message};
+use crate::protocol::archive::ArchiveRange;
 use crate::protocol::{CLOSE_PROTOCOL, CLOSE_UNAUTHENTICATED};
 use crate::tls::{ALPN_BULK, Alert, TlsIdentity, server_name};
 use crate::transport::{self, LONG_PATH_BYTES, Mtu, Profile, bandwidth_delay_bytes, var_int};
@@ -206,6 +207,20 @@ impl BulkClient {
         }
         let end = head.chunks.min(head.chunk.saturating_add(max_chunks));
         Ok(SnapshotStream { blocks, head: head.head.into(), chunks: head.chunks, next: head.chunk, end })
+    }
+
+    /// Requests a range of an archive file; `None` if the node cannot read it. The caller verifies
+    /// the bytes.
+    ///
+    /// # Errors
+    /// Any [`BulkError`].
+    pub async fn archive(&self, wanted: ArchiveRange) -> Result<Option<Bytes>, BulkError> {
+        let mut blocks = self.request(&Request::Archive(wanted)).await?;
+        match blocks.next().await? {
+            Some((Tag::Chunk, bytes)) => Ok(Some(bytes)),
+            Some((tag, _)) => Err(blocks.malformed(&format!("{tag:?} in place of a chunk"))),
+            None => Ok(None),
+        }
     }
 
     /// The serving node's name, which its certificate has confirmed.

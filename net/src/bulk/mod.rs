@@ -27,6 +27,7 @@ use graven_frame::Frame;
 use serde::{Deserialize, Serialize};
 
 use crate::peer::Roster;
+use crate::protocol::archive::ArchiveRange;
 
 pub use crate::rate_limit::RateLimit;
 pub use crate::tls::ALPN_BULK;
@@ -91,6 +92,12 @@ pub trait BulkSource: Send + Sync + 'static {
     /// No snapshot matches.
     fn snapshot(&self, _wanted: SnapshotWanted, _begun: &[u8]) -> Result<Box<dyn SnapshotReader>, Refusal> {
         Err(Refusal::NoSnapshot)
+    }
+
+    /// Reads a range of an archive file; `None` if it cannot be read or exceeds 1 MiB. The bytes
+    /// are not verified, because the fetching node has their checksum.
+    fn archive(&self, _wanted: ArchiveRange) -> Option<Vec<u8>> {
+        None
     }
 }
 

@@ -181,6 +181,14 @@ async fn answer(bulk: &Bulk, send: &mut SendStream, mut receive: RecvStream) -> 
         Request::Snapshot { wanted, head, chunk, max_chunks } => {
             send_snapshot(bulk, send, wanted, head, chunk, max_chunks).await?
         }
+        Request::Archive(wanted) => {
+            let source = bulk.source.clone();
+            if let Some(bytes) = blocking(move || source.archive(wanted)).await? {
+                write(send, Bytes::copy_from_slice(&block_head(Tag::Chunk, bytes.len()))).await?;
+                write(send, bytes.into()).await?;
+            }
+            None
+        }
     };
     match refused {
         Some(refusal) => write(send, refusal_block(&refusal).into()).await,

@@ -7,6 +7,7 @@ use super::{
     BATCH_BYTES, FrameRange, META_BYTES_MAX, Refusal, SNAPSHOT_CHUNK_BYTES_MAX, SNAPSHOT_HEAD_BYTES_MAX, SnapshotWanted,
 };
 use crate::peer::{self, hello::Preamble};
+use crate::protocol::archive::ArchiveRange;
 use crate::wire;
 
 /// The magic number and version range with which a connection of the bulk protocol begins.
@@ -49,6 +50,8 @@ pub(crate) enum Request {
     /// Requests at most `max_chunks` chunks of a snapshot. If its metadata equals `head`, the
     /// transfer resumes at index `chunk`; otherwise it starts at 0.
     Snapshot { wanted: SnapshotWanted, head: Vec<u8>, chunk: u64, max_chunks: u64 },
+    /// Requests bytes of an archive file. The answer has one chunk, or none.
+    Archive(ArchiveRange),
 }
 
 /// The message before the chunks of a snapshot.

@@ -37,6 +37,7 @@ pub struct BackupStream {
     progress: Instant,
     /// The node that was tried last. A reconnect prefers any other node.
     avoid: Option<String>,
+    source: Option<String>,
     /// Why the last stream was lost. Returned to the user if no other node sends entries in time.
     last_error: Option<Failure>,
     notices: Vec<String>,
@@ -45,7 +46,8 @@ pub struct BackupStream {
 impl Client {
     /// Downloads the log from `node`, or from any node, up to the last entry committed at the time
     /// of the call. The backup contains every append acknowledged before the call, the cluster's
-    /// internal entries, and a checkpoint of the state before its first entry.
+    /// internal entries, and a checkpoint of the state before its first entry. It lacks archived
+    /// records, which `graven backup` copies afterwards.
     ///
     /// Needs the role admin: the backup contains sessions, with which appends could be forged.
     ///
@@ -64,6 +66,7 @@ impl Client {
             prev: None,
             progress: Instant::now(),
             avoid: None,
+            source: None,
             last_error: None,
             notices: Vec::new(),
         };
@@ -86,6 +89,12 @@ impl BackupStream {
     #[must_use]
     pub fn checkpoint(&self) -> &Bytes {
         &self.checkpoint
+    }
+
+    /// The name of the node that has answered last.
+    #[must_use]
+    pub fn source(&self) -> Option<&str> {
+        self.source.as_deref()
     }
 
     /// Skips the entries that an earlier backup already has, and continues at the index `next`.
@@ -251,9 +260,10 @@ impl BackupStream {
         if !makes_sense {
             return Err(reader_says_nonsense(&reader));
         }
-        // The cast is lossless: `checkpoint_bytes` was checked to be at most 65 MiB.
+        // The cast is lossless: `checkpoint_bytes` was checked to be at most 193 MiB.
         let checkpoint = reader.bytes(head.checkpoint_bytes as usize).await?;
-        self.reader = Some(reader);
+        // This node keeps its log for the backup, so a later request should not avoid it.
+        (self.source, self.reader) = (self.avoid.take(), Some(reader));
         Ok((head, checkpoint))
     }
 }

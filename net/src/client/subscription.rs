@@ -42,7 +42,8 @@ use crate::transport::CATCH_UP_BYTES;
 pub enum Item {
     /// Records with consecutive offsets, directly after those of the previous item.
     Records(Records),
-    /// The records `from..to` were trimmed. The next record has the offset `to`.
+    /// The records `from..to` were trimmed, from the log or from their streams. The next record has
+    /// the offset `to`.
     Trimmed { from: u64, to: u64 },
     /// The snapshot requested with [`Start::Snapshot`], delivered as the first item. It replaces
     /// the subscriber's state. A newer snapshot is delivered if the subscriber falls so far behind
@@ -204,6 +205,9 @@ pub struct SubscribeOptions {
     /// Report trimmed records as [`Item::Trimmed`] and continue. Otherwise they end the
     /// subscription with an error.
     pub skip_trimmed: bool,
+    /// In a subscription to the whole log, pass records that streams have trimmed with an
+    /// [`Item::Progress`] instead of an [`Item::Trimmed`]. Trims of the log are still reported.
+    pub skip_gaps: bool,
     /// Maximum bytes that the subscription buffers until the user reads them. Default: 4 MiB.
     pub window_bytes: usize,
     /// Set to subscribe to a named stream instead of the log: the stream's name and id.
@@ -214,7 +218,15 @@ impl SubscribeOptions {
     /// A subscription from `start` on, without an end, on any node.
     #[must_use]
     pub fn new(start: Start) -> SubscribeOptions {
-        SubscribeOptions { start, node: None, until: None, skip_trimmed: false, window_bytes: 4 << 20, stream: None }
+        SubscribeOptions {
+            start,
+            node: None,
+            until: None,
+            skip_trimmed: false,
+            skip_gaps: false,
+            window_bytes: 4 << 20,
+            stream: None,
+        }
     }
 }
 
@@ -543,11 +555,14 @@ impl SubscriptionTask {
                     Ok(None) => continue,
                     Err(end) => return end,
                 },
-                ItemHead::Trimmed { to, .. } if self.needs_snapshot(to) => {
+                ItemHead::Trimmed { to, .. } | ItemHead::Gap { to, .. } if self.needs_snapshot(to) => {
                     let message = format!("records before offset {to} are trimmed, and there is no newer snapshot");
                     return End::NeedsSnapshot(Failure::refused(ErrorCode::Trimmed, message).with("first_offset", to));
                 }
-                ItemHead::Trimmed { from, to } => match self.position.trimmed(from, to) {
+                ItemHead::Trimmed { from, to } | ItemHead::Gap { from, to } => match self.position.trimmed(from, to) {
+                    Some((_, next_offset)) if self.options.skip_gaps && matches!(head, ItemHead::Gap { .. }) => {
+                        (Item::Progress { next_offset }, 0)
+                    }
                     Some((from, to)) => (Item::Trimmed { from, to }, 0),
                     None => continue,
                 },

@@ -18,6 +18,7 @@ use crate::bulk::wire::{
 use crate::bulk::{BulkIdentity, FrameFilter, FrameRange, Refusal, SnapshotWanted};
 use crate::peer;
 use crate::peer::hello::{HELLO_BYTES_MAX, PREAMBLE_BYTES};
+use crate::protocol::archive::ArchiveRange;
 
 /// Fuzz target for the bytes that a fetching node sends. An even first byte selects the
 /// connection's opening message, an odd one a request.
@@ -109,7 +110,10 @@ pub(crate) fn requests() -> Vec<Request> {
             Request::Snapshots => snapshot(SnapshotWanted::Id(0x1122)),
             Request::Snapshot { wanted: SnapshotWanted::Id(_), .. } => snapshot(SnapshotWanted::Own { offset: 300 }),
             Request::Snapshot { wanted: SnapshotWanted::Own { .. }, .. } => frames(FrameFilter::Compared),
-            Request::Frames { wanted: FrameRange { only: FrameFilter::Compared, .. }, .. } => return None,
+            Request::Frames { wanted: FrameRange { only: FrameFilter::Compared, .. }, .. } => {
+                Request::Archive(ArchiveRange { serial: 5, crc: 0x1122, from: 512, to: 1024 })
+            }
+            Request::Archive(_) => return None,
         })
     };
     successors(Some(frames(FrameFilter::Committed)), next).collect()

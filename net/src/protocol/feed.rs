@@ -79,6 +79,9 @@ pub enum ItemHead {
         /// Offset of the oldest record that the log still has.
         to: u64,
     },
+    /// Streams have trimmed the records `from..to` in the middle of the log. Clients of earlier
+    /// versions read this as [`ItemHead::Trimmed`].
+    Gap { from: u64, to: u64 },
     /// A heartbeat: all records before this offset were sent.
     Progress { next_offset: u64 },
     /// The subscriber has caught up: the node has sent every record that it knows to be committed.
@@ -98,7 +101,7 @@ impl ItemHead {
         let (tag, len, a, b) = match self {
             ItemHead::Begin { from } => (1, 0, from, 0),
             ItemHead::Frame { len } => (2, len, 0, 0),
-            ItemHead::Trimmed { from, to } => (3, 0, from, to),
+            ItemHead::Trimmed { from, to } | ItemHead::Gap { from, to } => (3, 0, from, to),
             ItemHead::Progress { next_offset } => (4, 0, next_offset, 0),
             ItemHead::CaughtUp { next_offset } => (5, 0, next_offset, 0),
             ItemHead::Done => (6, 0, 0, 0),
@@ -106,7 +109,8 @@ impl ItemHead {
         };
         let mut bytes = BytesMut::with_capacity(ITEM_BYTES);
         bytes.put_u8(tag);
-        bytes.put_bytes(0, 3);
+        bytes.put_u8(matches!(self, ItemHead::Gap { .. }).into());
+        bytes.put_bytes(0, 2);
         bytes.put_u32_le(len as u32);
         bytes.put_u64_le(a);
         bytes.put_u64_le(b);
@@ -119,14 +123,15 @@ impl ItemHead {
     /// The bytes are not a valid header.
     pub fn decode(bytes: [u8; ITEM_BYTES]) -> Result<ItemHead, &'static str> {
         let mut bytes = &bytes[..];
-        let tag = bytes.get_u8();
-        bytes.advance(3);
+        let (tag, flags) = (bytes.get_u8(), bytes.get_u8());
+        bytes.advance(2);
         let len = bytes.get_u32_le() as usize;
         let (a, b) = (bytes.get_u64_le(), bytes.get_u64_le());
         match tag {
             1 => Ok(ItemHead::Begin { from: a }),
             2 if (HEADER_BYTES..=MAX_FRAME_BYTES).contains(&len) => Ok(ItemHead::Frame { len }),
             2 => Err("a frame has an impossible length"),
+            3 if a < b && flags & 1 == 1 => Ok(ItemHead::Gap { from: a, to: b }),
             3 if a < b => Ok(ItemHead::Trimmed { from: a, to: b }),
             3 => Err("a trimmed range is empty"),
             4 => Ok(ItemHead::Progress { next_offset: a }),
@@ -149,6 +154,7 @@ mod tests {
             ItemHead::Begin { from: 1 },
             ItemHead::Frame { len: MAX_FRAME_BYTES },
             ItemHead::Trimmed { from: 2, to: 5 },
+            ItemHead::Gap { from: 2, to: 5 },
             ItemHead::Progress { next_offset: 3 },
             ItemHead::CaughtUp { next_offset: u64::MAX },
             ItemHead::Done,

@@ -12,6 +12,7 @@ use self::streams::{Producer, StreamAttributes, StreamInfo, StreamSource};
 use crate::tls::Role;
 
 pub mod append;
+pub mod archive;
 pub mod audit;
 pub mod backup;
 pub mod call;

@@ -281,6 +281,12 @@ pub trait Feed: Send + 'static {
     /// Returns [`FeedItem::Progress`] after a second without another item, so that the client knows
     /// its position. The future is dropped only together with the feed.
     fn next(&mut self, max_bytes: usize) -> impl Future<Output = FeedItem> + Send;
+
+    /// Whether the [`FeedItem::Trimmed`] that begins at `from` is a gap that streams have left in
+    /// the log, and not a trim of the log or of the stream that is read.
+    fn is_gap(&self, _from: u64) -> bool {
+        false
+    }
 }
 
 /// What a [`Feed`] yields: log entries, or news about the state of the subscription.

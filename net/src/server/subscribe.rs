@@ -38,6 +38,7 @@ pub(super) async fn serve<S: Service>(
                 send.write_all_chunks(&mut chunks).await?;
                 continue;
             }
+            FeedItem::Trimmed { from, to } if feed.is_gap(from) => ItemHead::Gap { from, to },
             FeedItem::Trimmed { from, to } => ItemHead::Trimmed { from, to },
             FeedItem::Progress { next_offset } => ItemHead::Progress { next_offset },
             FeedItem::CaughtUp { next_offset } => ItemHead::CaughtUp { next_offset },

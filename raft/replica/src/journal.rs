@@ -73,7 +73,7 @@ impl Journal {
         }
     }
 
-    pub(crate) fn note_trim(&mut self, from: u64, to: u64) {
+    fn note_trim(&mut self, from: u64, to: u64) {
         self.trimmed = Some((self.trimmed.map_or(from, |(first, _)| first), to));
     }
 

@@ -17,6 +17,7 @@
 
 pub(crate) mod alarm;
 pub mod append;
+pub mod archive;
 pub(crate) mod codec;
 pub mod commands;
 pub mod config;

@@ -2,11 +2,13 @@
 //!
 //! A read cursor returns the committed records in order and never skips one silently: it reports
 //! trimmed records as [`Step::Trimmed`]. It reads only entries that are committed and durable on
-//! this node. The caller calls [`ReadCursor::step`] and carries out the result.
+//! this node. In the archive, each run of records that streams have trimmed is such a step too. The
+//! caller calls [`ReadCursor::step`] and carries out the result.
 
 use graven_frame::{Frame, Kind};
-use graven_wal::{LogReader, ReadError};
+use graven_wal::ReadError;
 
+use crate::archive::reader::{Archived, RecordReadError, RecordReader};
 use crate::effect::View;
 
 /// A reader's position in the log. It yields committed records in order, and reports any that were
@@ -20,6 +22,8 @@ pub struct ReadCursor {
     told: Option<u64>,
     /// All records in the log entries up to this index have been returned to the reader.
     passed: u64,
+    /// Records that were read from the archive ahead of the reader.
+    archived: Archived,
 }
 
 /// What the owner of a [`ReadCursor`] must do next.
@@ -47,7 +51,7 @@ impl ReadCursor {
     /// A cursor that starts at offset `next`, which may be beyond the end of the log.
     #[must_use]
     pub fn new(next: u64) -> ReadCursor {
-        ReadCursor { next, entry: None, told: None, passed: 0 }
+        ReadCursor { next, entry: None, told: None, passed: 0, archived: Archived::default() }
     }
 
     /// Offset of the next record to return. It jumps forward when records are trimmed unread.
@@ -72,10 +76,11 @@ impl ReadCursor {
     /// The next action, given the replica's current `view`.
     #[must_use]
     pub fn step(&mut self, view: &View) -> Step {
-        if self.next < view.first_offset {
-            let from = self.next;
-            self.next = view.first_offset;
+        let to = if self.next < view.first_offset { view.first_offset } else { self.next_stored() };
+        if self.next < to {
+            let from = std::mem::replace(&mut self.next, to);
             self.entry = None;
+            self.forget_archived();
             return Step::Trimmed { from, to: self.next };
         }
         if self.next < view.next_offset {
@@ -93,29 +98,77 @@ impl ReadCursor {
         Step::Wait
     }
 
+    /// Whether the next step is a gap that the last read has found in the archive.
+    #[must_use]
+    pub fn is_at_gap(&self) -> bool {
+        self.next < self.next_stored()
+    }
+
+    /// The offset of the next record that is not known to be missing from the archive.
+    fn next_stored(&self) -> u64 {
+        self.archived_ahead().first().map_or(self.archived.end, |frame| frame.header().base_offset)
+    }
+
+    fn archived_ahead(&self) -> &[Frame] {
+        let frames = &self.archived.frames;
+        &frames[frames.partition_point(|frame| frame.next_offset() <= self.next)..]
+    }
+
+    /// Moves the cursor past the archived frames up to the next gap, and returns them.
+    fn take_archived(&mut self) -> Vec<Frame> {
+        let mut found = Vec::new();
+        while let Some(frame) = self.archived_ahead().first().filter(|it| it.header().base_offset <= self.next).cloned()
+        {
+            self.next = frame.next_offset();
+            found.push(frame);
+        }
+        self.forget_archived();
+        found
+    }
+
+    /// Frees the frames that were passed, because they keep their file open.
+    fn forget_archived(&mut self) {
+        if (1..=self.next).contains(&self.archived.end) {
+            self.archived = Archived::default();
+        }
+    }
+
     /// Reads the next frames that contain records, up to about `max_bytes` and no further than
     /// `view` lets readers see. The first frame may begin with records before
     /// [`ReadCursor::next_offset`], which the caller must skip.
     ///
     /// # Errors
-    /// The log's files cannot be read.
-    pub fn read(&mut self, reader: &LogReader, view: &View, max_bytes: usize) -> Result<Vec<Frame>, ReadError> {
-        let mut found = Vec::new();
-        while found.is_empty() && self.next < view.next_offset {
+    /// The files cannot be read.
+    pub fn read(
+        &mut self,
+        records: &RecordReader,
+        view: &View,
+        max_bytes: usize,
+    ) -> Result<Vec<Frame>, RecordReadError> {
+        let (reader, mut found) = (records.log(), self.take_archived());
+        while found.is_empty() && self.next < view.next_offset && !self.is_at_gap() {
             let from = match self.entry {
                 Some(index) => index,
-                None => match reader.index_of_offset(self.next)? {
-                    Some(index) => index,
-                    None => return Ok(found),
+                None => match reader.index_of_offset(self.next) {
+                    Ok(Some(index)) => index,
+                    Ok(None) => return Ok(found),
+                    Err(ReadError::Trimmed { .. }) => {
+                        self.archived = records.archived(self.next, max_bytes)?;
+                        return Ok(self.take_archived());
+                    }
+                    Err(cause) => return Err(cause.into()),
                 },
             };
             if from > view.readable_index {
                 return Ok(found);
             }
             let frames = match reader.frames(from, view.readable_index, max_bytes) {
-                // The cached entry index was trimmed, but the next record may still exist in a
-                // later entry. Look its index up again by offset.
-                Err(ReadError::Trimmed { .. }) if self.entry.take().is_some() => continue,
+                // The entry was deleted, but the next record may still exist in a later entry or in
+                // the archive. Look it up again by offset.
+                Err(ReadError::Trimmed { .. }) => {
+                    self.entry = None;
+                    continue;
+                }
                 read => read?,
             };
             if frames.is_empty() {
@@ -129,9 +182,9 @@ impl ReadCursor {
     /// Like [`ReadCursor::read`], but never waits for the disk. Returns nothing if a disk read is
     /// needed or an error occurs; then call [`ReadCursor::read`].
     #[must_use]
-    pub fn read_in_memory(&mut self, reader: &LogReader, view: &View, max_bytes: usize) -> Vec<Frame> {
+    pub fn read_in_memory(&mut self, records: &RecordReader, view: &View, max_bytes: usize) -> Vec<Frame> {
         while let Some(from) = self.entry {
-            let frames = reader.frames_in_memory(from, view.readable_index, max_bytes);
+            let frames = records.log().frames_in_memory(from, view.readable_index, max_bytes);
             if frames.is_empty() {
                 break;
             }
@@ -140,7 +193,7 @@ impl ReadCursor {
                 return found;
             }
         }
-        Vec::new()
+        self.take_archived()
     }
 
     /// Moves the cursor past these frames; returns those that contain records.

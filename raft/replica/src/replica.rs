@@ -14,6 +14,7 @@ use crate::append::pending_replies::PendingReplies;
 use crate::append::proposals::ProposalQueue;
 use crate::append::sessions::Sessions;
 use crate::append::stage_times::StageTimer;
+use crate::archive::holders::{Holders, next_completion};
 use crate::config::ReplicaConfig;
 use crate::context::{Context, ControlEntry};
 use crate::disk::checkpoint::{Checkpoints, State, StateError};
@@ -99,7 +100,6 @@ impl Replica {
             members.push((state.members_index, state.members));
             (sessions, tables) = (state.sessions, state.tables);
         }
-        tables.trims.change(|trims| trims.first_offset = trims.first_offset.max(restored.base.next_offset));
         let mut members = MemberHistory::new(members);
         let mut retention = RetentionMarks::found(config.retention, &restored.waypoints, start);
         let mut grown = 0;
@@ -121,6 +121,8 @@ impl Replica {
         }
         let commit = log.readable().index;
         tables.pass(commit);
+        let (log_begins, front) = (restored.base.next_offset, tables.archive.latest().list().front);
+        let first_offset = tables.first_offset(if front < log_begins { log_begins } else { 0 });
         // Discard the list of dropped streams: their log messages were written before the restart.
         drop(tables.streams.take_dropped());
         sessions.commit(commit);
@@ -137,7 +139,7 @@ impl Replica {
             journal: Journal::default(),
             stage_timer: StageTimer::default(),
             stash: VecDeque::new(),
-            checkpoints: Checkpoints::found(restored.kept.clone(), grown, restored.base.index),
+            checkpoints: Checkpoints::found(restored.kept.clone(), grown, restored.base, first_offset),
             recovery: Recovery::new(config.recovering),
             retention,
             snapshot_files: SnapshotFiles::found(restored.snapshots.iter().copied(), restored.states),
@@ -367,7 +369,8 @@ impl Replica {
     pub(crate) fn settle(&mut self, now: Now) {
         loop {
             self.drain_core(now);
-            if let Some((request, members)) = self.membership_change.next_asked(&mut self.ctx, now) {
+            let archive = Holders::new(&self.reports, &self.tables);
+            if let Some((request, members)) = self.membership_change.next_asked(&mut self.ctx, archive, now) {
                 self.begin_change(now, request, &members);
             }
             if !self.propose_waiting(now) && !self.propose_own(now) {
@@ -591,8 +594,8 @@ impl Replica {
     }
 
     /// Proposes one entry that no client request is queued for: the end of a joint membership, a
-    /// higher feature level, a snapshot's commit or an automatic trim. Returns whether there was
-    /// one.
+    /// higher feature level, the commit of a snapshot or an archive file, or an automatic trim.
+    /// Returns whether there was one.
     fn propose_own(&mut self, now: Now) -> bool {
         if let Some(members) = self.membership_change.settled(&self.ctx) {
             let Ok(index) = self.propose_members(now, &members) else { return false };
@@ -611,7 +614,9 @@ impl Replica {
             self.snapshot_files.committed(&mut self.ctx, index, snapshot);
             return true;
         }
-        let trim = trim_behind_states(&self.ctx, &self.reports, &self.tables);
+        let trim = next_completion(&self.ctx, &self.reports, &self.tables);
+        let trim = trim.or_else(|| self.tables.trim_of_lost(&self.ctx, self.checkpoints.log_begins));
+        let trim = trim.or_else(|| trim_behind_states(&self.ctx, &self.reports, &self.tables));
         let trim = trim.or_else(|| self.retention.as_mut()?.next_trim(&self.ctx, &self.reports, &self.tables, now));
         trim.is_some_and(|entry| self.propose(now, entry).is_ok())
     }
@@ -643,8 +648,10 @@ impl Replica {
         self.snapshot_files.maybe_fetch(ctx, &mut self.reports, &self.tables, now.tick);
         if !self.installs.is_installing() {
             self.checkpoints.maybe_make(ctx, &self.sessions, &self.tables, now.tick);
-            let first_offset = self.tables.trims.visible().first_offset;
-            let needed = first_offset.min(self.snapshot_files.needed_by_state_machine(ctx));
+            let needed = (
+                self.tables.first_offset(self.checkpoints.first_at_start),
+                self.snapshot_files.needed_by_state_machine(ctx),
+            );
             self.checkpoints.maybe_release(ctx, &mut self.pins, needed, now.tick);
         }
         self.proposals.window.readable(at.index, now.tick);
@@ -672,11 +679,11 @@ impl Replica {
         self.ctx.core.answer_install(now.tick, from, base, saved);
     }
 
-    /// Frees space on a full disk for the checkpoint at `base` that the leader offers, by treating
-    /// all records committed on this node as trimmed.
+    /// Frees space on a full disk for the checkpoint at `base` that the leader offers, by releasing
+    /// all records committed on this node.
     ///
-    /// They are in fact trimmed: a leader offers a checkpoint only after deleting the entry that
-    /// this node needs next, and it deletes only trimmed records.
+    /// They are trimmed or archived: a leader offers a checkpoint only after deleting the entry
+    /// that this node needs next, and it deletes only such records.
     ///
     /// The uncommitted end of the log stays until the checkpoint replaces it. This node has
     /// acknowledged those entries, and its votes depend on them.
@@ -685,18 +692,12 @@ impl Replica {
             // The checkpoint offer is stale: this node has received the entries in the meantime.
             return;
         }
-        let here = self.ctx.log.readable().next_offset;
-        let trimmed = here.min(self.snapshot_files.needed_by_state_machine(&self.ctx));
-        let before = self.tables.trims.visible().first_offset;
-        if trimmed > before {
-            self.journal.note_trim(before, trimmed);
-            self.tables.trims.change(|trims| trims.first_offset = trims.first_offset.max(trimmed));
-        }
+        self.checkpoints.needs_no_log_before(self.ctx.log.readable().next_offset);
     }
 
     fn start_anew(&mut self, now: Now, checkpoint: &Checkpoint, state: State, base: LogId) {
         let mark: Mark = checkpoint.base.into();
-        let first_offset = self.tables.trims.visible().first_offset.max(mark.next_offset);
+        let first_offset = self.tables.trims.visible().first_offset;
         self.tables.replace(state.tables);
         self.tables.trims.change(|trims| trims.first_offset = trims.first_offset.max(first_offset));
         self.sessions = state.sessions;

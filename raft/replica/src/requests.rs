@@ -12,6 +12,7 @@ use graven_raft::NodeId;
 use crate::append::idempotency_keys::{KEYS_LEVEL, has_key};
 use crate::append::proposals::Proposal;
 use crate::append::sessions::{FENCE_LEVEL, Verdict, encode_fence};
+use crate::archive::holders::{self, ArchiveReport, Holders};
 use crate::commands::queue::Command;
 use crate::context::ControlEntry;
 use crate::effect::{Answer, Effect, Now, Rejection, RequestId};
@@ -118,7 +119,8 @@ impl Replica {
 
     /// Requests a membership change. Answered when the change's last log entry is committed.
     pub fn change_members(&mut self, now: Now, request: RequestId, change: &MemberChange) {
-        if let Some(members) = self.membership_change.request(&mut self.ctx, now, request, change) {
+        let archive = Holders::new(&self.reports, &self.tables);
+        if let Some(members) = self.membership_change.request(&mut self.ctx, archive, now, request, change) {
             self.begin_change(now, request, &members);
         }
         self.settle(now);
@@ -280,6 +282,17 @@ impl Replica {
         let streams = self.tables.streams.due((time_ms.unwrap_or(0), log_first), cursors, most);
         let read = streams.iter().map(|stream| (stream.info.id, cursors.slowest(stream.info.id))).collect();
         self.ctx.answer(request, Ok(Answer::of(DueStreams { streams, read, time_ms, log_first })));
+    }
+
+    /// Handles the result of [`ArchiveKeeper::round`](crate::archive::ArchiveKeeper::round).
+    pub fn archive_kept(&mut self, now: Now, report: ArchiveReport) {
+        self.reports.set_archive(report.held);
+        self.checkpoints.needs_no_log_before(report.front);
+        if let Some(entry) = report.step.and_then(|step| holders::offer(&self.ctx, &self.tables, step)) {
+            // If the proposal fails, the next leader plans the step again.
+            let _ = self.propose(now, entry);
+        }
+        self.settle(now);
     }
 
     /// Requests to renew leases of the client `owner`; see [`crate::leases`].

@@ -4,14 +4,17 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use graven_raft::{Core, NodeId, Tick};
+use graven_wal::{Disk, LogReader};
 
 use crate::append::sessions::Placed;
 use crate::append::stage_times::Stages;
+use crate::archive::{ArchiveTask, RecordReader};
 use crate::effect::{Alarm, DiskJob, View};
 use crate::log_view::Mark;
 use crate::membership::{Member, Members};
 use crate::replica::Replica;
 use crate::replicate::follower_lag::Lag;
+use crate::tables::archive::FileList;
 use crate::tables::keys::Keys;
 use crate::tables::locks::Locks;
 use crate::tables::snapshot_catalogue::SnapshotCatalogue;
@@ -71,7 +74,7 @@ impl Replica {
             durable_index: ctx.disk.durable,
             readable_index: readable.index,
             applied_index: ctx.applied,
-            first_offset: self.tables.trims.visible().first_offset,
+            first_offset: self.tables.first_offset(self.checkpoints.first_at_start),
             next_offset: readable.next_offset,
             diverged: ctx.diverged,
             disk_full: ctx.disk.is_full,
@@ -152,6 +155,25 @@ impl Replica {
     #[must_use]
     pub fn audit(&self) -> &crate::tables::audit::Audit {
         self.tables.audit.visible()
+    }
+
+    /// The files of the archive, as committed and durable here.
+    #[must_use]
+    pub fn archive(&self) -> &Arc<FileList> {
+        self.tables.archive.visible().list()
+    }
+
+    /// The work for the keeper of the archive's files. With `until`, a leader may plan a step that
+    /// moves the front up to that offset; the task then takes time in proportion to the streams.
+    #[must_use]
+    pub fn archive_task(&self, until: Option<u64>) -> ArchiveTask {
+        ArchiveTask::of(&self.ctx, &self.tables, until)
+    }
+
+    /// A reader of this replica's `log`, and of its archive files on `disk`.
+    #[must_use]
+    pub fn record_reader<D: Disk>(&self, log: LogReader, disk: D) -> RecordReader {
+        RecordReader::new(log, disk, Arc::clone(&self.checkpoints.first_offset), Arc::clone(self.archive()))
     }
 
     /// The table of streams, with both its committed state and its state at the end of the log.

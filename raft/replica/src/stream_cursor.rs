@@ -11,8 +11,9 @@ use std::collections::VecDeque;
 
 use graven_frame::{Body, Chain, Frame, Group, GroupBuilder, GroupHeaderSpec, Header, HeaderSpec, Kind, combine_crc};
 use graven_net::protocol::streams::{StreamHead, StreamStart};
-use graven_wal::{Age, LogReader, ReadError};
+use graven_wal::Age;
 
+use crate::archive::{RecordReadError, RecordReader};
 use crate::tables::streams::{Limit, Stream, stream_of};
 
 /// A reader's position in a stream. It finds the stream's records in the log by following the links
@@ -64,24 +65,6 @@ pub enum StreamStep {
     },
 }
 
-/// Why a stream cannot be read on this node.
-#[derive(Debug)]
-pub enum StreamReadError {
-    /// Reading the log's files failed; the cause is attached.
-    Log(ReadError),
-    /// A log entry with records of the stream fails its checksum.
-    Damaged {
-        /// Log index of the damaged entry.
-        index: u64,
-    },
-}
-
-impl From<ReadError> for StreamReadError {
-    fn from(error: ReadError) -> StreamReadError {
-        StreamReadError::Log(error)
-    }
-}
-
 /// Number of log entries whose records a cursor caches.
 const RECENT: usize = 8;
 
@@ -93,22 +76,22 @@ impl StreamCursor {
     /// # Errors
     /// The log cannot be read.
     pub fn open(
-        reader: &LogReader,
+        reader: &RecordReader,
         stream: &Stream,
         first_offset: u64,
         start: StreamStart,
-    ) -> Result<(StreamCursor, u64), StreamReadError> {
+    ) -> Result<(StreamCursor, u64), RecordReadError> {
         StreamCursor::open_from(reader, stream, (first_offset, stream.first_offset()), start)
     }
 
     /// Like [`StreamCursor::open`], but treats the stream as trimmed up to the stream offset
     /// `floor`, whatever its real first offset is.
     pub(crate) fn open_from(
-        reader: &LogReader,
+        reader: &RecordReader,
         stream: &Stream,
         (first_offset, floor): (u64, u64),
         start: StreamStart,
-    ) -> Result<(StreamCursor, u64), StreamReadError> {
+    ) -> Result<(StreamCursor, u64), RecordReadError> {
         let end = stream.info.next_offset;
         let (from, since) = match start {
             StreamStart::Beginning => (0, 0),
@@ -148,19 +131,19 @@ impl StreamCursor {
     /// Whether all unread records are in the log's newest segment, so that they can be read from
     /// memory.
     #[must_use]
-    pub fn is_near_end(&self, reader: &LogReader) -> bool {
-        self.passed > 0 && reader.age_at(self.passed - 1) == Age::Current
+    pub fn is_near_end(&self, reader: &RecordReader) -> bool {
+        self.passed > 0 && reader.log().age_at(self.passed - 1) == Age::Current
     }
 
     /// Searches the stream backwards for the earliest log entry whose records satisfy `is_wanted`.
     /// The predicate must also hold for all later entries. Stores the positions passed in `ahead`.
     fn seek(
         &mut self,
-        reader: &LogReader,
+        reader: &RecordReader,
         first_offset: u64,
         newest: u64,
         is_wanted: impl Fn(&Part) -> bool,
-    ) -> Result<Option<Part>, StreamReadError> {
+    ) -> Result<Option<Part>, RecordReadError> {
         if self.passed > 0 || newest == 0 {
             return Ok(None);
         }
@@ -190,11 +173,11 @@ impl StreamCursor {
     /// The log cannot be read.
     pub fn read(
         &mut self,
-        reader: &LogReader,
+        reader: &RecordReader,
         stream: &Stream,
         first_offset: u64,
         max_bytes: usize,
-    ) -> Result<StreamStep, StreamReadError> {
+    ) -> Result<StreamStep, RecordReadError> {
         if self.next < stream.first_offset() {
             let from = self.next;
             (*self, _) = StreamCursor::open(reader, stream, first_offset, StreamStart::Beginning)?;
@@ -207,11 +190,11 @@ impl StreamCursor {
     /// as the log still has them.
     pub(crate) fn read_on(
         &mut self,
-        reader: &LogReader,
+        reader: &RecordReader,
         stream: &Stream,
         first_offset: u64,
         max_bytes: usize,
-    ) -> Result<StreamStep, StreamReadError> {
+    ) -> Result<StreamStep, RecordReadError> {
         let (mut frames, mut bytes) = (Vec::new(), 0);
         while bytes < max_bytes {
             while self.ahead.last().is_some_and(|place| *place <= self.passed) {
@@ -260,7 +243,12 @@ impl StreamCursor {
 
     /// Follows the back links of `part`. Returns the log position of an earlier append that still
     /// has to be read, if there is one.
-    fn before(&mut self, reader: &LogReader, first_offset: u64, part: &Part) -> Result<Option<u64>, StreamReadError> {
+    fn before(
+        &mut self,
+        reader: &RecordReader,
+        first_offset: u64,
+        part: &Part,
+    ) -> Result<Option<u64>, RecordReadError> {
         for place in [part.jump, part.previous] {
             if place > self.passed && self.part(reader, first_offset, place)?.is_some() {
                 return Ok(Some(place));
@@ -271,22 +259,13 @@ impl StreamCursor {
 
     /// Reads the stream's records from the log entry at `place`, a log offset plus one. `None` if
     /// the entry is trimmed or `place` is 0.
-    fn part(&mut self, reader: &LogReader, first_offset: u64, place: u64) -> Result<Option<Part>, StreamReadError> {
+    fn part(&mut self, reader: &RecordReader, first_offset: u64, place: u64) -> Result<Option<Part>, RecordReadError> {
         let Some(offset) = place.checked_sub(1) else { return Ok(None) };
         let known = self.recent.iter().find(|part| (part.first..=part.last).contains(&place));
         if let Some(part) = known.filter(|_| offset >= first_offset) {
             return Ok(Some(part.clone()));
         }
-        let frame = match reader.index_of_offset(offset) {
-            Ok(Some(index)) => reader.frame(index),
-            Ok(None) => return Ok(None),
-            Err(error) => Err(error),
-        };
-        let frame = match frame {
-            Err(ReadError::Trimmed { .. }) => return Ok(None),
-            frame => frame?,
-        };
-        frame.verify(None).map_err(|_| StreamReadError::Damaged { index: frame.header().index })?;
+        let Some(frame) = reader.frame_at(offset)? else { return Ok(None) };
         let part = Part::of(&frame, place, &self.limits, first_offset);
         self.recent.extend(part.clone());
         if self.recent.len() > RECENT {

@@ -10,9 +10,9 @@ use std::sync::Arc;
 
 use graven_net::protocol::stream_retention::StreamRetention;
 use graven_net::protocol::streams::StreamStart;
-use graven_wal::LogReader;
 
-use crate::stream_cursor::{StreamCursor, StreamReadError, StreamStep};
+use crate::archive::{RecordReadError, RecordReader};
+use crate::stream_cursor::{StreamCursor, StreamStep};
 use crate::tables::stream_front::{Mark, Reading, age_ms};
 use crate::tables::streams::Stream;
 
@@ -78,7 +78,7 @@ impl DueStreams {
     /// Computes how far to trim each stream, by reading its oldest records. Skips streams that
     /// cannot be read, and returns the last such error.
     #[must_use]
-    pub fn plan(&self, reader: &LogReader) -> (PlannedTrims, Option<StreamReadError>) {
+    pub fn plan(&self, reader: &RecordReader) -> (PlannedTrims, Option<RecordReadError>) {
         let (mut trims, mut error, mut budget) = (Vec::new(), None, PLAN_BYTES);
         for stream in &self.streams {
             let Reading { floor: read, needs_sample } = self.reading(stream);
@@ -104,7 +104,7 @@ impl DueStreams {
         stream.reading(self.read.get(&stream.info.id).copied().unwrap_or(0), self.time_ms.unwrap_or(0))
     }
 
-    fn first_kept(&self, reader: &LogReader, stream: &Stream, budget: &mut u64) -> Result<Mark, StreamReadError> {
+    fn first_kept(&self, reader: &RecordReader, stream: &Stream, budget: &mut u64) -> Result<Mark, RecordReadError> {
         let (old, retention, end) = (stream.mark(), stream.retention(), stream.info.next_offset);
         let open = |offset| StreamCursor::open_from(reader, stream, (self.log_first, offset), StreamStart::Beginning);
         let (cursor, begins) = open(old.offset)?;
@@ -146,11 +146,11 @@ impl DueStreams {
     /// concurrent trim of the log removed some of them.
     fn walk(
         &self,
-        reader: &LogReader,
+        reader: &RecordReader,
         stream: &Stream,
         mut cursor: StreamCursor,
         mut visit: impl FnMut(Record) -> ControlFlow<()>,
-    ) -> Result<bool, StreamReadError> {
+    ) -> Result<bool, RecordReadError> {
         let mut most = 1;
         while cursor.next_offset() < stream.info.next_offset {
             let from = cursor.next_offset();

@@ -30,6 +30,10 @@ struct Arguments {
     /// The mix of faults; without it, the seed decides.
     #[arg(long, value_name = "NAME", value_parser = profile)]
     profile: Option<Profile>,
+    /// Do not fail if a profile injects none of its faults, which happens by chance to random
+    /// seeds.
+    #[arg(long)]
+    no_promises: bool,
     /// Print the trace.
     #[arg(long)]
     trace: bool,
@@ -87,7 +91,7 @@ fn main() -> ExitCode {
         return ExitCode::FAILURE;
     }
     // A profile that injects none of its faults proves nothing.
-    for (profile, sum) in &by_profile {
+    for (profile, sum) in by_profile.iter().filter(|_| !arguments.no_promises) {
         if let Some(counter) = profile.broken_promise(sum) {
             eprintln!("profile {} promises {}, but {} runs had none", profile.name, counter.name, sum.seeds);
             return ExitCode::FAILURE;

@@ -24,6 +24,8 @@ pub struct Left {
     pub changing: bool,
     /// Nodes that lack the file of a named snapshot, or have a file without a name.
     pub snapshots: Vec<u64>,
+    /// Nodes that lack an intact file of the archive.
+    pub archives: Vec<u64>,
     /// The node whose log is damaged.
     pub damaged: Option<u64>,
 }

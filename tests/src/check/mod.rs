@@ -17,7 +17,7 @@
 //! | P8: the history of appends and reads is linearizable | [`linearizability`] |
 //! | P10: the reason of a refusal matches the committed log | [`refusals`] |
 //! | P11: memory stays within its bounds | [`bounds`] |
-//! | P2, P4: the log begins at the committed trim, and no other record is deleted | [`trims`] |
+//! | P2, P4: the log begins at the committed trim; only archived records go earlier | [`trims`] |
 //! | P1, P2: named snapshots are on a majority, no later record is trimmed | [`named_snapshots`] |
 //! | P1, P2, P8: cursors match the committed moves | [`cursors`] |
 //! | P1, P2, P8: keys match the committed changes | [`keys`] |
@@ -58,11 +58,14 @@ pub mod subscriptions;
 pub mod trims;
 pub mod work;
 
+use std::ops::Range;
+
 use graven_frame::{Frame, Group, Kind};
 use graven_raft::AppendHead;
 use graven_replica::Rejection;
 use graven_replica::membership::change::MemberChange;
 use graven_replica::membership::{Member, Members};
+use graven_replica::tables::archive::FileId;
 use graven_wal::LogBase;
 
 use linearizability::{History, Read};
@@ -256,7 +259,47 @@ impl Checkers {
     /// # Errors
     /// The violated property.
     pub fn told_trimmed(&mut self, reader: usize, from: u64, to: u64) -> Checked {
-        self.subscriptions.trimmed(reader, (from, to), self.trims.first_offset())
+        let first = if self.are_trimmed(from..to).is_ok() { to } else { self.trims.first_offset() };
+        self.subscriptions.trimmed(reader, (from, to), first)
+    }
+
+    /// Checks that a trim of the log has removed each of these records, or that neither its stream
+    /// nor a fork has it any more.
+    ///
+    /// # Errors
+    /// The violated property.
+    pub fn are_trimmed(&self, offsets: Range<u64>) -> Checked {
+        match (offsets.start.max(self.trims.first_offset())..offsets.end).find(|it| !self.streams.is_dead(*it)) {
+            Some(live) => violated("P2", format!("the records {offsets:?} are called trimmed, but {live} is live")),
+            None => Ok(()),
+        }
+    }
+
+    /// Checks a frame for a reader of old records that needs the offset `next`. Returns the
+    /// reader's next offset.
+    ///
+    /// # Errors
+    /// The violated property.
+    pub fn old_read(&self, next: u64, frame: &Frame) -> Result<u64, Violation> {
+        let header = frame.header();
+        let stamp = |it: &Frame| (it.header().term, it.header().timestamp_ms, it.header().chain);
+        let is_next = (header.base_offset..header.next_offset()).contains(&next);
+        if !is_next || self.agreement.entry(header.index).map(stamp) != Some(stamp(frame)) {
+            violated("P4", format!("a reader at offset {next} gets {header:?}"))?;
+        }
+        for record in frame.records() {
+            match record {
+                Ok((offset, record)) => self.records.holds(offset, &record.meta(), &record.payload())?,
+                Err(error) => violated("P4", format!("a reader at offset {next} gets an invalid frame: {error}"))?,
+            }
+        }
+        Ok(header.next_offset())
+    }
+
+    /// The file of the committed step of the archive with this number.
+    #[must_use]
+    pub fn archived_file(&self, serial: u64) -> Option<FileId> {
+        self.trims.file_of(serial)
     }
 
     /// Checks what `node` found at its start: `frames` after `base`, and the commit index `commit`.
@@ -557,9 +600,10 @@ fn key_of(group: &Group) -> Option<(u64, u64)> {
     Some((group.header().session?, group.header().sequence?))
 }
 
-/// Whether an entry trims the whole log. Entries of this kind also trim streams on a full disk.
+/// Whether an entry trims the whole log. Entries of this kind also trim streams on a full disk, and
+/// change the archive.
 pub(crate) fn trims_log(frame: &Frame) -> bool {
-    frame.header().kind == Kind::Trim && !frame.body().concat().starts_with(&4u32.to_le_bytes())
+    frame.header().kind == Kind::Trim && frame.body().concat().starts_with(&1u32.to_le_bytes())
 }
 
 #[cfg(test)]

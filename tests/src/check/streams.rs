@@ -286,6 +286,17 @@ impl Streams {
         }
     }
 
+    /// Whether the record at the log offset `offset` belongs to a stream, and no stream has it any
+    /// more.
+    #[must_use]
+    pub fn is_dead(&self, offset: u64) -> bool {
+        let is_live = |it: &Known| {
+            let at = it.records.binary_search_by_key(&offset, |record| record.offset).ok()?;
+            Some(it.dropped.is_none() && at as u64 >= it.first(u64::MAX))
+        };
+        self.streams.values().filter_map(is_live).max() == Some(false)
+    }
+
     /// Whether stream `id` is closed or does not exist.
     #[must_use]
     pub fn has_ended(&self, id: u64) -> bool {

@@ -1,7 +1,8 @@
 //! P2 and P4 across trims: on every node the log begins at the committed trim, and only trimmed
-//! records are deleted.
+//! or archived records are deleted.
 
 use graven_frame::Frame;
+use graven_replica::tables::archive::{ArchiveCommand, FileId, Step};
 
 use super::{Checked, violated};
 
@@ -10,6 +11,10 @@ use super::{Checked, violated};
 pub struct Trims {
     /// Index of each trim's entry, and the first offset after it; both ascend.
     committed: Vec<(u64, u64)>,
+    /// The steps of the archive, in the order of their numbers.
+    steps: Vec<Step>,
+    /// The archive's front.
+    archived: u64,
 }
 
 impl Trims {
@@ -18,6 +23,16 @@ impl Trims {
     /// # Errors
     /// It trims records that do not exist.
     pub fn committed(&mut self, frame: &Frame) -> Checked {
+        match ArchiveCommand::of(frame) {
+            Some(ArchiveCommand::Offer(step)) if step.serial == self.steps.len() as u64 + 1 => {
+                self.archived = self.archived.max(if step.file.is_none() { step.replaces.end } else { 0 });
+                self.steps.push(step);
+            }
+            Some(ArchiveCommand::Complete(serial)) if serial == self.steps.len() as u64 => {
+                self.archived = self.archived.max(self.steps.last().map_or(0, |step| step.replaces.end));
+            }
+            _ => {}
+        }
         if !super::trims_log(frame) {
             return Ok(());
         }
@@ -38,6 +53,12 @@ impl Trims {
         if self.committed.is_empty() {
             self.committed.push((index, first));
         }
+    }
+
+    /// The file of the archive's step with this number.
+    #[must_use]
+    pub fn file_of(&self, serial: u64) -> Option<FileId> {
+        Some(self.steps.iter().find(|step| step.serial == serial)?.file.as_ref()?.id)
     }
 
     /// The first offset according to the whole committed log.
@@ -70,16 +91,17 @@ impl Trims {
         Ok(())
     }
 
-    /// Checks that the files of `node`, which begin at offset `first`, lack only trimmed records.
+    /// Checks that the files of `node`, which begin at offset `first`, lack only trimmed or
+    /// archived records.
     ///
     /// # Errors
     /// They lack others.
     pub fn holds(&self, node: u64, first: u64) -> Checked {
-        if first > self.first_offset() {
-            let trimmed = self.first_offset();
+        let trimmed = self.first_offset().max(self.archived);
+        if first > trimmed {
             return violated(
                 "P2",
-                format!("node {node} holds records from {first} on; only those before {trimmed} are trimmed"),
+                format!("node {node} holds records from {first} on; only those before {trimmed} may go"),
             );
         }
         Ok(())

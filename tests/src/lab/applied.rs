@@ -5,6 +5,7 @@ use std::collections::HashMap;
 
 use bytes::Bytes;
 use graven_frame::Frame;
+use graven_replica::archive::RecordReadError;
 use graven_replica::read_cursor::{ReadCursor, Step};
 use graven_wal::ReadError;
 
@@ -47,13 +48,13 @@ impl Applied {
         while let Some(feed) = &mut self.feed
             && feed.step(&view) == Step::Read
         {
-            let frames = match feed.read(&process.reader, &view, READ_BYTES) {
+            let frames = match feed.read(&process.records, &view, READ_BYTES) {
                 Ok(frames) => frames,
-                Err(ReadError::Trimmed { .. }) if state.0 > self.commands.len() as u64 => {
+                Err(RecordReadError::Log(ReadError::Trimmed { .. })) if state.0 > self.commands.len() as u64 => {
                     self.restore(state);
                     continue;
                 }
-                Err(error) => return violated("P4", format!("server {server} cannot read its own log: {error}")),
+                Err(error) => return violated("P4", format!("server {server} cannot read its own log: {error:?}")),
             };
             for record in frames.iter().flat_map(|frame| frame.records()) {
                 match record {

@@ -36,7 +36,7 @@ use crate::node::metrics::Stat;
 use crate::node::service::ask::{self, read_index};
 use crate::node::service::errors::client_error;
 use crate::node::service::start_server;
-use crate::node::service::subscriptions::{NodeFeed, start_offset};
+use crate::node::service::subscriptions::{MISSING_OFFSET, NodeFeed, start_offset};
 use crate::node::threads::NodeThreads;
 use crate::node::transfer::startup_repair;
 use crate::replica::append::sessions::Placed;
@@ -509,6 +509,8 @@ impl LocalStream {
                 FeedItem::Progress { next_offset } => Some(Ok(Item::Progress { next_offset })),
                 FeedItem::CaughtUp { next_offset } => Some(Ok(Item::CaughtUp { next_offset })),
                 FeedItem::Done => None,
+                // This node is catching up.
+                FeedItem::End(failure) if failure.number(MISSING_OFFSET).is_some() => continue,
                 FeedItem::End(failure) if failure.code == ErrorCode::Unavailable => None,
                 FeedItem::End(failure) => Some(Err(failure.into())),
             };

@@ -193,6 +193,7 @@ pub(super) struct Follower {
     has_begun: bool,
     /// Whether an event id was sent, from which the caller can resume.
     has_id: bool,
+    tells_gaps: bool,
 }
 
 impl Follower {
@@ -209,7 +210,14 @@ impl Follower {
         }
         drop(ring);
         let (live, node) = (Arc::clone(live), Arc::clone(node));
-        Follower { live, node, changed, next, catch_up: None, has_begun: false, has_id: false }
+        Follower { live, node, changed, next, catch_up: None, has_begun: false, has_id: false, tells_gaps: true }
+    }
+
+    /// Sets whether the client is told of records that streams have trimmed in the middle of the
+    /// log.
+    pub(super) fn telling_gaps(mut self, tells_gaps: bool) -> Follower {
+        self.tells_gaps = tells_gaps;
+        self
     }
 
     pub(super) fn into_body(self) -> Body {
@@ -241,6 +249,7 @@ impl Follower {
                         self.has_id = true;
                         return Some(Ok(events.into()));
                     }
+                    FeedItem::Trimmed { from, to } if !self.tells_gaps && feed.is_gap(from) => self.next = to,
                     FeedItem::Trimmed { from, to } => {
                         self.next = to;
                         self.has_id = true;

@@ -142,6 +142,9 @@ impl NodeMetrics {
         out.gauge("log_next_offset", "The offset after the last committed record.", view.next_offset)?;
         out.gauge("log_segments", "Number of segments of the log.", files.segments)?;
         out.gauge("log_size_bytes", "Bytes in the segments of the log.", files.bytes)?;
+        out.gauge("archive_size_bytes", "Bytes in the files of the archive.", self.node.archive.bytes())?;
+        let missing = self.node.archive.missing_files();
+        out.gauge("archive_missing_files", "Files of the archive that are missing or damaged here.", missing)?;
         out.gauge("http_streams", "Callers that follow the log over HTTP.", self.followers as u64)?;
         out.counters("http_requests_total", "HTTP requests by status class.", "code", &self.requests)
     }

@@ -98,9 +98,10 @@ pub(super) async fn answer(port: &HttpPort, by: &Admitted, parts: &Parts) -> Res
     };
     if let Some(id) = range.after {
         let stream = stream.as_ref().map(|stream| stream.id);
-        id.check(if id.offset < next { timestamp_at(by, stream, id.offset).await? } else { None })?;
+        if id.offset < next { check_id(by, stream, id).await? } else { id.check(None)? }
     }
-    let mut limits = Limits { until: None, until_ms: None, left: range.count.unwrap_or(u64::MAX) };
+    let (left, tells_gaps) = (range.count.unwrap_or(u64::MAX), range.from != From::Start);
+    let mut limits = Limits { until: None, until_ms: None, left, tells_gaps };
     match range.until {
         Some(Until::Offset(until)) => limits.until = Some(if range.is_live { until } else { until.min(next) }),
         Some(Until::Time(ms)) => {
@@ -129,15 +130,16 @@ pub(super) async fn answer(port: &HttpPort, by: &Admitted, parts: &Parts) -> Res
         (LINES, body(node, feed, from, limits, Format::Lines(range.preview)))
     } else if limits.is_endless() && stream.is_none() && range.preview == Preview::WHOLE {
         // The events that followers share contain whole records.
-        (EVENTS, Follower::new(&port.live, node, from).into_body())
+        (EVENTS, Follower::new(&port.live, node, from).telling_gaps(tells_gaps).into_body())
     } else {
         (EVENTS, body(node, feed, from, limits, Format::Events(range.preview)))
     };
     Ok(typed(kind, body))
 }
 
-/// The timestamp of the record at `offset` of the log, or of the stream with the id `stream`.
-async fn timestamp_at(by: &Admitted, stream: Option<u64>, offset: u64) -> Result<Option<u64>, Failure> {
+/// Checks that the record with this id is still at its offset, in a stream or in the whole log.
+async fn check_id(by: &Admitted, stream: Option<u64>, id: RecordId) -> Result<(), Failure> {
+    let offset = id.offset;
     let request =
         SubscribeRequest { start: Start::Beginning, until: Some(offset + 1), skip_trimmed: false, resume: false };
     let mut feed = match stream {
@@ -150,15 +152,17 @@ async fn timestamp_at(by: &Admitted, stream: Option<u64>, offset: u64) -> Result
         match feed.next(1).await {
             FeedItem::Frames(frames) => {
                 if let Some(frame) = frames.iter().find(|it| it.next_offset() > offset) {
-                    return Ok(Some(frame.header().timestamp_ms));
+                    return id.check(Some(frame.header().timestamp_ms));
                 }
             }
+            // Its stream has trimmed it, which is no loss for a reader that has it already.
+            FeedItem::Trimmed { from, .. } if feed.is_gap(from) => return Ok(()),
             FeedItem::Trimmed { to, .. } => {
                 let message = format!("offset {offset} was trimmed; the first record is at {to}");
                 return Err(Failure::refused(ErrorCode::Trimmed, message).with("first_offset", to));
             }
             FeedItem::End(failure) => return Err(failure),
-            FeedItem::Done => return Ok(None),
+            FeedItem::Done => return id.check(None),
             _ => {}
         }
     }
@@ -202,6 +206,8 @@ struct Limits {
     /// The read ends before the first record with this timestamp or a later one.
     until_ms: Option<u64>,
     left: u64,
+    /// Whether the reader is told of records that streams have trimmed in the middle of the log.
+    tells_gaps: bool,
 }
 
 impl Limits {
@@ -355,6 +361,7 @@ impl RangeBody {
                         tokio::task::yield_now().await;
                     }
                 }
+                FeedItem::Trimmed { from, to } if !self.limits.tells_gaps && self.feed.is_gap(from) => self.from = to,
                 FeedItem::Trimmed { from, to } => {
                     out = self.format.trimmed(from, to);
                     self.from = to;

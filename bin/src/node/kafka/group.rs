@@ -37,7 +37,8 @@ pub(super) struct Group {
     pub(super) owner: (String, bool),
     generation: i32,
     pub(super) protocol_type: String,
-    /// The protocol of this generation; for consumers, the name of an assignor.
+    /// The protocol of this generation; for consumers, the name of an assignor. Empty from the
+    /// removal of a member until the next generation, so that a new Raft leader rebalances too.
     pub(super) protocol: String,
     /// The first one leads.
     pub(super) members: Vec<Member>,
@@ -146,7 +147,11 @@ impl Group {
     /// Continues a stored group. Its members' sessions begin anew.
     pub(super) fn resume(mut self, now: u64) -> Group {
         self.members.iter_mut().for_each(|member| member.session.heard = now);
-        Group { state: State::Stable, ..self }
+        self.state = State::Stable;
+        if self.protocol.is_empty() {
+            self.rebalance(now);
+        }
+        self
     }
 
     /// Reserves `id` for a client that will join with it.
@@ -297,7 +302,7 @@ impl Group {
             None => self.find(claim)?,
         };
         self.members.remove(at).session.fail(Code::UnknownMemberId);
-        self.rebalance(now);
+        self.note_removal(now);
         self.tick(now);
         Ok(())
     }
@@ -312,7 +317,7 @@ impl Group {
             session.joining.is_some() || session.syncing.is_some() || (!is_late && now < session.heard + session_ms)
         });
         if self.members.len() < before {
-            self.rebalance(now);
+            self.note_removal(now);
         }
         let has_all = self.members.iter().all(|member| member.session.joining.is_some());
         if matches!(self.state, State::Joining { not_before, .. } if now >= not_before || self.members.is_empty())
@@ -320,6 +325,13 @@ impl Group {
         {
             self.begin_generation(now);
         }
+    }
+
+    /// Rebalances, and stores the removal at once. Otherwise each new Raft leader would give the
+    /// member a fresh session, and its partitions would have no reader.
+    fn note_removal(&mut self, now: u64) {
+        (self.protocol, self.is_dirty) = (String::new(), true);
+        self.rebalance(now);
     }
 
     fn rebalance(&mut self, now: u64) {
@@ -377,7 +389,7 @@ impl Group {
     /// If the group must be written to the log now, returns its generation for [`Group::stored`].
     pub(super) fn take_dirty(&mut self) -> Option<i32> {
         let is_settled = matches!(self.state, State::Empty | State::Storing | State::Stable);
-        (is_settled && std::mem::take(&mut self.is_dirty)).then_some(self.generation)
+        ((is_settled || self.protocol.is_empty()) && std::mem::take(&mut self.is_dirty)).then_some(self.generation)
     }
 
     /// Reports the end of a write. After a failure the group is written again.
@@ -484,6 +496,18 @@ mod tests {
         assert_eq!(group.check_commit(claim("b", 1), 59_000), Ok(()));
         assert_eq!(group.check_commit(claim("b", 0), 59_000), Err(Code::IllegalGeneration));
         assert_eq!(group.check_commit(claim("", -1), 59_000), Err(Code::UnknownMemberId));
+    }
+
+    #[test]
+    fn the_next_leader_knows_that_a_member_has_left() {
+        let mut group = stable();
+        group.leave(claim("a", 1), 5000).expect("a member");
+        assert_eq!(group.take_dirty(), Some(1));
+        let stored = graven_net::wire::encode::<1024>(&group).expect("small");
+        let mut group = graven_net::wire::decode::<4096, Group>(&stored).expect("valid").resume(6000);
+        assert_eq!(group.heartbeat(claim("b", 1), 6000), Err(Code::RebalanceInProgress));
+        let joined = join(&mut group, "b", None, 6000).try_recv().expect("answered").expect("joined");
+        assert_eq!((joined.generation, joined.members.len()), (2, 1));
     }
 
     #[test]

@@ -175,16 +175,14 @@ impl Produced {
     /// connection is closed.
     pub(super) async fn response(mut self) -> io::Result<Option<Vec<u8>>> {
         self.finished().await;
-        // librdkafka counts a batch that has timed out as stored, and fails for good if the next
-        // one is then out of order. After a lost connection, all clients resend their batches in
-        // order.
-        let is_unknown =
-            |it: &Appending| matches!(it, Appending::Done(Err(error)) if error.code == Code::RequestTimedOut);
-        if self.is_idempotent && self.topics.iter().flat_map(|(_, partitions)| partitions).any(|(_, it)| is_unknown(it))
-        {
-            return Err(io::Error::other("the outcome of an idempotent batch is unknown"));
-        }
-        let result = |appending| if let Appending::Done(result) = appending { result } else { Err(late()) };
+        // librdkafka counts a batch as stored after a timeout or a lost connection, and fails for
+        // good if the next one is then out of order. Kafka's deposed leaders send this code too.
+        let result = |appending| match if let Appending::Done(result) = appending { result } else { Err(late()) } {
+            Err(error) if self.is_idempotent && error.code == Code::RequestTimedOut => {
+                Err(Code::NotLeaderOrFollower.because(error.message))
+            }
+            result => result,
+        };
         let Some(mut to) = self.to else {
             let mut results = self.topics.into_iter().flat_map(|(_, partitions)| partitions).map(|(_, it)| result(it));
             return results

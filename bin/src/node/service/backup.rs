@@ -1,4 +1,4 @@
-//! Backups: streams the whole log to a client.
+//! Backups: streams the whole log to a client, and gives it the files of the archive.
 //!
 //! Each backup has its own thread, which reads slightly ahead of the client. Old segments may block
 //! on the disk, and a slow client must not delay others. Every frame is verified before it is sent.
@@ -6,15 +6,18 @@
 use std::sync::Arc;
 
 use graven_frame::Frame;
-use graven_net::server::{BackupHead, BackupRequest, ErrorCode, Failure, OpenedBackup};
+use graven_net::protocol::archive::ArchiveRange;
+use graven_net::server::{BackupHead, BackupRequest, Caller, ErrorCode, Failure, OpenedBackup};
 use graven_wal::{ReadError, RealDisk};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
-use super::ask::read_index;
-use super::errors::unreadable;
+use super::ask::{Execute, look, read_index};
+use super::errors::{Refused, unreadable};
 use crate::backup;
 use crate::node::context::NodeContext;
 use crate::node::damage::intact;
+use crate::node::disk_calls::with_permit;
+use crate::node::transfer::bulk::read_archive;
 use crate::replica::View;
 
 /// Limit of concurrent backups. Each has a thread and two batches in memory, and reads at the
@@ -47,12 +50,13 @@ pub(super) async fn open(
             (Some(first), last)
         }
     };
-    let view = *context.view.borrow();
+    context.archive.note_backup();
+    let (view, archived) = look(context, |replica| (replica.view(), replica.archive().front)).await?;
     check(&view)?;
     let for_thread = Arc::clone(context);
     let begun = tokio::task::spawn_blocking(move || match first {
         Some(first) => Ok((first, last, Vec::new())),
-        None => begin(&for_thread, &view),
+        None => begin(&for_thread, &view, archived),
     });
     let stopping = |_| Failure::refused(ErrorCode::Unavailable, "the node is stopping; ask another one");
     let (first, last, checkpoint) = begun.await.map_err(stopping)??;
@@ -83,8 +87,9 @@ fn check(view: &View) -> Result<(), Failure> {
 }
 
 /// Returns the backup's first and last entry index, and the encoded checkpoint with the state
-/// before the first entry. The checkpoint is empty if the log was never trimmed.
-fn begin(context: &NodeContext, view: &View) -> Result<(u64, u64, Vec<u8>), Failure> {
+/// before the first entry. The checkpoint is empty if the log begins with entry 1. `archived` is
+/// the archive's front.
+fn begin(context: &NodeContext, view: &View, archived: u64) -> Result<(u64, u64, Vec<u8>), Failure> {
     let (base, last) = (context.reader.first_index() - 1, view.readable_index);
     if base == 0 {
         return Ok((1, last, Vec::new()));
@@ -92,7 +97,7 @@ fn begin(context: &NodeContext, view: &View) -> Result<(u64, u64, Vec<u8>), Fail
     let disk = RealDisk::open(&context.config.data_dir);
     // Fails if the checkpoint is damaged or was just removed. The error is `Unavailable`, so that
     // the client retries.
-    let found = backup::beginning(&disk, base, view.first_offset, last).map_err(|cause| {
+    let found = backup::beginning(&disk, base, view.first_offset.max(archived), last).map_err(|cause| {
         let message = format!("this node cannot read the checkpoint at the start of its log: {cause}; ask another one");
         Failure::refused(ErrorCode::Unavailable, message)
     })?;
@@ -125,6 +130,7 @@ fn give(
 /// frame or an error.
 fn read(context: &NodeContext, next: u64, last: u64) -> Result<Vec<Frame>, Failure> {
     check(&context.view.borrow())?;
+    context.archive.note_backup();
     let frames = context.reader.frames(next, last, BATCH_BYTES).map_err(|cause| {
         if let ReadError::Damaged(damage) = &cause {
             context.damage_reports.report(damage.first_index);
@@ -145,4 +151,12 @@ fn read(context: &NodeContext, next: u64, last: u64) -> Result<Vec<Frame>, Failu
         return Err(Failure::refused(ErrorCode::Damaged, message).with("index", index));
     }
     Ok(frames)
+}
+
+impl Execute for ArchiveRange {
+    async fn execute(self, context: &Arc<NodeContext>, _: &Caller) -> Result<Option<Vec<u8>>, Refused> {
+        context.archive.note_backup();
+        let node = Arc::clone(context);
+        Ok(with_permit(&context.disk_reads.old, move || read_archive(&node, self)).await?)
+    }
 }

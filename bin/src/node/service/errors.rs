@@ -245,6 +245,9 @@ fn change_refused(why: &ChangeRefused) -> Failure {
         ChangeRefused::NotHeard { entries_max, .. } => {
             Failure::refused(ErrorCode::Conflict, why.to_string()).with("behind_entries", *entries_max)
         }
+        ChangeRefused::LacksArchive { files, .. } => Failure::refused(ErrorCode::Conflict, why.to_string())
+            .with("behind_entries", 0)
+            .with("missing_files", *files),
         _ => Failure::refused(ErrorCode::Conflict, why.to_string()),
     }
 }

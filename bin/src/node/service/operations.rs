@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use graven_net::protocol::{audit, kafka, keys, operation, receipt, stream_retention, tokens, work};
+use graven_net::protocol::{archive, audit, kafka, keys, operation, receipt, stream_retention, tokens, work};
 use graven_net::server::Caller;
 
 use super::ask::Execute;
@@ -18,6 +18,7 @@ use crate::node::context::NodeContext;
 
 /// The handler of each client operation, by the name that identifies it on the wire.
 const OPERATIONS: &[(&str, Handler)] = &[
+    entry::<archive::ArchiveRange>(),
     entry::<audit::ReadAudit>(),
     entry::<audit::RecordEvent>(),
     entry::<kafka::ChangeTopic>(),

@@ -10,7 +10,7 @@ use graven_net::protocol::receipt::{
 use graven_net::protocol::streams::StreamStart;
 use graven_net::server::{Caller, ErrorCode, Failure};
 use graven_net::tls::{Access, Role};
-use graven_wal::{LogReader, ReadError};
+use graven_wal::ReadError;
 
 use super::ask::{Execute, check_level, look, look_linearizable, read_index, submit};
 use super::errors::Refused;
@@ -19,7 +19,8 @@ use super::work::named;
 use crate::node::context::NodeContext;
 use crate::node::disk_calls::with_permit;
 use crate::receipts::{LogCopy, Statement, appends, hex};
-use crate::replica::stream_cursor::{StreamCursor, StreamReadError};
+use crate::replica::archive::{RecordReadError, RecordReader};
+use crate::replica::stream_cursor::StreamCursor;
 use crate::replica::tables::audit::AuditCommand;
 use crate::replica::tables::streams::Stream;
 use crate::replica::{Rejection, Replica};
@@ -29,29 +30,29 @@ fn check_rights(caller: &Caller, stream: Option<&str>) -> Result<(), Failure> {
         .map_or_else(|| caller.check_unrestricted("read the whole log"), |name| caller.check_stream(name, Access::Read))
 }
 
-/// The verified entry with this index; `None` if it was trimmed.
-fn entry(reader: &LogReader, index: u64) -> Result<Option<Frame>, StreamReadError> {
-    match reader.frame(index) {
-        Err(ReadError::Trimmed { .. }) => Ok(None),
+/// The verified entry with this index, or what the archive has at `log_offset`; `None` if neither
+/// is stored any more.
+fn entry(reader: &RecordReader, index: u64, log_offset: u64) -> Result<Option<Frame>, RecordReadError> {
+    match reader.log().frame(index) {
+        Err(ReadError::Trimmed { .. }) => reader.frame_at(log_offset),
         Err(cause) => Err(cause.into()),
-        Ok(frame) => frame.verify(None).map(|()| Some(frame.clone())).map_err(|_| StreamReadError::Damaged { index }),
+        Ok(frame) => frame.verify(None).map(|()| Some(frame.clone())).map_err(|_| RecordReadError::Damaged { index }),
     }
 }
 
 /// Describes `count` records from `offset` on, which counts within `stream` if there is one.
 fn describe(
-    reader: &LogReader,
+    reader: &RecordReader,
     stream: Option<&Stream>,
     (offset, count): (u64, u64),
-) -> Result<Option<Statement>, StreamReadError> {
+) -> Result<Option<Statement>, RecordReadError> {
     let near = match stream {
         None => Some(offset),
         Some(stream) => {
             StreamCursor::open(reader, stream, 0, StreamStart::Offset(offset))?.0.next_place().map(|place| place - 1)
         }
     };
-    let Some(index) = near.map(|offset| reader.index_of_offset(offset)).transpose()?.flatten() else { return Ok(None) };
-    let Some(frame) = entry(reader, index)? else { return Ok(None) };
+    let Some(frame) = near.map(|offset| reader.frame_at(offset)).transpose()?.flatten() else { return Ok(None) };
     let in_stream = |stream: &Stream| {
         appends(&frame).find_map(|(first, group, of)| {
             let skipped = offset.checked_sub(of.filter(|(id, _)| *id == stream.info.id)?.1.number)?;
@@ -78,7 +79,7 @@ impl Execute for IssueReceipt {
         if offset.saturating_add(count) > stream.as_ref().map_or(end, |stream| stream.info.next_offset) {
             return Err(Failure::refused(ErrorCode::OutOfRange, "the records are beyond the end").into());
         }
-        let reader = context.reader.clone();
+        let reader = context.records.clone();
         let found =
             with_permit(&context.disk_reads.old, move || describe(&reader, stream.as_deref(), (offset, count))).await?;
         let gone = || Failure::refused(ErrorCode::Trimmed, "the records were trimmed, or are not of one append");
@@ -131,10 +132,10 @@ impl Execute for FindEvidence {
         // A node that cannot catch up answers with what it has.
         let _ = look_linearizable(context, |_| ()).await;
         let last = look(context, |replica| replica.readable_mark()).await?;
-        let (reader, index, count) = (context.reader.clone(), receipt.index, receipt.records.len() as u64);
+        let (reader, index, count) = (context.records.clone(), receipt.index, receipt.records.len() as u64);
         let log_offset = receipt.log_offset;
-        let read = move || -> Result<_, StreamReadError> {
-            let frame = if (1..=last.index).contains(&index) { entry(&reader, index)? } else { None };
+        let read = move || -> Result<_, RecordReadError> {
+            let frame = if (1..=last.index).contains(&index) { entry(&reader, index, log_offset)? } else { None };
             Ok(frame.map(|frame| Statement::of(&frame, log_offset, count)))
         };
         let mut entry = with_permit(&context.disk_reads.old, read).await?.map_err(|error| unread(context, &error))?;
@@ -146,7 +147,8 @@ impl Execute for FindEvidence {
         let is_admin = caller.role == Role::Admin && caller.scope.is_none();
         let compare = move |replica: &Replica| {
             let (streams, audit, first_offset) = (replica.streams(), replica.audit(), replica.view().first_offset);
-            let copy = LogCopy { last: (last.index, last.term, last.timestamp_ms), first_offset, streams, audit };
+            let (last, archived) = ((last.index, last.term, last.timestamp_ms), replica.archive().front);
+            let copy = LogCopy { last, first_offset, archived, streams, audit };
             let mut finding = copy.compare(&receipt, entry.as_ref());
             if let (Finding::Removed(Some(event)), false) = (&mut finding, is_admin) {
                 (event.fingerprint, event.address) = (None, None);

@@ -129,7 +129,7 @@ impl DiskShares {
 
 async fn check_disk(context: &NodeContext, caller: &Caller) -> Result<(), Failure> {
     let size = |bytes: u64| usize::try_from(bytes).unwrap_or(usize::MAX);
-    let used = size(context.reader.stats().bytes);
+    let used = size(context.reader.stats().bytes + context.archive.bytes());
     let Some(free) = free_bytes(&context.config.data_dir) else { return Ok(()) };
     let disk = Capacity { limit: used.saturating_add(size(free)), of: "bytes of disk" };
     if !disk.is_scarce(used) {

@@ -38,6 +38,9 @@ pub(crate) const KAFKA_ADDRESS: &str = "kafka_address";
 pub(crate) const OLD_AUTHORITY_CLIENTS: &str = "old_authority_clients";
 const USERS_SHOWN: usize = 50;
 
+/// The field with the number of archive files that a node lacks, or that are damaged there.
+pub(crate) const ARCHIVE_MISSING_FILES: &str = "archive_missing_files";
+
 /// All named status fields, in the order of their columns in `graven status`.
 pub(crate) const FIELDS: &[StatusField] = &[
     StatusField {
@@ -97,6 +100,16 @@ pub(crate) const FIELDS: &[StatusField] = &[
             }
             (!users.is_empty()).then(|| NodeValue::Text(users.join(", ")))
         },
+    },
+    StatusField {
+        name: "archive_bytes",
+        heading: None,
+        read: |context| Some(NodeValue::Number(context.archive.bytes())),
+    },
+    StatusField {
+        name: ARCHIVE_MISSING_FILES,
+        heading: None,
+        read: |context| Some(NodeValue::Number(context.archive.missing_files())),
     },
 ];
 

@@ -11,14 +11,14 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use super::ask::{look, read_index};
-use super::errors::unreadable;
 use super::rights::check_stream_id;
-use super::subscriptions::NodeFeed;
+use super::subscriptions::{NodeFeed, read_failure};
 use crate::node::context::NodeContext;
 use crate::node::disk_calls::{ended, stopping, with_permit};
 use crate::node::stream_followers::Following;
 use crate::replica::View;
-use crate::replica::stream_cursor::{StreamCursor, StreamReadError, StreamStep};
+use crate::replica::archive::RecordReadError;
+use crate::replica::stream_cursor::{StreamCursor, StreamStep};
 use crate::replica::tables::streams::Stream;
 
 /// Interval between progress messages to an idle subscriber.
@@ -38,6 +38,10 @@ impl Feed for ClientFeed {
             ClientFeed::Stream(feed) => feed.next(max_bytes).await,
         }
     }
+
+    fn is_gap(&self, from: u64) -> bool {
+        matches!(self, ClientFeed::Log(feed) if feed.is_gap(from))
+    }
 }
 
 /// Delivers the committed records of one stream to a subscriber.
@@ -56,7 +60,7 @@ pub(crate) struct StreamFeed {
 }
 
 /// A stream read that is in progress on the blocking pool.
-type Reading = JoinHandle<Result<(StreamCursor, Result<StreamStep, StreamReadError>), Failure>>;
+type Reading = JoinHandle<Result<(StreamCursor, Result<StreamStep, RecordReadError>), Failure>>;
 
 pub(crate) async fn open(
     context: &Arc<NodeContext>,
@@ -80,7 +84,7 @@ pub(crate) async fn open(
         let message = format!("offset {offset} is beyond the end of the stream; the next record gets offset {end}");
         return Err(Failure::refused(ErrorCode::OutOfRange, message).with("next_offset", end));
     }
-    let (reader, first_offset) = (context.reader.clone(), context.view.borrow().first_offset);
+    let (reader, first_offset) = (context.records.clone(), context.view.borrow().first_offset);
     let find = move || StreamCursor::open(&reader, &stream, first_offset, start);
     let found = with_permit(&context.disk_reads.old, find).await?;
     let (cursor, begins) = found.map_err(|error| unread(context, &error))?;
@@ -96,7 +100,7 @@ pub(crate) async fn open(
 
 /// The first offset of a stream that can be read, given its own trims and those of the log.
 pub(super) async fn first_offset(context: &NodeContext, stream: Arc<Stream>) -> Result<u64, Failure> {
-    let (reader, first_offset) = (context.reader.clone(), context.view.borrow().first_offset);
+    let (reader, first_offset) = (context.records.clone(), context.view.borrow().first_offset);
     if first_offset == 0 {
         return Ok(stream.first_offset());
     }
@@ -115,8 +119,8 @@ pub(crate) async fn fork_point(
 ) -> Result<StreamSource, Failure> {
     let followed = follow(context, id).await?;
     let stream = followed.stream.borrow().clone().ok_or_else(gone)?;
-    let (reader, first_offset) = (context.reader.clone(), context.view.borrow().first_offset);
-    let find = move || -> Result<Option<StreamSource>, StreamReadError> {
+    let (reader, first_offset) = (context.records.clone(), context.view.borrow().first_offset);
+    let find = move || -> Result<Option<StreamSource>, RecordReadError> {
         let open = |offset| StreamCursor::open(&reader, &stream, first_offset, StreamStart::Offset(offset));
         let mut source = StreamSource { id, offset, bytes: 0, place: 0 };
         if further > 0 {
@@ -181,15 +185,8 @@ pub(crate) fn gone() -> Failure {
     Failure::refused(ErrorCode::NotFound, "the stream no longer exists")
 }
 
-pub(crate) fn unread(context: &NodeContext, error: &StreamReadError) -> Failure {
-    let index = match error {
-        StreamReadError::Log(graven_wal::ReadError::Damaged(damage)) => damage.first_index,
-        StreamReadError::Log(cause) => return unreadable(cause),
-        StreamReadError::Damaged { index } => *index,
-    };
-    context.damage_reports.report(index);
-    let message = format!("entry {index} of this node's log is damaged; read from another node");
-    Failure::refused(ErrorCode::Damaged, message).with("index", index)
+pub(crate) fn unread(context: &NodeContext, error: &RecordReadError) -> Failure {
+    read_failure(&context.damage_reports, error)
 }
 
 impl StreamFeed {
@@ -214,12 +211,12 @@ impl StreamFeed {
     /// blocking pool.
     async fn read(&mut self, stream: Arc<Stream>, max_bytes: usize) -> Result<StreamStep, Failure> {
         let first_offset = self.view.borrow().first_offset;
-        if self.reading.is_none() && self.cursor.is_near_end(&self.context.reader) {
-            let step = self.cursor.read(&self.context.reader, &stream, first_offset, max_bytes);
+        if self.reading.is_none() && self.cursor.is_near_end(&self.context.records) {
+            let step = self.cursor.read(&self.context.records, &stream, first_offset, max_bytes);
             return step.map_err(|error| unread(&self.context, &error));
         }
         let begin = || {
-            let (reader, mut cursor) = (self.context.reader.clone(), self.cursor.clone());
+            let (reader, mut cursor) = (self.context.records.clone(), self.cursor.clone());
             let permits = Arc::clone(&self.context.disk_reads.old);
             let work = move || {
                 let step = cursor.read(&reader, &stream, first_offset, max_bytes);

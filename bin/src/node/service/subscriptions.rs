@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use graven_frame::Frame;
 use graven_net::server::{ErrorCode, Failure, Feed, FeedItem, Opened, Start, SubscribeRequest};
-use graven_wal::{Age, LogReader, ReadError};
+use graven_wal::{Age, ReadError};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
@@ -20,6 +20,7 @@ use crate::node::context::NodeContext;
 use crate::node::damage::{DamageReports, intact};
 use crate::node::disk_calls::{DiskReads, ended, stopping, with_permit};
 use crate::replica::View;
+use crate::replica::archive::{RecordReadError, RecordReader};
 use crate::replica::read_cursor::{ReadCursor, Step};
 
 /// Interval between progress messages to an idle subscriber.
@@ -51,7 +52,7 @@ pub(crate) struct NodeFeed {
 
 #[derive(Debug, Clone)]
 struct Log {
-    reader: LogReader,
+    reader: RecordReader,
     damage_reports: DamageReports,
     disk_reads: DiskReads,
 }
@@ -72,7 +73,7 @@ struct OldRead {
     /// Whether this is a read-ahead, started before the subscriber asked. A failed read-ahead is
     /// repeated, because the cause may be gone by then.
     ahead: bool,
-    reading: JoinHandle<Result<Result<Found, ReadError>, Failure>>,
+    reading: JoinHandle<Result<Result<Found, RecordReadError>, Failure>>,
 }
 
 impl Drop for OldRead {
@@ -85,7 +86,7 @@ impl Drop for OldRead {
 
 /// Reads the next frames of `feed` and verifies them, which also brings all their bytes into memory
 /// for sending.
-fn read(reader: &LogReader, mut feed: ReadCursor, view: &View, max_bytes: usize) -> Result<Found, ReadError> {
+fn read(reader: &RecordReader, mut feed: ReadCursor, view: &View, max_bytes: usize) -> Result<Found, RecordReadError> {
     let (frames, broken) = intact(feed.read(reader, view, max_bytes)?);
     Ok(Found { frames, broken, feed })
 }
@@ -121,9 +122,10 @@ pub(crate) async fn start_offset(context: &NodeContext, start: &Start, below_fir
         Start::Last(count) => end.saturating_sub(*count).max(view.first_offset),
         Start::Offset(offset) => *offset,
         Start::Time(ms) => {
-            let (reader, ms) = (context.reader.clone(), *ms);
-            let found = with_permit(&context.disk_reads.old, move || offset_of_time(&reader, ms, &view)).await?;
-            found.map_err(|cause| unreadable(&cause))?
+            let (reader, ms) = (context.records.clone(), *ms);
+            let found = with_permit(&context.disk_reads.old, move || reader.offset_of_time(ms, view.readable_index));
+            let found = found.await?.map_err(|cause| read_failure(&context.damage_reports, &cause))?;
+            found.map_or(view.next_offset, |offset| offset.max(view.first_offset))
         }
         _ => return Err(Failure::refused(ErrorCode::Usage, "this node does not know that kind of start")),
     };
@@ -134,18 +136,30 @@ pub(crate) async fn start_offset(context: &NodeContext, start: &Start, below_fir
     Ok(from)
 }
 
-fn offset_of_time(reader: &LogReader, ms: u64, view: &View) -> Result<u64, ReadError> {
-    let Some(index) = reader.index_of_time(ms)?.filter(|index| *index <= view.readable_index) else {
-        return Ok(view.next_offset);
+/// The detail of a failure that names a record which this node lacks, and others may have.
+pub(crate) const MISSING_OFFSET: &str = "missing_offset";
+
+/// The client's error for a failed read. Reports damage of the log to the scrubber.
+pub(super) fn read_failure(damage_reports: &DamageReports, error: &RecordReadError) -> Failure {
+    let index = match error {
+        RecordReadError::Log(ReadError::Damaged(damage)) => damage.first_index,
+        RecordReadError::Log(cause) => return unreadable(cause),
+        RecordReadError::Damaged { index } => *index,
+        RecordReadError::Missing { offset } => {
+            let message = format!("this node is still fetching the records at offset {offset}; read from another node");
+            return Failure::refused(ErrorCode::Unavailable, message).with(MISSING_OFFSET, *offset);
+        }
     };
-    Ok(reader.frame(index)?.header().base_offset.max(view.first_offset))
+    damage_reports.report(index);
+    let message = format!("entry {index} of this node's log is damaged; read from another node");
+    Failure::refused(ErrorCode::Damaged, message).with("index", index)
 }
 
 impl NodeFeed {
     pub(crate) fn new(context: &Arc<NodeContext>, from: u64, until: Option<u64>) -> NodeFeed {
-        let NodeContext { reader, damage_reports, disk_reads, .. } = &**context;
+        let NodeContext { records, damage_reports, disk_reads, .. } = &**context;
         let log =
-            Log { reader: reader.clone(), damage_reports: damage_reports.clone(), disk_reads: disk_reads.clone() };
+            Log { reader: records.clone(), damage_reports: damage_reports.clone(), disk_reads: disk_reads.clone() };
         NodeFeed::of_log(log, context.view.clone(), from, until)
     }
 
@@ -165,7 +179,9 @@ impl NodeFeed {
     /// A feed for an embedded state machine, starting at `from`. It includes trimmed records whose
     /// files still exist, because the machine's state depends on them.
     pub(crate) fn of_machine(context: &Arc<NodeContext>, from: u64) -> NodeFeed {
-        NodeFeed { trimmed_too: true, ..NodeFeed::new(context, from, None) }
+        let mut feed = NodeFeed { trimmed_too: true, ..NodeFeed::new(context, from, None) };
+        feed.log.reader = RecordReader::without_archive(context.reader.clone());
+        feed
     }
 
     /// The index of the last log entry whose records this feed has returned completely.
@@ -186,30 +202,25 @@ impl NodeFeed {
             },
         };
         let damage_reports = &self.log.damage_reports;
-        let Found { frames, broken, feed } = found.map_err(|cause| {
-            if let ReadError::Damaged(damage) = &cause {
-                damage_reports.report(damage.first_index);
+        let Found { frames, broken, feed } = found.map_err(|cause| match cause {
+            RecordReadError::Log(cause @ ReadError::Trimmed { .. }) => {
+                Failure::refused(ErrorCode::Trimmed, cause.to_string())
             }
-            match cause {
-                ReadError::Trimmed { .. } => Failure::refused(ErrorCode::Trimmed, cause.to_string()),
-                cause => unreadable(&cause),
-            }
+            cause => read_failure(damage_reports, &cause),
         })?;
         self.feed = feed;
         let Some(index) = broken else {
             self.read_ahead(&frames, view, max_bytes);
             return Ok(frames);
         };
-        damage_reports.report(index);
-        let message = format!("entry {index} of this node's log is damaged; read from another node");
-        let failure = Failure::refused(ErrorCode::Damaged, message).with("index", index);
+        let failure = read_failure(damage_reports, &RecordReadError::Damaged { index });
         self.broken = Some((index.saturating_sub(1), failure.clone()));
         if frames.is_empty() { Err(failure) } else { Ok(frames) }
     }
 
     /// Age of the segment that the next read starts in.
     fn age(&self) -> Age {
-        let reader = &self.log.reader;
+        let reader = self.log.reader.log();
         self.feed.entry().map_or_else(|| reader.age_at(self.feed.next_offset()), |index| reader.age(index))
     }
 
@@ -230,7 +241,7 @@ impl NodeFeed {
         age: Age,
         view: &View,
         max_bytes: usize,
-    ) -> Result<Result<Found, ReadError>, Failure> {
+    ) -> Result<Result<Found, RecordReadError>, Failure> {
         loop {
             let from = self.feed.next_offset();
             let begun = self.old.take().filter(|old| old.from == from);
@@ -250,8 +261,9 @@ impl NodeFeed {
     /// in older segments, and only if a recent read missed the page cache.
     fn read_ahead(&mut self, given: &[Frame], view: &View, max_bytes: usize) {
         let next = self.feed.next_offset();
-        if next < view.next_offset && self.until.is_none_or(|until| next < until) {
-            let (age, reader) = (self.age(), &self.log.reader);
+        // The cursor has no entry while it is in the archive, where it reads ahead by itself.
+        if next < view.next_offset && self.until.is_none_or(|until| next < until) && self.feed.entry().is_some() {
+            let (age, reader) = (self.age(), self.log.reader.log());
             let is_there = |entry| !reader.frames_in_memory(entry, view.readable_index, 1).is_empty();
             if age != Age::Current {
                 let bytes = self.in_memory + given.iter().map(Frame::encoded_len).sum::<usize>();
@@ -291,15 +303,20 @@ impl Feed for NodeFeed {
             }
             match self.feed.step(&view) {
                 Step::Read => match tokio::time::timeout(PROGRESS_EVERY, self.read(&view, max_bytes)).await {
+                    Ok(Ok(frames)) if frames.is_empty() && self.feed.is_at_gap() => continue,
                     Ok(Ok(frames)) if frames.is_empty() => {}
-                    // The log was trimmed during the read. Loops, so that the subscriber gets a
-                    // `Trimmed` item instead of an error.
+                    // The log was trimmed during the read, or this node is about to learn of a
+                    // trim. Loops then, so that the subscriber gets a `Trimmed` item.
                     Ok(Err(failure))
-                        if failure.code == ErrorCode::Trimmed
-                            && !self.trimmed_too
-                            && self.feed.next_offset() < self.view.borrow().first_offset =>
+                        if !self.trimmed_too
+                            && (failure.code == ErrorCode::Trimmed || failure.number(MISSING_OFFSET).is_some()) =>
                     {
-                        continue;
+                        let next = self.feed.next_offset();
+                        let trimmed = self.view.wait_for(|view| next < view.first_offset);
+                        if tokio::time::timeout(PROGRESS_EVERY, trimmed).await.is_ok_and(|seen| seen.is_ok()) {
+                            continue;
+                        }
+                        return FeedItem::End(failure);
                     }
                     Ok(Ok(frames)) => return FeedItem::Frames(frames),
                     Ok(Err(failure)) => return FeedItem::End(failure),
@@ -322,6 +339,10 @@ impl Feed for NodeFeed {
                 Err(_) => return FeedItem::Progress { next_offset: self.feed.next_offset() },
             }
         }
+    }
+
+    fn is_gap(&self, from: u64) -> bool {
+        from >= self.log.reader.first_offset()
     }
 }
 
@@ -377,8 +398,11 @@ mod tests {
             recovering: false,
             unsynced_since: None,
         };
-        let log =
-            Log { reader: wal.reader(), damage_reports: DamageReports::new().0, disk_reads: DiskReads::default() };
+        let log = Log {
+            reader: RecordReader::without_archive(wal.reader()),
+            damage_reports: DamageReports::new().0,
+            disk_reads: DiskReads::default(),
+        };
         (disk, wal, log, watch::channel(view).0)
     }
 
@@ -433,7 +457,7 @@ mod tests {
         while next < RECORDS {
             // Touches the entry so that its segment is memory-mapped. The feed does not map
             // segments inline, because that may block.
-            log.reader.header(2 + 2 * next).expect("readable");
+            log.reader.log().header(2 + 2 * next).expect("readable");
             let got = offsets(feed.next(1).now_or_never().expect("all of it is in memory"));
             assert_eq!(got, (next..next + got.len() as u64).collect::<Vec<_>>());
             next += got.len() as u64;

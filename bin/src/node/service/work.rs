@@ -82,7 +82,7 @@ async fn resolve(context: &NodeContext, name: &str, start: StreamStart) -> Resul
     }
     look_linearizable(context, |_| ()).await?;
     let (stream, reader, first) =
-        (named(context, name).await?, context.reader.clone(), context.view.borrow().first_offset);
+        (named(context, name).await?, context.records.clone(), context.view.borrow().first_offset);
     let found =
         with_permit(&context.disk_reads.old, move || StreamCursor::open(&reader, &stream, first, start)).await?;
     Ok(found.map_err(|error| unread(context, &error))?.1)

@@ -10,12 +10,12 @@ use graven_frame::Frame;
 use graven_net::protocol::streams::StreamStart;
 use graven_net::protocol::work::WorkRecord;
 use graven_net::server::Failure;
-use graven_wal::LogReader;
 
 use super::stream_feed::unread;
 use crate::node::context::NodeContext;
 use crate::node::disk_calls::with_permit;
-use crate::replica::stream_cursor::{StreamCursor, StreamReadError, StreamStep};
+use crate::replica::archive::{RecordReadError, RecordReader};
+use crate::replica::stream_cursor::{StreamCursor, StreamStep};
 use crate::replica::tables::stream_cursors::CursorKey;
 use crate::replica::tables::streams::Stream;
 
@@ -58,11 +58,11 @@ impl Position {
     /// starts at `log_first`.
     fn frame(
         &mut self,
-        reader: &LogReader,
+        reader: &RecordReader,
         stream: &Stream,
         log_first: u64,
         offset: u64,
-    ) -> Result<Option<Frame>, StreamReadError> {
+    ) -> Result<Option<Frame>, RecordReadError> {
         let contains = |frame: &Frame| (frame.header().base_offset..frame.next_offset()).contains(&offset);
         if let Some(frame) = self.frames.iter().find(|frame| contains(frame) && offset >= stream.first_offset()) {
             return Ok(Some(frame.clone()));
@@ -103,9 +103,9 @@ pub(super) async fn read(
     wanted: Vec<(u64, u32)>,
     max_bytes: usize,
 ) -> Result<Records, Failure> {
-    let (reader, log_first) = (context.reader.clone(), context.view.borrow().first_offset);
+    let (reader, log_first) = (context.records.clone(), context.view.borrow().first_offset);
     let position = queue.map(|name| context.work_reads.of((stream.info.id, name.to_owned()))).unwrap_or_default();
-    let read = move || -> Result<Records, StreamReadError> {
+    let read = move || -> Result<Records, RecordReadError> {
         let (mut records, mut bytes, mut wanted) = (Records::default(), 0, wanted.into_iter().peekable());
         while let Some((first, _)) = wanted.peek().copied().filter(|_| bytes <= max_bytes) {
             let frame = lock(&position).frame(&reader, &stream, log_first, first)?;

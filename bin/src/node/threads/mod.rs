@@ -6,9 +6,11 @@
 //! | log | writes and syncs ([`crate::node::threads::log`]) |
 //! | load | reads old entries for followers ([`crate::node::threads::load`]) |
 //! | scrub | verifies sealed segments and repairs damage ([`crate::node::threads::scrub`]) |
+//! | archive | writes, fetches and deletes archive files ([`crate::node::threads::archive`]) |
 //!
 //! The clients' endpoint ([`crate::node::service`]) runs beside them on its own runtime.
 
+pub(crate) mod archive;
 pub(crate) mod load;
 pub(crate) mod log;
 pub(crate) mod protocol;
@@ -30,6 +32,7 @@ use self::log::LogMeasures;
 use self::protocol::{Channels, Protocol};
 use self::scrub::Scrubber;
 use crate::config::NodeConfig;
+use crate::node::archive_state::ArchiveState;
 use crate::node::context::{NodeContext, bulk_identity};
 use crate::node::damage::{DamageReports, LogHealth};
 use crate::node::disk_calls::DiskReads;
@@ -72,6 +75,7 @@ pub(crate) struct NodeThreads {
     /// Lets the state machine's thread, which starts later, report a fatal error.
     pub(crate) fatal_sender: mpsc::Sender<Fatal>,
     handles: Vec<JoinHandle<()>>,
+    /// Ends the scrub and archive threads.
     stop_scrub: watch::Sender<bool>,
 }
 
@@ -159,6 +163,8 @@ impl NodeThreads {
             tls: tls.clone(),
             started,
             reader: reader.clone(),
+            records: replica.record_reader(reader.clone(), wal.disk().clone()),
+            archive: ArchiveState::default(),
             metrics,
             stages: Arc::clone(replica.stages()),
             write_times: Arc::default(),
@@ -194,6 +200,8 @@ impl NodeThreads {
         let measures = LogMeasures::new(&context);
         handles.push(spawn("graven-log", move || log::run(wal, &jobs_end, &reports, &measures))?);
         handles.push(spawn("graven-load", move || load::run(&reader, &loads_end, &inputs, &damage_reports))?);
+        let (for_archive, stopped) = (Arc::clone(&context), scrub_stopped.clone());
+        handles.push(spawn("graven-archive", move || archive::run(&for_archive, stopped))?);
         handles.push(spawn("graven-scrub", move || scrub::run(scrubber, scrub_stopped))?);
         tokio::spawn(peers_file::keep(context.members.clone(), context.config.clone(), identity.node, moved.clone()));
         tokio::spawn(moved_members::write_addresses(Arc::downgrade(&context), reached_end, moved));

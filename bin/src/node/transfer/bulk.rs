@@ -1,5 +1,5 @@
-//! Serves log entries, checkpoints and snapshots to other nodes. Every frame is verified before it
-//! is sent.
+//! Serves log entries, checkpoints, snapshots and archive files to other nodes. Every frame is
+//! verified before it is sent.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,6 +10,7 @@ use graven_net::bulk::{
     BulkIdentity, BulkSource, CheckpointReader, FrameFilter, FrameRange, Refusal, SnapshotReader, SnapshotWanted,
 };
 use graven_net::peer::Roster;
+use graven_net::protocol::archive::ArchiveRange;
 use graven_wal::{ReadError, RealDisk};
 use tracing::warn;
 
@@ -19,6 +20,8 @@ use crate::node::input::Input;
 use crate::node::peers_file::roster_of;
 use crate::node::transfer::checkpoints::open_checkpoint;
 use crate::node::transfer::snapshot_source::SnapshotSource;
+use crate::replica::archive::file::read_range;
+use crate::replica::tables::archive::FileId;
 
 /// Serves this node's log entries, checkpoints and snapshots to other nodes that download them.
 #[derive(Debug)]
@@ -108,4 +111,14 @@ impl BulkSource for NodeBulk {
     fn snapshot(&self, wanted: SnapshotWanted, begun: &[u8]) -> Result<Box<dyn SnapshotReader>, Refusal> {
         self.snapshots.open(wanted, begun)
     }
+
+    fn archive(&self, wanted: ArchiveRange) -> Option<Vec<u8>> {
+        read_archive(&self.context, wanted)
+    }
+}
+
+/// Reads a range of one of this node's archive files. Blocks on the disk.
+pub(crate) fn read_archive(context: &NodeContext, wanted: ArchiveRange) -> Option<Vec<u8>> {
+    let ArchiveRange { serial, crc, from, to } = wanted;
+    read_range(&RealDisk::open(&context.config.data_dir), FileId { serial, crc }, from..to)
 }

@@ -4,13 +4,14 @@
 //! A checkpoint covers entries that are committed and durable on this node. One is made each time
 //! the log grows by a segment, and a disk job saves it. The session table includes later entries,
 //! so a copy is rolled back to the checkpoint's index. When the log is trimmed past a durable
-//! checkpoint, the segments before that checkpoint are released. Records that are not trimmed are
-//! never released.
+//! checkpoint, the segments before that checkpoint are released. Records that are neither trimmed
+//! nor [archived](crate::archive) are never released.
 //!
 //! The format is described in `snapshot/FORMAT.md`. Checkpoints are sent to other nodes unchanged,
 //! so each uses a format version that the cluster's feature level allows.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use graven_raft::Tick;
 use graven_snapshot::Checkpoint;
@@ -21,6 +22,7 @@ use crate::context::Context;
 use crate::disk::found::Kept;
 use crate::disk::queue::After;
 use crate::effect::Chore;
+use crate::log_view::Mark;
 use crate::membership::Members;
 use crate::replicate::log_pins::{LogPins, PIN_CHECKPOINTS_MAX};
 use crate::tables::Tables;
@@ -40,9 +42,11 @@ pub(crate) const SAVING_MAX: usize = 4;
 /// Delay before retrying a checkpoint that did not fit on the disk. Each attempt encodes all
 /// tables, which can take ten milliseconds.
 const ROOM_US: u64 = 1_000_000;
-/// Between two checkpoints, the log must grow by at least this many times the size of the key-value
-/// table. Otherwise copies of a large table would dominate disk use.
-const KEYS_SPACING: u64 = 16;
+/// Between two checkpoints, the log must grow by at least this many times the size of the keys, the
+/// streams and the archive's list. Otherwise copies of a large table would dominate disk use.
+const TABLES_SPACING: u64 = 16;
+/// Usual size of an archive file's description.
+const ARCHIVE_FILE_BYTES: usize = 350;
 
 #[derive(Debug)]
 pub(crate) struct State {
@@ -139,18 +143,33 @@ pub(crate) struct Checkpoints {
     /// When the last save failed because the disk was full; `None` if it succeeded.
     refused: Option<Tick>,
     released: u64,
+    /// The offset at which the log began at startup or after the last install.
+    pub(crate) log_begins: u64,
+    /// The first offset that readers saw at startup; see [`Tables::first_offset`].
+    pub(crate) first_at_start: u64,
+    /// The offset before which this node needs no log, although it knows of no trim up to there.
+    unneeded: u64,
+    /// The log's first offset, for readers. It is raised before any segment is released.
+    pub(crate) first_offset: Arc<AtomicU64>,
 }
 
 impl Checkpoints {
     /// Creates the state at startup. `kept` are the checkpoints on disk, `grown` is the size of the
-    /// log after the newest one, and `base` is the index before the log's first entry.
-    pub(crate) fn found(kept: Vec<Kept>, grown: u64, base: u64) -> Checkpoints {
-        Checkpoints { kept, grown, saving: 0, refused: None, released: base }
+    /// log after the newest one, and `base` is the entry before the log's first one.
+    pub(crate) fn found(kept: Vec<Kept>, grown: u64, base: Mark, first_at_start: u64) -> Checkpoints {
+        let (released, log_begins, first_offset) = (base.index, base.next_offset, Arc::new(first_at_start.into()));
+        Checkpoints { kept, grown, released, log_begins, first_at_start, first_offset, ..Checkpoints::default() }
+    }
+
+    /// Allows the log before `offset` to be released, because its records are archived or trimmed.
+    pub(crate) fn needs_no_log_before(&mut self, offset: u64) {
+        self.unneeded = self.unneeded.max(offset);
     }
 
     pub(crate) fn installed(&mut self, checkpoint: &Checkpoint) {
         let kept = Kept::of(&checkpoint.base);
-        *self = Checkpoints { kept: vec![kept], grown: 0, saving: self.saving, refused: None, released: kept.index };
+        (self.kept, self.grown, self.refused) = (vec![kept], 0, None);
+        (self.released, self.log_begins) = (kept.index, kept.next_offset);
     }
 
     /// Queues the save of a checkpoint at the last committed, durable entry, if the log has grown
@@ -160,7 +179,9 @@ impl Checkpoints {
         if self.refused.is_some_and(|refused| now.since(refused) < ROOM_US) || self.saving >= SAVING_MAX {
             return;
         }
-        if self.grown < ctx.config.checkpoint_bytes.max(KEYS_SPACING * tables.keys.visible().bytes() as u64) {
+        let archive_bytes = ARCHIVE_FILE_BYTES * tables.archive.visible().list().files.len();
+        let table_bytes = tables.keys.visible().bytes() + tables.streams.summary.bytes + archive_bytes;
+        if self.grown < ctx.config.checkpoint_bytes.max(TABLES_SPACING * table_bytes as u64) {
             return;
         }
         let Some((members_index, members)) = ctx.members.entries().first().filter(|(index, _)| *index <= at.index)
@@ -195,9 +216,18 @@ impl Checkpoints {
         self.grown = self.grown.max(ctx.config.checkpoint_bytes);
     }
 
-    /// Compacts the log up to a checkpoint, keeping all records from the offset `needed` on. `pins`
-    /// may keep more of the log for followers that are catching up.
-    pub(crate) fn maybe_release(&mut self, ctx: &mut Context, pins: &mut LogPins, needed: u64, now: Tick) {
+    /// Compacts the log up to a checkpoint. It keeps the records from `first_offset` on unless they
+    /// are archived, and those from `state_needs` on. `pins` may keep more of the log for followers
+    /// that are catching up.
+    pub(crate) fn maybe_release(
+        &mut self,
+        ctx: &mut Context,
+        pins: &mut LogPins,
+        (first_offset, state_needs): (u64, u64),
+        now: Tick,
+    ) {
+        self.first_offset.store(first_offset, Ordering::Release);
+        let needed = first_offset.max(self.unneeded).min(state_needs);
         // Never delete beyond the applied index, even if the state machine's newest snapshot is
         // ahead of it. The Raft core would still try to send followers the deleted entries.
         let most = ctx.log.readable().index.min(ctx.applied);

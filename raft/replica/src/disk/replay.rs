@@ -15,6 +15,7 @@ use crate::entry::{apply_to_sessions, members_of};
 use crate::idle_time::IDLE_TIME_LEVEL;
 use crate::membership::Members;
 use crate::tables::Tables;
+use crate::tables::archive::{ArchiveCommand, FileList};
 use crate::tables::snapshot_catalogue::{SnapshotCommand, SnapshotMeta};
 use crate::tables::streams::encode_excluded;
 pub use undone::Undone;
@@ -29,6 +30,7 @@ pub struct ReplayedState {
     /// Encoded entries that revoke tokens and raise the fence again after a restore; set by
     /// [`ReplayedState::keep_prohibitions`].
     prohibitions: Vec<Vec<u8>>,
+    archive_entry: Option<Vec<u8>>,
 }
 
 impl ReplayedState {
@@ -40,7 +42,7 @@ impl ReplayedState {
         let Some(checkpoint) = checkpoint else { return Ok(ReplayedState::default()) };
         let State { members_index, members, sessions, tables } = State::decode(&checkpoint.state)?;
         let members = Some((members_index, members));
-        Ok(ReplayedState { at: checkpoint.base, members, sessions, tables, prohibitions: Vec::new() })
+        Ok(ReplayedState { at: checkpoint.base, members, sessions, tables, ..ReplayedState::default() })
     }
 
     /// Applies the next entry. The caller has verified its checksums.
@@ -93,6 +95,24 @@ impl ReplayedState {
     #[must_use]
     pub fn streams(&self) -> &crate::tables::streams::Streams {
         &self.tables.streams
+    }
+
+    /// The files of the archive.
+    #[must_use]
+    pub fn archive(&self) -> &FileList {
+        self.tables.archive.visible().list()
+    }
+
+    /// Makes `list` the archive of a cluster that is restored from this state; see
+    /// [`ReplayedState::archive_entry`].
+    pub fn restore_archive(&mut self, list: FileList) {
+        self.archive_entry = (list.serial.max(self.archive().serial) > 0).then(|| ArchiveCommand::Set(list).encode());
+    }
+
+    /// Body of the `Trim` entry that sets the archive after a restore, if one is needed.
+    #[must_use]
+    pub fn archive_entry(&self) -> Option<&[u8]> {
+        self.archive_entry.as_deref()
     }
 
     /// The audit log.

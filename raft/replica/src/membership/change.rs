@@ -68,6 +68,9 @@ pub enum ChangeRefused {
         /// Upper bound on the entries that the learner lacks: the leader's last index.
         entries_max: u64,
     },
+    /// A new voter lacks files of the archive, or too few of the voters after the change have all.
+    #[error("{name} lacks {files} files of the archive; the voters can change when it has fetched them")]
+    LacksArchive { name: String, files: u64 },
     #[error(
         "only {alive} of the {voters} voters after the change are alive, {needed} are needed; start or remove a dead one first"
     )]

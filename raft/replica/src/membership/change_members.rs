@@ -15,6 +15,7 @@ use std::collections::VecDeque;
 use graven_frame::Kind;
 use graven_raft::{Follower, NodeId, ProposeError, Tick};
 
+use crate::archive::holders::Holders;
 use crate::context::{Context, ControlEntry};
 use crate::effect::{Answer, Now, Rejection, RequestId};
 use crate::membership::change::{ChangeRefused, MemberChange};
@@ -118,6 +119,7 @@ impl MembershipChange {
     pub(crate) fn request(
         &mut self,
         ctx: &mut Context,
+        archive: Holders<'_>,
         now: Now,
         request: RequestId,
         change: &MemberChange,
@@ -133,7 +135,7 @@ impl MembershipChange {
         // For answers that write no entry: they rely on this leader's view of the members, so they
         // wait until its leadership is confirmed.
         let hold = |ctx: &mut Context, answer| ctx.hold(now, ctx.members.index(), vec![(request, answer)]);
-        match self.judge(ctx, now, change) {
+        match self.judge(ctx, archive, now, change) {
             Ok(Some(next)) if ctx.core.membership().voters == next.membership().voters => return Some(next),
             Ok(Some(_)) => self.ask_voters(ctx, now, request, change),
             Ok(None) => hold(ctx, Ok(Answer::MembersChanged)),
@@ -144,7 +146,13 @@ impl MembershipChange {
     }
 
     /// Validates `change` and returns the members to propose; `None` if the change is already made.
-    fn judge(&self, ctx: &Context, now: Now, change: &MemberChange) -> Result<Option<Members>, Rejection> {
+    fn judge(
+        &self,
+        ctx: &Context,
+        archive: Holders<'_>,
+        now: Now,
+        change: &MemberChange,
+    ) -> Result<Option<Members>, Rejection> {
         let Some(members) = ctx.members.newest() else { return Err(Rejection::MembersChanging) };
         if members.is_joint() || !ctx.core.may_change_membership() {
             return Err(Rejection::MembersChanging);
@@ -155,6 +163,7 @@ impl MembershipChange {
             return Ok(None);
         }
         self.check_caught_up(ctx, now, &next).map_err(refused)?;
+        archive.check_voters(ctx, &next).map_err(refused)?;
         Ok(Some(next))
     }
 
@@ -170,9 +179,14 @@ impl MembershipChange {
 
     /// Returns the pending change of voters once a majority of the new voters has answered a
     /// heartbeat. Refuses the request if that takes longer than an election timeout.
-    pub(crate) fn next_asked(&mut self, ctx: &mut Context, now: Now) -> Option<(RequestId, Members)> {
+    pub(crate) fn next_asked(
+        &mut self,
+        ctx: &mut Context,
+        archive: Holders<'_>,
+        now: Now,
+    ) -> Option<(RequestId, Members)> {
         let asking = self.asking.take()?;
-        let rejection = match self.judge(ctx, now, &asking.change) {
+        let rejection = match self.judge(ctx, archive, now, &asking.change) {
             Ok(Some(next)) => match check_alive(ctx, asking.round, &next) {
                 Ok(()) => return Some((asking.request, next)),
                 Err(_) if now.tick < asking.until => {

@@ -1,4 +1,4 @@
-//! Status reports from followers to the leader: their clocks and their snapshots.
+//! Status reports from followers to the leader: their clocks, snapshots and archive files.
 //!
 //! Consensus does not depend on reports. The leader uses them only to choose what to propose: how
 //! far to trim the log, and which timestamps are plausible. Reports are periodic, so a lost one
@@ -33,6 +33,8 @@ pub(crate) struct Heard {
 pub(crate) struct FollowerReports {
     /// What this node reports to its leader about the snapshots that it stores.
     own: Report,
+    /// What this node reports about its archive files; see [`crate::archive::holders`].
+    archive: Vec<u64>,
     has_news: bool,
     sent: Option<Tick>,
     /// Reports that this leader received in its term.
@@ -51,6 +53,16 @@ impl FollowerReports {
         let before = self.own.clone();
         change(&mut self.own);
         self.has_news |= self.own != before;
+    }
+
+    pub(crate) fn set_archive(&mut self, held: Vec<u64>) {
+        self.has_news |= self.archive != held;
+        self.archive = held;
+    }
+
+    /// The numbers that `node` has reported, among which are those about its archive files.
+    pub(crate) fn archive_of(&self, ctx: &Context, node: NodeId) -> &[u64] {
+        if node == ctx.id() { &self.archive } else { self.heard.get(&node).map_or(&[], |heard| &heard.report.held) }
     }
 
     pub(crate) fn own(&self) -> &Report {
@@ -81,7 +93,9 @@ impl FollowerReports {
         if self.deadline(ctx).is_none_or(|due| due > now.tick) {
             return;
         }
-        let report = Report { wall_ms: now.wall_ms, ..self.own.clone() };
+        let mut report = Report { wall_ms: now.wall_ms, ..self.own.clone() };
+        report.held.extend(&self.archive);
+        report.held.sort_unstable();
         self.sent = Some(now.tick);
         self.has_news = false;
         let message = Message::Report { term: ctx.core.term(), report };

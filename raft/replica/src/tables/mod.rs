@@ -6,6 +6,7 @@
 //!
 //! In a checkpoint, the tables follow the sessions as tagged sections: `snapshot/FORMAT.md`.
 
+pub mod archive;
 pub mod audit;
 pub mod consumer_groups;
 pub mod cursors;
@@ -25,10 +26,12 @@ pub mod tokens;
 pub(crate) mod trims;
 pub mod work_queue;
 
-use graven_frame::{Frame, FrameError};
+use graven_frame::{Frame, FrameError, Kind};
 
 use crate::append::idempotency_keys::IdempotencyKeys;
 use crate::codec::Fields;
+use crate::context::{Context, ControlEntry};
+use archive::Archive;
 use audit::Audit;
 use cursors::Cursors;
 use keys::Keys;
@@ -53,11 +56,12 @@ pub(crate) struct Tables {
     pub(crate) stream_cursors: Replicated<StreamCursors>,
     pub(crate) producers: Replicated<Producers>,
     pub(crate) audit: Replicated<Audit>,
+    pub(crate) archive: Replicated<Archive>,
 }
 
 impl Tables {
     /// All tables, in the order of their sections in a checkpoint.
-    fn all(&self) -> [&dyn LogTable; 10] {
+    fn all(&self) -> [&dyn LogTable; 11] {
         [
             &self.trims,
             &self.cursors,
@@ -69,10 +73,11 @@ impl Tables {
             &self.stream_cursors,
             &self.producers,
             &self.audit,
+            &self.archive,
         ]
     }
 
-    fn all_mut(&mut self) -> [&mut dyn LogTable; 10] {
+    fn all_mut(&mut self) -> [&mut dyn LogTable; 11] {
         [
             &mut self.trims,
             &mut self.cursors,
@@ -84,6 +89,7 @@ impl Tables {
             &mut self.stream_cursors,
             &mut self.producers,
             &mut self.audit,
+            &mut self.archive,
         ]
     }
 
@@ -112,6 +118,24 @@ impl Tables {
     pub(crate) fn replace(&mut self, mut by: Tables) {
         by.all_mut().into_iter().zip(self.all()).for_each(|(table, before)| table.go_on_from(before));
         *self = by;
+    }
+
+    /// The first offset for readers of a log that begins at `log_begins`. After a restart, a node
+    /// may not know yet that the trim which deleted its first segments is committed. This value is
+    /// never stored, because a full node also deletes segments to make room for a checkpoint.
+    pub(crate) fn first_offset(&self, log_begins: u64) -> u64 {
+        let is_trimmed = self.trims.latest().first_offset >= log_begins;
+        self.trims.visible().first_offset.max(if is_trimmed { log_begins } else { 0 })
+    }
+
+    /// A trim up to `log_begins`, if this leader's log begins there although no entry has trimmed
+    /// or archived the earlier records. A restore to an earlier moment or a recovery leaves such a
+    /// log. With an archive, which the trim would delete, that is left to the operator.
+    pub(crate) fn trim_of_lost(&self, ctx: &Context, log_begins: u64) -> Option<ControlEntry> {
+        let list = self.archive.latest().list();
+        let is_lost = self.trims.latest().first_offset.max(list.front) < log_begins && list.files.is_empty();
+        (is_lost && ctx.not_serving().is_none() && ctx.knows_its_term())
+            .then(|| ControlEntry::new(Kind::Trim, trims::encode_trim(log_begins)))
     }
 
     /// Appends the committed state of each table, and the idempotency keys, to a checkpoint as
@@ -190,6 +214,7 @@ mod tests {
             stream_cursors::STREAM_CURSORS_BYTES_MAX,
             producers::PRODUCERS_BYTES_MAX,
             audit::AUDIT_BYTES_MAX,
+            archive::ARCHIVE_BYTES_MAX,
             streams::STREAMS_BYTES_MAX + streams::STREAMS_MAX * uncounted,
         ];
         // The trims are in the checkpoint's header; sessions and idempotency keys are no tables.

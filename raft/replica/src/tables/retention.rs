@@ -38,6 +38,7 @@ use crate::effect::Now;
 use crate::log_view::{LogView, Mark};
 use crate::replicate::follower_report::FollowerReports;
 use crate::tables::Tables;
+use crate::tables::archive::ArchiveFile;
 use crate::tables::snapshot_files::{NAMES_LEVEL, needed_by_snapshot};
 use crate::tables::trims::encode_trim;
 
@@ -137,7 +138,7 @@ impl RetentionMarks {
         if self.places.back().is_some_and(|last| last.index >= place.index) {
             return;
         }
-        if self.places.len() == PLACES_MAX {
+        if self.places.len() >= PLACES_MAX {
             // Thin out the older half by dropping every second waypoint. Precision matters only
             // near the retention limit.
             let mut nth = 0;
@@ -148,6 +149,25 @@ impl RetentionMarks {
         }
         self.places.push_back(place);
         self.has_news = true;
+    }
+
+    /// Adds waypoints for the archive files between `first_offset` and the oldest waypoint, which
+    /// after a restart is at the start of the log.
+    fn reach_back(&mut self, files: &[ArchiveFile], first_offset: u64) {
+        let oldest = self.places.front().copied().unwrap_or(self.end);
+        let files = &files[..files.partition_point(|file| file.next_offset < oldest.next_offset)];
+        let files = &files[files.partition_point(|file| file.next_offset <= first_offset)..];
+        let Some(first) = files.first().filter(|_| self.places.len() + PARTS as usize <= PLACES_MAX) else { return };
+        let added = files.iter().map(|file| file.bytes).sum::<u64>() - first.bytes;
+        self.places.iter_mut().chain([&mut self.end]).for_each(|place| place.bytes += added);
+        let (mut bytes, every) = (oldest.bytes + added, files.len().div_ceil(PARTS as usize));
+        for (nth, file) in files.iter().enumerate().rev() {
+            if nth % every == 0 {
+                let (next_offset, timestamp_ms) = (file.next_offset, file.last_ms);
+                self.places.push_front(Waypoint { index: 0, next_offset, bytes, timestamp_ms });
+            }
+            bytes = bytes.saturating_sub(file.bytes);
+        }
     }
 
     fn step_bytes(&self) -> u64 {
@@ -223,6 +243,7 @@ impl RetentionMarks {
         let first = tables.trims.visible().first_offset;
         (self.has_news, self.looked) = (false, Some(now.tick));
         self.forget_before(first);
+        self.reach_back(&tables.archive.visible().list().files, first);
         // Only one trim at a time, including trims requested by clients.
         if tables.trims.latest().first_offset > first {
             return None;
@@ -369,6 +390,25 @@ mod tests {
         assert_eq!(keeper.too_much(), Some((4_999 - 16) * 10));
         keeper.extend(mark(5_000, 5_000), 1 << 16);
         assert_eq!(keeper.too_much(), Some((5_000 - 16) * 10));
+    }
+
+    #[test]
+    fn archived_records_grow_old_after_a_restart_too() {
+        let retention = Retention { age: Some(Duration::from_millis(1_000)), bytes: Some(150), ..Retention::default() };
+        let mut keeper = RetentionMarks::found(retention, &[], mark(9, 9_000)).expect("it is set");
+        let file = |nth: u64| ArchiveFile {
+            id: crate::tables::archive::FileId { serial: nth, crc: 0 },
+            first_offset: nth * 10 - 5,
+            next_offset: nth * 10,
+            last_ms: nth * 1_000,
+            bytes: 100,
+            checksums: vec![0],
+        };
+        for _ in 0..2 {
+            keeper.reach_back(&[1, 2, 3, 4].map(file), 0);
+            assert_eq!([2_000, 2_001, 4_001].map(|ms| keeper.too_old(ms)), [None, Some(10), Some(30)]);
+            assert_eq!(keeper.too_much(), Some(20));
+        }
     }
 
     #[test]

@@ -223,7 +223,7 @@ fn decode_commands(body: &[u8]) -> Option<Vec<StreamCommand>> {
 }
 
 /// The stream commands in an entry; `None` if the entry is about something else.
-pub(super) fn commands_of(frame: &Frame) -> Result<Option<Vec<StreamCommand>>, FrameError> {
+pub(crate) fn commands_of(frame: &Frame) -> Result<Option<Vec<StreamCommand>>, FrameError> {
     if !matches!(frame.header().kind, Kind::Cursor | Kind::Trim) {
         return Ok(None);
     }

@@ -235,6 +235,17 @@ impl Streams {
         own.into_iter().chain(inherited).collect()
     }
 
+    /// All committed streams, including dropped ones that still have forks, in no order.
+    pub(crate) fn all(&self) -> impl Iterator<Item = &Arc<Stream>> {
+        self.visible.by_id.values()
+    }
+
+    /// The id of the last stream whose creation is committed; 0 if there never was one.
+    #[must_use]
+    pub fn committed_last_id(&self) -> u64 {
+        self.visible.last_id
+    }
+
     /// Whether any stream was dropped or trimmed. Takes time in proportion to the table's size.
     #[must_use]
     pub fn has_dead_records(&self) -> bool {

@@ -14,6 +14,8 @@ use crate::tables::stream_entry::changes_streams;
 use crate::tables::table::Table;
 
 const TRIM_VERSION: u32 = 1;
+/// The version with which the entries of the [archive](super::archive) begin.
+pub(super) const ARCHIVE_VERSION: u32 = 8;
 
 /// The offset of the oldest record that is not trimmed. A checkpoint stores it in its header, not
 /// in a section.
@@ -29,7 +31,8 @@ impl Table for Trims {
     const SECTION: Option<u32> = None;
 
     fn concerns(frame: &Frame) -> bool {
-        frame.header().kind == Kind::Trim && !changes_streams(&frame.body().concat())
+        let is_other = |body: &[u8]| changes_streams(body) || body.starts_with(&ARCHIVE_VERSION.to_le_bytes());
+        frame.header().kind == Kind::Trim && !is_other(&frame.body().concat())
     }
 
     fn command(frame: &Frame) -> Option<u64> {

@@ -37,6 +37,12 @@ pub(super) fn judge(cluster: &ClusterFacts, now_ms: u64, found: &mut Found) {
     clocks(cluster, found);
     differences(cluster, found);
     peers(cluster, found);
+    for node in &cluster.status.nodes {
+        if let Some(what) = crate::cli::status::lacks_archive(node) {
+            let advice = "if the number does not fall, the node's log says why; see \"Archive\" in docs/retention.md";
+            found.add(Level::Warning, "archive_incomplete", Some(&node.name), what, advice);
+        }
+    }
     if let Some(front) = &cluster.front {
         log_front(front, found);
     }
@@ -63,13 +69,8 @@ fn cursor_stalled(cursor: &graven_net::client::CursorInfo, found: &mut Found) {
 /// Names the record that keeps the space of dropped and trimmed streams in use.
 fn log_front(front: &LogFront, found: &mut Found) {
     let LogFront { stream, offset, age_ms, log_bytes, stream_bytes } = front;
-    let (of, advice) = match stream {
-        Some(name) => (
-            format!("of stream {name:?}"),
-            "to free the space, trim or drop that stream, or shorten its retention: `graven stream set`",
-        ),
-        None => ("outside of streams".to_owned(), "to free the space, trim the log: `graven trim --before OFFSET`"),
-    };
+    let of = stream.as_ref().map_or_else(|| "outside of streams".to_owned(), |name| format!("of stream {name:?}"));
+    let advice = "live records are archived once half of the log is dead; to free space sooner, trim or drop this one";
     let age = match age_ms / 1000 {
         seconds @ ..120 => format!("{seconds} s"),
         seconds @ ..7200 => format!("{} min", seconds / 60),

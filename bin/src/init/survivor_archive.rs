@@ -1,0 +1,85 @@
+//! Finds out whether a surviving node has all archived records.
+
+use std::collections::BTreeMap;
+
+use graven_wal::{Disk, Options, Recovered, Wal};
+
+use super::recover::RecoverError;
+use super::survivor::state_of;
+use crate::replica::archive::file::is_intact;
+use crate::replica::disk::replay::ReplayedState;
+use crate::replica::disk::restore::RestoreError;
+use crate::replica::tables::archive::FileList;
+
+/// The state of a survivor's archive.
+pub(super) enum SurvivorArchive {
+    Complete,
+    /// The node had not fetched the newest files, but still has those that they replace. This is
+    /// the body of the entry that returns to them.
+    Earlier(Vec<u8>),
+    /// Records before this offset are missing.
+    LacksBefore(u64),
+}
+
+/// The offset before which a node lacks archived records; `None` if it has them all. Changes
+/// nothing beyond the normal recovery on opening the log.
+///
+/// # Errors
+/// [`RecoverError`]: the log cannot be opened or read.
+pub fn archive_lacks<D: Disk>(disk: &D, options: &Options) -> Result<Option<u64>, RecoverError> {
+    if !may_have_streams(disk)? {
+        return Ok(None);
+    }
+    let (wal, recovered) = Wal::open(disk.clone(), options.clone())?;
+    let found = examine(&wal, &recovered)?;
+    wal.close()?;
+    Ok(if let SurvivorArchive::LacksBefore(offset) = found { Some(offset) } else { None })
+}
+
+/// `false` if the newest checkpoint knows of no stream. No segment was archived then.
+fn may_have_streams<D: Disk>(disk: &D) -> Result<bool, RecoverError> {
+    let newest = graven_snapshot::stored(disk)?.into_iter().rev().find_map(|at| graven_snapshot::load(disk, at).ok());
+    Ok(!ReplayedState::new(newest.as_ref()).is_ok_and(|state| state.streams().committed_last_id() == 0))
+}
+
+pub(super) fn examine<D: Disk>(wal: &Wal<D>, recovered: &Recovered) -> Result<SurvivorArchive, RecoverError> {
+    if !may_have_streams(wal.disk())? {
+        return Ok(SurvivorArchive::Complete);
+    }
+    let (mut state, log_begins) = (state_of(wal, recovered)?, recovered.base.next_offset);
+    let (first_offset, mut intact) = (state.first_offset(), BTreeMap::new());
+    let mut lacks_before = |list: &FileList| {
+        let mut kept = list.files.iter().filter(|file| file.next_offset > first_offset);
+        let lacking = kept.rfind(|file| !*intact.entry(file.id).or_insert_with(|| is_intact(wal.disk(), file.id)));
+        Some(log_begins).filter(|begins| *begins > first_offset.max(list.front)).or(lacking.map(|it| it.next_offset))
+    };
+    let Some(offset) = lacks_before(state.archive()) else { return Ok(SurvivorArchive::Complete) };
+    let Some(mut list) = last_list(wal, recovered, |list| lacks_before(list).is_none())? else {
+        return Ok(SurvivorArchive::LacksBefore(offset));
+    };
+    list.files.retain(|file| file.next_offset > first_offset);
+    state.restore_archive(FileList { as_of: state.archive().as_of, ..list });
+    Ok(state.archive_entry().map_or(SurvivorArchive::Complete, |entry| SurvivorArchive::Earlier(entry.to_vec())))
+}
+
+/// The last list of files since the start of the log that `is_complete`.
+fn last_list<D: Disk>(
+    wal: &Wal<D>,
+    recovered: &Recovered,
+    mut is_complete: impl FnMut(&FileList) -> bool,
+) -> Result<Option<FileList>, RecoverError> {
+    let (disk, reader, base) = (wal.disk(), wal.reader(), recovered.base.index);
+    let mut usable = graven_snapshot::stored(disk)?.into_iter().filter(|index| base > 0 && *index >= base);
+    let oldest = usable.find_map(|index| graven_snapshot::load(disk, index).ok());
+    let index = oldest.as_ref().map_or(0, |checkpoint| checkpoint.base.index);
+    let mut state = ReplayedState::new(oldest.as_ref()).map_err(|cause| RestoreError::State { index, cause })?;
+    let mut found = is_complete(state.archive()).then(|| state.archive().clone());
+    for index in index + 1..=wal.tail().index {
+        let frame = reader.frame(index).map_err(RestoreError::Read)?;
+        state.push(&frame).map_err(|_| RestoreError::Contradicted { index })?;
+        if frame.header().kind == graven_frame::Kind::Trim && is_complete(state.archive()) {
+            found = Some(state.archive().clone());
+        }
+    }
+    Ok(found)
+}

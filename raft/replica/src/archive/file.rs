@@ -1,0 +1,272 @@
+//! Archive files: building, storing and reading them. Format: `snapshot/FORMAT.md`.
+
+use std::io;
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use graven_frame::{Frame, Group, HEADER_BYTES, Header, decode_header};
+use graven_snapshot::body::Pace;
+use graven_wal::{Disk, DiskFile, DiskMap, WriteMode};
+
+use super::live::LiveRecords;
+use crate::tables::archive::{ArchiveFile, FILE_BYTES_MAX, FileId};
+
+const HEAD: &[u8; 16] = b"GRVNARCH\x01\0\0\0\0\0\0\0";
+const TRAILER_BYTES: usize = 8;
+const POINT_BYTES: usize = 24;
+/// Distance between two points of a file's index. A lookup walks over this many bytes of frames.
+const POINT_SPACING: u64 = 8 << 10;
+/// The name of a file while it is written.
+pub(super) const UNFINISHED: &str = "archive.new";
+/// Maximum size of one write, so that a sync of the log is not delayed for long.
+const WRITE_BYTES: usize = 1 << 20;
+/// Maximum size of one [`read_range`]: the largest chunk.
+pub const READ_BYTES_MAX: u64 = FILE_BYTES_MAX / 64;
+
+impl FileId {
+    /// The file's name in a data directory or a backup.
+    #[must_use]
+    pub fn name(self) -> String {
+        format!("archive-{:016x}-{:08x}", self.serial, self.crc)
+    }
+
+    /// Parses the output of [`FileId::name`].
+    #[must_use]
+    pub fn of_name(name: &str) -> Option<FileId> {
+        let (serial, crc) = name.strip_prefix("archive-")?.split_once('-')?;
+        let id = FileId { serial: u64::from_str_radix(serial, 16).ok()?, crc: u32::from_str_radix(crc, 16).ok()? };
+        (id.name() == name).then_some(id)
+    }
+}
+
+/// An entry of a file's sparse index.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Point {
+    pub(super) offset: u64,
+    pub(super) timestamp_ms: u64,
+    pub(super) position: u64,
+}
+
+/// The frames of a new file.
+#[derive(Debug, Default)]
+pub(super) struct Frames(Vec<u8>);
+
+impl Frames {
+    pub(super) fn len(&self) -> u64 {
+        self.0.len() as u64
+    }
+
+    pub(super) fn append(&mut self, later: &Frames) {
+        self.0.extend_from_slice(&later.0);
+    }
+
+    /// The live appends of a verified entry, with a frame for each run of adjacent ones.
+    pub(super) fn of(entry: &Frame, live: &LiveRecords) -> Frames {
+        let (mut frames, appends) = (Frames::default(), live.appends(entry).collect::<Vec<_>>());
+        for run in appends.chunk_by(|(offset, group), (next, _)| offset + u64::from(group.header().count) == *next) {
+            frames.push(entry.header(), run);
+        }
+        frames
+    }
+
+    fn push(&mut self, entry: &Header, run: &[(u64, Group)]) {
+        let at = self.0.len();
+        self.0.resize(at + HEADER_BYTES, 0);
+        run.iter().flat_map(|(_, group)| group.body().chunks()).for_each(|chunk| self.0.extend_from_slice(chunk));
+        let (head, body) = self.0[at..].split_at_mut(HEADER_BYTES);
+        // Index, term, timestamp and chain value stay those of the entry, because receipts name
+        // them.
+        let header = Header {
+            base_offset: run[0].0,
+            count: run.iter().map(|(_, group)| group.header().count).sum(),
+            body_len: body.len() as u32,
+            body_crc: crc32fast::hash(body),
+            ..*entry
+        };
+        head.copy_from_slice(&header.encode());
+    }
+
+    /// The description and the bytes of the file; `None` if there are no frames.
+    pub(super) fn into_file(self, serial: u64) -> Option<(ArchiveFile, Vec<u8>)> {
+        let first = decode_header(&self.0).ok()?;
+        let (mut bytes, mut index) = (self.0, Vec::new());
+        bytes.splice(..0, *HEAD);
+        let (mut position, mut due, mut last) = (HEAD.len(), 0, first);
+        while let Ok(header) = decode_header(&bytes[position..]) {
+            if position as u64 >= due {
+                index.extend([header.base_offset, header.timestamp_ms, position as u64].map(u64::to_le_bytes).concat());
+                due = position as u64 + POINT_SPACING;
+            }
+            (position, last) = (position + header.frame_len(), header);
+        }
+        index.extend(((index.len() / POINT_BYTES) as u32).to_le_bytes());
+        index.extend(crc32fast::hash(&index).to_le_bytes());
+        bytes.extend(index);
+        let chunks = ArchiveFile::chunks(bytes.len() as u64);
+        let file = ArchiveFile {
+            id: FileId { serial, crc: crc32fast::hash(&bytes) },
+            first_offset: first.base_offset,
+            next_offset: last.next_offset(),
+            last_ms: last.timestamp_ms,
+            bytes: bytes.len() as u64,
+            checksums: chunks.map(|chunk| crc32fast::hash(&bytes[chunk.start as usize..chunk.end as usize])).collect(),
+        };
+        Some((file, bytes))
+    }
+}
+
+/// Writes a file durably, in place of any file of that name. A `pace` that admits 0 bytes cancels
+/// the write.
+///
+/// # Errors
+/// A disk error. The file must not be counted as durable then.
+pub fn store<D: Disk>(disk: &D, id: FileId, bytes: &[u8], pace: &mut dyn Pace) -> io::Result<()> {
+    disk.remove_unfinished(UNFINISHED)?;
+    let mut write = || {
+        let file = disk.create(UNFINISHED, WriteMode::Buffered)?;
+        file.allocate(bytes.len() as u64)?;
+        let mut at = 0;
+        while at < bytes.len() {
+            let len = pace.admit(WRITE_BYTES).min(bytes.len() - at);
+            if len == 0 {
+                return Err(io::ErrorKind::Interrupted.into());
+            }
+            file.write_at(at as u64, &bytes[at..at + len])?;
+            file.write_back(at as u64, len as u64);
+            pace.written();
+            at += len;
+        }
+        file.sync_data()
+    };
+    if let Err(cause) = write() {
+        // Best effort: the next file removes it too.
+        let _ = disk.remove_unfinished(UNFINISHED);
+        return Err(cause);
+    }
+    disk.rename(UNFINISHED, &id.name())?;
+    disk.sync_dir()
+}
+
+/// Reads up to [`READ_BYTES_MAX`] of a file, without verifying them; `None` if they cannot be read.
+pub fn read_range<D: Disk>(disk: &D, id: FileId, range: Range<u64>) -> Option<Vec<u8>> {
+    let len = range.end.checked_sub(range.start).filter(|len| *len <= READ_BYTES_MAX && range.end <= FILE_BYTES_MAX)?;
+    let mut bytes = vec![0; len as usize];
+    disk.open(&id.name(), None).ok()?.read_exact_at(range.start, &mut bytes).ok()?;
+    Some(bytes)
+}
+
+/// Reads a whole file chunk by chunk, and verifies each. A chunk that is missing or damaged on
+/// `disk` is taken from `elsewhere`, which gets its range and checksum.
+///
+/// # Errors
+/// The range of the first chunk that was found nowhere.
+pub fn assemble<D: Disk>(
+    disk: &D,
+    file: &ArchiveFile,
+    mut elsewhere: impl FnMut(Range<u64>, u32) -> Option<Vec<u8>>,
+) -> Result<Vec<u8>, Range<u64>> {
+    let mut bytes = Vec::new();
+    for (range, crc) in ArchiveFile::chunks(file.bytes).zip(&file.checksums) {
+        let is_intact =
+            |chunk: &Vec<u8>| chunk.len() as u64 == range.end - range.start && crc32fast::hash(chunk) == *crc;
+        let own = read_range(disk, file.id, range.clone()).filter(is_intact);
+        bytes.extend(own.or_else(|| elsewhere(range.clone(), *crc).filter(is_intact)).ok_or(range)?);
+    }
+    Ok(bytes)
+}
+
+/// Whether a file matches the checksum in its name. This check needs no list of files.
+pub fn is_intact<D: Disk>(disk: &D, id: FileId) -> bool {
+    let read = || {
+        let len = disk.open(&id.name(), None).and_then(|file| file.len()).ok()?;
+        let mut crc = crc32fast::Hasher::new();
+        for range in ArchiveFile::chunks(len) {
+            crc.update(&read_range(disk, id, range)?);
+        }
+        Some(crc.finalize())
+    };
+    read() == Some(id.crc)
+}
+
+/// The frames in the verified bytes of a whole file.
+pub fn frames_in(bytes: Vec<u8>) -> impl Iterator<Item = Frame> {
+    let bytes = Bytes::from(bytes);
+    let end = bytes.last_chunk().and_then(|trailer| index_position(bytes.len() as u64, trailer)).unwrap_or(0);
+    let mut at = HEAD.len();
+    std::iter::from_fn(move || {
+        let (frame, len) = (at < end as usize).then(|| Frame::parse(bytes.slice(at..)))?.ok()?;
+        at += len;
+        Some(frame)
+    })
+}
+
+/// The position of the index in a file of `len` bytes that ends with `trailer`.
+fn index_position(len: u64, trailer: &[u8; TRAILER_BYTES]) -> Option<u64> {
+    let count = u32::from_le_bytes(*trailer.first_chunk()?);
+    len.checked_sub(u64::from(count) * POINT_BYTES as u64 + TRAILER_BYTES as u64)
+}
+
+/// A file that is open for reading. Its methods return `None` if it is damaged.
+pub(super) struct MappedFile {
+    map: Arc<dyn DiskMap>,
+    len: u64,
+    /// The position after the last frame.
+    frames_end: u64,
+    points: Vec<Point>,
+}
+
+impl MappedFile {
+    pub(super) fn open<D: Disk>(disk: &D, file: &ArchiveFile) -> Option<MappedFile> {
+        let opened = disk.open(&file.id.name(), None).ok().filter(|it| it.len().is_ok_and(|len| len == file.bytes))?;
+        let mut trailer = [0; TRAILER_BYTES];
+        opened.read_exact_at(file.bytes.checked_sub(TRAILER_BYTES as u64)?, &mut trailer).ok()?;
+        let frames_end = index_position(file.bytes, &trailer)?;
+        let mut index = vec![0; (file.bytes - frames_end) as usize - 4];
+        opened.read_exact_at(frames_end, &mut index).ok()?;
+        if crc32fast::hash(&index).to_le_bytes() != trailer[4..] {
+            return None;
+        }
+        let number = |bytes: &[u8]| bytes.first_chunk().copied().map_or(0, u64::from_le_bytes);
+        let point =
+            |it: &[u8]| Point { offset: number(it), timestamp_ms: number(&it[8..]), position: number(&it[16..]) };
+        let points = index.chunks_exact(POINT_BYTES).map(point).collect();
+        Some(MappedFile { map: opened.map(file.bytes).ok()?, len: file.bytes, frames_end, points })
+    }
+
+    /// Reads and verifies about `max_bytes` of frames, but at least one, from the first one that
+    /// `is_wanted`. The search begins at the last point that `is_before` it.
+    pub(super) fn frames(
+        &self,
+        is_before: impl Fn(&Point) -> bool,
+        is_wanted: impl Fn(&Header, u64) -> bool,
+        max_bytes: usize,
+    ) -> Option<Vec<Frame>> {
+        let mut at = self.points.get(self.points.partition_point(is_before).saturating_sub(1))?.position;
+        let (mut frames, mut bytes, mut loaded) = (Vec::new(), 0, 0);
+        // Touching an unreadable page of the map would kill the process, so each is loaded first.
+        let mut load = |from: u64, to: u64| {
+            if to > loaded {
+                loaded = to.max(from + 2 * POINT_SPACING).min(self.frames_end);
+                self.map.load(from, loaded).ok()?;
+            }
+            (to <= self.frames_end).then_some(())
+        };
+        while at < self.frames_end && (frames.is_empty() || bytes < max_bytes) {
+            let mut head = [0; HEADER_BYTES];
+            load(at, at + HEADER_BYTES as u64)?;
+            self.map.copy(at, &mut head, self.len);
+            let header = decode_header(&head).ok()?;
+            let end = at + header.frame_len() as u64;
+            if is_wanted(&header, end) {
+                load(at, end)?;
+                let (frame, len) = Frame::parse(self.map.slice(at, end, self.len)).ok()?;
+                frame.verify(None).ok()?;
+                frames.push(frame);
+                bytes += len;
+            }
+            at = end;
+        }
+        (!frames.is_empty()).then_some(frames)
+    }
+}

@@ -1,0 +1,137 @@
+//! The replica's side of the archive: which nodes have which files, and when a step is completed.
+//!
+//! A node reports the [fingerprint](FileList::fingerprint) of its list plus the number of files
+//! that it lacks, among the ids of its snapshots.
+
+use std::sync::Arc;
+
+use graven_frame::Kind;
+use graven_raft::{NodeId, quorum};
+
+use crate::context::{Context, ControlEntry};
+use crate::membership::change::ChangeRefused;
+use crate::membership::{Member, MemberRole, Members};
+use crate::replicate::follower_report::FollowerReports;
+use crate::tables::Tables;
+use crate::tables::archive::{ARCHIVE_LEVEL, Archive, ArchiveCommand, FileList, Step};
+use crate::tables::snapshot_files::needed_by_snapshot;
+use crate::tables::streams::Stream;
+
+/// The input of [`ArchiveKeeper::round`](super::ArchiveKeeper::round): committed state of a
+/// replica.
+#[derive(Debug)]
+pub struct ArchiveTask {
+    /// The table.
+    pub archive: Archive,
+    /// Whether a backup reads from this node. Nothing is deleted then, unless the disk is full.
+    pub is_backed_up: bool,
+    pub(super) is_full: bool,
+    pub(super) has_streams: bool,
+    /// Present if this node may plan a step.
+    pub(super) survey: Option<Survey>,
+}
+
+#[derive(Debug)]
+pub(super) struct Survey {
+    /// Index of the entry after which the other fields were read.
+    pub(super) as_of: u64,
+    pub(super) streams: Vec<Arc<Stream>>,
+    pub(super) last_id: u64,
+    pub(super) first_offset: u64,
+    /// The highest offset to which the front may move.
+    pub(super) until: u64,
+}
+
+/// What the keeper of a node's files tells its replica.
+#[derive(Debug, Default)]
+pub struct ArchiveReport {
+    /// The numbers for the leader.
+    pub(crate) held: Vec<u64>,
+    /// The offset before which this node needs no log.
+    pub(crate) front: u64,
+    /// A new step, whose file is durable on this node.
+    pub step: Option<Step>,
+}
+
+impl ArchiveTask {
+    /// With `until`, a leader may plan a step that moves the front up to that offset.
+    pub(crate) fn of(ctx: &Context, tables: &Tables, until: Option<u64>) -> ArchiveTask {
+        let (streams, readable) = (&tables.streams, ctx.log.readable());
+        let may_plan = || may_offer(ctx, tables) && ctx.knows_its_term() && streams.has_dead_records();
+        let survey = until.filter(|_| may_plan()).map(|until| Survey {
+            as_of: readable.index,
+            streams: streams.all().cloned().collect(),
+            last_id: streams.committed_last_id(),
+            first_offset: tables.trims.visible().first_offset,
+            until: until.min(readable.next_offset).min(front_max(tables)),
+        });
+        ArchiveTask {
+            archive: tables.archive.visible().clone(),
+            is_backed_up: false,
+            is_full: ctx.disk.is_full,
+            has_streams: streams.committed_last_id() > 0 && ctx.feature_level() >= ARCHIVE_LEVEL,
+            survey,
+        }
+    }
+}
+
+fn may_offer(ctx: &Context, tables: &Tables) -> bool {
+    let is_settled = tables.archive.pending().next().is_none();
+    ctx.not_serving().is_none() && !ctx.config.state_machine && ctx.feature_level() >= ARCHIVE_LEVEL && is_settled
+}
+
+/// The reader of a named snapshot needs every record after it.
+fn front_max(tables: &Tables) -> u64 {
+    needed_by_snapshot(tables).map_or(u64::MAX, |(_, offset)| offset)
+}
+
+/// The entry that announces `step`, if this node may still propose it.
+pub(crate) fn offer(ctx: &Context, tables: &Tables, step: Step) -> Option<ControlEntry> {
+    let is_allowed = step.replaces.end <= front_max(tables).max(tables.archive.latest().list().front);
+    (may_offer(ctx, tables) && is_allowed).then(|| ControlEntry::new(Kind::Trim, ArchiveCommand::Offer(step).encode()))
+}
+
+/// The entry that completes the offered step, once a majority of the voters has all its files.
+pub(crate) fn next_completion(ctx: &Context, reports: &FollowerReports, tables: &Tables) -> Option<ControlEntry> {
+    let archive = tables.archive.latest();
+    let fingerprint = archive.offered_fingerprint().filter(|_| ctx.leads())?;
+    let complete = ArchiveCommand::Complete(archive.list().serial);
+    quorum::agreed(ctx.core.membership(), |node| reports.archive_of(ctx, node).contains(&fingerprint))
+        .then(|| ControlEntry::new(Kind::Trim, complete.encode()))
+}
+
+/// The files of the archive, and the leader's knowledge of who has them.
+#[derive(Clone, Copy)]
+pub(crate) struct Holders<'a> {
+    reports: &'a FollowerReports,
+    list: &'a FileList,
+}
+
+impl<'a> Holders<'a> {
+    pub(crate) fn new(reports: &'a FollowerReports, tables: &'a Tables) -> Holders<'a> {
+        Holders { reports, list: tables.archive.latest().list() }
+    }
+
+    /// Checks that a change of voters keeps the archive on a majority, and that new voters have it.
+    pub(crate) fn check_voters(self, ctx: &Context, next: &Members) -> Result<(), ChangeRefused> {
+        let Holders { reports, list } = self;
+        let voters = next.membership().voters;
+        if list.files.is_empty() || voters == ctx.core.membership().voters {
+            return Ok(());
+        }
+        let (fingerprint, all) = (list.fingerprint(), list.files.len() as u64);
+        let lacks = |member: &Member| {
+            let reported = reports.archive_of(ctx, NodeId(member.id)).iter();
+            reported.map(|number| number.wrapping_sub(fingerprint)).fold(all, u64::min)
+        };
+        let lacking: Vec<&Member> =
+            next.present().filter(|it| voters.contains(&NodeId(it.id)) && lacks(it) > 0).collect();
+        let joining = lacking.iter().find(|member| member.role == MemberRole::Joining);
+        let of_majority =
+            lacking.iter().min_by_key(|member| lacks(member)).filter(|_| 2 * lacking.len() >= voters.len());
+        match joining.or(of_majority) {
+            Some(member) => Err(ChangeRefused::LacksArchive { name: member.name.clone(), files: lacks(member) }),
+            None => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,320 @@
+//! Keeps a node's archive files: fetches those that it lacks, repairs damaged ones, deletes
+//! replaced ones, and on the leader writes new ones. It blocks on the disk and on other nodes, so
+//! the daemon gives it a thread.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::ops::Range;
+
+use graven_snapshot::body::Pace;
+use graven_wal::{Disk, DiskFile, ReadError, WriteMode};
+
+use super::file::{UNFINISHED, assemble, store};
+use super::holders::{ArchiveReport, ArchiveTask, Survey};
+use super::live::LiveRecords;
+use super::plan::{Planned, Planner};
+use super::reader::{RecordReadError, RecordReader};
+use crate::tables::archive::{ArchiveFile, FILE_BYTES_MAX, FileId, Step};
+
+/// Empty files of the size of one step, which are deleted to make room on a full disk. Segments are
+/// deleted only up to a checkpoint, so it may take three steps until the first one is.
+const RESERVE: [&str; 3] = ["archive.reserve-1", "archive.reserve-2", "archive.reserve-3"];
+/// The reserve exists from this many segments of log on, until half of them are left.
+const RESERVE_SEGMENTS: u64 = 8;
+/// Maximum number of files that one round fetches.
+const FETCHES_MAX: usize = 4;
+/// Number of files that one survey samples.
+const SURVEYED_MAX: usize = 8;
+
+/// The other nodes, and the pace of the keeper's disk accesses. A pace that admits 0 bytes cancels
+/// the access.
+pub trait Peers: Pace {
+    /// Fetches a range of a file from any node on which it has the checksum `crc`.
+    fn fetch(&mut self, file: FileId, range: Range<u64>, crc: u32) -> Option<Vec<u8>>;
+}
+
+/// The result of [`ArchiveKeeper::round`].
+#[derive(Debug, Default)]
+pub struct Round {
+    /// For [`Replica::archive_kept`](crate::Replica::archive_kept).
+    pub report: ArchiveReport,
+    /// Number of files in the list that this node lacks, or that are damaged here.
+    pub missing: usize,
+    /// Number of files that were fetched or repaired.
+    pub fetched: usize,
+    /// The files that were found damaged or missing, although this node had them.
+    pub damaged: Vec<FileId>,
+    /// A damaged log entry that prevented a step.
+    pub damaged_entry: Option<u64>,
+    /// The last thing that failed, for the node's log.
+    pub problem: Option<String>,
+}
+
+/// The state of a node's archive files.
+#[derive(Debug)]
+pub struct ArchiveKeeper<D> {
+    disk: D,
+    records: RecordReader,
+    segment_bytes: u64,
+    /// The files on the disk; `None` before the first round.
+    stored: Option<BTreeSet<FileId>>,
+    /// The files on the disk that are damaged, or not known to be durable.
+    unsound: BTreeSet<FileId>,
+    /// The files of [`RESERVE`] that exist.
+    reserve: Vec<&'static str>,
+    /// The offset before which this node needs no log.
+    front: u64,
+    rounds: usize,
+    /// The position in the list of the file to sample next.
+    next_surveyed: usize,
+    /// The inputs of the last survey, and how many files were sampled since they changed.
+    surveyed: ((u64, u64), usize),
+}
+
+impl<D: Disk> ArchiveKeeper<D> {
+    /// A keeper of the files on `disk` that `records` reads.
+    pub fn new(disk: D, records: RecordReader, segment_bytes: u64) -> ArchiveKeeper<D> {
+        ArchiveKeeper {
+            disk,
+            records,
+            segment_bytes,
+            stored: None,
+            unsound: BTreeSet::new(),
+            reserve: Vec::new(),
+            front: 0,
+            rounds: 0,
+            next_surveyed: 0,
+            surveyed: Default::default(),
+        }
+    }
+
+    /// Does a bounded part of what `task` requires.
+    pub fn round(&mut self, task: &ArchiveTask, peers: &mut impl Peers) -> Round {
+        let mut round = Round::default();
+        if let Err(cause) = self.try_round(task, peers, &mut round) {
+            round.problem = Some(format!("cannot change the files of the archive: {cause}"));
+        }
+        round
+    }
+
+    /// Verifies the file at position `at` of the list; the next round repairs it. Returns its size,
+    /// or `None` beyond the end of the list.
+    pub fn scrub(&mut self, at: usize) -> Option<u64> {
+        let list = self.records.list();
+        let file = list.files.get(at)?;
+        if self.has(file) && assemble(&self.disk, file, |_, _| None).is_err() {
+            self.records.note_damage(file.id);
+        }
+        Some(file.bytes)
+    }
+
+    fn try_round(&mut self, task: &ArchiveTask, peers: &mut impl Peers, round: &mut Round) -> io::Result<()> {
+        self.rounds += 1;
+        self.maybe_list()?;
+        for id in self.records.take_damaged() {
+            if self.stored.as_ref().is_some_and(|stored| stored.contains(&id)) && self.unsound.insert(id) {
+                round.damaged.push(id);
+            }
+        }
+        let (list, offered) = (task.archive.list(), task.archive.offered());
+        let offered_file = offered.and_then(|step| step.file.as_ref());
+        let wanted = || list.files.iter().chain(offered_file);
+        let lacks_room = self.fetch(wanted().filter(|file| !self.has(file)).collect(), peers, round);
+        round.missing = list.files.iter().filter(|file| !self.has(file)).count();
+        round.report.held.extend((list.serial > 0).then(|| list.fingerprint().wrapping_add(round.missing as u64)));
+        if round.missing == 0 && offered_file.is_some_and(|file| self.has(file)) {
+            round.report.held.extend(task.archive.offered_fingerprint());
+        }
+        // Until this node has all files of the new list, readers use the old one if it suffices.
+        let old = self.records.list();
+        let old_suffices =
+            old.front >= self.records.log().base().next_offset && old.files.iter().all(|it| self.has(it));
+        if round.missing == 0 || lacks_room || !old_suffices {
+            self.records.set_list(list);
+        }
+        // A node without room for a file deletes first, because a majority has the listed files.
+        if (round.missing == 0 && (!task.is_backed_up || task.is_full)) || lacks_room {
+            self.front = self.front.max(list.front);
+            let wanted: BTreeSet<FileId> = wanted().map(|file| file.id).collect();
+            // A file with a higher number may belong to an entry that this node has not seen.
+            self.remove(|id| id.serial <= list.serial && !wanted.contains(id))?;
+        }
+        round.report.front = self.front;
+        match &task.survey {
+            // Cancels the step of an earlier leader whose file no node can supply.
+            Some(_) if offered_file.is_some_and(|file| !self.has(file)) && round.fetched == 0 => {
+                round.report.step = Some(Step { serial: list.serial + 1, ..Step::default() });
+            }
+            Some(survey) if offered.is_none() && round.missing == 0 => self.maybe_step(task, survey, peers, round)?,
+            _ => {}
+        }
+        self.keep_reserve(task)
+    }
+
+    fn maybe_list(&mut self) -> io::Result<()> {
+        if self.stored.is_none() {
+            let names = self.disk.list()?;
+            let stored: BTreeSet<FileId> = names.iter().filter_map(|name| FileId::of_name(name)).collect();
+            self.reserve = RESERVE.into_iter().filter(|reserve| names.iter().any(|name| name == reserve)).collect();
+            self.disk.remove_unfinished(UNFINISHED)?;
+            if !stored.is_empty() {
+                // The last process may have ended between the rename of a file and this sync.
+                self.disk.sync_dir()?;
+            }
+            self.stored = Some(stored);
+        }
+        Ok(())
+    }
+
+    fn has(&self, file: &ArchiveFile) -> bool {
+        self.stored.as_ref().is_some_and(|stored| stored.contains(&file.id)) && !self.unsound.contains(&file.id)
+    }
+
+    /// Fetches or repairs some of the files. Returns whether the disk was too full for one.
+    fn fetch(&mut self, mut files: Vec<&ArchiveFile>, peers: &mut impl Peers, round: &mut Round) -> bool {
+        // Begins elsewhere in each round, so that files which no node has do not block the others.
+        let first = (self.rounds * FETCHES_MAX).checked_rem(files.len()).unwrap_or(0);
+        files.rotate_left(first);
+        for file in files.into_iter().take(FETCHES_MAX) {
+            let name = file.id.name();
+            match assemble(&self.disk, file, |range, crc| peers.fetch(file.id, range, crc)) {
+                Ok(bytes) => match self.store(file.id, &bytes, peers) {
+                    Ok(()) => round.fetched += 1,
+                    Err(cause) => {
+                        round.problem = Some(format!("cannot write {name}: {cause}"));
+                        return is_full(&cause);
+                    }
+                },
+                Err(Range { start, end }) => {
+                    round.problem = Some(format!("no node that answers has the bytes {start} to {end} of {name}"));
+                }
+            }
+        }
+        false
+    }
+
+    fn store(&mut self, id: FileId, bytes: &[u8], pace: &mut dyn Pace) -> io::Result<()> {
+        self.stored.get_or_insert_default().insert(id);
+        self.unsound.insert(id);
+        while let Err(cause) = store(&self.disk, id, bytes, pace) {
+            if !is_full(&cause) || self.reserve.is_empty() {
+                return Err(cause);
+            }
+            self.shrink_reserve()?;
+        }
+        self.unsound.remove(&id);
+        self.records.reopen(id);
+        Ok(())
+    }
+
+    fn remove(&mut self, is_obsolete: impl Fn(&FileId) -> bool) -> io::Result<()> {
+        let stored = self.stored.get_or_insert_default();
+        for id in stored.iter().copied().filter(is_obsolete).collect::<Vec<_>>() {
+            self.unsound.insert(id);
+            self.disk.remove_unfinished(&id.name())?;
+            stored.remove(&id);
+            self.unsound.remove(&id);
+        }
+        Ok(())
+    }
+
+    /// Writes the file of the next step, if one is worth it.
+    fn maybe_step(
+        &mut self,
+        task: &ArchiveTask,
+        survey: &Survey,
+        pace: &mut dyn Pace,
+        round: &mut Round,
+    ) -> io::Result<()> {
+        let list = task.archive.list();
+        // The leader has all committed entries, so these are its own files that were never offered.
+        self.remove(|id| id.serial > list.serial)?;
+        let Planned { replaces, frames } = match self.plan(task, survey, pace) {
+            Ok(Some(planned)) => planned,
+            Ok(None) | Err(RecordReadError::Missing { .. } | RecordReadError::Log(ReadError::Trimmed { .. })) => {
+                return Ok(());
+            }
+            Err(RecordReadError::Damaged { index }) => {
+                round.damaged_entry = Some(index);
+                return Ok(());
+            }
+            Err(RecordReadError::Log(cause)) => {
+                round.damaged_entry = if let ReadError::Damaged(it) = &cause { Some(it.first_index) } else { None };
+                return Err(io::Error::other(cause));
+            }
+        };
+        let serial = list.serial + 1;
+        let file = frames.into_file(serial);
+        if let Some((file, bytes)) = &file {
+            self.store(file.id, bytes, pace)?;
+        }
+        round.report.step = Some(Step { serial, replaces, as_of: survey.as_of, file: file.map(|(file, _)| file) });
+        Ok(())
+    }
+
+    fn plan(
+        &mut self,
+        task: &ArchiveTask,
+        survey: &Survey,
+        pace: &mut dyn Pace,
+    ) -> Result<Option<Planned>, RecordReadError> {
+        let (list, inputs) = (task.archive.list(), (survey.as_of, survey.until));
+        let (last, sampled) = std::mem::take(&mut self.surveyed);
+        let sampled = if last == inputs { sampled } else { 0 };
+        if last != inputs || sampled < list.files.len() {
+            let planner = Planner {
+                disk: &self.disk,
+                records: &self.records,
+                list,
+                live: &LiveRecords::new(&survey.streams, survey.last_id, survey.first_offset),
+                first_offset: survey.first_offset,
+                segment_bytes: self.segment_bytes,
+                // Leaves room for the file's index, so that the file fits into the reserve.
+                file_bytes: self.reserve_bytes() - self.reserve_bytes() / 64,
+            };
+            for _ in 0..list.files.len().min(SURVEYED_MAX) {
+                self.next_surveyed = (self.next_surveyed + 1) % list.files.len();
+                if let Some(planned) = planner.rewrite(self.next_surveyed)? {
+                    return Ok(Some(planned));
+                }
+            }
+            if let Some(planned) = planner.advance(survey.until, pace)? {
+                return Ok(Some(planned));
+            }
+        }
+        self.surveyed = (inputs, sampled.saturating_add(SURVEYED_MAX));
+        Ok(None)
+    }
+
+    fn reserve_bytes(&self) -> u64 {
+        self.segment_bytes.min(FILE_BYTES_MAX)
+    }
+
+    fn keep_reserve(&mut self, task: &ArchiveTask) -> io::Result<()> {
+        let (segments, bytes) = (self.records.log().stats().segments, self.reserve_bytes());
+        if segments < RESERVE_SEGMENTS / 2 {
+            return self.shrink_reserve();
+        }
+        let Some(name) = RESERVE.into_iter().find(|name| !self.reserve.contains(name)) else { return Ok(()) };
+        if task.has_streams && segments >= RESERVE_SEGMENTS && self.disk.free_bytes()? > 2 * bytes {
+            let file = self.disk.create(name, WriteMode::Buffered)?;
+            self.reserve.push(name);
+            if file.allocate(bytes).is_err() {
+                return self.shrink_reserve();
+            }
+        }
+        Ok(())
+    }
+
+    fn shrink_reserve(&mut self) -> io::Result<()> {
+        if let Some(name) = self.reserve.last() {
+            self.disk.remove_unfinished(name)?;
+            self.reserve.pop();
+        }
+        Ok(())
+    }
+}
+
+fn is_full(cause: &io::Error) -> bool {
+    matches!(cause.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+}

@@ -1,0 +1,31 @@
+//! The archive: files with the live records from the front of the log, so that the segments there
+//! can be deleted although some of their records are still needed.
+//!
+//! A step has four stages:
+//!
+//! 1. The leader samples its log and its files ([`plan`]). If enough is dead, it copies the live
+//!    records of a range into a new [`file`], and announces the step in the log.
+//! 2. Every node fetches the file ([`keeper`]), and reports to the leader which files it has.
+//! 3. When a majority of the voters has all files, the leader completes the step in the log
+//!    ([`holders`]).
+//! 4. Each node that has all files deletes its segments before the front, and the replaced files.
+//!
+//! Invariants:
+//!
+//! - The files hold every record before the front that is [`live`] after any entry from
+//!   [`FileList::as_of`](crate::tables::archive::FileList::as_of) on.
+//! - The start of a node's segments says nothing about trims. A record that is not trimmed, and is
+//!   neither in the log nor in the archive here, is an error ([`RecordReadError::Missing`]).
+//!
+//! Format: `snapshot/FORMAT.md`. Reasons: `docs/decisions/archive.md`.
+
+pub mod file;
+pub(crate) mod holders;
+pub mod keeper;
+pub mod live;
+pub mod plan;
+pub mod reader;
+
+pub use holders::{ArchiveReport, ArchiveTask};
+pub use keeper::{ArchiveKeeper, Peers, Round};
+pub use reader::{RecordReadError, RecordReader};

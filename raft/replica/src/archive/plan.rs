@@ -1,0 +1,168 @@
+//! Plans the next step on the leader, and builds its file.
+//!
+//! Nothing counts the dead bytes of a segment or a file. The leader estimates them from samples at
+//! evenly spaced byte positions, so that a survey costs the same for a log of any size.
+
+use std::ops::Range;
+
+use graven_frame::Frame;
+use graven_snapshot::body::Pace;
+use graven_wal::Disk;
+
+use super::file::{Frames, assemble, frames_in};
+use super::live::LiveRecords;
+use super::reader::{RecordReadError, RecordReader};
+use crate::tables::archive::{ArchiveFile, FILES_MAX, FileList};
+
+const LOG_SAMPLES: u64 = 256;
+const FILE_SAMPLES: u64 = 32;
+/// A prefix of the log is archived if this share of it is dead, beyond the error of the samples.
+/// With all samples, that is half of the log.
+const DEAD_SHARE: f64 = 0.4;
+/// A step must be expected to free this many segments.
+const GAIN_SEGMENTS: u64 = 2;
+/// A step reads at most this many times the size limit of a file.
+const READ_FACTOR: u64 = 8;
+/// A step may always read this much, so that small segments do not mean many steps.
+const READ_BYTES_LEAST: u64 = 256 << 20;
+const BATCH_BYTES: usize = 1 << 20;
+/// Files are merged only within one day. After a restart, `[retention]` removes whole files.
+const DAY_MS: u64 = 86_400_000;
+
+/// The inputs of a plan.
+pub(super) struct Planner<'a, D> {
+    pub(super) disk: &'a D,
+    pub(super) records: &'a RecordReader,
+    pub(super) list: &'a FileList,
+    pub(super) live: &'a LiveRecords,
+    /// The log's first offset, as `live` has it.
+    pub(super) first_offset: u64,
+    pub(super) segment_bytes: u64,
+    /// The size limit of a file's frames. Only a single entry may exceed it.
+    pub(super) file_bytes: u64,
+}
+
+/// The live records in a range of offsets.
+pub(super) struct Planned {
+    pub(super) replaces: Range<u64>,
+    pub(super) frames: Frames,
+}
+
+/// `count` positions below `bytes`, one in each of as many equal parts. They are placed irregularly
+/// within their parts, so that they do not follow a pattern of the appends.
+fn positions(bytes: u64, count: u64) -> impl Iterator<Item = u64> {
+    let part = (bytes / count).max(1);
+    (0..count).map(move |nth| nth * part + ((nth + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 24) % part)
+}
+
+impl<D: Disk> Planner<'_, D> {
+    /// Moves the front, at most to the offset `until`, if the log has a prefix that is mostly dead.
+    pub(super) fn advance(&self, until: u64, pace: &mut dyn Pace) -> Result<Option<Planned>, RecordReadError> {
+        let (log, from) = (self.records.log(), self.list.front.max(self.first_offset));
+        if from >= until || self.list.files.len() >= FILES_MAX {
+            return Ok(None);
+        }
+        let Some(target) = self.dead_prefix(from..until)? else { return Ok(None) };
+        let Some(mut index) = log.index_of_offset(from)? else { return Ok(None) };
+        let (mut frames, mut front, mut read) = (Frames::default(), from, 0);
+        'log: while front < target && read < (READ_FACTOR * self.file_bytes).max(READ_BYTES_LEAST) {
+            if pace.admit(BATCH_BYTES) == 0 {
+                return Ok(None);
+            }
+            for entry in log.frames(index, u64::MAX, BATCH_BYTES)? {
+                if front == target || entry.next_offset() > target {
+                    break 'log;
+                }
+                // Dead entries are verified too, because damage could make a live one look dead.
+                entry.verify(None).map_err(|_| RecordReadError::Damaged { index })?;
+                let live = Frames::of(&entry, self.live);
+                if frames.len() > 0 && frames.len() + live.len() > self.file_bytes {
+                    break 'log;
+                }
+                frames.append(&live);
+                (index, front, read) = (index + 1, entry.next_offset(), read + entry.encoded_len() as u64);
+            }
+            pace.written();
+        }
+        if front == from {
+            return Ok(None);
+        }
+        // Takes in the last files while they are at most twice as large, so that the number of
+        // small files and the copies of each record stay logarithmic.
+        let (files, today) = (&self.list.files, log.header(index - 1)?.timestamp_ms / DAY_MS);
+        let (mut first, mut bytes) = (files.len(), frames.len());
+        while let Some(file) = files[..first].last()
+            && file.bytes <= 2 * bytes
+            && bytes + file.bytes <= self.file_bytes
+            && file.last_ms / DAY_MS == today
+        {
+            (first, bytes) = (first - 1, bytes + file.bytes);
+        }
+        let mut merged = self.live_in(&files[first..])?;
+        merged.append(&frames);
+        let start = files.get(first).map_or(self.list.front, |file| file.first_offset);
+        Ok(Some(Planned { replaces: start..front, frames: merged }))
+    }
+
+    /// The end of the prefix of `offsets` that is most worth archiving, if any is.
+    fn dead_prefix(&self, offsets: Range<u64>) -> Result<Option<u64>, RecordReadError> {
+        let (log, bytes) = (self.records.log(), self.records.log().stats().bytes);
+        let least = (GAIN_SEGMENTS * self.segment_bytes * LOG_SAMPLES) as f64 / bytes.max(1) as f64;
+        let (mut count, mut dead, mut last, mut best) = (0.0_f64, 0.0, 0, None::<(f64, u64)>);
+        for position in positions(bytes, LOG_SAMPLES).take_while(|_| least <= LOG_SAMPLES as f64) {
+            let Some(entry) = log.frame_at_byte(position)?.filter(|it| it.next_offset() > offsets.start) else {
+                continue;
+            };
+            if entry.next_offset() > offsets.end {
+                break;
+            }
+            (count, dead, last) = (count + 1.0, dead + self.live.dead_share(&entry), entry.next_offset());
+            let gain = dead - DEAD_SHARE * count;
+            if dead >= least && gain >= 1.5 * count.sqrt() && best.is_none_or(|(best, _)| gain > best) {
+                best = Some((gain, last));
+            }
+        }
+        Ok(best.map(|(_, end)| if end == last { offsets.end } else { end }))
+    }
+
+    /// Rewrites the file at position `at` of the list with its small neighbours, if it is at least
+    /// half dead.
+    pub(super) fn rewrite(&self, at: usize) -> Result<Option<Planned>, RecordReadError> {
+        let (files, mut dead) = (&self.list.files, 0.0);
+        let file = &files[at];
+        for position in positions(file.bytes, FILE_SAMPLES) {
+            dead += self.records.frame_in(file, position)?.as_ref().map_or(0.0, |it: &Frame| self.live.dead_share(it));
+        }
+        let freed = (file.bytes as f64 * dead / FILE_SAMPLES as f64) as u64;
+        if 2 * freed < file.bytes {
+            return Ok(None);
+        }
+        // The neighbours together are no larger than the bytes that are freed, so that about one
+        // byte is written for each.
+        let mut frames = self.live_in(std::slice::from_ref(file))?;
+        let mut room = freed.min(self.file_bytes.saturating_sub(frames.len()));
+        let mut takes = |other: &&ArchiveFile| {
+            let fits = other.bytes <= room && other.last_ms / DAY_MS == file.last_ms / DAY_MS;
+            room -= if fits { other.bytes } else { 0 };
+            fits
+        };
+        let first = at - files[..at].iter().rev().take_while(&mut takes).count();
+        let end = at + 1 + files[at + 1..].iter().take_while(&mut takes).count();
+        frames.append(&self.live_in(&files[at + 1..end])?);
+        let mut merged = self.live_in(&files[first..at])?;
+        merged.append(&frames);
+        Ok(Some(Planned { replaces: files[first].first_offset..files[end - 1].next_offset, frames: merged }))
+    }
+
+    fn live_in(&self, files: &[ArchiveFile]) -> Result<Frames, RecordReadError> {
+        let mut frames = Frames::default();
+        for file in files {
+            let bytes = assemble(self.disk, file, |_, _| None).map_err(|_| {
+                self.records.note_damage(file.id);
+                RecordReadError::Missing { offset: file.first_offset }
+            })?;
+            frames_in(bytes).for_each(|frame| frames.append(&Frames::of(&frame, self.live)));
+        }
+        Ok(frames)
+    }
+}

@@ -1,0 +1,218 @@
+//! The archive thread of each node, damage of its files, and readers of old records.
+//!
+//! A round has three events, so that the replica moves on between its task, its work and its
+//! report.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use graven_frame::{Frame, Kind};
+use graven_replica::archive::file::{is_intact, read_range};
+use graven_replica::archive::{ArchiveKeeper, ArchiveReport, ArchiveTask, Peers, RecordReadError, RecordReader};
+use graven_replica::membership::Members;
+use graven_replica::read_cursor::{ReadCursor, Step};
+use graven_replica::tables::archive::{ArchiveCommand, ArchiveFile, FileId, FileList};
+use graven_snapshot::body::Pace;
+use graven_wal::sim::SimDisk;
+
+use crate::check::{Checked, violated};
+use crate::cluster::{Cluster, Event};
+use crate::node::Node;
+
+/// What the keeper takes for the size of a segment. Small, so that a short run has many steps.
+const STEP_BYTES: u64 = 8 << 10;
+
+/// The archive thread of a process.
+#[derive(Debug)]
+pub(crate) struct ArchiveThread {
+    keeper: ArchiveKeeper<SimDisk>,
+    task: Option<ArchiveTask>,
+    report: Option<ArchiveReport>,
+    /// The list whose files were all verified in a round after the faults had ended.
+    verified: Option<Arc<FileList>>,
+}
+
+impl ArchiveThread {
+    pub(crate) fn new(disk: SimDisk, records: RecordReader) -> ArchiveThread {
+        let keeper = ArchiveKeeper::new(disk, records, STEP_BYTES);
+        ArchiveThread { keeper, task: None, report: None, verified: None }
+    }
+}
+
+/// The disks of the members that a node reaches.
+struct Reached(Vec<SimDisk>);
+
+impl Pace for Reached {
+    fn admit(&mut self, bytes: usize) -> usize {
+        bytes.min(2048)
+    }
+}
+
+impl Peers for Reached {
+    fn fetch(&mut self, file: FileId, range: Range<u64>, crc: u32) -> Option<Vec<u8>> {
+        let found = self.0.iter().filter_map(|disk| read_range(disk, file, range.clone()));
+        // A damaged chunk is returned if there is no other, because the keeper must not trust it.
+        found.max_by_key(|bytes| crc32fast::hash(bytes) == crc)
+    }
+}
+
+impl Cluster {
+    pub(crate) fn on_archive(&mut self, node: u64, life: u64) -> Checked {
+        if self.node_mut(node).alive(life).is_some() {
+            self.after(0, if self.healed_at.is_some() { 60_000 } else { 12_000 }, Event::Archive { node, life });
+        }
+        let until = self.checkers.committed_records().saturating_sub(self.rng.below(8));
+        let Some(process) = self.node_mut(node).alive(life) else { return Ok(()) };
+        if let Some(report) = process.archive.report.take() {
+            return self.input_of(node, life, |replica, now| replica.archive_kept(now, report));
+        }
+        match process.archive.task.take() {
+            Some(task) => self.archive_round(node, &task),
+            None => process.archive.task = Some(process.replica.archive_task(Some(until))),
+        }
+        Ok(())
+    }
+
+    fn archive_round(&mut self, node: u64, task: &ArchiveTask) {
+        let members = self.replica(node).and_then(|replica| replica.members());
+        let is_reached = |peer: &&Node| {
+            let is_member = members.is_some_and(|members| members.present().any(|member| member.id == peer.id));
+            peer.id != node && is_member && peer.process.is_some() && !self.network.is_cut(peer.id, node)
+        };
+        let mut peers = Reached(self.nodes.iter().filter(is_reached).map(|peer| peer.disk.clone()).collect());
+        let (is_healed, scrubs) = (self.healed_at.is_some(), self.rng.chance(50));
+        let power_off = (!is_healed && self.rng.chance(40)).then(|| self.rng.below(10));
+        let Node { disk, process: Some(process), .. } = self.node_mut(node) else { return };
+        let (thread, list, changes) = (&mut process.archive, task.archive.list(), disk.changes());
+        let is_verified = thread.verified.as_ref().is_some_and(|verified| Arc::ptr_eq(verified, list));
+        if scrubs || (is_healed && !is_verified) {
+            (0..).map_while(|at| thread.keeper.scrub(at)).for_each(drop);
+        }
+        // The power fails only in a round that is likely to change files.
+        let power_off = power_off.filter(|_| task.archive.offered().is_some());
+        if let Some(after) = power_off {
+            disk.power_off_after(after);
+        }
+        let round = thread.keeper.round(task, &mut peers);
+        let is_whole = || round.missing == 0 && list.files.iter().all(|file| is_intact(disk, file.id));
+        if is_healed && !is_verified && is_whole() {
+            thread.verified = Some(Arc::clone(list));
+        }
+        let (step, changes) = (round.report.step.clone(), disk.changes() - changes);
+        thread.report = Some(round.report);
+        self.stats.archive_repairs += round.damaged.len() as u64;
+        if changes > 0 || step.is_some() {
+            let (step, missing) = (step.map(|step| (step.serial, step.replaces)), round.missing);
+            self.trace.line(self.now_us, format_args!("n{node} keeps the archive: lacks {missing}, plans {step:?}"));
+        }
+        if power_off.is_some() {
+            self.crash(node, true);
+        }
+    }
+
+    /// Flips a bit in an archive file of `node`. Each node's damage is in a chunk of its own, so
+    /// that any two copies repair each other.
+    pub(crate) fn rot_archive(&mut self, node: u64) {
+        let Some(list) = self.replica(node).map(|it| Arc::clone(it.archive())).filter(|it| !it.files.is_empty()) else {
+            return;
+        };
+        let file = &list.files[self.rng.below(list.files.len() as u64) as usize];
+        let chunk = ArchiveFile::chunks(file.bytes).nth(node as usize - 1);
+        let name = file.id.name();
+        let has_it = |id: u64| self.node(id).disk.bytes_of(&name).is_some();
+        let is_everywhere = self.members().is_some_and(|members| members.present().all(|member| has_it(member.id)));
+        if let Some(chunk) = chunk.filter(|_| is_everywhere && has_it(node)) {
+            let at = self.rng.between(chunk.start, chunk.end);
+            self.trace.line(self.now_us, format_args!("n{node} gets damage in {name} at {at}"));
+            self.node(node).disk.rot(&name, at, |byte| *byte ^= 4);
+        }
+    }
+
+    /// Checks that a majority of the voters durably has the file of a step, if the committed entry
+    /// at position `at` completes one.
+    pub(crate) fn check_completion(&mut self, at: usize) -> Checked {
+        let log = self.checkers.log();
+        let Some(ArchiveCommand::Complete(serial)) = ArchiveCommand::of(&log[at]) else { return Ok(()) };
+        let Some(file) = self.checkers.archived_file(serial) else { return Ok(()) };
+        let members = log[..at].iter().rfind(|frame| frame.header().kind == Kind::Membership);
+        let Some(members) = members.and_then(|frame| Members::decode(&frame.body().concat()).ok()) else {
+            return Ok(());
+        };
+        let durable = |id: u64| self.node(id).disk.crash_keeping(|_| false).bytes_of(&file.name());
+        let voters = members.membership().voters;
+        let holders = voters.iter().filter(|voter| durable(voter.0).is_some_and(|it| it.starts_with(b"GRVN"))).count();
+        self.stats.archived += 1;
+        if 2 * holders <= voters.len() {
+            return violated("P1", format!("{} is in force, and {holders} of {voters:?} have it", file.name()));
+        }
+        Ok(())
+    }
+
+    /// Whether `node` may fail to find records that others have.
+    pub(crate) fn may_lack_records(&self, node: u64, error: &RecordReadError) -> bool {
+        let Some(process) = self.node(node).process.as_ref() else { return false };
+        let is_catching_up = process.reader.base().next_offset > process.replica.view().first_offset;
+        matches!(error, RecordReadError::Missing { .. }) && is_catching_up && !self.is_reading_back
+    }
+
+    /// The members whose archive is not verified since the faults have ended.
+    pub(crate) fn lacking_archive(&self) -> Vec<u64> {
+        let lacks = |node: &&Node| {
+            let is_whole = |process: &crate::node::Process| {
+                process.archive.verified.as_ref().is_some_and(|list| Arc::ptr_eq(list, process.replica.archive()))
+            };
+            self.profile.archive && self.is_member(node.id) && !node.process.as_ref().is_some_and(is_whole)
+        };
+        self.nodes.iter().filter(lacks).map(|node| node.id).collect()
+    }
+
+    fn is_member(&self, node: u64) -> bool {
+        self.members().is_none_or(|members| members.by_id(node).is_some())
+    }
+
+    /// Reads the whole log and every stream on every member, at the end of a run.
+    pub(crate) fn read_all_records(&mut self) -> Checked {
+        self.is_reading_back = true;
+        for node in (1..=self.nodes.len() as u64).filter(|node| self.profile.archive && self.is_member(*node)) {
+            self.read_log(node, 0, u64::MAX)?;
+            let streams = self.replica(node).into_iter().flat_map(|replica| replica.streams().list("", ""));
+            streams.into_iter().try_for_each(|stream| self.read_stream(node, stream, 0))?;
+        }
+        self.is_reading_back = false;
+        Ok(())
+    }
+
+    /// Reads at least `count` offsets of the log on `node`, from the offset `from` on.
+    pub(crate) fn read_log(&self, node: u64, from: u64, count: u64) -> Checked {
+        let Some(process) = self.node(node).process.as_ref() else { return Ok(()) };
+        let (view, mut cursor, mut next) = (process.replica.view(), ReadCursor::new(from), from);
+        // Only the first frame, and the one after a trim, may begin before the reader's offset.
+        let mut may_overlap = true;
+        while next < view.next_offset.min(from.saturating_add(count)) {
+            let frames = match cursor.step(&view) {
+                Step::Trimmed { from, to } if from == next && to > from => {
+                    self.checkers.are_trimmed(from..to)?;
+                    (next, may_overlap) = (to, to == view.first_offset);
+                    continue;
+                }
+                Step::Read if next >= view.first_offset => cursor.read(&process.records, &view, 1024),
+                step => return violated("P4", format!("node {node} at offset {next} of {view:?} says {step:?}")),
+            };
+            match frames {
+                Ok(frames) if frames.is_empty() && !cursor.is_at_gap() => {
+                    return violated("P4", format!("node {node} gives nothing at offset {next}"));
+                }
+                Ok(frames) if !may_overlap && frames.first().is_some_and(|it| it.header().base_offset < next) => {
+                    return violated("P4", format!("node {node} repeats records before offset {next}"));
+                }
+                Ok(frames) => {
+                    may_overlap &= frames.is_empty();
+                    next = frames.iter().try_fold(next, |next, it: &Frame| self.checkers.old_read(next, it))?;
+                }
+                Err(error) if self.may_lack_records(node, &error) => break,
+                Err(error) => return violated("P2", format!("node {node} cannot read offset {next}: {error:?}")),
+            }
+        }
+        Ok(())
+    }
+}
