@@ -130,7 +130,7 @@ impl Backup {
         for file in archive.iter().flat_map(|list| &list.files) {
             count(&self.archive_file(file)?)?;
         }
-        if begins_at > replayed.first_offset().max(archive.map_or(0, |list| list.front)) {
+        if replayed.lacks_records_before(begins_at, archive) {
             return Err(self.damaged(MANIFEST, 0, 0, format!("it lists no files for the records before {begins_at}")));
         }
         Ok(replayed)

@@ -203,7 +203,8 @@ impl Writer {
     fn archive(&self) -> Option<&FileList> {
         match &self.kept_archive {
             Some(kept) => kept.as_ref(),
-            None => Some(self.replayed.archive()).filter(|_| self.begins_at > self.replayed.first_offset()),
+            None => Some(self.replayed.archive())
+                .filter(|it| it.serial > 0 && self.begins_at > self.replayed.first_offset()),
         }
     }
 
@@ -402,8 +403,7 @@ impl Writer {
             )));
         }
         let archive = self.archive().cloned();
-        let front = archive.as_ref().map_or(0, |list| list.front);
-        if self.begins_at > first_offset.max(front) || !self.wanted_archive()?.is_empty() {
+        if self.replayed.lacks_records_before(self.begins_at, archive.as_ref()) || !self.wanted_archive()?.is_empty() {
             return Err(BackupError::Source(format!("records before offset {} are missing", self.begins_at)));
         }
         self.bytes += archive.as_ref().map_or(0, FileList::bytes);

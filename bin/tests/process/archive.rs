@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use graven::{Item, Start};
 use serde_json::Value;
 
-use crate::backup::{TINY_SEGMENTS, restore_command, restored};
+use crate::backup::{TINY_SEGMENTS, restore_command, restored, rfc3339};
 use crate::bare::{Bare, SMALL_SEGMENTS, lines, skipped};
 use crate::common::{Dev, Done, connect, finish, run, wait_for};
 use crate::http::has_curl;
@@ -26,11 +26,16 @@ fn text(path: &Path) -> &str {
     path.to_str().expect("UTF-8")
 }
 
+/// Lines of 200 bytes for a stream that will be dropped.
+fn junk_lines(count: usize) -> Vec<u8> {
+    format!("{:199}\n", "junk").repeat(count).into_bytes()
+}
+
 /// Appends `rounds` times to the live streams and to the plain log, with 200 KB for `junk` between.
 fn mix(run: Run<'_>, junk: &str, rounds: usize) {
     for round in 0..rounds {
         run(&["append", "--stream", "orders", "--batch", "5"], &lines(round * 20, 20)).expect(0);
-        run(&["append", "--stream", junk, "--batch", "50"], &lines(0, 1000)).expect(0);
+        run(&["append", "--stream", junk, "--batch", "50"], &junk_lines(1000)).expect(0);
         run(&["append", "--stream", "settings"], format!("{junk} = {round}\n").as_bytes()).expect(0);
         run(&["append"], format!("heartbeat {round}\n").as_bytes()).expect(0);
     }
@@ -41,7 +46,8 @@ fn mix(run: Run<'_>, junk: &str, rounds: usize) {
 fn try_records(run: Run<'_>, node: &str) -> Option<Vec<String>> {
     let read = |more: &[&str]| {
         let done = run(&[&["read", "--format", "json", "--linearizable", "--node", node], more].concat(), b"");
-        (done.code() == 0).then(|| done.text())
+        // The whole log has the records of a dropped stream until their space is freed.
+        (done.code() == 0).then(|| done.text().split_inclusive('\n').filter(|it| !it.contains("junk  ")).collect())
     };
     LIVE.iter().map(|stream| read(&["--stream", stream])).chain([read(&[])]).collect()
 }
@@ -70,7 +76,7 @@ fn wait_for_space(run: Run<'_>, node: &str, bytes: u64) {
         let status: Value = serde_json::from_slice(&run(&["status", "--json"], b"").stdout).ok()?;
         let found = status["nodes"].as_array()?.iter().find(|found| found["name"] == node)?;
         let has_archive = found["archive_bytes"].as_u64()? > 0 && found["archive_missing_files"] == 0;
-        (has_archive && found["log_bytes"].as_u64()? <= bytes).then_some(())
+        (has_archive && found["bytes"].as_u64()? <= bytes).then_some(())
     });
 }
 
@@ -102,7 +108,7 @@ fn old_records_stay_as_they_were_while_the_space_around_them_is_freed() {
         let url = format!("localhost:{}/v1/stream/fork", dev.base_port + 2);
         let fork = ["-fs", "-X", "PUT", &url, "-H", "stream-forked-from: /v1/stream/source"];
         finish(std::process::Command::new("curl").args(fork), b"").expect(0);
-        dev.run_with(&["append", "--stream", "source"], b"not inherited\n").expect(0);
+        dev.run_with(&["append", "--stream", "source"], &junk_lines(1)).expect(0);
         dev.run(&["stream", "drop", "source"]).expect(0);
     }
     mix(&|args, input| dev.run_with(args, input), "traces", 3);
@@ -111,7 +117,7 @@ fn old_records_stay_as_they_were_while_the_space_around_them_is_freed() {
     mix(&|args, input| dev.run_with(args, input), "traces", 2);
     let before = archived(&dev, "traces", &NODES[..2]);
     assert_eq!((before[0].lines().count(), before[1].lines().count()), (201, 10));
-    assert_eq!(before[2].lines().count(), 222);
+    assert_eq!(before[2].matches("heartbeat").count(), 10);
 
     dev.start_node("n3");
     wait_for_space(&|args, input| dev.run_with(args, input), "n3", SMALL);
@@ -125,7 +131,7 @@ fn old_records_stay_as_they_were_while_the_space_around_them_is_freed() {
         }
     }
     let second: Value = serde_json::from_str(before[1].lines().nth(1).expect("a line")).expect("JSON");
-    let from = format!("@{}", second["time"].as_str().expect("a time"));
+    let from = format!("@{}", rfc3339(second["timestamp"].as_u64().expect("a time")));
     let by_time = dev.run(&["read", "--stream", "settings", "--from", &from, "--count", "1"]).expect(0).text();
     assert_eq!(by_time, "traces = 1\n");
 
@@ -143,7 +149,7 @@ async fn a_reader_in_the_middle_notices_nothing() {
     let (rounds, count) = (12, 4_000);
     for round in 0..rounds {
         dev.run_with(&["append", "--stream", "orders", "--batch", "50"], &lines(round * count, count)).expect(0);
-        dev.run_with(&["append", "--stream", "traces", "--batch", "100"], &lines(0, 2 * count)).expect(0);
+        dev.run_with(&["append", "--stream", "traces", "--batch", "100"], &junk_lines(2 * count)).expect(0);
     }
     let client = connect(&dev.client).await;
     let mut reader = client.stream("orders").subscribe(Start::Beginning).await.expect("subscribes");
@@ -178,7 +184,7 @@ fn two_copies_that_are_damaged_in_different_places_repair_each_other() {
         }
     }
     let verify = |node: &str| run(["wal", "verify", text(&data(&dev, node))]);
-    let damaged = wait_for("the lock to be free", || Some(verify("n1")).filter(|done| done.code() == 5));
+    let damaged = wait_for("the lock to be free", || Some(verify("n1")).filter(|done| done.code() == 6));
     assert!((damaged.text() + &damaged.stderr).contains("archive-"), "{damaged:?}");
     ["n1", "n2"].iter().for_each(|node| dev.start_node(node));
     for node in ["n1", "n2"] {
@@ -212,9 +218,14 @@ fn a_survivor_that_has_not_fetched_the_newest_file_keeps_the_older_ones() {
     let obstacle = data(&dev, "n3").join("archive.new");
     std::fs::create_dir(&obstacle).expect("is created");
     mix(&|args, input| dev.run_with(args, input), "more", 12);
-    let before = archived(&dev, "more", &NODES[..2]);
-    let lacks_a_file = || dev.status()["nodes"][2]["archive_missing_files"].as_u64().filter(|files| *files > 0);
-    wait_for("n3 to learn of the step", lacks_a_file);
+    dev.run(&["stream", "drop", "more"]).expect(0);
+    let before = records(&|args, input| dev.run_with(args, input), "n1");
+    wait_for("n3 to learn of a step", || {
+        if dev.leader() == "n3" {
+            dev.run(&["transfer", "n1"]);
+        }
+        dev.status()["nodes"][2]["archive_missing_files"].as_u64().filter(|files| *files > 0)
+    });
     assert!(records(&|args, input| dev.run_with(args, input), "n3") == before);
 
     NODES.iter().for_each(|node| dev.kill(node));
@@ -232,11 +243,11 @@ fn a_full_disk_gets_room_again() {
     bare.start(1, &[]);
     let run = |args: &[&str], input: &[u8]| bare.run(args, input);
     mix(&run, "traces", 2);
-    run(&["append", "--stream", "traces", "--batch", "500"], &lines(0, 80_000)).expect(0);
+    run(&["append", "--stream", "traces", "--batch", "500"], &junk_lines(80_000)).expect(0);
     mix(&run, "traces", 2);
     wait_for("the reserve", || bare.path(1, "data/archive.reserve-3").exists().then_some(()));
     bare.fill(1, u64::MAX);
-    let refused = run(&["append", "--stream", "traces", "--batch", "500"], &lines(0, 80_000));
+    let refused = run(&["append", "--stream", "traces", "--batch", "500"], &junk_lines(80_000));
     assert!(refused.stderr.contains("no disk space"), "{refused:?}");
     bare.fill_more(1, "more");
 

@@ -371,7 +371,7 @@ fn a_log_is_restored_to_the_record_or_the_minute_before_a_mistake() {
     }
 }
 
-fn rfc3339(ms: u64) -> String {
+pub(crate) fn rfc3339(ms: u64) -> String {
     let time = time::OffsetDateTime::from_unix_timestamp_nanos(i128::from(ms) * 1_000_000).expect("a time");
     time.format(&time::format_description::well_known::Rfc3339).expect("a text")
 }

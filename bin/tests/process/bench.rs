@@ -189,9 +189,10 @@ fn append_tells_what_a_record_takes_and_costs() {
     assert!((mb / (rate * 256.0 / 1e6) - 1.0).abs() < 0.01 && (rate / records - 1.0).abs() < 0.1, "{report}");
     assert!(positive(&report, ["p50_us", "p99_us", "p999_us", "max_us"]).is_sorted());
     assert_eq!(report["errors"], 0);
-    // A call is in one frame, and 2 x 4 of them are in flight.
+    // A call is in one frame, and 2 x 4 of them are in flight. Records and frames are not counted
+    // at exactly the same time.
     let [in_frame, _] = positive(&report, ["records_per_frame", "clients_cpu_seconds_per_million_records"]);
-    assert!((3.5..=32.0).contains(&in_frame), "{report}");
+    assert!((3.5..=36.0).contains(&in_frame), "{report}");
     let nodes = report["nodes"].as_array().expect("nodes");
     assert_eq!(
         nodes.iter().map(|node| node["name"].as_str()).collect::<Vec<_>>(),

@@ -19,13 +19,14 @@ impl Replica {
     /// Returns whether it proposed any.
     pub(crate) fn propose_waiting(&mut self, now: Now) -> bool {
         self.refuse_without_room(now);
+        let gathers = self.proposals.gathers(now.tick);
         if self.ctx.leads() && self.proposals.commands.len() > 0 && self.ctx.no_room() == Some(Rejection::DiskFull) {
             // The commands that are left free space, so they need not wait for disks that have
             // some.
             let time_ms = cluster_time(&self.ctx, &self.reports, now).filter(|_| !self.ctx.disk.is_writing());
             return time_ms.is_some_and(|time_ms| self.propose_commands(now, time_ms, |queue| queue.len() > 0) > 0);
         }
-        if self.proposals.gathers(now.tick) || !self.proposals.may_propose(&self.ctx, now.tick, 0) {
+        if gathers || !self.proposals.may_propose(&self.ctx, now.tick, 0) {
             return false;
         }
         let Some(time_ms) = cluster_time(&self.ctx, &self.reports, now) else { return false };
@@ -110,6 +111,7 @@ impl Replica {
                 Ok(_) => {
                     let index = self.ctx.log.last().index;
                     bytes += len;
+                    self.proposals.proposed_commands(index, replies.len() + deferred.len());
                     for (request, answer) in replies {
                         self.ctx.replies.on_commit(index, request, answer);
                     }

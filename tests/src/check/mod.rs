@@ -204,7 +204,7 @@ impl Checkers {
         self.matching.restarted(node, frames)?;
         self.changes.restarted(node, membership::memberships_in(frames));
         if let Some(last) = frames[..base as usize].last() {
-            self.trims.inherits(base, last.next_offset());
+            self.trims.inherits(last.next_offset());
         }
         self.committed(node, 0, commit)
     }

@@ -15,6 +15,8 @@ pub struct Trims {
     steps: Vec<Step>,
     /// The archive's front.
     archived: u64,
+    /// The offset at which the log of a new cluster begins.
+    inherited: u64,
 }
 
 impl Trims {
@@ -42,17 +44,15 @@ impl Trims {
         let Some(before) = before.filter(|before| *before <= end) else {
             return violated("P2", format!("the entry at {index} trims up to {before:?}, the log has {end} records"));
         };
-        let first = self.first_offset().max(before);
+        let first = self.first_offset_at(index).max(before);
         self.committed.push((index, first));
         Ok(())
     }
 
-    /// Notes that the log of a new cluster begins at offset `first`, after entry `index`. The entry
-    /// of that trim may be deleted, so the first call counts as a trim.
-    pub fn inherits(&mut self, index: u64, first: u64) {
-        if self.committed.is_empty() {
-            self.committed.push((index, first));
-        }
+    /// Notes that the log of a new cluster begins at offset `first`. The entry of that trim may be
+    /// lost, and is then written again.
+    pub fn inherits(&mut self, first: u64) {
+        self.inherited = self.inherited.max(first);
     }
 
     /// The file of the archive's step with this number.
@@ -64,7 +64,7 @@ impl Trims {
     /// The first offset according to the whole committed log.
     #[must_use]
     pub fn first_offset(&self) -> u64 {
-        self.committed.last().map_or(0, |(_, first)| *first)
+        self.first_offset_at(u64::MAX).max(self.inherited)
     }
 
     /// The first offset according to the committed log up to `index`.

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 
 use bytes::Bytes;
 use graven_frame::Frame;
-use graven_replica::archive::RecordReadError;
+use graven_replica::archive::{RecordReadError, RecordReader};
 use graven_replica::read_cursor::{ReadCursor, Step};
 use graven_wal::ReadError;
 
@@ -48,7 +48,7 @@ impl Applied {
         while let Some(feed) = &mut self.feed
             && feed.step(&view) == Step::Read
         {
-            let frames = match feed.read(&process.records, &view, READ_BYTES) {
+            let frames = match feed.read(&RecordReader::without_archive(process.reader.clone()), &view, READ_BYTES) {
                 Ok(frames) => frames,
                 Err(RecordReadError::Log(ReadError::Trimmed { .. })) if state.0 > self.commands.len() as u64 => {
                     self.restore(state);

@@ -189,6 +189,10 @@ async fn ended(client: Client, results: &mut watch::Receiver<Checked>) {
 }
 
 impl<F: Feed> Feed for GuardedFeed<F> {
+    fn is_gap(&self, from: u64) -> bool {
+        self.feed.is_gap(from)
+    }
+
     async fn next(&mut self, max_bytes: usize) -> FeedItem {
         tokio::select! {
             biased;

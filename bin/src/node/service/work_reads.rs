@@ -38,6 +38,10 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
+fn contains(frame: &Frame, offset: u64) -> bool {
+    (frame.header().base_offset..frame.next_offset()).contains(&offset)
+}
+
 impl WorkReads {
     /// Forgets all positions. Must be called regularly, because they keep removed segments open.
     pub(super) fn clear(&self) {
@@ -54,6 +58,16 @@ impl WorkReads {
 }
 
 impl Position {
+    /// A position with the same frames, if they have all of these records.
+    fn copy_with(&self, stream: &Stream, wanted: &[(u64, u32)]) -> Option<Position> {
+        let has_all = wanted.iter().all(|(offset, _)| self.kept(stream, *offset).is_some());
+        has_all.then(|| Position { cursor: None, frames: self.frames.clone() })
+    }
+
+    fn kept(&self, stream: &Stream, offset: u64) -> Option<&Frame> {
+        self.frames.iter().find(|frame| contains(frame, offset) && offset >= stream.first_offset())
+    }
+
     /// The frame that contains the committed record `offset`; `None` if it is trimmed. The log
     /// starts at `log_first`.
     fn frame(
@@ -63,8 +77,7 @@ impl Position {
         log_first: u64,
         offset: u64,
     ) -> Result<Option<Frame>, RecordReadError> {
-        let contains = |frame: &Frame| (frame.header().base_offset..frame.next_offset()).contains(&offset);
-        if let Some(frame) = self.frames.iter().find(|frame| contains(frame) && offset >= stream.first_offset()) {
+        if let Some(frame) = self.kept(stream, offset) {
             return Ok(Some(frame.clone()));
         }
         let mut cursor = match self.cursor.take().filter(|cursor| cursor.next_offset() == offset) {
@@ -72,7 +85,7 @@ impl Position {
             None => StreamCursor::open(reader, stream, log_first, StreamStart::Offset(offset))?.0,
         };
         let StreamStep::Frames(frames) = cursor.read(reader, stream, log_first, 1)? else { return Ok(None) };
-        let frame = frames.into_iter().find(contains);
+        let frame = frames.into_iter().find(|frame| contains(frame, offset));
         self.cursor = Some(cursor);
         self.frames.extend(frame.clone());
         self.frames.drain(..self.frames.len().saturating_sub(FRAMES_MAX));
@@ -105,6 +118,10 @@ pub(super) async fn read(
 ) -> Result<Records, Failure> {
     let (reader, log_first) = (context.records.clone(), context.view.borrow().first_offset);
     let position = queue.map(|name| context.work_reads.of((stream.info.id, name.to_owned()))).unwrap_or_default();
+    // Most takes find their records in the entry of the previous one, and need no reader thread.
+    let in_memory = position.try_lock().ok().and_then(|position| position.copy_with(&stream, &wanted));
+    let is_in_memory = in_memory.is_some();
+    let position = in_memory.map_or(position, |copy| Arc::new(Mutex::new(copy)));
     let read = move || -> Result<Records, RecordReadError> {
         let (mut records, mut bytes, mut wanted) = (Records::default(), 0, wanted.into_iter().peekable());
         while let Some((first, _)) = wanted.peek().copied().filter(|_| bytes <= max_bytes) {
@@ -142,5 +159,6 @@ pub(super) async fn read(
         records.left.extend(wanted.map(|(offset, _)| offset));
         Ok(records)
     };
-    with_permit(&context.disk_reads.old, read).await?.map_err(|error| unread(context, &error))
+    let records = if is_in_memory { read() } else { with_permit(&context.disk_reads.old, read).await? };
+    records.map_err(|error| unread(context, &error))
 }

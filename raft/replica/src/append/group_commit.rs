@@ -1,5 +1,6 @@
 //! Group commit: batches concurrent appends into one log entry. Each entry costs every node a sync,
-//! several thread switches and a packet per follower, however few records it has.
+//! several thread switches and a packet per follower, however few records it has. Commands for the
+//! tables count as appends here, because they share the sync.
 //!
 //! Queued appends wait for two things, one after the other:
 //!

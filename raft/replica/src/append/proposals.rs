@@ -82,7 +82,7 @@ impl ProposalQueue {
     }
 
     pub(crate) fn committed(&mut self, now: Tick, index: u64) {
-        self.group_commit.committed(now, index, self.queue.len());
+        self.group_commit.committed(now, index, self.len());
     }
 
     pub(crate) fn deposed(&mut self) {
@@ -99,20 +99,20 @@ impl ProposalQueue {
         self.queue.drain().map(Proposal::request).chain(self.commands.drain_without_room())
     }
 
-    /// Whether queued appends should wait for others to share their entry. Updates the timers, so
+    /// Whether queued requests should wait for others to share their write. Updates the timers, so
     /// it must be called before [`ProposalQueue::may_propose`].
     pub(crate) fn gathers(&mut self, now: Tick) -> bool {
         self.window.look(now);
-        let waiting = self.queue.len();
+        let waiting = self.len();
         self.group_commit.count(now, waiting);
         // A full entry gains nothing from waiting.
         waiting > 0 && self.queue.bytes() < self.frame_bytes(now) && self.group_commit.holds()
     }
 
-    /// The time at which the queued appends are proposed even if no further one arrives.
+    /// The time at which the queued requests are proposed even if no further one arrives.
     pub(crate) fn deadline(&self) -> Option<Tick> {
-        let deadlines = [self.window.rests_until(), self.group_commit.deadline()];
-        deadlines.into_iter().flatten().min().filter(|_| self.queue.len() > 0)
+        let rests_until = self.window.rests_until().filter(|_| self.queue.len() > 0);
+        rests_until.into_iter().chain(self.group_commit.deadline().filter(|_| self.len() > 0)).min()
     }
 
     fn frame_bytes(&self, now: Tick) -> usize {
@@ -190,6 +190,13 @@ impl ProposalQueue {
     pub(crate) fn proposed(&mut self, index: u64, (client, bytes): (u64, usize), appends: usize, now: Tick) {
         self.window.proposed(index, (client, bytes), now);
         self.group_commit.closed(index, appends);
+    }
+
+    /// Records that the entry at `index` has the commands of this many requests.
+    pub(crate) fn proposed_commands(&mut self, index: u64, requests: usize) {
+        if requests > 0 {
+            self.group_commit.closed(index, requests);
+        }
     }
 }
 

@@ -270,3 +270,27 @@ impl MappedFile {
         (!frames.is_empty()).then_some(frames)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use graven_frame::{Chain, GroupBuilder, GroupHeaderSpec, HeaderSpec, Kind};
+
+    use super::*;
+
+    #[test]
+    fn a_file_has_the_documented_bytes() {
+        let mut builder = GroupBuilder::new();
+        builder.push(b"meta", b"payload").expect("small");
+        let body = builder.finish(GroupHeaderSpec::default()).body().clone();
+        let spec = HeaderSpec { kind: Kind::Records, term: 2, index: 9, base_offset: 5, count: 1, timestamp_ms: 77 };
+        let entry = Frame::seal(spec, Chain::START, body.clone(), body.crc());
+        let (file, bytes) = Frames::of(&entry, &LiveRecords::new(&[], 0, 0)).into_file(3).expect("a live record");
+
+        let index = [&[5, 77, 16].map(u64::to_le_bytes).concat()[..], &1_u32.to_le_bytes()].concat();
+        let crc = crc32fast::hash(&index).to_le_bytes();
+        let parts = [&b"GRVNARCH"[..], &1_u64.to_le_bytes(), &entry.header().encode(), &body.concat(), &index, &crc];
+        assert_eq!(bytes, parts.concat());
+        assert_eq!(file.id.name(), format!("archive-0000000000000003-{:08x}", crc32fast::hash(&bytes)));
+        assert_eq!(frames_in(bytes).collect::<Vec<_>>(), [entry]);
+    }
+}

@@ -103,6 +103,13 @@ impl ReplayedState {
         self.tables.archive.visible().list()
     }
 
+    /// Whether a copy whose log begins at `offset`, and that has the files of `list`, lacks
+    /// archived records.
+    #[must_use]
+    pub fn lacks_records_before(&self, offset: u64, list: Option<&FileList>) -> bool {
+        self.archive().serial > 0 && offset > self.first_offset().max(list.map_or(0, |list| list.front))
+    }
+
     /// Makes `list` the archive of a cluster that is restored from this state; see
     /// [`ReplayedState::archive_entry`].
     pub fn restore_archive(&mut self, list: FileList) {
