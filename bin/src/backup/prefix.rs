@@ -74,6 +74,7 @@ impl Prefix {
             Until::Time(time) => checkpoint.is_some() && time <= base.timestamp_ms,
         };
         if begins_later {
+            check_archive(backup, base.index)?;
             return Err(refused(format!("its log begins later, with offset {}", base.next_offset)));
         }
         let mut rest = None;
@@ -94,12 +95,7 @@ impl Prefix {
             break;
         }
         let last = state.at().index;
-        if let Some(needed) = last_needed(backup, last)? {
-            let (offset, time) = (needed.next_offset(), UnixTime((needed.timestamp_ms / 1000 + 1) as i64));
-            return Err(refused(format!(
-                "its log was archived after that; the earliest moment is offset {offset}, or @{time}"
-            )));
-        }
+        check_archive(backup, last)?;
         if let Some(frame) = &rest {
             state.push(frame).map_err(source)?;
         }
@@ -156,9 +152,9 @@ impl Entries {
     }
 }
 
-/// The last entry after entry `after` without which the backup's archive would be wrong: the
-/// archive has its records, or may lack those that it has trimmed or dropped.
-fn last_needed(backup: &Backup, after: u64) -> Result<Option<Header>, BackupError> {
+/// Refuses a restore that ends with entry `after`, if the backup's archive has the records of a
+/// later entry, or may lack those that a later one has trimmed or dropped.
+fn check_archive(backup: &Backup, after: u64) -> Result<(), BackupError> {
     let (as_of, front) = backup.manifest().archive.as_ref().map_or((0, 0), |list| (list.as_of, list.front));
     let is_archived = |header: &Header| header.count > 0 && header.base_offset < front;
     let mut found = None;
@@ -172,7 +168,12 @@ fn last_needed(backup: &Backup, after: u64) -> Result<Option<Header>, BackupErro
             _ => {}
         }
     }
-    Ok(found)
+    let Some(needed) = found else { return Ok(()) };
+    let (offset, time) = (needed.next_offset(), UnixTime((needed.timestamp_ms / 1000 + 1) as i64));
+    let why = format!(
+        "its log was archived after that; the earliest moment is offset {offset}, or @{time}; use an older backup"
+    );
+    Err(BackupError::Until { dir: backup.dir().to_owned(), why })
 }
 
 /// Returns a copy of the entry with only its first `count` records. `before` is the running hash of

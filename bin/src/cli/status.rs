@@ -203,7 +203,7 @@ pub(super) fn lacks_archive(node: &NodeStatus) -> Option<String> {
     let Some(Some(NodeValue::Number(files @ 1..))) = node.more.get(crate::node::ARCHIVE_MISSING_FILES) else {
         return None;
     };
-    Some(format!("{} lacks {files} files of the archive, and is fetching them from the other nodes", node.name))
+    Some(format!("{} lacks files of the archive ({files}), and asks the other nodes for them", node.name))
 }
 
 /// Warns of a node that has stopped and must not start again.

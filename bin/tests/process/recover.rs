@@ -56,6 +56,21 @@ fn fall(dev: &Dev) {
     wait_for("the lock to be free", || (run(["wal", "verify", data.to_str()?]).code() == 0).then_some(()));
 }
 
+#[test]
+fn a_recovery_voids_all_tokens_unless_told_to_keep_them() {
+    for (flags, tokens) in [(&["--accept-data-loss"][..], 0), (&["--accept-data-loss", "--keep-tokens"], 1)] {
+        let mut dev = Dev::start(3, &[]);
+        dev.run(&["certs", "token", "loader", "--role", "append"]).expect(0);
+        dev.run_with(&["append"], b"0\n").expect(0);
+        is_whole(&dev, "n1", 1);
+        fall(&dev);
+        recover(&dev, flags).expect(0);
+        dev.start_node("n1");
+        dev.client = dev.dir.join("n1/recovered-1/client.toml");
+        assert_eq!(dev.run(&["certs", "token", "list"]).expect(0).text().lines().count(), tokens, "{flags:?}");
+    }
+}
+
 /// The line of the output that begins like this.
 fn line<'a>(text: &'a str, start: &str) -> &'a str {
     text.lines().find(|line| line.starts_with(start)).unwrap_or_else(|| panic!("no {start:?} in {text}"))

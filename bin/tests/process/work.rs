@@ -8,6 +8,7 @@ use std::process::{Child, Stdio};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
+use crate::backup::restored;
 use crate::common::{Dev, PATIENCE, connect, signal, wait_for, wait_for_exit};
 
 /// A process that is killed when the test ends.
@@ -109,6 +110,25 @@ fn leader_changes_take_no_record_from_its_worker_and_do_not_save_a_dead_one() {
     assert_eq!((&first["offset"], &first["attempt"]), (&json!(0), &json!(1)), "{first}");
     std::fs::write(dir.path().join("go"), "").expect("a file");
     wait_for_offset(&dev, 2);
+}
+
+#[test]
+fn a_lease_survives_a_restore() {
+    let (dev, dir) = (cluster(1, 3), tempfile::tempdir().expect("a directory"));
+    let holder = worker(&dev, dir.path(), &["--lease", "30m"], "touch busy; while [ -e busy ]; do sleep 0.05; done");
+    wait_for("a busy worker", || dir.path().join("busy").exists().then_some(()));
+    let backup = dir.path().join("backup");
+    dev.run(&["backup", backup.to_str().expect("UTF-8")]).expect(0);
+    drop((holder, dev));
+
+    let (bare, _) = restored(&backup, 1);
+    let mut second = bare.command(&work(&[], "cat >> done"));
+    let _second = Running(second.current_dir(dir.path()).stdin(Stdio::null()).spawn().expect("it starts"));
+    wait_for("the other records to be handled", || (handled(dir.path()).len() >= 2).then_some(()));
+    assert_eq!(handled(dir.path()), [1, 2]);
+    let told = bare.run(&["cursor", "info", "billing", "--stream", "orders", "--json"], b"").expect(0);
+    let first = &serde_json::from_slice::<Value>(&told.stdout).expect("JSON")["unfinished"][0];
+    assert_eq!((&first["offset"], &first["state"]), (&json!(0), &json!("held")), "{first}");
 }
 
 #[test]

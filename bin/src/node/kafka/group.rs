@@ -20,6 +20,8 @@ use super::errors::Code;
 
 /// How long the first rebalance of a group waits for further members; as in Kafka.
 const FIRST_DELAY_MS: u64 = 3000;
+/// The silence of a member that this Raft leader has never heard is stored in steps of this size.
+const SILENCE_STEP_MS: u64 = 2000;
 /// Maximum number of members, including those that have an id and have not joined with it yet.
 const MEMBERS_MAX: usize = 1024;
 /// Memory that is charged for a member or a group besides its strings and bytes.
@@ -37,10 +39,11 @@ pub(super) struct Group {
     pub(super) owner: (String, bool),
     generation: i32,
     pub(super) protocol_type: String,
-    /// The protocol of this generation; for consumers, the name of an assignor. Empty from the
-    /// removal of a member until the next generation, so that a new Raft leader rebalances too.
+    /// The protocol of this generation; for consumers, the name of an assignor. Empty during a
+    /// rebalance, so that a new Raft leader continues it.
     pub(super) protocol: String,
     /// The first one leads.
+    #[serde(serialize_with = "serialize_established")]
     pub(super) members: Vec<Member>,
     #[serde(skip)]
     state: State,
@@ -80,6 +83,10 @@ pub(super) struct Member {
     /// The protocols that the member supports, best first, each with its metadata.
     pub(super) protocols: Vec<(String, Vec<u8>)>,
     pub(super) assignment: Vec<u8>,
+    /// For how long the Raft leaders since its last request have not heard it, rounded down.
+    /// Without this, a dead member would stay for as long as leaders change more often than
+    /// sessions end.
+    pub(super) silent_ms: u64,
     #[serde(skip)]
     pub(super) session: MemberSession,
 }
@@ -87,8 +94,17 @@ pub(super) struct Member {
 #[derive(Debug, Default)]
 pub(super) struct MemberSession {
     heard: u64,
+    /// Its silence under earlier Raft leaders, until this one has heard it.
+    silent_before: Option<u64>,
+    /// Whether it waits for its first generation.
+    is_new: bool,
     joining: Waiter<Joined>,
     syncing: Waiter<Vec<u8>>,
+}
+
+/// New members are not stored: one that loses its connection may come back under another id.
+fn serialize_established<S: serde::Serializer>(members: &[Member], to: S) -> Result<S::Ok, S::Error> {
+    members.iter().filter(|member| !member.session.is_new).collect::<Vec<_>>().serialize(to)
 }
 
 /// How a request names its member.
@@ -144,9 +160,12 @@ fn wait<T>(waiter: &mut Waiter<T>) -> Answer<T> {
 }
 
 impl Group {
-    /// Continues a stored group. Its members' sessions begin anew.
+    /// Continues a stored group. The time without a leader does not count for its members'
+    /// sessions.
     pub(super) fn resume(mut self, now: u64) -> Group {
-        self.members.iter_mut().for_each(|member| member.session.heard = now);
+        for Member { session, silent_ms, .. } in &mut self.members {
+            (session.heard, session.silent_before) = (now, Some(*silent_ms));
+        }
         self.state = State::Stable;
         if self.protocol.is_empty() {
             self.rebalance(now);
@@ -188,6 +207,7 @@ impl Group {
             Some(at) => self.rejoin(at, member, now),
             None => {
                 self.check_room()?;
+                member.session.is_new = true;
                 self.members.push(member);
                 self.rebalance(now);
             }
@@ -202,7 +222,8 @@ impl Group {
         let member = &mut self.members[at];
         let is_restart = before.id != member.id;
         before.session.fail(if is_restart { Code::FencedInstanceId } else { Code::RebalanceInProgress });
-        member.assignment = before.assignment;
+        (member.assignment, member.silent_ms) = (before.assignment, before.silent_ms);
+        member.session.is_new = before.session.is_new;
         let needs_no_rebalance = match self.state {
             State::Stable if is_restart => member.metadata(&self.protocol).is_some(),
             // A leader joins again when it wants new assignments, for example for new partitions.
@@ -288,7 +309,8 @@ impl Group {
         if claim.generation != self.generation {
             return Err(Code::IllegalGeneration);
         }
-        self.members[at].session.heard = now;
+        let session = &mut self.members[at].session;
+        (session.heard, session.silent_before) = (now, None);
         Ok(())
     }
 
@@ -312,9 +334,15 @@ impl Group {
         self.promised.retain(|_, expires| *expires > now);
         let is_late =
             matches!(self.state, State::Joining { deadline, .. } | State::Syncing { deadline } if now >= deadline);
+        for Member { session, silent_ms, .. } in &mut self.members {
+            let silent = session.silent_before.map_or(0, |before| before + now.saturating_sub(session.heard));
+            let rounded = silent - silent % SILENCE_STEP_MS;
+            self.is_dirty |= std::mem::replace(silent_ms, rounded) != rounded;
+        }
         let before = self.members.len();
         self.members.retain(|Member { session, session_ms, .. }| {
-            session.joining.is_some() || session.syncing.is_some() || (!is_late && now < session.heard + session_ms)
+            let is_alive = now + session.silent_before.unwrap_or(0) < session.heard + session_ms;
+            session.joining.is_some() || session.syncing.is_some() || (!is_late && is_alive)
         });
         if self.members.len() < before {
             self.note_removal(now);
@@ -327,14 +355,15 @@ impl Group {
         }
     }
 
-    /// Rebalances, and stores the removal at once. Otherwise each new Raft leader would give the
-    /// member a fresh session, and its partitions would have no reader.
+    /// Rebalances, and stores the removal at once, so that the next Raft leader does not wait for
+    /// the member.
     fn note_removal(&mut self, now: u64) {
-        (self.protocol, self.is_dirty) = (String::new(), true);
+        self.is_dirty = true;
         self.rebalance(now);
     }
 
     fn rebalance(&mut self, now: u64) {
+        self.protocol.clear();
         self.state = match self.state {
             State::Joining { not_before: 0, .. } => return,
             State::Joining { deadline, .. } => {
@@ -368,7 +397,7 @@ impl Group {
         self.state = State::Syncing { deadline: self.deadline(now) };
         for at in 0..self.members.len() {
             let (joined, session) = (self.joined(at), &mut self.members[at].session);
-            session.heard = now;
+            (session.heard, session.is_new) = (now, false);
             answer(&mut session.joining, Ok(joined));
         }
     }
@@ -485,11 +514,11 @@ mod tests {
     }
 
     #[test]
-    fn a_stored_group_continues_its_generation_with_fresh_sessions() {
+    fn a_stored_group_continues_its_generation() {
         let stored = graven_net::wire::encode::<1024>(&stable()).expect("small");
         let expected =
-            b"\0\0\x02\x08consumer\x05range\x02\x01a\x01\x03one\0\0\xfb\x10\x27\xfb\x60\xea\x01\x05range\x01a\x010\
-                         \x01b\0\0\0\xfb\x10\x27\xfb\x60\xea\x01\x05range\x01b\x011";
+            b"\0\0\x02\x08consumer\x05range\x02\x01a\x01\x03one\0\0\xfb\x10\x27\xfb\x60\xea\x01\x05range\x01a\x010\0\
+                         \x01b\0\0\0\xfb\x10\x27\xfb\x60\xea\x01\x05range\x01b\x011\0";
         assert_eq!(stored, expected);
         let mut group = graven_net::wire::decode::<4096, Group>(&stored).expect("valid").resume(50_000);
         group.tick(59_000);
@@ -508,6 +537,20 @@ mod tests {
         assert_eq!(group.heartbeat(claim("b", 1), 6000), Err(Code::RebalanceInProgress));
         let joined = join(&mut group, "b", None, 6000).try_recv().expect("answered").expect("joined");
         assert_eq!((joined.generation, joined.members.len()), (2, 1));
+    }
+
+    #[test]
+    fn dead_members_are_removed_although_no_leader_lasts_as_long_as_their_sessions() {
+        let mut group = stable();
+        for term in 0..3 {
+            let stored = graven_net::wire::encode::<1024>(&group).expect("small");
+            group = graven_net::wire::decode::<4096, Group>(&stored).expect("valid").resume(0);
+            let mut joined = join(&mut group, &format!("c{term}"), None, 0);
+            group.tick(4500);
+            let members = joined.try_recv().ok().map(|joined| joined.expect("joined").members.len());
+            assert_eq!(members, (term == 2).then_some(1));
+            assert!(term == 2 || group.take_dirty().is_some());
+        }
     }
 
     #[test]

@@ -146,7 +146,7 @@ pub(super) fn read_failure(damage_reports: &DamageReports, error: &RecordReadErr
         RecordReadError::Log(cause) => return unreadable(cause),
         RecordReadError::Damaged { index } => *index,
         RecordReadError::Missing { offset } => {
-            let message = format!("this node is still fetching the records at offset {offset}; read from another node");
+            let message = format!("this node lacks the archived records at offset {offset}; see `graven doctor`");
             return Failure::refused(ErrorCode::Unavailable, message).with(MISSING_OFFSET, *offset);
         }
     };

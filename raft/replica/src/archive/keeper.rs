@@ -186,7 +186,11 @@ impl<D: Disk> ArchiveKeeper<D> {
                     }
                 },
                 Err(Range { start, end }) => {
-                    round.problem = Some(format!("no node that answers has the bytes {start} to {end} of {name}"));
+                    let (first, next) = (file.first_offset, file.next_offset);
+                    round.problem = Some(format!(
+                        "no node that answers has the bytes {start} to {end} of {name}, which has records from \
+                        offset {first} to before {next}"
+                    ));
                 }
             }
         }

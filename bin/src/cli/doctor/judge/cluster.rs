@@ -37,10 +37,12 @@ pub(super) fn judge(cluster: &ClusterFacts, now_ms: u64, found: &mut Found) {
     clocks(cluster, found);
     differences(cluster, found);
     peers(cluster, found);
+    let is_whole_nowhere = cluster.status.nodes.iter().all(|node| crate::cli::status::lacks_archive(node).is_some());
+    let level = if is_whole_nowhere { Level::Error } else { Level::Warning };
     for node in &cluster.status.nodes {
         if let Some(what) = crate::cli::status::lacks_archive(node) {
-            let advice = "if the number does not fall, the node's log says why; see \"Archive\" in docs/retention.md";
-            found.add(Level::Warning, "archive_incomplete", Some(&node.name), what, advice);
+            let advice = "if that lasts, the node's log names files and offsets; see \"Archive\" in docs/retention.md";
+            found.add(level, "archive_incomplete", Some(&node.name), what, advice);
         }
     }
     if let Some(front) = &cluster.front {
