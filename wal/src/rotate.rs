@@ -53,6 +53,22 @@ impl<D: Disk> Wal<D> {
     /// # Errors
     /// The first error closes the log for good.
     pub fn release_step(&mut self) -> Result<bool, AppendError> {
+        self.release_step_with(|_, _| ())
+    }
+
+    /// Like [`Wal::release_step`], but returns the deleted file if no reader maps it. Its space is
+    /// freed when it is dropped, or in steps by [`DiskFile::give_back`].
+    ///
+    /// # Errors
+    /// As [`Wal::release_step`].
+    pub fn release_step_open(&mut self) -> Result<Option<D::File>, AppendError> {
+        let mut file = None;
+        self.release_step_with(|disk, name| file = disk.open(name, Some(WriteMode::Buffered)).ok())?;
+        Ok(file)
+    }
+
+    /// `before_removal` gets the name of a segment that is about to be deleted, and has no readers.
+    fn release_step_with(&mut self, before_removal: impl FnOnce(&D, &str)) -> Result<bool, AppendError> {
         self.check_open()?;
         let Some((id, capacity)) = self.shared.read().releasable(self.release_to) else {
             self.shared.sweep_held(&self.counters);
@@ -61,11 +77,16 @@ impl<D: Disk> Wal<D> {
         // Sync before deleting: the segment may be obsolete only because of an unsynced reset or
         // overwrite. A power failure could then lose both the old entries and the new ones.
         self.sync()?;
-        self.release_first(id, capacity)?;
+        self.release_first(id, capacity, before_removal)?;
         Ok(true)
     }
 
-    fn release_first(&mut self, id: u64, capacity: u64) -> Result<(), AppendError> {
+    fn release_first(
+        &mut self,
+        id: u64,
+        capacity: u64,
+        before_removal: impl FnOnce(&D, &str),
+    ) -> Result<(), AppendError> {
         // Remove the segment from the index first, so that no new reader can find it.
         let Some(released) = self.shared.write().drop_first() else { return Ok(()) };
         let leases = released.view.release();
@@ -81,6 +102,9 @@ impl<D: Disk> Wal<D> {
         if recycled.map_err(|failure| self.close_for(failure))? {
             Counters::sub(&self.counters.segments, 1);
             return Ok(());
+        }
+        if unread {
+            before_removal(&self.disk, &segment_name(id));
         }
         let removed = self.disk.remove(&segment_name(id)).map_err(Failure::at("remove", id, 0));
         // Make each removal durable before the next one: after a power failure a gap between

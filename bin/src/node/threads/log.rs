@@ -14,6 +14,7 @@ use graven_wal::{PrepareState, RealDisk, Wal};
 use tokio::sync::mpsc::Sender;
 use tracing::warn;
 
+use super::freeing::Freeing;
 use crate::node::background_io::LogActivity;
 use crate::node::context::NodeContext;
 use crate::node::metrics::{Counter, Histogram, Metric};
@@ -134,6 +135,7 @@ pub(crate) fn run(wal: Wal<RealDisk>, jobs: &Receiver<LogInput>, reports: &Sende
         preparing: true,
         behind_bytes: 0,
         released: None,
+        freeing: Freeing::new(Instant::now()),
         prepared: Instant::now(),
         slow_told: None,
     };
@@ -158,6 +160,7 @@ struct LogThread {
     /// If set, the entries up to this index are no longer needed, and some of their segment files
     /// have yet to be deleted.
     released: Option<u64>,
+    freeing: Freeing<<RealDisk as graven_wal::Disk>::File>,
     /// Time of the last preallocation step.
     prepared: Instant,
     /// When the last warning about a slow disk was printed.
@@ -217,11 +220,10 @@ impl LogThread {
                 if reports.blocking_send(LogReport::Done(report, synced)).is_err() {
                     return Ok(());
                 }
+                self.freeing.note_append(appended as u64, began);
                 self.keep_ahead(appended)?;
             }
-            // Deletes at most one trimmed segment file per batch: each deletion costs a directory
-            // sync, and one trim may free a thousand files.
-            jobs::let_go_step(&mut self.wal, &mut self.released)?;
+            self.free_space()?;
             // Preallocates as much space as was just appended. The idle path, which also
             // preallocates, may never run under steady load.
             while self.preparing && self.behind_bytes >= PREPARE_STEP_BYTES {
@@ -230,8 +232,22 @@ impl LogThread {
         }
     }
 
+    /// Deletes at most one trimmed segment: each deletion costs a directory sync, and one trim may
+    /// free a thousand files.
+    fn free_space(&mut self) -> Result<(), DiskError> {
+        if self.freeing.due().is_none() && self.released.is_some() {
+            self.freeing.begin(jobs::let_go_step_open(&mut self.wal, &mut self.released)?);
+        }
+        if self.freeing.due().is_some() {
+            self.freeing.step(Instant::now(), self.full);
+        }
+        Ok(())
+    }
+
     fn pause(&self) -> Duration {
-        if self.released.is_some() {
+        if let Some(due) = self.freeing.due() {
+            due.saturating_duration_since(Instant::now())
+        } else if self.released.is_some() {
             Duration::ZERO
         } else if self.full {
             FULL_RETRY

@@ -11,6 +11,7 @@
 //! The clients' endpoint ([`crate::node::service`]) runs beside them on its own runtime.
 
 pub(crate) mod archive;
+mod freeing;
 pub(crate) mod load;
 pub(crate) mod log;
 pub(crate) mod protocol;

@@ -176,13 +176,27 @@ fn release_early<D: Disk>(wal: &mut Wal<D>, queue: &mut VecDeque<DiskJob>, ran: 
 /// # Errors
 /// A file could not be deleted.
 pub fn let_go_step<D: Disk>(wal: &mut Wal<D>, released: &mut Option<u64>) -> Result<(), DiskError> {
-    let Some(index) = *released else { return Ok(()) };
+    if is_letting_go(wal, released)? {
+        wal.release_step()?;
+    }
+    Ok(())
+}
+
+/// Like [`let_go_step`], but returns a deleted segment, as [`Wal::release_step_open`] does.
+///
+/// # Errors
+/// A file could not be deleted.
+pub fn let_go_step_open<D: Disk>(wal: &mut Wal<D>, released: &mut Option<u64>) -> Result<Option<D::File>, DiskError> {
+    Ok(if is_letting_go(wal, released)? { wal.release_step_open()? } else { None })
+}
+
+/// Deletes some old checkpoints if no segment is left. Returns whether more may have to be deleted.
+fn is_letting_go<D: Disk>(wal: &Wal<D>, released: &mut Option<u64>) -> Result<bool, DiskError> {
+    let Some(index) = *released else { return Ok(false) };
     if !wal.is_releasing() && !graven_snapshot::forget(wal.disk(), index, FORGOTTEN_AT_ONCE)? {
         *released = None;
-        return Ok(());
     }
-    wal.release_step()?;
-    Ok(())
+    Ok(released.is_some())
 }
 
 /// Number of old checkpoints deleted in one step. Deleting this many takes about as long as a sync.

@@ -1,0 +1,86 @@
+//! Frees the space of deleted segments in small steps while the log is in use.
+//!
+//! A file system that discards freed blocks delays all syncs meanwhile, by about a millisecond for
+//! each MiB on a virtual disk.
+
+use std::time::{Duration, Instant};
+
+use graven_wal::DiskFile;
+
+const STEP_BYTES: u64 = 1 << 20;
+/// With [`STEP_BYTES`], this frees about 50 MB a second beyond what is appended.
+const STEP_PAUSE: Duration = Duration::from_millis(20);
+/// Files are freed at once when nothing was appended for this long.
+const IDLE_AFTER: Duration = Duration::from_millis(200);
+
+/// The deleted file whose space is being freed.
+pub(super) struct Freeing<F> {
+    /// With its length.
+    file: Option<(F, u64)>,
+    next_step: Instant,
+    /// The log is in use until this time.
+    busy_until: Instant,
+    /// Bytes appended since the last step. The next one frees them too, so that it keeps up.
+    appended: u64,
+}
+
+impl<F: DiskFile> Freeing<F> {
+    pub(super) fn new(now: Instant) -> Freeing<F> {
+        Freeing { file: None, next_step: now, busy_until: now, appended: 0 }
+    }
+
+    /// Takes a deleted file, in place of the previous one.
+    pub(super) fn begin(&mut self, file: Option<F>) {
+        self.file = file.and_then(|file| file.len().ok().filter(|len| *len > STEP_BYTES).map(|len| (file, len)));
+        self.appended = 0;
+    }
+
+    pub(super) fn note_append(&mut self, bytes: u64, now: Instant) {
+        if bytes > 0 {
+            (self.appended, self.busy_until) = (self.appended.saturating_add(bytes), now + IDLE_AFTER);
+        }
+    }
+
+    /// When the next step is due; `None` if there is no file.
+    pub(super) fn due(&self) -> Option<Instant> {
+        self.file.as_ref().map(|_| self.next_step.min(self.busy_until))
+    }
+
+    /// Frees what is due: everything if the log is idle or the disk `is_full`.
+    pub(super) fn step(&mut self, now: Instant, is_full: bool) {
+        if is_full || now >= self.busy_until {
+            self.file = None;
+        }
+        let Some((file, len)) = self.file.as_mut().filter(|_| now >= self.next_step) else { return };
+        *len = len.saturating_sub(STEP_BYTES + std::mem::take(&mut self.appended));
+        if *len == 0 || !file.give_back(*len) {
+            self.file = None;
+        }
+        self.next_step = now + STEP_PAUSE;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use graven_wal::{Disk, RealDisk, WriteMode};
+
+    use super::*;
+
+    #[test]
+    fn space_is_freed_in_steps_that_keep_up_with_appends_and_at_once_without_them() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let (disk, now) = (RealDisk::open(dir.path()), Instant::now());
+        let file = disk.create("segment", WriteMode::Buffered).expect("is created");
+        file.allocate(8 * STEP_BYTES).expect("room");
+        disk.remove("segment").expect("is removed");
+        let mut freeing = Freeing::new(now);
+        freeing.begin(Some(file));
+        freeing.note_append(2 * STEP_BYTES, now);
+        let mut left_at = |after| {
+            freeing.step(now + after, false);
+            freeing.file.as_ref().map(|(file, _)| file.len().expect("a length") / STEP_BYTES)
+        };
+        let times = [Duration::ZERO, STEP_PAUSE / 2, STEP_PAUSE, IDLE_AFTER];
+        assert_eq!(times.map(&mut left_at), [Some(5), Some(5), Some(4), None]);
+    }
+}
