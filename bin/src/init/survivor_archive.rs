@@ -27,7 +27,7 @@ pub(super) enum SurvivorArchive {
 /// # Errors
 /// [`RecoverError`]: the log cannot be opened or read.
 pub fn archive_lacks<D: Disk>(disk: &D, options: &Options) -> Result<Option<u64>, RecoverError> {
-    if !may_have_streams(disk)? {
+    if graven_snapshot::released(disk)?.index == 0 {
         return Ok(None);
     }
     let (wal, recovered) = Wal::open(disk.clone(), options.clone())?;
@@ -36,16 +36,7 @@ pub fn archive_lacks<D: Disk>(disk: &D, options: &Options) -> Result<Option<u64>
     Ok(if let SurvivorArchive::LacksBefore(offset) = found { Some(offset) } else { None })
 }
 
-/// `false` if the newest checkpoint knows of no stream. No segment was archived then.
-fn may_have_streams<D: Disk>(disk: &D) -> Result<bool, RecoverError> {
-    let newest = graven_snapshot::stored(disk)?.into_iter().rev().find_map(|at| graven_snapshot::load(disk, at).ok());
-    Ok(!ReplayedState::new(newest.as_ref()).is_ok_and(|state| state.streams().committed_last_id() == 0))
-}
-
 pub(super) fn examine<D: Disk>(wal: &Wal<D>, recovered: &Recovered) -> Result<SurvivorArchive, RecoverError> {
-    if !may_have_streams(wal.disk())? {
-        return Ok(SurvivorArchive::Complete);
-    }
     let (mut state, log_begins) = (state_of(wal, recovered)?, recovered.base.next_offset);
     let (first_offset, mut intact) = (state.first_offset(), BTreeMap::new());
     let mut lacks_before = |list: &FileList| {

@@ -174,7 +174,18 @@ fn two_copies_that_are_damaged_in_different_places_repair_each_other() {
     let mut dev = Dev::start(3, &[TINY_SEGMENTS]);
     mix(&|args, input| dev.run_with(args, input), "traces", 6);
     let before = archived(&dev, "traces", &NODES);
-    NODES.iter().for_each(|node| dev.kill(node));
+    let names = |dev: &Dev, node| {
+        archive_files(&data(dev, node)).iter().map(|it| it.file_name().map(ToOwned::to_owned)).collect::<Vec<_>>()
+    };
+    let are_equal = |dev: &Dev| (names(dev, "n1") == names(dev, "n2")).then_some(());
+    wait_for("no step between the check and the end of the nodes", || {
+        wait_for("equal files", || are_equal(&dev));
+        NODES.iter().for_each(|node| dev.kill(node));
+        are_equal(&dev).or_else(|| {
+            NODES.iter().for_each(|node| dev.start_node(node));
+            None
+        })
+    });
     for (node, at) in [("n1", 100), ("n2", 2_000)] {
         for path in archive_files(&data(&dev, node)) {
             let file = std::fs::File::options().write(true).open(path).expect("opens");
@@ -277,6 +288,8 @@ fn a_backup_follows_the_archive_and_restores_only_true_states() {
     dev.run_with(&["append"], b"the first record after the drop\n").expect(0);
     let (without_traces, third) = (next_offset(), records(&here, "n1"));
     assert_eq!(second[..2], third[..2]);
+    // Keeps a further step from moving the front beyond that moment.
+    dev.put_snapshot("moment", &without_traces, b"state");
     mix(&here, "more", 1);
     dev.run(&["backup", "--update", text(&backup)]).expect(0);
     dev.run(&["backup", "--update", text(&backup)]).expect(0);

@@ -412,7 +412,10 @@ impl Rest {
     async fn next(&mut self) -> Result<Bytes, Failure> {
         while self.messages.bytes.is_empty() && !self.is_read() {
             match self.feed.next(READ_BYTES).await {
-                FeedItem::Frames(frames) => {
+                FeedItem::Frames(mut frames) => {
+                    // The response's headers name `until` as the next offset, so the client will
+                    // ask for later messages again.
+                    frames.retain(|frame| frame.header().base_offset < self.until);
                     let damaged = |cause: BodyError| Failure::refused(ErrorCode::Damaged, cause.0);
                     self.messages.add(frames).map_err(damaged)?;
                 }

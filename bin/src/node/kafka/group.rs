@@ -22,6 +22,8 @@ use super::errors::Code;
 const FIRST_DELAY_MS: u64 = 3000;
 /// The silence of a member that this Raft leader has never heard is stored in steps of this size.
 const SILENCE_STEP_MS: u64 = 2000;
+/// A new Raft leader waits at least this long for a member, whose stored silence may be outdated.
+const RESUMED_MS_MIN: u64 = 4000;
 /// Maximum number of members, including those that have an id and have not joined with it yet.
 const MEMBERS_MAX: usize = 1024;
 /// Memory that is charged for a member or a group besides its strings and bytes.
@@ -163,8 +165,9 @@ impl Group {
     /// Continues a stored group. The time without a leader does not count for its members'
     /// sessions.
     pub(super) fn resume(mut self, now: u64) -> Group {
-        for Member { session, silent_ms, .. } in &mut self.members {
-            (session.heard, session.silent_before) = (now, Some(*silent_ms));
+        for Member { session, silent_ms, session_ms, .. } in &mut self.members {
+            let silent = session_ms.saturating_sub(RESUMED_MS_MIN).min(*silent_ms);
+            (session.heard, session.silent_before) = (now, Some(silent));
         }
         self.state = State::Stable;
         if self.protocol.is_empty() {

@@ -30,15 +30,23 @@ impl<F: DiskFile> Freeing<F> {
     }
 
     /// Takes a deleted file, in place of the previous one.
-    pub(super) fn begin(&mut self, file: Option<F>) {
+    pub(super) fn begin(&mut self, file: Option<F>, now: Instant) {
         self.file = file.and_then(|file| file.len().ok().filter(|len| *len > STEP_BYTES).map(|len| (file, len)));
-        self.appended = 0;
+        if now > self.next_step + IDLE_AFTER {
+            // These bytes were appended while there was nothing to free.
+            self.appended = 0;
+        }
     }
 
     pub(super) fn note_append(&mut self, bytes: u64, now: Instant) {
         if bytes > 0 {
             (self.appended, self.busy_until) = (self.appended.saturating_add(bytes), now + IDLE_AFTER);
         }
+    }
+
+    /// The time since the last append, as of `now`.
+    pub(super) fn quiet_for(&self, now: Instant) -> Duration {
+        (now + IDLE_AFTER).saturating_duration_since(self.busy_until)
     }
 
     /// When the next step is due; `None` if there is no file.
@@ -52,11 +60,12 @@ impl<F: DiskFile> Freeing<F> {
             self.file = None;
         }
         let Some((file, len)) = self.file.as_mut().filter(|_| now >= self.next_step) else { return };
-        *len = len.saturating_sub(STEP_BYTES + std::mem::take(&mut self.appended));
+        let due = STEP_BYTES + self.appended;
+        (*len, self.appended) = (len.saturating_sub(due), due.saturating_sub(*len));
         if *len == 0 || !file.give_back(*len) {
             self.file = None;
         }
-        self.next_step = now + STEP_PAUSE;
+        self.next_step = if self.appended > 0 { now } else { now + STEP_PAUSE };
     }
 }
 
@@ -74,7 +83,7 @@ mod tests {
         file.allocate(8 * STEP_BYTES).expect("room");
         disk.remove("segment").expect("is removed");
         let mut freeing = Freeing::new(now);
-        freeing.begin(Some(file));
+        freeing.begin(Some(file), now);
         freeing.note_append(2 * STEP_BYTES, now);
         let mut left_at = |after| {
             freeing.step(now + after, false);

@@ -220,7 +220,7 @@ impl LogThread {
                 if reports.blocking_send(LogReport::Done(report, synced)).is_err() {
                     return Ok(());
                 }
-                self.freeing.note_append(appended as u64, began);
+                self.freeing.note_append(appended as u64, Instant::now());
                 self.keep_ahead(appended)?;
             }
             self.free_space()?;
@@ -236,7 +236,8 @@ impl LogThread {
     /// free a thousand files.
     fn free_space(&mut self) -> Result<(), DiskError> {
         if self.freeing.due().is_none() && self.released.is_some() {
-            self.freeing.begin(jobs::let_go_step_open(&mut self.wal, &mut self.released)?);
+            let file = jobs::let_go_step_open(&mut self.wal, &mut self.released)?;
+            self.freeing.begin(file, Instant::now());
         }
         if self.freeing.due().is_some() {
             self.freeing.step(Instant::now(), self.full);
@@ -288,18 +289,15 @@ impl LogThread {
     }
 
     fn idle(&mut self) -> Result<(), DiskError> {
-        if self.released.is_some() {
-            // Skips idle work while trimmed segment files remain to be deleted; the main loop
-            // deletes them first.
-            return Ok(());
-        }
-        if self.wal.sync_point_due() {
+        // While segments are deleted, the main loop comes here without the usual pause.
+        let is_deleting = self.released.is_some() || self.freeing.due().is_some();
+        if self.wal.sync_point_due() && (!is_deleting || self.freeing.quiet_for(Instant::now()) >= SYNC_POINT_AFTER) {
             let began = Instant::now();
             self.wal.write_sync_point()?;
             self.note_slow(began.elapsed());
             return Ok(());
         }
-        self.prepare()
+        if is_deleting { Ok(()) } else { self.prepare() }
     }
 
     fn prepare(&mut self) -> Result<(), DiskError> {

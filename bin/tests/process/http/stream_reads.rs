@@ -173,3 +173,20 @@ fn a_long_poll_is_answered_when_its_node_stops() {
     caller.read_to_string(&mut answer).expect("an answer");
     assert!(answer.starts_with("HTTP/1.1 204") && answer.contains("stream-next-offset"), "{answer:?}");
 }
+
+#[test]
+fn a_read_during_appends_ends_at_the_next_offset_that_it_names() {
+    if !has_curl() {
+        return;
+    }
+    let dev = Dev::start(1, &[]);
+    let append = ["append", "--stream", "chat", "--batch", "1"];
+    dev.run_with(&append, b"x\n").expect(0);
+    std::thread::scope(|scope| {
+        let appending = scope.spawn(|| dev.run_with(&append, &b"x\n".repeat(30_000)).expect(0));
+        while !appending.is_finished() {
+            let reply = curl(&[&dev.url(1, "/v1/stream/chat")]).expect(200);
+            assert!(reply.head.contains(&format!("stream-next-offset: {:016}_", reply.body.len())), "{}", reply.head);
+        }
+    });
+}
