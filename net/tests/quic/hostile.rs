@@ -205,7 +205,9 @@ async fn malformed_messages_affect_only_their_sender() {
                 let _ = timeout(Duration::from_millis(20), exchange(&connection, &bytes)).await;
                 tried += 1;
                 if let Some(reason) = connection.close_reason() {
-                    assert_eq!(closed_with(&reason), Some(CLOSE_PROTOCOL.into()), "{reason}");
+                    // A busy client may miss the packet with the reason, and get a stateless reset.
+                    let is_reset = reason == quinn::ConnectionError::Reset;
+                    assert!(is_reset || closed_with(&reason) == Some(CLOSE_PROTOCOL.into()), "{reason}");
                     closed += 1;
                     connection = connect(closed).await;
                 }
