@@ -206,7 +206,7 @@ async fn malformed_messages_affect_only_their_sender() {
                 tried += 1;
                 if let Some(reason) = connection.close_reason() {
                     // A busy client may miss the packet with the reason, and get a stateless reset.
-                    let is_reset = reason == quinn::ConnectionError::Reset;
+                    let is_reset = reason == ConnectionError::Reset;
                     assert!(is_reset || closed_with(&reason) == Some(CLOSE_PROTOCOL.into()), "{reason}");
                     closed += 1;
                     connection = connect(closed).await;

@@ -40,8 +40,9 @@ pub const HELD_MAX: usize = 2048;
 /// Two files for each name, and uploads in progress.
 pub const SNAPSHOTS_MAX: usize = 2 * NAMES_MAX + UPLOADS_MAX;
 /// The daemon bounds requests by bytes. The simulated writers have 24 appends in flight, and repeat
-/// them at most every 60 ms while a disk hangs for 2.5 s or a process is paused for 3 s.
-pub const REQUESTS_MAX: usize = 4096;
+/// them at most every 60 ms while a disk hangs for 2.5 s or a process is paused for 3 s. With two
+/// disks that hang at once, they have reached 4,097.
+pub const REQUESTS_MAX: usize = 8192;
 /// The smallest append has a header of 64 bytes, and a frame is closed at 256 KiB.
 const APPENDS_PER_ENTRY_MAX: usize = 4096;
 /// Above the largest frame of the simulated writers: four records of 90,000 bytes.
