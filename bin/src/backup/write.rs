@@ -185,6 +185,7 @@ impl Writer {
     ///
     /// Returns `None` and changes nothing if the cluster never had streams. Only trims move its
     /// log, so that a backup which falls behind them is a mistake.
+    #[cfg_attr(not(feature = "cli"), expect(dead_code, reason = "only the command line makes backups"))]
     pub(crate) fn begin_anew(&mut self, old: &Backup, checkpoint: &[u8]) -> Result<Option<PathBuf>, BackupError> {
         let replayed = state_in(checkpoint, self.cluster)?;
         if replayed.streams().committed_last_id() == 0 {
@@ -226,6 +227,7 @@ impl Writer {
     }
 
     /// Adds an archive file, whose `bytes` the caller has verified.
+    #[cfg_attr(not(feature = "cli"), expect(dead_code, reason = "only the command line makes backups"))]
     pub(crate) fn keep_archive(&mut self, id: FileId, bytes: &[u8]) -> Result<(), BackupError> {
         self.write_whole(&id.name(), bytes)?;
         self.archived.insert(id);
