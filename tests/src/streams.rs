@@ -75,7 +75,21 @@ impl Cluster {
             _ => StreamRequest::Append { id, group: self.stream_group(&stream, dice) },
         };
         self.ask(node, Request::Stream(request));
+        if self.profile.archive && self.rng.chance(120) {
+            self.append_together(node);
+        }
         Ok(())
+    }
+
+    /// Sends several appends at once. They often share an entry, which the archive may then split.
+    fn append_together(&mut self, node: u64) {
+        let names = [*self.rng.pick(&NAMES), *self.rng.pick(&NAMES)];
+        for name in names.into_iter().cycle().take(5) {
+            if let Some(stream) = self.replica(node).and_then(|replica| replica.streams().named(name)).cloned() {
+                let group = self.stream_group(&stream, 2);
+                self.ask(node, Request::Stream(StreamRequest::Append { id: stream.info.id, group }));
+            }
+        }
     }
 
     fn some_retention(&mut self) -> StreamRetention {
@@ -154,13 +168,26 @@ impl Cluster {
     /// A random position at which a stream can be forked.
     fn some_source(&mut self, node: u64) -> Option<StreamSource> {
         let name = *self.rng.pick(&NAMES);
-        let (is_wanted, further) = (self.rng.chance(300), self.rng.below(1 << 20));
+        let (is_wanted, further) =
+            (self.rng.chance(if self.profile.archive { 700 } else { 300 }), self.rng.below(1 << 20));
         let process = self.node(node).process.as_ref().filter(|_| is_wanted)?;
         let stream = process.replica.streams().named(name).filter(|stream| stream.info.next_offset > 0)?;
         let (first_offset, offset) = (process.replica.view().first_offset, further % stream.info.next_offset);
         let start = StreamStart::Offset(offset);
         let (cursor, begins) = StreamCursor::open(&process.records, stream, first_offset, start).ok()?;
-        let place = cursor.next_place().filter(|_| begins == offset)?;
+        let mut place = cursor.next_place().filter(|_| begins == offset)?;
+        // Earlier versions link to the first append in the entry. They never run beside the
+        // archive.
+        if !self.profile.archive && further % 3 > 0 {
+            let entry = process.records.frame_at(place - 1).ok()??;
+            let mut at = entry.header().base_offset + 1;
+            let mut appends = entry.groups().flatten().map(|group| {
+                let next = at + u64::from(group.header().count);
+                (std::mem::replace(&mut at, next), group.header().fence)
+            });
+            let own = Some(STREAM_BIT | stream.info.id);
+            place = appends.find(|(at, fence)| *fence == own && *at > first_offset).map_or(place, |it| it.0.min(place));
+        }
         Some(StreamSource { id: stream.info.id, offset, bytes: 1 + (further % 2) as u32, place })
     }
 

@@ -8,6 +8,7 @@
 //! A *place* is the log offset of an append's first record plus one; 0 means none.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 
 use graven_frame::{Body, Chain, Frame, Group, GroupBuilder, GroupHeaderSpec, Header, HeaderSpec, Kind, combine_crc};
 use graven_net::protocol::streams::{StreamHead, StreamStart};
@@ -45,6 +46,8 @@ struct Part {
     /// Log position (offset plus one) of the stream's first append in the entry.
     first: u64,
     last: u64,
+    /// The stream offset and the place of each of the appends.
+    appends: Arc<[(u64, u64)]>,
     /// Log position (offset plus one) of the stream's last append before this entry. `jump` is a
     /// skip-list link to one further back.
     previous: u64,
@@ -106,7 +109,10 @@ impl StreamCursor {
             StreamCursor { limits: limits_of(stream), next, passed, ahead: Vec::new(), recent: VecDeque::new() };
         let is_wanted = |part: &Part| part.frame.next_offset() > from && part.frame.header().timestamp_ms >= since;
         let begins = match cursor.seek(reader, first_offset, stream.newest(), is_wanted)? {
-            Some(part) if from < end => part.begins.max(from),
+            Some(part) if from < end => {
+                cursor.ahead.push(part.place_of(from));
+                part.begins.max(from)
+            }
             _ => end.max(from),
         };
         if !matches!(start, StreamStart::Offset(_)) {
@@ -115,7 +121,7 @@ impl StreamCursor {
         Ok((cursor, begins))
     }
 
-    /// Log position (offset plus one) of the next append to read, if any. Valid only before the
+    /// The place of the append that has the next record, if there is one. Valid only before the
     /// first read.
     #[must_use]
     pub fn next_place(&self) -> Option<u64> {
@@ -136,7 +142,8 @@ impl StreamCursor {
     }
 
     /// Searches the stream backwards for the earliest log entry whose records satisfy `is_wanted`.
-    /// The predicate must also hold for all later entries. Stores the positions passed in `ahead`.
+    /// The predicate must also hold for all later entries. Stores the places of the later entries
+    /// that it passes in `ahead`.
     fn seek(
         &mut self,
         reader: &RecordReader,
@@ -152,16 +159,13 @@ impl StreamCursor {
             return Ok(None);
         };
         loop {
-            self.ahead.push(at.first);
             let further = self.part(reader, first_offset, at.jump)?.filter(&is_wanted);
             let earlier = match further {
                 None => self.part(reader, first_offset, at.previous)?.filter(&is_wanted),
                 further => further,
             };
-            match earlier {
-                Some(earlier) => at = earlier,
-                None => break,
-            }
+            let Some(earlier) = earlier else { break };
+            self.ahead.push(std::mem::replace(&mut at, earlier).first);
         }
         self.passed = at.previous;
         Ok(Some(at))
@@ -296,15 +300,17 @@ impl Part {
         // The first matching append's header, the log positions of the first and last match, and
         // the number of trimmed records in the first.
         let mut found: Option<(StreamHead, u64, u64, u64)> = None;
-        for (place, group) in groups() {
-            let is_trimmed = place - 1 + u64::from(group.header().count) <= first_offset;
-            if stream_of(group.header().fence) != Some(named) || is_trimmed {
+        let (mut appends, mut follows_trim) = (Vec::new(), false);
+        for (place, group) in groups().filter(|(_, group)| stream_of(group.header().fence) == Some(named)) {
+            if place - 1 + u64::from(group.header().count) <= first_offset {
+                follows_trim = true;
                 continue;
             }
             let meta = group.records().next()?.meta();
             let (head, head_bytes) = StreamHead::decode(&meta)?;
             let group = group.with_first_meta(&meta[head_bytes..], None);
             let Some(group) = up_to(group, head.number, limit.end) else { break };
+            appends.push((head.number, place));
             match &mut found {
                 Some((_, _, last, _)) => *last = place,
                 None => found = Some((head, place, place, first_offset.saturating_sub(place - 1))),
@@ -314,13 +320,21 @@ impl Part {
             count += group.header().count;
             chunks.extend_from_slice(group.body().chunks());
         }
-        // If the append at `place` is trimmed, all earlier ones are too.
-        let (head, first, last, trimmed) = found.filter(|(_, first, last, _)| (*first..=*last).contains(&place))?;
+        // The append at `place` may be trimmed: an old fork reaches later appends only through it.
+        let (head, first, last, trimmed) = found.filter(|(_, _, last, _)| place <= *last)?;
+        // Links to trimmed appends could lead back to this part.
+        let (previous, jump) = if follows_trim { (0, 0) } else { (head.previous, head.jump) };
         let Header { term, index, timestamp_ms, .. } = *frame.header();
         let spec = HeaderSpec { kind: Kind::Records, term, index, base_offset: head.number, count, timestamp_ms };
         let frame = Frame::seal(spec, Chain::START, Body::from_chunks(chunks), crc);
         let begins = head.number + trimmed;
-        Some(Part { frame, begins, first, last, previous: head.previous, jump: head.jump })
+        Some(Part { frame, begins, first, last, appends: appends.into(), previous, jump })
+    }
+
+    /// The place of the append that has the record at the stream offset `offset`, or of the first
+    /// one if that record is earlier.
+    fn place_of(&self, offset: u64) -> u64 {
+        self.appends.iter().rfind(|(number, _)| *number <= offset).map_or(self.first, |(_, place)| *place)
     }
 }
 

@@ -63,7 +63,7 @@ impl Frames {
 
     /// The live appends of a verified entry, with a frame for each run of adjacent ones.
     pub(super) fn of(entry: &Frame, live: &LiveRecords) -> Frames {
-        let (mut frames, appends) = (Frames::default(), live.appends(entry).collect::<Vec<_>>());
+        let (mut frames, appends) = (Frames::default(), live.appends(entry));
         for run in appends.chunk_by(|(offset, group), (next, _)| offset + u64::from(group.header().count) == *next) {
             frames.push(entry.header(), run);
         }

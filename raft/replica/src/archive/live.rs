@@ -1,7 +1,7 @@
 //! Decides which records are live: those that the plain log, a stream or a fork can still return.
 
-use std::collections::HashMap;
-use std::ops::Range;
+use std::collections::{BTreeMap, HashMap};
+use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 
 use graven_frame::{Frame, Group};
@@ -19,6 +19,9 @@ pub(super) struct LiveRecords {
     last_id: u64,
     /// The live offsets of each stream, by its id.
     ranges: HashMap<u64, Vec<Range<u64>>>,
+    /// The log offsets at which forks link into their sources, each with the stream offset before
+    /// which those forks inherit records.
+    links: BTreeMap<u64, u64>,
 }
 
 impl LiveRecords {
@@ -35,15 +38,37 @@ impl LiveRecords {
                 ranges.entry(source.id).or_default().push(first..offset + u64::from(bytes > 0));
             }
         }
-        LiveRecords { first_offset, last_id, ranges }
+        let mut links = BTreeMap::new();
+        for source in streams.iter().filter_map(|stream| stream.info.source).filter(|source| source.place > 0) {
+            let end: &mut u64 = links.entry(source.place - 1).or_default();
+            *end = source.next_offset().max(*end);
+        }
+        LiveRecords { first_offset, last_id, ranges, links }
     }
 
-    /// The appends in `frame` that have a live record, each with its log offset.
-    pub(super) fn appends<'a>(&'a self, frame: &'a Frame) -> impl Iterator<Item = (u64, Group)> + 'a {
+    /// The appends in `frame` that the archive needs, each with its log offset.
+    pub(super) fn appends(&self, frame: &Frame) -> Vec<(u64, Group)> {
         let placed = frame.groups().map_while(Result::ok).scan(frame.header().base_offset, |next, group| {
             Some((std::mem::replace(next, *next + u64::from(group.header().count)), group))
         });
-        placed.filter(|(offset, group)| self.has(*offset, group))
+        let mut appends: Vec<_> = placed.collect();
+        let links = self.links.range(frame.header().base_offset..frame.next_offset());
+        let linked: Vec<_> = links.filter_map(|(link, end)| self.linked(&appends, *link, *end)).collect();
+        appends.retain(|(offset, group)| self.has(*offset, group) || linked.iter().any(|it| it.contains(offset)));
+        appends
+    }
+
+    /// The log offsets from a fork's link to the last live append that the fork inherits.
+    ///
+    /// A fork that an earlier version made links to the source's first append in the entry of the
+    /// fork point. Readers find the later ones only if they are in the same frame, so all
+    /// appends between them are kept, even dead ones.
+    fn linked(&self, appends: &[(u64, Group)], link: u64, end: u64) -> Option<RangeInclusive<u64>> {
+        let source = appends.iter().find(|(offset, _)| *offset == link)?.1.header().fence;
+        let is_inherited =
+            |group: &Group| group.header().fence == source && number_of(group).is_some_and(|it| it < end);
+        let (last, _) = appends.iter().rfind(|(offset, group)| is_inherited(group) && self.has(*offset, group))?;
+        Some(link..=*last)
     }
 
     fn has(&self, log_offset: u64, group: &Group) -> bool {
@@ -53,19 +78,21 @@ impl LiveRecords {
         }
         // An old append may have a fencing token that looks like the id of a stream.
         let Some(id) = stream_of(group.header().fence).filter(|id| *id <= self.last_id) else { return true };
-        let Some((head, _)) = group.records().next().and_then(|first| StreamHead::decode(&first.meta())) else {
-            return true;
-        };
-        let overlaps =
-            |live: &Range<u64>| live.start.max(head.number) < live.end.min(head.number.saturating_add(count));
+        let Some(number) = number_of(group) else { return true };
+        let overlaps = |live: &Range<u64>| live.start.max(number) < live.end.min(number.saturating_add(count));
         self.ranges.get(&id).is_some_and(|ranges| ranges.iter().any(overlaps))
     }
 
     /// The part of an entry's bytes that is not live, from 0 to 1.
     pub(super) fn dead_share(&self, frame: &Frame) -> f64 {
-        let live: usize = self.appends(frame).map(|(_, group)| group.body().len()).sum();
+        let live: usize = self.appends(frame).iter().map(|(_, group)| group.body().len()).sum();
         1.0 - live as f64 / frame.body().len().max(1) as f64
     }
+}
+
+/// The stream offset of an append's first record.
+fn number_of(group: &Group) -> Option<u64> {
+    Some(StreamHead::decode(&group.records().next()?.meta())?.0.number)
 }
 
 /// Whether an entry can end the life of a record: it trims the log, or trims or drops a stream.
@@ -75,4 +102,44 @@ pub fn removes_records(frame: &Frame) -> bool {
         matches!(command, StreamCommand::Drop(_) | StreamCommand::Trim { .. } | StreamCommand::Advance { .. })
     };
     Trims::concerns(frame) || commands_of(frame).ok().flatten().is_some_and(|commands| commands.iter().any(removes))
+}
+
+#[cfg(test)]
+mod tests {
+    use graven_frame::{Body, Chain, GroupBuilder, GroupHeaderSpec, HeaderSpec, Kind};
+    use graven_net::protocol::streams::{STREAM_BIT, StreamAttributes, StreamSource};
+
+    use super::*;
+    use crate::tables::stream_front::Mark;
+
+    /// An entry at the log offset 0, with one record for each stream id and stream offset.
+    fn entry(appends: &[(u64, u64)]) -> Frame {
+        let mut body = Vec::new();
+        for (id, number) in appends {
+            let mut builder = GroupBuilder::new();
+            builder.push(&StreamHead { number: *number, ..StreamHead::default() }.encode(), b"a").expect("small");
+            let group = builder.finish(GroupHeaderSpec { fence: Some(STREAM_BIT | id), ..Default::default() });
+            body.extend(group.body().concat());
+        }
+        let (count, crc) = (appends.len() as u32, crc32fast::hash(&body));
+        let spec = HeaderSpec { kind: Kind::Records, term: 1, index: 1, base_offset: 0, count, timestamp_ms: 1 };
+        Frame::seal(spec, Chain::START, Body::from_chunks(vec![body.into()]), crc)
+    }
+
+    #[test]
+    fn an_old_fork_keeps_the_appends_between_its_link_and_its_records() {
+        // Streams 1 and 2 are dropped. Stream 3 is a fork of 1 after its third record.
+        let entry = entry(&[(2, 0), (1, 0), (2, 1), (1, 1), (2, 2), (1, 2), (2, 3), (1, 3)]);
+        let kept = |place: u64, first_offset: u64| -> Vec<u64> {
+            let stream = |id| Stream::new(id, "a", &StreamAttributes::default(), false, 0);
+            let mut fork = stream(3);
+            fork.fork(StreamSource { id: 1, offset: 3, bytes: 0, place }, &stream(1));
+            fork.advance(Mark { offset: first_offset, ..Mark::default() });
+            LiveRecords::new(&[Arc::new(fork)], 3, 0).appends(&entry).iter().map(|(offset, _)| *offset).collect()
+        };
+        assert_eq!(kept(6, 0), [1, 3, 5], "a link to the last append needs nothing dead");
+        assert_eq!(kept(2, 0), [1, 2, 3, 4, 5]);
+        assert_eq!(kept(2, 2), [1, 2, 3, 4, 5], "the linked append is trimmed");
+        assert_eq!(kept(2, 3), [0; 0], "all inherited records are trimmed");
+    }
 }

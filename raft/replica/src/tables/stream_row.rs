@@ -83,7 +83,7 @@ static UNUSED: Rare = Rare {
 };
 
 impl Stream {
-    pub(super) fn new(id: u64, name: &str, attributes: &StreamAttributes, is_closed: bool, now_ms: u64) -> Stream {
+    pub(crate) fn new(id: u64, name: &str, attributes: &StreamAttributes, is_closed: bool, now_ms: u64) -> Stream {
         let info = StreamInfo {
             name: name.to_owned(),
             id,
@@ -192,7 +192,7 @@ impl Stream {
 
     /// Trims the stream up to `mark.offset`, and stores `mark` as the description of its new first
     /// record. Ignores an outdated `mark`.
-    pub(super) fn advance(&mut self, mark: Mark) {
+    pub(crate) fn advance(&mut self, mark: Mark) {
         if mark != self.mark() && (self.mark().offset..=self.info.next_offset).contains(&mark.offset) {
             self.trim(mark.offset);
             self.front.get_or_insert_default().mark = mark;
@@ -200,7 +200,7 @@ impl Stream {
     }
 
     /// Makes this new stream a fork of `parent`, starting with its records.
-    pub(super) fn fork(&mut self, source: StreamSource, parent: &Stream) {
+    pub(crate) fn fork(&mut self, source: StreamSource, parent: &Stream) {
         let end = (source.offset, source.bytes);
         let earlier = parent.sources().iter().map(|limit| Limit { end: limit.end.min(end), ..*limit });
         self.rare.get_or_insert_default().sources =
