@@ -21,13 +21,14 @@ pub(super) enum SurvivorArchive {
     LacksBefore(u64),
 }
 
-/// The offset before which a node lacks archived records; `None` if it has them all. Changes
-/// nothing beyond the normal recovery on opening the log.
+/// The offset before which a node lacks archived records; `None` if it has them all. If
+/// records were ever deleted, this opens the log, with the same recovery as at a start.
 ///
 /// # Errors
 /// [`RecoverError`]: the log cannot be opened or read.
 pub fn archive_lacks<D: Disk>(disk: &D, options: &Options) -> Result<Option<u64>, RecoverError> {
-    if graven_snapshot::released(disk)?.index == 0 {
+    let released = graven_snapshot::released(disk)?;
+    if released.base.map_or(released.index == 0, |base| base.next_offset == 0) {
         return Ok(None);
     }
     let (wal, recovered) = Wal::open(disk.clone(), options.clone())?;

@@ -89,7 +89,9 @@ fn a_survivor_becomes_a_cluster_that_grows_back_to_three() {
     // Without consent, the command only prints its plan.
     let before = tree(&home.join("n1"));
     let told = recover(&dev, &[]).expect(2);
-    assert_eq!(tree(&home.join("n1")), before, "nothing was changed");
+    let after = tree(&home.join("n1"));
+    let changed: Vec<_> = before.keys().chain(after.keys()).filter(|it| before.get(*it) != after.get(*it)).collect();
+    assert!(changed.is_empty(), "{changed:?}");
     for word in ["next offset 200000", "graven wal inspect", "may lose", "highest term", "session_expired"] {
         assert!(told.text().contains(word), "{word}: {}", told.text());
     }

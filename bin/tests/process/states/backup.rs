@@ -51,10 +51,16 @@ async fn shut_down(nodes: Vec<Node<Ledger>>) {
     }
 }
 
-/// Waits until every node has deleted the first segment, so that the log alone is not sufficient.
-async fn until_the_beginning_is_gone(files: &[PathBuf]) {
+/// Proposes until every node has deleted the first segment, so that the log alone is not
+/// sufficient. Waiting is not enough: a node that lagged may have no checkpoint before the trim.
+async fn until_the_beginning_is_gone(nodes: &[Node<Ledger>], files: &[PathBuf]) {
     let first = |file: &PathBuf| NodeConfig::load(file).expect("made by init").data_dir.join("0000000000000001.seg");
-    until("the first files are let go of", || !files.iter().any(|file| first(file).exists())).await;
+    let proposing = async {
+        while files.iter().any(|file| first(file).exists()) {
+            propose(nodes, 50).await;
+        }
+    };
+    tokio::time::timeout(PATIENCE, proposing).await.expect("every node deletes its first segment");
 }
 
 #[test]
@@ -65,7 +71,7 @@ fn a_cluster_made_of_a_backup_goes_on_from_the_state_in_it_though_the_log_was_tr
     runtime().block_on(async {
         let nodes = start_all(&files).await;
         propose(&nodes, 4000).await;
-        until_the_beginning_is_gone(&files).await;
+        until_the_beginning_is_gone(&nodes, &files).await;
         let client = home.join("client.toml");
         let (before, told, backup) = if can_trace() {
             // The backup is stopped after the node has reported the end of the copy. States that
