@@ -182,7 +182,8 @@ def check_cutoff(test, client):
     wait_for_end(test, topic, reader)
     verify_log(printed(reader), [producer])
     test.notes.append(f"paused for {pause:.1f} s")
-    require(pause <= 10, f"the clients paused for {pause:.1f} s")
+    # Before kafkajs rejoins its group, it waits up to 5 s for its idle fetchers.
+    require(pause <= (15 if client == "kafkajs" else 10), f"the clients paused for {pause:.1f} s")
 
 
 def check_pipeline(test):

@@ -1,7 +1,8 @@
 //! The nodes as Kafka's clients see them, and whether this one is fit to serve.
 //!
 //! Clients prefer an open connection, even to ask who leads. So a node that lags, or has had no
-//! leader for three seconds, closes its connections and takes none until it has caught up.
+//! leader for three seconds, closes its connections. Until it has caught up, it takes new ones only
+//! to send their clients elsewhere.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -16,7 +17,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::session::KafkaPort;
-use crate::members::MemberRole;
+use crate::members::{MemberRole, Members};
 use crate::node::context::NodeContext;
 use crate::node::service::ask::check_up_to_date;
 use crate::node::service::own_values;
@@ -76,12 +77,19 @@ impl Brokers {
         }
     }
 
+    pub(super) fn is_unfit(&self) -> bool {
+        *self.is_unfit.borrow()
+    }
+
     /// Resolves when this node should not serve Kafka's clients.
     pub(super) async fn unfit(&self) {
         let _ = self.is_unfit.subscribe().wait_for(|is_unfit| *is_unfit).await;
     }
 
     pub(super) async fn cluster(&self, node: &NodeContext) -> Cluster {
+        if self.is_unfit() {
+            return self.others(node);
+        }
         let mut asked = self.asked.subscribe();
         let is_recent = |asked: &Option<Instant>| asked.is_some_and(|at| at.elapsed() < SILENT_MAX / 2);
         let _ = timeout(CHECK_EVERY + ASK_TIMEOUT, asked.wait_for(is_recent)).await;
@@ -93,14 +101,28 @@ impl Brokers {
             broker.clone()
         };
         let leader = leader_id.and_then(broker);
-        let voters = members.present().filter(|member| member.role != MemberRole::Learner);
         Cluster {
             brokers: members.present().filter_map(|member| broker(member.id)).collect(),
             serving: leader_id.map(|_| leader.as_ref().map_or(node.identity.node as i32, |leader| leader.id)),
             leader,
-            voters: voters.map(|member| member.id as i32).collect(),
+            voters: voters(&members),
         }
     }
+
+    /// The cluster without this node. The node that answered last stands in for the leader.
+    fn others(&self, node: &NodeContext) -> Cluster {
+        let (members, heard) = (node.members.borrow(), self.heard());
+        let others = heard.iter().filter(|(id, _)| **id != node.identity.node);
+        let mut others: Vec<_> = others.filter_map(|(_, (at, broker))| Some((*at, broker.clone()?))).collect();
+        others.sort_by_key(|(at, _)| *at);
+        let brokers: Vec<_> = others.into_iter().map(|(_, broker)| broker).collect();
+        let leader = brokers.last().cloned();
+        Cluster { brokers, serving: leader.as_ref().map(|leader| leader.id), leader, voters: voters(&members) }
+    }
+}
+
+fn voters(members: &Members) -> Vec<i32> {
+    members.present().filter(|member| member.role != MemberRole::Learner).map(|member| member.id as i32).collect()
 }
 
 /// Waits a moment if this node knows no leader.
@@ -128,7 +150,7 @@ pub(super) async fn keep_current(port: Arc<KafkaPort>) {
     let fitness = async {
         loop {
             sleep(CHECK_EVERY).await;
-            if Arc::strong_count(&brokers.connections) > 1 || *brokers.is_unfit.borrow() {
+            if Arc::strong_count(&brokers.connections) > 1 || brokers.is_unfit() {
                 let is_unfit = check_up_to_date(node).await.is_err();
                 brokers.is_unfit.send_if_modified(|was| std::mem::replace(was, is_unfit) != is_unfit);
             }

@@ -6,6 +6,7 @@
 use std::collections::VecDeque;
 use std::io;
 use std::net::SocketAddr;
+use std::os::fd::AsFd as _;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -62,10 +63,12 @@ pub(super) async fn accept(listener: std::net::TcpListener, port: Arc<KafkaPort>
         let (port, acceptor) = (Arc::clone(&port), acceptor.clone());
         tokio::spawn(async move {
             let _open = port.brokers.connection();
+            let is_unfit = port.brokers.is_unfit();
             let ended = tokio::select! {
                 biased;
-                () = port.brokers.unfit() => Ok(()),
-                ended = serve(&port, (stream, address), acceptor, stranger) => ended,
+                () = port.brokers.unfit(), if !is_unfit => Ok(()),
+                () = tokio::time::sleep(REDIRECT_TIMEOUT), if is_unfit => Ok(()),
+                ended = serve(&port, (stream, address), acceptor, (stranger, is_unfit)) => ended,
             };
             if let Err(cause) = ended {
                 debug!(%address, "Kafka connection ended: {cause}");
@@ -82,9 +85,10 @@ async fn serve(
     port: &Arc<KafkaPort>,
     (stream, address): (TcpStream, SocketAddr),
     acceptor: Option<TlsAcceptor>,
-    stranger: impl Send,
+    (stranger, is_unfit): (impl Send, bool),
 ) -> io::Result<()> {
     stream.set_nodelay(true)?;
+    let to_reset = is_unfit.then(|| stream.as_fd().try_clone_to_owned()).transpose()?;
     let greet = async {
         let (socket, certificate): (Box<dyn Socket>, _) = match acceptor {
             None if port.node.config.http.plain => (Box::new(stream), None),
@@ -99,6 +103,14 @@ async fn serve(
             }
         };
         let mut link = Link { socket, buffer: BytesMut::new() };
+        // Most clients begin with this request, and try another node after a reset. kafkajs skips
+        // it when it reconnects, and asks the same node again until that names another one.
+        if let Some(socket) = to_reset
+            && link.next_api().await? == Api::Versions as i16
+        {
+            TcpStream::from_std(socket.into())?.set_zero_linger()?;
+            return Err(io::Error::other("this node lags or has no leader"));
+        }
         let mut login = Login::new(port, certificate);
         // A client with a certificate may connect long before it asks anything.
         if login.is_known() {
@@ -170,6 +182,12 @@ impl Link {
             return Err(io::Error::other(format!("a request has {len} bytes, the limit is {REQUEST_BYTES_MAX}")));
         }
         Ok(len)
+    }
+
+    /// The API key of the next request, which stays in the buffer.
+    async fn next_api(&mut self) -> io::Result<i16> {
+        self.fill(6).await?;
+        Ok((&self.buffer[4..]).get_i16())
     }
 
     async fn write(&mut self, response: &[u8]) -> io::Result<()> {
@@ -312,4 +330,6 @@ const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(60);
 /// As Kafka's `connections.max.idle.ms`, which clients expect.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
+/// How long a connection lasts that was opened while the node was unfit.
+const REDIRECT_TIMEOUT: Duration = Duration::from_secs(5);
 const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
