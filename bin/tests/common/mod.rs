@@ -63,7 +63,6 @@ pub(crate) fn graven() -> Command {
     for name in ["GRAVEN_CLIENT", "XDG_CONFIG_HOME", "HOME"] {
         command.env_remove(name);
     }
-    command.env("GRAVEN_ARCHIVE", "1");
     command
 }
 

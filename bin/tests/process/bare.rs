@@ -154,7 +154,6 @@ impl Bare {
         words.push(env!("CARGO_BIN_EXE_graven").into());
         let mut command = Command::new(&words[0]);
         let config = self.dir.join(format!("n{node}/graven.toml"));
-        command.env("GRAVEN_ARCHIVE", "1");
         command.args(&words[1..]).arg("start").arg("--config").arg(config);
         let log = File::create(self.log(node)).expect("a log");
         let child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(log).spawn();

@@ -58,7 +58,6 @@ pub(crate) fn run(context: &NodeContext, stopped: watch::Receiver<bool>) {
             pace: BackgroundPace::new(&context.log_activity, 0),
             clients: BTreeMap::new(),
         },
-        may_plan: std::env::var_os("GRAVEN_ARCHIVE").is_some_and(|value| value == "1"),
         serial: 0,
         busy_until: now,
         settled: 0,
@@ -75,8 +74,6 @@ pub(crate) fn run(context: &NodeContext, stopped: watch::Receiver<bool>) {
 struct ArchiveThread<'a> {
     keeper: ArchiveKeeper<RealDisk>,
     nodes: Nodes<'a>,
-    /// Whether this node begins steps when it leads. `docs/retention.md` says why that is optional.
-    may_plan: bool,
     /// Number of the last step that was seen.
     serial: u64,
     busy_until: Instant,
@@ -98,7 +95,7 @@ impl ArchiveThread<'_> {
         if began >= self.settling.1 + SETTLING {
             (self.settled, self.settling) = (self.settling.0, (context.view.borrow().next_offset, began));
         }
-        let until = (self.may_plan && began >= self.next_survey).then_some(self.settled);
+        let until = (began >= self.next_survey).then_some(self.settled);
         let mut task = self.nodes.wait(look(context, move |replica| replica.archive_task(until)))?.ok()?;
         task.is_backed_up = context.archive.is_backed_up();
         let round = self.keeper.round(&task, &mut self.nodes);

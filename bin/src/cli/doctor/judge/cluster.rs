@@ -72,7 +72,7 @@ fn cursor_stalled(cursor: &graven_net::client::CursorInfo, found: &mut Found) {
 fn log_front(front: &LogFront, found: &mut Found) {
     let LogFront { stream, offset, age_ms, log_bytes, stream_bytes } = front;
     let of = stream.as_ref().map_or_else(|| "outside of streams".to_owned(), |name| format!("of stream {name:?}"));
-    let advice = "to free the space, trim the log or that stream beyond this record, or drop the stream";
+    let advice = "live records are archived once half of the log is dead; to free space sooner, trim or drop this one";
     let age = match age_ms / 1000 {
         seconds @ ..120 => format!("{seconds} s"),
         seconds @ ..7200 => format!("{} min", seconds / 60),
