@@ -139,7 +139,9 @@ pub(crate) async fn fork_point(
         }
         if let Some(last) = source.next_offset().checked_sub(1) {
             // The fork inherits no trimmed record, so it needs no link to one.
-            source.place = if last < stream.first_offset() { 0 } else { open(last)?.0.next_place().unwrap_or(0) };
+            let place = if last < stream.first_offset() { 0 } else { open(last)?.0.next_place().unwrap_or(0) };
+            // An old fork without appends of its own accepts no later place than its own link.
+            source.place = place.min(stream.newest());
         }
         Ok(Some(source))
     };
