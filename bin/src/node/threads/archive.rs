@@ -19,6 +19,7 @@ use crate::node::input::Input;
 use crate::node::peers_file::{self, Peer};
 use crate::node::service::ask::look;
 use crate::node::transfer::fetch_entries::Fetcher;
+use crate::replica::Replica;
 use crate::replica::archive::{ArchiveKeeper, Peers, Round};
 use crate::replica::tables::archive::FileId;
 
@@ -66,6 +67,16 @@ pub(crate) fn run(context: &NodeContext, stopped: watch::Receiver<bool>) {
         next_scrub: (0, now),
         next_warning: None,
     };
+    // A new node waits until its addition is committed. Earlier entries may have a front that a
+    // restore moved back, and a node deletes the log before its front.
+    let me = context.identity.node;
+    let is_added = move |replica: &Replica| {
+        let is_named = replica.members().is_some_and(|members| members.by_id(me).is_some());
+        is_named && replica.members_index() <= replica.view().readable_index
+    };
+    while let Some(Ok(false)) = thread.nodes.wait(look(context, is_added)) {
+        thread.nodes.wait(tokio::time::sleep(IDLE));
+    }
     while let Some(pause) = thread.round() {
         thread.nodes.wait(tokio::time::sleep(pause));
     }
