@@ -1,8 +1,8 @@
 //! The nodes as Kafka's clients see them, and whether this one is fit to serve.
 //!
 //! Clients prefer an open connection, even to ask who leads. So a node that lags, or has had no
-//! leader for three seconds, closes its connections. Until it has caught up, it takes new ones only
-//! to send their clients elsewhere.
+//! leader for three seconds, closes its connections. Until it has caught up, new ones last a few
+//! seconds, and their metadata names only the other nodes.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -109,12 +109,13 @@ impl Brokers {
         }
     }
 
-    /// The cluster without this node. The node that answered last stands in for the leader.
+    /// The cluster without this node. If no leader is known, the node that answered last stands in.
     fn others(&self, node: &NodeContext) -> Cluster {
+        let leader_id = node.view.borrow().leader.map(|id| id.0 as i32);
         let (members, heard) = (node.members.borrow(), self.heard());
         let others = heard.iter().filter(|(id, _)| **id != node.identity.node);
         let mut others: Vec<_> = others.filter_map(|(_, (at, broker))| Some((*at, broker.clone()?))).collect();
-        others.sort_by_key(|(at, _)| *at);
+        others.sort_by_key(|(at, broker)| (Some(broker.id) == leader_id, *at));
         let brokers: Vec<_> = others.into_iter().map(|(_, broker)| broker).collect();
         let leader = brokers.last().cloned();
         Cluster { brokers, serving: leader.as_ref().map(|leader| leader.id), leader, voters: voters(&members) }

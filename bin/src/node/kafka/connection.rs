@@ -25,7 +25,7 @@ use tracing::{debug, info, warn};
 use super::apis::{self, Api, Request};
 use super::fetch::Readers;
 use super::memory::Charge;
-use super::produce::{Produced, Writers};
+use super::produce::{Failover, Produced, Writers};
 use super::sasl::{Login, Step};
 use super::session::{KafkaPort, Session};
 use super::wire::{Decoded, Malformed};
@@ -129,7 +129,8 @@ async fn serve(
     }
     let session =
         Session { port: Arc::clone(port), service: Arc::new(port.admit(login.caller()?)), address: address.ip() };
-    let mut connection = Connection { link, session, writers: Writers::default(), readers: Readers::default() };
+    let (writers, failover, readers) = Default::default();
+    let mut connection = Connection { link, session, writers, failover, readers };
     let ended = tokio::select! {
         ended = Origin::scope(Some(login.origin(address)), connection.run()) => ended,
         () = login.ended() => Ok(()),
@@ -203,6 +204,7 @@ struct Connection {
     link: Link,
     session: Session,
     writers: Writers,
+    failover: Failover,
     readers: Readers,
 }
 
@@ -272,7 +274,7 @@ impl Connection {
     }
 
     async fn respond(&mut self, produced: Produced) -> io::Result<()> {
-        match produced.response().await? {
+        match produced.response(&mut self.failover).await? {
             Some(response) => self.link.write(&response).await,
             None => Ok(()),
         }

@@ -19,8 +19,7 @@ pub(super) async fn metadata(session: &Session, from: &mut Reader<'_>, to: &mut 
     let may_create = from.since(4, Reader::bool)?.unwrap_or(true);
     let (node, mut lookup) = (&session.port.node, session.lookup());
     let cluster = session.port.brokers.cluster(node).await;
-    let may_catch_up = cluster.serving.is_some() && !session.port.brokers.is_unfit();
-    if may_catch_up && names.as_ref().is_none_or(|names| !names.is_empty()) {
+    if cluster.serving.is_some() && names.as_ref().is_none_or(|names| !names.is_empty()) {
         // Without a confirmation, the topics that this node knows are still the best answer.
         let _ = lookup.catch_up().await;
     }

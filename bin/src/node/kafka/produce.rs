@@ -173,14 +173,10 @@ impl Produced {
 
     /// The response, unless the client wants none. Such a client learns of an error when its
     /// connection is closed.
-    pub(super) async fn response(mut self) -> io::Result<Option<Vec<u8>>> {
+    pub(super) async fn response(mut self, failover: &mut Failover) -> io::Result<Option<Vec<u8>>> {
         self.finished().await;
-        // librdkafka counts a batch as stored after a timeout or a lost connection, and fails for
-        // good if the next one is then out of order. Kafka's deposed leaders send this code too.
-        let result = |appending| match if let Appending::Done(result) = appending { result } else { Err(late()) } {
-            Err(error) if self.is_idempotent && error.code == Code::RequestTimedOut => {
-                Err(Code::NotLeaderOrFollower.because(error.message))
-            }
+        let mut result = |appending| match if let Appending::Done(result) = appending { result } else { Err(late()) } {
+            Err(error) if self.is_idempotent => Err(failover.translate(error, Instant::now())),
             result => result,
         };
         let Some(mut to) = self.to else {
@@ -206,6 +202,30 @@ impl Produced {
     }
 }
 
+/// Makes a connection's idempotent producer resend its batches unchanged after a change of leader.
+///
+/// A deposed Kafka leader fails all batches in flight with `NOT_LEADER_OR_FOLLOWER`. This node
+/// passes the later ones on, and the new leader may then find them out of order.
+#[derive(Debug, Default)]
+pub(super) struct Failover {
+    /// When a batch last failed for lack of a leader, or with an unknown outcome.
+    failed_at: Option<Instant>,
+}
+
+impl Failover {
+    fn translate(&mut self, error: Error, now: Instant) -> Error {
+        match error.code {
+            // After a timeout, librdkafka would count the batch as stored.
+            Code::NotLeaderOrFollower | Code::RequestTimedOut => self.failed_at = Some(now),
+            // librdkafka would start a new epoch, and store again all batches of unknown outcome.
+            Code::OutOfOrderSequenceNumber | Code::UnknownProducerId
+                if self.failed_at.is_some_and(|at| now < at + FAILOVER_LASTS) => {}
+            _ => return error,
+        }
+        Code::NotLeaderOrFollower.because(error.message)
+    }
+}
+
 fn late() -> Error {
     Code::RequestTimedOut.because("the batch was not committed in time, and may still be")
 }
@@ -225,3 +245,22 @@ pub(super) fn init_producer(session: &Session, from: &mut Reader<'_>, to: &mut W
 /// it.
 const TIMEOUT_MS_MIN: i32 = 1000;
 const TIMEOUT_MS_MAX: i32 = 120_000;
+/// How long after a failed batch a gap in the sequence numbers is attributed to it.
+const FAILOVER_LASTS: Duration = Duration::from_secs(10);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_gap_behind_a_failed_batch_is_reported_as_a_change_of_leader() {
+        let (mut failover, start) = (Failover::default(), Instant::now());
+        let mut answer =
+            |code: Code, seconds| failover.translate(code.because("why"), start + Duration::from_secs(seconds)).code;
+        assert_eq!(answer(Code::OutOfOrderSequenceNumber, 0), Code::OutOfOrderSequenceNumber);
+        assert_eq!(answer(Code::RequestTimedOut, 1), Code::NotLeaderOrFollower);
+        assert_eq!(answer(Code::MessageTooLarge, 1), Code::MessageTooLarge);
+        assert_eq!(answer(Code::OutOfOrderSequenceNumber, 10), Code::NotLeaderOrFollower);
+        assert_eq!(answer(Code::OutOfOrderSequenceNumber, 11), Code::OutOfOrderSequenceNumber, "a lasting gap");
+    }
+}

@@ -123,7 +123,9 @@ impl Login<'_> {
         let token = token_digest(&String::from_utf8_lossy(password));
         match self.port.tokens.caller(&self.port.node, &token, Resource::Data).await {
             Ok(caller) => (self.caller, self.token) = (Some(caller), Some(token)),
-            Err(failure) if failure.code == ErrorCode::Unavailable => return Err(io::Error::other(failure.message)),
+            Err(failure) if failure.code == ErrorCode::Unavailable || self.port.brokers.is_unfit() => {
+                return Err(io::Error::other(failure.message));
+            }
             Err(failure) => return Ok(Err(Code::SaslAuthenticationFailed.because(failure.message))),
         }
         Ok(Ok(()))

@@ -73,7 +73,8 @@ pub(super) struct Lookup<'a> {
 
 impl Session {
     pub(super) fn lookup(&self) -> Lookup<'_> {
-        Lookup { service: &self.service, caught_up: None }
+        let unfit = || Err(Code::NotLeaderOrFollower.because("this node lags or has no leader"));
+        Lookup { service: &self.service, caught_up: self.port.brokers.is_unfit().then(unfit) }
     }
 }
 
