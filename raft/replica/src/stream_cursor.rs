@@ -355,3 +355,50 @@ fn up_to(group: Group, number: u64, (offset, bytes): (u64, u32)) -> Option<Group
     }
     (builder.count() > 0).then(|| builder.finish(GroupHeaderSpec::default()))
 }
+
+#[cfg(test)]
+mod tests {
+    use graven_net::protocol::streams::{STREAM_BIT, StreamSource};
+    use graven_wal::sim::SimDisk;
+
+    use super::*;
+    use crate::effect::RequestId;
+    use crate::tables::streams::{NewStream, StreamCommand};
+    use crate::testing::{START, TestNode};
+
+    fn create(node: &mut TestNode, name: &str, source: Option<StreamSource>) {
+        let new = NewStream { name: name.to_owned(), source, ..NewStream::default() };
+        node.replica.submit(node.now, RequestId(1), "", StreamCommand::Create(new));
+        node.settle();
+        node.pass(10);
+        assert!(matches!(node.answers.last(), Some(Ok(_))), "{:?}", node.answers);
+    }
+
+    #[test]
+    fn an_old_fork_keeps_its_records_when_the_log_is_trimmed_past_its_link() {
+        let mut node = TestNode::start(&SimDisk::new(1), 1, START);
+        create(&mut node, "source", None);
+        for _ in 0..3 {
+            let mut builder = GroupBuilder::new();
+            let head = StreamHead { name: "source".to_owned(), ..StreamHead::default() };
+            builder.push(&head.encode(), b"a").expect("small");
+            let spec = GroupHeaderSpec { fence: Some(STREAM_BIT | 1), ..GroupHeaderSpec::default() };
+            node.replica.append(RequestId(2), builder.finish(spec));
+        }
+        node.replica.flush(node.now);
+        node.settle();
+        assert_eq!(node.written.last().map(|entry| entry.count), Some(3), "the appends share an entry");
+        create(&mut node, "fork", Some(StreamSource { id: 1, offset: 3, bytes: 0, place: 1 }));
+
+        let reader = RecordReader::without_archive(node.wal.reader());
+        let fork = node.replica.streams().named("fork").expect("created");
+        for first in 0..3 {
+            let (mut cursor, _) = StreamCursor::open(&reader, fork, first, StreamStart::Beginning).expect("readable");
+            assert_eq!(cursor.next_place(), Some(first + 1));
+            let step = cursor.read(&reader, fork, first, 1024).expect("readable");
+            let StreamStep::Frames(frames) = step else { panic!("{step:?} from {first}") };
+            let offsets: Vec<u64> = frames.iter().flat_map(Frame::records).flatten().map(|(at, _)| at).collect();
+            assert_eq!(offsets, Vec::from_iter(first..3));
+        }
+    }
+}
