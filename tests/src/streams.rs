@@ -176,8 +176,8 @@ impl Cluster {
         let start = StreamStart::Offset(offset);
         let (cursor, begins) = StreamCursor::open(&process.records, stream, first_offset, start).ok()?;
         let mut place = cursor.next_place().filter(|_| begins == offset)?;
-        // Earlier versions link to the first append in the entry. They never run beside the
-        // archive.
+        // Creates a fork as older releases did, linked to the source's first append in the entry.
+        // Those releases never run in a cluster that archives.
         if !self.profile.archive && further % 3 > 0 {
             let entry = process.records.frame_at(place - 1).ok()??;
             let mut at = entry.header().base_offset + 1;

@@ -156,7 +156,7 @@ fn a_node_whose_files_rotted_comes_back_whole() {
     let dir = data(&dev, &node);
     for (part, what) in ["body", "opening", "footer", "active", "missing", "header"].into_iter().enumerate() {
         while what == "active" && entries(&dir).iter().filter(|it| it.0 == "active").count() < 4 {
-            // One short entry: on a busy machine, three of `append` may fill a segment.
+            // Appends one short entry, because three merged batches could fill the segment.
             let line = format!("{:300}\n", "filler");
             dev.run_with(&["append"], line.as_bytes()).expect(0);
             all.extend(line.into_bytes());

@@ -40,8 +40,8 @@ pub const HELD_MAX: usize = 2048;
 /// Two files for each name, and uploads in progress.
 pub const SNAPSHOTS_MAX: usize = 2 * NAMES_MAX + UPLOADS_MAX;
 /// The daemon bounds requests by bytes. The simulated writers have 24 appends in flight, and repeat
-/// them at most every 60 ms while a disk hangs for 2.5 s or a process is paused for 3 s. With two
-/// disks that hang at once, they have reached 4,097.
+/// them at most every 60 ms while a disk hangs for 2.5 s or a process is paused for 3 s. The
+/// bound allows for two disks that hang at once.
 pub const REQUESTS_MAX: usize = 8192;
 /// The smallest append has a header of 64 bytes, and a frame is closed at 256 KiB.
 const APPENDS_PER_ENTRY_MAX: usize = 4096;

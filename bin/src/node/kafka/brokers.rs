@@ -109,7 +109,8 @@ impl Brokers {
         }
     }
 
-    /// The cluster without this node. If no leader is known, the node that answered last stands in.
+    /// Metadata that redirects a client: all brokers except this one. If no leader is known, it
+    /// names the broker that answered most recently as the leader.
     fn others(&self, node: &NodeContext) -> Cluster {
         let leader_id = node.view.borrow().leader.map(|id| id.0 as i32);
         let (members, heard) = (node.members.borrow(), self.heard());

@@ -332,6 +332,6 @@ const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(60);
 /// As Kafka's `connections.max.idle.ms`, which clients expect.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
-/// How long a connection lasts that was opened while the node was unfit.
+/// Lifetime of a connection that was accepted while the node lagged or had no leader.
 const REDIRECT_TIMEOUT: Duration = Duration::from_secs(5);
 const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
