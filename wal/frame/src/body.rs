@@ -123,9 +123,11 @@ impl Body {
     /// before that chunk.
     pub(crate) fn share_at(&self, place: Place, range: Range<usize>) -> Body {
         self.assert_within(&range);
-        match &self.chunks {
-            Chunks::One(chunk) => Body::from(chunk.slice(range)),
-            Chunks::Many(_) => Body::from_chunks(self.parts(place, range).collect()),
+        match self.chunks().get(place.chunk) {
+            Some(chunk) if range.end <= place.start + chunk.len() => {
+                Body::from(chunk.slice(range.start - place.start..range.end - place.start))
+            }
+            _ => Body::from_chunks(self.parts(place, range).collect()),
         }
     }
 

@@ -12,6 +12,9 @@ use crate::{
     Body, FrameError, GROUP_HEADER_BYTES, MAX_GROUP_BYTES, MAX_META_BYTES, MAX_RECORD_BYTES, RECORD_HEADER_BYTES,
 };
 
+/// Up to this size, copying records costs less than keeping them in a buffer of their own.
+const COPIED_BYTES_MAX: usize = 512;
+
 /// The encoded records of one append call, with all lengths verified. Clones share the bytes.
 #[derive(Debug, Clone)]
 pub struct Group {
@@ -145,7 +148,7 @@ impl Group {
     }
 
     /// Returns these records with the first record's metadata and the fencing token replaced. The
-    /// payloads are shared, not copied.
+    /// payloads are shared, unless they are so small that a copy is cheaper.
     ///
     /// The result must not exceed [`MAX_GROUP_BYTES`]: every reader would refuse it.
     #[must_use]
@@ -154,18 +157,26 @@ impl Group {
         let front = self.body.slice(0..FRONT);
         let before = FRONT + read_u32(&front, FRONT - 4) as usize;
         let header = GroupHeader { len: (self.body.len() - before + FRONT + meta.len()) as u32, fence, ..self.header };
-        let mut changed = front.to_vec();
+        let rest = self.body.share(before..self.body.len());
+        let is_copied = rest.len() <= COPIED_BYTES_MAX;
+        let mut changed = Vec::with_capacity(FRONT + meta.len() + if is_copied { rest.len() } else { 0 });
+        changed.extend_from_slice(&front);
         changed[0..4].copy_from_slice(&header.len.to_le_bytes());
         changed[32..40].copy_from_slice(&fence.unwrap_or(0).to_le_bytes());
         changed[FRONT - 4..].copy_from_slice(&(meta.len() as u32).to_le_bytes());
         changed.extend_from_slice(meta);
-        // Derive the CRC of the unchanged tail from the old total CRC, so that the payloads need
-        // not be read.
-        let rest = self.body.share(before..self.body.len());
-        let crc_of_rest = self.crc() ^ combine_crc(self.body.share(0..before).crc(), 0, rest.len());
-        let crc = combine_crc(crc32fast::hash(&changed), crc_of_rest, rest.len());
-        let chunks = std::iter::once(Bytes::from(changed)).chain(rest.chunks().iter().cloned()).collect();
-        Group { header, body: Body::from_chunks(chunks), crc: OnceLock::from(crc) }
+        // A known CRC is updated, so that the payloads need not be read.
+        let crc = self.crc.get().map_or_else(OnceLock::new, |crc| {
+            let difference = self.body.share(0..before).crc() ^ crc32fast::hash(&changed);
+            OnceLock::from(crc ^ combine_crc(difference, 0, rest.len()))
+        });
+        let body = if is_copied {
+            rest.chunks().iter().for_each(|chunk| changed.extend_from_slice(chunk));
+            Body::from(Bytes::from(changed))
+        } else {
+            Body::from_chunks(std::iter::once(Bytes::from(changed)).chain(rest.chunks().iter().cloned()).collect())
+        };
+        Group { header, body, crc }
     }
 
     /// Iterates over the records without copying. Cannot fail, because their lengths are already
@@ -331,6 +342,12 @@ impl GroupBuilder {
     #[must_use]
     pub fn new() -> GroupBuilder {
         GroupBuilder::default()
+    }
+
+    /// An empty builder with room for an encoded group of `bytes`.
+    #[must_use]
+    pub fn with_capacity(bytes: usize) -> GroupBuilder {
+        GroupBuilder { buffer: BytesMut::with_capacity(bytes), count: 0 }
     }
 
     /// Adds a record. After an error the group is unchanged.

@@ -335,3 +335,21 @@ fn a_group_with_another_first_meta_has_the_same_records() {
         }
     }
 }
+
+#[test]
+fn another_first_meta_gives_the_same_bytes_and_crc_whether_payloads_are_copied_or_shared() {
+    let build = |meta: &[u8], payload: &[u8]| {
+        let mut builder = GroupBuilder::new();
+        builder.push(meta, payload).expect("within the size limits");
+        builder.finish(GroupHeaderSpec::default())
+    };
+    for len in [0, 1, 512, 513, 5000] {
+        let payload: Vec<u8> = (0..len).map(|at| at as u8).collect();
+        let (group, expected) = (build(b"old", &payload), build(b"newer", &payload));
+        let without_crc = group.with_first_meta(b"newer", None);
+        let with_crc = Group::parse_checked(group.body().clone(), group.crc()).expect("intact");
+        for changed in [without_crc, with_crc.with_first_meta(b"newer", None)] {
+            assert_eq!((changed.body(), changed.crc()), (expected.body(), expected.crc()), "{len} bytes");
+        }
+    }
+}
