@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::operation::{Operation, Semantics};
 use super::stream_retention::{CreateStream, StreamChanges};
-use super::streams::Producer;
+use super::streams::{Producer, ProducerRef};
 use crate::tls::Role;
 
 /// The lowest feature level at which a cluster has topics, Kafka's producers and consumer groups.
@@ -80,6 +80,14 @@ impl Producer {
     }
 
     /// The id that was passed to [`Producer::of_kafka`]; `None` for any other producer.
+    #[must_use]
+    pub fn kafka_id(&self) -> Option<u64> {
+        ProducerRef { id: &self.id, epoch: self.epoch, sequence: self.sequence }.kafka_id()
+    }
+}
+
+impl ProducerRef<'_> {
+    /// See [`Producer::kafka_id`].
     #[must_use]
     pub fn kafka_id(&self) -> Option<u64> {
         u64::from_str_radix(self.id.strip_prefix('\0')?, 16).ok()

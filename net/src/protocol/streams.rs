@@ -96,7 +96,8 @@ impl StreamHead {
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let flags = if self.closes { CLOSES } else { 0 } | if self.producer.is_some() { HAS_PRODUCER } else { 0 };
-        let mut out = vec![VERSION, flags, 0, 0];
+        let mut out = Vec::with_capacity(self.encoded_len());
+        out.extend([VERSION, flags, 0, 0]);
         for number in [self.number, self.previous, self.jump, self.lock] {
             out.extend(number.to_le_bytes());
         }
@@ -112,10 +113,54 @@ impl StreamHead {
         out
     }
 
+    /// The length of the result of [`StreamHead::encode`].
+    #[must_use]
+    pub fn encoded_len(&self) -> usize {
+        let producer = self.producer.as_ref().map_or(0, |producer| 8 + 8 + 2 + producer.id.len());
+        NUMBERS_BYTES + 2 + self.name.len() + 2 + self.order.len() + producer
+    }
+
     /// Decodes the header at the start of a record's metadata. Also returns its length. `None` if
     /// there is no header.
     #[must_use]
     pub fn decode(meta: &[u8]) -> Option<(StreamHead, usize)> {
+        let StreamHeadRef { name, closes, number, previous, jump, lock, producer, order, len } =
+            StreamHeadRef::decode(meta)?;
+        let producer = producer.map(|ProducerRef { id, epoch, sequence }| Producer { id: id.into(), epoch, sequence });
+        let (name, order) = (name.into(), order.into());
+        Some((StreamHead { name, closes, number, previous, jump, lock, producer, order }, len))
+    }
+}
+
+/// A [`StreamHead`] that borrows its texts, so that decoding it allocates nothing.
+#[derive(Debug, Clone, Copy)]
+#[allow(missing_docs, reason = "the fields are those of `StreamHead`")]
+pub struct StreamHeadRef<'a> {
+    pub name: &'a str,
+    pub closes: bool,
+    pub number: u64,
+    pub previous: u64,
+    pub jump: u64,
+    pub lock: u64,
+    pub producer: Option<ProducerRef<'a>>,
+    pub order: &'a str,
+    /// The length of the encoded header.
+    pub len: usize,
+}
+
+/// A [`Producer`] that borrows its id.
+#[derive(Debug, Clone, Copy)]
+#[allow(missing_docs, reason = "the fields are those of `Producer`")]
+pub struct ProducerRef<'a> {
+    pub id: &'a str,
+    pub epoch: u64,
+    pub sequence: u64,
+}
+
+impl StreamHeadRef<'_> {
+    /// Decodes the header at the start of a record's metadata; `None` if there is no header.
+    #[must_use]
+    pub fn decode(meta: &[u8]) -> Option<StreamHeadRef<'_>> {
         let (&[VERSION, flags, a, b], _) = meta.split_first_chunk::<4>()? else { return None };
         let len = usize::from(u16::from_le_bytes([a, b]));
         let (numbers, mut rest) = meta.get(4..len)?.split_at_checked(NUMBERS_BYTES - 4)?;
@@ -127,12 +172,12 @@ impl StreamHead {
             let (sequence, behind) = behind.split_first_chunk::<8>()?;
             rest = behind;
             let (epoch, sequence) = (u64::from_le_bytes(*epoch), u64::from_le_bytes(*sequence));
-            Some(Producer { id: take_text(&mut rest)?, epoch, sequence })
+            Some(ProducerRef { id: take_text(&mut rest)?, epoch, sequence })
         } else {
             None
         };
-        let head = StreamHead { name, closes: flags & CLOSES > 0, number, previous, jump, lock, producer, order };
-        rest.is_empty().then_some((head, len))
+        let closes = flags & CLOSES > 0;
+        rest.is_empty().then_some(StreamHeadRef { name, closes, number, previous, jump, lock, producer, order, len })
     }
 }
 
@@ -141,11 +186,11 @@ fn put_text(text: &str, out: &mut Vec<u8>) {
     out.extend(text.as_bytes());
 }
 
-fn take_text(from: &mut &[u8]) -> Option<String> {
+fn take_text<'a>(from: &mut &'a [u8]) -> Option<&'a str> {
     let (len, rest) = from.split_first_chunk::<2>()?;
     let (text, rest) = rest.split_at_checked(u16::from_le_bytes(*len).into())?;
     *from = rest;
-    std::str::from_utf8(text).ok().filter(|text| text.len() <= STREAM_NAME_BYTES_MAX).map(str::to_owned)
+    std::str::from_utf8(text).ok().filter(|text| text.len() <= STREAM_NAME_BYTES_MAX)
 }
 
 /// Properties of a stream that are fixed when it is created.
@@ -233,6 +278,7 @@ mod tests {
             let mut bytes = head.encode();
             let len = bytes.len();
             bytes.extend(b"meta");
+            assert_eq!(head.encoded_len(), len);
             assert_eq!(StreamHead::decode(&bytes), Some((head, len)));
             (0..len).for_each(|end| assert_eq!(StreamHead::decode(&bytes[..end]), None, "cut at {end}"));
         }

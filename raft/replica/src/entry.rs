@@ -1,7 +1,7 @@
 //! Extracts from a log entry what the Raft core and the session table need.
 
 use graven_frame::{Frame, FrameError, Group, GroupHeader, Kind};
-use graven_net::protocol::streams::StreamHead;
+use graven_net::protocol::streams::StreamHeadRef;
 use graven_raft::{Entry, EntryKind, EntryMeta, Index, LogId, Membership, Term};
 
 use crate::append::sessions::{Placed, SessionEntry, Sessions, decode_session, session_id};
@@ -78,7 +78,7 @@ pub(crate) fn apply_to_sessions(sessions: &mut Sessions, frame: &Frame) -> Resul
 fn own_number(group: &Group) -> Option<u64> {
     stream_of(group.header().fence)?;
     let meta = group.records().next()?.meta();
-    StreamHead::decode(&meta).map(|(head, _)| head.number)
+    StreamHeadRef::decode(&meta).map(|head| head.number)
 }
 
 pub(crate) fn placed(group: &GroupHeader, index: u64, first: u64, term: u64, timestamp_ms: u64) -> Placed {

@@ -10,8 +10,8 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use graven_frame::{Body, Chain, Frame, Group, GroupBuilder, GroupHeaderSpec, Header, HeaderSpec, Kind, combine_crc};
-use graven_net::protocol::streams::{StreamHead, StreamStart};
+use graven_frame::{Body, Chain, Frame, Group, GroupBuilder, GroupHeaderSpec, Header, HeaderSpec, Kind};
+use graven_net::protocol::streams::{StreamHeadRef, StreamStart};
 use graven_wal::Age;
 
 use crate::archive::{RecordReadError, RecordReader};
@@ -296,10 +296,9 @@ impl Part {
         let groups = || frame.groups().map_while(Result::ok).scan(frame.header().base_offset, placed);
         let named = groups().find(|(at, _)| *at == place).and_then(|(_, group)| stream_of(group.header().fence))?;
         let limit = limits.iter().find(|limit| limit.id == named)?;
-        let (mut count, mut len, mut crc, mut chunks) = (0, 0, 0, Vec::new());
-        // The first matching append's header, the log positions of the first and last match, and
-        // the number of trimmed records in the first.
-        let mut found: Option<(StreamHead, u64, u64, u64)> = None;
+        let (mut count, mut chunks) = (0, Vec::new());
+        // The links of the first matching append, and the number of its trimmed records.
+        let mut found: Option<(u64, u64, u64)> = None;
         let (mut appends, mut follows_trim) = (Vec::new(), false);
         for (place, group) in groups().filter(|(_, group)| stream_of(group.header().fence) == Some(named)) {
             if place - 1 + u64::from(group.header().count) <= first_offset {
@@ -307,27 +306,27 @@ impl Part {
                 continue;
             }
             let meta = group.records().next()?.meta();
-            let (head, head_bytes) = StreamHead::decode(&meta)?;
-            let group = group.with_first_meta(&meta[head_bytes..], None);
+            let head = StreamHeadRef::decode(&meta)?;
+            let group = group.with_first_meta(&meta[head.len..], None);
             let Some(group) = up_to(group, head.number, limit.end) else { break };
             appends.push((head.number, place));
-            match &mut found {
-                Some((_, _, last, _)) => *last = place,
-                None => found = Some((head, place, place, first_offset.saturating_sub(place - 1))),
-            }
-            crc = if len == 0 { group.crc() } else { combine_crc(crc, group.crc(), group.body().len()) };
-            len += group.body().len();
+            found.get_or_insert((head.previous, head.jump, first_offset.saturating_sub(place - 1)));
             count += group.header().count;
             chunks.extend_from_slice(group.body().chunks());
         }
+        let ((previous, jump, trimmed), &(number, first), &(_, last)) = (found?, appends.first()?, appends.last()?);
         // The append at `place` may be trimmed: an old fork reaches later appends only through it.
-        let (head, first, last, trimmed) = found.filter(|(_, _, last, _)| place <= *last)?;
+        if place > last {
+            return None;
+        }
         // Links to trimmed appends could lead back to this part.
-        let (previous, jump) = if follows_trim { (0, 0) } else { (head.previous, head.jump) };
+        let (previous, jump) = if follows_trim { (0, 0) } else { (previous, jump) };
         let Header { term, index, timestamp_ms, .. } = *frame.header();
-        let spec = HeaderSpec { kind: Kind::Records, term, index, base_offset: head.number, count, timestamp_ms };
-        let frame = Frame::seal(spec, Chain::START, Body::from_chunks(chunks), crc);
-        let begins = head.number + trimmed;
+        let spec = HeaderSpec { kind: Kind::Records, term, index, base_offset: number, count, timestamp_ms };
+        let body = Body::from_chunks(chunks);
+        let crc = body.crc();
+        let frame = Frame::seal(spec, Chain::START, body, crc);
+        let begins = number + trimmed;
         Some(Part { frame, begins, first, last, appends: appends.into(), previous, jump })
     }
 
@@ -358,7 +357,7 @@ fn up_to(group: Group, number: u64, (offset, bytes): (u64, u32)) -> Option<Group
 
 #[cfg(test)]
 mod tests {
-    use graven_net::protocol::streams::{STREAM_BIT, StreamSource};
+    use graven_net::protocol::streams::{STREAM_BIT, StreamHead, StreamSource};
     use graven_wal::sim::SimDisk;
 
     use super::*;

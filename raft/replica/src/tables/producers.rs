@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use graven_frame::{Frame, Group, Kind};
-use graven_net::protocol::streams::StreamHead;
+use graven_net::protocol::streams::{StreamHead, StreamHeadRef};
 use graven_net::protocol::{ErrorCode, Failure};
 use graven_net::wire;
 use serde::{Deserialize, Serialize};
@@ -63,7 +63,7 @@ impl Batch {
     pub(crate) fn of(group: &Group) -> Option<Batch> {
         let stream = stream_of(group.header().fence)?;
         let meta = Some(group.records().next()?.meta()).filter(|meta| StreamHead::has_producer(meta))?;
-        let (head, _) = StreamHead::decode(&meta)?;
+        let head = StreamHeadRef::decode(&meta)?;
         let producer = head.producer?;
         let sequence = (producer.sequence % u64::from(SEQUENCES)) as u32;
         let span = Span { sequence, count: group.header().count, offset: head.number };

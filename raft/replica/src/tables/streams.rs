@@ -20,7 +20,9 @@ use crate::tables::stream_cursors::StreamCursors;
 use graven_frame::{Frame, FrameError, GROUP_HEADER_BYTES, Group, Kind, RECORD_HEADER_BYTES};
 use graven_net::protocol::kafka::partition_name;
 use graven_net::protocol::stream_retention::Keep;
-use graven_net::protocol::streams::{STREAM_BIT, STREAM_TEXT_BYTES_MAX, STREAMS_LEVEL, StreamHead, is_of_stream};
+use graven_net::protocol::streams::{
+    STREAM_BIT, STREAM_TEXT_BYTES_MAX, STREAMS_LEVEL, StreamHead, StreamHeadRef, is_of_stream,
+};
 use graven_net::protocol::{ErrorCode, Failure};
 
 use crate::codec::Fields;
@@ -362,8 +364,8 @@ impl Streams {
     /// Whether the stream name inside the append `group` is missing, or differs from the name of
     /// stream `id`.
     pub(crate) fn is_misnamed(&self, id: u64, group: &Group) -> bool {
-        let head = group.records().next().and_then(|first| StreamHead::decode(&first.meta()));
-        self.latest(id).is_some_and(|row| head.is_none_or(|(head, _)| head.name != row.info.name))
+        let meta = group.records().next().map(|first| first.meta()).unwrap_or_default();
+        self.latest(id).is_some_and(|row| StreamHeadRef::decode(&meta).is_none_or(|head| head.name != row.info.name))
     }
 
     /// Validates an append to stream `id`, and fills in its stream offset and its links to earlier
@@ -405,12 +407,16 @@ impl Streams {
         self.noted = self.noted.max(index);
         let Some(row) = stream_of(group.header().fence).and_then(|id| self.latest(id)) else { return };
         let (mut row, count) = (Stream::clone(row), group.header().count);
-        let head_bytes = head.encode().len();
+        let head_bytes = head.encoded_len();
         let headers = GROUP_HEADER_BYTES + count as usize * RECORD_HEADER_BYTES + head_bytes;
         let first = group.records().next().map_or(0, |first| first.meta().len() + first.payload_len());
         let sizes = (count, group.body().len().saturating_sub(headers), first.saturating_sub(head_bytes));
         row.append(head, sizes, at, now_ms);
         let id = row.info.id;
+        // Readers see whole entries, so only the state after an entry's last append is needed.
+        if self.pending.back().is_some_and(|(at, of, _)| (*at, *of) == (index, id)) {
+            self.pending.pop_back();
+        }
         self.set(index, id, Some(Arc::new(row)));
     }
 
