@@ -25,15 +25,16 @@ use crate::node::service::status_fields::KAFKA_ADDRESS;
 
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 const ASK_TIMEOUT: Duration = Duration::from_millis(500);
-/// A node that has not answered for this long is left out of the list of brokers.
+/// A node that has been asked in vain for this long is left out of the list of brokers. librdkafka
+/// drops its requests to an omitted broker, which can delay a new consumer by five minutes.
 const SILENT_MAX: Duration = Duration::from_secs(5);
 /// How long a request waits for a leader.
 const LEADER_WAIT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]
 pub(super) struct Brokers {
-    /// By node id: when it last answered, and the address of its Kafka port if it has one.
-    heard: Mutex<BTreeMap<u64, (Instant, Option<Broker>)>>,
+    /// By node id.
+    heard: Mutex<BTreeMap<u64, Heard>>,
     /// When all nodes were last asked.
     asked: watch::Sender<Option<Instant>>,
     wanted: Notify,
@@ -49,6 +50,37 @@ pub(super) struct Broker {
     pub(super) port: u16,
 }
 
+/// The results of asking one node for its address.
+#[derive(Debug, Default)]
+struct Heard {
+    /// `None` if the node has never answered, or has no Kafka port.
+    broker: Option<Broker>,
+    answered: Option<Instant>,
+    /// When the first request since the last answer failed.
+    silent_since: Option<Instant>,
+}
+
+impl Heard {
+    fn on_answer(&mut self, broker: Option<Broker>, now: Instant) {
+        *self = Heard { broker, answered: Some(now), silent_since: None };
+    }
+
+    fn on_silence(&mut self, now: Instant) {
+        self.silent_since.get_or_insert(now);
+    }
+
+    /// Handles a pause in the requests, which does not count as silence.
+    fn on_pause(&mut self, now: Instant) {
+        if !self.is_down(now) {
+            self.silent_since = None;
+        }
+    }
+
+    fn is_down(&self, now: Instant) -> bool {
+        self.silent_since.is_some_and(|since| now >= since + SILENT_MAX)
+    }
+}
+
 /// The cluster for one response.
 #[derive(Debug)]
 pub(super) struct Cluster {
@@ -61,7 +93,7 @@ pub(super) struct Cluster {
 }
 
 impl Brokers {
-    fn heard(&self) -> MutexGuard<'_, BTreeMap<u64, (Instant, Option<Broker>)>> {
+    fn heard(&self) -> MutexGuard<'_, BTreeMap<u64, Heard>> {
         self.heard.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -71,10 +103,17 @@ impl Brokers {
         Arc::clone(&self.connections)
     }
 
+    /// Waits until the port has a connection.
     async fn in_use(&self) {
         while Arc::strong_count(&self.connections) == 1 {
+            self.heard().values_mut().for_each(|it| it.on_pause(Instant::now()));
             self.wanted.notified().await;
         }
+    }
+
+    /// Whether every node has answered or is down. That takes a moment after a start.
+    fn is_complete(&self) -> bool {
+        self.heard().values().all(|it| it.answered.is_some() || it.is_down(Instant::now()))
     }
 
     pub(super) fn is_unfit(&self) -> bool {
@@ -92,14 +131,13 @@ impl Brokers {
         }
         let mut asked = self.asked.subscribe();
         let is_recent = |asked: &Option<Instant>| asked.is_some_and(|at| at.elapsed() < SILENT_MAX / 2);
-        let _ = timeout(CHECK_EVERY + ASK_TIMEOUT, asked.wait_for(is_recent)).await;
+        let is_current = |asked: &Option<Instant>| is_recent(asked) && self.is_complete();
+        let _ = timeout(CHECK_EVERY + ASK_TIMEOUT, asked.wait_for(is_current)).await;
         await_leader(node).await;
         let (leader_id, members, heard) =
             (node.view.borrow().leader.map(|id| id.0), node.members.borrow(), self.heard());
-        let broker = |id: u64| {
-            let (_, broker) = heard.get(&id).filter(|(at, _)| at.elapsed() < SILENT_MAX || Some(id) == leader_id)?;
-            broker.clone()
-        };
+        let broker =
+            |id: u64| heard.get(&id).filter(|it| !it.is_down(Instant::now()) || Some(id) == leader_id)?.broker.clone();
         let leader = leader_id.and_then(broker);
         Cluster {
             brokers: members.present().filter_map(|member| broker(member.id)).collect(),
@@ -115,7 +153,7 @@ impl Brokers {
         let leader_id = node.view.borrow().leader.map(|id| id.0 as i32);
         let (members, heard) = (node.members.borrow(), self.heard());
         let others = heard.iter().filter(|(id, _)| **id != node.identity.node);
-        let mut others: Vec<_> = others.filter_map(|(_, (at, broker))| Some((*at, broker.clone()?))).collect();
+        let mut others: Vec<_> = others.filter_map(|(_, it)| Some((it.answered, it.broker.clone()?))).collect();
         others.sort_by_key(|(at, broker)| (Some(broker.id) == leader_id, *at));
         let brokers: Vec<_> = others.into_iter().map(|(_, broker)| broker).collect();
         let leader = brokers.last().cloned();
@@ -134,8 +172,8 @@ pub(super) async fn await_leader(node: &NodeContext) {
     }
 }
 
-/// While the port is in use, asks all nodes for their addresses and checks this node, once a
-/// second.
+/// After a start and while the port is in use, asks all nodes for their addresses and checks this
+/// node, once a second.
 pub(super) async fn keep_current(port: Arc<KafkaPort>) {
     let KafkaPort { node, brokers, .. } = &*port;
     let addresses = async {
@@ -146,7 +184,9 @@ pub(super) async fn keep_current(port: Arc<KafkaPort>) {
             join_all(ids.into_iter().map(|id| ask(node, brokers, id))).await;
             brokers.asked.send_replace(Some(Instant::now()));
             let _ = timeout(CHECK_EVERY, leader.changed()).await;
-            brokers.in_use().await;
+            if brokers.is_complete() {
+                brokers.in_use().await;
+            }
         }
     };
     let fitness = async {
@@ -173,11 +213,32 @@ async fn ask(node: &NodeContext, brokers: &Brokers, id: u64) {
         }
         None => None,
     };
-    let Some(Response::NodeValues(values)) = answer else { return };
+    let Some(Response::NodeValues(values)) = answer else {
+        return brokers.heard().entry(id).or_default().on_silence(Instant::now());
+    };
     let broker = values.status.into_iter().find(|(name, _)| name == KAFKA_ADDRESS).and_then(|(_, address)| {
         let NodeValue::Text(address) = address else { return None };
         let (host, port) = address.rsplit_once(':')?;
         Some(Broker { id: id as i32, host: host.trim_matches(['[', ']']).to_owned(), port: port.parse().ok()? })
     });
-    brokers.heard().insert(id, (Instant::now(), broker));
+    brokers.heard().entry(id).or_default().on_answer(broker, Instant::now());
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_time_in_which_a_node_was_not_asked_does_not_count_as_silence() {
+        let (mut heard, start) = (Heard::default(), Instant::now());
+        let at = |seconds| start + Duration::from_secs(seconds);
+        heard.on_answer(None, at(0));
+        heard.on_silence(at(1));
+        heard.on_pause(at(2));
+        heard.on_silence(at(60));
+        heard.on_silence(at(64));
+        assert!(!heard.is_down(at(64)) && heard.is_down(at(65)));
+        heard.on_answer(None, at(66));
+        assert!(!heard.is_down(at(80)));
+    }
 }
