@@ -27,6 +27,7 @@ mod history;
 mod hostile;
 mod http;
 mod identity;
+mod kafka;
 mod key;
 mod lag;
 mod library;
