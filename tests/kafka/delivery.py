@@ -162,7 +162,7 @@ def check_client(test, client):
     reader.finish()
     verify_log(printed(reader), topic.producers)
     equal(sorted(set(printed(resumed))), sorted(set(printed(reader)) - log), "records after the committed offsets")
-    test.notes.append(f"{len(reader.lines)} records, {len(delivered) - len(log)} redelivered to the group")
+    test.notes.append(f"{len(reader.lines)} records, {len(delivered) - len(set(delivered))} redelivered to the group")
 
 
 def check_cutoff(test, client):

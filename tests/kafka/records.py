@@ -99,6 +99,36 @@ def suppressed(request):
         return request()
 
 
+def check_backlog(test):
+    """A consumer that is far behind, for which the node reads ahead."""
+    test.connect(needs_graven=True)
+    topic, values = wire.create(test, "backlog", 2), [b"%050000d" % n for n in range(20)]
+    for value in values:
+        for stream in (topic, f"{topic}/1"):
+            test.cluster.graven("append", "--stream", stream, text=value.decode())
+    connection = wire.leader(test, topic)
+
+    def fetch(offsets, limit):
+        partitions = [{"index": index, "offset": offset} for index, offset in enumerate(offsets)]
+        response = connection.call("Fetch", max_bytes=limit, topics=[{"name": topic, "partitions": partitions}])
+        return response["topics"][0]["partitions"]
+
+    found = [], []
+
+    def reaches_end():
+        for records, answer in zip(found, fetch(map(len, found), test.random.choice((1, 160_000, 400_000)))):
+            records += [(record.offset, record.value) for record in wire.unbatch(answer["records"])]
+        return min(map(len, found)) >= len(values)
+
+    test.wait("the end of both partitions", reaches_end)
+    require(found[0] == found[1] == list(enumerate(values)), f"wrong records: {[[at for at, _ in r] for r in found]}")
+
+    first = test.wait("three records", lambda: wire.unbatch(fetch([0], 160_000)[0]["records"])[2:])
+    test.cluster.graven("trim", "--before", "30")
+    test.wait("the trim", lambda: only(connection.call("ListOffsets", topics=one(topic, time=-2)))["offset"] == 15)
+    equal(fetch([first[-1].offset + 1], 160_000)[0]["error"], 1, "a fetch of records that were trimmed meanwhile")
+
+
 def check_tls(test):
     test.connect(needs_graven=True, tls=True)
     cluster, ca = test.cluster, test.cluster.dir / "ca.crt"

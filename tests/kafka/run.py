@@ -30,6 +30,7 @@ CHECKS = {
     "mutations": (protocol.check_mutations,),
     "pipeline": (delivery.check_pipeline,),
     "records": (records.check_records,),
+    "backlog": (records.check_backlog,),
     "tls": (records.check_tls, fetch.kcat),
     **{client: (partial(delivery.check_client, client=client), adapter) for client, adapter in ADAPTERS.items()},
     **{
@@ -43,7 +44,7 @@ CHECKS = {
     "streams": (programs.check_streams, fetch.java, fetch.kcat),
     "suite": (programs.check_suite, fetch.franz_suite),
 }
-QUICK = ["kafkajs", "kafka-python", "confluent-kafka", "kcat", "protocol", "pipeline", "records", "tls", "shop", "mirror"]
+QUICK = "kafkajs kafka-python confluent-kafka kcat protocol pipeline records backlog tls shop mirror".split()
 
 
 def run(options, name):

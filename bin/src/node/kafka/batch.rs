@@ -4,7 +4,7 @@
 //! [`RecordMeta`]. Batches are not stored, so a fetch builds new ones, without compression.
 
 use bytes::BufMut as _;
-use graven_frame::{Group, GroupBuilder, GroupHeaderSpec, MAX_RECORD_BYTES};
+use graven_frame::{GROUP_HEADER_BYTES, Group, GroupBuilder, GroupHeaderSpec, MAX_GROUP_BYTES, MAX_RECORD_BYTES};
 use graven_net::protocol::kafka::{RecordMeta, are_headers, put_bytes, put_varint, take_bytes, take_varint};
 use graven_net::protocol::streams::{Producer, STREAM_BIT, StreamHead, StreamInfo};
 
@@ -16,6 +16,10 @@ use super::wire::{Decoded, Reader};
 pub(super) const HEADER_BYTES: usize = 61;
 /// Maximum size of a batch's records after decompression.
 pub(super) const INFLATED_BYTES_MAX: usize = MAX_RECORD_BYTES;
+/// Size of an empty record in a batch.
+const RECORD_BYTES_MIN: usize = 7;
+/// A stored record is at most this much larger than it was in its batch.
+const RECORD_GROWTH_BYTES_MAX: usize = 16;
 /// A batch's length field counts the bytes from this position on.
 const LENGTH_END: usize = 12;
 /// A batch's checksum covers the bytes from this position on.
@@ -77,16 +81,18 @@ impl<'a> Batch<'a> {
     /// Upper bound of the memory for the result of [`Batch::into_append`], or `None` if it is
     /// compressed.
     pub(super) fn append_bytes(&self) -> Option<usize> {
-        // A record of 7 bytes becomes one of 23.
-        (self.codec == 0).then(|| 4 * self.records.len())
+        let growth = RECORD_GROWTH_BYTES_MAX.div_ceil(RECORD_BYTES_MIN);
+        (self.codec == 0).then(|| (1 + growth) * self.records.len())
     }
 
     /// Converts the batch into one append to `stream`.
     pub(super) fn into_append(self, stream: &StreamInfo, max_record_bytes: usize) -> Result<Group, Error> {
         let records = inflate(self.codec, self.records, INFLATED_BYTES_MAX)?;
-        let (mut rest, mut builder) = (&records[..], GroupBuilder::new());
         let mut meta =
             StreamHead { name: stream.name.clone(), producer: self.producer, ..StreamHead::default() }.encode();
+        let count_max = (self.count as usize).min(records.len() / RECORD_BYTES_MIN);
+        let bytes_max = GROUP_HEADER_BYTES + meta.len() + records.len() + count_max * RECORD_GROWTH_BYTES_MAX;
+        let (mut rest, mut builder) = (&records[..], GroupBuilder::with_capacity(bytes_max.min(MAX_GROUP_BYTES)));
         let malformed = || Code::InvalidRecord.because("a record of the batch is malformed");
         for number in 0..self.count {
             let (own, value) = take_record(&mut rest, self.base_timestamp, number).ok_or_else(malformed)?;
@@ -136,6 +142,11 @@ pub(super) struct BatchBuilder {
 impl BatchBuilder {
     pub(super) fn len(&self) -> usize {
         self.out.len()
+    }
+
+    /// Makes room for a batch of `bytes` in all, so that it is not copied as it grows.
+    pub(super) fn reserve(&mut self, bytes: usize) {
+        self.out.reserve(bytes.saturating_sub(self.out.len()));
     }
 
     /// Adds a record that was appended at `appended_ms`.

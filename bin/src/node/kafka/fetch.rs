@@ -24,6 +24,8 @@ use crate::node::service::stream_feed::StreamFeed;
 const ANSWER_BYTES_MAX: usize = 1 << 20;
 /// Upper bound of the bytes that Kafka's format adds to a record's payload and metadata.
 const RECORD_OVERHEAD_BYTES: usize = 48;
+/// After a smaller answer, the consumer is probably near the end, where reads are cheap.
+const READ_AHEAD_BYTES_MIN: usize = 128 << 10;
 const WAIT_MS_MAX: i32 = 60_000;
 /// A feed that no fetch has used for this long is closed by the next one.
 const UNUSED_MAX: Duration = Duration::from_secs(30);
@@ -94,6 +96,7 @@ impl Readers {
         self.fetches += 1;
         gather(&mut wanted, self.fetches, (min_bytes, max_bytes), deadline).await;
         self.open.retain(|_, reader| reader.used.elapsed() < UNUSED_MAX);
+        self.maybe_read_ahead(&mut wanted);
         let mut wanted = wanted.into_iter();
         to.throttle_since(1).since(7, |to| to.i16(0).i32(0)).topics(topics, |to, _| {
             let Some(Wanted { topic, number, offset, mut reader, batch, .. }) = wanted.next() else { return to };
@@ -107,6 +110,23 @@ impl Readers {
             to
         });
         Ok(())
+    }
+
+    /// Reads ahead for a consumer that is catching up, while it processes this answer. To bound the
+    /// memory, a connection has one such read, and none while it holds a full answer's records.
+    fn maybe_read_ahead(&self, wanted: &mut [Wanted<'_>]) {
+        let readers = || self.open.values().chain(wanted.iter().filter_map(|it| it.reader.as_ref().ok()));
+        let held_bytes: usize = readers().map(PartitionReader::held_bytes).sum();
+        if held_bytes >= ANSWER_BYTES_MAX || readers().any(|reader| reader.feed.is_reading()) {
+            return;
+        }
+        let Some(largest) = wanted.iter_mut().max_by_key(|it| it.batch.len()) else { return };
+        if let Ok(reader) = &mut largest.reader
+            && reader.kept.is_some()
+            && largest.batch.len() >= READ_AHEAD_BYTES_MIN
+        {
+            reader.feed.read_ahead(largest.batch.len());
+        }
     }
 }
 
@@ -187,6 +207,10 @@ impl PartitionReader {
         (self.next == offset && self.feed.stream().is_some()).then_some(self)
     }
 
+    fn held_bytes(&self) -> usize {
+        self.frames.iter().map(Frame::encoded_len).sum()
+    }
+
     /// The partition's first offset and its end.
     fn bounds(&mut self) -> Option<(i64, i64)> {
         let stream = self.feed.stream()?;
@@ -208,6 +232,7 @@ impl PartitionReader {
             let needs_one = is_first && batch.len() == 0;
             if self.frames.is_empty() && (needs_one || batch.len() + HEADER_BYTES < limit) {
                 self.frames = next_frames(&mut self.feed, limit.saturating_sub(batch.len()).max(1)).await?.into();
+                batch.reserve(limit.min(batch.len() + self.held_bytes()));
             }
             let Some(frame) = self.frames.front() else { return Ok(false) };
             let (mut offset, appended_ms) = (frame.header().base_offset, frame.header().timestamp_ms);

@@ -50,7 +50,8 @@ impl Admitted {
         let attempt = |leader| async move {
             match leader {
                 Leader::Here => node.forwarded_clients.append(caller, group).await.map_err(forward::failure),
-                Leader::There(_, leader) => forwarded.append(node, leader, caller, group).await,
+                // Boxed, so that the leader's appends do not carry this larger state.
+                Leader::There(_, leader) => Box::pin(forwarded.append(node, leader, caller, group)).await,
             }
         };
         at_leader(node, again, attempt).await

@@ -14,7 +14,7 @@ use super::ask::{look, read_index};
 use super::rights::check_stream_id;
 use super::subscriptions::{NodeFeed, read_failure};
 use crate::node::context::NodeContext;
-use crate::node::disk_calls::{ended, stopping, with_permit};
+use crate::node::disk_calls::{DiskReads, ended, stopping, with_permit};
 use crate::node::stream_followers::Following;
 use crate::replica::View;
 use crate::replica::archive::RecordReadError;
@@ -57,6 +57,8 @@ pub(crate) struct StreamFeed {
     /// The offset at which the subscriber was last told `CaughtUp`, so that it is told only once.
     told: Option<u64>,
     reading: Option<Reading>,
+    /// If `reading` is a read ahead: the first offsets of the log and of the stream when it began.
+    ahead_at: Option<(u64, u64)>,
 }
 
 /// A stream read that is in progress on the blocking pool.
@@ -93,8 +95,8 @@ pub(crate) async fn open(
         let message = format!("offset {from} was trimmed; the first record of the stream is at {begins}");
         return Err(Failure::refused(ErrorCode::Trimmed, message).with("first_offset", begins));
     }
-    let (view, until) = (context.view.clone(), request.until);
-    let feed = StreamFeed { context: Arc::clone(context), view, followed, cursor, until, told: None, reading: None };
+    let (context, view, until) = (Arc::clone(context), context.view.clone(), request.until);
+    let feed = StreamFeed { context, view, followed, cursor, until, told: None, reading: None, ahead_at: None };
     Ok(Opened { from, feed })
 }
 
@@ -209,24 +211,48 @@ impl StreamFeed {
         let _ = self.followed.stream.changed().await;
     }
 
-    /// Reads the stream's next records: inline if they are certainly in memory, otherwise on the
-    /// blocking pool.
-    async fn read(&mut self, stream: Arc<Stream>, max_bytes: usize) -> Result<StreamStep, Failure> {
-        let first_offset = self.view.borrow().first_offset;
-        if self.reading.is_none() && self.cursor.is_near_end(&self.context.records) {
-            let step = self.cursor.read(&self.context.records, &stream, first_offset, max_bytes);
-            return step.map_err(|error| unread(&self.context, &error));
+    /// Whether a read on the blocking pool is running, or its result has not been taken yet.
+    pub(crate) fn is_reading(&self) -> bool {
+        self.reading.is_some()
+    }
+
+    /// Starts reading the records that [`Feed::next`] will return, if there are any.
+    pub(crate) fn read_ahead(&mut self, max_bytes: usize) {
+        if let Some(stream) = self.stream().filter(|stream| self.cursor.next_offset() < stream.info.next_offset) {
+            self.ahead_at.get_or_insert((self.view.borrow().first_offset, stream.first_offset()));
+            self.begin_read(stream, max_bytes);
         }
-        let begin = || {
+    }
+
+    /// Starts a read on the blocking pool, unless there is one.
+    fn begin_read(&mut self, stream: Arc<Stream>, max_bytes: usize) -> &mut Reading {
+        self.reading.get_or_insert_with(|| {
             let (reader, mut cursor) = (self.context.records.clone(), self.cursor.clone());
-            let permits = Arc::clone(&self.context.disk_reads.old);
+            let DiskReads { recent, old } = &self.context.disk_reads;
+            let permits = Arc::clone(if cursor.is_near_end(&reader) { recent } else { old });
+            let first_offset = self.view.borrow().first_offset;
             let work = move || {
                 let step = cursor.read(&reader, &stream, first_offset, max_bytes);
                 (cursor, step)
             };
             tokio::spawn(async move { with_permit(&permits, work).await })
-        };
-        let read = self.reading.get_or_insert_with(begin).await;
+        })
+    }
+
+    /// Reads the stream's next records: inline if they are certainly in memory, otherwise on the
+    /// blocking pool.
+    async fn read(&mut self, stream: Arc<Stream>, max_bytes: usize) -> Result<StreamStep, Failure> {
+        let first_offset = self.view.borrow().first_offset;
+        // Discards records that were read ahead before a trim.
+        let is_stale = self.ahead_at.take().is_some_and(|then| then != (first_offset, stream.first_offset()));
+        if is_stale && let Some(reading) = self.reading.take() {
+            reading.abort();
+        }
+        if self.reading.is_none() && self.cursor.is_near_end(&self.context.records) {
+            let step = self.cursor.read(&self.context.records, &stream, first_offset, max_bytes);
+            return step.map_err(|error| unread(&self.context, &error));
+        }
+        let read = self.begin_read(stream, max_bytes).await;
         self.reading = None;
         let (cursor, step) = read.map_err(ended)??;
         self.cursor = cursor;
