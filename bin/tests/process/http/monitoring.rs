@@ -6,8 +6,9 @@ use std::process::Command;
 use super::page::has;
 use crate::common::finish;
 
-/// Scenarios that take a few seconds each. The others take 90 seconds together.
-const QUICK: [&str; 3] = ["files", "node_down_and_no_leader", "leader_changes"];
+/// The quick scenarios, in two runs with a time limit each, because `files` is slow on a busy
+/// machine. The other scenarios take 90 seconds together.
+const QUICK: [&[&str]; 2] = [&["files"], &["node_down_and_no_leader", "leader_changes"]];
 
 #[test]
 fn alerts_fire_for_their_causes_only() {
@@ -19,12 +20,12 @@ fn alerts_fire_for_their_causes_only() {
         return println!("SKIPPED: only root may make the causes");
     }
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/monitoring/alerts.sh");
-    let work = tempfile::tempdir().expect("a directory");
-    let mut command = Command::new("bash");
-    command.arg(script).env("GRAVEN", env!("CARGO_BIN_EXE_graven")).env("WORK", work.path());
-    if std::env::var_os("GRAVEN_LONG").is_none() {
-        command.args(QUICK);
+    let runs: &[&[&str]] = if std::env::var_os("GRAVEN_LONG").is_some() { &[&[]] } else { &QUICK };
+    for scenarios in runs {
+        let work = tempfile::tempdir().expect("a directory");
+        let mut command = Command::new("bash");
+        command.arg(&script).args(*scenarios).env("GRAVEN", env!("CARGO_BIN_EXE_graven")).env("WORK", work.path());
+        let done = finish(&mut command, b"");
+        assert!(done.code() == 0, "{}\n{}", done.text(), done.stderr);
     }
-    let done = finish(&mut command, b"");
-    assert!(done.code() == 0, "{}\n{}", done.text(), done.stderr);
 }
