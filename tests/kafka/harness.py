@@ -90,7 +90,8 @@ class Process:
             if time.monotonic() > deadline:
                 raise Failed(f"no exit within {patience_s} s: {self}")
         self.reader.join(PATIENCE_S)
-        require(not check or self.child.returncode == 0, str(self))
+        # With SIGUSR2, an adapter ends a consumer whose library hangs while it closes.
+        require(not check or self.child.returncode in (0, -signal.SIGUSR2), str(self))
         return self.lines
 
     def kill(self):

@@ -1,5 +1,6 @@
 // The adapter of kafkajs: client.mjs BOOTSTRAP MODE TOPIC ARGUMENT.
 import { once } from "node:events"
+import { Worker } from "node:worker_threads"
 import kafkajs from "kafkajs"
 
 const [bootstrap, mode, topic, argument] = process.argv.slice(2)
@@ -34,7 +35,9 @@ if (mode === "produce") {
     }
     await consumer.run({ eachMessage })
     await closed
-    // If its coordinator changes while it disconnects, kafkajs may wait forever.
-    setTimeout(() => process.exit(0), 15_000).unref()
+    // If its coordinator changes while it disconnects, kafkajs may wait forever, or loop without running timers.
+    new Worker("setTimeout(() => process.kill(process.pid, 'SIGUSR2'), 15_000)", { eval: true }).unref()
+    // A wait that nothing can end empties the event loop, which would be exit status 13.
+    process.once("beforeExit", () => process.exit(0))
     await consumer.disconnect()
 }
