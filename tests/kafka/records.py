@@ -129,6 +129,30 @@ def check_backlog(test):
     equal(fetch([first[-1].offset + 1], 160_000)[0]["error"], 1, "a fetch of records that were trimmed meanwhile")
 
 
+def check_reset(test):
+    """A killed node and a cut-off one reset their connections. After an orderly close, franz-go may give up."""
+    test.connect(needs_graven=True, relayed=True)
+    cluster = test.cluster
+
+    def idle_connection(node):
+        connection = wire.Connection(f"127.0.0.1:{cluster.port(node) + 3}")
+        connection.call("ApiVersions", 0)
+        return connection
+
+    def require_reset(connection, what):
+        with contextlib.suppress(ConnectionResetError):
+            require(False, f"{what} sent {connection.socket.recv(1)!r} instead of a reset")
+
+    wire.create(test, "ready")
+    node = cluster.leader()
+    connection = test.wait("a connection", lambda: suppressed(lambda: idle_connection(node)))
+    cluster.restart(node)
+    require_reset(connection, "a killed node")
+    connection = test.wait("a connection", lambda: suppressed(lambda: idle_connection(node)))
+    cluster.isolated = node
+    require_reset(connection, "a cut-off node")
+
+
 def check_tls(test):
     test.connect(needs_graven=True, tls=True)
     cluster, ca = test.cluster, test.cluster.dir / "ca.crt"

@@ -31,6 +31,7 @@ CHECKS = {
     "pipeline": (delivery.check_pipeline,),
     "records": (records.check_records,),
     "backlog": (records.check_backlog,),
+    "reset": (records.check_reset,),
     "tls": (records.check_tls, fetch.kcat),
     **{client: (partial(delivery.check_client, client=client), adapter) for client, adapter in ADAPTERS.items()},
     **{
@@ -44,7 +45,7 @@ CHECKS = {
     "streams": (programs.check_streams, fetch.java, fetch.kcat),
     "suite": (programs.check_suite, fetch.franz_suite),
 }
-QUICK = "kafkajs kafka-python confluent-kafka kcat protocol pipeline records backlog tls shop mirror".split()
+QUICK = "kafkajs kafka-python confluent-kafka kcat protocol pipeline records backlog reset tls shop mirror".split()
 
 
 def run(options, name):

@@ -6,7 +6,6 @@
 use std::collections::VecDeque;
 use std::io;
 use std::net::SocketAddr;
-use std::os::fd::AsFd as _;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -45,7 +44,7 @@ pub(super) async fn accept(listener: std::net::TcpListener, port: Arc<KafkaPort>
     let (mut credentials, mut acceptor) = (port.node.tls.watch(), None);
     let mut is_level_told = false;
     loop {
-        let Ok((stream, address)) = listener.accept().await else {
+        let Ok((mut stream, address)) = listener.accept().await else {
             // Usually the process has reached its limit of open files.
             tokio::time::sleep(ACCEPT_AGAIN).await;
             continue;
@@ -64,12 +63,20 @@ pub(super) async fn accept(listener: std::net::TcpListener, port: Arc<KafkaPort>
         tokio::spawn(async move {
             let _open = port.brokers.connection();
             let is_unfit = port.brokers.is_unfit();
+            // Unless `serve` ends by itself, the connection is reset, also if the process is
+            // killed. franz-go retries after a reset, but gives up if a connection is closed before
+            // its first response.
+            let _ = stream.set_zero_linger();
             let ended = tokio::select! {
                 biased;
-                () = port.brokers.unfit(), if !is_unfit => Ok(()),
-                () = tokio::time::sleep(REDIRECT_TIMEOUT), if is_unfit => Ok(()),
-                ended = serve(&port, (stream, address), acceptor, (stranger, is_unfit)) => ended,
+                () = port.brokers.unfit(), if !is_unfit => return,
+                () = tokio::time::sleep(REDIRECT_TIMEOUT), if is_unfit => return,
+                ended = serve(&port, (&mut stream, address), acceptor, (stranger, is_unfit)) => ended,
             };
+            if !is_unfit {
+                // An orderly close delivers the last responses.
+                let _ = rustix::net::sockopt::set_socket_linger(&stream, None);
+            }
             if let Err(cause) = ended {
                 debug!(%address, "Kafka connection ended: {cause}");
             }
@@ -83,14 +90,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Socket for S {}
 /// Serves one connection. `stranger` is released when its caller is authenticated.
 async fn serve(
     port: &Arc<KafkaPort>,
-    (stream, address): (TcpStream, SocketAddr),
+    (stream, address): (&mut TcpStream, SocketAddr),
     acceptor: Option<TlsAcceptor>,
     (stranger, is_unfit): (impl Send, bool),
 ) -> io::Result<()> {
     stream.set_nodelay(true)?;
-    let to_reset = is_unfit.then(|| stream.as_fd().try_clone_to_owned()).transpose()?;
     let greet = async {
-        let (socket, certificate): (Box<dyn Socket>, _) = match acceptor {
+        let (socket, certificate): (Box<dyn Socket + '_>, _) = match acceptor {
             None if port.node.config.http.plain => (Box::new(stream), None),
             None => return Err(io::Error::other("the node's certificate cannot be used")),
             Some(acceptor) => {
@@ -105,10 +111,7 @@ async fn serve(
         let mut link = Link { socket, buffer: BytesMut::new() };
         // Most clients begin with this request, and try another node after a reset. kafkajs skips
         // it when it reconnects, and asks the same node again until that names another one.
-        if let Some(socket) = to_reset
-            && link.next_api().await? == Api::Versions as i16
-        {
-            TcpStream::from_std(socket.into())?.set_zero_linger()?;
+        if is_unfit && link.next_api().await? == Api::Versions as i16 {
             return Err(io::Error::other("this node lags or has no leader"));
         }
         let mut login = Login::new(port, certificate);
@@ -141,7 +144,7 @@ async fn serve(
 
 /// Answers requests until SASL has succeeded, or until a request arrives that is not part of a
 /// login.
-async fn log_in(link: &mut Link, login: &mut Login<'_>) -> io::Result<()> {
+async fn log_in(link: &mut Link<'_>, login: &mut Login<'_>) -> io::Result<()> {
     loop {
         let len = link.next_len().await?;
         if len > BUFFER_BYTES - 4 {
@@ -158,12 +161,12 @@ async fn log_in(link: &mut Link, login: &mut Login<'_>) -> io::Result<()> {
 }
 
 /// A socket, and the bytes of requests that were read from it.
-struct Link {
-    socket: Box<dyn Socket>,
+struct Link<'a> {
+    socket: Box<dyn Socket + 'a>,
     buffer: BytesMut,
 }
 
-impl Link {
+impl Link<'_> {
     /// Reads until the buffer has `len` bytes. Cancel safe.
     async fn fill(&mut self, len: usize) -> io::Result<()> {
         while self.buffer.len() < len {
@@ -200,15 +203,15 @@ impl Link {
     }
 }
 
-struct Connection {
-    link: Link,
+struct Connection<'a> {
+    link: Link<'a>,
     session: Session,
     writers: Writers,
     failover: Failover,
     readers: Readers,
 }
 
-impl Connection {
+impl Connection<'_> {
     async fn run(&mut self) -> io::Result<()> {
         let mut produced = VecDeque::<Produced>::new();
         loop {
