@@ -63,9 +63,8 @@ pub(super) async fn accept(listener: std::net::TcpListener, port: Arc<KafkaPort>
         tokio::spawn(async move {
             let _open = port.brokers.connection();
             let is_unfit = port.brokers.is_unfit();
-            // Unless `serve` ends by itself, the connection is reset, also if the process is
-            // killed. franz-go retries after a reset, but gives up if a connection is closed before
-            // its first response.
+            // Makes closing the socket send a TCP reset, also if the process is killed. franz-go
+            // retries after a reset, but gives up after an orderly close before the first response.
             let _ = stream.set_zero_linger();
             let ended = tokio::select! {
                 biased;
