@@ -54,9 +54,9 @@ mod tests {
     fn randomly_changed_states_and_manifests_are_decoded_or_refused() {
         let cases = if std::env::var_os("GRAVEN_LONG").is_some() { 300_000 } else { 3000 };
         let targets: [Target; 6] = [
-            (super::state, include_bytes!("../../raft/replica/src/disk/golden/state-v1")),
-            (super::state, include_bytes!("../../raft/replica/src/disk/golden/state-v2")),
-            (super::state, include_bytes!("../../raft/replica/src/disk/golden/state-v3")),
+            (super::state, include_bytes!("../../replica/src/disk/golden/state-v1")),
+            (super::state, include_bytes!("../../replica/src/disk/golden/state-v2")),
+            (super::state, include_bytes!("../../replica/src/disk/golden/state-v3")),
             (super::manifest, include_bytes!("backup/golden-v1/manifest.toml")),
             (super::manifest, include_bytes!("backup/golden-v2/manifest.toml")),
             (super::manifest, include_bytes!("backup/golden-v4/manifest.toml")),

@@ -2,7 +2,7 @@
 //!
 //! An event is committed after its change, and before the caller gets the answer. While that is
 //! impossible, for example on a full disk, the node keeps trying in the background. So an event is
-//! missing only if its node dies in between; `raft/replica/src/journal.rs` logs the change itself
+//! missing only if its node dies in between; `replica/src/journal.rs` logs the change itself
 //! on every node.
 
 use std::net::SocketAddr;
