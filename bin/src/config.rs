@@ -268,7 +268,7 @@ impl NodeConfig {
             },
             http: raw.http.listening_on(raw.listen.http),
             kafka,
-            feature_level: graven_net::protocol::FEATURE_LEVEL,
+            feature_level: graven_protocol::FEATURE_LEVEL,
             feature_level_wait: crate::replica::config::LEVEL_WAIT,
         };
         check_name(&config.name).map_err(|why| fail("name", why))?;
@@ -592,7 +592,7 @@ pub fn parse_size(text: &str) -> Result<u64, String> {
 /// Not a duration, or out of range. The message is a whole sentence.
 pub(crate) fn parse_ttl(text: &str) -> Result<Duration, String> {
     let ttl = parse_duration(text)?;
-    let is_fine = u32::try_from(ttl.as_millis()).is_ok_and(|ms| graven_net::protocol::locks::TTL_MS.contains(&ms));
+    let is_fine = u32::try_from(ttl.as_millis()).is_ok_and(|ms| graven_protocol::locks::TTL_MS.contains(&ms));
     if is_fine { Ok(ttl) } else { Err(format!("{text} is not from 1s to 1h")) }
 }
 

@@ -4,8 +4,8 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-use graven_net::protocol::{StorageHealth, Usage};
 use graven_net::tls;
+use graven_protocol::{StorageHealth, Usage};
 
 use crate::config::{NodeConfig, SyncMode};
 

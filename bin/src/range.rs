@@ -2,7 +2,7 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use graven_net::protocol::streams::StreamStart;
+use graven_protocol::streams::StreamStart;
 use time::OffsetDateTime;
 use time::format_description::well_known::Iso8601;
 

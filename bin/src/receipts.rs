@@ -1,12 +1,12 @@
-//! Compares a [receipt](graven_net::protocol::receipt) with a copy of the log: a node's or a
+//! Compares a [receipt](graven_protocol::receipts) with a copy of the log: a node's or a
 //! backup's.
 
 use std::fmt::Write as _;
 
 use graven_frame::{Frame, Group};
-use graven_net::protocol::kafka::split_partition;
-use graven_net::protocol::receipt::{Finding, Receipt};
-use graven_net::protocol::streams::StreamHead;
+use graven_protocol::receipts::{Finding, Receipt};
+use graven_protocol::streams::StreamHead;
+use graven_protocol::topics::split_partition;
 use ring::digest::{SHA256, digest};
 
 use crate::replica::tables::audit::Audit;

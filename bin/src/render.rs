@@ -3,18 +3,19 @@
 
 use std::path::Path;
 
-use crate::config::{parse_duration, parse_size};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use graven_net::client::{Change, KeyChange, LockHolder};
-use graven_net::protocol::kafka::RecordMeta;
-use graven_net::protocol::stream_retention::{Keep, StreamRetention};
-use graven_net::protocol::streams::{StreamAttributes, StreamInfo};
-use graven_net::protocol::work::{CursorInfo, WorkRecord};
-use graven_net::protocol::{ErrorCode, Failure};
 use graven_net::tls::UnixTime;
+use graven_protocol::record_meta::RecordMeta;
+use graven_protocol::stream_retention::{Keep, StreamRetention};
+use graven_protocol::streams::{StreamAttributes, StreamInfo};
+use graven_protocol::work::{CursorInfo, WorkRecord};
+use graven_protocol::{ErrorCode, Failure};
 use serde::Serialize;
 use serde_json::{Map, Value};
+
+use crate::config::{parse_duration, parse_size};
 
 /// A line of `read --format json`. `base64` replaces `text` if the payload is not UTF-8.
 #[derive(Serialize)]
@@ -392,8 +393,9 @@ pub(crate) fn json_listed_cursor(info: &CursorInfo) -> Value {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use serde_json::Value;
+
+    use super::*;
 
     fn rendered(meta: &[u8], payload: &[u8]) -> Value {
         let mut out = Vec::new();

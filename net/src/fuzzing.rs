@@ -8,12 +8,29 @@ use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::time::Duration;
 
+pub use bulk::{bulk_answer, bulk_request};
 use bytes::{Bytes, BytesMut};
 use graven_frame::{
     Chain, Frame, GroupBuilder, GroupHeaderSpec, HEADER_BYTES, HeaderSpec, Kind, MAX_BODY_BYTES, MAX_GROUP_BYTES,
 };
+use graven_protocol::append::{
+    Ack, Answer, GROUP_PREFIX_BYTES, Rejection, decode_answer, decode_prefix, encode_answer, encode_prefix,
+};
+use graven_protocol::backup::{BackupHead, BackupReply, BackupRequest};
+use graven_protocol::feed::{ITEM_BYTES, ItemHead, MAX_FRAME_BYTES, SubscribeRequest};
+use graven_protocol::keys::{KeyReply, KeyRequest};
+use graven_protocol::snapshots::{
+    BLOCK_BYTES, BlockHead, CHUNK_BYTES, GetAnswer, GetRequest, PutAnswer, PutRequest, chunk_head, decode_end,
+    end_block, message_block,
+};
+use graven_protocol::{
+    Failure, Hello, HelloReply, LeaderView, MAX_MESSAGE_BYTES, MAX_REQUEST_BYTES, Request, Response, StreamKind,
+    Welcome,
+};
 use graven_raft::{AppendHead, Index, LogId, Message, NodeId, Term};
-use serde::{Serialize, de::DeserializeOwned};
+pub use messages::messages;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 use crate::chunk_queue::{ChunkQueue, body_for};
 use crate::client::Records;
@@ -23,26 +40,9 @@ use crate::peer::hello::{
     HELLO_BYTES_MAX, Hello as PeerHello, LocalNode, PREAMBLE, PREAMBLE_BYTES, Reply, Welcome as PeerWelcome,
 };
 use crate::peer::{APPEND_BYTES_MAX, CONTROL_MESSAGE_BYTES_MAX, Lane, Refusal, Roster, RosterEntry};
-use crate::protocol::append::{
-    Ack, Answer, GROUP_PREFIX_BYTES, Rejection, decode_answer, decode_prefix, encode_answer, encode_prefix,
-};
-use crate::protocol::backup::{BackupHead, BackupReply, BackupRequest};
-use crate::protocol::feed::{ITEM_BYTES, ItemHead, MAX_FRAME_BYTES, SubscribeRequest};
-use crate::protocol::keys::{KeyReply, KeyRequest};
-use crate::protocol::snapshot::{
-    BLOCK_BYTES, BlockHead, CHUNK_BYTES, GetAnswer, GetRequest, PutAnswer, PutRequest, chunk_head, decode_end,
-    end_block, message_block,
-};
-use crate::protocol::{
-    Failure, Hello, HelloReply, LeaderView, MAX_MESSAGE_BYTES, MAX_REQUEST_BYTES, Request, Response, StreamKind,
-    Welcome,
-};
 use crate::server::append::{parse, too_large};
 use crate::tls::{Identity, NodeIdentity, UnixTime, Verified};
 use crate::wire;
-
-pub use bulk::{bulk_answer, bulk_request};
-pub use messages::messages;
 
 pub(crate) mod bulk;
 mod messages;
@@ -59,7 +59,7 @@ pub fn client_request(bytes: &[u8]) {
         Some(StreamKind::GetSnapshot) => assert_round_trip::<MAX_REQUEST_BYTES, GetRequest>(rest),
         Some(StreamKind::Backup) => assert_round_trip::<MAX_REQUEST_BYTES, BackupRequest>(rest),
         Some(StreamKind::Keys) => drop(prefixed_message::<MAX_REQUEST_BYTES, KeyRequest>(rest)),
-        Some(StreamKind::Operation) => drop(rest.get(4..).and_then(crate::protocol::operation::open)),
+        Some(StreamKind::Operation) => drop(rest.get(4..).and_then(graven_protocol::operation::open)),
         // A forwarded stream contains a stream of another kind.
         Some(StreamKind::Forward) if rest.first() != Some(kind) => client_request(rest),
         // The body of a `Call` stream is opaque to this crate: the embedding program decodes it.

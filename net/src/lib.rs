@@ -35,8 +35,6 @@ mod congestion;
 mod fair_schedule;
 #[cfg(feature = "peer")]
 pub mod fuzzing;
-#[doc(hidden)]
-pub mod incarnation;
 mod lock;
 #[cfg(feature = "peer")]
 pub mod peer;
@@ -46,6 +44,7 @@ pub mod protocol;
 mod rate_limit;
 #[cfg(feature = "peer")]
 pub mod raw;
+mod replies;
 mod runtime;
 #[cfg(feature = "peer")]
 pub mod server;
@@ -55,3 +54,6 @@ pub mod text_file;
 pub mod tls;
 pub mod transport;
 pub mod wire;
+
+#[doc(hidden)]
+pub use graven_protocol::incarnation;

@@ -5,7 +5,7 @@ use std::fmt::Debug;
 use std::sync::Arc;
 
 use graven_frame::Frame;
-use graven_net::protocol::{ErrorCode, Failure};
+use graven_protocol::{ErrorCode, Failure};
 use graven_raft::{AppendHead, HardState, LogId, Message, NodeId, Role, Term, Tick};
 use graven_snapshot::Checkpoint;
 

@@ -1,7 +1,7 @@
 //! Extracts from a log entry what the Raft core and the session table need.
 
 use graven_frame::{Frame, FrameError, Group, GroupHeader, Kind};
-use graven_net::protocol::streams::StreamHeadRef;
+use graven_protocol::streams::StreamHeadRef;
 use graven_raft::{Entry, EntryKind, EntryMeta, Index, LogId, Membership, Term};
 
 use crate::append::sessions::{Placed, SessionEntry, Sessions, decode_session, session_id};

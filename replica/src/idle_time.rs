@@ -64,7 +64,7 @@ impl IdleTime {
 #[cfg(test)]
 mod tests {
     use graven_frame::{Body, Chain, Frame, HeaderSpec, Kind};
-    use graven_net::protocol::streams::StreamAttributes;
+    use graven_protocol::streams::StreamAttributes;
     use graven_wal::sim::SimDisk;
 
     use crate::effect::{Now, RequestId};

@@ -5,8 +5,8 @@
 //! [`Context::hold`](crate::context::Context::hold).
 
 use graven_frame::{Group, GroupHeader, Kind};
-use graven_net::protocol::ErrorCode;
-use graven_net::protocol::kafka::KAFKA_LEVEL;
+use graven_protocol::ErrorCode;
+use graven_protocol::topics::KAFKA_LEVEL;
 use graven_raft::NodeId;
 
 use crate::append::idempotency_keys::{KEYS_LEVEL, has_key};

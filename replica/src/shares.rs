@@ -7,7 +7,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use graven_net::protocol::{ErrorCode, Failure};
+use graven_protocol::{ErrorCode, Failure};
 
 use crate::codec::Fields;
 

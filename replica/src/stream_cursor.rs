@@ -11,7 +11,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use graven_frame::{Body, Chain, Frame, Group, GroupBuilder, GroupHeaderSpec, Header, HeaderSpec, Kind};
-use graven_net::protocol::streams::{StreamHeadRef, StreamStart};
+use graven_protocol::streams::{StreamHeadRef, StreamStart};
 use graven_wal::Age;
 
 use crate::archive::{RecordReadError, RecordReader};
@@ -357,7 +357,7 @@ fn up_to(group: Group, number: u64, (offset, bytes): (u64, u32)) -> Option<Group
 
 #[cfg(test)]
 mod tests {
-    use graven_net::protocol::streams::{STREAM_BIT, StreamHead, StreamSource};
+    use graven_protocol::streams::{STREAM_BIT, StreamHead, StreamSource};
     use graven_wal::sim::SimDisk;
 
     use super::*;

@@ -8,8 +8,8 @@ use std::collections::HashMap;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use graven_net::protocol::stream_retention::StreamRetention;
-use graven_net::protocol::streams::StreamStart;
+use graven_protocol::stream_retention::StreamRetention;
+use graven_protocol::streams::StreamStart;
 
 use crate::archive::{RecordReadError, RecordReader};
 use crate::stream_cursor::{StreamCursor, StreamStep};

@@ -8,7 +8,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 
 use graven_frame::{Body, Chain, Frame, HeaderSpec, Kind};
-use graven_net::incarnation;
+use graven_protocol::incarnation;
 use graven_raft::invariants::check_step;
 use graven_raft::{AppendHead, Message, NodeId, Role};
 use graven_replica::membership::{Member, MemberRole, Members};

@@ -2,7 +2,7 @@
 //! disappear, and append under a lock that they hold, or held before.
 
 use graven_frame::{Group, GroupBuilder, GroupHeaderSpec};
-use graven_net::protocol::locks::{LOCK_BIT, LockClaim, LockKind, LockName};
+use graven_protocol::locks::{LOCK_BIT, LockClaim, LockKind, LockName};
 use graven_replica::append::idempotency_keys::KEY_BIT;
 use graven_replica::tables::locks::LockCommand;
 use graven_replica::{Answer, Rejection, RequestId};

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use graven_frame::{Group, GroupBuilder, GroupHeaderSpec};
-use graven_net::protocol::kafka::Settings;
-use graven_net::protocol::stream_retention::{Keep, StreamChanges, StreamRetention};
-use graven_net::protocol::streams::{Producer, STREAM_BIT, StreamHead, StreamSource, StreamStart};
+use graven_protocol::stream_retention::{Keep, StreamChanges, StreamRetention};
+use graven_protocol::streams::{Producer, STREAM_BIT, StreamHead, StreamSource, StreamStart};
+use graven_protocol::topics::Settings;
 use graven_replica::append::idempotency_keys::KEY_BIT;
 use graven_replica::archive::RecordReadError;
 use graven_replica::commands::topics::TopicCommand;

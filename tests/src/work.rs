@@ -1,7 +1,7 @@
 //! Workers of one queue in each stream. They take records, and acknowledge, extend, fail or release
 //! them, also long after their lease has ended.
 
-use graven_net::protocol::work::{Report, Terms};
+use graven_protocol::work::{Report, Terms};
 use graven_replica::tables::stream_cursors::{Applied, CursorChange, CursorCommand};
 use graven_replica::{Answer, Rejection, RequestId};
 

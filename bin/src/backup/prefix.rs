@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 
 use graven_frame::{Body, Chain, Frame, Group, GroupBuilder, GroupHeader, GroupHeaderSpec, Header, HeaderSpec};
-use graven_net::protocol::streams::StreamHead;
 use graven_net::tls::UnixTime;
+use graven_protocol::streams::StreamHead;
 
 use super::{Backup, BackupError, SnapshotFile};
 use crate::replica::archive::live::removes_records;
@@ -229,7 +229,7 @@ fn source(cause: impl std::fmt::Display) -> BackupError {
 
 #[cfg(test)]
 mod tests {
-    use graven_net::protocol::streams::STREAM_BIT;
+    use graven_protocol::streams::STREAM_BIT;
 
     use super::*;
 

@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use clap::Args;
 use graven_net::client::{Ack, AckStream, AppendError, AppendOptions, AppendSender, Client};
-use graven_net::protocol::audit::AUDIT_LEVEL;
-use graven_net::protocol::receipt::{IssueReceipt, RECEIPT_RECORDS_MAX};
+use graven_protocol::audit::AUDIT_LEVEL;
+use graven_protocol::receipts::{IssueReceipt, RECEIPT_RECORDS_MAX};
 use serde::Serialize;
 use serde_json::{Value, json};
 use tokio::task::JoinHandle;

@@ -1,8 +1,8 @@
 //! `graven audit`: who made the changes that cannot be undone.
 
 use clap::Args;
-use graven_net::protocol::audit::{AuditEvent, ReadAudit};
 use graven_net::tls::UnixTime;
+use graven_protocol::audit::{AuditEvent, ReadAudit};
 use serde_json::json;
 
 use super::error::CliResult;

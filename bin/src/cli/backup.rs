@@ -8,8 +8,8 @@ use std::time::Duration;
 use clap::Args;
 use futures_util::{StreamExt, stream};
 use graven_net::client::{BackupStream, Client, SnapshotInfo, SnapshotReader};
-use graven_net::protocol::archive::ArchiveRange;
-use graven_net::protocol::receipt::StoreAuthorities;
+use graven_protocol::archive::ArchiveRange;
+use graven_protocol::receipts::StoreAuthorities;
 use serde_json::{Value, json};
 use tokio::io::AsyncReadExt;
 

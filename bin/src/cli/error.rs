@@ -1,14 +1,13 @@
 //! Errors of commands. Each has a code that determines the exit status, and is printed as one
 //! sentence, or as an object with `--json`.
 
-use std::fmt;
-use std::io;
+use std::{fmt, io};
 
-use serde_json::{Map, Value, json};
-
-use graven_net::protocol::{self, Detail};
-pub(crate) use graven_net::protocol::{ErrorCode, Outcome};
 use graven_net::tls::hide_keys;
+use graven_protocol as protocol;
+use graven_protocol::Detail;
+pub(crate) use graven_protocol::{ErrorCode, Outcome};
+use serde_json::{Map, Value, json};
 
 use super::out::{printable, printable_json};
 

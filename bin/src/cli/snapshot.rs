@@ -194,7 +194,7 @@ async fn copy(body: &mut Counted<SnapshotReader>, mut write: impl FnMut(&[u8]) -
 /// Converts an error from reading a snapshot. Unwraps the cluster's own error if `cause` carries
 /// one.
 pub(super) fn read_failed(cause: io::Error) -> Failure {
-    let failure = cause.get_ref().and_then(|inner| inner.downcast_ref::<graven_net::protocol::Failure>()).cloned();
+    let failure = cause.get_ref().and_then(|inner| inner.downcast_ref::<graven_protocol::Failure>()).cloned();
     failure.map_or_else(|| Failure::internal(format!("cannot read the snapshot: {cause}")), Failure::from)
 }
 

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use clap::Args;
 use graven_net::client::Client;
-use graven_net::protocol::{ClusterStatus, FollowerLag, NodeStatus, NodeValue};
+use graven_protocol::work::{CursorInfo, DescribeCursors};
+use graven_protocol::{ClusterStatus, FollowerLag, NodeStatus, NodeValue};
 use serde::Serialize;
 use serde_json::json;
 use time::OffsetDateTime;
@@ -16,7 +17,6 @@ use super::context::{self, Signals};
 use super::error::{CliResult, ErrorCode, Failure};
 use super::out::{self, Out, human_size};
 use crate::node::{STATUS_FIELDS, StatusField};
-use graven_net::protocol::work::{CursorInfo, DescribeCursors};
 
 /// Show the leader and the state of every node
 #[derive(Debug, Args)]

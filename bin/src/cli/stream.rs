@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use graven_net::client::{Client, CursorInfo, Keep, StreamAttributes, StreamChanges, StreamDetails, StreamRetention};
-use graven_net::protocol::kafka::PARTITIONS_MAX;
+use graven_protocol::topics::PARTITIONS_MAX;
 use serde::Serialize;
 use serde_json::json;
 

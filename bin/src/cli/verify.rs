@@ -5,8 +5,8 @@ use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use graven_net::protocol::receipt::{Evidence, FindEvidence, Finding, Receipt};
 use graven_net::tls::{authorities_in, check_authority, check_signature};
+use graven_protocol::receipts::{Evidence, FindEvidence, Finding, Receipt};
 use serde_json::json;
 
 use super::audit::exact_time;

@@ -20,8 +20,8 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use graven_net::protocol::FEATURE_LEVEL;
 use graven_net::tls::Authority;
+use graven_protocol::FEATURE_LEVEL;
 use graven_snapshot::CheckpointError;
 use graven_snapshot::body::BodyError;
 use graven_wal::repair::{Marker, MarkerError};

@@ -20,12 +20,11 @@
 //! process leaves the staging directory, which the next run removes.
 
 use std::collections::BTreeSet;
-use std::fs;
-use std::io;
 use std::sync::Arc;
+use std::{fs, io};
 
 use graven_frame::Frame;
-use graven_net::protocol::FEATURE_LEVEL;
+use graven_protocol::FEATURE_LEVEL;
 use graven_snapshot::body::{self, BodyError, BodyWriter, Header, Name};
 use graven_snapshot::{Checkpoint, CheckpointError};
 use graven_wal::{AppendError, OpenError, Options, RealDisk};

@@ -2,7 +2,7 @@
 //! see [`super::recover`].
 
 use graven_frame::Kind;
-use graven_net::protocol::FEATURE_LEVEL;
+use graven_protocol::FEATURE_LEVEL;
 use graven_snapshot::body::{self, BodyError, BodyReader, BodyWriter, Header};
 use graven_snapshot::{Checkpoint, CheckpointError, Flaw};
 use graven_wal::repair::Marker;

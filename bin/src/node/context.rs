@@ -99,7 +99,7 @@ pub(super) type CallHandler =
 impl NodeContext {
     /// Whether the cluster has an audit log, so that requests may carry their origin to the leader.
     pub(super) fn audits(&self) -> bool {
-        self.members.borrow().feature_level >= graven_net::protocol::audit::AUDIT_LEVEL
+        self.members.borrow().feature_level >= graven_protocol::audit::AUDIT_LEVEL
     }
 
     /// Identity that this node presents when it fetches entries, checkpoints or snapshots.

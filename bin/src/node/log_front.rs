@@ -11,9 +11,9 @@ use std::sync::{Arc, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use graven_frame::{Frame, Kind};
-use graven_net::protocol::stream_retention::{LogFront, STREAM_RETENTION_LEVEL};
-use graven_net::protocol::streams::StreamHead;
 use graven_net::server::{ErrorCode, Failure, Feed as _, FeedItem};
+use graven_protocol::stream_retention::{LogFront, STREAM_RETENTION_LEVEL};
+use graven_protocol::streams::StreamHead;
 use graven_raft::Role;
 use tracing::debug;
 

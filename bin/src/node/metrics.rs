@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use graven_net::protocol::{BUCKETS, LatencyHistogram, NodeValue, bucket_of};
+use graven_protocol::{BUCKETS, LatencyHistogram, NodeValue, bucket_of};
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Metric {

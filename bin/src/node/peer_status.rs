@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 
-use graven_net::protocol::{FollowerLag, PeerHealth, SocketHealth};
+use graven_protocol::{FollowerLag, PeerHealth, SocketHealth};
 
 #[derive(Debug, Default)]
 pub(super) struct PeerStatus(Mutex<Peers>);

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use graven_net::protocol::SyncHealth;
+use graven_protocol::SyncHealth;
 
 /// Durations of the log's most recent write-and-sync rounds, in microseconds.
 #[derive(Debug, Default)]

@@ -7,6 +7,8 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use graven_frame::{Chain, Frame, FrameError};
+use graven_protocol::archive::ArchiveRange;
+use graven_protocol::{CLOSE_PROTOCOL, CLOSE_UNAUTHENTICATED};
 use quinn::crypto::rustls::QuicClientConfig;
 use quinn::{ConnectionError, RecvStream};
 
@@ -19,13 +21,10 @@ use super::{
     SnapshotWanted,
 };
 use crate::congestion::min_rtt;
-use crate::peer;
 use crate::peer::hello::{HELLO_BYTES_MAX, HelloError, write_message};
-use crate::protocol::archive::ArchiveRange;
-use crate::protocol::{CLOSE_PROTOCOL, CLOSE_UNAUTHENTICATED};
 use crate::tls::{ALPN_BULK, Alert, TlsIdentity, server_name};
 use crate::transport::{self, LONG_PATH_BYTES, Mtu, Profile, bandwidth_delay_bytes, var_int};
-use crate::wire;
+use crate::{peer, wire};
 
 /// The node to fetch from, and the limits of the fetch.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -23,15 +23,14 @@ use std::io;
 use std::time::Duration;
 
 use bytes::Bytes;
+pub use client::{BulkClient, BulkConfig, BulkError, CheckpointStream, FrameStream, SnapshotStream};
 use graven_frame::Frame;
+use graven_protocol::archive::ArchiveRange;
 use serde::{Deserialize, Serialize};
 
 use crate::peer::Roster;
-use crate::protocol::archive::ArchiveRange;
-
 pub use crate::rate_limit::RateLimit;
 pub use crate::tls::ALPN_BULK;
-pub use client::{BulkClient, BulkConfig, BulkError, CheckpointStream, FrameStream, SnapshotStream};
 
 mod client;
 #[cfg(test)]

@@ -4,6 +4,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use graven_protocol::{CLOSE_BUSY, CLOSE_PROTOCOL, CLOSE_SHUTDOWN, CLOSE_UNAUTHENTICATED};
 use graven_raft::NodeId;
 use quinn::{Connection, RecvStream, SendStream};
 use tokio::sync::{Semaphore, watch};
@@ -23,7 +24,6 @@ use crate::congestion::min_rtt;
 use crate::lock::lock;
 use crate::peer::hello::{Claims, HELLO_BYTES_MAX, write_message};
 use crate::peer::{self, Roster};
-use crate::protocol::{CLOSE_BUSY, CLOSE_PROTOCOL, CLOSE_SHUTDOWN, CLOSE_UNAUTHENTICATED};
 use crate::tls::{Identity, Verified};
 use crate::transport::bandwidth_delay_bytes;
 use crate::wire;

@@ -1,13 +1,14 @@
 //! The wire format of the bulk protocol. A request is one message; its answer is a sequence of
 //! tagged, length-prefixed blocks.
 
+use graven_protocol::archive::ArchiveRange;
 use serde::{Deserialize, Serialize};
 
 use super::{
     BATCH_BYTES, FrameRange, META_BYTES_MAX, Refusal, SNAPSHOT_CHUNK_BYTES_MAX, SNAPSHOT_HEAD_BYTES_MAX, SnapshotWanted,
 };
-use crate::peer::{self, hello::Preamble};
-use crate::protocol::archive::ArchiveRange;
+use crate::peer::hello::Preamble;
+use crate::peer::{self};
 use crate::wire;
 
 /// The magic number and version range with which a connection of the bulk protocol begins.

@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use graven_protocol::append::Ack;
+use graven_protocol::{ErrorCode, Failure, Outcome, Request, Response};
 use tokio::sync::{Mutex as AsyncMutex, oneshot};
 use tokio::time::Instant;
 
@@ -9,8 +11,6 @@ use super::batch::{Batch, IntoBatch};
 use super::session::{Conditions, Session, Waiter, is_log_condition};
 use super::streams::StreamMark;
 use super::{AppendError, Appender, Client, Inner, unexpected};
-use crate::protocol::append::Ack;
-use crate::protocol::{ErrorCode, Failure, Outcome, Request, Response};
 
 /// Conditions under which the leader accepts an append. The default has none.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

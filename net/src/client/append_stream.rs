@@ -10,6 +10,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use graven_protocol::append::{Answer, Rejection, decode_answer};
+use graven_protocol::{ErrorCode, Failure, LeaderView, Outcome, Request, Response, StreamKind};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -20,8 +22,6 @@ use super::unexpected;
 use crate::append_io::{StreamReader, StreamWriter, TcpReader, TcpWriter};
 use crate::chunk_writer::ChunkBuffer;
 use crate::lock::lock;
-use crate::protocol::append::{Answer, Rejection, decode_answer};
-use crate::protocol::{ErrorCode, Failure, LeaderView, Outcome, Request, Response, StreamKind};
 
 /// All append sessions of a client, and the queues through which its background tasks serve them.
 #[derive(Debug, Default)]

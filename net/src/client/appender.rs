@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 
+use graven_protocol::append::Ack;
+
 use super::batch::IntoBatch;
 use super::session::{Conditions, Session, Unread};
 use super::streams::StreamMark;
 use super::{AppendError, AppendOptions, Inner};
-use crate::protocol::append::Ack;
 
 /// Appends batches without waiting for each acknowledgement. Made by
 /// [`Client::appender`](super::Client::appender).

@@ -8,6 +8,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use graven_frame::{Chain, Frame};
+pub use graven_protocol::backup::BackupHead;
+use graven_protocol::backup::{BackupReply, BackupRequest, CHECKPOINT_BYTES_MAX};
+use graven_protocol::feed::ItemHead;
+use graven_protocol::{ErrorCode, Failure, MAX_MESSAGE_BYTES, StreamKind};
 use tokio::time::Instant;
 
 use super::error::RequestError;
@@ -15,12 +19,7 @@ use super::reader::{End, Reader};
 use super::subscription::ACCEPT_TIMEOUT;
 use super::{Client, Inner};
 use crate::chunk_queue::body_for;
-use crate::protocol::backup::{BackupReply, BackupRequest, CHECKPOINT_BYTES_MAX};
-use crate::protocol::feed::ItemHead;
-use crate::protocol::{ErrorCode, Failure, MAX_MESSAGE_BYTES, StreamKind};
 use crate::wire;
-
-pub use crate::protocol::backup::BackupHead;
 
 /// A download of the log in progress, which yields one entry at a time. Made by [`Client::backup`].
 #[derive(Debug)]

@@ -3,8 +3,7 @@
 use std::fmt;
 
 use graven_frame::{Group, GroupBuilder, GroupHeaderSpec, MAX_GROUP_BYTES, MAX_META_BYTES, RecordError};
-
-use crate::protocol::{ErrorCode, Failure};
+use graven_protocol::{ErrorCode, Failure};
 
 /// Records to append atomically, with consecutive offsets. Each record is encoded when it is added.
 #[derive(Default)]

@@ -3,15 +3,16 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use graven_protocol::call::{CALL_BYTES_MAX, CALLS_LEVEL, CallReply};
+use graven_protocol::operation::{OPERATIONS_LEVEL, Operation, Semantics};
+use graven_protocol::receipts::{IssueReceipt, Receipt};
+use graven_protocol::{ErrorCode, Failure, Outcome, StreamKind, operation};
 use tokio::time::Instant;
 
 use super::dial::Link;
 use super::send_once::{Reply, send_once};
 use super::{Ack, Client, Inner, RequestError};
-use crate::protocol::call::{self, CALL_BYTES_MAX, CALLS_LEVEL, CallReply};
-use crate::protocol::operation::{self, OPERATIONS_LEVEL, Operation, Semantics};
-use crate::protocol::receipt::{IssueReceipt, Receipt};
-use crate::protocol::{ErrorCode, Failure, Outcome, StreamKind};
+use crate::replies;
 
 impl Client {
     /// Sends an [`Operation`] to the leader and returns its reply. Public only for the `graven`
@@ -59,7 +60,7 @@ impl Client {
     /// Request and answer have at most 1 MiB.
     ///
     /// ```no_run
-    /// # use graven_net::client::Client;
+    /// # use super::Client;
     /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
     /// let balance = client.call("deposit 5").await?;
     /// # Ok(())
@@ -129,10 +130,11 @@ async fn exchange(link: Arc<Link>, kind: StreamKind, request: Bytes) -> Result<R
         Ok(stream) => stream,
         Err(cause) => return Ok(Reply::not_sent(&link, &cause)),
     };
-    Ok(match call::exchange(stream, request).await? {
+    Ok(match replies::exchange(stream, request).await? {
         (CallReply::Answered { .. }, answer) => Reply::Done(answer),
         (CallReply::NotLeader(view), _) => Reply::NotLeader(view),
         (CallReply::Failed(failure), _) => Reply::Failed(failure),
+        (other, _) => Reply::Failed(Failure::unexpected(&other)),
     })
 }
 

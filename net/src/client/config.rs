@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use graven_protocol::{ErrorCode, Outcome};
 use serde::Deserialize;
 
-use crate::protocol::{ErrorCode, Outcome};
 use crate::text_file;
 use crate::tls::{check_name, looks_like_key};
 use crate::transport::Mtu;

@@ -11,19 +11,18 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use graven_protocol::{
+    ErrorCode, Failure, LeaderView, MAX_MESSAGE_BYTES, NodeReport, Outcome, Request, Response, StreamKind,
+};
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::ClientConfig;
 use super::dial::{CONNECTION_WINDOW_BYTES, Link, dial, dial_tcp, tls_failure};
 use super::known_nodes::{KnownNodes, Node};
-use super::probe;
+use super::{ClientConfig, probe};
 use crate::append_io::{TcpReader, TcpWriter};
 use crate::lock::lock;
-use crate::protocol::{
-    ErrorCode, Failure, LeaderView, MAX_MESSAGE_BYTES, NodeReport, Outcome, Request, Response, StreamKind,
-};
 use crate::runtime::EndpointRuntime;
 use crate::tls::{Reload, TlsFiles, TlsIdentity};
 use crate::transport::{self, Mtu};
@@ -536,7 +535,7 @@ impl ConnectionPool {
             tokio::time::sleep(grace).await;
             outdated
                 .iter()
-                .for_each(|link| link.connection.close(crate::protocol::CLOSE_DONE.into(), b"new certificate"));
+                .for_each(|link| link.connection.close(graven_protocol::CLOSE_DONE.into(), b"new certificate"));
         });
         self.changed.notify_one();
     }
@@ -596,7 +595,7 @@ impl ConnectionPool {
 
     pub(super) fn close(&self) {
         self.closed.store(true, Ordering::Relaxed);
-        self.endpoint.close(crate::protocol::CLOSE_DONE.into(), b"done");
+        self.endpoint.close(graven_protocol::CLOSE_DONE.into(), b"done");
     }
 
     /// Waits up to [`CLOSE_DELIVERY`] for the QUIC close frames to reach the nodes.

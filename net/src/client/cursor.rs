@@ -1,8 +1,9 @@
 //! Named cursors: positions of consumers, stored by the cluster.
 
+use graven_protocol::{Request, Response};
+
 use super::error::RequestError;
 use super::{Client, unexpected};
-use crate::protocol::{Request, Response};
 
 /// A named position in the log, stored by the cluster: the offset of the next record that its
 /// consumer needs.
@@ -13,7 +14,7 @@ use crate::protocol::{Request, Response};
 /// processed a record sees each record at least once.
 ///
 /// ```no_run
-/// # use graven_net::client::{Client, Item, Start};
+/// # use crate::client::{Client, Item, Start};
 /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
 /// let cursor = client.cursor("billing");
 /// let start = cursor.get().await?.map_or(Start::Beginning, Start::Offset);

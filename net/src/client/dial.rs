@@ -5,6 +5,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32};
 use std::time::Duration;
 
+use graven_protocol::{
+    ALPN, CLOSE_UNAUTHENTICATED, ErrorCode, FEATURE_LEVEL, Failure, Hello, HelloReply, LeaderView, MAX_MESSAGE_BYTES,
+    OLDEST_VERSION, Request, Response, StreamKind, VERSION, Welcome,
+};
 use quinn::ConnectionError;
 use rustls::pki_types::ServerName;
 use tokio::net::TcpStream;
@@ -15,10 +19,6 @@ use tokio_rustls::TlsConnector;
 use super::probe;
 use crate::append_io::{self, TcpReader, TcpWriter};
 use crate::congestion::min_rtt;
-use crate::protocol::{
-    ALPN, CLOSE_UNAUTHENTICATED, ErrorCode, FEATURE_LEVEL, Failure, Hello, HelloReply, LeaderView, MAX_MESSAGE_BYTES,
-    OLDEST_VERSION, Request, Response, StreamKind, VERSION, Welcome,
-};
 use crate::tls::{ALPN_APPEND, Alert, TlsError, TlsIdentity, server_name};
 use crate::transport::{LONG_PATH_BYTES, Mtu, Profile, bandwidth_delay_bytes};
 use crate::wire;

@@ -1,7 +1,7 @@
 //! The error types of the client library, one for each kind of operation. Each contains a
 //! [`Failure`].
 
-use crate::protocol::{ErrorCode, Failure, Outcome};
+use graven_protocol::{ErrorCode, Failure, Outcome};
 
 macro_rules! operation_error {
     ($(#[$doc:meta])* $name:ident) => {

@@ -6,6 +6,11 @@ use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use futures_core::Stream;
+pub use graven_protocol::keys::Change;
+use graven_protocol::keys::{
+    ApplyChanges, KEYS_LEVEL, KeyChange, KeyRange, KeyReply, KeyRequest, KeyWrite, VALUE_BYTES_MAX,
+};
+use graven_protocol::{ErrorCode, Failure, StreamKind};
 use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -14,12 +19,7 @@ use super::dial::Link;
 use super::reader::SILENCE_TIMEOUT;
 use super::send_once::{Reply, send_once};
 use super::{Client, Inner, RequestError};
-pub use crate::protocol::keys::Change;
-use crate::protocol::keys::{
-    ApplyChanges, KEYS_LEVEL, KeyChange, KeyRange, KeyReply, KeyRequest, KeyWrite, Received, VALUE_BYTES_MAX,
-    read_reply,
-};
-use crate::protocol::{ErrorCode, Failure, StreamKind};
+use crate::replies::{Received, read_reply};
 
 /// The condition under which a put or a delete is applied, for compare-and-swap.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -58,7 +58,7 @@ impl Client {
     /// store holds at most 32 MiB.
     ///
     /// ```no_run
-    /// # use graven_net::client::{Client, If};
+    /// # use crate::client::{Client, If};
     /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
     /// let revision = client.put("db/url", "postgres://db-1", If::Any).await?;
     /// client.put("db/url", "postgres://db-2", If::Revision(revision)).await?;
@@ -98,7 +98,7 @@ impl Client {
     /// append.
     ///
     /// ```no_run
-    /// # use graven_net::client::{Change, Client};
+    /// # use crate::client::{Change, Client};
     /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
     /// client.apply([Change::put("a", "1"), Change::delete("b").at(17)]).await?;
     /// # Ok(())
@@ -148,7 +148,7 @@ impl Client {
     /// until the watch is dropped. Continues at another node when one fails. Needs the role read.
     ///
     /// ```no_run
-    /// # use graven_net::client::Client;
+    /// # use super::Client;
     /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
     /// let services = client.list("services/").await?;
     /// let mut changes = client.watch("services/", services.revision).await?;

@@ -7,11 +7,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use graven_protocol::Failure;
 use tokio::sync::Mutex as AsyncMutex;
 use tokio::time::Instant;
 
 use super::dial::Link;
-use crate::protocol::Failure;
 
 #[derive(Debug, Default)]
 pub(super) struct KnownNodes {

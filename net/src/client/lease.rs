@@ -12,12 +12,12 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
+use graven_protocol::locks::RENEWED_MAX;
+use graven_protocol::{Request, Response};
 use tokio::sync::{Mutex as AsyncMutex, mpsc, oneshot, watch};
 
 use super::connection_pool::ConnectionPool;
 use crate::lock::lock;
-use crate::protocol::locks::RENEWED_MAX;
-use crate::protocol::{Request, Response};
 
 /// Time since the host was started, including suspension: the clock of
 /// [`Session::deadline`](super::Session::deadline).

@@ -6,15 +6,15 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_core::Stream;
+use graven_protocol::keys::KeyWrite;
+use graven_protocol::locks::{LOCK_BIT, LockClaim, LockHolder, LockKind, LockName};
+use graven_protocol::{ErrorCode, Failure, Request, Response};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::AbortHandle;
 
 use super::keys::If;
 use super::lease::{self, Lease, LeaseJob, since_boot};
 use super::{AppendOptions, Client, Inner, RequestError, unexpected};
-use crate::protocol::keys::KeyWrite;
-use crate::protocol::locks::{LOCK_BIT, LockClaim, LockHolder, LockKind, LockName};
-use crate::protocol::{ErrorCode, Failure, Request, Response};
 
 /// A session, under which a client holds locks, leaderships and ephemeral keys. Clones share it.
 ///
@@ -57,7 +57,7 @@ impl Client {
     ///
     /// ```no_run
     /// # use std::time::Duration;
-    /// # use graven_net::client::{AppendOptions, Client};
+    /// # use crate::client::{AppendOptions, Client};
     /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
     /// let session = client.session(Duration::from_secs(10)).await?;
     /// let held = session.lock("backup").await?;

@@ -2,7 +2,7 @@
 //!
 //! ```no_run
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
-//! use graven_net::client::{Client, ClientConfig, Item, Start};
+//! use crate::client::{Client, ClientConfig, Item, Start};
 //!
 //! let client = Client::connect(ClientConfig::load("graven-dev/client.toml")?).await?;
 //! let ack = client.append(["hello", "world"]).await?;
@@ -40,18 +40,39 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+pub use graven_frame::RecordError;
+pub use graven_protocol::append::Ack;
+pub use graven_protocol::feed::Start;
+pub use graven_protocol::keys::KeyChange;
+pub use graven_protocol::locks::{LockHolder, LockKind};
+pub use graven_protocol::receipts::Receipt;
+pub use graven_protocol::stream_retention::{Keep, StreamChanges, StreamDetails, StreamRetention};
+pub use graven_protocol::streams::{StreamAttributes, StreamInfo};
+pub use graven_protocol::work::{CursorInfo, Unfinished, WorkRecord};
+#[allow(deprecated, reason = "former names stay")]
+pub use graven_protocol::{
+    Behind, Bounds, ClusterStatus, DamagedRange, Detail, ErrorCode, Failure, FollowerLag, LatencyHistogram,
+    MemberChange, MemberEntry, MemberList, MemberReport, MemberRole, NewMember, NodeHealth, NodeReport, NodeRole,
+    NodeState, NodeStats, NodeStatus, NodeValue, NodeValues, Outcome, SnapshotEntry, SnapshotInfo, SnapshotState,
+    Spread, Stage, StageTimes,
+};
+use graven_protocol::{Request, Response};
 use tokio::sync::{Mutex as AsyncMutex, Semaphore, mpsc};
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
 pub use self::append::AppendOptions;
+use self::append::SharedSession;
+use self::append_stream::Sessions;
 pub use self::appender::{AckStream, AppendSender, Appender};
 pub use self::backup::{BackupHead, BackupStream};
 pub use self::batch::{Batch, IntoBatch};
 pub use self::config::{ClientConfig, ConfigError};
+use self::connection_pool::ConnectionPool;
 pub use self::cursor::Cursor;
 pub use self::error::{AppendError, ConnectError, RequestError, StreamError, SubscribeError};
 pub use self::keys::*;
+use self::lease::LeaseJob;
 pub use self::lease::since_boot;
 pub use self::locks::{Held, Leader, Leaders, Session};
 pub use self::snapshot::{SnapshotItem, SnapshotReader};
@@ -59,30 +80,8 @@ pub use self::stream_cursor::StreamCursor;
 pub use self::streams::NamedStream;
 pub use self::subscription::{Item, Record, Records, RecordsIter, SubscribeOptions, Subscription};
 pub use self::work::{Task, Work, WorkOptions};
-pub use crate::protocol::append::Ack;
-pub use crate::protocol::feed::Start;
-pub use crate::protocol::keys::KeyChange;
-pub use crate::protocol::locks::{LockHolder, LockKind};
-pub use crate::protocol::receipt::Receipt;
-pub use crate::protocol::stream_retention::{Keep, StreamChanges, StreamDetails, StreamRetention};
-pub use crate::protocol::streams::{StreamAttributes, StreamInfo};
-pub use crate::protocol::work::{CursorInfo, Unfinished, WorkRecord};
-#[allow(deprecated, reason = "former names stay")]
-pub use crate::protocol::{
-    Behind, Bounds, ClusterStatus, DamagedRange, Detail, ErrorCode, Failure, FollowerLag, LatencyHistogram,
-    MemberChange, MemberEntry, MemberList, MemberReport, MemberRole, NewMember, NodeHealth, NodeReport, NodeRole,
-    NodeState, NodeStats, NodeStatus, NodeValue, NodeValues, Outcome, SnapshotEntry, SnapshotInfo, SnapshotState,
-    Spread, Stage, StageTimes,
-};
 pub use crate::tls::Scope;
 pub use crate::transport::Mtu;
-pub use graven_frame::RecordError;
-
-use self::append::SharedSession;
-use self::append_stream::Sessions;
-use self::connection_pool::ConnectionPool;
-use self::lease::LeaseJob;
-use crate::protocol::{Request, Response};
 
 mod append;
 mod append_stream;

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use graven_frame::HEADER_BYTES;
+use graven_protocol::feed::{ITEM_BYTES, ItemHead, SubscribeRequest};
+use graven_protocol::{ErrorCode, Failure, MAX_MESSAGE_BYTES, StreamKind};
 use serde::Serialize;
 
 use super::dial::Link;
 use crate::chunk_queue::ChunkQueue;
-use crate::protocol::feed::{ITEM_BYTES, ItemHead, SubscribeRequest};
-use crate::protocol::{ErrorCode, Failure, MAX_MESSAGE_BYTES, StreamKind};
 use crate::wire;
 
 /// Why a node's subscribe or backup stream ended, which decides whether to retry elsewhere.

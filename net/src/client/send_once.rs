@@ -3,12 +3,11 @@
 
 use std::sync::Arc;
 
+use graven_protocol::{ErrorCode, Failure, LeaderView, MAX_MESSAGE_BYTES, Outcome, Request, Response, StreamKind};
 use tokio::time::{Instant, timeout_at};
 
 use super::connection_pool::ConnectionPool;
-use super::dial::Link;
-use super::dial::exchange;
-use crate::protocol::{ErrorCode, Failure, LeaderView, MAX_MESSAGE_BYTES, Outcome, Request, Response, StreamKind};
+use super::dial::{Link, exchange};
 use crate::wire;
 
 /// A node's answer to a request that is not idempotent.

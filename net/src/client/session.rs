@@ -18,6 +18,8 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use graven_frame::{Group, GroupHeaderSpec};
+use graven_protocol::append::{Ack, Rejection, encode_prefix};
+use graven_protocol::{ErrorCode, Failure, LeaderView, Outcome};
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
@@ -26,8 +28,6 @@ use super::batch::Batch;
 use super::streams::StreamMark;
 use crate::chunk_writer::ChunkBuffer;
 use crate::lock::lock;
-use crate::protocol::append::{Ack, Rejection, encode_prefix};
-use crate::protocol::{ErrorCode, Failure, LeaderView, Outcome};
 
 /// Maximum number of appends that a session has in flight. It must stay within the 512 answers per
 /// session that nodes remember to detect duplicates.
@@ -290,7 +290,6 @@ impl Session {
                 state.mark_not_stored(at);
                 Verdict::Resend
             }
-            Rejection::Unsure => Verdict::Resend,
             Rejection::Failed(failure) if failure.code == ErrorCode::SessionExpired && at == 0 && state.may_renew() => {
                 state.renewing = true;
                 state.in_flight.iter_mut().for_each(|flight| flight.sent = false);
@@ -309,6 +308,8 @@ impl Session {
                 self.wake();
                 Verdict::Continue
             }
+            // `Unsure`, or a rejection that says no more than that.
+            _ => Verdict::Resend,
         }
     }
 

@@ -4,15 +4,20 @@
 //! accepted the upload. A download can use any node, and resumes at another node with the first
 //! missing chunk. Each transfer has a connection of its own.
 
-use std::fmt;
-use std::io;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
+use std::{fmt, io};
 
 use bytes::{Buf, Bytes};
-use serde::{Serialize, de::DeserializeOwned};
+use graven_protocol::snapshots::{
+    BLOCK_BYTES, BlockHead, BodyDigest, CHUNK_BYTES, END_BYTES, GetAnswer, GetRequest, PutAnswer, PutRequest,
+    STATE_MACHINES, SnapshotEntry, SnapshotInfo, chunk_head, decode_end, end_block, message_block,
+};
+use graven_protocol::{ErrorCode, Failure, MAX_MESSAGE_BYTES, Request, Response, StreamKind};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, AsyncReadExt, ReadBuf};
 use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
@@ -22,11 +27,6 @@ use super::dial::Link;
 use super::{Client, Inner, RequestError, unexpected};
 use crate::chunk_writer::split;
 use crate::lock::lock;
-use crate::protocol::snapshot::{
-    BLOCK_BYTES, BlockHead, BodyDigest, CHUNK_BYTES, END_BYTES, GetAnswer, GetRequest, PutAnswer, PutRequest,
-    STATE_MACHINES, SnapshotEntry, SnapshotInfo, chunk_head, decode_end, end_block, message_block,
-};
-use crate::protocol::{ErrorCode, Failure, MAX_MESSAGE_BYTES, Request, Response, StreamKind};
 use crate::wire;
 
 impl Client {
@@ -271,9 +271,7 @@ impl Upload {
                     last_failure = Some(failure);
                 }
                 Ok(Ok((_, PutAnswer::Failed(failure)))) => return Err(failure),
-                Ok(Ok((_, PutAnswer::Done(_)))) => {
-                    last_failure = Some(unavailable("the leader answered before the snapshot was sent"))
-                }
+                Ok(Ok(_)) => last_failure = Some(unavailable("the leader answered before the snapshot was sent")),
                 Ok(Err(sentence)) => last_failure = Some(unavailable(sentence)),
                 Err(_) => {}
             }
@@ -347,7 +345,7 @@ impl Upload {
                 "node {} was not the leader any more at the end of the upload; put it again",
                 link.name
             ))),
-            Ok(PutAnswer::Go) => Err(Failure::unknown(ErrorCode::Internal, "the node sent an unexpected answer")),
+            Ok(_) => Err(Failure::unknown(ErrorCode::Internal, "the node sent an unexpected answer")),
             Err(lost) => Err(Failure::unknown(
                 ErrorCode::Unavailable,
                 format!(
@@ -365,9 +363,7 @@ fn early_end(answer: Result<PutAnswer, String>, link: &Link) -> Result<SnapshotI
         Ok(PutAnswer::NotLeader(_)) => {
             Err(unavailable(format!("node {} is not the leader any more; put it again", link.name)))
         }
-        Ok(PutAnswer::Go | PutAnswer::Done(_)) => {
-            Err(Failure::unknown(ErrorCode::Internal, "the node sent an unexpected answer"))
-        }
+        Ok(_) => Err(Failure::unknown(ErrorCode::Internal, "the node sent an unexpected answer")),
         Err(lost) => Err(unavailable(format!("{lost}; nothing was stored, put it again"))),
     }
 }
@@ -539,7 +535,7 @@ impl Download {
                 Ok((BlockHead::Message { .. }, bytes)) => match incoming.decode::<GetAnswer>(&bytes) {
                     Ok(GetAnswer::Failed(failure)) if may_succeed_elsewhere(&failure) => failure.message,
                     Ok(GetAnswer::Failed(failure)) => return Err(failure),
-                    Ok(GetAnswer::Begin(_)) => incoming.link.lost("an unexpected second start"),
+                    Ok(_) => incoming.link.lost("an unexpected second start"),
                     Err(lost) => lost,
                 },
                 Err(lost) => lost,
@@ -598,6 +594,7 @@ async fn connect(
             match tokio::time::timeout(ACCEPT_TIMEOUT, incoming.message::<GetAnswer>()).await {
                 Ok(Ok(GetAnswer::Begin(info))) => Ok((info, incoming)),
                 Ok(Ok(GetAnswer::Failed(failure))) => Err(failure),
+                Ok(Ok(_)) => Err(unavailable(incoming.link.lost("an unexpected answer"))),
                 Ok(Err(lost)) => Err(unavailable(lost)),
                 Err(_) => Err(unavailable(incoming.link.lost("no answer"))),
             }

@@ -3,13 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use tokio::task::JoinSet;
-
-use super::{Client, Inner, RequestError, unexpected};
-use crate::protocol::{
+use graven_protocol::{
     ClusterStatus, FollowerLag, NodeHealth, NodeReport, NodeState, NodeStats, NodeStatus, NodeValue, NodeValues,
     Request, Response, StageTimes,
 };
+use tokio::task::JoinSet;
+
+use super::{Client, Inner, RequestError, unexpected};
 
 impl Client {
     /// Asks all nodes for their status. A node that does not answer within a second is listed as

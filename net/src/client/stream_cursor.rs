@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
+use graven_protocol::work::{CursorInfo, CursorName, DescribeCursors, ManageCursor, Management, MoveCursor};
+
 use super::call::if_supported;
 use super::streams::stream_start;
 use super::{Client, Inner, RequestError, Start};
-use crate::protocol::work::{CursorInfo, CursorName, DescribeCursors, ManageCursor, Management, MoveCursor};
 
 /// A named position in a stream, stored by the cluster: the first record that its consumer has not
 /// acknowledged. See [`NamedStream::cursor`](super::NamedStream::cursor).

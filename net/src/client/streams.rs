@@ -2,22 +2,24 @@
 
 use std::sync::Arc;
 
+use graven_protocol::append::Ack;
+use graven_protocol::feed::Start;
+use graven_protocol::locks::LOCK_BIT;
+use graven_protocol::stream_retention::{
+    CreateStream, DescribeStream, SetStream, StreamChanges, StreamDetails, StreamRetention, TrimStream,
+};
+use graven_protocol::streams::{STREAM_BIT, StreamAttributes, StreamHead, StreamInfo, StreamStart};
+use graven_protocol::topics::{CreateTopic, Settings};
+use graven_protocol::work::CursorName;
+use graven_protocol::{ErrorCode, Failure, Request, Response};
 use tokio::sync::OnceCell;
 
 use super::batch::{Batch, IntoBatch};
 use super::call::if_supported;
-use super::{AppendError, AppendOptions, Appender, Client, Inner, RequestError, SubscribeError, SubscribeOptions};
-use super::{StreamCursor, Subscription, Work, WorkOptions, subscription, unexpected};
-use crate::protocol::append::Ack;
-use crate::protocol::feed::Start;
-use crate::protocol::kafka::{CreateTopic, Settings};
-use crate::protocol::locks::LOCK_BIT;
-use crate::protocol::stream_retention::{
-    CreateStream, DescribeStream, SetStream, StreamChanges, StreamDetails, StreamRetention, TrimStream,
+use super::{
+    AppendError, AppendOptions, Appender, Client, Inner, RequestError, StreamCursor, SubscribeError, SubscribeOptions,
+    Subscription, Work, WorkOptions, subscription, unexpected,
 };
-use crate::protocol::streams::{STREAM_BIT, StreamAttributes, StreamHead, StreamInfo, StreamStart};
-use crate::protocol::work::CursorName;
-use crate::protocol::{ErrorCode, Failure, Request, Response};
 
 /// A handle to a named stream. Its records are numbered from 0, and its readers see no other
 /// records.
@@ -74,7 +76,7 @@ impl Client {
     /// if necessary.
     ///
     /// ```no_run
-    /// # use graven_net::client::{Client, Start};
+    /// # use crate::client::{Client, Start};
     /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
     /// let orders = client.stream("orders");
     /// let ack = orders.append(["a", "b"]).await?;
@@ -133,7 +135,7 @@ impl NamedStream {
     /// [`NamedStream::create`] with a retention of its own. An existing stream is not changed.
     ///
     /// ```no_run
-    /// # use graven_net::client::{Client, Keep, StreamAttributes, StreamRetention};
+    /// # use crate::client::{Client, Keep, StreamAttributes, StreamRetention};
     /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
     /// let keep = Keep::For(std::time::Duration::from_secs(86_400));
     /// let a_day = StreamRetention { keep, keep_bytes: None };
@@ -293,7 +295,7 @@ impl NamedStream {
     async fn mark(&self) -> Result<StreamMark, Failure> {
         let open = async || Ok::<u64, Failure>(self.open(StreamAttributes::default()).await?.0);
         // Reported as refused, even if the stream may have been created: no records were sent.
-        let refused = |failure| Failure { outcome: crate::protocol::Outcome::Refused, ..failure };
+        let refused = |failure| Failure { outcome: graven_protocol::Outcome::Refused, ..failure };
         let id = *self.shared.id.get_or_try_init(open).await.map_err(refused)?;
         Ok(StreamMark { id, name: self.shared.name.as_str().into() })
     }

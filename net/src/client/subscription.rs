@@ -20,6 +20,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_core::Stream;
 use graven_frame::{Body, Frame, Kind};
+use graven_protocol::feed::{ItemHead, Start, SubscribeRequest};
+use graven_protocol::streams::{StreamHead, is_of_stream};
+use graven_protocol::{ErrorCode, Failure};
 use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
@@ -30,9 +33,6 @@ use super::snapshot::{Download, SnapshotItem};
 use super::streams::start_in;
 use super::{Inner, StreamError};
 use crate::byte_budget::{ByteBudget, Charge};
-use crate::protocol::feed::{ItemHead, Start, SubscribeRequest};
-use crate::protocol::streams::{StreamHead, is_of_stream};
-use crate::protocol::{ErrorCode, Failure};
 use crate::transport::CATCH_UP_BYTES;
 
 /// An item of a subscription.

@@ -3,10 +3,11 @@
 use std::fmt::Write as _;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use graven_protocol::tokens::{AddRestrictedToken, TokenScopes};
+use graven_protocol::{Request, Response, TokenInfo};
+
 use super::call::if_supported;
 use super::{Client, RequestError, unexpected};
-use crate::protocol::tokens::{AddRestrictedToken, TokenScopes};
-use crate::protocol::{Request, Response, TokenInfo};
 use crate::tls::{Role, Scope, token_digest};
 
 impl Client {

@@ -3,13 +3,13 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use graven_protocol::work::{FinishWork, Finished, Report, TakeWork, Terms, WorkRecord};
+use graven_protocol::{ErrorCode, Failure};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::{RequestError, Start, StreamCursor};
-use crate::protocol::work::{FinishWork, Finished, Report, TakeWork, Terms, WorkRecord};
-use crate::protocol::{ErrorCode, Failure};
 
 /// Settings of a [`Work`].
 #[derive(Debug, Clone)]
@@ -41,7 +41,7 @@ impl Default for WorkOptions {
 /// is at least once. Needs the role append.
 ///
 /// ```no_run
-/// # use graven_net::client::Client;
+/// # use super::Client;
 /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
 /// let mut work = client.stream("orders").work("billing").await?;
 /// while let Some(task) = work.next().await {

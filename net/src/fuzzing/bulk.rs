@@ -8,6 +8,7 @@ use std::iter::successors;
 
 use bytes::Bytes;
 use graven_frame::Frame;
+use graven_protocol::archive::ArchiveRange;
 
 use super::{assert_round_trip, encoded, known_peer, prefixed, prefixed_message, records_frame};
 use crate::bulk::server::admit;
@@ -18,7 +19,6 @@ use crate::bulk::wire::{
 use crate::bulk::{BulkIdentity, FrameFilter, FrameRange, Refusal, SnapshotWanted};
 use crate::peer;
 use crate::peer::hello::{HELLO_BYTES_MAX, PREAMBLE_BYTES};
-use crate::protocol::archive::ArchiveRange;
 
 /// Fuzz target for the bytes that a fetching node sends. An even first byte selects the
 /// connection's opening message, an odd one a request.

@@ -1,25 +1,27 @@
 //! An example of each message between clients and nodes, and between peers.
 //!
-//! Each list is built by a `match` over all variants, so that a new variant does not compile
-//! without an example.
+//! Each list is built by a `match` over all variants, so that a new variant needs an example.
+//! The messages are non-exhaustive, so it takes a lint to enforce that.
+
+#![deny(clippy::wildcard_enum_match_arm)]
 
 use std::iter::successors;
 
-use graven_raft::{ConflictHint, Index, LogId, Message, Report, Term};
-
-use super::{encoded, group_on_stream, prefixed};
-use crate::protocol::TokenInfo;
-use crate::protocol::backup::BackupRequest;
-use crate::protocol::feed::{Start, SubscribeRequest};
-use crate::protocol::keys::{KeyRange, KeyReply, KeyRequest};
-use crate::protocol::locks::{LockClaim, LockHolder, LockKind, LockName};
-use crate::protocol::snapshot::{BodyDigest, GetRequest, PutRequest, chunk_head, end_block, message_block};
-use crate::protocol::streams::{Producer, StreamAttributes, StreamInfo, StreamSource, StreamStart};
-use crate::protocol::{
+use graven_protocol::backup::BackupRequest;
+use graven_protocol::feed::{Start, SubscribeRequest};
+use graven_protocol::keys::{KeyRange, KeyReply, KeyRequest};
+use graven_protocol::locks::{LockClaim, LockHolder, LockKind, LockName};
+use graven_protocol::snapshots::{BodyDigest, GetRequest, PutRequest, chunk_head, end_block, message_block};
+use graven_protocol::streams::{Producer, StreamAttributes, StreamInfo, StreamSource, StreamStart};
+use graven_protocol::{
     Bounds, DamagedRange, ErrorCode, Failure, FollowerLag, Hello, LatencyHistogram, LeaderView, MemberChange,
     MemberEntry, MemberList, MemberRole, NewMember, NodeHealth, NodeReport, NodeStats, NodeStatus, NodeValue,
     NodeValues, PeerHealth, Request, Response, SnapshotEntry, SnapshotInfo, SnapshotState, StageTimes, StreamKind,
+    TokenInfo,
 };
+use graven_raft::{ConflictHint, Index, LogId, Message, Report, Term};
+
+use super::{encoded, group_on_stream, prefixed};
 use crate::tls::Role;
 
 /// One example of each variant of Raft's [`Message`], used as fuzzing seeds.
@@ -100,6 +102,8 @@ fn key_requests() -> Vec<KeyRequest> {
                 KeyRequest::PutOnLease { key: key(), expected: None, value_bytes: 4, lease: 300 }
             }
             KeyRequest::PutOnLease { .. } => return None,
+            KeyRequest::Read(_) => unreachable!("every range has an arm"),
+            _ => unreachable!("every variant has an arm"),
         })
     };
     successors(Some(KeyRequest::Put { key: key(), expected: Some(7), value_bytes: 4 }), next).collect()
@@ -113,6 +117,7 @@ pub(super) fn key_replies() -> Vec<KeyReply> {
             KeyReply::UpTo { .. } => KeyReply::NotLeader(view()),
             KeyReply::NotLeader(_) => KeyReply::Failed(failure()),
             KeyReply::Failed(_) => return None,
+            _ => unreachable!("every variant has an arm"),
         })
     };
     successors(Some(KeyReply::Changed { revision: 7 }), next).collect()
@@ -177,6 +182,7 @@ fn requests() -> Vec<Request> {
             Request::TouchStream { .. } => Request::StreamInfo { name: name() },
             Request::StreamInfo { .. } => Request::Streams { prefix: name(), after: name() },
             Request::Streams { .. } => return None,
+            _ => unreachable!("every variant has an arm"),
         })
     };
     successors(Some(Request::OpenSession), next).collect()
@@ -221,6 +227,7 @@ fn next_change(change: &MemberChange) -> Option<MemberChange> {
             MemberChange::Move { name: old, peer_address: "h:3".to_owned(), client_address: "h:4".to_owned() }
         }
         MemberChange::Move { .. } => return None,
+        _ => unreachable!("every variant has an arm"),
     })
 }
 
@@ -239,6 +246,7 @@ fn subscriptions() -> Vec<SubscribeRequest> {
             Start::Time(_) => Start::Snapshot("orders".to_owned()),
             Start::Snapshot(_) => Start::Stream { name: "orders".to_owned(), id: 300, start: StreamStart::Last(5) },
             Start::Stream { .. } => return None,
+            _ => unreachable!("every variant has an arm"),
         })
     };
     let request = |start| SubscribeRequest { start, until: Some(1 << 40), skip_trimmed: true, resume: false };
@@ -328,6 +336,7 @@ pub(super) fn responses() -> Vec<Response> {
             Response::StreamChanged => Response::StreamInfo(Some(stream())),
             Response::StreamInfo(_) => Response::Streams { streams: vec![stream()], more: true },
             Response::Streams { .. } => return None,
+            _ => unreachable!("every variant has an arm"),
         })
     };
     successors(Some(Response::SessionOpened { session: 5 }), next).collect()

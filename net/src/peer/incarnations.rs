@@ -36,7 +36,7 @@ use super::refusals::Refusal;
 /// # Errors
 /// [`Refusal::Incarnation`].
 pub fn check_incarnation(node: NodeId, expected: u128, seen: u128) -> Result<(), Refusal> {
-    if crate::incarnation::matches(expected, seen) {
+    if graven_protocol::incarnation::matches(expected, seen) {
         return Ok(());
     }
     Err(Refusal::Incarnation { node: node.0, expected: format!("{expected:032x}"), seen: format!("{seen:032x}") })

@@ -4,13 +4,13 @@
 use std::sync::{Arc, Mutex};
 
 use bytes::BytesMut;
+use graven_protocol::append::{ANSWER_BYTES, Ack, Answer, Rejection, encode_answer};
+use graven_protocol::{ErrorCode, Failure};
 use tokio::sync::Notify;
 
 use super::client_limits::UNTRUSTED_GROUPS;
 use crate::byte_budget::Charge;
 use crate::lock::lock;
-use crate::protocol::append::{ANSWER_BYTES, Ack, Answer, Rejection, encode_answer};
-use crate::protocol::{ErrorCode, Failure};
 
 /// The handle with which the service answers one append, from any thread. It needs neither a task
 /// nor an allocation.
@@ -245,9 +245,10 @@ impl Answers {
 
 #[cfg(test)]
 mod tests {
+    use graven_protocol::append::decode_answer;
+
     use super::*;
     use crate::byte_budget::ByteBudget;
-    use crate::protocol::append::decode_answer;
 
     fn decoded(mut bytes: BytesMut) -> Vec<(u64, bool)> {
         std::iter::from_fn(|| decode_answer(&mut bytes).unwrap())

@@ -9,6 +9,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use graven_frame::{Group, GroupBuilder, GroupHeaderSpec};
+use graven_protocol::Action;
+use graven_protocol::append::{GROUP_PREFIX_BYTES, decode_prefix};
+use graven_protocol::streams::is_of_stream;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 
@@ -20,9 +23,6 @@ use super::{AppendReply, Busy, Caller, ErrorCode, Failure, Rejection, Service};
 use crate::append_io::{StreamReader, StreamWriter};
 use crate::byte_budget::ByteBudget;
 use crate::chunk_queue::{ChunkQueue, body_for, peek};
-use crate::protocol::Action;
-use crate::protocol::append::{GROUP_PREFIX_BYTES, decode_prefix};
-use crate::protocol::streams::is_of_stream;
 
 /// State shared by the append streams of one connection.
 pub(super) struct AppendContext {
@@ -42,7 +42,7 @@ pub(super) struct AppendContext {
     /// Whether answers identify an append by its position in the stream, instead of by session and
     /// sequence number: see [`StreamKind::NumberedAppend`].
     ///
-    /// [`StreamKind::NumberedAppend`]: crate::protocol::StreamKind::NumberedAppend
+    /// [`StreamKind::NumberedAppend`]: graven_protocol::StreamKind::NumberedAppend
     pub(super) is_numbered: bool,
     /// Becomes true when the node shuts down. No more appends are read then, but those already
     /// received are answered.

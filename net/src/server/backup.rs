@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use graven_frame::Frame;
+use graven_protocol::backup::{BackupHead, BackupReply};
+use graven_protocol::feed::ItemHead;
+use graven_protocol::{ErrorCode, MAX_MESSAGE_BYTES};
 use tokio::sync::mpsc;
 
 use super::subscribe::{fail as fail_item, frame_items};
 use super::{BackupRequest, Caller, Failure, Outcome, Service};
 use crate::chunk_writer::{ChunkWriteError, write_all};
-use crate::protocol::backup::{BackupHead, BackupReply};
-use crate::protocol::feed::ItemHead;
-use crate::protocol::{ErrorCode, MAX_MESSAGE_BYTES};
 use crate::wire;
 
 /// What [`Service::backup`] returns: the header, the checkpoint and the entries to send.

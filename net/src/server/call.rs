@@ -1,15 +1,15 @@
 //! Serves operations, and calls to the program that embeds this node. Both use the same framing.
 
 use bytes::Bytes;
+use graven_protocol::call::{CALL_BYTES_MAX, CallReply};
+use graven_protocol::operation::OPERATION_BYTES_MAX;
+use graven_protocol::{Action, MAX_MESSAGE_BYTES, StreamKind};
 
 use super::append::AppendContext;
 use super::context::{ServerContext, Violation, check_role};
 use super::keys::read_value;
 use super::{Caller, ErrorCode, Failure, LeaderView, Service, streams};
 use crate::chunk_writer::finish;
-use crate::protocol::call::{CALL_BYTES_MAX, CallReply};
-use crate::protocol::operation::OPERATION_BYTES_MAX;
-use crate::protocol::{Action, MAX_MESSAGE_BYTES, StreamKind};
 use crate::wire;
 
 /// Serves a stream that carries one operation, or one call to the program that embeds the node.

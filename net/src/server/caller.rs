@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use graven_frame::Group;
+use graven_protocol::streams::{StreamHead, is_of_stream};
+use graven_protocol::{ErrorCode, Failure, SESSION_TAG_SHIFT};
 
-use crate::protocol::streams::{StreamHead, is_of_stream};
-use crate::protocol::{ErrorCode, Failure, SESSION_TAG_SHIFT};
 use crate::tls::{Access, Role, Scope};
 
 /// The client on whose behalf a request is executed.

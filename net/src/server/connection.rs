@@ -3,6 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use graven_protocol::{
+    Action, CLOSE_BUSY, CLOSE_PROTOCOL, CLOSE_SHUTDOWN, CLOSE_UNAUTHENTICATED, Hello, HelloReply, MAX_MESSAGE_BYTES,
+    OLDEST_VERSION, StreamKind, VERSION, Welcome, role_needed,
+};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 
@@ -12,10 +16,6 @@ use super::flow_control::{RECEIVE_WINDOW_MIN, ReceiveWindow, SendWindow, WindowB
 use super::origin::Origin;
 use super::streams::{self, StreamContext};
 use super::{Caller, ErrorCode, Failure, LeaderView, Service};
-use crate::protocol::{
-    Action, CLOSE_BUSY, CLOSE_PROTOCOL, CLOSE_SHUTDOWN, CLOSE_UNAUTHENTICATED, Hello, HelloReply, MAX_MESSAGE_BYTES,
-    OLDEST_VERSION, StreamKind, VERSION, Welcome, role_needed,
-};
 use crate::tls::{Identity, Verified, lapsed};
 use crate::wire;
 

@@ -2,16 +2,15 @@
 //! connection.
 
 use std::sync::{Arc, OnceLock};
-
 use std::time::Duration;
 
+use graven_protocol::{Action, Welcome, role_needed};
 use tokio::sync::{Semaphore, watch};
 
 use super::client_limits::ClientLimits;
 use super::tcp_executor::TcpExecutor;
 use super::{Caller, Failure};
 use crate::byte_budget::ByteBudget;
-use crate::protocol::{Action, Welcome, role_needed};
 use crate::rate_limit::LogLimiter;
 
 pub(super) struct ServerContext<S> {

@@ -16,6 +16,10 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use graven_frame::Group;
+use graven_protocol::append::{decode_answer, encode_prefix};
+use graven_protocol::call::CallReply;
+use graven_protocol::keys::KeyWrite;
+use graven_protocol::{CLOSE_PROTOCOL, CLOSE_SHUTDOWN, MAX_MESSAGE_BYTES, MAX_REQUEST_BYTES, StreamKind};
 use graven_raft::NodeId;
 use quinn::{RecvStream, SendStream};
 use serde::{Deserialize, Serialize};
@@ -32,10 +36,7 @@ use super::{
 };
 use crate::chunk_writer::{ChunkBuffer, finish};
 use crate::peer::{ForwardedStream, PeerStreams};
-use crate::protocol::append::{decode_answer, encode_prefix};
-use crate::protocol::call::{CallReply, exchange};
-use crate::protocol::keys::{KeyWrite, Received, read_reply};
-use crate::protocol::{CLOSE_PROTOCOL, CLOSE_SHUTDOWN, MAX_MESSAGE_BYTES, MAX_REQUEST_BYTES, StreamKind};
+use crate::replies::{Received, exchange, read_reply};
 use crate::tls::{Role, Scope};
 use crate::wire;
 
@@ -315,6 +316,7 @@ pub async fn operation_at(
         (CallReply::Answered { .. }, reply) => Ok(reply),
         (CallReply::NotLeader(_), _) => Err(Failure::leader_changed()),
         (CallReply::Failed(failure), _) => Err(failure),
+        (other, _) => Err(Failure::unexpected(&other)),
     }
 }
 

@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use graven_protocol::keys::{KeyChange, KeyRange, KeyReply, KeyRequest, KeyWrite, VALUE_BYTES_MAX};
+use graven_protocol::{Action, MAX_MESSAGE_BYTES, MAX_REQUEST_BYTES};
 use tokio::time::timeout;
 
 use super::append::AppendContext;
@@ -10,8 +12,6 @@ use super::context::{ServerContext, Violation, check_role};
 use super::{Caller, ErrorCode, Failure, KeyPage, Service, streams};
 use crate::byte_budget::Charge;
 use crate::chunk_writer::{ChunkBuffer, finish};
-use crate::protocol::keys::{KeyChange, KeyRange, KeyReply, KeyRequest, KeyWrite, VALUE_BYTES_MAX};
-use crate::protocol::{Action, MAX_MESSAGE_BYTES, MAX_REQUEST_BYTES};
 use crate::wire::{self, ReadMessageError};
 
 /// Serves one request to the key-value store: a put, a delete, a read or a watch.
@@ -55,6 +55,10 @@ pub(super) async fn serve<S: Service>(
                 let Some((value, _charge)) = read else { return Ok(()) };
                 let reply = change(context, caller, KeyWrite { key, value: Some(value), expected, lease }).await;
                 write(&mut send, &reply).await;
+                return Ok(());
+            }
+            other => {
+                write(&mut send, &KeyReply::Failed(Failure::unexpected(&other))).await;
                 return Ok(());
             }
         };

@@ -5,22 +5,21 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
+use graven_protocol::{ALPN, CLOSE_SHUTDOWN, CLOSE_UNAUTHENTICATED, FEATURE_LEVEL, VERSION, Welcome};
 use quinn::ConnectionError;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 
-use super::Service;
 use super::client_limits::{ClientLimits, DOWNLOADS_MAX, Totals};
 use super::context::ServerContext;
 use super::flow_control::{RECEIVE_WINDOW_MIN, SEND_WINDOW_MIN};
 use super::forward::{self, ForwardedClients};
 use super::tcp_executor::TcpExecutor;
-use super::{connection, tcp_append};
+use super::{Service, connection, tcp_append};
 use crate::admission::{Admission, Decision, HandshakeLimits, HandshakeSlot};
 use crate::bulk::server::Bulk;
 use crate::bulk::{self, BulkSource};
 use crate::byte_budget::ByteBudget;
-use crate::protocol::{ALPN, CLOSE_SHUTDOWN, CLOSE_UNAUTHENTICATED, FEATURE_LEVEL, VERSION, Welcome};
 use crate::rate_limit::LogLimiter;
 use crate::runtime::EndpointRuntime;
 use crate::tls::{self, ALPN_BULK, Alert, Credentials, Identity, TlsError, TlsIdentity};

@@ -6,6 +6,8 @@
 use std::sync::Arc;
 
 use graven_frame::Group;
+use graven_protocol::Action;
+use graven_protocol::append::decode_answer;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::answers::Answers;
@@ -14,8 +16,6 @@ use super::client_limits::LocalAppends;
 use super::context::{ServerContext, check_role};
 use super::forward::{ForwardedClients, Serve};
 use super::{Ack, Busy, Caller, ErrorCode, Failure, KeyReply, KeyWrite, Rejection, Request, Response, Service};
-use crate::protocol::Action;
-use crate::protocol::append::decode_answer;
 
 impl ForwardedClients {
     /// Appends a batch of records on behalf of an HTTP client. It needs no session. The records

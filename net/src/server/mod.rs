@@ -2,7 +2,7 @@
 //!
 //! [`Server`] accepts connections and streams, and enforces the limits. A [`Service`], which the
 //! daemon implements, executes the requests. The listener first checks each caller's role with
-//! [`role_needed`](crate::protocol::role_needed).
+//! [`role_needed`](graven_protocol::role_needed).
 //!
 //! [`ServerConfig`] contains the limits on handshakes, connections, subscriptions, streams,
 //! flow-control windows and unanswered appends. One client can use three quarters of a node-wide
@@ -12,33 +12,33 @@
 use std::future::Future;
 use std::pin::Pin;
 
-use bytes::Bytes;
-use graven_frame::{Frame, Group};
-use tokio::sync::watch;
-
-use crate::peer::ForwardedStream;
-pub use crate::protocol::append::{Ack, Rejection};
-pub use crate::protocol::backup::{BackupHead, BackupRequest};
-pub use crate::protocol::feed::{Start, SubscribeRequest};
-pub use crate::protocol::keys::{KeyChange, KeyRange, KeyReply, KeyWrite};
-pub use crate::protocol::snapshot::{GetRequest, PutAnswer, PutRequest, SnapshotEntry, SnapshotInfo, SnapshotState};
-#[allow(deprecated, reason = "former names stay")]
-pub use crate::protocol::{
-    Bounds, DamagedRange, ErrorCode, Failure, LeaderView, MemberChange, MemberEntry, MemberList, MemberReport,
-    MemberRole, NodeHealth, NodeReport, NodeRole, NodeState, NodeStats, NodeStatus, Outcome, PeerHealth, PlaceHealth,
-    Request, Response, SocketHealth, StorageHealth, SyncHealth, Usage,
-};
-pub use crate::tls::Role;
 pub use answers::{AppendReply, DeferredWake};
 pub use backup::OpenedBackup;
+use bytes::Bytes;
 pub use caller::Caller;
 pub use forward::{
     AnswerReceiver, ForwardedAppends, ForwardedClients, GroupSender, ask_leader, ask_node, change_key_at, operation_at,
     request_at,
 };
+use graven_frame::{Frame, Group};
+pub use graven_protocol::append::{Ack, Rejection};
+pub use graven_protocol::backup::{BackupHead, BackupRequest};
+pub use graven_protocol::feed::{Start, SubscribeRequest};
+pub use graven_protocol::keys::{KeyChange, KeyRange, KeyReply, KeyWrite};
+pub use graven_protocol::snapshots::{GetRequest, PutAnswer, PutRequest, SnapshotEntry, SnapshotInfo, SnapshotState};
+#[allow(deprecated, reason = "former names stay")]
+pub use graven_protocol::{
+    Bounds, DamagedRange, ErrorCode, Failure, LeaderView, MemberChange, MemberEntry, MemberList, MemberReport,
+    MemberRole, NodeHealth, NodeReport, NodeRole, NodeState, NodeStats, NodeStatus, Outcome, PeerHealth, PlaceHealth,
+    Request, Response, SocketHealth, StorageHealth, SyncHealth, Usage,
+};
 pub use listener::{Server, ServerConfig, ServerStats, StartError};
 pub use origin::{Credential, Origin};
 pub use tcp_executor::TcpExecutor;
+use tokio::sync::watch;
+
+use crate::peer::ForwardedStream;
+pub use crate::tls::Role;
 
 mod answers;
 pub(crate) mod append;
@@ -163,7 +163,7 @@ pub trait Service: Send + Sync + 'static {
         std::future::ready(Err(Failure::refused(ErrorCode::Usage, "the nodes run no program that takes calls")))
     }
 
-    /// Executes an [operation](crate::protocol::operation). The implementation must check the
+    /// Executes an [operation](graven_protocol::operation). The implementation must check the
     /// caller's role itself. By default operations are refused.
     ///
     /// `Ok(Err(view))` means that the operation needs the leader, and this node is not the leader.
@@ -265,7 +265,7 @@ pub struct OpenedSnapshot {
 /// Random access to the data of a stored snapshot, chunk by chunk.
 pub trait SnapshotBody: Send + 'static {
     /// Reads and verifies the chunk `number`, which has at most
-    /// [`CHUNK_BYTES`](crate::protocol::snapshot::CHUNK_BYTES). May block on the disk.
+    /// [`CHUNK_BYTES`](graven_protocol::snapshots::CHUNK_BYTES). May block on the disk.
     ///
     /// # Errors
     /// The chunk cannot be read. With the code `damaged` or `unavailable`, the client tries another

@@ -6,6 +6,11 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use graven_protocol::snapshots::{
+    BLOCK_BYTES, BlockHead, BodyDigest, END_BYTES, GetAnswer, GetRequest, PutAnswer, PutRequest, chunk_head,
+    decode_end, end_block, message_block,
+};
+use graven_protocol::{Action, MAX_MESSAGE_BYTES, MAX_REQUEST_BYTES};
 use serde::Serialize;
 use tokio::task::JoinHandle;
 
@@ -14,11 +19,6 @@ use super::context::{ServerContext, check_role};
 use super::flow_control::ReceiveWindow;
 use super::{Caller, ErrorCode, Failure, OpenedSnapshot, Service, SnapshotBody, SnapshotSink};
 use crate::chunk_writer::{finish, write_all};
-use crate::protocol::snapshot::{
-    BLOCK_BYTES, BlockHead, BodyDigest, END_BYTES, GetAnswer, GetRequest, PutAnswer, PutRequest, chunk_head,
-    decode_end, end_block, message_block,
-};
-use crate::protocol::{Action, MAX_MESSAGE_BYTES, MAX_REQUEST_BYTES};
 use crate::wire;
 
 /// Receives a snapshot upload and answers it. An `Err` describes a protocol violation.

@@ -1,8 +1,10 @@
 //! Dispatches the streams of a client connection: requests, appends, subscriptions, snapshots and
 //! backups.
 
+use graven_protocol::{Action, CLOSE_PROTOCOL, MAX_MESSAGE_BYTES, MAX_REQUEST_BYTES, StreamKind, is_newer_request};
 use quinn::ReadError;
-use serde::{Serialize, de::DeserializeOwned};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::append::{self, AppendContext};
@@ -14,7 +16,6 @@ use super::{
     forward, keys, snapshot, subscribe,
 };
 use crate::chunk_writer::{ChunkWriteError, finish};
-use crate::protocol::{Action, CLOSE_PROTOCOL, MAX_MESSAGE_BYTES, MAX_REQUEST_BYTES, StreamKind, is_newer_request};
 use crate::wire;
 
 /// State shared by the streams of one connection.

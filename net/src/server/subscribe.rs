@@ -3,12 +3,12 @@
 
 use bytes::Bytes;
 use graven_frame::Frame;
+use graven_protocol::feed::ItemHead;
+use graven_protocol::{MAX_MESSAGE_BYTES, Outcome};
 
 use super::flow_control::LongPathWindow;
 use super::{Caller, Failure, Feed, FeedItem, Opened, Service, SubscribeRequest};
 use crate::chunk_writer::ChunkBuffer;
-use crate::protocol::feed::ItemHead;
-use crate::protocol::{MAX_MESSAGE_BYTES, Outcome};
 use crate::wire;
 
 /// Serves a subscription until it is complete or the client has disconnected.

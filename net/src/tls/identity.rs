@@ -10,9 +10,10 @@
 
 use std::fmt;
 
+use graven_protocol::access::{IdentityError, NAME_BYTES_MAX, Role, SCHEME};
 use rustls::pki_types::CertificateDer;
-use serde::{Deserialize, Serialize};
-use x509_parser::{extensions::GeneralName, prelude::FromDer};
+use x509_parser::extensions::GeneralName;
+use x509_parser::prelude::FromDer;
 
 use super::{Scope, UnixTime};
 
@@ -47,49 +48,6 @@ pub struct ClientIdentity {
     pub cluster: u128,
     pub name: String,
     pub role: Role,
-}
-
-/// The permissions of a client. Each role includes the ones before it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub enum Role {
-    /// Read and follow the log, ask for status.
-    Read,
-    /// Everything that `Read` allows, and appending to the log.
-    Append,
-    /// Everything that `Append` allows, and trimming the log, transferring the leadership and
-    /// changing the members.
-    Admin,
-}
-
-impl Role {
-    /// The role's name in certificates and on the command line.
-    #[must_use]
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Read => "read",
-            Self::Append => "append",
-            Self::Admin => "admin",
-        }
-    }
-}
-
-impl fmt::Display for Role {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.as_str())
-    }
-}
-
-impl std::str::FromStr for Role {
-    type Err = IdentityError;
-
-    fn from_str(text: &str) -> Result<Self, IdentityError> {
-        match text {
-            "read" => Ok(Self::Read),
-            "append" => Ok(Self::Append),
-            "admin" => Ok(Self::Admin),
-            _ => Err(IdentityError::Role(text.to_owned())),
-        }
-    }
 }
 
 impl Identity {
@@ -234,43 +192,9 @@ pub fn server_name(node_name: &str) -> String {
     format!("{node_name}{NODE_DOMAIN}")
 }
 
-/// Why a certificate, name or role does not yield a valid identity of a node, client or authority.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum IdentityError {
-    /// The bytes are not a valid DER-encoded X.509 certificate.
-    #[error("certificate cannot be parsed: {0}")]
-    Certificate(String),
-    /// The certificate has no `graven://` URI among its subject alternative names.
-    #[error("certificate was not made by graven: it carries no {SCHEME} name; make one with `graven certs`")]
-    NoUri,
-    /// The certificate has several `graven://` URIs. Picking one could let a client pass as a node.
-    #[error("certificate carries several {SCHEME} names; make one for each with `graven certs`")]
-    SeveralUris,
-    /// The certificate's `graven://` URI has a form that this version does not know. Holds the
-    /// start of the URI.
-    #[error("certificate contains {0:?}, which is not a valid graven identity")]
-    Uri(String),
-    /// The role in a certificate or on the command line is unknown to this version.
-    #[error("{0:?} is not a role; the roles are read, append and admin")]
-    Role(String),
-    /// A client's certificate was required, but a node or an authority presented its own.
-    #[error("{0} is on the port for clients; use a client's certificate, made with `graven certs client`")]
-    NotAClient(String),
-    /// The name of a node or client fails [`check_name`]. Holds its first 40 characters.
-    #[error(
-        "{0:?} is not a valid name; use 1 to {NAME_BYTES_MAX} of a-z, A-Z, 0-9, '-' and '_', beginning and ending with a letter or digit"
-    )]
-    Name(String),
-}
-
-const SCHEME: &str = "graven://";
 /// The domain of the host names in node certificates. `.internal` is reserved: the public DNS never
 /// resolves it.
 const NODE_DOMAIN: &str = ".node.graven.internal";
-/// Maximum length of a node or client name. With prefixes and suffixes it must still fit into a DNS
-/// label (63 bytes) and a Unix socket path (108 bytes).
-const NAME_BYTES_MAX: usize = 40;
 
 /// The name of the authority that signed a certificate, as rustls has it in a trust anchor: without
 /// the header of its DER sequence.

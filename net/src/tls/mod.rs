@@ -19,7 +19,6 @@ mod authority;
 mod check;
 mod credentials;
 mod identity;
-mod scope;
 mod signature;
 mod time;
 mod token;
@@ -33,8 +32,8 @@ pub use check::{CertReport, CheckError, check};
 pub use credentials::{
     Credentials, Reload, TlsError, TlsFiles, TlsIdentity, Verified, agreed_alpn, hide_keys, looks_like_key,
 };
-pub use identity::{ClientIdentity, Identity, IdentityError, NodeIdentity, Role, check_name, server_name};
-pub use scope::{Access, SCOPE_QUERY_BYTES_MAX, Scope};
+pub use graven_protocol::access::{Access, IdentityError, Role, SCOPE_QUERY_BYTES_MAX, Scope};
+pub use identity::{ClientIdentity, Identity, NodeIdentity, check_name, server_name};
 pub use signature::{SignatureError, authorities_in, check_authority, check_signature};
 pub use time::UnixTime;
 pub use token::token_digest;
@@ -46,7 +45,7 @@ pub(crate) use verifier::sentence;
 /// The protocol name (ALPN) of the QUIC connections that carry Raft traffic between nodes.
 pub const ALPN_PEER: &[u8] = b"graven-peer/1";
 /// The protocol name (ALPN) between clients and nodes.
-pub const ALPN_CLIENT: &[u8] = b"graven-client/1";
+pub const ALPN_CLIENT: &[u8] = graven_protocol::ALPN;
 /// The protocol name (ALPN) of a client's append stream over TCP.
 pub const ALPN_APPEND: &[u8] = b"graven-append/1";
 /// The protocol name (ALPN) with which a node fetches log entries and checkpoints from another

@@ -5,7 +5,7 @@
 
 use std::collections::{HashMap, VecDeque};
 
-use graven_net::protocol::{ErrorCode, Failure};
+use graven_protocol::{ErrorCode, Failure};
 
 use super::idempotency_keys::{KEY_MS, KEYS_MAX};
 use crate::shares::Capacity;

@@ -6,7 +6,7 @@
 //! share an entry, and [`super::append_window`] limits the bytes in flight.
 
 use graven_frame::{Body, Frame, Group, GroupHeader, HeaderSpec, Kind, combine_crc};
-use graven_net::protocol::locks::LOCK_BIT;
+use graven_protocol::locks::LOCK_BIT;
 use graven_raft::Tick;
 
 use super::append_window::AppendWindow;

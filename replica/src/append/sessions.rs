@@ -21,7 +21,7 @@ mod codec;
 use std::collections::{BTreeSet, HashMap, VecDeque};
 
 use graven_frame::{FrameError, GroupHeader};
-use graven_net::protocol::SESSION_TAG_SHIFT;
+use graven_protocol::SESSION_TAG_SHIFT;
 
 use crate::append::idempotency_keys::{IdempotencyKeys, KeyVerdict, has_key};
 use crate::append::low_watermark::LowWatermark;

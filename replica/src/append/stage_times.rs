@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use graven_net::protocol::{BUCKETS, LatencyHistogram, Stage, StageTimes, bucket_of};
+use graven_protocol::{BUCKETS, LatencyHistogram, Stage, StageTimes, bucket_of};
 use graven_raft::{Message, NodeId, Tick};
 
 use crate::append::sessions::Placed;

@@ -5,7 +5,7 @@ use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 
 use graven_frame::{Frame, Group};
-use graven_net::protocol::streams::StreamHead;
+use graven_protocol::streams::StreamHead;
 
 use crate::tables::stream_entry::commands_of;
 use crate::tables::streams::{Stream, StreamCommand, stream_of};
@@ -107,7 +107,7 @@ pub fn removes_records(frame: &Frame) -> bool {
 #[cfg(test)]
 mod tests {
     use graven_frame::{Body, Chain, GroupBuilder, GroupHeaderSpec, HeaderSpec, Kind};
-    use graven_net::protocol::streams::{STREAM_BIT, StreamAttributes, StreamSource};
+    use graven_protocol::streams::{STREAM_BIT, StreamAttributes, StreamSource};
 
     use super::*;
     use crate::tables::stream_front::Mark;

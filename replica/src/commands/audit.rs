@@ -1,8 +1,8 @@
 //! Requests to add to the [audit log](crate::tables::audit). Each has an entry of its own, so that
 //! an index names one event.
 
-use graven_net::protocol::ErrorCode;
-use graven_net::protocol::audit::AUDIT_LEVEL;
+use graven_protocol::ErrorCode;
+use graven_protocol::audit::AUDIT_LEVEL;
 
 use super::queue::{Command, Draft, Leader, Queue, Waiting};
 use crate::effect::{Answer, Rejection, RequestId};

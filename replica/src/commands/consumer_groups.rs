@@ -2,8 +2,8 @@
 
 use std::collections::HashSet;
 
-use graven_net::protocol::ErrorCode;
-use graven_net::protocol::kafka::KAFKA_LEVEL;
+use graven_protocol::ErrorCode;
+use graven_protocol::topics::KAFKA_LEVEL;
 
 use super::queue::{Command, Draft, Leader, Queue, Waiting};
 use super::stream_cursors::Room;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use graven_net::protocol::ErrorCode;
+use graven_protocol::ErrorCode;
 
 use super::queue::{Command, Draft, Leader, Queue, Waiting};
 use crate::effect::{Answer, Rejection, RequestId};

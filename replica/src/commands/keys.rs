@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, HashSet};
 
-use graven_net::protocol::locks::LOCKS_LEVEL;
-use graven_net::protocol::{ErrorCode, Failure};
+use graven_protocol::locks::LOCKS_LEVEL;
+use graven_protocol::{ErrorCode, Failure};
 
 use super::locks::foreign_lease;
 use super::queue::{Command, Draft, Leader, Queue, Waiting, busy};

@@ -6,8 +6,8 @@
 
 use std::collections::BTreeMap;
 
-use graven_net::protocol::locks::{LOCK_NAME_BYTES_MAX, LOCKS_LEVEL, LockClaim, LockKind, TTL_MS, VALUE_BYTES_MAX};
-use graven_net::protocol::{ErrorCode, Failure};
+use graven_protocol::locks::{LOCK_NAME_BYTES_MAX, LOCKS_LEVEL, LockClaim, LockKind, TTL_MS, VALUE_BYTES_MAX};
+use graven_protocol::{ErrorCode, Failure};
 
 use super::queue::{Command, Draft, Leader, Queue, Waiting};
 use crate::append::pending_replies::Ready;

@@ -4,7 +4,7 @@ use std::any::Any;
 use std::collections::VecDeque;
 use std::fmt::Debug;
 
-use graven_net::protocol::ErrorCode;
+use graven_protocol::ErrorCode;
 
 use crate::append::pending_replies::Ready;
 use crate::context::Context;

@@ -5,8 +5,8 @@
 
 use std::collections::BTreeMap;
 
-use graven_net::protocol::ErrorCode;
-use graven_net::protocol::work::{Report, TAKE_MAX, Terms, WORK_LEVEL, WORK_TEXT_BYTES_MAX};
+use graven_protocol::ErrorCode;
+use graven_protocol::work::{Report, TAKE_MAX, Terms, WORK_LEVEL, WORK_TEXT_BYTES_MAX};
 
 use super::cursors::check_name;
 use super::queue::{Command, Draft, Leader, Queue, Waiting};

@@ -5,12 +5,12 @@
 
 use std::collections::HashSet;
 
-use graven_net::protocol::kafka::KAFKA_LEVEL;
-use graven_net::protocol::stream_retention::{Keep, STREAM_RETENTION_LEVEL, StreamChanges, StreamRetention};
-use graven_net::protocol::streams::{
+use graven_protocol::stream_retention::{Keep, STREAM_RETENTION_LEVEL, StreamChanges, StreamRetention};
+use graven_protocol::streams::{
     STREAM_NAME_BYTES_MAX, STREAM_TEXT_BYTES_MAX, STREAMS_LEVEL, StreamHead, is_stream_name,
 };
-use graven_net::protocol::{ErrorCode, Failure};
+use graven_protocol::topics::KAFKA_LEVEL;
+use graven_protocol::{ErrorCode, Failure};
 
 use super::queue::{Command, Draft, Leader, Queue, Waiting, busy};
 use super::topics::{self, TopicCommand};

@@ -4,12 +4,12 @@
 //! translates a request about a topic into a [`StreamCommand`] for each partition, all in one
 //! entry.
 
-use graven_net::protocol::ErrorCode;
-use graven_net::protocol::kafka::{
+use graven_protocol::ErrorCode;
+use graven_protocol::stream_retention::{StreamChanges, StreamRetention};
+use graven_protocol::streams::{StreamAttributes, is_stream_name};
+use graven_protocol::topics::{
     ChangeTopic, PARTITIONS_MAX, SETTINGS_BYTES_MAX, Settings, partition_name, split_partition,
 };
-use graven_net::protocol::stream_retention::{StreamChanges, StreamRetention};
-use graven_net::protocol::streams::{StreamAttributes, is_stream_name};
 
 use crate::effect::Rejection;
 use crate::tables::streams::{NewStream, Stream, StreamCommand, Streams, Topic};

@@ -6,7 +6,7 @@
 //! has caught up, so that it never counts before it has the log (thesis 4.2.1). The leader decides
 //! whether it has caught up, and whether enough of the new voters are alive.
 
-pub use graven_net::protocol::{MemberChange, NewMember};
+pub use graven_protocol::{MemberChange, NewMember};
 
 use super::{Member, MemberRole, Members};
 

@@ -15,7 +15,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use graven_net::protocol::FEATURE_LEVEL;
+use graven_protocol::FEATURE_LEVEL;
 use graven_raft::{NodeId, Tick};
 
 use super::Members;

@@ -32,7 +32,7 @@ impl Default for Members {
 }
 
 /// The highest feature level that this software supports, and the initial level of new clusters.
-pub const NEWEST_LEVEL: u32 = graven_net::protocol::FEATURE_LEVEL;
+pub const NEWEST_LEVEL: u32 = graven_protocol::FEATURE_LEVEL;
 
 /// The feature level implied by a membership entry that stores none.
 fn first_level() -> u32 {

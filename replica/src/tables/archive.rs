@@ -8,7 +8,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use graven_frame::{Frame, Kind};
-use graven_net::wire;
+use graven_protocol::wire;
 use serde::{Deserialize, Serialize};
 
 use super::table::Table;

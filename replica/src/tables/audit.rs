@@ -7,8 +7,8 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use graven_frame::{Frame, Kind};
-use graven_net::protocol::audit::AuditEvent;
-use graven_net::wire;
+use graven_protocol::audit::AuditEvent;
+use graven_protocol::wire;
 use serde::{Deserialize, Serialize};
 
 use super::table::Table;

@@ -30,7 +30,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 use graven_frame::{Frame, Kind};
-use graven_net::protocol::locks::{LOCK_NAME_BYTES_MAX, LOCKS_LEVEL, LockClaim, LockHolder, LockKind, LockName};
+use graven_protocol::locks::{LOCK_NAME_BYTES_MAX, LOCKS_LEVEL, LockClaim, LockHolder, LockKind, LockName};
 
 use crate::codec::Fields;
 use crate::membership::{Members, voids_sessions};

@@ -26,14 +26,10 @@ pub mod tokens;
 pub(crate) mod trims;
 pub mod work_queue;
 
-use graven_frame::{Frame, FrameError, Kind};
-
-use crate::append::idempotency_keys::IdempotencyKeys;
-use crate::codec::Fields;
-use crate::context::{Context, ControlEntry};
 use archive::Archive;
 use audit::Audit;
 use cursors::Cursors;
+use graven_frame::{Frame, FrameError, Kind};
 use keys::Keys;
 use locks::Locks;
 use producers::Producers;
@@ -43,6 +39,10 @@ use streams::Streams;
 use table::{LogTable, Replicated};
 use tokens::Tokens;
 use trims::Trims;
+
+use crate::append::idempotency_keys::IdempotencyKeys;
+use crate::codec::Fields;
+use crate::context::{Context, ControlEntry};
 
 #[derive(Debug, Default)]
 pub(crate) struct Tables {
@@ -191,7 +191,7 @@ const KEYS_SECTION: u32 = 3;
 
 #[cfg(test)]
 mod tests {
-    use graven_net::tls::SCOPE_QUERY_BYTES_MAX;
+    use graven_protocol::access::SCOPE_QUERY_BYTES_MAX;
 
     use super::*;
     use crate::append::{idempotency_keys, sessions};

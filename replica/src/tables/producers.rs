@@ -8,9 +8,8 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use graven_frame::{Frame, Group, Kind};
-use graven_net::protocol::streams::{StreamHead, StreamHeadRef};
-use graven_net::protocol::{ErrorCode, Failure};
-use graven_net::wire;
+use graven_protocol::streams::{StreamHead, StreamHeadRef};
+use graven_protocol::{ErrorCode, Failure, wire};
 use serde::{Deserialize, Serialize};
 
 use super::stream_entry::{changes_streams, dropped_by};

@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 use graven_frame::{Frame, Kind};
-use graven_net::protocol::work::{Finished, Report, Terms};
-use graven_net::wire;
+use graven_protocol::wire;
+use graven_protocol::work::{Finished, Report, Terms};
 use serde::{Deserialize, Serialize};
 
 use super::consumer_groups::{self, ConsumerGroup, ConsumerGroups, GroupBatch, GroupChange, GroupCommand};

@@ -26,9 +26,9 @@
 //! read), the age in milliseconds (8) and the size (8). Zero stands for an absent limit or time.
 
 use graven_frame::{Frame, FrameError, Kind};
-use graven_net::protocol::kafka::{PARTITIONS_MAX, Settings};
-use graven_net::protocol::stream_retention::{StreamChanges, StreamRetention};
-use graven_net::protocol::streams::{Producer, StreamAttributes, StreamSource, is_stream_name};
+use graven_protocol::stream_retention::{StreamChanges, StreamRetention};
+use graven_protocol::streams::{Producer, StreamAttributes, StreamSource, is_stream_name};
+use graven_protocol::topics::{PARTITIONS_MAX, Settings};
 
 use super::stream_front::{Mark, put_retention, read_retention};
 use crate::codec::Fields;

@@ -7,8 +7,8 @@
 
 use std::time::Duration;
 
-use graven_net::protocol::stream_retention::{Keep, StreamRetention};
-use graven_net::protocol::streams::StreamInfo;
+use graven_protocol::stream_retention::{Keep, StreamRetention};
+use graven_protocol::streams::StreamInfo;
 
 use crate::codec::{Fields, put_varint};
 

@@ -5,9 +5,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use graven_net::protocol::kafka::Settings;
-use graven_net::protocol::stream_retention::{StreamChanges, StreamRetention};
-use graven_net::protocol::streams::{Producer, StreamAttributes, StreamHead, StreamInfo, StreamSource, is_stream_name};
+use graven_protocol::stream_retention::{StreamChanges, StreamRetention};
+use graven_protocol::streams::{Producer, StreamAttributes, StreamHead, StreamInfo, StreamSource, is_stream_name};
+use graven_protocol::topics::Settings;
 
 use crate::codec::{Fields, put_varint};
 use crate::shares::Owner;

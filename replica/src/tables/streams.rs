@@ -1,7 +1,7 @@
 //! Streams: named, independently numbered sequences of records within the log.
 //!
 //! A stream consists of a row in this table and of the append groups in the log that contain its
-//! id; see [`graven_net::protocol::streams`] for their format. The row contains the next record
+//! id; see [`graven_protocol::streams`] for their format. The row contains the next record
 //! number and the positions of a few groups. Each group links to the previous one and to an earlier
 //! one, like a skip list, so that any group is reachable in a few steps. There is no other index of
 //! streams.
@@ -16,14 +16,13 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::ops::{Bound, Range};
 use std::sync::Arc;
 
-use crate::tables::stream_cursors::StreamCursors;
 use graven_frame::{Frame, FrameError, GROUP_HEADER_BYTES, Group, Kind, RECORD_HEADER_BYTES};
-use graven_net::protocol::kafka::partition_name;
-use graven_net::protocol::stream_retention::Keep;
-use graven_net::protocol::streams::{
+use graven_protocol::stream_retention::Keep;
+use graven_protocol::streams::{
     STREAM_BIT, STREAM_TEXT_BYTES_MAX, STREAMS_LEVEL, StreamHead, StreamHeadRef, is_of_stream,
 };
-use graven_net::protocol::{ErrorCode, Failure};
+use graven_protocol::topics::partition_name;
+use graven_protocol::{ErrorCode, Failure};
 
 use crate::codec::Fields;
 use crate::effect::Rejection;
@@ -31,6 +30,7 @@ use crate::membership::{Members, voids_sessions};
 use crate::shares::{Capacity, Usage};
 use crate::tables::keys::lifted_revision;
 use crate::tables::locks::Locks;
+use crate::tables::stream_cursors::StreamCursors;
 use crate::tables::stream_entry::commands_of;
 pub use crate::tables::stream_entry::{NewStream, StreamCommand, Topic, encode_excluded};
 pub(crate) use crate::tables::stream_entry::{changes_streams, encode_commands, excluded_ms};
@@ -630,9 +630,8 @@ impl LogTable for Streams {
 #[cfg(test)]
 mod tests {
     use graven_frame::{Body, Chain, GroupBuilder, GroupHeaderSpec, HeaderSpec};
-
-    use graven_net::protocol::stream_retention::StreamRetention;
-    use graven_net::protocol::streams::{Producer, StreamAttributes, StreamSource};
+    use graven_protocol::stream_retention::StreamRetention;
+    use graven_protocol::streams::{Producer, StreamAttributes, StreamSource};
 
     use super::*;
     use crate::shares::Owner;

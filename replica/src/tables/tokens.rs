@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use graven_frame::{Frame, Kind};
-use graven_net::tls::{Role, Scope};
+use graven_protocol::access::{Role, Scope};
 
 use super::snapshot_catalogue::is_name;
 use crate::append::sessions::{SessionEntry, decode_session};

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use graven_net::protocol::work::{Finished, Report, Terms, WORK_TEXT_BYTES_MAX};
+use graven_protocol::work::{Finished, Report, Terms, WORK_TEXT_BYTES_MAX};
 use serde::{Deserialize, Serialize};
 
 use crate::shares::Owner;

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use graven_frame::{Frame, Kind};
-use graven_net::protocol::locks::LOCK_BIT;
+use graven_protocol::locks::LOCK_BIT;
 
 use super::{Checked, violated};
 

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use graven_frame::{Frame, Group, Kind};
-use graven_net::protocol::stream_retention::{Keep, StreamRetention};
-use graven_net::protocol::streams::{Producer, STREAM_BIT, StreamHead, is_of_stream};
+use graven_protocol::stream_retention::{Keep, StreamRetention};
+use graven_protocol::streams::{Producer, STREAM_BIT, StreamHead, is_of_stream};
 use graven_replica::stream_cursor::StreamStep;
 use graven_replica::stream_trim::{DueStreams, PlannedTrims};
 

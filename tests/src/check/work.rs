@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use graven_net::protocol::work::{Finished, Report};
+use graven_protocol::work::{Finished, Report};
 use graven_replica::tables::stream_cursors::Applied;
 use graven_replica::tables::work_queue::{State, WorkQueue};
 

@@ -5,14 +5,13 @@ use std::time::Duration;
 
 use clap::Args;
 use graven_net::client::{Client, ClientConfig};
-use graven_net::protocol::NodeStats;
+use graven_protocol::NodeStats;
 use serde_json::{Value, json};
 
-use crate::cli::Global;
-use crate::cli::context;
 use crate::cli::dev::{Cluster, Home, Request, free_base_port};
 use crate::cli::error::CliResult;
 use crate::cli::scratch::Scratch;
+use crate::cli::{Global, context};
 
 /// Selects the cluster.
 #[derive(Debug, Clone, Args)]

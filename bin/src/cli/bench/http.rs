@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use clap::Args;
 use graven_net::client::{Client, ClientConfig};
-use graven_net::protocol::NodeValue;
+use graven_protocol::NodeValue;
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
 use hyper::client::conn::http1::{SendRequest, handshake};
@@ -24,10 +24,8 @@ use tokio::task::JoinSet;
 use super::cluster::Target;
 use super::latencies::Latencies;
 use super::{Calls, WARM_UP, join_all, number};
-use crate::cli::Global;
-use crate::cli::context;
 use crate::cli::error::{CliResult, ErrorCode, Failure};
-use crate::cli::out;
+use crate::cli::{Global, context, out};
 
 /// Measure appends and followers over HTTP
 #[derive(Debug, Clone, Args)]

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use graven_net::client::Client;
-use graven_net::protocol::{LatencyHistogram, Stage, StageTimes};
+use graven_protocol::{LatencyHistogram, Stage, StageTimes};
 use serde_json::{Value, json};
 
 use super::cluster::ask_all;

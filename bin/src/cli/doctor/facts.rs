@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use graven_net::client::{ClusterStatus, MemberList, NodeHealth};
-use graven_net::protocol::stream_retention::LogFront;
-use graven_net::protocol::{StorageHealth, SyncHealth, Usage};
+use graven_protocol::stream_retention::LogFront;
+use graven_protocol::{StorageHealth, SyncHealth, Usage};
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct Facts {

@@ -6,9 +6,9 @@ use std::path::Path;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use graven_net::client::{Client, ClientConfig, ClusterStatus};
-use graven_net::protocol::SyncHealth;
-use graven_net::protocol::stream_retention::DescribeFront;
 use graven_net::tls::{TlsError, TlsFiles, TlsIdentity};
+use graven_protocol::SyncHealth;
+use graven_protocol::stream_retention::DescribeFront;
 use graven_wal::{OpenError, RealDisk};
 use tokio::task::JoinSet;
 

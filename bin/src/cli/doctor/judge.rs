@@ -32,7 +32,7 @@
 mod cluster;
 mod node;
 
-use graven_net::protocol::{StorageHealth, SyncHealth, Usage};
+use graven_protocol::{StorageHealth, SyncHealth, Usage};
 use serde::Serialize;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;

@@ -9,9 +9,6 @@ mod counters;
 pub(crate) mod machine_snapshots;
 mod state_machine;
 
-pub use self::counters::Counters;
-pub use self::state_machine::{ApplyError, NodeError, Offset, StateMachine, WriteSnapshot};
-
 use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::pin::Pin;
@@ -26,7 +23,9 @@ use graven_net::client::{Client, ClientConfig, ConfigError, ConnectError, Consis
 use graven_net::server::{Caller, ErrorCode, Failure, Feed as Source, FeedItem, LeaderView, Server};
 use tokio::sync::{Mutex as AsyncMutex, mpsc, oneshot, watch};
 
+pub use self::counters::Counters;
 use self::state_machine::Command;
+pub use self::state_machine::{ApplyError, NodeError, Offset, StateMachine, WriteSnapshot};
 use crate::config::NodeConfig;
 use crate::node::context::NodeContext;
 use crate::node::errors::{Fatal, StartError};
@@ -194,7 +193,7 @@ impl<M: StateMachine> Node<M> {
     /// leader. Only the first `on_call` has an effect.
     ///
     /// ```no_run
-    /// # use graven::node::{Node, StateMachine};
+    /// # use crate::node::{Node, StateMachine};
     /// # fn example<M: StateMachine<Response = u64>>(node: &Node<M>) {
     /// node.on_call(|node, call| async move {
     ///     let record = format!("{} {}", call.caller, String::from_utf8_lossy(&call.request));

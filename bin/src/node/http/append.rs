@@ -4,9 +4,9 @@
 //! leader detects duplicates.
 
 use graven_frame::{Group, GroupBuilder, GroupHeaderSpec, MAX_GROUP_BYTES, RecordError};
-use graven_net::protocol::audit::AUDIT_LEVEL;
-use graven_net::protocol::receipt::{IssueReceipt, RECEIPT_RECORDS_MAX};
 use graven_net::server::{Ack, Caller, ErrorCode, Failure};
+use graven_protocol::audit::AUDIT_LEVEL;
+use graven_protocol::receipts::{IssueReceipt, RECEIPT_RECORDS_MAX};
 use hyper::Response;
 use hyper::body::Incoming;
 use hyper::header::CONTENT_LENGTH;

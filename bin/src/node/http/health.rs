@@ -6,8 +6,8 @@
 
 use std::time::Duration;
 
-use graven_net::protocol::NodeState;
 use graven_net::tls::UnixTime;
+use graven_protocol::NodeState;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{Response, StatusCode};
@@ -15,8 +15,7 @@ use hyper::{Response, StatusCode};
 use super::HttpPort;
 use super::body::{Body, full};
 use crate::node::context::NodeContext;
-use crate::node::service::ask;
-use crate::node::service::stalled_ms;
+use crate::node::service::{ask, stalled_ms};
 
 /// `/livez` fails if the protocol thread does not answer within this time.
 const ALIVE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -15,8 +15,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _};
-use graven_net::protocol::keys::ApplyChanges;
 use graven_net::server::{ErrorCode, Failure, KeyChange, KeyPage, KeyRange, KeyWrite};
+use graven_protocol::keys::ApplyChanges;
 use http_body_util::{BodyExt as _, StreamBody};
 use hyper::body::{Frame as BodyFrame, Incoming};
 use hyper::header::{ACCEPT_RANGES, CONTENT_ENCODING, CONTENT_TYPE, ETAG, HeaderName, HeaderValue, IF_MATCH};

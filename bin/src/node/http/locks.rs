@@ -6,8 +6,8 @@
 
 use std::time::Duration;
 
-use graven_net::protocol::locks::{LockClaim, LockHolder, LockKind, LockName};
 use graven_net::server::{ErrorCode, Failure, Request, Response as Answer};
+use graven_protocol::locks::{LockClaim, LockHolder, LockKind, LockName};
 use hyper::body::Incoming;
 use hyper::http::request::Parts;
 use hyper::{Method, Response};

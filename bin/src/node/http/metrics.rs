@@ -7,9 +7,8 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use crate::node::service::cursor_info::lagging;
-use graven_net::protocol::work::CursorInfo;
-use graven_net::protocol::{LatencyHistogram, NodeState, NodeValue, Stage, bucket_of};
+use graven_protocol::work::CursorInfo;
+use graven_protocol::{LatencyHistogram, NodeState, NodeValue, Stage, bucket_of};
 use graven_raft::Role;
 use hyper::Response;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
@@ -24,6 +23,7 @@ use super::body::{Body, full};
 use super::errors::HttpError;
 use crate::health::{open_files, place};
 use crate::node::context::NodeContext;
+use crate::node::service::cursor_info::lagging;
 use crate::node::service::{process_usage, stalled_ms};
 
 pub(super) async fn answer(port: &HttpPort) -> Result<Response<Body>, HttpError> {

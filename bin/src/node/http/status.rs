@@ -7,11 +7,9 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use graven_net::protocol::{
-    ClusterStatus, FollowerLag, NodeReport, NodeStatus, NodeValue, Request, Response as Answer,
-};
 use graven_net::server::{Caller, ask_node};
 use graven_net::tls::Role;
+use graven_protocol::{ClusterStatus, FollowerLag, NodeReport, NodeStatus, NodeValue, Request, Response as Answer};
 use graven_raft::NodeId;
 use hyper::Response;
 use hyper::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE, HeaderValue};

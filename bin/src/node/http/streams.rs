@@ -9,13 +9,13 @@
 
 use bytes::Bytes;
 use graven_frame::{GroupHeaderSpec, MAX_GROUP_BYTES};
-use graven_net::protocol::stream_retention::{CreateStream, DescribeStream, SetStream, StreamChanges, StreamRetention};
-use graven_net::protocol::streams::{
-    Producer, STREAM_BIT, STREAM_TEXT_BYTES_MAX, StreamAttributes, StreamHead, StreamInfo, StreamSource,
-};
-use graven_net::protocol::work::DescribeCursors;
 use graven_net::server::{Ack, ErrorCode, Failure, Request, Response as Answer};
 use graven_net::tls::{Access, UnixTime};
+use graven_protocol::stream_retention::{CreateStream, DescribeStream, SetStream, StreamChanges, StreamRetention};
+use graven_protocol::streams::{
+    Producer, STREAM_BIT, STREAM_TEXT_BYTES_MAX, StreamAttributes, StreamHead, StreamInfo, StreamSource,
+};
+use graven_protocol::work::DescribeCursors;
 use hyper::body::Incoming;
 use hyper::header::{CONTENT_TYPE, HOST, HeaderMap, HeaderName, HeaderValue, LOCATION};
 use hyper::http::request::Parts;

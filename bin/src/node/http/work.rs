@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use graven_net::protocol::streams::StreamStart;
-use graven_net::protocol::work::{
+use graven_net::server::{ErrorCode, Failure};
+use graven_protocol::streams::StreamStart;
+use graven_protocol::work::{
     CursorName, DescribeCursors, FinishWork, Finished, ManageCursor, Management, MoveCursor, Report, TakeWork, Terms,
 };
-use graven_net::server::{ErrorCode, Failure};
 use hyper::body::Incoming;
 use hyper::http::request::Parts;
 use hyper::{Method, Response, StatusCode};

@@ -5,8 +5,8 @@
 
 use bytes::BufMut as _;
 use graven_frame::{GROUP_HEADER_BYTES, Group, GroupBuilder, GroupHeaderSpec, MAX_GROUP_BYTES, MAX_RECORD_BYTES};
-use graven_net::protocol::kafka::{RecordMeta, are_headers, put_bytes, put_varint, take_bytes, take_varint};
-use graven_net::protocol::streams::{Producer, STREAM_BIT, StreamHead, StreamInfo};
+use graven_protocol::record_meta::{RecordMeta, are_headers, put_bytes, put_varint, take_bytes, take_varint};
+use graven_protocol::streams::{Producer, STREAM_BIT, StreamHead, StreamInfo};
 
 use super::errors::{Code, Error};
 use super::inflate::inflate;

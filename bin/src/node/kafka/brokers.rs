@@ -9,9 +9,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use graven_net::protocol::NodeValue;
 use graven_net::server::{Caller, Request, Response, ask_node};
 use graven_net::tls::Role;
+use graven_protocol::NodeValue;
 use graven_raft::NodeId;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};

@@ -3,8 +3,8 @@
 
 use std::collections::{BTreeMap, HashSet};
 
-use graven_net::protocol::kafka::split_partition;
 use graven_net::tls::{Access, Role};
+use graven_protocol::topics::split_partition;
 
 use super::coordinator::Use;
 use super::errors::Code;

@@ -10,9 +10,9 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
-use graven_net::protocol::kafka::{ChangeTopic, Settings};
-use graven_net::protocol::stream_retention::{Keep, StreamChanges, StreamRetention};
 use graven_net::tls::Access;
+use graven_protocol::stream_retention::{Keep, StreamChanges, StreamRetention};
+use graven_protocol::topics::{ChangeTopic, Settings};
 
 use super::errors::{Code, Error};
 use super::session::Session;

@@ -11,9 +11,9 @@ use std::time::Duration;
 
 use bytes::{Buf as _, BytesMut};
 use graven_frame::MAX_GROUP_BYTES;
-use graven_net::protocol::kafka::KAFKA_LEVEL;
 use graven_net::server::Origin;
 use graven_net::tls::Verified;
+use graven_protocol::topics::KAFKA_LEVEL;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;

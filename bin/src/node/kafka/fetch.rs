@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use futures_util::future::select_all;
 use graven_frame::Frame;
-use graven_net::protocol::streams::StreamStart;
 use graven_net::server::{Feed as _, FeedItem, Start, SubscribeRequest};
 use graven_net::tls::Access;
+use graven_protocol::streams::StreamStart;
 use tokio::time::{Instant, timeout_at};
 
 use super::batch::{BatchBuilder, HEADER_BYTES};

@@ -1,8 +1,8 @@
 //! `Metadata` and `FindCoordinator`: the Raft leader leads every partition and coordinates every
 //! group.
 
-use graven_net::protocol::kafka::Settings;
 use graven_net::tls::Access;
+use graven_protocol::topics::Settings;
 
 use super::brokers::Cluster;
 use super::errors::{Code, Error};

@@ -1,8 +1,8 @@
 //! `ListOffsets` and `DeleteRecords`: the two ends of a partition, and offsets by time.
 
-use graven_net::protocol::stream_retention::TrimStream;
-use graven_net::protocol::streams::StreamStart;
 use graven_net::tls::Access;
+use graven_protocol::stream_retention::TrimStream;
+use graven_protocol::streams::StreamStart;
 
 use super::batch::timestamp_of;
 use super::configs::deletes;

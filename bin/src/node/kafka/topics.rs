@@ -1,11 +1,11 @@
 //! `CreateTopics`, `CreatePartitions` and `DeleteTopics`. Every node has every partition, so
 //! replication factors and assignments of replicas are accepted and have no effect.
 
-use graven_net::protocol::kafka::{ChangeTopic, CreateTopic, PARTITIONS_MAX, Settings};
-use graven_net::protocol::stream_retention::CreateStream;
-use graven_net::protocol::streams::StreamAttributes;
 use graven_net::server::Request;
 use graven_net::tls::Access;
+use graven_protocol::stream_retention::CreateStream;
+use graven_protocol::streams::StreamAttributes;
+use graven_protocol::topics::{ChangeTopic, CreateTopic, PARTITIONS_MAX, Settings};
 
 use super::configs::retention_of;
 use super::errors::{Code, Error};

@@ -6,15 +6,15 @@
 use std::sync::Arc;
 
 use graven_frame::Group;
-use graven_net::protocol::operation::{self, OPERATIONS_LEVEL, Semantics};
-use graven_net::protocol::streams::{StreamInfo, StreamStart};
-use graven_net::protocol::work::CursorName;
-use graven_net::protocol::{Action, role_needed};
 use graven_net::server::{
     Ack, Caller, Failure, KeyPage, KeyRange, KeyWrite, Opened, Request, Response, SubscribeRequest, change_key_at,
     operation_at, request_at,
 };
 use graven_net::tls::Access;
+use graven_protocol::operation::{OPERATIONS_LEVEL, Semantics};
+use graven_protocol::streams::{StreamInfo, StreamStart};
+use graven_protocol::work::CursorName;
+use graven_protocol::{Action, operation, role_needed};
 
 use super::ask::{Execute, check_level, read_index, until_led};
 use super::forward::{self, ForwardedCallers};

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use graven_net::protocol::operation::Operation;
 use graven_net::server::{Caller, ErrorCode, Failure, LeaderView, Outcome, Response};
 use graven_net::tls::Role;
+use graven_protocol::operation::Operation;
 use tokio::sync::{oneshot, watch};
 
 use super::errors::{Refused, client_error};

@@ -9,11 +9,11 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use graven_net::protocol::audit::{AUDIT_LEVEL, AuditEvent, ReadAudit, RecordEvent, Removed};
-use graven_net::protocol::operation::seal;
-use graven_net::protocol::stream_retention::{Keep, StreamChanges};
 use graven_net::server::{Caller, Credential, ErrorCode, Failure, MemberChange, Origin, Request, operation_at};
 use graven_net::tls::Role;
+use graven_protocol::audit::{AUDIT_LEVEL, AuditEvent, ReadAudit, RecordEvent, Removed};
+use graven_protocol::operation::seal;
+use graven_protocol::stream_retention::{Keep, StreamChanges};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tracing::{info, warn};
 

@@ -6,8 +6,8 @@
 use std::sync::Arc;
 
 use graven_frame::Frame;
-use graven_net::protocol::archive::ArchiveRange;
 use graven_net::server::{BackupHead, BackupRequest, Caller, ErrorCode, Failure, OpenedBackup};
+use graven_protocol::archive::ArchiveRange;
 use graven_wal::{ReadError, RealDisk};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 

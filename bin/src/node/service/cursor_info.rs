@@ -4,9 +4,9 @@ use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
-use graven_net::protocol::work::{CursorInfo, DescribeCursors, Unfinished};
 use graven_net::server::{Caller, Failure};
 use graven_net::tls::{Access, Scope};
+use graven_protocol::work::{CursorInfo, DescribeCursors, Unfinished};
 
 use super::ask::{Execute, look, look_linearizable};
 use super::errors::Refused;

@@ -9,11 +9,11 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use graven_frame::{GroupBuilder, GroupHeaderSpec};
-use graven_net::protocol::stream_retention::{Keep, StreamRetention};
-use graven_net::protocol::streams::{Producer, STREAM_BIT, StreamHead};
-use graven_net::protocol::work::WorkRecord;
 use graven_net::server::{Caller, ErrorCode, Failure};
 use graven_net::tls::Role;
+use graven_protocol::stream_retention::{Keep, StreamRetention};
+use graven_protocol::streams::{Producer, STREAM_BIT, StreamHead};
+use graven_protocol::work::WorkRecord;
 use serde_json::json;
 
 use super::ask::{look, submit};

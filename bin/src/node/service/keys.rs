@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use graven_net::protocol::keys::{ApplyChanges, Change};
 use graven_net::server::{Caller, ErrorCode, Failure, KeyChange, KeyPage, KeyRange, KeyWrite};
 use graven_net::tls::{Access, Scope};
+use graven_protocol::keys::{ApplyChanges, Change};
 use tokio::time::timeout;
 
 use super::ask::{Execute, check_up_to_date, look, look_linearizable, submit};

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use graven_net::protocol::locks::{LOCK_BIT, LOCKS_LEVEL, LockClaim, LockHolder, LockKind, LockName};
 use graven_net::server::{Caller, ErrorCode, Failure, Response};
 use graven_net::tls::Access;
+use graven_protocol::locks::{LOCK_BIT, LOCKS_LEVEL, LockClaim, LockHolder, LockKind, LockName};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::ask::{check_level, look, look_linearizable, page_of, submit};

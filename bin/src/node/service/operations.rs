@@ -1,4 +1,4 @@
-//! The registry of [operations](graven_net::protocol::operation).
+//! The registry of [operations](graven_protocol::operation).
 //!
 //! A feature implements [`Execute`] for each of its operations in its own file, and adds a line to
 //! [`OPERATIONS`].
@@ -7,8 +7,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use graven_net::protocol::{archive, audit, kafka, keys, operation, receipt, stream_retention, tokens, work};
 use graven_net::server::Caller;
+use graven_protocol::{
+    archive, audit, keys, operation, receipts as receipt, stream_retention, tokens, topics as kafka, work,
+};
 
 use super::ask::Execute;
 use super::audit::audited;

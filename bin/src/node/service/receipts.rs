@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use graven_frame::Frame;
-use graven_net::protocol::audit::AUDIT_LEVEL;
-use graven_net::protocol::receipt::{
-    Evidence, FindEvidence, Finding, IssueReceipt, RECEIPT_RECORDS_MAX, Receipt, StoreAuthorities,
-};
-use graven_net::protocol::streams::StreamStart;
 use graven_net::server::{Caller, ErrorCode, Failure};
 use graven_net::tls::{Access, Role};
+use graven_protocol::audit::AUDIT_LEVEL;
+use graven_protocol::receipts::{
+    Evidence, FindEvidence, Finding, IssueReceipt, RECEIPT_RECORDS_MAX, Receipt, StoreAuthorities,
+};
+use graven_protocol::streams::StreamStart;
 use graven_wal::ReadError;
 
 use super::ask::{Execute, check_level, look, look_linearizable, read_index, submit};

@@ -7,9 +7,9 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use graven_net::protocol::locks::{LockKind, LockName};
 use graven_net::server::{Caller, Failure, Request};
 use graven_net::tls::{Access, Scope};
+use graven_protocol::locks::{LockKind, LockName};
 
 use super::ask::{look, look_linearizable};
 use super::stream_feed::gone;

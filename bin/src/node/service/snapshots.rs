@@ -7,11 +7,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use graven_net::protocol::snapshot::STATE_MACHINES;
 use graven_net::server::{
     ErrorCode, Failure, GetRequest, OpenedSnapshot, PutAnswer, PutRequest, Response, SnapshotBody, SnapshotEntry,
     SnapshotInfo, SnapshotSink, SnapshotState,
 };
+use graven_protocol::snapshots::STATE_MACHINES;
 use graven_raft::Role;
 use graven_snapshot::body::{self, BodyError, BodyReader, BodyWriter, Header, Info, Name, Options};
 use graven_wal::RealDisk;

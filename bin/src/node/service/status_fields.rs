@@ -4,15 +4,14 @@
 //! JSON and, if it has a heading, in the table. It is `null` for nodes of earlier versions.
 //!
 //! Fields that predate this mechanism are members of
-//! [`NodeStatus`](graven_net::protocol::NodeStatus), whose wire format cannot change.
+//! [`NodeStatus`](graven_protocol::NodeStatus), whose wire format cannot change.
 
-use graven_net::protocol::{NodeValue, NodeValues, VALUES_MAX};
 use graven_net::server::Response;
+use graven_protocol::{NodeValue, NodeValues, VALUES_MAX};
 
-use crate::node::certificate;
 use crate::node::context::NodeContext;
-use crate::node::log_place;
 use crate::node::threads::log::SYNC_DURATION;
+use crate::node::{certificate, log_place};
 
 pub(crate) struct StatusField {
     /// Key in `graven status --json`.

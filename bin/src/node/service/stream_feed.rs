@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use graven_frame::Frame;
-use graven_net::protocol::streams::{StreamSource, StreamStart};
 use graven_net::server::{Caller, ErrorCode, Failure, Feed, FeedItem, Opened, SubscribeRequest};
 use graven_net::tls::Access;
+use graven_protocol::streams::{StreamSource, StreamStart};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use graven_net::protocol::stream_retention::{
+use graven_net::server::{Caller, ErrorCode, Failure, Response};
+use graven_net::tls::Access;
+use graven_protocol::stream_retention::{
     CreateStream, DescribeFront, DescribeStream, Keep, LogFront, SetStream, StreamChanges, StreamDetails,
     StreamRetention, TrimStream,
 };
-use graven_net::protocol::streams::{STREAMS_LEVEL, StreamAttributes, StreamInfo};
-use graven_net::server::{Caller, ErrorCode, Failure, Response};
-use graven_net::tls::Access;
+use graven_protocol::streams::{STREAMS_LEVEL, StreamAttributes, StreamInfo};
 
 use super::ask::{Change, Execute, Target, check_level, look, look_linearizable, page_of, read_index, submit};
 use super::audit::describe_retention;

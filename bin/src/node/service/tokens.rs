@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use graven_net::protocol::TokenInfo;
-use graven_net::protocol::tokens::{AddRestrictedToken, TokenScopes};
 use graven_net::server::{Caller, ErrorCode, Failure, Response};
 use graven_net::tls::Scope;
+use graven_protocol::TokenInfo;
+use graven_protocol::tokens::{AddRestrictedToken, TokenScopes};
 
 use super::ask::{Change, Execute, Target, ask, look_linearizable};
 use super::errors::Refused;

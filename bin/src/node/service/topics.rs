@@ -3,11 +3,11 @@
 
 use std::sync::Arc;
 
-use graven_net::protocol::kafka::{ChangeTopic, CreateTopic};
-use graven_net::protocol::stream_retention::{CreateStream, StreamChanges, StreamRetention};
-use graven_net::protocol::streams::StreamAttributes;
 use graven_net::server::{Caller, ErrorCode, Failure};
 use graven_net::tls::Access;
+use graven_protocol::stream_retention::{CreateStream, StreamChanges, StreamRetention};
+use graven_protocol::streams::StreamAttributes;
+use graven_protocol::topics::{ChangeTopic, CreateTopic};
 
 use super::ask::{Change, Execute, Target, look, read_index, submit};
 use super::audit::{audited, describe_retention};

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use graven_net::protocol::streams::StreamStart;
-use graven_net::protocol::work::{
-    CursorName, FinishWork, Finished, ManageCursor, Management, MoveCursor, Report, TakeWork, Taken, Terms,
-};
 use graven_net::server::{Caller, ErrorCode, Failure};
 use graven_net::tls::{Access, Role, Scope};
+use graven_protocol::streams::StreamStart;
+use graven_protocol::work::{
+    CursorName, FinishWork, Finished, ManageCursor, Management, MoveCursor, Report, TakeWork, Taken, Terms,
+};
 use tokio::time::{Instant, timeout_at};
 
 use super::ask::{Change, Execute, Target, look, look_linearizable, submit};

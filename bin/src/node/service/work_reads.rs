@@ -7,9 +7,9 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use graven_frame::Frame;
-use graven_net::protocol::streams::StreamStart;
-use graven_net::protocol::work::WorkRecord;
 use graven_net::server::Failure;
+use graven_protocol::streams::StreamStart;
+use graven_protocol::work::WorkRecord;
 
 use super::stream_feed::unread;
 use crate::node::context::NodeContext;

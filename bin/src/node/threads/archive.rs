@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use graven_net::bulk::BulkClient;
-use graven_net::protocol::archive::ArchiveRange;
+use graven_protocol::archive::ArchiveRange;
 use graven_snapshot::body::Pace;
 use graven_wal::RealDisk;
 use tokio::runtime::Runtime;

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
-use graven_net::protocol::Stage;
+use graven_protocol::Stage;
 use graven_wal::{PrepareState, RealDisk, Wal};
 use tokio::sync::mpsc::Sender;
 use tracing::warn;

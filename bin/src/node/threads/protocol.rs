@@ -11,10 +11,10 @@ use std::sync::mpsc::{SyncSender, TrySendError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use graven_net::peer::{Held, PeerEvent, PeerPlane, RefusedBy};
-use graven_net::protocol::{FollowerLag, Stage};
 use graven_net::server::{
     Ack, DeferredWake, ForwardedClients, LeaderView, PeerHealth, Rejection as Rejected, SocketHealth,
 };
+use graven_protocol::{FollowerLag, Stage};
 use graven_raft::{NodeId, Role, Tick};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::{mpsc, oneshot, watch};

@@ -10,7 +10,7 @@ use graven_net::bulk::{
     BulkIdentity, BulkSource, CheckpointReader, FrameFilter, FrameRange, Refusal, SnapshotReader, SnapshotWanted,
 };
 use graven_net::peer::Roster;
-use graven_net::protocol::archive::ArchiveRange;
+use graven_protocol::archive::ArchiveRange;
 use graven_wal::{ReadError, RealDisk};
 use tracing::warn;
 

@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 
 use graven_net::client::{MemberRole, NodeState, NodeStatus};
+use graven_protocol::stream_retention::LogFront;
 
 use super::super::facts::{ClusterFacts, NodeFacts};
 use super::node::judge_node;
 use super::{Found, Level};
 use crate::cli::out::human_size;
 use crate::cli::status::{CERTIFICATE_PROBLEM, UNREACHABLE_PEERS, describe_lag, is_no_member, text_of};
-use graven_net::protocol::stream_retention::LogFront;
 
 pub(super) fn judge(cluster: &ClusterFacts, now_ms: u64, found: &mut Found) {
     let cluster = &only_members(cluster, found);

@@ -1,7 +1,7 @@
 use std::collections::BTreeMap;
 
 use graven_net::client::{ClusterStatus, MemberList, MemberRole, NodeHealth, NodeRole, NodeState, NodeStatus};
-use graven_net::protocol::{FollowerLag, MemberEntry, NodeValue, PeerHealth, SocketHealth};
+use graven_protocol::{FollowerLag, MemberEntry, NodeValue, PeerHealth, SocketHealth};
 
 use super::super::facts::{Barred, CertificateIs, ClusterFacts, Damaged, FileFacts, LogIs, NodeFacts};
 use super::*;

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::operation::{Operation, Semantics};
-use crate::tls::Role;
+use crate::access::Role;
 
 /// The lowest feature level at which a cluster has an audit log and gives receipts.
 pub const AUDIT_LEVEL: u32 = 8;

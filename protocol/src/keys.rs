@@ -5,13 +5,12 @@
 //! (u32).
 
 use bytes::Bytes;
-use quinn::RecvStream;
 use serde::{Deserialize, Serialize};
 
 use super::operation::{Operation, Semantics};
-use super::{Failure, LeaderView, MAX_MESSAGE_BYTES, MAX_REQUEST_BYTES};
-use crate::tls::Role;
-use crate::wire::{self, ReadMessageError};
+use super::{Failure, LeaderView, MAX_REQUEST_BYTES};
+use crate::access::Role;
+use crate::wire;
 
 /// Maximum size of a value in the key-value store.
 pub const VALUE_BYTES_MAX: usize = 1 << 20;
@@ -66,7 +65,8 @@ pub struct KeyWrite {
 impl KeyWrite {
     /// The wire message for this write. It holds only the value's length: the value is sent after
     /// it.
-    pub(crate) fn request(&self) -> KeyRequest {
+    #[must_use]
+    pub fn request(&self) -> KeyRequest {
         let (key, expected) = (self.key.clone(), self.expected);
         let Some(value) = &self.value else { return KeyRequest::Delete { key, expected } };
         let value_bytes = value.len() as u32;
@@ -77,7 +77,7 @@ impl KeyWrite {
     }
 }
 
-/// One of several changes that [`Client::apply`](crate::client::Client::apply) makes atomically.
+/// One of several changes that `Client::apply` makes atomically.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 #[allow(missing_docs, reason = "the fields are named after their content")]
@@ -201,34 +201,7 @@ pub struct KeyChange {
 
 impl KeyRequest {
     /// Encodes the request with its length prefix. The value is not included.
-    pub(crate) fn encode(&self) -> Result<Vec<u8>, String> {
+    pub fn encode(&self) -> Result<Vec<u8>, String> {
         wire::encode_prefixed::<MAX_REQUEST_BYTES>(self).map_err(|cause| cause.to_string())
     }
-}
-
-/// A [`KeyReply`] as read from the stream. An item comes with the value that followed it.
-#[derive(Debug)]
-pub(crate) enum Received {
-    Item(KeyChange),
-    Other(KeyReply),
-}
-
-/// Reads the next [`KeyReply`] and, if it is an item, the value that follows it.
-///
-/// # Errors
-/// The stream ended or was lost, or the reply is malformed.
-pub(crate) async fn read_reply(recv: &mut RecvStream) -> Result<Received, String> {
-    let reply = wire::read_prefixed::<MAX_MESSAGE_BYTES, KeyReply>(recv).await;
-    let reply = reply.map_err(|cause: ReadMessageError| cause.to_string())?;
-    let KeyReply::Item { key, revision, value_bytes } = reply else { return Ok(Received::Other(reply)) };
-    let value = match value_bytes {
-        Some(len) if len as usize > VALUE_BYTES_MAX => return Err(format!("a value of {len} bytes")),
-        Some(len) => {
-            let mut value = vec![0; len as usize];
-            recv.read_exact(&mut value).await.map_err(|cause| cause.to_string())?;
-            Some(value.into())
-        }
-        None => None,
-    };
-    Ok(Received::Item(KeyChange { key, value, revision }))
 }

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use super::operation::{Operation, Semantics};
 use super::streams::StreamStart;
-use crate::tls::Role;
+use crate::access::Role;
 
 /// The lowest feature level at which streams have cursors.
 pub const WORK_LEVEL: u32 = 7;

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::operation::{Operation, Semantics};
-use crate::tls::Role;
+use crate::access::Role;
 
 /// A range of at most 1 MiB in an archive file. The reply has the bytes as the node's disk has
 /// them, or `None`. The caller verifies them by the checksums in the log.

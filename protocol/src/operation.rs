@@ -6,11 +6,13 @@
 //! reply in bincode. A node that does not know the name answers with a failure.
 
 use bytes::Bytes;
-use serde::{Serialize, de::DeserializeOwned};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 use super::{ErrorCode, Failure};
-use crate::tls::Role;
-use crate::wire::{self, WireError};
+use crate::access::Role;
+use crate::wire;
+use crate::wire::WireError;
 
 /// The lowest feature level at which nodes accept operations.
 pub const OPERATIONS_LEVEL: u32 = 7;

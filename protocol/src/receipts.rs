@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::audit::AuditEvent;
 use super::operation::{Operation, Semantics};
-use crate::tls::Role;
+use crate::access::Role;
 
 /// Maximum number of records of an append with a receipt, which has a digest of each.
 pub const RECEIPT_RECORDS_MAX: u32 = 16_384;

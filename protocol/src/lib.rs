@@ -1,7 +1,7 @@
 //! The client protocol: messages between clients and nodes, shared by the client library and the
-//! server.
+//! server. This crate does no I/O.
 //!
-//! `net/PROTOCOL.md` specifies the bytes. Control messages are encoded by [`wire`](crate::wire);
+//! `net/PROTOCOL.md` specifies the bytes. Control messages are encoded by [`wire`];
 //! [`append`] and [`feed`], which carry records, have a hand-written encoding. [`role_needed`]
 //! defines the role that each request needs.
 
@@ -9,8 +9,9 @@ use serde::{Deserialize, Serialize};
 
 use self::locks::{LockClaim, LockHolder, LockKind, LockName};
 use self::streams::{Producer, StreamAttributes, StreamInfo, StreamSource};
-use crate::tls::Role;
+use crate::access::Role;
 
+pub mod access;
 pub mod append;
 pub mod archive;
 pub mod audit;
@@ -19,27 +20,29 @@ pub mod call;
 mod failure;
 pub mod feed;
 mod health;
-pub mod kafka;
+#[doc(hidden)]
+pub mod incarnation;
 pub mod keys;
 pub mod locks;
 mod members;
 pub mod operation;
-pub mod receipt;
-pub mod snapshot;
+pub mod receipts;
+pub mod record_meta;
+pub mod snapshots;
 mod stages;
 mod status;
 pub mod stream_retention;
 pub mod streams;
 pub mod tokens;
+pub mod topics;
 mod values;
+pub mod wire;
 pub mod work;
 
-#[allow(deprecated, reason = "former names stay")]
-pub use self::{health::PlaceHealth, stages::Spread, status::Behind};
 pub use failure::{Detail, ErrorCode, Failure, Outcome};
 pub use health::{NodeHealth, PeerHealth, SocketHealth, StorageHealth, SyncHealth, Usage};
 pub use members::{MemberChange, MemberEntry, MemberList, MemberRole, NewMember};
-pub use snapshot::{SnapshotEntry, SnapshotInfo, SnapshotState};
+pub use snapshots::{SnapshotEntry, SnapshotInfo, SnapshotState};
 pub use stages::{BUCKETS, LatencyHistogram, Stage, StageTimes, bucket_of};
 pub use status::{
     Bounds, ClusterStatus, DamagedRange, FollowerLag, MemberReport, NodeReport, NodeRole, NodeState, NodeStats,
@@ -47,8 +50,11 @@ pub use status::{
 };
 pub use values::{NodeValue, NodeValues, VALUES_MAX};
 
+#[allow(deprecated, reason = "former names stay")]
+pub use self::{health::PlaceHealth, stages::Spread, status::Behind};
+
 /// ALPN name of the client protocol in the TLS handshake.
-pub use crate::tls::ALPN_CLIENT as ALPN;
+pub const ALPN: &[u8] = b"graven-client/1";
 /// The newest supported protocol version.
 pub const VERSION: u16 = 1;
 /// The oldest supported protocol version.
@@ -103,9 +109,9 @@ pub enum StreamKind {
     /// Leader announcements: a unidirectional stream on which the node sends a [`LeaderView`]
     /// whenever the leader changes.
     Leader = 5,
-    /// A [`snapshot::PutRequest`] and a body, answered by [`snapshot::PutAnswer`]s.
+    /// A [`snapshots::PutRequest`] and a body, answered by [`snapshots::PutAnswer`]s.
     PutSnapshot = 6,
-    /// A [`snapshot::GetRequest`], answered by a [`snapshot::GetAnswer`] and the body.
+    /// A [`snapshots::GetRequest`], answered by a [`snapshots::GetAnswer`] and the body.
     GetSnapshot = 7,
     /// A [`backup::BackupRequest`], answered by a copy of the whole log.
     Backup = 8,
@@ -130,7 +136,8 @@ impl StreamKind {
         StreamKind::ALL.into_iter().find(|kind| *kind as u8 == number)
     }
 
-    pub(crate) const ALL: [StreamKind; 13] = [
+    /// Every kind, in the order of their numbers.
+    pub const ALL: [StreamKind; 13] = [
         StreamKind::Hello,
         StreamKind::Unary,
         StreamKind::Append,
@@ -406,13 +413,12 @@ pub struct TokenInfo {
 }
 
 /// Wire number of the last variant of [`Request`].
-#[cfg(feature = "peer")]
 const NEWEST_REQUEST: u8 = 42;
 
 /// Whether `bytes` start with a request number that only later versions know. Such a request is
 /// answered with a failure, whereas malformed bytes close the connection.
-#[cfg(feature = "peer")]
-pub(crate) fn is_newer_request(bytes: &[u8]) -> bool {
+#[must_use]
+pub fn is_newer_request(bytes: &[u8]) -> bool {
     // bincode encodes variant numbers up to 250 in one byte. There will never be more requests.
     bytes.first().is_some_and(|number| (NEWEST_REQUEST + 1..=250).contains(number))
 }
@@ -610,7 +616,6 @@ mod tests {
     use super::*;
     use crate::wire::{decode, encode};
 
-    #[cfg(feature = "peer")]
     #[test]
     fn requests_behind_the_last_one_are_of_a_later_version() {
         let request = Request::Streams { prefix: String::new(), after: String::new() };

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::operation::{Operation, Semantics};
 use super::streams::{StreamAttributes, StreamInfo, StreamSource};
-use crate::tls::Role;
+use crate::access::Role;
 
 /// The lowest feature level at which a stream can have its own retention and first offset.
 pub const STREAM_RETENTION_LEVEL: u32 = 7;

@@ -1,8 +1,5 @@
 //! Compares incarnations, the random ids of data directories. Both the handshake between nodes and
 //! the simulator use this.
-//!
-//! The module is not behind the `peer` feature, because the simulator is built without that
-//! feature.
 
 /// Whether the id of a node's data directory (`seen`) is the id recorded in the membership
 /// (`expected`). An `expected` of 0 means not recorded yet, and matches any id.

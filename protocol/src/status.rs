@@ -167,10 +167,10 @@ mod json_only {
 impl NodeStatus {
     /// Key in [`NodeStatus::more`]: whether the node is a member of the cluster, according to the
     /// leader; `None` if the leader did not answer. Added by
-    /// [`Client::status`](crate::client::Client::status).
+    /// `Client::status`.
     pub const MEMBER: &str = "member";
     /// Key in [`NodeStatus::more`]: why the node did not answer this client. Added by
-    /// [`Client::status`](crate::client::Client::status).
+    /// `Client::status`.
     pub const UNREACHABLE_REASON: &str = "unreachable_reason";
 
     /// The status of a node that did not answer: only its name and address are set.

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::TokenInfo;
 use super::operation::{Operation, Semantics};
-use crate::tls::{Role, Scope};
+use crate::access::{Role, Scope};
 
 /// [`Request::AddToken`](super::Request::AddToken) with a restriction.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

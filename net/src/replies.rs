@@ -1,0 +1,60 @@
+//! Reads the replies to calls, operations and key requests, for clients and for nodes that forward.
+
+use bytes::Bytes;
+use graven_protocol::MAX_MESSAGE_BYTES;
+use graven_protocol::call::CallReply;
+use graven_protocol::keys::{KeyChange, KeyReply, VALUE_BYTES_MAX};
+use graven_protocol::operation::OPERATION_BYTES_MAX;
+use quinn::RecvStream;
+
+use crate::wire::{self, ReadMessageError};
+
+/// Sends a call or an operation, and returns the node's reply with the answer that follows it. The
+/// caller has already written the stream's first byte, its [`StreamKind`](graven_protocol::StreamKind).
+///
+/// # Errors
+/// The stream was lost, or the reply is malformed. The node may have executed the request.
+pub(crate) async fn exchange(
+    (mut send, mut recv): (quinn::SendStream, RecvStream),
+    request: Bytes,
+) -> Result<(CallReply, Bytes), String> {
+    let mut chunks = [Bytes::copy_from_slice(&(request.len() as u32).to_le_bytes()), request];
+    send.write_all_chunks(&mut chunks).await.map_err(|cause| cause.to_string())?;
+    send.finish().map_err(|cause| cause.to_string())?;
+    let reply = wire::read_prefixed::<MAX_MESSAGE_BYTES, CallReply>(&mut recv).await;
+    let reply = reply.map_err(|cause| cause.to_string())?;
+    let len = if let CallReply::Answered { bytes } = reply { bytes as usize } else { 0 };
+    if len > OPERATION_BYTES_MAX {
+        return Err(format!("the answer has {len} bytes, more than allowed"));
+    }
+    let mut answer = vec![0; len];
+    recv.read_exact(&mut answer).await.map_err(|cause| cause.to_string())?;
+    Ok((reply, answer.into()))
+}
+
+/// A [`KeyReply`] as read from the stream. An item comes with the value that followed it.
+#[derive(Debug)]
+pub(crate) enum Received {
+    Item(KeyChange),
+    Other(KeyReply),
+}
+
+/// Reads the next [`KeyReply`] and, if it is an item, the value that follows it.
+///
+/// # Errors
+/// The stream ended or was lost, or the reply is malformed.
+pub(crate) async fn read_reply(recv: &mut RecvStream) -> Result<Received, String> {
+    let reply = wire::read_prefixed::<MAX_MESSAGE_BYTES, KeyReply>(recv).await;
+    let reply = reply.map_err(|cause: ReadMessageError| cause.to_string())?;
+    let KeyReply::Item { key, revision, value_bytes } = reply else { return Ok(Received::Other(reply)) };
+    let value = match value_bytes {
+        Some(len) if len as usize > VALUE_BYTES_MAX => return Err(format!("a value of {len} bytes")),
+        Some(len) => {
+            let mut value = vec![0; len as usize];
+            recv.read_exact(&mut value).await.map_err(|cause| cause.to_string())?;
+            Some(value.into())
+        }
+        None => None,
+    };
+    Ok(Received::Item(KeyChange { key, value, revision }))
+}

@@ -1,0 +1,88 @@
+//! What a client may do: its [`Role`], and the [`Scope`] of names that it is restricted to.
+
+mod scope;
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+pub use self::scope::{Access, SCOPE_QUERY_BYTES_MAX, Scope};
+
+/// The permissions of a client. Each role includes the ones before it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub enum Role {
+    /// Read and follow the log, ask for status.
+    Read,
+    /// Everything that `Read` allows, and appending to the log.
+    Append,
+    /// Everything that `Append` allows, and trimming the log, transferring the leadership and
+    /// changing the members.
+    Admin,
+}
+
+impl Role {
+    /// The role's name in certificates and on the command line.
+    #[must_use]
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Read => "read",
+            Self::Append => "append",
+            Self::Admin => "admin",
+        }
+    }
+}
+
+impl fmt::Display for Role {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.as_str())
+    }
+}
+
+impl std::str::FromStr for Role {
+    type Err = IdentityError;
+
+    fn from_str(text: &str) -> Result<Self, IdentityError> {
+        match text {
+            "read" => Ok(Self::Read),
+            "append" => Ok(Self::Append),
+            "admin" => Ok(Self::Admin),
+            _ => Err(IdentityError::Role(text.to_owned())),
+        }
+    }
+}
+
+/// Why a certificate, name or role does not yield a valid identity of a node, client or authority.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum IdentityError {
+    /// The bytes are not a valid DER-encoded X.509 certificate.
+    #[error("certificate cannot be parsed: {0}")]
+    Certificate(String),
+    /// The certificate has no `graven://` URI among its subject alternative names.
+    #[error("certificate was not made by graven: it carries no {SCHEME} name; make one with `graven certs`")]
+    NoUri,
+    /// The certificate has several `graven://` URIs. Picking one could let a client pass as a node.
+    #[error("certificate carries several {SCHEME} names; make one for each with `graven certs`")]
+    SeveralUris,
+    /// The certificate's `graven://` URI has a form that this version does not know. Holds the
+    /// start of the URI.
+    #[error("certificate contains {0:?}, which is not a valid graven identity")]
+    Uri(String),
+    /// The role in a certificate or on the command line is unknown to this version.
+    #[error("{0:?} is not a role; the roles are read, append and admin")]
+    Role(String),
+    /// A client's certificate was required, but a node or an authority presented its own.
+    #[error("{0} is on the port for clients; use a client's certificate, made with `graven certs client`")]
+    NotAClient(String),
+    /// The name of a node or client is not valid. Holds its first 40 characters.
+    #[error(
+        "{0:?} is not a valid name; use 1 to {NAME_BYTES_MAX} of a-z, A-Z, 0-9, '-' and '_', beginning and ending with a letter or digit"
+    )]
+    Name(String),
+}
+
+/// The start of the URI that names the holder of a certificate.
+pub const SCHEME: &str = "graven://";
+/// Maximum length of a node or client name. With prefixes and suffixes it must still fit into a DNS
+/// label (63 bytes) and a Unix socket path (108 bytes).
+pub const NAME_BYTES_MAX: usize = 40;

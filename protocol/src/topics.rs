@@ -1,0 +1,107 @@
+//! Topics, which are streams with partitions, and Kafka's idempotent producers.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::operation::{Operation, Semantics};
+use super::stream_retention::{CreateStream, StreamChanges};
+use super::streams::{Producer, ProducerRef};
+use crate::access::Role;
+
+/// The lowest feature level at which a cluster has topics, Kafka's producers and consumer groups.
+pub const KAFKA_LEVEL: u32 = 8;
+/// Maximum number of partitions of a topic.
+pub const PARTITIONS_MAX: u32 = 1024;
+/// Maximum size of a topic's settings, names and values together.
+pub const SETTINGS_BYTES_MAX: usize = 4096;
+
+/// Kafka's settings of a topic, by name. The cluster only stores them.
+pub type Settings = BTreeMap<String, String>;
+
+/// The name of a partition's stream: `topic` for partition 0, otherwise `topic/partition`.
+#[must_use]
+pub fn partition_name(topic: &str, partition: u32) -> String {
+    if partition == 0 { topic.to_owned() } else { format!("{topic}/{partition}") }
+}
+
+/// The topic and partition that a stream of this name would be; the inverse of [`partition_name`].
+#[must_use]
+pub fn split_partition(name: &str) -> (&str, u32) {
+    let is_plain = |number: &str| number.starts_with(|digit| matches!(digit, '1'..='9'));
+    let split = name.rsplit_once('/').filter(|(_, number)| is_plain(number));
+    split.and_then(|(topic, number)| Some((topic, number.parse().ok()?))).unwrap_or((name, 0))
+}
+
+/// Creates a stream together with its partitions, all or none. The reply has the stream's id, and
+/// whether this request created it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the fields are named after their content")]
+pub struct CreateTopic {
+    /// Partition 0. The others get its type and retention.
+    pub stream: CreateStream,
+    pub partitions: u32,
+    pub settings: Settings,
+}
+
+impl Operation for CreateTopic {
+    const NAME: &'static str = "topics.create";
+    const ROLE: Role = Role::Append;
+    const SEMANTICS: Semantics = Semantics::Idempotent;
+    type Reply = (u64, bool);
+}
+
+/// Changes a topic; `None` leaves a property as it is.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ChangeTopic {
+    /// The id of partition 0.
+    pub id: u64,
+    /// The new number of partitions, which can only grow.
+    pub partitions: Option<u32>,
+    /// Replaces all settings.
+    pub settings: Option<Settings>,
+    /// Applied to every partition.
+    pub changes: StreamChanges,
+}
+
+impl Operation for ChangeTopic {
+    const NAME: &'static str = "topics.change";
+    const ROLE: Role = Role::Append;
+    const SEMANTICS: Semantics = Semantics::AtMostOnce;
+    type Reply = ();
+}
+
+impl Producer {
+    /// An idempotent producer of Kafka's protocol. Its sequence numbers count records, not appends.
+    #[must_use]
+    pub fn of_kafka(id: u64, epoch: u16, sequence: u32) -> Producer {
+        Producer { id: format!("\0{id:x}"), epoch: epoch.into(), sequence: sequence.into() }
+    }
+
+    /// The id that was passed to [`Producer::of_kafka`]; `None` for any other producer.
+    #[must_use]
+    pub fn kafka_id(&self) -> Option<u64> {
+        ProducerRef { id: &self.id, epoch: self.epoch, sequence: self.sequence }.kafka_id()
+    }
+}
+
+impl ProducerRef<'_> {
+    /// See [`Producer::kafka_id`].
+    #[must_use]
+    pub fn kafka_id(&self) -> Option<u64> {
+        u64::from_str_radix(self.id.strip_prefix('\0')?, 16).ok()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_plain_numbers_name_partitions() {
+        assert_eq!(split_partition(&partition_name("a/b", 12)), ("a/b", 12));
+        for name in ["a", "a/0", "a/01", "a/+1", "a/1x", "a/99999999999"] {
+            assert_eq!(split_partition(name), (name, 0));
+        }
+    }
+}
