@@ -4,7 +4,7 @@ use std::path::Path;
 
 use graven::replica::View;
 use graven::replica::archive::RecordReader;
-use graven::replica::read_cursor::{ReadCursor, Step};
+use graven::replica::log_reader::{ReadCursor, Step};
 use graven_frame::{Body, Chain, Frame, GroupBuilder, GroupHeaderSpec, HeaderSpec, Kind};
 use graven_raft::{Role, Term};
 use graven_wal::{Identity, Options, RealDisk, Wal};

@@ -269,7 +269,7 @@ impl NodeConfig {
             http: raw.http.listening_on(raw.listen.http),
             kafka,
             feature_level: graven_protocol::FEATURE_LEVEL,
-            feature_level_wait: crate::replica::config::LEVEL_WAIT,
+            feature_level_wait: graven_replica::config::LEVEL_WAIT,
         };
         check_name(&config.name).map_err(|why| fail("name", why))?;
         if raw.version != CONFIG_VERSION {

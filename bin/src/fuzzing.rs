@@ -10,8 +10,8 @@ use crate::backup::Manifest;
 /// Decodes `bytes` as the replica state in a checkpoint. If they are valid, asserts that the state
 /// survives another encoding and decoding.
 pub fn state(bytes: &[u8]) {
-    let Some(again) = crate::replica::state_again(bytes) else { return };
-    assert_eq!(crate::replica::state_again(&again).as_ref(), Some(&again), "read as it was written");
+    let Some(again) = graven_replica::state_again(bytes) else { return };
+    assert_eq!(graven_replica::state_again(&again).as_ref(), Some(&again), "read as it was written");
 }
 
 /// Decodes `bytes` as a backup manifest, both as they are and with a valid digest added. Asserts

@@ -7,10 +7,9 @@ use graven_frame::{Frame, Group};
 use graven_protocol::receipts::{Finding, Receipt};
 use graven_protocol::streams::StreamHead;
 use graven_protocol::topics::split_partition;
+use graven_replica::audit::table::Audit;
+use graven_replica::streams::table::{Streams, stream_of};
 use ring::digest::{SHA256, digest};
-
-use crate::replica::tables::audit::Audit;
-use crate::replica::tables::streams::{Streams, stream_of};
 
 /// A copy of the log, as far as it is committed.
 pub(crate) struct LogCopy<'a> {

@@ -12,8 +12,8 @@ use graven_snapshot::Checkpoint;
 pub use crate::alarm::{Alarm, Standing};
 use crate::append::placed::Placed;
 use crate::membership::change::ChangeRefused;
-use crate::tables::snapshot_catalogue::SnapshotMeta;
-use crate::tables::stream_row::StreamRefusal;
+use crate::snapshots::table::SnapshotMeta;
+use crate::streams::row::StreamRefusal;
 
 /// The time at which an input arrives. The caller passes it in, because the replica reads no clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

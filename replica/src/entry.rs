@@ -6,8 +6,8 @@ use graven_raft::{Entry, EntryKind, EntryMeta, Index, LogId, Membership, Term};
 
 use crate::append::sessions::{Placed, SessionEntry, Sessions, decode_session, session_id};
 use crate::membership::{Members, voids_sessions};
+use crate::streams::table::{excluded_ms, stream_of};
 use crate::tables::Tables;
-use crate::tables::streams::{excluded_ms, stream_of};
 
 /// Converts a frame to the entry metadata that the Raft core works with. Also decodes the body, so
 /// that an invalid entry is rejected before it is stored.

@@ -4,7 +4,7 @@
 //! use. Outages must not count towards that period: time without a leader, with all nodes stopped,
 //! or before a backup was restored. So a new leader writes an entry that excludes the time since
 //! the log's last entry
-//! ([`StreamCommand::Exclude`](crate::tables::streams::StreamCommand::Exclude)). Because the
+//! ([`StreamCommand::Exclude`](crate::streams::table::StreamCommand::Exclude)). Because the
 //! exclusion is in the log, all nodes compute the same expiry times.
 //!
 //! An idle cluster writes no entries, so its next leader would mistake the idle time for an outage.
@@ -12,7 +12,7 @@
 //! One is due when a quarter of the time from the last entry to the next expiry has passed. So each
 //! election extends a stream's life by at most that quarter.
 //!
-//! Other expiry works differently: the leader alone times leases ([`crate::leases`]), sessions
+//! Other expiry works differently: the leader alone times leases ([`crate::locks::leases`]), sessions
 //! expire by log position, and records by their timestamps.
 
 /// The lowest feature level at which all nodes understand the entries that exclude an outage from
@@ -68,7 +68,7 @@ mod tests {
     use graven_wal::sim::SimDisk;
 
     use crate::effect::{Now, RequestId};
-    use crate::tables::streams::{NewStream, StreamCommand, Streams, encode_commands, encode_excluded};
+    use crate::streams::table::{NewStream, StreamCommand, Streams, encode_commands, encode_excluded};
     use crate::tables::table::LogTable as _;
     use crate::testing::{START, TestNode};
 

@@ -12,12 +12,12 @@ use std::sync::Arc;
 
 use graven_raft::Tick;
 
+use crate::cursors::table::Move;
 use crate::membership::history::MemberHistory;
+use crate::snapshots::table::SnapshotCommand;
+use crate::streams::table::Dropped;
 use crate::tables::Tables;
-use crate::tables::cursors::Move;
-use crate::tables::snapshot_catalogue::SnapshotCommand;
-use crate::tables::streams::Dropped;
-use crate::tables::tokens::TokenCommand;
+use crate::tokens::table::TokenCommand;
 
 /// The rate-limit period for log messages: one minute. Automatic trims are logged once per period,
 /// so they can be dated to the minute.

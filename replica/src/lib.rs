@@ -18,30 +18,38 @@
 pub(crate) mod alarm;
 pub mod append;
 pub mod archive;
+pub mod audit;
 pub(crate) mod codec;
 pub mod commands;
 pub mod config;
 pub(crate) mod context;
+pub mod cursors;
 pub mod disk;
 pub mod effect;
 pub(crate) mod entry;
+pub mod groups;
 pub(crate) mod idle_time;
 pub(crate) mod journal;
-pub(crate) mod leases;
+pub mod keys;
+pub mod locks;
+pub mod log_reader;
 pub mod log_view;
 pub mod membership;
 pub(crate) mod propose;
-pub mod read_cursor;
 pub(crate) mod replica;
 pub mod replicate;
 pub(crate) mod requests;
 pub mod shares;
+pub mod snapshots;
 pub(crate) mod status;
-pub mod stream_cursor;
-pub mod stream_trim;
+pub mod streams;
 pub mod tables;
 #[cfg(test)]
 pub(crate) mod testing;
+pub mod tokens;
+pub mod topics;
+pub mod trims;
+pub mod work;
 
 pub use append::stage_times::Stages;
 pub use commands::queue::Command;
@@ -57,3 +65,7 @@ pub use idle_time::IDLE_TIME_LEVEL;
 pub use replica::{RING_BYTES, Replica};
 #[doc(hidden)]
 pub use status::Footprint;
+
+// Former paths.
+#[doc(hidden)]
+pub use crate::{log_reader as read_cursor, streams::reader as stream_cursor, streams::trim as stream_trim};

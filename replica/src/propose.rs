@@ -9,10 +9,10 @@ use crate::context::ControlEntry;
 use crate::effect::{Now, Rejection, RequestId};
 use crate::idle_time::{IDLE_TIME_LEVEL, IdleTime};
 use crate::replica::Replica;
+use crate::streams::table::encode_excluded;
 use crate::tables::Tables;
-use crate::tables::retention::{cluster_time, timestamp};
-use crate::tables::streams::encode_excluded;
 use crate::tables::table::LogTable as _;
+use crate::trims::retention::{cluster_time, timestamp};
 
 impl Replica {
     /// Proposes entries for queued requests, if this node leads and its last write is complete.

@@ -18,8 +18,7 @@ use crate::archive::holders::{Holders, next_completion};
 use crate::config::ReplicaConfig;
 use crate::context::{Context, ControlEntry};
 use crate::disk::checkpoint::{Checkpoints, State, StateError};
-use crate::disk::found::Restored;
-use crate::disk::found::StatesKept;
+use crate::disk::found::{Restored, StatesKept};
 use crate::disk::jobs::{DiskReport, Saved};
 use crate::disk::queue::{After, DiskQueue};
 use crate::disk::recovery_mode::Recovery;
@@ -27,7 +26,7 @@ use crate::effect::{Alarm, DiskJob, Effect, Now, Rejection};
 use crate::entry::{apply_to_sessions, entry_meta, members_of};
 use crate::idle_time::IdleTime;
 use crate::journal::Journal;
-use crate::leases::LeaseTimers;
+use crate::locks::leases::LeaseTimers;
 use crate::log_view::{LogView, Mark};
 use crate::membership::change_members::{MembershipChange, member_entry, not_changed};
 use crate::membership::feature_level::FeatureLevels;
@@ -40,9 +39,9 @@ use crate::replicate::install_checkpoint::{Installing, Installs, base_of};
 use crate::replicate::log_pins::LogPins;
 use crate::replicate::send_entries::{Append, EntrySender};
 use crate::replicate::validate_entries::{Refused, check_append};
+use crate::snapshots::files::{SnapshotFiles, trim_behind_states};
 use crate::tables::Tables;
-use crate::tables::retention::{RetentionMarks, timestamp};
-use crate::tables::snapshot_files::{SnapshotFiles, trim_behind_states};
+use crate::trims::retention::{RetentionMarks, timestamp};
 
 /// Size of the cache of recent frames. It is four times the bytes that may be in flight to a nearby
 /// follower, so a follower that pauses briefly is served without disk reads.

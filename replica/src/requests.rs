@@ -20,13 +20,13 @@ use crate::membership::Members;
 use crate::membership::change::MemberChange;
 use crate::replica::Replica;
 use crate::shares::{Owner, SHARES_LEVEL, Submitter};
-use crate::stream_trim::DueStreams;
-use crate::tables::producers::Batch;
-use crate::tables::retention::trim_time;
-use crate::tables::snapshot_catalogue::{SnapshotCommand, SnapshotMeta, is_name};
-use crate::tables::snapshot_files::needed_by_snapshot;
-use crate::tables::tokens::{SCOPES_LEVEL, TOKENS_LEVEL, TOKENS_MAX, Token, TokenCommand};
-use crate::tables::trims::encode_trim;
+use crate::snapshots::files::needed_by_snapshot;
+use crate::snapshots::table::{SnapshotCommand, SnapshotMeta, is_name};
+use crate::streams::trim::DueStreams;
+use crate::tokens::table::{SCOPES_LEVEL, TOKENS_LEVEL, TOKENS_MAX, Token, TokenCommand};
+use crate::topics::producers::Batch;
+use crate::trims::retention::trim_time;
+use crate::trims::table::encode_trim;
 
 impl Replica {
     /// Queues an append from the embedding program; see [`Replica::append_of`].
@@ -274,7 +274,7 @@ impl Replica {
     }
 
     /// Requests the streams that exceed their retention, at most `most`. The answer is a
-    /// [`DueStreams`] by this node's clock and tables; [`crate::stream_trim`] plans their trims.
+    /// [`DueStreams`] by this node's clock and tables; [`crate::streams::trim`] plans their trims.
     pub fn due_streams(&mut self, now: Now, request: RequestId, most: usize) {
         let time_ms = trim_time(&self.ctx, &self.reports, now);
         let log_first = self.tables.trims.visible().first_offset;
@@ -295,7 +295,7 @@ impl Replica {
         self.settle(now);
     }
 
-    /// Requests to renew leases of the client `owner`; see [`crate::leases`].
+    /// Requests to renew leases of the client `owner`; see [`crate::locks::leases`].
     pub fn renew_leases(&mut self, now: Now, request: RequestId, owner: &str, leases: Vec<u64>) {
         if let Some(rejection) = self.ctx.not_serving() {
             return self.ctx.answer(request, Err(rejection));

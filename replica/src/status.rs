@@ -8,19 +8,19 @@ use graven_wal::{Disk, LogReader};
 
 use crate::append::sessions::Placed;
 use crate::append::stage_times::Stages;
+use crate::archive::table::FileList;
 use crate::archive::{ArchiveTask, RecordReader};
 use crate::effect::{Alarm, DiskJob, View};
+use crate::keys::table::Keys;
+use crate::locks::table::Locks;
 use crate::log_view::Mark;
 use crate::membership::{Member, Members};
 use crate::replica::Replica;
 use crate::replicate::follower_lag::Lag;
-use crate::tables::archive::FileList;
-use crate::tables::keys::Keys;
-use crate::tables::locks::Locks;
-use crate::tables::snapshot_catalogue::SnapshotCatalogue;
-use crate::tables::streams::Streams;
+use crate::snapshots::table::SnapshotCatalogue;
+use crate::streams::table::Streams;
 use crate::tables::table::LogTable;
-use crate::tables::tokens::Tokens;
+use crate::tokens::table::Tokens;
 
 /// Sizes of all collections of a replica that can grow.
 #[doc(hidden)]
@@ -153,7 +153,7 @@ impl Replica {
 
     /// The audit log, as committed and durable here.
     #[must_use]
-    pub fn audit(&self) -> &crate::tables::audit::Audit {
+    pub fn audit(&self) -> &crate::audit::table::Audit {
         self.tables.audit.visible()
     }
 
@@ -208,7 +208,7 @@ impl Replica {
 
     /// The cursors of streams, as of the last entry that is committed and durable here.
     #[must_use]
-    pub fn stream_cursors(&self) -> &crate::tables::stream_cursors::StreamCursors {
+    pub fn stream_cursors(&self) -> &crate::work::table::StreamCursors {
         self.tables.stream_cursors.visible()
     }
 

@@ -8,10 +8,10 @@ use std::sync::Arc;
 
 use graven_frame::{Frame, Kind};
 use graven_replica::archive::file::{is_intact, read_range};
+use graven_replica::archive::table::{ArchiveCommand, ArchiveFile, FileId, FileList};
 use graven_replica::archive::{ArchiveKeeper, ArchiveReport, ArchiveTask, Peers, RecordReadError, RecordReader};
+use graven_replica::log_reader::{ReadCursor, Step};
 use graven_replica::membership::Members;
-use graven_replica::read_cursor::{ReadCursor, Step};
-use graven_replica::tables::archive::{ArchiveCommand, ArchiveFile, FileId, FileList};
 use graven_snapshot::body::Pace;
 use graven_wal::sim::SimDisk;
 

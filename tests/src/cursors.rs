@@ -1,6 +1,6 @@
 //! Consumers that advance named cursors, while other clients set and drop the same cursors.
 
-use graven_replica::tables::cursors::Move;
+use graven_replica::cursors::table::Move;
 use graven_replica::{Answer, Rejection, RequestId};
 
 use crate::check::cursors::Table;

@@ -6,9 +6,8 @@
 
 use std::collections::BTreeMap;
 
-use graven_replica::StatesKept;
-use graven_replica::tables::snapshot_catalogue::SnapshotMeta;
-use graven_replica::{Answer, Rejection, Replica};
+use graven_replica::snapshots::table::SnapshotMeta;
+use graven_replica::{Answer, Rejection, Replica, StatesKept};
 
 use crate::check::named_snapshots::Meaning;
 use crate::check::{Checked, Violation, violated};

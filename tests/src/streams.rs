@@ -11,10 +11,10 @@ use graven_protocol::streams::{Producer, STREAM_BIT, StreamHead, StreamSource, S
 use graven_protocol::topics::Settings;
 use graven_replica::append::idempotency_keys::KEY_BIT;
 use graven_replica::archive::RecordReadError;
-use graven_replica::commands::topics::TopicCommand;
-use graven_replica::stream_cursor::StreamCursor;
-use graven_replica::stream_trim::{DueStreams, PlannedTrims};
-use graven_replica::tables::streams::{NewStream, Stream, StreamCommand, StreamRefusal};
+use graven_replica::streams::reader::StreamCursor;
+use graven_replica::streams::table::{NewStream, Stream, StreamCommand, StreamRefusal};
+use graven_replica::streams::trim::{DueStreams, PlannedTrims};
+use graven_replica::topics::commands::TopicCommand;
 use graven_replica::{Answer, Rejection, RequestId};
 
 use crate::check::{Checked, violated};

@@ -2,7 +2,7 @@
 //! them, also long after their lease has ended.
 
 use graven_protocol::work::{Report, Terms};
-use graven_replica::tables::stream_cursors::{Applied, CursorChange, CursorCommand};
+use graven_replica::work::table::{Applied, CursorChange, CursorCommand};
 use graven_replica::{Answer, Rejection, RequestId};
 
 use crate::check::Checked;

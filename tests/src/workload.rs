@@ -3,11 +3,11 @@
 use graven_frame::{Group, GroupBuilder, GroupHeaderSpec};
 use graven_raft::NodeId;
 use graven_replica::archive::RecordReadError;
-use graven_replica::commands::keys::KeyRequest;
+use graven_replica::cursors::table::Move;
+use graven_replica::keys::commands::KeyRequest;
+use graven_replica::log_reader::{ReadCursor, Step};
 use graven_replica::membership::change::MemberChange;
-use graven_replica::read_cursor::{ReadCursor, Step};
-use graven_replica::tables::cursors::Move;
-use graven_replica::tables::snapshot_catalogue::SnapshotMeta;
+use graven_replica::snapshots::table::SnapshotMeta;
 use graven_replica::{Answer, Rejection, Replica, RequestId};
 use graven_wal::ReadError;
 

@@ -2,14 +2,13 @@
 
 use std::path::Path;
 
+use graven_replica::archive::table::FileList;
+use graven_replica::snapshots::table::SnapshotMeta;
+use graven_snapshot::body;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_128;
 
-use graven_snapshot::body;
-
 use super::{BackupError, Damage, FORMAT_VERSION};
-use crate::replica::tables::archive::FileList;
-use crate::replica::tables::snapshot_catalogue::SnapshotMeta;
 
 /// The manifest's file name. A backup directory without this file is unfinished.
 pub const MANIFEST: &str = "manifest.toml";
@@ -237,7 +236,8 @@ impl Manifest {
 macro_rules! hex {
     ($name:ident, $number:ty, $digits:literal) => {
         mod $name {
-            use serde::{Deserialize, Deserializer, Serializer, de::Error};
+            use serde::de::Error;
+            use serde::{Deserialize, Deserializer, Serializer};
 
             pub(super) fn serialize<S: Serializer>(number: &$number, to: S) -> Result<S::Ok, S::Error> {
                 to.serialize_str(&format!(concat!("{:0", $digits, "x}"), number))

@@ -6,11 +6,11 @@ use std::ops::Range;
 use graven_frame::{Body, Chain, Frame, Group, GroupBuilder, GroupHeader, GroupHeaderSpec, Header, HeaderSpec};
 use graven_net::tls::UnixTime;
 use graven_protocol::streams::StreamHead;
+use graven_replica::archive::live::removes_records;
+use graven_replica::disk::replay::{ReplayedState, Undone};
+use graven_replica::streams::table::stream_of;
 
 use super::{Backup, BackupError, SnapshotFile};
-use crate::replica::archive::live::removes_records;
-use crate::replica::disk::replay::{ReplayedState, Undone};
-use crate::replica::tables::streams::stream_of;
 
 /// Where a point-in-time restore stops.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

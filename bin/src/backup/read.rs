@@ -6,15 +6,15 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use graven_frame::{Body, Chain, Frame, FrameError, HEADER_BYTES, decode_header};
+use graven_replica::archive::file::assemble;
+use graven_replica::archive::table::{ArchiveFile, FileId};
+use graven_replica::disk::replay::ReplayedState;
 use graven_snapshot::{Checkpoint, body, file_bytes_max};
 use graven_wal::RealDisk;
 use xxhash_rust::xxh3::{Xxh3, xxh3_128};
 
 use super::manifest::{BYTES_MAX, UNFINISHED};
 use super::{BackupError, CHECKPOINT, Damage, FramesFile, MANIFEST, Manifest, SnapshotFile};
-use crate::replica::archive::file::assemble;
-use crate::replica::disk::replay::ReplayedState;
-use crate::replica::tables::archive::{ArchiveFile, FileId};
 
 /// An open backup with a valid manifest.
 #[derive(Debug, Clone)]

@@ -1,13 +1,12 @@
 use std::fs;
 use std::path::Path;
 
-use graven_frame::{Body, Chain, GroupBuilder, GroupHeaderSpec, HeaderSpec, Kind};
+use graven_frame::{Body, Chain, Frame, GroupBuilder, GroupHeaderSpec, HeaderSpec, Kind};
+use graven_replica::disk::replay::ReplayedState;
+use graven_replica::membership::{Member, MemberRole, Members};
+use graven_replica::snapshots::table::SnapshotMeta;
 
 use super::*;
-use crate::members::{Member, MemberRole, Members};
-use crate::replica::disk::replay::ReplayedState;
-use crate::replica::tables::snapshot_catalogue::SnapshotMeta;
-use graven_frame::Frame;
 
 const CLUSTER: u128 = 0xfeed_0000_0000_0000_0000_0000_0000_0001;
 

@@ -7,6 +7,9 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use graven_frame::Frame;
+use graven_replica::archive::table::{ArchiveFile, FileId, FileList};
+use graven_replica::disk::replay::ReplayedState;
+use graven_replica::snapshots::table::SnapshotMeta;
 use graven_snapshot::{Checkpoint, body};
 use graven_wal::LogBase;
 use rustix::fs::{FlockOperation, flock};
@@ -20,9 +23,6 @@ use super::{
     frames_name, later_checkpoint_name,
 };
 use crate::range::now_ms;
-use crate::replica::disk::replay::ReplayedState;
-use crate::replica::tables::archive::{ArchiveFile, FileId, FileList};
-use crate::replica::tables::snapshot_catalogue::SnapshotMeta;
 
 /// Writes a backup into an empty directory, or updates a finished one.
 ///

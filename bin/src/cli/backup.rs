@@ -10,6 +10,9 @@ use futures_util::{StreamExt, stream};
 use graven_net::client::{BackupStream, Client, SnapshotInfo, SnapshotReader};
 use graven_protocol::archive::ArchiveRange;
 use graven_protocol::receipts::StoreAuthorities;
+use graven_replica::archive::table::ArchiveFile;
+use graven_replica::disk::replay::ReplayedState;
+use graven_replica::snapshots::table::SnapshotMeta;
 use serde_json::{Value, json};
 use tokio::io::AsyncReadExt;
 
@@ -20,9 +23,6 @@ use super::progress::{BYTES, Progress};
 use super::snapshot::read_failed;
 use super::{Global, trial};
 use crate::backup::{self, BackupError, BodyFile, FILE_BYTES, Manifest, SnapshotFile, Writer};
-use crate::replica::disk::replay::ReplayedState;
-use crate::replica::tables::archive::ArchiveFile;
-use crate::replica::tables::snapshot_catalogue::SnapshotMeta;
 
 /// Back up the log and the snapshots of a running cluster, or verify a backup
 #[derive(Debug, Args)]

@@ -3,15 +3,14 @@
 
 use std::path::Path;
 
+use graven_replica::archive::file::is_intact;
+use graven_replica::archive::table::FileId;
+use graven_replica::disk::restore::origin;
 use graven_snapshot::body::{self, BodyError, BodyFlaw, Info};
 use graven_snapshot::{Checkpoint, CheckpointError, Flaw as CheckpointFlaw};
 use graven_wal::inspect::{self, Inspection};
 use graven_wal::repair::{Hole, Marker, MarkerError, find_holes};
 use graven_wal::{Disk, LogBase, OpenError, SegmentId};
-
-use crate::replica::archive::file::is_intact;
-use crate::replica::disk::restore::origin;
-use crate::replica::tables::archive::FileId;
 
 /// What [`check`] found in a data directory.
 #[derive(Debug)]

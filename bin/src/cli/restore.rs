@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use graven_net::tls::UnixTime;
+use graven_replica::disk::replay::Undone;
 use serde_json::json;
 
 use super::error::{CliResult, ErrorCode, Failure};
@@ -13,7 +14,6 @@ use super::{Global, backup, init, out};
 use crate::backup::{Prefix, Until};
 use crate::init::restore::{Restoration, RestoreError};
 use crate::range::parse_time;
-use crate::replica::disk::replay::Undone;
 
 /// Create a new cluster from a backup
 #[derive(Debug, Args)]

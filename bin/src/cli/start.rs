@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Args;
+use graven_replica::Alarm;
 use graven_wal::{OpenError, RealDisk, change_identity};
 
 use super::Global;
@@ -17,7 +18,6 @@ use crate::config::{LogFormat, LogSection, NodeConfig};
 use crate::init::recover::newest_place;
 use crate::node::daemon::{self, DaemonError};
 use crate::node::{Fatal, StartError};
-use crate::replica::Alarm;
 
 /// Run one node in the foreground
 #[derive(Debug, Args)]

@@ -1,6 +1,7 @@
 //! The final step of `graven backup --verify`: starts a node from a copy of the backup.
 
 use graven_net::client::{Client, Consistency};
+use graven_replica::disk::replay::ReplayedState;
 
 use super::context::Signals;
 use super::dev::{Cluster, Home, free_base_port};
@@ -12,7 +13,6 @@ use crate::backup::{Backup, Prefix};
 use crate::init::restore::Restoration;
 use crate::init::{NewCluster, NewNode, Setting};
 use crate::node::free_bytes;
-use crate::replica::disk::replay::ReplayedState;
 
 /// Restores a verified backup into a temporary directory, starts a node there, and checks its range
 /// of offsets. Skips all this with a note if the disk lacks the space.

@@ -7,13 +7,13 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use graven_net::tls::{authorities_in, check_authority, check_signature};
 use graven_protocol::receipts::{Evidence, FindEvidence, Finding, Receipt};
+use graven_replica::archive::file::frames_in;
 use serde_json::json;
 
 use super::audit::exact_time;
 use super::error::{CliResult, ErrorCode, Failure};
 use super::{Global, backup, context, out};
 use crate::receipts::{LogCopy, Statement};
-use crate::replica::archive::file::frames_in;
 
 /// Check receipts of `graven append --receipt` against a node or a backup
 #[derive(Debug, Args)]

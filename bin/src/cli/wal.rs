@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use graven_replica::disk::restore::CUT_CHECKPOINTS;
 use graven_wal::inspect::{self, EntryInfo, Inspection, SegmentInfo, SegmentState};
 use graven_wal::repair::Hole;
 use graven_wal::salvage::{Consent, SalvagePlan, salvage};
@@ -19,7 +20,6 @@ use super::context::in_use;
 use super::damage::{CheckError, Flaw, check, next_step};
 use super::error::{CliResult, ErrorCode, Failure};
 use super::out::{self, Out, human_size};
-use crate::replica::disk::restore::CUT_CHECKPOINTS;
 
 mod read_only;
 

@@ -21,10 +21,10 @@ use std::path::{Path, PathBuf};
 
 use graven_frame::{Body, Frame, HeaderSpec, Kind};
 use graven_net::tls::{Authority, AuthorityError, Role};
+use graven_replica::membership::{Member, MemberRole, Members, MembersError, NEWEST_LEVEL};
 use graven_wal::{CreateError, Identity, LogBase, Options, RealDisk, Wal};
 
 use crate::config::{ConfigError, NodeConfig, check_name, split_address};
-use crate::members::{Member, MemberRole, Members, MembersError, NEWEST_LEVEL};
 use crate::range::now_ms;
 
 /// The name and address of a node to create, as given on the command line.

@@ -22,6 +22,8 @@ use std::path::{Path, PathBuf};
 
 use graven_net::tls::Authority;
 use graven_protocol::FEATURE_LEVEL;
+use graven_replica::disk::restore::RestoreError;
+use graven_replica::membership::{Member, MemberRole, MembersError};
 use graven_snapshot::CheckpointError;
 use graven_snapshot::body::BodyError;
 use graven_wal::repair::{Marker, MarkerError};
@@ -34,8 +36,6 @@ use super::{
     write_node_certificates,
 };
 use crate::config::{NodeConfig, split_address};
-use crate::members::{Member, MemberRole, MembersError};
-use crate::replica::disk::restore::RestoreError;
 
 /// A summary of the surviving node's log, which shows the operator what a recovery would keep.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -25,6 +25,9 @@ use std::{fs, io};
 
 use graven_frame::Frame;
 use graven_protocol::FEATURE_LEVEL;
+use graven_replica::archive::file::store;
+use graven_replica::disk::replay::ReplayedState;
+use graven_replica::membership::MembersError;
 use graven_snapshot::body::{self, BodyError, BodyWriter, Header, Name};
 use graven_snapshot::{Checkpoint, CheckpointError};
 use graven_wal::{AppendError, OpenError, Options, RealDisk};
@@ -33,9 +36,6 @@ use super::restored::{End, RestoredLog};
 use super::{Created, InitError, NewCluster, STAGING, now_ms};
 use crate::backup::{Backup, BackupError, Prefix, SnapshotFile};
 use crate::config::NodeConfig;
-use crate::members::MembersError;
-use crate::replica::archive::file::store;
-use crate::replica::disk::replay::ReplayedState;
 
 /// Why a cluster was not restored. No files were made.
 #[derive(Debug, thiserror::Error)]

@@ -3,14 +3,14 @@
 use std::collections::BTreeSet;
 
 use graven_frame::{Frame, Kind};
+use graven_replica::disk::replay::ReplayedState;
+use graven_replica::membership::Members;
 use graven_snapshot::{Checkpoint, CheckpointError};
 use graven_wal::{AppendError, Disk, HardState, Options, Wal};
 
 use super::next_entry;
 use super::restore::RestoreError;
 use crate::backup::BackupError;
-use crate::members::Members;
-use crate::replica::disk::replay::ReplayedState;
 
 const BATCH_BYTES: usize = 1 << 20;
 /// Bytes of restored entries between two syncs, so that the final sync is short.

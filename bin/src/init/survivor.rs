@@ -3,6 +3,12 @@
 
 use graven_frame::Kind;
 use graven_protocol::FEATURE_LEVEL;
+use graven_replica::IDLE_TIME_LEVEL;
+use graven_replica::disk::replay::ReplayedState;
+use graven_replica::disk::restore;
+use graven_replica::disk::restore::RestoreError;
+use graven_replica::membership::{Member, MemberRole, Members};
+use graven_replica::streams::table::encode_excluded;
 use graven_snapshot::body::{self, BodyError, BodyReader, BodyWriter, Header};
 use graven_snapshot::{Checkpoint, CheckpointError, Flaw};
 use graven_wal::repair::Marker;
@@ -11,11 +17,6 @@ use graven_wal::{Disk, HardState, Identity, LogBase, Options, Recovered, Wal, ch
 use super::next_entry;
 use super::recover::RecoverError;
 use super::survivor_archive::{SurvivorArchive, examine};
-use crate::members::{Member, MemberRole, Members};
-use crate::replica::IDLE_TIME_LEVEL;
-use crate::replica::disk::replay::ReplayedState;
-use crate::replica::disk::restore::{self, RestoreError};
-use crate::replica::tables::streams::encode_excluded;
 
 /// A surviving node's log while it is converted to a new cluster. The node cannot start on it until
 /// [`SurvivorLog::settle`] completes the conversion.

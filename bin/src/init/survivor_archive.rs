@@ -2,14 +2,14 @@
 
 use std::collections::BTreeMap;
 
+use graven_replica::archive::file::is_intact;
+use graven_replica::archive::table::FileList;
+use graven_replica::disk::replay::ReplayedState;
+use graven_replica::disk::restore::RestoreError;
 use graven_wal::{Disk, Options, Recovered, Wal};
 
 use super::recover::RecoverError;
 use super::survivor::state_of;
-use crate::replica::archive::file::is_intact;
-use crate::replica::disk::replay::ReplayedState;
-use crate::replica::disk::restore::RestoreError;
-use crate::replica::tables::archive::FileList;
 
 /// The state of a survivor's archive.
 pub(super) enum SurvivorArchive {

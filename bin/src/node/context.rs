@@ -14,6 +14,10 @@ use graven_net::peer::PeerStreams;
 use graven_net::server::{Caller, Failure, ForwardedClients, KeyPage, LeaderView};
 use graven_net::tls::TlsIdentity;
 use graven_net::transport::ResetKey;
+use graven_replica::archive::RecordReader;
+use graven_replica::membership::Members;
+use graven_replica::snapshots::table::SnapshotCatalogue;
+use graven_replica::{Stages, View};
 use graven_wal::LogReader;
 use tokio::sync::{mpsc, watch};
 
@@ -29,10 +33,6 @@ use super::snapshot_readers::SnapshotReaders;
 use super::stream_followers::StreamFollowers;
 use super::write_times::WriteTimes;
 use crate::config::NodeConfig;
-use crate::members::Members;
-use crate::replica::archive::RecordReader;
-use crate::replica::tables::snapshot_catalogue::SnapshotCatalogue;
-use crate::replica::{Stages, View};
 
 /// Shared state of a node; see the module documentation.
 pub(super) struct NodeContext {

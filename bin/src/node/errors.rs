@@ -2,9 +2,9 @@
 
 use std::path::PathBuf;
 
-use crate::replica::Alarm;
-use crate::replica::disk::jobs::DiskError;
-use crate::replica::disk::restore::RestoreError;
+use graven_replica::Alarm;
+use graven_replica::disk::jobs::DiskError;
+use graven_replica::disk::restore::RestoreError;
 
 /// Why a node does not start.
 #[derive(Debug, thiserror::Error)]

@@ -6,14 +6,14 @@ use std::time::Instant;
 
 use graven_frame::{Frame, Group};
 use graven_net::server::AppendReply;
+use graven_replica::append::sessions::Placed;
+use graven_replica::archive::ArchiveReport;
+use graven_replica::replicate::divergence::Said;
+use graven_replica::{Rejection, Replica, StatesKept};
 use graven_snapshot::Checkpoint;
 use tokio::sync::{Notify, oneshot};
 
 use super::replica_requests::ReplicaRequest;
-use crate::replica::append::sessions::Placed;
-use crate::replica::archive::ArchiveReport;
-use crate::replica::replicate::divergence::Said;
-use crate::replica::{Rejection, Replica, StatesKept};
 
 /// Capacity of the protocol thread's queue, in messages: four times what 256 clients can have in
 /// flight. The bytes of queued appends are limited separately.

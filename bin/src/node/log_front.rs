@@ -15,6 +15,9 @@ use graven_net::server::{ErrorCode, Failure, Feed as _, FeedItem};
 use graven_protocol::stream_retention::{LogFront, STREAM_RETENTION_LEVEL};
 use graven_protocol::streams::StreamHead;
 use graven_raft::Role;
+use graven_replica::streams::table::stream_of;
+use graven_replica::streams::trim::DueStreams;
+use graven_replica::{Replica, View};
 use tracing::debug;
 
 use super::context::NodeContext;
@@ -24,9 +27,6 @@ use super::service::audit::record_retention;
 use super::service::stream_feed::unread;
 use super::service::subscriptions::NodeFeed;
 use crate::range::now_ms;
-use crate::replica::stream_trim::DueStreams;
-use crate::replica::tables::streams::stream_of;
-use crate::replica::{Replica, View};
 
 /// Pause between two rounds of trimming. Rounds alternate between trimming only streams, and first
 /// trying to trim the log itself.

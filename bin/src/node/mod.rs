@@ -1,4 +1,4 @@
-//! A running node: threads and sockets around a [`crate::replica`].
+//! A running node: threads and sockets around a [`graven_replica`].
 //!
 //! All parts share a [`NodeContext`](context::NodeContext) and communicate through its queues and
 //! views, which avoids import cycles between them.
@@ -33,8 +33,6 @@ mod threads;
 mod transfer;
 mod write_times;
 
-#[doc(inline)]
-pub use crate::replica::View;
 #[cfg(feature = "cli")]
 pub(crate) use disk_calls::free_bytes;
 pub use embedded::{
@@ -44,6 +42,8 @@ pub use embedded::{
 pub use errors::{Fatal, StartError};
 pub use graven_net::server::LeaderView;
 pub use graven_raft::{NodeId, Role, Term, Tick};
+#[doc(inline)]
+pub use graven_replica::View;
 #[cfg(feature = "cli")]
 pub(crate) use log_place::STDERR_FILE;
 pub use metrics::{Counter, Stat};

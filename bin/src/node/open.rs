@@ -7,6 +7,8 @@ use graven_frame::FrameError;
 use graven_net::tls::{Identity as Certified, TlsFiles, TlsIdentity};
 use graven_net::transport::ResetKey;
 use graven_raft::{NodeId, Tick};
+use graven_replica::disk::restore;
+use graven_replica::{LostEnd, Now, RING_BYTES, Replica, ReplicaConfig, StateError};
 use graven_wal::repair::Marker;
 use graven_wal::{Disk, LogReader, ReadError, RealDisk, SyncMethod, Wal};
 use tracing::{info, warn};
@@ -15,8 +17,6 @@ use super::embedded::machine_snapshots;
 use super::errors::StartError;
 use super::transfer::divergence;
 use crate::config::{NodeConfig, SyncMode};
-use crate::replica::disk::restore;
-use crate::replica::{LostEnd, Now, RING_BYTES, Replica, ReplicaConfig, StateError};
 
 /// Segments to preallocate: one in reserve, and enough for [`READY_BYTES`].
 fn prepared_segments(segment_bytes: u64) -> usize {

@@ -13,12 +13,12 @@ use std::path::{Path, PathBuf};
 
 use graven_net::peer::{Roster, RosterEntry};
 use graven_raft::NodeId;
+use graven_replica::membership::{Member, Members};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tracing::warn;
 
 use crate::config::NodeConfig;
-use crate::members::{Member, Members};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Peer {
@@ -205,7 +205,7 @@ mod tests {
             peer_address: format!("{host}:5470"),
             client_address: format!("{host}:5471"),
             incarnation: [2; 16],
-            role: crate::members::MemberRole::Voter,
+            role: graven_replica::membership::MemberRole::Voter,
         };
         let members = |host: &str| Members { nodes: vec![member(host)], ..Members::default() };
         // A `peers.toml` written by an earlier version has no `peer_address`.

@@ -2,9 +2,8 @@
 
 use std::fmt;
 
+use graven_replica::{Answer, Now, Rejection, Replica, RequestId};
 use tokio::sync::oneshot;
-
-use crate::replica::{Answer, Now, Rejection, Replica, RequestId};
 
 /// A request that the replica answers at once, or when an entry is committed.
 pub(super) struct ReplicaRequest {

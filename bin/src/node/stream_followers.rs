@@ -3,9 +3,8 @@
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use graven_replica::streams::table::Stream;
 use tokio::sync::watch;
-
-use crate::replica::tables::streams::Stream;
 
 /// A stream's state as visible to readers of this node; `None` if the stream is gone.
 pub(super) type Seen = Option<Arc<Stream>>;

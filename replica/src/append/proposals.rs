@@ -20,9 +20,9 @@ use crate::commands::Queues;
 use crate::context::Context;
 use crate::effect::{Answer, Rejection, RequestId};
 use crate::entry::placed;
-use crate::tables::locks::Locks;
-use crate::tables::producers::{Batch, ProducerJudge, Producers};
-use crate::tables::streams::{Streams, stream_of};
+use crate::locks::table::Locks;
+use crate::streams::table::{Streams, stream_of};
+use crate::topics::producers::{Batch, ProducerJudge, Producers};
 
 /// Size limit of an entry that batches several appends. It is a quarter of the bytes that may be in
 /// flight to a follower, so that several entries can be pipelined.

@@ -76,7 +76,7 @@ pub(crate) enum SessionEntry {
     /// Opens a session with this tag in its id; see [`session_id`].
     Open(u32),
     Fence(u64),
-    /// A change of access tokens; see [`crate::tables::tokens`].
+    /// A change of access tokens; see [`crate::tokens::table`].
     Tokens,
 }
 

@@ -10,7 +10,7 @@ use graven_snapshot::body::Pace;
 use graven_wal::{Disk, DiskFile, DiskMap, WriteMode};
 
 use super::live::LiveRecords;
-use crate::tables::archive::{ArchiveFile, FILE_BYTES_MAX, FileId};
+use super::table::{ArchiveFile, FILE_BYTES_MAX, FileId};
 
 const HEAD: &[u8; 16] = b"GRVNARCH\x01\0\0\0\0\0\0\0";
 const TRAILER_BYTES: usize = 8;

@@ -8,14 +8,14 @@ use std::sync::Arc;
 use graven_frame::Kind;
 use graven_raft::{NodeId, quorum};
 
+use super::table::{ARCHIVE_LEVEL, Archive, ArchiveCommand, FileList, Step};
 use crate::context::{Context, ControlEntry};
 use crate::membership::change::ChangeRefused;
 use crate::membership::{Member, MemberRole, Members};
 use crate::replicate::follower_report::FollowerReports;
+use crate::snapshots::files::needed_by_snapshot;
+use crate::streams::table::Stream;
 use crate::tables::Tables;
-use crate::tables::archive::{ARCHIVE_LEVEL, Archive, ArchiveCommand, FileList, Step};
-use crate::tables::snapshot_files::needed_by_snapshot;
-use crate::tables::streams::Stream;
 
 /// The input of [`ArchiveKeeper::round`](super::ArchiveKeeper::round): committed state of a
 /// replica.

@@ -14,7 +14,7 @@ use super::holders::{ArchiveReport, ArchiveTask, Survey};
 use super::live::LiveRecords;
 use super::plan::{Planned, Planner};
 use super::reader::{RecordReadError, RecordReader};
-use crate::tables::archive::{ArchiveFile, FILE_BYTES_MAX, FileId, Step};
+use super::table::{ArchiveFile, FILE_BYTES_MAX, FileId, Step};
 
 /// Empty files of the size of one step, which are deleted to make room on a full disk. Segments are
 /// deleted only up to a checkpoint, so it may take three steps until the first one is.

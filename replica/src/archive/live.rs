@@ -7,10 +7,10 @@ use std::sync::Arc;
 use graven_frame::{Frame, Group};
 use graven_protocol::streams::StreamHead;
 
-use crate::tables::stream_entry::commands_of;
-use crate::tables::streams::{Stream, StreamCommand, stream_of};
+use crate::streams::entry::commands_of;
+use crate::streams::table::{Stream, StreamCommand, stream_of};
 use crate::tables::table::Table as _;
-use crate::tables::trims::Trims;
+use crate::trims::table::Trims;
 
 /// The live records after one committed entry.
 #[derive(Debug)]
@@ -110,7 +110,7 @@ mod tests {
     use graven_protocol::streams::{STREAM_BIT, StreamAttributes, StreamSource};
 
     use super::*;
-    use crate::tables::stream_front::Mark;
+    use crate::streams::front::Mark;
 
     /// An entry at the log offset 0, with one record for each stream id and stream offset.
     fn entry(appends: &[(u64, u64)]) -> Frame {

@@ -13,7 +13,7 @@
 //! Invariants:
 //!
 //! - The files hold every record before the front that is [`live`] after any entry from
-//!   [`FileList::as_of`](crate::tables::archive::FileList::as_of) on.
+//!   [`FileList::as_of`](self::table::FileList::as_of) on.
 //! - The start of a node's segments says nothing about trims. A record that is not trimmed, and is
 //!   neither in the log nor in the archive here, is an error ([`RecordReadError::Missing`]).
 //!
@@ -25,6 +25,7 @@ pub mod keeper;
 pub mod live;
 pub mod plan;
 pub mod reader;
+pub mod table;
 
 pub use holders::{ArchiveReport, ArchiveTask};
 pub use keeper::{ArchiveKeeper, Peers, Round};

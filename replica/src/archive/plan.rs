@@ -12,7 +12,7 @@ use graven_wal::Disk;
 use super::file::{Frames, assemble, frames_in};
 use super::live::LiveRecords;
 use super::reader::{RecordReadError, RecordReader};
-use crate::tables::archive::{ArchiveFile, FILES_MAX, FileList};
+use super::table::{ArchiveFile, FILES_MAX, FileList};
 
 const LOG_SAMPLES: u64 = 256;
 const FILE_SAMPLES: u64 = 32;

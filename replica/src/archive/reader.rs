@@ -8,7 +8,7 @@ use graven_frame::{Frame, Header};
 use graven_wal::{Disk, LogReader, ReadError};
 
 use super::file::{MappedFile, Point};
-use crate::tables::archive::{ArchiveFile, FileId, FileList};
+use super::table::{ArchiveFile, FileId, FileList};
 
 /// Maximum number of mapped files. The index of each takes up to 200 KB of memory.
 const MAPPED_MAX: usize = 128;

@@ -1,25 +1,31 @@
-//! The leader's side of the [replicated tables](crate::tables): a file for each feature, with its
-//! queue of commands, their validation, and their errors.
+//! The leader's side of the [replicated tables](crate::tables): each feature's `commands.rs` has
+//! its queue of commands, their validation, and their errors.
 //!
 //! Commands of one feature that arrive while the leader's last write is in flight share one entry.
-//! To add a feature, implement [`Command`] and [`Queue`] in a new file, and list the queue in
+//! To add a feature, implement [`Command`] and [`Queue`] in its folder, and list the queue in
 //! [`Queues::default`]. Results are [`Answer::of`](crate::Answer::of) any type, errors
 //! [`Rejection::refused`](crate::Rejection::refused).
 
-pub mod audit;
-pub mod consumer_groups;
-pub mod cursors;
-pub mod keys;
-pub mod locks;
 pub(crate) mod queue;
-pub mod stream_cursors;
-pub mod streams;
-pub mod topics;
 
 use std::any::Any;
 
 use self::queue::{Command, Queue};
+use crate::audit::commands::AuditQueue;
+use crate::cursors::commands::CursorQueue;
 use crate::effect::RequestId;
+use crate::groups::commands::GroupQueue;
+use crate::keys::commands::KeyQueue;
+use crate::locks::commands::LockQueue;
+use crate::streams::commands::StreamQueue;
+use crate::work::commands::StreamCursorQueue;
+// Former paths.
+#[doc(hidden)]
+pub use crate::{
+    audit::commands as audit, cursors::commands as cursors, groups::commands as consumer_groups,
+    keys::commands as keys, locks::commands as locks, streams::commands as streams, topics::commands as topics,
+    work::commands as stream_cursors,
+};
 
 /// The leader's command queues, one per replicated table. Their entries are logged in this order.
 #[derive(Debug)]
@@ -28,15 +34,15 @@ pub(crate) struct Queues(pub(crate) Vec<Box<dyn Queue>>);
 impl Default for Queues {
     fn default() -> Queues {
         Queues(vec![
-            Box::<cursors::CursorQueue>::default(),
+            Box::<CursorQueue>::default(),
             // Locks come before keys, so that the end of a lease and the deletion of its keys share
             // one disk write.
-            Box::<locks::LockQueue>::default(),
-            Box::<keys::KeyQueue>::default(),
-            Box::<streams::StreamQueue>::default(),
-            Box::<stream_cursors::StreamCursorQueue>::default(),
-            Box::<consumer_groups::GroupQueue>::default(),
-            Box::<audit::AuditQueue>::default(),
+            Box::<LockQueue>::default(),
+            Box::<KeyQueue>::default(),
+            Box::<StreamQueue>::default(),
+            Box::<StreamCursorQueue>::default(),
+            Box::<GroupQueue>::default(),
+            Box::<AuditQueue>::default(),
         ])
     }
 }

@@ -256,11 +256,11 @@ mod tests {
 
     use super::*;
     use crate::append::sessions::{Placed, RESULTS_MAX, RESULTS_PER_SESSION, Sessions, Verdict};
+    use crate::cursors::table::CURSORS_MAX;
     use crate::effect::RequestId;
     use crate::membership::{Members, NEWEST_LEVEL};
+    use crate::snapshots::table::NAME_BYTES_MAX;
     use crate::tables::Tables;
-    use crate::tables::cursors::CURSORS_MAX;
-    use crate::tables::snapshot_catalogue::NAME_BYTES_MAX;
     use crate::testing::{START, TestNode};
 
     fn group(session: u64, sequence: u64, fence: Option<u64>) -> GroupHeader {

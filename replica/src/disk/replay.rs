@@ -8,17 +8,17 @@ use std::collections::BTreeSet;
 use graven_frame::{Frame, FrameError};
 use graven_snapshot::Checkpoint;
 use graven_wal::LogBase;
+pub use undone::Undone;
 
 use crate::append::sessions::Sessions;
+use crate::archive::table::{ArchiveCommand, FileList};
 use crate::disk::checkpoint::{State, StateError, encode_state};
 use crate::entry::{apply_to_sessions, members_of};
 use crate::idle_time::IDLE_TIME_LEVEL;
 use crate::membership::Members;
+use crate::snapshots::table::{SnapshotCommand, SnapshotMeta};
+use crate::streams::table::encode_excluded;
 use crate::tables::Tables;
-use crate::tables::archive::{ArchiveCommand, FileList};
-use crate::tables::snapshot_catalogue::{SnapshotCommand, SnapshotMeta};
-use crate::tables::streams::encode_excluded;
-pub use undone::Undone;
 
 /// The replicated state after an entry. All entries are treated as committed.
 #[derive(Debug, Default)]
@@ -93,7 +93,7 @@ impl ReplayedState {
 
     /// The table of streams.
     #[must_use]
-    pub fn streams(&self) -> &crate::tables::streams::Streams {
+    pub fn streams(&self) -> &crate::streams::table::Streams {
         &self.tables.streams
     }
 
@@ -124,7 +124,7 @@ impl ReplayedState {
 
     /// The audit log.
     #[must_use]
-    pub fn audit(&self) -> &crate::tables::audit::Audit {
+    pub fn audit(&self) -> &crate::audit::table::Audit {
         self.tables.audit.visible()
     }
 

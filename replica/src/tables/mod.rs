@@ -1,48 +1,38 @@
 //! Replicated tables: state that committed entries change in the same way on every node.
 //!
-//! Each table implements [`Table`] in its own file: its commands, their effects, and its encoding
-//! in a checkpoint. [`Replicated`] implements everything else. To add a table, add its field to
-//! [`Tables`], and list it in [`Tables::all`] and [`Tables::all_mut`].
+//! Each feature implements [`Table`] in its `table.rs`: its commands, their effects, and its
+//! encoding in a checkpoint. [`Replicated`] implements everything else. To add a table, add its
+//! field to [`Tables`], and list it in [`Tables::all`] and [`Tables::all_mut`].
 //!
 //! In a checkpoint, the tables follow the sessions as tagged sections: `snapshot/FORMAT.md`.
 
-pub mod archive;
-pub mod audit;
-pub mod consumer_groups;
-pub mod cursors;
-pub mod keys;
-pub mod locks;
-pub mod producers;
-pub mod retention;
-pub mod snapshot_catalogue;
-pub mod snapshot_files;
-pub mod stream_cursors;
-pub(crate) mod stream_entry;
-pub(crate) mod stream_front;
-pub(crate) mod stream_row;
-pub mod streams;
 pub(crate) mod table;
-pub mod tokens;
-pub(crate) mod trims;
-pub mod work_queue;
 
-use archive::Archive;
-use audit::Audit;
-use cursors::Cursors;
 use graven_frame::{Frame, FrameError, Kind};
-use keys::Keys;
-use locks::Locks;
-use producers::Producers;
-use snapshot_catalogue::SnapshotCatalogue;
-use stream_cursors::StreamCursors;
-use streams::Streams;
-use table::{LogTable, Replicated};
-use tokens::Tokens;
-use trims::Trims;
 
+use self::table::{LogTable, Replicated};
 use crate::append::idempotency_keys::IdempotencyKeys;
+use crate::archive::table::Archive;
+use crate::audit::table::Audit;
 use crate::codec::Fields;
 use crate::context::{Context, ControlEntry};
+use crate::cursors::table::Cursors;
+use crate::keys::table::Keys;
+use crate::locks::table::Locks;
+use crate::snapshots::table::SnapshotCatalogue;
+use crate::streams::table::Streams;
+use crate::tokens::table::Tokens;
+use crate::topics::producers::Producers;
+use crate::trims::table::Trims;
+use crate::work::table::StreamCursors;
+// Former paths.
+#[doc(hidden)]
+pub use crate::{
+    archive::table as archive, audit::table as audit, cursors::table as cursors, groups::table as consumer_groups,
+    keys::table as keys, locks::table as locks, snapshots::files as snapshot_files,
+    snapshots::table as snapshot_catalogue, streams::table as streams, tokens::table as tokens, topics::producers,
+    trims::retention, work::queue as work_queue, work::table as stream_cursors,
+};
 
 #[derive(Debug, Default)]
 pub(crate) struct Tables {
@@ -135,7 +125,7 @@ impl Tables {
         let list = self.archive.latest().list();
         let is_lost = self.trims.latest().first_offset.max(list.front) < log_begins && list.files.is_empty();
         (is_lost && ctx.not_serving().is_none() && ctx.knows_its_term())
-            .then(|| ControlEntry::new(Kind::Trim, trims::encode_trim(log_begins)))
+            .then(|| ControlEntry::new(Kind::Trim, crate::trims::table::encode_trim(log_begins)))
     }
 
     /// Appends the committed state of each table, and the idempotency keys, to a checkpoint as
@@ -195,6 +185,17 @@ mod tests {
 
     use super::*;
     use crate::append::{idempotency_keys, sessions};
+    use crate::archive::table::ARCHIVE_BYTES_MAX;
+    use crate::audit::table::AUDIT_BYTES_MAX;
+    use crate::cursors::table::CURSORS_MAX;
+    use crate::keys::table::TOTAL_BYTES_MAX;
+    use crate::locks::table::LOCKS_BYTES_MAX;
+    use crate::snapshots::table::NAMES_MAX;
+    use crate::streams::front::SAMPLES_MAX;
+    use crate::streams::table::{STREAMS_BYTES_MAX, STREAMS_MAX};
+    use crate::tokens::table::TOKENS_MAX;
+    use crate::topics::producers::PRODUCERS_BYTES_MAX;
+    use crate::work::table::STREAM_CURSORS_BYTES_MAX;
 
     /// A node cannot continue if its state does not fit into a checkpoint.
     #[test]
@@ -202,20 +203,20 @@ mod tests {
         const VARINT: usize = 10;
         // Beyond its counted size, a stream has an owner, a front, and a place for each bit of its
         // number of appends.
-        let uncounted = 4 + 17 + 6 * VARINT + stream_front::SAMPLES_MAX * 16 + 40 * 8;
+        let uncounted = 4 + 17 + 6 * VARINT + SAMPLES_MAX * 16 + 40 * 8;
         let largest = [
             sessions::SESSIONS_MAX * 64 + sessions::RESULTS_MAX * (1 + 6 * VARINT),
             idempotency_keys::KEYS_MAX * (16 + 5 * VARINT),
-            cursors::CURSORS_MAX * 512,
-            snapshot_catalogue::NAMES_MAX * 4096,
-            tokens::TOKENS_MAX * (256 + SCOPE_QUERY_BYTES_MAX),
-            keys::TOTAL_BYTES_MAX,
-            locks::LOCKS_BYTES_MAX,
-            stream_cursors::STREAM_CURSORS_BYTES_MAX,
-            producers::PRODUCERS_BYTES_MAX,
-            audit::AUDIT_BYTES_MAX,
-            archive::ARCHIVE_BYTES_MAX,
-            streams::STREAMS_BYTES_MAX + streams::STREAMS_MAX * uncounted,
+            CURSORS_MAX * 512,
+            NAMES_MAX * 4096,
+            TOKENS_MAX * (256 + SCOPE_QUERY_BYTES_MAX),
+            TOTAL_BYTES_MAX,
+            LOCKS_BYTES_MAX,
+            STREAM_CURSORS_BYTES_MAX,
+            PRODUCERS_BYTES_MAX,
+            AUDIT_BYTES_MAX,
+            ARCHIVE_BYTES_MAX,
+            STREAMS_BYTES_MAX + STREAMS_MAX * uncounted,
         ];
         // The trims are in the checkpoint's header; sessions and idempotency keys are no tables.
         assert_eq!(largest.len(), Tables::default().all().len() + 1, "a new table needs a budget");

@@ -63,11 +63,10 @@ use std::ops::Range;
 use graven_frame::{Frame, Group, Kind};
 use graven_raft::AppendHead;
 use graven_replica::Rejection;
+use graven_replica::archive::table::FileId;
 use graven_replica::membership::change::MemberChange;
 use graven_replica::membership::{Member, Members};
-use graven_replica::tables::archive::FileId;
 use graven_wal::LogBase;
-
 use linearizability::{History, Read};
 use membership::Maker;
 

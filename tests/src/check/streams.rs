@@ -9,8 +9,8 @@ use bytes::Bytes;
 use graven_frame::{Frame, Group, Kind};
 use graven_protocol::stream_retention::{Keep, StreamRetention};
 use graven_protocol::streams::{Producer, STREAM_BIT, StreamHead, is_of_stream};
-use graven_replica::stream_cursor::StreamStep;
-use graven_replica::stream_trim::{DueStreams, PlannedTrims};
+use graven_replica::streams::reader::StreamStep;
+use graven_replica::streams::trim::{DueStreams, PlannedTrims};
 
 use super::{Checked, violated};
 

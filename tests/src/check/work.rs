@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use graven_protocol::work::{Finished, Report};
-use graven_replica::tables::stream_cursors::Applied;
-use graven_replica::tables::work_queue::{State, WorkQueue};
+use graven_replica::work::queue::{State, WorkQueue};
+use graven_replica::work::table::Applied;
 
 use super::{Checked, violated};
 

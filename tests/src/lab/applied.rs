@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use bytes::Bytes;
 use graven_frame::Frame;
 use graven_replica::archive::{RecordReadError, RecordReader};
-use graven_replica::read_cursor::{ReadCursor, Step};
+use graven_replica::log_reader::{ReadCursor, Step};
 use graven_wal::ReadError;
 
 use crate::check::{Checked, violated};

@@ -3,10 +3,11 @@
 
 use std::sync::Arc;
 
+use graven_replica::Stages;
+
 use crate::node::context::NodeContext;
 use crate::node::metrics::Counter;
 use crate::node::threads::{log, protocol};
-use crate::replica::Stages;
 
 /// Selected counters of one node. All start at 0 when the node starts; none is persisted.
 #[derive(Debug, Default)]

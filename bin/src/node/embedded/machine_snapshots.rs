@@ -8,6 +8,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use graven_net::bulk::SnapshotWanted;
+use graven_replica::StatesKept;
 use graven_snapshot::body::{self, BodyError, BodyWriter, Header, Name, Options};
 use graven_wal::RealDisk;
 use tracing::{info, warn};
@@ -19,7 +20,6 @@ use crate::node::input::Input;
 use crate::node::peers_file;
 use crate::node::snapshot_readers::SnapshotReaders;
 use crate::node::transfer::fetch_snapshot::{FetchError, SnapshotFetcher};
-use crate::replica::StatesKept;
 
 /// File name prefix of the state machine's snapshots.
 const PREFIX: &str = "state-";

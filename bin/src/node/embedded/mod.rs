@@ -21,6 +21,8 @@ use bytes::Bytes;
 use graven_frame::{GroupBuilder, GroupHeaderSpec};
 use graven_net::client::{Client, ClientConfig, ConfigError, ConnectError, Consistency, Item, Records, Start};
 use graven_net::server::{Caller, ErrorCode, Failure, Feed as Source, FeedItem, LeaderView, Server};
+use graven_replica::append::sessions::Placed;
+use graven_replica::{Rejection, View};
 use tokio::sync::{Mutex as AsyncMutex, mpsc, oneshot, watch};
 
 pub use self::counters::Counters;
@@ -38,8 +40,6 @@ use crate::node::service::start_server;
 use crate::node::service::subscriptions::{MISSING_OFFSET, NodeFeed, start_offset};
 use crate::node::threads::NodeThreads;
 use crate::node::transfer::startup_repair;
-use crate::replica::append::sessions::Placed;
-use crate::replica::{Rejection, View};
 
 /// Why [`Node::client`] failed.
 #[derive(Debug, thiserror::Error)]

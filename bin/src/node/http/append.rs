@@ -7,6 +7,8 @@ use graven_frame::{Group, GroupBuilder, GroupHeaderSpec, MAX_GROUP_BYTES, Record
 use graven_net::server::{Ack, Caller, ErrorCode, Failure};
 use graven_protocol::audit::AUDIT_LEVEL;
 use graven_protocol::receipts::{IssueReceipt, RECEIPT_RECORDS_MAX};
+use graven_replica::Rejection;
+use graven_replica::append::idempotency_keys::{KEY_BIT, has_key};
 use hyper::Response;
 use hyper::body::Incoming;
 use hyper::header::CONTENT_LENGTH;
@@ -21,8 +23,6 @@ use super::request_headers::{check_storable, media_type};
 use super::{HttpPort, streams};
 use crate::node::service::errors::client_error;
 use crate::node::service::{Admitted, Again, locks};
-use crate::replica::Rejection;
-use crate::replica::append::idempotency_keys::{KEY_BIT, has_key};
 
 pub(super) async fn answer(
     port: &HttpPort,

@@ -17,6 +17,8 @@ use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _};
 use graven_net::server::{ErrorCode, Failure, KeyChange, KeyPage, KeyRange, KeyWrite};
 use graven_protocol::keys::ApplyChanges;
+use graven_replica::Rejection;
+use graven_replica::keys::table::VALUE_BYTES_MAX;
 use http_body_util::{BodyExt as _, StreamBody};
 use hyper::body::{Frame as BodyFrame, Incoming};
 use hyper::header::{ACCEPT_RANGES, CONTENT_ENCODING, CONTENT_TYPE, ETAG, HeaderName, HeaderValue, IF_MATCH};
@@ -35,8 +37,6 @@ use super::request_headers::{Preconditions, check_storable, entity_tag};
 use crate::node::service::errors::client_error;
 use crate::node::service::{Admitted, keys};
 use crate::render::{CHANGES_BYTES_MAX, JsonKey, parse_changes};
-use crate::replica::Rejection;
-use crate::replica::tables::keys::VALUE_BYTES_MAX;
 
 pub(super) const PATH: &str = "/v1/keys/";
 /// Response header with the revision of the returned key or key listing.

@@ -11,6 +11,7 @@ use graven_net::server::{Caller, ask_node};
 use graven_net::tls::Role;
 use graven_protocol::{ClusterStatus, FollowerLag, NodeReport, NodeStatus, NodeValue, Request, Response as Answer};
 use graven_raft::NodeId;
+use graven_replica::membership::Member;
 use hyper::Response;
 use hyper::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE, HeaderValue};
 use serde::Serialize;
@@ -20,7 +21,6 @@ use tokio::time::timeout;
 
 use super::HttpPort;
 use super::body::{Body, full, json_response};
-use crate::members::Member;
 use crate::node::context::NodeContext;
 use crate::node::service::status_fields::FIELDS;
 use crate::node::service::{Admitted, own_report, own_values};

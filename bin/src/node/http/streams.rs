@@ -16,6 +16,7 @@ use graven_protocol::streams::{
     Producer, STREAM_BIT, STREAM_TEXT_BYTES_MAX, StreamAttributes, StreamHead, StreamInfo, StreamSource,
 };
 use graven_protocol::work::DescribeCursors;
+use graven_replica::{Rejection, Replica};
 use hyper::body::Incoming;
 use hyper::header::{CONTENT_TYPE, HOST, HeaderMap, HeaderName, HeaderValue, LOCATION};
 use hyper::http::request::Parts;
@@ -40,7 +41,6 @@ use crate::node::service::errors::client_error;
 use crate::node::service::stream_feed::fork_point;
 use crate::range::parse_time;
 use crate::render::{JsonRetention, JsonStream, json_listed_cursor, parse_keep, parse_keep_bytes};
-use crate::replica::{Rejection, Replica};
 
 pub(super) const PATH: &str = "/v1/stream/";
 

@@ -13,11 +13,11 @@ use graven_net::server::{Caller, Request, Response, ask_node};
 use graven_net::tls::Role;
 use graven_protocol::NodeValue;
 use graven_raft::NodeId;
+use graven_replica::membership::{MemberRole, Members};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::session::KafkaPort;
-use crate::members::{MemberRole, Members};
 use crate::node::context::NodeContext;
 use crate::node::service::ask::check_up_to_date;
 use crate::node::service::own_values;

@@ -5,6 +5,8 @@ use std::collections::{BTreeMap, HashSet};
 
 use graven_net::tls::{Access, Role};
 use graven_protocol::topics::split_partition;
+use graven_replica::Replica;
+use graven_replica::groups::table::{COMMIT_TEXT_BYTES_MAX, Committed, GroupChange};
 
 use super::coordinator::Use;
 use super::errors::Code;
@@ -13,8 +15,6 @@ use super::membership::read_claim;
 use super::session::{Session, is_topic_name};
 use super::wire::{ByTopic, Decoded, Reader, Writer};
 use crate::node::service::ask::{look, look_linearizable};
-use crate::replica::Replica;
-use crate::replica::tables::consumer_groups::{COMMIT_TEXT_BYTES_MAX, Committed, GroupChange};
 
 /// Topics with the id of each partition's stream, or the reason why the request skips it.
 type Resolved<'a, T> = ByTopic<'a, Result<(u64, T), Code>>;

@@ -13,11 +13,11 @@ use std::time::Duration;
 use graven_net::tls::Access;
 use graven_protocol::stream_retention::{Keep, StreamChanges, StreamRetention};
 use graven_protocol::topics::{ChangeTopic, Settings};
+use graven_replica::streams::table::Stream;
 
 use super::errors::{Code, Error};
 use super::session::Session;
 use super::wire::{Decoded, Reader, Writer};
-use crate::replica::tables::streams::Stream;
 
 const POLICY: &str = "cleanup.policy";
 const RETENTION_MS: &str = "retention.ms";

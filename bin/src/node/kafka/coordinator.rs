@@ -12,6 +12,9 @@ use futures_util::future::join_all;
 use graven_net::server::{Caller, ErrorCode};
 use graven_net::tls::Role;
 use graven_net::wire;
+use graven_replica::Replica;
+use graven_replica::groups::commands::is_group_name;
+use graven_replica::groups::table::{GroupChange, MEMBERS_BYTES_MAX};
 use tokio::sync::Notify;
 
 use super::errors::Code;
@@ -19,9 +22,6 @@ use super::group::Group;
 use super::session::{KafkaPort, Session};
 use crate::node::context::NodeContext;
 use crate::node::service::ask::look_linearizable;
-use crate::replica::Replica;
-use crate::replica::commands::consumer_groups::is_group_name;
-use crate::replica::tables::consumer_groups::{GroupChange, MEMBERS_BYTES_MAX};
 
 /// Memory for the members of all groups. One caller gets three quarters.
 const BYTES_MAX: usize = 64 << 20;

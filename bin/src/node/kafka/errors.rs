@@ -93,7 +93,7 @@ impl Error {
         code.because(failure.message)
     }
 
-    /// The error of an append. `replica/src/tables/producers.rs` lists the refusals of
+    /// The error of an append. `replica/src/topics/producers.rs` lists the refusals of
     /// batches.
     pub(super) fn of_append(failure: Failure) -> Error {
         let code = match failure.code {

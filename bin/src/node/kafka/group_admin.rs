@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 
 use graven_net::tls::Role;
+use graven_replica::Replica;
+use graven_replica::groups::table::GroupChange;
 
 use super::commits::partitions_of;
 use super::coordinator::Use;
@@ -12,8 +14,6 @@ use super::metadata::NO_OPERATIONS;
 use super::session::Session;
 use super::wire::{Decoded, Reader, Writer};
 use crate::node::service::ask::look;
-use crate::replica::Replica;
-use crate::replica::tables::consumer_groups::GroupChange;
 
 /// Clients ask every broker, so all but the leader list no group.
 pub(super) async fn list(session: &Session, to: &mut Writer) {

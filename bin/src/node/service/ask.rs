@@ -6,14 +6,14 @@ use std::time::{Duration, Instant};
 use graven_net::server::{Caller, ErrorCode, Failure, LeaderView, Outcome, Response};
 use graven_net::tls::Role;
 use graven_protocol::operation::Operation;
+use graven_replica::shares::Submitter;
+use graven_replica::{Answer, Command, Now, Rejection, Replica, RequestId};
 use tokio::sync::{oneshot, watch};
 
 use super::errors::{Refused, client_error};
 use crate::node::context::NodeContext;
 use crate::node::input::Input;
 use crate::node::replica_requests::ReplicaRequest;
-use crate::replica::shares::Submitter;
-use crate::replica::{Answer, Command, Now, Rejection, Replica, RequestId};
 
 /// The server-side implementation of a client operation.
 pub(crate) trait Execute: Operation + Clone {

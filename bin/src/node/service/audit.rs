@@ -14,6 +14,8 @@ use graven_net::tls::Role;
 use graven_protocol::audit::{AUDIT_LEVEL, AuditEvent, ReadAudit, RecordEvent, Removed};
 use graven_protocol::operation::seal;
 use graven_protocol::stream_retention::{Keep, StreamChanges};
+use graven_replica::Replica;
+use graven_replica::audit::table::AuditCommand;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tracing::{info, warn};
 
@@ -23,8 +25,6 @@ use super::leader::{Again, Leader, at_leader};
 use crate::node::context::NodeContext;
 use crate::range::now_ms;
 use crate::receipts::hex;
-use crate::replica::Replica;
-use crate::replica::tables::audit::AuditCommand;
 
 /// The name under which nodes record events. No certificate or token can have it.
 const NODE: &str = "(node)";

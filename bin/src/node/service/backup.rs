@@ -8,6 +8,7 @@ use std::sync::Arc;
 use graven_frame::Frame;
 use graven_net::server::{BackupHead, BackupRequest, Caller, ErrorCode, Failure, OpenedBackup};
 use graven_protocol::archive::ArchiveRange;
+use graven_replica::View;
 use graven_wal::{ReadError, RealDisk};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
@@ -18,7 +19,6 @@ use crate::node::context::NodeContext;
 use crate::node::damage::intact;
 use crate::node::disk_calls::with_permit;
 use crate::node::transfer::bulk::read_archive;
-use crate::replica::View;
 
 /// Limit of concurrent backups. Each has a thread and two batches in memory, and reads at the
 /// disk's full speed.

@@ -7,6 +7,9 @@ use std::sync::Arc;
 use graven_net::server::{Caller, Failure};
 use graven_net::tls::{Access, Scope};
 use graven_protocol::work::{CursorInfo, DescribeCursors, Unfinished};
+use graven_replica::Replica;
+use graven_replica::streams::table::Stream;
+use graven_replica::work::queue::{Delivery, State, UNFINISHED_MAX, WorkQueue};
 
 use super::ask::{Execute, look, look_linearizable};
 use super::errors::Refused;
@@ -15,9 +18,6 @@ use super::work::{allows, named, stream_of};
 use super::work_reads::read;
 use crate::node::context::NodeContext;
 use crate::range::now_ms;
-use crate::replica::Replica;
-use crate::replica::tables::streams::Stream;
-use crate::replica::tables::work_queue::{Delivery, State, UNFINISHED_MAX, WorkQueue};
 
 /// Cursors per page of a listing. Kept small because each cursor may cost a read of the log, to
 /// find the age of its oldest record.

@@ -1,11 +1,11 @@
 //! Requests about named cursors, which store consumers' positions in the log.
 
 use graven_net::server::Response;
+use graven_replica::Replica;
 
 use super::ask::look_linearizable;
 use super::errors::Refused;
 use crate::node::context::NodeContext;
-use crate::replica::Replica;
 
 /// Maximum number of cursors in one response. Even with the longest names, they take only 38 KiB of
 /// the 64 KiB message limit.

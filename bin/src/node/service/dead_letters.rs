@@ -14,6 +14,10 @@ use graven_net::tls::Role;
 use graven_protocol::stream_retention::{Keep, StreamRetention};
 use graven_protocol::streams::{Producer, STREAM_BIT, StreamHead};
 use graven_protocol::work::WorkRecord;
+use graven_replica::streams::table::{NewStream, Stream, StreamCommand};
+use graven_replica::work::queue::{Delivery, State};
+use graven_replica::work::table::{CursorChange, CursorKey};
+use graven_replica::{Answer, Replica};
 use serde_json::json;
 
 use super::ask::{look, submit};
@@ -22,10 +26,6 @@ use super::work::change;
 use super::work_reads::read;
 use crate::node::context::NodeContext;
 use crate::render::JsonMeta;
-use crate::replica::tables::stream_cursors::{CursorChange, CursorKey};
-use crate::replica::tables::streams::{NewStream, Stream, StreamCommand};
-use crate::replica::tables::work_queue::{Delivery, State};
-use crate::replica::{Answer, Replica};
 
 const PAUSE: Duration = Duration::from_millis(500);
 /// A failed record's metadata is copied into its dead letter only up to this size. The copy is

@@ -4,13 +4,13 @@
 //! [`Rejection::Failed`], whose message is written where it is detected.
 
 use graven_net::server::{ErrorCode, Failure, LeaderView, Outcome};
+use graven_replica::Rejection;
+use graven_replica::append::idempotency_keys::KEYS_MAX;
+use graven_replica::membership::change::ChangeRefused;
+use graven_replica::streams::table::{PRODUCERS_MAX, StreamRefusal};
 use graven_wal::ReadError;
 
-use crate::members::change::ChangeRefused;
 use crate::node::context::NodeContext;
-use crate::replica::Rejection;
-use crate::replica::append::idempotency_keys::KEYS_MAX;
-use crate::replica::tables::streams::{PRODUCERS_MAX, StreamRefusal};
 
 /// Why a client's request failed, or may have failed.
 #[derive(Debug)]

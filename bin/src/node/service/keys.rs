@@ -7,15 +7,16 @@ use bytes::Bytes;
 use graven_net::server::{Caller, ErrorCode, Failure, KeyChange, KeyPage, KeyRange, KeyWrite};
 use graven_net::tls::{Access, Scope};
 use graven_protocol::keys::{ApplyChanges, Change};
+use graven_replica::keys::commands::{KeyBatch, KeyRequest, conflict};
+use graven_replica::keys::table;
+use graven_replica::keys::table::KeyValue;
+use graven_replica::{Answer, Rejection, Replica};
 use tokio::time::timeout;
 
 use super::ask::{Execute, check_up_to_date, look, look_linearizable, submit};
 use super::errors::Refused;
 use super::rights::ranges;
 use crate::node::context::NodeContext;
-use crate::replica::commands::keys::{KeyBatch, KeyRequest, conflict};
-use crate::replica::tables::keys::{self, KeyValue};
-use crate::replica::{Answer, Rejection, Replica};
 
 /// Maximum number of keys or key changes in one response.
 const PAGE: usize = 1024;
@@ -28,7 +29,7 @@ const IDLE: Duration = Duration::from_secs(1);
 pub(crate) async fn change(context: &NodeContext, caller: &Caller, write: KeyWrite) -> Result<u64, Refused> {
     let KeyWrite { key, value, expected, lease } = write;
     check_key(caller, &key)?;
-    let wanted = KeyRequest { change: keys::KeyChange { lease, ..keys::KeyChange::new(key, value) }, expected };
+    let wanted = KeyRequest { change: table::KeyChange { lease, ..table::KeyChange::new(key, value) }, expected };
     revision(submit(context, caller, wanted).await?)
 }
 
@@ -43,7 +44,7 @@ impl Execute for ApplyChanges {
         self.0.iter().try_for_each(|change| check_key(caller, &change.key))?;
         let first = self.0.first().map(|change| change.key.clone()).unwrap_or_default();
         let request = |Change { key, value, expected, .. }| KeyRequest {
-            change: keys::KeyChange::new(key, value.map(Bytes::from)),
+            change: table::KeyChange::new(key, value.map(Bytes::from)),
             expected,
         };
         match submit(context, caller, KeyBatch(self.0.into_iter().map(request).collect())).await {

@@ -5,13 +5,13 @@ use std::time::Duration;
 use graven_net::server::{Caller, ErrorCode, Failure, Response};
 use graven_net::tls::Access;
 use graven_protocol::locks::{LOCK_BIT, LOCKS_LEVEL, LockClaim, LockHolder, LockKind, LockName};
+use graven_replica::locks::table::LockCommand;
+use graven_replica::{Answer, Replica};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::ask::{check_level, look, look_linearizable, page_of, submit};
 use super::errors::Refused;
 use crate::node::context::NodeContext;
-use crate::replica::tables::locks::LockCommand;
-use crate::replica::{Answer, Replica};
 
 /// How long a lock request waits for the lock before it is answered with "not yet", and the client
 /// asks again. Shorter than the timeout of requests between nodes.

@@ -4,12 +4,12 @@ use std::time::{Duration, Instant};
 
 use graven_net::server::{ErrorCode, Failure, MemberChange, MemberEntry, MemberList, MemberRole as Shown, Response};
 use graven_raft::{NodeId, Role};
+use graven_replica::membership::{Member, MemberRole};
+use graven_replica::{Answer, Rejection};
 
 use super::ask::ask;
 use super::errors::Refused;
-use crate::members::{Member, MemberRole};
 use crate::node::context::NodeContext;
-use crate::replica::{Answer, Rejection};
 
 /// How long a leadership transfer is retried if the target is alive but does not take over. Shorter
 /// than the clients' request timeout.

@@ -10,6 +10,11 @@ use graven_protocol::receipts::{
     Evidence, FindEvidence, Finding, IssueReceipt, RECEIPT_RECORDS_MAX, Receipt, StoreAuthorities,
 };
 use graven_protocol::streams::StreamStart;
+use graven_replica::archive::{RecordReadError, RecordReader};
+use graven_replica::audit::table::AuditCommand;
+use graven_replica::streams::reader::StreamCursor;
+use graven_replica::streams::table::Stream;
+use graven_replica::{Rejection, Replica};
 use graven_wal::ReadError;
 
 use super::ask::{Execute, check_level, look, look_linearizable, read_index, submit};
@@ -19,11 +24,6 @@ use super::work::named;
 use crate::node::context::NodeContext;
 use crate::node::disk_calls::with_permit;
 use crate::receipts::{LogCopy, Statement, appends, hex};
-use crate::replica::archive::{RecordReadError, RecordReader};
-use crate::replica::stream_cursor::StreamCursor;
-use crate::replica::tables::audit::AuditCommand;
-use crate::replica::tables::streams::Stream;
-use crate::replica::{Rejection, Replica};
 
 fn check_rights(caller: &Caller, stream: Option<&str>) -> Result<(), Failure> {
     stream

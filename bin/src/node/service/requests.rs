@@ -4,16 +4,16 @@
 use std::sync::Arc;
 
 use graven_net::server::{Caller, ErrorCode, Failure, MemberChange, Request, Response};
+use graven_replica::cursors::table::Move;
+use graven_replica::locks::table::LockCommand;
+use graven_replica::streams::table::{NewStream, StreamCommand};
+use graven_replica::{Answer, Rejection};
 use tracing::info;
 
 use super::ask::{ask, response, submit};
 use super::errors::Refused;
 use super::{audit, cursors, locks, members, rights, snapshots, status, status_fields, streams, tokens};
 use crate::node::context::NodeContext;
-use crate::replica::tables::cursors::Move;
-use crate::replica::tables::locks::LockCommand;
-use crate::replica::tables::streams::{NewStream, StreamCommand};
-use crate::replica::{Answer, Rejection};
 
 /// Answers a request on this node. The caller's role is checked already.
 pub(super) async fn answer(context: &Arc<NodeContext>, caller: &Caller, request: Request) -> Result<Response, Refused> {

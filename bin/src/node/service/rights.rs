@@ -10,14 +10,14 @@ use std::time::{Duration, Instant};
 use graven_net::server::{Caller, Failure, Request};
 use graven_net::tls::{Access, Scope};
 use graven_protocol::locks::{LockKind, LockName};
+use graven_replica::Replica;
+use graven_replica::shares::Capacity;
+use graven_replica::streams::table::Stream;
 
 use super::ask::{look, look_linearizable};
 use super::stream_feed::gone;
 use crate::node::context::NodeContext;
 use crate::node::disk_calls::free_bytes;
-use crate::replica::Replica;
-use crate::replica::shares::Capacity;
-use crate::replica::tables::streams::Stream;
 
 /// Checks whether a restricted caller may make `request`. List requests always pass, because their
 /// results are filtered later.

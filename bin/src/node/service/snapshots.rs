@@ -13,6 +13,9 @@ use graven_net::server::{
 };
 use graven_protocol::snapshots::STATE_MACHINES;
 use graven_raft::Role;
+use graven_replica::snapshots::files::UPLOADS_MAX;
+use graven_replica::snapshots::table::{SnapshotCatalogue, SnapshotMeta, is_name};
+use graven_replica::{Rejection, Replica};
 use graven_snapshot::body::{self, BodyError, BodyReader, BodyWriter, Header, Info, Name, Options};
 use graven_wal::RealDisk;
 use tracing::{info, warn};
@@ -24,9 +27,6 @@ use crate::node::context::NodeContext;
 use crate::node::disk_calls::with_permit;
 use crate::node::transfer::fetch_snapshot::SnapshotFetcher;
 use crate::node::transfer::snapshot_files::set_damaged_aside;
-use crate::replica::tables::snapshot_catalogue::{SnapshotCatalogue, SnapshotMeta, is_name};
-use crate::replica::tables::snapshot_files::UPLOADS_MAX;
-use crate::replica::{Rejection, Replica};
 
 /// Names of the snapshots that are being uploaded. Limited to [`UPLOADS_MAX`], because each holds a
 /// file and a few chunks.

@@ -8,16 +8,16 @@ use graven_net::server::{
     Bounds, MemberReport, NodeHealth, NodeReport, NodeRole, NodeState, NodeStats, NodeStatus, Response,
 };
 use graven_raft::Role;
+use graven_replica::View;
+use graven_replica::membership::{Member, MemberRole, Members};
 
 use super::ask::read_index;
 use super::errors::Refused;
 use crate::health;
-use crate::members::{Member, MemberRole, Members};
 use crate::node::context::NodeContext;
 use crate::node::disk_calls::free_bytes;
 use crate::node::threads::log::{ENTRIES, SYNCS, WRITTEN_BYTES};
 use crate::node::threads::protocol::{APPENDS_ACKED, ELECTIONS, RECORDS_ACKED};
-use crate::replica::View;
 
 /// Returns the first and next offset of the committed log. With `linearizable`, the result covers
 /// every append acknowledged before the call.

@@ -7,6 +7,10 @@ use graven_frame::Frame;
 use graven_net::server::{Caller, ErrorCode, Failure, Feed, FeedItem, Opened, SubscribeRequest};
 use graven_net::tls::Access;
 use graven_protocol::streams::{StreamSource, StreamStart};
+use graven_replica::View;
+use graven_replica::archive::RecordReadError;
+use graven_replica::streams::reader::{StreamCursor, StreamStep};
+use graven_replica::streams::table::Stream;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
@@ -16,10 +20,6 @@ use super::subscriptions::{NodeFeed, read_failure};
 use crate::node::context::NodeContext;
 use crate::node::disk_calls::{DiskReads, ended, stopping, with_permit};
 use crate::node::stream_followers::Following;
-use crate::replica::View;
-use crate::replica::archive::RecordReadError;
-use crate::replica::stream_cursor::{StreamCursor, StreamStep};
-use crate::replica::tables::streams::Stream;
 
 /// Interval between progress messages to an idle subscriber.
 const PROGRESS_EVERY: Duration = Duration::from_secs(1);

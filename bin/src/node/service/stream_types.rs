@@ -7,13 +7,13 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use graven_frame::Group;
 use graven_net::server::{ErrorCode, Failure, Rejection};
+use graven_replica::streams::table::{STREAMS_MAX, stream_of};
 use serde_json::value::RawValue;
 use tokio::sync::Semaphore;
 
 use super::ask::{look, read_index};
 use crate::node::context::NodeContext;
 use crate::node::disk_calls::with_permit;
-use crate::replica::tables::streams::{STREAMS_MAX, stream_of};
 
 /// Caches, by stream id, whether a stream's content type is JSON. Entries never go stale, because
 /// types are immutable and ids are not reused.

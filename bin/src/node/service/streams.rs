@@ -1,4 +1,4 @@
-//! Requests about streams; their table is [`crate::replica::tables::streams`].
+//! Requests about streams; their table is [`graven_replica::streams::table`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,6 +10,8 @@ use graven_protocol::stream_retention::{
     StreamRetention, TrimStream,
 };
 use graven_protocol::streams::{STREAMS_LEVEL, StreamAttributes, StreamInfo};
+use graven_replica::streams::table::{NewStream, StreamCommand};
+use graven_replica::{Answer, Replica};
 
 use super::ask::{Change, Execute, Target, check_level, look, look_linearizable, page_of, read_index, submit};
 use super::audit::describe_retention;
@@ -18,8 +20,6 @@ use super::rights::{check_create, check_stream_id, streams_of};
 use super::stream_feed::first_offset;
 use crate::node::context::NodeContext;
 use crate::node::log_front;
-use crate::replica::tables::streams::{NewStream, StreamCommand};
-use crate::replica::{Answer, Replica};
 
 /// Approximate size limit of one page of a stream listing. The last stream may exceed it.
 const PAGE_BYTES: usize = 32 << 10;

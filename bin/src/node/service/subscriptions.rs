@@ -10,6 +10,9 @@ use std::time::Duration;
 
 use graven_frame::Frame;
 use graven_net::server::{ErrorCode, Failure, Feed, FeedItem, Opened, Start, SubscribeRequest};
+use graven_replica::View;
+use graven_replica::archive::{RecordReadError, RecordReader};
+use graven_replica::log_reader::{ReadCursor, Step};
 use graven_wal::{Age, ReadError};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -19,9 +22,6 @@ use super::errors::unreadable;
 use crate::node::context::NodeContext;
 use crate::node::damage::{DamageReports, intact};
 use crate::node::disk_calls::{DiskReads, ended, stopping, with_permit};
-use crate::replica::View;
-use crate::replica::archive::{RecordReadError, RecordReader};
-use crate::replica::read_cursor::{ReadCursor, Step};
 
 /// Interval between progress messages to an idle subscriber.
 const PROGRESS_EVERY: Duration = Duration::from_secs(1);

@@ -12,12 +12,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use graven_net::server::{Caller, ErrorCode, Failure};
+use graven_replica::Replica;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::ask::{look, read_index};
 use crate::node::context::NodeContext;
-use crate::replica::Replica;
 
 /// How long access tokens are cached; a revoked token may be accepted for this long.
 const CACHE_LIFETIME: Duration = Duration::from_secs(1);

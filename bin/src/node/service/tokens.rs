@@ -6,12 +6,12 @@ use graven_net::server::{Caller, ErrorCode, Failure, Response};
 use graven_net::tls::Scope;
 use graven_protocol::TokenInfo;
 use graven_protocol::tokens::{AddRestrictedToken, TokenScopes};
+use graven_replica::tokens::table::Token;
+use graven_replica::{Answer, Replica};
 
 use super::ask::{Change, Execute, Target, ask, look_linearizable};
 use super::errors::Refused;
 use crate::node::context::NodeContext;
-use crate::replica::tables::tokens::Token;
-use crate::replica::{Answer, Replica};
 
 /// Adds a token and waits for the commit; leader only.
 pub(super) async fn add(

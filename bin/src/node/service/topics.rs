@@ -1,5 +1,5 @@
 //! Requests about topics and consumer groups; their rules are in
-//! [`crate::replica::commands::topics`] and [`crate::replica::commands::consumer_groups`].
+//! [`graven_replica::topics::commands`] and [`graven_replica::groups::commands`].
 
 use std::sync::Arc;
 
@@ -8,6 +8,10 @@ use graven_net::tls::Access;
 use graven_protocol::stream_retention::{CreateStream, StreamChanges, StreamRetention};
 use graven_protocol::streams::StreamAttributes;
 use graven_protocol::topics::{ChangeTopic, CreateTopic};
+use graven_replica::groups::table::{GroupChange, GroupCommand};
+use graven_replica::streams::table::{NewStream, Stream};
+use graven_replica::topics::commands::TopicCommand;
+use graven_replica::{Answer, Replica};
 
 use super::ask::{Change, Execute, Target, look, read_index, submit};
 use super::audit::{audited, describe_retention};
@@ -18,10 +22,6 @@ use super::streams::check;
 use super::{Admitted, work};
 use crate::node::context::NodeContext;
 use crate::node::stream_followers::Following;
-use crate::replica::commands::topics::TopicCommand;
-use crate::replica::tables::consumer_groups::{GroupChange, GroupCommand};
-use crate::replica::tables::streams::{NewStream, Stream};
-use crate::replica::{Answer, Replica};
 
 /// Number of streams that a listing reads in one turn of the protocol thread.
 const PAGE_STREAMS: usize = 2048;

@@ -1,4 +1,4 @@
-//! Cursors of streams and work queues; their rules are in [`crate::replica::tables::work_queue`].
+//! Cursors of streams and work queues; their rules are in [`graven_replica::work::queue`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,6 +9,11 @@ use graven_protocol::streams::StreamStart;
 use graven_protocol::work::{
     CursorName, FinishWork, Finished, ManageCursor, Management, MoveCursor, Report, TakeWork, Taken, Terms,
 };
+use graven_replica::Replica;
+use graven_replica::streams::reader::StreamCursor;
+use graven_replica::streams::table::Stream;
+use graven_replica::work::queue::TRIMMED;
+use graven_replica::work::table::{Applied, CursorChange, CursorCommand};
 use tokio::time::{Instant, timeout_at};
 
 use super::ask::{Change, Execute, Target, look, look_linearizable, submit};
@@ -19,11 +24,6 @@ use super::work_reads::{Records, read, size};
 use crate::node::context::NodeContext;
 use crate::node::disk_calls::with_permit;
 use crate::range::now_ms;
-use crate::replica::Replica;
-use crate::replica::stream_cursor::StreamCursor;
-use crate::replica::tables::stream_cursors::{Applied, CursorChange, CursorCommand};
-use crate::replica::tables::streams::Stream;
-use crate::replica::tables::work_queue::TRIMMED;
 
 /// Maximum total size of the records handed to a worker at once, so that they fit into one reply.
 const TAKE_BYTES_MAX: usize = 1900 << 10;

@@ -10,14 +10,14 @@ use graven_frame::Frame;
 use graven_net::server::Failure;
 use graven_protocol::streams::StreamStart;
 use graven_protocol::work::WorkRecord;
+use graven_replica::archive::{RecordReadError, RecordReader};
+use graven_replica::streams::reader::{StreamCursor, StreamStep};
+use graven_replica::streams::table::Stream;
+use graven_replica::work::table::CursorKey;
 
 use super::stream_feed::unread;
 use crate::node::context::NodeContext;
 use crate::node::disk_calls::with_permit;
-use crate::replica::archive::{RecordReadError, RecordReader};
-use crate::replica::stream_cursor::{StreamCursor, StreamStep};
-use crate::replica::tables::stream_cursors::CursorKey;
-use crate::replica::tables::streams::Stream;
 
 /// Maximum number of queues whose position is kept. Others search for their records each time.
 const POSITIONS_MAX: usize = 64;

@@ -1,4 +1,4 @@
-//! The archive thread: runs the [keeper](crate::replica::archive::keeper) of this node's archive
+//! The archive thread: runs the [keeper](graven_replica::archive::keeper) of this node's archive
 //! files, and decides how often it surveys the log and scrubs the files.
 
 use std::collections::BTreeMap;
@@ -7,6 +7,9 @@ use std::time::{Duration, Instant};
 
 use graven_net::bulk::BulkClient;
 use graven_protocol::archive::ArchiveRange;
+use graven_replica::Replica;
+use graven_replica::archive::table::FileId;
+use graven_replica::archive::{ArchiveKeeper, Peers, Round};
 use graven_snapshot::body::Pace;
 use graven_wal::RealDisk;
 use tokio::runtime::Runtime;
@@ -19,9 +22,6 @@ use crate::node::input::Input;
 use crate::node::peers_file::{self, Peer};
 use crate::node::service::ask::look;
 use crate::node::transfer::fetch_entries::Fetcher;
-use crate::replica::Replica;
-use crate::replica::archive::{ArchiveKeeper, Peers, Round};
-use crate::replica::tables::archive::FileId;
 
 /// Pause between two rounds.
 const IDLE: Duration = Duration::from_secs(1);

@@ -3,13 +3,13 @@
 
 use std::sync::mpsc::Receiver;
 
+use graven_replica::Load;
 use graven_wal::{LogReader, ReadError};
 use tokio::sync::mpsc::Sender;
 use tracing::error;
 
 use crate::node::damage::{DamageReports, intact};
 use crate::node::input::Input;
-use crate::replica::Load;
 
 /// The load thread's main loop: reads the requested entries from disk for lagging followers. Ends
 /// when `loads` is closed.

@@ -10,6 +10,9 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use graven_protocol::Stage;
+use graven_replica::disk::jobs;
+use graven_replica::disk::jobs::{DiskError, DiskReport};
+use graven_replica::{DiskJob, Stages};
 use graven_wal::{PrepareState, RealDisk, Wal};
 use tokio::sync::mpsc::Sender;
 use tracing::warn;
@@ -19,8 +22,6 @@ use crate::node::background_io::LogActivity;
 use crate::node::context::NodeContext;
 use crate::node::metrics::{Counter, Histogram, Metric};
 use crate::node::write_times::WriteTimes;
-use crate::replica::disk::jobs::{self, DiskError, DiskReport};
-use crate::replica::{DiskJob, Stages};
 
 #[derive(Debug)]
 pub(crate) enum LogInput {

@@ -26,6 +26,7 @@ use std::time::{Duration, Instant};
 use graven_net::peer::{PeerConfig, PeerPlane, Roster};
 use graven_net::server::{ForwardedClients, LeaderView, TcpExecutor};
 use graven_raft::NodeId;
+use graven_replica::Replica;
 use tokio::sync::{mpsc, oneshot, watch};
 use tracing::{error, warn};
 
@@ -49,7 +50,6 @@ use crate::node::transfer::fetch_entries::Fetcher;
 use crate::node::transfer::snapshot_files::{self, TASKS_MAX};
 use crate::node::transfer::{checkpoints, divergence};
 use crate::node::{certificate, log_front, open, peers_file};
-use crate::replica::Replica;
 
 /// Capacity of the queue of events from peers. An event holds at most about 256 KiB of entries, so
 /// the queue holds at most 32 MiB.

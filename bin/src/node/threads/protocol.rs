@@ -16,11 +16,14 @@ use graven_net::server::{
 };
 use graven_protocol::{FollowerLag, Stage};
 use graven_raft::{NodeId, Role, Tick};
+use graven_replica::membership::Members;
+use graven_replica::replicate::follower_lag::Lag;
+use graven_replica::snapshots::table::SnapshotCatalogue;
+use graven_replica::{Alarm, Answer, Compare, DiskJob, Effect, Load, Now, Rejection, Replica, RequestId, Stages, View};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::{mpsc, oneshot, watch};
 use tracing::{debug, error, info, warn};
 
-use crate::members::Members;
 use crate::node::context::NodeContext;
 use crate::node::errors::Fatal;
 use crate::node::input::{Input, PendingAppend, ReplyTo};
@@ -35,9 +38,6 @@ use crate::node::threads::turn::{self, TURN_INPUTS};
 use crate::node::transfer::checkpoints::Wanted;
 use crate::node::transfer::divergence;
 use crate::node::transfer::snapshot_files::SnapshotFileTask;
-use crate::replica::replicate::follower_lag::Lag;
-use crate::replica::tables::snapshot_catalogue::SnapshotCatalogue;
-use crate::replica::{Alarm, Answer, Compare, DiskJob, Effect, Load, Now, Rejection, Replica, RequestId, Stages, View};
 
 /// How often the protocol thread publishes the peers' state for `graven status`. At the same
 /// interval, a follower with readers renews its request to be sent commits without delay.

@@ -10,7 +10,7 @@
 //! is idle.
 //!
 //! While repairable damage is known, the node neither votes nor leads
-//! ([`crate::replica::Replica::note_damage`]).
+//! ([`graven_replica::Replica::note_damage`]).
 //!
 //! [`DamageReports`]: crate::node::damage::DamageReports
 
@@ -22,12 +22,12 @@ use std::time::{Duration, Instant};
 use graven_frame::Frame;
 use graven_net::bulk::RateLimit;
 use graven_net::server::NodeState;
+use graven_replica::membership::Members;
 use graven_wal::repair::{self, Filled, RepairError, RepairStep, SegmentRepair};
 use graven_wal::{Damage, LogReader, RealDisk, ScrubError, ScrubPosition, SegmentId, Wal};
 use tokio::sync::{mpsc, oneshot, watch};
 use tracing::{error, info, warn};
 
-use crate::members::Members;
 use crate::node::damage::LogHealth;
 use crate::node::input::Input;
 use crate::node::metrics::Counter;

@@ -11,6 +11,8 @@ use graven_net::bulk::{
 };
 use graven_net::peer::Roster;
 use graven_protocol::archive::ArchiveRange;
+use graven_replica::archive::file::read_range;
+use graven_replica::archive::table::FileId;
 use graven_wal::{ReadError, RealDisk};
 use tracing::warn;
 
@@ -20,8 +22,6 @@ use crate::node::input::Input;
 use crate::node::peers_file::roster_of;
 use crate::node::transfer::checkpoints::open_checkpoint;
 use crate::node::transfer::snapshot_source::SnapshotSource;
-use crate::replica::archive::file::read_range;
-use crate::replica::tables::archive::FileId;
 
 /// Serves this node's log entries, checkpoints and snapshots to other nodes that download them.
 #[derive(Debug)]

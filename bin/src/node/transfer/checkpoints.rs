@@ -9,6 +9,7 @@ use std::sync::Arc;
 use graven_net::bulk::{BulkClient, BulkConfig, BulkError, CheckpointReader, Refusal};
 use graven_net::peer::RosterEntry;
 use graven_net::tls::TlsIdentity;
+use graven_replica::Fetch;
 use graven_snapshot::{Checkpoint, CheckpointError, Flaw, file_bytes_max};
 use graven_wal::RealDisk;
 use tokio::sync::mpsc;
@@ -16,7 +17,6 @@ use tracing::{error, info, warn};
 
 use crate::node::context::NodeContext;
 use crate::node::input::Input;
-use crate::replica::Fetch;
 
 /// An open checkpoint file. Its content stays readable after the file is renamed or removed.
 struct OpenCheckpoint {

@@ -1,7 +1,7 @@
 //! Handles a log that diverges from its leader's: compares it with the other members' logs, and
 //! marks the data directory as unusable with a file named `diverged`.
 //!
-//! [`crate::replica::replicate::divergence`] decides what follows from the comparison. A node whose
+//! [`graven_replica::replicate::divergence`] decides what follows from the comparison. A node whose
 //! log is wrong, or may be wrong, stops. The marker file then prevents a restart, during which the
 //! node would serve wrong entries until it meets a leader. Only an operator removes the file.
 
@@ -13,6 +13,8 @@ use std::time::Duration;
 use graven_frame::{Chain, Header};
 use graven_net::bulk::{BulkClient, BulkError, FrameFilter, FrameRange, Refusal};
 use graven_raft::NodeId;
+use graven_replica::replicate::divergence::Said;
+use graven_replica::{Alarm, Compare, Standing};
 use graven_wal::{LogReader, ReadError};
 use tokio::sync::{OnceCell, mpsc};
 use tokio::task::JoinSet;
@@ -23,8 +25,6 @@ use crate::node::disk_calls::with_timeout;
 use crate::node::input::Input;
 use crate::node::peers_file::{self, Peer};
 use crate::node::transfer::fetch_entries::Fetcher;
-use crate::replica::replicate::divergence::Said;
-use crate::replica::{Alarm, Compare, Standing};
 
 /// Timeout for writing the `diverged` marker file. Long enough for a busy disk, but lets the node
 /// exit and report the divergence if the disk hangs.

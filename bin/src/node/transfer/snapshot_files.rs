@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::OptionFuture;
 use graven_net::bulk::SnapshotWanted;
+use graven_replica::snapshots::table::{SnapshotCatalogue, SnapshotMeta};
 use graven_snapshot::body::{self, BodyError, BodyReader, Info};
 use graven_wal::{Disk, RealDisk};
 use tokio::sync::{mpsc, watch};
@@ -16,7 +17,6 @@ use crate::node::context::NodeContext;
 use crate::node::input::Input;
 use crate::node::peers_file;
 use crate::node::transfer::fetch_snapshot::SnapshotFetcher;
-use crate::replica::tables::snapshot_catalogue::{SnapshotCatalogue, SnapshotMeta};
 
 /// Capacity of the queue of snapshot file operations. Ample: only one download runs at a time, and
 /// dropping a snapshot name removes at most two files.

@@ -17,6 +17,9 @@ use std::time::Duration;
 use graven_frame::Frame;
 use graven_net::server::{DamagedRange, NodeState, Server, ServerConfig};
 use graven_net::tls::{Identity as Certified, NodeIdentity, TlsIdentity};
+use graven_replica::disk::restore;
+use graven_replica::disk::restore::{CUT_CHECKPOINTS, RestoreError};
+use graven_replica::membership::Members;
 use graven_snapshot::Checkpoint;
 use graven_wal::repair::{self, Filled, Hole as Found, LogRepair, ReadableEntries, RepairError};
 use graven_wal::{LogBase, RealDisk};
@@ -24,7 +27,6 @@ use tokio::sync::watch;
 use tracing::{error, info, warn};
 
 use crate::config::NodeConfig;
-use crate::members::Members;
 use crate::node::context::bulk_identity;
 use crate::node::damage::LogHealth;
 use crate::node::errors::StartError;
@@ -34,7 +36,6 @@ use crate::node::threads::NodeThreads;
 use crate::node::transfer::checkpoints;
 use crate::node::transfer::fetch_entries::{Fetcher, Hole, Round};
 use crate::node::transfer::repair_service::{Phase, RecoveringService};
-use crate::replica::disk::restore::{self, CUT_CHECKPOINTS, RestoreError};
 
 /// Initial backoff while a log repair waits for a peer that has the missing data.
 const PAUSE_MIN: Duration = Duration::from_millis(250);

@@ -2,7 +2,7 @@
 
 use super::ReplayedState;
 use crate::append::sessions::{FENCE_LEVEL, encode_fence};
-use crate::tables::tokens::TokenCommand;
+use crate::tokens::table::TokenCommand;
 
 /// The irreversible changes made after a restore point, which a restore to that point would undo.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -12,18 +12,17 @@ use graven_frame::{Body, Frame, MAX_BODY_BYTES};
 use graven_net::peer::WINDOW_BYTES;
 use graven_net::raw::{Lane, RawListener};
 use graven_net::tls::TlsIdentity;
+use graven_replica::DiskJob;
 use graven_wal::{LogBase, Options, RealDisk, Wal};
 use tokio::sync::{mpsc, watch};
 
 use super::super::log::{create_log, records_after};
 use super::super::worker::{load_identity, stdin_closed};
 use super::{dial, receive, settings};
-use crate::cli::Global;
 use crate::cli::context::block_on_this_thread;
 use crate::cli::error::{CliResult, Failure};
-use crate::cli::out;
+use crate::cli::{Global, out};
 use crate::node::log_thread::{self, LogInput, LogMeasures, LogReport};
-use crate::replica::DiskJob;
 
 /// Worker process of `graven bench floor`
 #[derive(Debug, Clone, Args)]

@@ -1,0 +1,58 @@
+//! Requests to add to the [audit log](super::table). Each has an entry of its own, so that
+//! an index names one event.
+
+use graven_protocol::ErrorCode;
+use graven_protocol::audit::AUDIT_LEVEL;
+
+use super::table::{AUTHORITY_BYTES_MAX, AuditCommand, EVENT_BYTES_MAX};
+use crate::commands::queue::{Command, Draft, Leader, Queue, Waiting};
+use crate::effect::{Answer, Rejection, RequestId};
+use crate::shares::Submitter;
+
+/// Additions to the audit log that are not in the log yet.
+#[derive(Debug, Default)]
+pub struct AuditQueue(Waiting<AuditCommand>);
+
+impl Command for AuditCommand {
+    type Queue = AuditQueue;
+
+    fn level(&self) -> u32 {
+        AUDIT_LEVEL
+    }
+
+    fn enqueue(self, queue: &mut AuditQueue, request: RequestId, _: Submitter) -> Result<(), Rejection> {
+        let limit = if matches!(self, AuditCommand::Event(_)) { EVENT_BYTES_MAX } else { AUTHORITY_BYTES_MAX };
+        if self.encode().len() > limit {
+            return Err(Rejection::refused(
+                ErrorCode::TooLarge,
+                format!("the audit log takes at most {limit} bytes at once"),
+            ));
+        }
+        queue.0.push(request, self, "audited things")
+    }
+}
+
+impl Queue for AuditQueue {
+    fn len(&self) -> usize {
+        self.0.len()
+    }
+
+    fn drain(&mut self) -> Vec<RequestId> {
+        self.0.drain()
+    }
+
+    fn draft(&mut self, leader: &mut Leader<'_>) -> Draft {
+        let mut draft = Draft::default();
+        while draft.body.is_none()
+            && let Some((request, command)) = self.0.pop()
+        {
+            if leader.tables.audit.latest().has(&command) {
+                draft.judged.push((request, Ok(Answer::of(()))));
+            } else {
+                draft.body = Some(command.encode());
+                draft.replies.push((request, Answer::of(())));
+            }
+        }
+        draft
+    }
+}

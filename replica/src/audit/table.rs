@@ -1,0 +1,139 @@
+//! The audit log, and the certificates of the authorities that the cluster has had.
+//!
+//! Commands are stored in `Cursor` entries. The body: version 7 (`u32`, little-endian), then one
+//! [`AuditCommand`] in bincode's standard encoding. Checkpoint format: `snapshot/FORMAT.md`.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use graven_frame::{Frame, Kind};
+use graven_protocol::audit::AuditEvent;
+use graven_protocol::wire;
+use serde::{Deserialize, Serialize};
+
+use crate::codec::Fields;
+use crate::tables::table::Table;
+
+const ENTRY_VERSION: u32 = 7;
+/// The audit log keeps this many events.
+pub const EVENTS_MAX: usize = 10_000;
+/// Maximum number of authorities. Beyond it, the oldest one is forgotten.
+const AUTHORITIES_MAX: usize = 64;
+/// Maximum size of an event's encoding; enough for the longest name of a stream.
+pub(crate) const EVENT_BYTES_MAX: usize = 900;
+pub(crate) const AUTHORITY_BYTES_MAX: usize = 4096;
+/// Upper bound of the table's size in a checkpoint, where an event also has its index.
+pub(crate) const AUDIT_BYTES_MAX: usize =
+    EVENTS_MAX * (EVENT_BYTES_MAX + 9) + AUTHORITIES_MAX * AUTHORITY_BYTES_MAX + 16;
+/// Memory limit for bincode, which counts each number at its size in memory.
+const DECODED_BYTES_MAX: usize = 4 * AUDIT_BYTES_MAX;
+
+/// An addition to the table; see [`Replica::submit`](crate::Replica::submit). Part of the log's
+/// format.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum AuditCommand {
+    /// Adds an event. Its index becomes that of the entry.
+    Event(AuditEvent),
+    /// Adds the certificate of an authority, in DER.
+    Authority(Vec<u8>),
+}
+
+impl AuditCommand {
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        [&ENTRY_VERSION.to_le_bytes()[..], &wire::encode::<DECODED_BYTES_MAX>(self).unwrap_or_default()].concat()
+    }
+}
+
+pub(crate) fn changes_audit(body: &[u8]) -> bool {
+    body.starts_with(&ENTRY_VERSION.to_le_bytes())
+}
+
+/// The newest events, and the known authorities.
+#[derive(Debug, Clone, Default)]
+pub struct Audit {
+    events: VecDeque<Arc<AuditEvent>>,
+    authorities: VecDeque<Vec<u8>>,
+}
+
+impl Audit {
+    /// The events in entries after `index`, oldest first.
+    pub fn after(&self, index: u64) -> impl DoubleEndedIterator<Item = &AuditEvent> {
+        self.events.range(self.events.partition_point(|event| event.index <= index)..).map(|event| &**event)
+    }
+
+    /// The certificates of the authorities, in DER.
+    pub fn authorities(&self) -> impl Iterator<Item = &Vec<u8>> {
+        self.authorities.iter()
+    }
+
+    /// Whether `command` repeats an earlier one.
+    pub(crate) fn has(&self, command: &AuditCommand) -> bool {
+        match command {
+            AuditCommand::Event(new) => self
+                .after(0)
+                .any(|it| it.time_ms == new.time_ms && *new == AuditEvent { index: new.index, ..it.clone() }),
+            AuditCommand::Authority(der) => self.authorities.contains(der),
+        }
+    }
+}
+
+impl Table for Audit {
+    type Command = AuditCommand;
+    const KIND: Kind = Kind::Cursor;
+    const SECTION: Option<u32> = Some(10);
+
+    fn concerns(frame: &Frame) -> bool {
+        frame.header().kind == Kind::Cursor && changes_audit(&frame.body().concat())
+    }
+
+    fn command(frame: &Frame) -> Option<AuditCommand> {
+        match wire::decode::<DECODED_BYTES_MAX, _>(frame.body().concat().get(4..)?).ok()? {
+            AuditCommand::Event(event) => {
+                Some(AuditCommand::Event(AuditEvent { index: frame.header().index, ..event }))
+            }
+            authority @ AuditCommand::Authority(_) => Some(authority),
+        }
+    }
+
+    fn apply(&mut self, command: &AuditCommand) {
+        match command {
+            AuditCommand::Event(event) => self.events.push_back(Arc::new(event.clone())),
+            AuditCommand::Authority(der) => self.authorities.push_back(der.clone()),
+        }
+        self.events.drain(..self.events.len().saturating_sub(EVENTS_MAX));
+        self.authorities.drain(..self.authorities.len().saturating_sub(AUTHORITIES_MAX));
+    }
+
+    fn encode(&self) -> Option<Vec<u8>> {
+        let events: Vec<&AuditEvent> = self.after(0).collect();
+        let is_used = !events.is_empty() || !self.authorities.is_empty();
+        is_used.then(|| wire::encode::<DECODED_BYTES_MAX>(&(events, &self.authorities)).expect("the table is bounded"))
+    }
+
+    fn decode(from: &mut Fields<'_>) -> Option<Audit> {
+        let bytes = from.bytes(from.rest().len())?;
+        let (events, authorities) = wire::decode::<DECODED_BYTES_MAX, (Vec<AuditEvent>, _)>(bytes).ok()?;
+        let is_ordered = events.first().is_none_or(|first| first.index > 0)
+            && events.is_sorted_by(|one, next| one.index < next.index);
+        is_ordered.then(|| Audit { events: events.into_iter().map(Arc::new).collect(), authorities })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_newest_events_survive_a_checkpoint_and_a_repetition_is_recognised() {
+        let event = |index| AuditEvent { index, time_ms: 7 * index, what: "trim".to_owned(), ..AuditEvent::default() };
+        let mut audit = Audit::default();
+        (1..=EVENTS_MAX as u64 + 2).for_each(|index| audit.apply(&AuditCommand::Event(event(index))));
+        let audit = Audit::decode(&mut Fields::new(&audit.encode().expect("not empty"))).expect("valid");
+        assert_eq!(
+            (audit.after(0).count(), audit.after(0).next(), audit.after(5).next()),
+            (EVENTS_MAX, Some(&event(3)), Some(&event(6)))
+        );
+        assert!(audit.has(&AuditCommand::Event(AuditEvent { index: 0, ..event(9) })));
+        assert!(!audit.has(&AuditCommand::Event(AuditEvent { by: "other".to_owned(), ..event(9) })));
+    }
+}

@@ -1,0 +1,157 @@
+//! Requests to change [consumer groups](super::table), and expiry of idle ones.
+
+use std::collections::HashSet;
+
+use graven_protocol::ErrorCode;
+use graven_protocol::topics::KAFKA_LEVEL;
+
+use super::table::{
+    COMMIT_TEXT_BYTES_MAX, ConsumerGroup, GROUP_NAME_BYTES_MAX, GroupBatch, GroupChange, GroupCommand,
+    MEMBERS_BYTES_MAX,
+};
+use crate::commands::queue::{Command, Draft, Leader, Queue, Waiting};
+use crate::effect::{Answer, Rejection, RequestId};
+use crate::shares::Submitter;
+use crate::tables::Tables;
+use crate::work::commands::Room;
+use crate::work::table::CURSOR_BYTES;
+
+/// An entry takes no further command once it has this size.
+const ENTRY_BYTES: usize = 256 << 10;
+/// Maximum size of one command.
+const COMMAND_BYTES_MAX: usize = 2 * MEMBERS_BYTES_MAX;
+/// A commit that changes nothing is logged this often, so that its group does not expire.
+const REFRESH_MS: u64 = 3_600_000;
+
+/// Commands for consumer groups that are not in the log yet.
+#[derive(Debug, Default)]
+pub struct GroupQueue {
+    waiting: Waiting<(Submitter, GroupCommand)>,
+}
+
+/// Whether `name` can name a group: 1 to 255 bytes without control characters.
+#[must_use]
+pub fn is_group_name(name: &str) -> bool {
+    (1..=GROUP_NAME_BYTES_MAX).contains(&name.len()) && !name.chars().any(char::is_control)
+}
+
+impl Command for GroupCommand {
+    type Queue = GroupQueue;
+
+    fn level(&self) -> u32 {
+        KAFKA_LEVEL
+    }
+
+    fn enqueue(mut self, queue: &mut GroupQueue, request: RequestId, by: Submitter) -> Result<(), Rejection> {
+        if !is_group_name(&self.name) {
+            return Err(Rejection::refused(
+                ErrorCode::Usage,
+                "a group's name has 1 to 255 bytes without control characters",
+            ));
+        }
+        let fits = match &self.change {
+            GroupChange::Members(_, members) => members.len() <= MEMBERS_BYTES_MAX,
+            GroupChange::Commit(offsets) => offsets.iter().all(|(_, it)| it.text.len() <= COMMIT_TEXT_BYTES_MAX),
+            GroupChange::Forget(_) | GroupChange::Delete => true,
+        };
+        if !fits || size(&self) > COMMAND_BYTES_MAX {
+            return Err(Rejection::refused(ErrorCode::TooLarge, "the group's members or offsets are too large"));
+        }
+        self.owner = by.owner;
+        queue.waiting.push(request, (by, self), "groups")
+    }
+}
+
+/// Upper bound of a command's size in the log.
+fn size(GroupCommand { name, change, .. }: &GroupCommand) -> usize {
+    let own = match change {
+        GroupChange::Members(protocol_type, members) => protocol_type.len() + members.len(),
+        GroupChange::Commit(offsets) => offsets.iter().map(|(_, committed)| committed.cost("")).sum(),
+        GroupChange::Forget(streams) => 9 * streams.len(),
+        GroupChange::Delete => 0,
+    };
+    ConsumerGroup::default().cost(name) + own
+}
+
+impl Queue for GroupQueue {
+    fn len(&self) -> usize {
+        self.waiting.len()
+    }
+
+    fn drain(&mut self) -> Vec<RequestId> {
+        self.waiting.drain()
+    }
+
+    fn draft(&mut self, leader: &mut Leader<'_>) -> Draft {
+        let (latest, time_ms) = (leader.tables.stream_cursors.latest(), leader.time_ms);
+        let (mut draft, mut batch) = (Draft::default(), GroupBatch { time_ms, commands: Vec::new() });
+        let (mut room, mut changed, mut bytes) = (Room::new(latest), HashSet::new(), 0);
+        while bytes < ENTRY_BYTES
+            && let Some((request, (by, mut command))) = self.waiting.pop()
+        {
+            let group = latest.groups().get(&command.name);
+            let is_recent = group.is_some_and(|it| !it.members.is_empty() || it.used_ms + REFRESH_MS > time_ms);
+            match growth(leader.tables, &mut command) {
+                Ok(None) if is_recent && !changed.contains(&command.name) => {
+                    draft.judged.push((request, Ok(Answer::of(()))))
+                }
+                Ok(growth) => match room.take(&by, group.map_or(by.owner, |it| it.owner), growth.unwrap_or(0)) {
+                    Ok(()) => {
+                        bytes += size(&command);
+                        changed.insert(command.name.clone());
+                        draft.replies.push((request, Answer::of(())));
+                        batch.commands.push(command);
+                    }
+                    Err(rejection) => draft.judged.push((request, Err(rejection))),
+                },
+                Err(rejection) => draft.judged.push((request, Err(rejection))),
+            }
+        }
+        let may_expire = leader.ctx.no_room().is_none() && leader.ctx.knows_its_term();
+        if let Some(name) = latest.groups().expired(time_ms).filter(|name| may_expire && !changed.contains(*name)) {
+            batch.commands.push(GroupCommand::new(name.to_owned(), GroupChange::Delete));
+        }
+        draft.body = (!batch.commands.is_empty()).then(|| batch.encode().expect("the commands are bounded"));
+        draft
+    }
+}
+
+/// Validates a command, and fills in the positions of cursors. Returns the bytes that it adds to
+/// the table; `None` if it changes nothing.
+fn growth(tables: &Tables, command: &mut GroupCommand) -> Result<Option<usize>, Rejection> {
+    let (name, cursors) = (&command.name, tables.stream_cursors.latest());
+    let group = cursors.groups().get(name);
+    let mut growth = group.is_none().then(|| ConsumerGroup::default().cost(name));
+    let mut add = |bytes: usize| growth = Some(growth.unwrap_or(0) + bytes);
+    match &mut command.change {
+        GroupChange::Members(protocol_type, members) => {
+            let before = group.map_or(0, |group| group.protocol_type.len() + group.members.len());
+            add((protocol_type.len() + members.len()).saturating_sub(before));
+        }
+        GroupChange::Commit(offsets) => {
+            // The stream may have been dropped since the client's request was checked.
+            offsets.retain(|(id, _)| tables.streams.latest(*id).is_some_and(|stream| !stream.info.is_dropped));
+            for (id, committed) in offsets {
+                let end = tables.streams.latest(*id).map_or(0, |stream| stream.info.next_offset);
+                committed.cursor = u64::try_from(committed.offset).unwrap_or(0).min(end);
+                let cursor = cursors.get(&(*id, name.clone()));
+                if cursor.is_some_and(|cursor| cursor.has_workers) {
+                    return Err(Rejection::refused(
+                        ErrorCode::Forbidden,
+                        "the cursor with the group's name is a work queue",
+                    ));
+                }
+                let before = group.and_then(|group| group.offsets.get(id));
+                if before != Some(committed) || cursor.is_none_or(|cursor| cursor.offset() != committed.cursor) {
+                    let own = committed.cost(name).saturating_sub(before.map_or(0, |it| it.cost(name)));
+                    add(own + if cursor.is_none() { CURSOR_BYTES } else { 0 });
+                }
+            }
+        }
+        GroupChange::Forget(_) | GroupChange::Delete if group.is_none() => {
+            return Err(Rejection::refused(ErrorCode::NotFound, "there is no such group"));
+        }
+        GroupChange::Forget(_) | GroupChange::Delete => add(0),
+    }
+    Ok(growth)
+}

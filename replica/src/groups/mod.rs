@@ -1,0 +1,4 @@
+//! Kafka's consumer groups. Their offsets are cursors of [work queues](crate::work).
+
+pub mod commands;
+pub mod table;

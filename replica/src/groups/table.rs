@@ -1,0 +1,144 @@
+//! Kafka's consumer groups: the members after the last rebalance, and what belongs to each
+//! committed offset. The offsets themselves are [cursors](crate::work::table) with the group's
+//! name, so both share a table.
+//!
+//! Commands are stored in `Cursor` entries. The body: version 6 (`u32`, little-endian), then a
+//! [`GroupBatch`] in bincode's standard encoding.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use crate::shares::Owner;
+
+pub(crate) const ENTRY_VERSION: u32 = 6;
+/// Maximum length of a group's name.
+pub const GROUP_NAME_BYTES_MAX: usize = 255;
+/// Maximum size of a group's encoded members.
+pub const MEMBERS_BYTES_MAX: usize = 1 << 20;
+/// Maximum length of the text that is committed with an offset; as in Kafka.
+pub const COMMIT_TEXT_BYTES_MAX: usize = 4096;
+/// A group without members is deleted with its cursors after this long without a commit.
+const IDLE_MS_MAX: u64 = 7 * 86_400_000;
+/// Upper bound of the numbers and lengths of a group, or of a committed offset, in a checkpoint.
+const FIXED_BYTES: usize = 40;
+
+/// A consumer group. Its fields and those of [`Committed`] are part of the checkpoint format.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ConsumerGroup {
+    pub(crate) owner: Owner,
+    /// The kind of its last members, such as `consumer`; empty if it never had any.
+    pub protocol_type: String,
+    /// Generation, members and assignments in the coordinator's encoding; empty without members.
+    pub members: Vec<u8>,
+    /// When the group was last changed, in milliseconds since 1970.
+    pub(crate) used_ms: u64,
+    /// By the id of their stream.
+    pub offsets: BTreeMap<u64, Committed>,
+}
+
+/// A committed offset.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Committed {
+    /// The client's number, which may lie outside the stream.
+    pub offset: i64,
+    /// Where the commit put the cursor: the nearest offset within the stream. The leader fills it
+    /// in.
+    pub cursor: u64,
+    /// The text that the client committed with the offset.
+    pub text: String,
+}
+
+/// A change of one group; see [`Replica::submit`](crate::Replica::submit). Part of the log's
+/// format.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GroupCommand {
+    pub(crate) name: String,
+    pub(crate) change: GroupChange,
+    pub(crate) owner: Owner,
+}
+
+/// What a [`GroupCommand`] does. New variants go last.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum GroupChange {
+    /// Stores [`ConsumerGroup::protocol_type`] and [`ConsumerGroup::members`].
+    Members(String, Vec<u8>),
+    /// Sets the group's cursors in these streams, forward or back.
+    Commit(Vec<(u64, Committed)>),
+    /// Drops the group's cursors in these streams.
+    Forget(Vec<u64>),
+    /// Drops the group and its cursors.
+    Delete,
+}
+
+/// The group commands in one log entry, and the time at which all nodes apply them.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct GroupBatch {
+    pub(crate) time_ms: u64,
+    pub(crate) commands: Vec<GroupCommand>,
+}
+
+impl GroupCommand {
+    /// A change of the group `name`, which is created if necessary.
+    #[must_use]
+    pub fn new(name: String, change: GroupChange) -> GroupCommand {
+        GroupCommand { name, change, owner: Owner::default() }
+    }
+}
+
+impl ConsumerGroup {
+    /// Upper bound of the size in a checkpoint of the group `name`.
+    pub(crate) fn cost(&self, name: &str) -> usize {
+        let offsets: usize = self.offsets.values().map(|committed| committed.cost(name)).sum();
+        FIXED_BYTES + name.len() + self.protocol_type.len() + self.members.len() + offsets
+    }
+}
+
+impl Committed {
+    /// Includes the group's name, because it may be longer than that of an ordinary cursor.
+    pub(crate) fn cost(&self, group: &str) -> usize {
+        FIXED_BYTES + group.len() + self.text.len()
+    }
+}
+
+/// All groups by name.
+#[derive(Debug, Clone, Default)]
+pub struct ConsumerGroups {
+    pub(crate) rows: BTreeMap<String, ConsumerGroup>,
+    /// Last use and name of the groups without members.
+    idle: BTreeSet<(u64, String)>,
+}
+
+impl ConsumerGroups {
+    /// Looks up a group by name.
+    #[must_use]
+    pub fn get(&self, name: &str) -> Option<&ConsumerGroup> {
+        self.rows.get(name)
+    }
+
+    /// All groups in order of name.
+    pub fn iter(&self) -> impl Iterator<Item = (&String, &ConsumerGroup)> {
+        self.rows.iter()
+    }
+
+    /// Whether the cursor `name` of a stream belongs to a group without members.
+    pub(crate) fn is_abandoned(&self, stream: u64, name: &str) -> bool {
+        self.get(name).is_some_and(|group| group.members.is_empty() && group.offsets.contains_key(&stream))
+    }
+
+    /// The name of a group that is due for deletion at `time_ms`.
+    pub(crate) fn expired(&self, time_ms: u64) -> Option<&str> {
+        self.idle.first().filter(|(used_ms, _)| used_ms.saturating_add(IDLE_MS_MAX) <= time_ms).map(|(_, name)| &**name)
+    }
+
+    pub(crate) fn remove(&mut self, name: &str) -> Option<ConsumerGroup> {
+        let (name, group) = self.rows.remove_entry(name)?;
+        self.idle.remove(&(group.used_ms, name));
+        Some(group)
+    }
+
+    pub(crate) fn insert(&mut self, name: String, group: ConsumerGroup) {
+        self.idle.extend(group.members.is_empty().then(|| (group.used_ms, name.clone())));
+        self.rows.insert(name, group);
+    }
+}

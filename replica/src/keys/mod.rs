@@ -1,0 +1,4 @@
+//! The key-value store.
+
+pub mod commands;
+pub mod table;

@@ -1,0 +1,482 @@
+//! Key-value pairs, for configuration and service discovery.
+//!
+//! Each key has a value and a revision: the number of the change that wrote it. Changes of all keys
+//! are numbered in one sequence, so revisions tell which of two changes is newer. A change may
+//! require a specific revision of its key, or 0 if the key must not exist.
+//!
+//! Changes that arrive while the leader's last write is in flight share one entry. The leader
+//! validates them against the keys at the end of its log; every node then applies the entry in the
+//! same way. Each node keeps the latest changes for clients that watch keys.
+//!
+//! A key may be bound to a lease ([`crate::locks::table`]). When the lease has ended, the leader deletes
+//! the key.
+//!
+//! Changes are stored in `Cursor` entries, because older versions can read, copy and back up only
+//! entry kinds that they know. The body, little-endian: version 2 (`u32`), number of changes
+//! (`u32`), then the changes. Each has a type (`u8`: 1 put, 2 delete, 3 put with a lease), the
+//! key's length (`u16`), the value's length (`u32`), the key, the value, and for type 3 the lease
+//! (`u64`). From feature level 7, a type with 128 added is followed by the owner (`u32`).
+//! Checkpoint format: `snapshot/FORMAT.md`.
+//!
+//! Disaster recovery after the loss of a majority may lose changes whose revisions clients have
+//! seen. To avoid reusing those revisions, it raises the revision to the Unix time in seconds times
+//! 2^21. That exceeds every earlier revision, because no cluster makes two million changes a
+//! second.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Bound;
+
+use bytes::Bytes;
+use graven_frame::{Frame, Kind};
+
+use crate::codec::Fields;
+use crate::membership::{Members, voids_sessions};
+use crate::shares::{Owner, Usage};
+use crate::tables::table::Table;
+
+/// The lowest feature level at which all nodes support keys.
+pub(crate) const KEYS_LEVEL: u32 = 5;
+const ENTRY_VERSION: u32 = 2;
+const HAS_OWNER: u8 = 128;
+/// Maximum length of a key, in bytes of UTF-8.
+pub const KEY_BYTES_MAX: usize = 512;
+/// Maximum size of one key's value: 1 MiB.
+pub const VALUE_BYTES_MAX: usize = 1 << 20;
+/// Maximum total size of the key-value table, counting [`KEY_COST_BYTES`] of overhead for each key.
+/// It is limited because every checkpoint contains the whole table.
+pub const TOTAL_BYTES_MAX: usize = 32 << 20;
+/// Bytes that each key-value pair counts towards the table's size limit, on top of its contents.
+pub(crate) const KEY_COST_BYTES: usize = 64;
+/// Maximum number of recent changes kept for clients that watch keys; the oldest are dropped first.
+const CHANGES_MAX: usize = 16_384;
+const CHANGES_BYTES_MAX: usize = 8 << 20;
+
+/// Whether a key is valid: 1 to 512 bytes without control characters.
+#[must_use]
+pub fn is_key(key: &str) -> bool {
+    (1..=KEY_BYTES_MAX).contains(&key.len()) && !key.chars().any(char::is_control)
+}
+
+/// A put or delete of one key, as stored in the log and kept for watchers.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[allow(missing_docs, reason = "the fields are named after their content")]
+pub struct KeyChange {
+    pub key: String,
+    /// The new value; `None` deletes the key.
+    pub value: Option<Bytes>,
+    /// The lease to bind the key to. The key is deleted when that lease ends.
+    pub lease: Option<u64>,
+    /// Set by the leader, to the client that asked for the change.
+    pub owner: Owner,
+}
+
+impl KeyChange {
+    /// A change without a lease or an owner.
+    #[must_use]
+    pub fn new(key: String, value: Option<Bytes>) -> KeyChange {
+        KeyChange { key, value, lease: None, owner: Owner::default() }
+    }
+
+    pub(crate) fn len_bytes(&self) -> usize {
+        KEY_COST_BYTES + self.key.len() + self.value.as_ref().map_or(0, Bytes::len)
+    }
+}
+
+/// A key's current value, with its revision and lease.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[allow(missing_docs, reason = "the fields are named after their content")]
+pub struct KeyValue {
+    pub value: Bytes,
+    /// The revision that wrote the value.
+    pub revision: u64,
+    /// The lease whose end deletes the key, if any.
+    pub lease: Option<u64>,
+    /// The client that wrote the value.
+    pub owner: Owner,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum KeyCommand {
+    Change(Vec<KeyChange>),
+    /// Raises the table's revision to at least this number after a disaster recovery, so that the
+    /// revisions of lost changes are not reused.
+    Lift(u64),
+    Nothing,
+}
+
+/// Whether this body of a `Cursor` entry holds key-value changes. Several tables share that entry
+/// kind, and are told apart by the version field.
+pub(crate) fn changes_keys(body: &[u8]) -> bool {
+    body.starts_with(&ENTRY_VERSION.to_le_bytes())
+}
+
+pub(crate) fn encode_changes(changes: &[KeyChange]) -> Vec<u8> {
+    let mut out = ENTRY_VERSION.to_le_bytes().to_vec();
+    out.extend((changes.len() as u32).to_le_bytes());
+    for KeyChange { key, value, lease, owner } in changes {
+        let what = match (value, lease) {
+            (None, _) => 2,
+            (Some(_), None) => 1,
+            (Some(_), Some(_)) => 3,
+        };
+        if owner.is_some() {
+            out.push(what | HAS_OWNER);
+            owner.encode(&mut out);
+        } else {
+            out.push(what);
+        }
+        put_key(key, value.as_deref().unwrap_or_default(), &mut out);
+        if let (Some(_), Some(lease)) = (value, lease) {
+            out.extend(lease.to_le_bytes());
+        }
+    }
+    out
+}
+
+/// The revision to continue from after a disaster recovery at `at_ms`. It exceeds all earlier
+/// revisions, unless the cluster made over two million changes a second.
+pub(crate) fn lifted_revision(at_ms: u64) -> u64 {
+    (at_ms / 1000) << 21
+}
+
+fn put_key(key: &str, value: &[u8], out: &mut Vec<u8>) {
+    out.extend((key.len() as u16).to_le_bytes());
+    out.extend((value.len() as u32).to_le_bytes());
+    out.extend(key.as_bytes());
+    out.extend(value);
+}
+
+fn read_key(from: &mut Fields<'_>) -> Option<(String, Bytes)> {
+    let len = u16::from_le_bytes(*from.bytes(2)?.first_chunk::<2>()?);
+    let value_len = from.u32().filter(|len| *len as usize <= VALUE_BYTES_MAX)?;
+    let key = std::str::from_utf8(from.bytes(len.into())?).ok().filter(|key| is_key(key))?.to_owned();
+    Some((key, Bytes::copy_from_slice(from.bytes(value_len as usize)?)))
+}
+
+fn decode_changes(body: &[u8]) -> Option<Vec<KeyChange>> {
+    let mut from = Fields::new(body);
+    let (_version, count) = (from.u32()?, from.u32()?);
+    let mut changes = Vec::new();
+    for _ in 0..count {
+        let [what] = *from.bytes(1)?.first_chunk::<1>()?;
+        let owner = if what & HAS_OWNER == 0 { Owner::default() } else { Owner::decode(&mut from)? };
+        let (key, value) = read_key(&mut from)?;
+        changes.push(match what & !HAS_OWNER {
+            1 => KeyChange { key, value: Some(value), lease: None, owner },
+            2 if value.is_empty() => KeyChange { key, value: None, lease: None, owner },
+            3 => KeyChange { key, value: Some(value), lease: Some(from.u64()?), owner },
+            _ => return None,
+        });
+    }
+    Some(changes).filter(|changes| from.rest().is_empty() && !changes.is_empty())
+}
+
+/// The replicated key-value table, with its recent changes for clients that watch keys.
+#[derive(Debug, Clone, Default)]
+pub struct Keys {
+    revision: u64,
+    by_name: BTreeMap<String, KeyValue>,
+    /// Keys that are bound to leases, ordered by lease.
+    leased: BTreeSet<(u64, String)>,
+    bytes: usize,
+    pub(crate) usage: Usage,
+    changes: VecDeque<(u64, KeyChange)>,
+    changes_bytes: usize,
+    /// The newest revision that was dropped from `changes`. Watchers cannot resume from an earlier
+    /// one.
+    forgotten: u64,
+}
+
+impl Keys {
+    /// The revision of the latest change to any key; 0 before the first change.
+    #[must_use]
+    pub fn revision(&self) -> u64 {
+        self.revision
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// The value of `key`, with its revision and lease; `None` if the key does not exist.
+    #[must_use]
+    pub fn get(&self, key: &str) -> Option<&KeyValue> {
+        self.by_name.get(key)
+    }
+
+    /// The keys with this prefix that sort after `after`, in ascending order. An empty `after`
+    /// gives all keys with the prefix.
+    pub fn list<'a>(&'a self, prefix: &'a str, after: &'a str) -> impl Iterator<Item = (&'a str, &'a KeyValue)> {
+        let start = if after < prefix { Bound::Included(prefix) } else { Bound::Excluded(after) };
+        let behind = self.by_name.range::<str, _>((start, Bound::Unbounded));
+        behind.map(|(key, value)| (key.as_str(), value)).take_while(move |(key, _)| key.starts_with(prefix))
+    }
+
+    /// The changes after revision `after`, with their revisions.
+    ///
+    /// # Errors
+    /// Some of these changes are no longer kept. Returns the lowest revision that can be passed as
+    /// `after`.
+    pub fn changes(&self, after: u64) -> Result<impl Iterator<Item = &(u64, KeyChange)>, u64> {
+        if after < self.forgotten {
+            return Err(self.forgotten);
+        }
+        let first = self.changes.partition_point(|(revision, _)| *revision <= after);
+        Ok(self.changes.range(first..))
+    }
+
+    /// The keys whose leases have ended according to `has_ended`.
+    pub(crate) fn orphans(&self, has_ended: impl Fn(u64) -> bool) -> impl Iterator<Item = &str> {
+        // The last lease looked up, and whether it has ended. Keys are sorted by lease, so each
+        // lease is looked up once. No lease has the id 0.
+        let mut known = (0, false);
+        let orphans = self.leased.iter().filter(move |(lease, _)| {
+            if known.0 != *lease {
+                known = (*lease, has_ended(*lease));
+            }
+            known.1
+        });
+        orphans.map(|(_, key)| key.as_str())
+    }
+
+    fn change(&mut self, change: &KeyChange) {
+        self.revision += 1;
+        let (revision, lease, owner) = (self.revision, change.lease, change.owner);
+        let before = match &change.value {
+            Some(value) => {
+                self.bytes += change.len_bytes();
+                self.usage.add(owner, change.len_bytes());
+                self.by_name.insert(change.key.clone(), KeyValue { value: value.clone(), revision, lease, owner })
+            }
+            None => self.by_name.remove(&change.key),
+        };
+        if let Some(before) = before {
+            let bytes = KEY_COST_BYTES + change.key.len() + before.value.len();
+            self.bytes -= bytes;
+            self.usage.remove(before.owner, bytes);
+            if let Some(lease) = before.lease {
+                self.leased.remove(&(lease, change.key.clone()));
+            }
+        }
+        if let (Some(_), Some(lease)) = (&change.value, lease) {
+            self.leased.insert((lease, change.key.clone()));
+        }
+        self.changes_bytes += change.len_bytes();
+        self.changes.push_back((revision, change.clone()));
+        while self.changes.len() > CHANGES_MAX || self.changes_bytes > CHANGES_BYTES_MAX {
+            let Some((revision, oldest)) = self.changes.pop_front() else { return };
+            self.changes_bytes -= oldest.len_bytes();
+            self.forgotten = revision;
+        }
+    }
+}
+
+impl Table for Keys {
+    type Command = KeyCommand;
+    const KIND: Kind = Kind::Cursor;
+    const SECTION: Option<u32> = Some(5);
+
+    fn concerns(frame: &Frame) -> bool {
+        let kind = frame.header().kind;
+        kind == Kind::Cursor || kind == Kind::Membership && voids_sessions(&frame.body().concat())
+    }
+
+    fn command(frame: &Frame) -> Option<KeyCommand> {
+        let body = frame.body().concat();
+        if frame.header().kind == Kind::Membership {
+            // Below `KEYS_LEVEL`, leave the table untouched. Raising its revision would add a
+            // section to checkpoints that older members cannot read.
+            let has_keys = Members::decode(&body).ok()?.feature_level >= KEYS_LEVEL;
+            let lift = KeyCommand::Lift(lifted_revision(frame.header().timestamp_ms));
+            return Some(if has_keys { lift } else { KeyCommand::Nothing });
+        }
+        if changes_keys(&body) { decode_changes(&body).map(KeyCommand::Change) } else { Some(KeyCommand::Nothing) }
+    }
+
+    fn apply(&mut self, command: &KeyCommand) {
+        match command {
+            KeyCommand::Change(changes) => changes.iter().for_each(|change| self.change(change)),
+            KeyCommand::Lift(revision) => {
+                // Drop the history of changes, which forces watchers to start over: they may have
+                // seen changes that the recovery lost.
+                self.revision = self.revision.max(*revision);
+                self.forgotten = self.revision;
+                self.changes.clear();
+                self.changes_bytes = 0;
+            }
+            KeyCommand::Nothing => {}
+        }
+    }
+
+    fn encode(&self) -> Option<Vec<u8>> {
+        if self.revision == 0 {
+            return None;
+        }
+        let mut out = Vec::with_capacity(self.bytes + 16);
+        out.extend(self.revision.to_le_bytes());
+        out.extend((self.by_name.len() as u32).to_le_bytes());
+        for (key, KeyValue { value, revision, .. }) in &self.by_name {
+            out.extend(revision.to_le_bytes());
+            put_key(key, value, &mut out);
+        }
+        // The list of leased keys is omitted if empty, because members without support for leases
+        // could not read it.
+        let has_owners = self.usage != Usage::default();
+        if !self.leased.is_empty() || has_owners {
+            out.extend((self.leased.len() as u32).to_le_bytes());
+        }
+        for (lease, key) in &self.leased {
+            out.extend(lease.to_le_bytes());
+            out.extend((key.len() as u16).to_le_bytes());
+            out.extend(key.as_bytes());
+        }
+        for found in self.by_name.values().filter(|_| has_owners) {
+            found.owner.encode(&mut out);
+        }
+        Some(out)
+    }
+
+    fn decode(from: &mut Fields<'_>) -> Option<Keys> {
+        let mut keys = Keys { revision: from.u64().filter(|revision| *revision > 0)?, ..Keys::default() };
+        keys.forgotten = keys.revision;
+        for _ in 0..from.u32()? {
+            let revision = from.u64().filter(|revision| (1..=keys.revision).contains(revision))?;
+            let (key, value) = read_key(from)?;
+            if keys.by_name.last_key_value().is_some_and(|(last, _)| *last >= key) {
+                return None;
+            }
+            keys.bytes += KEY_COST_BYTES + key.len() + value.len();
+            keys.by_name.insert(key, KeyValue { value, revision, lease: None, owner: Owner::default() });
+        }
+        if !from.rest().is_empty() {
+            keys.read_leased(from)?;
+        }
+        if !from.rest().is_empty() {
+            for (key, found) in &mut keys.by_name {
+                found.owner = Owner::decode(from)?;
+                keys.usage.add(found.owner, KEY_COST_BYTES + key.len() + found.value.len());
+            }
+        }
+        (keys.bytes <= TOTAL_BYTES_MAX).then_some(keys)
+    }
+}
+
+impl Keys {
+    /// Decodes the part of a checkpoint section that binds keys to leases.
+    fn read_leased(&mut self, from: &mut Fields<'_>) -> Option<()> {
+        for _ in 0..from.u32().filter(|count| *count > 0 || !from.rest().is_empty())? {
+            let lease = from.u64()?;
+            let len = u16::from_le_bytes(*from.bytes(2)?.first_chunk::<2>()?);
+            let key = std::str::from_utf8(from.bytes(len.into())?).ok()?.to_owned();
+            let found = self.by_name.get_mut(&key).filter(|found| found.lease.is_none())?;
+            found.lease = Some(lease);
+            if self.leased.last().is_some_and(|last| *last >= (lease, key.clone())) {
+                return None;
+            }
+            self.leased.insert((lease, key));
+        }
+        Some(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use graven_frame::{Body, Chain, HeaderSpec};
+
+    use super::*;
+
+    fn put(key: &str, value: &str) -> KeyChange {
+        KeyChange::new(key.to_owned(), Some(Bytes::copy_from_slice(value.as_bytes())))
+    }
+
+    fn delete(key: &str) -> KeyChange {
+        KeyChange::new(key.to_owned(), None)
+    }
+
+    fn keys(changes: &[KeyChange]) -> Keys {
+        let mut keys = Keys::default();
+        keys.apply(&KeyCommand::Change(changes.to_vec()));
+        keys
+    }
+
+    #[test]
+    fn changes_come_back_from_their_bytes_and_from_no_others() {
+        let on_lease = KeyChange { lease: Some(7), ..put("web", "1") };
+        let long = put(&"x".repeat(KEY_BYTES_MAX), "y");
+        let changes = vec![put("db/url", "X"), delete("db/url"), put("ä", ""), on_lease, long];
+        let bytes = encode_changes(&changes);
+        assert_eq!(decode_changes(&bytes), Some(changes));
+        for end in 0..bytes.len() {
+            assert_eq!(decode_changes(&bytes[..end]), None, "cut at {end}");
+        }
+        assert_eq!(decode_changes(&encode_changes(&[])), None);
+    }
+
+    #[test]
+    fn a_recovery_lifts_revisions_only_where_all_members_know_keys() {
+        for (feature_level, has_section) in [(KEYS_LEVEL - 1, false), (KEYS_LEVEL, true)] {
+            let members = Members { feature_level, ..Members::default() };
+            let body = Body::from_chunks(vec![members.encode_voiding_sessions().expect("small").into()]);
+            let spec = HeaderSpec {
+                kind: Kind::Membership,
+                term: 1,
+                index: 1,
+                base_offset: 0,
+                count: 0,
+                timestamp_ms: 1_700_000_000_000,
+            };
+            let crc = body.crc();
+            let frame = Frame::seal(spec, Chain::START, body, crc);
+            assert!(Keys::concerns(&frame));
+            let mut keys = Keys::default();
+            keys.apply(&Keys::command(&frame).expect("well formed"));
+            assert_eq!(keys.encode().is_some(), has_section, "feature level {feature_level}");
+        }
+    }
+
+    #[test]
+    fn a_table_comes_back_without_what_it_remembered_for_watchers() {
+        let before = keys(&[put("a", "1"), put("b", "2"), put("a", "3"), delete("b")]);
+        assert_eq!((before.revision(), before.get("a").map(|found| found.revision)), (4, Some(3)));
+        let bytes = before.encode().expect("there is one");
+        let after = Keys::decode(&mut Fields::new(&bytes)).expect("whole");
+        assert_eq!((after.encode(), after.bytes, &after.by_name), (Some(bytes.clone()), before.bytes, &before.by_name));
+        assert_eq!(after.changes(3).err(), Some(4), "they are told where to begin");
+        assert_eq!(after.changes(4).expect("from there on").count(), 0);
+        (0..bytes.len()).for_each(|end| assert!(Keys::decode(&mut Fields::new(&bytes[..end])).is_none()));
+    }
+
+    #[test]
+    fn a_watcher_gets_all_changes_behind_its_revision_or_is_told() {
+        let mut keys = keys(&[put("a", "1"), put("b", "2")]);
+        let behind = |keys: &Keys, after| keys.changes(after).map(|found| found.map(|(at, _)| *at).collect::<Vec<_>>());
+        assert_eq!((behind(&keys, 0), behind(&keys, 1)), (Ok(vec![1, 2]), Ok(vec![2])));
+        for _ in 0..CHANGES_MAX {
+            keys.apply(&KeyCommand::Change(vec![put("c", "3")]));
+        }
+        assert_eq!(behind(&keys, 1), Err(2));
+        assert_eq!(behind(&keys, 2).map(|found| found.len()), Ok(CHANGES_MAX));
+        keys.apply(&KeyCommand::Lift(1 << 40));
+        assert_eq!((keys.revision(), behind(&keys, 1 << 20)), (1 << 40, Err(1 << 40)));
+    }
+
+    #[test]
+    fn the_keys_with_a_prefix_are_listed_page_by_page() {
+        let keys = keys(&[put("a", ""), put("db/b", ""), put("db/a", ""), put("db", ""), put("dc", "")]);
+        let listed = |prefix, after| keys.list(prefix, after).map(|(key, _)| key).collect::<Vec<_>>();
+        assert_eq!(listed("db/", ""), ["db/a", "db/b"]);
+        assert_eq!(listed("db/", "db/a"), ["db/b"]);
+        assert_eq!(listed("", "db/a"), ["db/b", "dc"]);
+        assert_eq!(listed("db/", "db/b"), [""; 0]);
+    }
+
+    #[test]
+    fn leased_keys_survive_a_checkpoint() {
+        let on = |lease, key| KeyChange { lease: Some(lease), ..put(key, "") };
+        let before = keys(&[on(1, "a"), on(1, "b"), on(2, "c"), on(1, "d"), put("d", "kept")]);
+        let bytes = before.encode().expect("there is one");
+        let latest = Keys::decode(&mut Fields::new(&bytes)).expect("whole");
+        assert_eq!((&latest.leased, &latest.by_name), (&before.leased, &before.by_name));
+        assert_eq!(latest.orphans(|lease| lease == 1).collect::<Vec<_>>(), ["a", "b"]);
+    }
+}

@@ -1,0 +1,270 @@
+//! Requests for [leases and locks](super::table), and the ends of expired leases.
+//!
+//! The lock table at the end of the log shows the result of a command immediately; the client gets
+//! it when the entry is committed. A claim that has to wait is answered without a fencing token.
+//! The client sends it again, and that request is answered by the entry that grants the lock.
+
+use std::collections::BTreeMap;
+
+use graven_protocol::locks::{LOCK_NAME_BYTES_MAX, LOCKS_LEVEL, LockClaim, LockKind, TTL_MS, VALUE_BYTES_MAX};
+use graven_protocol::{ErrorCode, Failure};
+
+use super::table::{ClaimState, LOCKS_BYTES_MAX, LockCommand, LockEvent, Locks, encode_commands, is_lock_name};
+use crate::append::pending_replies::Ready;
+use crate::commands::queue::{Command, Draft, Leader, Queue, Waiting};
+use crate::effect::{Answer, Rejection, RequestId};
+use crate::shares::{Capacity, Submitter, Usage};
+
+/// Maximum number of commands per entry; 800 KiB with the longest names and values.
+const COMMANDS_MAX: usize = 512;
+const CAPACITY: Capacity = Capacity { limit: LOCKS_BYTES_MAX, of: "bytes of sessions and locks" };
+
+/// The leader's lock commands that are not in the log yet, and the requests that wait for a lock.
+#[derive(Debug, Default)]
+pub struct LockQueue {
+    waiting: Waiting<(Submitter, LockCommand)>,
+    /// Requests to answer when their claim gets the lock, by lease id and claim number.
+    claims: BTreeMap<(u64, u64), RequestId>,
+    drafted: LockDraft,
+}
+
+#[derive(Debug, Default)]
+struct LockDraft {
+    commands: Vec<LockCommand>,
+    /// The client request behind each item of `commands`; `None` where the leader itself ends an
+    /// expired lease.
+    requests: Vec<Option<RequestId>>,
+    /// Answers to requests that were rejected or change nothing, and so are not logged.
+    judged: Vec<Ready>,
+    /// Retried lock requests whose claim is already in the log, each with its lease id and claim
+    /// number.
+    known: Vec<(RequestId, (u64, u64))>,
+    /// Size of the lock table once `commands` are applied.
+    bytes: usize,
+    /// Bytes that `commands` add to each client's quota usage.
+    added: Usage,
+}
+
+impl Command for LockCommand {
+    type Queue = LockQueue;
+
+    fn level(&self) -> u32 {
+        LOCKS_LEVEL
+    }
+
+    fn enqueue(self, queue: &mut LockQueue, request: RequestId, by: Submitter) -> Result<(), Rejection> {
+        check(&self)?;
+        queue.waiting.push(request, (by, self), "locks")
+    }
+}
+
+impl Queue for LockQueue {
+    fn len(&self) -> usize {
+        self.waiting.len()
+    }
+
+    fn drain(&mut self) -> Vec<RequestId> {
+        self.waiting.drain()
+    }
+
+    fn draft(&mut self, leader: &mut Leader<'_>) -> Draft {
+        let (locks, now) = (leader.tables.locks.latest(), leader.now.tick);
+        leader.leases.maybe_begin(leader.ctx, locks, now);
+        let mut draft = LockDraft { bytes: locks.bytes(), ..LockDraft::default() };
+        if leader.ctx.no_room().is_none() {
+            draft.commands.extend(leader.leases.due(now).into_iter().map(|lease| LockCommand::End { lease }));
+            draft.requests.resize(draft.commands.len(), None);
+        }
+        while draft.commands.len() < COMMANDS_MAX
+            && let Some((request, (by, command))) = self.waiting.pop()
+        {
+            draft.judge(locks, request, &by, command);
+        }
+        let body = (!draft.commands.is_empty()).then(|| encode_commands(&draft.commands));
+        let (deferred, judged) =
+            (draft.requests.iter().flatten().copied().collect(), std::mem::take(&mut draft.judged));
+        self.drafted = draft;
+        Draft { body, deferred, judged, ..Draft::default() }
+    }
+
+    fn finish(&mut self, leader: &mut Leader<'_>, index: Option<u64>) {
+        let LockDraft { commands, requests, known, .. } = std::mem::take(&mut self.drafted);
+        if let Some(index) = index {
+            self.answer(leader, index, &commands, requests);
+        }
+        for (request, claim) in known {
+            self.await_lock(leader, request, claim);
+        }
+    }
+
+    fn deposed(&mut self) -> Vec<RequestId> {
+        std::mem::take(&mut self.claims).into_values().collect()
+    }
+}
+
+impl LockDraft {
+    /// Validates a lock command against the lock table at the end of the log. Adds it to the next
+    /// entry only if it changes the table.
+    fn judge(&mut self, locks: &Locks, request: RequestId, by: &Submitter, command: LockCommand) {
+        let (id, ended) = match &command {
+            LockCommand::Open { .. } => return self.add(locks, request, by, command),
+            LockCommand::End { lease } => (*lease, Ok(Answer::LeaseEnded)),
+            LockCommand::Claim(claim) => (claim.lease, Err(Rejection::LeaseEnded)),
+            LockCommand::Release { lease, .. } => (*lease, Ok(Answer::LockReleased)),
+        };
+        let Some(lease) = locks.lease(id) else { return self.judged.push((request, ended)) };
+        if *lease.owner != *by.name {
+            return self.judged.push((request, Err(foreign_lease(&lease.owner))));
+        }
+        match &command {
+            LockCommand::Claim(LockClaim { number, .. }) if *number <= lease.last_claim => {
+                match locks.claim(id, *number) {
+                    Some(_) => self.known.push((request, (id, *number))),
+                    None => self.judged.push((request, Err(Rejection::ClaimGivenUp))),
+                }
+            }
+            LockCommand::Release { number, .. }
+                if *number <= lease.last_claim && locks.claim(id, *number).is_none() =>
+            {
+                self.judged.push((request, Ok(Answer::LockReleased)));
+            }
+            _ => self.add(locks, request, by, command),
+        }
+    }
+
+    fn add(&mut self, locks: &Locks, request: RequestId, by: &Submitter, command: LockCommand) {
+        let bytes = command.len_bytes();
+        if bytes > 0 && self.bytes + bytes > LOCKS_BYTES_MAX {
+            let message = format!(
+                "all sessions and locks together may take {} MiB; end those that are not needed: `graven lock list`",
+                LOCKS_BYTES_MAX >> 20
+            );
+            let full = Failure::refused(ErrorCode::Conflict, message).with("limit", LOCKS_BYTES_MAX as u64);
+            return self.judged.push((request, Err(full.into())));
+        }
+        let own = locks.usage.of(by.owner) + self.added.of(by.owner) + bytes;
+        if bytes > 0
+            && let Err(failure) = CAPACITY.admit(by, self.bytes + bytes, own)
+        {
+            return self.judged.push((request, Err(failure.into())));
+        }
+        self.added.add(by.owner, bytes);
+        self.bytes += bytes;
+        self.commands.push(command);
+        self.requests.push(Some(request));
+    }
+}
+
+impl LockQueue {
+    /// Prepares the answers to send when the entry at `index` commits. They go to the requests in
+    /// that entry, and to waiting clients whose lock it grants or whose claim it removes.
+    fn answer(
+        &mut self,
+        leader: &mut Leader<'_>,
+        index: u64,
+        commands: &[LockCommand],
+        requests: Vec<Option<RequestId>>,
+    ) {
+        let locks = leader.tables.locks.latest();
+        let mut opened = locks.events().iter().filter_map(|event| match event {
+            LockEvent::Opened { lease } => Some(*lease),
+            _ => None,
+        });
+        let (mut answers, mut gone) = (Vec::new(), Vec::new());
+        for (command, request) in commands.iter().zip(requests) {
+            let answer = match command {
+                LockCommand::Open { ttl_ms, .. } => {
+                    let Some(lease) = opened.next() else { continue };
+                    leader.leases.renew(lease, *ttl_ms, leader.now.tick);
+                    Answer::LeaseOpened { lease }
+                }
+                LockCommand::End { lease } => {
+                    leader.leases.ended(*lease);
+                    Answer::LeaseEnded
+                }
+                LockCommand::Claim(claim) => match locks.claim(claim.lease, claim.number) {
+                    Some(ClaimState::Holds { fence }) => Answer::LockClaimed { fence: Some(fence) },
+                    Some(ClaimState::Waits) => Answer::LockClaimed { fence: None },
+                    // An earlier command in the same entry ended the lease or released the claim.
+                    None => {
+                        gone.extend(request.map(|request| (request, Err(why_gone(locks, claim.lease)))));
+                        continue;
+                    }
+                },
+                LockCommand::Release { .. } => Answer::LockReleased,
+            };
+            answers.extend(request.map(|request| (request, answer)));
+        }
+        for event in locks.events() {
+            match event {
+                LockEvent::Opened { .. } => {}
+                // The same entry may have granted the lock and then ended the lease, so check that
+                // the claim still exists.
+                LockEvent::Granted { lease, number, fence } if locks.claim(*lease, *number).is_some() => {
+                    let request = self.claims.remove(&(*lease, *number));
+                    answers.extend(request.map(|request| (request, Answer::LockClaimed { fence: Some(*fence) })));
+                }
+                LockEvent::Granted { .. } => {}
+                LockEvent::Left { lease, number } => {
+                    let request = self.claims.remove(&(*lease, *number));
+                    gone.extend(request.map(|request| (request, Err(why_gone(locks, *lease)))));
+                }
+            }
+        }
+        for (request, answer) in answers {
+            leader.ctx.replies.on_commit(index, request, answer);
+        }
+        leader.ctx.hold(leader.now, index, gone);
+    }
+
+    /// Handles a retried lock request: answers now if its claim holds the lock or is gone, and
+    /// otherwise keeps the request until the lock is granted.
+    fn await_lock(&mut self, leader: &mut Leader<'_>, request: RequestId, claim: (u64, u64)) {
+        match leader.tables.locks.latest().claim(claim.0, claim.1) {
+            Some(ClaimState::Holds { fence }) => {
+                leader.ctx.hold_one(leader.now, request, Ok(Answer::LockClaimed { fence: Some(fence) }));
+            }
+            Some(ClaimState::Waits) => {
+                // This retry replaces an earlier request for the same claim. Answer the earlier one
+                // with "not granted yet".
+                if let Some(before) = self.claims.insert(claim, request) {
+                    leader.ctx.answer(before, Ok(Answer::LockClaimed { fence: None }));
+                }
+            }
+            None => leader.ctx.hold_one(leader.now, request, Err(Rejection::ClaimGivenUp)),
+        }
+    }
+}
+
+/// The error for a lock claim that no longer exists: it was released, or its lease ended.
+fn why_gone(locks: &Locks, lease: u64) -> Rejection {
+    if locks.lease(lease).is_some() { Rejection::ClaimGivenUp } else { Rejection::LeaseEnded }
+}
+
+/// Validates the fields of a lock command, without looking at the lock table.
+fn check(command: &LockCommand) -> Result<(), Rejection> {
+    let message = match command {
+        LockCommand::Open { ttl_ms, .. } if !TTL_MS.contains(ttl_ms) => {
+            "the time to live of a session is between 1s and 1h".to_owned()
+        }
+        LockCommand::Claim(claim) if !is_valid(claim) => format!(
+            "the name of a lock has 1 to {LOCK_NAME_BYTES_MAX} bytes without control characters, and the value of a \
+             candidate 1 to {VALUE_BYTES_MAX} bytes"
+        ),
+        _ => return Ok(()),
+    };
+    Err(Rejection::refused(ErrorCode::Usage, message))
+}
+
+fn is_valid(LockClaim { number, lock, value, .. }: &LockClaim) -> bool {
+    let has_value = lock.kind == LockKind::Lock || !value.is_empty();
+    *number > 0 && is_lock_name(&lock.name) && value.len() <= VALUE_BYTES_MAX && has_value
+}
+
+/// The error for a client that uses a lease of another client, `owner`.
+pub(crate) fn foreign_lease(owner: &str) -> Rejection {
+    Rejection::refused(
+        ErrorCode::Forbidden,
+        format!("the session belongs to {owner:?}, and only that client may use it"),
+    )
+}

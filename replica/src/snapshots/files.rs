@@ -1,0 +1,290 @@
+//! Files of named snapshots, and snapshots of embedded state machines.
+//!
+//! A client uploads a named snapshot to the leader, which stores it durably and offers it in the
+//! log. Every node that reads this entry fetches the file ([`Effect::FetchSnapshot`]), and reports
+//! to the leader which files it stores. When a majority of the voters has the file, the current
+//! leader commits the snapshot in the log, so an upload survives a change of leader. Files that the
+//! catalogue no longer refers to are deleted.
+//!
+//! Snapshots of an embedded state machine stay on their node. Each node reports the offset of its
+//! newest one. The leader trims the records that the snapshots of a majority of the voters cover.
+//! Each node deletes its own log only up to its own snapshot.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use graven_frame::Kind;
+use graven_raft::{NodeId, Tick, quorum};
+
+use super::table::{SnapshotCommand, SnapshotMeta, is_name};
+use crate::context::{Context, ControlEntry};
+use crate::disk::found::StatesKept;
+use crate::effect::{Answer, Effect, Rejection, RequestId};
+use crate::replicate::follower_report::FollowerReports;
+use crate::tables::Tables;
+use crate::tables::table::LogTable;
+use crate::trims::table::encode_trim;
+
+/// The lowest feature level at which the log may contain named snapshots and cursors.
+pub(crate) const NAMES_LEVEL: u32 = 2;
+/// Delay before a failed fetch is retried, because the source may be restarting.
+const FETCH_AGAIN_US: u64 = 500_000;
+/// Maximum number of uploaded snapshots that wait for a majority of the voters to fetch their
+/// files.
+pub const UPLOADS_MAX: usize = 16;
+
+#[derive(Debug, Default)]
+pub(crate) struct SnapshotFiles {
+    /// Ids of snapshots whose files are durable on this node.
+    held: BTreeSet<u64>,
+    fetching: Option<u64>,
+    /// Failed fetches, with the time of the next attempt.
+    again: BTreeMap<u64, Tick>,
+    /// Uploads whose clients wait for the commit, by snapshot id.
+    uploads: BTreeMap<u64, (String, RequestId)>,
+    /// The catalogue's change counter when the files were last compared with it; `None` forces a
+    /// new comparison.
+    seen: Option<u64>,
+    /// Whether files without a catalogue entry must be kept, because this node may still receive
+    /// entries that refer to them.
+    unsure: bool,
+    /// The first offset that this node's state machine still needs.
+    state_needs: u64,
+}
+
+impl SnapshotFiles {
+    /// Creates the state at startup. `held` are the ids of the snapshot files found on disk.
+    pub(crate) fn found(held: impl IntoIterator<Item = u64>, states: StatesKept) -> SnapshotFiles {
+        let held = held.into_iter().collect();
+        SnapshotFiles { held, unsure: true, state_needs: states.oldest, ..SnapshotFiles::default() }
+    }
+
+    pub(crate) fn held(&self) -> &BTreeSet<u64> {
+        &self.held
+    }
+
+    pub(crate) fn deadline(&self) -> Option<Tick> {
+        if self.fetching.is_some() { None } else { self.again.values().copied().min() }
+    }
+
+    pub(crate) fn waiting(&self) -> usize {
+        self.uploads.len() + self.again.len()
+    }
+
+    /// Checks whether a snapshot of `name` at `offset` may be uploaded.
+    ///
+    /// # Errors
+    /// The rejection to send to the client.
+    pub(crate) fn may_offer(&self, ctx: &Context, tables: &Tables, name: &str, offset: u64) -> Result<(), Rejection> {
+        if let Some(rejection) = ctx.not_serving() {
+            return Err(rejection);
+        }
+        if ctx.feature_level() < NAMES_LEVEL {
+            return Err(Rejection::Level { needed: NAMES_LEVEL });
+        }
+        if !is_name(name) {
+            return Err(Rejection::Malformed);
+        }
+        let next_offset = ctx.log.readable().next_offset;
+        if offset > next_offset {
+            return Err(Rejection::Beyond { next_offset });
+        }
+        // The archive lacks the records that streams have trimmed, which a reader would miss.
+        let first_offset = tables.trims.latest().first_offset.max(tables.archive.latest().next_front());
+        if offset < first_offset {
+            return Err(Rejection::TrimmedAway { first_offset });
+        }
+        let latest = tables.snapshots.latest();
+        let current = latest.get(name).and_then(|named| named.current);
+        if let Some(current) = current.filter(|current| offset < current.offset) {
+            return Err(Rejection::OlderSnapshot { current: current.offset });
+        }
+        let full = !latest.has_room() && latest.get(name).is_none();
+        if full || self.uploads.len() >= UPLOADS_MAX {
+            return Err(Rejection::TooManySnapshots);
+        }
+        if self.uploads.values().any(|(uploading, _)| uploading == name) {
+            return Err(Rejection::SnapshotComing);
+        }
+        Ok(())
+    }
+
+    /// Registers an uploaded snapshot that this leader has stored and announced in the log.
+    /// `request` is answered once a majority stores the file and that is committed.
+    pub(crate) fn offered(&mut self, reports: &mut FollowerReports, id: u64, name: String, request: RequestId) {
+        self.held.insert(id);
+        self.uploads.insert(id, (name, request));
+        self.report_held(reports);
+    }
+
+    /// Handles the end of [`Effect::FetchSnapshot`]. `fetched` tells whether the file is now
+    /// durable on this node.
+    pub(crate) fn fetched(&mut self, reports: &mut FollowerReports, now: Tick, id: u64, fetched: bool) {
+        self.fetching.take_if(|fetching| *fetching == id);
+        if fetched {
+            self.held.insert(id);
+            self.again.remove(&id);
+            self.report_held(reports);
+        } else {
+            self.again.insert(id, now.after(FETCH_AGAIN_US));
+        }
+        self.seen = None;
+    }
+
+    /// Handles a missing or damaged file: it is fetched again.
+    pub(crate) fn lost(&mut self, reports: &mut FollowerReports, id: u64) {
+        if self.held.remove(&id) {
+            self.seen = None;
+            self.report_held(reports);
+        }
+    }
+
+    /// Records which snapshots of the embedded state machine are durable. The newest is reported to
+    /// the leader; the oldest limits how much log this node deletes.
+    pub(crate) fn states_kept(&mut self, reports: &mut FollowerReports, kept: StatesKept) {
+        reports.change(|own| own.snapshot = kept.newest);
+        self.state_needs = kept.oldest;
+    }
+
+    /// The first offset that the embedded state machine still needs; `u64::MAX` if this node has no
+    /// state machine.
+    pub(crate) fn needed_by_state_machine(&self, ctx: &Context) -> u64 {
+        if ctx.config.state_machine { self.state_needs } else { u64::MAX }
+    }
+
+    fn report_held(&self, reports: &mut FollowerReports) {
+        reports.change(|own| own.held = self.held.iter().copied().collect());
+    }
+
+    /// Fetches the next missing file, and deletes files that are no longer needed.
+    pub(crate) fn maybe_fetch(&mut self, ctx: &mut Context, reports: &mut FollowerReports, tables: &Tables, now: Tick) {
+        let catalogue = &tables.snapshots;
+        let due = self.deadline().is_some_and(|due| due <= now);
+        // Files may be deleted again once an entry of the current term is committed here. Until
+        // then, other nodes may have entries that refer to them and that this node lacks.
+        let sure = self.unsure && ctx.core.leader().is_some() && ctx.knows_its_term();
+        if self.seen == Some(catalogue.version()) && !due && !sure {
+            return;
+        }
+        self.seen = Some(catalogue.version());
+        self.unsure &= !sure;
+        let latest = catalogue.latest().ids();
+        if !self.unsure {
+            // A snapshot's file stays until the entry that deletes the snapshot is committed.
+            let kept = catalogue.all_ids();
+            let gone: Vec<u64> = self.held.difference(&kept).copied().collect();
+            for id in gone {
+                self.held.remove(&id);
+                ctx.effects.push_back(Effect::DeleteSnapshot(id));
+                self.report_held(reports);
+            }
+        }
+        self.again.retain(|id, _| latest.contains(id));
+        self.refuse_replaced(ctx, tables);
+        if self.fetching.is_some() {
+            return;
+        }
+        let wanted = catalogue.visible().iter().flat_map(|(name, named)| {
+            let both = named.current.into_iter().chain(named.offered);
+            both.map(move |snapshot| (name, snapshot))
+        });
+        let is_missing = |snapshot: &SnapshotMeta| {
+            let waits = self.again.get(&snapshot.id).is_some_and(|again| *again > now);
+            !waits && !self.held.contains(&snapshot.id) && latest.contains(&snapshot.id)
+        };
+        if let Some((name, snapshot)) = wanted.into_iter().find(|(_, snapshot)| is_missing(snapshot)) {
+            self.fetching = Some(snapshot.id);
+            ctx.effects.push_back(Effect::FetchSnapshot { name: name.to_owned(), snapshot });
+        }
+    }
+
+    /// Refuses uploads that can no longer be committed, because their name was deleted or got
+    /// another snapshot.
+    fn refuse_replaced(&mut self, ctx: &mut Context, tables: &Tables) {
+        let latest = tables.snapshots.latest();
+        self.uploads.retain(|id, (name, request)| {
+            let named = latest.get(name);
+            let lives =
+                named.is_some_and(|named| [named.current, named.offered].iter().flatten().any(|it| it.id == *id));
+            if !lives {
+                ctx.replies.ready.push((*request, Err(Rejection::SnapshotReplaced)));
+            }
+            lives
+        });
+    }
+
+    /// Finds an uploaded snapshot whose file a majority of the voters now stores. Returns it with
+    /// the entry that makes it the current snapshot of its name.
+    pub(crate) fn next_commit(
+        &self,
+        ctx: &Context,
+        reports: &FollowerReports,
+        tables: &Tables,
+    ) -> Option<(SnapshotMeta, ControlEntry)> {
+        if !ctx.leads() || !ctx.knows_its_term() {
+            return None;
+        }
+        let catalogue = &tables.snapshots;
+        let (name, snapshot) = catalogue.visible().iter().find_map(|(name, named)| {
+            let offered = named.offered.filter(|offered| !catalogue.is_committing(offered.id))?;
+            self.is_held_by_majority(ctx, reports, offered.id).then(|| (name.to_owned(), offered))
+        })?;
+        let command = SnapshotCommand::Commit(name, snapshot.id);
+        Some((snapshot, ControlEntry::new(Kind::Snapshot, command.encode())))
+    }
+
+    /// Arranges for the uploader to be answered when the entry at `index`, which publishes the
+    /// snapshot, is committed.
+    pub(crate) fn committed(&mut self, ctx: &mut Context, index: u64, snapshot: SnapshotMeta) {
+        if let Some((_, request)) = self.uploads.remove(&snapshot.id) {
+            ctx.replies.on_commit(index, request, Answer::SnapshotNamed { offset: snapshot.offset });
+        }
+    }
+
+    fn is_held_by_majority(&self, ctx: &Context, reports: &FollowerReports, id: u64) -> bool {
+        let holds = |node: NodeId| {
+            if node == ctx.id() {
+                return self.held.contains(&id);
+            }
+            reports.heard().get(&node).is_some_and(|heard| heard.report.held.binary_search(&id).is_ok())
+        };
+        quorum::agreed(ctx.core.membership(), holds)
+    }
+
+    /// Suspends the deletion of snapshot files after a truncation or a checkpoint install, because
+    /// entries that arrive later may refer to them.
+    pub(crate) fn doubt(&mut self) {
+        self.unsure = true;
+        self.seen = None;
+    }
+
+    /// Fails all pending uploads after a loss of leadership. The next leader may still commit them.
+    pub(crate) fn deposed(&mut self, ctx: &mut Context, rejection: &Rejection) {
+        ctx.replies.refuse(std::mem::take(&mut self.uploads).into_values().map(|(_, request)| request), rejection);
+    }
+}
+
+/// Name and offset of the snapshot with the lowest offset, which limits trims.
+pub(crate) fn needed_by_snapshot(tables: &Tables) -> Option<(String, u64)> {
+    let (name, offset) = tables.snapshots.latest().lowest()?;
+    Some((name.to_owned(), offset))
+}
+
+/// A trim entry for the records that the state-machine snapshots of a majority of the voters cover;
+/// `None` if there is nothing new to trim.
+pub(crate) fn trim_behind_states(ctx: &Context, reports: &FollowerReports, tables: &Tables) -> Option<ControlEntry> {
+    if !ctx.config.state_machine || !ctx.leads() || ctx.feature_level() < NAMES_LEVEL {
+        return None;
+    }
+    let saved = |node: NodeId| {
+        if node == ctx.id() {
+            return reports.own().snapshot;
+        }
+        reports.heard().get(&node).map_or(0, |heard| heard.report.snapshot)
+    };
+    let mut before = quorum::reached(ctx.core.membership(), saved)?;
+    before = before.min(ctx.log.readable().next_offset);
+    if let Some((_, needed)) = needed_by_snapshot(tables) {
+        before = before.min(needed);
+    }
+    (before > tables.trims.latest().first_offset).then(|| ControlEntry::new(Kind::Trim, encode_trim(before)))
+}

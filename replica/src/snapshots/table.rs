@@ -1,0 +1,349 @@
+//! The snapshot catalogue: named snapshots that external applications store in the cluster.
+//!
+//! An `Offer` entry announces a snapshot that at least the leader stores; the other nodes then
+//! fetch the file. A `Commit` entry states that a majority of the voters stores it durably: from
+//! then on the name refers to this snapshot, and the previous one may be deleted. A `Drop` entry
+//! removes a name. All nodes ignore commands that are invalid in the current state.
+//!
+//! An entry's body, little-endian: version 1 (`u32`), command (`u32`: 1 offer, 2 commit, 3 drop),
+//! id (`u64`), offset (`u64`), file size (`u64`), digest (`u128`), name. Unused fields are zero: a
+//! commit uses only id and name, a drop only the name. Checkpoint format: `snapshot/FORMAT.md`.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use graven_frame::{Frame, Kind};
+
+use crate::codec::Fields;
+use crate::tables::table::{Replicated, Table};
+
+const ENTRY_VERSION: u32 = 1;
+const HEAD_BYTES: usize = 48;
+/// Maximum number of snapshot names. It is low because each name may need two large files on every
+/// node: the current snapshot and its replacement.
+pub const NAMES_MAX: usize = 64;
+/// Maximum length of a snapshot or cursor name. Names appear in file headers, on command lines and
+/// in printed tables.
+pub const NAME_BYTES_MAX: usize = 64;
+
+/// Whether a snapshot name is valid: 1 to 64 letters, digits, `.`, `_` and `-`, not starting with a
+/// dot or a dash.
+#[must_use]
+pub fn is_name(name: &str) -> bool {
+    let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
+    (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(allowed) && !name.starts_with(['.', '-'])
+}
+
+/// Metadata of a snapshot of an application's state.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub struct SnapshotMeta {
+    /// Random id chosen by the node that received the upload, used in the file name; never 0.
+    pub id: u64,
+    /// The snapshot contains the effects of all records before this offset.
+    pub offset: u64,
+    /// Size of the application's data in the snapshot.
+    pub bytes: u64,
+    /// Digest of the snapshot's file, by which a copy can be verified.
+    pub digest: u128,
+    /// When the snapshot was announced in the log, by the leader's clock, in milliseconds since the
+    /// epoch.
+    pub timestamp_ms: u64,
+}
+
+/// What a snapshot name refers to: the current snapshot, and possibly a replacement in progress.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct NamedSnapshot {
+    /// The committed snapshot, which readers get.
+    pub current: Option<SnapshotMeta>,
+    /// A snapshot that is being replicated and will replace `current`.
+    pub offered: Option<SnapshotMeta>,
+}
+
+impl NamedSnapshot {
+    fn snapshots(&self) -> impl Iterator<Item = SnapshotMeta> + use<> {
+        self.current.into_iter().chain(self.offered)
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum SnapshotCommand {
+    Offer(String, SnapshotMeta),
+    Commit(String, u64),
+    Drop(String),
+}
+
+impl SnapshotCommand {
+    /// Encodes the entry's body. The snapshot's timestamp is left out, because decoding takes it
+    /// from the entry's header.
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        let (what, name, id, offset, bytes, digest): (u32, _, _, _, _, _) = match self {
+            SnapshotCommand::Offer(name, SnapshotMeta { id, offset, bytes, digest, .. }) => {
+                (1, name, *id, *offset, *bytes, *digest)
+            }
+            SnapshotCommand::Commit(name, id) => (2, name, *id, 0, 0, 0),
+            SnapshotCommand::Drop(name) => (3, name, 0, 0, 0, 0),
+        };
+        let mut body = Vec::with_capacity(HEAD_BYTES + name.len());
+        body.extend(ENTRY_VERSION.to_le_bytes());
+        body.extend(what.to_le_bytes());
+        for number in [id, offset, bytes] {
+            body.extend(number.to_le_bytes());
+        }
+        body.extend(digest.to_le_bytes());
+        body.extend(name.as_bytes());
+        body
+    }
+
+    fn decode(body: &[u8], timestamp_ms: u64) -> Option<SnapshotCommand> {
+        let mut from = Fields::new(body);
+        if from.u32()? != ENTRY_VERSION {
+            return None;
+        }
+        let (what, id, offset, bytes) = (from.u32()?, from.u64()?, from.u64()?, from.u64()?);
+        let digest = from.u128()?;
+        let name = String::from_utf8(from.rest().to_vec()).ok().filter(|name| is_name(name))?;
+        match what {
+            1 if id > 0 => Some(SnapshotCommand::Offer(name, SnapshotMeta { id, offset, bytes, digest, timestamp_ms })),
+            2 if id > 0 => Some(SnapshotCommand::Commit(name, id)),
+            3 => Some(SnapshotCommand::Drop(name)),
+            _ => None,
+        }
+    }
+}
+
+/// The replicated table that maps names to the snapshots that applications have uploaded.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct SnapshotCatalogue(BTreeMap<String, NamedSnapshot>);
+
+impl SnapshotCatalogue {
+    /// All names in ascending order, with their snapshots.
+    pub fn iter(&self) -> impl Iterator<Item = (&str, &NamedSnapshot)> {
+        self.0.iter().map(|(name, named)| (name.as_str(), named))
+    }
+
+    /// The current snapshot of `name` and its pending replacement; `None` if the name is unknown.
+    #[must_use]
+    pub fn get(&self, name: &str) -> Option<&NamedSnapshot> {
+        self.0.get(name)
+    }
+
+    /// Whether there are fewer than [`NAMES_MAX`] names, so that another one can be added.
+    #[must_use]
+    pub fn has_room(&self) -> bool {
+        self.0.len() < NAMES_MAX
+    }
+
+    /// Name and offset of the snapshot with the lowest offset. Records from that offset on must not
+    /// be trimmed.
+    #[must_use]
+    pub fn lowest(&self) -> Option<(&str, u64)> {
+        let needs = |(name, named): (_, &NamedSnapshot)| {
+            named.snapshots().map(|it| it.offset).min().map(|offset| (name, offset))
+        };
+        self.iter().filter_map(needs).min_by_key(|(_, offset)| *offset)
+    }
+
+    /// Ids of all snapshots, both current ones and replacements that are still being replicated.
+    #[must_use]
+    pub fn ids(&self) -> BTreeSet<u64> {
+        self.0.values().flat_map(NamedSnapshot::snapshots).map(|snapshot| snapshot.id).collect()
+    }
+}
+
+impl Table for SnapshotCatalogue {
+    type Command = SnapshotCommand;
+    const KIND: Kind = Kind::Snapshot;
+    const SECTION: Option<u32> = Some(2);
+
+    fn command(frame: &Frame) -> Option<SnapshotCommand> {
+        let body = frame.body().concat();
+        SnapshotCommand::decode(&body, frame.header().timestamp_ms).filter(|command| command.encode() == *body)
+    }
+
+    fn apply(&mut self, command: &SnapshotCommand) {
+        match command {
+            SnapshotCommand::Offer(name, snapshot) => {
+                let has_room = self.has_room();
+                let old = self.0.get(name).and_then(|named| named.current).map_or(0, |current| current.offset);
+                if snapshot.offset >= old && (has_room || self.0.contains_key(name)) {
+                    self.0.entry(name.clone()).or_default().offered = Some(*snapshot);
+                }
+            }
+            SnapshotCommand::Commit(name, id) => {
+                if let Some(named) = self.0.get_mut(name)
+                    && let Some(offered) = named.offered.take_if(|offered| offered.id == *id)
+                {
+                    named.current = Some(offered);
+                }
+            }
+            SnapshotCommand::Drop(name) => {
+                self.0.remove(name);
+            }
+        }
+    }
+
+    fn encode(&self) -> Option<Vec<u8>> {
+        if self.0.is_empty() {
+            return None;
+        }
+        let mut out = (self.0.len() as u32).to_le_bytes().to_vec();
+        for (name, named) in &self.0 {
+            out.extend((name.len() as u32).to_le_bytes());
+            out.extend(name.as_bytes());
+            for snapshot in [named.current, named.offered] {
+                let none = SnapshotMeta { id: 0, offset: 0, bytes: 0, digest: 0, timestamp_ms: 0 };
+                let SnapshotMeta { id, offset, bytes, digest, timestamp_ms } = snapshot.unwrap_or(none);
+                for number in [id, offset, bytes] {
+                    out.extend(number.to_le_bytes());
+                }
+                out.extend(digest.to_le_bytes());
+                out.extend(timestamp_ms.to_le_bytes());
+            }
+        }
+        Some(out)
+    }
+
+    fn decode(from: &mut Fields<'_>) -> Option<SnapshotCatalogue> {
+        let mut names = BTreeMap::new();
+        let count = from.u32()?;
+        for _ in 0..count {
+            let len = from.u32()? as usize;
+            let name = String::from_utf8(from.bytes(len)?.to_vec()).ok().filter(|name| is_name(name))?;
+            let mut snapshots = [None; 2];
+            for snapshot in &mut snapshots {
+                let (id, offset, bytes) = (from.u64()?, from.u64()?, from.u64()?);
+                let (digest, timestamp_ms) = (from.u128()?, from.u64()?);
+                *snapshot = (id > 0).then_some(SnapshotMeta { id, offset, bytes, digest, timestamp_ms });
+            }
+            let [current, offered] = snapshots;
+            if names.last_key_value().is_some_and(|(last, _)| *last >= name) || names.len() == NAMES_MAX {
+                return None;
+            }
+            names.insert(name, NamedSnapshot { current, offered });
+        }
+        Some(SnapshotCatalogue(names))
+    }
+}
+
+impl Replicated<SnapshotCatalogue> {
+    /// Ids of all snapshots in the committed catalogue, plus those announced by uncommitted
+    /// entries. Uncommitted deletions are ignored, because they may still be truncated.
+    pub(crate) fn all_ids(&self) -> BTreeSet<u64> {
+        let offered = self.pending().filter_map(|command| match command {
+            SnapshotCommand::Offer(_, snapshot) => Some(snapshot.id),
+            _ => None,
+        });
+        self.visible().ids().into_iter().chain(offered).collect()
+    }
+
+    /// Whether the `Commit` command for snapshot `id` is in the log but not yet visible to readers.
+    pub(crate) fn is_committing(&self, id: u64) -> bool {
+        self.pending().any(|command| matches!(command, SnapshotCommand::Commit(_, committed) if *committed == id))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use graven_frame::{Body, Chain, HeaderSpec};
+
+    use super::*;
+    use crate::tables::table::LogTable;
+
+    fn snapshot(id: u64, offset: u64) -> SnapshotMeta {
+        SnapshotMeta { id, offset, bytes: id * 100, digest: u128::from(id) << 70, timestamp_ms: 9 }
+    }
+
+    fn frame(index: u64, body: Vec<u8>) -> Frame {
+        let spec = HeaderSpec { kind: Kind::Snapshot, term: 1, index, base_offset: 0, count: 0, timestamp_ms: 9 };
+        let body = Body::from_chunks(vec![body.into()]);
+        let crc = body.crc();
+        Frame::seal(spec, Chain::START, body, crc)
+    }
+
+    fn names(words: &[SnapshotCommand]) -> Replicated<SnapshotCatalogue> {
+        let mut names = Replicated::default();
+        for (index, word) in (1..).zip(words) {
+            names.note(&frame(index, word.encode())).expect("well formed");
+        }
+        names
+    }
+
+    fn offer(name: &str, id: u64, offset: u64) -> SnapshotCommand {
+        SnapshotCommand::Offer(name.into(), snapshot(id, offset))
+    }
+
+    #[test]
+    fn words_are_read_back_and_others_refused() {
+        for word in [offer("a", 7, 70), SnapshotCommand::Commit("b.c".into(), 7), SnapshotCommand::Drop("x-1".into())] {
+            let body = word.encode();
+            assert_eq!(SnapshotCatalogue::command(&frame(3, body.clone())), Some(word));
+            for end in 0..HEAD_BYTES + 1 {
+                assert!(SnapshotCatalogue::command(&frame(3, body[..end].to_vec())).is_none(), "cut at {end}");
+            }
+            for at in [0, 4, 7] {
+                let mut other = body.clone();
+                other[at] ^= 0x40;
+                assert!(SnapshotCatalogue::command(&frame(3, other)).is_none(), "byte {at}");
+            }
+        }
+        for name in ["", "-a", ".a", "a/b", "ä", &"x".repeat(65)] {
+            assert!(
+                SnapshotCatalogue::command(&frame(3, SnapshotCommand::Drop(name.into()).encode())).is_none(),
+                "{name:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_name_means_the_committed_snapshot_until_a_newer_one_is() {
+        let mut names =
+            names(&[offer("a", 1, 10), SnapshotCommand::Commit("a".into(), 1), offer("a", 2, 30), offer("b", 3, 20)]);
+        names.pass(1);
+        assert_eq!(names.visible().get("a"), Some(&NamedSnapshot { current: None, offered: Some(snapshot(1, 10)) }));
+        names.pass(3);
+        let a = NamedSnapshot { current: Some(snapshot(1, 10)), offered: Some(snapshot(2, 30)) };
+        assert_eq!(names.visible().get("a"), Some(&a));
+        assert_eq!((names.visible().lowest(), names.latest().get("b").is_some()), (Some(("a", 10)), true));
+        names.truncate(4);
+        assert!(names.latest().get("b").is_none());
+        names.note(&frame(4, SnapshotCommand::Commit("a".into(), 2).encode())).expect("well formed");
+        assert!(names.is_committing(2));
+        names.pass(4);
+        assert_eq!((names.visible().lowest(), names.visible().ids()), (Some(("a", 30)), BTreeSet::from([2])));
+    }
+
+    #[test]
+    fn a_snapshot_whose_name_a_later_entry_takes_is_still_in_the_catalogue() {
+        let all = names(&[offer("a", 1, 4), offer("a", 2, 5), SnapshotCommand::Drop("a".to_owned())]);
+        assert_eq!((all.latest().ids(), all.all_ids()), (BTreeSet::new(), BTreeSet::from([1, 2])));
+    }
+
+    #[test]
+    fn what_makes_no_sense_is_ignored() {
+        let mut words = vec![offer("a", 1, 10), SnapshotCommand::Commit("a".into(), 1)];
+        words.extend([
+            offer("a", 2, 9),
+            SnapshotCommand::Commit("a".into(), 2),
+            SnapshotCommand::Commit("z".into(), 5),
+            SnapshotCommand::Drop("z".into()),
+        ]);
+        words.extend((0..2 * NAMES_MAX as u64).map(|at| offer(&format!("n{at}"), 100 + at, 50)));
+        let mut names = names(&words);
+        names.pass(u64::MAX);
+        assert_eq!(names.visible().get("a"), Some(&NamedSnapshot { current: Some(snapshot(1, 10)), offered: None }));
+        assert_eq!(names.visible().iter().count(), NAMES_MAX);
+    }
+
+    #[test]
+    fn a_checkpoint_has_what_readers_see() {
+        let mut names =
+            names(&[offer("a", 1, 10), SnapshotCommand::Commit("a".into(), 1), offer("a", 2, 30), offer("b", 3, 20)]);
+        assert_eq!(names.visible().encode(), None);
+        names.pass(3);
+        let bytes = names.visible().encode().expect("a name");
+        let back = SnapshotCatalogue::decode(&mut Fields::new(&bytes)).expect("whole");
+        assert_eq!(&back, names.visible());
+        for end in 0..bytes.len() {
+            assert!(SnapshotCatalogue::decode(&mut Fields::new(&bytes[..end])).is_none(), "cut at {end}");
+        }
+    }
+}

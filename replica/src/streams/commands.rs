@@ -1,0 +1,501 @@
+//! Requests to create, change, trim and drop [streams](super::table), and expiry of idle
+//! ones.
+//!
+//! Appends to streams are handled like any other append: see [`crate::append::proposals`].
+
+use std::collections::HashSet;
+
+use graven_protocol::stream_retention::{Keep, STREAM_RETENTION_LEVEL, StreamChanges, StreamRetention};
+use graven_protocol::streams::{
+    STREAM_NAME_BYTES_MAX, STREAM_TEXT_BYTES_MAX, STREAMS_LEVEL, StreamHead, is_stream_name,
+};
+use graven_protocol::topics::KAFKA_LEVEL;
+use graven_protocol::{ErrorCode, Failure};
+
+use super::table::{
+    NewStream, SOURCES_MAX, STREAM_BYTES, STREAM_COUNT, STREAMS_MAX, Stream, StreamCommand, Streams, Topic,
+    encode_commands, streams_full,
+};
+use super::trim::{PlannedTrim, PlannedTrims};
+use crate::commands::queue::{Command, Draft, Leader, Queue, Waiting, busy};
+use crate::effect::{Answer, Rejection, RequestId};
+use crate::shares::{Submitter, Usage};
+use crate::tables::Tables;
+use crate::topics::commands as topics;
+use crate::topics::commands::TopicCommand;
+
+/// Maximum number of commands per entry; 400 KiB with the longest names.
+const COMMANDS_MAX: usize = 512;
+/// Maximum number of bytes that one command adds to the stream table.
+const COMMAND_BYTES_MAX: usize = 2 * STREAM_NAME_BYTES_MAX;
+/// Limit on the stream commands that a leader logs on a full disk; it applies separately to
+/// clients' commands and to retention trims. At 150 bytes each, they use little of the reserved
+/// space.
+const ON_FULL_DISK_MAX: usize = 64;
+
+/// Stream commands that are not in the log yet.
+#[derive(Debug, Default)]
+pub struct StreamQueue {
+    waiting: Waiting<(Submitter, StreamCommand)>,
+    planned: Waiting<PlannedTrims>,
+    topics: Waiting<(Submitter, TopicCommand)>,
+    /// Commands of clients that this leader has logged since the disk became full.
+    requested_on_full_disk: usize,
+    /// Retention trims that this leader has logged since the disk became full.
+    planned_on_full_disk: usize,
+    /// The create requests in the log entry being built, each with its stream's name.
+    creating: Vec<(RequestId, String)>,
+    /// The highest stream id before the log entry being built. Streams with higher ids are new.
+    last_id: u64,
+}
+
+impl Command for StreamCommand {
+    type Queue = StreamQueue;
+
+    fn level(&self) -> u32 {
+        match self {
+            StreamCommand::Create(NewStream {
+                retention: StreamRetention { keep: Keep::AfterRead(_), .. }, ..
+            })
+            | StreamCommand::Set { changes: StreamChanges { keep: Some(Keep::AfterRead(_)), .. }, .. } => KAFKA_LEVEL,
+            StreamCommand::Create(new) if new.retention != StreamRetention::default() => STREAM_RETENTION_LEVEL,
+            StreamCommand::Set { .. } | StreamCommand::Trim { .. } => STREAM_RETENTION_LEVEL,
+            _ => STREAMS_LEVEL,
+        }
+    }
+
+    fn frees_space(&self) -> bool {
+        matches!(self, StreamCommand::Drop(_) | StreamCommand::Set { .. } | StreamCommand::Trim { .. })
+    }
+
+    fn enqueue(mut self, queue: &mut StreamQueue, request: RequestId, by: Submitter) -> Result<(), Rejection> {
+        if !is_valid(&self) {
+            return Err(malformed());
+        }
+        if let StreamCommand::Create(new) = &mut self {
+            new.owner = by.owner;
+        }
+        queue.waiting.push(request, (by, self), "streams")
+    }
+}
+
+impl Command for PlannedTrims {
+    type Queue = StreamQueue;
+
+    fn level(&self) -> u32 {
+        STREAM_RETENTION_LEVEL
+    }
+
+    fn frees_space(&self) -> bool {
+        true
+    }
+
+    fn enqueue(self, queue: &mut StreamQueue, request: RequestId, _: Submitter) -> Result<(), Rejection> {
+        queue.planned.push(request, self, "streams")
+    }
+}
+
+impl Command for TopicCommand {
+    type Queue = StreamQueue;
+
+    fn level(&self) -> u32 {
+        KAFKA_LEVEL
+    }
+
+    fn enqueue(mut self, queue: &mut StreamQueue, request: RequestId, by: Submitter) -> Result<(), Rejection> {
+        if let TopicCommand::Create(new, ..) = &mut self {
+            new.owner = by.owner;
+            if !is_valid(&StreamCommand::Create(new.clone())) {
+                return Err(malformed());
+            }
+        }
+        queue.topics.push(request, (by, self), "topics")
+    }
+}
+
+impl StreamQueue {
+    /// Adds the requests about topics to `commands`. Call it last: the other commands are checked
+    /// against the partitions that exist before the entry.
+    fn draft_topics(&mut self, judge: &mut Judge<'_>, draft: &mut Draft, commands: &mut Vec<StreamCommand>) {
+        while commands.len() < COMMANDS_MAX
+            && let Some((request, (by, command))) = self.topics.pop()
+        {
+            let created = if let TopicCommand::Create(new, ..) = &command { Some(new.name.clone()) } else { None };
+            if let Some(answer) = created.as_ref().and_then(|name| judge.existing(name).transpose()) {
+                draft.judged.push((request, answer));
+                continue;
+            }
+            match (judge.topic(&by, command, commands), created) {
+                (Err(rejection), _) => draft.judged.push((request, Err(rejection))),
+                (Ok(()), None) => draft.replies.push((request, Answer::StreamChanged)),
+                (Ok(()), Some(name)) => {
+                    self.creating.push((request, name));
+                    draft.deferred.push(request);
+                }
+            }
+        }
+    }
+
+    /// Adds the next batch of retention trims to `commands`, skipping outdated ones. Call it first:
+    /// an earlier command in the same entry could change the retention that a trim is based on.
+    fn draft_planned(&mut self, tables: &Tables, draft: &mut Draft, commands: &mut Vec<StreamCommand>) {
+        let Some((request, PlannedTrims(trims))) = self.planned.pop() else { return };
+        for PlannedTrim { id, retention, read, mark, needs_sample } in trims {
+            let is_valid = tables.streams.latest(id).is_some_and(|row| row.retention() == retention)
+                && (read == 0 || tables.stream_cursors.latest().slowest(id) >= read);
+            // On a full disk, trim only the stream that pins the oldest part of the log; no other
+            // frees space. Each client command raises the limit on trims, as it needs one to take
+            // effect.
+            let is_first =
+                tables.streams.latest(id).map(|row| row.mark().place.saturating_sub(1)) <= tables.streams.first_kept();
+            let is_worth_it = is_first && self.planned_on_full_disk < ON_FULL_DISK_MAX + self.requested_on_full_disk;
+            if is_valid && (!draft.uses_reserve || is_worth_it) {
+                self.planned_on_full_disk += usize::from(draft.uses_reserve);
+                commands.push(StreamCommand::Advance { id, mark });
+                let sample = || StreamCommand::Read { id, offset: tables.stream_cursors.latest().slowest(id) };
+                commands.extend(needs_sample.then(sample));
+            }
+        }
+        if commands.is_empty() {
+            draft.judged.push((request, Ok(Answer::StreamChanged)));
+        } else {
+            draft.replies.push((request, Answer::StreamChanged));
+        }
+    }
+}
+
+impl Queue for StreamQueue {
+    fn len(&self) -> usize {
+        self.waiting.len() + self.planned.len() + self.topics.len()
+    }
+
+    fn drain(&mut self) -> Vec<RequestId> {
+        [self.waiting.drain(), self.planned.drain(), self.topics.drain()].concat()
+    }
+
+    fn drain_without_room(&mut self) -> Vec<RequestId> {
+        [self.waiting.drain_except(|(_, command)| command.frees_space()), self.topics.drain()].concat()
+    }
+
+    fn draft(&mut self, leader: &mut Leader<'_>) -> Draft {
+        let Leader { ctx, tables, time_ms, counts_idle_time, .. } = leader;
+        let streams = &tables.streams;
+        let may_end = ctx.no_room().is_none() && ctx.knows_its_term() && *counts_idle_time;
+        let ended = if may_end { streams.ended(*time_ms) } else { Vec::new() };
+        let mut draft = Draft { uses_reserve: ctx.no_room().is_some(), ..Draft::default() };
+        if !draft.uses_reserve {
+            (self.requested_on_full_disk, self.planned_on_full_disk) = (0, 0);
+        }
+        if ended.is_empty() && self.len() == 0 {
+            return draft;
+        }
+        let mut commands = Vec::new();
+        self.draft_planned(tables, &mut draft, &mut commands);
+        let mut judge = Judge::new(streams);
+        ended.into_iter().for_each(|id| judge.accept(topics::expire(streams, id, *time_ms), &mut commands));
+        self.last_id = streams.last_id();
+        // On a full disk, stream commands are logged in `Trim` entries. Allow none until all nodes
+        // understand that.
+        let most = if ctx.feature_level() >= STREAM_RETENTION_LEVEL { ON_FULL_DISK_MAX } else { 0 };
+        for _ in 0..COMMANDS_MAX {
+            let Some((request, (by, command))) = self.waiting.pop() else { break };
+            let judged = if ctx.config.state_machine {
+                // With an embedded state machine, the log is trimmed after each snapshot, which
+                // would delete the streams' records. So streams are refused.
+                Err(embedded())
+            } else if draft.uses_reserve && !(command.frees_space() && self.requested_on_full_disk < most) {
+                Err(Rejection::DiskFull)
+            } else {
+                judge.judge(&by, &command)
+            };
+            if let Some(answer) = judged.transpose() {
+                draft.judged.push((request, answer));
+                continue;
+            }
+            match &command {
+                StreamCommand::Create(new) => {
+                    self.creating.push((request, new.name.clone()));
+                    draft.deferred.push(request);
+                }
+                _ => draft.replies.push((request, Answer::StreamChanged)),
+            }
+            self.requested_on_full_disk += usize::from(draft.uses_reserve);
+            judge.accept(command, &mut commands);
+        }
+        if ctx.config.state_machine {
+            draft.judged.extend(self.topics.drain().into_iter().map(|request| (request, Err(embedded()))));
+        } else if !draft.uses_reserve {
+            self.draft_topics(&mut judge, &mut draft, &mut commands);
+        }
+        draft.body = (!commands.is_empty()).then(|| encode_commands(&commands));
+        draft
+    }
+
+    fn finish(&mut self, leader: &mut Leader<'_>, index: Option<u64>) {
+        let creating = std::mem::take(&mut self.creating);
+        let Some(index) = index else { return };
+        let (mut told, mut refused) = (HashSet::new(), Vec::new());
+        for (request, name) in creating {
+            match leader.tables.streams.latest_named(&name) {
+                Some(found) if found.info.is_dropped => refused.push((request, Err(kept()))),
+                Some(found) => {
+                    let id = found.info.id;
+                    // If several requests create the same stream, only the first one gets `is_new`.
+                    let is_new = id > self.last_id && told.insert(id);
+                    leader.ctx.replies.on_commit(index, request, Answer::StreamOpened { id, is_new });
+                }
+                // The new stream was to be a fork, but the same entry dropped or trimmed its
+                // source.
+                None => refused.push((request, Err(Rejection::StreamGone))),
+            }
+        }
+        leader.ctx.hold(leader.now, index, refused);
+    }
+}
+
+/// Validates commands that share an entry against the stream table before that entry.
+struct Judge<'a> {
+    streams: &'a Streams,
+    gone: HashSet<u64>,
+    closed: HashSet<u64>,
+    /// The names of the streams that this log entry creates or changes.
+    changed: HashSet<String>,
+    /// Upper bound of the number of streams that this log entry creates.
+    count: usize,
+    growth: usize,
+    count_by_owner: Usage,
+    growth_by_owner: Usage,
+}
+
+impl Judge<'_> {
+    fn new(streams: &Streams) -> Judge<'_> {
+        let (gone, closed, changed, count_by_owner, growth_by_owner) = Default::default();
+        Judge { streams, gone, closed, changed, count: 0, growth: 0, count_by_owner, growth_by_owner }
+    }
+
+    /// Adds a valid command to the entry, with those that it implies for a topic's partitions.
+    fn accept(&mut self, command: StreamCommand, commands: &mut Vec<StreamCommand>) {
+        let implied = topics::for_partitions(self.streams, &command);
+        for command in std::iter::once(command).chain(implied) {
+            match &command {
+                StreamCommand::Create(new) => drop(self.changed.insert(new.name.clone())),
+                StreamCommand::Drop(id) => drop(self.gone.insert(*id)),
+                StreamCommand::Close { id, .. } | StreamCommand::Set { id, .. } => {
+                    self.changed.extend(self.streams.latest(*id).map(|stream| stream.info.name.clone()));
+                }
+                _ => {}
+            }
+            commands.push(command);
+        }
+    }
+
+    /// The answer to a request to create `name`, if such a stream exists.
+    fn existing(&self, name: &str) -> Result<Option<Answer>, Rejection> {
+        match self.streams.latest_named(name) {
+            Some(found) if found.info.is_dropped => Err(kept()),
+            Some(found) if !self.gone.contains(&found.info.id) => {
+                Ok(Some(Answer::StreamOpened { id: found.info.id, is_new: false }))
+            }
+            _ => Ok(None),
+        }
+    }
+
+    /// Validates a request about a topic, and adds its commands to the entry.
+    fn topic(
+        &mut self,
+        by: &Submitter,
+        command: TopicCommand,
+        entry: &mut Vec<StreamCommand>,
+    ) -> Result<(), Rejection> {
+        let commands = match command {
+            TopicCommand::Create(new, ..) if self.streams.latest_named(&new.name).is_some() => {
+                return Err(busy("topics"));
+            }
+            TopicCommand::Create(new, partitions, settings) => {
+                topics::create(self.streams, new, Topic { partitions, settings })?
+            }
+            TopicCommand::Change(change) => topics::change(self.streams, self.find(change.id)?, change)?,
+        };
+        let (mut names, mut count, mut bytes) = (Vec::new(), 0, 0);
+        for command in &commands {
+            match command {
+                StreamCommand::Create(new) => {
+                    names.push(new.name.clone());
+                    (count, bytes) = (count + 1, bytes + COMMAND_BYTES_MAX);
+                }
+                StreamCommand::Topic(name, topic) => {
+                    names.push(name.clone());
+                    bytes += topic.cost();
+                }
+                _ => {}
+            }
+        }
+        // The checks above do not see the earlier commands of this entry. The client retries.
+        if names.iter().any(|name| self.changed.contains(name)) {
+            return Err(busy("topics"));
+        }
+        self.grow(by, count, bytes)?;
+        self.changed.extend(names);
+        entry.extend(commands);
+        Ok(())
+    }
+
+    fn find(&self, id: u64) -> Result<&Stream, Rejection> {
+        let found = self.streams.latest(id).filter(|found| !found.info.is_dropped && !self.gone.contains(&id));
+        found.map(|found| &**found).ok_or(Rejection::StreamGone)
+    }
+
+    /// Reserves room in the stream table for `count` more streams and `bytes` more bytes. Fails if
+    /// the table is full or the client is over its quota.
+    fn grow(&mut self, by: &Submitter, count: usize, bytes: usize) -> Result<(), Rejection> {
+        let (summary, all) = (&self.streams.summary, self.streams.latest_len() + self.count + count);
+        if all > STREAMS_MAX || !self.streams.has_room(self.growth + bytes) {
+            return Err(streams_full());
+        }
+        if count > 0 {
+            STREAM_COUNT.admit(
+                by,
+                all,
+                summary.count_by_owner.of(by.owner) + self.count_by_owner.of(by.owner) + count,
+            )?;
+        }
+        let own = summary.bytes_by_owner.of(by.owner) + self.growth_by_owner.of(by.owner) + bytes;
+        STREAM_BYTES.admit(by, summary.bytes + self.growth + bytes, own)?;
+        (self.count, self.growth) = (self.count + count, self.growth + bytes);
+        self.count_by_owner.add(by.owner, count);
+        self.growth_by_owner.add(by.owner, bytes);
+        Ok(())
+    }
+
+    /// Validates a stream command. Returns `None` if it must be logged, or its answer if it changes
+    /// nothing.
+    fn judge(&mut self, by: &Submitter, command: &StreamCommand) -> Result<Option<Answer>, Rejection> {
+        match command {
+            StreamCommand::Create(NewStream { name, source, .. }) => {
+                if let Some(answer) = self.existing(name)? {
+                    return Ok(Some(answer));
+                }
+                if let Some(source) = source {
+                    let parent = self.find(source.id)?;
+                    if source.offset < parent.first_offset() {
+                        return Err(trimmed(parent));
+                    }
+                    if !parent.has(source) {
+                        return Err(Rejection::Beyond { next_offset: parent.info.next_offset });
+                    }
+                    if parent.sources().len() >= SOURCES_MAX {
+                        return Err(streams_full());
+                    }
+                }
+                self.grow(by, 1, COMMAND_BYTES_MAX)?;
+            }
+            StreamCommand::Close { id, producer } => {
+                let found = self.find(*id)?;
+                topics::check_whole(self.streams, found)?;
+                if found.info.is_closed && producer.is_none() {
+                    return Ok(Some(Answer::StreamChanged));
+                }
+                let head = StreamHead { producer: producer.clone(), closes: true, ..StreamHead::default() };
+                found.judge(&head).map_err(Rejection::Stream)?;
+                // The check above does not see an earlier close of this stream in the same entry.
+                // So refuse a second one; the client retries.
+                if !self.closed.insert(*id) {
+                    return Err(busy("streams"));
+                }
+                if producer.is_some() {
+                    self.grow(by, 0, COMMAND_BYTES_MAX)?;
+                }
+            }
+            StreamCommand::Drop(id)
+            | StreamCommand::Set { id, changes: StreamChanges { ttl_seconds: Some(_), .. } } => {
+                topics::check_whole(self.streams, self.find(*id)?)?;
+            }
+            StreamCommand::Touch(id) | StreamCommand::Set { id, .. } => drop(self.find(*id)?),
+            StreamCommand::Trim { id, before } => {
+                let found = self.find(*id)?;
+                if *before > found.info.next_offset {
+                    return Err(Rejection::Beyond { next_offset: found.info.next_offset });
+                }
+                if *before <= found.first_offset() {
+                    return Ok(Some(Answer::StreamChanged));
+                }
+            }
+            // These commands are internal to the leader; a client must not send them.
+            StreamCommand::Exclude(_)
+            | StreamCommand::Advance { .. }
+            | StreamCommand::Read { .. }
+            | StreamCommand::Topic(..) => {
+                return Err(malformed());
+            }
+        }
+        Ok(None)
+    }
+}
+
+/// Validates the names and lengths in a command, without looking at the stream table.
+fn is_valid(command: &StreamCommand) -> bool {
+    match command {
+        StreamCommand::Create(NewStream { name, attributes, .. }) => {
+            is_stream_name(name) && attributes.content_type.len() <= STREAM_TEXT_BYTES_MAX
+        }
+        StreamCommand::Close { producer, .. } => {
+            producer.as_ref().is_none_or(|producer| producer.id.len() <= STREAM_TEXT_BYTES_MAX)
+        }
+        StreamCommand::Drop(_) | StreamCommand::Touch(_) | StreamCommand::Set { .. } | StreamCommand::Trim { .. } => {
+            true
+        }
+        StreamCommand::Exclude(_)
+        | StreamCommand::Advance { .. }
+        | StreamCommand::Read { .. }
+        | StreamCommand::Topic(..) => false,
+    }
+}
+
+fn malformed() -> Rejection {
+    let message = format!(
+        "the name of a stream has 1 to {STREAM_NAME_BYTES_MAX} bytes without control characters, and no empty part, \
+         `.` or `..` between slashes; its type has at most {STREAM_TEXT_BYTES_MAX} bytes"
+    );
+    Rejection::refused(ErrorCode::Usage, message)
+}
+
+fn trimmed(source: &Stream) -> Rejection {
+    let first = source.first_offset();
+    let message = format!("the fork would begin in the trimmed part of its source, whose first record is at {first}");
+    Failure::refused(ErrorCode::Trimmed, message).with("first_offset", first).into()
+}
+
+fn kept() -> Rejection {
+    let message = "a stream of that name was dropped, but forks of it still exist; the name becomes free when they are dropped too";
+    Rejection::refused(ErrorCode::Conflict, message)
+}
+
+fn embedded() -> Rejection {
+    let message = "a cluster with an embedded state machine has no streams, because its log is trimmed by the machine's snapshots";
+    Rejection::refused(ErrorCode::Usage, message)
+}
+
+#[cfg(test)]
+mod tests {
+    use graven_frame::{Body, Chain, Frame, HeaderSpec, Kind};
+
+    use super::*;
+    use crate::tables::table::LogTable as _;
+
+    #[test]
+    fn the_last_quarter_of_the_streams_is_left_for_other_callers() {
+        let [greedy, modest] = ["greedy", "modest"].map(|name| Submitter::new(name.into(), false));
+        let create = |number: usize| {
+            StreamCommand::Create(NewStream { name: number.to_string(), owner: greedy.owner, ..NewStream::default() })
+        };
+        let body =
+            Body::from_chunks(vec![encode_commands(&Vec::from_iter((0..STREAMS_MAX / 4 * 3).map(create))).into()]);
+        let spec = HeaderSpec { kind: Kind::Cursor, term: 1, index: 1, base_offset: 0, count: 0, timestamp_ms: 1 };
+        let (crc, mut streams) = (body.crc(), Streams::default());
+        streams.note(&Frame::seal(spec, Chain::START, body, crc)).expect("well formed");
+        let judge = |by: &Submitter| Judge::new(&streams).judge(by, &create(STREAMS_MAX));
+        let refused = format!("{:?}", judge(&greedy));
+        assert!(refused.contains("greedy has used up its share of 6250 streams"), "{refused}");
+        assert_eq!((judge(&modest), judge(&"admin".into())), (Ok(None), Ok(None)));
+    }
+}

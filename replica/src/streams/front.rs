@@ -1,0 +1,190 @@
+//! A stream's retention state: its limits, its first offset, and the time and size of its oldest
+//! record.
+//!
+//! The stream table cannot read the log, so the leader [stores](super::trim) that time and
+//! size with each trim. They tell when the next trim is due. No record has to be read until then,
+//! even by a new leader.
+
+use std::time::Duration;
+
+use graven_protocol::stream_retention::{Keep, StreamRetention};
+use graven_protocol::streams::StreamInfo;
+
+use crate::codec::{Fields, put_varint};
+
+/// A stream may exceed its retention limits by a sixteenth before it is trimmed, so that trims are
+/// rare.
+const SLACK_PARTS: u64 = 16;
+const SLACK_MS_MAX: u64 = 3_600_000;
+
+/// The position, time and size of a stream's oldest kept record. They tell when retention must trim
+/// the stream next.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Mark {
+    pub(crate) offset: u64,
+    /// Total size of the stream's records before `offset`.
+    pub(crate) bytes_before: u64,
+    /// A lower bound of the record's position in the log, as log offset plus one.
+    pub(crate) place: u64,
+    /// The record's timestamp; 0 if the record has not been looked up.
+    pub(crate) timestamp_ms: u64,
+    pub(crate) record_bytes: u64,
+}
+
+impl Mark {
+    pub(super) fn numbers(&self) -> [u64; 5] {
+        [self.offset, self.bytes_before, self.place, self.timestamp_ms, self.record_bytes]
+    }
+
+    /// Builds a `Mark` from five calls of `number`, in the order of [`Mark::numbers`].
+    pub(super) fn read(mut number: impl FnMut() -> Option<u64>) -> Option<Mark> {
+        let (offset, bytes_before) = (number()?, number()?);
+        Some(Mark { offset, bytes_before, place: number()?, timestamp_ms: number()?, record_bytes: number()? })
+    }
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Front {
+    pub(super) retention: StreamRetention,
+    pub(super) first_offset: u64,
+    /// Describes the record at `first_offset`. After a client's trim it is outdated, until the
+    /// leader has looked up the new first record.
+    pub(super) mark: Mark,
+    /// With [`Keep::AfterRead`]: offsets that all cursors had reached, each with the time at which
+    /// the leader saw that. Ascending, and at most [`SAMPLES_MAX`].
+    samples: Vec<(u64, u64)>,
+}
+
+/// What the positions of its cursors mean for a stream's retention.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Reading {
+    /// The records before this offset may be trimmed.
+    pub(crate) floor: u64,
+    /// Whether the leader should log the position of the slowest cursor.
+    pub(crate) needs_sample: bool,
+}
+
+/// Cursor positions are sampled this many times within the age of [`Keep::AfterRead`].
+const SAMPLES_PER_AGE: u64 = 4;
+pub(crate) const SAMPLES_MAX: usize = SAMPLES_PER_AGE as usize + 1;
+
+impl Front {
+    pub(super) fn set_retention(&mut self, retention: StreamRetention) {
+        self.retention = retention;
+        if !matches!(retention.keep, Keep::AfterRead(_)) {
+            self.samples.clear();
+        }
+    }
+
+    /// Evaluates the retention at `time_ms`, given the offset of the stream's `slowest` cursor.
+    pub(super) fn reading(&self, slowest: u64, time_ms: u64) -> Reading {
+        let age = match self.retention.keep {
+            Keep::UntilRead => return Reading { floor: slowest, needs_sample: false },
+            Keep::AfterRead(age) => millis(age),
+            _ => return Reading::default(),
+        };
+        let aged = self.samples.iter().rfind(|(_, at)| at.saturating_add(age) <= time_ms);
+        let (last, last_ms) = self.samples.last().copied().unwrap_or((self.first_offset, 0));
+        let is_next_due = self.samples.len() < SAMPLES_MAX && last_ms.saturating_add(age / SAMPLES_PER_AGE) <= time_ms;
+        let has_gone_back = slowest < last && !self.samples.is_empty();
+        Reading {
+            floor: aged.map_or(0, |(offset, _)| slowest.min(*offset)),
+            needs_sample: has_gone_back || (slowest > last && is_next_due),
+        }
+    }
+
+    pub(super) fn note_read(&mut self, slowest: u64, now_ms: u64) {
+        self.samples.retain(|(offset, _)| *offset < slowest);
+        let is_sampled = matches!(self.retention.keep, Keep::AfterRead(_));
+        if is_sampled && slowest > self.first_offset && self.samples.len() < SAMPLES_MAX {
+            self.samples.push((slowest, now_ms));
+        }
+    }
+
+    pub(super) fn trim(&mut self, offset: u64, info: &StreamInfo) {
+        self.first_offset = offset;
+        self.samples.retain(|(read, _)| *read > offset);
+        if offset == info.next_offset {
+            self.mark = Mark { offset, bytes_before: info.bytes, ..Mark::default() };
+        }
+    }
+
+    /// The log position (offset plus one) from which the log must be kept for this stream, if any.
+    /// That is needed if the stream has its own retention, or the bytes of a client's trim are not
+    /// counted yet.
+    pub(super) fn pin(&self, info: &StreamInfo) -> Option<u64> {
+        let is_needed = self.retention != StreamRetention::default() || self.mark.offset < self.first_offset;
+        (is_needed && !info.is_dropped && self.mark.offset < info.next_offset).then_some(self.mark.place)
+    }
+
+    /// The time at which the leader must next check this stream for records to trim. 0 means at
+    /// once; `None` means that no check is scheduled.
+    pub(super) fn due_ms(&self, info: &StreamInfo) -> Option<u64> {
+        self.pin(info)?;
+        let Front { retention, first_offset, mark, .. } = self;
+        let after_first = info.bytes.saturating_sub(mark.bytes_before + mark.record_bytes);
+        let is_too_large =
+            retention.keep_bytes.is_some_and(|keep| after_first >= keep.saturating_add(keep / SLACK_PARTS));
+        if is_too_large || mark.timestamp_ms == 0 || mark.offset < *first_offset {
+            return Some(0);
+        }
+        let age = age_ms(retention)?;
+        Some(mark.timestamp_ms.saturating_add(age).saturating_add((age / SLACK_PARTS).clamp(1, SLACK_MS_MAX)))
+    }
+
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        put_retention(&self.retention, out);
+        put_varint(out, self.first_offset);
+        self.mark.numbers().into_iter().for_each(|number| put_varint(out, number));
+        if let Keep::AfterRead(_) = self.retention.keep {
+            put_varint(out, self.samples.len() as u64);
+            self.samples.iter().flat_map(|(offset, at)| [*offset, *at]).for_each(|number| put_varint(out, number));
+        }
+    }
+
+    pub(super) fn decode(from: &mut Fields<'_>, next_offset: u64) -> Option<Front> {
+        let (retention, first_offset) = (read_retention(from)?, from.varint_u64()?);
+        let mark = Mark::read(|| from.varint_u64())?;
+        let is_sampled = matches!(retention.keep, Keep::AfterRead(_));
+        let count = if is_sampled { from.varint_u64().filter(|count| *count <= SAMPLES_MAX as u64)? } else { 0 };
+        let samples = (0..count).map(|_| Some((from.varint_u64()?, from.varint_u64()?))).collect::<Option<_>>()?;
+        (mark.offset..=next_offset).contains(&first_offset).then_some(Front { retention, first_offset, mark, samples })
+    }
+}
+
+/// The age beyond which records are trimmed, if there is one.
+pub(crate) fn age_ms(retention: &StreamRetention) -> Option<u64> {
+    match retention.keep {
+        Keep::For(age) => Some(millis(age)),
+        _ => None,
+    }
+}
+
+fn millis(age: Duration) -> u64 {
+    u64::try_from(age.as_millis()).unwrap_or(u64::MAX)
+}
+
+pub(super) fn put_retention(retention: &StreamRetention, out: &mut Vec<u8>) {
+    let (kind, age) = match retention.keep {
+        Keep::AsLog => (0, 0),
+        Keep::For(age) => (2, millis(age)),
+        Keep::UntilRead => (3, 0),
+        Keep::AfterRead(age) => (4, millis(age)),
+        _ => (1, 0),
+    };
+    out.push(kind);
+    out.extend(age.to_le_bytes());
+    out.extend(retention.keep_bytes.unwrap_or(0).to_le_bytes());
+}
+
+pub(super) fn read_retention(from: &mut Fields<'_>) -> Option<StreamRetention> {
+    let keep = match (from.bytes(1)?, from.u64()?) {
+        ([0], 0) => Keep::AsLog,
+        ([1], 0) => Keep::Forever,
+        ([2], ms) => Keep::For(Duration::from_millis(ms)),
+        ([3], 0) => Keep::UntilRead,
+        ([4], ms) => Keep::AfterRead(Duration::from_millis(ms)),
+        _ => return None,
+    };
+    Some(StreamRetention { keep, keep_bytes: Some(from.u64()?).filter(|bytes| *bytes > 0) })
+}

@@ -1,0 +1,9 @@
+//! Streams: named, independently numbered sequences of records within the log.
+
+pub mod commands;
+pub(crate) mod entry;
+pub(crate) mod front;
+pub mod reader;
+pub(crate) mod row;
+pub mod table;
+pub mod trim;

@@ -1,0 +1,508 @@
+//! State of a single stream, and validation of its appends.
+//!
+//! A *place* is the log offset of an append group's first record plus one; 0 means none.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use graven_protocol::stream_retention::{StreamChanges, StreamRetention};
+use graven_protocol::streams::{Producer, StreamAttributes, StreamHead, StreamInfo, StreamSource, is_stream_name};
+use graven_protocol::topics::Settings;
+
+use super::entry::{Topic, put_text, read_text};
+use super::front::{Front, Mark, Reading};
+use crate::codec::{Fields, put_varint};
+use crate::shares::Owner;
+
+/// Maximum number of producers of a stream. New ones are then refused; none is evicted.
+pub const PRODUCERS_MAX: usize = 1024;
+/// Maximum length of a chain of forks: a fork of a fork of a stream has length 2.
+pub const SOURCES_MAX: usize = 64;
+
+/// Approximate size of a stream's fixed fields in a checkpoint.
+const ROW_BYTES: usize = 88;
+const LIMIT_BYTES: usize = 12;
+const PRODUCER_BYTES: usize = 12;
+
+/// The prefix of a source stream that a fork inherits.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Limit {
+    /// Id of the stream from which the records are inherited.
+    pub id: u64,
+    /// The fork point. The fork inherits all records before the offset `end.0`, and the first
+    /// `end.1` bytes of the record at that offset.
+    pub end: (u64, u32),
+}
+
+type Producers = BTreeMap<String, (u64, u64)>;
+
+/// A stream. Its memory use is kept small, because there may be very many.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Stream {
+    /// The stream's name, shared with the table's indexes.
+    pub(super) name: Arc<str>,
+    /// The information that clients can query.
+    pub info: StreamInfo,
+    groups: u64,
+    /// Skip-list state: the serial number and log position of each append that a future append may
+    /// link to, oldest first. These are the newest append, number n, and those numbered n with its
+    /// lowest set bits cleared.
+    places: Vec<(u64, u64)>,
+    /// The client that created the stream, whose quota it counts against.
+    pub(crate) owner: Owner,
+    /// Number of existing forks of this stream.
+    pub(super) forks: u32,
+    rare: Option<Box<Rare>>,
+    /// Retention settings and trim position. `None` until the stream is trimmed or given a
+    /// retention.
+    front: Option<Box<Front>>,
+}
+
+/// The fields that most streams do not use, boxed separately to keep `Stream` small.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+struct Rare {
+    producers: Option<Arc<Producers>>,
+    /// Size of the producers in a checkpoint.
+    producer_bytes: usize,
+    /// The producer whose append closed the stream.
+    closed_by: Option<Producer>,
+    /// The last ordering key given by an append. The next one must be greater.
+    order: String,
+    sources: Vec<Limit>,
+    /// Set in partition 0 of a topic that has more partitions, or settings.
+    topic: Option<Arc<Topic>>,
+}
+
+static UNUSED: Rare = Rare {
+    producers: None,
+    producer_bytes: 0,
+    closed_by: None,
+    order: String::new(),
+    sources: Vec::new(),
+    topic: None,
+};
+
+impl Stream {
+    pub(crate) fn new(id: u64, name: &str, attributes: &StreamAttributes, is_closed: bool, now_ms: u64) -> Stream {
+        let info = StreamInfo {
+            name: name.to_owned(),
+            id,
+            attributes: attributes.clone(),
+            next_offset: 0,
+            bytes: 0,
+            is_closed,
+            used_ms: now_ms,
+            source: None,
+            is_dropped: false,
+        };
+        let owner = Owner::default();
+        Stream { name: name.into(), info, groups: 0, places: Vec::new(), owner, forks: 0, rare: None, front: None }
+    }
+
+    fn rare(&self) -> &Rare {
+        self.rare.as_deref().unwrap_or(&UNUSED)
+    }
+
+    /// The streams that this one was forked from: its parent first, then the parent's ancestors.
+    pub(crate) fn sources(&self) -> &[Limit] {
+        &self.rare().sources
+    }
+
+    /// The number of partitions of the topic that this stream is partition 0 of; at least 1.
+    #[must_use]
+    pub fn partitions(&self) -> u32 {
+        self.rare().topic.as_ref().map_or(1, |topic| topic.partitions)
+    }
+
+    /// The settings that a Kafka client gave this stream's topic.
+    #[must_use]
+    pub fn settings(&self) -> &Settings {
+        static NONE: Settings = Settings::new();
+        self.rare().topic.as_ref().map_or(&NONE, |topic| &topic.settings)
+    }
+
+    pub(super) fn set_topic(&mut self, topic: &Topic) {
+        self.rare.get_or_insert_default().topic = Some(Arc::new(topic.clone()));
+    }
+
+    pub(crate) fn reading(&self, slowest: u64, time_ms: u64) -> Reading {
+        self.front.as_ref().map(|front| front.reading(slowest, time_ms)).unwrap_or_default()
+    }
+
+    pub(super) fn note_read(&mut self, slowest: u64, now_ms: u64) {
+        if let Some(front) = &mut self.front {
+            front.note_read(slowest, now_ms);
+        }
+    }
+
+    /// The first offset that no trim of this stream has removed. A trim of the whole log may have
+    /// removed more.
+    #[must_use]
+    pub fn first_offset(&self) -> u64 {
+        self.front.as_ref().map_or(0, |front| front.first_offset)
+    }
+
+    /// The stream's own retention limits. The default means that the log's retention applies.
+    #[must_use]
+    pub fn retention(&self) -> StreamRetention {
+        self.front.as_ref().map(|front| front.retention).unwrap_or_default()
+    }
+
+    pub(crate) fn mark(&self) -> Mark {
+        self.front.as_ref().map(|front| front.mark).unwrap_or_default()
+    }
+
+    /// Bytes of the stream's untrimmed records, without those inherited from a fork's source.
+    #[must_use]
+    pub fn kept_bytes(&self) -> u64 {
+        self.info.bytes.saturating_sub(self.mark().bytes_before)
+    }
+
+    /// When the leader must next check this stream for records to trim; see [`Front::due_ms`].
+    pub(super) fn due_ms(&self) -> Option<u64> {
+        self.front.as_ref()?.due_ms(&self.info)
+    }
+
+    /// The log position from which the log must be kept for this stream; see [`Front::pin`].
+    pub(super) fn pin(&self) -> Option<u64> {
+        self.front.as_ref()?.pin(&self.info)
+    }
+
+    pub(super) fn set_retention(&mut self, retention: StreamRetention) {
+        if retention != self.retention() {
+            self.front.get_or_insert_default().set_retention(retention);
+        }
+    }
+
+    pub(super) fn change(&mut self, changes: &StreamChanges, now_ms: u64) {
+        let StreamRetention { keep, keep_bytes } = self.retention();
+        let (keep, keep_bytes) = (changes.keep.unwrap_or(keep), changes.keep_bytes.unwrap_or(keep_bytes));
+        self.set_retention(StreamRetention { keep, keep_bytes });
+        if let Some(ttl_seconds) = changes.ttl_seconds {
+            (self.info.attributes.ttl_seconds, self.info.attributes.expires_ms) = (ttl_seconds, None);
+            self.info.used_ms = now_ms;
+        }
+    }
+
+    pub(super) fn trim(&mut self, offset: u64) {
+        if offset > self.first_offset() && offset <= self.info.next_offset {
+            self.front.get_or_insert_default().trim(offset, &self.info);
+        }
+    }
+
+    /// Trims the stream up to `mark.offset`, and stores `mark` as the description of its new first
+    /// record. Ignores an outdated `mark`.
+    pub(crate) fn advance(&mut self, mark: Mark) {
+        if mark != self.mark() && (self.mark().offset..=self.info.next_offset).contains(&mark.offset) {
+            self.trim(mark.offset);
+            self.front.get_or_insert_default().mark = mark;
+        }
+    }
+
+    /// Makes this new stream a fork of `parent`, starting with its records.
+    pub(crate) fn fork(&mut self, source: StreamSource, parent: &Stream) {
+        let end = (source.offset, source.bytes);
+        let earlier = parent.sources().iter().map(|limit| Limit { end: limit.end.min(end), ..*limit });
+        self.rare.get_or_insert_default().sources =
+            std::iter::once(Limit { id: source.id, end }).chain(earlier).collect();
+        self.info.next_offset = source.next_offset();
+        self.info.source = Some(source);
+        // Enter the source's append at the fork point as append number 0, so that the fork's
+        // appends link back into the source.
+        self.places.extend((source.place > 0).then_some((0, source.place)));
+        self.advance(Mark { offset: parent.first_offset(), ..Mark::default() });
+    }
+
+    /// Whether `source` is a valid fork position in this stream.
+    pub(crate) fn has(&self, source: &StreamSource) -> bool {
+        let is_kept = source.offset >= self.first_offset();
+        is_kept && source.next_offset() <= self.info.next_offset && source.place <= self.newest()
+    }
+
+    /// Log position (offset plus one) of the stream's newest append; 0 if there is none.
+    #[must_use]
+    pub fn newest(&self) -> u64 {
+        self.places.last().map_or(0, |(_, place)| *place)
+    }
+
+    /// The expiry time in milliseconds since the epoch; `None` if the stream does not expire.
+    #[must_use]
+    pub fn end_ms(&self) -> Option<u64> {
+        if self.info.is_dropped {
+            return None;
+        }
+        let StreamAttributes { ttl_seconds, expires_ms, .. } = &self.info.attributes;
+        let by_use = ttl_seconds.map(|ttl| self.info.used_ms + u64::from(ttl) * 1000);
+        by_use.into_iter().chain(*expires_ms).min()
+    }
+
+    /// Applies an append that starts at the log offset `at`. `sizes` has its number of records,
+    /// their total bytes, and the bytes of the first record.
+    pub(super) fn append(&mut self, head: &StreamHead, sizes: (u32, usize, usize), at: u64, now_ms: u64) {
+        let (count, bytes, first_bytes) = sizes;
+        if let Some(front) = self.front.as_mut().filter(|front| front.mark.offset == self.info.next_offset) {
+            front.mark = Mark { place: at + 1, timestamp_ms: now_ms, record_bytes: first_bytes as u64, ..front.mark };
+        }
+        self.groups += 1;
+        let further = self.groups & (self.groups - 1);
+        while self.places.last().is_some_and(|(number, _)| *number > further) {
+            self.places.pop();
+        }
+        // Avoids spare capacity, because most streams have few appends.
+        self.places.reserve_exact(1);
+        self.places.push((self.groups, at + 1));
+        self.info.next_offset += u64::from(count);
+        self.info.bytes += bytes as u64;
+        self.info.used_ms = now_ms;
+        self.take(head.named_producer(), head.closes);
+        if !head.order.is_empty() {
+            self.rare.get_or_insert_default().order.clone_from(&head.order);
+        }
+    }
+
+    /// The last epoch and sequence number of a producer.
+    #[must_use]
+    pub fn producer(&self, id: &str) -> Option<(u64, u64)> {
+        self.rare().producers.as_ref()?.get(id).copied()
+    }
+
+    /// Stores the producer's latest epoch and sequence number, and closes the stream if `closes`.
+    pub(super) fn take(&mut self, producer: Option<&Producer>, closes: bool) {
+        if let Some(producer) = producer {
+            let rare = self.rare.get_or_insert_default();
+            let producers = Arc::make_mut(rare.producers.get_or_insert_default());
+            if producers.insert(producer.id.clone(), (producer.epoch, producer.sequence)).is_none() {
+                rare.producer_bytes += producer.id.len() + PRODUCER_BYTES;
+            }
+        }
+        if closes && !self.info.is_closed {
+            self.info.is_closed = true;
+            if let Some(rare) = &mut self.rare {
+                rare.closed_by = producer.cloned();
+            }
+        }
+    }
+
+    /// The two skip-list links for the next append: the log positions of the newest append, and of
+    /// one further back.
+    pub(super) fn next_places(&self) -> (u64, u64) {
+        let next = self.groups + 1;
+        let further = next & (next - 1);
+        let jump = self.places.iter().find(|(number, _)| *number == further).map_or(0, |(_, place)| *place);
+        (self.newest(), jump)
+    }
+
+    /// Approximate size in a checkpoint, charged against the stream table's limit. It omits the
+    /// owner and the trim state, so that a trim never fails because the table is full.
+    pub(super) fn cost(&self) -> usize {
+        let (info, Rare { order, sources, producer_bytes, closed_by, .. }) = (&self.info, self.rare());
+        let texts = info.name.len() + info.attributes.content_type.len() + order.len();
+        let closer = closed_by.as_ref().map_or(0, |by| by.id.len() + PRODUCER_BYTES);
+        let topic = self.rare().topic.as_deref().map_or(0, Topic::cost);
+        ROW_BYTES + topic + texts + producer_bytes + closer + LIMIT_BYTES * sources.len()
+    }
+
+    /// Bytes that an append with the header `head` would add to this stream's size in a checkpoint.
+    pub(super) fn growth(&self, head: &StreamHead) -> usize {
+        let producer = |producer: &Producer| {
+            let is_new = self.producer(&producer.id).is_none();
+            (producer.id.len() + PRODUCER_BYTES) * (usize::from(is_new) + usize::from(head.closes))
+        };
+        head.order.len().saturating_sub(self.rare().order.len()) + head.named_producer().map_or(0, producer)
+    }
+
+    /// Encodes the stream for a checkpoint; see `snapshot/FORMAT.md`.
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        let Stream { info, groups, places, owner, forks, front, .. } = self;
+        let Rare { producers, closed_by, order, sources, topic, .. } = self.rare();
+        put_text(&info.name, out);
+        put_text(&info.attributes.content_type, out);
+        put_text(order, out);
+        let flags = [
+            info.is_closed,
+            info.is_dropped,
+            closed_by.is_some(),
+            info.source.is_some(),
+            owner.is_some(),
+            front.is_some(),
+            topic.is_some(),
+        ];
+        out.push(flags.iter().rev().fold(0, |flags, flag| flags << 1 | u8::from(*flag)));
+        let (ttl, expires) = (info.attributes.ttl_seconds.unwrap_or(0), info.attributes.expires_ms.unwrap_or(0));
+        for number in
+            [info.id, info.next_offset, info.bytes, info.used_ms, ttl.into(), expires, (*forks).into(), *groups]
+        {
+            put_varint(out, number);
+        }
+        let mut later = 0;
+        for (_, place) in places.iter().rev().filter(|(number, _)| *number > 0) {
+            put_varint(out, place.abs_diff(later));
+            later = *place;
+        }
+        put_varint(out, producers.as_ref().map_or(0, |producers| producers.len() as u64));
+        let last = producers
+            .iter()
+            .flat_map(|producers| producers.iter())
+            .map(|(id, (epoch, sequence))| (id, *epoch, *sequence));
+        for (id, epoch, sequence) in last.chain(closed_by.iter().map(|by| (&by.id, by.epoch, by.sequence))) {
+            put_text(id, out);
+            put_varint(out, epoch);
+            put_varint(out, sequence);
+        }
+        if let Some(source) = info.source {
+            put_varint(out, sources.len() as u64);
+            for Limit { id, end: (offset, bytes) } in sources {
+                [*id, *offset, (*bytes).into()].into_iter().for_each(|number| put_varint(out, number));
+            }
+            put_varint(out, source.place);
+        }
+        if owner.is_some() {
+            owner.encode(out);
+        }
+        if let Some(front) = front {
+            front.encode(out);
+        }
+        if let Some(topic) = topic {
+            topic.encode(out);
+        }
+    }
+
+    pub(super) fn decode(from: &mut Fields<'_>) -> Option<Stream> {
+        let name = read_text(from).filter(|name| is_stream_name(name))?;
+        let (content_type, order) = (read_text(from)?, read_text(from)?);
+        let [flags @ 0..128] = *from.bytes(1)?.first_chunk::<1>()? else { return None };
+        let [is_closed, is_dropped, has_closer, is_fork, has_owner, has_front, has_topic] =
+            [1, 2, 4, 8, 16, 32, 64].map(|flag| flags & flag > 0);
+        let (id, next_offset, bytes) = (from.varint_u64()?, from.varint_u64()?, from.varint_u64()?);
+        let (used_ms, ttl, expires) = (from.varint_u64()?, from.varint_u64()?, from.varint_u64()?);
+        let (forks, groups) = (u32::try_from(from.varint_u64()?).ok()?, from.varint_u64()?);
+        let mut places = Vec::new();
+        let (mut number, mut later) = (groups, 0u64);
+        // Only the skip list's log positions are stored, newest first. Each append's serial number
+        // is the previous one with its lowest set bit cleared.
+        while number > 0 {
+            let behind = from.varint_u64()?;
+            later = if places.is_empty() { behind } else { later.checked_sub(behind)? };
+            places.push((number, later));
+            number &= number - 1;
+        }
+        let count = from.varint_u64().filter(|count| *count <= PRODUCERS_MAX as u64)?;
+        let mut producer = || Some((read_text(from)?, (from.varint_u64()?, from.varint_u64()?)));
+        let producers = (0..count).map(|_| producer()).collect::<Option<BTreeMap<_, _>>>()?;
+        let closer = if has_closer { Some(producer()?) } else { None };
+        let (mut sources, mut source) = (Vec::new(), None);
+        if is_fork {
+            for _ in 0..from.varint_u64().filter(|count| (1..=SOURCES_MAX as u64).contains(count))? {
+                let (id, offset) = (from.varint_u64()?, from.varint_u64()?);
+                sources.push(Limit { id, end: (offset, from.varint_u64()?.try_into().ok()?) });
+            }
+            let Limit { id, end: (offset, bytes) } = *sources.first()?;
+            let place = from.varint_u64()?;
+            places.extend((place > 0).then_some((0, place)));
+            source = Some(StreamSource { id, offset, bytes, place });
+        }
+        places.reverse();
+        let ttl_seconds = Some(u32::try_from(ttl).ok()?).filter(|ttl| *ttl > 0);
+        let attributes = StreamAttributes { content_type, ttl_seconds, expires_ms: Some(expires).filter(|at| *at > 0) };
+        let info = StreamInfo { name, id, attributes, next_offset, bytes, is_closed, used_ms, source, is_dropped };
+        let producer_bytes = producers.keys().map(|id| id.len() + PRODUCER_BYTES).sum();
+        let closed_by = closer.map(|(id, (epoch, sequence))| Producer { id, epoch, sequence });
+        let producers = (!producers.is_empty()).then(|| Arc::new(producers));
+        let name = info.name.as_str().into();
+        let owner = if has_owner { Owner::decode(from)? } else { Owner::default() };
+        let front = if has_front { Some(Box::new(Front::decode(from, next_offset)?)) } else { None };
+        let topic = if has_topic { Some(Arc::new(Topic::decode(from)?)) } else { None };
+        let rare =
+            Some(Rare { producers, producer_bytes, closed_by, order, sources, topic }).filter(|it| *it != UNUSED);
+        Some(Stream { name, info, groups, places, owner, forks, rare: rare.map(Box::new), front })
+    }
+
+    /// Checks whether the stream accepts an append.
+    ///
+    /// # Errors
+    /// The stream is closed, or the append has the wrong producer sequence or order.
+    pub fn judge(&self, head: &StreamHead) -> Result<(), StreamRefusal> {
+        if self.info.is_closed {
+            let last = |producer: &Producer| self.producer(&producer.id).filter(|(epoch, _)| *epoch == producer.epoch);
+            let repeated = head.named_producer().and_then(|it| last(it).filter(|(_, last)| it.sequence <= *last));
+            return Err(repeated.map_or(StreamRefusal::Closed, |(_, sequence)| StreamRefusal::Repeated { sequence }));
+        }
+        if let Some(producer) = head.named_producer() {
+            let known = self.producer(&producer.id);
+            match known {
+                Some((epoch, _)) if producer.epoch < epoch => return Err(StreamRefusal::OldEpoch { epoch }),
+                Some((epoch, last)) if producer.epoch == epoch && producer.sequence <= last => {
+                    return Err(StreamRefusal::Repeated { sequence: last });
+                }
+                Some((epoch, last)) if producer.epoch == epoch && producer.sequence > last + 1 => {
+                    return Err(StreamRefusal::Gap { expected: last + 1 });
+                }
+                Some((epoch, _)) if producer.epoch > epoch && producer.sequence > 0 => {
+                    return Err(StreamRefusal::EpochBegins);
+                }
+                None if producer.sequence > 0 => return Err(StreamRefusal::Gap { expected: 0 }),
+                None if self.rare().producers.as_ref().is_some_and(|known| known.len() >= PRODUCERS_MAX) => {
+                    return Err(StreamRefusal::TooManyProducers);
+                }
+                _ => {}
+            }
+        }
+        if !head.order.is_empty() && head.order <= self.rare().order {
+            return Err(StreamRefusal::Order);
+        }
+        Ok(())
+    }
+}
+
+/// Why a stream rejects an append.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum StreamRefusal {
+    /// The stream was closed, and takes no more records.
+    Closed,
+    /// The producer has already started a later epoch.
+    OldEpoch {
+        /// The producer's current epoch.
+        epoch: u64,
+    },
+    /// The producer's append is already in the stream.
+    Repeated {
+        /// The producer's last accepted sequence number in its current epoch.
+        sequence: u64,
+    },
+    /// An earlier append of the producer is missing.
+    Gap {
+        /// The sequence number that the producer must send next.
+        expected: u64,
+    },
+    /// A new epoch must start with sequence number 0.
+    EpochBegins,
+    /// The limit of producers per stream is reached.
+    TooManyProducers,
+    /// The append's ordering key is not greater than that of the previous append.
+    Order,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn appends_of_producers_are_taken_once_and_in_order() {
+        let mut row = Stream::new(1, "a", &StreamAttributes::default(), false, 0);
+        let head = |epoch, sequence| {
+            let producer = Some(Producer { id: "p".to_owned(), epoch, sequence });
+            StreamHead { producer, ..StreamHead::default() }
+        };
+        let take = |row: &mut Stream, head: StreamHead| row.judge(&head).map(|()| row.append(&head, (1, 1, 1), 0, 0));
+        assert_eq!(take(&mut row, head(3, 1)), Err(StreamRefusal::Gap { expected: 0 }));
+        assert_eq!(take(&mut row, head(3, 0)), Ok(()));
+        assert_eq!(take(&mut row, head(3, 0)), Err(StreamRefusal::Repeated { sequence: 0 }));
+        assert_eq!(take(&mut row, head(3, 2)), Err(StreamRefusal::Gap { expected: 1 }));
+        assert_eq!(take(&mut row, head(2, 1)), Err(StreamRefusal::OldEpoch { epoch: 3 }));
+        assert_eq!(take(&mut row, head(4, 1)), Err(StreamRefusal::EpochBegins));
+        assert_eq!(take(&mut row, StreamHead { closes: true, ..head(4, 0) }), Ok(()));
+        assert_eq!(take(&mut row, head(4, 0)), Err(StreamRefusal::Repeated { sequence: 0 }));
+        assert_eq!(take(&mut row, head(4, 1)), Err(StreamRefusal::Closed));
+        assert_eq!(take(&mut row, StreamHead::default()), Err(StreamRefusal::Closed));
+    }
+}

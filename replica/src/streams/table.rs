@@ -1,0 +1,772 @@
+//! Streams: named, independently numbered sequences of records within the log.
+//!
+//! A stream consists of a row in this table and of the append groups in the log that contain its
+//! id; see [`graven_protocol::streams`] for their format. The row contains the next record
+//! number and the positions of a few groups. Each group links to the previous one and to an earlier
+//! one, like a skip list, so that any group is reachable in a few steps. There is no other index of
+//! streams.
+//!
+//! Appends are validated before they are written, like those of sessions, because record numbers
+//! must be contiguous. So the table exists in two versions: at the end of the log, and at the last
+//! readable entry. They share unchanged rows.
+//!
+//! Commands: [`super::entry`]. Checkpoint format: `snapshot/FORMAT.md`.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
+use std::ops::{Bound, Range};
+use std::sync::Arc;
+
+use graven_frame::{Frame, FrameError, GROUP_HEADER_BYTES, Group, Kind, RECORD_HEADER_BYTES};
+use graven_protocol::stream_retention::Keep;
+use graven_protocol::streams::{
+    STREAM_BIT, STREAM_TEXT_BYTES_MAX, STREAMS_LEVEL, StreamHead, StreamHeadRef, is_of_stream,
+};
+use graven_protocol::topics::partition_name;
+use graven_protocol::{ErrorCode, Failure};
+
+use super::entry::commands_of;
+pub use super::entry::{NewStream, StreamCommand, Topic, encode_excluded};
+pub(crate) use super::entry::{changes_streams, encode_commands, excluded_ms};
+pub use super::row::{Limit, PRODUCERS_MAX, SOURCES_MAX, Stream, StreamRefusal};
+use crate::codec::Fields;
+use crate::effect::Rejection;
+use crate::keys::table::lifted_revision;
+use crate::locks::table::Locks;
+use crate::membership::{Members, voids_sessions};
+use crate::shares::{Capacity, Usage};
+use crate::tables::table::LogTable;
+use crate::work::table::StreamCursors;
+
+const SECTION: u32 = 7;
+/// Maximum number of streams, including dropped ones with forks.
+pub const STREAMS_MAX: usize = 100_000;
+/// Maximum size of all streams in a checkpoint, including names and producers.
+pub const STREAMS_BYTES_MAX: usize = 12 << 20;
+pub(crate) const STREAM_COUNT: Capacity = Capacity { limit: STREAMS_MAX, of: "streams" };
+pub(crate) const STREAM_BYTES: Capacity =
+    Capacity { limit: STREAMS_BYTES_MAX, of: "bytes of stream names and producers" };
+
+/// Extracts the stream id from an append's fence field, which holds either a stream id or a fencing
+/// token. `None` if the append is not to a stream.
+#[must_use]
+pub fn stream_of(fence: Option<u64>) -> Option<u64> {
+    let marked = fence.filter(|fence| is_of_stream(*fence));
+    marked.map(|fence| fence & !STREAM_BIT)
+}
+
+/// The error for a change that would exceed the limits of the stream table.
+pub(crate) fn streams_full() -> Rejection {
+    let message = format!(
+        "the limit of {STREAMS_MAX} streams, or of {SOURCES_MAX} forks of forks, is reached; drop those that nobody \
+         needs: `graven stream list`"
+    );
+    Failure::refused(ErrorCode::Conflict, message).with("limit", STREAMS_MAX as u64).into()
+}
+
+/// Streams by id and by name, as of one log entry.
+#[derive(Debug, Clone, Default)]
+struct Rows {
+    by_id: HashMap<u64, Arc<Stream>>,
+    by_name: BTreeMap<Arc<str>, u64>,
+    last_id: u64,
+    forks: BTreeSet<u64>,
+}
+
+impl Rows {
+    fn set(&mut self, id: u64, row: Option<Arc<Stream>>) {
+        self.last_id = self.last_id.max(id);
+        match &row {
+            Some(row) => self.forks.extend(row.info.source.map(|_| id)),
+            None => drop(self.forks.remove(&id)),
+        }
+        let before = match row {
+            Some(row) => {
+                if !self.by_id.contains_key(&id) {
+                    self.by_name.insert(Arc::clone(&row.name), id);
+                }
+                self.by_id.insert(id, row);
+                return;
+            }
+            None => self.by_id.remove(&id),
+        };
+        let name = before.map(|before| Arc::clone(&before.name));
+        if let Some(name) = name.filter(|name| self.by_name.get(name) == Some(&id)) {
+            self.by_name.remove(&name);
+        }
+    }
+
+    fn named(&self, name: &str) -> Option<&Arc<Stream>> {
+        self.by_id.get(self.by_name.get(name)?)
+    }
+}
+
+/// Totals and sorted indexes over all streams, as of the end of the log.
+#[derive(Debug, Default)]
+pub(crate) struct Summary {
+    /// Size of all streams in a checkpoint.
+    pub(crate) bytes: usize,
+    pub(crate) bytes_by_owner: Usage,
+    pub(crate) count_by_owner: Usage,
+    /// Expiry time and id of each stream that can expire, soonest first.
+    ending: BTreeSet<(u64, u64)>,
+    due: BTreeSet<(u64, u64)>,
+    pins: BTreeSet<(u64, u64)>,
+    /// First offset and id of the streams that keep records until their cursors have passed them.
+    until_read: BTreeSet<(u64, u64)>,
+}
+
+impl Summary {
+    /// Updates the totals and indexes when stream `id` changes from `before` to `after`. `None`
+    /// means that the stream does not exist.
+    fn replace(&mut self, id: u64, before: Option<&Stream>, after: Option<&Stream>) {
+        if let Some(row) = after {
+            self.bytes += row.cost();
+            self.bytes_by_owner.add(row.owner, row.cost());
+            self.count_by_owner.add(row.owner, 1);
+        }
+        if let Some(row) = before {
+            self.bytes -= row.cost();
+            self.bytes_by_owner.remove(row.owner, row.cost());
+            self.count_by_owner.remove(row.owner, 1);
+        }
+        let reorder = |order: &mut BTreeSet<(u64, u64)>, key: fn(&Stream) -> Option<u64>| {
+            let (old, new) = (before.and_then(key), after.and_then(key));
+            if old != new {
+                old.map(|old| order.remove(&(old, id)));
+                order.extend(new.map(|new| (new, id)));
+            }
+        };
+        reorder(&mut self.ending, Stream::end_ms);
+        reorder(&mut self.due, Stream::due_ms);
+        reorder(&mut self.pins, Stream::pin);
+        reorder(&mut self.until_read, |row| {
+            matches!(row.retention().keep, Keep::UntilRead | Keep::AfterRead(_)).then(|| row.first_offset())
+        });
+    }
+}
+
+/// The table of all streams, in two versions. `latest` is as of the end of the log, for validating
+/// commands; `visible` is as of the last committed and durable entry, for readers.
+#[derive(Debug)]
+pub struct Streams {
+    latest: Rows,
+    visible: Rows,
+    /// Changes that readers cannot see yet, in log order: the entry's index, the stream's id, and
+    /// its new state (`None` if removed).
+    pending: VecDeque<(u64, u64, Option<Arc<Stream>>)>,
+    /// Jumps of the stream id counter that readers cannot see yet: the entry's index, and the
+    /// counter's new value.
+    lifted: VecDeque<(u64, u64)>,
+    pub(crate) summary: Summary,
+    /// Index of the last log entry applied to `latest`.
+    noted: u64,
+    /// Ids of the streams that changed for readers since the last [`Streams::take_changed`]; `None`
+    /// if any stream may have changed.
+    changed: Option<HashSet<u64>>,
+    dropped: Dropped,
+    version: u64,
+}
+
+/// The streams whose drop was committed since the last [`Streams::take_dropped`], for log messages.
+#[derive(Debug, Default)]
+pub(crate) struct Dropped {
+    /// Name and expiry time of each stream, the latter in milliseconds since the epoch.
+    pub(crate) streams: Vec<(Arc<str>, Option<u64>)>,
+    /// Number of dropped streams that are not listed, because the list had reached [`DROPPED_MAX`].
+    pub(crate) more: usize,
+}
+
+/// Maximum number of dropped streams remembered by name: twice as many as can expire in one entry.
+const DROPPED_MAX: usize = 2 * ENDED_AT_ONCE;
+
+impl Default for Streams {
+    fn default() -> Streams {
+        Streams {
+            latest: Rows::default(),
+            visible: Rows::default(),
+            pending: VecDeque::new(),
+            lifted: VecDeque::new(),
+            summary: Summary::default(),
+            noted: 0,
+            changed: Some(HashSet::new()),
+            dropped: Dropped::default(),
+            version: 0,
+        }
+    }
+}
+
+impl Streams {
+    /// Looks up a stream by name in the committed state. Includes a dropped stream that still has
+    /// forks.
+    #[must_use]
+    pub fn named(&self, name: &str) -> Option<&Arc<Stream>> {
+        self.visible.named(name)
+    }
+
+    /// Looks up a stream by id in the committed state. Includes a dropped stream that still has
+    /// forks.
+    #[must_use]
+    pub fn get(&self, id: u64) -> Option<&Arc<Stream>> {
+        self.visible.by_id.get(&id)
+    }
+
+    /// The stream of a partition of `topic`, in the committed state.
+    #[must_use]
+    pub fn partition(&self, topic: &Stream, partition: u32) -> Option<&Arc<Stream>> {
+        let exists = !topic.info.is_dropped && partition < topic.partitions();
+        self.named(&partition_name(&topic.info.name, partition)).filter(|_| exists)
+    }
+
+    /// The offset ranges of stream `id` that must stay in the log, because the stream or one of its
+    /// forks can still return them. For a stream whose creation is not committed yet, that is
+    /// everything.
+    #[must_use]
+    pub fn wanted(&self, id: u64) -> Vec<Range<u64>> {
+        if id > self.visible.last_id {
+            return vec![Range { start: 0, end: u64::MAX }];
+        }
+        let Some(row) = self.get(id) else { return Vec::new() };
+        let own = (!row.info.is_dropped).then(|| row.first_offset()..u64::MAX);
+        // Uncommitted forks can be ignored: a new fork inherits only records that its source still
+        // keeps.
+        let forks = self.visible.forks.iter().take_while(|_| row.forks > 0).filter_map(|fork| self.get(*fork));
+        let inherited = forks.filter(|fork| !fork.info.is_dropped).filter_map(|fork| {
+            let (offset, bytes) = fork.sources().iter().find(|limit| limit.id == id)?.end;
+            Some(fork.first_offset()..offset + u64::from(bytes > 0))
+        });
+        own.into_iter().chain(inherited).collect()
+    }
+
+    /// All committed streams, including dropped ones that still have forks, in no order.
+    pub(crate) fn all(&self) -> impl Iterator<Item = &Arc<Stream>> {
+        self.visible.by_id.values()
+    }
+
+    /// The id of the last stream whose creation is committed; 0 if there never was one.
+    #[must_use]
+    pub fn committed_last_id(&self) -> u64 {
+        self.visible.last_id
+    }
+
+    /// Whether any stream was dropped or trimmed. Takes time in proportion to the table's size.
+    #[must_use]
+    pub fn has_dead_records(&self) -> bool {
+        let Rows { by_id, last_id, .. } = &self.visible;
+        *last_id > by_id.len() as u64 || by_id.values().any(|row| row.info.is_dropped || row.first_offset() > 0)
+    }
+
+    /// The oldest log offset that a stream's own retention still needs. The log must not be trimmed
+    /// beyond it.
+    #[must_use]
+    pub fn first_kept(&self) -> Option<u64> {
+        self.summary.pins.first().map(|(place, _)| place.saturating_sub(1))
+    }
+
+    /// Up to `most` streams to [check for trimming](super::trim), those with the oldest
+    /// records first. `time_ms` is the current time, and `log_first` the log's first offset.
+    pub(crate) fn due(
+        &self,
+        (time_ms, log_first): (u64, u64),
+        cursors: &StreamCursors,
+        most: usize,
+    ) -> Vec<Arc<Stream>> {
+        let Summary { due, pins, until_read, .. } = &self.summary;
+        let read = until_read.iter().filter(|(first, id)| {
+            let reading = self.latest(*id).map(|row| row.reading(cursors.slowest(*id), time_ms)).unwrap_or_default();
+            reading.floor > *first || reading.needs_sample
+        });
+        let ids = due.range(..=(time_ms, u64::MAX)).chain(pins.range(..=(log_first, u64::MAX))).chain(read);
+        // Trims are planned from committed state, so skip a stream whose last trim is still
+        // uncommitted.
+        let settled = |id: u64| self.get(id).filter(|row| self.latest(id).is_some_and(|it| it.mark() == row.mark()));
+        let mut found: Vec<_> = ids.filter_map(|(_, id)| settled(*id)).collect();
+        found.sort_unstable_by_key(|row| (row.mark().place, row.info.id));
+        found.dedup_by_key(|row| row.info.id);
+        found.into_iter().take(most).cloned().collect()
+    }
+
+    /// The committed, undropped streams whose names start with `prefix` and sort after `after`, in
+    /// order of name.
+    pub fn list<'a>(&'a self, prefix: &'a str, after: &'a str) -> impl Iterator<Item = &'a Arc<Stream>> {
+        let start = if after < prefix { Bound::Included(prefix) } else { Bound::Excluded(after) };
+        let behind = self.visible.by_name.range::<str, _>((start, Bound::Unbounded));
+        let found = behind
+            .take_while(move |(name, _)| name.starts_with(prefix))
+            .filter_map(|(_, id)| self.visible.by_id.get(id));
+        found.filter(|stream| !stream.info.is_dropped)
+    }
+
+    /// Looks up a stream by name, including uncommitted changes.
+    pub(crate) fn latest_named(&self, name: &str) -> Option<&Arc<Stream>> {
+        self.latest.named(name)
+    }
+
+    pub(crate) fn latest(&self, id: u64) -> Option<&Arc<Stream>> {
+        self.latest.by_id.get(&id)
+    }
+
+    pub(crate) fn latest_len(&self) -> usize {
+        self.latest.by_id.len()
+    }
+
+    pub(crate) fn last_id(&self) -> u64 {
+        self.latest.last_id
+    }
+
+    /// Ids of the streams that have expired by `now_ms`, at most [`ENDED_AT_ONCE`].
+    pub(crate) fn ended(&self, now_ms: u64) -> Vec<u64> {
+        let ended = self.summary.ending.iter().take_while(|(end, _)| *end <= now_ms);
+        ended.take(ENDED_AT_ONCE).map(|(_, id)| *id).collect()
+    }
+
+    /// The earliest expiry time of any stream, including uncommitted changes.
+    pub(crate) fn next_end(&self) -> Option<u64> {
+        self.summary.ending.first().map(|(end, _)| *end)
+    }
+
+    /// Ids of the streams with changes committed since the last call; `None` if any stream may have
+    /// changed.
+    pub fn take_changed(&mut self) -> Option<HashSet<u64>> {
+        self.changed.replace(HashSet::new())
+    }
+
+    /// The streams whose drop was committed since the last call.
+    pub(crate) fn take_dropped(&mut self) -> Dropped {
+        std::mem::take(&mut self.dropped)
+    }
+
+    fn note_dropped(&mut self, id: u64, row: Option<&Stream>) {
+        let Some(before) = self.visible.by_id.get(&id).filter(|before| !before.info.is_dropped) else { return };
+        if row.is_some_and(|row| !row.info.is_dropped) {
+            return;
+        }
+        if self.dropped.streams.len() < DROPPED_MAX {
+            self.dropped.streams.push((Arc::clone(&before.name), before.end_ms()));
+        } else {
+            self.dropped.more += 1;
+        }
+    }
+
+    fn set(&mut self, index: u64, id: u64, row: Option<Arc<Stream>>) {
+        self.set_latest(id, row.clone());
+        self.pending.push_back((index, id, row));
+    }
+
+    fn set_latest(&mut self, id: u64, row: Option<Arc<Stream>>) {
+        self.summary.replace(id, self.latest.by_id.get(&id).map(Arc::as_ref), row.as_deref());
+        self.latest.set(id, row);
+    }
+
+    pub(crate) fn has_room(&self, bytes: usize) -> bool {
+        self.summary.bytes + bytes <= STREAMS_BYTES_MAX
+    }
+
+    /// Whether the stream name inside the append `group` is missing, or differs from the name of
+    /// stream `id`.
+    pub(crate) fn is_misnamed(&self, id: u64, group: &Group) -> bool {
+        let meta = group.records().next().map(|first| first.meta()).unwrap_or_default();
+        self.latest(id).is_some_and(|row| StreamHeadRef::decode(&meta).is_none_or(|head| head.name != row.info.name))
+    }
+
+    /// Validates an append to stream `id`, and fills in its stream offset and its links to earlier
+    /// appends. Returns the completed stream header, and the records to log with that header.
+    ///
+    /// # Errors
+    /// Why the append is refused.
+    pub(crate) fn admit(&self, id: u64, group: &Group, locks: &Locks) -> Result<(StreamHead, Group), Rejection> {
+        let meta = group.records().next().map(|first| first.meta()).unwrap_or_default();
+        let (mut head, len) = StreamHead::decode(&meta).ok_or(Rejection::Malformed)?;
+        let stream = self.latest(id).filter(|stream| !stream.info.is_dropped).ok_or(Rejection::StreamGone)?;
+        let is_long = |text: &str| text.len() > STREAM_TEXT_BYTES_MAX;
+        let has_long = is_long(&head.order) || head.producer.as_ref().is_some_and(|producer| is_long(&producer.id));
+        if stream.info.name != head.name || has_long {
+            return Err(Rejection::Malformed);
+        }
+        if head.lock > 0 && !locks.is_held(head.lock) {
+            return Err(Rejection::LockLost);
+        }
+        stream.judge(&head).map_err(Rejection::Stream)?;
+        let growth = stream.growth(&head);
+        if growth > 0 && !self.has_room(growth) {
+            return Err(streams_full());
+        }
+        if growth > 0 && stream.owner.is_some() {
+            let (used, own) = (self.summary.bytes, self.summary.bytes_by_owner.of(stream.owner));
+            STREAM_BYTES.check(&format!("the creator of stream {}", head.name), used + growth, own + growth)?;
+        }
+        head.number = stream.info.next_offset;
+        (head.previous, head.jump) = stream.next_places();
+        let meta = [&head.encode()[..], &meta[len..]].concat();
+        let placed = group.with_first_meta(&meta, group.header().fence);
+        Ok((head, placed))
+    }
+
+    /// Applies an append to its stream. `index` is its log entry, and `at` the log offset of its
+    /// first record.
+    pub(crate) fn append(&mut self, index: u64, group: &Group, head: &StreamHead, at: u64, now_ms: u64) {
+        self.noted = self.noted.max(index);
+        let Some(row) = stream_of(group.header().fence).and_then(|id| self.latest(id)) else { return };
+        let (mut row, count) = (Stream::clone(row), group.header().count);
+        let head_bytes = head.encoded_len();
+        let headers = GROUP_HEADER_BYTES + count as usize * RECORD_HEADER_BYTES + head_bytes;
+        let first = group.records().next().map_or(0, |first| first.meta().len() + first.payload_len());
+        let sizes = (count, group.body().len().saturating_sub(headers), first.saturating_sub(head_bytes));
+        row.append(head, sizes, at, now_ms);
+        let id = row.info.id;
+        // Readers see whole entries, so only the state after an entry's last append is needed.
+        if self.pending.back().is_some_and(|(at, of, _)| (*at, *of) == (index, id)) {
+            self.pending.pop_back();
+        }
+        self.set(index, id, Some(Arc::new(row)));
+    }
+
+    fn run(&mut self, index: u64, command: &StreamCommand, now_ms: u64) {
+        match command {
+            StreamCommand::Create(NewStream { name, attributes, is_closed, source, retention, owner }) => {
+                if self.latest_named(name).is_some() || self.latest_len() >= STREAMS_MAX {
+                    return;
+                }
+                let id = self.latest.last_id + 1;
+                let mut row = Stream::new(id, name, attributes, *is_closed, now_ms);
+                row.owner = *owner;
+                row.set_retention(*retention);
+                if let Some(source) = source {
+                    let parent = self.latest(source.id).filter(|parent| !parent.info.is_dropped && parent.has(source));
+                    let Some(mut parent) = parent.map(|parent| Stream::clone(parent)) else { return };
+                    row.fork(*source, &parent);
+                    parent.forks += 1;
+                    self.set(index, source.id, Some(Arc::new(parent)));
+                }
+                self.set(index, id, Some(Arc::new(row)));
+            }
+            StreamCommand::Drop(id) => self.remove(index, *id),
+            StreamCommand::Exclude(ms) => {
+                let ending: Vec<u64> = self.summary.ending.iter().map(|(_, id)| *id).collect();
+                for id in ending {
+                    let Some(row) = self.latest(id).filter(|row| row.info.attributes.ttl_seconds.is_some()) else {
+                        continue;
+                    };
+                    let mut row = Stream::clone(row);
+                    row.info.used_ms = row.info.used_ms.saturating_add(*ms).min(now_ms.max(row.info.used_ms));
+                    self.set(index, id, Some(Arc::new(row)));
+                }
+            }
+            StreamCommand::Close { id, producer } => self.update(index, *id, |row| {
+                row.take(producer.as_ref(), true);
+                row.info.used_ms = now_ms;
+            }),
+            StreamCommand::Touch(id) => self.update(index, *id, |row| row.info.used_ms = now_ms),
+            StreamCommand::Set { id, changes } => self.update(index, *id, |row| row.change(changes, now_ms)),
+            StreamCommand::Trim { id, before } => self.update(index, *id, |row| row.trim(*before)),
+            StreamCommand::Advance { id, mark } => self.update(index, *id, |row| row.advance(*mark)),
+            StreamCommand::Read { id, offset } => self.update(index, *id, |row| row.note_read(*offset, now_ms)),
+            StreamCommand::Topic(name, topic) => {
+                if let Some(id) = self.latest_named(name).map(|row| row.info.id) {
+                    self.update(index, id, |row| row.set_topic(topic));
+                }
+            }
+        }
+    }
+
+    fn update(&mut self, index: u64, id: u64, change: impl FnOnce(&mut Stream)) {
+        let Some(mut row) = self.latest(id).map(|row| Stream::clone(row)) else { return };
+        change(&mut row);
+        self.set(index, id, Some(Arc::new(row)));
+    }
+
+    /// Removes a stream, or marks it as dropped while it has forks. Removing the last fork also
+    /// removes sources that were already dropped.
+    fn remove(&mut self, index: u64, id: u64) {
+        let mut next = self.latest(id).cloned().filter(|row| !row.info.is_dropped);
+        while let Some(row) = next.take() {
+            if row.forks > 0 {
+                let mut kept = Stream::clone(&row);
+                kept.info.is_dropped = true;
+                return self.set(index, row.info.id, Some(Arc::new(kept)));
+            }
+            self.set(index, row.info.id, None);
+            let source = row.info.source.and_then(|source| self.latest(source.id));
+            let Some(mut source) = source.map(|source| Stream::clone(source)) else { return };
+            source.forks = source.forks.saturating_sub(1);
+            if source.forks > 0 || !source.info.is_dropped {
+                return self.set(index, source.info.id, Some(Arc::new(source)));
+            }
+            next = Some(Arc::new(source));
+        }
+    }
+
+    fn lift(&mut self, index: u64, to: u64) {
+        self.latest.last_id = self.latest.last_id.max(to);
+        self.lifted.push_back((index, to));
+    }
+}
+
+/// Maximum number of streams that expire in one entry.
+const ENDED_AT_ONCE: usize = 512;
+
+impl LogTable for Streams {
+    fn check(&self, frame: &Frame) -> Result<(), FrameError> {
+        commands_of(frame).map(drop)
+    }
+
+    fn note(&mut self, frame: &Frame) -> Result<(), FrameError> {
+        let header = frame.header();
+        let (index, now_ms) = (header.index, header.timestamp_ms);
+        // The leader already applied its own appends when it validated them.
+        if index <= self.noted {
+            return Ok(());
+        }
+        self.noted = index;
+        if let Some(commands) = commands_of(frame)? {
+            commands.iter().for_each(|command| self.run(index, command, now_ms));
+        }
+        if header.kind == Kind::Membership {
+            let body = frame.body().concat();
+            let has_streams = Members::decode(&body).is_ok_and(|members| members.feature_level >= STREAMS_LEVEL);
+            if has_streams && voids_sessions(&body) {
+                self.lift(index, lifted_revision(now_ms));
+            }
+        }
+        if header.kind != Kind::Records || self.latest.by_id.is_empty() {
+            return Ok(());
+        }
+        let mut at = header.base_offset;
+        for group in frame.groups() {
+            let group = group?;
+            if stream_of(group.header().fence).is_some() {
+                let meta = group.records().next().map(|first| first.meta()).unwrap_or_default();
+                if let Some((head, _)) = StreamHead::decode(&meta) {
+                    self.append(index, &group, &head, at, now_ms);
+                }
+            }
+            at += u64::from(group.header().count);
+        }
+        Ok(())
+    }
+
+    fn truncate(&mut self, index: u64) {
+        self.noted = self.noted.min(index.saturating_sub(1));
+        let mut gone = BTreeSet::new();
+        while self.pending.back().is_some_and(|(at, ..)| *at >= index)
+            && let Some((_, id, _)) = self.pending.pop_back()
+        {
+            gone.insert(id);
+        }
+        for id in gone {
+            let left = self.pending.iter().rev().find(|(_, of, _)| *of == id);
+            let row = left.map_or_else(|| self.visible.by_id.get(&id).cloned(), |(.., row)| row.clone());
+            self.set_latest(id, row);
+        }
+        self.lifted.retain(|(at, _)| *at < index);
+        let made = self.pending.iter().map(|(_, id, _)| *id);
+        let lifted = self.lifted.iter().map(|(_, to)| *to);
+        self.latest.last_id = made.chain(lifted).fold(self.visible.last_id, u64::max);
+    }
+
+    fn pass(&mut self, index: u64) {
+        while self.lifted.front().is_some_and(|(at, _)| *at <= index)
+            && let Some((_, to)) = self.lifted.pop_front()
+        {
+            self.visible.last_id = self.visible.last_id.max(to);
+        }
+        while self.pending.front().is_some_and(|(at, ..)| *at <= index)
+            && let Some((_, id, row)) = self.pending.pop_front()
+        {
+            self.note_dropped(id, row.as_deref());
+            self.visible.set(id, row);
+            if let Some(changed) = &mut self.changed {
+                changed.insert(id);
+            }
+            self.version += 1;
+        }
+    }
+
+    fn version(&self) -> u64 {
+        self.version
+    }
+
+    fn go_on_from(&mut self, before: &dyn LogTable) {
+        self.version = self.version.max(before.version()) + 1;
+        self.changed = None;
+    }
+
+    fn section(&self) -> Option<(u32, Vec<u8>)> {
+        let Rows { by_id, by_name, last_id, .. } = &self.visible;
+        if *last_id == 0 {
+            return None;
+        }
+        let mut out = last_id.to_le_bytes().to_vec();
+        out.extend((by_name.len() as u32).to_le_bytes());
+        for row in by_name.values().filter_map(|id| by_id.get(id)) {
+            row.encode(&mut out);
+        }
+        Some((SECTION, out))
+    }
+
+    fn read_section(&mut self, tag: u32, from: &mut Fields<'_>) -> Option<()> {
+        if tag != SECTION {
+            return None;
+        }
+        let mut rows = Rows { last_id: from.u64().filter(|last| *last > 0)?, ..Rows::default() };
+        for _ in 0..from.u32()? {
+            let row = Stream::decode(from)?;
+            let id = row.info.id;
+            if id > rows.last_id || rows.by_name.last_key_value().is_some_and(|(last, _)| *last >= row.name) {
+                return None;
+            }
+            rows.by_name.insert(Arc::clone(&row.name), id);
+            rows.forks.extend(row.info.source.map(|_| id));
+            if rows.by_id.insert(id, Arc::new(row)).is_some() {
+                return None;
+            }
+        }
+        self.summary = Summary::default();
+        rows.by_id.iter().for_each(|(id, row)| self.summary.replace(*id, None, Some(row)));
+        (self.latest, self.visible) = (rows.clone(), rows);
+        Some(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use graven_frame::{Body, Chain, GroupBuilder, GroupHeaderSpec, HeaderSpec};
+    use graven_protocol::stream_retention::StreamRetention;
+    use graven_protocol::streams::{Producer, StreamAttributes, StreamSource};
+
+    use super::*;
+    use crate::shares::Owner;
+
+    fn entry(index: u64, base_offset: u64, groups: &[Group]) -> Frame {
+        let body = Body::from_chunks(groups.iter().flat_map(|group| group.body().chunks().to_vec()).collect());
+        let count = groups.iter().map(|group| group.header().count).sum();
+        let spec = HeaderSpec { kind: Kind::Records, term: 1, index, base_offset, count, timestamp_ms: index };
+        let crc = body.crc();
+        Frame::seal(spec, Chain::START, body, crc)
+    }
+
+    fn group(id: u64, head: &StreamHead) -> Group {
+        let mut builder = GroupBuilder::new();
+        builder.push(&head.encode(), b"one").expect("small");
+        builder.push(b"", b"two").expect("small");
+        builder.finish(GroupHeaderSpec { fence: Some(id | STREAM_BIT), ..GroupHeaderSpec::default() })
+    }
+
+    fn create(name: &str) -> StreamCommand {
+        StreamCommand::Create(NewStream { name: name.to_owned(), ..NewStream::default() })
+    }
+
+    fn control(index: u64, commands: &[StreamCommand]) -> Frame {
+        let body = Body::from_chunks(vec![encode_commands(commands).into()]);
+        let spec = HeaderSpec { kind: Kind::Cursor, term: 1, index, base_offset: 0, count: 0, timestamp_ms: index };
+        let crc = body.crc();
+        Frame::seal(spec, Chain::START, body, crc)
+    }
+
+    fn named(name: &str) -> StreamHead {
+        StreamHead { name: name.to_owned(), ..StreamHead::default() }
+    }
+
+    #[test]
+    fn groups_are_numbered_and_lead_to_each_other_on_leader_and_follower() {
+        let (mut leader, mut follower) = (Streams::default(), Streams::default());
+        for streams in [&mut leader, &mut follower] {
+            streams.note(&control(1, &[create("a"), create("b"), create("a")])).expect("good");
+        }
+        assert_eq!((leader.latest_len(), leader.named("a")), (2, None));
+        let mut places = vec![0];
+        for number in 1..=20u64 {
+            let (index, at) = (number + 1, number * 10);
+            let (head, placed) = leader.admit(1, &group(1, &named("a")), &Locks::default()).expect("open");
+            assert_eq!(head.number, 2 * (number - 1));
+            assert_eq!(head.previous, places[number as usize - 1]);
+            assert_eq!(head.jump, places[(number & (number - 1)) as usize]);
+            assert_eq!(placed.crc(), placed.body().crc());
+            leader.append(index, &placed, &head, at, index);
+            let frame = entry(index, at, &[placed]);
+            leader.note(&frame).expect("noted before");
+            follower.note(&frame).expect("good");
+            places.push(at + 1);
+        }
+        for streams in [&mut leader, &mut follower] {
+            streams.pass(21);
+            assert_eq!(streams.named("a").map(|row| (row.info.next_offset, row.newest())), Some((40, 201)));
+        }
+        assert_eq!(leader.section(), follower.section());
+        assert_eq!(leader.take_changed(), Some(HashSet::from([1, 2])));
+    }
+
+    #[test]
+    fn what_a_truncation_takes_out_of_the_log_never_was() {
+        let mut streams = Streams::default();
+        streams.note(&control(1, &[create("a")])).expect("good");
+        streams.pass(1);
+        let before = streams.section();
+        let (head, placed) = streams.admit(1, &group(1, &named("a")), &Locks::default()).expect("open");
+        streams.append(2, &placed, &head, 0, 2);
+        streams.note(&control(3, &[StreamCommand::Close { id: 1, producer: None }, create("b")])).expect("good");
+        streams.note(&control(4, &[StreamCommand::Drop(1)])).expect("good");
+        assert_eq!(streams.latest_named("a"), None);
+        streams.truncate(4);
+        assert!(streams.latest(1).is_some_and(|row| row.info.is_closed && row.info.next_offset == 2));
+        streams.truncate(2);
+        assert_eq!((streams.section(), streams.latest(1).map(|row| row.info.next_offset)), (before, Some(0)));
+        assert_eq!((streams.latest_named("b"), streams.last_id()), (None, 1));
+        streams.note(&entry(2, 0, &[placed])).expect("good");
+        assert_eq!(streams.latest(1).map(|row| row.info.next_offset), Some(2));
+    }
+
+    #[test]
+    fn a_table_comes_back_from_its_bytes_and_from_no_others() {
+        let mut streams = Streams::default();
+        let attributes = StreamAttributes { ttl_seconds: Some(5), ..StreamAttributes::default() };
+        let short = StreamCommand::Create(NewStream {
+            name: "b".to_owned(),
+            attributes,
+            is_closed: true,
+            retention: StreamRetention { keep: Keep::Forever, keep_bytes: Some(9) },
+            owner: Owner::of("app"),
+            source: None,
+        });
+        streams.note(&control(1, &[create("a"), short])).expect("good");
+        let producer = Some(Producer { id: "p".to_owned(), epoch: 1, sequence: 0 });
+        let head = StreamHead { producer, closes: true, order: "x".to_owned(), ..named("a") };
+        let (head, placed) = streams.admit(1, &group(1, &head), &Locks::default()).expect("open");
+        streams.append(2, &placed, &head, 0, 2);
+        streams.pass(2);
+        let (tag, bytes) = streams.section().expect("there is one");
+        let mut again = Streams::default();
+        again.read_section(tag, &mut Fields::new(&bytes)).expect("whole");
+        assert_eq!(again.section(), Some((tag, bytes.clone())));
+        assert_eq!((again.ended(5_000), again.ended(5_001)), (vec![], vec![2]));
+        for end in 0..bytes.len() {
+            assert!(Streams::default().read_section(tag, &mut Fields::new(&bytes[..end])).is_none(), "cut at {end}");
+        }
+    }
+
+    #[test]
+    fn a_dropped_source_lasts_as_long_as_its_forks() {
+        let mut streams = Streams::default();
+        let fork = |name: &str, id| {
+            let source = Some(StreamSource { id, offset: 1, bytes: 2, place: 1 });
+            StreamCommand::Create(NewStream { name: name.to_owned(), source, ..NewStream::default() })
+        };
+        streams.note(&control(1, &[create("a")])).expect("good");
+        let (head, placed) = streams.admit(1, &group(1, &named("a")), &Locks::default()).expect("open");
+        streams.append(2, &placed, &head, 0, 2);
+        streams.note(&control(3, &[fork("b", 1), fork("c", 2), fork("d", 7)])).expect("good");
+        assert_eq!(streams.latest_named("d"), None, "there is no stream 7");
+        let forked = streams.latest_named("c").map(|row| (row.info.next_offset, row.newest(), row.sources().len()));
+        assert_eq!(forked, Some((2, 1, 2)));
+        streams.note(&control(4, &[StreamCommand::Drop(1), StreamCommand::Drop(2), create("a")])).expect("good");
+        assert!([1, 2].into_iter().all(|id| streams.latest(id).is_some_and(|row| row.info.is_dropped)));
+        streams.pass(4);
+        let (tag, bytes) = streams.section().expect("there is one");
+        let mut again = Streams::default();
+        again.read_section(tag, &mut Fields::new(&bytes)).expect("whole");
+        assert_eq!(again.section(), Some((tag, bytes)));
+        streams.note(&control(5, &[StreamCommand::Drop(3)])).expect("good");
+        assert_eq!(streams.latest_len(), 0);
+        streams.note(&control(6, &[create("a")])).expect("the name is free");
+        assert_eq!(streams.latest_named("a").map(|row| row.info.id), Some(4));
+    }
+}

@@ -1,0 +1,188 @@
+//! Plans the trims that the retention of streams requires.
+//!
+//! The leader asks for the [`DueStreams`], reads their oldest records on a thread that may block,
+//! and submits the resulting [`PlannedTrims`], which share one entry. Followers only apply it, so
+//! their clocks do not matter.
+
+use std::collections::HashMap;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use graven_protocol::stream_retention::StreamRetention;
+use graven_protocol::streams::StreamStart;
+
+use super::front::{Mark, Reading, age_ms};
+use super::reader::{StreamCursor, StreamStep};
+use super::table::Stream;
+use crate::archive::{RecordReadError, RecordReader};
+
+/// Maximum bytes of records to read in one round of planning trims. The next round does the rest.
+const PLAN_BYTES: u64 = 256 << 20;
+/// Maximum size of one read of a stream. Reads start small and grow, because often only the first
+/// few records are needed.
+const READ_BYTES: usize = 1 << 20;
+
+/// The streams that may have exceeded their retention, with the inputs for planning their trims.
+/// Returned by [`Replica::due_streams`](crate::Replica::due_streams).
+#[derive(Debug, Clone)]
+pub struct DueStreams {
+    /// The committed state of each stream to check, those with the oldest records first.
+    pub streams: Vec<Arc<Stream>>,
+    /// The offset of each stream's slowest cursor, by stream id.
+    pub(crate) read: HashMap<u64, u64>,
+    /// The current time, for computing the age of records. `None` while the nodes' clocks are
+    /// unknown; nothing is then trimmed by age.
+    pub time_ms: Option<u64>,
+    /// The oldest offset that the whole log still has.
+    pub log_first: u64,
+}
+
+/// A command that trims streams; see [`Replica::submit`](crate::Replica::submit).
+#[derive(Debug, Clone, Default)]
+pub struct PlannedTrims(pub(crate) Vec<PlannedTrim>);
+
+#[derive(Debug, Clone)]
+pub(crate) struct PlannedTrim {
+    pub(crate) id: u64,
+    /// The retention on which this trim is based. The trim is discarded if the retention has
+    /// changed since.
+    pub(crate) retention: StreamRetention,
+    /// For a stream that keeps records until they are read: the offset up to which they may go,
+    /// else 0. The trim is discarded if a cursor has since moved below this offset.
+    pub(crate) read: u64,
+    pub(crate) mark: Mark,
+    /// Whether the position of the stream's slowest cursor is logged with the trim.
+    pub(crate) needs_sample: bool,
+}
+
+impl PlannedTrims {
+    /// Whether no stream needs a trim, so that no log entry has to be submitted.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// The id of each stream in these trims, with the first offset that it will have.
+    pub fn first_offsets(&self) -> impl Iterator<Item = (u64, u64)> {
+        self.0.iter().map(|trim| (trim.id, trim.mark.offset))
+    }
+
+    /// The first offset that stream `id` will have after these trims; `None` if it is not trimmed.
+    #[must_use]
+    pub fn first_offset(&self, id: u64) -> Option<u64> {
+        self.0.iter().find(|trim| trim.id == id).map(|trim| trim.mark.offset)
+    }
+}
+
+impl DueStreams {
+    /// Computes how far to trim each stream, by reading its oldest records. Skips streams that
+    /// cannot be read, and returns the last such error.
+    #[must_use]
+    pub fn plan(&self, reader: &RecordReader) -> (PlannedTrims, Option<RecordReadError>) {
+        let (mut trims, mut error, mut budget) = (Vec::new(), None, PLAN_BYTES);
+        for stream in &self.streams {
+            let Reading { floor: read, needs_sample } = self.reading(stream);
+            match self.first_kept(reader, stream, &mut budget) {
+                Ok(mark) if mark == stream.mark() && !needs_sample => {}
+                Ok(mark) => trims.push(PlannedTrim {
+                    id: stream.info.id,
+                    retention: stream.retention(),
+                    read,
+                    mark,
+                    needs_sample,
+                }),
+                Err(cause) => error = Some(cause),
+            }
+            if budget == 0 {
+                break;
+            }
+        }
+        (PlannedTrims(trims), error)
+    }
+
+    fn reading(&self, stream: &Stream) -> Reading {
+        stream.reading(self.read.get(&stream.info.id).copied().unwrap_or(0), self.time_ms.unwrap_or(0))
+    }
+
+    fn first_kept(&self, reader: &RecordReader, stream: &Stream, budget: &mut u64) -> Result<Mark, RecordReadError> {
+        let (old, retention, end) = (stream.mark(), stream.retention(), stream.info.next_offset);
+        let open = |offset| StreamCursor::open_from(reader, stream, (self.log_first, offset), StreamStart::Beginning);
+        let (cursor, begins) = open(old.offset)?;
+        // A fork's size does not include the records of its source.
+        let own = stream.info.source.map_or(0, |source| source.next_offset());
+        let counted = |record: &Record| if record.offset < own { 0 } else { record.bytes };
+        let (mut bytes_before, mut is_whole) = (old.bytes_before, true);
+        if begins > old.offset.max(own) {
+            // A trim of the whole log removed some of this stream's records, and their size is
+            // unknown. Compute it as the stream's total size minus that of the remaining records.
+            bytes_before = stream.info.bytes;
+            is_whole = self.walk(reader, stream, cursor.clone(), |record| {
+                bytes_before = bytes_before.saturating_sub(counted(&record));
+                ControlFlow::Continue(())
+            })?;
+        }
+        let oldest_ms = self.time_ms.zip(age_ms(&retention)).map_or(0, |(time_ms, age)| time_ms.saturating_sub(age));
+        let floor = stream.first_offset().max(self.reading(stream).floor);
+        let mut mark = Mark { offset: end, ..Mark::default() };
+        is_whole &= self.walk(reader, stream, cursor, |record| {
+            let later_bytes = stream.info.bytes.saturating_sub(bytes_before + counted(&record));
+            let is_surplus = retention.keep_bytes.is_some_and(|keep| later_bytes >= keep);
+            let goes = record.offset < floor || record.timestamp_ms < oldest_ms || is_surplus;
+            if !goes || *budget == 0 {
+                // Avoid timestamp 0, which in a `Mark` means "not looked up yet".
+                let timestamp_ms = record.timestamp_ms.max(1);
+                mark = Mark { offset: record.offset, timestamp_ms, record_bytes: counted(&record), ..mark };
+                return ControlFlow::Break(());
+            }
+            bytes_before += counted(&record);
+            *budget = budget.saturating_sub(record.bytes + RECORD_COST);
+            ControlFlow::Continue(())
+        })?;
+        let place = open(mark.offset)?.0.next_place().unwrap_or(stream.newest());
+        Ok(if is_whole { Mark { bytes_before, place: place.max(self.log_first + 1), ..mark } } else { old })
+    }
+
+    /// Calls `visit` for each record from `cursor` onwards, until it breaks. Returns `false` if a
+    /// concurrent trim of the log removed some of them.
+    fn walk(
+        &self,
+        reader: &RecordReader,
+        stream: &Stream,
+        mut cursor: StreamCursor,
+        mut visit: impl FnMut(Record) -> ControlFlow<()>,
+    ) -> Result<bool, RecordReadError> {
+        let mut most = 1;
+        while cursor.next_offset() < stream.info.next_offset {
+            let from = cursor.next_offset();
+            let frames = match cursor.read_on(reader, stream, self.log_first, most)? {
+                StreamStep::Frames(frames) => frames,
+                // The log was trimmed during the walk, so the caller's byte counts would be wrong.
+                StreamStep::Trimmed { .. } => return Ok(false),
+            };
+            for frame in frames {
+                let (mut offset, timestamp_ms) = (frame.header().base_offset, frame.header().timestamp_ms);
+                for group in frame.groups().map_while(Result::ok) {
+                    for record in group.records() {
+                        let bytes = (record.meta().len() + record.payload_len()) as u64;
+                        if offset >= from && visit(Record { offset, timestamp_ms, bytes }).is_break() {
+                            return Ok(true);
+                        }
+                        offset += 1;
+                    }
+                }
+            }
+            most = (most * 16).min(READ_BYTES);
+        }
+        Ok(true)
+    }
+}
+
+/// Bytes charged against [`PLAN_BYTES`] for each record on top of its size, so that the number of
+/// empty records read is bounded too.
+const RECORD_COST: u64 = 64;
+
+struct Record {
+    offset: u64,
+    timestamp_ms: u64,
+    bytes: u64,
+}

@@ -1,0 +1,129 @@
+//! Requests to create and change topics: streams with partitions.
+//!
+//! The partitions 1 to n-1 of topic `T` are the ordinary streams `T/1` to `T/n-1`. The leader
+//! translates a request about a topic into a [`StreamCommand`] for each partition, all in one
+//! entry.
+
+use graven_protocol::ErrorCode;
+use graven_protocol::stream_retention::{StreamChanges, StreamRetention};
+use graven_protocol::streams::{StreamAttributes, is_stream_name};
+use graven_protocol::topics::{
+    ChangeTopic, PARTITIONS_MAX, SETTINGS_BYTES_MAX, Settings, partition_name, split_partition,
+};
+
+use crate::effect::Rejection;
+use crate::streams::table::{NewStream, Stream, StreamCommand, Streams, Topic};
+
+/// A request about a topic; see [`Replica::submit`](crate::Replica::submit).
+#[derive(Debug, Clone)]
+pub enum TopicCommand {
+    /// Create a stream with this many partitions and these settings, unless its name exists.
+    Create(NewStream, u32, Settings),
+    /// Add partitions, or change settings and retention.
+    Change(ChangeTopic),
+}
+
+/// The commands that create `first` and the rest of its topic.
+pub(crate) fn create(streams: &Streams, first: NewStream, topic: Topic) -> Result<Vec<StreamCommand>, Rejection> {
+    if first.source.is_some() {
+        return Err(Rejection::refused(ErrorCode::Usage, "a fork cannot have partitions"));
+    }
+    let others = grow(streams, &first, 1, topic)?;
+    Ok(std::iter::once(StreamCommand::Create(first)).chain(others).collect())
+}
+
+/// The commands that change the topic whose partition 0 is `first`.
+pub(crate) fn change(streams: &Streams, first: &Stream, change: ChangeTopic) -> Result<Vec<StreamCommand>, Rejection> {
+    check_whole(streams, first)?;
+    let (info, before) = (&first.info, first.partitions());
+    let partitions = change.partitions.unwrap_or(before);
+    if partitions < before {
+        let message = format!("the topic has {before} partitions, and their number can only grow");
+        return Err(Rejection::refused(ErrorCode::OutOfRange, message));
+    }
+    let (StreamChanges { keep, keep_bytes, .. }, old) = (change.changes, first.retention());
+    let model = NewStream {
+        name: info.name.clone(),
+        attributes: info.attributes.clone(),
+        is_closed: info.is_closed,
+        source: None,
+        retention: StreamRetention { keep: keep.unwrap_or(old.keep), keep_bytes: keep_bytes.unwrap_or(old.keep_bytes) },
+        owner: first.owner,
+    };
+    let settings = change.settings.unwrap_or_else(|| first.settings().clone());
+    let mut commands = grow(streams, &model, before, Topic { partitions, settings })?;
+    if change.changes != StreamChanges::default() {
+        let set = StreamCommand::Set { id: info.id, changes: change.changes };
+        commands.extend(for_partitions(streams, &set));
+        commands.push(set);
+    }
+    Ok(commands)
+}
+
+/// The commands that add the partitions from `from` on, each like `first`, and store `topic`.
+fn grow(streams: &Streams, first: &NewStream, from: u32, topic: Topic) -> Result<Vec<StreamCommand>, Rejection> {
+    let last = partition_name(&first.name, topic.partitions.saturating_sub(1));
+    if !(1..=PARTITIONS_MAX).contains(&topic.partitions) || !is_stream_name(&last) {
+        let message =
+            format!("a topic has 1 to {PARTITIONS_MAX} partitions, and their names are limited like those of streams");
+        return Err(Rejection::refused(ErrorCode::OutOfRange, message));
+    }
+    if topic.cost() > SETTINGS_BYTES_MAX {
+        let message = format!("the settings of a topic have at most {SETTINGS_BYTES_MAX} bytes");
+        return Err(Rejection::refused(ErrorCode::TooLarge, message));
+    }
+    let attributes = StreamAttributes { content_type: first.attributes.content_type.clone(), ..Default::default() };
+    let mut commands = Vec::new();
+    for name in (from..topic.partitions).map(|partition| partition_name(&first.name, partition)) {
+        if streams.latest_named(&name).is_some() {
+            let message = format!("there is a stream {name:?} already, so the topic cannot have that partition");
+            return Err(Rejection::refused(ErrorCode::Conflict, message));
+        }
+        commands.push(StreamCommand::Create(NewStream { name, attributes: attributes.clone(), ..first.clone() }));
+    }
+    commands.push(StreamCommand::Topic(first.name.clone(), topic));
+    Ok(commands)
+}
+
+/// Fails if `stream` is one of the partitions 1 and up of a topic.
+pub(crate) fn check_whole(streams: &Streams, stream: &Stream) -> Result<(), Rejection> {
+    let (name, partition) = split_partition(&stream.info.name);
+    let topic = streams.latest_named(name).filter(|topic| !topic.info.is_dropped);
+    if partition > 0 && topic.is_some_and(|topic| partition < topic.partitions()) {
+        let message =
+            format!("the stream is a partition of {name:?}, and is dropped, closed and expires only with that");
+        return Err(Rejection::refused(ErrorCode::Conflict, message));
+    }
+    Ok(())
+}
+
+/// The commands that do to the other partitions of a topic what `command` does to partition 0.
+pub(crate) fn for_partitions(streams: &Streams, command: &StreamCommand) -> Vec<StreamCommand> {
+    let others = |id| others(streams, id).map(|partition| partition.info.id);
+    match *command {
+        StreamCommand::Drop(id) => others(id).map(StreamCommand::Drop).collect(),
+        StreamCommand::Close { id, .. } => others(id).map(|id| StreamCommand::Close { id, producer: None }).collect(),
+        StreamCommand::Set { id, changes } => {
+            let changes = StreamChanges { ttl_seconds: None, ..changes };
+            others(id).map(|id| StreamCommand::Set { id, changes }).collect()
+        }
+        _ => Vec::new(),
+    }
+}
+
+/// The command for a stream whose time is over. A topic's time to live starts anew if another
+/// partition was used after partition 0.
+pub(crate) fn expire(streams: &Streams, id: u64, time_ms: u64) -> StreamCommand {
+    let is_used = streams.latest(id).is_some_and(|first| {
+        let has_time = first.info.attributes.expires_ms.is_none_or(|expires| expires > time_ms);
+        has_time && others(streams, id).any(|other| other.info.used_ms > first.info.used_ms)
+    });
+    if is_used { StreamCommand::Touch(id) } else { StreamCommand::Drop(id) }
+}
+
+/// The partitions 1 and up of the topic whose partition 0 is the stream `id`.
+fn others(streams: &Streams, id: u64) -> impl Iterator<Item = &Stream> {
+    let names = |first: &Stream| (1..first.partitions()).map(|at| partition_name(&first.info.name, at)).collect();
+    let names: Vec<String> = streams.latest(id).map(|first| names(first)).unwrap_or_default();
+    names.into_iter().filter_map(|name| streams.latest_named(&name).map(|stream| &**stream))
+}

@@ -1,0 +1,4 @@
+//! Topics, which are streams with partitions, and Kafka's idempotent producers.
+
+pub mod commands;
+pub mod producers;

@@ -1,0 +1,298 @@
+//! The idempotent producers of Kafka's protocol: for each producer and stream, the epoch and the
+//! last five batches.
+//!
+//! A producer numbers its records in each stream from 0, and starts again at 0 with a new epoch. A
+//! batch carries the number of its first record. The table has no commands: it is derived from the
+//! stream headers of appends. Checkpoint format: `snapshot/FORMAT.md`.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+
+use graven_frame::{Frame, Group, Kind};
+use graven_protocol::streams::{StreamHead, StreamHeadRef};
+use graven_protocol::{ErrorCode, Failure, wire};
+use serde::{Deserialize, Serialize};
+
+use crate::codec::Fields;
+use crate::streams::entry::{changes_streams, dropped_by};
+use crate::streams::table::{STREAMS_MAX, stream_of};
+use crate::tables::table::Table;
+
+/// Maximum number of pairs of a producer and a stream. The least recently used one is evicted.
+pub const KAFKA_PRODUCERS_MAX: usize = 65_536;
+/// Upper bound of the table's size in a checkpoint. A number has at most 9 bytes.
+pub(crate) const PRODUCERS_BYTES_MAX: usize =
+    KAFKA_PRODUCERS_MAX * (4 * 9 + 1 + RECENT * (2 * 5 + 9)) + STREAMS_MAX * 9 + 18;
+/// Memory limit for bincode, which counts each number at its size in memory.
+const DECODED_BYTES_MAX: usize = 8 * PRODUCERS_BYTES_MAX;
+/// Kafka's clients keep at most this many batches of a partition in flight.
+const RECENT: usize = 5;
+/// Sequence numbers wrap to 0 at this value.
+const SEQUENCES: u32 = 1 << 31;
+
+/// The ids of a stream and of a producer.
+type Key = (u64, u64);
+
+/// An append of an idempotent producer.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Batch {
+    key: Key,
+    epoch: u64,
+    span: Span,
+}
+
+/// The records of a batch: the first one's sequence number and stream offset, and their number.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+struct Span {
+    sequence: u32,
+    count: u32,
+    offset: u64,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Row {
+    epoch: u64,
+    /// Log offset of the last batch.
+    used_at: u64,
+    /// Oldest first.
+    recent: Vec<Span>,
+}
+
+impl Batch {
+    /// `None` unless `group` is an append of one of Kafka's idempotent producers.
+    pub(crate) fn of(group: &Group) -> Option<Batch> {
+        let stream = stream_of(group.header().fence)?;
+        let meta = Some(group.records().next()?.meta()).filter(|meta| StreamHead::has_producer(meta))?;
+        let head = StreamHeadRef::decode(&meta)?;
+        let producer = head.producer?;
+        let sequence = (producer.sequence % u64::from(SEQUENCES)) as u32;
+        let span = Span { sequence, count: group.header().count, offset: head.number };
+        Some(Batch { key: (stream, producer.kafka_id()?), epoch: producer.epoch, span })
+    }
+}
+
+impl Row {
+    fn add(&mut self, batch: &Batch) {
+        if batch.epoch != self.epoch {
+            self.recent.clear();
+        }
+        if self.recent.len() >= RECENT {
+            self.recent.remove(0);
+        }
+        self.epoch = batch.epoch;
+        self.recent.push(batch.span);
+    }
+
+    fn next_sequence(&self) -> u32 {
+        self.recent.last().map_or(0, |last| last.sequence.wrapping_add(last.count) % SEQUENCES)
+    }
+}
+
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Producers {
+    rows: BTreeMap<Key, Row>,
+    /// The keys of `rows` by [`Row::used_at`].
+    by_use: BTreeMap<u64, Key>,
+    /// The ids of the streams that have lost a producer by eviction.
+    evicted: BTreeSet<u64>,
+}
+
+/// Validates the batches of one log entry against the table before that entry, and against each
+/// other.
+#[derive(Debug)]
+pub(crate) struct ProducerJudge<'a> {
+    table: &'a Producers,
+    changed: HashMap<Key, Row>,
+}
+
+impl ProducerJudge<'_> {
+    pub(crate) fn new(table: &Producers) -> ProducerJudge<'_> {
+        ProducerJudge { table, changed: HashMap::new() }
+    }
+
+    /// Returns `None` if the batch is its producer's next one, or its stream offset if it is stored
+    /// already.
+    ///
+    /// # Errors
+    /// An append's answer has only a code and three numbers, so these tell the cases apart:
+    ///
+    /// | case | code | detail |
+    /// |---|---|---|
+    /// | the producer has a later epoch | `fenced` | `fence` |
+    /// | an earlier batch is missing | `conflict` | `limit` |
+    /// | stored, but not among the last five | `conflict` | `next_offset` |
+    /// | the producer may have been evicted | `session_expired` | |
+    pub(crate) fn judge(&self, batch: &Batch) -> Result<Option<u64>, Failure> {
+        let Span { sequence, count, .. } = batch.span;
+        let known = self.changed.get(&batch.key).or_else(|| self.table.rows.get(&batch.key));
+        if let Some(row) = known.filter(|row| batch.epoch < row.epoch) {
+            let message = format!("the producer is in epoch {}, and this batch has an earlier one", row.epoch);
+            return Err(Failure::refused(ErrorCode::Fenced, message).with("fence", row.epoch));
+        }
+        let row = known.filter(|row| row.epoch == batch.epoch);
+        let recent = row.map_or(&[][..], |row| &row.recent);
+        if let Some(stored) = recent.iter().find(|span| (span.sequence, span.count) == (sequence, count)) {
+            return Ok(Some(stored.offset));
+        }
+        let expected = row.map_or(0, Row::next_sequence);
+        if sequence == expected {
+            return Ok(None);
+        }
+        if known.is_none() && self.table.evicted.contains(&batch.key.0) {
+            return Err(Failure::refused(ErrorCode::SessionExpired, "the stream no longer knows this producer"));
+        }
+        // A producer cannot have stored more records than its stream has.
+        let behind = expected.wrapping_sub(sequence) % SEQUENCES;
+        let end = recent.last().map_or(0, |last| last.offset + u64::from(last.count));
+        if behind >= count && behind < SEQUENCES / 2 && u64::from(behind) <= end {
+            return Err(Failure::refused(ErrorCode::Conflict, "the batch is stored already").with("next_offset", end));
+        }
+        let message = format!("the producer's next sequence number is {expected}, not {sequence}");
+        Err(Failure::refused(ErrorCode::Conflict, message).with("limit", u64::from(expected)))
+    }
+
+    /// Notes that `batch` has joined the entry, at the stream offset `offset`.
+    pub(crate) fn accept(&mut self, mut batch: Batch, offset: u64) {
+        batch.span.offset = offset;
+        let before = || self.table.rows.get(&batch.key).cloned().unwrap_or_default();
+        self.changed.entry(batch.key).or_insert_with(before).add(&batch);
+    }
+}
+
+/// A decoded log entry that changes producers.
+#[derive(Debug)]
+pub(crate) enum ProducerEntry {
+    /// Batches, each with its log offset.
+    Appended(Vec<(u64, Batch)>),
+    /// The ids of dropped streams.
+    Dropped(Vec<u64>),
+}
+
+impl Table for Producers {
+    type Command = ProducerEntry;
+    const KIND: Kind = Kind::Records;
+    const SECTION: Option<u32> = Some(9);
+
+    fn concerns(frame: &Frame) -> bool {
+        match frame.header().kind {
+            Kind::Records => frame.groups().map_while(Result::ok).any(|group| Batch::of(&group).is_some()),
+            Kind::Cursor | Kind::Trim => changes_streams(&frame.body().concat()),
+            _ => false,
+        }
+    }
+
+    fn command(frame: &Frame) -> Option<ProducerEntry> {
+        if frame.header().kind != Kind::Records {
+            return dropped_by(frame).map(ProducerEntry::Dropped);
+        }
+        let (mut batches, mut at) = (Vec::new(), frame.header().base_offset);
+        for group in frame.groups() {
+            let group = group.ok()?;
+            batches.extend(Batch::of(&group).map(|batch| (at, batch)));
+            at += u64::from(group.header().count);
+        }
+        Some(ProducerEntry::Appended(batches))
+    }
+
+    fn apply(&mut self, entry: &ProducerEntry) {
+        match entry {
+            ProducerEntry::Appended(batches) => {
+                for (at, batch) in batches {
+                    let row = self.rows.entry(batch.key).or_default();
+                    if !row.recent.is_empty() {
+                        self.by_use.remove(&row.used_at);
+                    }
+                    row.add(batch);
+                    row.used_at = *at;
+                    self.by_use.insert(*at, batch.key);
+                }
+                while self.rows.len() > KAFKA_PRODUCERS_MAX
+                    && let Some((_, key)) = self.by_use.pop_first()
+                {
+                    self.rows.remove(&key);
+                    self.evicted.insert(key.0);
+                }
+            }
+            ProducerEntry::Dropped(streams) => {
+                for id in streams {
+                    self.evicted.remove(id);
+                    while let Some((&key, row)) = self.rows.range((*id, 0)..=(*id, u64::MAX)).next() {
+                        self.by_use.remove(&row.used_at);
+                        self.rows.remove(&key);
+                    }
+                }
+            }
+        }
+    }
+
+    fn encode(&self) -> Option<Vec<u8>> {
+        let is_used = !self.rows.is_empty() || !self.evicted.is_empty();
+        is_used.then(|| wire::encode::<DECODED_BYTES_MAX>(&(&self.rows, &self.evicted)).expect("the table is bounded"))
+    }
+
+    fn decode(from: &mut Fields<'_>) -> Option<Producers> {
+        let bytes = from.bytes(from.rest().len())?;
+        let (rows, evicted) = wire::decode::<DECODED_BYTES_MAX, (BTreeMap<Key, Row>, _)>(bytes).ok()?;
+        let by_use: BTreeMap<u64, Key> = rows.iter().map(|(key, row)| (row.used_at, *key)).collect();
+        let is_valid = by_use.len() == rows.len() && rows.values().all(|row| (1..=RECENT).contains(&row.recent.len()));
+        is_valid.then_some(Producers { rows, by_use, evicted })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn batch(epoch: u64, sequence: u32, count: u32) -> Batch {
+        Batch { key: (1, 7), epoch, span: Span { sequence, count, offset: 100 + u64::from(sequence) } }
+    }
+
+    fn table(batches: &[Batch]) -> Producers {
+        let mut table = Producers::default();
+        table.apply(&ProducerEntry::Appended((0..).zip(batches.iter().copied()).collect()));
+        Producers::decode(&mut Fields::new(&table.encode().expect("not empty"))).expect("valid")
+    }
+
+    /// The offset of a repeated batch, or the code and the name of the detail of a refusal.
+    fn verdict(table: &Producers, batch: Batch) -> Result<Option<u64>, (ErrorCode, &'static str)> {
+        ProducerJudge::new(table).judge(&batch).map_err(|failure| {
+            let detail = ["fence", "limit", "next_offset"].into_iter().find(|key| failure.number(key).is_some());
+            (failure.code, detail.unwrap_or_default())
+        })
+    }
+
+    const GAP: Result<Option<u64>, (ErrorCode, &str)> = Err((ErrorCode::Conflict, "limit"));
+
+    #[test]
+    fn a_batch_is_next_repeated_early_or_fenced() {
+        let table = table(&[0, 2, 4, 6, 8, 10].map(|sequence| batch(3, sequence, 2)));
+        assert_eq!(verdict(&table, batch(3, 12, 9)), Ok(None));
+        assert_eq!(verdict(&table, batch(3, 2, 2)), Ok(Some(102)));
+        assert_eq!(verdict(&table, batch(3, 0, 2)), Err((ErrorCode::Conflict, "next_offset")));
+        assert_eq!(verdict(&table, batch(3, 10, 3)), GAP, "its last record is not stored");
+        assert_eq!(verdict(&table, batch(3, 13, 1)), GAP);
+        assert_eq!(verdict(&table, batch(3, SEQUENCES - 1000, 1)), GAP, "the stream is too short for a wrap");
+        assert_eq!(verdict(&table, batch(2, 12, 1)), Err((ErrorCode::Fenced, "fence")));
+        assert_eq!((verdict(&table, batch(4, 0, 1)), verdict(&table, batch(4, 12, 1))), (Ok(None), GAP));
+        assert_eq!(verdict(&Producers::default(), batch(0, 5, 1)), GAP, "an unknown producer begins at 0");
+    }
+
+    #[test]
+    fn sequences_wrap_within_a_batch() {
+        let table = table(&[batch(0, SEQUENCES - 2, 5)]);
+        assert_eq!(verdict(&table, batch(0, 3, 1)), Ok(None));
+        assert_eq!(verdict(&table, batch(0, SEQUENCES - 2, 5)), Ok(Some(98 + u64::from(SEQUENCES))));
+        assert_eq!(verdict(&table, batch(0, SEQUENCES - 9, 7)), Err((ErrorCode::Conflict, "next_offset")));
+    }
+
+    #[test]
+    fn the_least_recently_used_producer_is_evicted_and_told_so() {
+        let other = |id| Batch { key: (2, id), ..batch(0, 0, 1) };
+        let batches: Vec<Batch> =
+            [batch(0, 0, 1)].into_iter().chain((0..KAFKA_PRODUCERS_MAX as u64).map(other)).collect();
+        let mut table = table(&batches);
+        assert_eq!(verdict(&table, batch(0, 1, 1)), Err((ErrorCode::SessionExpired, "")));
+        assert_eq!(verdict(&table, other(0)), Ok(Some(100)));
+        table.apply(&ProducerEntry::Dropped(vec![1, 2]));
+        assert!(table.encode().is_none() && table.by_use.is_empty());
+    }
+}

@@ -1,0 +1,513 @@
+//! Retention: automatic trims of records that exceed the configured size or age.
+//!
+//! The leader decides what to trim and proposes a regular trim entry, so all nodes agree. Every
+//! node keeps waypoints of its readable log ([`Waypoint`]: offset, bytes before it, latest
+//! timestamp before it), so that a new leader can decide without reading the log. There are at most
+//! [`PLACES_MAX`]; a restart loads them from the segments' indexes.
+//!
+//! **By size.** Trims up to the newest waypoint that leaves at least the configured number of
+//!   bytes. This does not depend on clocks.
+//!
+//! **By age.** A clock that is years off must not delete anything. So decisions use the cluster
+//! time: the highest time that the clocks of a majority of the voters have reached.
+//!
+//! - An entry's timestamp is the leader's time, clamped to between the cluster time and
+//!   [`CLOCKS_APART_MS`] above it.
+//! - A record is trimmed only if it is too old by the leader's clock and by the cluster time, and a
+//!   majority of the clocks is within [`CLOCKS_APART_MS`] of the leader's. One trim removes at most
+//!   a share of the records, followed by a pause.
+//!
+//! A new leader writes no records until it has received the clocks of a majority, one round trip
+//! after its election ([`cluster_time`]). Otherwise a clock that is an hour ahead would make
+//! everything that depends on the log's time expire early.
+//!
+//! Retention stops at the first record that a named snapshot needs, or a stream with a retention of
+//! its own.
+//! It is disabled on nodes with an
+//! embedded state machine, whose snapshots determine the trims.
+
+use std::collections::VecDeque;
+
+use graven_frame::{Frame, Kind};
+use graven_raft::{Membership, NodeId, Tick, quorum};
+use graven_wal::{FreeSpace, Waypoint};
+
+use super::table::encode_trim;
+use crate::archive::table::ArchiveFile;
+use crate::config::Retention;
+use crate::context::{Context, ControlEntry};
+use crate::effect::Now;
+use crate::log_view::{LogView, Mark};
+use crate::replicate::follower_report::FollowerReports;
+use crate::snapshots::files::{NAMES_LEVEL, needed_by_snapshot};
+use crate::tables::Tables;
+
+/// Two nodes' clocks count as agreeing if they differ by at most this much. Synchronized clocks
+/// differ by milliseconds; an unsynchronized clock soon exceeds the limit.
+const CLOCKS_APART_MS: u64 = 5_000;
+/// Trims by age ignore a follower's clock if its last report is older than this: ten report
+/// intervals.
+const CLOCK_HEARD_US: u64 = 10_000_000;
+/// Maximum number of waypoints, the sampled log positions at which retention may trim. It is four
+/// times the usual number, for a log that cannot be trimmed for a while. They take 32 KiB.
+const PLACES_MAX: usize = 1024;
+/// The retained size or age is divided into this many steps, with a possible trim position after
+/// each. So the log exceeds its limit by at most one step.
+const PARTS: u64 = 256;
+/// Minimum distance between possible trim positions, to avoid trims of only a few entries.
+const STEP_BYTES_MIN: u64 = 16 << 10;
+/// Distance between possible trim positions if retention has an age limit but no size limit.
+const STEP_BYTES_AGE: u64 = 1 << 20;
+/// Interval at which the age of records is checked while nothing is appended.
+const LOOK_EVERY_US: u64 = 1_000_000;
+/// After a trim by age has removed as much as it may at once, retention pauses for the age limit
+/// divided by this number, at most an hour. That leaves time to notice a wrong clock or setting.
+const PAUSE_PARTS: u64 = 16;
+const PAUSE_MAX_US: u64 = 3_600_000_000;
+
+/// Decides on automatic trims by size and age. It keeps waypoints for this: sampled log positions
+/// with their offset, size and time.
+#[derive(Debug)]
+pub(crate) struct RetentionMarks {
+    retention: Retention,
+    /// The positions at which the log may be trimmed, in ascending order.
+    places: VecDeque<Waypoint>,
+    /// The position after the last entry that is committed and durable here.
+    end: Waypoint,
+    /// Whether a possible trim position was added since the last check for a trim.
+    has_news: bool,
+    looked: Option<Tick>,
+    /// No trims by age before this time.
+    paused_until: Option<Tick>,
+}
+
+impl RetentionMarks {
+    /// Creates the state from `places`, the sampled positions of the log up to the entry `start`.
+    /// `None` if retention has no size or age limit.
+    pub(crate) fn found(retention: Retention, places: &[Waypoint], start: Mark) -> Option<RetentionMarks> {
+        if !retention.is_set() {
+            return None;
+        }
+        let Mark { index, next_offset, timestamp_ms, .. } = start;
+        let bytes = places.last().map_or(0, |last| last.bytes);
+        let end = Waypoint { index, next_offset, bytes, timestamp_ms };
+        let mut marks = RetentionMarks {
+            retention,
+            places: VecDeque::new(),
+            end,
+            has_news: true,
+            looked: None,
+            paused_until: None,
+        };
+        places.iter().for_each(|place| marks.remember(*place));
+        marks.remember(end);
+        Some(marks)
+    }
+
+    /// Accounts for the size and time of the newly committed entries up to `readable`. Call it
+    /// before `LogView::advance_readable`, while their frames are still in memory.
+    pub(crate) fn passes(marks: Option<&mut RetentionMarks>, log: &LogView, readable: u64) {
+        let Some(marks) = marks else { return };
+        for index in log.readable().index + 1..=readable.min(log.last().index) {
+            if let Some(frame) = log.frame(index) {
+                marks.pass(frame);
+            }
+        }
+    }
+
+    fn pass(&mut self, frame: &Frame) {
+        let mark = Mark::of(frame);
+        self.extend(mark, FreeSpace::record_bytes(frame.encoded_len()));
+    }
+
+    fn extend(&mut self, mark: Mark, bytes: u64) {
+        let last = self.places.back().copied().unwrap_or_default();
+        // After a gap in time, add a trim position before the new entry. Otherwise the older
+        // records could be trimmed only once this entry is old too.
+        if self.step_ms().is_some_and(|step| mark.timestamp_ms.saturating_sub(last.timestamp_ms) >= step) {
+            self.remember(self.end);
+        }
+        let Mark { index, next_offset, timestamp_ms, .. } = mark;
+        self.end = Waypoint { index, next_offset, bytes: self.end.bytes + bytes, timestamp_ms };
+        if self.end.bytes - self.places.back().map_or(0, |last| last.bytes) >= self.step_bytes() {
+            self.remember(self.end);
+        }
+    }
+
+    fn remember(&mut self, place: Waypoint) {
+        if self.places.back().is_some_and(|last| last.index >= place.index) {
+            return;
+        }
+        if self.places.len() >= PLACES_MAX {
+            // Thin out the older half by dropping every second waypoint. Precision matters only
+            // near the retention limit.
+            let mut nth = 0;
+            self.places.retain(|_| {
+                nth += 1;
+                nth > PLACES_MAX / 2 || nth % 2 == 0
+            });
+        }
+        self.places.push_back(place);
+        self.has_news = true;
+    }
+
+    /// Adds waypoints for the archive files between `first_offset` and the oldest waypoint, which
+    /// after a restart is at the start of the log.
+    fn reach_back(&mut self, files: &[ArchiveFile], first_offset: u64) {
+        let oldest = self.places.front().copied().unwrap_or(self.end);
+        let files = &files[..files.partition_point(|file| file.next_offset < oldest.next_offset)];
+        let files = &files[files.partition_point(|file| file.next_offset <= first_offset)..];
+        let Some(first) = files.first().filter(|_| self.places.len() + PARTS as usize <= PLACES_MAX) else { return };
+        let added = files.iter().map(|file| file.bytes).sum::<u64>() - first.bytes;
+        self.places.iter_mut().chain([&mut self.end]).for_each(|place| place.bytes += added);
+        let (mut bytes, every) = (oldest.bytes + added, files.len().div_ceil(PARTS as usize));
+        for (nth, file) in files.iter().enumerate().rev() {
+            if nth % every == 0 {
+                let (next_offset, timestamp_ms) = (file.next_offset, file.last_ms);
+                self.places.push_front(Waypoint { index: 0, next_offset, bytes, timestamp_ms });
+            }
+            bytes = bytes.saturating_sub(file.bytes);
+        }
+    }
+
+    fn step_bytes(&self) -> u64 {
+        self.retention.bytes.map_or(STEP_BYTES_AGE, |bytes| (bytes / PARTS).max(STEP_BYTES_MIN))
+    }
+
+    fn age_ms(&self) -> Option<u64> {
+        self.retention.age.map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX))
+    }
+
+    fn step_ms(&self) -> Option<u64> {
+        self.age_ms().map(|age| age / PARTS)
+    }
+
+    fn forget_before(&mut self, first_offset: u64) {
+        while self.places.front().is_some_and(|place| place.next_offset <= first_offset) {
+            self.places.pop_front();
+        }
+    }
+
+    /// Offset of the last waypoint that satisfies `may_go`. The predicate must hold for a prefix of
+    /// the waypoints, because this is a binary search.
+    fn newest(&self, may_go: impl Fn(&Waypoint) -> bool) -> Option<u64> {
+        let at = self.places.partition_point(|place| may_go(place));
+        let place = at.checked_sub(1).and_then(|at| self.places.get(at)).copied();
+        let place = if may_go(&self.end) { Some(self.end) } else { place };
+        place.map(|place| place.next_offset)
+    }
+
+    /// The highest offset up to which the log can be trimmed while keeping the configured size.
+    fn too_much(&self) -> Option<u64> {
+        let keep = self.retention.bytes?;
+        let most = self.end.bytes.checked_sub(keep)?;
+        self.newest(|place| place.bytes <= most)
+    }
+
+    /// The offset up to which all records are too old at `time_ms`.
+    fn too_old(&self, time_ms: u64) -> Option<u64> {
+        let before_ms = time_ms.checked_sub(self.age_ms()?)?;
+        self.newest(|place| place.timestamp_ms < before_ms)
+    }
+
+    /// The offset up to which one trim by age may go, in a log that begins at `first`. A trim
+    /// removes at most the configured share of the records; the flag tells whether that cap
+    /// applied.
+    fn too_old_within_share(&self, first: u64, time_ms: u64) -> Option<(u64, bool)> {
+        let before = self.too_old(time_ms)?;
+        let records = u128::from(self.end.next_offset.saturating_sub(first));
+        let share = records * u128::from(self.retention.share_thousandths) / 1000;
+        // Allow at least one record. Otherwise the share of a short log would round down to zero.
+        let most = first + u64::try_from(share).unwrap_or(u64::MAX).max(1);
+        Some((before.min(most), before > most))
+    }
+
+    fn pause_us(&self) -> u64 {
+        let part = self.age_ms().unwrap_or(0).saturating_mul(1000) / PAUSE_PARTS;
+        part.clamp(LOOK_EVERY_US, PAUSE_MAX_US)
+    }
+
+    /// The next trim entry, if this leader has to propose one now.
+    pub(crate) fn next_trim(
+        &mut self,
+        ctx: &Context,
+        reports: &FollowerReports,
+        tables: &Tables,
+        now: Now,
+    ) -> Option<ControlEntry> {
+        let due = self.deadline(ctx).is_some_and(|due| due <= now.tick) || self.has_news;
+        // No entries can be proposed during a leader transfer; the trim follows later.
+        if !due || !self.decides(ctx) || ctx.core.transferring().is_some() {
+            return None;
+        }
+        let first = tables.trims.visible().first_offset;
+        (self.has_news, self.looked) = (false, Some(now.tick));
+        self.forget_before(first);
+        self.reach_back(&tables.archive.visible().list().files, first);
+        // Only one trim at a time, including trims requested by clients.
+        if tables.trims.latest().first_offset > first {
+            return None;
+        }
+        let may_age = self.paused_until.is_none_or(|until| until <= now.tick);
+        let time_ms = trim_time(ctx, reports, now);
+        let aged = time_ms.filter(|_| may_age).and_then(|time_ms| self.too_old_within_share(first, time_ms));
+        let wanted = self.too_much().max(aged.map(|(before, _)| before))?;
+        let before = wanted.min(needed_by_snapshot(tables).map_or(u64::MAX, |(_, offset)| offset));
+        let before = before.min(tables.streams.first_kept().unwrap_or(u64::MAX));
+        if before <= first {
+            return None;
+        }
+        if aged.is_some_and(|(_, cut)| cut) {
+            self.paused_until = Some(now.tick.after(self.pause_us()));
+        }
+        Some(ControlEntry::new(Kind::Trim, encode_trim(before)))
+    }
+
+    /// Whether this node makes automatic trims: it leads, has no embedded state machine, and the
+    /// feature level is high enough.
+    fn decides(&self, ctx: &Context) -> bool {
+        ctx.not_serving().is_none() && !ctx.config.state_machine && ctx.feature_level() >= NAMES_LEVEL
+    }
+
+    /// When to check next for records that have become too old; `None` if this node makes no
+    /// automatic trims.
+    pub(crate) fn deadline(&self, ctx: &Context) -> Option<Tick> {
+        self.decides(ctx).then(|| self.looked.map_or(Tick(0), |looked| looked.after(LOOK_EVERY_US)))
+    }
+}
+
+/// Estimates the wall clock of `node` now, from its last report. `None` if that report is older
+/// than `within_us`.
+fn clock_of(ctx: &Context, reports: &FollowerReports, now: Now, node: NodeId, within_us: u64) -> Option<u64> {
+    if node == ctx.id() {
+        return Some(now.wall_ms);
+    }
+    let heard = reports.heard().get(&node)?;
+    let since_us = now.tick.since(heard.at.tick);
+    (since_us <= within_us).then(|| heard.report.wall_ms.saturating_add(since_us / 1000))
+}
+
+/// The highest time that the clocks of a majority of the voters have reached. Expiry is based on
+/// this time.
+///
+/// `None` until this leader has received enough clocks. Until then, entries repeat the previous
+/// timestamp, and requests that need a correct timestamp have to wait.
+pub(crate) fn cluster_time(ctx: &Context, reports: &FollowerReports, now: Now) -> Option<u64> {
+    if ctx.feature_level() < NAMES_LEVEL {
+        // At this feature level, followers do not report their clocks.
+        return Some(now.wall_ms);
+    }
+    // Accept reports of any age: the time since a report is added from the monotonic clock, which
+    // runs at the same speed on all nodes.
+    majority_time(ctx.core.membership(), |node| clock_of(ctx, reports, now, node, u64::MAX))
+}
+
+/// The time by which records count as too old; `None` while a majority of the clocks disagrees with
+/// this node's.
+pub(crate) fn trim_time(ctx: &Context, reports: &FollowerReports, now: Now) -> Option<u64> {
+    time_to_trim_by(ctx.core.membership(), now.wall_ms, |node| clock_of(ctx, reports, now, node, CLOCK_HEARD_US))
+}
+
+/// The timestamp for the next entry: the leader's clock, kept close to the clocks of a majority,
+/// and never before the previous entry's timestamp.
+pub(crate) fn timestamp(ctx: &Context, reports: &FollowerReports, now: Now) -> u64 {
+    let own = match cluster_time(ctx, reports, now) {
+        Some(time) => own_within(now.wall_ms, time),
+        None => 0,
+    };
+    own.max(ctx.log.last().timestamp_ms)
+}
+
+/// The highest time that the clocks of a majority of the voters have reached; `None` if too few are
+/// known.
+fn majority_time(membership: &Membership, clock: impl Fn(NodeId) -> Option<u64>) -> Option<u64> {
+    quorum::reached(membership, clock).flatten()
+}
+
+fn time_to_trim_by(membership: &Membership, own_ms: u64, clock: impl Fn(NodeId) -> Option<u64>) -> Option<u64> {
+    let agrees = |node| clock(node).is_some_and(|clock| clock.abs_diff(own_ms) <= CLOCKS_APART_MS);
+    let time = majority_time(membership, &clock).filter(|_| quorum::agreed(membership, agrees))?;
+    Some(time.min(own_ms))
+}
+
+fn own_within(own_ms: u64, majority_ms: u64) -> u64 {
+    own_ms.clamp(majority_ms, majority_ms.saturating_add(CLOCKS_APART_MS))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use graven_frame::Chain;
+    use graven_raft::{Message, Report};
+    use graven_wal::sim::SimDisk;
+
+    use super::*;
+    use crate::append::idempotency_keys::{IdempotencyKeys, KeyVerdict};
+    use crate::append::sessions::Placed;
+    use crate::testing::TestNode;
+
+    const YEAR_MS: u64 = 365 * 86_400_000;
+    const NOW_MS: u64 = 60 * YEAR_MS;
+
+    fn mark(index: u64, timestamp_ms: u64) -> Mark {
+        Mark { index, term: 1, chain: Chain::START, next_offset: index * 10, timestamp_ms }
+    }
+
+    fn keeper(bytes: Option<u64>, age_ms: Option<u64>) -> RetentionMarks {
+        let retention = Retention { bytes, age: age_ms.map(Duration::from_millis), ..Retention::default() };
+        RetentionMarks::found(retention, &[], mark(0, 0)).expect("it is set")
+    }
+
+    #[test]
+    fn at_least_the_bytes_asked_for_stay_and_at_most_one_part_more() {
+        for (keep, entry) in [(1 << 20, 1_000), (64 << 20, 50_000), (1 << 20, 3_000_000)] {
+            let mut keeper = keeper(Some(keep), None);
+            let mut before = 0;
+            for index in 1..=20_000 {
+                keeper.extend(mark(index, 0), entry);
+                let total = index * entry;
+                before = keeper.too_much().unwrap_or(before).max(before);
+                let stay = total - before / 10 * entry;
+                assert!(stay >= keep.min(total), "{stay} of {keep} after {index}");
+                assert!(stay < keep + keeper.step_bytes() + 2 * entry, "{stay} of {keep} after {index}");
+                assert!(keeper.places.len() <= PLACES_MAX);
+                if index % 7 == 0 {
+                    keeper.forget_before(before);
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn places_are_found_again_after_a_restart() {
+        let places: Vec<Waypoint> = (1..5_000)
+            .map(|nth| Waypoint { index: nth, next_offset: nth * 10, bytes: nth << 16, timestamp_ms: nth })
+            .collect();
+        let retention = Retention { bytes: Some(1 << 20), ..Retention::default() };
+        let mut keeper = RetentionMarks::found(retention, &places, mark(4_999, 4_999)).expect("it is set");
+        assert!(keeper.places.len() <= PLACES_MAX);
+        assert_eq!(keeper.too_much(), Some((4_999 - 16) * 10));
+        keeper.extend(mark(5_000, 5_000), 1 << 16);
+        assert_eq!(keeper.too_much(), Some((5_000 - 16) * 10));
+    }
+
+    #[test]
+    fn archived_records_grow_old_after_a_restart_too() {
+        let retention = Retention { age: Some(Duration::from_millis(1_000)), bytes: Some(150), ..Retention::default() };
+        let mut keeper = RetentionMarks::found(retention, &[], mark(9, 9_000)).expect("it is set");
+        let file = |nth: u64| ArchiveFile {
+            id: crate::archive::table::FileId { serial: nth, crc: 0 },
+            first_offset: nth * 10 - 5,
+            next_offset: nth * 10,
+            last_ms: nth * 1_000,
+            bytes: 100,
+            checksums: vec![0],
+        };
+        for _ in 0..2 {
+            keeper.reach_back(&[1, 2, 3, 4].map(file), 0);
+            assert_eq!([2_000, 2_001, 4_001].map(|ms| keeper.too_old(ms)), [None, Some(10), Some(30)]);
+            assert_eq!(keeper.too_much(), Some(20));
+        }
+    }
+
+    #[test]
+    fn what_is_older_than_the_age_goes_and_nothing_younger() {
+        let mut keeper = keeper(None, Some(256_000));
+        for (index, at_ms) in [(1, 1_000), (2, 1_500), (3, 90_000), (4, 90_001), (5, 400_000)] {
+            keeper.extend(mark(index, at_ms), 100);
+        }
+        for (now_ms, expected) in [
+            (256_000, None),
+            (257_000, None),
+            (257_001, Some(10)),
+            (257_500, Some(10)),
+            (257_501, Some(20)),
+            (346_000, Some(20)),
+            (346_001, Some(30)),
+            (346_002, Some(40)),
+            (656_000, Some(40)),
+            (656_001, Some(50)),
+        ] {
+            assert_eq!(keeper.too_old(now_ms).filter(|before| *before > 0), expected, "at {now_ms}");
+        }
+    }
+
+    #[test]
+    fn one_trim_by_age_takes_a_share_and_the_last_record_goes_too() {
+        let mut keeper = keeper(None, Some(1_000));
+        (1..=100).for_each(|index| keeper.extend(mark(index, index), 100));
+        assert_eq!(keeper.too_old_within_share(0, NOW_MS), Some((250, true)));
+        assert_eq!(keeper.too_old_within_share(250, NOW_MS), Some((437, true)));
+        assert_eq!(keeper.too_old_within_share(998, NOW_MS), Some((999, true)));
+        assert_eq!(keeper.too_old_within_share(999, NOW_MS), Some((1_000, false)));
+        assert_eq!(keeper.too_old_within_share(980, 500), None, "the time before the age");
+    }
+
+    fn voters(count: u64) -> Membership {
+        Membership { voters: (1..=count).map(NodeId).collect(), ..Membership::default() }
+    }
+
+    #[test]
+    fn a_clock_that_is_wrong_by_years_deletes_nothing() {
+        for wrong in
+            [NOW_MS - 30 * YEAR_MS, NOW_MS - YEAR_MS, NOW_MS - 6_000, NOW_MS + 6_000, NOW_MS + 10 * YEAR_MS, u64::MAX]
+        {
+            for count in [3, 5, 7] {
+                let clock = |node: NodeId| Some(if node.0 == 1 { wrong } else { NOW_MS + node.0 });
+                assert_eq!(time_to_trim_by(&voters(count), wrong, clock), None, "a leader at {wrong} of {count}");
+                // The wrong clock also does not prevent the other nodes from trimming.
+                let time = time_to_trim_by(&voters(count), NOW_MS + 2, clock).expect("a majority agrees");
+                assert!(time.abs_diff(NOW_MS) < 10 && time <= NOW_MS + 2, "{time}");
+                let stamp = own_within(wrong, majority_time(&voters(count), clock).expect("all are heard"));
+                assert!((NOW_MS..NOW_MS + 10 + CLOCKS_APART_MS).contains(&stamp), "{stamp} by a leader at {wrong}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_leader_that_hears_too_few_clocks_deletes_nothing() {
+        let alone = |node: NodeId| (node.0 == 1).then_some(NOW_MS);
+        assert_eq!(time_to_trim_by(&voters(3), NOW_MS, alone), None);
+        assert_eq!(time_to_trim_by(&voters(1), NOW_MS, alone), Some(NOW_MS), "its clock is all there is");
+        let two = |node: NodeId| (node.0 <= 2).then_some(NOW_MS);
+        assert_eq!(time_to_trim_by(&voters(3), NOW_MS, two), Some(NOW_MS));
+        assert_eq!(time_to_trim_by(&voters(4), NOW_MS, two), None);
+    }
+
+    /// The leader's clock may be an hour ahead. An entry with that time would expire idempotency
+    /// keys and streams an hour early.
+    #[test]
+    fn a_new_leader_takes_no_records_before_it_has_heard_a_majority_of_the_clocks() {
+        let now = Now { tick: Tick(0), wall_ms: NOW_MS + 3_600_000 };
+        let mut node = TestNode::start(&SimDisk::new(1), 3, now);
+        let records = |node: &TestNode| -> Vec<u64> {
+            let records = node.written.iter().filter(|header| header.kind == Kind::Records);
+            records.map(|header| header.timestamp_ms).collect()
+        };
+        node.append();
+        assert_eq!(records(&node), [0; 0]);
+        assert!(node.written.iter().all(|header| header.timestamp_ms < NOW_MS), "nor does another entry have its time");
+        let report = Report { wall_ms: NOW_MS, ..Report::default() };
+        let message = Message::Report { term: node.replica.view().term, report };
+        node.replica.receive(node.now, NodeId(2), message);
+        node.settle();
+        let [stamp] = records(&node)[..] else { panic!("the append waits only for that") };
+        assert!((NOW_MS..=NOW_MS + CLOCKS_APART_MS).contains(&stamp), "{stamp}");
+    }
+
+    #[test]
+    fn an_idempotency_key_holds_its_time_of_service() {
+        let mut keys = IdempotencyKeys::default();
+        let key = crate::append::idempotency_keys::KEY_BIT | 7;
+        let placed = Placed { sequence: 5, index: 1, first: 0, count: 1, term: 1, timestamp_ms: 100 };
+        keys.append(key, placed);
+        // An outage of an hour, which the next leader excludes.
+        let hour = 3_600_000;
+        assert_eq!(keys.judge(key, 5, 100 + hour), KeyVerdict::New);
+        keys.exclude(2, hour, 100 + hour);
+        assert!(matches!(keys.judge(key, 5, 100 + hour), KeyVerdict::Duplicate(found) if found.first == 0));
+        keys.truncate(2);
+        assert_eq!(keys.judge(key, 5, 100), KeyVerdict::Duplicate(placed), "the entry was not committed");
+    }
+}

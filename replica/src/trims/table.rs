@@ -1,0 +1,99 @@
+//! Trims: changes of the log's first offset.
+//!
+//! A trim takes effect when its entry is committed and durable on the node. The disk space is freed
+//! later; see [`crate::disk::checkpoint`]. A leader with a full disk accepts trims, because they
+//! free space.
+//!
+//! An entry's body has 16 bytes, little-endian: version 1 (`u32`), zero (`u32`), new first offset
+//! (`u64`).
+
+use graven_frame::{Frame, Kind};
+
+use crate::codec::Fields;
+use crate::streams::entry::changes_streams;
+use crate::tables::table::Table;
+
+const TRIM_VERSION: u32 = 1;
+/// The version with which the entries of the [archive](crate::archive::table) begin.
+pub(crate) const ARCHIVE_VERSION: u32 = 8;
+
+/// The offset of the oldest record that is not trimmed. A checkpoint stores it in its header, not
+/// in a section.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Trims {
+    pub(crate) first_offset: u64,
+}
+
+impl Table for Trims {
+    /// The offset before which all records are trimmed.
+    type Command = u64;
+    const KIND: Kind = Kind::Trim;
+    const SECTION: Option<u32> = None;
+
+    fn concerns(frame: &Frame) -> bool {
+        let is_other = |body: &[u8]| changes_streams(body) || body.starts_with(&ARCHIVE_VERSION.to_le_bytes());
+        frame.header().kind == Kind::Trim && !is_other(&frame.body().concat())
+    }
+
+    fn command(frame: &Frame) -> Option<u64> {
+        let body = frame.body().concat();
+        let (head, offset) = body.split_at_checked(8)?;
+        let offset = offset.try_into().map(u64::from_le_bytes).ok();
+        offset.filter(|_| head[..] == u64::from(TRIM_VERSION).to_le_bytes()[..])
+    }
+
+    fn apply(&mut self, first_offset: &u64) {
+        self.first_offset = self.first_offset.max(*first_offset);
+    }
+
+    fn encode(&self) -> Option<Vec<u8>> {
+        None
+    }
+
+    fn decode(_from: &mut Fields<'_>) -> Option<Trims> {
+        None
+    }
+}
+
+/// Body of an entry that trims all records before the offset `before`.
+pub(crate) fn encode_trim(before: u64) -> Vec<u8> {
+    [u64::from(TRIM_VERSION).to_le_bytes(), before.to_le_bytes()].concat()
+}
+
+#[cfg(test)]
+mod tests {
+    use graven_frame::{Body, Chain, HeaderSpec};
+
+    use super::*;
+    use crate::tables::table::{LogTable, Replicated};
+
+    fn trim(index: u64, body: Vec<u8>) -> Frame {
+        let spec = HeaderSpec { kind: Kind::Trim, term: 1, index, base_offset: 0, count: 0, timestamp_ms: 0 };
+        let body = Body::from_chunks(vec![body.into()]);
+        let crc = body.crc();
+        Frame::seal(spec, Chain::START, body, crc)
+    }
+
+    #[test]
+    fn trims_take_effect_in_order_where_they_may_be_seen_and_a_truncation_takes_them_back() {
+        let mut trims = Replicated::<Trims>::default();
+        for (index, offset) in [(3, 10), (5, 30), (8, 40)] {
+            trims.note(&trim(index, encode_trim(offset))).expect("well formed");
+        }
+        assert_eq!(trims.latest().first_offset, 40);
+        trims.truncate(8);
+        assert_eq!(trims.latest().first_offset, 30);
+        for (passed, first_offset) in [(2, 0), (4, 10), (4, 10), (9, 30)] {
+            trims.pass(passed);
+            assert_eq!(trims.visible().first_offset, first_offset, "behind entry {passed}");
+        }
+    }
+
+    #[test]
+    fn a_body_that_is_no_trim_is_refused() {
+        assert_eq!(Trims::command(&trim(1, encode_trim(7))), Some(7));
+        for bad in [vec![], vec![1], encode_trim(7)[..15].to_vec(), [encode_trim(7), vec![0]].concat(), vec![0; 16]] {
+            assert_eq!(Trims::command(&trim(1, bad.clone())), None, "{bad:?}");
+        }
+    }
+}

@@ -1,0 +1,209 @@
+//! Requests to change the [cursors of streams](super::table).
+//!
+//! The leader runs each command on a copy of its cursor, which gives the answer. Only the commands
+//! on cursors that have changed are logged, so idle workers cause no entries.
+
+use std::collections::BTreeMap;
+
+use graven_protocol::ErrorCode;
+use graven_protocol::work::{Report, TAKE_MAX, Terms, WORK_LEVEL, WORK_TEXT_BYTES_MAX};
+
+use super::queue::{Clock, DELIVERY_BYTES, WorkQueue};
+use super::table::{
+    Applied, Batch, CURSOR_BYTES, CursorChange, CursorCommand, CursorKey, STREAM_CURSORS_BYTES_MAX, StreamCursors,
+};
+use crate::commands::queue::{Command, Draft, Leader, Queue, Waiting};
+use crate::cursors::commands::check_name;
+use crate::effect::{Answer, Rejection, RequestId};
+use crate::shares::{Capacity, Owner, Submitter, Usage};
+use crate::tables::Tables;
+
+const CAPACITY: Capacity = Capacity { limit: STREAM_CURSORS_BYTES_MAX, of: "bytes of cursors and unfinished records" };
+/// Maximum number of cursor commands per log entry, which keeps an entry under about 2 MB.
+const COMMANDS_MAX: usize = 256;
+const HOUR_MS: u64 = 3_600_000;
+
+/// Commands for the cursors of streams that are not in the log yet.
+#[derive(Debug, Default)]
+pub struct StreamCursorQueue {
+    waiting: Waiting<(Submitter, CursorCommand)>,
+}
+
+impl Command for CursorCommand {
+    type Queue = StreamCursorQueue;
+
+    fn level(&self) -> u32 {
+        WORK_LEVEL
+    }
+
+    fn enqueue(mut self, queue: &mut StreamCursorQueue, request: RequestId, by: Submitter) -> Result<(), Rejection> {
+        check_name(&self.key.1)?;
+        check(&mut self.change).map_err(|why| Rejection::refused(ErrorCode::Usage, why))?;
+        self.owner = by.owner;
+        queue.waiting.push(request, (by, self), "cursors")
+    }
+}
+
+/// Validates the numbers and lengths in a cursor change. Truncates an error text that is too long.
+fn check(change: &mut CursorChange) -> Result<(), &'static str> {
+    let lease = |ms| if (1000..=HOUR_MS).contains(&ms) { Ok(()) } else { Err("a lease lasts from 1s to 1h") };
+    match change {
+        CursorChange::Take { terms: Terms { max, .. }, .. } if !(1..=TAKE_MAX).contains(&(*max as usize)) => {
+            Err("a take has 1 to 1000 records")
+        }
+        CursorChange::Take { terms: Terms { attempts: 0, .. }, .. } => Err("a record needs at least one attempt"),
+        CursorChange::Take { terms, .. } if terms.worker.len() > WORK_TEXT_BYTES_MAX => {
+            Err("the worker's name is too long")
+        }
+        CursorChange::Take { terms, .. } => lease(terms.lease_ms),
+        CursorChange::Report { offsets, .. } | CursorChange::Skip { offsets, .. } | CursorChange::Retry(offsets)
+            if offsets.len() > TAKE_MAX =>
+        {
+            Err("a request has at most 1000 offsets")
+        }
+        CursorChange::Report { report: Report::Extend(ms), .. } => lease(*ms),
+        CursorChange::Report { report: Report::Release(ms), .. } if *ms > 24 * HOUR_MS => {
+            Err("a delay lasts at most a day")
+        }
+        CursorChange::Report { report: Report::Fail(error), .. } | CursorChange::Skip { error, .. } => {
+            error.truncate((0..=WORK_TEXT_BYTES_MAX).rfind(|at| error.is_char_boundary(*at)).unwrap_or(0));
+            Ok(())
+        }
+        _ => Ok(()),
+    }
+}
+
+impl Queue for StreamCursorQueue {
+    fn len(&self) -> usize {
+        self.waiting.len()
+    }
+
+    fn drain(&mut self) -> Vec<RequestId> {
+        self.waiting.drain()
+    }
+
+    fn draft(&mut self, leader: &mut Leader<'_>) -> Draft {
+        let (mut draft, latest) = (Draft::default(), leader.tables.stream_cursors.latest());
+        let mut judge = Judge { tables: leader.tables, room: Room::new(latest) };
+        let (mut touched, mut counter) = (BTreeMap::<CursorKey, Option<WorkQueue>>::new(), latest.counter);
+        let mut ran: Vec<(RequestId, CursorCommand, Applied)> = Vec::new();
+        for (request, (by, mut command)) in std::iter::from_fn(|| self.waiting.pop()).take(COMMANDS_MAX) {
+            let row = touched.entry(command.key.clone()).or_insert_with(|| latest.get(&command.key).cloned());
+            let applied = judge.admit(&by, &mut command, row.as_ref()).and_then(|()| {
+                let applied = command.run(row, &mut Clock { now_ms: leader.time_ms, counter: &mut counter });
+                applied.ok_or_else(|| missing(&command.key.1))
+            });
+            match applied {
+                Ok(applied) => ran.push((request, command, applied)),
+                Err(rejection) => draft.judged.push((request, Err(rejection))),
+            }
+        }
+        // If any command drew an id from `counter`, log them all, even for cursors that end up
+        // unchanged. Otherwise followers would assign different ids.
+        let is_changed = |key: &CursorKey| counter != latest.counter || touched[key].as_ref() != latest.get(key);
+        let changed: BTreeMap<&CursorKey, bool> = touched.keys().map(|key| (key, is_changed(key))).collect();
+        let mut batch = Batch { time_ms: leader.time_ms, commands: Vec::new() };
+        for (request, command, applied) in ran {
+            if changed[&command.key] {
+                draft.replies.push((request, Answer::of(applied)));
+                batch.commands.push(command);
+            } else {
+                draft.judged.push((request, Ok(Answer::of(applied))));
+            }
+        }
+        draft.body = (!batch.commands.is_empty()).then(|| batch.encode().expect("the commands are bounded"));
+        draft
+    }
+}
+
+/// Validates the cursor commands of one log entry against their streams and the size limit of the
+/// cursor table.
+struct Judge<'a> {
+    tables: &'a Tables,
+    room: Room<'a>,
+}
+
+impl Judge<'_> {
+    /// Validates a command for the cursor `row` (`None` if it does not exist yet). Writes the
+    /// stream's current offset range into commands that need it.
+    fn admit(&mut self, by: &Submitter, command: &mut CursorCommand, row: Option<&WorkQueue>) -> Result<(), Rejection> {
+        let streams = &self.tables.streams;
+        let latest = streams.latest(command.key.0).filter(|it| !it.info.is_dropped).ok_or(Rejection::StreamGone)?;
+        // Workers are given only committed records. Cursor moves are checked against the end of the
+        // log instead, because a reader on another node may be ahead of this node.
+        let readable = streams.get(command.key.0).map_or(0, |it| it.info.next_offset);
+        let (named, creates) = (command.creates_at(), row.is_none());
+        match &mut command.change {
+            CursorChange::Take { terms, first, end } => {
+                (*first, *end) = (latest.first_offset().max(*first).min(readable), readable);
+                let new = row.map_or(0, |row| readable.saturating_sub(row.next)).min(terms.max.into()) as usize;
+                let new = new + usize::from(row.is_some_and(|row| row.next < *first));
+                // If the cursor table is full, give out no new records, but still redeliver
+                // unfinished ones: finishing them frees space.
+                match self.grow(by, row, new * DELIVERY_BYTES) {
+                    Err(_) if row.is_some_and(|row| !row.unfinished.is_empty()) => (*first, *end) = (0, 0),
+                    grown => grown?,
+                }
+            }
+            CursorChange::Advance { by_admin: false, .. } if row.is_some_and(|row| row.has_workers) => {
+                let message =
+                    "this cursor is a work queue, and moving it would discard records; that needs the role admin";
+                return Err(Rejection::refused(ErrorCode::Forbidden, message));
+            }
+            CursorChange::Skip { end, offsets, .. } => {
+                *end = readable;
+                let new = offsets.iter().filter(|offset| row.is_some_and(|row| **offset >= row.next)).count();
+                self.grow(by, row, new * DELIVERY_BYTES)?;
+            }
+            CursorChange::Advance { offset, .. } | CursorChange::Create(offset) | CursorChange::Set(offset)
+                if *offset > latest.info.next_offset =>
+            {
+                return Err(Rejection::Beyond { next_offset: latest.info.next_offset });
+            }
+            _ if creates && named.is_some() => self.grow(by, None, CURSOR_BYTES)?,
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Reserves table space for a new cursor or new unfinished records.
+    fn grow(&mut self, by: &Submitter, row: Option<&WorkQueue>, bytes: usize) -> Result<(), Rejection> {
+        self.room.take(by, row.map_or(by.owner, |row| row.owner), bytes)
+    }
+}
+
+/// The space that one log entry may still take in the cursor table.
+pub(crate) struct Room<'a> {
+    latest: &'a StreamCursors,
+    /// Upper bound of the bytes that the entry adds.
+    growth: usize,
+    growth_by_owner: Usage,
+}
+
+impl Room<'_> {
+    pub(crate) fn new(latest: &StreamCursors) -> Room<'_> {
+        Room { latest, growth: 0, growth_by_owner: Usage::default() }
+    }
+
+    /// Reserves `bytes` for a row of `owner`.
+    pub(crate) fn take(&mut self, by: &Submitter, owner: Owner, bytes: usize) -> Result<(), Rejection> {
+        let used = self.latest.bytes + self.growth + bytes;
+        if bytes == 0 {
+            return Ok(());
+        }
+        if used > CAPACITY.limit {
+            let message = "the cursors of all streams have reached their size limit; drop those that nobody needs: \
+                           `graven cursor list --all`";
+            return Err(Rejection::refused(ErrorCode::Conflict, message));
+        }
+        CAPACITY.admit(by, used, self.latest.usage.of(owner) + self.growth_by_owner.of(owner) + bytes)?;
+        self.growth += bytes;
+        self.growth_by_owner.add(owner, bytes);
+        Ok(())
+    }
+}
+
+fn missing(name: &str) -> Rejection {
+    let message = format!("the stream has no cursor {name:?}; `graven cursor list --all` shows all cursors");
+    Rejection::refused(ErrorCode::NotFound, message)
+}

@@ -1,0 +1,431 @@
+//! The cursors of all streams; each is a [`WorkQueue`].
+//!
+//! Commands are stored in `Cursor` entries. The body: version 5 (`u32`, little-endian), then a
+//! [`Batch`] in bincode's standard encoding. An entry that drops a stream removes its cursors.
+//! Checkpoint format: `snapshot/FORMAT.md`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+
+use graven_frame::{Frame, Kind};
+use graven_protocol::wire;
+use graven_protocol::work::{Finished, Report, Terms};
+use serde::{Deserialize, Serialize};
+
+use super::queue::{Clock, WorkQueue};
+use crate::codec::Fields;
+use crate::groups::table as consumer_groups;
+use crate::groups::table::{ConsumerGroup, ConsumerGroups, GroupBatch, GroupChange, GroupCommand};
+use crate::shares::{Owner, Usage};
+use crate::streams::entry::{changes_streams, dropped_by};
+use crate::tables::table::Table;
+
+const ENTRY_VERSION: u32 = 5;
+/// Maximum size of all cursors in a checkpoint.
+pub const STREAM_CURSORS_BYTES_MAX: usize = 32 << 20;
+/// Upper bound of the size of a cursor in a checkpoint, without its unfinished records.
+pub(crate) const CURSOR_BYTES: usize = 128;
+/// Memory limit for bincode when it decodes cursors. It exceeds the encoded size, because bincode
+/// counts each varint at its full in-memory width.
+const DECODED_BYTES_MAX: usize = 8 * STREAM_CURSORS_BYTES_MAX;
+
+/// The id of a cursor's stream, and the cursor's name.
+pub type CursorKey = (u64, String);
+
+/// A change of one cursor. Part of the log's format: new variants go last.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "each variant is a method of `WorkQueue`")]
+pub enum CursorChange {
+    /// Creates the cursor at this offset, unless it exists.
+    Create(u64),
+    /// Moves the cursor forward to `offset`. With `expected`, it moves only if it is at that
+    /// offset; without, a missing cursor is created.
+    Advance {
+        offset: u64,
+        expected: Option<u64>,
+        by_admin: bool,
+    },
+    Set(u64),
+    Drop,
+    /// Leases records to a worker. The leader fills in `first..end`, the stream's committed
+    /// offsets.
+    Take {
+        terms: Terms,
+        first: u64,
+        end: u64,
+    },
+    Report {
+        hold: u64,
+        offsets: Vec<u64>,
+        report: Report,
+    },
+    Skip {
+        offsets: Vec<u64>,
+        error: String,
+        end: u64,
+    },
+    Retry(Vec<u64>),
+    Moved(u64),
+}
+
+/// A command for the cursor `key`; see [`Replica::submit`](crate::Replica::submit). Its answer is
+/// an [`Applied`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CursorCommand {
+    pub(crate) key: CursorKey,
+    pub(crate) change: CursorChange,
+    /// The client whose quota is charged if this command creates the cursor.
+    pub(crate) owner: Owner,
+}
+
+/// The result of a [`CursorCommand`]. Fields that do not apply to the command have their defaults.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Applied {
+    /// The cursor's first unacknowledged offset after the command. For a drop, the offset just
+    /// before it.
+    pub offset: u64,
+    /// Whether the command created the cursor.
+    pub is_new: bool,
+    /// When the command was applied, in milliseconds since 1970.
+    pub time_ms: u64,
+    /// If the command leased records to a worker: the id of that lease. Otherwise 0.
+    pub hold: u64,
+    /// The offsets of the records leased to the worker, each with its attempt number, counted from
+    /// 1.
+    pub taken: Vec<(u64, u32)>,
+    /// After a worker's report on its records: which ones it still holds, and which it had lost.
+    pub finished: Finished,
+}
+
+impl CursorCommand {
+    /// A change of the cursor `name` of the stream with the id `stream`.
+    #[must_use]
+    pub fn new(stream: u64, name: String, change: CursorChange) -> CursorCommand {
+        CursorCommand { key: (stream, name), change, owner: Owner::default() }
+    }
+
+    /// The offset at which this command creates its cursor if that is missing. `None` if the
+    /// command needs an existing cursor.
+    pub(crate) fn creates_at(&self) -> Option<u64> {
+        match self.change {
+            CursorChange::Create(offset)
+            | CursorChange::Set(offset)
+            | CursorChange::Advance { offset, expected: None, .. } => Some(offset),
+            _ => None,
+        }
+    }
+
+    /// Applies the command to its cursor. Returns `None` if there is no such cursor.
+    pub(crate) fn run(&self, row: &mut Option<WorkQueue>, clock: &mut Clock<'_>) -> Option<Applied> {
+        let mut applied = Applied { is_new: row.is_none(), time_ms: clock.now_ms, ..Applied::default() };
+        if row.is_none() {
+            *row = Some(WorkQueue {
+                owner: self.owner,
+                next: self.creates_at()?,
+                moved_ms: clock.now_ms,
+                ..WorkQueue::default()
+            });
+        }
+        let queue = row.as_mut()?;
+        let before = queue.offset();
+        match &self.change {
+            CursorChange::Create(_) => {}
+            CursorChange::Advance { expected: Some(expected), .. } if *expected != before => {}
+            CursorChange::Advance { offset, .. } => queue.advance(*offset),
+            CursorChange::Set(offset) => queue.set(*offset),
+            CursorChange::Drop => {
+                *row = None;
+                return Some(Applied { offset: before, ..applied });
+            }
+            CursorChange::Take { terms, first, end } => {
+                (applied.hold, applied.taken) = queue.take(terms, (*first, *end), clock)
+            }
+            CursorChange::Report { hold, offsets, report } => {
+                applied.finished = queue.report(*hold, offsets, report, clock)
+            }
+            CursorChange::Skip { offsets, error, end } => queue.skip(offsets, error, *end, clock),
+            CursorChange::Retry(offsets) => queue.retry(offsets, clock.now_ms),
+            CursorChange::Moved(last) => queue.moved(*last),
+        }
+        if queue.offset() != before {
+            queue.moved_ms = clock.now_ms;
+        }
+        Some(Applied { offset: queue.offset(), ..applied })
+    }
+}
+
+/// The cursor commands in one log entry.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct Batch {
+    /// The time at which all nodes apply the commands, in milliseconds since 1970. The leader picks
+    /// a time that a majority of the clocks has reached.
+    pub(crate) time_ms: u64,
+    pub(crate) commands: Vec<CursorCommand>,
+}
+
+impl Batch {
+    pub(crate) fn encode(&self) -> Option<Vec<u8>> {
+        Some([&ENTRY_VERSION.to_le_bytes()[..], &wire::encode::<DECODED_BYTES_MAX>(self).ok()?].concat())
+    }
+}
+
+impl GroupBatch {
+    pub(crate) fn encode(&self) -> Option<Vec<u8>> {
+        let version = consumer_groups::ENTRY_VERSION.to_le_bytes();
+        Some([&version[..], &wire::encode::<DECODED_BYTES_MAX>(self).ok()?].concat())
+    }
+}
+
+pub(crate) fn changes_stream_cursors(body: &[u8]) -> bool {
+    [ENTRY_VERSION, consumer_groups::ENTRY_VERSION].iter().any(|version| body.starts_with(&version.to_le_bytes()))
+}
+
+/// The cursors of all streams, as of one log entry.
+#[derive(Debug, Clone, Default)]
+pub struct StreamCursors {
+    rows: BTreeMap<CursorKey, WorkQueue>,
+    /// The last id assigned to a worker's lease or to a dead letter. Both draw from this counter.
+    pub(crate) counter: u64,
+    /// Upper bound of the size of all cursors and groups in a checkpoint.
+    pub(crate) bytes: usize,
+    pub(crate) usage: Usage,
+    /// The cursors with records that wait to be moved to the dead letters.
+    failing: BTreeSet<CursorKey>,
+    groups: ConsumerGroups,
+}
+
+impl StreamCursors {
+    /// Looks up a cursor by stream id and name. Dropping a stream deletes its cursors.
+    #[must_use]
+    pub fn get(&self, key: &CursorKey) -> Option<&WorkQueue> {
+        self.rows.get(key)
+    }
+
+    /// The cursors of the stream with this id whose names sort after `after`, in ascending order.
+    pub fn of_stream(&self, stream: u64, after: &str) -> impl Iterator<Item = (&str, &WorkQueue)> + use<'_> {
+        let behind = self.rows.range((Bound::Excluded((stream, after.to_owned())), Bound::Unbounded));
+        behind.take_while(move |((of, _), _)| *of == stream).map(|((_, name), row)| (name.as_str(), row))
+    }
+
+    /// All cursors, by stream id and name.
+    pub fn iter(&self) -> impl Iterator<Item = (&CursorKey, &WorkQueue)> {
+        self.rows.iter()
+    }
+
+    /// The cursors with records that wait to be moved to the dead letters.
+    pub fn failing(&self) -> impl Iterator<Item = &CursorKey> {
+        self.failing.iter()
+    }
+
+    /// Kafka's consumer groups, whose committed offsets are cursors in this table.
+    #[must_use]
+    pub fn groups(&self) -> &ConsumerGroups {
+        &self.groups
+    }
+
+    /// The offset of the slowest cursor of a stream; 0 if the stream has no cursors. Those of
+    /// consumer groups without members do not count.
+    pub(crate) fn slowest(&self, stream: u64) -> u64 {
+        let cursors = self.of_stream(stream, "").filter(|(name, _)| !self.groups.is_abandoned(stream, name));
+        cursors.map(|(_, row)| row.offset()).min().unwrap_or(0)
+    }
+
+    fn change_group(&mut self, GroupCommand { name, change, owner }: &GroupCommand, time_ms: u64) {
+        let mut group = self.remove_group(name).unwrap_or(ConsumerGroup { owner: *owner, ..ConsumerGroup::default() });
+        let mut forgotten = Vec::new();
+        match change {
+            GroupChange::Members(protocol_type, members) => {
+                (group.protocol_type, group.members) = (protocol_type.clone(), members.clone());
+            }
+            GroupChange::Commit(offsets) => {
+                for (stream, committed) in offsets {
+                    let key = (*stream, name.clone());
+                    let mut row = self.remove(&key).unwrap_or(WorkQueue { owner: *owner, ..WorkQueue::default() });
+                    if row.offset() != committed.cursor || row.moved_ms == 0 {
+                        row.set(committed.cursor);
+                        row.moved_ms = time_ms;
+                    }
+                    self.insert(key, row);
+                    group.offsets.insert(*stream, committed.clone());
+                }
+            }
+            GroupChange::Forget(streams) => forgotten.clone_from(streams),
+            GroupChange::Delete => forgotten.extend(group.offsets.keys()),
+        }
+        for stream in forgotten {
+            // A cursor that a work queue has taken over stays.
+            let key = (stream, name.clone());
+            if group.offsets.remove(&stream).is_some() && self.get(&key).is_some_and(|row| !row.has_workers) {
+                self.remove(&key);
+            }
+        }
+        if *change != GroupChange::Delete {
+            self.insert_group(name.clone(), ConsumerGroup { used_ms: time_ms, ..group });
+        }
+    }
+
+    /// Counts the use of a group's cursor over another protocol as a use of the group, whose expiry
+    /// would delete the cursor.
+    fn keep_group(&mut self, (stream, name): &CursorKey, time_ms: u64) {
+        if self.groups.get(name).is_some_and(|group| group.offsets.contains_key(stream))
+            && let Some(group) = self.remove_group(name)
+        {
+            self.insert_group(name.clone(), ConsumerGroup { used_ms: time_ms, ..group });
+        }
+    }
+
+    /// Deletes what a group has committed with a cursor that is gone.
+    fn forget_commit(&mut self, (stream, name): &CursorKey) {
+        if let Some(mut group) = self.remove_group(name) {
+            group.offsets.remove(stream);
+            self.insert_group(name.clone(), group);
+        }
+    }
+
+    fn remove_group(&mut self, name: &str) -> Option<ConsumerGroup> {
+        let group = self.groups.remove(name)?;
+        self.bytes -= group.cost(name);
+        self.usage.remove(group.owner, group.cost(name));
+        Some(group)
+    }
+
+    fn insert_group(&mut self, name: String, group: ConsumerGroup) {
+        self.bytes += group.cost(&name);
+        self.usage.add(group.owner, group.cost(&name));
+        self.groups.insert(name, group);
+    }
+
+    fn remove(&mut self, key: &CursorKey) -> Option<WorkQueue> {
+        let row = self.rows.remove(key)?;
+        let bytes = CURSOR_BYTES + row.cost();
+        self.bytes -= bytes;
+        self.usage.remove(row.owner, bytes);
+        self.failing.remove(key);
+        Some(row)
+    }
+
+    fn insert(&mut self, key: CursorKey, row: WorkQueue) {
+        let bytes = CURSOR_BYTES + row.cost();
+        self.bytes += bytes;
+        self.usage.add(row.owner, bytes);
+        self.failing.extend(row.has_dead_letters().then(|| key.clone()));
+        self.rows.insert(key, row);
+    }
+}
+
+/// A decoded log entry that changes stream cursors: cursor commands, or the drop of streams.
+#[derive(Debug)]
+pub(crate) enum CursorEntry {
+    Batch(Batch),
+    Groups(GroupBatch),
+    /// The ids of dropped streams, whose cursors must be deleted.
+    Dropped(Vec<u64>),
+}
+
+impl Table for StreamCursors {
+    type Command = CursorEntry;
+    const KIND: Kind = Kind::Cursor;
+    const SECTION: Option<u32> = Some(8);
+
+    fn concerns(frame: &Frame) -> bool {
+        match frame.header().kind {
+            Kind::Cursor => [changes_stream_cursors, changes_streams].iter().any(|is| is(&frame.body().concat())),
+            Kind::Trim => changes_streams(&frame.body().concat()),
+            _ => false,
+        }
+    }
+
+    fn command(frame: &Frame) -> Option<CursorEntry> {
+        let body = frame.body().concat();
+        match body.split_first_chunk::<4>().map(|(version, rest)| (u32::from_le_bytes(*version), rest))? {
+            (ENTRY_VERSION, rest) => wire::decode::<DECODED_BYTES_MAX, _>(rest).ok().map(CursorEntry::Batch),
+            (consumer_groups::ENTRY_VERSION, rest) => {
+                wire::decode::<DECODED_BYTES_MAX, _>(rest).ok().map(CursorEntry::Groups)
+            }
+            _ => dropped_by(frame).map(CursorEntry::Dropped),
+        }
+    }
+
+    fn apply(&mut self, entry: &CursorEntry) {
+        match entry {
+            CursorEntry::Dropped(streams) => {
+                let keys =
+                    |id: &u64| self.of_stream(*id, "").map(|(name, _)| (*id, name.to_owned())).collect::<Vec<_>>();
+                for key in streams.iter().flat_map(keys).collect::<Vec<_>>() {
+                    self.remove(&key);
+                    self.forget_commit(&key);
+                }
+            }
+            CursorEntry::Groups(GroupBatch { time_ms, commands }) => {
+                commands.iter().for_each(|command| self.change_group(command, *time_ms));
+            }
+            CursorEntry::Batch(Batch { time_ms, commands }) => {
+                // Remove each cursor from the table once, run all its commands, and reinsert it.
+                // Reinserting per command would scan its unfinished records each time.
+                let mut touched = BTreeMap::new();
+                for command in commands {
+                    let row = touched.entry(&command.key).or_insert_with(|| self.remove(&command.key));
+                    command.run(row, &mut Clock { now_ms: *time_ms, counter: &mut self.counter });
+                }
+                for (key, row) in touched {
+                    match row {
+                        Some(row) => {
+                            self.insert(key.clone(), row);
+                            self.keep_group(key, *time_ms);
+                        }
+                        None => self.forget_commit(key),
+                    }
+                }
+            }
+        }
+    }
+
+    fn encode(&self) -> Option<Vec<u8>> {
+        // Omit this checkpoint section while it is unused, so that older versions can read the
+        // checkpoint.
+        let encoded = if !self.groups.rows.is_empty() {
+            wire::encode::<DECODED_BYTES_MAX>(&(self.counter, &self.rows, &self.groups.rows))
+        } else if self.counter > 0 || !self.rows.is_empty() {
+            wire::encode::<DECODED_BYTES_MAX>(&(self.counter, &self.rows))
+        } else {
+            return None;
+        };
+        Some(encoded.expect("the table has a budget"))
+    }
+
+    fn decode(from: &mut Fields<'_>) -> Option<StreamCursors> {
+        type Rows = Vec<(CursorKey, WorkQueue)>;
+        let bytes = from.bytes(from.rest().len())?;
+        let without_groups =
+            || wire::decode::<DECODED_BYTES_MAX, (u64, Rows)>(bytes).map(|it| (it.0, it.1, BTreeMap::new()));
+        let (counter, rows, groups): (_, Rows, _) =
+            wire::decode::<DECODED_BYTES_MAX, _>(bytes).or_else(|_| without_groups()).ok()?;
+        let mut table = StreamCursors { counter, ..StreamCursors::default() };
+        if !rows.is_sorted_by(|one, next| one.0 < next.0) {
+            return None;
+        }
+        rows.into_iter().for_each(|(key, row)| table.insert(key, row));
+        groups.into_iter().for_each(|(name, group)| table.insert_group(name, group));
+        Some(table)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::groups::table::Committed;
+
+    #[test]
+    fn a_group_is_in_use_while_its_cursor_is_moved_over_another_protocol() {
+        let (mut table, name) = (StreamCursors::default(), "billing".to_owned());
+        let commit = GroupCommand::new(name.clone(), GroupChange::Commit(vec![(1, Committed::default())]));
+        table.apply(&CursorEntry::Groups(GroupBatch { time_ms: 10, commands: vec![commit] }));
+        for (stream, time_ms) in [(1, 20), (2, 30)] {
+            let advance = CursorChange::Advance { offset: 5, expected: None, by_admin: false };
+            let commands = vec![CursorCommand::new(stream, name.clone(), advance)];
+            table.apply(&CursorEntry::Batch(Batch { time_ms, commands }));
+        }
+        let used_ms = table.groups().get(&name).map(|group| group.used_ms);
+        assert_eq!(used_ms, Some(20), "the group has no offset in stream 2");
+    }
+}
