@@ -1,66 +1,108 @@
 //! A memory budget for received bytes that a node or client has not processed yet.
+//!
+//! Every append is charged to several budgets, so charging and releasing take no lock unless a task
+//! is waiting.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::SeqCst;
 
 use tokio::sync::Notify;
 
-use crate::lock::lock;
-
+/// A limit on the sum of all [`Charge`]s that exist.
 #[derive(Debug)]
-pub(crate) struct ByteBudget {
+pub struct ByteBudget {
     limit: usize,
-    used: Mutex<usize>,
+    used: AtomicUsize,
+    /// Number of tasks in [`ByteBudget::wait_for`]. A task counts itself before it checks `used`,
+    /// and a release lowers `used` before it reads this, so at least one of them sees the other.
+    waiting: AtomicUsize,
     freed: Notify,
 }
 
 impl ByteBudget {
-    pub(crate) fn new(limit: usize) -> Arc<ByteBudget> {
-        Arc::new(ByteBudget { limit, used: Mutex::new(0), freed: Notify::new() })
+    /// A budget of `limit` bytes.
+    #[must_use]
+    pub fn new(limit: usize) -> Arc<ByteBudget> {
+        Arc::new(ByteBudget { limit, used: AtomicUsize::new(0), waiting: AtomicUsize::new(0), freed: Notify::new() })
     }
 
     #[cfg(any(test, feature = "peer"))]
     pub(crate) fn used(&self) -> usize {
-        *lock(&self.used)
+        self.used.load(SeqCst)
     }
 
     /// Waits until `bytes` fit into the budget. A charge above the whole budget passes when nothing
     /// else is held.
     pub(crate) async fn charge(self: &Arc<Self>, bytes: usize) -> Charge {
+        let fits = |used| used == 0 || used + bytes <= self.limit;
         loop {
+            if let Some(charge) = self.charge_if(bytes, fits) {
+                return charge;
+            }
+            self.wait_for(fits).await;
+        }
+    }
+
+    /// Charges `bytes` unless the limit is already reached. The charge may end above the limit.
+    pub fn try_charge(self: &Arc<Self>, bytes: usize) -> Option<Charge> {
+        self.charge_if(bytes, |used| used < self.limit)
+    }
+
+    /// Resolves when the budget is below its limit.
+    pub async fn room(&self) {
+        self.wait_for(|used| used < self.limit).await;
+    }
+
+    fn charge_if(self: &Arc<Self>, bytes: usize, fits: impl Fn(usize) -> bool) -> Option<Charge> {
+        self.used.fetch_update(SeqCst, SeqCst, |used| fits(used).then(|| used + bytes)).ok()?;
+        Some(Charge { budget: Arc::clone(self), bytes })
+    }
+
+    async fn wait_for(&self, fits: impl Fn(usize) -> bool) {
+        self.waiting.fetch_add(1, SeqCst);
+        let _waiter = Waiter(&self.waiting);
+        loop {
+            // Created before the check, so that it receives a notification that follows the check.
             let freed = self.freed.notified();
-            tokio::pin!(freed);
-            // Registered before the check, so that bytes freed between the check and the wait are
-            // not missed.
-            freed.as_mut().enable();
-            {
-                let mut used = lock(&self.used);
-                if *used == 0 || *used + bytes <= self.limit {
-                    *used += bytes;
-                    return Charge { budget: self.clone(), bytes };
-                }
+            if fits(self.used.load(SeqCst)) {
+                return;
             }
             freed.await;
         }
     }
 }
 
+/// Leaves the count of waiting tasks on drop, also when the wait is cancelled.
+struct Waiter<'a>(&'a AtomicUsize);
+
+impl Drop for Waiter<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, SeqCst);
+    }
+}
+
 /// Bytes charged to a [`ByteBudget`], released on drop.
 #[derive(Debug)]
-pub(crate) struct Charge {
+pub struct Charge {
     budget: Arc<ByteBudget>,
     bytes: usize,
 }
 
 impl Drop for Charge {
     fn drop(&mut self) {
-        *lock(&self.budget.used) -= self.bytes;
-        self.budget.freed.notify_waiters();
+        self.budget.used.fetch_sub(self.bytes, SeqCst);
+        if self.budget.waiting.load(SeqCst) > 0 {
+            self.budget.freed.notify_waiters();
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    const LIMIT: std::time::Duration = std::time::Duration::from_secs(60);
 
     #[tokio::test]
     async fn oversized_charge_passes_when_nothing_else_is_held() {
@@ -73,7 +115,33 @@ mod tests {
         tokio::task::yield_now().await;
         assert!(!waiting.is_finished());
         drop(large);
-        drop(waiting.await.unwrap());
+        drop(tokio::time::timeout(LIMIT, waiting).await.expect("woken").unwrap());
         assert_eq!(budget.used(), 0);
+    }
+
+    #[test]
+    fn a_spent_budget_refuses_until_a_charge_is_dropped() {
+        let budget = ByteBudget::new(10);
+        let first = budget.try_charge(10).expect("empty");
+        assert!(budget.try_charge(1).is_none());
+        drop(first);
+        assert!(budget.try_charge(1).is_some());
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn no_release_on_another_thread_is_missed() {
+        let budget = ByteBudget::new(1);
+        let mut tasks = tokio::task::JoinSet::new();
+        for budget in [budget.clone(), budget.clone()] {
+            tasks.spawn(async move {
+                for _ in 0..20_000 {
+                    let _charge = budget.charge(1).await;
+                    assert_eq!(budget.used(), 1);
+                    tokio::task::yield_now().await;
+                }
+            });
+        }
+        tokio::time::timeout(LIMIT, tasks.join_all()).await.expect("every waiter is woken");
+        assert_eq!((budget.used(), budget.waiting.load(SeqCst)), (0, 0));
     }
 }

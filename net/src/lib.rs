@@ -23,13 +23,16 @@ mod admission;
 mod append_io;
 #[cfg(feature = "peer")]
 pub mod bulk;
-mod byte_budget;
+#[doc(hidden)]
+pub mod byte_budget;
 #[cfg(all(test, feature = "peer"))]
 #[path = "../tests/golden/mod.rs"]
 mod captures;
 mod chunk_queue;
 mod chunk_writer;
 pub mod client;
+#[doc(hidden)]
+pub mod cluster_status;
 mod congestion;
 #[cfg(feature = "peer")]
 mod fair_schedule;

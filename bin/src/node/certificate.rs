@@ -47,7 +47,7 @@ pub(crate) fn is_refusal(cause: &std::io::Error) -> bool {
 pub(super) async fn keep_current(context: Weak<NodeContext>) {
     let mut check = CertificateCheck::default();
     while let Some(context) = context.upgrade() {
-        check.run(&context).await;
+        check.run(&context.config, &context.tls).await;
         drop(context);
         tokio::time::sleep(RELOAD_EVERY).await;
     }
@@ -61,11 +61,11 @@ pub(super) struct CertificateCheck {
 impl CertificateCheck {
     /// Reloads changed files; if the new pair is invalid, the old one stays in use. Warns once a
     /// day of a certificate that expires soon or does not name this host.
-    pub(super) async fn run(&mut self, context: &NodeContext) {
+    pub(super) async fn run(&mut self, config: &NodeConfig, tls: &TlsIdentity) {
         // Runs on the blocking pool: the certificate files may be on a hung disk, which must not
         // stall the signals and timers of this thread.
-        let tls = context.tls.clone();
-        match tokio::task::spawn_blocking(move || tls.reload_if_changed()).await {
+        let shared = tls.clone();
+        match tokio::task::spawn_blocking(move || shared.reload_if_changed()).await {
             Ok(Ok(Reload::Replaced)) => {
                 self.warned = None;
                 info!("new certificate in use");
@@ -80,12 +80,12 @@ impl CertificateCheck {
         if self.warned.is_some_and(|at| at.elapsed() < WARN_EVERY) {
             return;
         }
-        let expires = context.tls.current().not_after();
+        let expires = tls.current().not_after();
         if expires.0 - UnixTime::now().0 < EXPIRY_WARNING_SECONDS {
             self.warned = Some(Instant::now());
             warn!("this node's certificate expires on {expires}; create a new one with `graven certs node`");
         }
-        if let Some(problem) = problem(&context.config, &context.tls) {
+        if let Some(problem) = problem(config, tls) {
             self.warned = Some(Instant::now());
             warn!("{problem}");
         }

@@ -14,19 +14,17 @@ use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use tracing::{info, warn};
 
+use super::start::{NodeThreads, STOP_MAX};
 use crate::config::NodeConfig;
 use crate::node::certificate::{CertificateCheck, RELOAD_EVERY};
-use crate::node::context::NodeContext;
+pub use crate::node::daemon_options::{DaemonError, Options};
 use crate::node::disk_calls::with_timeout;
-use crate::node::errors::{Fatal, StartError};
+use crate::node::errors::StartError;
+use crate::node::handle::NodeHandle;
 use crate::node::http::HttpServer;
 use crate::node::kafka::KafkaServer;
-use crate::node::metrics::{Counter, Metric};
-use crate::node::service;
 use crate::node::service_manager::ServiceManager;
 use crate::node::signals::Signals;
-use crate::node::threads::{NodeThreads, STOP_MAX};
-use crate::node::transfer::startup_repair;
 
 /// Timeout for writing or removing the pid file, whose disk may hang. Short, because a node must
 /// exit within ten seconds of a signal, and the shutdown ([`STOP_MAX`]) may take most of them.
@@ -42,48 +40,6 @@ const LOCK_WAIT: Duration = Duration::from_secs(2);
 /// How long startup retries while a listen address is unavailable or its port is in use. After that
 /// the process exits, for a supervisor to restart it.
 const ADDRESS_WAIT: Duration = Duration::from_secs(10);
-
-/// Settings for running a node in the foreground that do not come from its configuration file.
-#[derive(Debug, Clone, Copy, Default)]
-#[non_exhaustive]
-pub struct Options {
-    /// Shut down when stdin is closed. `graven dev` gives its nodes a pipe as stdin, so that they
-    /// exit when it does.
-    pub exit_with_stdin: bool,
-    /// Called on SIGHUP to reopen the log file.
-    pub on_hangup: Option<fn()>,
-    /// Returns the counter of diagnostic lines that could not be written. The node exports it as
-    /// the metric `log_lines_dropped_total`.
-    pub lines_dropped: Option<fn() -> Counter>,
-}
-
-const LINES_DROPPED: Metric = Metric {
-    name: "log_lines_dropped_total",
-    help: "Lines of this node's log that were dropped because it could not be written.",
-};
-
-/// Why the daemon ended with an error.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-#[allow(missing_docs, reason = "the fields are named after their content")]
-pub enum DaemonError {
-    /// Startup failed, and retrying did not or could not help.
-    #[error(transparent)]
-    Start(#[from] StartError),
-    /// The runtime or a signal handler could not be set up.
-    #[error("cannot create a runtime or a signal handler: {0}")]
-    System(#[source] std::io::Error),
-    /// The pid file could not be written. No longer returned: the node runs without the file.
-    #[error("cannot write {}: {cause}", path.display())]
-    PidFile {
-        path: PathBuf,
-        #[source]
-        cause: std::io::Error,
-    },
-    /// The node ran and had to stop.
-    #[error("{0}")]
-    Fatal(Fatal),
-}
 
 /// Runs a node until SIGTERM or SIGINT, which shut it down gracefully with `Ok`, or until it fails.
 ///
@@ -135,18 +91,19 @@ async fn serve(
         () = stdin_closed(), if options.exit_with_stdin => return Ok(()),
     };
     let Started { mut threads, server, http, kafka } = started;
+    let handle = threads.handle();
     info!(
-        peers = %threads.context.config.listen.peer,
+        peers = %handle.config().listen.peer,
         clients = %server.local_address(),
         "ready in {} ms",
-        threads.context.started.elapsed().as_millis()
+        handle.uptime().as_millis()
     );
-    let _ = node.set(Arc::clone(&threads.context));
+    let _ = node.set(handle.clone());
     ready.say();
     if let Some(counter) = options.lines_dropped {
-        threads.context.metrics.adopt(LINES_DROPPED, counter());
+        threads.count_dropped_lines(counter());
     }
-    let reloading = tokio::spawn(reload(Arc::clone(&threads.context), Arc::clone(&signals.hangup), options.on_hangup));
+    let reloading = tokio::spawn(reload(handle, Arc::clone(&signals.hangup), options.on_hangup));
     let ended = tokio::select! {
         () = signals.stopped() => None,
         () = stdin_closed(), if options.exit_with_stdin => None,
@@ -212,22 +169,23 @@ async fn start_once(config: NodeConfig, ready: Arc<Ready>) -> Result<Started, St
     // Opening a large log blocks for a while. On a thread of its own it leaves this future free to
     // be cancelled by a signal.
     let runtime = Handle::current();
-    let open = move || runtime.block_on(startup_repair::start(config, false, || ready.say()));
+    let open = move || runtime.block_on(NodeThreads::start(config, false, Box::new(move || ready.say())));
     let threads = match tokio::task::spawn_blocking(open).await {
         Ok(opened) => opened?,
         Err(cause) => return Err(StartError::Thread(std::io::Error::other(cause))),
     };
+    let node = threads.handle();
     // Binds the HTTP port again if the first attempt failed: a previous process of this node may
     // have held it. That process is gone now, since we hold the data directory's lock.
-    let http = early.or_else(|_| HttpServer::start(&threads.context.config));
+    let http = early.or_else(|_| HttpServer::start(node.config()));
     let started = match http {
-        Ok(http) => service::start_server(&threads.context).await.map(|server| (server, http)),
+        Ok(http) => threads.listen().await.map(|server| (server, http)),
         Err(cause) => Err(cause),
     };
-    match started.and_then(|(server, http)| Ok((server, http, KafkaServer::start(&threads.context)?))) {
+    match started.and_then(|(server, http)| Ok((server, http, KafkaServer::start(&threads.handle())?))) {
         Ok((server, http, kafka)) => {
             if let Some(http) = &http {
-                http.serve(&threads.context);
+                http.serve(node);
             }
             Ok(Started { threads, server, http, kafka })
         }
@@ -303,19 +261,19 @@ async fn stdin_closed() {
 }
 
 /// Reloads certificates periodically and on SIGHUP.
-async fn reload(context: Arc<NodeContext>, hangup: Arc<Notify>, on_hangup: Option<fn()>) {
+async fn reload(node: NodeHandle, hangup: Arc<Notify>, on_hangup: Option<fn()>) {
     let mut check = CertificateCheck::default();
     loop {
-        check.run(&context).await;
+        check.run(node.config(), node.tls()).await;
         tokio::select! {
-                    () = tokio::time::sleep(RELOAD_EVERY) => {}
-                    () = hangup.notified() => {
-                        if let Some(reopen) = on_hangup {
-         reopen();
-        }
-                        info!("SIGHUP: reloading certificates");
-                    }
+            () = tokio::time::sleep(RELOAD_EVERY) => {}
+            () = hangup.notified() => {
+                if let Some(reopen) = on_hangup {
+                    reopen();
                 }
+                info!("SIGHUP: reloading certificates");
+            }
+        }
     }
 }
 

@@ -1,17 +1,16 @@
-//! Messages to the protocol thread, and the limits on them.
+//! Messages to the protocol thread.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 
 use graven_frame::{Frame, Group};
+use graven_net::byte_budget::Charge;
 use graven_net::server::AppendReply;
 use graven_replica::append::sessions::Placed;
 use graven_replica::archive::ArchiveReport;
 use graven_replica::replicate::divergence::Said;
 use graven_replica::{Rejection, Replica, StatesKept};
 use graven_snapshot::Checkpoint;
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::oneshot;
 
 use super::replica_requests::ReplicaRequest;
 
@@ -61,7 +60,7 @@ pub(super) type Look = Box<dyn FnOnce(&Replica) + Send>;
 #[derive(Debug)]
 pub(super) struct PendingAppend {
     pub(super) reply_to: ReplyTo,
-    pub(super) permit: Permit,
+    pub(super) charge: Charge,
     /// Time of arrival, for the appends whose latency is measured.
     pub(super) arrived: Option<Instant>,
 }
@@ -70,12 +69,12 @@ pub(super) struct PendingAppend {
 const TIMED: u64 = 8;
 
 impl PendingAppend {
-    pub(super) fn new(reply_to: ReplyTo, permit: Permit) -> PendingAppend {
+    pub(super) fn new(reply_to: ReplyTo, charge: Charge) -> PendingAppend {
         let timed = match &reply_to {
             ReplyTo::Client(reply) => reply.sequence() % TIMED == 1,
             ReplyTo::Local(_) => true,
         };
-        PendingAppend { reply_to, permit, arrived: timed.then(Instant::now) }
+        PendingAppend { reply_to, charge, arrived: timed.then(Instant::now) }
     }
 }
 
@@ -101,70 +100,4 @@ impl ReplyTo {
 /// Receives the answer to an append from this process.
 pub(super) trait LocalReply: Send + std::fmt::Debug {
     fn done(self: Box<Self>, answer: Result<Placed, Rejection>);
-}
-
-/// Limits the total bytes of the appends that this node has received but not answered yet.
-#[derive(Debug)]
-pub(super) struct Budget {
-    held: AtomicUsize,
-    limit: usize,
-    room: Notify,
-}
-
-/// A share of a [`Budget`], returned on drop.
-#[derive(Debug)]
-pub(super) struct Permit {
-    budget: Arc<Budget>,
-    bytes: usize,
-}
-
-impl Budget {
-    pub(super) fn new(limit: usize) -> Arc<Budget> {
-        Arc::new(Budget { held: AtomicUsize::new(0), limit, room: Notify::new() })
-    }
-
-    /// Reserves `bytes`; `None` if the limit is already reached. A reservation that starts below
-    /// the limit succeeds even if it ends above it.
-    pub(super) fn take(self: &Arc<Budget>, bytes: usize) -> Option<Permit> {
-        let before = self.held.fetch_add(bytes, Ordering::AcqRel);
-        if before >= self.limit {
-            self.held.fetch_sub(bytes, Ordering::AcqRel);
-            return None;
-        }
-        Some(Permit { budget: Arc::clone(self), bytes })
-    }
-
-    /// Resolves when the budget is below its limit.
-    pub(super) async fn room(&self) {
-        loop {
-            let notified = self.room.notified();
-            if self.held.load(Ordering::Acquire) < self.limit {
-                return;
-            }
-            notified.await;
-        }
-    }
-}
-
-impl Drop for Permit {
-    fn drop(&mut self) {
-        let before = self.budget.held.fetch_sub(self.bytes, Ordering::AcqRel);
-        if before >= self.budget.limit {
-            self.budget.room.notify_waiters();
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_spent_budget_refuses_until_a_permit_is_dropped() {
-        let budget = Budget::new(10);
-        let first = budget.take(10).expect("empty");
-        assert!(budget.take(1).is_none());
-        drop(first);
-        assert!(budget.take(1).is_some());
-    }
 }

@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 /// A cache of one entry: the most recent question, when it was answered, and the answer.
 #[derive(Debug)]
-pub(super) struct LastAnswer<Q, A>(Mutex<Option<(Q, Instant, A)>>);
+pub(crate) struct LastAnswer<Q, A>(Mutex<Option<(Q, Instant, A)>>);
 
 impl<Q, A> Default for LastAnswer<Q, A> {
     fn default() -> LastAnswer<Q, A> {
@@ -18,7 +18,7 @@ impl<Q, A> Default for LastAnswer<Q, A> {
 impl<Q: PartialEq, A: Clone> LastAnswer<Q, A> {
     /// The cached answer if it is for `question` and younger than `max_age`; otherwise the result
     /// of `ask`. Concurrent callers wait for the first one's `ask`.
-    pub(super) async fn get(&self, question: Q, max_age: Duration, ask: impl Future<Output = A>) -> A {
+    pub(crate) async fn get(&self, question: Q, max_age: Duration, ask: impl Future<Output = A>) -> A {
         let mut last = self.0.lock().await;
         if let Some((of, at, answer)) = &*last
             && *of == question

@@ -3,42 +3,42 @@
 //! All parts share a [`NodeContext`](context::NodeContext) and communicate through its queues and
 //! views, which avoids import cycles between them.
 
-mod archive_state;
+mod ask;
 mod background_io;
+mod budget;
 pub(crate) mod certificate;
 mod context;
 pub mod daemon;
+mod daemon_options;
 mod damage;
 mod disk_calls;
 mod embedded;
+mod embedded_node;
 mod errors;
+mod handle;
 mod http;
 mod input;
 pub(crate) mod kafka;
 mod last_answer;
-mod log_front;
 mod log_place;
+mod machine_files;
 mod metrics;
 mod moved_members;
 mod open;
-mod peer_status;
 mod peers_file;
+mod refused;
 mod replica_requests;
 mod service;
 mod service_manager;
 mod signals;
-mod snapshot_readers;
-mod stream_followers;
+mod start;
 mod threads;
 mod transfer;
-mod write_times;
 
 #[cfg(feature = "cli")]
 pub(crate) use disk_calls::free_bytes;
-pub use embedded::{
-    ApplyError, Call, ClientError, Counters, LocalStream, Node, NodeError, Offset, Proposal, StateMachine,
-    WriteSnapshot,
-};
+pub use embedded::{ApplyError, Counters, LocalStream, NodeError, Offset, Proposal, StateMachine, WriteSnapshot};
+pub use embedded_node::{Call, ClientError, Node};
 pub use errors::{Fatal, StartError};
 pub use graven_net::server::LeaderView;
 pub use graven_raft::{NodeId, Role, Term, Tick};

@@ -13,8 +13,8 @@ use graven_wal::repair::Marker;
 use graven_wal::{Disk, LogReader, ReadError, RealDisk, SyncMethod, Wal};
 use tracing::{info, warn};
 
-use super::embedded::machine_snapshots;
 use super::errors::StartError;
+use super::machine_files;
 use super::transfer::divergence;
 use crate::config::{NodeConfig, SyncMode};
 
@@ -23,7 +23,7 @@ fn prepared_segments(segment_bytes: u64) -> usize {
     1 + usize::try_from(READY_BYTES.div_ceil(segment_bytes.max(1))).unwrap_or(1)
 }
 
-pub(super) fn load_tls(config: &NodeConfig) -> Result<TlsIdentity, StartError> {
+pub(crate) fn load_tls(config: &NodeConfig) -> Result<TlsIdentity, StartError> {
     Ok(TlsIdentity::load(TlsFiles {
         ca: config.tls.ca.clone(),
         certificate: config.tls.certificate.clone(),
@@ -144,7 +144,7 @@ pub(super) fn restore<D: Disk>(
         warn!("a damaged checkpoint or snapshot was renamed to {name}; another one is used, check the disk");
     }
     if state_machine {
-        restored.states = machine_snapshots::kept(&RealDisk::open(&config.data_dir));
+        restored.states = machine_files::kept(&RealDisk::open(&config.data_dir));
     }
     let mut raft = graven_raft::Config::new(NodeId(recovered.identity.node), rand::random());
     raft.heartbeat_us = config.raft.heartbeat_ms * 1000;

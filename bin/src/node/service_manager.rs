@@ -13,8 +13,7 @@ use std::time::Duration;
 
 use tracing::warn;
 
-use super::context::NodeContext;
-use super::service::ask;
+use super::handle::NodeHandle;
 
 /// The service manager that started this process, if any.
 #[derive(Debug, Default)]
@@ -51,11 +50,11 @@ impl ServiceManager {
 
     /// Sends keep-alives while the protocol thread responds. During startup they are sent
     /// unconditionally, because reading or repairing a large log takes long.
-    pub(super) async fn keep_alive(&self, node: Arc<OnceLock<Arc<NodeContext>>>) {
+    pub(super) async fn keep_alive(&self, node: Arc<OnceLock<NodeHandle>>) {
         let Some(within) = self.watchdog else { return };
         loop {
             match node.get() {
-                Some(node) if !ask::answers(node, within).await => warn!("the protocol thread does not answer"),
+                Some(node) if !node.answers(within).await => warn!("the protocol thread does not answer"),
                 _ => self.say("WATCHDOG=1"),
             }
             tokio::time::sleep(within / SIGNS_IN_TIME).await;

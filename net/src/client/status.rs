@@ -1,15 +1,14 @@
 //! Status reports of nodes: state, counters, health and lag.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use graven_protocol::{
-    ClusterStatus, FollowerLag, NodeHealth, NodeReport, NodeState, NodeStats, NodeStatus, NodeValue, NodeValues,
-    Request, Response, StageTimes,
-};
+use futures_core::future::BoxFuture;
+use graven_protocol::{ClusterStatus, NodeHealth, NodeReport, NodeStats, NodeValues, Request, Response, StageTimes};
 use tokio::task::JoinSet;
 
 use super::{Client, Inner, RequestError, unexpected};
+use crate::cluster_status::{self, Nodes};
 
 impl Client {
     /// Asks all nodes for their status. A node that does not answer within a second is listed as
@@ -34,51 +33,7 @@ impl Client {
                 reports.insert(name, report);
             }
         }
-        let known = |name: &str| self.inner.pool.address(name);
-        let best =
-            reports.values().flatten().filter(|report| report.leader.is_some()).max_by_key(|report| report.status.term);
-        // Only the leader certainly knows the current members. A removed node may not even know of
-        // its removal.
-        let by_leader = best.and_then(|report| reports.get(report.leader.as_ref()?)?.as_ref().ok());
-        let is_member: Option<BTreeSet<String>> =
-            by_leader.map(|report| report.members.iter().map(|member| member.name.clone()).collect());
-        let cluster_id = reports.values().flatten().map(|report| report.cluster_id.clone()).next();
-        let leader = best.and_then(|report| report.leader.clone());
-        let members: BTreeMap<_, _> = reports
-            .values()
-            .flatten()
-            .flat_map(|report| &report.members)
-            .map(|member| (member.name.clone(), member.clone()))
-            .collect();
-        let mut nodes: BTreeMap<String, NodeStatus> = BTreeMap::new();
-        for (name, member) in &members {
-            let mut status = NodeStatus::unreachable(name.clone(), member.address.clone().or_else(|| known(name)));
-            (status.id, status.peer_address) = (Some(member.id), member.peer_address.clone());
-            nodes.insert(name.clone(), status);
-        }
-        for (name, report) in reports {
-            let unreachable = || NodeStatus::unreachable(name.clone(), known(&name));
-            let status = nodes.entry(name.clone()).or_insert_with(unreachable);
-            match report {
-                Ok(report) => *status = NodeStatus { reachable: true, ..report.status },
-                Err(reason) => {
-                    _ = status.more.insert(NodeStatus::UNREACHABLE_REASON.to_owned(), Some(NodeValue::Text(reason)))
-                }
-            }
-        }
-        for node in nodes.values_mut() {
-            let is_member = is_member.as_ref().map(|members| NodeValue::Flag(members.contains(&node.name)));
-            node.more.insert(NodeStatus::MEMBER.to_owned(), is_member);
-        }
-        if let Some(leader) = &leader {
-            for (id, behind) in self.inner.followers_of(leader).await {
-                if let Some(node) = nodes.values_mut().find(|node| node.id == Some(id)) {
-                    node.behind = Some(behind);
-                }
-            }
-        }
-        self.inner.add_stop_reasons(&mut nodes).await;
-        ClusterStatus { cluster_id, leader, nodes: nodes.into_values().collect() }
+        cluster_status::assemble(&*self.inner, reports).await
     }
 
     /// The status that `node` reports about itself, and the members and the leader that it knows.
@@ -155,46 +110,17 @@ impl Inner {
     }
 
     async fn report_of(&self, name: &str) -> Result<NodeReport, String> {
-        let mut report = match self.ask_briefly(name, Request::NodeStatus).await? {
-            Response::NodeStatus(report) => report,
-            Response::Failed(failure) => return Err(failure.message),
-            other => return Err(unexpected(&other).message),
-        };
-        self.pool.discover_members(&report);
-        if matches!(report.status.state, Some(NodeState::Recovering | NodeState::Damaged))
-            && let Ok(Response::Damage(range)) = self.ask_briefly(name, Request::Damage).await
-        {
-            report.status.recovering = range;
-        }
-        // Nodes of earlier versions refuse `NodeValues`. Their `status.more` then stays empty.
-        if let Ok(Response::NodeValues(values)) = self.ask_briefly(name, Request::NodeValues).await {
-            report.status.more = values.status.into_iter().map(|(name, value)| (name, Some(value))).collect();
-        }
-        Ok(*report)
+        cluster_status::report_of(self, name).await.inspect(|report| self.pool.discover_members(report))
+    }
+}
+
+impl Nodes for Inner {
+    fn ask<'a>(&'a self, name: &'a str, request: Request) -> BoxFuture<'a, Result<Response, String>> {
+        Box::pin(self.ask_briefly(name, request))
     }
 
-    /// Asks `leader` for the lag of each follower, by member id. Empty if the request fails.
-    async fn followers_of(&self, leader: &str) -> Vec<(u64, FollowerLag)> {
-        match self.ask_briefly(leader, Request::Followers).await {
-            Ok(Response::Followers(followers)) => followers,
-            _ => Vec::new(),
-        }
-    }
-
-    /// Sets `trouble` for each unreachable node that told its peers why it stopped permanently.
-    async fn add_stop_reasons(&self, nodes: &mut BTreeMap<String, NodeStatus>) {
-        if nodes.values().all(|node| node.reachable) {
-            return;
-        }
-        let reachable: Vec<String> = nodes.values().filter(|it| it.reachable).map(|it| it.name.clone()).collect();
-        for name in reachable {
-            let Ok(Response::Stopped(stopped)) = self.ask_briefly(&name, Request::Stopped).await else { continue };
-            for (id, reason) in stopped {
-                if let Some(node) = nodes.values_mut().find(|node| node.id == Some(id) && !node.reachable) {
-                    node.trouble = Some(reason);
-                }
-            }
-        }
+    fn address(&self, name: &str) -> Option<String> {
+        self.pool.address(name)
     }
 }
 

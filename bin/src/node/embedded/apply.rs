@@ -26,6 +26,7 @@ use crate::node::embedded::machine_snapshots::{self, Saver};
 use crate::node::embedded::state_machine::{Command, NodeError, Offset, Query, StateMachine};
 use crate::node::errors::Fatal;
 use crate::node::input::Input;
+use crate::node::machine_files;
 use crate::node::service::subscriptions::NodeFeed;
 
 /// Approximate number of bytes per `apply` call.
@@ -211,8 +212,7 @@ impl<M: StateMachine> MachineThread<'_, M> {
     fn begin_with_own_state(&mut self, least: Offset) -> bool {
         let disk = RealDisk::open(&self.context.config.data_dir);
         machine_snapshots::set_damaged_aside(&disk);
-        for (offset, file) in machine_snapshots::stored(&disk).into_iter().rev().filter(|(offset, _)| *offset >= least)
-        {
+        for (offset, file) in machine_files::stored(&disk).into_iter().rev().filter(|(offset, _)| *offset >= least) {
             match self.restore(&disk, &file, offset) {
                 Ok(()) => {
                     info!(offset, "restored the state machine from its own snapshot");
@@ -298,7 +298,7 @@ impl<M: StateMachine> MachineThread<'_, M> {
                     match self.restore(&disk, &file, offset) {
                         Ok(()) => {
                             info!(offset, "restored the state machine from another node's snapshot");
-                            let _ = self.context.inputs.send(Input::StatesKept(machine_snapshots::kept(&disk))).await;
+                            let _ = self.context.inputs.send(Input::StatesKept(machine_files::kept(&disk))).await;
                             return Ok(());
                         }
                         Err(cause) => warn!("cannot restore a snapshot of the state machine: {cause}"),

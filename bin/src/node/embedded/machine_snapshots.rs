@@ -8,7 +8,6 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use graven_net::bulk::SnapshotWanted;
-use graven_replica::StatesKept;
 use graven_snapshot::body::{self, BodyError, BodyWriter, Header, Name, Options};
 use graven_wal::RealDisk;
 use tracing::{info, warn};
@@ -16,15 +15,12 @@ use tracing::{info, warn};
 use super::state_machine::{Offset, WriteSnapshot};
 use crate::node::background_io::{BackgroundPace, LogActivity};
 use crate::node::context::NodeContext;
+use crate::node::context::snapshot_readers::SnapshotReaders;
 use crate::node::input::Input;
+use crate::node::machine_files::{KEPT, PREFIX, kept, stored};
 use crate::node::peers_file;
-use crate::node::snapshot_readers::SnapshotReaders;
 use crate::node::transfer::fetch_snapshot::{FetchError, SnapshotFetcher};
 
-/// File name prefix of the state machine's snapshots.
-const PREFIX: &str = "state-";
-/// Snapshots kept: the newest, and its predecessor in case the newest turns out to be unreadable.
-const KEPT: usize = 2;
 /// Maximum number of outdated snapshots kept because other nodes are downloading them. The limit
 /// bounds the disk space; a node that needs yet another one has to restart its download.
 const IN_USE_MAX: usize = 2;
@@ -152,21 +148,6 @@ fn write<S: WriteSnapshot>(
     Ok(out.out.finish()?.bytes)
 }
 
-/// Intact snapshots of the node's own state machine, in ascending order of their offsets.
-pub(crate) fn stored(disk: &RealDisk) -> Vec<(Offset, String)> {
-    let stored = body::stored(disk).unwrap_or_else(|cause| {
-        warn!("cannot list the snapshots: {cause}");
-        Vec::new()
-    });
-    let own = stored.into_iter().filter_map(|stored| match stored.info {
-        Ok(info) if info.header.name.is_own() => Some((info.header.offset, stored.file)),
-        _ => None,
-    });
-    let mut own: Vec<_> = own.collect();
-    own.sort_unstable();
-    own
-}
-
 /// Renames snapshots with a damaged header or footer, so that they are no longer used.
 pub(crate) fn set_damaged_aside(disk: &RealDisk) {
     for state in body::stored(disk).unwrap_or_default() {
@@ -216,18 +197,6 @@ fn remove_received(disk: &RealDisk, is_over: impl Fn(Offset) -> bool) {
 pub(crate) fn first_offset(context: &NodeContext) -> Option<Offset> {
     let first = context.reader.first_index();
     context.reader.header(first).ok().map(|header| header.base_offset)
-}
-
-/// Offsets of the newest and the oldest snapshot that is kept.
-pub(crate) fn kept(disk: &RealDisk) -> StatesKept {
-    let mut own = stored(disk);
-    // Ignores all but the newest `KEPT` snapshots, because the others are about to be removed.
-    own.drain(..own.len().saturating_sub(KEPT));
-    let offset = |state: Option<&(Offset, String)>| state.map_or(0, |(offset, _)| *offset);
-    // With only one snapshot, `oldest` is 0 so that the log is not trimmed: that snapshot might
-    // turn out to be unreadable.
-    let oldest = if own.len() < KEPT { 0 } else { offset(own.first()) };
-    StatesKept { newest: offset(own.last()), oldest }
 }
 
 /// Fetches a snapshot of the state machine at or after `least` from another node: resumes a partial

@@ -21,8 +21,7 @@ use super::errors::HttpError;
 use super::query::Query;
 use super::request_headers::{check_storable, media_type};
 use super::{HttpPort, streams};
-use crate::node::service::errors::client_error;
-use crate::node::service::{Admitted, Again, locks};
+use crate::node::handle::{Admitted, Again, client_error};
 
 pub(super) async fn answer(
     port: &HttpPort,
@@ -42,7 +41,7 @@ pub(super) async fn answer(
     }
     query.finish()?;
     check_storable(parts)?;
-    let record_bytes = node.config.limits.max_record_bytes;
+    let record_bytes = node.config().limits.max_record_bytes;
     let is_lines = media_type(parts) == LINES;
     let is_empty = body.as_ref().is_none_or(hyper::body::Body::is_end_stream);
     if is_empty && !parts.headers.contains_key(CONTENT_LENGTH) {
@@ -50,9 +49,9 @@ pub(super) async fn answer(
     }
     let key = idempotency_key(parts)?;
     let limit = if is_lines { REQUEST_LIMIT } else { BodyLimit { bytes: record_bytes, of: RECORD_LIMIT_OF } };
-    let received = port.bodies.receive(parts, body, limit).await?;
+    let received = port.bodies.receive(by, parts, body, limit).await?;
     let fence = match lock {
-        Some(fence) => Some(locks::under_lock(node, fence).await?),
+        Some(fence) => Some(node.under_lock(fence).await?),
         None => None,
     };
     let mut spec = GroupHeaderSpec { expected_offset, fence, ..GroupHeaderSpec::default() };

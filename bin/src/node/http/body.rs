@@ -17,12 +17,11 @@ use hyper::body::{Body as _, Incoming};
 use hyper::header::{ACCEPT_ENCODING, CONTENT_ENCODING, CONTENT_TYPE, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{Response, StatusCode};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::yield_now;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::caller_share;
 use super::errors::HttpError;
+use crate::node::handle::{Admitted, Budget, Charge};
 
 /// A response body. An error in it breaks the connection, so that the caller notices the
 /// truncation.
@@ -93,20 +92,27 @@ impl BodyLimit {
 
 /// Memory budget of all bodies that are being received or appended.
 #[derive(Debug)]
-pub(super) struct BodyBudget(Arc<Semaphore>);
+pub(super) struct BodyBudget(Budget);
 
 /// A fully received request body. Its memory counts against the node's limit until it is dropped.
 #[derive(Debug)]
 pub(super) struct Received {
     pub(super) bytes: Bytes,
-    _room: Option<OwnedSemaphorePermit>,
+    _room: Option<Charge>,
+}
+
+/// The memory that a body has reserved so far.
+struct Room<'a> {
+    caller: &'a Arc<str>,
+    charge: Option<Charge>,
 }
 
 impl BodyBudget {
+    /// Gives each caller three quarters of `bytes`, but at least room for the largest body twice:
+    /// once compressed and once decompressed.
     pub(super) fn new(bytes: usize) -> BodyBudget {
-        // The budget must hold at least the largest body twice: once compressed and once
-        // decompressed.
-        BodyBudget(Arc::new(Semaphore::new(bytes.max(2 * graven_frame::MAX_GROUP_BYTES) / UNIT_BYTES)))
+        let least = 2 * graven_frame::MAX_GROUP_BYTES;
+        BodyBudget(Budget::with_share(bytes.max(least), (bytes / 4 * 3).max(least)))
     }
 
     /// Receives and decompresses a body of at most `limit` bytes. After an error, the unread rest
@@ -116,16 +122,17 @@ impl BodyBudget {
     /// The body is too large, too slow or in an unsupported encoding, or the budget is used up.
     pub(super) async fn receive(
         &self,
+        by: &Admitted,
         parts: &Parts,
         incoming: &mut Option<Incoming>,
         limit: BodyLimit,
     ) -> Result<Received, HttpError> {
         let body = incoming.as_mut().ok_or_else(|| HttpError::usage("the request has no body"))?;
         let is_gzip = is_gzip(parts)?;
-        let mut room = None;
+        let mut room = Room { caller: &by.caller.name, charge: None };
         let bytes = self.receive_encoded(body, limit, &mut room).await?;
         let bytes = if is_gzip && !bytes.is_empty() { self.decompress(&bytes, limit, &mut room).await? } else { bytes };
-        Ok(Received { bytes, _room: room })
+        Ok(Received { bytes, _room: room.charge })
     }
 
     /// Receives a body without decompressing it, and reserves memory for it in `room`.
@@ -133,7 +140,7 @@ impl BodyBudget {
         &self,
         body: &mut Incoming,
         limit: BodyLimit,
-        room: &mut Option<OwnedSemaphorePermit>,
+        room: &mut Room<'_>,
     ) -> Result<Bytes, HttpError> {
         let declared = body.size_hint().lower();
         if declared > limit.bytes as u64 {
@@ -178,12 +185,7 @@ impl BodyBudget {
     }
 
     /// Decompresses all members of a gzip body, up to `limit` bytes in total.
-    async fn decompress(
-        &self,
-        compressed: &[u8],
-        limit: BodyLimit,
-        room: &mut Option<OwnedSemaphorePermit>,
-    ) -> Result<Bytes, HttpError> {
+    async fn decompress(&self, compressed: &[u8], limit: BodyLimit, room: &mut Room<'_>) -> Result<Bytes, HttpError> {
         let mut out = BytesMut::new();
         let mut piece = vec![0; DECOMPRESSED_AT_ONCE];
         let mut rest = compressed;
@@ -212,22 +214,15 @@ impl BodyBudget {
     }
 
     /// Grows the memory reservation `room` to cover `bytes`, waiting for free memory if necessary.
-    async fn reserve(&self, room: &mut Option<OwnedSemaphorePermit>, bytes: usize) -> Result<(), HttpError> {
-        let has = room.as_ref().map_or(0, OwnedSemaphorePermit::num_permits);
-        let missing = bytes.div_ceil(UNIT_BYTES).saturating_sub(has);
+    async fn reserve(&self, room: &mut Room<'_>, bytes: usize) -> Result<(), HttpError> {
+        let has = room.charge.as_ref().map_or(0, Charge::amount);
+        let missing = bytes.next_multiple_of(UNIT_BYTES).saturating_sub(has);
         if missing == 0 {
             return Ok(());
         }
-        let missing = u32::try_from(missing).unwrap_or(u32::MAX);
-        let reserved = async {
-            caller_share::acquire(missing).await;
-            Arc::clone(&self.0).acquire_many_owned(missing).await
-        };
-        match timeout(STALL_MAX, reserved).await {
-            Ok(Ok(more)) => match room {
-                Some(room) => room.merge(more),
-                None => *room = Some(more),
-            },
+        match (timeout(STALL_MAX, self.0.charge(room.caller, missing)).await, &mut room.charge) {
+            (Ok(Some(more)), Some(charge)) => charge.merge(more),
+            (Ok(Some(more)), None) => room.charge = Some(more),
             _ => return Err(HttpError::too_many("the node's memory for request bodies is in use; try again soon", 1)),
         }
         Ok(())
@@ -252,8 +247,8 @@ fn is_gzip(parts: &Parts) -> Result<bool, HttpError> {
 
 /// Bytes decompressed before the task yields.
 const DECOMPRESSED_AT_ONCE: usize = 64 << 10;
-/// Memory for request bodies is reserved in units of this size, one semaphore permit each.
-pub(super) const UNIT_BYTES: usize = 4 << 10;
+/// Memory for request bodies is reserved in units of this size.
+const UNIT_BYTES: usize = 4 << 10;
 /// A request fails if its body stalls for this long, or if it waits this long for memory.
 const STALL_MAX: Duration = Duration::from_secs(10);
 /// Minimum upload rate after the first [`STALL_MAX`]: 512 kbit/s.

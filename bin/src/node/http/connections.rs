@@ -31,7 +31,7 @@ use super::body::Body;
 use super::stall_guard::{StallGuard, Unfinished};
 use super::tokens::digest_of;
 use super::{HttpPort, routes};
-use crate::node::certificate::is_refusal;
+use crate::node::handle::is_refusal;
 
 #[derive(Debug, Default)]
 pub(super) struct Peer {
@@ -122,7 +122,7 @@ impl Acceptor {
         // The node's own identity replaces the port's when the node has started, and only that is
         // reloaded.
         let lapse = async {
-            let tls = &port.node.wait().await.tls;
+            let tls = port.node.wait().await.tls();
             lapsed(leaf.map(|leaf| tls.trust(leaf)).as_ref()).await
         };
         tokio::select! {

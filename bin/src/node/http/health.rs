@@ -14,8 +14,7 @@ use hyper::{Response, StatusCode};
 
 use super::HttpPort;
 use super::body::{Body, full};
-use crate::node::context::NodeContext;
-use crate::node::service::{ask, stalled_ms};
+use crate::node::handle::NodeHandle;
 
 /// `/livez` fails if the protocol thread does not answer within this time.
 const ALIVE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -26,7 +25,7 @@ pub(super) async fn livez(port: &HttpPort) -> Response<Body> {
     // A node that is still starting counts as alive, because reading or repairing its log may take
     // long.
     let Some(node) = port.node.get() else { return text(StatusCode::OK, "ok\n".to_owned()) };
-    if ask::answers(node, ALIVE_TIMEOUT).await {
+    if node.answers(ALIVE_TIMEOUT).await {
         text(StatusCode::OK, "ok\n".to_owned())
     } else {
         text(StatusCode::SERVICE_UNAVAILABLE, "the protocol thread does not answer\n".to_owned())
@@ -59,9 +58,9 @@ pub(super) fn readyz(port: &HttpPort, parts: &Parts) -> Response<Body> {
 
 type Check = (&'static str, Result<(), String>);
 
-fn checks(node: &NodeContext) -> Vec<Check> {
-    let view = *node.view.borrow();
-    let health = node.log_health.borrow().state;
+fn checks(node: &NodeHandle) -> Vec<Check> {
+    let view = *node.view().borrow();
+    let health = node.log_state();
     let log = if view.diverged {
         Err("the log differs from that of the other nodes".to_owned())
     } else if view.recovering {
@@ -73,7 +72,7 @@ fn checks(node: &NodeContext) -> Vec<Check> {
     } else {
         Ok(())
     };
-    let stalled_ms = stalled_ms(&view, node.started.elapsed());
+    let stalled_ms = node.stalled_ms();
     let disk = if view.disk_full {
         Err("the disk is full".to_owned())
     } else if stalled_ms >= DISK_STALL_MS {
@@ -81,11 +80,11 @@ fn checks(node: &NodeContext) -> Vec<Check> {
     } else {
         Ok(())
     };
-    let leader = match node.leader.borrow().leader {
+    let leader = match node.leader().borrow().leader {
         Some(_) => Ok(()),
         None => Err("no leader is known; is a majority of the nodes up?".to_owned()),
     };
-    let ends = node.tls.current().not_after();
+    let ends = node.tls().current().not_after();
     let certificate = if ends > UnixTime::now() {
         Ok(())
     } else {

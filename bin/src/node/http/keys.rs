@@ -34,8 +34,7 @@ use super::events::EVENTS;
 use super::live::{BEGIN, COMMENT, KEEP_ALIVE, LiveEvents};
 use super::query::{Query, Selection, path_name};
 use super::request_headers::{Preconditions, check_storable, entity_tag};
-use crate::node::service::errors::client_error;
-use crate::node::service::{Admitted, keys};
+use crate::node::handle::{Admitted, client_error};
 use crate::render::{CHANGES_BYTES_MAX, JsonKey, parse_changes};
 
 pub(super) const PATH: &str = "/v1/keys/";
@@ -69,7 +68,7 @@ pub(super) async fn answer(
                 Some(_) if lists => Err(HttpError::usage("`list` and `watch` cannot be combined; send two requests")),
                 Some(after) => {
                     query.finish()?;
-                    keys::check_remembered(&by.node, after).await?;
+                    by.node.check_remembered(after).await?;
                     Ok(watch_events(port, by, name, after))
                 }
                 None => list(by, name, query).await,
@@ -79,14 +78,14 @@ pub(super) async fn answer(
             by.may_write()?;
             let is_put = parts.method == Method::PUT;
             if !is_put {
-                query.add_form(port, parts, body).await?;
+                query.add_form(port, by, parts, body).await?;
             }
             let expected = query.number("if")?;
             let lease = if is_put { query.number("session")? } else { None };
             query.finish()?;
             let value = if is_put {
                 check_storable(parts)?;
-                Some(port.bodies.receive(parts, body, VALUE_LIMIT).await?)
+                Some(port.bodies.receive(by, parts, body, VALUE_LIMIT).await?)
             } else {
                 None
             };
@@ -108,7 +107,7 @@ pub(super) async fn answer(
                 return Err(HttpError::usage("If-Match and If-None-Match need a single key; use \"if\" in each line"));
             }
             let limit = BodyLimit { bytes: CHANGES_BYTES_MAX, of: "changes of keys may have" };
-            let received = port.bodies.receive(parts, body, limit).await?;
+            let received = port.bodies.receive(by, parts, body, limit).await?;
             let changes = ApplyChanges(parse_changes(&received.bytes).map_err(HttpError::usage)?);
             Ok(json_response(&json!({"revision": by.run(&changes).await?})))
         }

@@ -22,9 +22,7 @@ use tokio::time::timeout;
 use super::body::{Body, BodyError};
 use super::events::position;
 use super::read::{READ_BYTES, each_record, event, trimmed_event};
-use crate::node::context::NodeContext;
-use crate::node::service::ask::check_up_to_date;
-use crate::node::service::subscriptions::NodeFeed;
+use crate::node::handle::{NodeFeed, NodeHandle};
 use crate::render::Preview;
 
 /// Capacity of the buffer of recently encoded events, which serves slightly lagging HTTP clients
@@ -103,8 +101,8 @@ impl LiveEvents {
 
     /// The fan-out task: reads new records and encodes them once for all subscribed HTTP clients.
     /// Ends when the last client has left.
-    async fn run(self: Arc<LiveEvents>, node: Arc<NodeContext>, mut next: u64) {
-        let mut feed = NodeFeed::new(&node, next, None);
+    async fn run(self: Arc<LiveEvents>, node: NodeHandle, mut next: u64) {
+        let mut feed = node.log_feed(next, None);
         while !self.is_stopped() {
             if self.followers() == 0 {
                 // Checks the client count again under the lock. A new client increments the count
@@ -132,7 +130,7 @@ impl LiveEvents {
                 FeedItem::Progress { .. } | FeedItem::CaughtUp { .. } => {}
                 FeedItem::Done | FeedItem::End(_) => break,
             }
-            if check_up_to_date(&node).await.is_err() {
+            if node.check_up_to_date().await.is_err() {
                 break;
             }
             if !events.is_empty() {
@@ -184,7 +182,7 @@ enum Step {
 
 pub(super) struct Follower {
     live: Arc<LiveEvents>,
-    node: Arc<NodeContext>,
+    node: NodeHandle,
     changed: watch::Receiver<()>,
     next: u64,
     /// This client's own reader of the log, used until it has caught up with the shared event
@@ -199,17 +197,17 @@ pub(super) struct Follower {
 impl Follower {
     /// Subscribes an HTTP client to the log from offset `next`. Starts the fan-out task if it is
     /// not running.
-    pub(super) fn new(live: &Arc<LiveEvents>, node: &Arc<NodeContext>, next: u64) -> Follower {
+    pub(super) fn new(live: &Arc<LiveEvents>, node: &NodeHandle, next: u64) -> Follower {
         let changed = live.changed.subscribe();
         live.followers.fetch_add(1, Ordering::AcqRel);
         let mut ring = live.ring();
         if ring.next.is_none() {
-            let end = node.view.borrow().next_offset;
+            let end = node.view().borrow().next_offset;
             ring.next = Some(end);
-            tokio::spawn(Arc::clone(live).run(Arc::clone(node), end));
+            tokio::spawn(Arc::clone(live).run(node.clone(), end));
         }
         drop(ring);
-        let (live, node) = (Arc::clone(live), Arc::clone(node));
+        let (live, node) = (Arc::clone(live), node.clone());
         Follower { live, node, changed, next, catch_up: None, has_begun: false, has_id: false, tells_gaps: true }
     }
 
@@ -269,7 +267,7 @@ impl Follower {
                     self.has_id = true;
                     return Some(Ok(chunk.events));
                 }
-                Step::CatchUp(until) => self.catch_up = Some(NodeFeed::new(&self.node, self.next, Some(until))),
+                Step::CatchUp(until) => self.catch_up = Some(self.node.log_feed(self.next, Some(until))),
                 Step::Ended | Step::Wait if !self.has_id => {
                     self.has_id = true;
                     return Some(Ok(position(self.next)));

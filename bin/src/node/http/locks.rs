@@ -19,7 +19,7 @@ use super::body::{Body, LINES, full, json_response, typed};
 use super::errors::HttpError;
 use super::query::{Query, Selection, path_name};
 use crate::config::{parse_duration, parse_ttl};
-use crate::node::service::Admitted;
+use crate::node::handle::Admitted;
 use crate::render::JsonLock;
 
 const DEFAULT_TTL: Duration = Duration::from_secs(10);
@@ -55,7 +55,7 @@ pub(super) async fn answer(
     let reads = matches!(parts.method, Method::GET | Method::HEAD);
     if !reads {
         by.may_write()?;
-        query.add_form(port, parts, body).await?;
+        query.add_form(port, by, parts, body).await?;
     }
     match place {
         LockPath::Lock(kind, "") if reads => {

@@ -4,7 +4,6 @@
 //! as in etcd, with the prefix `graven_`.
 
 use std::fmt;
-use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use graven_protocol::work::CursorInfo;
@@ -21,28 +20,25 @@ use prometheus_client::registry::Registry;
 use super::HttpPort;
 use super::body::{Body, full};
 use super::errors::HttpError;
-use crate::health::{open_files, place};
-use crate::node::context::NodeContext;
-use crate::node::service::cursor_info::lagging;
-use crate::node::service::{process_usage, stalled_ms};
+use crate::node::handle::{NodeHandle, open_files, process_usage};
 
 pub(super) async fn answer(port: &HttpPort) -> Result<Response<Body>, HttpError> {
     let node = port.node()?;
-    let for_disk = Arc::clone(node);
+    let for_disk = node.clone();
     // Queries the disk space on another thread, with a timeout: metrics must still be served when
     // the disk hangs.
     let disk = tokio::task::spawn_blocking(move || {
-        let place = place(&for_disk.config);
+        let place = for_disk.storage();
         DiskSpace { total_bytes: place.total_bytes, free_bytes: place.free_bytes }
     });
     let disk = tokio::time::timeout(DISK_TIMEOUT, disk).await.ok().and_then(Result::ok);
     // Only the leader reports cursors, so that each has one time series.
-    let leads = node.view.borrow().role == Role::Leader;
-    let cursors = if leads { tokio::time::timeout(DISK_TIMEOUT, lagging(node, None)).await.ok() } else { None };
+    let leads = node.view().borrow().role == Role::Leader;
+    let cursors = if leads { tokio::time::timeout(DISK_TIMEOUT, node.lagging_cursors()).await.ok() } else { None };
     let cursors = cursors.and_then(Result::ok).unwrap_or_default();
     let mut of_node = Registry::with_prefix("graven");
     of_node.register_collector(Box::new(NodeMetrics {
-        node: Arc::clone(node),
+        node: node.clone(),
         disk,
         followers: port.live.followers(),
         requests: port.requests.read(),
@@ -63,7 +59,7 @@ pub(super) async fn answer(port: &HttpPort) -> Result<Response<Body>, HttpError>
 const DISK_TIMEOUT: Duration = Duration::from_millis(500);
 
 struct NodeMetrics {
-    node: Arc<NodeContext>,
+    node: NodeHandle,
     /// `None` if the disk did not answer in time.
     disk: Option<DiskSpace>,
     followers: usize,
@@ -98,7 +94,7 @@ impl Collector for NodeMetrics {
         out.of_cursors("cursor_still_seconds", "Time since the cursor last moved.", cursors, |it| {
             it.still_ms as f64 / 1e3
         })?;
-        for stat in self.node.metrics.read() {
+        for stat in self.node.stats() {
             match stat.value {
                 NodeValue::Number(number) => out.counter(stat.name, stat.help, number as f64)?,
                 NodeValue::Durations(durations) => out.durations(stat.name, stat.help, &durations)?,
@@ -106,7 +102,7 @@ impl Collector for NodeMetrics {
                 NodeValue::Text(_) | NodeValue::Flag(_) => {}
             }
         }
-        let commit = self.node.stages.read().of(Stage::Commit);
+        let commit = self.node.stages().of(Stage::Commit);
         out.durations(
             "commit_duration",
             "Time from the closing of an entry until it is durable on a majority, counted for each record.",
@@ -118,11 +114,11 @@ impl Collector for NodeMetrics {
 impl NodeMetrics {
     /// Writes the metrics for the software version, leadership and log positions.
     fn position(&self, out: &mut Out<'_>) -> fmt::Result {
-        let view = *self.node.view.borrow();
-        let has_leader = self.node.leader.borrow().leader.is_some();
-        let files = self.node.reader.stats();
+        let view = *self.node.view().borrow();
+        let has_leader = self.node.leader().borrow().leader.is_some();
+        let files = self.node.files();
         out.labelled("build_info", "The version of the software.", &[("version", env!("CARGO_PKG_VERSION"), 1.0)])?;
-        out.labelled("node_info", "The name of the node.", &[("node", &self.node.config.name, 1.0)])?;
+        out.labelled("node_info", "The name of the node.", &[("node", &self.node.config().name, 1.0)])?;
         out.gauge("server_has_leader", "Whether the node knows a leader.", u64::from(has_leader))?;
         out.gauge("server_is_leader", "Whether the node leads.", u64::from(view.role == Role::Leader))?;
         out.gauge("server_term", "The node's term.", view.term.0)?;
@@ -141,9 +137,9 @@ impl NodeMetrics {
         out.gauge("log_first_offset", "The offset of the first record.", view.first_offset)?;
         out.gauge("log_next_offset", "The offset after the last committed record.", view.next_offset)?;
         out.gauge("log_segments", "Number of segments of the log.", files.segments)?;
-        out.gauge("log_size_bytes", "Bytes in the segments of the log.", files.bytes)?;
-        out.gauge("archive_size_bytes", "Bytes in the files of the archive.", self.node.archive.bytes())?;
-        let missing = self.node.archive.missing_files();
+        out.gauge("log_size_bytes", "Bytes in the segments of the log.", files.log_bytes)?;
+        out.gauge("archive_size_bytes", "Bytes in the files of the archive.", files.archive_bytes)?;
+        let missing = files.archive_missing;
         out.gauge("archive_missing_files", "Files of the archive that are missing or damaged here.", missing)?;
         out.gauge("http_streams", "Callers that follow the log over HTTP.", self.followers as u64)?;
         out.counters("http_requests_total", "HTTP requests by status class.", "code", &self.requests)
@@ -151,8 +147,8 @@ impl NodeMetrics {
 
     /// Writes the health metrics of the log, the disk and the certificate.
     fn host(&self, out: &mut Out<'_>) -> fmt::Result {
-        let view = *self.node.view.borrow();
-        let state = self.node.log_health.borrow().state;
+        let view = *self.node.view().borrow();
+        let state = self.node.log_state();
         let is_damaged = view.diverged || state == NodeState::Damaged;
         out.gauge("log_damaged", "Whether the log is damaged.", u64::from(is_damaged))?;
         let is_recovering = view.recovering || state == NodeState::Recovering;
@@ -166,9 +162,9 @@ impl NodeMetrics {
             out.gauge("disk_size_bytes", "Size of the file system of the log.", disk.total_bytes)?;
             out.gauge("disk_free_bytes", "Free space in the file system of the log.", disk.free_bytes)?;
         }
-        let stalled = stalled_ms(&view, self.node.started.elapsed()) as f64 / 1e3;
+        let stalled = self.node.stalled_ms() as f64 / 1e3;
         out.gauge("disk_stalled_seconds", "How long the oldest write has been waiting for the disk.", stalled)?;
-        let ends = self.node.tls.current().not_after().0 as f64;
+        let ends = self.node.tls().current().not_after().0 as f64;
         out.gauge(
             "certificate_expiry_timestamp_seconds",
             "Expiry of the node's certificate, in seconds since 1970.",
@@ -178,7 +174,7 @@ impl NodeMetrics {
 
     /// Writes the metrics for peer connectivity and replication lag.
     fn peers(&self, out: &mut Out<'_>) -> fmt::Result {
-        let (seen, members) = (self.node.peer_status.read(), self.node.members.borrow().clone());
+        let (seen, members) = (self.node.peers(), self.node.members().borrow().clone());
         let name = |id: u64| members.by_id(id).map_or("", |member| &member.name);
         let up: Vec<_> =
             seen.peers.iter().map(|peer| (PEER_LABEL, name(peer.id), f64::from(u8::from(peer.up)))).collect();

@@ -21,14 +21,13 @@
 //! | `GET /metrics` | read | metrics for Prometheus: [`metrics`] |
 //! | `GET /v1/status`, `GET /` | read | the state of all nodes, as JSON and as a page: [`status`] |
 //!
-//! The port has its own thread and passes requests to the [service](super::service). So a slow
+//! The port has its own thread and passes requests to its [`NodeHandle`]. So a slow
 //! HTTP caller cannot delay the log. [`connections`] bounds
 //! connections and their idle time, [`body`] the memory and the duration of uploads.
 
 mod access;
 mod append;
 mod body;
-mod caller_share;
 mod connections;
 mod errors;
 mod events;
@@ -57,18 +56,13 @@ use graven_net::tls::TlsIdentity;
 use graven_net::transport;
 use tokio::sync::{SetOnce, watch};
 
-use self::body::{BodyBudget, UNIT_BYTES};
-use self::caller_share::CallerShares;
+use self::body::BodyBudget;
 use self::errors::HttpError;
 use self::live::LiveEvents;
 use self::routes::RequestCounts;
 use self::tokens::TokenCache;
 use crate::config::{HttpSection, NodeConfig};
-use crate::node::context::NodeContext;
-use crate::node::errors::StartError;
-use crate::node::last_answer::LastAnswer;
-use crate::node::open;
-use crate::node::service::{ForwardedCallers, LEADER_WAIT};
+use crate::node::handle::{LEADER_WAIT, LastAnswer, NodeHandle, StartError, load_tls};
 
 /// A running HTTP port. Dropping it starts the shutdown, and does not wait for it.
 #[derive(Debug)]
@@ -84,10 +78,8 @@ struct HttpPort {
     /// `None` for a port without TLS (`http.plain`).
     tls: Option<TlsIdentity>,
     /// Set when the node has started.
-    node: SetOnce<Arc<NodeContext>>,
+    node: SetOnce<NodeHandle>,
     bodies: BodyBudget,
-    shares: CallerShares,
-    forwarded: Arc<ForwardedCallers>,
     live: Arc<LiveEvents>,
     last_status: LastAnswer<(), Arc<str>>,
     tokens: TokenCache,
@@ -110,7 +102,7 @@ impl HttpServer {
     /// cannot be started.
     pub(crate) fn start(config: &NodeConfig) -> Result<Option<HttpServer>, StartError> {
         let Some(address) = config.http.listen else { return Ok(None) };
-        let tls = if config.http.plain { None } else { Some(open::load_tls(config)?) };
+        let tls = if config.http.plain { None } else { Some(load_tls(config)?) };
         let listener = transport::listen(address).map_err(|cause| StartError::Http { address, cause })?;
         let (stop, stopped) = watch::channel(false);
         let port = Arc::new(HttpPort {
@@ -118,8 +110,6 @@ impl HttpServer {
             tls,
             node: SetOnce::new(),
             bodies: BodyBudget::new(config.limits.queue_bytes),
-            shares: CallerShares::new(config.limits.queue_bytes, UNIT_BYTES),
-            forwarded: Arc::default(),
             live: Arc::default(),
             last_status: LastAnswer::default(),
             tokens: TokenCache::default(),
@@ -142,9 +132,9 @@ impl HttpServer {
     }
 
     /// Hands the started node to the HTTP port, which can serve all routes from now on.
-    pub(crate) fn serve(&self, node: &Arc<NodeContext>) {
+    pub(crate) fn serve(&self, node: NodeHandle) {
         // `set` cannot fail: each startup of a node creates a new HTTP port and calls this once.
-        let _ = self.port.node.set(Arc::clone(node));
+        let _ = self.port.node.set(node);
     }
 
     /// Shuts the port down gracefully: requests in flight get a moment to finish.
@@ -165,7 +155,7 @@ impl Drop for HttpServer {
 
 impl HttpPort {
     /// The running node, or an error while it starts.
-    fn node(&self) -> Result<&Arc<NodeContext>, HttpError> {
+    fn node(&self) -> Result<&NodeHandle, HttpError> {
         self.node.get().ok_or_else(HttpError::starting)
     }
 
@@ -181,7 +171,7 @@ impl HttpPort {
     /// node's identity, which picks up renewed certificates.
     fn tls(&self) -> Option<&TlsIdentity> {
         let early = self.tls.as_ref()?;
-        Some(self.node.get().map_or(early, |node| &node.tls))
+        Some(self.node.get().map_or(early, NodeHandle::tls))
     }
 }
 

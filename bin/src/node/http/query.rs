@@ -8,6 +8,7 @@ use super::HttpPort;
 use super::body::BodyLimit;
 use super::errors::HttpError;
 use super::request_headers::media_type;
+use crate::node::handle::Admitted;
 use crate::render::Preview;
 
 /// The request's parameters that its handler has not consumed yet.
@@ -26,13 +27,14 @@ impl Query {
     pub(super) async fn add_form(
         &mut self,
         port: &HttpPort,
+        by: &Admitted,
         parts: &Parts,
         body: &mut Option<Incoming>,
     ) -> Result<(), HttpError> {
         if body.as_ref().is_none_or(hyper::body::Body::is_end_stream) {
             return Ok(());
         }
-        let received = port.bodies.receive(parts, body, FORM_LIMIT).await?;
+        let received = port.bodies.receive(by, parts, body, FORM_LIMIT).await?;
         if received.bytes.is_empty() {
             return Ok(());
         }

@@ -2,8 +2,6 @@
 //!
 //! Reads are linearizable: each begins with a read index.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use graven_frame::Frame;
@@ -23,11 +21,7 @@ use super::events::{self, EVENTS};
 use super::live::{BEGIN, COMMENT, Follower, KEEP_ALIVE};
 use super::query::Query;
 use super::streams::existing;
-use crate::node::context::NodeContext;
-use crate::node::service::Admitted;
-use crate::node::service::ask::check_up_to_date;
-use crate::node::service::stream_feed::ClientFeed;
-use crate::node::service::subscriptions::{NodeFeed, start_offset};
+use crate::node::handle::{Admitted, ClientFeed, NodeHandle};
 use crate::range::{From, Until, parse_from, parse_until};
 use crate::render::{Preview, RecordId, json_preview};
 
@@ -115,7 +109,7 @@ pub(super) async fn answer(port: &HttpPort, by: &Admitted, parts: &Parts) -> Res
         Some(stream) => stream_feed(by, &range, stream.id, limits.until).await?,
         None => {
             let from = first_offset(node, &range, next).await?;
-            (from, ClientFeed::Log(Box::new(NodeFeed::new(node, from, limits.until))))
+            (from, ClientFeed::Log(Box::new(node.log_feed(from, limits.until))))
         }
     };
     let has_ended = stream.as_ref().is_some_and(|stream| stream.is_closed && from >= next);
@@ -146,7 +140,7 @@ async fn check_id(by: &Admitted, stream: Option<u64>, id: RecordId) -> Result<()
         Some(id) => {
             ClientFeed::Stream(Box::new(by.read_stream((id, StreamStart::Offset(offset)), &request).await?.feed))
         }
-        None => ClientFeed::Log(Box::new(NodeFeed::new(&by.node, offset, request.until))),
+        None => ClientFeed::Log(Box::new(by.node.log_feed(offset, request.until))),
     };
     loop {
         match feed.next(1).await {
@@ -178,13 +172,13 @@ async fn stream_feed(by: &Admitted, range: &Range, id: u64, until: Option<u64>) 
 }
 
 /// The offset at which a read of the log starts. `next` is the end of the log.
-async fn first_offset(node: &Arc<NodeContext>, range: &Range, next: u64) -> Result<u64, Failure> {
-    let first = node.view.borrow().first_offset;
+async fn first_offset(node: &NodeHandle, range: &Range, next: u64) -> Result<u64, Failure> {
+    let first = node.view().borrow().first_offset;
     match range.from {
         From::Start => Ok(first),
         From::End => Ok(next),
         From::Last(count) => Ok(next.saturating_sub(count).max(first)),
-        From::Time(ms) => start_offset(node, &Start::Time(ms), false).await,
+        From::Time(ms) => node.offset_at(ms).await,
         From::Offset(offset) if offset > next => {
             let message = format!("offset {offset} is beyond the end; the next record gets offset {next}");
             Err(Failure::refused(ErrorCode::OutOfRange, message).with("next_offset", next))
@@ -312,7 +306,7 @@ fn trimmed(from: u64, to: u64) -> String {
 
 /// A response body that reads records while it is sent.
 struct RangeBody {
-    node: Arc<NodeContext>,
+    node: NodeHandle,
     feed: ClientFeed,
     from: u64,
     limits: Limits,
@@ -323,8 +317,8 @@ struct RangeBody {
     has_id: bool,
 }
 
-fn body(node: &Arc<NodeContext>, feed: ClientFeed, from: u64, limits: Limits, format: Format) -> Body {
-    let node = Arc::clone(node);
+fn body(node: &NodeHandle, feed: ClientFeed, from: u64, limits: Limits, format: Format) -> Body {
+    let node = node.clone();
     let begin = matches!(format, Format::Events(_)).then(|| Ok(BodyFrame::data(Bytes::from_static(BEGIN))));
     let records = RangeBody { node, feed, from, limits, format, sent: Instant::now(), has_id: false };
     let records = futures_util::stream::unfold(Some(records), |records| async move {
@@ -372,7 +366,7 @@ impl RangeBody {
                     out.extend_from_slice(&events::position(self.from));
                 }
                 FeedItem::Progress { .. } if matches!(self.format, Format::Events(_)) => {
-                    check_up_to_date(&self.node).await.ok()?;
+                    self.node.check_up_to_date().await.ok()?;
                     if self.sent.elapsed() > KEEP_ALIVE {
                         out.extend_from_slice(COMMENT);
                     }

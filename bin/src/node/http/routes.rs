@@ -9,15 +9,13 @@ use hyper::http::request::Parts;
 use hyper::{Method, Request, Response, StatusCode};
 use tokio::sync::oneshot;
 
-use super::HttpPort;
 use super::access::{self, Origin};
 use super::body::{Body, drain, empty};
 use super::connections::Peer;
 use super::errors::HttpError;
 use super::locks::{self, LockPath};
 use super::tokens::{Resource, digest_of};
-use super::{append, caller_share, events, health, keys, metrics, read, request_headers, status, streams, work};
-use crate::node::service::Admitted;
+use super::{HttpPort, append, events, health, keys, metrics, read, request_headers, status, streams, work};
 
 /// Entry point for every HTTP request: checks host and origin, routes the request, and adds the
 /// common response headers.
@@ -30,7 +28,7 @@ pub(super) async fn answer(port: &Arc<HttpPort>, peer: &Peer, request: Request<I
     } else {
         let checked = access::check_host(&port.config, &parts).and_then(|()| origin.check());
         let answered = match checked {
-            Ok(()) => caller_share::scope(route(port, peer, &parts, &mut body)).await,
+            Ok(()) => route(port, peer, &parts, &mut body).await,
             Err(error) => Err(error),
         };
         answered.map_or_else(|error| events::refusal(&parts, error), |response| until_revoked(port, &parts, response))
@@ -123,7 +121,6 @@ async fn route(
         port.started().await;
     }
     let caller = access::caller(port, peer, parts, resource).await?;
-    port.shares.enter(&caller.name);
     request_headers::check(parts)?;
     if path == "/metrics" {
         // Their labels contain the names of cursors.
@@ -137,7 +134,7 @@ async fn route(
             1,
         ));
     }
-    let by = || port.node().map(|node| Admitted::new(node, &port.forwarded, caller));
+    let by = || port.node().map(|node| node.admit(caller));
     match path {
         "/v1/log" if parts.method == Method::POST => append::answer(port, &by()?, parts, body).await,
         "/v1/log" if reads => read::answer(port, &by()?, parts).await,

@@ -25,8 +25,7 @@ use super::live::{COMMENT, KEEP_ALIVE, LiveEvents};
 use super::read::READ_BYTES;
 use super::stream_reads::{Kind, Messages, Reader, next_cursor, trimmed};
 use super::streams::offset_text;
-use crate::node::service::ask::check_up_to_date;
-use crate::node::service::stream_feed::StreamFeed;
+use crate::node::handle::StreamFeed;
 
 /// An event stream is ended after this long and the client reconnects. Bounded responses can be
 /// shared by HTTP caches.
@@ -206,7 +205,7 @@ impl Events {
                         continue;
                     }
                     FeedItem::Progress { .. } => {
-                        check_up_to_date(&self.reader.by.node).await.ok()?;
+                        self.reader.by.node.check_up_to_date().await.ok()?;
                         self.reader.touch().await;
                         if Instant::now() < quiet_until {
                             continue;

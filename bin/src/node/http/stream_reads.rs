@@ -27,10 +27,7 @@ use super::query::Query;
 use super::read::{READ_BYTES, each_record};
 use super::stream_events::{Encoding, Events, REST_WAIT, WAITING_BYTES_MAX, is_split};
 use super::streams::{CLOSED, NEXT_OFFSET, describe, essence, existing, offset_text};
-use crate::node::service::Admitted;
-use crate::node::service::ask::check_up_to_date;
-use crate::node::service::stream_feed::StreamFeed;
-use crate::node::service::stream_types::json_element;
+use crate::node::handle::{Admitted, StreamFeed, json_element};
 use crate::range::now_ms;
 
 const UP_TO_DATE: HeaderName = HeaderName::from_static("stream-up-to-date");
@@ -373,7 +370,7 @@ impl Reader {
                 Ok(FeedItem::Trimmed { to, .. }) => return Err(trimmed(to).into()),
                 Ok(FeedItem::End(failure)) => return Err(failure.into()),
                 Ok(FeedItem::Progress { .. }) if messages.next == from => {
-                    check_up_to_date(&self.by.node).await?;
+                    self.by.node.check_up_to_date().await?;
                     self.touch().await;
                 }
                 Ok(FeedItem::Progress { .. } | FeedItem::Done | FeedItem::CaughtUp { .. }) => {}

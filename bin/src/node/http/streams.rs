@@ -16,7 +16,7 @@ use graven_protocol::streams::{
     Producer, STREAM_BIT, STREAM_TEXT_BYTES_MAX, StreamAttributes, StreamHead, StreamInfo, StreamSource,
 };
 use graven_protocol::work::DescribeCursors;
-use graven_replica::{Rejection, Replica};
+use graven_replica::Rejection;
 use hyper::body::Incoming;
 use hyper::header::{CONTENT_TYPE, HOST, HeaderMap, HeaderName, HeaderValue, LOCATION};
 use hyper::http::request::Parts;
@@ -35,10 +35,7 @@ use super::errors::HttpError;
 use super::query::{Query, Selection, path_name};
 use super::request_headers::{charset, is_utf8};
 use super::stream_reads::{self, parse_offset};
-use crate::node::service::Admitted;
-use crate::node::service::ask::look;
-use crate::node::service::errors::client_error;
-use crate::node::service::stream_feed::fork_point;
+use crate::node::handle::{Admitted, client_error};
 use crate::range::parse_time;
 use crate::render::{JsonRetention, JsonStream, json_listed_cursor, parse_keep, parse_keep_bytes};
 
@@ -95,7 +92,7 @@ pub(super) async fn answer(
             conditions = Conditions { offset: query.number("expect")?, lock: query.number("lock")? };
             has_receipt = wants_receipt(by, &mut query)?;
         }
-        Method::DELETE => query.add_form(port, parts, body).await?,
+        Method::DELETE => query.add_form(port, by, parts, body).await?,
         _ => {}
     }
     query.finish()?;
@@ -175,10 +172,7 @@ struct DetailedStream<'a> {
 /// Adds the retention to streams that the caller may read. Omits those that no longer exist.
 async fn with_retention<'a>(by: &Admitted, streams: &'a [StreamInfo]) -> Result<Vec<DetailedStream<'a>>, Failure> {
     let ids: Vec<u64> = streams.iter().map(|info| info.id).collect();
-    let find = move |replica: &Replica| -> Vec<_> {
-        ids.into_iter().map(|id| replica.streams().get(id).map(|it| (it.kept_bytes(), it.retention()))).collect()
-    };
-    let detailed = streams.iter().zip(look(&by.node, find).await?).filter_map(|(info, found)| {
+    let detailed = streams.iter().zip(by.node.retentions(ids).await?).filter_map(|(info, found)| {
         let (kept_bytes, retention) = found?;
         let (stream, retention) = (JsonStream::of(info), JsonRetention::of(retention));
         Some(DetailedStream { stream, id: info.id, kept_bytes, retention })
@@ -220,7 +214,7 @@ impl StreamRequest<'_> {
     async fn create(&self, body: &mut Option<Incoming>) -> Result<Response<Body>, HttpError> {
         let (mut attributes, changes) = (self.attributes()?, self.retention()?);
         let source = self.source(&mut attributes).await?;
-        let received = self.port.bodies.receive(self.parts, body, REQUEST_LIMIT).await?;
+        let received = self.port.bodies.receive(self.by, self.parts, body, REQUEST_LIMIT).await?;
         let messages = messages(&attributes.content_type, &received.bytes)?;
         let is_closed = self.closes();
         let (id, is_new) = self.open(attributes.clone(), is_closed && messages.is_empty(), source, changes).await?;
@@ -329,7 +323,7 @@ impl StreamRequest<'_> {
             (attributes.ttl_seconds, attributes.expires_ms) = (ttl_seconds, expires_ms);
         }
         let is_json = essence(&attributes.content_type).eq_ignore_ascii_case("application/json");
-        Ok(Some(fork_point(&self.by.node, parent.id, offset, (further, is_json)).await?))
+        Ok(Some(self.by.node.fork_point(parent.id, offset, (further, is_json)).await?))
     }
 
     /// Whether the existing stream `info` was forked from the requested `source`, or neither is a
@@ -380,7 +374,7 @@ impl StreamRequest<'_> {
             Some(info) => info,
             None => self.existing().await?,
         };
-        let received = self.port.bodies.receive(self.parts, body, REQUEST_LIMIT).await?;
+        let received = self.port.bodies.receive(self.by, self.parts, body, REQUEST_LIMIT).await?;
         match self.append_to(&info, &received).await {
             Err(error) if error.is_not_found() && !is_sure => self.append_to(&self.existing().await?, &received).await,
             answered => answered,
@@ -486,7 +480,7 @@ impl StreamRequest<'_> {
         messages: Vec<Bytes>,
         spec: GroupHeaderSpec,
     ) -> Result<Ack, HttpError> {
-        let record_bytes = self.by.node.config.limits.max_record_bytes;
+        let record_bytes = self.by.node.config().limits.max_record_bytes;
         let records = group(messages.iter().map(|message| &message[..]), record_bytes, spec)?;
         let records = records.with_first_meta(&head.encode(), Some(id | STREAM_BIT));
         if records.body().len() > MAX_GROUP_BYTES {

@@ -6,7 +6,7 @@ use graven_net::server::{ErrorCode, Failure};
 use graven_net::tls::token_digest;
 use hyper::header::HeaderValue;
 
-pub(super) use crate::node::service::token_cache::{Digest, Resource, TokenCache};
+pub(super) use crate::node::handle::{Digest, Resource, TokenCache};
 
 /// The digest of the token in an `Authorization` header. A header without a token is an error.
 pub(super) fn digest_of(header: &HeaderValue) -> Result<Digest, Failure> {

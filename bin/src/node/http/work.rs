@@ -18,7 +18,7 @@ use super::body::{Body, BodyLimit, LINES, empty, full, json_response, typed};
 use super::errors::HttpError;
 use super::query::{Query, path_name};
 use crate::config::parse_duration;
-use crate::node::service::Admitted;
+use crate::node::handle::Admitted;
 use crate::range::{From, parse_from};
 use crate::render::{json_listed_cursor, json_task};
 
@@ -75,7 +75,7 @@ pub(super) async fn cursor(
             Ok(json_response(&json!(by.run(&DescribeCursors::One(cursor)).await?.0.pop().ok_or(missing)?)))
         }
         Method::PUT => {
-            let received = port.bodies.receive(parts, body, BODY_LIMIT).await?;
+            let received = port.bodies.receive(by, parts, body, BODY_LIMIT).await?;
             let offset = match parse_from(String::from_utf8_lossy(&received.bytes).trim()).map_err(HttpError::usage)? {
                 start if sets => by.run(&ManageCursor(cursor.clone(), Management::Set(start.in_stream()))).await?,
                 From::Offset(offset) => {
@@ -107,7 +107,7 @@ pub(super) async fn answer(
     by.may_write()?;
     let mut query = Query::of(parts)?;
     let Some((name, action)) = path.split_once('/') else {
-        query.add_form(port, parts, body).await?;
+        query.add_form(port, by, parts, body).await?;
         return take(port, by, cursor_of(path, &mut query)?, query).await;
     };
     let cursor = cursor_of(name, &mut query)?;
@@ -120,7 +120,7 @@ pub(super) async fn answer(
     };
     let hold = query.number("hold")?.ok_or_else(|| HttpError::usage("name the hold of the records: &hold=NUMBER"))?;
     query.finish()?;
-    let received = port.bodies.receive(parts, body, BODY_LIMIT).await?;
+    let received = port.bodies.receive(by, parts, body, BODY_LIMIT).await?;
     let wrong = |why| HttpError::usage(format!("the body is not a JSON array of offsets: {why}"));
     let offsets: Vec<u64> =
         if received.bytes.is_empty() { Vec::new() } else { serde_json::from_slice(&received.bytes).map_err(wrong)? };

@@ -9,19 +9,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use graven_net::server::{Caller, Request, Response, ask_node};
-use graven_net::tls::Role;
+use graven_net::server::{Request, Response};
 use graven_protocol::NodeValue;
-use graven_raft::NodeId;
 use graven_replica::membership::{MemberRole, Members};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::session::KafkaPort;
-use crate::node::context::NodeContext;
-use crate::node::service::ask::check_up_to_date;
-use crate::node::service::own_values;
-use crate::node::service::status_fields::KAFKA_ADDRESS;
+use crate::node::handle::{KAFKA_ADDRESS, NodeHandle};
 
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 const ASK_TIMEOUT: Duration = Duration::from_millis(500);
@@ -125,7 +120,7 @@ impl Brokers {
         let _ = self.is_unfit.subscribe().wait_for(|is_unfit| *is_unfit).await;
     }
 
-    pub(super) async fn cluster(&self, node: &NodeContext) -> Cluster {
+    pub(super) async fn cluster(&self, node: &NodeHandle) -> Cluster {
         if self.is_unfit() {
             return self.others(node);
         }
@@ -135,13 +130,13 @@ impl Brokers {
         let _ = timeout(CHECK_EVERY + ASK_TIMEOUT, asked.wait_for(is_current)).await;
         await_leader(node).await;
         let (leader_id, members, heard) =
-            (node.view.borrow().leader.map(|id| id.0), node.members.borrow(), self.heard());
+            (node.view().borrow().leader.map(|id| id.0), node.members().borrow(), self.heard());
         let broker =
             |id: u64| heard.get(&id).filter(|it| !it.is_down(Instant::now()) || Some(id) == leader_id)?.broker.clone();
         let leader = leader_id.and_then(broker);
         Cluster {
             brokers: members.present().filter_map(|member| broker(member.id)).collect(),
-            serving: leader_id.map(|_| leader.as_ref().map_or(node.identity.node as i32, |leader| leader.id)),
+            serving: leader_id.map(|_| leader.as_ref().map_or(node.identity().node as i32, |leader| leader.id)),
             leader,
             voters: voters(&members),
         }
@@ -149,10 +144,10 @@ impl Brokers {
 
     /// Metadata that redirects a client: all brokers except this one. If no leader is known, it
     /// names the broker that answered most recently as the leader.
-    fn others(&self, node: &NodeContext) -> Cluster {
-        let leader_id = node.view.borrow().leader.map(|id| id.0 as i32);
-        let (members, heard) = (node.members.borrow(), self.heard());
-        let others = heard.iter().filter(|(id, _)| **id != node.identity.node);
+    fn others(&self, node: &NodeHandle) -> Cluster {
+        let leader_id = node.view().borrow().leader.map(|id| id.0 as i32);
+        let (members, heard) = (node.members().borrow(), self.heard());
+        let others = heard.iter().filter(|(id, _)| **id != node.identity().node);
         let mut others: Vec<_> = others.filter_map(|(_, it)| Some((it.answered, it.broker.clone()?))).collect();
         others.sort_by_key(|(at, broker)| (Some(broker.id) == leader_id, *at));
         let brokers: Vec<_> = others.into_iter().map(|(_, broker)| broker).collect();
@@ -166,9 +161,9 @@ fn voters(members: &Members) -> Vec<i32> {
 }
 
 /// Waits a moment if this node knows no leader.
-pub(super) async fn await_leader(node: &NodeContext) {
-    if node.view.borrow().leader.is_none() {
-        let _ = timeout(LEADER_WAIT, node.view.clone().wait_for(|view| view.leader.is_some())).await;
+pub(super) async fn await_leader(node: &NodeHandle) {
+    if node.view().borrow().leader.is_none() {
+        let _ = timeout(LEADER_WAIT, node.view().clone().wait_for(|view| view.leader.is_some())).await;
     }
 }
 
@@ -177,9 +172,9 @@ pub(super) async fn await_leader(node: &NodeContext) {
 pub(super) async fn keep_current(port: Arc<KafkaPort>) {
     let KafkaPort { node, brokers, .. } = &*port;
     let addresses = async {
-        let mut leader = node.leader.clone();
+        let mut leader = node.leader().clone();
         loop {
-            let ids: Vec<u64> = node.members.borrow().present().map(|member| member.id).collect();
+            let ids: Vec<u64> = node.members().borrow().present().map(|member| member.id).collect();
             brokers.heard().retain(|id, _| ids.contains(id));
             join_all(ids.into_iter().map(|id| ask(node, brokers, id))).await;
             brokers.asked.send_replace(Some(Instant::now()));
@@ -193,7 +188,7 @@ pub(super) async fn keep_current(port: Arc<KafkaPort>) {
         loop {
             sleep(CHECK_EVERY).await;
             if Arc::strong_count(&brokers.connections) > 1 || brokers.is_unfit() {
-                let is_unfit = check_up_to_date(node).await.is_err();
+                let is_unfit = node.check_up_to_date().await.is_err();
                 brokers.is_unfit.send_if_modified(|was| std::mem::replace(was, is_unfit) != is_unfit);
             }
         }
@@ -201,19 +196,9 @@ pub(super) async fn keep_current(port: Arc<KafkaPort>) {
     tokio::join!(addresses, fitness);
 }
 
-async fn ask(node: &NodeContext, brokers: &Brokers, id: u64) {
-    let answer = match node.peer_streams.get() {
-        _ if id == node.identity.node => Some(own_values(node)),
-        Some(streams) => {
-            let caller = Caller::new(node.config.name.as_str(), Role::Read);
-            timeout(ASK_TIMEOUT, ask_node(streams, NodeId(id), &caller, &Request::NodeValues))
-                .await
-                .ok()
-                .and_then(Result::ok)
-        }
-        None => None,
-    };
-    let Some(Response::NodeValues(values)) = answer else {
+async fn ask(node: &NodeHandle, brokers: &Brokers, id: u64) {
+    let answer = timeout(ASK_TIMEOUT, node.ask_member(id, Request::NodeValues)).await;
+    let Ok(Ok(Response::NodeValues(values))) = answer else {
         return brokers.heard().entry(id).or_default().on_silence(Instant::now());
     };
     let broker = values.status.into_iter().find(|(name, _)| name == KAFKA_ADDRESS).and_then(|(_, address)| {

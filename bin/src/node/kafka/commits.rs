@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, HashSet};
 
 use graven_net::tls::{Access, Role};
 use graven_protocol::topics::split_partition;
-use graven_replica::Replica;
 use graven_replica::groups::table::{COMMIT_TEXT_BYTES_MAX, Committed, GroupChange};
 
 use super::coordinator::Use;
@@ -14,7 +13,6 @@ use super::group::Group;
 use super::membership::read_claim;
 use super::session::{Session, is_topic_name};
 use super::wire::{ByTopic, Decoded, Reader, Writer};
-use crate::node::service::ask::{look, look_linearizable};
 
 /// Topics with the id of each partition's stream, or the reason why the request skips it.
 type Resolved<'a, T> = ByTopic<'a, Result<(u64, T), Code>>;
@@ -77,32 +75,14 @@ pub(super) async fn commit(session: &Session, from: &mut Reader<'_>, to: &mut Wr
     Ok(())
 }
 
-/// A group's offset in a stream, and the text committed with it. Other protocols may have created
-/// or moved the cursor.
-fn committed(replica: &Replica, group: &str, stream: u64) -> Option<(i64, String)> {
-    let cursors = replica.stream_cursors();
-    let cursor = cursors.get(&(stream, group.to_owned()))?.offset();
-    let committed = cursors.groups().get(group).and_then(|group| group.offsets.get(&stream));
-    Some(
-        committed
-            .filter(|it| it.cursor == cursor)
-            .map_or((cursor as i64, String::new()), |it| (it.offset, it.text.clone())),
-    )
-}
-
 /// The topics and partitions in which a group has committed, as far as the caller may see them, and
 /// whether those are all.
 pub(super) async fn partitions_of(
     session: &Session,
     group: &str,
 ) -> Result<(BTreeMap<String, Vec<(i32, ())>>, bool), Code> {
-    let name = group.to_owned();
-    let streams = move |replica: &Replica| -> Vec<String> {
-        let ids = replica.stream_cursors().groups().get(&name).into_iter().flat_map(|group| group.offsets.keys());
-        ids.filter_map(|id| Some(replica.streams().get(*id)?.info.name.clone())).collect()
-    };
     let (mut topics, mut is_all) = (BTreeMap::<_, Vec<_>>::new(), true);
-    for stream in look(&session.port.node, streams).await.map_err(|it| Code::of_group(&it))? {
+    for stream in session.port.node.group_streams(group.to_owned()).await.map_err(|it| Code::of_group(&it))? {
         let (topic, number) = split_partition(&stream);
         if is_topic_name(topic) && session.service.check_offsets(group, topic).is_ok() {
             topics.entry(topic.to_owned()).or_default().push((number as i32, ()));
@@ -126,11 +106,9 @@ pub(super) async fn fetch(session: &Session, from: &mut Reader<'_>, to: &mut Wri
     asked.iter_mut().for_each(|(topic, numbers)| numbers.retain(|(number, ())| seen.insert((*topic, *number))));
     let mut topics = resolve(session, name, asked, failed).await;
     let (group, ids) = (name.to_owned(), found(&topics).map(|(id, ())| *id).collect::<Vec<_>>());
-    let read =
-        move |replica: &Replica| ids.into_iter().filter_map(|id| Some((id, committed(replica, &group, id)?))).collect();
     let mut offsets = BTreeMap::new();
     if failed.is_none() {
-        match look_linearizable(&session.port.node, read).await {
+        match session.port.node.group_offsets(group, ids).await {
             Ok(read) => offsets = read,
             Err(failure) => failed = Some(Code::of_group(&failure)),
         }

@@ -84,9 +84,9 @@ fn settings_of(topic: &Stream) -> Settings {
 /// settings.
 fn defaults(session: &Session, kind: i8) -> Vec<(&'static str, String)> {
     let node = &session.port.node;
-    let voters = node.members.borrow().present().count();
-    let retention_ms = node.config.retention.age.map_or("-1".to_owned(), |age| age.as_millis().to_string());
-    let message_bytes = node.config.limits.max_record_bytes.to_string();
+    let voters = node.members().borrow().present().count();
+    let retention_ms = node.config().retention.age.map_or("-1".to_owned(), |age| age.as_millis().to_string());
+    let message_bytes = node.config().limits.max_record_bytes.to_string();
     let common =
         [("compression.type", "uncompressed".to_owned()), ("min.insync.replicas", (voters / 2 + 1).to_string())];
     let own = if kind == TOPIC {

@@ -23,13 +23,12 @@ use tracing::{debug, info, warn};
 
 use super::apis::{self, Api, Request};
 use super::fetch::Readers;
-use super::memory::Charge;
 use super::produce::{Failover, Produced, Writers};
 use super::sasl::{Login, Step};
 use super::session::{KafkaPort, Session};
 use super::wire::{Decoded, Malformed};
 use super::{commits, configs, group_admin, membership, metadata, offsets, produce, topics};
-use crate::node::certificate::is_refusal;
+use crate::node::handle::{Charge, is_refusal};
 
 /// Accepts connections until the port's runtime ends.
 pub(super) async fn accept(listener: std::net::TcpListener, port: Arc<KafkaPort>) {
@@ -38,10 +37,10 @@ pub(super) async fn accept(listener: std::net::TcpListener, port: Arc<KafkaPort>
         Err(cause) => return warn!("cannot use the Kafka port: {cause}"),
     };
     if let Ok(address) = listener.local_addr() {
-        info!(%address, plain = port.node.config.http.plain, "Kafka port open");
+        info!(%address, plain = port.node.config().http.plain, "Kafka port open");
     }
-    let strangers = Arc::new(Semaphore::new(port.node.config.limits.connections));
-    let (mut credentials, mut acceptor) = (port.node.tls.watch(), None);
+    let strangers = Arc::new(Semaphore::new(port.node.config().limits.connections));
+    let (mut credentials, mut acceptor) = (port.node.tls().watch(), None);
     let mut is_level_told = false;
     loop {
         let Ok((mut stream, address)) = listener.accept().await else {
@@ -49,14 +48,14 @@ pub(super) async fn accept(listener: std::net::TcpListener, port: Arc<KafkaPort>
             tokio::time::sleep(ACCEPT_AGAIN).await;
             continue;
         };
-        if port.node.members.borrow().feature_level < KAFKA_LEVEL {
+        if port.node.members().borrow().feature_level < KAFKA_LEVEL {
             if !std::mem::replace(&mut is_level_told, true) {
                 info!("Kafka clients are refused until the cluster is at feature level {KAFKA_LEVEL}");
             }
             continue;
         }
         let Ok(stranger) = Arc::clone(&strangers).try_acquire_owned() else { continue };
-        if !port.node.config.http.plain && (acceptor.is_none() || credentials.has_changed().unwrap_or(false)) {
+        if !port.node.config().http.plain && (acceptor.is_none() || credentials.has_changed().unwrap_or(false)) {
             acceptor = credentials.borrow_and_update().https_server().map(TlsAcceptor::from).ok().or(acceptor);
         }
         let (port, acceptor) = (Arc::clone(&port), acceptor.clone());
@@ -96,14 +95,14 @@ async fn serve(
     stream.set_nodelay(true)?;
     let greet = async {
         let (socket, certificate): (Box<dyn Socket + '_>, _) = match acceptor {
-            None if port.node.config.http.plain => (Box::new(stream), None),
+            None if port.node.config().http.plain => (Box::new(stream), None),
             None => return Err(io::Error::other("the node's certificate cannot be used")),
             Some(acceptor) => {
-                let note = |cause: &io::Error| is_refusal(cause).then(|| port.node.tls.note_refusal(address.ip()));
+                let note = |cause: &io::Error| is_refusal(cause).then(|| port.node.tls().note_refusal(address.ip()));
                 let stream = acceptor.accept(stream).await.inspect_err(|cause| _ = note(cause))?;
                 let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
                 let certificate =
-                    Verified::of_chain(chain).ok().zip(chain.first().map(|leaf| port.node.tls.trust(leaf.clone())));
+                    Verified::of_chain(chain).ok().zip(chain.first().map(|leaf| port.node.tls().trust(leaf.clone())));
                 (Box::new(stream), certificate)
             }
         };
@@ -130,7 +129,7 @@ async fn serve(
         counted = login.count()?;
     }
     let session =
-        Session { port: Arc::clone(port), service: Arc::new(port.admit(login.caller()?)), address: address.ip() };
+        Session { port: Arc::clone(port), service: Arc::new(port.node.admit(login.caller()?)), address: address.ip() };
     let (writers, failover, readers) = Default::default();
     let mut connection = Connection { link, session, writers, failover, readers };
     let ended = tokio::select! {

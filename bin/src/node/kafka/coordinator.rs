@@ -12,7 +12,6 @@ use futures_util::future::join_all;
 use graven_net::server::{Caller, ErrorCode};
 use graven_net::tls::Role;
 use graven_net::wire;
-use graven_replica::Replica;
 use graven_replica::groups::commands::is_group_name;
 use graven_replica::groups::table::{GroupChange, MEMBERS_BYTES_MAX};
 use tokio::sync::Notify;
@@ -20,8 +19,7 @@ use tokio::sync::Notify;
 use super::errors::Code;
 use super::group::Group;
 use super::session::{KafkaPort, Session};
-use crate::node::context::NodeContext;
-use crate::node::service::ask::look_linearizable;
+use crate::node::handle::NodeHandle;
 
 /// Memory for the members of all groups. One caller gets three quarters.
 const BYTES_MAX: usize = 64 << 20;
@@ -58,7 +56,7 @@ impl Coordinator {
         self.led.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn lead(&self, node: &NodeContext) -> Result<MutexGuard<'_, Led>, Code> {
+    fn lead(&self, node: &NodeHandle) -> Result<MutexGuard<'_, Led>, Code> {
         let (term, led) = (led_term(node).ok_or(Code::NotCoordinator)?, self.lock());
         if led.term == Some(term) { Ok(led) } else { Err(Code::CoordinatorLoadInProgress) }
     }
@@ -122,19 +120,19 @@ impl Led {
     }
 }
 
-fn led_term(node: &NodeContext) -> Option<u64> {
-    let view = node.view.borrow();
+fn led_term(node: &NodeHandle) -> Option<u64> {
+    let view = node.view().borrow();
     (view.role == graven_raft::Role::Leader).then_some(view.term.0)
 }
 
-fn now_ms(node: &NodeContext) -> u64 {
-    node.started.elapsed().as_millis() as u64
+fn now_ms(node: &NodeHandle) -> u64 {
+    node.uptime().as_millis() as u64
 }
 
 /// Coordinates the groups whenever this node leads.
 pub(super) async fn run(port: Arc<KafkaPort>) {
     let KafkaPort { node, coordinator, .. } = &*port;
-    let mut leader = node.leader.clone();
+    let mut leader = node.leader().clone();
     loop {
         let term = led_term(node);
         if coordinator.lock().term != term {
@@ -164,22 +162,18 @@ pub(super) async fn run(port: Arc<KafkaPort>) {
 }
 
 /// The groups that had members under the last leader; `None` if this node does not lead.
-async fn load(node: &NodeContext, term: Option<u64>) -> Option<HashMap<String, Group>> {
+async fn load(node: &NodeHandle, term: Option<u64>) -> Option<HashMap<String, Group>> {
     term?;
-    let stored = |replica: &Replica| -> Vec<(String, Vec<u8>)> {
-        let active = replica.stream_cursors().groups().iter().filter(|(_, group)| !group.members.is_empty());
-        active.map(|(name, group)| (name.clone(), group.members.clone())).collect()
-    };
     let resume = |(name, members): (String, Vec<u8>)| {
         Some((name, wire::decode::<DECODED_BYTES_MAX, Group>(&members).ok()?.resume(now_ms(node))))
     };
-    Some(look_linearizable(node, stored).await.ok()?.into_iter().filter_map(resume).collect())
+    Some(node.group_members().await.ok()?.into_iter().filter_map(resume).collect())
 }
 
 fn store<'a>(port: &'a KafkaPort, name: String, generation: i32, group: &Group) -> impl Future<Output = ()> + use<'a> {
     let members = if group.members.is_empty() { Ok(Vec::new()) } else { wire::encode::<DECODED_BYTES_MAX>(group) };
     let change = GroupChange::Members(group.protocol_type.clone(), members.unwrap_or_default());
-    let service = port.admit(Caller::new(group.owner.0.as_str(), Role::Read));
+    let service = port.node.admit(Caller::new(group.owner.0.as_str(), Role::Read));
     async move {
         // A full disk or table must not stop the consumers. Their group then rebalances after a
         // change of the leader.

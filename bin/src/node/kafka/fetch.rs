@@ -14,11 +14,9 @@ use tokio::time::{Instant, timeout_at};
 
 use super::batch::{BatchBuilder, HEADER_BYTES};
 use super::errors::{Code, Error};
-use super::memory::Charge;
 use super::session::{Lookup, Session};
 use super::wire::{Decoded, Reader, Writer};
-use crate::node::service::Partition;
-use crate::node::service::stream_feed::StreamFeed;
+use crate::node::handle::{Charge, Partition, StreamFeed};
 
 /// Maximum size of the records of one answer, unless its first record is larger.
 const ANSWER_BYTES_MAX: usize = 1 << 20;

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use graven_net::tls::Role;
-use graven_replica::Replica;
 use graven_replica::groups::table::GroupChange;
 
 use super::commits::partitions_of;
@@ -13,24 +12,17 @@ use super::group::Group;
 use super::metadata::NO_OPERATIONS;
 use super::session::Session;
 use super::wire::{Decoded, Reader, Writer};
-use crate::node::service::ask::look;
 
 /// Clients ask every broker, so all but the leader list no group.
 pub(super) async fn list(session: &Session, to: &mut Writer) {
     let list = async {
         let mut groups: BTreeMap<String, String> = match session.active_groups() {
-            Err(Code::NotCoordinator) if session.port.node.view.borrow().leader.is_some() => return Ok(BTreeMap::new()),
+            Err(Code::NotCoordinator) if session.port.node.view().borrow().leader.is_some() => {
+                return Ok(BTreeMap::new());
+            }
             active => active.map_err(|_| Code::CoordinatorLoadInProgress)?.into_iter().collect(),
         };
-        let stored = |replica: &Replica| -> Vec<(String, String)> {
-            replica
-                .stream_cursors()
-                .groups()
-                .iter()
-                .map(|(name, it)| (name.clone(), it.protocol_type.clone()))
-                .collect()
-        };
-        for (name, protocol_type) in look(&session.port.node, stored).await.map_err(|it| Code::of_group(&it))? {
+        for (name, protocol_type) in session.port.node.groups().await.map_err(|it| Code::of_group(&it))? {
             if session.service.caller.scope.is_none() || !partitions_of(session, &name).await?.0.is_empty() {
                 groups.entry(name).or_insert(protocol_type);
             }
@@ -50,10 +42,7 @@ pub(super) async fn describe(session: &Session, from: &mut Reader<'_>, to: &mut 
     names.retain(|name| seen.insert(*name));
     let mut stored = Vec::new();
     for name in &names {
-        let name = (*name).to_owned();
-        let find =
-            move |replica: &Replica| replica.stream_cursors().groups().get(&name).map(|it| it.protocol_type.clone());
-        stored.push(look(&session.port.node, find).await.unwrap_or_default());
+        stored.push(session.port.node.group_type((*name).to_owned()).await.unwrap_or_default());
     }
     to.throttle_since(1).array(names.into_iter().zip(stored), |to, (name, stored)| {
         let written = session.with_group(name, Use::Visit, |group, _| {

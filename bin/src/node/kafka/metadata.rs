@@ -37,7 +37,7 @@ pub(super) async fn metadata(session: &Session, from: &mut Reader<'_>, to: &mut 
     to.throttle_since(3).array(&cluster.brokers, |to, broker| {
         to.i32(broker.id).string(&broker.host).i32(broker.port.into()).since(1, |to| to.nullable_string(None))
     });
-    to.since(2, |to| to.string(&format!("{:032x}", node.identity.cluster)));
+    to.since(2, |to| to.string(&format!("{:032x}", node.identity().cluster)));
     to.since(1, |to| to.i32(cluster.serving.unwrap_or(-1)));
     to.array(topics, |to, (name, partitions)| {
         to.code(&partitions).string(&name).since(1, |to| to.bool(false));

@@ -3,14 +3,14 @@
 //!
 //! | part | files |
 //! |---|---|
-//! | connections | [`connection`], [`apis`], [`session`], [`sasl`], [`memory`] |
+//! | connections | [`connection`], [`apis`], [`session`], [`sasl`] |
 //! | encodings | [`wire`], [`errors`], [`batch`], [`inflate`] |
 //! | brokers and topics | [`brokers`], [`metadata`], [`topics`], [`configs`] |
 //! | records | [`produce`], [`fetch`], [`offsets`] |
 //! | members of groups, on the leader only | [`group`], [`coordinator`], [`membership`] |
 //! | offsets and administration of groups | [`commits`], [`group_admin`] |
 //!
-//! The port has its own thread, and passes requests to the [service](super::service).
+//! The port has its own thread, and passes requests to its [`NodeHandle`].
 
 mod apis;
 pub(crate) mod batch;
@@ -25,7 +25,6 @@ mod group;
 mod group_admin;
 mod inflate;
 mod membership;
-mod memory;
 mod metadata;
 mod offsets;
 mod produce;
@@ -41,8 +40,7 @@ use graven_net::transport;
 use tokio::sync::oneshot;
 
 use self::session::KafkaPort;
-use crate::node::context::NodeContext;
-use crate::node::errors::StartError;
+use crate::node::handle::{NodeHandle, StartError};
 
 /// A running Kafka port. Dropping it closes the port and its connections.
 #[derive(Debug)]
@@ -57,8 +55,8 @@ impl KafkaServer {
     ///
     /// # Errors
     /// The address cannot be bound, or the thread cannot be started.
-    pub(super) fn start(node: &Arc<NodeContext>) -> Result<Option<KafkaServer>, StartError> {
-        let Some(address) = node.config.kafka.listen else { return Ok(None) };
+    pub(super) fn start(node: &NodeHandle) -> Result<Option<KafkaServer>, StartError> {
+        let Some(address) = node.config().kafka.listen else { return Ok(None) };
         let listener = transport::listen(address).map_err(|cause| StartError::Kafka { address, cause })?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(StartError::Thread)?;
         let ((stop, stopping), (running, stopped)) = (oneshot::channel(), oneshot::channel());

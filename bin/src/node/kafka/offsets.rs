@@ -10,7 +10,7 @@ use super::errors::{Code, Error};
 use super::fetch::{next_frames, open_feed};
 use super::session::Session;
 use super::wire::{Decoded, Reader, Writer};
-use crate::node::service::Partition;
+use crate::node::handle::Partition;
 
 /// The "timestamps" that ask for a partition's end, and for its first offset.
 const LATEST: i64 = -1;

@@ -17,12 +17,9 @@ use super::brokers::await_leader;
 use super::configs::max_message_bytes;
 use super::errors::{Code, Error};
 use super::inflate::ZSTD;
-use super::memory::Charge;
 use super::session::{Lookup, Session};
 use super::wire::{Decoded, Reader, Writer};
-use crate::node::service::stream_types::{check_json, is_json_type};
-use crate::node::service::{Again, Partition};
-use crate::node::stream_followers::Following;
+use crate::node::handle::{Again, Charge, Following, Partition, check_json, is_json_type};
 
 /// The partitions that a connection has produced to, by topic and number.
 #[derive(Debug, Default)]
@@ -141,7 +138,7 @@ async fn start(
     }
     let mut charge =
         port.appends.charge(&service.caller.name, batch.append_bytes().unwrap_or(INFLATED_BYTES_MAX)).await;
-    let group = batch.into_append(&stream.info, port.node.config.limits.max_record_bytes)?;
+    let group = batch.into_append(&stream.info, port.node.config().limits.max_record_bytes)?;
     if let Some(charge) = &mut charge {
         charge.shrink_to(group.body().len());
     }

@@ -10,9 +10,8 @@ use graven_net::tls::{Identity, Role, Trusted, Verified, lapsed, token_digest};
 
 use super::apis::{self, Api, Request};
 use super::errors::{Code, Error};
-use super::memory::Charge;
 use super::session::KafkaPort;
-use crate::node::service::token_cache::{Digest, Resource};
+use crate::node::handle::{Charge, Digest, Resource};
 
 /// The name of every caller on a port without TLS.
 const PLAIN_CALLER: &str = "local";
@@ -50,7 +49,7 @@ impl Login<'_> {
     pub(super) fn new(port: &KafkaPort, certificate: Option<(Verified, Trusted)>) -> Login<'_> {
         let (verified, certificate) = certificate.unzip();
         let caller = match &verified {
-            _ if port.node.config.http.plain => Some(Caller::new(PLAIN_CALLER, Role::Admin)),
+            _ if port.node.config().http.plain => Some(Caller::new(PLAIN_CALLER, Role::Admin)),
             Some(Verified { identity: Identity::Client(client), scope, .. }) => {
                 Some(Caller { scope: scope.clone().map(Arc::new), ..Caller::new(client.name.as_str(), client.role) })
             }
@@ -115,7 +114,7 @@ impl Login<'_> {
     /// refusal.
     async fn authenticate(&mut self, credentials: &[u8]) -> io::Result<Result<(), Error>> {
         self.stage = Stage::Done;
-        if self.port.node.config.http.plain {
+        if self.port.node.config().http.plain {
             self.caller = Some(Caller::new(PLAIN_CALLER, Role::Admin));
             return Ok(Ok(()));
         }

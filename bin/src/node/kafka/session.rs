@@ -5,24 +5,19 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use graven_frame::MAX_GROUP_BYTES;
-use graven_net::server::Caller;
 use graven_net::tls::Access;
 
 use super::brokers::Brokers;
 use super::coordinator::Coordinator;
 use super::errors::{Code, Error};
-use super::memory::Budget;
-use crate::node::context::NodeContext;
-use crate::node::service::token_cache::TokenCache;
-use crate::node::service::{Admitted, ForwardedCallers, Partition};
+use crate::node::handle::{Admitted, Budget, NodeHandle, Partition, TokenCache};
 
 /// Maximum number of partitions that all connections keep open between their requests.
 const OPEN_PARTITIONS_MAX: usize = 65_536;
 
 #[derive(Debug)]
 pub(super) struct KafkaPort {
-    pub(super) node: Arc<NodeContext>,
-    forwarded: Arc<ForwardedCallers>,
+    pub(super) node: NodeHandle,
     pub(super) tokens: TokenCache,
     pub(super) brokers: Brokers,
     pub(super) coordinator: Coordinator,
@@ -36,23 +31,18 @@ pub(super) struct KafkaPort {
 }
 
 impl KafkaPort {
-    pub(super) fn new(node: &Arc<NodeContext>) -> KafkaPort {
-        let bytes = node.config.limits.queue_bytes.max(2 * MAX_GROUP_BYTES);
+    pub(super) fn new(node: &NodeHandle) -> KafkaPort {
+        let bytes = node.config().limits.queue_bytes.max(2 * MAX_GROUP_BYTES);
         KafkaPort {
-            node: Arc::clone(node),
-            forwarded: Arc::default(),
+            node: node.clone(),
             tokens: TokenCache::default(),
             brokers: Brokers::default(),
             coordinator: Coordinator::default(),
-            connections: Budget::new(node.config.limits.connections),
+            connections: Budget::new(node.config().limits.connections),
             requests: Budget::new(bytes),
             appends: Budget::new(bytes),
             open_partitions: Budget::new(OPEN_PARTITIONS_MAX),
         }
-    }
-
-    pub(super) fn admit(&self, caller: Caller) -> Admitted {
-        Admitted::new(&self.node, &self.forwarded, caller)
     }
 }
 

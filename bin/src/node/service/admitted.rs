@@ -3,8 +3,6 @@
 //! Native clients are redirected to the leader. Other clients cannot be, so the methods here
 //! forward to the leader themselves, and wait while there is none.
 
-use std::sync::Arc;
-
 use graven_frame::Group;
 use graven_net::server::{
     Ack, Caller, Failure, KeyPage, KeyRange, KeyWrite, Opened, Request, Response, SubscribeRequest, change_key_at,
@@ -16,27 +14,24 @@ use graven_protocol::streams::{StreamInfo, StreamStart};
 use graven_protocol::work::CursorName;
 use graven_protocol::{Action, operation, role_needed};
 
-use super::ask::{Execute, check_level, read_index, until_led};
-use super::forward::{self, ForwardedCallers};
+use super::execute::Execute;
 use super::leader::{Again, LEADER_WAIT, Leader, at_leader};
-use super::stream_feed::{self, StreamFeed};
-use super::{keys, operations, requests, streams, work};
-use crate::node::context::NodeContext;
+use super::streams::feed::StreamFeed;
+use super::{forward, keys, operations, requests, streams, work};
+use crate::node::ask::{check_level, read_index, until_led};
+use crate::node::handle::NodeHandle;
 
 /// An authenticated caller's access to the node. The caller has the rights and the limits of a
 /// native client with the same name.
 #[derive(Debug, Clone)]
 pub(crate) struct Admitted {
-    pub(crate) node: Arc<NodeContext>,
-    pub(crate) caller: Caller,
-    forwarded: Arc<ForwardedCallers>,
+    /// The node that serves the caller.
+    pub node: NodeHandle,
+    /// The name and the rights under which requests are made.
+    pub caller: Caller,
 }
 
 impl Admitted {
-    pub(crate) fn new(node: &Arc<NodeContext>, forwarded: &Arc<ForwardedCallers>, caller: Caller) -> Admitted {
-        Admitted { node: Arc::clone(node), caller, forwarded: Arc::clone(forwarded) }
-    }
-
     /// Fails if the caller's role may not write. Lets a protocol refuse a request before reading
     /// its body. Optional, because every writing method checks the role again.
     pub(crate) fn may_write(&self) -> Result<(), Failure> {
@@ -46,7 +41,7 @@ impl Admitted {
     /// Appends a batch of records through the leader, without a client session. `again` says which
     /// failures are retried.
     pub(crate) async fn append(&self, group: &Group, again: Again) -> Result<Ack, Failure> {
-        let Admitted { node, caller, forwarded } = self;
+        let Admitted { node: NodeHandle { context: node, forwarded }, caller } = self;
         let attempt = |leader| async move {
             match leader {
                 Leader::Here => node.forwarded_clients.append(caller, group).await.map_err(forward::failure),
@@ -59,7 +54,7 @@ impl Admitted {
 
     /// Sends an idempotent request to the leader.
     pub(crate) async fn request(&self, request: &Request) -> Result<Response, Failure> {
-        let Admitted { node, caller, .. } = self;
+        let (node, caller) = (&self.node.context, &self.caller);
         let attempt = |leader| async move {
             let response = match leader {
                 Leader::Here => node.forwarded_clients.ask(caller, request).await,
@@ -76,7 +71,7 @@ impl Admitted {
 
     /// Puts or deletes a key through the leader. Returns the revision of the change.
     pub(crate) async fn change_key(&self, write: &KeyWrite) -> Result<u64, Failure> {
-        let Admitted { node, caller, .. } = self;
+        let (node, caller) = (&self.node.context, &self.caller);
         let attempt = |leader| async move {
             match leader {
                 Leader::Here => node.forwarded_clients.change_key(caller, write).await.into_revision(),
@@ -88,7 +83,7 @@ impl Admitted {
 
     /// Executes `request`. Reads run on this node; writes are forwarded to the leader.
     pub(crate) async fn run<O: Execute>(&self, request: &O) -> Result<O::Reply, Failure> {
-        let Admitted { node, caller, .. } = self;
+        let (node, caller) = (&self.node.context, &self.caller);
         let here = || async move { Ok(operations::execute(node, caller, request.clone()).await?) };
         let again = match O::SEMANTICS {
             Semantics::Read => return self.read_here(here).await,
@@ -112,7 +107,8 @@ impl Admitted {
     /// Answers a read-only request on this node, without forwarding it to the leader.
     pub(crate) async fn query(&self, request: &Request) -> Result<Response, Failure> {
         self.caller.check_role(role_needed(Action::Unary(request)))?;
-        self.read_here(|| async { Ok(requests::answer(&self.node, &self.caller, request.clone()).await?) }).await
+        self.read_here(|| async { Ok(requests::answer(&self.node.context, &self.caller, request.clone()).await?) })
+            .await
     }
 
     /// Looks up a stream, also a dropped one that still has forks. Linearizable.
@@ -126,13 +122,13 @@ impl Admitted {
     /// Looks up a stream in this node's state, which may be outdated.
     pub(crate) async fn cached_stream(&self, name: &str) -> Result<Option<StreamInfo>, Failure> {
         self.caller.check_stream(name, Access::Read)?;
-        streams::seen(&self.node, name.to_owned()).await
+        streams::seen(&self.node.context, name.to_owned()).await
     }
 
     /// Returns a page of keys, or of their changes. A read of changes is a long poll, so it does
     /// not count against the caller's concurrent requests. It is not retried if this node lags.
     pub(crate) async fn keys(&self, range: &KeyRange) -> Result<KeyPage, Failure> {
-        let page = || keys::page(&self.node, &self.caller, range.clone());
+        let page = || keys::page(&self.node.context, &self.caller, range.clone());
         if matches!(range, KeyRange::Changes { .. }) { page().await } else { self.read_here(page).await }
     }
 
@@ -144,15 +140,15 @@ impl Admitted {
         cursor: &CursorName,
         until: tokio::time::Instant,
     ) -> Result<bool, Failure> {
-        let stream = work::stream_of(&self.node, &self.caller, cursor).await?;
-        work::wait(&self.node, (&stream, &cursor.name), until).await
+        let stream = work::stream_of(&self.node.context, &self.caller, cursor).await?;
+        work::wait(&self.node.context, (&stream, &cursor.name), until).await
     }
 
     /// Checks that the caller may read the whole log, and returns the log's linearizable end
     /// offset.
     pub(crate) async fn read_log(&self) -> Result<u64, Failure> {
         self.caller.check_unrestricted("read the whole log")?;
-        self.read_here(|| read_index(&self.node)).await
+        self.read_here(|| read_index(&self.node.context)).await
     }
 
     pub(crate) async fn read_stream(
@@ -160,7 +156,7 @@ impl Admitted {
         from: (u64, StreamStart),
         request: &SubscribeRequest,
     ) -> Result<Opened<StreamFeed>, Failure> {
-        stream_feed::open(&self.node, &self.caller, from, request).await
+        streams::feed::open(&self.node.context, &self.caller, from, request).await
     }
 
     /// Runs a linearizable read on this node, within the caller's limit on concurrent requests.
@@ -170,9 +166,9 @@ impl Admitted {
         read: impl Fn() -> F,
     ) -> Result<T, Failure> {
         let in_turn = || async {
-            let _turn = self.node.forwarded_clients.turn(&self.caller).await?;
+            let _turn = self.node.context.forwarded_clients.turn(&self.caller).await?;
             read().await
         };
-        until_led(self.node.leader.clone(), LEADER_WAIT, in_turn).await
+        until_led(self.node.context.leader.clone(), LEADER_WAIT, in_turn).await
     }
 }

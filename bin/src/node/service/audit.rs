@@ -16,13 +16,14 @@ use graven_protocol::operation::seal;
 use graven_protocol::stream_retention::{Keep, StreamChanges};
 use graven_replica::Replica;
 use graven_replica::audit::table::AuditCommand;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::OwnedSemaphorePermit;
 use tracing::{info, warn};
 
-use super::ask::{Change, Execute, Target, look, look_linearizable, submit};
-use super::errors::Refused;
+use super::execute::{Change, Execute, Target};
 use super::leader::{Again, Leader, at_leader};
+use crate::node::ask::{look, look_linearizable, submit};
 use crate::node::context::NodeContext;
+use crate::node::refused::Refused;
 use crate::range::now_ms;
 use crate::receipts::hex;
 
@@ -30,8 +31,6 @@ use crate::receipts::hex;
 const NODE: &str = "(node)";
 /// In place of a caller's name, for what retention does.
 const AUTOMATIC: &str = "automatic";
-/// Maximum number of changes whose events are not committed yet.
-const PENDING_MAX: usize = 1024;
 const TARGET_BYTES_MAX: usize = 600;
 const PAGE_EVENTS: usize = 1000;
 /// How long the answer to a change waits for its event.
@@ -39,16 +38,6 @@ const ANSWER_WAIT: Duration = Duration::from_secs(2);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const RETRIES: u32 = 3600;
 const HOUR_MS: u64 = 3_600_000;
-
-/// The changes on this node whose events are not committed yet.
-#[derive(Debug)]
-pub(crate) struct PendingEvents(Arc<Semaphore>);
-
-impl Default for PendingEvents {
-    fn default() -> PendingEvents {
-        PendingEvents(Arc::new(Semaphore::new(PENDING_MAX)))
-    }
-}
 
 /// What a request changes; `None` for requests that are reversible or routine.
 pub(super) fn change_of(request: &Request) -> Option<Change> {
@@ -104,7 +93,7 @@ pub(super) async fn audited<T: Send + 'static>(
 ) -> Result<T, Refused> {
     let busy =
         || Failure::refused(ErrorCode::Unavailable, "too many changes wait for the audit log; try again in a moment");
-    let pending = Arc::clone(&context.pending_events.0).try_acquire_owned().map_err(|_| busy())?;
+    let pending = context.pending_events.add().ok_or_else(busy)?;
     let (mut event, context) = (event_of(context, &caller.name, change).await?, Arc::clone(context));
     // In a task of its own, so that a caller cannot avoid its event by disconnecting.
     let task = tokio::spawn(async move {
@@ -192,7 +181,7 @@ pub(crate) async fn record_retention(context: &NodeContext, seen: u64, has_trimm
         return true;
     }
     // A pending event may explain the trim.
-    if context.pending_events.0.available_permits() < PENDING_MAX {
+    if !context.pending_events.is_empty() {
         return false;
     }
     let known = move |replica: &Replica| {

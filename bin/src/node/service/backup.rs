@@ -12,12 +12,13 @@ use graven_replica::View;
 use graven_wal::{ReadError, RealDisk};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
-use super::ask::{Execute, look, read_index};
-use super::errors::{Refused, unreadable};
+use super::execute::Execute;
 use crate::backup;
+use crate::node::ask::{look, read_index};
 use crate::node::context::NodeContext;
 use crate::node::damage::intact;
 use crate::node::disk_calls::with_permit;
+use crate::node::refused::{Refused, unreadable};
 use crate::node::transfer::bulk::read_archive;
 
 /// Limit of concurrent backups. Each has a thread and two batches in memory, and reads at the

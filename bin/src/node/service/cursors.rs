@@ -3,9 +3,9 @@
 use graven_net::server::Response;
 use graven_replica::Replica;
 
-use super::ask::look_linearizable;
-use super::errors::Refused;
+use crate::node::ask::look_linearizable;
 use crate::node::context::NodeContext;
+use crate::node::refused::Refused;
 
 /// Maximum number of cursors in one response. Even with the longest names, they take only 38 KiB of
 /// the 64 KiB message limit.

@@ -13,10 +13,11 @@ use graven_replica::keys::table::KeyValue;
 use graven_replica::{Answer, Rejection, Replica};
 use tokio::time::timeout;
 
-use super::ask::{Execute, check_up_to_date, look, look_linearizable, submit};
-use super::errors::Refused;
+use super::execute::Execute;
 use super::rights::ranges;
+use crate::node::ask::{check_up_to_date, look, look_linearizable, submit};
 use crate::node::context::NodeContext;
+use crate::node::refused::Refused;
 
 /// Maximum number of keys or key changes in one response.
 const PAGE: usize = 1024;

@@ -25,7 +25,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::ask::check_up_to_date;
+use crate::node::ask::check_up_to_date;
 use crate::node::context::NodeContext;
 
 const CHECK_EVERY: Duration = Duration::from_secs(1);

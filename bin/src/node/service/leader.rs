@@ -11,7 +11,7 @@ use graven_net::server::{ErrorCode, Failure, LeaderView, Outcome};
 use graven_raft::{NodeId, Role};
 use tokio::sync::watch;
 
-use super::ask::until_led;
+use crate::node::ask::until_led;
 use crate::node::context::NodeContext;
 
 /// How long a request is retried while the cluster has no leader, before it fails.

@@ -9,9 +9,9 @@ use graven_replica::locks::table::LockCommand;
 use graven_replica::{Answer, Replica};
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::ask::{check_level, look, look_linearizable, page_of, submit};
-use super::errors::Refused;
+use crate::node::ask::{check_level, look, look_linearizable, page_of, submit};
 use crate::node::context::NodeContext;
+use crate::node::refused::Refused;
 
 /// How long a lock request waits for the lock before it is answered with "not yet", and the client
 /// asks again. Shorter than the timeout of requests between nodes.

@@ -7,9 +7,9 @@ use graven_raft::{NodeId, Role};
 use graven_replica::membership::{Member, MemberRole};
 use graven_replica::{Answer, Rejection};
 
-use super::ask::ask;
-use super::errors::Refused;
+use crate::node::ask::ask;
 use crate::node::context::NodeContext;
+use crate::node::refused::Refused;
 
 /// How long a leadership transfer is retried if the target is alive but does not take over. Shorter
 /// than the clients' request timeout.

@@ -12,14 +12,13 @@
 //! A new request is an operation: see [`operations`].
 
 mod admitted;
-pub(crate) mod ask;
 pub(crate) mod audit;
 mod backup;
-pub(crate) mod cursor_info;
+pub(crate) mod cluster_status;
 mod cursors;
-pub(crate) mod dead_letters;
-pub(crate) mod errors;
+mod execute;
 mod forward;
+mod groups;
 pub(crate) mod keys;
 mod lag;
 mod leader;
@@ -32,26 +31,18 @@ mod rights;
 mod snapshots;
 mod status;
 pub(crate) mod status_fields;
-pub(crate) mod stream_feed;
-pub(crate) mod stream_types;
-mod streams;
+pub(crate) mod streams;
 pub(crate) mod subscriptions;
 pub(crate) mod token_cache;
 mod tokens;
 mod topics;
-mod work;
-pub(crate) mod work_reads;
+pub(crate) mod work;
+
+use std::sync::Arc;
 
 pub(crate) use admitted::Admitted;
-pub(crate) use forward::ForwardedCallers;
-pub(crate) use leader::{Again, LEADER_WAIT};
-pub(crate) use members::change_members;
-pub(crate) use status::{process_usage, report as own_report, stalled_ms};
-pub(crate) use status_fields::values as own_values;
-use std::sync::Arc;
-pub(crate) use topics::Partition;
-
 use bytes::Bytes;
+pub(crate) use forward::ForwardedCallers;
 use graven_frame::Group;
 use graven_net::peer::ForwardedStream;
 use graven_net::server::{
@@ -60,13 +51,17 @@ use graven_net::server::{
     ServerConfig, Service, SnapshotSink, Start, SubscribeRequest,
 };
 use graven_raft::Role;
+pub(crate) use leader::{Again, LEADER_WAIT};
+pub(crate) use members::change_members;
+pub(crate) use status::{process_usage, stalled_ms};
 use tokio::sync::{Semaphore, mpsc, watch};
+pub(crate) use topics::Partition;
 
 use self::lag::{GuardedFeed, LagWatch};
 use self::rights::DiskShares;
 use self::snapshots::Uploads;
-use self::stream_feed::ClientFeed;
-use self::stream_types::StreamTypes;
+use self::streams::feed::ClientFeed;
+use self::streams::types::StreamTypes;
 use crate::node::context::NodeContext;
 use crate::node::errors::StartError;
 use crate::node::input::{Input, PendingAppend, ReplyTo};
@@ -120,10 +115,10 @@ impl Service for NodeService {
     type Feed = GuardedFeed<ClientFeed>;
 
     fn append(&self, group: Group, reply: AppendReply) -> Result<(), Busy> {
-        let Some(permit) = self.context.budget.take(group.body().len()) else {
+        let Some(charge) = self.context.budget.try_charge(group.body().len()) else {
             return Err(Busy(Box::new((group, reply))));
         };
-        let pending = PendingAppend::new(ReplyTo::Client(reply), permit);
+        let pending = PendingAppend::new(ReplyTo::Client(reply), charge);
         match self.context.inputs.try_send(Input::Append(group, pending)) {
             Err(mpsc::error::TrySendError::Full(Input::Append(
                 group,
@@ -167,7 +162,7 @@ impl Service for NodeService {
     async fn subscribe(&self, caller: Caller, request: SubscribeRequest) -> Result<Opened<Self::Feed>, Failure> {
         let resumes = request.resume;
         let (from, feed) = if let Start::Stream { id, start, .. } = request.start {
-            let Opened { from, feed } = stream_feed::open(&self.context, &caller, (id, start), &request).await?;
+            let Opened { from, feed } = streams::feed::open(&self.context, &caller, (id, start), &request).await?;
             (from, ClientFeed::Stream(Box::new(feed)))
         } else {
             caller.check_unrestricted("read the whole log")?;

@@ -12,11 +12,11 @@ use graven_protocol::{
     archive, audit, keys, operation, receipts as receipt, stream_retention, tokens, topics as kafka, work,
 };
 
-use super::ask::Execute;
 use super::audit::audited;
-use super::errors::Refused;
+use super::execute::Execute;
 use super::requests::unknown_request;
 use crate::node::context::NodeContext;
+use crate::node::refused::Refused;
 
 /// The handler of each client operation, by the name that identifies it on the wire.
 const OPERATIONS: &[(&str, Handler)] = &[

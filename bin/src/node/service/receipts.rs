@@ -17,12 +17,13 @@ use graven_replica::streams::table::Stream;
 use graven_replica::{Rejection, Replica};
 use graven_wal::ReadError;
 
-use super::ask::{Execute, check_level, look, look_linearizable, read_index, submit};
-use super::errors::Refused;
-use super::stream_feed::unread;
+use super::execute::Execute;
+use super::streams::feed::unread;
 use super::work::named;
+use crate::node::ask::{check_level, look, look_linearizable, read_index, submit};
 use crate::node::context::NodeContext;
 use crate::node::disk_calls::with_permit;
+use crate::node::refused::Refused;
 use crate::receipts::{LogCopy, Statement, appends, hex};
 
 fn check_rights(caller: &Caller, stream: Option<&str>) -> Result<(), Failure> {

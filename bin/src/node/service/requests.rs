@@ -10,10 +10,10 @@ use graven_replica::streams::table::{NewStream, StreamCommand};
 use graven_replica::{Answer, Rejection};
 use tracing::info;
 
-use super::ask::{ask, response, submit};
-use super::errors::Refused;
 use super::{audit, cursors, locks, members, rights, snapshots, status, status_fields, streams, tokens};
+use crate::node::ask::{ask, response, submit};
 use crate::node::context::NodeContext;
+use crate::node::refused::Refused;
 
 /// Answers a request on this node. The caller's role is checked already.
 pub(super) async fn answer(context: &Arc<NodeContext>, caller: &Caller, request: Request) -> Result<Response, Refused> {

@@ -14,8 +14,8 @@ use graven_replica::Replica;
 use graven_replica::shares::Capacity;
 use graven_replica::streams::table::Stream;
 
-use super::ask::{look, look_linearizable};
-use super::stream_feed::gone;
+use super::streams::feed::gone;
+use crate::node::ask::{look, look_linearizable};
 use crate::node::context::NodeContext;
 use crate::node::disk_calls::free_bytes;
 

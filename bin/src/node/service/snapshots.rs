@@ -20,11 +20,11 @@ use graven_snapshot::body::{self, BodyError, BodyReader, BodyWriter, Header, Inf
 use graven_wal::RealDisk;
 use tracing::{info, warn};
 
-use super::ask::{ask, look, read_index};
-use super::errors::{Refused, client_error};
+use crate::node::ask::{ask, look, read_index};
 use crate::node::background_io::BackgroundPace;
 use crate::node::context::NodeContext;
 use crate::node::disk_calls::with_permit;
+use crate::node::refused::{Refused, client_error};
 use crate::node::transfer::fetch_snapshot::SnapshotFetcher;
 use crate::node::transfer::snapshot_files::set_damaged_aside;
 

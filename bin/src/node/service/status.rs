@@ -11,11 +11,11 @@ use graven_raft::Role;
 use graven_replica::View;
 use graven_replica::membership::{Member, MemberRole, Members};
 
-use super::ask::read_index;
-use super::errors::Refused;
 use crate::health;
+use crate::node::ask::read_index;
 use crate::node::context::NodeContext;
 use crate::node::disk_calls::free_bytes;
+use crate::node::refused::Refused;
 use crate::node::threads::log::{ENTRIES, SYNCS, WRITTEN_BYTES};
 use crate::node::threads::protocol::{APPENDS_ACKED, ELECTIONS, RECORDS_ACKED};
 

@@ -17,11 +17,11 @@ use graven_wal::{Age, ReadError};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use super::ask::read_index;
-use super::errors::unreadable;
+use crate::node::ask::read_index;
 use crate::node::context::NodeContext;
 use crate::node::damage::{DamageReports, intact};
 use crate::node::disk_calls::{DiskReads, ended, stopping, with_permit};
+use crate::node::refused::unreadable;
 
 /// Interval between progress messages to an idle subscriber.
 const PROGRESS_EVERY: Duration = Duration::from_secs(1);

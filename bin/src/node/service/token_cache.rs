@@ -16,8 +16,8 @@ use graven_replica::Replica;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::ask::{look, read_index};
-use crate::node::context::NodeContext;
+use crate::node::ask::{look, read_index};
+use crate::node::handle::NodeHandle;
 
 /// How long access tokens are cached; a revoked token may be accepted for this long.
 const CACHE_LIFETIME: Duration = Duration::from_secs(1);
@@ -63,7 +63,7 @@ impl TokenCache {
     /// The token is unknown, or this node cannot tell whether it was revoked.
     pub(crate) async fn caller(
         &self,
-        node: &NodeContext,
+        node: &NodeHandle,
         token: &Digest,
         resource: Resource,
     ) -> Result<Caller, Failure> {
@@ -81,7 +81,7 @@ impl TokenCache {
     }
 
     /// Resolves when the token is no longer accepted.
-    pub(crate) async fn revoked(&self, node: &NodeContext, token: &Digest) {
+    pub(crate) async fn revoked(&self, node: &NodeHandle, token: &Digest) {
         let is_removed = async {
             loop {
                 let removed = self.removed.notified();
@@ -108,7 +108,7 @@ impl TokenCache {
 
     /// Returns the cached tokens, after refreshing them if they were last read before the instant
     /// `wanted`.
-    async fn tokens_since(&self, node: &NodeContext, wanted: Instant) -> Result<CachedTokens, Failure> {
+    async fn tokens_since(&self, node: &NodeHandle, wanted: Instant) -> Result<CachedTokens, Failure> {
         let _one = self.refreshing.lock().await;
         let before = self.cached().clone();
         if let Some(refreshed) = before.refreshed {
@@ -118,7 +118,7 @@ impl TokenCache {
             sleep_until(refreshed + REFRESH_PAUSE).await;
         }
         let began = Instant::now();
-        let is_confirmed = read_index(node).await.is_ok();
+        let is_confirmed = read_index(&node.context).await.is_ok();
         let all = |replica: &Replica| -> HashMap<Digest, Caller> {
             let tokens = replica.tokens().iter();
             tokens
@@ -127,7 +127,7 @@ impl TokenCache {
                 })
                 .collect()
         };
-        let callers = Arc::new(look(node, all).await?);
+        let callers = Arc::new(look(&node.context, all).await?);
         let confirmed = if is_confirmed { Some(began) } else { before.confirmed };
         let cached = CachedTokens { callers, refreshed: Some(Instant::now()), confirmed };
         *self.cached() = cached.clone();

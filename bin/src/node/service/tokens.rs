@@ -9,9 +9,10 @@ use graven_protocol::tokens::{AddRestrictedToken, TokenScopes};
 use graven_replica::tokens::table::Token;
 use graven_replica::{Answer, Replica};
 
-use super::ask::{Change, Execute, Target, ask, look_linearizable};
-use super::errors::Refused;
+use super::execute::{Change, Execute, Target};
+use crate::node::ask::{ask, look_linearizable};
 use crate::node::context::NodeContext;
+use crate::node::refused::Refused;
 
 /// Adds a token and waits for the commit; leader only.
 pub(super) async fn add(

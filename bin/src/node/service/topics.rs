@@ -1,5 +1,4 @@
-//! Requests about topics and consumer groups; their rules are in
-//! [`graven_replica::topics::commands`] and [`graven_replica::groups::commands`].
+//! Requests about topics; their rules are in [`graven_replica::topics::commands`].
 
 use std::sync::Arc;
 
@@ -8,20 +7,20 @@ use graven_net::tls::Access;
 use graven_protocol::stream_retention::{CreateStream, StreamChanges, StreamRetention};
 use graven_protocol::streams::StreamAttributes;
 use graven_protocol::topics::{ChangeTopic, CreateTopic};
-use graven_replica::groups::table::{GroupChange, GroupCommand};
 use graven_replica::streams::table::{NewStream, Stream};
 use graven_replica::topics::commands::TopicCommand;
 use graven_replica::{Answer, Replica};
 
-use super::ask::{Change, Execute, Target, look, read_index, submit};
-use super::audit::{audited, describe_retention};
-use super::errors::Refused;
+use super::Admitted;
+use super::audit::describe_retention;
+use super::execute::{Change, Execute, Target};
 use super::rights::{check_stream_id, streams_of};
-use super::stream_feed::{first_offset, follow};
 use super::streams::check;
-use super::{Admitted, work};
+use super::streams::feed::{first_offset, follow};
+use crate::node::ask::{look, read_index, submit};
 use crate::node::context::NodeContext;
-use crate::node::stream_followers::Following;
+use crate::node::context::stream_followers::Following;
+use crate::node::refused::Refused;
 
 /// Number of streams that a listing reads in one turn of the protocol thread.
 const PAGE_STREAMS: usize = 2048;
@@ -78,7 +77,7 @@ pub(crate) struct Partition {
 impl Admitted {
     /// Waits until this node has everything that was acknowledged before the call.
     pub(crate) async fn catch_up(&self) -> Result<(), Failure> {
-        self.read_here(|| read_index(&self.node)).await.map(drop)
+        self.read_here(|| read_index(&self.node.context)).await.map(drop)
     }
 
     /// Looks up a partition in this node's state, which may be outdated.
@@ -99,16 +98,16 @@ impl Admitted {
         };
         let missing =
             || Failure::refused(ErrorCode::NotFound, format!("there is no partition {number} of a topic {topic:?}"));
-        look(&self.node, find).await?.ok_or_else(missing)
+        look(&self.node.context, find).await?.ok_or_else(missing)
     }
 
     /// Follows the state of a topic's partition 0, which changes with the topic's settings.
     pub(crate) async fn follow_topic(&self, partition: &Partition) -> Result<Following, Failure> {
-        follow(&self.node, partition.topic.info.id).await
+        follow(&self.node.context, partition.topic.info.id).await
     }
 
     pub(crate) async fn first_offset(&self, partition: &Partition) -> Result<u64, Failure> {
-        first_offset(&self.node, Arc::clone(&partition.stream)).await
+        first_offset(&self.node.context, Arc::clone(&partition.stream)).await
     }
 
     /// The streams that the caller may read and whose names pass `is_wanted`, as this node has
@@ -120,32 +119,10 @@ impl Admitted {
             let page = move |replica: &Replica| -> Vec<Arc<Stream>> {
                 streams_of(replica, (scope.as_deref(), Access::Read), "", &after).take(PAGE_STREAMS).cloned().collect()
             };
-            let page = look(&self.node, page).await?;
+            let page = look(&self.node.context, page).await?;
             let Some(last) = page.last() else { return Ok(found) };
             after = last.info.name.clone();
             found.extend(page.into_iter().filter(|stream| is_wanted(&stream.info.name)));
         }
-    }
-
-    /// Checks the caller's right to the offsets of `group` in `topic`.
-    pub(crate) fn check_offsets(&self, group: &str, topic: &str) -> Result<(), Failure> {
-        self.caller
-            .check_scope(|scope| work::allows(scope, topic, group), || format!("use the group {group:?} in {topic:?}"))
-    }
-
-    /// Changes a consumer group. Fails unless this node leads. Does not check the caller's rights.
-    pub(crate) async fn change_group(&self, group: &str, change: GroupChange) -> Result<(), Failure> {
-        let _turn = self.node.forwarded_clients.turn(&self.caller).await?;
-        let is_drop = matches!(change, GroupChange::Delete | GroupChange::Forget(_));
-        let (node, by, command) =
-            (Arc::clone(&self.node), self.caller.clone(), GroupCommand::new(group.to_owned(), change));
-        let work = async move { submit(&node, &by, command).await };
-        if is_drop {
-            audited(&self.node, &self.caller, ("drop", Target::Other(format!("cursors of group {group}"))), work)
-                .await?;
-        } else {
-            work.await?;
-        }
-        Ok(())
     }
 }

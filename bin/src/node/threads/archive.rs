@@ -16,11 +16,11 @@ use tokio::runtime::Runtime;
 use tokio::sync::watch;
 use tracing::{debug, error, warn};
 
+use crate::node::ask::look;
 use crate::node::background_io::BackgroundPace;
 use crate::node::context::NodeContext;
 use crate::node::input::Input;
 use crate::node::peers_file::{self, Peer};
-use crate::node::service::ask::look;
 use crate::node::transfer::fetch_entries::Fetcher;
 
 /// Pause between two rounds.

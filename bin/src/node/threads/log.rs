@@ -20,8 +20,8 @@ use tracing::warn;
 use super::freeing::Freeing;
 use crate::node::background_io::LogActivity;
 use crate::node::context::NodeContext;
+use crate::node::context::write_times::WriteTimes;
 use crate::node::metrics::{Counter, Histogram, Metric};
-use crate::node::write_times::WriteTimes;
 
 #[derive(Debug)]
 pub(crate) enum LogInput {
@@ -111,7 +111,7 @@ pub(crate) struct LogMeasures {
 }
 
 impl LogMeasures {
-    pub(super) fn new(context: &NodeContext) -> LogMeasures {
+    pub(crate) fn new(context: &NodeContext) -> LogMeasures {
         LogMeasures {
             syncs: context.metrics.counter(SYNCS),
             sync_duration: context.metrics.histogram(SYNC_DURATION),

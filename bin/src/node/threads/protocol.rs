@@ -25,14 +25,14 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tracing::{debug, error, info, warn};
 
 use crate::node::context::NodeContext;
+use crate::node::context::peer_status::PeerStatus;
+use crate::node::context::stream_followers::StreamFollowers;
 use crate::node::errors::Fatal;
 use crate::node::input::{Input, PendingAppend, ReplyTo};
 use crate::node::metrics::{Counter, Histogram, Metric, Metrics};
-use crate::node::peer_status::PeerStatus;
 use crate::node::peers_file::roster_of;
+use crate::node::refused::client_error;
 use crate::node::replica_requests::ReplicaRequest;
-use crate::node::service::errors::client_error;
-use crate::node::stream_followers::StreamFollowers;
 use crate::node::threads::log::{LogInput, LogReport};
 use crate::node::threads::turn::{self, TURN_INPUTS};
 use crate::node::transfer::checkpoints::Wanted;
@@ -627,7 +627,7 @@ impl Protocol {
     }
 
     fn answer_append(&mut self, pending: PendingAppend, answer: Result<Answer, Rejection>) {
-        let PendingAppend { reply_to, permit, arrived } = pending;
+        let PendingAppend { reply_to, charge, arrived } = pending;
         let answer = match answer {
             Ok(Answer::Appended(placed)) => {
                 self.answered += u64::from(placed.count);
@@ -661,7 +661,7 @@ impl Protocol {
                 self.answered_streams.extend(reply.done_deferred(answer));
             }
         }
-        drop(permit);
+        drop(charge);
     }
 
     fn rejected(&self, rejection: Rejection) -> Rejected {

@@ -9,7 +9,7 @@ use graven_snapshot::body::{self, BodyError, BodyReader, INFO_BYTES};
 use graven_wal::RealDisk;
 use tracing::{error, warn};
 
-use crate::node::snapshot_readers::{SnapshotReaderGuard, SnapshotReaders};
+use crate::node::context::snapshot_readers::{SnapshotReaderGuard, SnapshotReaders};
 
 /// Called with the id of a snapshot whose file turned out to be damaged. May block.
 pub(crate) type Lost = Box<dyn Fn(u64) + Send + Sync>;

@@ -32,7 +32,6 @@ use crate::node::damage::LogHealth;
 use crate::node::errors::StartError;
 use crate::node::open::{VOTE_IN_DOUBT, check_certificate, load_tls, log_options, reset_key};
 use crate::node::peers_file::{self, Peer};
-use crate::node::threads::NodeThreads;
 use crate::node::transfer::checkpoints;
 use crate::node::transfer::fetch_entries::{Fetcher, Hole, Round};
 use crate::node::transfer::repair_service::{Phase, RecoveringService};
@@ -41,37 +40,13 @@ use crate::node::transfer::repair_service::{Phase, RecoveringService};
 const PAUSE_MIN: Duration = Duration::from_millis(250);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 
-/// Starts a node, first repairing its log if that is damaged. If the node opens its client listener
-/// during a repair, calls `announce`.
-///
-/// # Errors
-/// [`StartError`].
-pub(crate) async fn start(
-    config: NodeConfig,
-    state_machine: bool,
-    mut announce: impl FnMut(),
-) -> Result<NodeThreads, StartError> {
-    run_requested_repair(&config, &mut announce).await?;
-    for _ in 0..REPAIRS_MAX {
-        match NodeThreads::start(config.clone(), state_machine).await {
-            Ok(threads) => return Ok(threads),
-            Err(cause) if may_help(&cause) => {
-                error!("the log needs a repair: {cause}");
-                repair_log(&config, RepairUntil::Repaired, &mut announce).await?;
-            }
-            Err(cause) => return Err(cause),
-        }
-    }
-    NodeThreads::start(config, state_machine).await
-}
-
 /// Runs a log repair if the previous run of this node requested one, for damage that it could not
 /// repair online. The node starts even if damage remains, because it was already running with that
 /// damage.
 ///
 /// # Errors
 /// Any error other than remaining damage.
-async fn run_requested_repair(config: &NodeConfig, announce: &mut impl FnMut()) -> Result<(), StartError> {
+pub(crate) async fn run_requested_repair(config: &NodeConfig, announce: &mut impl FnMut()) -> Result<(), StartError> {
     let disk = RealDisk::open(&config.data_dir);
     if !blocking(|| repair::is_requested(&disk)) {
         return Ok(());
@@ -90,7 +65,7 @@ async fn run_requested_repair(config: &NodeConfig, announce: &mut impl FnMut()) 
 
 /// When to give up a repair.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum RepairUntil {
+pub(crate) enum RepairUntil {
     /// For damage that prevents a start: keep trying until the log is repaired, or until every peer
     /// has answered that it lacks the entries.
     Repaired,
@@ -98,16 +73,12 @@ enum RepairUntil {
     AllAsked,
 }
 
-/// Maximum number of log repairs per startup. The first covers all damage found; the second is for
-/// damage that appears meanwhile.
-const REPAIRS_MAX: usize = 2;
-
 /// How long a node whose log repair has failed keeps answering its peers before it exits. Long
 /// enough for every peer that is also repairing to ask it once more.
 const LINGER: Duration = Duration::from_secs(12);
 
 /// Whether this startup error indicates log damage that a repair may fix.
-fn may_help(cause: &StartError) -> bool {
+pub(crate) fn may_help(cause: &StartError) -> bool {
     match cause {
         StartError::Log { source, .. } => source.is_damage(),
         StartError::Restore { source, .. } => {
@@ -124,7 +95,11 @@ fn may_help(cause: &StartError) -> bool {
 /// # Errors
 /// [`StartError::Unmendable`] and [`StartError::InDoubt`] if the repair is impossible or not
 /// enough, and any other error that prevents a start.
-async fn repair_log(config: &NodeConfig, until: RepairUntil, announce: impl FnMut()) -> Result<(), StartError> {
+pub(crate) async fn repair_log(
+    config: &NodeConfig,
+    until: RepairUntil,
+    announce: impl FnMut(),
+) -> Result<(), StartError> {
     let tls = load_tls(config)?;
     check_certificate(config, &tls)?;
     let Certified::Node(me) = tls.current().identity().clone() else {

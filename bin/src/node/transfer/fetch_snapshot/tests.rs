@@ -20,8 +20,8 @@ use graven_snapshot::body::{BodyWriter, CHUNK_BYTES, Header, Name, verify};
 use tokio::sync::watch;
 
 use super::*;
+use crate::node::context::snapshot_readers::SnapshotReaders;
 use crate::node::embedded::machine_snapshots;
-use crate::node::snapshot_readers::SnapshotReaders;
 use crate::node::transfer::snapshot_source::SnapshotSource;
 
 mod killed;

@@ -6,29 +6,29 @@ use std::sync::{Mutex, PoisonError};
 use graven_protocol::{FollowerLag, PeerHealth, SocketHealth};
 
 #[derive(Debug, Default)]
-pub(super) struct PeerStatus(Mutex<Peers>);
+pub(crate) struct PeerStatus(Mutex<Peers>);
 
 /// The state of this node's connections to its peers, as last published by the protocol thread.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Peers {
-    pub(super) socket: SocketHealth,
-    pub(super) peers: Vec<PeerHealth>,
+pub(crate) struct Peers {
+    pub(crate) socket: SocketHealth,
+    pub(crate) peers: Vec<PeerHealth>,
     /// Replication lag by node id, if this node leads.
-    pub(super) followers: Vec<(u64, FollowerLag)>,
+    pub(crate) followers: Vec<(u64, FollowerLag)>,
     /// Why peers reject this node, in one sentence.
-    pub(super) trouble: Option<String>,
+    pub(crate) trouble: Option<String>,
     /// Unreachable members by node id, each with its name, address and the error.
-    pub(super) unreachable: BTreeMap<u64, String>,
+    pub(crate) unreachable: BTreeMap<u64, String>,
     /// Members that stopped for good, by node id, each with the reason that it gave.
-    pub(super) stopped: BTreeMap<u64, String>,
+    pub(crate) stopped: BTreeMap<u64, String>,
 }
 
 impl PeerStatus {
-    pub(super) fn read(&self) -> Peers {
+    pub(crate) fn read(&self) -> Peers {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    pub(super) fn update(&self, update: impl FnOnce(&mut Peers)) {
+    pub(crate) fn update(&self, update: impl FnOnce(&mut Peers)) {
         update(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner));
     }
 }

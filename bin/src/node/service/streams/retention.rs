@@ -6,7 +6,6 @@
 //! once. Trimming adds at most one entry a second to the log.
 
 use std::collections::HashMap;
-use std::ops::Range;
 use std::sync::{Arc, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
@@ -20,12 +19,13 @@ use graven_replica::streams::trim::DueStreams;
 use graven_replica::{Replica, View};
 use tracing::debug;
 
-use super::context::NodeContext;
-use super::disk_calls::with_permit;
-use super::service::ask::{ask, look};
-use super::service::audit::record_retention;
-use super::service::stream_feed::unread;
-use super::service::subscriptions::NodeFeed;
+use super::feed::unread;
+use crate::node::ask::{ask, look};
+use crate::node::context::NodeContext;
+use crate::node::context::log_front::{Append, Front};
+use crate::node::disk_calls::with_permit;
+use crate::node::service::audit::record_retention;
+use crate::node::service::subscriptions::NodeFeed;
 use crate::range::now_ms;
 
 /// Pause between two rounds of trimming. Rounds alternate between trimming only streams, and first
@@ -35,27 +35,9 @@ const PAUSE: Duration = Duration::from_secs(1);
 const STREAMS_AT_ONCE: usize = 4096;
 const READ_BYTES: usize = 1 << 20;
 
-/// Progress of the search for the oldest log record that is still needed. Nothing before `offset`
-/// is needed.
-#[derive(Debug, Clone, Default)]
-pub(super) struct Front {
-    offset: u64,
-    /// The append at `offset` that blocked further trimming at the last check, if any.
-    append: Option<Append>,
-}
-
-#[derive(Debug, Clone)]
-struct Append {
-    offset: u64,
-    timestamp_ms: u64,
-    /// The id of the stream appended to, and the stream offsets of the records. `None` for a plain
-    /// append to the log.
-    stream: Option<(u64, Range<u64>)>,
-}
-
 /// Background task that trims streams and the log whenever this node is the leader. Ends when the
 /// node shuts down.
-pub(super) async fn keep_trimmed(context: Weak<NodeContext>) {
+pub(crate) async fn keep_trimmed(context: Weak<NodeContext>) {
     // What the audit log has not been told: trims of the log from this offset on, and trims of
     // streams.
     let (mut audited_first, mut has_trimmed_streams) = (None, false);

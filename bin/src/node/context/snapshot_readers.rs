@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 /// Snapshot files that other nodes are downloading, or were until recently. Such a file is kept for
 /// a while after a disconnect, because the download can be resumed only from this node.
 #[derive(Debug, Clone, Default)]
-pub(super) struct SnapshotReaders(Arc<Mutex<BTreeMap<String, Readers>>>);
+pub(crate) struct SnapshotReaders(Arc<Mutex<BTreeMap<String, Readers>>>);
 
 #[derive(Debug)]
 struct Readers {
@@ -18,18 +18,18 @@ struct Readers {
 }
 
 /// Marks a snapshot file as being downloaded, until the guard is dropped.
-pub(super) struct SnapshotReaderGuard {
+pub(crate) struct SnapshotReaderGuard {
     of: SnapshotReaders,
     file: String,
 }
 
 impl SnapshotReaders {
     /// Whether a node is reading `file` at `now`, or may still resume.
-    pub(super) fn is_in_use(&self, file: &str, now: Instant) -> bool {
+    pub(crate) fn is_in_use(&self, file: &str, now: Instant) -> bool {
         self.files().get(file).is_some_and(|readers| readers.are_awaited(now))
     }
 
-    pub(super) fn register(&self, file: &str) -> SnapshotReaderGuard {
+    pub(crate) fn register(&self, file: &str) -> SnapshotReaderGuard {
         let now = Instant::now();
         let mut files = self.files();
         files.retain(|_, readers| readers.are_awaited(now));

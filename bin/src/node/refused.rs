@@ -22,7 +22,7 @@ pub(crate) enum Refused {
 
 impl Refused {
     /// Whether the outcome is *unknown*.
-    pub(super) fn may_have_happened(&self) -> bool {
+    pub(crate) fn may_have_happened(&self) -> bool {
         match self {
             Refused::Rejected(rejection) => client_error(rejection.clone()).outcome == Outcome::Unknown,
             Refused::Failed(failure) => failure.outcome == Outcome::Unknown,
@@ -34,7 +34,7 @@ impl Refused {
     ///
     /// # Errors
     /// The request failed for another reason.
-    pub(super) fn redirect(self, context: &NodeContext) -> Result<LeaderView, Failure> {
+    pub(crate) fn redirect(self, context: &NodeContext) -> Result<LeaderView, Failure> {
         match self {
             Refused::Rejected(Rejection::NotLeader { .. } | Rejection::Transferring) => {
                 Ok(context.leader.borrow().clone())

@@ -20,11 +20,11 @@ use graven_replica::work::table::{CursorChange, CursorKey};
 use graven_replica::{Answer, Replica};
 use serde_json::json;
 
-use super::ask::{look, submit};
-use super::forward;
-use super::work::change;
-use super::work_reads::read;
+use super::change;
+use super::reads::read;
+use crate::node::ask::{look, submit};
 use crate::node::context::NodeContext;
+use crate::node::service::forward;
 use crate::render::JsonMeta;
 
 const PAUSE: Duration = Duration::from_millis(500);
@@ -39,7 +39,7 @@ pub(crate) async fn keep_moving(context: Weak<NodeContext>) {
     loop {
         tokio::time::sleep(PAUSE).await;
         let Some(context) = context.upgrade() else { return };
-        context.work_reads.clear();
+        context.work_positions.clear();
         if context.view.borrow().role != graven_raft::Role::Leader {
             continue;
         }

@@ -1,5 +1,9 @@
 //! Cursors of streams and work queues; their rules are in [`graven_replica::work::queue`].
 
+pub(crate) mod dead_letters;
+pub(crate) mod info;
+mod reads;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,13 +20,13 @@ use graven_replica::work::queue::TRIMMED;
 use graven_replica::work::table::{Applied, CursorChange, CursorCommand};
 use tokio::time::{Instant, timeout_at};
 
-use super::ask::{Change, Execute, Target, look, look_linearizable, submit};
-use super::dead_letters;
-use super::errors::Refused;
-use super::stream_feed::{first_offset, follow, unread};
-use super::work_reads::{Records, read, size};
+use self::reads::{Records, read, size};
+use super::execute::{Change, Execute, Target};
+use super::streams::feed::{first_offset, follow, unread};
+use crate::node::ask::{look, look_linearizable, submit};
 use crate::node::context::NodeContext;
 use crate::node::disk_calls::with_permit;
+use crate::node::refused::Refused;
 use crate::range::now_ms;
 
 /// Maximum total size of the records handed to a worker at once, so that they fit into one reply.
@@ -236,7 +240,7 @@ async fn take(
         // effect.
         let unknown = |failure| Failure { outcome: graven_net::server::Outcome::Unknown, ..failure };
         let stream = look(context, move |replica| replica.streams().get(id).cloned()).await.map_err(unknown)?;
-        let stream = stream.ok_or_else(super::stream_feed::gone)?;
+        let stream = stream.ok_or_else(super::streams::feed::gone)?;
         let Records { mut found, trimmed, mut left } =
             read(context, (Arc::clone(&stream), Some(&cursor.name)), taken, TAKE_BYTES_MAX).await.map_err(unknown)?;
         let mut skipped = (trimmed, TRIMMED);

@@ -8,13 +8,13 @@ use graven_protocol::SyncHealth;
 
 /// Durations of the log's most recent write-and-sync rounds, in microseconds.
 #[derive(Debug, Default)]
-pub(super) struct WriteTimes(Mutex<VecDeque<u64>>);
+pub(crate) struct WriteTimes(Mutex<VecDeque<u64>>);
 
 /// Number of write durations kept; enough for ten samples to lie above the 99th percentile.
 const ROUNDS_KEPT: usize = 1024;
 
 impl WriteTimes {
-    pub(super) fn note(&self, took: Duration) {
+    pub(crate) fn note(&self, took: Duration) {
         let mut latest = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if latest.len() == ROUNDS_KEPT {
             latest.pop_front();
@@ -22,7 +22,7 @@ impl WriteTimes {
         latest.push_back(u64::try_from(took.as_micros()).unwrap_or(u64::MAX));
     }
 
-    pub(super) fn read(&self) -> SyncHealth {
+    pub(crate) fn read(&self) -> SyncHealth {
         let latest = self.0.lock().unwrap_or_else(PoisonError::into_inner).iter().copied().collect();
         SyncHealth::of(latest)
     }

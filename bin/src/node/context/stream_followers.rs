@@ -7,11 +7,11 @@ use graven_replica::streams::table::Stream;
 use tokio::sync::watch;
 
 /// A stream's state as visible to readers of this node; `None` if the stream is gone.
-pub(super) type Seen = Option<Arc<Stream>>;
+pub(crate) type Seen = Option<Arc<Stream>>;
 
 /// One watch channel for each stream that has waiting readers, by stream id.
 #[derive(Debug, Default)]
-pub(super) struct StreamFollowers(Mutex<HashMap<u64, Followed>>);
+pub(crate) struct StreamFollowers(Mutex<HashMap<u64, Followed>>);
 
 #[derive(Debug)]
 struct Followed {
@@ -23,7 +23,7 @@ struct Followed {
 #[derive(Debug)]
 pub(crate) struct Following {
     id: u64,
-    pub(super) stream: watch::Receiver<Seen>,
+    pub(crate) stream: watch::Receiver<Seen>,
     all: Arc<StreamFollowers>,
 }
 
@@ -34,7 +34,7 @@ impl StreamFollowers {
 
     /// Subscribes to stream `id`, whose current state is `seen`. Must run on the protocol thread,
     /// so that the stream cannot change between reading `seen` and subscribing.
-    pub(super) fn follow(self: &Arc<StreamFollowers>, id: u64, seen: Seen) -> Following {
+    pub(crate) fn follow(self: &Arc<StreamFollowers>, id: u64, seen: Seen) -> Following {
         let mut all = self.lock();
         let followed = all.entry(id).or_insert_with(|| Followed { stream: watch::Sender::new(None), followers: 0 });
         followed.followers += 1;
@@ -44,7 +44,7 @@ impl StreamFollowers {
 
     /// Sends the subscribers of the `changed` streams their new state. If `changed` is `None`, all
     /// subscribers are notified.
-    pub(super) fn publish(&self, changed: Option<HashSet<u64>>, see: impl Fn(u64) -> Seen) {
+    pub(crate) fn publish(&self, changed: Option<HashSet<u64>>, see: impl Fn(u64) -> Seen) {
         if changed.as_ref().is_some_and(HashSet::is_empty) {
             return;
         }

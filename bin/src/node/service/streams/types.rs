@@ -11,14 +11,14 @@ use graven_replica::streams::table::{STREAMS_MAX, stream_of};
 use serde_json::value::RawValue;
 use tokio::sync::Semaphore;
 
-use super::ask::{look, read_index};
+use crate::node::ask::{look, read_index};
 use crate::node::context::NodeContext;
 use crate::node::disk_calls::with_permit;
 
 /// Caches, by stream id, whether a stream's content type is JSON. Entries never go stale, because
 /// types are immutable and ids are not reused.
 #[derive(Debug)]
-pub(super) struct StreamTypes {
+pub(crate) struct StreamTypes {
     holds_json: Mutex<HashMap<u64, bool>>,
     /// Limits how many large appends are validated as JSON at once; each occupies a thread.
     checks: Arc<Semaphore>,
@@ -35,7 +35,7 @@ impl StreamTypes {
     ///
     /// # Errors
     /// A record is not one JSON value, or the type cannot be determined now.
-    pub(super) async fn check(&self, context: &NodeContext, group: &Group) -> Result<(), Rejection> {
+    pub(crate) async fn check(&self, context: &NodeContext, group: &Group) -> Result<(), Rejection> {
         let Some(id) = stream_of(group.header().fence) else { return Ok(()) };
         let known = self.holds_json.lock().unwrap_or_else(PoisonError::into_inner).get(&id).copied();
         let holds_json = match known {

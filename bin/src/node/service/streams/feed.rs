@@ -14,12 +14,12 @@ use graven_replica::streams::table::Stream;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use super::ask::{look, read_index};
-use super::rights::check_stream_id;
-use super::subscriptions::{NodeFeed, read_failure};
+use crate::node::ask::{look, read_index};
 use crate::node::context::NodeContext;
+use crate::node::context::stream_followers::Following;
 use crate::node::disk_calls::{DiskReads, ended, stopping, with_permit};
-use crate::node::stream_followers::Following;
+use crate::node::service::rights::check_stream_id;
+use crate::node::service::subscriptions::{NodeFeed, read_failure};
 
 /// Interval between progress messages to an idle subscriber.
 const PROGRESS_EVERY: Duration = Duration::from_secs(1);
@@ -101,7 +101,7 @@ pub(crate) async fn open(
 }
 
 /// The first offset of a stream that can be read, given its own trims and those of the log.
-pub(super) async fn first_offset(context: &NodeContext, stream: Arc<Stream>) -> Result<u64, Failure> {
+pub(crate) async fn first_offset(context: &NodeContext, stream: Arc<Stream>) -> Result<u64, Failure> {
     let (reader, first_offset) = (context.records.clone(), context.view.borrow().first_offset);
     if first_offset == 0 {
         return Ok(stream.first_offset());
@@ -168,7 +168,7 @@ fn behind(frame: &Frame, offset: u64) -> Option<(u64, u32)> {
     None
 }
 
-pub(super) async fn follow(context: &NodeContext, id: u64) -> Result<Following, Failure> {
+pub(crate) async fn follow(context: &NodeContext, id: u64) -> Result<Following, Failure> {
     let followers = Arc::clone(&context.stream_followers);
     look(context, move |replica| followers.follow(id, replica.streams().get(id).cloned())).await
 }

@@ -3,6 +3,15 @@
 //!
 //! The modules that this one imports must not import it, which keeps dependencies free of cycles.
 
+pub(crate) mod archive_state;
+pub(crate) mod log_front;
+pub(crate) mod peer_status;
+pub(crate) mod pending_events;
+pub(crate) mod snapshot_readers;
+pub(crate) mod stream_followers;
+pub(crate) mod work_positions;
+pub(crate) mod write_times;
+
 use std::fmt;
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
@@ -10,6 +19,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use graven_net::bulk::BulkIdentity;
+use graven_net::byte_budget::ByteBudget;
 use graven_net::peer::PeerStreams;
 use graven_net::server::{Caller, Failure, ForwardedClients, KeyPage, LeaderView};
 use graven_net::tls::TlsIdentity;
@@ -21,95 +31,98 @@ use graven_replica::{Stages, View};
 use graven_wal::LogReader;
 use tokio::sync::{mpsc, watch};
 
-use super::archive_state::ArchiveState;
+use self::archive_state::ArchiveState;
+use self::log_front::Front;
+use self::peer_status::PeerStatus;
+use self::pending_events::PendingEvents;
+use self::snapshot_readers::SnapshotReaders;
+use self::stream_followers::StreamFollowers;
+use self::work_positions::WorkPositions;
+use self::write_times::WriteTimes;
 use super::background_io::LogActivity;
 use super::damage::{DamageReports, LogHealth};
 use super::disk_calls::DiskReads;
-use super::input::{Budget, Input};
+use super::input::Input;
 use super::last_answer::LastAnswer;
 use super::metrics::Metrics;
-use super::peer_status::PeerStatus;
-use super::snapshot_readers::SnapshotReaders;
-use super::stream_followers::StreamFollowers;
-use super::write_times::WriteTimes;
 use crate::config::NodeConfig;
 
 /// Shared state of a node; see the module documentation.
-pub(super) struct NodeContext {
-    pub(super) config: NodeConfig,
-    pub(super) identity: graven_wal::Identity,
-    pub(super) tls: TlsIdentity,
+pub(crate) struct NodeContext {
+    pub(crate) config: NodeConfig,
+    pub(crate) identity: graven_wal::Identity,
+    pub(crate) tls: TlsIdentity,
     /// When the node's startup began. All [`Tick`](graven_raft::Tick)s count from this instant.
-    pub(super) started: Instant,
-    pub(super) reader: LogReader,
+    pub(crate) started: Instant,
+    pub(crate) reader: LogReader,
     /// Reads records by offset, also from the archive.
-    pub(super) records: RecordReader,
-    pub(super) archive: ArchiveState,
-    pub(super) metrics: Metrics,
+    pub(crate) records: RecordReader,
+    pub(crate) archive: ArchiveState,
+    pub(crate) metrics: Metrics,
     /// Latencies of the stages that an append passes through, from arrival to acknowledgement.
-    pub(super) stages: Arc<Stages>,
-    pub(super) write_times: Arc<WriteTimes>,
-    pub(super) peer_status: Arc<PeerStatus>,
-    pub(super) log_activity: Arc<LogActivity>,
+    pub(crate) stages: Arc<Stages>,
+    pub(crate) write_times: Arc<WriteTimes>,
+    pub(crate) peer_status: Arc<PeerStatus>,
+    pub(crate) log_activity: Arc<LogActivity>,
     /// Limits the total size of the appends that this node has received but not answered yet.
-    pub(super) budget: Arc<Budget>,
+    pub(crate) budget: Arc<ByteBudget>,
     /// State of the replica: role, term, commit and other positions.
-    pub(super) view: watch::Receiver<View>,
-    pub(super) leader: watch::Receiver<LeaderView>,
-    pub(super) members: watch::Receiver<Members>,
+    pub(crate) view: watch::Receiver<View>,
+    pub(crate) leader: watch::Receiver<LeaderView>,
+    pub(crate) members: watch::Receiver<Members>,
     /// Named snapshots in the committed log.
-    pub(super) snapshot_names: watch::Receiver<Arc<SnapshotCatalogue>>,
+    pub(crate) snapshot_names: watch::Receiver<Arc<SnapshotCatalogue>>,
     /// Highest revision of the key-value table that is visible to readers of this node.
-    pub(super) keys_revision: watch::Receiver<u64>,
+    pub(crate) keys_revision: watch::Receiver<u64>,
     /// Changes whenever readers of this node can see that a lock has a different holder.
-    pub(super) lock_changes: watch::Receiver<u64>,
+    pub(crate) lock_changes: watch::Receiver<u64>,
     /// Wakes the readers that wait for a change of one particular stream.
-    pub(super) stream_followers: Arc<StreamFollowers>,
+    pub(crate) stream_followers: Arc<StreamFollowers>,
     /// The most recently read page of key changes, cached by the revision that it starts after.
     /// Most watchers ask for the same page.
-    pub(super) key_changes: LastAnswer<u64, Result<Arc<KeyPage>, Failure>>,
+    pub(crate) key_changes: LastAnswer<u64, Result<Arc<KeyPage>, Failure>>,
     /// Cached result of the check that this node has every acknowledged append.
-    pub(super) up_to_date: LastAnswer<(), Result<(), Failure>>,
+    pub(crate) up_to_date: LastAnswer<(), Result<(), Failure>>,
     /// The oldest record that is needed, as far as this node has searched while it led.
-    pub(super) log_front: std::sync::Mutex<super::log_front::Front>,
-    pub(super) log_health: watch::Receiver<LogHealth>,
-    pub(super) damage_reports: DamageReports,
-    pub(super) snapshot_readers: SnapshotReaders,
-    pub(super) work_reads: super::service::work_reads::WorkReads,
-    pub(super) pending_events: super::service::audit::PendingEvents,
-    pub(super) disk_reads: DiskReads,
-    pub(super) inputs: mpsc::Sender<Input>,
-    pub(super) reset_key: Option<ResetKey>,
+    pub(crate) log_front: std::sync::Mutex<Front>,
+    pub(crate) log_health: watch::Receiver<LogHealth>,
+    pub(crate) damage_reports: DamageReports,
+    pub(crate) snapshot_readers: SnapshotReaders,
+    pub(crate) work_positions: WorkPositions,
+    pub(crate) pending_events: PendingEvents,
+    pub(crate) disk_reads: DiskReads,
+    pub(crate) inputs: mpsc::Sender<Input>,
+    pub(crate) reset_key: Option<ResetKey>,
     /// Opens streams to other nodes; set when the peers' endpoint runs.
-    pub(super) peer_streams: OnceLock<PeerStreams>,
+    pub(crate) peer_streams: OnceLock<PeerStreams>,
     /// Runs TCP append streams on the protocol thread; set when that thread has started.
-    pub(super) tcp_executor: OnceLock<graven_net::server::TcpExecutor>,
+    pub(crate) tcp_executor: OnceLock<graven_net::server::TcpExecutor>,
     /// Serves clients that other nodes forward to this node. Usable once the client listener runs.
-    pub(super) forwarded_clients: ForwardedClients,
+    pub(crate) forwarded_clients: ForwardedClients,
     /// Handler of client calls; set by the program that embeds this node.
-    pub(super) calls: OnceLock<Box<CallHandler>>,
+    pub(crate) calls: OnceLock<Box<CallHandler>>,
     /// Whether a state machine in this process applies the log.
-    pub(super) is_embedded: bool,
+    pub(crate) is_embedded: bool,
 }
 
 /// Answers a client's call to the embedding program.
-pub(super) type CallHandler =
+pub(crate) type CallHandler =
     dyn Fn(Caller, Bytes) -> Pin<Box<dyn Future<Output = Result<Bytes, Failure>> + Send>> + Send + Sync;
 
 impl NodeContext {
     /// Whether the cluster has an audit log, so that requests may carry their origin to the leader.
-    pub(super) fn audits(&self) -> bool {
+    pub(crate) fn audits(&self) -> bool {
         self.members.borrow().feature_level >= graven_protocol::audit::AUDIT_LEVEL
     }
 
     /// Identity that this node presents when it fetches entries, checkpoints or snapshots.
-    pub(super) fn bulk_identity(&self) -> BulkIdentity {
+    pub(crate) fn bulk_identity(&self) -> BulkIdentity {
         bulk_identity(self.identity)
     }
 }
 
 /// [`NodeContext::bulk_identity`] for a node that has no context yet.
-pub(super) fn bulk_identity(identity: graven_wal::Identity) -> BulkIdentity {
+pub(crate) fn bulk_identity(identity: graven_wal::Identity) -> BulkIdentity {
     BulkIdentity { cluster: identity.cluster, node: identity.node, incarnation: identity.incarnation }
 }
 

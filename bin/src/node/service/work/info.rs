@@ -11,12 +11,13 @@ use graven_replica::Replica;
 use graven_replica::streams::table::Stream;
 use graven_replica::work::queue::{Delivery, State, UNFINISHED_MAX, WorkQueue};
 
-use super::ask::{Execute, look, look_linearizable};
-use super::errors::Refused;
-use super::rights::streams_of;
-use super::work::{allows, named, stream_of};
-use super::work_reads::read;
+use super::reads::read;
+use super::{allows, named, stream_of};
+use crate::node::ask::{look, look_linearizable};
 use crate::node::context::NodeContext;
+use crate::node::refused::Refused;
+use crate::node::service::execute::Execute;
+use crate::node::service::rights::streams_of;
 use crate::range::now_ms;
 
 /// Cursors per page of a listing. Kept small because each cursor may cost a read of the log, to

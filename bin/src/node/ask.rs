@@ -1,50 +1,17 @@
 //! Requests to the replica on behalf of clients.
 
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use graven_net::server::{Caller, ErrorCode, Failure, LeaderView, Outcome, Response};
 use graven_net::tls::Role;
-use graven_protocol::operation::Operation;
 use graven_replica::shares::Submitter;
 use graven_replica::{Answer, Command, Now, Rejection, Replica, RequestId};
 use tokio::sync::{oneshot, watch};
 
-use super::errors::{Refused, client_error};
+use super::refused::{Refused, client_error};
 use crate::node::context::NodeContext;
 use crate::node::input::Input;
 use crate::node::replica_requests::ReplicaRequest;
-
-/// The server-side implementation of a client operation.
-pub(crate) trait Execute: Operation + Clone {
-    /// Whether `execute` checks the names that the caller uses. Otherwise the operation is refused
-    /// to all callers that are restricted to some names.
-    const CHECKS_SCOPE: bool = false;
-
-    /// What the audit log says about the operation; `None` if it is reversible or routine.
-    fn change(&self) -> Option<Change> {
-        None
-    }
-
-    /// Executes the operation on this node. The caller's role is checked already.
-    fn execute(
-        self,
-        context: &Arc<NodeContext>,
-        caller: &Caller,
-    ) -> impl Future<Output = Result<Self::Reply, Refused>> + Send;
-}
-
-/// A change for the audit log: its kind, such as `trim`, and what it applies to.
-pub(crate) type Change = (&'static str, Target);
-
-#[derive(Debug)]
-pub(crate) enum Target {
-    /// The records of the log before this offset.
-    Log(u64),
-    /// A stream's id, the offset before which its records go, and words to follow its name.
-    Stream(u64, Option<u64>, String),
-    Other(String),
-}
 
 /// Runs the closure `start` on the protocol thread, where it submits a request to the replica.
 /// Waits for the replica's answer.
@@ -67,13 +34,13 @@ pub(crate) async fn ask(
 
 /// Proposes a command that changes replicated state, such as keys or locks, and waits for the
 /// result. Fails unless this node is the leader.
-pub(super) async fn submit(context: &NodeContext, caller: &Caller, command: impl Command) -> Result<Answer, Refused> {
+pub(crate) async fn submit(context: &NodeContext, caller: &Caller, command: impl Command) -> Result<Answer, Refused> {
     let by = Submitter::new(caller.name.clone(), caller.role == Role::Admin && caller.scope.is_none());
     ask(context, move |replica, now, request| replica.submit(now, request, by, command)).await
 }
 
 /// Converts the replica's answer to the response that is sent to the client.
-pub(super) fn response(answer: Answer) -> Response {
+pub(crate) fn response(answer: Answer) -> Response {
     match answer {
         Answer::SessionOpened { session } => Response::SessionOpened { session },
         Answer::Transferred => Response::Transferred,
@@ -197,7 +164,7 @@ const ASK_AGAIN: Duration = Duration::from_millis(50);
 
 /// Collects one page of a list: items until their sizes exceed `max_bytes`. Also returns whether
 /// more items follow.
-pub(super) fn page_of<T>(
+pub(crate) fn page_of<T>(
     items: impl Iterator<Item = T>,
     max_bytes: usize,
     size: impl Fn(&T) -> usize,
@@ -214,7 +181,7 @@ pub(super) fn page_of<T>(
 }
 
 /// Fails if the cluster's feature level is below `needed`.
-pub(super) fn check_level(level: u32, needed: u32) -> Result<(), Failure> {
+pub(crate) fn check_level(level: u32, needed: u32) -> Result<(), Failure> {
     if level >= needed { Ok(()) } else { Err(client_error(Rejection::Level { needed })) }
 }
 

@@ -1,4 +1,4 @@
-//! What the [archive thread](super::threads::archive) shares with the rest of the node.
+//! What the [archive thread](crate::node::threads::archive) shares with the rest of the node.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 const BACKUP_HOLDS: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]
-pub(super) struct ArchiveState {
+pub(crate) struct ArchiveState {
     bytes: AtomicU64,
     missing_files: AtomicU64,
     /// When a backup has last read from this node.
@@ -17,26 +17,26 @@ pub(super) struct ArchiveState {
 }
 
 impl ArchiveState {
-    pub(super) fn set(&self, bytes: u64, missing_files: u64) {
+    pub(crate) fn set(&self, bytes: u64, missing_files: u64) {
         self.bytes.store(bytes, Ordering::Relaxed);
         self.missing_files.store(missing_files, Ordering::Relaxed);
     }
 
     /// Total size of the listed files.
-    pub(super) fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         self.bytes.load(Ordering::Relaxed)
     }
 
     /// Number of listed files that this node lacks, or that are damaged here.
-    pub(super) fn missing_files(&self) -> u64 {
+    pub(crate) fn missing_files(&self) -> u64 {
         self.missing_files.load(Ordering::Relaxed)
     }
 
-    pub(super) fn note_backup(&self) {
+    pub(crate) fn note_backup(&self) {
         *self.backed_up.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
     }
 
-    pub(super) fn is_backed_up(&self) -> bool {
+    pub(crate) fn is_backed_up(&self) -> bool {
         self.backed_up.lock().unwrap_or_else(PoisonError::into_inner).is_some_and(|at| at.elapsed() < BACKUP_HOLDS)
     }
 }

@@ -1,5 +1,9 @@
 //! Requests about streams; their table is [`graven_replica::streams::table`].
 
+pub(crate) mod feed;
+pub(crate) mod retention;
+pub(crate) mod types;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,13 +17,13 @@ use graven_protocol::streams::{STREAMS_LEVEL, StreamAttributes, StreamInfo};
 use graven_replica::streams::table::{NewStream, StreamCommand};
 use graven_replica::{Answer, Replica};
 
-use super::ask::{Change, Execute, Target, check_level, look, look_linearizable, page_of, read_index, submit};
+use self::feed::first_offset;
 use super::audit::describe_retention;
-use super::errors::Refused;
+use super::execute::{Change, Execute, Target};
 use super::rights::{check_create, check_stream_id, streams_of};
-use super::stream_feed::first_offset;
+use crate::node::ask::{check_level, look, look_linearizable, page_of, read_index, submit};
 use crate::node::context::NodeContext;
-use crate::node::log_front;
+use crate::node::refused::Refused;
 
 /// Approximate size limit of one page of a stream listing. The last stream may exceed it.
 const PAGE_BYTES: usize = 32 << 10;
@@ -119,7 +123,7 @@ impl Execute for DescribeStream {
 
 impl Execute for DescribeFront {
     async fn execute(self, context: &Arc<NodeContext>, _: &Caller) -> Result<Option<LogFront>, Refused> {
-        Ok(log_front::describe(context).await?)
+        Ok(retention::describe(context).await?)
     }
 }
 

@@ -1,0 +1,21 @@
+//! How far the leader has searched for the oldest log record that is still needed.
+
+use std::ops::Range;
+
+/// Progress of the search for the oldest log record that is still needed. Nothing before `offset`
+/// is needed.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Front {
+    pub(crate) offset: u64,
+    /// The append at `offset` that blocked further trimming at the last check, if any.
+    pub(crate) append: Option<Append>,
+}
+
+#[derive(Debug, Clone)]
+pub(crate) struct Append {
+    pub(crate) offset: u64,
+    pub(crate) timestamp_ms: u64,
+    /// The id of the stream appended to, and the stream offsets of the records. `None` for a plain
+    /// append to the log.
+    pub(crate) stream: Option<(u64, Range<u64>)>,
+}

@@ -1,0 +1,43 @@
+//! The options and errors of the daemon, which the crate `graven` runs and `graven start` calls.
+
+use std::path::PathBuf;
+
+use super::errors::{Fatal, StartError};
+use super::metrics::Counter;
+
+/// Settings for running a node in the foreground that do not come from its configuration file.
+#[derive(Debug, Clone, Copy, Default)]
+#[non_exhaustive]
+pub struct Options {
+    /// Shut down when stdin is closed. `graven dev` gives its nodes a pipe as stdin, so that they
+    /// exit when it does.
+    pub exit_with_stdin: bool,
+    /// Called on SIGHUP to reopen the log file.
+    pub on_hangup: Option<fn()>,
+    /// Returns the counter of diagnostic lines that could not be written. The node exports it as
+    /// the metric `log_lines_dropped_total`.
+    pub lines_dropped: Option<fn() -> Counter>,
+}
+
+/// Why the daemon ended with an error.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+#[allow(missing_docs, reason = "the fields are named after their content")]
+pub enum DaemonError {
+    /// Startup failed, and retrying did not or could not help.
+    #[error(transparent)]
+    Start(#[from] StartError),
+    /// The runtime or a signal handler could not be set up.
+    #[error("cannot create a runtime or a signal handler: {0}")]
+    System(#[source] std::io::Error),
+    /// The pid file could not be written. No longer returned: the node runs without the file.
+    #[error("cannot write {}: {cause}", path.display())]
+    PidFile {
+        path: PathBuf,
+        #[source]
+        cause: std::io::Error,
+    },
+    /// The node ran and had to stop.
+    #[error("{0}")]
+    Fatal(Fatal),
+}
