@@ -5,7 +5,7 @@
 
 use std::path::Path;
 
-use crate::backup::Manifest;
+use graven_node::backup::Manifest;
 
 /// Decodes `bytes` as the replica state in a checkpoint. If they are valid, asserts that the state
 /// survives another encoding and decoding.
@@ -27,7 +27,7 @@ pub fn manifest(bytes: &[u8]) {
 /// Converts `bytes` as a batch of Kafka's protocol, with a valid length and checksum. Asserts that
 /// its records survive a fetch.
 pub fn kafka_batch(bytes: &[u8]) {
-    crate::node::kafka::batch::fuzz(bytes);
+    graven_kafka::fuzz_batch(bytes);
 }
 
 #[cfg(test)]
@@ -57,9 +57,9 @@ mod tests {
             (super::state, include_bytes!("../../replica/src/disk/golden/state-v1")),
             (super::state, include_bytes!("../../replica/src/disk/golden/state-v2")),
             (super::state, include_bytes!("../../replica/src/disk/golden/state-v3")),
-            (super::manifest, include_bytes!("backup/golden-v1/manifest.toml")),
-            (super::manifest, include_bytes!("backup/golden-v2/manifest.toml")),
-            (super::manifest, include_bytes!("backup/golden-v4/manifest.toml")),
+            (super::manifest, include_bytes!("../../node/src/backup/golden-v1/manifest.toml")),
+            (super::manifest, include_bytes!("../../node/src/backup/golden-v2/manifest.toml")),
+            (super::manifest, include_bytes!("../../node/src/backup/golden-v4/manifest.toml")),
         ];
         for (target, valid) in targets {
             target(valid);

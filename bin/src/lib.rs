@@ -24,29 +24,21 @@ pub use graven_net::client::*;
 #[cfg(feature = "node")]
 pub use node::{ApplyError, Node, Offset, StateMachine, WriteSnapshot};
 
-#[cfg(feature = "node")]
-pub mod backup;
 #[cfg(feature = "cli")]
 #[doc(hidden)]
 pub mod cli;
 #[cfg(feature = "node")]
-pub mod config;
-#[cfg(feature = "node")]
 #[doc(hidden)]
 pub mod fuzzing;
 #[cfg(feature = "node")]
-#[doc(hidden)]
-pub mod health;
-#[cfg(feature = "node")]
-pub mod init;
-#[cfg(feature = "node")]
 pub mod node;
+
 #[cfg(feature = "node")]
-mod range;
+#[doc(hidden)]
+pub use graven_node::health;
 #[cfg(feature = "node")]
-mod receipts;
-#[cfg(feature = "node")]
-mod render;
+#[doc(inline)]
+pub use graven_node::{backup, config, init};
 #[cfg(feature = "node")]
 #[doc(hidden)]
 pub use graven_replica as replica;

@@ -1,4 +1,4 @@
-//! The `graven` command. Its code is in the library's module `cli`.
+//! The `graven` command. Its code is in the crate `graven-cli`.
 
 use graven::cli::Commit;
 

@@ -6,23 +6,23 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use graven_http::HttpServer;
+use graven_kafka::KafkaServer;
 use graven_net::server::Server;
 use graven_net::tls::TlsError;
+use graven_node::StartError;
+use graven_node::certificate::{CertificateCheck, RELOAD_EVERY};
+use graven_node::config::NodeConfig;
+pub use graven_node::daemon::{DaemonError, Options};
+use graven_node::handle::NodeHandle;
+use graven_node::internals::with_timeout;
+use graven_node::start::{NodeThreads, STOP_MAX};
 use graven_wal::OpenError;
 use tokio::io::AsyncReadExt;
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use tracing::{info, warn};
 
-use super::start::{NodeThreads, STOP_MAX};
-use crate::config::NodeConfig;
-use crate::node::certificate::{CertificateCheck, RELOAD_EVERY};
-pub use crate::node::daemon_options::{DaemonError, Options};
-use crate::node::disk_calls::with_timeout;
-use crate::node::errors::StartError;
-use crate::node::handle::NodeHandle;
-use crate::node::http::HttpServer;
-use crate::node::kafka::KafkaServer;
 use crate::node::service_manager::ServiceManager;
 use crate::node::signals::Signals;
 

@@ -11,9 +11,8 @@ use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use graven_node::handle::NodeHandle;
 use tracing::warn;
-
-use super::handle::NodeHandle;
 
 /// The service manager that started this process, if any.
 #[derive(Debug, Default)]

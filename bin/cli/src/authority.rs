@@ -1,0 +1,380 @@
+//! `graven certs authority`: replaces the cluster's certificate authority while the cluster works.
+//!
+//! The stages and their files are in [`Replacement`]. What a member trusts and presents is tested
+//! by handshakes, which also works with nodes of earlier versions.
+
+use std::collections::BTreeMap;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use std::{fs, io};
+
+use clap::{ArgGroup, Args};
+use futures_util::future::join_all;
+use graven_net::client::{Client, ClientConfig, MemberEntry, NodeValue};
+use graven_net::tls::{self, AUTHORITY_CERTIFICATE, AUTHORITY_KEY, Authority, Replacement, Role};
+use graven_node::internals::OLD_AUTHORITY_CLIENTS;
+use serde_json::json;
+use tokio::time::Instant;
+
+use super::certs::{NAME_THE_DIR, replace};
+use super::client_file::replace_file;
+use super::context::{self, quoted};
+use super::error::{CliResult, ErrorCode, Failure};
+use super::{Global, out};
+
+/// Nodes load changed files within this time.
+const RELOAD_WAIT: Duration = Duration::from_secs(6);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+const PROBE_PAUSE: Duration = Duration::from_millis(500);
+
+/// Replace the certificate authority in three steps, while the cluster works
+#[derive(Debug, Args)]
+#[command(
+    group = ArgGroup::new("step").args(["renew", "switch", "retire", "cancel"]).required(true),
+    after_help = "Example: graven certs authority --renew --dir cluster\n\nEach step prints which files to copy where. Nodes and running clients load them without a restart."
+)]
+pub(crate) struct Replace {
+    /// Create a second authority that is trusted beside the first, which goes on signing
+    #[arg(long)]
+    renew: bool,
+    /// Let the second one sign; exit 4 names members that do not trust it yet
+    #[arg(long)]
+    switch: bool,
+    /// End the first one; exit 4 names who still uses it
+    #[arg(long)]
+    retire: bool,
+    /// Go back to the first one
+    #[arg(long)]
+    cancel: bool,
+    /// Retire it although it is in use, which locks those users out
+    #[arg(long, requires = "retire", conflicts_with_all = ["renew", "switch", "cancel"])]
+    force: bool,
+    /// The directory that `graven init` or `graven dev` made
+    #[arg(long, value_name = "DIR", default_value = ".")]
+    dir: PathBuf,
+}
+
+/// The members with which a handshake has failed.
+#[derive(Debug, Default)]
+struct Probed {
+    refused: Vec<String>,
+    silent: Vec<String>,
+}
+
+impl Replace {
+    pub(crate) fn run(&self, global: &Global) -> CliResult {
+        if !self.ca().exists() {
+            return Err(Failure::usage(format!(
+                "there is no certificate authority in {}; {NAME_THE_DIR}",
+                self.dir.display()
+            )));
+        }
+        let conflict = |message: &str| Err(Failure::new(ErrorCode::Conflict, message));
+        match Replacement::of(&self.ca()) {
+            Replacement::Retired if self.retire => self.finish_retiring(global, &[], &[]),
+            Replacement::Retired => conflict("--retire was interrupted; run it again"),
+            Replacement::None | Replacement::Renewed if self.renew => self.renew(global),
+            Replacement::None => conflict("there is no second authority; --renew creates one"),
+            Replacement::Switched if self.renew => {
+                conflict("the second authority signs already; --retire or --cancel comes first")
+            }
+            Replacement::Renewed if self.retire => conflict("the first authority still signs; --switch comes first"),
+            _ if self.switch => context::block_on(global, self.switch(global)),
+            _ if self.retire => context::block_on(global, self.retire(global)),
+            _ => context::block_on(global, self.cancel(global)),
+        }
+    }
+
+    fn ca(&self) -> PathBuf {
+        self.dir.join("ca")
+    }
+
+    fn second(&self) -> PathBuf {
+        self.ca().join(Replacement::DIR)
+    }
+
+    fn renew(&self, global: &Global) -> CliResult {
+        if !self.second().exists() {
+            let staging = self.fresh_dir("second.new")?;
+            load(&self.ca())?.successor().and_then(|second| second.save(&staging)).map_err(Failure::usage)?;
+            written(
+                &staging,
+                sync(&staging).and_then(|()| fs::rename(&staging, self.second())).and_then(|()| sync(&self.ca())),
+            )?;
+        }
+        let (ca, dir) = (self.publish()?, quoted(&self.dir));
+        let next = format!(
+            "1. Copy {ca} over the ca.crt of every node and of every client, also those of HTTP and Kafka.\n\
+             2. graven certs authority --switch --dir {dir}\n"
+        );
+        report(
+            global,
+            json!({"stage": "renewed"}),
+            "a second authority is trusted beside the first, which goes on signing",
+            &next,
+        )
+    }
+
+    async fn switch(&self, global: &Global) -> CliResult {
+        let (second, members) = (load(&self.second())?, self.connect(global).await?.members().await?.members);
+        let both = Authority::load(self.ca()).map_err(Failure::usage)?;
+        let probed = self.probe(&members, &second, both.trusted_pem()).await?;
+        if !probed.refused.is_empty() {
+            let (names, ca) = (probed.refused.join(", "), quoted(&self.dir.join(AUTHORITY_CERTIFICATE)));
+            let message =
+                format!("these members do not trust the second authority yet: {names}; copy {ca} over their ca.crt");
+            return Err(Failure::new(ErrorCode::Conflict, message).with("members", probed.refused));
+        }
+        for name in &probed.silent {
+            out::note(global, format_args!("{name} does not answer; it needs the new ca.crt before it starts again"));
+        }
+        self.mark(Replacement::SWITCHED)?;
+        self.reissue_own()?;
+        let dir = quoted(&self.dir);
+        let renew = |member: &MemberEntry| {
+            let host = member.address.rsplit_once(':').map_or(&*member.address, |(host, _)| host);
+            format!("   graven certs node {} --address {host} --dir {dir}\n", member.name)
+        };
+        let next = format!(
+            "1. Renew ONE node's certificate, and copy its node.key and node.crt to its host. `graven status --json` then\n   \
+             shows clients that refuse it, under {OLD_AUTHORITY_CLIENTS}. When no new ones appear, go on with the others.\n{}\
+             2. For each client, move its directory client-NAME away and run `graven certs client NAME --dir {dir}` with the\n   \
+             same role and restrictions as before. This directory's own client.crt and client.key are renewed: replace any copies.\n\
+             3. graven certs authority --retire --dir {dir}\n",
+            members.iter().map(renew).collect::<String>()
+        );
+        report(
+            global,
+            json!({"stage": "switched", "unreachable": probed.silent}),
+            "the second authority signs from now on",
+            &next,
+        )
+    }
+
+    async fn retire(&self, global: &Global) -> CliResult {
+        let review = async {
+            let client = self.connect(global).await?;
+            let (members, tokens) = (client.members().await?.members, client.tokens().await?);
+            let users = if self.force { Vec::new() } else { self.users_of_first(&client, &members).await? };
+            Ok::<_, Failure>((members, tokens, users))
+        };
+        let (members, tokens, users) = match review.await {
+            Err(_) if self.force => {
+                out::note(global, "the cluster does not answer, so its members and tokens are not listed");
+                Default::default()
+            }
+            review => review?,
+        };
+        if !users.is_empty() {
+            let message = format!(
+                "the first authority is in use: {}; give each node and client a new certificate, and each address the new \
+                 ca.crt. A client stays listed for a day and an address for an hour: if all times are from before \
+                 your changes, add --force",
+                users.join("; ")
+            );
+            return Err(Failure::new(ErrorCode::Conflict, message).with("users", users));
+        }
+        self.mark(Replacement::RETIRED)?;
+        let members: Vec<String> =
+            members.iter().map(|member| format!("{} at {}", member.name, member.peer_address)).collect();
+        let tokens: Vec<String> = tokens.iter().map(|token| format!("{} ({})", token.name, token.role)).collect();
+        self.finish_retiring(global, &members, &tokens)
+    }
+
+    async fn users_of_first(&self, client: &Client, members: &[MemberEntry]) -> CliResult<Vec<String>> {
+        let second = load(&self.second())?;
+        let Probed { refused, silent, .. } = self.probe(members, &second, second.certificate_pem()).await?;
+        let mut users: Vec<String> = refused.iter().map(|name| format!("node {name} (now)")).collect();
+        users.extend(silent.iter().map(|name| format!("perhaps node {name}, which does not answer")));
+        for node in client.status().await.nodes {
+            if let Some(Some(NodeValue::Text(clients))) = node.more.get(OLD_AUTHORITY_CLIENTS) {
+                users.push(format!("at {}: {clients}", node.name));
+            }
+        }
+        Ok(users)
+    }
+
+    /// Moves the second authority's files into the place of the first one's. The first one's
+    /// certificate stays in `retired.crt`, for receipts.
+    fn finish_retiring(&self, global: &Global, members: &[String], tokens: &[String]) -> CliResult {
+        let (ca, second) = (self.ca(), self.second());
+        let moved = || -> io::Result<()> {
+            let (first, retired) = (fs::read_to_string(ca.join(AUTHORITY_CERTIFICATE))?, ca.join("retired.crt"));
+            let earlier = if retired.exists() { fs::read_to_string(&retired)? } else { String::new() };
+            if !earlier.contains(&first) && first != fs::read_to_string(second.join(AUTHORITY_CERTIFICATE))? {
+                replace_file(&retired, (earlier + &first).as_bytes(), 0o644)?;
+            }
+            [AUTHORITY_KEY, AUTHORITY_CERTIFICATE]
+                .into_iter()
+                .try_for_each(|file| replace_file(&ca.join(file), &fs::read(second.join(file))?, 0o600))
+        };
+        written(&ca, moved())?;
+        self.reissue_own()?;
+        let published = self.publish()?;
+        self.remove_second()?;
+        let list = |items: &[String]| if items.is_empty() { "none".to_owned() } else { items.join(", ") };
+        let next = format!(
+            "1. Copy {published} over the ca.crt of every node and client. A node then closes all connections that rest on the first.\n\
+             2. Whoever had its key could add members and tokens, and these stay. Review them, and `graven audit`.\n   \
+             members: {}\n   tokens: {}\n",
+            list(members),
+            list(tokens)
+        );
+        report(
+            global,
+            json!({"stage": "retired", "members": members, "tokens": tokens}),
+            "the first authority is retired",
+            &next,
+        )
+    }
+
+    async fn cancel(&self, global: &Global) -> CliResult {
+        let (first, switched) = (load(&self.ca())?, self.second().join(Replacement::SWITCHED));
+        if switched.exists() {
+            written(&switched, fs::remove_file(&switched).and_then(|()| sync(&self.second())))?;
+            self.reissue_own()?;
+        }
+        // Without the second authority, a node with its certificate could not be reached.
+        let homes = fs::read_dir(&self.dir).into_iter().flatten().flatten().map(|entry| entry.path());
+        let is_of_second =
+            |home: &PathBuf| home.join("node.crt").exists() && !is_signed(&home.join("node.crt"), &self.ca());
+        let mut nodes: Vec<String> = homes.filter(is_of_second).map(|home| quoted(&home)).collect();
+        if nodes.is_empty()
+            && let Ok(Ok(client)) = tokio::time::timeout(PROBE_TIMEOUT, self.connect(global)).await
+        {
+            nodes = self.probe(&client.members().await?.members, &first, first.certificate_pem()).await?.refused;
+        }
+        if !nodes.is_empty() {
+            let next = format!(
+                "1. Renew the certificates that the second one has signed, with `graven certs node` and `graven certs client`.\n   \
+                 nodes: {}\n2. graven certs authority --cancel --dir {}\n",
+                nodes.join(", "),
+                quoted(&self.dir)
+            );
+            return report(
+                global,
+                json!({"stage": "renewed", "nodes": nodes}),
+                "the first authority signs again; the second is still trusted",
+                &next,
+            );
+        }
+        self.remove_second()?;
+        let next = format!(
+            "1. Copy {} over the ca.crt of every node and client. Clients with certificates of the second need new ones.\n",
+            self.publish()?
+        );
+        report(global, json!({"stage": "cancelled"}), "only the first authority is left", &next)
+    }
+
+    /// Connects with `--client`, or else with the directory's own client file.
+    async fn connect(&self, global: &Global) -> CliResult<Client> {
+        let client = global.client.clone().or_else(|| Some(self.dir.join("client.toml")));
+        context::connect(&Global { client, ..global.clone() }).await
+    }
+
+    /// Connects to each member with a certificate of `signer`, trusting the authorities in
+    /// `trusted`.
+    async fn probe(&self, members: &[MemberEntry], signer: &Authority, trusted: &str) -> CliResult<Probed> {
+        let dir = self.fresh_dir("probe")?;
+        let [ca, certificate, key] = [AUTHORITY_CERTIFICATE, "client.crt", "client.key"].map(|file| dir.join(file));
+        signer
+            .issue_client("certs-authority", Role::Read)
+            .and_then(|issued| issued.save(&certificate, &key))
+            .map_err(Failure::usage)?;
+        written(&ca, fs::write(&ca, trusted))?;
+        let deadline = Instant::now() + RELOAD_WAIT;
+        let handshake = async |member: &MemberEntry| loop {
+            let endpoints = BTreeMap::from([(member.name.clone(), member.address.clone())]);
+            let mut config = ClientConfig::new(endpoints, ca.clone(), certificate.clone(), key.clone());
+            config.timeout = PROBE_TIMEOUT;
+            match Client::connect(config).await {
+                Ok(client) => {
+                    client.close().await;
+                    return None;
+                }
+                Err(error) if error.code() == ErrorCode::Unauthenticated && Instant::now() < deadline => {
+                    tokio::time::sleep(PROBE_PAUSE).await
+                }
+                Err(error) => return Some(error.code()),
+            }
+        };
+        let mut probed = Probed::default();
+        for (member, error) in members.iter().zip(join_all(members.iter().map(handshake)).await) {
+            match error {
+                None => {}
+                Some(ErrorCode::Unauthenticated) => probed.refused.push(member.name.clone()),
+                Some(_) => probed.silent.push(member.name.clone()),
+            }
+        }
+        written(&dir, fs::remove_dir_all(&dir))?;
+        Ok(probed)
+    }
+
+    /// Writes the trusted authorities into the directory's `ca.crt`, and returns that file's name.
+    fn publish(&self) -> CliResult<String> {
+        let (file, authority) =
+            (self.dir.join(AUTHORITY_CERTIFICATE), Authority::load(self.ca()).map_err(Failure::usage)?);
+        written(&file, replace_file(&file, authority.trusted_pem().as_bytes(), 0o644))?;
+        Ok(quoted(&file))
+    }
+
+    /// Replaces the directory's own admin certificate by one of the authority that signs now.
+    fn reissue_own(&self) -> CliResult {
+        let (certificate, key) = (self.dir.join("client.crt"), self.dir.join("client.key"));
+        let is_admin = |report: &tls::CertReport| report.name() == Some("admin") && report.role() == Some(Role::Admin);
+        if !tls::check([&certificate]).is_ok_and(|reports| reports.iter().any(is_admin)) {
+            return Ok(());
+        }
+        let issued = Authority::load(self.ca()).and_then(|authority| authority.issue_client("admin", Role::Admin));
+        replace(&issued.map_err(Failure::usage)?, &certificate, &key)
+    }
+
+    fn mark(&self, marker: &str) -> CliResult {
+        let file = self.second().join(marker);
+        written(&file, replace_file(&file, b"", 0o600))
+    }
+
+    /// Removes the second authority's directory in one step, so that a crash cannot leave a part of
+    /// it.
+    fn remove_second(&self) -> CliResult {
+        let doomed = self.fresh_dir("second.old")?;
+        written(
+            &doomed,
+            fs::rename(self.second(), &doomed)
+                .and_then(|()| sync(&self.ca()))
+                .and_then(|()| fs::remove_dir_all(&doomed)),
+        )
+    }
+
+    /// An empty private directory in that of the authority. It replaces what an interrupted run
+    /// left.
+    fn fresh_dir(&self, name: &str) -> CliResult<PathBuf> {
+        let dir = self.ca().join(name);
+        let _ = fs::remove_dir_all(&dir);
+        written(&dir, fs::DirBuilder::new().mode(0o700).create(&dir)).map(|()| dir.clone())
+    }
+}
+
+fn load(dir: &Path) -> CliResult<Authority> {
+    Authority::load_one(dir).map_err(Failure::usage)
+}
+
+/// Whether the authority in `dir` has signed the certificate in `file`.
+fn is_signed(file: &Path, dir: &Path) -> bool {
+    tls::check([file, &dir.join(AUTHORITY_CERTIFICATE)])
+        .is_ok_and(|reports| reports.iter().all(|it| !matches!(it.chain, Some(Err(_)))))
+}
+
+fn sync(dir: &Path) -> io::Result<()> {
+    fs::File::open(dir)?.sync_all()
+}
+
+fn written(path: &Path, result: io::Result<()>) -> CliResult {
+    result.map_err(|cause| Failure::io(format_args!("write {}", path.display()), &cause))
+}
+
+fn report(global: &Global, mut value: serde_json::Value, done: &str, next: &str) -> CliResult {
+    value["next"] = next.into();
+    out::print_result(global, &value, || format!("{done}; next:\n{next}"))
+}

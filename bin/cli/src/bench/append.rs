@@ -1,0 +1,158 @@
+//! `graven bench append`: appends to a cluster, each call fsynced on a majority.
+
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use graven_net::client::{Client, ClientConfig};
+use serde_json::{Value, json};
+
+use super::cluster::{Counters, Target, per_million};
+use super::load::{Load, Outcome};
+use super::stages::{self, Stages};
+use super::{WARM_UP, number, own_cpu_seconds};
+use crate::context::Signals;
+use crate::error::CliResult;
+use crate::out::human_size;
+use crate::{Global, context, out};
+
+/// Measure appends: throughput, latency, and the work of each node
+#[derive(Debug, Clone, Args)]
+#[command(
+    after_help = "Example: graven bench append --dev --clients 16 --in-flight 4 --size 256 --batch 16 --seconds 10\n\nThe records stay in the log."
+)]
+pub(super) struct Append {
+    #[command(flatten)]
+    target: Target,
+    #[command(flatten)]
+    load: Load,
+    /// Seconds to measure
+    #[arg(long, value_name = "T", default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=86_400))]
+    seconds: u64,
+    /// Start the clock before the first connection, and connect all clients at once
+    #[arg(long)]
+    cold: bool,
+    /// Report how long each stage of an append took in the nodes
+    #[arg(long)]
+    stages: bool,
+    /// Measure N times and report the median of each figure
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=100))]
+    runs: u32,
+}
+
+impl Append {
+    pub(super) fn run(&self, global: &Global) -> CliResult {
+        context::block_on_load(global, self.load.connections(), async {
+            let mut signals = Signals::install()?;
+            let mut runs = Vec::new();
+            let measured = self.target.run(global, async |config| {
+                let mut is_interrupted = false;
+                while !is_interrupted && runs.len() < self.runs as usize {
+                    let (figures, interrupted) = self.measure(&config, &mut signals, global).await?;
+                    runs.push(figures);
+                    is_interrupted = interrupted;
+                }
+                Ok(())
+            });
+            measured.await?;
+            let figures = super::medians(&runs);
+            out::print_result(global, &figures, || self.text(&figures))
+        })
+    }
+
+    /// Measures once. Returns the figures, and whether a signal ended the measurement early.
+    async fn measure(&self, config: &ClientConfig, signals: &mut Signals, global: &Global) -> CliResult<(Value, bool)> {
+        let client = &Client::connect(config.clone()).await?;
+        let mut stages = self.stages.then(Stages::default);
+        let length = Duration::from_secs(self.seconds);
+        let mut warm = None;
+        if !self.cold {
+            let mut clients = self.load.connect(config).await?;
+            let begin = Instant::now() + WARM_UP;
+            warm = Some((begin, clients.start(begin, begin + length)));
+            tokio::time::sleep_until(begin.into()).await;
+        }
+        let before = Counters::read(client).await;
+        if let Some(stages) = &mut stages {
+            stages.begin(client).await;
+        }
+        let cpu_before = own_cpu_seconds();
+        let (begin, running) = match warm {
+            Some(warm) => warm,
+            None => {
+                let begin = Instant::now();
+                (begin, self.load.unconnected(config)?.start(begin, begin + length))
+            }
+        };
+        let end = begin + length;
+        let is_interrupted = tokio::select! {
+            () = tokio::time::sleep_until(end.into()) => false,
+            () = signals.recv() => true,
+        };
+        if is_interrupted {
+            running.stop();
+        }
+        // Capped at --seconds, because the clients stop counting then, even if this task wakes
+        // later.
+        let seconds = begin.elapsed().as_secs_f64().min(self.seconds as f64);
+        let cpu_seconds = own_cpu_seconds() - cpu_before;
+        let after = Counters::read(client).await;
+        if let Some(stages) = &mut stages {
+            stages.end(client).await;
+        }
+        let outcome = running.finish(global).await?;
+        let mut figures = self.figures(&outcome, seconds, cpu_seconds, &before, &after);
+        if let Some(stages) = &stages {
+            figures["stages"] = stages.rows(outcome.latencies.mean_us()).into();
+        }
+        Ok((figures, is_interrupted))
+    }
+
+    fn figures(&self, outcome: &Outcome, seconds: f64, cpu: f64, before: &Counters, after: &Counters) -> Value {
+        let frames = after.most_since(before, |stats| stats.frames);
+        let mut figures = outcome.latencies.with_throughput(outcome.records, self.load.calls.size, seconds);
+        figures["mean_us"] = json!(outcome.latencies.mean_us());
+        figures["errors"] = json!(outcome.errors);
+        figures["elections"] = json!(after.most_since(before, |stats| stats.elections));
+        figures["records_per_frame"] = json!(outcome.records as f64 / frames.max(1) as f64);
+        figures["clients_cpu_seconds_per_million_records"] = json!(per_million(cpu, outcome.records));
+        figures["nodes"] = after.to_json(before, outcome.records);
+        figures
+    }
+
+    fn text(&self, figures: &Value) -> String {
+        let of = |pointer: &str| number(figures, pointer);
+        let mut text = format!(
+            "{:.0} records/s, {:.1} MB/s ({} records of {} bytes, {:.1} in a frame, {} errors, {} elections)\n\
+             latency of a call of {} records: p50 {} us, p99 {} us, p99.9 {} us, max {} us\n\
+             clients: {:.1} s of CPU for a million records\n",
+            of("/records_per_second"),
+            of("/mb_per_second"),
+            of("/records"),
+            self.load.calls.size,
+            of("/records_per_frame"),
+            of("/errors"),
+            of("/elections"),
+            self.load.calls.batch,
+            of("/p50_us"),
+            of("/p99_us"),
+            of("/p999_us"),
+            of("/max_us"),
+            of("/clients_cpu_seconds_per_million_records"),
+        );
+        for node in figures["nodes"].as_array().into_iter().flatten() {
+            text.push_str(&format!(
+                "{}: {} syncs, {} frames, {:.1} s of CPU ({:.1} for a million records), {} of memory\n",
+                node["name"].as_str().unwrap_or_default(),
+                node["syncs"],
+                node["frames"],
+                number(node, "/cpu_seconds"),
+                number(node, "/cpu_seconds_per_million_records"),
+                human_size(node["rss_anon_bytes"].as_u64().unwrap_or_default())
+            ));
+        }
+        if let Some(rows) = figures["stages"].as_array() {
+            text.push_str(&stages::text(rows, of("/mean_us")));
+        }
+        text
+    }
+}

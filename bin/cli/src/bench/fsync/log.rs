@@ -1,0 +1,107 @@
+//! The part of the fsync benchmark that measures graven's own write-ahead log. Each batch is
+//! appended as one log entry and then synced.
+
+use std::path::Path;
+
+use graven_frame::{Body, GROUP_HEADER_BYTES, GroupBuilder, GroupHeaderSpec, RECORD_HEADER_BYTES};
+use graven_wal::{AppendError, CreateError, Options, PrepareState, RealDisk, SyncMethod, Wal};
+
+use super::measure::{Stop, Target};
+use super::raw::Method;
+use crate::bench::log::{create_log, records_after};
+use crate::error::{CliResult, ErrorCode, Failure};
+
+pub(super) struct LogTarget {
+    wal: Wal<RealDisk>,
+    body: Body,
+    body_crc: u32,
+    stop: Stop,
+}
+
+/// The log's sync setting that corresponds to `method`. `None` for msync, which the log lacks.
+pub(super) fn sync_method(method: Method) -> Option<SyncMethod> {
+    match method {
+        Method::Fdatasync => Some(SyncMethod::Fdatasync),
+        Method::Dsync => Some(SyncMethod::Dsync),
+        Method::DirectDsync => Some(SyncMethod::Direct),
+        Method::Msync => None,
+    }
+}
+
+/// Bytes that are zeroed in one step. The measurement can be stopped between steps.
+const STEP_BYTES: u64 = 4 << 20;
+
+impl LogTarget {
+    /// Creates a log in an empty directory, and fills its first segment. Returns `None` if the log
+    /// does not support the method here.
+    pub(super) fn make(dir: &Path, sync: SyncMethod, segment_bytes: u64, stop: &Stop) -> CliResult<Option<LogTarget>> {
+        let options = Options { segment_bytes, sync, ..Options::default() };
+        match create_log(dir, &options) {
+            Ok(()) => {}
+            Err(CreateError::Config { .. }) => return Ok(None),
+            Err(error) => return Err(failure(&error)),
+        }
+        let (wal, _) = Wal::open(RealDisk::open(dir), options).map_err(|error| failure(&error))?;
+        let stop = stop.clone();
+        let mut log = LogTarget { wal, body: Body::default(), body_crc: 0, stop };
+        // A log's first segment is not zero-filled like the later ones. Fills it now, with a single
+        // sync, so that the measurement starts in a zero-filled segment.
+        log.begin(super::LARGEST_BATCH)?;
+        log.rest()?;
+        while log.wal.stats().rotations == 0 {
+            log.stop.check()?;
+            log.append()?;
+        }
+        log.wal.sync().map_err(append_failure)?;
+        log.rest()?;
+        Ok(Some(log))
+    }
+
+    pub(super) fn begin(&mut self, batch_bytes: usize) -> CliResult {
+        let payload = vec![0xa5; batch_bytes.saturating_sub(GROUP_HEADER_BYTES + RECORD_HEADER_BYTES)];
+        let mut builder = GroupBuilder::new();
+        builder.push(&[], &payload).map_err(|error| failure(&error))?;
+        let group = builder.finish(GroupHeaderSpec::default());
+        // Computes the body's checksum outside the measured time. In a real node too, it is known
+        // before the entry is built.
+        (self.body, self.body_crc) = (group.body().clone(), group.crc());
+        Ok(())
+    }
+
+    fn append(&mut self) -> CliResult {
+        let frame = records_after(&self.wal.tail(), 1, self.body.clone(), self.body_crc);
+        self.wal.append(&[frame]).map_err(append_failure)
+    }
+}
+
+impl Target for LogTarget {
+    fn ready(&mut self) -> CliResult<bool> {
+        Ok(true)
+    }
+
+    fn write_synced(&mut self) -> CliResult {
+        self.append()?;
+        self.wal.sync().map_err(append_failure)
+    }
+
+    /// Deletes or recycles old segments and zero-fills the next ones, as an idle node does.
+    fn rest(&mut self) -> CliResult {
+        self.wal.release_before(self.wal.last_index()).map_err(append_failure)?;
+        while self.wal.prepare(STEP_BYTES).map_err(append_failure)? == PrepareState::More {
+            self.stop.check()?;
+        }
+        Ok(())
+    }
+}
+
+fn append_failure(error: AppendError) -> Failure {
+    match error {
+        AppendError::DiskFull { .. } => Failure::new(ErrorCode::DiskFull, format!("graven's log: {error}")),
+        _ => failure(&error),
+    }
+}
+
+fn failure(error: &dyn std::error::Error) -> Failure {
+    let cause = error.source().map(|cause| format!(": {cause}")).unwrap_or_default();
+    Failure::internal(format!("graven's log: {error}{cause}"))
+}

@@ -1,0 +1,147 @@
+//! Measures write latency in short time slices. Two targets can thus take turns, and other load on
+//! the machine affects both alike.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use crate::bench::latencies::Latencies;
+use crate::bench::median;
+use crate::error::{CliResult, ErrorCode, Failure};
+
+/// Set by a signal, to end the measurement early.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Stop(Arc<AtomicBool>);
+
+impl Stop {
+    pub(super) fn set(&self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn is_set(&self) -> bool {
+        self.0.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn check(&self) -> CliResult {
+        if self.is_set() { Err(interrupted()) } else { Ok(()) }
+    }
+}
+
+pub(super) fn interrupted() -> Failure {
+    Failure::new(ErrorCode::Unavailable, "interrupted; the files of the measurement were removed")
+}
+
+pub(super) trait Target {
+    /// Prepares for the next write, outside the measured time. Returns `false` if the file was full
+    /// and has been rewound, which ends the current time slice.
+    fn ready(&mut self) -> CliResult<bool>;
+
+    fn write_synced(&mut self) -> CliResult;
+
+    /// Does housekeeping between two time slices, outside the measured time.
+    fn rest(&mut self) -> CliResult;
+}
+
+/// The measured latencies and sync rates of one file or log at one batch size.
+pub(super) struct Figures {
+    pub(super) latencies: Latencies,
+    /// Syncs per second, one value for each measured time slice.
+    rates: Vec<f64>,
+}
+
+impl Figures {
+    pub(super) fn new() -> CliResult<Figures> {
+        Ok(Figures { latencies: Latencies::new()?, rates: Vec::new() })
+    }
+
+    pub(super) fn add(&mut self, other: &Figures) {
+        self.latencies.add(&other.latencies);
+        self.rates.extend(&other.rates);
+    }
+
+    /// The median of the sync rates of all time slices.
+    pub(super) fn syncs_per_second(&self) -> f64 {
+        median(self.rates.clone())
+    }
+
+    /// Measures one time slice: writes until the writes have taken `time`, or `most` batches are
+    /// written.
+    pub(super) fn slice(&mut self, target: &mut impl Target, time: Duration, most: u64, stop: &Stop) -> CliResult {
+        let (mut spent, mut done) = (Duration::ZERO, 0_u64);
+        while spent < time && done < most {
+            stop.check()?;
+            if !target.ready()? && done > 0 {
+                break;
+            }
+            let begin = Instant::now();
+            target.write_synced()?;
+            let took = begin.elapsed();
+            self.latencies.record(took);
+            spent += took;
+            done += 1;
+        }
+        self.rates.push(done as f64 / spent.as_secs_f64().max(1e-9));
+        target.rest()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    struct Counting {
+        done: u64,
+        room: u64,
+    }
+
+    impl Target for Counting {
+        fn ready(&mut self) -> CliResult<bool> {
+            Ok(!self.done.is_multiple_of(self.room))
+        }
+
+        fn write_synced(&mut self) -> CliResult {
+            self.done += 1;
+            Ok(())
+        }
+
+        fn rest(&mut self) -> CliResult {
+            Ok(())
+        }
+    }
+
+    #[test]
+    fn a_slice_ends_by_its_batches_and_where_the_file_ends() {
+        let mut figures = Figures::new().expect("bounds");
+        let mut target = Counting { done: 0, room: 1000 };
+        let hour = Duration::from_secs(3600);
+        figures.slice(&mut target, hour, 7, &Stop::default()).expect("measured");
+        assert_eq!(target.done, 7);
+        let mut target = Counting { done: 0, room: 5 };
+        figures.slice(&mut target, hour, 1000, &Stop::default()).expect("measured");
+        assert_eq!(target.done, 5);
+        assert_eq!(figures.latencies.count(), 12);
+        assert!(
+            figures.syncs_per_second() > 0.0
+                && figures.latencies.quantile_us(1.0) >= figures.latencies.quantile_us(0.5)
+        );
+    }
+
+    #[test]
+    fn a_stopped_measurement_is_an_interruption() {
+        let stop = Stop::default();
+        stop.set();
+        let mut target = Counting { done: 0, room: 5 };
+        let ended = Figures::new().expect("bounds").slice(&mut target, Duration::from_secs(1), 9, &stop);
+        assert_eq!((ended.map_err(|failure| failure.status()), target.done), (Err(3), 0));
+    }
+
+    #[test]
+    fn the_rate_is_the_median() {
+        let mut figures = Figures::new().expect("bounds");
+        assert_eq!(figures.syncs_per_second(), 0.0);
+        figures.rates = vec![9.0, 1.0, 5.0];
+        assert_eq!(figures.syncs_per_second(), 5.0);
+        figures.rates.push(7.0);
+        assert_eq!(figures.syncs_per_second(), 6.0);
+    }
+}

@@ -1,0 +1,269 @@
+//! Clients that append to a cluster, as fast as they can or at a given rate.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use graven_net::client::{Appender, Batch, Client, ClientConfig};
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+
+use super::Calls;
+use super::latencies::Latencies;
+use super::pace::pace;
+use crate::Global;
+use crate::error::{CliResult, Failure};
+use crate::out::note;
+
+/// What the clients do.
+#[derive(Debug, Clone, Args)]
+pub(super) struct Load {
+    /// Appending clients, each with its own session
+    #[arg(long, value_name = "C", default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    clients: u32,
+    /// Connections that the clients share
+    #[arg(long, value_name = "K", default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..=1_000))]
+    connections: u32,
+    /// Calls in flight for each client
+    #[arg(long, value_name = "F", default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..=256))]
+    in_flight: u32,
+    #[command(flatten)]
+    pub(super) calls: Calls,
+    /// Calls per second of all clients [default: as many as possible]
+    #[arg(long, value_name = "R", value_parser = clap::value_parser!(u64).range(1..))]
+    rate: Option<u64>,
+}
+
+/// Benchmark clients that do not append yet.
+pub(super) struct Clients {
+    load: Load,
+    pub(super) connections: Vec<Client>,
+    /// Empty if each client opens its session when it starts.
+    appenders: Vec<Appender>,
+}
+
+/// A handle to the running client tasks, to stop them and collect their results.
+pub(super) struct Running {
+    tasks: JoinSet<CliResult<Outcome>>,
+    stop: Arc<AtomicBool>,
+}
+
+/// The results of all clients within the measured time.
+pub(super) struct Outcome {
+    /// For each append, the time from when it was due to be sent until its acknowledgement.
+    pub(super) latencies: Latencies,
+    pub(super) records: u64,
+    /// Number of clients that an error ended early.
+    pub(super) errors: u64,
+    first_error: Option<String>,
+}
+
+impl Load {
+    pub(super) fn connections(&self) -> u32 {
+        self.connections.min(self.clients)
+    }
+
+    pub(super) async fn connect(&self, config: &ClientConfig) -> CliResult<Clients> {
+        let mut connections = Vec::new();
+        for _ in 0..self.connections() {
+            connections.push(Client::connect(config.clone()).await?);
+        }
+        let mut appenders = Vec::new();
+        for number in 0..self.clients {
+            appenders.push(connections[number as usize % connections.len()].appender().await?);
+        }
+        Ok(Clients { load: self.clone(), connections, appenders })
+    }
+
+    /// Creates clients that all connect and open their sessions at once, when they start.
+    pub(super) fn unconnected(&self, config: &ClientConfig) -> CliResult<Clients> {
+        let connections = (0..self.connections()).map(|_| Client::lazy(config.clone())).collect::<Result<_, _>>()?;
+        Ok(Clients { load: self.clone(), connections, appenders: Vec::new() })
+    }
+}
+
+impl Clients {
+    /// Starts the clients, which append until `end`. Only calls that are acknowledged after `begin`
+    /// are counted.
+    pub(super) fn start(&mut self, begin: Instant, end: Instant) -> Running {
+        let stop = Arc::new(AtomicBool::new(false));
+        let mut tasks = JoinSet::new();
+        let mut calls = Vec::new();
+        for connection in self.connections.iter().cycle().take(self.load.clients as usize) {
+            let due = self.load.rate.map(|_| {
+                let (call, due) = mpsc::channel(WAITING_CALLS);
+                calls.push(call);
+                due
+            });
+            let mut client =
+                Appending { load: self.load.clone(), begin, end, stop: Arc::clone(&stop), due, first_due: None };
+            let (connection, appender) = (connection.clone(), self.appenders.pop());
+            tasks.spawn(async move {
+                if let Some(appender) = appender {
+                    return client.run(appender).await;
+                }
+                client.first_due = Some(begin);
+                match connection.appender().await {
+                    Ok(appender) => client.run(appender).await,
+                    Err(error) => Outcome::new()?.ended_by(error.into()),
+                }
+            });
+        }
+        if let Some(rate) = self.load.rate {
+            let stop = Arc::clone(&stop);
+            tokio::task::spawn_blocking(move || {
+                // Hands out the calls round robin. A client that has failed loses its turns.
+                pace(rate, Instant::now(), end, PACE_STEP, |number, at| {
+                    let _ = calls[number as usize % calls.len()].blocking_send(at);
+                    if stop.load(Ordering::Relaxed) { Err(Failure::interrupted()) } else { Ok(()) }
+                })
+            });
+        }
+        Running { tasks, stop }
+    }
+}
+
+impl Running {
+    pub(super) fn stop(&self) {
+        self.stop.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) async fn finish(mut self, global: &Global) -> CliResult<Outcome> {
+        let mut total = Outcome::new()?;
+        while let Some(outcome) = self.tasks.join_next().await {
+            let outcome = outcome.map_err(Failure::internal)??;
+            total.records += outcome.records;
+            total.errors += outcome.errors;
+            total.first_error = total.first_error.or(outcome.first_error);
+            total.latencies.add(&outcome.latencies);
+        }
+        if let Some(error) = &total.first_error {
+            note(global, format_args!("{} clients ended early: {error}", total.errors));
+        }
+        Ok(total)
+    }
+}
+
+/// Size in bytes of each record of the background load that [`beside`] generates.
+pub(super) const RECORD_BYTES: usize = 256;
+/// Records per append of the background load when its rate is limited.
+const RATED_BATCH: u32 = 16;
+const BULK_BATCH: u32 = 1000;
+
+/// Runs `work` under a background load of appends, unthrottled if `records_per_second` is `None`.
+/// Returns the result of `work` and the append latencies. Fails if an append fails.
+pub(super) async fn beside<T>(
+    records_per_second: Option<u64>,
+    config: &ClientConfig,
+    global: &Global,
+    work: impl Future<Output = CliResult<T>>,
+) -> CliResult<(T, Latencies)> {
+    let rate = records_per_second.map(|rate| rate.div_ceil(u64::from(RATED_BATCH)));
+    let calls = Calls { size: RECORD_BYTES, batch: if rate.is_some() { RATED_BATCH } else { BULK_BATCH } };
+    let mut clients = Load { clients: 8, connections: 2, in_flight: 4, calls, rate }.connect(config).await?;
+    let begin = Instant::now();
+    let mut running = clients.start(begin, begin + Duration::from_secs(86_400));
+    let result = tokio::select! {
+        result = work => result?,
+        // A client has failed. `work` may be waiting for its records, so it is abandoned.
+        Some(ended) = running.tasks.join_next() => {
+            let error = ended.map_err(Failure::internal)??.first_error;
+            return Err(Failure::internal(format!("an append failed: {}", error.unwrap_or_default())));
+        }
+    };
+    running.stop();
+    Ok((result, running.finish(global).await?.latencies))
+}
+
+/// With `--rate`: how many scheduled calls may queue up for one client. When a queue is full, the
+/// benchmark falls behind the rate.
+const WAITING_CALLS: usize = 4096;
+/// With `--rate`: minimum sleep of the pacing thread, which then issues all due calls at once.
+/// Waking for each call would double this process's CPU time (a third of a core at 16,000 calls/s).
+const PACE_STEP: Duration = Duration::from_micros(250);
+
+struct Appending {
+    load: Load,
+    begin: Instant,
+    end: Instant,
+    stop: Arc<AtomicBool>,
+    /// With a rate: the times at which this client's calls are due.
+    due: Option<mpsc::Receiver<Instant>>,
+    /// When the first call was due, if its latency includes the time to connect.
+    first_due: Option<Instant>,
+}
+
+impl Appending {
+    /// Waits until the next call is due, and returns the time from which its latency counts. `None`
+    /// when the benchmark is over.
+    async fn next_call(&mut self) -> Option<Instant> {
+        let at = match &mut self.due {
+            Some(due) => due.recv().await?,
+            None => self.first_due.take().unwrap_or_else(Instant::now),
+        };
+        (Instant::now() < self.end && !self.stop.load(Ordering::Relaxed)).then_some(at)
+    }
+
+    async fn run(mut self, mut appender: Appender) -> CliResult<Outcome> {
+        let mut outcome = Outcome::new()?;
+        let Calls { size, batch } = self.load.calls;
+        let in_flight = self.load.in_flight as usize;
+        let payload: Vec<u8> = (0..size).map(|_| rand::random()).collect();
+        let (mut sent_at, mut is_sending) = (VecDeque::new(), true);
+        loop {
+            tokio::select! {
+                biased;
+                call = self.next_call(), if is_sending && sent_at.len() < in_flight => {
+                    let Some(at) = call else {
+                        is_sending = false;
+                        continue;
+                    };
+                    let mut records = Batch::new();
+                    for _ in 0..batch {
+                        records.push(&payload).map_err(|error| Failure::usage(format!("--size times --batch: {error}")))?;
+                    }
+                    sent_at.push_back(at);
+                    if let Err(error) = appender.send(records).await {
+                        return outcome.ended_by(error.into());
+                    }
+                }
+                ack = appender.next_ack(), if !sent_at.is_empty() => {
+                    let ack = match ack {
+                        Some(Ok(ack)) => ack,
+                        Some(Err(error)) => return outcome.ended_by(error.into()),
+                        None => return Ok(outcome),
+                    };
+                    let now = Instant::now();
+                    if let Some(sent) = sent_at.pop_front()
+                        && (self.begin..self.end).contains(&now)
+                    {
+                        outcome.records += ack.records;
+                        outcome.latencies.record(now - sent);
+                    }
+                }
+                else => return Ok(outcome),
+            }
+        }
+    }
+}
+
+impl Outcome {
+    fn new() -> CliResult<Outcome> {
+        Ok(Outcome { latencies: Latencies::new()?, records: 0, errors: 0, first_error: None })
+    }
+
+    /// Counts an error that ended a client. An error in the configuration or the credentials ends
+    /// the whole benchmark.
+    fn ended_by(mut self, failure: Failure) -> CliResult<Outcome> {
+        if let Failure::Error(error) = &failure {
+            if matches!(error.code.exit_code(), 2 | 5) {
+                return Err(failure);
+            }
+            self.first_error = Some(error.message.clone());
+        }
+        self.errors += 1;
+        Ok(self)
+    }
+}

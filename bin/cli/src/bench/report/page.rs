@@ -1,0 +1,111 @@
+//! Writes the report as a page of Markdown.
+
+use std::fmt::Write as _;
+use std::path::{Path, PathBuf};
+
+use graven_net::tls::UnixTime;
+
+use super::plots::{self, QUANTILES};
+use super::rows::Limit;
+use super::{Figure, Found, Report};
+use crate::bench::fsync::medium;
+use crate::error::{CliResult, Failure};
+
+/// Writes the page and its charts. Returns the path of the page.
+pub(super) fn write(report: &Report, figures: &[Figure], found: &Found) -> CliResult<PathBuf> {
+    let mut text = format!("# What graven does on this machine\n\n{}\n", machine(report));
+    text.push_str(
+        "| what (records of 256 B unless noted) | graven | limit | graven / limit | command |\n|---|---|---|---|---|\n",
+    );
+    for figure in figures {
+        let _ = writeln!(text, "{}", line(figure));
+    }
+    text.push_str("\nThe limits, measured in the same run:\n\n");
+    for command in found.keys().filter(|command| !figures.iter().any(|figure| figure.row.command == **command)) {
+        let _ = writeln!(text, "- `{}`: {}", report.command_line(command), numbers(&found[command]));
+    }
+    for (file, title) in charts(&report.output, figures, found)? {
+        let _ = write!(text, "\n![{title}]({file})\n");
+    }
+    let page = report.output.join("README.md");
+    std::fs::write(&page, text).map_err(|error| cannot(&page, &error))?;
+    Ok(page)
+}
+
+fn cannot(file: &Path, error: &dyn std::fmt::Display) -> Failure {
+    Failure::usage(format!("cannot write {}: {error}", file.display()))
+}
+
+fn machine(report: &Report) -> String {
+    let kernel = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
+    let cores = std::thread::available_parallelism().map_or(0, std::num::NonZero::get);
+    let (disk, warnings) = medium(Path::new("."));
+    let rounds = if report.quick { "one short round (`--quick`)" } else { "medians of three rounds" };
+    let mut text = format!(
+        "graven {}, {}; {cores} cores, {} {}; {disk}. Nodes and clients share the machine; {rounds}, default configuration.\n",
+        env!("CARGO_PKG_VERSION"),
+        UnixTime::now(),
+        std::env::consts::OS,
+        kernel.trim(),
+    );
+    for warning in warnings {
+        let _ = write!(text, "\nWarning: {warning}.\n");
+    }
+    text
+}
+
+fn line(figure: &Figure) -> String {
+    let unit = figure.row.unit;
+    let beside = match figure.row.limit {
+        Limit::None => "-".to_owned(),
+        Limit::Fixed(what, _) | Limit::Measured(what, _) => {
+            format!("{}: {what}", unit.show(figure.limit.unwrap_or_default()))
+        }
+    };
+    let ratio = figure.ratio().map_or("-".to_owned(), |ratio| format!("{ratio:.2}"));
+    format!("| {} | {} | {beside} | {ratio} | `{}` |", figure.row.what, unit.show(figure.figure), figure.command)
+}
+
+/// Formats the numeric fields of a benchmark's JSON output as `key value, ..`. Omits per-node data.
+fn numbers(found: &serde_json::Value) -> String {
+    let rows = ["raw", "settings"].iter().find_map(|list| found[list].as_array());
+    let all = rows.map_or(vec![found], |rows| rows.iter().collect());
+    let of_row = |row: &serde_json::Value| {
+        let keys = row.as_object().into_iter().flatten();
+        let number = |(key, value): (&String, &serde_json::Value)| {
+            value.as_f64().map(|value| format!("{key} {}", (value * 10.0).round() / 10.0))
+        };
+        keys.filter_map(number).collect::<Vec<_>>().join(", ")
+    };
+    all.into_iter().map(of_row).collect::<Vec<_>>().join("; ")
+}
+
+/// Draws the charts for which there are results. Returns the file name and the title of each.
+fn charts(dir: &Path, figures: &[Figure], found: &Found) -> CliResult<Vec<(&'static str, &'static str)>> {
+    let mut drawn = Vec::new();
+    let rates = figures.iter().filter(|figure| figure.row.unit.is_rate());
+    let shares: Vec<_> = rates.filter_map(|figure| Some((figure.row.what, figure.ratio()?))).collect();
+    if !shares.is_empty() {
+        let (file, title) = ("shares.svg", "Share of what QUIC and disk alone would allow");
+        plots::shares(&dir.join(file), title, &shares).map_err(|error| cannot(&dir.join(file), &error))?;
+        drawn.push((file, title));
+    }
+    let mut lines: Vec<(&str, [f64; 4])> = Vec::new();
+    for figure in figures {
+        let command = figure.row.command;
+        let points = QUANTILES.map(|(_, pointer)| found[command].pointer(pointer).and_then(serde_json::Value::as_f64));
+        let (what, _) = figure.row.what.split_once(':').unwrap_or((figure.row.what, ""));
+        let seen = figures.iter().take_while(|other| other.row.what != figure.row.what);
+        if let [Some(a), Some(b), Some(c), Some(d)] = points
+            && !seen.into_iter().any(|other| other.row.command == command)
+        {
+            lines.push((what, [a, b, c, d].map(|us| us / 1000.0)));
+        }
+    }
+    if !lines.is_empty() {
+        let (file, title) = ("latencies.svg", "Latencies");
+        plots::latencies(&dir.join(file), title, &lines).map_err(|error| cannot(&dir.join(file), &error))?;
+        drawn.push((file, title));
+    }
+    Ok(drawn)
+}

@@ -1,0 +1,395 @@
+//! `graven certs`: certificates of nodes and clients, issued by the authority in `DIR/ca`.
+
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use std::{fs, io};
+
+use clap::{Args, Subcommand};
+use graven_net::client::{Client, ClientConfig};
+use graven_net::text_file;
+use graven_net::tls::{self, Authority, CertReport, Issued, Role, Scope, UnixTime};
+use graven_node::config::NodeConfig;
+use graven_node::init::NewNode;
+use serde_json::{Value, json};
+
+use super::client_file::{endpoints_line, replace_file};
+use super::error::{CliResult, ErrorCode, Failure};
+use super::{Global, context, out};
+
+/// Create and check certificates
+#[derive(Debug, Args)]
+pub(crate) struct Certs {
+    #[command(subcommand)]
+    action: Action,
+}
+
+#[derive(Debug, Subcommand)]
+enum Action {
+    /// Create a new certificate for an existing node
+    #[command(
+        after_help = "Example: graven certs node n1 --address 10.0.0.1 --dir cluster\n\nCopy the new node.key and node.crt to the node's host, the key first. A running node loads them by itself."
+    )]
+    Node {
+        /// The node
+        name: String,
+        /// Its address; the certificate holds the host only, so the port may be omitted
+        #[arg(long, value_name = "HOST[:PORT]")]
+        address: String,
+        #[command(flatten)]
+        cluster: Cluster,
+    },
+    /// Create a certificate and a client.toml for a client
+    #[command(after_help = "Example: graven certs client loader --role append --dir cluster")]
+    Client {
+        /// The client
+        name: String,
+        /// Its permissions: read, append (includes read) or admin (includes both)
+        #[arg(long, value_name = "ROLE", value_parser = |text: &str| text.parse::<Role>().map_err(|error| error.to_string()))]
+        role: Role,
+        #[command(flatten)]
+        restriction: Restriction,
+        #[command(flatten)]
+        cluster: Cluster,
+    },
+    /// Create, list and revoke access tokens for HTTP and Kafka
+    #[command(
+        args_conflicts_with_subcommands = true,
+        subcommand_negates_reqs = true,
+        after_help = "Example: graven certs token ci --role append\n\nThe token is printed once: the cluster keeps only a digest. Callers send it as `Authorization: Bearer TOKEN`."
+    )]
+    Token {
+        /// The new token's name
+        #[arg(required = true)]
+        name: Option<String>,
+        /// Its permissions: read, append (includes read) or admin (includes both)
+        #[arg(long, required = true, value_name = "ROLE", value_parser = |text: &str| text.parse::<Role>().map_err(|error| error.to_string()))]
+        role: Option<Role>,
+        #[command(flatten)]
+        restriction: Restriction,
+        #[command(subcommand)]
+        action: Option<TokenAction>,
+    },
+    Authority(super::authority::Replace),
+    /// Show the holder, expiry and validity of certificates
+    #[command(
+        after_help = "Example: graven certs check cluster/ca.crt cluster/n1/node.crt\n\nA certificate is verified against the authorities among the files. One that cannot be used: exit 5."
+    )]
+    Check {
+        /// PEM files
+        #[arg(required = true, value_name = "FILE")]
+        files: Vec<PathBuf>,
+    },
+}
+
+#[derive(Debug, Subcommand)]
+enum TokenAction {
+    /// List the tokens
+    List,
+    /// Revoke a token
+    Revoke {
+        /// The token's name
+        name: String,
+    },
+}
+
+/// The names to which a client is restricted.
+#[derive(Debug, Args)]
+struct Restriction {
+    /// Allow only these streams, keys, locks and elections: a name, or a prefix that ends with /.
+    /// May be repeated
+    #[arg(long, value_name = "PREFIX")]
+    only: Vec<String>,
+    /// Like --only, for reading. May be repeated
+    #[arg(long, value_name = "PREFIX")]
+    read: Vec<String>,
+    /// Allow this cursor in the streams of --read. May be repeated
+    #[arg(long, value_name = "NAME", requires = "read")]
+    cursor: Vec<String>,
+}
+
+impl Restriction {
+    fn scope(&self) -> CliResult<Option<Scope>> {
+        let scope = Scope { only: self.only.clone(), read: self.read.clone(), cursors: self.cursor.clone() };
+        if scope == Scope::default() {
+            return Ok(None);
+        }
+        scope.check().map_err(Failure::usage)?;
+        Ok(Some(scope))
+    }
+}
+
+/// The `--dir` option: the directory that holds the certificate authority of a cluster.
+#[derive(Debug, Args)]
+struct Cluster {
+    /// The directory that `graven init` or `graven dev` made
+    #[arg(long, value_name = "DIR", default_value = ".")]
+    dir: PathBuf,
+}
+
+impl Certs {
+    pub(crate) fn run(&self, global: &Global) -> CliResult {
+        match &self.action {
+            Action::Node { name, address, cluster } => cluster.issue_node(name, address, global),
+            Action::Client { name, role, restriction, cluster } => {
+                cluster.issue_client(name, *role, restriction.scope()?, global)
+            }
+            Action::Authority(replace) => replace.run(global),
+            Action::Check { files } => check(files, global),
+            Action::Token { action: Some(TokenAction::List), .. } => context::block_on(global, list_tokens(global)),
+            Action::Token { action: Some(TokenAction::Revoke { name }), .. } => {
+                context::block_on(global, revoke_token(name, global))
+            }
+            Action::Token { name, role, restriction, .. } => {
+                // clap already requires the name and the role when there is no subcommand.
+                let (Some(name), Some(role)) = (name, role) else {
+                    return Err(Failure::usage("name the token and its role"));
+                };
+                context::block_on(global, add_token(name, *role, restriction.scope()?, global))
+            }
+        }
+    }
+}
+
+impl Cluster {
+    fn authority(&self) -> CliResult<Authority> {
+        if !self.dir.join("ca").exists() {
+            let dir = self.dir.display();
+            return Err(Failure::usage(format!("there is no certificate authority in {dir}; {NAME_THE_DIR}")));
+        }
+        Authority::load(self.dir.join("ca")).map_err(Failure::usage)
+    }
+
+    /// Loads `*/graven.toml` in the cluster's directory, sorted by node name. Skips invalid files.
+    fn nodes(&self) -> Vec<NodeConfig> {
+        let entries = fs::read_dir(&self.dir).into_iter().flatten().flatten();
+        let mut configs: Vec<_> =
+            entries.filter_map(|entry| NodeConfig::load(entry.path().join("graven.toml")).ok()).collect();
+        configs.sort_by(|a, b| a.name.cmp(&b.name));
+        configs
+    }
+
+    fn issue_node(&self, name: &str, address: &str, global: &Global) -> CliResult {
+        let node = NewNode::at(name, &with_port(address)).map_err(Failure::usage)?;
+        let authority = self.authority()?;
+        let home = self.dir.join(name);
+        let (certificate, key) = (home.join("node.crt"), home.join("node.key"));
+        if !home.is_dir() {
+            return Err(self.unknown_node(name));
+        }
+        let current = tls::check([&certificate]).map_err(|error| {
+            let next = "the node's id is read from its present certificate; copy it here from the node's host";
+            Failure::usage(format!("{error}; {next}"))
+        })?;
+        let shown = certificate.display();
+        let id = current.iter().find_map(CertReport::node);
+        let id = id.ok_or_else(|| Failure::usage(format!("{shown} is not the certificate of a node")))?;
+        if current.iter().any(|report| report.cluster() != Some(authority.cluster()) || report.name() != Some(name)) {
+            return Err(Failure::usage(format!("{shown} belongs to another cluster or node")));
+        }
+        let issued = authority.issue_node(name, id, [&node.host]).map_err(Failure::usage)?;
+        replace(&issued, &certificate, &key)?;
+        print_files(&certificate, &key, None, global)
+    }
+
+    fn unknown_node(&self, name: &str) -> Failure {
+        let nodes: Vec<_> = self.nodes().into_iter().map(|config| config.name).collect();
+        let dir = self.dir.display();
+        Failure::usage(match nodes.as_slice() {
+            [] => format!("{dir} contains no node's directory; {NAME_THE_DIR}"),
+            nodes => format!("no node in {dir} is called {name}; those there are {}", nodes.join(", ")),
+        })
+    }
+
+    fn issue_client(&self, name: &str, role: Role, scope: Option<Scope>, global: &Global) -> CliResult {
+        let authority = self.authority()?;
+        let issued = match scope {
+            Some(scope) => authority.issue_restricted(name, role, &scope),
+            None => authority.issue_client(name, role),
+        };
+        let issued = issued.map_err(Failure::usage)?;
+        let home = self.dir.join(format!("client-{name}"));
+        let shown = home.display();
+        let endpoints = self.members(global).map_or_else(|| self.endpoints(), Ok)?;
+        fs::DirBuilder::new().mode(0o700).create(&home).map_err(|error| match error.kind() {
+            io::ErrorKind::AlreadyExists => Failure::usage(format!(
+                "{shown} exists already; use the client.toml in it, or move it away to make a new certificate for {name}"
+            )),
+            _ => Failure::usage(format!("cannot make {shown}: {error}")),
+        })?;
+        let [certificate, key, file] = ["client.crt", "client.key", "client.toml"].map(|name| home.join(name));
+        issued.save(&certificate, &key).map_err(Failure::usage)?;
+        let text = format!("{endpoints}ca = \"ca.crt\"\ncertificate = \"client.crt\"\nkey = \"client.key\"\n");
+        let written = fs::write(home.join("ca.crt"), authority.trusted_pem()).and_then(|()| fs::write(&file, text));
+        written.map_err(|error| Failure::usage(format!("cannot write into {shown}: {error}")))?;
+        print_files(&certificate, &key, Some(&file), global)
+    }
+
+    /// The line `endpoints = ..` with the present members; `None` if the cluster does not answer at
+    /// once.
+    fn members(&self, global: &Global) -> Option<String> {
+        let config = ClientConfig::load(self.dir.join("client.toml")).ok()?;
+        let ask = async {
+            let members = async { Client::connect(config).await.ok()?.members().await.ok() };
+            Ok(tokio::time::timeout(MEMBERS_TIMEOUT, members).await.ok().flatten())
+        };
+        let members = context::block_on_this_thread(global, ask).ok()??.members;
+        Some(endpoints_line(members.into_iter().map(|member| (member.name, member.address)).collect()) + "\n")
+    }
+
+    /// The line `endpoints = ..` while the cluster does not answer. It is copied from the cluster's
+    /// client.toml, or built from the nodes' configurations if that file is missing.
+    fn endpoints(&self) -> CliResult<String> {
+        let file = self.dir.join("client.toml");
+        let failed = |why: &str| Failure::usage(format!("cannot read the endpoints from {}: {why}", file.display()));
+        let endpoints = match fs::read(&file) {
+            Ok(bytes) => {
+                let text = text_file::decode(bytes).map_err(|(_, why)| failed(&why))?;
+                let mut table: toml::Table = toml::from_str(&text).map_err(|error| failed(error.message()))?;
+                table.remove("endpoints").ok_or_else(|| failed("there are none"))?
+            }
+            Err(error) => {
+                let nodes = self.nodes().into_iter().map(|node| (node.name, node.advertise.client.into()));
+                let nodes: toml::Table = nodes.collect();
+                if error.kind() != io::ErrorKind::NotFound || nodes.is_empty() {
+                    return Err(failed(&format!("{error}; {NAME_THE_DIR}")));
+                }
+                toml::Value::Table(nodes)
+            }
+        };
+        Ok(format!("endpoints = {endpoints}\n"))
+    }
+}
+
+const MEMBERS_TIMEOUT: Duration = Duration::from_secs(1);
+pub(crate) const NAME_THE_DIR: &str = "name the directory that `graven init` or `graven dev` made with --dir";
+
+/// Appends a dummy port to an address without one, so that it parses as `HOST:PORT`.
+fn with_port(address: &str) -> String {
+    let host = address.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(address);
+    match host.parse::<std::net::Ipv6Addr>() {
+        Ok(host) => format!("[{host}]:1"),
+        Err(_) if address.contains(':') => address.to_owned(),
+        Err(_) => format!("{address}:1"),
+    }
+}
+
+/// Replaces a node's key and then its certificate, each by an atomic rename. A running node that
+/// reloads between the two renames finds a mismatched pair, and keeps its old one.
+pub(crate) fn replace(issued: &Issued, certificate: &Path, key: &Path) -> CliResult {
+    let pair = [(key, &issued.key_pem, 0o600), (certificate, &issued.certificate_pem, 0o644)];
+    for (path, pem, mode) in pair {
+        replace_file(path, pem.as_bytes(), mode)
+            .map_err(|error| Failure::internal(format!("cannot write {}: {error}", path.display())))?;
+    }
+    Ok(())
+}
+
+fn print_files(certificate: &Path, key: &Path, client: Option<&Path>, global: &Global) -> CliResult {
+    let show = |path: &Path| path.display().to_string();
+    let mut value = json!({"certificate": show(certificate), "key": show(key)});
+    if let Some(client) = client {
+        value["client"] = show(client).into();
+    }
+    out::print_done(global, &value, format_args!("created {} and {}", certificate.display(), key.display()))?;
+    match client.filter(|_| !global.json) {
+        Some(client) => out::print(&format!("{}\n", client.display())),
+        None => Ok(()),
+    }
+}
+
+async fn add_token(name: &str, role: Role, scope: Option<Scope>, global: &Global) -> CliResult {
+    let client = context::connect(global).await?;
+    let token = match scope {
+        Some(scope) => client.add_restricted_token(name, role, scope).await?,
+        None => client.add_token(name, role).await?,
+    };
+    out::print_result(global, &json!({"name": name, "role": role.as_str(), "token": token}), || format!("{token}\n"))
+}
+
+async fn revoke_token(name: &str, global: &Global) -> CliResult {
+    context::connect(global).await?.revoke_token(name).await?;
+    out::print_done(global, &json!({"revoked": name}), format_args!("revoked {name}"))
+}
+
+async fn list_tokens(global: &Global) -> CliResult {
+    let client = context::connect(global).await?;
+    let (tokens, scopes) = (client.tokens().await?, client.token_scopes().await?);
+    let (mut rows, mut lines) = (Vec::new(), String::new());
+    for token in tokens {
+        let created = UnixTime(i64::try_from(token.created_ms / 1000).unwrap_or(i64::MAX)).to_string();
+        let mut row = json!({"name": token.name, "role": token.role.as_str(), "created": created});
+        lines += &format!("{} {} {created}", token.name, token.role);
+        if let Some((_, scope)) = scopes.iter().find(|(name, _)| *name == token.name) {
+            (row["only"], row["read"], row["cursors"]) = (json!(scope.only), json!(scope.read), json!(scope.cursors));
+            lines += &format!(" {scope}");
+        }
+        lines.push('\n');
+        rows.push(row);
+    }
+    out::print_result(global, &json!({"tokens": rows}), || lines)
+}
+
+fn check(files: &[PathBuf], global: &Global) -> CliResult {
+    let now = UnixTime::now();
+    let reports = tls::check(files).map_err(Failure::usage)?;
+    for report in &reports {
+        out::print_result(global, &to_json(report, now), || to_text(report, now))?;
+    }
+    let mut unusable = reports.iter().filter(|report| !report.usable(now));
+    let Some(first) = unusable.next() else { return Ok(()) };
+    let (file, why) = (first.file.display(), verdict(first, now));
+    let message = format!("{file} cannot be used: {why}; make a new one with `graven certs`");
+    Err(Failure::new(ErrorCode::Unauthenticated, message).with("unusable", 1 + unusable.count()))
+}
+
+fn verdict(report: &CertReport, now: UnixTime) -> String {
+    match (&report.identity, &report.chain) {
+        (Err(why), _) => why.clone(),
+        _ if report.expired => format!("expired at {}", report.not_after),
+        _ if now < report.not_before => format!("valid from {} on", report.not_before),
+        (_, Some(Err(why))) => why.clone(),
+        (_, Some(Ok(()))) => "ok, vouched for".to_owned(),
+        _ => "ok".to_owned(),
+    }
+}
+
+fn to_text(report: &CertReport, now: UnixTime) -> String {
+    let holder = report.identity.as_ref().map_or_else(|_| "unknown".to_owned(), ToString::to_string);
+    format!("{}: {holder}, until {}: {}\n", report.file.display(), report.not_after, verdict(report, now))
+}
+
+fn to_json(report: &CertReport, now: UnixTime) -> Value {
+    json!({
+        "file": report.file.display().to_string(),
+        "kind": report.kind(),
+        "cluster_id": report.cluster().map(|cluster| format!("{cluster:032x}")),
+        "name": report.name(),
+        "id": report.node(),
+        "role": report.role().map(Role::as_str),
+        "not_before": report.not_before.to_string(),
+        "not_after": report.not_after.to_string(),
+        "expired": report.expired,
+        "usable": report.usable(now),
+        "verdict": verdict(report, now),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_port_may_be_left_out() {
+        let host = |address: &str| NewNode::at("n1", &with_port(address)).map(|node| node.host).ok();
+        for address in ["log-1", "log-1:5470"] {
+            assert_eq!(host(address).as_deref(), Some("log-1"));
+        }
+        for address in ["fd00::7", "[fd00::7]", "[fd00::7]:5470"] {
+            assert_eq!(host(address).as_deref(), Some("fd00::7"));
+        }
+        for wrong in ["", ":5470", "log-1:", "log 1", "log-1:x"] {
+            assert_eq!(host(wrong), None, "{wrong}");
+        }
+    }
+}

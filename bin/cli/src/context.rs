@@ -1,0 +1,198 @@
+//! Common parts of the commands: the client file, the connection to the cluster, the runtime,
+//! signals.
+
+use std::num::NonZero;
+use std::path::{Path, PathBuf};
+use std::pin::Pin;
+
+use graven_net::client::{Client, ClientConfig};
+use graven_node::config::NodeConfig;
+pub(crate) use graven_node::render::quoted;
+use tokio::runtime::Builder;
+use tokio::signal::unix::{Signal, SignalKind, signal};
+
+use super::Global;
+use super::error::{CliResult, Failure};
+
+/// The client file that `graven dev` creates in the working directory.
+const DEV_CLIENT_FILE: &str = "graven-dev/client.toml";
+
+/// Finds the client's configuration file. Tries in this order: `--client`, `$GRAVEN_CLIENT`,
+/// `./graven-dev/client.toml`, `$XDG_CONFIG_HOME/graven/client.toml`.
+pub(crate) fn client_file(given: Option<&Path>) -> CliResult<PathBuf> {
+    if let Some(file) = given {
+        return existing(file, "--client");
+    }
+    if let Some(file) = std::env::var_os("GRAVEN_CLIENT").filter(|value| !value.is_empty()) {
+        return existing(Path::new(&file), "$GRAVEN_CLIENT");
+    }
+    let user = user_config_dir().map(|dir| dir.join("graven/client.toml"));
+    for file in [Some(PathBuf::from(DEV_CLIENT_FILE)), user.clone()].into_iter().flatten() {
+        if file.is_file() {
+            return Ok(file);
+        }
+    }
+    let missing = match user {
+        Some(user) => format!("neither ./{DEV_CLIENT_FILE} nor {} exists", user.display()),
+        None => format!("./{DEV_CLIENT_FILE} does not exist, and neither $XDG_CONFIG_HOME nor $HOME names a directory"),
+    };
+    Err(Failure::config(format!(
+        "no cluster is known: {missing}; run `graven dev`, or give a client file with --client FILE or $GRAVEN_CLIENT"
+    )))
+}
+
+fn existing(file: &Path, by: &str) -> CliResult<PathBuf> {
+    match std::fs::metadata(file) {
+        Ok(found) if found.is_file() => Ok(file.to_owned()),
+        Ok(_) => Err(Failure::config(format!("{} (from {by}) is not a file; name a client.toml", file.display()))),
+        Err(error) => Err(Failure::config(format!(
+            "cannot read {} (from {by}): {error}; name the client.toml that `graven init` or `graven dev` made",
+            file.display()
+        ))),
+    }
+}
+
+fn user_config_dir() -> Option<PathBuf> {
+    let set = |name: &str| std::env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
+    set("XDG_CONFIG_HOME").or_else(|| set("HOME").map(|home| home.join(".config")))
+}
+
+/// Loads the client's configuration file, and overrides its timeout with `--timeout`.
+pub(crate) fn client_config(global: &Global) -> CliResult<ClientConfig> {
+    let file = client_file(global.client.as_deref())?;
+    let mut config = ClientConfig::load(&file).map_err(Failure::config)?;
+    config.timeout = global.timeout;
+    Ok(config)
+}
+
+pub(crate) async fn connect(global: &Global) -> CliResult<Client> {
+    Ok(Client::connect(client_config(global)?).await?)
+}
+
+pub(crate) fn with_client<T>(global: &Global, work: impl AsyncFnOnce(Client) -> CliResult<T>) -> CliResult<T> {
+    block_on(global, async { work(connect(global).await?).await })
+}
+
+/// Runs `work` on a new Tokio runtime. Returns as soon as `work` ends, without waiting for
+/// background tasks.
+///
+/// `work` runs on this thread, and connections and spawned tasks on a single worker thread. With
+/// two workers, tasks would move between threads, and reading a log would be a sixth slower.
+pub(crate) fn block_on<T>(global: &Global, work: impl Future<Output = CliResult<T>>) -> CliResult<T> {
+    run(global, Builder::new_multi_thread().worker_threads(1), Box::pin(work))
+}
+
+/// [`block_on`] without a second thread, for a process that mostly waits.
+pub(crate) fn block_on_this_thread<T>(global: &Global, work: impl Future<Output = CliResult<T>>) -> CliResult<T> {
+    run(global, &mut Builder::new_current_thread(), Box::pin(work))
+}
+
+/// [`block_on`] for a benchmark with this many connections.
+///
+/// The nodes under test share this machine, so everything runs on the calling thread unless
+/// [`load_threads`] asks for more.
+pub(crate) fn block_on_load<T>(
+    global: &Global,
+    connections: u32,
+    work: impl Future<Output = CliResult<T>>,
+) -> CliResult<T> {
+    super::input::raise_open_files_limit();
+    let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
+    match load_threads(cores, connections) {
+        1 => run(global, &mut Builder::new_current_thread(), Box::pin(work)),
+        threads => run(global, Builder::new_multi_thread().worker_threads(threads), Box::pin(work)),
+    }
+}
+
+/// The number of threads for a benchmark's clients: half of the cores, but at most one per
+/// connection, because a connection cannot use more. With many connections it is at least two: for
+/// 100 subscribers on two cores, a single thread doubles the p99 latency.
+fn load_threads(cores: usize, connections: u32) -> usize {
+    let least = if connections >= MANY_CONNECTIONS { 2 } else { 1 };
+    (cores / 2).min(connections as usize).max(least)
+}
+
+/// From this many connections on, a benchmark gets at least two threads. Measured: a second thread
+/// does not help with 10 connections, and does with 100.
+const MANY_CONNECTIONS: u32 = 32;
+
+/// Builds the runtime and runs `work` on it. `work` is boxed so that this function is not compiled
+/// anew for each command.
+fn run<T>(global: &Global, runtime: &mut Builder, work: BoxedWork<'_, T>) -> CliResult<T> {
+    if global.verbose {
+        log_to_stderr();
+    }
+    let cannot_start = |error| Failure::internal(format!("cannot start threads: {error}"));
+    let runtime = runtime.enable_all().build().map_err(cannot_start)?;
+    let result = runtime.block_on(work);
+    runtime.shutdown_background();
+    result
+}
+
+type BoxedWork<'a, T> = Pin<Box<dyn Future<Output = CliResult<T>> + 'a>>;
+
+fn log_to_stderr() {
+    let level = tracing::level_filters::LevelFilter::DEBUG;
+    // Ignores write errors: a closed stderr must not cause a panic.
+    let _ = tracing_subscriber::fmt()
+        .with_max_level(level)
+        .with_ansi(false)
+        .with_writer(std::io::stderr)
+        .log_internal_errors(false)
+        .try_init();
+}
+
+/// SIGINT and SIGTERM, for commands that clean up or end normally at a signal.
+pub(crate) struct Signals {
+    interrupt: Signal,
+    terminate: Signal,
+}
+
+impl Signals {
+    /// Installs handlers for both signals. Must be called inside a runtime.
+    pub(crate) fn install() -> CliResult<Signals> {
+        Ok(Signals { interrupt: listen(SignalKind::interrupt())?, terminate: listen(SignalKind::terminate())? })
+    }
+
+    pub(crate) async fn recv(&mut self) {
+        self.next().await;
+    }
+
+    /// Waits for SIGINT or SIGTERM, and returns which one arrived.
+    pub(crate) async fn next(&mut self) -> rustix::process::Signal {
+        tokio::select! {
+            _ = self.interrupt.recv() => rustix::process::Signal::INT,
+            _ = self.terminate.recv() => rustix::process::Signal::TERM,
+        }
+    }
+
+    /// Runs `work`. At a signal, drops it and fails with [`Failure::interrupted`].
+    pub(crate) async fn interrupt<T>(&mut self, work: impl Future<Output = CliResult<T>>) -> CliResult<T> {
+        tokio::select! {
+            done = work => done,
+            () = self.recv() => Err(Failure::interrupted()),
+        }
+    }
+}
+
+/// Installs a handler for a signal. Must be called inside a runtime.
+pub(crate) fn listen(kind: SignalKind) -> CliResult<Signal> {
+    signal(kind).map_err(|error| Failure::internal(format!("cannot listen for signals: {error}")))
+}
+
+pub(crate) fn unknown_node(name: &str, known: &[String]) -> Failure {
+    Failure::usage(format!("there is no node {name:?} in this cluster; its nodes are {}", known.join(", ")))
+}
+
+pub(crate) fn node_config(file: &Path) -> CliResult<NodeConfig> {
+    if file.is_dir() {
+        return Err(Failure::config(format!("{} is a directory; name the node's graven.toml in it", file.display())));
+    }
+    NodeConfig::load(file).map_err(Failure::config)
+}
+
+/// The error for a data directory that the running process `pid` has locked. `next` is the advice
+/// to the user.
+pub(crate) fn in_use(dir: &Path, pid: u32, next: &str) -> Failure {
+    Failure::usage(format!("{} is in use by process {pid}; {next}", dir.display())).with("pid", pid)
+}

@@ -1,0 +1,316 @@
+//! Finds damage in the data directory of a stopped node, for `graven wal verify` and `graven
+//! doctor`. Covers every file that a node reads at startup.
+
+use std::path::Path;
+
+use graven_replica::archive::file::is_intact;
+use graven_replica::archive::table::FileId;
+use graven_replica::disk::restore::origin;
+use graven_snapshot::body::{self, BodyError, BodyFlaw, Info};
+use graven_snapshot::{Checkpoint, CheckpointError, Flaw as CheckpointFlaw};
+use graven_wal::inspect::{self, Inspection};
+use graven_wal::repair::{Hole, Marker, MarkerError, find_holes};
+use graven_wal::{Disk, LogBase, OpenError, SegmentId};
+
+/// What [`check`] found in a data directory.
+#[derive(Debug)]
+pub(crate) struct Checked {
+    /// The structure of the log. `None` if damage prevented reading the log to its end.
+    pub(crate) log: Option<Inspection>,
+    /// Number of undamaged snapshots.
+    pub(crate) snapshots: usize,
+    /// All damage that was found: first in the log, then in the other files.
+    pub(crate) flaws: Vec<Flaw>,
+}
+
+/// Why the directory could not be checked.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum CheckError {
+    /// The log is missing or in use, or the disk failed.
+    #[error(transparent)]
+    Log(#[from] OpenError),
+    /// A checkpoint, or the file `released` that records the log's deleted prefix, could not be
+    /// read.
+    #[error(transparent)]
+    Checkpoint(#[from] CheckpointError),
+    #[error(transparent)]
+    Snapshot(#[from] BodyError),
+}
+
+impl CheckError {
+    /// Whether the check failed because a newer version of graven wrote a file.
+    pub(crate) fn is_newer(&self) -> bool {
+        match self {
+            CheckError::Log(cause) => matches!(cause, OpenError::NewerVersion { .. }),
+            CheckError::Checkpoint(cause) => {
+                matches!(cause, CheckpointError::Flawed { flaw: CheckpointFlaw::Newer { .. }, .. })
+            }
+            CheckError::Snapshot(_) => false,
+        }
+    }
+}
+
+/// A damaged part of the directory.
+#[derive(Debug)]
+pub(crate) enum Flaw {
+    /// A damaged byte range in the log's segments.
+    Hole(Hole),
+    /// Damage in the log that could not be narrowed down to a byte range.
+    Log(OpenError),
+    /// A damaged checkpoint. `spare`: the node can start from another one, or needs none.
+    Checkpoint { file: String, cause: CheckpointError, spare: bool },
+    /// The newest checkpoint is intact, but does not belong to this log.
+    Misplaced { file: String, why: Misplaced },
+    /// The log begins at entry `first`, and the checkpoint that covers the earlier entries is
+    /// missing.
+    Headless { first: u64 },
+    /// Damage in the file `released`, which records the log's deleted prefix in two copies.
+    /// `blocks` is the number of damaged copies.
+    Released { blocks: usize },
+    /// Damage in the file `recovering`, which records that the log has lost its tail.
+    Marker,
+    /// A damaged snapshot, of an application or of the embedded state machine.
+    Snapshot { file: String, chunk: Option<Chunk>, flaw: BodyFlaw },
+    /// A damaged file of the archive.
+    Archive { file: String },
+}
+
+/// Why an undamaged checkpoint does not belong to the log.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Misplaced {
+    /// The checkpoint was written by another cluster.
+    Foreign,
+    /// The log ends before the last entry of the checkpoint.
+    Beyond { index: u64, last: u64 },
+    /// The checkpoint ends at entry `index`, and the log has a different entry there.
+    Contradicted { index: u64 },
+}
+
+/// A byte range in a snapshot's file.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Chunk {
+    pub(crate) number: u64,
+    /// Offset of the chunk's first byte in the file.
+    pub(crate) from: u64,
+    pub(crate) to: u64,
+}
+
+impl std::fmt::Display for Flaw {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Flaw::Hole(hole) => write!(f, "{hole}"),
+            Flaw::Log(cause) => write!(f, "{cause}"),
+            Flaw::Checkpoint { cause, .. } => write!(f, "{cause}"),
+            Flaw::Misplaced { file, why: Misplaced::Foreign } => {
+                write!(f, "{file} is of another cluster: it was copied here")
+            }
+            Flaw::Misplaced { file, why: Misplaced::Beyond { index, last } } => write!(
+                f,
+                "the log ends at entry {last}, and {file} covers entry {index}: its end was lost, and perhaps a vote"
+            ),
+            Flaw::Misplaced { file, why: Misplaced::Contradicted { index } } => {
+                write!(f, "entry {index} of the log is not the one that {file} covers")
+            }
+            Flaw::Headless { first } => {
+                write!(f, "the log begins at entry {first}, and the checkpoint of the entries before it is missing")
+            }
+            Flaw::Released { blocks: 1 } => f.write_str("one of the two records in the file `released` is damaged"),
+            Flaw::Released { .. } => f.write_str("both records in the file `released` are damaged"),
+            Flaw::Marker => write!(f, "{}", MarkerError::Damaged),
+            Flaw::Snapshot { file, chunk: Some(chunk), flaw } => {
+                write!(f, "{file} bytes {}..{}: {flaw}", chunk.from, chunk.to)
+            }
+            Flaw::Snapshot { file, chunk: None, flaw } => write!(f, "{file}: {flaw}"),
+            Flaw::Archive { file } => write!(f, "{file} does not match its checksum"),
+        }
+    }
+}
+
+impl Flaw {
+    /// The name of the damaged file in the data directory. `None` for damage in the log itself.
+    pub(crate) fn file(&self) -> Option<&str> {
+        match self {
+            Flaw::Hole(_) | Flaw::Log(_) | Flaw::Headless { .. } => None,
+            Flaw::Checkpoint { file, .. }
+            | Flaw::Misplaced { file, .. }
+            | Flaw::Snapshot { file, .. }
+            | Flaw::Archive { file } => Some(file),
+            Flaw::Released { .. } => Some("released"),
+            Flaw::Marker => Some("recovering"),
+        }
+    }
+
+    /// The sentence that tells the user how to repair this damage.
+    pub(crate) fn next(&self, dir: &Path) -> String {
+        match self {
+            Flaw::Released { blocks: 1 } => "`graven start` writes that record again".to_owned(),
+            Flaw::Checkpoint { spare: true, .. } => {
+                "`graven start` sets the damaged checkpoint aside and starts without it".to_owned()
+            }
+            Flaw::Checkpoint { .. } | Flaw::Headless { .. } => {
+                "`graven start` fetches what is missing from the other nodes; a single node is created again from a backup with `graven restore`"
+                    .to_owned()
+            }
+            Flaw::Misplaced { why: Misplaced::Foreign, file } => format!("move {file} away"),
+            Flaw::Misplaced { .. } => {
+                "restore the missing files, or replace this node with `graven member replace`".to_owned()
+            }
+            Flaw::Marker => "`graven start` prints the commands that put a new node in its place".to_owned(),
+            Flaw::Snapshot { file, .. } if body::id_of(file).is_some() => {
+                "`graven start` sets a damaged snapshot aside and fetches it from another node; if no other node has it, store it again with `graven snapshot put`".to_owned()
+            }
+            Flaw::Snapshot { .. } => {
+                "when the program that embeds this node starts, it sets the damaged state aside and uses the one before it or that of another node".to_owned()
+            }
+            Flaw::Archive { .. } => {
+                "the running node fetches the damaged parts from the other nodes; a single node gets the file of that name from a backup".to_owned()
+            }
+            _ => next_step(dir),
+        }
+    }
+}
+
+/// The sentence that tells the user how to repair a damaged log in `dir`.
+pub(crate) fn next_step(dir: &Path) -> String {
+    format!(
+        "`graven start` fetches what is missing from the other nodes; a single node cuts its log before the damage with `graven wal repair --accept-data-loss {}`",
+        dir.display()
+    )
+}
+
+/// Reads the whole directory without changing it. `open` opens the directory, once for each pass
+/// over the log.
+///
+/// # Errors
+/// [`CheckError`], unless damage was found before the error.
+pub(crate) fn check<D: Disk>(open: impl Fn() -> D) -> Result<Checked, CheckError> {
+    let disk = open();
+    let origin = origin(&disk);
+    let (log, cause) = match inspect::verify(&disk) {
+        Ok(found) => {
+            let cause = found.damage.first().cloned().map(OpenError::Damaged);
+            (Some(found), cause)
+        }
+        Err(cause) if cause.is_damage() => (None, Some(cause)),
+        Err(cause) => return Err(cause.into()),
+    };
+    let begins = log.as_ref().map(|log| log.base.index);
+    let due = origin.map(|origin| origin.index);
+    let cause = cause.or_else(|| lost_beginning(log.as_ref()?, due?));
+    let mut checked = Checked { log, snapshots: 0, flaws: Vec::new() };
+    let beside = checked.files(&disk, begins.into_iter().chain(due).min().unwrap_or(0), cause.is_none());
+    drop(disk);
+    if let Some(cause) = cause {
+        // `inspect::verify` stopped at the first damage. A second pass finds all damaged ranges.
+        let holes = match find_holes(&open(), origin) {
+            Ok(holes) => holes,
+            // Even the start of the log is unreadable, so no byte ranges can be reported.
+            Err(cause) if cause.is_damage() => Vec::new(),
+            Err(cause) => return Err(cause.into()),
+        };
+        let unplaced = holes.is_empty().then_some(Flaw::Log(cause));
+        checked.flaws.splice(..0, holes.into_iter().map(Flaw::Hole).chain(unplaced));
+    }
+    match beside {
+        Err(cause) if checked.flaws.is_empty() => Err(cause),
+        _ => Ok(checked),
+    }
+}
+
+/// Returns an error if the log's first segments are missing: the log must begin right after entry
+/// `due`, but begins later.
+fn lost_beginning(log: &Inspection, due: u64) -> Option<OpenError> {
+    let segment = SegmentId(log.segments.first().map_or(1, |first| first.id.0.saturating_sub(1)));
+    (due < log.base.index).then_some(OpenError::MissingSegment { segment, first_index: due + 1 })
+}
+
+/// Returns why the checkpoint `found` does not belong to `log`, or `None` if it fits. Hash chains
+/// are compared only if the checkpoint is at the start or the end of the log.
+fn misplaced(log: &Inspection, found: &Checkpoint) -> Option<Misplaced> {
+    let (index, last) = (found.base.index, log.tail.index);
+    let is_other = |end: &LogBase| end.index == index && end.chain != found.base.chain;
+    if found.cluster != log.identity.cluster {
+        Some(Misplaced::Foreign)
+    } else if index > last {
+        Some(Misplaced::Beyond { index, last })
+    } else {
+        (is_other(&log.base) || is_other(&log.tail)).then_some(Misplaced::Contradicted { index })
+    }
+}
+
+impl Checked {
+    /// Checks the checkpoints, snapshots and other files beside the log. `first` is the index just
+    /// before the log's first entry. The files are compared with the log only if `is_whole` says
+    /// that the log is undamaged.
+    fn files<D: Disk>(&mut self, disk: &D, first: u64, is_whole: bool) -> Result<(), CheckError> {
+        let (mut newest, mut damaged, mut failed) = (None, Vec::new(), None);
+        for index in graven_snapshot::stored(disk)?.into_iter().filter(|index| *index >= first) {
+            match graven_snapshot::load(disk, index) {
+                Err(CheckpointError::Flawed { name, flaw }) if !matches!(flaw, CheckpointFlaw::Newer { .. }) => {
+                    damaged.push((graven_snapshot::name_of(index), CheckpointError::Flawed { name, flaw }));
+                }
+                Ok(found) => newest = Some(found),
+                Err(cause) => {
+                    failed = Some(cause);
+                    break;
+                }
+            }
+        }
+        let spare = newest.is_some() || first == 0;
+        if is_whole && !spare && failed.is_none() && damaged.is_empty() && !graven_snapshot::is_staged(disk, first)? {
+            self.flaws.push(Flaw::Headless { first: first + 1 });
+        }
+        self.flaws.extend(damaged.into_iter().map(|(file, cause)| Flaw::Checkpoint { file, cause, spare }));
+        if let Some(cause) = failed {
+            return Err(cause.into());
+        }
+        if is_whole
+            && let Some((log, newest)) = self.log.as_ref().zip(newest)
+            && let Some(why) = misplaced(log, &newest)
+        {
+            self.flaws.push(Flaw::Misplaced { file: graven_snapshot::name_of(newest.base.index), why });
+        }
+        let blocks = graven_snapshot::released(disk)?.damaged;
+        if blocks > 0 {
+            self.flaws.push(Flaw::Released { blocks });
+        }
+        if matches!(Marker::read(disk), Err(MarkerError::Damaged)) {
+            self.flaws.push(Flaw::Marker);
+        }
+        let names = disk.list().unwrap_or_default().into_iter();
+        let damaged = names.filter(|name| FileId::of_name(name).is_some_and(|id| !is_intact(disk, id)));
+        self.flaws.extend(damaged.map(|file| Flaw::Archive { file }));
+        self.snapshots(disk)
+    }
+
+    /// Verifies every byte of the snapshots, except for incomplete and quarantined ones.
+    fn snapshots<D: Disk>(&mut self, disk: &D) -> Result<(), CheckError> {
+        let cluster = self.log.as_ref().map(|log| log.identity.cluster);
+        for stored in body::stored(disk)? {
+            let verified = match stored.info {
+                // The file was copied here from another cluster. The node ignores it.
+                Ok(info) if cluster.is_some_and(|own| info.header.cluster != own) => continue,
+                Ok(info) => body::verify(disk, &stored.file).map_err(|cause| (cause, Some(info))),
+                Err(cause) => Err((cause, None)),
+            };
+            match verified {
+                Ok(_) => self.snapshots += 1,
+                // Not damage: a newer version of graven wrote the file, and this version starts
+                // without it.
+                Err((BodyError::Flawed { flaw: BodyFlaw::Newer { .. }, .. }, _)) => {}
+                Err((BodyError::Flawed { file, flaw }, info)) => {
+                    let chunk = info.and_then(|info| chunk_of(&info, &flaw));
+                    self.flaws.push(Flaw::Snapshot { file, chunk, flaw });
+                }
+                Err((cause, _)) => return Err(cause.into()),
+            }
+        }
+        Ok(())
+    }
+}
+
+fn chunk_of(info: &Info, flaw: &BodyFlaw) -> Option<Chunk> {
+    let BodyFlaw::Chunk { number } = *flaw else { return None };
+    let bytes = info.chunk_range(number);
+    Some(Chunk { number, from: bytes.start, to: bytes.end })
+}

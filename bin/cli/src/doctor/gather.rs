@@ -1,0 +1,245 @@
+//! Collects the facts: from a cluster through a client, or from the files of a node.
+
+use std::fs;
+use std::io::Write;
+use std::path::Path;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use graven_net::client::{Client, ClientConfig, ClusterStatus};
+use graven_net::tls::{TlsError, TlsFiles, TlsIdentity};
+use graven_node::config::NodeConfig;
+use graven_node::internals::check_may_start;
+use graven_node::{StartError, certificate, health};
+use graven_protocol::SyncHealth;
+use graven_protocol::stream_retention::DescribeFront;
+use graven_wal::{OpenError, RealDisk};
+use tokio::task::JoinSet;
+
+use super::LAG_INTERVAL;
+use super::facts::{Barred, CertificateIs, ClusterFacts, Credentials, Damaged, Facts, FileFacts, LogIs, NodeFacts};
+use crate::Global;
+use crate::context::{block_on, client_config, node_config, quoted};
+use crate::damage::{CheckError, Flaw, check};
+use crate::error::{CliResult, ErrorCode, Failure};
+use crate::status::cluster_status;
+
+pub(super) fn cluster(global: &Global) -> CliResult<Facts> {
+    let config = client_config(global)?;
+    let cluster = block_on(global, cluster_facts(&config, global))?;
+    Ok(Facts { now_ms: now_ms(), cluster: Some(cluster), files: None })
+}
+
+async fn cluster_facts(config: &ClientConfig, global: &Global) -> CliResult<ClusterFacts> {
+    let credentials = Credentials {
+        certificate_expires: health::expires(&config.certificate),
+        ca_expires: health::expires(&config.ca),
+        readable_keys: health::readable_keys([config.key.as_path()]),
+    };
+    let mut client = None;
+    let earlier = match cluster_status(global, &mut client).await {
+        Ok(status) => status,
+        Err(Failure::Error(error)) if error.code == ErrorCode::Unauthenticated => {
+            let nothing = ClusterStatus { cluster_id: None, leader: None, nodes: Vec::new() };
+            return Ok(ClusterFacts {
+                earlier: nothing.clone(),
+                status: nothing,
+                nodes: [].into(),
+                members: None,
+                front: None,
+                cursors: Vec::new(),
+                client: credentials,
+                refused: Some(error.message),
+                refusals: [].into(),
+            });
+        }
+        Err(failure) => return Err(failure),
+    };
+    tokio::time::sleep(LAG_INTERVAL).await;
+    let mut status = cluster_status(global, &mut client).await?;
+    // If there is no leader, polls for longer than an election takes before reporting that. Does
+    // not wait if no node answers at all.
+    for _ in 0..LEADER_ATTEMPTS {
+        if status.leader.is_some() || client.is_none() {
+            break;
+        }
+        tokio::time::sleep(LAG_INTERVAL).await;
+        status = cluster_status(global, &mut client).await?;
+    }
+    let mut facts = ClusterFacts {
+        earlier,
+        status,
+        nodes: [].into(),
+        members: None,
+        front: None,
+        cursors: Vec::new(),
+        client: credentials,
+        refused: None,
+        refusals: [].into(),
+    };
+    let Some(client) = client else { return Ok(facts) };
+    if facts.status.leader.is_some() {
+        facts.members = client.members().await.ok();
+        facts.front = client.run(&DescribeFront).await.ok().flatten();
+        facts.cursors = crate::status::lagging_cursors(&client).await;
+    }
+    let mut asked = JoinSet::new();
+    for node in facts.status.nodes.iter().filter(|node| node.reachable) {
+        asked.spawn(ask(client.clone(), node.name.clone()));
+    }
+    let mut silent = JoinSet::new();
+    for node in facts.status.nodes.iter().filter(|node| !node.reachable) {
+        silent.spawn(refusal(client.clone(), node.name.clone()));
+    }
+    while let Some(answer) = asked.join_next().await {
+        let Ok(Some((name, node))) = answer else { continue };
+        facts.nodes.insert(name, node);
+    }
+    while let Some(answer) = silent.join_next().await {
+        facts.refusals.extend(answer.ok().flatten());
+    }
+    Ok(facts)
+}
+
+/// Tests whether an unreachable node is unreachable because a certificate is refused. If so,
+/// returns the node's name and the error message.
+async fn refusal(client: Client, name: String) -> Option<(String, String)> {
+    let report = tokio::time::timeout(REFUSAL_TIMEOUT, client.node_report(&name)).await.ok()?;
+    let failure = report.err()?.into_failure();
+    (failure.code == ErrorCode::Unauthenticated).then_some((name, failure.message))
+}
+
+async fn ask(client: Client, name: String) -> Option<(String, NodeFacts)> {
+    // The first request may include the connection setup, so only the second one is timed.
+    client.node_health(&name).await.ok()?;
+    let asked_ms = now_ms();
+    let health = client.node_health(&name).await.ok()?;
+    Some((name, NodeFacts { health, asked_ms, answered_ms: now_ms() }))
+}
+
+fn now_ms() -> u64 {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
+}
+
+pub(super) fn files(file: &Path) -> CliResult<Facts> {
+    let config = node_config(file)?;
+    let log = log_of(&config);
+    let pid = fs::read_to_string(config.pid_file()).ok().and_then(|text| text.trim().parse().ok());
+    let open_files = pid.filter(|_| log == LogIs::Running).and_then(health::open_files);
+    let syncs = measured(&config.data_dir);
+    // The checks that may bar the node from starting are skipped for a log that could not be read.
+    let is_readable = matches!(log, LogIs::Whole { .. } | LogIs::Damaged(_));
+    let files = FileFacts {
+        name: config.name.clone(),
+        config: quoted(file),
+        data_dir: config.data_dir.display().to_string(),
+        // Runs after the sync measurement, whose temporary file is gone by now.
+        place: health::place(&config),
+        syncs,
+        credentials: Credentials {
+            certificate_expires: health::expires(&config.tls.certificate),
+            ca_expires: health::expires(&config.tls.ca),
+            // Left empty, because `health::place` already checks the node's key.
+            readable_keys: Vec::new(),
+        },
+        certificate: certificate_of(&config),
+        barred: if is_readable { barred(&config) } else { None },
+        log,
+        open_files,
+    };
+    Ok(Facts { now_ms: now_ms(), cluster: None, files: Some(files) })
+}
+
+fn certificate_of(config: &NodeConfig) -> CertificateIs {
+    let tls = &config.tls;
+    let files = TlsFiles { ca: tls.ca.clone(), certificate: tls.certificate.clone(), key: tls.key.clone() };
+    match TlsIdentity::load(files) {
+        Ok(tls) => certificate::problem(config, &tls).map_or(CertificateIs::Usable, CertificateIs::Incomplete),
+        // An expired certificate is reported separately, from its expiry date.
+        Err(TlsError::Expired { .. }) => CertificateIs::Usable,
+        Err(cause) => CertificateIs::Unusable(cause.to_string()),
+    }
+}
+
+fn log_of(config: &NodeConfig) -> LogIs {
+    let dir = &config.data_dir;
+    let checked = match check(|| RealDisk::open(dir)) {
+        Ok(checked) => checked,
+        Err(CheckError::Log(OpenError::Locked { .. })) => return LogIs::Running,
+        Err(CheckError::Log(
+            error
+            @ (OpenError::Missing | OpenError::Empty | OpenError::NotALog { .. } | OpenError::WrongCluster { .. }),
+        )) => return LogIs::NotOurs(error.to_string()),
+        Err(error) if error.is_newer() => return LogIs::Newer(error.to_string()),
+        Err(error) => {
+            let cause = std::error::Error::source(&error).map(|cause| format!(": {cause}")).unwrap_or_default();
+            return LogIs::Unreadable(format!("{error}{cause}"));
+        }
+    };
+    if let Some(foreign) = checked.log.as_ref().and_then(|log| foreign(config, &log.identity)) {
+        return LogIs::NotOurs(foreign);
+    }
+    // Skips damage to the file `recovering`: `barred` reports it, because it prevents a start.
+    let flaws = checked.flaws.iter().filter(|flaw| !matches!(flaw, Flaw::Marker));
+    let damaged: Vec<Damaged> = flaws.map(|flaw| Damaged { what: flaw.to_string(), next: flaw.next(dir) }).collect();
+    if damaged.is_empty() {
+        LogIs::Whole { torn_bytes: checked.log.map_or(0, |log| log.torn_bytes) }
+    } else {
+        LogIs::Damaged(damaged)
+    }
+}
+
+fn barred(config: &NodeConfig) -> Option<Barred> {
+    match check_may_start(config).err()? {
+        StartError::Diverged { why, .. } => Some(Barred::Diverged(why)),
+        cause => Some(Barred::InDoubt(cause.to_string())),
+    }
+}
+
+/// Returns an error message if the log's node id or cluster id differs from that in the configured
+/// certificate.
+fn foreign(config: &NodeConfig, identity: &graven_wal::Identity) -> Option<String> {
+    let reports = graven_net::tls::check([&config.tls.certificate]).ok()?;
+    let own = reports.iter().find(|report| report.node().is_some())?;
+    let is_own = own.node() == Some(identity.node) && own.cluster() == Some(identity.cluster);
+    let certificate = config.tls.certificate.display();
+    (!is_own).then(|| {
+        format!(
+            "it is the log of node {} of cluster {:032x}, but {certificate} is of another node",
+            identity.node, identity.cluster
+        )
+    })
+}
+
+/// Measures some syncs of a small file in `dir`. Returns `None` if the file cannot be written.
+fn measured(dir: &Path) -> Option<SyncHealth> {
+    let path = dir.join(format!(".graven-doctor-{}", std::process::id()));
+    let mut file = fs::OpenOptions::new().write(true).create_new(true).open(&path).ok()?;
+    let took = sync_times(&mut file);
+    // A leftover file would be harmless, because the log ignores it.
+    let _ = fs::remove_file(&path);
+    took.ok().map(SyncHealth::of)
+}
+
+fn sync_times(file: &mut fs::File) -> std::io::Result<Vec<u64>> {
+    let mut took = Vec::with_capacity(SYNCS);
+    let until = Instant::now() + SYNCS_MAX;
+    while took.len() < SYNCS && Instant::now() < until {
+        file.write_all(&[0; 512])?;
+        let began = Instant::now();
+        file.sync_data()?;
+        took.push(u64::try_from(began.elapsed().as_micros()).unwrap_or(u64::MAX));
+    }
+    Ok(took)
+}
+
+/// How often the status is polled before a missing leader is reported. This takes two seconds, or
+/// several election timeouts.
+const LEADER_ATTEMPTS: usize = 4;
+/// How long to wait for a node to refuse a certificate. A refusal takes one round trip, and a node
+/// that is down must not delay the command.
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
+/// Number of syncs that are timed. A healthy disk needs milliseconds for all of them.
+const SYNCS: usize = 16;
+/// Time limit of the sync measurement, so that a slow disk does not hold up the command.
+const SYNCS_MAX: Duration = Duration::from_secs(3);

@@ -1,0 +1,115 @@
+//! Findings about one node: from its health report, and from its files.
+
+use super::super::facts::{Barred, CertificateIs, Damaged, FileFacts, LogIs, NodeFacts};
+use super::{Found, Growth, Level};
+use crate::out::human_size;
+
+pub(super) fn judge_node(name: &str, node: &NodeFacts, found: &mut Found) {
+    let health = &node.health;
+    match &health.place {
+        Some(place) => found.place(name, place, Some(Growth { bytes: health.written_bytes, ms: health.uptime_ms })),
+        None => {
+            let what = "its disk did not answer within half a second";
+            let advice = "check the disk (dmesg, iostat); `graven transfer` moves the leadership to another node";
+            found.add(Level::Warning, "disk_stalled", Some(name), what, advice);
+        }
+    }
+    found.syncs(name, &health.syncs);
+    found.open_files(name, health.open_files);
+    let socket = &health.socket;
+    if socket.receive < socket.wanted || socket.send < socket.wanted {
+        let what = format!(
+            "the kernel gave its socket for peers {} to receive and {} to send instead of {}: bursts lose packets",
+            human_size(socket.receive),
+            human_size(socket.send),
+            human_size(socket.wanted)
+        );
+        // Advises raising only the sysctl that is too low. The other may already be larger than
+        // graven needs, and must not be lowered.
+        let limits = [("rmem_max", socket.receive), ("wmem_max", socket.send)];
+        let small = limits.iter().filter(|(_, granted)| *granted < socket.wanted);
+        let raise: String = small.map(|(key, _)| format!(" net.core.{key}={}", socket.wanted)).collect();
+        let advice = format!("sysctl -w{raise}, then restart it");
+        found.add(Level::Warning, "socket_buffers", Some(name), what, advice);
+    }
+    let hours = health.uptime_ms.div_ceil(3_600_000).max(1);
+    if health.elections >= ELECTIONS_MIN && health.elections / hours >= ELECTIONS_PER_HOUR {
+        let what = format!("it won {} elections in {hours} hours", health.elections);
+        let advice =
+            "look for pauses of the hosts, disks and network of its peers; or raise raft.election_ms on all nodes";
+        found.add(Level::Warning, "elections", Some(name), what, advice);
+    }
+}
+
+pub(super) fn judge_files(files: &FileFacts, now_ms: u64, found: &mut Found) {
+    let (name, node) = (files.name.as_str(), Some(files.name.as_str()));
+    let start =
+        format!("`graven start --config {}` prints the commands that put a new node in its place", files.config);
+    match &files.barred {
+        Some(Barred::Diverged(why)) => {
+            let advice = format!(
+                "leave it stopped, keep {}, and see \"Divergence\" in docs/operations.md; {start}",
+                files.data_dir
+            );
+            found.add(Level::Error, "diverged", node, why, advice);
+        }
+        Some(Barred::InDoubt(why)) => {
+            let advice = format!("leave it stopped, and keep {}; {start}", files.data_dir);
+            found.add(Level::Error, "vote_in_doubt", node, why, advice);
+        }
+        None => {}
+    }
+    match &files.log {
+        LogIs::Running => {}
+        // No advice to start the node: it has been reported above as unfit to start.
+        LogIs::Whole { .. } if files.barred.is_some() => {}
+        LogIs::Whole { torn_bytes } => {
+            let start = format!("graven start --config {}", files.config);
+            found.add(Level::Note, "not_running", node, "it is stopped, and its log is undamaged", start);
+            if *torn_bytes > 0 {
+                let what = format!("its log ends with an unfinished write of {torn_bytes} bytes");
+                found.add(Level::Note, "torn", node, what, "nothing: the next start cuts it off and keeps a copy");
+            }
+        }
+        LogIs::Damaged(damage) => {
+            for Damaged { what, next } in damage {
+                let next = if files.barred.is_some() {
+                    "nothing: see the finding that keeps this node from starting"
+                } else {
+                    next
+                };
+                found.add(Level::Error, "damaged", node, format!("{}: {what}", files.data_dir), next);
+            }
+        }
+        LogIs::NotOurs(what) => {
+            found.add(Level::Error, "data_directory", node, format!("{}: {what}", files.data_dir), start);
+        }
+        LogIs::Newer(what) => {
+            let what = format!("{}: {what}", files.data_dir);
+            found.add(Level::Error, "newer_format", node, what, "start it with the newer graven");
+        }
+        LogIs::Unreadable(what) => {
+            let advice = "check the permissions, and the disk (dmesg, SMART)";
+            found.add(Level::Error, "unreadable", node, format!("{}: {what}", files.data_dir), advice);
+        }
+    }
+    found.place(name, &files.place, None);
+    if let Some(syncs) = &files.syncs {
+        found.syncs(name, syncs);
+    }
+    let renew = format!("make a new one with `graven certs node {name} --address HOST --dir DIR`");
+    match &files.certificate {
+        CertificateIs::Usable => {}
+        CertificateIs::Incomplete(what) => {
+            found.add(Level::Warning, "certificate", node, what, super::COPY_CERTIFICATE)
+        }
+        CertificateIs::Unusable(what) => found.add(Level::Error, "certificate", node, what, &*renew),
+    }
+    found.credentials(node, name, &files.credentials, now_ms, &renew);
+    found.open_files(name, files.open_files);
+}
+
+/// Minimum number of won elections for a warning of unstable leadership. Restarts and upgrades
+/// cause a few, which is normal.
+const ELECTIONS_MIN: u64 = 5;
+const ELECTIONS_PER_HOUR: u64 = 2;

@@ -1,0 +1,162 @@
+//! Runs a user's command only while a client session, and thus its lock, is alive.
+//!
+//! The command must not outlive its lock, even if this process is killed or stopped, or cannot
+//! reach the cluster. A second process, the guard, therefore starts the command and watches the
+//! session's deadline, which this process sends it through a socket. The guard calls `setsid`, and
+//! the command shares its process group.
+//!
+//! | event | reaction of the guard |
+//! |---|---|
+//! | this process ends | SIGTERM to the command at once |
+//! | the session is not renewed | SIGTERM when a quarter of its time is left, SIGKILL at a tenth |
+//! | a process cannot be killed | renews the session itself, so that nobody else gets the lock |
+//! | the command ends | ends the rest of its group, then itself |
+//!
+//! If the guard is killed, this process ends the command, and keeps the session until that is done.
+
+mod hold;
+mod link;
+mod members;
+mod relay;
+mod signals;
+mod watch;
+
+use std::ffi::{OsStr, OsString};
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+use std::process::{ExitCode, Stdio};
+use std::time::Duration;
+
+use graven_net::client::{Session, since_boot};
+use link::{Master, Notice, Report, Sent};
+use members::{Members, Scope};
+use rustix::process::{Pid, Signal, kill_process_group};
+use tokio::process::{Child, Command};
+pub(crate) use watch::Guard;
+
+use super::Global;
+use super::context::Signals;
+use super::error::{CliResult, ErrorCode, Failure};
+
+/// Runs `command` until it or the session ends. Returns its exit status.
+///
+/// # Errors
+/// The command cannot be started, or it was ended because the session is about to be lost.
+pub(crate) async fn run(
+    global: &Global,
+    session: &Session,
+    ttl: Duration,
+    fence: Option<u64>,
+    command: &[OsString],
+    signals: &mut Signals,
+) -> CliResult<ExitCode> {
+    let failed = |cause: std::io::Error| Failure::internal(format!("cannot start a process: {cause}"));
+    let mut hangup = signals::hangup()?;
+    let (socket, for_guard) = UnixStream::pair().map_err(failed)?;
+    let mut guard = start_guard(global, session.id(), ttl, fence, command, for_guard).map_err(failed)?;
+    let group = guard.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?));
+    let mut deadline = session.deadline();
+    let mut link = Master::begin(socket, *deadline.borrow_and_update()).map_err(failed)?;
+    loop {
+        let signal = tokio::select! {
+            _ = guard.wait() => break,
+            Ok(()) = deadline.changed() => {
+                let until = *deadline.borrow_and_update();
+                // A failed send is harmless: either the guard has exited, or it is suspended and a
+                // later deadline will reach it.
+                let _ = link.send(Notice::Until(until));
+                continue;
+            }
+            signal = signals.next() => signal,
+            () = signals::next_hangup(&mut hangup) => Signal::HUP,
+        };
+        let is_key = [Signal::INT, Signal::HUP].contains(&signal) && signals::is_in_foreground();
+        let _ = link.send(Notice::Got(signal, if is_key { Sent::ByTerminal } else { Sent::Unknown }));
+    }
+    let reports = link.reports();
+    let is_complete =
+        matches!(reports.last(), Some(Report::Ended(_) | Report::NotStarted(_))) || reports == [Report::Lost];
+    if let Some(group) = group.filter(|_| !is_complete) {
+        end_unguarded(group, &reports).await;
+    }
+    outcome(&reports, command)
+}
+
+fn start_guard(
+    global: &Global,
+    session: u64,
+    ttl: Duration,
+    fence: Option<u64>,
+    command: &[OsString],
+    socket: UnixStream,
+) -> std::io::Result<Child> {
+    // /proc/self/exe refers to the running program, even if its file has been replaced since.
+    let program = if cfg!(target_os = "linux") { "/proc/self/exe".into() } else { std::env::current_exe()? };
+    let mut guard = Command::new(program);
+    guard.arg0("graven").args(["guard", "--ttl-ms", &ttl.as_millis().to_string(), "--session", &session.to_string()]);
+    if let Some(file) = &global.client {
+        guard.arg("--client").arg(file);
+    }
+    guard.arg("--").args(command);
+    guard.envs(fence.map(|fence| ("GRAVEN_FENCE", fence.to_string())));
+    // Returning drops the `Command`, which closes this process's copy of the guard's socket end.
+    guard.stdin(Stdio::from(OwnedFd::from(socket))).spawn()
+}
+
+/// Kills the user's command and its descendants after the guard process was killed. The caller
+/// keeps the session, and thus the lock, alive until they are gone.
+async fn end_unguarded(group: Pid, reports: &[Report]) {
+    let mut members = Members::of(group);
+    for report in reports {
+        if let Report::Started(process) = report {
+            members.add(*process);
+        }
+    }
+    let mut warning = watch::LockWarning::default();
+    loop {
+        match members.kill(Scope::All) {
+            None => {
+                let _ = kill_process_group(group, Signal::KILL);
+                return;
+            }
+            Some(rest) if rest.is_empty() => return,
+            Some(rest) => warning.about(&rest, false, since_boot()),
+        }
+        tokio::time::sleep(watch::POLL_INTERVAL).await;
+    }
+}
+
+fn outcome(reports: &[Report], command: &[OsString]) -> CliResult<ExitCode> {
+    let name = command.first().map(|name| name.to_string_lossy()).unwrap_or_default();
+    let lost = |why: &str| Err(Failure::new(ErrorCode::Unavailable, format!("{name} was ended: {why}")));
+    match reports.iter().find(|report| !matches!(report, Report::Started(_))) {
+        Some(Report::Ended(code)) => Ok(ExitCode::from(*code)),
+        Some(Report::NotStarted(cause)) => {
+            let cause = std::io::Error::from_raw_os_error((*cause).into());
+            Err(Failure::usage(format!("cannot run {name}: {cause}")))
+        }
+        Some(Report::Lost) => lost("the session could not be renewed, and others may have its locks soon"),
+        _ => lost("the process that guards it was killed"),
+    }
+}
+
+/// Strips a leading `--` from the command. clap leaves it there in `graven lock -- -name -- cmd`,
+/// where the first `--` protects a lock name that begins with a dash.
+pub(crate) fn without_escape(command: &[OsString]) -> &[OsString] {
+    command.strip_prefix(&[OsString::from("--")]).unwrap_or(command)
+}
+
+/// Checks that the command's program exists, so that a typo fails before the wait for the lock.
+///
+/// # Errors
+/// There is no such program.
+pub(crate) fn check_program(command: &[OsString]) -> CliResult {
+    let program = Path::new(command.first().map_or(OsStr::new(""), OsString::as_os_str));
+    let is_path = program.components().count() > 1;
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    if is_path && program.exists() || !is_path && std::env::split_paths(&path).any(|dir| dir.join(program).is_file()) {
+        return Ok(());
+    }
+    Err(Failure::usage(format!("cannot run {}: there is no such program", program.display())))
+}

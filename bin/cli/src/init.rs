@@ -1,0 +1,133 @@
+//! `graven init`: creates the files of a new cluster or node.
+
+use std::path::PathBuf;
+
+use clap::Args;
+use graven_node::init::join::JoiningNode;
+use graven_node::init::{Created, InitError, NewCluster, NewNode, Setting};
+use serde_json::{Value, json};
+
+use super::Global;
+use super::context::quoted;
+use super::error::{CliResult, Failure};
+use super::out::{self, note};
+
+/// Create the certificates, configurations and data directories of a new cluster
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Example:\n  graven init --dir cluster --node n1=10.0.0.1:5470 --node n2=10.0.0.2:5470 \\\n      --node n3=10.0.0.3:5470\n\nThen copy cluster/n1 to its host and run `graven start --config n1/graven.toml` there, and likewise for the other nodes. Never start a copy of a data directory in a second place.\n\nKeep cluster/ca: further certificates are made with its key."
+)]
+pub(crate) struct Init {
+    #[command(flatten)]
+    files: ClusterFiles,
+    /// The address of a single --node that is given by name only
+    #[arg(long, value_name = "HOST:PORT")]
+    address: Option<String>,
+    /// Create the directory of one more node of the cluster in DIR, for `graven member add`
+    #[arg(long, value_name = "NAME=HOST:PORT", conflicts_with_all = ["nodes", "address"])]
+    join: Option<String>,
+}
+
+/// The options of `init` and `restore` for the files of a cluster.
+#[derive(Debug, Args)]
+pub(crate) struct ClusterFiles {
+    /// The directory of the cluster's files
+    #[arg(long, value_name = "DIR")]
+    dir: PathBuf,
+    /// A node and its address for peers; PORT+1 is for clients, PORT+2 for HTTP, PORT+3 for Kafka
+    #[arg(long = "node", value_name = "NAME=HOST:PORT")]
+    nodes: Vec<String>,
+    /// A setting for every node's graven.toml, for example wal.segment_bytes=16M
+    #[arg(long = "set", value_name = "KEY=VALUE", value_parser = Setting::parse)]
+    settings: Vec<Setting>,
+}
+
+impl Init {
+    pub(crate) fn run(&self, global: &Global) -> CliResult {
+        if let Some(node) = &self.join {
+            return self.join(node, global);
+        }
+        let cluster = self.files.cluster(self.address.as_deref())?;
+        let created = cluster.create().map_err(failure)?;
+        if global.json {
+            return out::print_json(&to_json(&created));
+        }
+        next_steps(global, &cluster, &created, format_args!("created cluster {:032x}", created.cluster))
+    }
+
+    fn join(&self, node: &str, global: &Global) -> CliResult {
+        let node = NewNode::parse(node).map_err(|why| Failure::usage(format!("--join: {why}")))?;
+        let (name, address, is_local) = (node.name.clone(), node.peer_address(), node.is_local());
+        let joining = JoiningNode { dir: self.files.dir.clone(), node, settings: self.files.settings.clone() };
+        let made = joining.create().map_err(failure)?;
+        if global.json {
+            let value = json!({"id": made.id, "name": name, "node": made.node_file.display().to_string()});
+            return out::print_json(&value);
+        }
+        let first = if is_local { "run it:" } else { COPY };
+        note(global, format_args!("created node {name}, id {}; {first}", made.id));
+        out::print(&format!("graven start --config {}\n", quoted(&made.node_file)))?;
+        note(global, format_args!("then add it to the cluster with `graven member add {name} --address {address}`"));
+        note(global, if is_local { NO_COPY } else { ONE_PLACE });
+        Ok(())
+    }
+}
+
+impl ClusterFiles {
+    /// Builds the new cluster's description from the options. `address` is `--address`, which is
+    /// valid only with a single `--node NAME`.
+    pub(crate) fn cluster(&self, address: Option<&str>) -> CliResult<NewCluster> {
+        let usage = |why: String| Failure::usage(format!("--node: {why}"));
+        let nodes = match (address, self.nodes.as_slice()) {
+            (_, []) => return Err(Failure::usage("no node given; name each with --node NAME=HOST:PORT")),
+            (Some(address), [name]) if !name.contains('=') => vec![NewNode::at(name, address).map_err(usage)?],
+            (Some(_), _) => {
+                let message = "--address goes with one --node NAME; write several as --node NAME=HOST:PORT";
+                return Err(Failure::usage(message));
+            }
+            (None, nodes) => nodes.iter().map(|text| NewNode::parse(text).map_err(usage)).collect::<CliResult<_>>()?,
+        };
+        Ok(NewCluster { dir: self.dir.clone(), nodes, settings: self.settings.clone() })
+    }
+}
+
+pub(crate) fn to_json(created: &Created) -> Value {
+    json!({
+        "cluster_id": format!("{:032x}", created.cluster),
+        "client": created.client_file.display().to_string(),
+        "nodes": created.node_files.iter().map(|file| file.display().to_string()).collect::<Vec<_>>(),
+    })
+}
+
+/// Prints how to start the nodes of a new cluster.
+pub(crate) fn next_steps(
+    global: &Global,
+    cluster: &NewCluster,
+    created: &Created,
+    done: impl std::fmt::Display,
+) -> CliResult {
+    let is_local = cluster.nodes.iter().all(NewNode::is_local);
+    note(global, format_args!("{done}; {}", if is_local { HERE } else { COPY }));
+    let lines = created.node_files.iter().map(|file| format!("graven start --config {}\n", quoted(file)));
+    out::print(&lines.collect::<String>())?;
+    note(global, format_args!("then `graven status --client {}` shows them", quoted(&created.client_file)));
+    note(global, if is_local { NO_COPY } else { ONE_PLACE });
+    Ok(())
+}
+
+const COPY: &str = "copy each node's directory to its host and run there, with the path that it has there:";
+const HERE: &str = "run each of these in a terminal or service of its own:";
+const NO_COPY: &str = "never start a copy of a data directory: two nodes with one identity lose records";
+const ONE_PLACE: &str =
+    "never start a node's data in two places: once the directories are copied, remove the `data` directories here";
+
+/// Converts an error of `graven init` to a command error: exit status 2 for a request that the user
+/// can correct, 1 for a failed write.
+pub(crate) fn failure(error: InitError) -> Failure {
+    match &error {
+        InitError::Io { cause, .. } if cause.kind() != std::io::ErrorKind::NotADirectory => Failure::internal(error),
+        InitError::Data { .. } | InitError::Members(_) => Failure::internal(error),
+        InitError::Setting(_) => Failure::config(error),
+        _ => Failure::usage(error),
+    }
+}

@@ -1,0 +1,451 @@
+//! The input of `graven append`: files and stdin, split into records and combined into batches.
+//!
+//! A thread reads and splits the input into a [`Queue`]. The sender takes all waiting records as
+//! soon as it can send another call. A fast input therefore makes large calls, and the records of a
+//! slow one are sent at once.
+
+use std::collections::VecDeque;
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use graven_net::client::Batch;
+use rustix::io::Errno;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use tokio::sync::Notify;
+
+use super::error::{CliResult, ErrorCode, Failure};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Split {
+    /// Each line is a record; only LF ends a line.
+    Lines,
+    /// Each record has this many bytes; the last one may have fewer.
+    Chunks(usize),
+    /// The whole input is one record.
+    Whole,
+}
+
+pub(crate) struct Source {
+    name: String,
+    reader: Box<dyn Read + Send>,
+    /// The size in bytes, for the progress bar. `None` for stdin and anything but a regular file.
+    pub(crate) size: Option<u64>,
+}
+
+/// Opens all input files. `-` stands for stdin, which is also used if `files` is empty.
+pub(crate) fn open_all(files: &[PathBuf]) -> CliResult<Vec<Source>> {
+    let stdin = || Source { name: "stdin".to_owned(), reader: Box::new(io::stdin()), size: None };
+    if files.is_empty() {
+        return Ok(vec![stdin()]);
+    }
+    raise_open_files_limit();
+    // Holds some file descriptors while the inputs are opened, so that enough remain for connecting
+    // to the cluster afterwards.
+    let _reserved: Vec<_> = (0..CONNECTION_FILES).map(|_| File::open("/dev/null")).collect();
+    files
+        .iter()
+        .map(|path| {
+            if path.as_os_str() == "-" {
+                return Ok(stdin());
+            }
+            let failed = |error: io::Error| {
+                let why = too_many_open(&error).unwrap_or_else(|| error.to_string());
+                Failure::usage(format!("cannot open {}: {why}; nothing was sent", path.display()))
+            };
+            let file = File::open(path).map_err(failed)?;
+            let meta = file.metadata().map_err(failed)?;
+            if meta.is_dir() {
+                return Err(Failure::usage(format!("{} is a directory; nothing was sent", path.display())));
+            }
+            let size = meta.is_file().then_some(meta.len());
+            Ok(Source { name: path.display().to_string(), reader: Box::new(file), size })
+        })
+        .collect()
+}
+
+/// File descriptors kept free for the client: enough for connections to seven nodes, with a margin.
+const CONNECTION_FILES: usize = 24;
+
+pub(crate) fn raise_open_files_limit() {
+    let limit = getrlimit(Resource::Nofile);
+    // A failure is ignored: if the old limit is too low, opening a file will report that.
+    let _refused = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
+}
+
+/// Advice for the user if `error` says that the process or the host has too many open files.
+fn too_many_open(error: &io::Error) -> Option<String> {
+    match Errno::from_io_error(error)? {
+        Errno::MFILE => {
+            let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+            Some(format!(
+                "all files are opened first, and this process may have {limit} open (`ulimit -Hn`); name fewer files at a time, or raise that limit"
+            ))
+        }
+        Errno::NFILE => Some("this host has as many files open as it may (sysctl fs.file-max)".to_owned()),
+        _ => None,
+    }
+}
+
+/// Limits for combining records into calls.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Grouping {
+    /// Records per call (`--batch`).
+    pub(crate) records: Option<u32>,
+    /// The largest record that the cluster accepts.
+    pub(crate) max_record_bytes: usize,
+}
+
+/// The batches between the reading thread and the sender.
+pub(crate) struct Queue {
+    state: Mutex<State>,
+    /// Wakes the reading thread when the sender has made room in the queue.
+    room: Condvar,
+    /// Wakes the sender when records arrive or the input ends.
+    arrived: Notify,
+    bytes_read: AtomicU64,
+    grouping: Grouping,
+}
+
+#[derive(Default)]
+struct State {
+    batches: VecDeque<Open>,
+    bytes: usize,
+    end: Option<CliResult>,
+    stopped: bool,
+}
+
+/// A queued batch of records. The newest batch in the queue may still receive records.
+struct Open {
+    batch: Batch,
+    records: u32,
+    bytes: usize,
+    since: Instant,
+}
+
+/// Maximum bytes per append request without `--batch`: enough for full disk and network speed, and
+/// cheap to retry.
+const CALL_BYTES: usize = 1 << 20;
+/// Maximum bytes per append request with `--batch`: the most that one atomic append may contain.
+const LARGE_CALL_BYTES: usize = 16 << 20;
+/// The reading thread pauses when this many bytes are queued. They keep the sender busy while the
+/// next input is read.
+const WAITING_BYTES: usize = 4 << 20;
+const RECORD_OVERHEAD: usize = graven_frame::RECORD_HEADER_BYTES;
+/// With `--batch`: how long a batch that is not full waits for more records. The documentation
+/// promises at most 20 ms.
+const LINGER: Duration = Duration::from_millis(10);
+
+impl Queue {
+    /// Starts the reading thread.
+    pub(crate) fn start(sources: Vec<Source>, split: Split, grouping: Grouping) -> CliResult<Arc<Queue>> {
+        let queue = Arc::new(Queue {
+            state: Mutex::default(),
+            room: Condvar::new(),
+            arrived: Notify::new(),
+            bytes_read: AtomicU64::new(0),
+            grouping,
+        });
+        let feeding = Arc::clone(&queue);
+        std::thread::Builder::new()
+            .name("input".to_owned())
+            .spawn(move || {
+                let result = sources.into_iter().try_for_each(|source| feeding.feed(source, split));
+                feeding.lock().end = Some(match result {
+                    Ok(()) => Ok(()),
+                    Err(Halt::Stopped) => Ok(()),
+                    Err(Halt::Failed(failure)) => Err(failure),
+                });
+                feeding.arrived.notify_one();
+            })
+            .map_err(|error| Failure::internal(format!("cannot start the reading thread: {error}")))?;
+        Ok(queue)
+    }
+
+    /// The records of the next call, or `None` at the end of the input. An input error is returned
+    /// once, after all records before it.
+    pub(crate) async fn take(&self) -> CliResult<Option<Batch>> {
+        loop {
+            let until = {
+                let mut state = self.lock();
+                match self.ready_at(&state) {
+                    Some(at) if at <= Instant::now() => {
+                        let Some(open) = state.batches.pop_front() else { return Ok(None) };
+                        state.bytes -= open.bytes;
+                        self.room.notify_one();
+                        return Ok(Some(open.batch));
+                    }
+                    None if state.stopped => return Ok(None),
+                    None if state.end.is_some() => return state.end.take().unwrap_or(Ok(())).map(|()| None),
+                    at => at,
+                }
+            };
+            match until {
+                Some(at) => {
+                    let _ = tokio::time::timeout_at(at.into(), self.arrived.notified()).await;
+                }
+                None => self.arrived.notified().await,
+            }
+        }
+    }
+
+    /// When the oldest queued batch may be sent. `None` if the queue is empty.
+    fn ready_at(&self, state: &State) -> Option<Instant> {
+        let first = state.batches.front()?;
+        let waits = match self.grouping.records {
+            Some(records) => {
+                state.batches.len() == 1 && first.records < records && state.end.is_none() && !state.stopped
+            }
+            None => false,
+        };
+        Some(if waits { first.since + LINGER } else { first.since })
+    }
+
+    /// Stops reading, and discards the waiting records.
+    pub(crate) fn stop(&self) {
+        let mut state = self.lock();
+        state.stopped = true;
+        state.batches.clear();
+        state.bytes = 0;
+        drop(state);
+        self.room.notify_one();
+        self.arrived.notify_one();
+    }
+
+    pub(crate) fn bytes_read(&self) -> u64 {
+        self.bytes_read.load(Ordering::Relaxed)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn feed(&self, mut source: Source, split: Split) -> Result<(), Halt> {
+        let limit = self.grouping.max_record_bytes;
+        let mut splitter = Splitter::new(split, limit);
+        loop {
+            let room = splitter.room();
+            let read = match source.reader.read(room) {
+                Ok(read) => read,
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
+                Err(error) => {
+                    let what = format!("cannot read {}: {error}; all records before the error were sent", source.name);
+                    return Err(Halt::Failed(Failure::internal(what)));
+                }
+            };
+            self.bytes_read.fetch_add(read as u64, Ordering::Relaxed);
+            let mut state = self.wait_for_room()?;
+            let result = if read == 0 {
+                splitter.finish(|record| self.push(&mut state, record))
+            } else {
+                splitter.advance(read, |record| self.push(&mut state, record))
+            };
+            drop(state);
+            self.arrived.notify_one();
+            result.map_err(|TooLarge { size }| Halt::Failed(too_large(&source.name, size, limit)))?;
+            if read == 0 {
+                return Ok(());
+            }
+        }
+    }
+
+    fn wait_for_room(&self) -> Result<MutexGuard<'_, State>, Halt> {
+        let mut state = self.lock();
+        while state.bytes >= WAITING_BYTES && !state.stopped {
+            state = self.room.wait(state).unwrap_or_else(PoisonError::into_inner);
+        }
+        if state.stopped { Err(Halt::Stopped) } else { Ok(state) }
+    }
+
+    fn push(&self, state: &mut State, record: &[u8]) -> Result<(), TooLarge> {
+        let cost = record.len() + RECORD_OVERHEAD;
+        let (most_records, most_bytes) = match self.grouping.records {
+            Some(records) => (records, LARGE_CALL_BYTES),
+            None => (u32::MAX, CALL_BYTES),
+        };
+        let fits =
+            state.batches.back().is_some_and(|open| open.records < most_records && open.bytes + cost <= most_bytes);
+        if !fits {
+            state.batches.push_back(Open { batch: Batch::new(), records: 0, bytes: 0, since: Instant::now() });
+        }
+        if let Some(open) = state.batches.back_mut() {
+            open.batch.push(record).map_err(|_| TooLarge { size: record.len() })?;
+            open.records += 1;
+            open.bytes += cost;
+            state.bytes += cost;
+        }
+        Ok(())
+    }
+}
+
+enum Halt {
+    Stopped,
+    Failed(Failure),
+}
+
+fn too_large(name: &str, size: usize, limit: usize) -> Failure {
+    let message = format!(
+        "a record of {name} has more than {limit} bytes (max_record_bytes); it and all later records were not sent; use --chunk or raise the limit"
+    );
+    Failure::new(ErrorCode::TooLarge, message).with("limit", limit).with("size_at_least", size)
+}
+
+/// The error for a record above the size limit. All earlier records have been passed on.
+#[derive(Debug, PartialEq, Eq)]
+struct TooLarge {
+    size: usize,
+}
+
+/// Splits a stream of bytes into records, in a buffer that grows up to the largest record.
+struct Splitter {
+    split: Split,
+    limit: usize,
+    buffer: Vec<u8>,
+    filled: usize,
+    /// Index of the first byte in `buffer` that has not been searched for a newline yet.
+    searched: usize,
+}
+
+/// Initial size of the read buffer. A file fills it in one read, and a pipe returns at most 64 KiB.
+const READ_BYTES: usize = 256 << 10;
+
+impl Splitter {
+    fn new(split: Split, limit: usize) -> Splitter {
+        Splitter { split, limit, buffer: vec![0; READ_BYTES], filled: 0, searched: 0 }
+    }
+
+    /// The free part of the buffer, to read into. Never empty.
+    fn room(&mut self) -> &mut [u8] {
+        if self.filled == self.buffer.len() {
+            // The growth is bounded: `advance` fails as soon as an unfinished record exceeds the
+            // size limit.
+            self.buffer.resize(self.buffer.len() * 2, 0);
+        }
+        &mut self.buffer[self.filled..]
+    }
+
+    /// Accounts for `read` new bytes in the buffer, and calls `each` for every record that is now
+    /// complete.
+    fn advance(&mut self, read: usize, mut each: impl FnMut(&[u8]) -> Result<(), TooLarge>) -> Result<(), TooLarge> {
+        self.filled += read;
+        let mut start = 0;
+        match self.split {
+            Split::Lines => {
+                while let Some(at) = memchr::memchr(b'\n', &self.buffer[self.searched..self.filled]) {
+                    let end = self.searched + at;
+                    self.emit(start, end, &mut each)?;
+                    start = end + 1;
+                    self.searched = start;
+                }
+            }
+            Split::Chunks(size) => {
+                while self.filled - start >= size {
+                    self.emit(start, start + size, &mut each)?;
+                    start += size;
+                }
+            }
+            Split::Whole => {}
+        }
+        self.buffer.copy_within(start..self.filled, 0);
+        self.filled -= start;
+        self.searched = self.filled;
+        if self.filled > self.limit { Err(TooLarge { size: self.filled }) } else { Ok(()) }
+    }
+
+    /// Passes the rest of the input to `each` as the last record. With [`Split::Whole`] it may be
+    /// empty.
+    fn finish(&mut self, mut each: impl FnMut(&[u8]) -> Result<(), TooLarge>) -> Result<(), TooLarge> {
+        if self.filled > 0 || self.split == Split::Whole {
+            self.emit(0, self.filled, &mut each)?;
+        }
+        self.filled = 0;
+        self.searched = 0;
+        Ok(())
+    }
+
+    fn emit(
+        &self,
+        start: usize,
+        end: usize,
+        each: &mut impl FnMut(&[u8]) -> Result<(), TooLarge>,
+    ) -> Result<(), TooLarge> {
+        if end - start > self.limit {
+            return Err(TooLarge { size: end - start });
+        }
+        each(&self.buffer[start..end])
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Runs a splitter over `input`, fed in pieces of `step` bytes. Returns the records and the
+    /// result.
+    fn split(how: Split, limit: usize, input: &[u8], step: usize) -> (Vec<Vec<u8>>, Result<(), TooLarge>) {
+        let mut splitter = Splitter::new(how, limit);
+        let mut found = Vec::new();
+        let mut rest = input;
+        while !rest.is_empty() {
+            let room = splitter.room();
+            let (piece, later) = rest.split_at(step.min(room.len()).min(rest.len()));
+            room[..piece.len()].copy_from_slice(piece);
+            rest = later;
+            let result = splitter.advance(piece.len(), |record| {
+                found.push(record.to_vec());
+                Ok(())
+            });
+            if result.is_err() {
+                return (found, result);
+            }
+        }
+        let result = splitter.finish(|record| {
+            found.push(record.to_vec());
+            Ok(())
+        });
+        (found, result)
+    }
+
+    #[test]
+    fn only_lf_ends_a_line_and_an_unfinished_last_line_is_a_record() {
+        let input = b"one\r\n\n\xff\0x\nlast";
+        for step in 1..=input.len() {
+            let (found, result) = split(Split::Lines, 100, input, step);
+            assert_eq!(result, Ok(()));
+            assert_eq!(found, [&b"one\r"[..], b"", b"\xff\0x", b"last"], "pieces of {step}");
+        }
+        assert_eq!(split(Split::Lines, 100, b"", 1).0, Vec::<Vec<u8>>::new());
+        assert_eq!(split(Split::Lines, 100, b"a\n", 1).0, [b"a"]);
+    }
+
+    #[test]
+    fn records_before_a_too_large_one_are_handed_out() {
+        for step in 1..12 {
+            let (found, result) = split(Split::Lines, 3, b"abc\nde\nabcd\nx\n", step);
+            assert_eq!(found, [&b"abc"[..], b"de"], "pieces of {step}");
+            assert!(result.is_err());
+            assert!(split(Split::Lines, 3, b"abcd", step).1.is_err());
+        }
+    }
+
+    #[test]
+    fn chunks_and_whole_inputs() {
+        for step in 1..8 {
+            assert_eq!(split(Split::Chunks(3), 100, b"abcdefg", step).0, [&b"abc"[..], b"def", b"g"]);
+            assert_eq!(split(Split::Whole, 100, b"a\nb\n", step).0, [b"a\nb\n"]);
+        }
+        assert_eq!(split(Split::Whole, 100, b"", 1).0, [b""]);
+        assert!(split(Split::Whole, 3, b"abcd", 1).1.is_err());
+    }
+
+    #[test]
+    fn lines_longer_than_one_read_are_kept_whole() {
+        let input = vec![b'x'; READ_BYTES * 3 + 5];
+        let (found, result) = split(Split::Lines, 1 << 20, &input, 100_000);
+        assert_eq!((found.len(), result), (1, Ok(())));
+        assert_eq!(found[0], input);
+    }
+}

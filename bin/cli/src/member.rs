@@ -1,0 +1,329 @@
+//! `graven member`: shows and changes the membership of the cluster.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use graven_net::client::{Client, MemberChange, MemberEntry, MemberList, MemberRole, NewMember, NodeReport};
+use graven_node::init::NewNode;
+use serde_json::{Value, json};
+use tokio::time::Instant;
+
+use super::error::{CliResult, ErrorCode, Failure};
+use super::out::{self, note, print_done};
+use super::{Global, client_file, context};
+
+/// Show and change the members of the cluster
+#[derive(Debug, Args)]
+pub(crate) struct Member {
+    #[command(subcommand)]
+    action: Action,
+}
+
+#[derive(Debug, Subcommand)]
+enum Action {
+    /// List the members with their ids, roles and addresses
+    List,
+    /// Add a running node as a learner, which receives the log and has no vote
+    #[command(
+        after_help = "Example:\n  graven init --join n4=10.0.0.4:5470 --dir cluster    creates its directory; copy it to its host\n  graven start --config n4/graven.toml                 there\n  graven member add n4 --address 10.0.0.4:5470\n  graven member promote n4"
+    )]
+    Add {
+        /// The new node
+        name: String,
+        /// Its address for peers; clients use PORT+1
+        #[arg(long, value_name = "HOST:PORT")]
+        address: String,
+    },
+    /// Make a learner a voter, once it has caught up
+    #[command(
+        after_help = "Example: graven member promote n4\n\nWaits for the learner to catch up. A learner without progress for the --timeout: exit 4, and nothing has changed."
+    )]
+    Promote {
+        /// The learner
+        name: String,
+    },
+    /// Remove a member
+    #[command(
+        after_help = "Example: graven member remove n1\n\nRefused with exit 4 when the remaining voters have no majority. Stop the node afterwards; its id is not used again."
+    )]
+    Remove {
+        /// The member
+        name: String,
+    },
+    /// Replace a member by a running new node
+    #[command(
+        after_help = "Example: graven member replace n1 n4 --address 10.0.0.4:5470\n\nThe new node is added as a learner, catches up, and becomes a voter in the same step in which the old one is removed. An interrupted replacement can be repeated."
+    )]
+    Replace {
+        /// The member to remove
+        old: String,
+        /// The new node
+        new: String,
+        /// The new node's address for peers; clients use PORT+1
+        #[arg(long, value_name = "HOST:PORT")]
+        address: String,
+    },
+    /// Give a member another address, also when it is down or has moved already
+    #[command(
+        after_help = "Example: graven member update n2 --address 10.0.0.9:5470\n\nThe other nodes and the clients then look for the member there. The node itself listens where [listen] in its graven.toml says: change that, and [advertise], and start it. Needs a majority of the voters."
+    )]
+    Update {
+        /// The member
+        name: String,
+        /// Its new address for peers; clients use PORT+1
+        #[arg(long, value_name = "HOST:PORT")]
+        address: String,
+    },
+    /// Use the features of a new version now, once all members run it
+    #[command(
+        after_help = "Example: graven member finish-upgrade\n\nWithout this command the cluster does so an hour after the last member was upgraded. From then on no member can go back to the older version. A member that was not upgraded, or has not been heard of: exit 4."
+    )]
+    FinishUpgrade,
+}
+
+/// Interval between two requests for a promotion while the learner catches up.
+const RETRY_EVERY: Duration = Duration::from_millis(100);
+/// Maximum wait for a new node to report its id.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
+
+impl Member {
+    pub(crate) fn run(&self, global: &Global) -> CliResult {
+        context::with_client(global, async |client| {
+            if matches!(self.action, Action::List | Action::FinishUpgrade) {
+                return self.execute(&client, global).await;
+            }
+            let before = client.members().await?.members;
+            self.execute(&client, global).await?;
+            // The change is made, whether or not the new leader answers in time.
+            match client.members().await {
+                Ok(after) => client_file::follow_members(&before, &after.members, global),
+                Err(_) => Ok(()),
+            }
+        })
+    }
+
+    async fn execute(&self, client: &Client, global: &Global) -> CliResult {
+        match &self.action {
+            Action::List => {
+                let members = client.members().await?;
+                out::print_result(global, &members, || table(&members))
+            }
+            Action::Add { name, address } => {
+                let id = add(client, name, address, None, global).await?;
+                // Looks up the role, because the node may have been a member already and kept its
+                // old role.
+                let members = client.members().await?.members;
+                let role = find(&members, name).map_or("learner", |member| role_name(member.role));
+                let next = match role {
+                    "learner" => format!("; `graven member promote {name}` makes it a voter"),
+                    _ => String::new(),
+                };
+                let text = format!("{name} is a {role}, id {id}{next}");
+                print_done(global, &json!({"name": name, "id": id, "role": role}), text)
+            }
+            Action::Promote { name } => {
+                when_caught_up(client, &MemberChange::Promote { name: name.clone() }, global).await?;
+                print_done(global, &json!({"name": name, "role": "voter"}), format_args!("{name} is a voter"))
+            }
+            Action::Remove { name } => {
+                remove(client, name).await?;
+                print_done(global, &json!({"name": name, "role": null}), format_args!("{name} is removed; stop it"))
+            }
+            Action::Replace { old, new, address } => {
+                let text = match replace(client, old, new, address, global).await? {
+                    Replaced::Now => format!("{new} is a voter in the place of {old}; stop {old}"),
+                    Replaced::Before => {
+                        format!("nothing was changed: {new} is a voter already, and {old} is no member")
+                    }
+                };
+                print_done(global, &json!({"old": old, "new": new, "role": "voter"}), text)
+            }
+            Action::Update { name, address } => {
+                let node = NewNode::at(name, address).map_err(Failure::usage)?;
+                let (peer_address, client_address) = (node.peer_address(), node.client_address());
+                let text = format!("nodes now reach {name} at {peer_address}, and clients at {client_address}");
+                let value = json!({"name": name, "peer_address": peer_address, "address": client_address});
+                let members = client.members().await?.members;
+                client.change_members(&MemberChange::Move { name: name.clone(), peer_address, client_address }).await?;
+                note_swapped(&members, &node, global);
+                print_done(global, &value, text)
+            }
+            Action::FinishUpgrade => {
+                let level = client.finish_upgrade().await?;
+                let text = format!("the cluster is at feature level {level}");
+                print_done(global, &json!({"feature_level": level}), text)
+            }
+        }
+    }
+}
+
+fn role_name(role: MemberRole) -> &'static str {
+    match role {
+        MemberRole::Learner => "learner",
+        MemberRole::Voter => "voter",
+        MemberRole::Joining => "joining",
+        MemberRole::Leaving => "leaving",
+        _ => "unknown",
+    }
+}
+
+fn find<'a>(members: &'a [MemberEntry], name: &str) -> Option<&'a MemberEntry> {
+    members.iter().find(|member| member.name == name)
+}
+
+fn table(members: &MemberList) -> String {
+    let rows = members.members.iter().map(|member| {
+        let (id, role) = (member.id.to_string(), role_name(member.role));
+        [&member.name, &id, role, &member.peer_address, &member.address].map(str::to_owned)
+    });
+    out::table(&["NAME", "ID", "ROLE", "PEERS", "CLIENTS"], 5.., rows)
+}
+
+/// Adds a node as a learner and returns its id. With `old`, the new node takes over the address of
+/// the member `old`, which it is going to replace.
+///
+/// The id and incarnation are fetched from the new node itself. Its certificate proves its cluster
+/// and name.
+async fn add(client: &Client, name: &str, address: &str, old: Option<&str>, global: &Global) -> CliResult<u64> {
+    let node = NewNode::at(name, address).map_err(Failure::usage)?;
+    let report = report(&node, global).await?;
+    let unclear = || Failure::internal(format!("{name} does not report its id and incarnation; upgrade it"));
+    let id = report.status.id.ok_or_else(unclear)?;
+    let incarnation = report.status.incarnation.as_deref().and_then(|hex| u128::from_str_radix(hex, 16).ok());
+    let new = NewMember {
+        id,
+        name: name.to_owned(),
+        peer_address: node.peer_address(),
+        client_address: node.client_address(),
+        incarnation: incarnation.ok_or_else(unclear)?.to_le_bytes(),
+    };
+    let change = match old {
+        Some(old) => MemberChange::AddInPlace { old: old.to_owned(), new },
+        None => MemberChange::Add(new),
+    };
+    client.change_members(&change).await?;
+    Ok(id)
+}
+
+/// Tells the user if `moved` took another member's address, in which case the two have swapped
+/// addresses. `members` is the membership before the change.
+fn note_swapped(members: &[MemberEntry], moved: &NewNode, global: &Global) {
+    let other = members.iter().find(|other| other.name != moved.name && other.peer_address == moved.peer_address());
+    if let (Some(other), Some(moved)) = (other, find(members, &moved.name)) {
+        let (name, address) = (&other.name, &moved.peer_address);
+        note(
+            global,
+            format_args!(
+                "{name} had that address before, and has {address} from now on; `graven member update {name}` changes that"
+            ),
+        );
+    }
+}
+
+/// Asks a node that is not yet a member for its id.
+async fn report(node: &NewNode, global: &Global) -> CliResult<NodeReport> {
+    let mut config = context::client_config(global)?;
+    config.endpoints = BTreeMap::from([(node.name.clone(), node.client_address())]).into_iter().collect();
+    config.timeout = config.timeout.min(REPORT_TIMEOUT);
+    let report = match Client::connect(config).await {
+        Ok(client) => client.node_report(&node.name).await.map_err(Failure::from),
+        Err(error) => Err(error.into()),
+    };
+    report.map_err(|failure| match failure {
+        Failure::Error(error) if matches!(error.code, ErrorCode::Unavailable | ErrorCode::Timeout) => {
+            let (name, peer, at) = (&node.name, node.peer_address(), node.client_address());
+            let next = format!(
+                "create its directory with `graven init --join {name}={peer} --dir DIR` and run `graven start` on its host first"
+            );
+            Failure::new(error.code, format!("node {name} does not answer at {at}: {}; {next}", error.message))
+        }
+        other => other,
+    })
+}
+
+/// Retries a promotion or replacement until the learner has caught up. Fails if the learner's lag
+/// does not shrink for `--timeout`.
+async fn when_caught_up(client: &Client, change: &MemberChange, global: &Global) -> CliResult {
+    // The least lag so far: in entries, and then in files of the archive.
+    let mut least = (u64::MAX, 0);
+    let mut since = Instant::now();
+    loop {
+        let Err(error) = client.change_members(change).await else { return Ok(()) };
+        let failure = Failure::from(error);
+        let number = |name| match &failure {
+            Failure::Error(error) => error.details.get(name).and_then(Value::as_u64),
+            Failure::StdoutClosed => None,
+        };
+        let Some(entries) = number("behind_entries") else { return Err(failure) };
+        let files = number("missing_files").unwrap_or(0);
+        if (entries, files) < least {
+            if files > 0 && least.1 == 0 {
+                note(global, format_args!("waiting for the archive; at most {files} files are missing"));
+            } else if least.0 == u64::MAX {
+                note(global, format_args!("waiting until it has caught up; it lacks at most {entries} entries"));
+            }
+            (least, since) = ((entries, files), Instant::now());
+        } else if since.elapsed() >= global.timeout {
+            return Err(failure);
+        }
+        tokio::time::sleep(RETRY_EVERY).await;
+    }
+}
+
+async fn remove(client: &Client, name: &str) -> CliResult {
+    let was_member = client.members().await?.members.iter().any(|member| member.name == name);
+    let Err(error) = client.change_members(&MemberChange::Remove { name: name.to_owned() }).await else {
+        return Ok(());
+    };
+    match Failure::from(error) {
+        // The client retried the request after a change of leaders, and the first attempt had
+        // removed the member.
+        Failure::Error(error) if was_member && error.details.contains_key("unknown_member") => Ok(()),
+        failure => Err(failure),
+    }
+}
+
+/// Whether this command replaced the member, or found that an earlier run already had.
+enum Replaced {
+    Now,
+    Before,
+}
+
+async fn replace(client: &Client, old: &str, new: &str, address: &str, global: &Global) -> CliResult<Replaced> {
+    let at = NewNode::at(new, address).map_err(Failure::usage)?.peer_address();
+    if old == new {
+        let next = format!("if its address changed: `graven member update {old} --address {address}`");
+        return Err(Failure::usage(format!("{old} cannot replace itself; {next}")));
+    }
+    let members = client.members().await?.members;
+    match (find(&members, old), find(&members, new)) {
+        // The new node is already a member at this address: an earlier replacement was interrupted
+        // or has completed. The leader refuses the request if that is not the case.
+        (_, Some(known)) if known.peer_address == at => {}
+        (_, Some(known)) => {
+            let next = format!("`graven member update {new} --address {address}` changes that");
+            let message = format!("{new} is a member already, at {} and not at {at}; {next}", known.peer_address);
+            return Err(Failure::new(ErrorCode::Conflict, message));
+        }
+        (None, None) => {
+            let known: Vec<String> = members.iter().map(|member| member.name.clone()).collect();
+            return Err(context::unknown_node(old, &known));
+        }
+        (Some(leaving), None) if leaving.role == MemberRole::Learner => {
+            let next = format!("`graven member add {new} --address {address}`, then `graven member remove {old}`");
+            return Err(Failure::new(
+                ErrorCode::Conflict,
+                format!("{old} is a learner and has no vote to hand over; {next}"),
+            ));
+        }
+        (Some(leaving), None) => {
+            let is_in_place = leaving.peer_address == at;
+            let id = add(client, new, address, is_in_place.then_some(old), global).await?;
+            note(global, format_args!("{new} is a learner, id {id}"));
+        }
+    }
+    let change = MemberChange::Replace { old: old.to_owned(), new: new.to_owned() };
+    when_caught_up(client, &change, global).await?;
+    Ok(if find(&members, old).is_some() { Replaced::Now } else { Replaced::Before })
+}

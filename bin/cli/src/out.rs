@@ -1,0 +1,292 @@
+//! Output: buffered stdout, results as JSON or text, tables.
+//!
+//! Names, values and messages from the cluster may contain control characters, which would colour
+//! or garble a terminal. All functions here that take text print it through [`printable`]. Only
+//! [`Out::buffer`] takes raw bytes, for payloads that the user asked for.
+//!
+//! The standard library's handle searches all output for newlines. `graven read` writes millions of
+//! records a second, so [`Out`] writes to the file descriptor directly. If the reader of stdout has
+//! gone, the command ends silently.
+
+use std::borrow::Cow;
+use std::fmt::{Display, Write as _};
+use std::fs::File;
+use std::io::{self, Write};
+use std::ops::RangeBounds;
+use std::os::fd::AsFd;
+use std::sync::Arc;
+use std::time::Duration;
+
+use comfy_table::{CellAlignment, Table, presets};
+use rustix::event::{PollFd, PollFlags, poll};
+use rustix::io::Errno;
+use serde::Serialize;
+use tokio::sync::Notify;
+
+use super::Global;
+use super::delivered::Delivered;
+use super::error::{CliResult, Failure, Outcome, stdout_failed};
+
+pub(crate) struct Out {
+    buffer: Vec<u8>,
+    file: File,
+    /// Set by [`Out::track`].
+    delivered: Option<Arc<Delivered>>,
+    /// For each record in the buffer: its end, and the offset after it.
+    ends: Vec<(usize, u64)>,
+}
+
+/// The output buffer is flushed at this size: large enough to make system calls negligible, small
+/// enough for the CPU cache.
+const BUFFER_BYTES: usize = 256 << 10;
+
+impl Out {
+    pub(crate) fn stdout() -> CliResult<Out> {
+        let fd = io::stdout().as_fd().try_clone_to_owned().map_err(|error| stdout_failed(&error))?;
+        Ok(Out {
+            buffer: Vec::with_capacity(BUFFER_BYTES + (64 << 10)),
+            file: File::from(fd),
+            delivered: None,
+            ends: Vec::new(),
+        })
+    }
+
+    /// Tracks which records the reader of stdout has received, from the record `offset` on.
+    pub(crate) fn track(&mut self, offset: u64) -> Arc<Delivered> {
+        Arc::clone(self.delivered.insert(Arc::new(Delivered::new(&self.file, offset))))
+    }
+
+    /// Notes that the output so far contains all records before `offset`.
+    pub(crate) fn reached(&mut self, offset: u64) {
+        if self.delivered.is_some() {
+            // Records without output replace each other, so that the list stays bounded.
+            self.ends.pop_if(|(end, _)| *end == self.buffer.len());
+            self.ends.push((self.buffer.len(), offset));
+        }
+    }
+
+    /// The buffer to append to. Call [`Out::maybe_flush`] after each record.
+    pub(crate) fn buffer(&mut self) -> &mut Vec<u8> {
+        &mut self.buffer
+    }
+
+    pub(crate) fn maybe_flush(&mut self) -> CliResult {
+        if self.buffer.len() >= BUFFER_BYTES { self.flush() } else { Ok(()) }
+    }
+
+    pub(crate) fn flush(&mut self) -> CliResult {
+        let mut rest = self.buffer.as_slice();
+        let delivered = self.delivered.as_deref();
+        delivered.inspect(|delivered| delivered.expect(self.ends.drain(..)));
+        let most = delivered.map_or(usize::MAX, Delivered::write_bytes_max);
+        while !rest.is_empty() {
+            match self.file.write(&rest[..rest.len().min(most)]) {
+                Ok(0) => return Err(Failure::StdoutClosed),
+                Ok(written) => {
+                    delivered.inspect(|delivered| delivered.wrote(written));
+                    rest = &rest[written..];
+                }
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                // Another process that shares this pipe made it non-blocking, and the pipe is full.
+                // Retries until the reader has made room.
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => std::thread::sleep(Duration::from_millis(1)),
+                Err(error) => return Err(stdout_failed(&error)),
+            }
+        }
+        self.buffer.clear();
+        Ok(())
+    }
+
+    /// Writes `text` with control characters escaped, and flushes.
+    pub(crate) fn text(&mut self, text: &str) -> CliResult {
+        self.buffer.extend_from_slice(printable(text).as_bytes());
+        self.flush()
+    }
+
+    /// Writes `line` with control characters escaped, adds a newline, and flushes.
+    pub(crate) fn line(&mut self, line: &str) -> CliResult {
+        self.buffer.extend_from_slice(printable(line).as_bytes());
+        self.buffer.push(b'\n');
+        self.flush()
+    }
+
+    pub(crate) fn json(&mut self, value: &impl Serialize) -> CliResult {
+        let text = serde_json::to_string(value).map_err(Failure::internal)?;
+        self.buffer.extend_from_slice(printable_json(&text).as_bytes());
+        self.line("")
+    }
+
+    /// Watches for a closed stdout, so that `read --follow` ends even if no records arrive.
+    pub(crate) fn watch(&self) -> Option<ClosedWatch> {
+        let fd = self.file.as_fd().try_clone_to_owned().ok()?;
+        let gone = Arc::new(Notify::new());
+        let tell = Arc::clone(&gone);
+        let wait = move || {
+            // No events are requested: poll always reports errors and hang-ups, such as a pipe
+            // whose reader is gone.
+            let mut fds = [PollFd::new(&fd, PollFlags::empty())];
+            while let Ok(0) | Err(Errno::INTR) = poll(&mut fds, None) {}
+            tell.notify_one();
+        };
+        std::thread::Builder::new().name("stdout".to_owned()).spawn(wait).ok()?;
+        Some(ClosedWatch { gone })
+    }
+}
+
+pub(crate) struct ClosedWatch {
+    gone: Arc<Notify>,
+}
+
+/// Resolves when the reader of stdout has closed it. Never resolves if `watch` is `None`.
+pub(crate) async fn closed(watch: Option<&ClosedWatch>) {
+    match watch {
+        Some(watch) => watch.gone.notified().await,
+        None => std::future::pending().await,
+    }
+}
+
+/// Prints `text` at once, for commands with little output.
+pub(crate) fn print(text: &str) -> CliResult {
+    Out::stdout()?.text(text)
+}
+
+/// Escapes characters that could garble a terminal: control characters and Unicode direction marks.
+/// Newlines and tabs are kept.
+pub(crate) fn printable(text: &str) -> Cow<'_, str> {
+    escaped(text, |c| !matches!(c, '\n' | '\t') && is_control(c), |out, c| write!(out, "{}", c.escape_debug()))
+}
+
+/// Escapes the characters in encoded JSON that could garble a terminal. The JSON encoder itself
+/// escapes only those below U+0020.
+pub(crate) fn printable_json(json: &str) -> Cow<'_, str> {
+    // Every escaped character is below U+10000, so none needs a surrogate pair.
+    escaped(json, is_control, |out, c| write!(out, "\\u{:04x}", u32::from(c)))
+}
+
+/// Formats a name or value for one column of a line. Quotes it if it would look like several
+/// columns.
+pub(crate) fn column(text: &str) -> String {
+    if text.contains(|c: char| c.is_whitespace() || is_control(c)) { format!("{text:?}") } else { text.to_owned() }
+}
+
+fn is_control(c: char) -> bool {
+    c.is_control() || matches!(c, '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+}
+
+fn escaped(
+    text: &str,
+    is_escaped: impl Fn(char) -> bool,
+    escape: impl Fn(&mut String, char) -> std::fmt::Result,
+) -> Cow<'_, str> {
+    if !text.contains(&is_escaped) {
+        return text.into();
+    }
+    let mut out = String::with_capacity(text.len() + 16);
+    for c in text.chars() {
+        if is_escaped(c) {
+            // Writing into memory cannot fail.
+            let _ = escape(&mut out, c);
+        } else {
+            out.push(c);
+        }
+    }
+    out.into()
+}
+
+pub(crate) fn print_json(value: &impl Serialize) -> CliResult {
+    Out::stdout()?.json(value)
+}
+
+/// Prints the result of a command: `value` with `--json`, otherwise `text`.
+pub(crate) fn print_result(global: &Global, value: &impl Serialize, text: impl FnOnce() -> String) -> CliResult {
+    if global.json { print_json(value) } else { print(&text()) }
+}
+
+/// Reports a change that a command made: `value` on stdout with `--json`, otherwise `text` as a
+/// note on stderr.
+pub(crate) fn print_done(global: &Global, value: &impl Serialize, text: impl Display) -> CliResult {
+    if global.json {
+        // The change is made even if printing fails, so the error must not report it as refused.
+        return print_json(value).map_err(|failure| failure.with_outcome(Outcome::Unknown));
+    }
+    note(global, text);
+    Ok(())
+}
+
+/// Writes a note to stderr, unless `--quiet` is given.
+pub(crate) fn note(global: &Global, text: impl Display) {
+    if !global.quiet {
+        let _ = writeln!(io::stderr(), "graven: {}", printable(&text.to_string()));
+    }
+}
+
+/// A table with a line for each row. The columns in `numbers` are right-aligned.
+pub(crate) fn table<Row: Into<comfy_table::Row>>(
+    head: &[&str],
+    numbers: impl RangeBounds<usize>,
+    rows: impl IntoIterator<Item = Row>,
+) -> String {
+    let mut table = Table::new();
+    let rows = rows.into_iter().map(|row| {
+        // Escapes newlines and tabs too, because they would break the columns.
+        let escape =
+            |text: String| escaped(&text, is_control, |out, c| write!(out, "{}", c.escape_debug())).into_owned();
+        row.into().cell_iter().map(|cell| escape(cell.content())).collect::<Vec<_>>()
+    });
+    table.load_preset(presets::NOTHING).set_header(head).add_rows(rows);
+    for (at, column) in table.column_iter_mut().enumerate() {
+        column.set_padding((0, 2));
+        if numbers.contains(&at) {
+            column.set_cell_alignment(CellAlignment::Right);
+        }
+    }
+    table.lines().map(|line| format!("{}\n", line.trim_end())).collect()
+}
+
+/// Formats a size with at most three digits: `1.5G`.
+pub(crate) fn human_size(bytes: u64) -> String {
+    for (shift, unit) in [(40, "T"), (30, "G"), (20, "M"), (10, "K")] {
+        if bytes >> shift > 0 {
+            let tenths = (bytes >> (shift - 10)) * 10 / 1024;
+            return if tenths < 100 {
+                format!("{}.{}{unit}", tenths / 10, tenths % 10)
+            } else {
+                format!("{}{unit}", tenths / 10)
+            };
+        }
+    }
+    format!("{bytes}B")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sizes_have_at_most_three_digits() {
+        let cases = [(0, "0B"), (1023, "1023B"), (1024, "1.0K"), (1536, "1.5K"), (10 << 20, "10M"), (3 << 40, "3.0T")];
+        for (bytes, expected) in cases {
+            assert_eq!(human_size(bytes), expected);
+        }
+    }
+
+    #[test]
+    fn control_characters_of_others_do_not_reach_the_terminal() {
+        let foreign = "a\u{1b}[31mb\u{9b}c\rd\u{7f}\u{202e}e";
+        assert_eq!(printable(foreign), r"a\u{1b}[31mb\u{9b}c\rd\u{7f}\u{202e}e");
+        assert_eq!(printable("two\n\tlines, ünd \"more\""), "two\n\tlines, ünd \"more\"");
+        let json = serde_json::to_string(foreign).expect("JSON");
+        assert!(!printable_json(&json).contains(is_control), "{json}");
+        assert_eq!(serde_json::from_str::<String>(&printable_json(&json)).expect("JSON"), foreign);
+        let text = table(&["name", "value"], 2.., [["a\nb", "\u{1b}]0;title\u{7}"]]);
+        assert_eq!(text.lines().count(), 2, "{text}");
+        assert!(!text.contains('\u{1b}'), "{text}");
+        assert_eq!([column("a-b"), column("a b"), column("\u{1b}")], ["a-b", "\"a b\"", "\"\\u{1b}\""]);
+    }
+
+    #[test]
+    fn a_table_has_no_blanks_at_the_end_of_its_lines() {
+        let text = table(&["NAME", "SIZE", "PLACE"], 1..2, [["a", "10", ""], ["long", "9", "x"]]);
+        assert_eq!(text, "NAME  SIZE  PLACE\na       10\nlong     9  x\n");
+    }
+}

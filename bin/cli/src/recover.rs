@@ -1,0 +1,188 @@
+//! `graven recover`: creates a new cluster from one node, when a majority of the voters is lost.
+
+use std::path::PathBuf;
+
+use clap::Args;
+use graven_node::config::NodeConfig;
+use graven_node::init::recover;
+use graven_node::init::recover::{RecoverError, RecoveredCluster, Survivor};
+use graven_node::init::survivor::Tokens;
+use graven_node::init::survivor_archive::archive_lacks;
+use graven_wal::{OpenError, RealDisk};
+use serde_json::{Value, json};
+
+use super::Global;
+use super::context::{in_use, node_config, quoted};
+use super::error::{CliResult, ErrorCode, Failure};
+use super::out::{self, note};
+
+/// Create a new cluster from one surviving node, when a majority is lost
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Example: graven recover --config n1/graven.toml --accept-data-loss\n\nUse it only when the disks of a majority of the voters are lost for good. The node must be stopped. Without --accept-data-loss the command changes nothing: it lists the steps and what may be lost (exit 2)."
+)]
+pub(crate) struct Recover {
+    /// The surviving node's graven.toml
+    #[arg(long, value_name = "FILE")]
+    config: PathBuf,
+    /// Recover, and lose the acknowledged records that only the lost nodes had
+    #[arg(long)]
+    accept_data_loss: bool,
+    /// Keep the access tokens, also those whose revocation only the lost nodes had
+    #[arg(long)]
+    keep_tokens: bool,
+}
+
+impl Recover {
+    pub(crate) fn run(&self, global: &Global) -> CliResult {
+        let config = node_config(&self.config)?;
+        let survivor = recover::survey(&config).map_err(|error| failure(&error, &config))?;
+        let options = graven_wal::Options { segment_bytes: config.wal.segment_bytes, ..Default::default() };
+        let lacks = (!survivor.interrupted).then(|| archive_lacks(&RealDisk::open(&config.data_dir), &options));
+        let lacks = lacks.transpose().map_err(|error| failure(&error, &config))?.flatten();
+        if !self.accept_data_loss {
+            if !global.json {
+                out::print(&plan(&survivor, lacks, &config, false))?;
+            }
+            let command = format!("graven recover --config {} --accept-data-loss", quoted(&self.config));
+            let message = if survivor.interrupted {
+                format!("a recovery of this node was interrupted, and its log cannot be used; `{command}` completes it")
+            } else {
+                format!("nothing was changed; `{command}` carries out the listed steps")
+            };
+            return Err(Failure::usage(message).with("plan", plan_json(&survivor, lacks)));
+        }
+        let tokens = if self.keep_tokens { Tokens::Keep } else { Tokens::Void };
+        let (made, voided) = recover::recover_with(&config, tokens).map_err(|error| failure(&error, &config))?;
+        if global.json {
+            let value = json!({
+                "cluster_id": format!("{:032x}", made.cluster),
+                "dir": made.dir.display().to_string(),
+                "client": made.client_file.display().to_string(),
+                "before": made.kept_files.display().to_string(),
+                "membership_index": made.index,
+                "plan": plan_json(&survivor, lacks),
+                "voided_tokens": voided,
+            });
+            return out::print_json(&value);
+        }
+        if !survivor.interrupted {
+            out::print(&plan(&survivor, lacks, &config, true))?;
+        }
+        super::restore::note_voided(&voided, global);
+        self.next_steps(&made, global)
+    }
+
+    /// Prints what was created, and how to add nodes to the new cluster.
+    fn next_steps(&self, made: &RecoveredCluster, global: &Global) -> CliResult {
+        out::print(&format!(
+            "made\n  cluster {:032x} with this node as its only member (entry {})\n  certificate authority and client files in {}\n  earlier certificates in {}\n",
+            made.cluster,
+            made.index,
+            made.dir.display(),
+            made.kept_files.display()
+        ))?;
+        let (dir, client) = (quoted(&made.dir), quoted(&made.client_file));
+        note(global, "start it, then create and add two new nodes, each with:");
+        out::print(&format!(
+            "graven start --config {}\ngraven init --join NAME=HOST:PORT --dir {dir}\ngraven member add NAME --address HOST:PORT --client {client}\ngraven member promote NAME --client {client}\n",
+            quoted(&self.config)
+        ))?;
+        note(
+            global,
+            "nodes and client files of the old cluster are refused; create new client files with `graven certs client --dir`",
+        );
+        Ok(())
+    }
+}
+
+/// Describes the steps of a recovery, and what may be lost. `lacks` is the result of
+/// [`archive_lacks`].
+fn plan(survivor: &Survivor, lacks: Option<u64>, config: &NodeConfig, done: bool) -> String {
+    if survivor.interrupted {
+        return String::new();
+    }
+    let Survivor { identity, first_index, last_index, last_term, next_offset, known_commit, .. } = survivor;
+    let mut text = format!(
+        "survivor\n  node {} ({}) of cluster {:032x}\n  last entry: index {last_index}, term {last_term}; next offset {next_offset}\n",
+        identity.node, config.name, identity.cluster
+    );
+    text.push_str(&format!(
+        "keeps\n  entries {first_index}..{last_index}, every record below offset {next_offset} that was not trimmed\n"
+    ));
+    let behind = last_index - known_commit;
+    if behind > 0 {
+        text.push_str(&format!(
+            "  entries up to {known_commit} are known to be committed; the {behind} entries after them become committed too, acknowledged or not\n"
+        ));
+    }
+    text.push_str("may lose\n");
+    text.push_str("  acknowledged records that this node never received; their number cannot be known here\n");
+    text.push_str(
+        "  the revocation of an access token among them; so all tokens become void, unless you add --keep-tokens\n",
+    );
+    if let Some(cut) = survivor.was_cut {
+        text.push_str(&format!(
+            "  entries after {last_index}, up to {} or more: this log had a damaged end, which was cut\n",
+            cut.max(last_index + 1)
+        ));
+    }
+    if let Some(offset) = lacks {
+        text.push_str(&format!(
+            "  archived records before offset {offset}: this node lacks some; prefer another survivor, copy missing `archive-*` files here from a backup first,\n  or give those records up afterwards with `graven trim --before {offset}`\n"
+        ));
+    }
+    if !done {
+        let data = quoted(&config.data_dir);
+        text.push_str(&format!(
+            "  so compare all surviving nodes first: run `graven wal inspect {data}` here, and likewise on the others;\n  recover only the node whose last entry has the highest term and, within that term, the highest index\n"
+        ));
+        text.push_str("does\n  create a new cluster id and certificate authority: nodes, certificates and client files of the old cluster are refused\n  make this node the only member; sessions end (session_expired), and the outcome of unacknowledged appends stays unknown\n");
+    }
+    text
+}
+
+fn plan_json(survivor: &Survivor, lacks: Option<u64>) -> Value {
+    if survivor.interrupted {
+        return json!({"interrupted": true});
+    }
+    json!({
+        "interrupted": false,
+        "cluster_id": format!("{:032x}", survivor.identity.cluster),
+        "node": survivor.identity.node,
+        "first_index": survivor.first_index,
+        "last_index": survivor.last_index,
+        "last_term": survivor.last_term,
+        "next_offset": survivor.next_offset,
+        "known_commit_index": survivor.known_commit,
+        "was_cut_below": survivor.was_cut,
+        "archive_incomplete_before": lacks,
+    })
+}
+
+fn failure(error: &RecoverError, config: &NodeConfig) -> Failure {
+    let dir = quoted(&config.data_dir);
+    let damaged = || {
+        let next = format!("nothing was changed; list the damage with `graven wal verify {dir}`");
+        Failure::new(ErrorCode::Damaged, format!("{dir}: {error}; {next}"))
+    };
+    match error {
+        RecoverError::Log(OpenError::Locked { pid }) => in_use(&config.data_dir, *pid, "stop that node first"),
+        RecoverError::Log(
+            OpenError::Damaged(_)
+            | OpenError::MissingSegment { .. }
+            | OpenError::WrongChain { .. }
+            | OpenError::Journal { .. },
+        )
+        | RecoverError::Damaged(_) => damaged(),
+        RecoverError::Restore(_) => Failure::new(ErrorCode::Damaged, format!("{dir}: {error}")),
+        RecoverError::Log(OpenError::Io { cause, .. }) => Failure::internal(format!("{dir}: {error}: {cause}")),
+        RecoverError::Checkpoint(_) | RecoverError::Append(_) | RecoverError::Members(_) => {
+            Failure::internal(format!("{dir}: {error}; run the same command again when the disk works"))
+        }
+        RecoverError::Files(_) => {
+            Failure::internal(format!("{error}; run the same command again when the cause is removed"))
+        }
+        _ => Failure::usage(format!("{dir}: {error}")),
+    }
+}

@@ -1,0 +1,150 @@
+//! `graven restore`: creates a new cluster from a backup.
+
+use std::path::PathBuf;
+
+use clap::Args;
+use graven_net::tls::UnixTime;
+use graven_node::backup::{Prefix, Until};
+use graven_node::init::restore::{Restoration, RestoreError};
+use graven_node::range::parse_time;
+use graven_replica::disk::replay::Undone;
+use serde_json::json;
+
+use super::error::{CliResult, ErrorCode, Failure};
+use super::init::ClusterFiles;
+use super::progress::{BYTES, Progress};
+use super::{Global, backup, init, out};
+
+/// Create a new cluster from a backup
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Example:\n  graven restore /backup/2026-11-25 --dir cluster --node n1=10.0.0.1:5470 \\\n      --node n2=10.0.0.2:5470 --node n3=10.0.0.3:5470\n\nWith `--until @2026-11-25T09:41:00Z` the new cluster has only what was there before that minute.\n\nCreates what `graven init` creates, with all records at their offsets and with their timestamps, and with the cursors. The new cluster has its own certificate authority: clients need new certificates, and sessions of the old cluster have expired. Every byte of the backup is checked first."
+)]
+pub(crate) struct Restore {
+    /// The backup's directory
+    #[arg(value_name = "BACKUP")]
+    backup: PathBuf,
+    /// Restore only what was there before this OFFSET or @TIME
+    #[arg(long, value_name = "WHERE", allow_hyphen_values = true, value_parser = parse_until)]
+    until: Option<Until>,
+    /// Keep the access tokens, also those that were revoked after the backup was made
+    #[arg(long)]
+    keep_tokens: bool,
+    #[command(flatten)]
+    files: ClusterFiles,
+}
+
+impl Restore {
+    pub(crate) fn run(&self, global: &Global) -> CliResult {
+        let cluster = self.files.cluster(None)?;
+        // Checks node names and the target directory first, because verifying the backup may read
+        // gigabytes.
+        let restoration = Restoration::prepare(cluster.clone()).map_err(failure)?;
+        let (backup, replayed) = backup::verified(&self.backup, global)?;
+        let manifest = backup.manifest();
+        let (mut prefix, undone) = match self.until {
+            None => (Prefix::whole(&backup, replayed), Undone::default()),
+            Some(until) => {
+                let mut prefix = Prefix::until(&backup, until).map_err(backup::failure)?;
+                let undone = prefix.keep_prohibitions(&replayed);
+                (prefix, undone)
+            }
+        };
+        let (mut tokens, mut voided) = (prefix.tokens(&undone), Vec::new());
+        if !self.keep_tokens {
+            prefix.state.void_tokens();
+            voided = std::mem::take(&mut tokens);
+        }
+        let (offsets, missing) = (prefix.offsets(), prefix.missing_snapshots(&backup));
+        if let Some(offset) = prefix.lacks_before {
+            let lacks = format!("records before offset {offset} existed then, but were deleted before this backup");
+            out::note(global, format_args!("{lacks}; the log and the streams are restored without them"));
+        }
+        let bar = Progress::new(global, manifest.bytes * cluster.nodes.len() as u64, BYTES);
+        let created = restoration.restore_prefix(&backup, prefix, |bytes| bar.show(bytes, "written")).map_err(failure);
+        drop(bar);
+        let created = created?;
+        if global.json {
+            let mut value = init::to_json(&created);
+            value["backup"] = backup::to_json(&self.backup, manifest);
+            value["first_offset"] = json!(offsets.start);
+            value["next_offset"] = json!(offsets.end);
+            value["missing_snapshots"] = json!(missing);
+            value["revoked_tokens"] = json!(undone.revoked);
+            value["tokens"] = json!(tokens);
+            value["voided_tokens"] = json!(voided);
+            value["trimmed_later"] = json!(undone.trimmed);
+            value["dropped_later"] = json!(undone.dropped);
+            return out::print_json(&value);
+        }
+        let done = format!(
+            "created cluster {:032x} with {} records; the next record gets offset {}",
+            created.cluster,
+            offsets.end - offsets.start,
+            offsets.end
+        );
+        init::next_steps(global, &cluster, &created, done)?;
+        backup::note_skipped(&missing, global);
+        note_undone(&undone, offsets.start, global);
+        note_voided(&voided, global);
+        if !tokens.is_empty() {
+            let made = UnixTime(i64::try_from(manifest.created_ms / 1000).unwrap_or(i64::MAX));
+            let next = "revoke each that was revoked since with `graven certs token revoke NAME`";
+            out::note(
+                global,
+                format_args!("these access tokens were valid at {made} and are again: {}; {next}", tokens.join(", ")),
+            );
+        }
+        Ok(())
+    }
+}
+
+pub(crate) fn note_voided(tokens: &[String], global: &Global) {
+    if !tokens.is_empty() {
+        let why = "because this copy cannot know which were revoked later; make new ones with `graven certs token`";
+        out::note(global, format_args!("these access tokens are void: {}, {why}", tokens.join(", ")));
+    }
+}
+
+/// Tells the user what `--until` did to later changes: token revocations and the fence stay in
+/// force, while trimmed records and dropped streams are back.
+fn note_undone(undone: &Undone, first: u64, global: &Global) {
+    let Undone { revoked, fence, trimmed, dropped } = undone;
+    if !revoked.is_empty() {
+        let names = revoked.join(", ");
+        out::note(global, format_args!("these access tokens were revoked later and stay revoked: {names}"));
+    }
+    if let Some(fence) = fence {
+        out::note(global, format_args!("the fence stays at {fence}, to which it was raised later"));
+    }
+    if let Some(trimmed) = trimmed.filter(|trimmed| *trimmed > first) {
+        let next = format!("`graven trim --before {trimmed}` deletes them again");
+        out::note(global, format_args!("records {first} to {} were trimmed later and are back; {next}", trimmed - 1));
+    }
+    if !dropped.is_empty() {
+        let names: Vec<String> = dropped.iter().map(|name| out::column(name)).collect();
+        let next = "`graven stream drop NAME` drops them again";
+        out::note(global, format_args!("these streams were dropped later and are back: {}; {next}", names.join(", ")));
+    }
+}
+
+/// Parses an offset, or a time with or without the `@`.
+fn parse_until(text: &str) -> Result<Until, String> {
+    match text.parse() {
+        Ok(offset) => Ok(Until::Offset(offset)),
+        Err(_) => parse_time(text.strip_prefix('@').unwrap_or(text)).map(Until::Time),
+    }
+}
+
+pub(crate) fn failure(error: RestoreError) -> Failure {
+    if error.is_full() {
+        let next = "nothing was created; choose a directory with more space";
+        return Failure::new(ErrorCode::DiskFull, format!("the disk has no space for the new cluster; {next}"));
+    }
+    match error {
+        RestoreError::Files(error) => init::failure(error),
+        RestoreError::Backup(error) => backup::failure(error),
+        RestoreError::FeatureLevel { .. } | RestoreError::NoMembers => Failure::usage(error),
+        error => Failure::internal(error),
+    }
+}

@@ -1,0 +1,321 @@
+//! `graven start`: runs one node in the foreground.
+
+use std::fmt::Display;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use clap::Args;
+use graven_node::config::{LogFormat, LogSection, NodeConfig};
+use graven_node::daemon::{DaemonError, Options};
+use graven_node::init::recover::newest_place;
+use graven_node::{Fatal, StartError};
+use graven_replica::Alarm;
+use graven_wal::{OpenError, RealDisk, change_identity};
+
+use super::Global;
+use super::context::{in_use, node_config, quoted};
+use super::error::{CliResult, ErrorCode, Failure, line_of};
+use super::input::raise_open_files_limit;
+use super::node_log::{self, NodeLog};
+
+/// Run one node in the foreground
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Example: graven start --config cluster/n1/graven.toml\n\nPrints `ready` once the node has recovered and listens, and logs to stderr. At SIGTERM the node transfers its leadership, syncs and exits; a second signal ends it at once."
+)]
+pub(crate) struct Start {
+    /// The node's graven.toml
+    #[arg(long, value_name = "FILE")]
+    config: PathBuf,
+    /// Stop as at SIGTERM when stdin closes, so that the nodes of `graven dev` never outlive it
+    #[arg(long, hide = true)]
+    exit_with_stdin: bool,
+}
+
+impl Start {
+    /// Runs the node until it stops. A fatal error is printed through the log's writing thread, so
+    /// that a full stderr pipe cannot block the exit.
+    pub(crate) fn run(&self, global: &Global) -> CliResult<ExitCode> {
+        let log = NodeLog::start().map_err(|cause| Failure::internal(format!("cannot start a thread: {cause}")))?;
+        let ended = self.run_node(global, &log);
+        let last = match &ended {
+            Err(Failure::Error(error)) => Some(line_of(error, global.json)),
+            _ => None,
+        };
+        log.finish(last);
+        Ok(ExitCode::from(ended.map_or_else(|failure| failure.status(), |()| 0)))
+    }
+
+    fn run_node(&self, global: &Global, log: &NodeLog) -> CliResult {
+        let config = node_config(&self.config)?;
+        write_log(&config.log, global, log)?;
+        // Checks for an interrupted `graven recover` before loading the certificates, because it
+        // may have replaced only some of them.
+        if matches!(change_identity::pending(&RealDisk::open(&config.data_dir)), Ok(Some(_))) {
+            let again = format!("graven recover --config {} --accept-data-loss", quoted(&self.config));
+            let dir = config.data_dir.display();
+            return Err(Failure::config(format!("{dir}: a recovery was interrupted; run `{again}` again")));
+        }
+        let (data_dir, replacement) = (config.data_dir.clone(), Replacement::of(&config));
+        // Each TCP connection needs a file descriptor, and the default limit is low.
+        raise_open_files_limit();
+        let mut options = Options::default();
+        options.exit_with_stdin = self.exit_with_stdin;
+        options.on_hangup = Some(node_log::reopen);
+        options.lines_dropped = Some(node_log::dropped);
+        let daemon = global.daemon.ok_or_else(|| Failure::internal("this program cannot run a node"))?;
+        daemon(config, options).map_err(|error| failure(&error, &data_dir, &replacement))
+    }
+}
+
+fn failure(error: &DaemonError, data_dir: &Path, replacement: &Replacement) -> Failure {
+    match error {
+        DaemonError::Start(StartError::Log { dir, source }) => log_failure(source, dir, replacement),
+        DaemonError::Start(StartError::Tls(_)) => Failure::config(error),
+        DaemonError::Start(StartError::WrongCertificate { .. }) => {
+            let dir = data_dir.display();
+            replacement.of_missing(format!("{error}; if {dir} is the foreign one of the two"))
+        }
+        // A restart cannot fix outdated software or a copied data directory. These errors get exit
+        // status 2, after which supervisors do not restart the node.
+        DaemonError::Start(StartError::FeatureLevel { .. }) => Failure::config(error),
+        DaemonError::Fatal(Fatal::FeatureLevel { .. } | Fatal::Disowned { .. }) => Failure::config(error),
+        // A socket cannot be bound: the address is in use, or not one of this host's. Both may be
+        // temporary, so supervisors restart the node.
+        DaemonError::Start(StartError::Peers(_) | StartError::Clients(_)) => {
+            Failure::new(ErrorCode::Unavailable, error)
+        }
+        DaemonError::Start(StartError::Read { .. } | StartError::Restore { .. }) => replacement.of_damaged(error, ""),
+        DaemonError::Start(StartError::Unmendable { dir, alone: true, .. }) => {
+            let dir = dir.display();
+            let next = format!(
+                "`graven wal repair {dir} --accept-data-loss` ends the log before the damage and keeps the rest in a separate directory"
+            );
+            Failure::new(ErrorCode::Damaged, format!("{error}; {next}"))
+        }
+        // The node's log differs from another node's. The node must stay down: after a restart it
+        // would serve records that no other node has.
+        DaemonError::Fatal(Fatal::Alarm(Alarm::Diverged { .. })) | DaemonError::Start(StartError::Diverged { .. }) => {
+            replacement.of_damaged(error, "if this node's log is the wrong one, ")
+        }
+        DaemonError::Start(StartError::Unmendable { .. } | StartError::InDoubt { .. }) => {
+            replacement.of_damaged(error, "")
+        }
+        _ => Failure::internal(format!("{error} (data directory {})", data_dir.display())),
+    }
+}
+
+/// The shell commands, shown in error messages, that replace this node by a new one when its data
+/// directory is lost or damaged.
+///
+/// They can be pasted unchanged if the certificate authority is beside the node's directory, as
+/// `graven init` and `graven dev` leave it.
+struct Replacement {
+    commands: [String; 3],
+    /// Whether the commands contain the placeholder `DIR`, because the directory with the
+    /// certificate authority was not found.
+    needs_dir: bool,
+    /// Where the new node's directory must be if this node runs as a systemd service, else `None`.
+    /// The directory must belong to the service's user.
+    service_dir: Option<PathBuf>,
+}
+
+impl Replacement {
+    fn of(config: &NodeConfig) -> Replacement {
+        Replacement::on_host(config, Path::new("/run/systemd/system").is_dir())
+    }
+
+    fn on_host(config: &NodeConfig, has_systemd: bool) -> Replacement {
+        // Prefers the certificate authority that `graven recover` created, if any. The one beside
+        // the node's directory then belongs to the old cluster.
+        let recovered = config.file.parent().and_then(newest_place);
+        let beside = || config.file.parent().and_then(Path::parent).map(Path::to_owned);
+        let cluster = recovered.or_else(beside).filter(|dir| dir.join("ca").is_dir());
+        let cluster = cluster.as_deref();
+        let (old, address) = (&config.name, &config.advertise.peer);
+        let new = fresh_name(old, |name| cluster.is_some_and(|dir| dir.join(name).exists()));
+        let dir = cluster.map_or_else(|| "DIR".to_owned(), quoted);
+        let client = match cluster.map(|dir| dir.join("client.toml")).filter(|file| file.is_file()) {
+            Some(file) => format!(" --client {}", quoted(&file)),
+            None => String::new(),
+        };
+        let file =
+            cluster.map_or_else(|| format!("DIR/{new}/graven.toml"), |dir| quoted(&dir.join(&new).join("graven.toml")));
+        let is_of_service = has_systemd && config.file == Path::new(SERVICE_DIR).join(old).join("graven.toml");
+        let start = if is_of_service {
+            format!("systemctl enable --now graven@{new}")
+        } else {
+            format!("graven start --config {file}")
+        };
+        let service_dir = is_of_service.then(|| Path::new(SERVICE_DIR).join(&new));
+        let commands = [
+            format!("graven init --join {new}={address} --dir {dir}"),
+            start,
+            format!("graven member replace {old} {new} --address {address}{client}"),
+        ];
+        Replacement { commands, needs_dir: cluster.is_none(), service_dir }
+    }
+
+    /// The error for a data directory that is missing, empty or another node's.
+    fn of_missing(&self, what: String) -> Failure {
+        let end = if what.ends_with('?') { "" } else { ";" };
+        let next = self.next_step();
+        let message =
+            format!("{what}{end} only `graven init` makes a data directory, so if this node's is lost, {next}");
+        Failure::config(message).with("commands", self.commands.to_vec())
+    }
+
+    /// The error for a damaged data directory, with the advice to replace the node. `condition` is
+    /// put before that advice: an "if .., " clause, or empty.
+    fn of_damaged(&self, what: impl Display, condition: &str) -> Failure {
+        let message = format!("{what}; {condition}{}", self.next_step());
+        Failure::new(ErrorCode::Damaged, message).with("commands", self.commands.to_vec())
+    }
+
+    fn next_step(&self) -> String {
+        let mut notes = Vec::new();
+        if self.needs_dir {
+            notes.push(
+                "DIR is the directory that `graven init` made, with the certificate authority in DIR/ca".to_owned(),
+            );
+        }
+        match &self.service_dir {
+            Some(dir) => notes.push(format!(
+                "before you start the new node, copy its directory to {0} and run `chown -R graven: {0}`",
+                quoted(dir)
+            )),
+            None if self.needs_dir => {
+                notes.push("copy the new node's directory here before you start it".to_owned());
+            }
+            None => {}
+        }
+        let dir = if notes.is_empty() { String::new() } else { format!(" ({})", notes.join("; ")) };
+        let lines: String = self.commands.iter().map(|line| format!("\n  {line}")).collect();
+        format!("put a new node in its place with these commands, the second one on this host{dir}:{lines}")
+    }
+}
+
+/// The directory in which the systemd unit `graven@NAME` expects the node's directory `NAME`.
+const SERVICE_DIR: &str = "/var/lib/graven";
+
+/// Derives an unused node name from `old`: `n2` becomes `n2-2`, and `n2-2` becomes `n2-3`.
+fn fresh_name(old: &str, is_taken: impl Fn(&str) -> bool) -> String {
+    let (stem, number) = match old.rsplit_once('-') {
+        Some((stem, number)) if !stem.is_empty() => match number.parse::<u32>() {
+            Ok(number) => (stem, number),
+            Err(_) => (old, 1),
+        },
+        _ => (old, 1),
+    };
+    // Shortens the name so that any numeric suffix fits. Names are ASCII, so any cut is valid.
+    let stem = stem.get(..NAME_STEM_MAX).unwrap_or(stem).trim_end_matches(['-', '_']);
+    let names = (number.saturating_add(1)..=u32::MAX).map(|number| format!("{stem}-{number}"));
+    names.into_iter().find(|name| !is_taken(name)).unwrap_or_else(|| "NEW".to_owned())
+}
+
+/// Maximum length of a node name before its numeric suffix: the limit of 40 bytes, minus a hyphen
+/// and ten digits.
+const NAME_STEM_MAX: usize = 29;
+
+fn log_failure(error: &OpenError, data_dir: &Path, replacement: &Replacement) -> Failure {
+    let dir = data_dir.display();
+    match error {
+        OpenError::Missing => replacement.of_missing(format!("{dir} does not exist; is its disk mounted?")),
+        OpenError::Empty => replacement.of_missing(format!("{dir} contains no log; is its disk mounted?")),
+        OpenError::NotALog { .. } | OpenError::WrongCluster { .. } => replacement.of_missing(format!("{dir}: {error}")),
+        OpenError::Locked { pid } => in_use(data_dir, *pid, "this node runs already"),
+        OpenError::Config { .. }
+        | OpenError::NewerVersion { .. }
+        | OpenError::ChangingIdentity
+        | OpenError::Journal { .. } => Failure::config(format!("{dir}: {error}")),
+        OpenError::Damaged(damage) => {
+            let what = format!("{dir}: the log is damaged: {damage}; nothing was changed");
+            replacement.of_damaged(format!("{what}; list the damage with `graven wal verify {dir}`"), "")
+        }
+        OpenError::WrongChain { .. } | OpenError::MissingSegment { .. } => {
+            replacement.of_damaged(format!("{dir}: {error}; list the damage with `graven wal verify {dir}`"), "")
+        }
+        OpenError::Io { cause, .. } if cause.kind() == ErrorKind::ReadOnlyFilesystem => {
+            Failure::internal(format!("{dir} is on a read-only file system: mount it for writing, or {SERVICE_WRITES}"))
+        }
+        _ => Failure::internal(match std::error::Error::source(error) {
+            Some(cause) => format!("{dir}: {error}: {cause}"),
+            None => format!("{dir}: {error}"),
+        }),
+    }
+}
+
+const SERVICE_WRITES: &str = "for the service, which may write only in the node's directory and below /var/log, add the directory to \
+     ReadWritePaths (`systemctl edit graven@NAME`)";
+
+fn log_file_failure(file: &Path, cause: &std::io::Error) -> Failure {
+    let advice = match cause.kind() {
+        ErrorKind::NotFound => "make its directory".to_owned(),
+        ErrorKind::PermissionDenied => {
+            "name a file that the node's user may write; for the service, one in /var/log/graven".to_owned()
+        }
+        ErrorKind::ReadOnlyFilesystem => format!("name a file elsewhere, or {SERVICE_WRITES}"),
+        _ => "name another file".to_owned(),
+    };
+    Failure::config(format!("log.file: cannot open {}: {cause}; {advice}", file.display()))
+}
+
+/// Installs the tracing subscriber and a panic hook, which both write to `log`.
+fn write_log(section: &LogSection, global: &Global, log: &NodeLog) -> CliResult {
+    if let Some(file) = &section.file {
+        log.use_file(file).map_err(|cause| log_file_failure(file, &cause))?;
+    }
+    let level = match (global.verbose, global.quiet) {
+        (true, _) => tracing::level_filters::LevelFilter::DEBUG,
+        (_, true) => tracing::level_filters::LevelFilter::ERROR,
+        _ => section.level.parse().unwrap_or(tracing::level_filters::LevelFilter::INFO),
+    };
+    let writer = log.clone();
+    let builder = tracing_subscriber::fmt()
+        .with_max_level(level)
+        .with_ansi(false)
+        .with_writer(move || writer.clone())
+        .log_internal_errors(false);
+    let _ = match section.format {
+        LogFormat::Text => builder.try_init(),
+        LogFormat::Json => builder.json().try_init(),
+    };
+    std::panic::set_hook(Box::new(|panic| {
+        let thread = std::thread::current();
+        let backtrace = std::backtrace::Backtrace::capture();
+        tracing::error!(thread = thread.name(), "{panic}\n{backtrace}");
+    }));
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_of_the_service_is_replaced_by_another_one() {
+        let text = "version = 1\nname = 'n2'\ndata_dir = 'data'\n\
+            listen = { peer = '10.0.0.2:5470', client = '10.0.0.2:5471' }\n\
+            tls = { ca = 'ca.crt', certificate = 'node.crt', key = 'node.key' }\n";
+        let next_step = |file: &str, has_systemd| {
+            let config = NodeConfig::parse(text, Path::new(file)).expect("a configuration");
+            Replacement::on_host(&config, has_systemd).next_step()
+        };
+        let service = next_step("/var/lib/graven/n2/graven.toml", true);
+        assert!(service.contains("\n  systemctl enable --now graven@n2-2\n"), "{service}");
+        assert!(service.contains("`chown -R graven: /var/lib/graven/n2-2`"), "{service}");
+        for by_hand in [next_step("/srv/n2/graven.toml", true), next_step("/var/lib/graven/n2/graven.toml", false)] {
+            assert!(by_hand.contains("\n  graven start --config DIR/n2-2/graven.toml\n"), "{by_hand}");
+        }
+    }
+
+    #[test]
+    fn a_fresh_name_is_a_name_and_is_not_taken() {
+        let free = |old: &str| fresh_name(old, |_| false);
+        assert_eq!((free("n2").as_str(), free("n2-2").as_str(), free("log-a").as_str()), ("n2-2", "n2-3", "log-a-2"));
+        assert_eq!(fresh_name("n2", |name| name == "n2-2"), "n2-3");
+        let long = free(&"x".repeat(40));
+        assert!(graven_node::config::check_name(&long).is_ok(), "{long}");
+    }
+}

@@ -1,0 +1,231 @@
+//! `graven stream`: named parts of the log. Their records are appended and read with `--stream`.
+
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use graven_net::client::{Client, CursorInfo, Keep, StreamAttributes, StreamChanges, StreamDetails, StreamRetention};
+use graven_node::config::parse_duration;
+use graven_node::range::parse_time;
+use graven_node::render::{JsonRetention, JsonStream, KeepBytes, exact_age, parse_keep, parse_keep_bytes};
+use graven_protocol::topics::PARTITIONS_MAX;
+use serde::Serialize;
+use serde_json::json;
+
+use super::error::{CliResult, ErrorCode, Failure};
+use super::{Global, context, out};
+
+/// List, create, change and drop streams: parts of the log with offsets of their own
+#[derive(Debug, Args)]
+#[command(
+    after_help = "An application that appends with `--stream NAME` and reads with `--stream NAME` sees no record of another one. A reader of the whole log sees the records of all streams, in one order.\n\nExample:\n  graven append --stream orders FILE\n  graven read --stream orders --follow"
+)]
+pub(crate) struct Stream {
+    #[command(subcommand)]
+    action: Action,
+}
+
+#[derive(Debug, Subcommand)]
+enum Action {
+    /// List the streams with a prefix
+    List {
+        /// The prefix; without it all streams are listed
+        #[arg(default_value = "")]
+        prefix: String,
+    },
+    /// Create a stream with a type, a retention or a time to live; the first append creates one too
+    #[command(
+        after_help = "Example: graven stream create chat/42 --type text/plain --keep 7d\n\nIf it exists: exit 4."
+    )]
+    Create {
+        /// The name: parts with slashes between them
+        name: String,
+        /// The media type of its records, for readers over HTTP
+        #[arg(long = "type", value_name = "TYPE", default_value = "")]
+        content_type: String,
+        /// Drop it when it was not used for this time
+        #[arg(long, value_name = "TIME", value_parser = parse_ttl, conflicts_with = "expires")]
+        ttl: Option<u32>,
+        /// Drop it at this time, as in 2027-01-31T12:00:00Z
+        #[arg(long, value_name = "TIME", value_parser = parse_time)]
+        expires: Option<u64>,
+        /// Also create NAME/1 to NAME/N-1, which Kafka's clients see as partitions of one topic
+        #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=PARTITIONS_MAX.into()))]
+        partitions: u32,
+        #[command(flatten)]
+        retention: Retention,
+    },
+    /// Change the retention or the time to live of a stream
+    #[command(
+        group = clap::ArgGroup::new("change").args(["keep", "keep_read", "keep_bytes", "ttl"]).multiple(true).required(true),
+        after_help = "Example: graven stream set clicks --keep 1d --keep-bytes 10G\n\nRecords beyond the new limits are deleted within seconds."
+    )]
+    Set {
+        /// The name
+        name: String,
+        #[command(flatten)]
+        retention: Retention,
+        /// Drop it when it was not used for this time, or `never`
+        #[arg(long, value_name = "TIME", value_parser = |text: &str| (text != "never").then(|| parse_ttl(text)).transpose().map(Ttl))]
+        ttl: Option<Ttl>,
+    },
+    /// Delete the oldest records of a stream, on all nodes
+    #[command(after_help = "Example: graven stream trim clicks --before 5000\n\nAn offset beyond the end: exit 4.")]
+    Trim {
+        /// The name
+        name: String,
+        /// The stream's new first offset
+        #[arg(long, value_name = "OFFSET")]
+        before: u64,
+    },
+    /// Show a stream
+    Info {
+        /// The name
+        name: String,
+    },
+    /// Let a stream take no more records, and end its readers
+    Close {
+        /// The name
+        name: String,
+    },
+    /// Drop a stream; the name can be used anew, and the space of its records is freed later
+    Drop {
+        /// The name
+        name: String,
+    },
+}
+
+#[derive(Debug, Args)]
+struct Retention {
+    /// Keep records for this time, `forever`, `until-read` by all cursors, or as the `log` does
+    #[arg(long, value_name = "AGE", value_parser = parse_keep)]
+    keep: Option<Keep>,
+    /// Keep the newest records up to this size, or `all`
+    #[arg(long, value_name = "SIZE", value_parser = parse_keep_bytes)]
+    keep_bytes: Option<KeepBytes>,
+    /// Keep records for this time after all cursors have passed them; implies `--keep until-read`
+    #[arg(long, value_name = "AGE", value_parser = parse_duration)]
+    keep_read: Option<Duration>,
+}
+
+impl Retention {
+    fn keep(&self) -> CliResult<Option<Keep>> {
+        match (self.keep, self.keep_read) {
+            (keep, None) => Ok(keep),
+            (None | Some(Keep::UntilRead), Some(Duration::ZERO)) => Ok(Some(Keep::UntilRead)),
+            (None | Some(Keep::UntilRead), Some(age)) => Ok(Some(Keep::AfterRead(age))),
+            (Some(_), Some(_)) => Err(Failure::usage("--keep-read goes only with --keep until-read")),
+        }
+    }
+}
+
+/// Parses the time without use after which a stream is dropped. Returns seconds.
+fn parse_ttl(text: &str) -> Result<u32, String> {
+    let seconds = parse_duration(text)?.as_secs();
+    u32::try_from(seconds).ok().filter(|seconds| *seconds > 0).ok_or_else(|| format!("{text} is not from 1s to 49710d"))
+}
+
+/// A time to live in seconds; `None` for `never`.
+#[derive(Debug, Clone, Copy)]
+struct Ttl(Option<u32>);
+
+#[derive(Serialize)]
+struct JsonDetails<'a> {
+    #[serde(flatten)]
+    stream: JsonStream<'a>,
+    first_offset: u64,
+    #[serde(flatten)]
+    retention: JsonRetention,
+    cursors: &'a [CursorInfo],
+}
+
+impl JsonDetails<'_> {
+    fn of<'a>(details: &'a StreamDetails, cursors: &'a [CursorInfo]) -> JsonDetails<'a> {
+        let (stream, retention) = (JsonStream::of(&details.info), JsonRetention::of(details.retention));
+        JsonDetails { stream, first_offset: details.first_offset, retention, cursors }
+    }
+
+    fn table(&self) -> String {
+        let JsonRetention { keep, keep_read_ms, keep_bytes, .. } = &self.retention;
+        let size = keep_bytes.map_or_else(|| "all".to_owned(), out::human_size);
+        let keep = keep_read_ms.map_or_else(|| keep.clone(), |ms| format!("until-read + {}", exact_age(ms)));
+        let row = [&row(&self.stream)[..], &[self.first_offset.to_string(), keep, size]].concat();
+        out::table(&[&HEADINGS[..], &["first_offset", "keep", "keep_bytes"]].concat(), 1..3, [row])
+            + &if self.cursors.is_empty() {
+                String::new()
+            } else {
+                format!("\n{}", crate::cursors::table(self.cursors))
+            }
+    }
+}
+
+const HEADINGS: [&str; 5] = ["name", "next_offset", "bytes", "closed", "expires"];
+
+fn row(stream: &JsonStream<'_>) -> [String; 5] {
+    let unused = stream.ttl.map(|ttl| format!("{:?} after its last use", Duration::from_secs(ttl.into())));
+    let expires = stream.expires.clone().or(unused).unwrap_or_else(|| "never".to_owned());
+    let closed = if stream.closed { "yes" } else { "no" };
+    [out::column(stream.name), stream.next_offset.to_string(), stream.bytes.to_string(), closed.to_owned(), expires]
+}
+
+impl Stream {
+    pub(crate) fn run(&self, global: &Global) -> CliResult {
+        context::with_client(global, async |client| self.action.run(&client, global).await)
+    }
+}
+
+impl Action {
+    async fn run(&self, client: &Client, global: &Global) -> CliResult {
+        match self {
+            Action::List { prefix } => {
+                let streams = client.streams(prefix).await?;
+                let values: Vec<_> = streams.iter().map(JsonStream::of).collect();
+                out::print_result(global, &json!({"streams": values}), || {
+                    out::table(&HEADINGS, 1..3, values.iter().map(row))
+                })
+            }
+            Action::Create { name, content_type, ttl, expires, partitions, retention } => {
+                let attributes =
+                    StreamAttributes { content_type: content_type.clone(), ttl_seconds: *ttl, expires_ms: *expires };
+                let (keep, keep_bytes) =
+                    (retention.keep()?.unwrap_or_default(), retention.keep_bytes.and_then(|it| it.0));
+                let (stream, retention) = (client.stream(name), StreamRetention { keep, keep_bytes });
+                let is_new = match partitions {
+                    1 => stream.create_with(attributes, retention).await?,
+                    _ => stream.create_partitioned(attributes, retention, *partitions).await?,
+                };
+                if !is_new {
+                    return Err(Failure::new(ErrorCode::Conflict, format!("there is a stream {name:?} already")));
+                }
+                out::print_done(global, &json!({"name": name}), format_args!("{name:?} is created"))
+            }
+            Action::Set { name, retention, ttl } => {
+                let (keep_bytes, ttl_seconds) = (retention.keep_bytes.map(|it| it.0), ttl.map(|it| it.0));
+                client.stream(name).set(StreamChanges { keep: retention.keep()?, keep_bytes, ttl_seconds }).await?;
+                out::print_done(global, &json!({"name": name}), format_args!("{name:?} is changed"))
+            }
+            Action::Trim { name, before } => {
+                let first = client.stream(name).trim(*before).await?;
+                let done = format_args!("the first offset of {name:?} is {first}");
+                out::print_done(global, &json!({"name": name, "first_offset": first}), done)
+            }
+            Action::Info { name } => {
+                let details = client.stream(name).details().await?.ok_or_else(|| unknown(name))?;
+                let cursors = client.stream_cursors(Some(name)).await?;
+                let details = JsonDetails::of(&details, &cursors);
+                out::print_result(global, &details, || details.table())
+            }
+            Action::Close { name } => {
+                client.stream(name).close().await?;
+                out::print_done(global, &json!({"name": name, "closed": true}), format_args!("{name:?} is closed"))
+            }
+            Action::Drop { name } => {
+                client.stream(name).remove().await?;
+                out::print_done(global, &json!({"name": name, "dropped": true}), format_args!("{name:?} is dropped"))
+            }
+        }
+    }
+}
+
+pub(crate) fn unknown(name: &str) -> Failure {
+    Failure::new(ErrorCode::NotFound, format!("there is no stream {name:?}; `graven stream list` shows all"))
+}

@@ -1,0 +1,204 @@
+//! `graven verify`: checks receipts against a node or a backup.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::Read as _;
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use graven_net::tls::{authorities_in, check_authority, check_signature};
+use graven_node::receipts::{LogCopy, Statement};
+use graven_protocol::receipts::{Evidence, FindEvidence, Finding, Receipt};
+use graven_replica::archive::file::frames_in;
+use serde_json::json;
+
+use super::audit::exact_time;
+use super::error::{CliResult, ErrorCode, Failure};
+use super::{Global, backup, context, out};
+
+/// Check receipts of `graven append --receipt` against a node or a backup
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Example: graven append --receipt contract.txt > receipt.json; graven verify receipt.json\n\nExit 0: confirmed. 3: the copy ends before the records. 4: they were trimmed or dropped since. 5: the signature is wrong, or its authority unknown. 6: the copy contradicts the receipt. With several receipts, the highest code counts."
+)]
+pub(crate) struct Verify {
+    /// A file of receipts, `-` for stdin, or the JSON of one
+    receipt: String,
+    /// Ask this node [default: the leader]
+    #[arg(long, value_name = "NAME", conflicts_with = "backup")]
+    node: Option<String>,
+    /// Read this backup; no cluster is needed
+    #[arg(long, value_name = "DIR")]
+    backup: Option<PathBuf>,
+    /// Trust only the authorities in this file [default: those that the node or backup knows]
+    #[arg(long, value_name = "FILE")]
+    ca: Option<PathBuf>,
+}
+
+impl Verify {
+    pub(crate) fn run(&self, global: &Global) -> CliResult {
+        let receipts = self.read()?;
+        let trusted = self.ca.as_deref().map(authorities_in).transpose().map_err(Failure::usage)?;
+        let certificates = receipts.iter().map(signer_of).collect::<CliResult<Vec<_>>>()?;
+        let evidence = match &self.backup {
+            Some(dir) => ask_backup(dir, &receipts, global)?,
+            None => context::block_on(global, self.ask_cluster(&receipts, global))?,
+        };
+        let mut worst = None::<Failure>;
+        for ((receipt, certificate), Evidence { finding, authorities }) in
+            receipts.iter().zip(certificates).zip(evidence)
+        {
+            let vouched = check_authority(&certificate, trusted.as_ref().unwrap_or(&authorities));
+            let vouched = vouched.map_err(|cause| {
+                let (records, cluster) = (describe(receipt), &receipt.cluster_id);
+                let message = format!("the receipt for {records} cannot be verified: {cause}; name cluster {cluster} with --client or --backup, or its authority with --ca");
+                Failure::new(ErrorCode::Unauthenticated, message)
+            });
+            match vouched.and_then(|()| self.judge(receipt, finding)) {
+                Ok(()) => {
+                    let value = json!({"confirmed": true, "stream": receipt.stream, "offset": receipt.offset, "records": receipt.records.len()});
+                    out::print_result(global, &value, || format!("confirmed: {}\n", describe(receipt)))?;
+                }
+                Err(failure) => worst = worst.into_iter().chain([failure]).rev().max_by_key(Failure::status),
+            }
+        }
+        worst.map_or(Ok(()), Err)
+    }
+
+    fn read(&self) -> CliResult<Vec<Receipt>> {
+        let mut text = String::new();
+        let read = match &*self.receipt {
+            json if json.trim_start().starts_with('{') => json.as_bytes().read_to_string(&mut text),
+            "-" => std::io::stdin().read_to_string(&mut text),
+            file => std::fs::File::open(file).and_then(|mut file| file.read_to_string(&mut text)),
+        };
+        read.map_err(|cause| Failure::usage(format!("cannot read {}: {cause}", self.receipt)))?;
+        let receipts = serde_json::Deserializer::from_str(&text).into_iter().collect::<Result<Vec<Receipt>, _>>();
+        match receipts {
+            Ok(receipts) if !receipts.is_empty() => Ok(receipts),
+            Ok(_) => Err(Failure::usage("the input has no receipt; `graven append --receipt` prints them")),
+            Err(cause) => Err(Failure::usage(format!("the input is not a receipt: {cause}"))),
+        }
+    }
+
+    async fn ask_cluster(&self, receipts: &[Receipt], global: &Global) -> CliResult<Vec<Evidence>> {
+        let (client, mut evidence) = (context::connect(global).await?, Vec::new());
+        if let Some(node) = self.node.as_ref().filter(|node| !client.nodes().contains(node)) {
+            // The node may have joined after the client's file was written.
+            if client.status().await.nodes.iter().all(|known| known.name != *node) {
+                return Err(context::unknown_node(node, &client.nodes()));
+            }
+        }
+        for find in receipts.iter().cloned().map(FindEvidence) {
+            evidence.push(match &self.node {
+                Some(node) => client.run_at(node, &find).await?,
+                None => client.run(&find).await?,
+            });
+        }
+        Ok(evidence)
+    }
+
+    fn judge(&self, receipt: &Receipt, finding: Finding) -> CliResult {
+        let copy = match (&self.node, &self.backup) {
+            (Some(node), _) => format!("node {node}"),
+            (_, Some(_)) => "the backup".to_owned(),
+            _ => "the cluster".to_owned(),
+        };
+        let (records, index) = (describe(receipt), receipt.index);
+        Err(match finding {
+            Finding::Confirmed => return Ok(()),
+            Finding::EndsBefore(last) => {
+                let message =
+                    format!("{copy} ends with entry {last}, before entry {index} with {records}; check a later copy");
+                Failure::new(ErrorCode::Unavailable, message).with("last_index", last)
+            }
+            Finding::Removed(None) => {
+                let message = format!(
+                    "{records}: trimmed or dropped since, by retention or before the oldest event of `graven audit`"
+                );
+                Failure::new(ErrorCode::Trimmed, message)
+            }
+            Finding::Removed(Some(event)) => {
+                let (time, target) = (exact_time(event.time_ms), out::column(&event.target));
+                let message = format!("{records}: deleted at {time} by {} ({} {target})", event.by, event.what);
+                Failure::new(ErrorCode::Trimmed, message).with("time", time).with("by", event.by)
+            }
+            Finding::Contradicted(why) => {
+                Failure::new(ErrorCode::Damaged, format!("{copy} contradicts the receipt for {records}: {why}"))
+            }
+        })
+    }
+}
+
+/// Checks a receipt's signature, and returns the certificate of its signer.
+fn signer_of(receipt: &Receipt) -> CliResult<Vec<u8>> {
+    let unhex = |text: &str| {
+        let byte = |at| u8::from_str_radix(text.get(at..at + 2)?, 16).ok();
+        (0..text.len())
+            .step_by(2)
+            .map(byte)
+            .collect::<Option<Vec<u8>>>()
+            .ok_or_else(|| forged(receipt, "it is not hexadecimal"))
+    };
+    let (certificate, signature) = (unhex(&receipt.certificate)?, unhex(&receipt.signature)?);
+    let node = check_signature(&certificate, receipt.signed_text().as_bytes(), &signature);
+    let node = node.map_err(|cause| forged(receipt, &cause.to_string()))?;
+    let is_signer = node.name == receipt.signer && format!("{:032x}", node.cluster) == receipt.cluster_id;
+    if is_signer && receipt.is_well_formed() {
+        Ok(certificate)
+    } else {
+        Err(forged(receipt, "another node has signed it"))
+    }
+}
+
+fn forged(receipt: &Receipt, why: &str) -> Failure {
+    Failure::new(ErrorCode::Unauthenticated, format!("the receipt for {} is not genuine: {why}", describe(receipt)))
+}
+
+fn describe(Receipt { stream, offset, records, .. }: &Receipt) -> String {
+    let last = offset.saturating_add(records.len().saturating_sub(1) as u64);
+    format!(
+        "records {offset}..{last} of {}",
+        stream.as_ref().map_or("the log".to_owned(), |name| format!("stream {name:?}"))
+    )
+}
+
+fn ask_backup(dir: &Path, receipts: &[Receipt], global: &Global) -> CliResult<Vec<Evidence>> {
+    let (backup, state) = backup::verified(dir, global)?;
+    let (wanted, mut entries) =
+        (receipts.iter().map(|receipt| receipt.index).collect::<BTreeSet<_>>(), BTreeMap::new());
+    for frame in backup.frames() {
+        let frame = frame.map_err(backup::failure)?;
+        if wanted.contains(&frame.header().index) {
+            entries.insert(frame.header().index, frame);
+        }
+    }
+    let archive = backup.manifest().archive.clone().unwrap_or_default();
+    let offsets: BTreeSet<u64> = receipts.iter().map(|receipt| receipt.log_offset).collect();
+    let mut archived = BTreeMap::new();
+    for file in archive.files.iter().filter(|file| offsets.range(file.first_offset..file.next_offset).count() > 0) {
+        for frame in frames_in(backup.archive_file(file).map_err(backup::failure)?) {
+            let wanted = offsets.range(frame.header().base_offset..frame.next_offset());
+            archived.extend(wanted.map(|offset| (*offset, frame.clone())));
+        }
+    }
+    // A backup of an earlier version has no authorities; the client's file may have the right one.
+    let own =
+        context::client_config(global).ok().and_then(|config| authorities_in(&config.ca).ok()).unwrap_or_default();
+    let (at, authorities): (_, Vec<_>) = (state.at(), state.audit().authorities().cloned().chain(own).collect());
+    let last = (at.index, at.term, at.timestamp_ms);
+    let copy = LogCopy {
+        last,
+        first_offset: state.first_offset(),
+        archived: archive.front,
+        streams: state.streams(),
+        audit: state.audit(),
+    };
+    let evidence = |receipt: &Receipt| {
+        let entry = entries
+            .get(&receipt.index)
+            .or_else(|| archived.get(&receipt.log_offset))
+            .map(|frame| Statement::of(frame, receipt.log_offset, receipt.records.len() as u64));
+        Evidence { finding: copy.compare(receipt, entry.as_ref()), authorities: authorities.clone() }
+    };
+    Ok(receipts.iter().map(evidence).collect())
+}

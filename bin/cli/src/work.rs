@@ -1,0 +1,363 @@
+//! `graven work`: runs a command for each record of a work queue.
+
+use std::ffi::OsString;
+use std::os::unix::process::ExitStatusExt as _;
+use std::process::{ExitStatus, Stdio};
+use std::time::Duration;
+
+use clap::{Args, ValueEnum};
+use futures_util::future::try_join_all;
+use graven_net::client::{Client, RequestError, Task, Work as Worker, WorkOptions, WorkRecord};
+use graven_node::config::parse_duration;
+use graven_node::range::{From, parse_from};
+use graven_node::render;
+use rustix::process::{Pid, Signal, kill_process_group};
+use serde::Deserialize;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::process::{ChildStderr, Command};
+use tokio::sync::watch;
+
+use super::context::{self, Signals};
+use super::error::{CliResult, ErrorCode, Failure};
+use super::out::note;
+use super::{Global, guard};
+use crate::cursors::start_of;
+
+/// Run a command for each record of a stream, shared among all who run this
+#[derive(Debug, Args)]
+#[command(
+    after_help = "COMMAND gets its records on stdin, and GRAVEN_STREAM, GRAVEN_OFFSET, GRAVEN_ID and GRAVEN_ATTEMPT of the first. Exit 0 acknowledges them. Exit 75 returns them without counting an attempt, and makes this process pause. Anything else is a failure: they are given out again later, and in the end moved to STREAM/failed. A record may be handled more than once.\n\nExample: graven work orders --cursor billing -- ./bill"
+)]
+pub(crate) struct Work {
+    /// The stream
+    stream: String,
+    /// The queue: all processes with this cursor share the records
+    #[arg(long, value_name = "NAME")]
+    cursor: String,
+    /// Where a new cursor starts: start, end, OFFSET, -N (the last N) or @TIME
+    #[arg(long, value_name = "WHERE", default_value = "start", allow_hyphen_values = true, value_parser = parse_from)]
+    from: From,
+    /// Run up to N commands at the same time
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=256))]
+    at_once: u32,
+    /// Give each command up to N records
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1000))]
+    batch: u32,
+    /// raw (a line per record) or json (an object per line)
+    #[arg(long, value_enum, default_value = "raw", hide_possible_values = true)]
+    format: Format,
+    /// End each record with NUL instead of a newline
+    #[arg(short = '0')]
+    nul: bool,
+    /// How long the records stay reserved if this process dies
+    #[arg(long, value_name = "TIME", default_value = "1m", value_parser = parse_duration)]
+    lease: Duration,
+    /// End a command that runs longer, and count that as a failure
+    #[arg(long, value_name = "TIME", default_value = "1h", value_parser = parse_duration)]
+    limit: Duration,
+    /// Move a record to STREAM/failed after N failures
+    #[arg(long, value_name = "N", default_value_t = 12, value_parser = clap::value_parser!(u32).range(1..))]
+    attempts: u32,
+    /// The delay after the first failure; it doubles each time, up to an hour
+    #[arg(long, value_name = "TIME", default_value = "1s", value_parser = parse_duration)]
+    retry: Duration,
+    /// Handle this cursor's records in STREAM/failed, one at a time, and end; exit 4 if one fails
+    #[arg(long, conflicts_with_all = ["from", "at_once", "batch", "attempts", "retry"])]
+    failed: bool,
+    /// The command and its arguments
+    #[arg(last = true, required = true, value_name = "COMMAND")]
+    command: Vec<OsString>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Format {
+    Raw,
+    Json,
+}
+
+/// `EX_TEMPFAIL` of sysexits.h. A command that exits with it returns its records to the queue
+/// without using up an attempt.
+const TEMPORARY_FAILURE: i32 = 75;
+const FIRST_PAUSE: Duration = Duration::from_secs(1);
+const SIGNAL_DELAY: Duration = Duration::from_millis(100);
+const PAUSE_MAX: Duration = Duration::from_secs(60);
+/// Time between SIGTERM and SIGKILL for a command beyond `--limit`.
+const GRACE: Duration = Duration::from_secs(5);
+
+enum Outcome {
+    Done,
+    Failed(String),
+    /// The command exited with [`TEMPORARY_FAILURE`]; its records go back to the queue.
+    Postponed,
+    /// A signal stopped the command or this process. Does not count as a failed attempt.
+    Interrupted,
+    /// The command was killed because the lease on its records could not be extended.
+    Lost,
+}
+
+impl Work {
+    pub(crate) fn run(&self, global: &Global) -> CliResult {
+        guard::check_program(&self.command)?;
+        context::with_client(global, async |client| {
+            let mut signals = Signals::install()?;
+            let stop = watch::Sender::new(false);
+            let run = async {
+                if self.failed {
+                    return self.redrive(&client, &stop, global).await;
+                }
+                let stream = client.stream(&self.stream);
+                if let (offset, true) = stream.cursor(&self.cursor).create(start_of(self.from)).await? {
+                    note(global, format_args!("created the cursor {} at offset {offset}", self.cursor));
+                }
+                let options = self.options();
+                let workers = try_join_all((0..self.at_once).map(|_| stream.work_with(&self.cursor, &options))).await?;
+                // If one worker fails, tell the others to stop once their current command has
+                // finished.
+                let work = async |worker| {
+                    self.work(worker, &stop, global).await.inspect_err(|_| stop.send_modify(|stop| *stop = true))
+                };
+                futures_util::future::join_all(workers.into_iter().map(work)).await.into_iter().collect()
+            };
+            let stopping = async {
+                signals.recv().await;
+                stop.send_replace(true);
+                std::future::pending().await
+            };
+            tokio::select! {
+                result = run => result,
+                never = stopping => never,
+            }
+        })
+    }
+
+    fn describe_failure(&self, task: &Task) -> String {
+        let WorkRecord { offset, attempt, .. } = &**task;
+        match task.records().len() {
+            1 if *attempt >= self.attempts => {
+                format!("record {offset} failed for good and moves to {}/failed", self.stream)
+            }
+            1 => format!("record {offset} failed in attempt {attempt}"),
+            count => format!("a batch of {count} records from offset {offset} failed, and they will come singly"),
+        }
+    }
+
+    fn options(&self) -> WorkOptions {
+        let mut options = WorkOptions::default();
+        (options.batch, options.lease, options.attempts, options.retry) =
+            (self.batch, self.lease, self.attempts, self.retry);
+        options.start = start_of(self.from);
+        options.name = format!("{}:{}", rustix::system::uname().nodename().to_string_lossy(), std::process::id());
+        options
+    }
+
+    /// Takes records from the queue and runs the command on them, until `stop` is set or the stream
+    /// is closed and drained.
+    async fn work(&self, mut worker: Worker, stop: &watch::Sender<bool>, global: &Global) -> CliResult {
+        let mut pause = FIRST_PAUSE;
+        while !*stop.borrow() {
+            // Do not cancel this request on a signal: records that it had already leased would be
+            // blocked until the lease expires.
+            let task = match worker.take(true).await {
+                Ok((Some(task), _)) => task,
+                Ok((None, true)) => break,
+                Ok((None, false)) => continue,
+                Err(error) => {
+                    passing(error, global)?;
+                    sleep(FIRST_PAUSE, stop).await;
+                    continue;
+                }
+            };
+            let outcome =
+                if *stop.borrow() { Ok(Outcome::Interrupted) } else { self.execute(task.records(), &task, stop).await };
+            let reported = match &outcome {
+                Ok(Outcome::Done) => task.ack().await,
+                Ok(Outcome::Failed(error)) => {
+                    note(global, format_args!("{}: {error}", self.describe_failure(&task)));
+                    task.fail(error).await
+                }
+                Ok(Outcome::Lost) => {
+                    note(global, format_args!("ended the command for record {}: its lease is lost", task.offset));
+                    task.release(Duration::ZERO).await.or(Ok(()))
+                }
+                Ok(Outcome::Postponed | Outcome::Interrupted) | Err(_) => task.release(Duration::ZERO).await,
+            };
+            reported.or_else(|error| passing(error, global))?;
+            if matches!(outcome?, Outcome::Postponed) {
+                note(global, format_args!("the command reports a temporary failure; pausing for {pause:?}"));
+                sleep(pause, stop).await;
+                pause = (pause * 2).min(PAUSE_MAX);
+            } else {
+                pause = FIRST_PAUSE;
+            }
+        }
+        Ok(())
+    }
+
+    /// Implements `--failed`: runs the command again on the records that this cursor moved to
+    /// `STREAM/failed`. Progress is stored in a cursor of the same name on that stream.
+    async fn redrive(&self, client: &Client, stop: &watch::Sender<bool>, global: &Global) -> CliResult {
+        let letters = client.stream(&format!("{}/failed", self.stream));
+        if client.stream(&self.stream).cursor(&self.cursor).get().await?.is_none() {
+            return Err(crate::cursors::unknown(&self.cursor));
+        }
+        if letters.info().await?.is_none() {
+            return Ok(());
+        }
+        let mut options = self.options();
+        options.attempts = u32::MAX;
+        let mut worker = letters.work_with(&self.cursor, &options).await?;
+        // Keep the lease on records that fail again, so that this run does not receive them twice.
+        let mut failed = Vec::new();
+        while !*stop.borrow()
+            && let (Some(task), _) = worker.take(false).await?
+        {
+            match original(&task, &self.cursor) {
+                Some(record)
+                    if !matches!(self.execute(std::slice::from_ref(&record), &task, stop).await?, Outcome::Done) =>
+                {
+                    note(global, format_args!("record {} failed again", record.offset));
+                    failed.push(task);
+                }
+                _ => task.ack().await?,
+            }
+        }
+        let count = failed.len();
+        for task in failed {
+            task.release(Duration::ZERO).await.or_else(|error| passing(error, global))?;
+        }
+        if count == 0 {
+            return Ok(());
+        }
+        let message = format!("the command failed again for {count} of the records, which stay in {}", letters.name());
+        Err(Failure::new(ErrorCode::Conflict, message).with("failed", count))
+    }
+
+    fn input(&self, records: &[WorkRecord]) -> Vec<u8> {
+        let mut input = Vec::new();
+        for WorkRecord { offset, timestamp, meta, payload, .. } in records {
+            if self.format == Format::Json {
+                render::json_record(&mut input, (*offset, *timestamp, None), meta, payload);
+            } else {
+                input.extend_from_slice(payload);
+                input.push(if self.nul { 0 } else { b'\n' });
+            }
+        }
+        input
+    }
+
+    /// Runs the command with `records`, which must not be empty, on stdin. Kills the command if the
+    /// lease of `task` is lost.
+    async fn execute(&self, records: &[WorkRecord], task: &Task, stop: &watch::Sender<bool>) -> CliResult<Outcome> {
+        let (first, input) = (&records[0], self.input(records));
+        let mut command = Command::new(&self.command[0]);
+        command.args(&self.command[1..]).stdin(Stdio::piped()).stderr(Stdio::piped());
+        command.env("GRAVEN_STREAM", &self.stream).env("GRAVEN_OFFSET", first.offset.to_string());
+        command.env("GRAVEN_ID", first.id()).env("GRAVEN_ATTEMPT", first.attempt.to_string());
+        // Start the command in its own process group. It can then be killed together with its
+        // children, and Ctrl-C in the terminal does not reach it.
+        let cannot = |cause| Failure::usage(format!("cannot run {}: {cause}", self.command[0].display()));
+        let mut child = command.process_group(0).spawn().map_err(cannot)?;
+        let group = child.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?));
+        let signal = |signal| group.map(|group| kill_process_group(group, signal));
+        // Write stdin from a separate task and ignore errors, because the command may never read
+        // it.
+        let feeder = child.stdin.take().map(|mut stdin| tokio::spawn(async move { stdin.write_all(&input).await }));
+        let (last_line, seen) = watch::channel(Vec::new());
+        let copier = child.stderr.take().map(|stderr| tokio::spawn(copy_stderr(stderr, last_line)));
+        let mut is_late = false;
+        let overdue = async {
+            tokio::time::sleep(self.limit).await;
+            is_late = true;
+            signal(Signal::TERM);
+            tokio::time::sleep(GRACE).await;
+        };
+        let status = tokio::select! {
+            biased;
+            status = child.wait() => status.ok(),
+            () = task.lost() => None,
+            () = overdue => None,
+        };
+        if status.is_none() {
+            signal(Signal::KILL);
+            let _ = child.wait().await;
+        }
+        feeder.inspect(|feeder| feeder.abort());
+        let status = match status {
+            _ if is_late => return Ok(Outcome::Failed(format!("the command ran longer than {:?}", self.limit))),
+            None => return Ok(Outcome::Lost),
+            Some(status) if status.success() => return Ok(Outcome::Done),
+            Some(status) => status,
+        };
+        if let Some(copier) = copier {
+            // Wait only briefly for the rest of stderr: a child of the command may keep it open.
+            let _ = tokio::time::timeout(FIRST_PAUSE, copier).await;
+        }
+        if status.signal().is_some() {
+            // A service manager signals all processes of a service, and maybe the command first.
+            sleep(SIGNAL_DELAY, stop).await;
+        }
+        Ok(failure_of(status, String::from_utf8_lossy(&seen.borrow()).trim(), *stop.borrow()))
+    }
+}
+
+fn failure_of(status: ExitStatus, last_line: &str, is_stopping: bool) -> Outcome {
+    match (status.code(), status.signal()) {
+        (Some(TEMPORARY_FAILURE), _) => Outcome::Postponed,
+        (_, Some(_)) if is_stopping => Outcome::Interrupted,
+        _ if last_line.is_empty() => Outcome::Failed(status.to_string()),
+        _ => Outcome::Failed(last_line.to_owned()),
+    }
+}
+
+/// Copies the command's stderr to this process's stderr. Publishes the start of the last non-empty
+/// line in `last_line`, for use as the error message.
+async fn copy_stderr(mut from: ChildStderr, last_line: watch::Sender<Vec<u8>>) {
+    const KEPT_BYTES: usize = 256;
+    let (mut buffer, mut is_ended) = ([0; 4096], true);
+    while let Ok(len @ 1..) = from.read(&mut buffer).await {
+        let _ = tokio::io::stderr().write_all(&buffer[..len]).await;
+        last_line.send_modify(|line| {
+            for byte in &buffer[..len] {
+                if std::mem::replace(&mut is_ended, *byte == b'\n') && *byte != b'\n' {
+                    line.clear();
+                }
+                line.extend((line.len() < KEPT_BYTES && *byte != b'\n').then_some(byte));
+            }
+        });
+    }
+}
+
+/// Prints a transient error and returns `Ok`, so that the worker continues. Returns any other
+/// error.
+fn passing(error: RequestError, global: &Global) -> CliResult {
+    if !matches!(error.code(), ErrorCode::Unavailable | ErrorCode::Timeout | ErrorCode::DiskFull | ErrorCode::Conflict)
+    {
+        return Err(error.into());
+    }
+    note(global, error);
+    Ok(())
+}
+
+async fn sleep(time: Duration, stop: &watch::Sender<bool>) {
+    let _ = tokio::time::timeout(time, stop.subscribe().wait_for(|stop| *stop)).await;
+}
+
+/// Rebuilds the original record from its copy in `STREAM/failed`. Returns `None` if `letter` is
+/// from another cursor, or is only a notice that records were trimmed.
+fn original(letter: &WorkRecord, own_cursor: &str) -> Option<WorkRecord> {
+    #[derive(Deserialize)]
+    struct Letter {
+        offset: u64,
+        timestamp: u64,
+        cursor: String,
+        attempts: u32,
+        meta: serde_json::Value,
+    }
+    let Letter { offset, timestamp, cursor, attempts, meta } = serde_json::from_slice(&letter.meta).ok()?;
+    let meta = match meta["base64"].as_str() {
+        Some(encoded) => base64::Engine::decode(&base64::engine::general_purpose::STANDARD, encoded).ok()?,
+        None => meta.as_str().unwrap_or_default().into(),
+    };
+    let (attempt, payload) = (attempts.saturating_add(letter.attempt), letter.payload.clone());
+    (cursor == own_cursor).then_some(WorkRecord { offset, timestamp, attempt, meta, payload })
+}

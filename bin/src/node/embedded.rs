@@ -1,0 +1,341 @@
+//! A node embedded in a program, with an application-defined state machine.
+//!
+//! The state machine runs on its own thread and receives committed records in order. Its response
+//! to a record completes the record's proposal. A slow machine never delays replication: it lags
+//! behind, which `applied_index` shows.
+
+use std::io::ErrorKind;
+use std::path::PathBuf;
+use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use graven_http::HttpServer;
+use graven_net::client::{Client, ClientConfig, ConfigError, ConnectError, Consistency, Start};
+use graven_net::server::{Caller, Failure, LeaderView, Server};
+use graven_node::config::NodeConfig;
+use graven_node::embedded::{Counters, LocalStream, Machine, NodeError, Proposal, StateMachine};
+use graven_node::handle::NodeHandle;
+use graven_node::start::NodeThreads;
+use graven_node::{Fatal, StartError, Stat};
+use graven_replica::View;
+use tokio::sync::{Mutex as AsyncMutex, mpsc, watch};
+
+/// Why [`Node::client`] failed.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum ClientError {
+    /// The `client.toml` beside the node's directory is missing or invalid.
+    #[error(transparent)]
+    Config(#[from] ConfigError),
+    /// No node answers, or the certificate is rejected.
+    #[error(transparent)]
+    Connect(#[from] ConnectError),
+}
+
+/// A running node with its state machine. Clones refer to the same node.
+///
+/// Dropping the last clone stops the node at once, as a crash would. [`Node::shutdown`] transfers
+/// the leadership first.
+#[derive(Debug)]
+pub struct Node<M: StateMachine>(Arc<Inner<M>>);
+
+#[derive(Debug)]
+struct Inner<M: StateMachine> {
+    node: NodeHandle,
+    counters: Counters,
+    machine: Machine<M>,
+    /// The node's threads and listeners; `None` after [`Node::shutdown`].
+    running: Mutex<Option<Running>>,
+    /// Receives the fatal error that stops the node, if one occurs.
+    fatal: AsyncMutex<mpsc::Receiver<Fatal>>,
+    /// Whether [`Node::failed`] has already taken a fatal error out of the `fatal` channel.
+    has_failed: AtomicBool,
+}
+
+#[derive(Debug)]
+struct Running {
+    threads: NodeThreads,
+    server: Server,
+    http: Option<HttpServer>,
+    applying: std::thread::JoinHandle<()>,
+}
+
+impl<M: StateMachine> Clone for Node<M> {
+    fn clone(&self) -> Node<M> {
+        Node(Arc::clone(&self.0))
+    }
+}
+
+impl<M: StateMachine> Node<M> {
+    /// Starts the node from the directory that `graven init` created. Returns when the log is
+    /// recovered and the node accepts clients. A damaged log is repaired first, which waits until a
+    /// node with the missing entries is reachable; the node's status is `recovering` meanwhile.
+    ///
+    /// # Errors
+    /// [`StartError`], with the message that `graven start` prints. [`StartError::Unmendable`]: the
+    /// log is damaged, every other node has answered, and none has the missing entries; nothing was
+    /// deleted. [`StartError::InDoubt`]: a vote may be lost, so replace the node.
+    ///
+    /// # Cancel safety
+    /// Dropping the future during a repair keeps what is repaired so far. Call `start` again to
+    /// continue.
+    pub async fn start(config: NodeConfig, machine: M) -> Result<Node<M>, StartError> {
+        if config.retention.is_set() {
+            return Err(StartError::Retention { file: config.file });
+        }
+        let (mut threads, server, http) = start_when_ports_are_free(config).await?;
+        let (machine, applying) = Machine::start(&threads, machine)?;
+        let fatal = std::mem::replace(&mut threads.fatal, mpsc::channel(1).1);
+        Ok(Node(Arc::new(Inner {
+            counters: machine.counters(),
+            node: threads.handle(),
+            machine,
+            running: Mutex::new(Some(Running { threads, server, http, applying })),
+            fatal: AsyncMutex::new(fatal),
+            has_failed: AtomicBool::new(false),
+        })))
+    }
+
+    /// Proposes a record without waiting. Await the returned [`Proposal`] for the state machine's
+    /// response.
+    ///
+    /// Only the leader accepts proposals. On any other node the proposal fails with `unavailable`,
+    /// *refused*; it is not forwarded. [`Node::leader`] returns the leader's name, and a
+    /// [`Node::client`] can append from any node.
+    ///
+    /// # Errors
+    /// [`NodeError::Busy`], [`NodeError::RecordTooLarge`] and [`NodeError::Stopped`]; all other
+    /// errors come from the proposal.
+    pub fn propose(&self, record: impl Into<Bytes>) -> Result<Proposal<M::Response>, NodeError> {
+        self.0.machine.propose(record.into())
+    }
+
+    /// Runs `look` on the state machine. With [`Consistency::Linearizable`], the machine first
+    /// applies everything that was acknowledged before the call.
+    ///
+    /// If there is no leader, a linearizable query waits for one: for 2 seconds or four times
+    /// `raft.election_ms`, whichever is longer.
+    ///
+    /// # Errors
+    /// No leader confirmed the read, or the node stopped.
+    ///
+    /// # Cancel safety
+    /// After the future is dropped, `look` may still run.
+    pub async fn query<T, F>(&self, consistency: Consistency, look: F) -> Result<T, NodeError>
+    where
+        T: Send + 'static,
+        F: FnOnce(&M) -> T + Send + 'static,
+    {
+        self.0.machine.query(consistency, look).await
+    }
+
+    /// Sets the handler for clients' calls ([`Client::call`]), which runs while this node leads. It
+    /// receives the node, for proposals and queries. Set it on every node, because each may become
+    /// leader. Only the first `on_call` has an effect.
+    ///
+    /// ```no_run
+    /// # use crate::node::{Node, StateMachine};
+    /// # fn example<M: StateMachine<Response = u64>>(node: &Node<M>) {
+    /// node.on_call(|node, call| async move {
+    ///     let record = format!("{} {}", call.caller, String::from_utf8_lossy(&call.request));
+    ///     let response = node.propose(record)?.await?;
+    ///     Ok(response.to_string().into())
+    /// });
+    /// # }
+    /// ```
+    pub fn on_call<F>(&self, answer: impl Fn(Node<M>, Call) -> F + Send + Sync + 'static)
+    where
+        F: Future<Output = Result<Bytes, Failure>> + Send + 'static,
+    {
+        let (node, answer) = (Arc::downgrade(&self.0), Arc::new(answer));
+        let handler = move |caller: Caller, request| {
+            let (node, answer) = (node.clone(), Arc::clone(&answer));
+            let call = Call { caller: caller.name.to_string(), request };
+            let answered = async move {
+                let node = node.upgrade().ok_or(NodeError::Stopped)?;
+                answer(Node(node), call).await
+            };
+            Box::pin(answered) as Pin<Box<dyn Future<Output = Result<Bytes, Failure>> + Send>>
+        };
+        self.0.machine.on_call(Box::new(handler));
+    }
+
+    /// The node's current role, term and log positions.
+    #[must_use]
+    pub fn status(&self) -> View {
+        *self.0.node.view().borrow()
+    }
+
+    /// Whether this node believes that it is the leader. [`Node::propose`] fails on any other node.
+    #[must_use]
+    pub fn leads(&self) -> bool {
+        self.status().role == graven_raft::Role::Leader
+    }
+
+    /// Name of the leader, as far as this node knows.
+    #[must_use]
+    pub fn leader(&self) -> Option<String> {
+        self.0.node.leader().borrow().leader.clone()
+    }
+
+    /// Selected counters since the node's start; [`Node::stats`] has all metrics.
+    #[must_use]
+    pub fn counters(&self) -> &Counters {
+        &self.0.counters
+    }
+
+    /// All metrics of the node, with names and help texts.
+    #[must_use]
+    pub fn stats(&self) -> Vec<Stat> {
+        self.0.node.stats()
+    }
+
+    /// Streams the committed records from `start` on, read from this node's own log. If `start` is
+    /// relative to the log's end, a leader is needed; the call waits for one as [`Node::query`]
+    /// does.
+    ///
+    /// # Errors
+    /// The start is trimmed or out of range, or requires a leader and there is none.
+    pub async fn subscribe(&self, start: Start) -> Result<LocalStream, NodeError> {
+        self.0.machine.subscribe(start).await
+    }
+
+    /// Connects a client to this node's cluster, configured by the `client.toml` that `graven init`
+    /// wrote beside the node's directory. If only the node's directory was copied to this host,
+    /// create a file with `graven certs client` and use [`Client::connect`].
+    ///
+    /// # Errors
+    /// The file is missing or invalid, or no node answers.
+    pub async fn client(&self) -> Result<Client, ClientError> {
+        let file = self.0.node.config().file.parent().and_then(|dir| dir.parent());
+        let file = file.map_or_else(|| PathBuf::from("client.toml"), |dir| dir.join("client.toml"));
+        Ok(Client::connect(ClientConfig::load(file)?).await?)
+    }
+
+    /// Watches who the leader is, for programs that run a task on the leader only. Membership
+    /// changes also wake the receiver.
+    ///
+    /// Two nodes may briefly both believe that they lead. To make sure that something happens only
+    /// once, decide it through a record in the log.
+    #[must_use]
+    pub fn leadership(&self) -> watch::Receiver<LeaderView> {
+        self.0.node.leader().clone()
+    }
+
+    /// Resolves if the node has to stop because its log or its state machine failed, or because the
+    /// replica raised an alarm.
+    ///
+    /// # Cancel safety
+    /// Cancel-safe. With several concurrent callers, only one receives the reason.
+    pub async fn failed(&self) -> Fatal {
+        match self.0.fatal.lock().await.recv().await {
+            Some(fatal) => {
+                self.0.has_failed.store(true, Ordering::Relaxed);
+                fatal
+            }
+            None => std::future::pending().await,
+        }
+    }
+
+    /// Stops the node gracefully: transfers the leadership, answers accepted proposals, then syncs
+    /// and closes the log. Calls through other clones fail with [`NodeError::Stopped`].
+    ///
+    /// # Errors
+    /// [`NodeError::Stopped`] if the node had stopped before, after another call or a failure
+    /// ([`Node::failed`]).
+    pub async fn shutdown(&self) -> Result<(), NodeError> {
+        let running = self.0.running.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let Some(Running { threads, server, http, applying }) = running else {
+            return Err(NodeError::Stopped);
+        };
+        // `try_lock` fails only while a call of `failed` is still waiting, which means that no
+        // fatal error has arrived.
+        let has_failed = self.0.fatal.try_lock().is_ok_and(|mut fatal| fatal.try_recv().is_ok());
+        let had_stopped = has_failed || self.0.has_failed.load(Ordering::Relaxed) || self.0.machine.has_stopped();
+        threads.step_down().await;
+        server.close().await;
+        close(http).await;
+        threads.stop().await;
+        let joined = tokio::task::spawn_blocking(move || applying.join()).await;
+        if had_stopped || !matches!(joined, Ok(Ok(()))) { Err(NodeError::Stopped) } else { Ok(()) }
+    }
+}
+
+/// Starts the node, retrying for up to [`PORT_WAIT`] while a port is in use. A node that this
+/// process stopped earlier may still occupy the port: a forked child keeps copies of its sockets
+/// until `exec`.
+async fn start_when_ports_are_free(
+    config: NodeConfig,
+) -> Result<(NodeThreads, Server, Option<HttpServer>), StartError> {
+    let until = Instant::now() + PORT_WAIT;
+    loop {
+        let started = start_with_ports(config.clone()).await;
+        let error = started.as_ref().err().and_then(StartError::bind_error);
+        if error.is_none_or(|cause| cause.kind() != ErrorKind::AddrInUse) || Instant::now() > until {
+            return started;
+        }
+        tokio::time::sleep(PORT_RETRY).await;
+    }
+}
+
+/// How long startup waits for a port in use. A forked child holds inherited sockets until `exec`,
+/// which can take some hundred milliseconds on a busy host.
+const PORT_WAIT: Duration = Duration::from_secs(5);
+const PORT_RETRY: Duration = Duration::from_millis(100);
+
+/// Starts the node's threads and opens its ports. On error everything is released again for the
+/// next attempt.
+async fn start_with_ports(config: NodeConfig) -> Result<(NodeThreads, Server, Option<HttpServer>), StartError> {
+    let early = HttpServer::start(&config);
+    let threads = match NodeThreads::start(config, true, Box::new(|| {})).await {
+        Ok(threads) => threads,
+        Err(cause) => {
+            close(early.ok().flatten()).await;
+            return Err(cause);
+        }
+    };
+    let node = threads.handle();
+    let cause = match early.or_else(|_| HttpServer::start(node.config())) {
+        Ok(http) => match threads.listen().await {
+            Ok(server) => {
+                if let Some(http) = &http {
+                    http.serve(node);
+                }
+                return Ok((threads, server, http));
+            }
+            Err(cause) => {
+                close(http).await;
+                cause
+            }
+        },
+        Err(cause) => cause,
+    };
+    threads.stop().await;
+    Err(cause)
+}
+
+async fn close(http: Option<HttpServer>) {
+    if let Some(http) = http {
+        http.close().await;
+    }
+}
+
+impl<M: StateMachine> Drop for Inner<M> {
+    fn drop(&mut self) {
+        if self.running.get_mut().unwrap_or_else(PoisonError::into_inner).is_some() {
+            self.machine.stop_node();
+        }
+    }
+}
+
+/// A client's call; see [`Node::on_call`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[allow(missing_docs, reason = "the fields are named after their content")]
+pub struct Call {
+    /// Name in the client's certificate.
+    pub caller: String,
+    pub request: Bytes,
+}

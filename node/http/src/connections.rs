@@ -1,0 +1,275 @@
+//! Accepts and serves HTTP connections.
+//!
+//! Beyond the limit `http.connections` there are a few reserved connections, on which only health
+//! checks and metrics are served. Otherwise monitoring would report a node with many callers as
+//! dead.
+
+use std::convert::Infallible;
+use std::net::TcpListener;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use graven_net::server::{Credential, Origin};
+use graven_net::tls::{Credentials, Verified, lapsed};
+use graven_node::handle::is_refusal;
+use http_body_util::{BodyExt as _, BodyStream, StreamBody};
+use hyper::Version;
+use hyper::body::Body as _;
+use hyper::header::{AUTHORIZATION, HeaderMap};
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::server::conn::auto;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio::time::timeout;
+use tokio_rustls::TlsAcceptor;
+use tracing::{debug, info, warn};
+
+use super::body::Body;
+use super::stall_guard::{StallGuard, Unfinished};
+use super::tokens::digest_of;
+use super::{HttpPort, routes};
+
+#[derive(Debug, Default)]
+pub(crate) struct Peer {
+    pub(crate) certificate: Option<Verified>,
+    /// Whether the connection was accepted beyond the limit `http.connections`. It then serves only
+    /// health checks and metrics.
+    pub(crate) is_beyond_limit: bool,
+    unfinished: Unfinished,
+    /// The origin of requests without a token.
+    origin: Option<Origin>,
+}
+
+/// Accepts connections until the port is stopped. Requests in flight then get [`SHUTDOWN_GRACE`] to
+/// finish.
+pub(crate) async fn accept(listener: TcpListener, port: Arc<HttpPort>, mut stop: watch::Receiver<bool>) {
+    let listener = match tokio::net::TcpListener::from_std(listener) {
+        Ok(listener) => listener,
+        Err(cause) => return warn!("cannot use the HTTP port: {cause}"),
+    };
+    if let Ok(address) = listener.local_addr() {
+        info!(%address, plain = port.config.plain, "HTTP port open");
+    }
+    let connections = Arc::new(Semaphore::new(port.config.connections));
+    let reserve = Arc::new(Semaphore::new(RESERVED_CONNECTIONS));
+    let acceptor = Acceptor::default();
+    loop {
+        let accepted = tokio::select! {
+            accepted = listener.accept() => accepted,
+            // Also resolves, with an error, if the `HttpServer` that holds the sender was dropped.
+            _ = stop.wait_for(|stop| *stop) => break,
+        };
+        let (stream, address) = match accepted {
+            Ok(accepted) => accepted,
+            Err(cause) => {
+                // Usually the process has reached its limit of open files.
+                debug!("cannot accept an HTTP connection: {cause}");
+                tokio::time::sleep(ACCEPT_RETRY).await;
+                continue;
+            }
+        };
+        let permit = Arc::clone(&connections).try_acquire_owned();
+        let is_beyond_limit = permit.is_err();
+        let Ok(permit) = permit.or_else(|_| Arc::clone(&reserve).try_acquire_owned()) else { continue };
+        let _ = stream.set_nodelay(true);
+        let peer = Peer { is_beyond_limit, origin: Some(Origin::new(Credential::None, address)), ..Peer::default() };
+        tokio::spawn(acceptor.clone().serve(Arc::clone(&port), stream, peer, permit, stop.clone()));
+    }
+    drop(listener);
+    port.live.stop();
+    let all = u32::try_from(port.config.connections).unwrap_or(u32::MAX);
+    let _ = timeout(SHUTDOWN_GRACE, connections.acquire_many(all)).await;
+}
+
+/// Accepts TLS connections with the node's current certificate.
+#[derive(Clone, Default)]
+struct Acceptor(Arc<Mutex<Option<CachedAcceptor>>>);
+
+type CachedAcceptor = (Arc<Credentials>, TlsAcceptor);
+
+impl Acceptor {
+    async fn serve(
+        self,
+        port: Arc<HttpPort>,
+        stream: TcpStream,
+        mut peer: Peer,
+        _permit: OwnedSemaphorePermit,
+        stop: watch::Receiver<bool>,
+    ) {
+        let stream = StallGuard::new(stream, Arc::clone(&peer.unfinished));
+        if port.tls().is_none() {
+            return serve_http(port, stream, peer, stop).await;
+        }
+        let Some(acceptor) = self.with_certificate_of(&port) else { return };
+        let stream = match timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
+            Ok(Ok(stream)) => stream,
+            Ok(Err(cause)) => {
+                if let (Some(tls), Some(origin), true) = (port.tls(), peer.origin, is_refusal(&cause)) {
+                    tls.note_refusal(origin.address.0);
+                }
+                return debug!("TLS handshake failed: {cause}");
+            }
+            Err(_) => return,
+        };
+        let chain = stream.get_ref().1.peer_certificates();
+        peer.certificate = chain.and_then(|chain| Verified::of_chain(chain).ok());
+        let leaf = chain.and_then(|chain| chain.first()).cloned();
+        peer.origin = peer.origin.map(|origin| Origin::of_certificate(leaf.as_deref(), origin.address.into()));
+        // The node's own identity replaces the port's when the node has started, and only that is
+        // reloaded.
+        let lapse = async {
+            let tls = port.node.wait().await.tls();
+            lapsed(leaf.map(|leaf| tls.trust(leaf)).as_ref()).await
+        };
+        tokio::select! {
+            () = serve_http(Arc::clone(&port), stream, peer, stop) => {}
+            _ = lapse => {}
+        }
+    }
+
+    fn with_certificate_of(&self, port: &HttpPort) -> Option<TlsAcceptor> {
+        let credentials = port.tls()?.current();
+        let mut cached = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((of, acceptor)) = &*cached
+            && Arc::ptr_eq(of, &credentials)
+        {
+            return Some(acceptor.clone());
+        }
+        match credentials.https_server() {
+            Ok(config) => {
+                let acceptor = TlsAcceptor::from(config);
+                *cached = Some((credentials, acceptor.clone()));
+                Some(acceptor)
+            }
+            Err(cause) => {
+                warn!("cannot use the certificate for HTTPS: {cause}");
+                None
+            }
+        }
+    }
+}
+
+async fn serve_http<S>(port: Arc<HttpPort>, stream: S, peer: Peer, mut stop: watch::Receiver<bool>)
+where
+    S: AsyncRead + AsyncWrite + Unpin + 'static,
+{
+    let peer = Arc::new(peer);
+    let requests = Arc::new(Requests::default());
+    let service = service_fn(|request| {
+        let (port, peer, requests) = (Arc::clone(&port), Arc::clone(&peer), Arc::clone(&requests));
+        async move {
+            let active = ActiveRequest::begin(requests);
+            let version = request.version();
+            let origin = origin_of(&port, &peer, request.headers());
+            let mut response = Origin::scope(origin, routes::answer(&port, &peer, request)).await;
+            if version == Version::HTTP_10 && response.body().size_hint().exact().is_none() {
+                response = response.map(|body| ends_with_connection(body, Arc::clone(&peer.unfinished)));
+            }
+            // Moved into the body, so that the request counts as active until the whole body is
+            // sent.
+            let keep_active = move |cause| {
+                let _ = &active;
+                cause
+            };
+            Ok::<_, Infallible>(response.map(|body| body.map_err(keep_active)))
+        }
+    });
+    let mut builder = auto::Builder::new(TokioExecutor::new());
+    builder.http1().timer(TokioTimer::new()).header_read_timeout(IDLE_TIMEOUT).max_buf_size(BUFFER_BYTES);
+    builder
+        .http2()
+        .timer(TokioTimer::new())
+        .max_concurrent_streams(HTTP2_STREAMS)
+        .max_header_list_size(HEADER_BYTES)
+        .max_send_buf_size(BUFFER_BYTES)
+        .keep_alive_interval(IDLE_TIMEOUT)
+        .keep_alive_timeout(HANDSHAKE_TIMEOUT);
+    let connection = builder.serve_connection(TokioIo::new(stream), service);
+    tokio::pin!(connection);
+    let over = async {
+        tokio::select! {
+            _ = stop.wait_for(|stop| *stop) => {}
+            () = requests.idle() => {}
+        }
+    };
+    let ended = tokio::select! {
+        ended = connection.as_mut() => ended,
+        () = over => {
+            connection.as_mut().graceful_shutdown();
+            timeout(SHUTDOWN_GRACE, connection).await.unwrap_or(Ok(()))
+        }
+    };
+    if let Err(cause) = ended {
+        debug!("HTTP connection ended: {cause}");
+    }
+}
+
+fn origin_of(port: &HttpPort, peer: &Peer, headers: &HeaderMap) -> Option<Origin> {
+    let origin = peer.origin.filter(|_| port.node.get().is_some_and(|node| node.audits()))?;
+    let token = headers.get(AUTHORIZATION).filter(|_| !port.config.plain).and_then(|header| digest_of(header).ok());
+    Some(Origin { credential: token.map_or(origin.credential, Credential::Token), ..origin })
+}
+
+/// Wraps `body` so that the flag `unfinished` is set until all of the body has been handed to the
+/// connection. While it is set, closing the connection resets it, which tells an HTTP/1.0 client
+/// that the body is truncated.
+fn ends_with_connection(body: Body, unfinished: Unfinished) -> Body {
+    unfinished.store(true, Ordering::Release);
+    let finish = futures_util::stream::once(async move { unfinished.store(false, Ordering::Release) });
+    StreamBody::new(BodyStream::new(body).chain(finish.filter_map(async |()| None))).boxed_unsync()
+}
+
+/// Counts the requests begun and ended on a connection, to detect when it is idle. The idle check
+/// polls the counters, so that a request costs no wake-up.
+#[derive(Default)]
+struct Requests {
+    begun: AtomicUsize,
+    ended: AtomicUsize,
+}
+
+impl Requests {
+    /// Resolves after [`IDLE_TIMEOUT`] without a request.
+    async fn idle(&self) {
+        loop {
+            let begun = self.begun.load(Ordering::Acquire);
+            tokio::time::sleep(IDLE_TIMEOUT).await;
+            if self.begun.load(Ordering::Acquire) == begun && self.ended.load(Ordering::Acquire) == begun {
+                return;
+            }
+        }
+    }
+}
+
+/// Counts a request as active until it is dropped.
+struct ActiveRequest(Arc<Requests>);
+
+impl ActiveRequest {
+    fn begin(requests: Arc<Requests>) -> ActiveRequest {
+        requests.begun.fetch_add(1, Ordering::AcqRel);
+        ActiveRequest(requests)
+    }
+}
+
+impl Drop for ActiveRequest {
+    fn drop(&mut self) {
+        self.0.ended.fetch_add(1, Ordering::AcqRel);
+    }
+}
+
+/// Extra connections accepted beyond `http.connections`, for health checks and metrics only.
+const RESERVED_CONNECTIONS: usize = 64;
+const ACCEPT_RETRY: Duration = Duration::from_millis(100);
+/// Time limit for a TLS handshake, and for the answer to an HTTP/2 ping.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Idle timeout of a connection, and time limit for receiving the headers of a request.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long requests in flight may take after the port was stopped.
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(1);
+/// Size of an HTTP connection's read buffer and of its write buffer. A request's headers must fit.
+const BUFFER_BYTES: usize = 64 << 10;
+const HEADER_BYTES: u32 = 16 << 10;
+const HTTP2_STREAMS: u32 = 128;

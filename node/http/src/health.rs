@@ -1,0 +1,101 @@
+//! Liveness and readiness probes: `/livez` and `/readyz`.
+//!
+//! A node is alive while its protocol thread answers. A missing leader, a full disk or a damaged
+//! log does not fail this probe, because a restart would not help. A node is ready when all checks
+//! pass; `?verbose` lists them.
+
+use std::time::Duration;
+
+use graven_net::tls::UnixTime;
+use graven_node::handle::NodeHandle;
+use graven_protocol::NodeState;
+use hyper::header::{CONTENT_TYPE, HeaderValue};
+use hyper::http::request::Parts;
+use hyper::{Response, StatusCode};
+
+use super::HttpPort;
+use super::body::{Body, full};
+
+/// `/livez` fails if the protocol thread does not answer within this time.
+const ALIVE_TIMEOUT: Duration = Duration::from_secs(10);
+/// `/readyz` fails if a log write has been waiting for the disk this long.
+const DISK_STALL_MS: u64 = 5_000;
+
+pub(crate) async fn livez(port: &HttpPort) -> Response<Body> {
+    // A node that is still starting counts as alive, because reading or repairing its log may take
+    // long.
+    let Some(node) = port.node.get() else { return text(StatusCode::OK, "ok\n".to_owned()) };
+    if node.answers(ALIVE_TIMEOUT).await {
+        text(StatusCode::OK, "ok\n".to_owned())
+    } else {
+        text(StatusCode::SERVICE_UNAVAILABLE, "the protocol thread does not answer\n".to_owned())
+    }
+}
+
+pub(crate) fn readyz(port: &HttpPort, parts: &Parts) -> Response<Body> {
+    let checks = match port.node.get() {
+        Some(node) => checks(node),
+        None => vec![("started", Err("the node reads or repairs its log".to_owned()))],
+    };
+    let is_ready = checks.iter().all(|(_, result)| result.is_ok());
+    let is_verbose = parts.uri.query().is_some_and(|query| query.split('&').any(|part| part.starts_with("verbose")));
+    let mut lines = String::new();
+    for (name, result) in &checks {
+        match result {
+            Err(why) => lines.push_str(&format!("[-]{name} failed: {why}\n")),
+            Ok(()) if is_verbose => lines.push_str(&format!("[+]{name} ok\n")),
+            Ok(()) => {}
+        }
+    }
+    if !is_ready {
+        text(StatusCode::SERVICE_UNAVAILABLE, lines + "not ready\n")
+    } else if is_verbose {
+        text(StatusCode::OK, lines + "ready\n")
+    } else {
+        text(StatusCode::OK, "ok\n".to_owned())
+    }
+}
+
+type Check = (&'static str, Result<(), String>);
+
+fn checks(node: &NodeHandle) -> Vec<Check> {
+    let view = *node.view().borrow();
+    let health = node.log_state();
+    let log = if view.diverged {
+        Err("the log differs from that of the other nodes".to_owned())
+    } else if view.recovering {
+        Err("the log is being recovered; until then the node does not vote".to_owned())
+    } else if health == NodeState::Damaged {
+        Err("the log is damaged; see `graven status`".to_owned())
+    } else if health == NodeState::Recovering {
+        Err("the log is being repaired".to_owned())
+    } else {
+        Ok(())
+    };
+    let stalled_ms = node.stalled_ms();
+    let disk = if view.disk_full {
+        Err("the disk is full".to_owned())
+    } else if stalled_ms >= DISK_STALL_MS {
+        Err(format!("a write has been waiting for {stalled_ms} ms"))
+    } else {
+        Ok(())
+    };
+    let leader = match node.leader().borrow().leader {
+        Some(_) => Ok(()),
+        None => Err("no leader is known; is a majority of the nodes up?".to_owned()),
+    };
+    let ends = node.tls().current().not_after();
+    let certificate = if ends > UnixTime::now() {
+        Ok(())
+    } else {
+        Err(format!("it expired at {ends}; make a new one with `graven certs node`"))
+    };
+    vec![("started", Ok(())), ("leader", leader), ("log", log), ("disk", disk), ("certificate", certificate)]
+}
+
+fn text(status: StatusCode, text: String) -> Response<Body> {
+    let mut response = Response::new(full(text));
+    *response.status_mut() = status;
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
+    response
+}

@@ -1,0 +1,292 @@
+//! `/v1/keys`: the key-value store.
+//!
+//! `GET /v1/keys/KEY` returns a value, and its revision as `graven-revision` and `ETag`. With
+//! `?list` it lists all keys with the prefix KEY, one line of JSON each. With `?watch=REVISION` it
+//! sends their changes after that revision as server-sent events. A list accepts `prefix`, `after`,
+//! `count` and `preview`.
+//!
+//! `PUT` and `DELETE` change a key. `?if=REVISION`, `If-Match` and `If-None-Match` make the change
+//! conditional. `?session=ID` deletes the key when that session ends.
+//!
+//! `POST /v1/keys` changes several keys atomically, one for each line of JSON in the body.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::{Stream, StreamExt as _};
+use graven_net::server::{ErrorCode, Failure, KeyChange, KeyPage, KeyRange, KeyWrite};
+use graven_node::handle::{Admitted, client_error};
+use graven_node::render::{CHANGES_BYTES_MAX, JsonKey, parse_changes};
+use graven_protocol::keys::ApplyChanges;
+use graven_replica::Rejection;
+use graven_replica::keys::table::VALUE_BYTES_MAX;
+use http_body_util::{BodyExt as _, StreamBody};
+use hyper::body::{Frame as BodyFrame, Incoming};
+use hyper::header::{ACCEPT_RANGES, CONTENT_ENCODING, CONTENT_TYPE, ETAG, HeaderName, HeaderValue, IF_MATCH};
+use hyper::http::request::Parts;
+use hyper::{Method, Response, StatusCode};
+use serde_json::json;
+use tokio::time::Instant;
+
+use super::HttpPort;
+use super::body::{Body, BodyError, BodyLimit, LINES, full, json_response, typed};
+use super::errors::HttpError;
+use super::events::EVENTS;
+use super::live::{BEGIN, COMMENT, KEEP_ALIVE, LiveEvents};
+use super::query::{Query, Selection, path_name};
+use super::request_headers::{Preconditions, check_storable, entity_tag};
+
+pub(crate) const PATH: &str = "/v1/keys/";
+/// Response header with the revision of the returned key or key listing.
+pub(crate) const REVISION: HeaderName = HeaderName::from_static("graven-revision");
+
+/// Handles a request under `/v1/keys`. `name` is the rest of the path, still percent-encoded: a
+/// key, or a key prefix for lists and watches.
+pub(crate) async fn answer(
+    port: &Arc<HttpPort>,
+    by: &Admitted,
+    parts: &Parts,
+    body: &mut Option<Incoming>,
+    name: &str,
+) -> Result<Response<Body>, HttpError> {
+    let name = path_name(name)?;
+    let mut query = Query::of(parts)?;
+    let conditions = Preconditions::of(&parts.headers)?;
+    match parts.method {
+        Method::GET | Method::HEAD => {
+            let (lists, watch) = (query.take("list").is_some(), query.number("watch")?);
+            let after = last_event(parts)?.or(watch);
+            if after.is_none() && !lists && !name.is_empty() {
+                query.finish()?;
+                return get(by, name, &conditions).await;
+            }
+            if parts.headers.contains_key(IF_MATCH) {
+                return Err(HttpError::usage("If-Match needs a single key: lists and watches have no entity tag"));
+            }
+            match after {
+                Some(_) if lists => Err(HttpError::usage("`list` and `watch` cannot be combined; send two requests")),
+                Some(after) => {
+                    query.finish()?;
+                    by.node.check_remembered(after).await?;
+                    Ok(watch_events(port, by, name, after))
+                }
+                None => list(by, name, query).await,
+            }
+        }
+        Method::PUT | Method::DELETE => {
+            by.may_write()?;
+            let is_put = parts.method == Method::PUT;
+            if !is_put {
+                query.add_form(port, by, parts, body).await?;
+            }
+            let expected = query.number("if")?;
+            let lease = if is_put { query.number("session")? } else { None };
+            query.finish()?;
+            let value = if is_put {
+                check_storable(parts)?;
+                Some(port.bodies.receive(by, parts, body, VALUE_LIMIT).await?)
+            } else {
+                None
+            };
+            let value_bytes = value.as_ref().map(|value| value.bytes.clone());
+            let write = KeyWrite { key: name, value: value_bytes, expected, lease };
+            let revision = change_if(by, write, &conditions).await?;
+            let mut response = json_response(&json!({"revision": revision}));
+            // RFC 9110, 9.3.4: no entity tag if the stored value differs from the body that was
+            // sent.
+            if is_put && !parts.headers.contains_key(CONTENT_ENCODING) {
+                response.headers_mut().insert(ETAG, tag_value(revision));
+            }
+            Ok(response)
+        }
+        Method::POST if name.is_empty() => {
+            by.may_write()?;
+            query.finish()?;
+            if !conditions.is_empty() {
+                return Err(HttpError::usage("If-Match and If-None-Match need a single key; use \"if\" in each line"));
+            }
+            let limit = BodyLimit { bytes: CHANGES_BYTES_MAX, of: "changes of keys may have" };
+            let received = port.bodies.receive(by, parts, body, limit).await?;
+            let changes = ApplyChanges(parse_changes(&received.bytes).map_err(HttpError::usage)?);
+            Ok(json_response(&json!({"revision": by.run(&changes).await?})))
+        }
+        _ if name.is_empty() => Err(HttpError::method("GET, HEAD, POST")),
+        _ => Err(HttpError::method("GET, HEAD, PUT, DELETE")),
+    }
+}
+
+const VALUE_LIMIT: BodyLimit = BodyLimit { bytes: VALUE_BYTES_MAX, of: "a value may have" };
+
+/// Changes a key if its revision meets the preconditions of the request.
+async fn change_if(by: &Admitted, write: KeyWrite, conditions: &Preconditions) -> Result<u64, HttpError> {
+    if conditions.is_empty() {
+        return Ok(by.change_key(&write).await?);
+    }
+    for _ in 0..ATTEMPTS_MAX {
+        let found = by.keys(&KeyRange::Key(write.key.clone())).await?.items.pop();
+        let revision = found.map_or(0, |found| found.revision);
+        if !conditions.matches(revision) || !conditions.none_match(revision) {
+            return Err(HttpError::precondition(&write.key, revision));
+        }
+        if write.expected.is_some_and(|expected| expected != revision) {
+            return Err(client_error(Rejection::KeyConflict { revision }).into());
+        }
+        // Compare-and-swap: the leader refuses the change if the key has another revision by now.
+        let write = KeyWrite { expected: Some(revision), ..write.clone() };
+        match by.change_key(&write).await {
+            Err(failure) if failure.code == ErrorCode::Conflict && failure.number("revision").is_some() => {}
+            changed => return Ok(changed?),
+        }
+    }
+    let message = format!("the key {:?} was changed by others during every attempt; try again", write.key);
+    Err(Failure::refused(ErrorCode::Unavailable, message).into())
+}
+
+/// Maximum number of compare-and-swap attempts for a conditional write, if other writers keep
+/// changing the key.
+const ATTEMPTS_MAX: usize = 16;
+
+async fn get(by: &Admitted, key: String, conditions: &Preconditions) -> Result<Response<Body>, HttpError> {
+    let found = by.keys(&KeyRange::Key(key.clone())).await?.items.pop();
+    let Some(KeyChange { value, revision, .. }) = found else { return Err(HttpError::no_key(&key)) };
+    if !conditions.matches(revision) {
+        return Err(HttpError::precondition(&key, revision));
+    }
+    let mut response = Response::new(full(""));
+    if conditions.none_match(revision) {
+        *response.body_mut() = full(value.unwrap_or_default());
+        response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
+    } else {
+        *response.status_mut() = StatusCode::NOT_MODIFIED;
+    }
+    let headers = response.headers_mut();
+    headers.insert(REVISION, HeaderValue::from(revision));
+    headers.insert(ETAG, tag_value(revision));
+    headers.insert(ACCEPT_RANGES, HeaderValue::from_static("none"));
+    Ok(response)
+}
+
+fn tag_value(revision: u64) -> HeaderValue {
+    HeaderValue::try_from(entity_tag(revision)).unwrap_or(HeaderValue::from_static("\"\""))
+}
+
+/// Lists the keys with a prefix. A watch that starts at the revision in the response header misses
+/// no later change.
+async fn list(by: &Admitted, path: String, mut query: Query) -> Result<Response<Body>, HttpError> {
+    let (Selection { prefix, after, count }, preview) = (query.selection()?, query.preview()?);
+    query.finish()?;
+    if !path.is_empty() && !prefix.is_empty() {
+        return Err(HttpError::usage("the prefix is in the path already; leave out the parameter prefix"));
+    }
+    let first = by.keys(&KeyRange::Prefix { prefix: path + &prefix, after }).await?;
+    let revision = first.revision;
+    let by = by.clone();
+    let lines = futures_util::stream::unfold((Some(Ok(first)), count), move |(state, left)| {
+        let by = by.clone();
+        async move {
+            let page: KeyPage = match state? {
+                Ok(page) => page,
+                Err(cause) => return Some((Err(cause), (None, 0))),
+            };
+            let lines = page
+                .items
+                .iter()
+                .take(left)
+                .flat_map(|key| json_line(&JsonKey::shortened(key, preview), ""))
+                .collect::<Vec<u8>>();
+            let left = left.saturating_sub(page.items.len());
+            let next = match page.next.filter(|_| left > 0) {
+                Some(range) => Some(by.keys(&range).await.map_err(|failure| BodyError(failure.message))),
+                None => None,
+            };
+            Some((Ok(Bytes::from(lines)), (next, left)))
+        }
+    });
+    let mut response = typed(LINES, streamed(lines));
+    response.headers_mut().insert(REVISION, HeaderValue::from(revision));
+    Ok(response)
+}
+
+/// The revision in `Last-Event-ID`, which a browser sends when it reconnects.
+fn last_event(parts: &Parts) -> Result<Option<u64>, HttpError> {
+    let Some(last) = parts.headers.get("last-event-id").filter(|last| !last.is_empty()) else { return Ok(None) };
+    let revision = last.to_str().ok().and_then(|last| last.parse().ok());
+    revision.map(Some).ok_or_else(|| HttpError::usage("Last-Event-ID is not a revision"))
+}
+
+struct Watch {
+    live: Arc<LiveEvents>,
+    by: Admitted,
+    range: KeyRange,
+    last_id: u64,
+    /// When the last event or keep-alive was sent.
+    sent: Instant,
+}
+
+impl Watch {
+    /// Waits for the next key changes and encodes them as server-sent events. `None` ends the
+    /// response, and the client reconnects. A client that has missed changes gets its error on that
+    /// reconnect.
+    async fn next(&mut self) -> Option<Bytes> {
+        loop {
+            if self.live.is_stopped() {
+                return None;
+            }
+            // A long poll: without changes it returns an empty page after a second.
+            let page = self.by.keys(&self.range).await.ok()?;
+            self.range = page.next?;
+            let silence = self.sent.elapsed();
+            let events = if let Some(last) = page.items.last() {
+                self.last_id = last.revision;
+                page.items.iter().flat_map(event).collect::<Vec<u8>>().into()
+            } else if page.revision > self.last_id && silence >= POSITION_INTERVAL {
+                self.last_id = page.revision;
+                position(page.revision)
+            } else if silence >= KEEP_ALIVE {
+                Bytes::from_static(COMMENT)
+            } else {
+                continue;
+            };
+            self.sent = Instant::now();
+            return Some(events);
+        }
+    }
+}
+
+/// How often a watch sends an id-only event while only unwatched keys change. This keeps the
+/// client's resume revision within the change history that nodes retain (8 MiB, at least a second's
+/// worth).
+const POSITION_INTERVAL: Duration = Duration::from_secs(1);
+
+/// An event without data, from which `EventSource` stores only the id.
+fn position(revision: u64) -> Bytes {
+    format!("id: {revision}\n\n").into()
+}
+
+fn watch_events(port: &Arc<HttpPort>, by: &Admitted, prefix: String, after: u64) -> Response<Body> {
+    let range = KeyRange::Changes { prefix, after };
+    let watch = Watch { live: Arc::clone(&port.live), by: by.clone(), range, last_id: after, sent: Instant::now() };
+    let events = futures_util::stream::unfold(watch, |mut watch| async move {
+        let events = watch.next().await?;
+        Some((Ok(events), watch))
+    });
+    let begin = futures_util::stream::iter([Ok(Bytes::from_static(BEGIN))]);
+    typed(EVENTS, streamed(begin.chain(events)))
+}
+
+fn streamed(chunks: impl Stream<Item = Result<Bytes, BodyError>> + Send + 'static) -> Body {
+    StreamBody::new(chunks.map(|chunk| chunk.map(BodyFrame::data))).boxed_unsync()
+}
+
+fn event(change: &KeyChange) -> Vec<u8> {
+    json_line(&JsonKey::of(change), &format!("id: {}\ndata: ", change.revision)).into_iter().chain([b'\n']).collect()
+}
+
+fn json_line(key: &JsonKey<'_>, before: &str) -> Vec<u8> {
+    let mut line = before.as_bytes().to_vec();
+    // Writing to a `Vec` cannot fail.
+    let _ = serde_json::to_writer(&mut line, key);
+    line.push(b'\n');
+    line
+}

@@ -1,0 +1,186 @@
+//! The HTTP port: data access for programs that speak HTTP, and monitoring.
+//!
+//! | route | role | action |
+//! |---|---|---|
+//! | `POST /v1/log` | append | appends records: [`append`] |
+//! | `GET /v1/log` | read | reads records, or follows them as server-sent events: [`read`] |
+//! | `GET /v1/keys/KEY` | read | reads a key, lists keys or watches them: [`keys`] |
+//! | `PUT`, `DELETE /v1/keys/KEY` | append | changes a key |
+//! | `GET /v1/locks/NAME` | read | shows the holder of a lock; without NAME, all locks: [`locks`] |
+//! | `POST /v1/locks/NAME` | append | begins a session and acquires a lock with it |
+//! | `GET`, `POST /v1/elections/NAME` | read, append | the same for leader elections |
+//! | `POST /v1/sessions` | append | begins a session |
+//! | `PUT`, `DELETE /v1/sessions/ID` | append | renews or ends a session |
+//! | `GET`, `HEAD /v1/stream/NAME` | read | reads or follows a stream: [`stream_reads`] |
+//! | `PUT /v1/stream/NAME` | append | creates a stream: [`streams`] |
+//! | `POST /v1/stream/NAME` | append | appends to a stream or closes it |
+//! | `DELETE /v1/stream/NAME` | append | drops a stream |
+//! | `GET /v1/streams`, `/v1/streams/NAME` | read | lists streams, or describes one |
+//! | `/v1/cursors`, `/v1/work` | read, append | cursors and work queues: [`work`] |
+//! | `GET /livez`, `GET /readyz` | none | liveness and readiness probes: [`health`] |
+//! | `GET /metrics` | read | metrics for Prometheus: [`metrics`] |
+//! | `GET /v1/status`, `GET /` | read | the state of all nodes, as JSON and as a page: [`status`] |
+//!
+//! The port has its own thread and passes requests to its [`NodeHandle`]. So a slow
+//! HTTP caller cannot delay the log. [`connections`] bounds
+//! connections and their idle time, [`body`] the memory and the duration of uploads.
+
+mod access;
+mod append;
+mod body;
+mod connections;
+mod errors;
+mod events;
+mod health;
+mod keys;
+mod live;
+mod locks;
+mod metrics;
+mod query;
+mod read;
+mod request_headers;
+mod routes;
+mod stall_guard;
+mod status;
+mod stream_events;
+mod stream_reads;
+mod streams;
+mod tokens;
+mod work;
+
+use std::sync::{Arc, OnceLock};
+use std::thread::JoinHandle;
+use std::time::{Duration, SystemTime};
+
+use graven_net::tls::TlsIdentity;
+use graven_net::transport;
+use graven_node::config::{HttpSection, NodeConfig};
+use graven_node::handle::{LEADER_WAIT, LastAnswer, NodeHandle, StartError, load_tls};
+use tokio::sync::{SetOnce, watch};
+
+use self::body::BodyBudget;
+use self::errors::HttpError;
+use self::live::LiveEvents;
+use self::routes::RequestCounts;
+use self::tokens::TokenCache;
+
+/// A running HTTP port. Dropping it starts the shutdown, and does not wait for it.
+#[derive(Debug)]
+pub struct HttpServer {
+    port: Arc<HttpPort>,
+    stop: watch::Sender<bool>,
+    thread: Option<JoinHandle<()>>,
+}
+
+#[derive(Debug)]
+struct HttpPort {
+    config: HttpSection,
+    /// `None` for a port without TLS (`http.plain`).
+    tls: Option<TlsIdentity>,
+    /// Set when the node has started.
+    node: SetOnce<NodeHandle>,
+    bodies: BodyBudget,
+    live: Arc<LiveEvents>,
+    last_status: LastAnswer<(), Arc<str>>,
+    tokens: TokenCache,
+    requests: RequestCounts,
+    /// When the process started, for the metric `process_start_time_seconds`.
+    started: SystemTime,
+}
+
+/// Start time of the process. Stored once, because the clock may be adjusted later and the port may
+/// be opened several times.
+static STARTED: OnceLock<SystemTime> = OnceLock::new();
+
+impl HttpServer {
+    /// Opens the HTTP port, if one is configured. Only `/livez` succeeds until
+    /// [`HttpServer::serve`] is called. The port opens early so that a liveness probe does not kill
+    /// the node during a long log repair.
+    ///
+    /// # Errors
+    /// [`StartError`]: the address cannot be bound, the certificate cannot be used, or the thread
+    /// cannot be started.
+    pub fn start(config: &NodeConfig) -> Result<Option<HttpServer>, StartError> {
+        let Some(address) = config.http.listen else { return Ok(None) };
+        let tls = if config.http.plain { None } else { Some(load_tls(config)?) };
+        let listener = transport::listen(address).map_err(|cause| StartError::Http { address, cause })?;
+        let (stop, stopped) = watch::channel(false);
+        let port = Arc::new(HttpPort {
+            config: config.http.clone(),
+            tls,
+            node: SetOnce::new(),
+            bodies: BodyBudget::new(config.limits.queue_bytes),
+            live: Arc::default(),
+            last_status: LastAnswer::default(),
+            tokens: TokenCache::default(),
+            requests: RequestCounts::default(),
+            started: *STARTED.get_or_init(SystemTime::now),
+        });
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(StartError::Thread)?;
+        let for_thread = Arc::clone(&port);
+        let run = move || {
+            // On Linux, `nice` affects only the calling thread.
+            #[cfg(target_os = "linux")]
+            let _ = rustix::process::nice(NICE);
+            runtime.block_on(connections::accept(listener, for_thread, stopped));
+            // Does not wait for disk reads in flight on blocking threads.
+            runtime.shutdown_background();
+        };
+        let thread =
+            std::thread::Builder::new().name("graven-http".to_owned()).spawn(run).map_err(StartError::Thread)?;
+        Ok(Some(HttpServer { port, stop, thread: Some(thread) }))
+    }
+
+    /// Hands the started node to the HTTP port, which can serve all routes from now on.
+    pub fn serve(&self, node: NodeHandle) {
+        // `set` cannot fail: each startup of a node creates a new HTTP port and calls this once.
+        let _ = self.port.node.set(node);
+    }
+
+    /// Shuts the port down gracefully: requests in flight get a moment to finish.
+    pub async fn close(mut self) {
+        self.stop.send_replace(true);
+        let Some(thread) = self.thread.take() else { return };
+        let joined = tokio::task::spawn_blocking(move || thread.join());
+        // If this times out, the HTTP thread is left to end by itself.
+        let _ = tokio::time::timeout(CLOSE_MAX, joined).await;
+    }
+}
+
+impl Drop for HttpServer {
+    fn drop(&mut self) {
+        self.stop.send_replace(true);
+    }
+}
+
+impl HttpPort {
+    /// The running node, or an error while it starts.
+    fn node(&self) -> Result<&NodeHandle, HttpError> {
+        self.node.get().ok_or_else(HttpError::starting)
+    }
+
+    /// Waits a limited time for the node to finish starting. This is better than refusing the
+    /// request, because a client behind a proxy cannot choose another node.
+    async fn started(&self) {
+        // The timeout is ignored here: `HttpPort::node` will refuse the request if the node has
+        // still not started.
+        let _ = tokio::time::timeout(LEADER_WAIT, self.node.wait()).await;
+    }
+
+    /// The TLS identity to present; `None` without TLS. Once the node has started, this is the
+    /// node's identity, which picks up renewed certificates.
+    fn tls(&self) -> Option<&TlsIdentity> {
+        let early = self.tls.as_ref()?;
+        Some(self.node.get().map_or(early, NodeHandle::tls))
+    }
+}
+
+/// Niceness of the HTTP thread, so that the log's threads win when CPUs are scarce.
+///
+/// Measured on two busy cores: 5,000 HTTP subscribers raise the p99 latency of native clients
+/// 1.6-fold with this setting, and 2.5-fold without. HTTP appends lose under a tenth of their rate.
+#[cfg(target_os = "linux")]
+const NICE: i32 = 10;
+/// How long [`HttpServer::close`] waits for the HTTP thread to end. Generous, because a node that
+/// is restarted in the same process needs the port to be free.
+const CLOSE_MAX: Duration = Duration::from_secs(5);

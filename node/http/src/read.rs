@@ -1,0 +1,384 @@
+//! `GET /v1/log`: reads records as lines of JSON, or follows them as server-sent events.
+//!
+//! Reads are linearizable: each begins with a read index.
+
+use bytes::Bytes;
+use futures_util::StreamExt as _;
+use graven_frame::Frame;
+use graven_net::client::Records;
+use graven_net::server::{ErrorCode, Failure, Feed as _, FeedItem, Opened, Start, SubscribeRequest};
+use graven_node::handle::{Admitted, ClientFeed, NodeHandle};
+use graven_node::range::{From, Until, parse_from, parse_until};
+use graven_node::render::{Preview, RecordId, json_preview};
+use graven_protocol::streams::StreamStart;
+use http_body_util::{BodyExt as _, StreamBody};
+use hyper::body::Frame as BodyFrame;
+use hyper::http::request::Parts;
+use hyper::{Response, StatusCode};
+use tokio::time::Instant;
+
+use super::HttpPort;
+use super::body::{Body, BodyError, LINES, empty, full, typed};
+use super::errors::HttpError;
+use super::events::{self, EVENTS};
+use super::live::{BEGIN, COMMENT, Follower, KEEP_ALIVE};
+use super::query::Query;
+use super::streams::existing;
+
+pub(crate) const READ_BYTES: usize = 64 << 10;
+
+/// The query parameters of `GET /v1/log`.
+struct Range {
+    from: From,
+    /// The record before `from`, which must still be the same.
+    after: Option<RecordId>,
+    until: Option<Until>,
+    count: Option<u64>,
+    preview: Preview,
+    is_live: bool,
+    /// Whether `from` comes from a `Last-Event-ID`.
+    resumes: bool,
+    /// Restricts the read to the stream with this name. Offsets then count the stream's records,
+    /// not the log's.
+    stream: Option<String>,
+}
+
+impl Range {
+    fn of(parts: &Parts) -> Result<Range, HttpError> {
+        let mut query = Query::of(parts)?;
+        let (from, after) = (query.parsed("from", parse_from)?, query.parsed("after", RecordId::parse)?);
+        if from.is_some() && after.is_some() {
+            return Err(HttpError::usage("the parameters from and after exclude each other"));
+        }
+        let mut from = after.map(|id| From::Offset(id.offset.saturating_add(1))).or(from).unwrap_or(From::Start);
+        let (until, count) = (query.parsed("until", parse_until)?, query.number("count")?);
+        let is_live = query.parsed("live", |text| match text {
+            "sse" => Ok(true),
+            _ => Err(format!("{text:?} is not sse")),
+        })?;
+        let (stream, preview) = (query.take("stream"), query.preview()?);
+        query.finish()?;
+        let is_live = is_live.unwrap_or(false);
+        // A browser sends this header when it reconnects, with the offset of the last record that
+        // it received.
+        let last = parts.headers.get("last-event-id").filter(|last| is_live && !last.is_empty());
+        if let Some(last) = last {
+            let offset = last.to_str().ok().and_then(events::offset_after);
+            from = From::Offset(offset.ok_or_else(|| HttpError::usage("Last-Event-ID is not an offset"))?);
+        }
+        Ok(Range {
+            from,
+            after: after.filter(|_| last.is_none()),
+            until,
+            count,
+            preview,
+            is_live,
+            resumes: last.is_some(),
+            stream,
+        })
+    }
+}
+
+pub(crate) async fn answer(port: &HttpPort, by: &Admitted, parts: &Parts) -> Result<Response<Body>, HttpError> {
+    let node = &by.node;
+    let range = Range::of(parts)?;
+    let (stream, next) = match &range.stream {
+        Some(name) => {
+            let stream = existing(by, name).await?;
+            let next = stream.next_offset;
+            (Some(stream), next)
+        }
+        None => (None, by.read_log().await?),
+    };
+    if let Some(id) = range.after {
+        let stream = stream.as_ref().map(|stream| stream.id);
+        if id.offset < next { check_id(by, stream, id).await? } else { id.check(None)? }
+    }
+    let (left, tells_gaps) = (range.count.unwrap_or(u64::MAX), range.from != From::Start);
+    let mut limits = Limits { until: None, until_ms: None, left, tells_gaps };
+    match range.until {
+        Some(Until::Offset(until)) => limits.until = Some(if range.is_live { until } else { until.min(next) }),
+        Some(Until::Time(ms)) => {
+            limits.until_ms = Some(ms);
+            limits.until = (!range.is_live).then_some(next);
+        }
+        Some(Until::End) => limits.until = Some(next),
+        None => limits.until = (!range.is_live).then_some(next),
+    }
+    let (from, feed) = match &stream {
+        Some(stream) => stream_feed(by, &range, stream.id, limits.until).await?,
+        None => {
+            let from = first_offset(node, &range, next).await?;
+            (from, ClientFeed::Log(Box::new(node.log_feed(from, limits.until))))
+        }
+    };
+    let has_ended = stream.as_ref().is_some_and(|stream| stream.is_closed && from >= next);
+    let is_done = limits.left == 0 || limits.until.is_some_and(|until| from >= until) || has_ended;
+    if range.is_live && is_done {
+        // A browser reconnects after a 200, but not after a 204.
+        return Ok(empty(StatusCode::NO_CONTENT));
+    }
+    let (kind, body) = if is_done {
+        (LINES, full(""))
+    } else if !range.is_live {
+        (LINES, body(node, feed, from, limits, Format::Lines(range.preview)))
+    } else if limits.is_endless() && stream.is_none() && range.preview == Preview::WHOLE {
+        // The events that followers share contain whole records.
+        (EVENTS, Follower::new(&port.live, node, from).telling_gaps(tells_gaps).into_body())
+    } else {
+        (EVENTS, body(node, feed, from, limits, Format::Events(range.preview)))
+    };
+    Ok(typed(kind, body))
+}
+
+/// Checks that the record with this id is still at its offset, in a stream or in the whole log.
+async fn check_id(by: &Admitted, stream: Option<u64>, id: RecordId) -> Result<(), Failure> {
+    let offset = id.offset;
+    let request =
+        SubscribeRequest { start: Start::Beginning, until: Some(offset + 1), skip_trimmed: false, resume: false };
+    let mut feed = match stream {
+        Some(id) => {
+            ClientFeed::Stream(Box::new(by.read_stream((id, StreamStart::Offset(offset)), &request).await?.feed))
+        }
+        None => ClientFeed::Log(Box::new(by.node.log_feed(offset, request.until))),
+    };
+    loop {
+        match feed.next(1).await {
+            FeedItem::Frames(frames) => {
+                if let Some(frame) = frames.iter().find(|it| it.next_offset() > offset) {
+                    return id.check(Some(frame.header().timestamp_ms));
+                }
+            }
+            // Its stream has trimmed it, which is no loss for a reader that has it already.
+            FeedItem::Trimmed { from, .. } if feed.is_gap(from) => return Ok(()),
+            FeedItem::Trimmed { to, .. } => {
+                let message = format!("offset {offset} was trimmed; the first record is at {to}");
+                return Err(Failure::refused(ErrorCode::Trimmed, message).with("first_offset", to));
+            }
+            FeedItem::End(failure) => return Err(failure),
+            FeedItem::Done => return id.check(None),
+            _ => {}
+        }
+    }
+}
+
+/// Opens stream `id` for reading. Returns the offset at which the read starts, and a feed of the
+/// records.
+async fn stream_feed(by: &Admitted, range: &Range, id: u64, until: Option<u64>) -> Result<(u64, ClientFeed), Failure> {
+    let start = range.from.in_stream();
+    let request = SubscribeRequest { start: Start::Beginning, until, skip_trimmed: false, resume: range.resumes };
+    let Opened { from, feed } = by.read_stream((id, start), &request).await?;
+    Ok((from, ClientFeed::Stream(Box::new(feed))))
+}
+
+/// The offset at which a read of the log starts. `next` is the end of the log.
+async fn first_offset(node: &NodeHandle, range: &Range, next: u64) -> Result<u64, Failure> {
+    let first = node.view().borrow().first_offset;
+    match range.from {
+        From::Start => Ok(first),
+        From::End => Ok(next),
+        From::Last(count) => Ok(next.saturating_sub(count).max(first)),
+        From::Time(ms) => node.offset_at(ms).await,
+        From::Offset(offset) if offset > next => {
+            let message = format!("offset {offset} is beyond the end; the next record gets offset {next}");
+            Err(Failure::refused(ErrorCode::OutOfRange, message).with("next_offset", next))
+        }
+        // A trimmed offset is an error, except for a reconnecting browser, which would give up
+        // after an error. It gets an event about the trimmed range instead.
+        From::Offset(offset) if offset < first && !range.resumes => {
+            let message = format!("offset {offset} was trimmed; the first record is at {first}");
+            Err(Failure::refused(ErrorCode::Trimmed, message).with("first_offset", first))
+        }
+        From::Offset(offset) => Ok(offset),
+    }
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Limits {
+    /// Exclusive end offset.
+    until: Option<u64>,
+    /// The read ends before the first record with this timestamp or a later one.
+    until_ms: Option<u64>,
+    left: u64,
+    /// Whether the reader is told of records that streams have trimmed in the middle of the log.
+    tells_gaps: bool,
+}
+
+impl Limits {
+    fn is_endless(&self) -> bool {
+        self.until.is_none() && self.until_ms.is_none() && self.left == u64::MAX
+    }
+
+    /// Returns whether a record is within the read's limits, and if so counts it. The first record
+    /// outside the limits ends the read.
+    fn take(&mut self, offset: u64, timestamp_ms: u64) -> bool {
+        let is_within = self.left > 0
+            && self.until.is_none_or(|until| offset < until)
+            && self.until_ms.is_none_or(|until| timestamp_ms < until);
+        self.left = if is_within { self.left - 1 } else { 0 };
+        is_within
+    }
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Format {
+    /// One line of JSON per record.
+    Lines(Preview),
+    /// One server-sent event per record.
+    Events(Preview),
+}
+
+impl Format {
+    fn preview(self) -> Preview {
+        let (Format::Lines(preview) | Format::Events(preview)) = self;
+        preview
+    }
+
+    fn write(self, record: &RecordRef<'_>, out: &mut Vec<u8>) {
+        match self {
+            Format::Lines(preview) => record.write(preview, out),
+            Format::Events(preview) => event(record, preview, out),
+        }
+    }
+
+    /// Encodes a marker for records that were trimmed before the reader received them.
+    fn trimmed(self, from: u64, to: u64) -> Vec<u8> {
+        match self {
+            Format::Lines(_) => (trimmed(from, to) + "\n").into_bytes(),
+            Format::Events(_) => trimmed_event(from, to),
+        }
+    }
+}
+
+/// A borrowed record, with the fields that responses show.
+pub(crate) struct RecordRef<'a> {
+    pub(crate) offset: u64,
+    timestamp: u64,
+    stream: Option<&'a str>,
+    meta: &'a [u8],
+    pub(crate) payload: &'a [u8],
+}
+
+impl RecordRef<'_> {
+    fn write(&self, preview: Preview, out: &mut Vec<u8>) {
+        json_preview(out, (self.offset, self.timestamp, self.stream), self.meta, self.payload, preview);
+    }
+}
+
+/// Appends a record to `out` as a server-sent event. The offset is the event's id. The data is one
+/// line of JSON, which escapes newlines, so a record cannot terminate the event.
+pub(crate) fn event(record: &RecordRef<'_>, preview: Preview, out: &mut Vec<u8>) {
+    out.extend_from_slice(b"id: ");
+    out.extend_from_slice(record.offset.to_string().as_bytes());
+    out.extend_from_slice(b"\ndata: ");
+    record.write(preview, out);
+    out.push(b'\n');
+}
+
+/// Calls `write` for each record of the frames from offset `from` on. Returns the offset after the
+/// last record.
+pub(crate) fn each_record(
+    frames: Vec<Frame>,
+    mut from: u64,
+    mut write: impl FnMut(&RecordRef<'_>),
+) -> Result<u64, BodyError> {
+    for frame in frames {
+        let records = Records::of_frame(frame, from).map_err(|cause| BodyError(cause.to_string()))?;
+        let Some(mut records) = records.as_ref().map(Records::iter) else { continue };
+        while let Some(record) = records.next() {
+            from = record.offset + 1;
+            let (stream, meta, payload) = (records.stream(), &record.meta[..], &record.payload[..]);
+            write(&RecordRef { offset: record.offset, timestamp: record.timestamp, stream, meta, payload });
+        }
+    }
+    Ok(from)
+}
+
+/// An event that reports a trimmed range. Its id is the last trimmed offset, so a reader that
+/// reconnects continues after the range.
+pub(crate) fn trimmed_event(from: u64, to: u64) -> Vec<u8> {
+    format!("id: {}\ndata: {}\n\n", to.saturating_sub(1), trimmed(from, to)).into_bytes()
+}
+
+fn trimmed(from: u64, to: u64) -> String {
+    serde_json::json!({"trimmed": {"from": from, "to": to}}).to_string()
+}
+
+/// A response body that reads records while it is sent.
+struct RangeBody {
+    node: NodeHandle,
+    feed: ClientFeed,
+    from: u64,
+    limits: Limits,
+    format: Format,
+    /// When the last data or keep-alive was sent.
+    sent: Instant,
+    /// Whether the reader has received an event id, from which it can resume.
+    has_id: bool,
+}
+
+fn body(node: &NodeHandle, feed: ClientFeed, from: u64, limits: Limits, format: Format) -> Body {
+    let node = node.clone();
+    let begin = matches!(format, Format::Events(_)).then(|| Ok(BodyFrame::data(Bytes::from_static(BEGIN))));
+    let records = RangeBody { node, feed, from, limits, format, sent: Instant::now(), has_id: false };
+    let records = futures_util::stream::unfold(Some(records), |records| async move {
+        let mut records = records?;
+        let next = records.next().await?;
+        let goes_on = next.is_ok();
+        Some((next.map(BodyFrame::data), goes_on.then_some(records)))
+    });
+    StreamBody::new(futures_util::stream::iter(begin).chain(records)).boxed_unsync()
+}
+
+impl RangeBody {
+    async fn next(&mut self) -> Option<Result<Bytes, BodyError>> {
+        let mut out = Vec::new();
+        while out.is_empty() {
+            if self.limits.left == 0 {
+                return None;
+            }
+            match self.feed.next(READ_BYTES).await {
+                FeedItem::Frames(frames) => {
+                    let (limits, format) = (&mut self.limits, self.format);
+                    let written = each_record(frames, self.from, |record| {
+                        if limits.take(record.offset, record.timestamp) {
+                            format.write(record, &mut out);
+                        }
+                    });
+                    match written {
+                        Ok(next) => self.from = next,
+                        Err(cause) => return Some(Err(cause)),
+                    }
+                    // Previews of large records do not fill the socket's buffer, so without this
+                    // the read would not let other requests run.
+                    if format.preview() != Preview::WHOLE {
+                        tokio::task::yield_now().await;
+                    }
+                }
+                FeedItem::Trimmed { from, to } if !self.limits.tells_gaps && self.feed.is_gap(from) => self.from = to,
+                FeedItem::Trimmed { from, to } => {
+                    out = self.format.trimmed(from, to);
+                    self.from = to;
+                }
+                FeedItem::Progress { .. } | FeedItem::CaughtUp { .. }
+                    if matches!(self.format, Format::Events(_)) && !self.has_id =>
+                {
+                    out.extend_from_slice(&events::position(self.from));
+                }
+                FeedItem::Progress { .. } if matches!(self.format, Format::Events(_)) => {
+                    self.node.check_up_to_date().await.ok()?;
+                    if self.sent.elapsed() > KEEP_ALIVE {
+                        out.extend_from_slice(COMMENT);
+                    }
+                }
+                FeedItem::Progress { .. } | FeedItem::CaughtUp { .. } => {}
+                FeedItem::Done => return None,
+                FeedItem::End(failure) if failure.code == ErrorCode::Closed => return None,
+                // The error truncates the body, so that it does not look complete.
+                FeedItem::End(failure) => return Some(Err(BodyError(failure.message))),
+            }
+        }
+        (self.sent, self.has_id) = (Instant::now(), true);
+        Some(Ok(out.into()))
+    }
+}

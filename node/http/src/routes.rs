@@ -1,0 +1,190 @@
+//! Routing, and the checks and response headers that all routes share.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use hyper::body::{Body as _, Incoming};
+use hyper::header::{self, HeaderName, HeaderValue};
+use hyper::http::request::Parts;
+use hyper::{Method, Request, Response, StatusCode};
+use tokio::sync::oneshot;
+
+use super::access::{self, Origin};
+use super::body::{Body, drain, empty};
+use super::connections::Peer;
+use super::errors::HttpError;
+use super::locks::{self, LockPath};
+use super::tokens::{Resource, digest_of};
+use super::{HttpPort, append, events, health, keys, metrics, read, request_headers, status, streams, work};
+
+/// Entry point for every HTTP request: checks host and origin, routes the request, and adds the
+/// common response headers.
+pub(crate) async fn answer(port: &Arc<HttpPort>, peer: &Peer, request: Request<Incoming>) -> Response<Body> {
+    let (parts, body) = request.into_parts();
+    let mut body = Some(body);
+    let origin = access::origin(&port.config, &parts);
+    let mut response = if parts.method == Method::OPTIONS {
+        preflight()
+    } else {
+        let checked = access::check_host(&port.config, &parts).and_then(|()| origin.check());
+        let answered = match checked {
+            Ok(()) => route(port, peer, &parts, &mut body).await,
+            Err(error) => Err(error),
+        };
+        answered.map_or_else(|error| events::refusal(&parts, error), |response| until_revoked(port, &parts, response))
+    };
+    // With `Expect: 100-continue` the caller sends the body only after a go-ahead, so there is
+    // nothing to drain.
+    if let Some(unread) = body.filter(|_| !parts.headers.contains_key(header::EXPECT)) {
+        drain(unread).await;
+    }
+    port.requests.note(response.status());
+    let headers = response.headers_mut();
+    for (name, value) in DEFAULT_HEADERS {
+        headers.entry(name).or_insert(HeaderValue::from_static(value));
+    }
+    if let Origin::Listed(origin) = origin {
+        headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
+        headers.insert(header::ACCESS_CONTROL_EXPOSE_HEADERS, HeaderValue::from_static(EXPOSED_HEADERS));
+    }
+    events::unbuffered(&mut response);
+    response
+}
+
+/// Truncates a streamed response when the caller's token is revoked.
+fn until_revoked(port: &Arc<HttpPort>, parts: &Parts, response: Response<Body>) -> Response<Body> {
+    let token = parts.headers.get(header::AUTHORIZATION).and_then(|header| digest_of(header).ok());
+    let (Some(token), Ok(node)) = (token.filter(|_| !port.config.plain), port.node().cloned()) else { return response };
+    if response.body().size_hint().exact().is_some() {
+        return response;
+    }
+    let port = Arc::clone(port);
+    let (mut tell, revoked) = oneshot::channel::<()>();
+    // Watches for revocation in its own task, because a response body is not polled while its
+    // client does not read. A token cache refresh stalled there would block all other requests.
+    tokio::spawn(async move {
+        tokio::select! {
+            () = port.tokens.revoked(&node, &token) => {}
+            () = tell.closed() => {}
+        }
+    });
+    events::cut_off(response, async { drop(revoked.await) })
+}
+
+/// Number of requests by status class. 3xx count as 2xx.
+#[derive(Debug, Default)]
+pub(crate) struct RequestCounts([AtomicU64; CLASSES.len()]);
+
+const CLASSES: [&str; 3] = ["2xx", "4xx", "5xx"];
+
+impl RequestCounts {
+    fn note(&self, status: StatusCode) {
+        let class = match status.as_u16() {
+            ..400 => 0,
+            400..500 => 1,
+            _ => 2,
+        };
+        self.0[class].fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(crate) fn read(&self) -> Vec<(&'static str, u64)> {
+        CLASSES.into_iter().zip(&self.0).map(|(class, count)| (class, count.load(Ordering::Relaxed))).collect()
+    }
+}
+
+/// Default security and caching headers of every response. They stop browsers from running stored
+/// data as a script, and other sites from reading it.
+const DEFAULT_HEADERS: [(HeaderName, &str); 5] = [
+    (header::CONTENT_SECURITY_POLICY, "sandbox"),
+    (HeaderName::from_static("cross-origin-resource-policy"), "same-origin"),
+    (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+    (header::CACHE_CONTROL, "no-store"),
+    (header::VARY, "origin"),
+];
+
+async fn route(
+    port: &Arc<HttpPort>,
+    peer: &Peer,
+    parts: &Parts,
+    body: &mut Option<Incoming>,
+) -> Result<Response<Body>, HttpError> {
+    let path = parts.uri.path();
+    let reads = matches!(parts.method, Method::GET | Method::HEAD);
+    match path {
+        "/livez" | "/readyz" if !reads => return Err(HttpError::method("GET, HEAD")),
+        "/livez" => return Ok(health::livez(port).await),
+        "/readyz" => return Ok(health::readyz(port, parts)),
+        _ => {}
+    }
+    let resource = if path.starts_with("/v1/") && path != "/v1/status" { Resource::Data } else { Resource::Status };
+    if resource == Resource::Data {
+        port.started().await;
+    }
+    let caller = access::caller(port, peer, parts, resource).await?;
+    request_headers::check(parts)?;
+    if path == "/metrics" {
+        // Their labels contain the names of cursors.
+        caller.check_unrestricted("read the metrics")?;
+        return if reads { metrics::answer(port).await } else { Err(HttpError::method("GET, HEAD")) };
+    }
+    if peer.is_beyond_limit {
+        let limit = port.config.connections;
+        return Err(HttpError::too_many(
+            format!("the node has reached its limit of {limit} HTTP connections (http.connections)"),
+            1,
+        ));
+    }
+    let by = || port.node().map(|node| node.admit(caller));
+    match path {
+        "/v1/log" if parts.method == Method::POST => append::answer(port, &by()?, parts, body).await,
+        "/v1/log" if reads => read::answer(port, &by()?, parts).await,
+        "/v1/log" => Err(HttpError::method("GET, HEAD, POST")),
+        "/v1/streams" if reads => streams::list(&by()?, parts).await,
+        "/v1/streams" => Err(HttpError::method("GET, HEAD")),
+        _ if let Some(name) = path.strip_prefix("/v1/streams/") => {
+            if reads {
+                streams::info(&by()?, parts, name).await
+            } else {
+                Err(HttpError::method("GET, HEAD"))
+            }
+        }
+        "/v1/cursors" if reads => work::list(&by()?, parts).await,
+        "/v1/cursors" => Err(HttpError::method("GET, HEAD")),
+        _ if let Some(name) = path.strip_prefix("/v1/cursors/") => work::cursor(port, &by()?, parts, body, name).await,
+        _ if let Some(rest) = path.strip_prefix("/v1/work/") => work::answer(port, &by()?, parts, body, rest).await,
+        "/v1/keys" => keys::answer(port, &by()?, parts, body, "").await,
+        _ if let Some(key) = path.strip_prefix(keys::PATH) => keys::answer(port, &by()?, parts, body, key).await,
+        _ if let Some(name) = path.strip_prefix(streams::PATH) => {
+            streams::answer(port, &by()?, parts, body, name).await
+        }
+        _ if let Some(place) = LockPath::of(path) => locks::answer(port, &by()?, parts, body, place).await,
+        "/" | "/v1/status" if !reads => Err(HttpError::method("GET, HEAD")),
+        "/" => Ok(status::page()),
+        "/v1/status" => Ok(status::answer(port, &by()?).await),
+        _ => Err(HttpError::not_found(path)),
+    }
+}
+
+/// Response headers that pages of listed origins (`http.origins`) may read.
+const EXPOSED_HEADERS: &str = "graven-revision, etag, location, stream-next-offset, stream-cursor, \
+                               stream-up-to-date, stream-closed, stream-ttl, stream-expires-at, \
+                               stream-sse-data-encoding, producer-epoch, producer-seq, \
+                               producer-expected-seq, producer-received-seq";
+/// Request headers that pages of listed origins may send.
+const ALLOWED_HEADERS: &str = "authorization, content-encoding, content-type, idempotency-key, if-match, \
+                               if-none-match, last-event-id, producer-id, producer-epoch, producer-seq, \
+                               stream-closed, stream-expires-at, stream-fork-offset, \
+                               stream-fork-sub-offset, stream-forked-from, stream-keep, \
+                               stream-keep-bytes, stream-seq, stream-ttl";
+
+/// The response to a CORS preflight. [`answer`] adds `Access-Control-Allow-Origin` for listed
+/// origins only; without it the browser blocks the request.
+fn preflight() -> Response<Body> {
+    let mut response = empty(StatusCode::NO_CONTENT);
+    let headers = response.headers_mut();
+    let mut allow = |name, value| headers.insert(name, HeaderValue::from_static(value));
+    allow(header::ACCESS_CONTROL_ALLOW_METHODS, "GET, HEAD, POST, PUT, DELETE");
+    allow(header::ACCESS_CONTROL_ALLOW_HEADERS, ALLOWED_HEADERS);
+    allow(header::ACCESS_CONTROL_MAX_AGE, "600");
+    response
+}

@@ -1,0 +1,471 @@
+//! `GET` and `HEAD /v1/stream/NAME`: reads of a stream.
+//!
+//! `?offset=` is the start: -1 stands for the first message that is not trimmed, `now` for the end.
+//! `?live=long-poll` waits for new messages, `?live=sse` follows them: [`super::stream_events`].
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use bytes::Bytes;
+use futures_util::{StreamExt as _, TryStreamExt as _};
+use graven_frame::Frame;
+use graven_net::server::{ErrorCode, Failure, Feed as _, FeedItem, Request, Start, SubscribeRequest};
+use graven_node::handle::{Admitted, StreamFeed, json_element};
+use graven_node::range::now_ms;
+use graven_protocol::streams::{StreamInfo, StreamStart};
+use http_body_util::{BodyExt as _, StreamBody};
+use hyper::body::Frame as BodyFrame;
+use hyper::header::{CACHE_CONTROL, CONTENT_TYPE, ETAG, HeaderName, HeaderValue, IF_NONE_MATCH};
+use hyper::http::request::Parts;
+use hyper::{Method, Response, StatusCode};
+use tokio::time::{Instant, timeout_at};
+
+use super::HttpPort;
+use super::body::{Body, BodyError, empty, full};
+use super::errors::HttpError;
+use super::events::EVENTS;
+use super::live::LiveEvents;
+use super::query::Query;
+use super::read::{READ_BYTES, each_record};
+use super::stream_events::{Encoding, Events, REST_WAIT, WAITING_BYTES_MAX, is_split};
+use super::streams::{CLOSED, NEXT_OFFSET, describe, essence, existing, offset_text};
+
+const UP_TO_DATE: HeaderName = HeaderName::from_static("stream-up-to-date");
+const CURSOR: HeaderName = HeaderName::from_static("stream-cursor");
+const ENCODING: HeaderName = HeaderName::from_static("stream-sse-data-encoding");
+
+/// How long a long poll waits for new messages.
+const LONG_POLL_MAX: Duration = Duration::from_secs(20);
+
+/// How a stream's messages are encoded in responses; derived from the stream's `Content-Type`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Kind {
+    Json,
+    Text,
+    Bytes,
+}
+
+impl Kind {
+    fn of(info: &StreamInfo) -> Kind {
+        let of = essence(&info.attributes.content_type).to_ascii_lowercase();
+        match of.as_str() {
+            "application/json" => Kind::Json,
+            _ if of.starts_with("text/") => Kind::Text,
+            _ => Kind::Bytes,
+        }
+    }
+}
+
+/// A stream's messages, joined into a response body: as an array for a JSON stream, otherwise
+/// concatenated.
+pub(crate) struct Messages {
+    pub(crate) kind: Kind,
+    /// Encoded messages that were not sent yet.
+    pub(crate) bytes: Vec<u8>,
+    is_begun: bool,
+    /// The offset after the last message.
+    pub(crate) next: u64,
+}
+
+impl Messages {
+    pub(crate) fn new(kind: Kind, next: u64) -> Messages {
+        Messages { kind, bytes: Vec::new(), is_begun: false, next }
+    }
+
+    pub(crate) fn add(&mut self, frames: Vec<Frame>) -> Result<(), BodyError> {
+        let Messages { kind, bytes, is_begun, next } = self;
+        *next = each_record(frames, *next, |record| {
+            if *kind == Kind::Json {
+                bytes.push(if *is_begun { b',' } else { b'[' });
+            }
+            *is_begun = true;
+            match kind {
+                Kind::Json => bytes.extend_from_slice(&json_element(record.payload)),
+                _ => bytes.extend_from_slice(record.payload),
+            }
+        })?;
+        Ok(())
+    }
+
+    pub(crate) fn finish(mut self) -> Vec<u8> {
+        match self.kind {
+            Kind::Json if !self.is_begun => b"[]".to_vec(),
+            Kind::Json => {
+                self.bytes.push(b']');
+                self.bytes
+            }
+            _ => self.bytes,
+        }
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Live {
+    No,
+    LongPoll,
+    Events,
+}
+
+/// The query parameters of `GET /v1/stream/NAME`.
+struct ReadParameters {
+    start: StreamStart,
+    live: Live,
+    /// Whether `start` comes from a `Last-Event-ID`.
+    resumes: bool,
+    /// The `Stream-Cursor` of the caller's previous response.
+    cursor: Option<u64>,
+}
+
+impl ReadParameters {
+    fn of(parts: &Parts) -> Result<ReadParameters, HttpError> {
+        let mut query = Query::of(parts)?;
+        let offset = query.take("offset");
+        if query.take("offset").is_some() {
+            return Err(HttpError::usage("the parameter offset occurs twice"));
+        }
+        let live = match query.take("live").as_deref() {
+            None => Live::No,
+            Some("long-poll") => Live::LongPoll,
+            Some("sse") => Live::Events,
+            Some(other) => return Err(HttpError::usage(format!("live={other:?} is neither long-poll nor sse"))),
+        };
+        let at = |text: &str| match parse_offset(text) {
+            Some(offset) => Ok(StreamStart::Offset(offset)),
+            None => Err(HttpError::usage(format!("{text:?} is not an offset of a stream"))),
+        };
+        // An `EventSource` sends this header when it reconnects.
+        let last = parts.headers.get("last-event-id").filter(|last| live == Live::Events && !last.is_empty());
+        let start = match offset.as_deref() {
+            None if live != Live::No => {
+                return Err(HttpError::usage("a live read needs an offset: -1, now, or one from an earlier response"));
+            }
+            _ if let Some(last) = last => at(last.to_str().unwrap_or_default())?,
+            None | Some("-1") => StreamStart::Beginning,
+            Some("now") => StreamStart::End,
+            Some(text) => at(text)?,
+        };
+        // Unknown parameters and malformed cursors are ignored, because they only serve to make
+        // URLs distinct for HTTP caches.
+        let cursor = query.take("cursor").and_then(|cursor| cursor.parse().ok());
+        Ok(ReadParameters { start, live, resumes: last.is_some(), cursor })
+    }
+}
+
+/// Parses an offset in the format of [`offset_text`].
+pub(crate) fn parse_offset(text: &str) -> Option<u64> {
+    let (message, byte) = text.split_once('_')?;
+    let is_whole =
+        [message, byte].iter().all(|part| part.len() == 16 && part.bytes().all(|byte| byte.is_ascii_digit()));
+    message.parse().ok().filter(|_| is_whole && byte.bytes().all(|byte| byte == b'0'))
+}
+
+pub(crate) async fn answer(
+    port: &HttpPort,
+    by: &Admitted,
+    parts: &Parts,
+    name: String,
+) -> Result<Response<Body>, HttpError> {
+    let info = existing(by, &name).await?;
+    if parts.method == Method::HEAD {
+        let mut response = Response::new(full(""));
+        describe(&info, response.headers_mut());
+        return Ok(response);
+    }
+    let parameters = ReadParameters::of(parts)?;
+    let mut reader = Reader {
+        by: by.clone(),
+        live: Arc::clone(&port.live),
+        id: info.id,
+        ttl: info.attributes.ttl_seconds,
+        used_ms: info.used_ms,
+    };
+    reader.touch().await;
+    let mut attempts = BEGINNING_ATTEMPTS;
+    loop {
+        let from = match parameters.start {
+            StreamStart::Beginning => reader.beginning(&info).await?,
+            StreamStart::Offset(offset) => offset,
+            _ => info.next_offset,
+        };
+        if from > info.next_offset {
+            return Err(HttpError::usage(format!("offset {from} is beyond the end of the stream")));
+        }
+        let answered = match parameters.live {
+            Live::No => reader.once(parts, &info, from, parameters.start != StreamStart::End).await,
+            Live::LongPoll => reader.wait(&info, from, parameters.cursor).await,
+            Live::Events if parameters.resumes && info.is_closed && from == info.next_offset => {
+                // A 204 keeps an `EventSource` from reconnecting.
+                Ok(empty(StatusCode::NO_CONTENT))
+            }
+            Live::Events => reader.clone().follow(&info, from, parameters.cursor).await,
+        };
+        attempts -= 1;
+        match answered {
+            // Retries: the stream's first message was trimmed between looking up its offset and
+            // reading it.
+            Err(error) if error.is_trimmed() && parameters.start == StreamStart::Beginning && attempts > 0 => {}
+            answered => return answered,
+        }
+    }
+}
+
+/// Maximum attempts to read a stream from its beginning. An attempt fails if a concurrent trim
+/// removes the first message.
+const BEGINNING_ATTEMPTS: u32 = 10;
+
+fn is_known(parts: &Parts, tag: &str) -> bool {
+    parts.headers.get(IF_NONE_MATCH).and_then(|value| value.to_str().ok()).is_some_and(|known| {
+        known.split(',').any(|one| one.trim().trim_start_matches("W/") == tag || one.trim() == "*")
+    })
+}
+
+/// Adds the response headers that tell the client where to continue, whether it has reached the
+/// stream's end, and whether the stream is closed.
+fn place(headers: &mut hyper::HeaderMap, next: u64, is_at_end: bool, is_closed: bool) {
+    headers.insert(NEXT_OFFSET, offset_text(next));
+    if is_at_end {
+        headers.insert(UP_TO_DATE, HeaderValue::from_static("true"));
+    }
+    if is_closed {
+        headers.insert(CLOSED, HeaderValue::from_static("true"));
+    }
+}
+
+#[derive(Clone)]
+pub(crate) struct Reader {
+    pub(crate) by: Admitted,
+    live: Arc<LiveEvents>,
+    id: u64,
+    ttl: Option<u32>,
+    /// When the stream was last used, as far as this reader knows, in milliseconds since 1970.
+    used_ms: u64,
+}
+
+impl Reader {
+    /// Restarts the stream's idle timeout (TTL), if it has one. Sends at most one request per tenth
+    /// of the TTL.
+    pub(crate) async fn touch(&mut self) {
+        let Some(ttl) = self.ttl else { return };
+        let now = now_ms();
+        if now.saturating_sub(self.used_ms) >= u64::from(ttl) * 100 {
+            self.used_ms = now;
+            // Best effort: a failure is made up for by a later `touch`, well before the stream
+            // expires.
+            let _ = self.by.request(&Request::TouchStream { id: self.id }).await;
+        }
+    }
+
+    async fn open(&self, from: u64, until: Option<u64>) -> Result<StreamFeed, Failure> {
+        let request = SubscribeRequest { start: Start::Offset(from), until, skip_trimmed: false, resume: false };
+        Ok(self.by.read_stream((self.id, StreamStart::Offset(from)), &request).await?.feed)
+    }
+
+    /// The offset of the first message that is not trimmed.
+    async fn beginning(&self, info: &StreamInfo) -> Result<u64, Failure> {
+        if info.next_offset == 0 {
+            return Ok(0);
+        }
+        let request = SubscribeRequest { start: Start::Beginning, until: None, skip_trimmed: false, resume: false };
+        Ok(self.by.read_stream((self.id, StreamStart::Beginning), &request).await?.from)
+    }
+
+    /// Answers a non-live read with the messages from `from` to the stream's current end. If
+    /// `is_cacheable`, the response gets an `ETag`.
+    async fn once(
+        &self,
+        parts: &Parts,
+        info: &StreamInfo,
+        from: u64,
+        is_cacheable: bool,
+    ) -> Result<Response<Body>, HttpError> {
+        let closed = if info.is_closed { "-closed" } else { "" };
+        let tag = format!("\"{}-{from}-{}{closed}\"", info.id, info.next_offset);
+        let is_known = is_cacheable && is_known(parts, &tag);
+        let body = if is_known {
+            full("")
+        } else if from == info.next_offset {
+            full(Messages::new(Kind::of(info), from).finish())
+        } else {
+            self.read(info, from).await?
+        };
+        let mut response = Response::new(body);
+        if is_known {
+            *response.status_mut() = StatusCode::NOT_MODIFIED;
+        }
+        let headers = response.headers_mut();
+        describe(info, headers);
+        place(headers, info.next_offset, true, info.is_closed);
+        if is_cacheable {
+            headers.extend(HeaderValue::try_from(tag).ok().map(|tag| (ETAG, tag)));
+            headers.insert(CACHE_CONTROL, HeaderValue::from_static("private, no-cache"));
+        }
+        Ok(response)
+    }
+
+    /// Follows the stream from `from` on, as server-sent events.
+    async fn follow(self, info: &StreamInfo, from: u64, cursor: Option<u64>) -> Result<Response<Body>, HttpError> {
+        let (feed, live) = (self.open(from, None).await?, Arc::clone(&self.live));
+        let events = Events::new(self, &live, Kind::of(info), (feed, from), cursor).await?;
+        let is_base64 = events.encoding() == Encoding::Base64;
+        let mut response = Response::new(events.into_body());
+        let headers = response.headers_mut();
+        headers.insert(CONTENT_TYPE, HeaderValue::from_static(EVENTS));
+        headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
+        if is_base64 {
+            headers.insert(ENCODING, HeaderValue::from_static("base64"));
+        }
+        Ok(response)
+    }
+
+    /// Reads from `from` to the end without a size limit, because clients that read a stream once
+    /// expect all of it in the first response.
+    async fn read(&self, info: &StreamInfo, from: u64) -> Result<Body, HttpError> {
+        let feed = self.open(from, Some(info.next_offset)).await?;
+        let mut rest = Rest { feed, messages: Messages::new(Kind::of(info), from), until: info.next_offset };
+        // Reads the first piece before the response begins, so that a failure can still become an
+        // HTTP error status.
+        let first = rest.next().await?;
+        if rest.is_read() {
+            return Ok(full(first));
+        }
+        let more = futures_util::stream::unfold(Some(rest), |rest| async move {
+            let mut rest = rest.filter(|rest| !rest.is_read())?;
+            let piece = rest.next().await.map_err(|failure| BodyError(failure.message));
+            let goes_on = piece.is_ok();
+            Some((piece, goes_on.then_some(rest)))
+        });
+        let pieces = futures_util::stream::iter([Ok(first)]).chain(more);
+        Ok(StreamBody::new(pieces.map_ok(BodyFrame::data)).boxed_unsync())
+    }
+
+    /// Answers a long poll. If the text read so far ends in the middle of a UTF-8 character, waits
+    /// briefly for the remaining bytes.
+    async fn wait(&mut self, info: &StreamInfo, from: u64, cursor: Option<u64>) -> Result<Response<Body>, HttpError> {
+        let mut feed = self.open(from, None).await?;
+        let mut until = Instant::now() + LONG_POLL_MAX;
+        let mut messages = Messages::new(Kind::of(info), from);
+        let mut has_closed = false;
+        let live = Arc::clone(&self.live);
+        let is_incomplete = |messages: &Messages| {
+            let can_wait = messages.kind == Kind::Text && messages.bytes.len() < WAITING_BYTES_MAX;
+            messages.next == from || can_wait && is_split(&messages.bytes)
+        };
+        while !has_closed && is_incomplete(&messages) {
+            let item = tokio::select! {
+                item = timeout_at(until, feed.next(READ_BYTES)) => item,
+                // The node is stopping. The caller polls again, here or at another node.
+                () = live.stopped() => break,
+            };
+            match item {
+                Ok(FeedItem::Frames(frames)) => {
+                    if messages.next == from {
+                        until = until.min(Instant::now() + REST_WAIT);
+                    }
+                    messages.add(frames).map_err(|cause| HttpError::usage(cause.0))?;
+                }
+                Ok(FeedItem::End(failure)) if failure.code == ErrorCode::Closed => has_closed = true,
+                // Returns the messages read so far instead of the error, which the client's next
+                // request will get.
+                Ok(FeedItem::Trimmed { .. } | FeedItem::End(_)) if messages.next > from => break,
+                Ok(FeedItem::Trimmed { to, .. }) => return Err(trimmed(to).into()),
+                Ok(FeedItem::End(failure)) => return Err(failure.into()),
+                Ok(FeedItem::Progress { .. }) if messages.next == from => {
+                    self.by.node.check_up_to_date().await?;
+                    self.touch().await;
+                }
+                Ok(FeedItem::Progress { .. } | FeedItem::Done | FeedItem::CaughtUp { .. }) => {}
+                Err(_) => break,
+            }
+        }
+        let next = messages.next;
+        let (end, is_closed) = feed.end().unwrap_or((next, has_closed));
+        let mut response = if next == from {
+            empty(StatusCode::NO_CONTENT)
+        } else {
+            let mut response = Response::new(full(messages.finish()));
+            describe(info, response.headers_mut());
+            response.headers_mut().remove(CLOSED);
+            response
+        };
+        let headers = response.headers_mut();
+        place(headers, next, next >= end, is_closed && next >= end);
+        headers.insert(CURSOR, next_cursor(cursor).into());
+        Ok(response)
+    }
+}
+
+/// Reads the remaining messages of a response piece by piece, up to offset `until`.
+struct Rest {
+    feed: StreamFeed,
+    messages: Messages,
+    until: u64,
+}
+
+impl Rest {
+    fn is_read(&self) -> bool {
+        self.messages.next >= self.until
+    }
+
+    async fn next(&mut self) -> Result<Bytes, Failure> {
+        while self.messages.bytes.is_empty() && !self.is_read() {
+            match self.feed.next(READ_BYTES).await {
+                FeedItem::Frames(mut frames) => {
+                    // The response's headers name `until` as the next offset, so the client will
+                    // ask for later messages again.
+                    frames.retain(|frame| frame.header().base_offset < self.until);
+                    let damaged = |cause: BodyError| Failure::refused(ErrorCode::Damaged, cause.0);
+                    self.messages.add(frames).map_err(damaged)?;
+                }
+                FeedItem::Trimmed { to, .. } => return Err(trimmed(to)),
+                FeedItem::End(failure) => return Err(failure),
+                FeedItem::Done => {
+                    return Err(Failure::refused(ErrorCode::Unavailable, "the read of the stream ended early"));
+                }
+                FeedItem::Progress { .. } | FeedItem::CaughtUp { .. } => {}
+            }
+        }
+        let piece = Messages { bytes: std::mem::take(&mut self.messages.bytes), ..self.messages };
+        Ok(if self.is_read() { piece.finish() } else { piece.bytes }.into())
+    }
+}
+
+pub(crate) fn trimmed(to: u64) -> Failure {
+    Failure::refused(ErrorCode::Trimmed, format!("these messages were trimmed; the first remaining one is at {to}"))
+        .with("first_offset", to)
+}
+
+/// The value of the `Stream-Cursor` header, which clients put into their next poll's URL so that
+/// HTTP caches do not repeat a response. It is the number of the current 20-second interval, but
+/// always greater than the client's previous cursor `known`.
+pub(crate) fn next_cursor(known: Option<u64>) -> u64 {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let interval = now.as_secs().saturating_sub(CURSOR_EPOCH) / 20;
+    match known {
+        Some(known) if known >= interval => known.saturating_add(1 + u64::from(now.subsec_nanos()) % 180),
+        _ => interval,
+    }
+}
+
+/// The time from which `Stream-Cursor` values count, in seconds since 1970: 2024-10-09.
+const CURSOR_EPOCH: u64 = 1_728_432_000;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_offsets_in_our_format_are_accepted() {
+        let text = offset_text(42);
+        assert_eq!(text.to_str().ok().and_then(parse_offset), Some(42));
+        for wrong in ["", "42", "_", "42_0", "0000000000000042_0000000000000001", "000000000000004a_0000000000000000"] {
+            assert_eq!(parse_offset(wrong), None, "{wrong}");
+        }
+    }
+
+    #[test]
+    fn a_known_cursor_is_followed_by_a_later_one() {
+        let now = next_cursor(None);
+        assert_eq!(next_cursor(Some(7)).max(now), next_cursor(Some(7)));
+        assert!((now + 2..=now + 182).contains(&next_cursor(Some(now + 1))));
+    }
+}

@@ -1,0 +1,195 @@
+//! `/v1/cursors` and `/v1/work/NAME`: cursors of streams, and work queues.
+
+use std::time::Duration;
+
+use graven_net::server::{ErrorCode, Failure};
+use graven_node::config::parse_duration;
+use graven_node::handle::Admitted;
+use graven_node::range::{From, parse_from};
+use graven_node::render::{json_listed_cursor, json_task};
+use graven_protocol::streams::StreamStart;
+use graven_protocol::work::{
+    CursorName, DescribeCursors, FinishWork, Finished, ManageCursor, Management, MoveCursor, Report, TakeWork, Terms,
+};
+use hyper::body::Incoming;
+use hyper::http::request::Parts;
+use hyper::{Method, Response, StatusCode};
+use serde_json::json;
+use tokio::time::Instant;
+
+use super::HttpPort;
+use super::body::{Body, BodyLimit, LINES, empty, full, json_response, typed};
+use super::errors::HttpError;
+use super::query::{Query, path_name};
+
+const BODY_LIMIT: BodyLimit = BodyLimit { bytes: 64 << 10, of: "a list of offsets may have" };
+const WAIT_MAX: Duration = Duration::from_secs(60);
+/// The pause after a take found nothing although this node saw records, for example because another
+/// worker was faster, or because its clock is ahead.
+const PAUSE: Duration = Duration::from_millis(10);
+
+fn cursor_of(name: &str, query: &mut Query) -> Result<CursorName, HttpError> {
+    let stream = query.take("stream").ok_or_else(|| HttpError::usage("name the cursor's stream: ?stream=NAME"))?;
+    Ok(CursorName { stream, name: path_name(name)? })
+}
+
+fn milliseconds(query: &mut Query, name: &str) -> Result<Option<u64>, HttpError> {
+    let parse = |text: &str| if text == "0" { Ok(Duration::ZERO) } else { parse_duration(text) };
+    Ok(query.parsed(name, parse)?.map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX)))
+}
+
+/// `GET /v1/cursors`: lists the cursors of one stream or of all, one line of JSON each.
+pub(crate) async fn list(by: &Admitted, parts: &Parts) -> Result<Response<Body>, HttpError> {
+    let mut query = Query::of(parts)?;
+    let (stream, is_lagging) = (query.take("stream"), query.take("lagging").is_some());
+    query.finish()?;
+    let (mut lines, mut after) = (String::new(), None);
+    loop {
+        let request =
+            if is_lagging { DescribeCursors::Lagging } else { DescribeCursors::List { stream: stream.clone(), after } };
+        let (mut page, more) = by.run(&request).await?;
+        lines.extend(page.iter().map(|info| format!("{}\n", json_listed_cursor(info))));
+        after = page.pop().map(|last| CursorName { stream: last.stream, name: last.name });
+        if !more {
+            return Ok(typed(LINES, full(lines)));
+        }
+    }
+}
+
+/// `/v1/cursors/NAME`: shows, moves or deletes a cursor.
+pub(crate) async fn cursor(
+    port: &HttpPort,
+    by: &Admitted,
+    parts: &Parts,
+    body: &mut Option<Incoming>,
+    name: &str,
+) -> Result<Response<Body>, HttpError> {
+    let mut query = Query::of(parts)?;
+    let cursor = cursor_of(name, &mut query)?;
+    let flag = |text: &str| text.parse::<bool>().map_err(|_| format!("{text:?} is neither true nor false"));
+    let sets = parts.method == Method::PUT && query.parsed("set", flag)?.unwrap_or(false);
+    query.finish()?;
+    match parts.method {
+        Method::GET | Method::HEAD => {
+            let missing = Failure::refused(ErrorCode::NotFound, format!("the stream has no cursor {:?}", cursor.name));
+            Ok(json_response(&json!(by.run(&DescribeCursors::One(cursor)).await?.0.pop().ok_or(missing)?)))
+        }
+        Method::PUT => {
+            let received = port.bodies.receive(by, parts, body, BODY_LIMIT).await?;
+            let offset = match parse_from(String::from_utf8_lossy(&received.bytes).trim()).map_err(HttpError::usage)? {
+                start if sets => by.run(&ManageCursor(cursor.clone(), Management::Set(start.in_stream()))).await?,
+                From::Offset(offset) => {
+                    by.run(&MoveCursor::Advance { cursor: cursor.clone(), offset, expected: None }).await?.0
+                }
+                _ => return Err(HttpError::usage("the body must be an offset, unless the URL has &set=true")),
+            };
+            Ok(json_response(&json!({"name": cursor.name, "stream": cursor.stream, "offset": offset})))
+        }
+        Method::DELETE => {
+            by.run(&ManageCursor(cursor, Management::Drop)).await?;
+            Ok(empty(StatusCode::NO_CONTENT))
+        }
+        _ => Err(HttpError::method("GET, HEAD, PUT, DELETE")),
+    }
+}
+
+/// `POST /v1/work/NAME` takes records; `POST /v1/work/NAME/ACTION` reports on them.
+pub(crate) async fn answer(
+    port: &HttpPort,
+    by: &Admitted,
+    parts: &Parts,
+    body: &mut Option<Incoming>,
+    path: &str,
+) -> Result<Response<Body>, HttpError> {
+    if parts.method != Method::POST {
+        return Err(HttpError::method("POST"));
+    }
+    by.may_write()?;
+    let mut query = Query::of(parts)?;
+    let Some((name, action)) = path.split_once('/') else {
+        query.add_form(port, by, parts, body).await?;
+        return take(port, by, cursor_of(path, &mut query)?, query).await;
+    };
+    let cursor = cursor_of(name, &mut query)?;
+    let report = match action {
+        "ack" => Report::Ack,
+        "extend" => Report::Extend(milliseconds(&mut query, "lease")?.unwrap_or(Terms::default().lease_ms)),
+        "fail" => Report::Fail(query.take("error").unwrap_or_default()),
+        "release" => Report::Release(milliseconds(&mut query, "delay")?.unwrap_or(0)),
+        _ => return Err(HttpError::not_found(parts.uri.path())),
+    };
+    let hold = query.number("hold")?.ok_or_else(|| HttpError::usage("name the hold of the records: &hold=NUMBER"))?;
+    query.finish()?;
+    let received = port.bodies.receive(by, parts, body, BODY_LIMIT).await?;
+    let wrong = |why| HttpError::usage(format!("the body is not a JSON array of offsets: {why}"));
+    let offsets: Vec<u64> =
+        if received.bytes.is_empty() { Vec::new() } else { serde_json::from_slice(&received.bytes).map_err(wrong)? };
+    // An empty array names no record, but a missing body stands for all of the hold.
+    let finished = if offsets.is_empty() && !received.bytes.is_empty() && action != "extend" {
+        Finished::default()
+    } else {
+        by.run(&FinishWork { cursor, hold, offsets, report }).await?
+    };
+    Ok(match finished {
+        Finished { foreign, .. } if !foreign.is_empty() => {
+            let message = "some of the records do not belong to this hold, or no longer do; the others are done";
+            let error =
+                json!({"code": "conflict", "message": message, "outcome": "refused", "details": {"offsets": foreign}});
+            let mut response = json_response(&json!({"error": error}));
+            *response.status_mut() = StatusCode::CONFLICT;
+            response
+        }
+        Finished { held, .. } if action == "extend" => json_response(&json!(held)),
+        Finished { .. } => empty(StatusCode::NO_CONTENT),
+    })
+}
+
+async fn take(
+    port: &HttpPort,
+    by: &Admitted,
+    cursor: CursorName,
+    mut query: Query,
+) -> Result<Response<Body>, HttpError> {
+    let (default, small) = (Terms::default(), |number: u64| u32::try_from(number).unwrap_or(u32::MAX));
+    let terms = Terms {
+        max: query.number("max")?.map_or(default.max, small),
+        lease_ms: milliseconds(&mut query, "lease")?.unwrap_or(default.lease_ms),
+        attempts: query.number("attempts")?.map_or(default.attempts, small),
+        retry_ms: milliseconds(&mut query, "retry")?.unwrap_or(default.retry_ms),
+        worker: query.take("worker").unwrap_or_default(),
+        take: query.number("take")?.unwrap_or(0),
+    };
+    let start = query.parsed("from", parse_from)?.map_or(StreamStart::Beginning, From::in_stream);
+    let wait = Duration::from_millis(milliseconds(&mut query, "wait")?.unwrap_or(0));
+    query.finish()?;
+    if wait > WAIT_MAX {
+        return Err(HttpError::usage("the parameter wait is at most 60s"));
+    }
+    if terms.take > 0 && terms.worker.is_empty() {
+        return Err(HttpError::usage("the parameter take needs the parameter worker"));
+    }
+    let (until, request) = (Instant::now() + wait, TakeWork { cursor: cursor.clone(), terms, waits: false });
+    let mut taken = match by.run(&request).await {
+        Err(failure) if failure.code == ErrorCode::NotFound => {
+            by.run(&MoveCursor::Create { cursor: cursor.clone(), start }).await?;
+            by.run(&request).await?
+        }
+        taken => taken?,
+    };
+    while taken.records.is_empty() {
+        let has_work = tokio::select! {
+            has_work = by.wait_for_work(&cursor, until) => has_work?,
+            () = port.live.stopped() => false,
+        };
+        if !has_work {
+            return Ok(empty(StatusCode::NO_CONTENT));
+        }
+        taken = by.run(&request).await?;
+        if taken.records.is_empty() {
+            tokio::time::sleep(PAUSE).await;
+        }
+    }
+    let mut lines = Vec::new();
+    taken.records.iter().for_each(|record| json_task(&mut lines, record, taken.hold));
+    Ok(typed(LINES, full(lines)))
+}

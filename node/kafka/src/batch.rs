@@ -1,0 +1,269 @@
+//! Converts between record batches of Kafka's format 2 and graven's records.
+//!
+//! One Kafka record is one graven record: the value is its payload, and the rest is its metadata, a
+//! [`RecordMeta`]. Batches are not stored, so a fetch builds new ones, without compression.
+
+use bytes::BufMut as _;
+use graven_frame::{GROUP_HEADER_BYTES, Group, GroupBuilder, GroupHeaderSpec, MAX_GROUP_BYTES, MAX_RECORD_BYTES};
+use graven_protocol::record_meta::{RecordMeta, are_headers, put_bytes, put_varint, take_bytes, take_varint};
+use graven_protocol::streams::{Producer, STREAM_BIT, StreamHead, StreamInfo};
+
+use super::errors::{Code, Error};
+use super::inflate::inflate;
+use super::wire::{Decoded, Reader};
+
+/// Size of a batch without its records.
+pub(crate) const HEADER_BYTES: usize = 61;
+/// Maximum size of a batch's records after decompression.
+pub(crate) const INFLATED_BYTES_MAX: usize = MAX_RECORD_BYTES;
+/// Size of an empty record in a batch.
+const RECORD_BYTES_MIN: usize = 7;
+/// A stored record is at most this much larger than it was in its batch.
+const RECORD_GROWTH_BYTES_MAX: usize = 16;
+/// A batch's length field counts the bytes from this position on.
+const LENGTH_END: usize = 12;
+/// A batch's checksum covers the bytes from this position on.
+const CRC_END: usize = 21;
+const MAGIC: i8 = 2;
+const CODEC_BITS: i16 = 0b111;
+/// The attributes of batches within a transaction, and of its markers.
+const TRANSACTION_BITS: i16 = 0b11_0000;
+/// Name of the header that shows metadata which no Kafka client wrote.
+const META_HEADER: &[u8] = b"graven.meta";
+
+/// A producer's batch with a valid header and checksum.
+#[derive(Debug)]
+pub(crate) struct Batch<'a> {
+    pub(crate) codec: i16,
+    base_timestamp: i64,
+    pub(crate) producer: Option<Producer>,
+    count: i32,
+    records: &'a [u8],
+}
+
+impl<'a> Batch<'a> {
+    /// Parses what a produce request has for one partition, which must be exactly one batch.
+    pub(crate) fn parse(bytes: &'a [u8]) -> Result<Batch<'a>, Error> {
+        let too_short = || Code::InvalidRecord.because("the records are shorter than the header of a batch");
+        Batch::read(bytes).map_err(|_| too_short())?
+    }
+
+    fn read(bytes: &'a [u8]) -> Decoded<Result<Batch<'a>, Error>> {
+        let invalid = |why| Ok(Err(Code::InvalidRecord.because(why)));
+        let mut from = Reader::new(bytes);
+        let (_offset, len, _leader_epoch, magic) = (from.i64()?, from.i32()?, from.i32()?, from.i8()?);
+        if magic != MAGIC {
+            return invalid("only batches of format 2, from Kafka 0.11 on, are accepted");
+        }
+        let (crc, attributes, last_delta) = (from.i32()?, from.i16()?, from.i32()?);
+        let (base_timestamp, _max_timestamp) = (from.i64()?, from.i64()?);
+        let (id, epoch, sequence, count) = (from.i64()?, from.i16()?, from.i32()?, from.i32()?);
+        if usize::try_from(len) != Ok(bytes.len() - LENGTH_END) {
+            return invalid("a request has exactly one batch for each partition");
+        }
+        if crc.cast_unsigned() != crc32c::crc32c(&bytes[CRC_END..]) {
+            return Ok(Err(Code::CorruptMessage.because("the checksum of the batch is wrong")));
+        }
+        if attributes & TRANSACTION_BITS != 0 {
+            return invalid("transactions are not supported");
+        }
+        if count < 1 || last_delta != count - 1 {
+            return invalid("the batch is empty, or its offsets do not match its number of records");
+        }
+        let producer = match (u64::try_from(id), u16::try_from(epoch), u32::try_from(sequence)) {
+            (Err(_), ..) => None,
+            (Ok(id), Ok(epoch), Ok(sequence)) => Some(Producer::of_kafka(id, epoch, sequence)),
+            _ => return invalid("the batch has a producer, but no epoch or sequence number"),
+        };
+        Ok(Ok(Batch { codec: attributes & CODEC_BITS, base_timestamp, producer, count, records: from.rest() }))
+    }
+
+    /// Upper bound of the memory for the result of [`Batch::into_append`], or `None` if it is
+    /// compressed.
+    pub(crate) fn append_bytes(&self) -> Option<usize> {
+        let growth = RECORD_GROWTH_BYTES_MAX.div_ceil(RECORD_BYTES_MIN);
+        (self.codec == 0).then(|| (1 + growth) * self.records.len())
+    }
+
+    /// Converts the batch into one append to `stream`.
+    pub(crate) fn into_append(self, stream: &StreamInfo, max_record_bytes: usize) -> Result<Group, Error> {
+        let records = inflate(self.codec, self.records, INFLATED_BYTES_MAX)?;
+        let mut meta =
+            StreamHead { name: stream.name.clone(), producer: self.producer, ..StreamHead::default() }.encode();
+        let count_max = (self.count as usize).min(records.len() / RECORD_BYTES_MIN);
+        let bytes_max = GROUP_HEADER_BYTES + meta.len() + records.len() + count_max * RECORD_GROWTH_BYTES_MAX;
+        let (mut rest, mut builder) = (&records[..], GroupBuilder::with_capacity(bytes_max.min(MAX_GROUP_BYTES)));
+        let malformed = || Code::InvalidRecord.because("a record of the batch is malformed");
+        for number in 0..self.count {
+            let (own, value) = take_record(&mut rest, self.base_timestamp, number).ok_or_else(malformed)?;
+            if value.len() > max_record_bytes {
+                let size = value.len();
+                let why = format!("a record has {size} bytes, the limit is {max_record_bytes} (max_record_bytes)");
+                return Err(Code::MessageTooLarge.because(why));
+            }
+            own.encode(&mut meta);
+            builder.push(&meta, value).map_err(|cause| Code::MessageTooLarge.because(cause.to_string()))?;
+            meta.clear();
+        }
+        if !rest.is_empty() {
+            return Err(malformed());
+        }
+        Ok(builder.finish(GroupHeaderSpec { fence: Some(STREAM_BIT | stream.id), ..GroupHeaderSpec::default() }))
+    }
+}
+
+/// Removes record `number` of a batch from the start of `from`. Returns its metadata and value.
+fn take_record<'a>(from: &mut &'a [u8], base_timestamp: i64, number: i32) -> Option<(RecordMeta<'a>, &'a [u8])> {
+    let (_attributes, mut record) = take_bytes(from)??.split_first()?;
+    let timestamp_ms = base_timestamp.wrapping_add(take_varint(&mut record)?);
+    take_varint(&mut record).filter(|delta| *delta == i64::from(number))?;
+    let (key, value) = (take_bytes(&mut record)?, take_bytes(&mut record)?);
+    let meta = RecordMeta { timestamp_ms, is_null: value.is_none(), key, encoded_headers: record };
+    are_headers(record).then_some((meta, value.unwrap_or_default()))
+}
+
+/// The timestamp that consumers see: the producer's, or else the time of the append.
+pub(crate) fn timestamp_of(meta: &[u8], appended_ms: u64) -> i64 {
+    RecordMeta::decode(meta).map_or(appended_ms.cast_signed(), |meta| meta.timestamp_ms)
+}
+
+/// Builds one batch from consecutive records of a stream.
+#[derive(Debug, Default)]
+pub(crate) struct BatchBuilder {
+    /// Room for the header, then the records; empty without records.
+    out: Vec<u8>,
+    count: i32,
+    base_timestamp: i64,
+    max_timestamp: i64,
+    /// Scratch space for the fields of a record before its value.
+    front: Vec<u8>,
+}
+
+impl BatchBuilder {
+    pub(crate) fn len(&self) -> usize {
+        self.out.len()
+    }
+
+    /// Makes room for a batch of `bytes` in all, so that it is not copied as it grows.
+    pub(crate) fn reserve(&mut self, bytes: usize) {
+        self.out.reserve(bytes.saturating_sub(self.out.len()));
+    }
+
+    /// Adds a record that was appended at `appended_ms`.
+    pub(crate) fn push(&mut self, meta: &[u8], payload: &[u8], appended_ms: u64) {
+        let mut headers = Vec::new();
+        let meta = RecordMeta::decode(meta).unwrap_or_else(|| {
+            if !meta.is_empty() {
+                put_varint(1, &mut headers);
+                [META_HEADER, meta].into_iter().for_each(|bytes| put_bytes(Some(bytes), &mut headers));
+            }
+            let encoded_headers = if headers.is_empty() { &[0] } else { &headers[..] };
+            RecordMeta { timestamp_ms: appended_ms.cast_signed(), is_null: false, key: None, encoded_headers }
+        });
+        if self.count == 0 {
+            self.out.resize(HEADER_BYTES, 0);
+            (self.base_timestamp, self.max_timestamp) = (meta.timestamp_ms, meta.timestamp_ms);
+        }
+        self.max_timestamp = self.max_timestamp.max(meta.timestamp_ms);
+        let front = &mut self.front;
+        front.clear();
+        front.push(0);
+        put_varint(meta.timestamp_ms.wrapping_sub(self.base_timestamp), front);
+        put_varint(self.count.into(), front);
+        put_bytes(meta.key, front);
+        put_varint(if meta.is_null && payload.is_empty() { -1 } else { payload.len() as i64 }, front);
+        put_varint((front.len() + payload.len() + meta.encoded_headers.len()) as i64, &mut self.out);
+        [front, payload, meta.encoded_headers].into_iter().for_each(|bytes| self.out.extend_from_slice(bytes));
+        self.count += 1;
+    }
+
+    /// Returns the batch, whose first record has the offset `first`; no bytes if it has no records.
+    pub(crate) fn finish(mut self, first: u64) -> Vec<u8> {
+        let len = self.out.len();
+        let Some(mut header) = self.out.get_mut(..HEADER_BYTES) else { return Vec::new() };
+        header.put_u64(first);
+        header.put_u32((len - LENGTH_END) as u32);
+        // No leader epoch, then room for the checksum, and no attributes.
+        header.put_i32(-1);
+        header.put_i8(MAGIC);
+        header.put_bytes(0, 6);
+        header.put_i32(self.count - 1);
+        header.put_i64(self.base_timestamp);
+        header.put_i64(self.max_timestamp);
+        // No producer, epoch or sequence number.
+        header.put_bytes(0xFF, 14);
+        header.put_i32(self.count);
+        let crc = crc32c::crc32c(&self.out[CRC_END..]);
+        self.out[CRC_END - 4..CRC_END].copy_from_slice(&crc.to_be_bytes());
+        self.out
+    }
+}
+
+/// Converts any bytes as a batch, after correcting their length and checksum. Asserts that the
+/// records of a valid batch survive a fetch and another produce.
+pub fn fuzz(bytes: &[u8]) {
+    let mut bytes = bytes.to_vec();
+    if bytes.len() >= CRC_END {
+        let (len, crc) = ((bytes.len() - LENGTH_END) as u32, crc32c::crc32c(&bytes[CRC_END..]));
+        bytes[LENGTH_END - 4..LENGTH_END].copy_from_slice(&len.to_be_bytes());
+        bytes[CRC_END - 4..CRC_END].copy_from_slice(&crc.to_be_bytes());
+    }
+    let Some(records) = records_of(&bytes) else { return };
+    let mut fetched = BatchBuilder::default();
+    records.iter().for_each(|(meta, payload)| fetched.push(meta, payload, 0));
+    let fetched = fetched.finish(0);
+    assert!(fetched.len() > INFLATED_BYTES_MAX || records_of(&fetched) == Some(records));
+}
+
+/// Metadata and payload of the records that a produced batch stores.
+fn records_of(batch: &[u8]) -> Option<Vec<(bytes::Bytes, bytes::Bytes)>> {
+    let stream = StreamInfo {
+        name: "topic".to_owned(),
+        id: 1,
+        attributes: Default::default(),
+        next_offset: 0,
+        bytes: 0,
+        is_closed: false,
+        used_ms: 0,
+        source: None,
+        is_dropped: false,
+    };
+    let group = Batch::parse(batch).ok()?.into_append(&stream, MAX_RECORD_BYTES).ok()?;
+    let mut records: Vec<_> = group.records().map(|record| (record.meta(), record.payload())).collect();
+    records[0].0 = records[0].0.slice(StreamHead::decode(&records[0].0)?.1..);
+    Some(records)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn metadata_of_other_writers_becomes_a_header_and_the_append_time_a_timestamp() {
+        let mut builder = BatchBuilder::default();
+        builder.push(b"", b"plain", 77);
+        builder.push(b"own", b"", 76);
+        let records = records_of(&builder.finish(5)).expect("a valid batch");
+        let [plain, own] = [0, 1].map(|at| RecordMeta::decode(&records[at].0).expect("metadata"));
+        assert_eq!(
+            (plain.timestamp_ms, plain.key, plain.headers().count(), &records[0].1[..]),
+            (77, None, 0, &b"plain"[..])
+        );
+        assert_eq!((own.timestamp_ms, own.is_null), (76, false));
+        assert_eq!(own.headers().collect::<Vec<_>>(), [(META_HEADER, Some(&b"own"[..]))]);
+    }
+
+    #[test]
+    fn any_changed_byte_is_refused_or_gives_records_that_survive() {
+        let mut builder = BatchBuilder::default();
+        (0..3).for_each(|number| builder.push(b"meta", b"value", number));
+        let valid = builder.finish(0);
+        for (at, byte) in (0..valid.len()).flat_map(|at| (0..=255).map(move |byte| (at, byte))) {
+            let mut changed = valid.clone();
+            changed[at] = byte;
+            assert!(at < CRC_END || changed == valid || Batch::parse(&changed).is_err(), "byte {at} is not checked");
+            fuzz(&changed);
+            fuzz(&changed[..at]);
+        }
+    }
+}

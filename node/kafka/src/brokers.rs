@@ -1,0 +1,229 @@
+//! The nodes as Kafka's clients see them, and whether this one is fit to serve.
+//!
+//! Clients prefer an open connection, even to ask who leads. So a node that lags, or has had no
+//! leader for three seconds, closes its connections. Until it has caught up, new ones last a few
+//! seconds, and their metadata names only the other nodes.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use graven_net::server::{Request, Response};
+use graven_node::handle::{KAFKA_ADDRESS, NodeHandle};
+use graven_protocol::NodeValue;
+use graven_replica::membership::{MemberRole, Members};
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::session::KafkaPort;
+
+const CHECK_EVERY: Duration = Duration::from_secs(1);
+const ASK_TIMEOUT: Duration = Duration::from_millis(500);
+/// A node that has been asked in vain for this long is left out of the list of brokers. librdkafka
+/// drops its requests to an omitted broker, which can delay a new consumer by five minutes.
+const SILENT_MAX: Duration = Duration::from_secs(5);
+/// How long a request waits for a leader.
+const LEADER_WAIT: Duration = Duration::from_secs(2);
+
+#[derive(Debug, Default)]
+pub(crate) struct Brokers {
+    /// By node id.
+    heard: Mutex<BTreeMap<u64, Heard>>,
+    /// When all nodes were last asked.
+    asked: watch::Sender<Option<Instant>>,
+    wanted: Notify,
+    is_unfit: watch::Sender<bool>,
+    /// Each open connection holds a clone.
+    connections: Arc<()>,
+}
+
+#[derive(Debug, Clone)]
+pub(crate) struct Broker {
+    pub(crate) id: i32,
+    pub(crate) host: String,
+    pub(crate) port: u16,
+}
+
+/// The results of asking one node for its address.
+#[derive(Debug, Default)]
+struct Heard {
+    /// `None` if the node has never answered, or has no Kafka port.
+    broker: Option<Broker>,
+    answered: Option<Instant>,
+    /// When the first request since the last answer failed.
+    silent_since: Option<Instant>,
+}
+
+impl Heard {
+    fn on_answer(&mut self, broker: Option<Broker>, now: Instant) {
+        *self = Heard { broker, answered: Some(now), silent_since: None };
+    }
+
+    fn on_silence(&mut self, now: Instant) {
+        self.silent_since.get_or_insert(now);
+    }
+
+    /// Handles a pause in the requests, which does not count as silence.
+    fn on_pause(&mut self, now: Instant) {
+        if !self.is_down(now) {
+            self.silent_since = None;
+        }
+    }
+
+    fn is_down(&self, now: Instant) -> bool {
+        self.silent_since.is_some_and(|since| now >= since + SILENT_MAX)
+    }
+}
+
+/// The cluster for one response.
+#[derive(Debug)]
+pub(crate) struct Cluster {
+    pub(crate) brokers: Vec<Broker>,
+    /// The Raft leader, unless it is unknown or has no Kafka port.
+    pub(crate) leader: Option<Broker>,
+    /// The broker that clients should produce to and fetch from: the leader, or else this node.
+    pub(crate) serving: Option<i32>,
+    pub(crate) voters: Vec<i32>,
+}
+
+impl Brokers {
+    fn heard(&self) -> MutexGuard<'_, BTreeMap<u64, Heard>> {
+        self.heard.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Counts a connection until the result is dropped. Without connections, nothing is checked.
+    pub(crate) fn connection(&self) -> Arc<()> {
+        self.wanted.notify_one();
+        Arc::clone(&self.connections)
+    }
+
+    /// Waits until the port has a connection.
+    async fn in_use(&self) {
+        while Arc::strong_count(&self.connections) == 1 {
+            self.heard().values_mut().for_each(|it| it.on_pause(Instant::now()));
+            self.wanted.notified().await;
+        }
+    }
+
+    /// Whether every node has answered or is down. That takes a moment after a start.
+    fn is_complete(&self) -> bool {
+        self.heard().values().all(|it| it.answered.is_some() || it.is_down(Instant::now()))
+    }
+
+    pub(crate) fn is_unfit(&self) -> bool {
+        *self.is_unfit.borrow()
+    }
+
+    /// Resolves when this node should not serve Kafka's clients.
+    pub(crate) async fn unfit(&self) {
+        let _ = self.is_unfit.subscribe().wait_for(|is_unfit| *is_unfit).await;
+    }
+
+    pub(crate) async fn cluster(&self, node: &NodeHandle) -> Cluster {
+        if self.is_unfit() {
+            return self.others(node);
+        }
+        let mut asked = self.asked.subscribe();
+        let is_recent = |asked: &Option<Instant>| asked.is_some_and(|at| at.elapsed() < SILENT_MAX / 2);
+        let is_current = |asked: &Option<Instant>| is_recent(asked) && self.is_complete();
+        let _ = timeout(CHECK_EVERY + ASK_TIMEOUT, asked.wait_for(is_current)).await;
+        await_leader(node).await;
+        let (leader_id, members, heard) =
+            (node.view().borrow().leader.map(|id| id.0), node.members().borrow(), self.heard());
+        let broker =
+            |id: u64| heard.get(&id).filter(|it| !it.is_down(Instant::now()) || Some(id) == leader_id)?.broker.clone();
+        let leader = leader_id.and_then(broker);
+        Cluster {
+            brokers: members.present().filter_map(|member| broker(member.id)).collect(),
+            serving: leader_id.map(|_| leader.as_ref().map_or(node.identity().node as i32, |leader| leader.id)),
+            leader,
+            voters: voters(&members),
+        }
+    }
+
+    /// Metadata that redirects a client: all brokers except this one. If no leader is known, it
+    /// names the broker that answered most recently as the leader.
+    fn others(&self, node: &NodeHandle) -> Cluster {
+        let leader_id = node.view().borrow().leader.map(|id| id.0 as i32);
+        let (members, heard) = (node.members().borrow(), self.heard());
+        let others = heard.iter().filter(|(id, _)| **id != node.identity().node);
+        let mut others: Vec<_> = others.filter_map(|(_, it)| Some((it.answered, it.broker.clone()?))).collect();
+        others.sort_by_key(|(at, broker)| (Some(broker.id) == leader_id, *at));
+        let brokers: Vec<_> = others.into_iter().map(|(_, broker)| broker).collect();
+        let leader = brokers.last().cloned();
+        Cluster { brokers, serving: leader.as_ref().map(|leader| leader.id), leader, voters: voters(&members) }
+    }
+}
+
+fn voters(members: &Members) -> Vec<i32> {
+    members.present().filter(|member| member.role != MemberRole::Learner).map(|member| member.id as i32).collect()
+}
+
+/// Waits a moment if this node knows no leader.
+pub(crate) async fn await_leader(node: &NodeHandle) {
+    if node.view().borrow().leader.is_none() {
+        let _ = timeout(LEADER_WAIT, node.view().clone().wait_for(|view| view.leader.is_some())).await;
+    }
+}
+
+/// After a start and while the port is in use, asks all nodes for their addresses and checks this
+/// node, once a second.
+pub(crate) async fn keep_current(port: Arc<KafkaPort>) {
+    let KafkaPort { node, brokers, .. } = &*port;
+    let addresses = async {
+        let mut leader = node.leader().clone();
+        loop {
+            let ids: Vec<u64> = node.members().borrow().present().map(|member| member.id).collect();
+            brokers.heard().retain(|id, _| ids.contains(id));
+            join_all(ids.into_iter().map(|id| ask(node, brokers, id))).await;
+            brokers.asked.send_replace(Some(Instant::now()));
+            let _ = timeout(CHECK_EVERY, leader.changed()).await;
+            if brokers.is_complete() {
+                brokers.in_use().await;
+            }
+        }
+    };
+    let fitness = async {
+        loop {
+            sleep(CHECK_EVERY).await;
+            if Arc::strong_count(&brokers.connections) > 1 || brokers.is_unfit() {
+                let is_unfit = node.check_up_to_date().await.is_err();
+                brokers.is_unfit.send_if_modified(|was| std::mem::replace(was, is_unfit) != is_unfit);
+            }
+        }
+    };
+    tokio::join!(addresses, fitness);
+}
+
+async fn ask(node: &NodeHandle, brokers: &Brokers, id: u64) {
+    let answer = timeout(ASK_TIMEOUT, node.ask_member(id, Request::NodeValues)).await;
+    let Ok(Ok(Response::NodeValues(values))) = answer else {
+        return brokers.heard().entry(id).or_default().on_silence(Instant::now());
+    };
+    let broker = values.status.into_iter().find(|(name, _)| name == KAFKA_ADDRESS).and_then(|(_, address)| {
+        let NodeValue::Text(address) = address else { return None };
+        let (host, port) = address.rsplit_once(':')?;
+        Some(Broker { id: id as i32, host: host.trim_matches(['[', ']']).to_owned(), port: port.parse().ok()? })
+    });
+    brokers.heard().entry(id).or_default().on_answer(broker, Instant::now());
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_time_in_which_a_node_was_not_asked_does_not_count_as_silence() {
+        let (mut heard, start) = (Heard::default(), Instant::now());
+        let at = |seconds| start + Duration::from_secs(seconds);
+        heard.on_answer(None, at(0));
+        heard.on_silence(at(1));
+        heard.on_pause(at(2));
+        heard.on_silence(at(60));
+        heard.on_silence(at(64));
+        assert!(!heard.is_down(at(64)) && heard.is_down(at(65)));
+        heard.on_answer(None, at(66));
+        assert!(!heard.is_down(at(80)));
+    }
+}

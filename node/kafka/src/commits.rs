@@ -1,0 +1,160 @@
+//! `OffsetCommit`, `OffsetFetch` and `OffsetDelete`. A group's offset in a partition is the cursor
+//! of the group's name in that partition's stream.
+
+use std::collections::{BTreeMap, HashSet};
+
+use graven_net::tls::{Access, Role};
+use graven_protocol::topics::split_partition;
+use graven_replica::groups::table::{COMMIT_TEXT_BYTES_MAX, Committed, GroupChange};
+
+use super::coordinator::Use;
+use super::errors::Code;
+use super::group::Group;
+use super::membership::read_claim;
+use super::session::{Session, is_topic_name};
+use super::wire::{ByTopic, Decoded, Reader, Writer};
+
+/// Topics with the id of each partition's stream, or the reason why the request skips it.
+type Resolved<'a, T> = ByTopic<'a, Result<(u64, T), Code>>;
+
+/// Finds the streams of the partitions in a request, unless the whole request has `failed`.
+async fn resolve<'a, T>(
+    session: &Session,
+    group: &str,
+    topics: ByTopic<'a, T>,
+    failed: Option<Code>,
+) -> Resolved<'a, T> {
+    let (mut resolved, mut lookup) = (Vec::new(), session.lookup());
+    for (name, partitions) in topics {
+        let is_forbidden = session.service.check_offsets(group, name).is_err();
+        let (refused, mut found) = (failed.or(is_forbidden.then_some(Code::TopicAuthorizationFailed)), Vec::new());
+        for (number, item) in partitions {
+            let id = match refused {
+                Some(code) => Err(code),
+                None => lookup
+                    .find(name, number, Access::Read)
+                    .await
+                    .map(|it| (it.stream.info.id, item))
+                    .map_err(Code::from),
+            };
+            found.push((
+                number,
+                id.map_err(|code| if code == Code::NotLeaderOrFollower { Code::NotCoordinator } else { code }),
+            ));
+        }
+        resolved.push((name, found));
+    }
+    resolved
+}
+
+fn found<'a, T>(topics: &'a Resolved<'_, T>) -> impl Iterator<Item = &'a (u64, T)> {
+    topics.iter().flat_map(|(_, partitions)| partitions).filter_map(|(_, found)| found.as_ref().ok())
+}
+
+pub(crate) async fn commit(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
+    let (name, claim) = (from.string()?, read_claim(from, 7)?);
+    let _retention_ms = (from.version <= 4).then(|| from.i64()).transpose()?;
+    let topics = from.topics(|from| {
+        let (offset, _leader_epoch) = (from.i64()?, from.since(6, Reader::i32)?);
+        Ok(Committed { offset, cursor: 0, text: from.nullable_string()?.unwrap_or_default().to_owned() })
+    })?;
+    let check = || session.with_group(name, Use::Visit, |group, now| group.check_commit(claim, now));
+    let mut topics = resolve(session, name, topics, check().err()).await;
+    for (_, found) in topics.iter_mut().flat_map(|(_, partitions)| partitions) {
+        if found.as_ref().is_ok_and(|(_, committed)| committed.text.len() > COMMIT_TEXT_BYTES_MAX) {
+            *found = Err(Code::OffsetMetadataTooLarge);
+        }
+    }
+    let offsets: Vec<_> = found(&topics).cloned().collect();
+    // The generation may have ended during the lookups.
+    let mut done = check();
+    if done.is_ok() && !offsets.is_empty() {
+        done = session.service.change_group(name, GroupChange::Commit(offsets)).await.map_err(|it| Code::of_group(&it));
+    }
+    to.throttle_since(3).topics(topics, |to, found| to.code(&found.and(done)));
+    Ok(())
+}
+
+/// The topics and partitions in which a group has committed, as far as the caller may see them, and
+/// whether those are all.
+pub(crate) async fn partitions_of(
+    session: &Session,
+    group: &str,
+) -> Result<(BTreeMap<String, Vec<(i32, ())>>, bool), Code> {
+    let (mut topics, mut is_all) = (BTreeMap::<_, Vec<_>>::new(), true);
+    for stream in session.port.node.group_streams(group.to_owned()).await.map_err(|it| Code::of_group(&it))? {
+        let (topic, number) = split_partition(&stream);
+        if is_topic_name(topic) && session.service.check_offsets(group, topic).is_ok() {
+            topics.entry(topic.to_owned()).or_default().push((number as i32, ()));
+        } else {
+            is_all = false;
+        }
+    }
+    Ok((topics, is_all))
+}
+
+pub(crate) async fn fetch(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
+    let name = from.string()?;
+    let asked = from.nullable_array(|from| Ok((from.string()?, from.array(|from| Ok((from.i32()?, ())))?)))?;
+    // The rights to offsets are those to their topics, whoever the group's members are.
+    let mut failed =
+        session.with_group(name, Use::Visit, |_, _| Ok(())).err().filter(|it| *it != Code::GroupAuthorizationFailed);
+    let all = if asked.is_none() { partitions_of(session, name).await.unwrap_or_default().0 } else { BTreeMap::new() };
+    let mut asked = asked.unwrap_or_else(|| all.iter().map(|(topic, numbers)| (&**topic, numbers.clone())).collect());
+    // Repetitions would let a small request cause a huge response.
+    let mut seen = HashSet::new();
+    asked.iter_mut().for_each(|(topic, numbers)| numbers.retain(|(number, ())| seen.insert((*topic, *number))));
+    let mut topics = resolve(session, name, asked, failed).await;
+    let (group, ids) = (name.to_owned(), found(&topics).map(|(id, ())| *id).collect::<Vec<_>>());
+    let mut offsets = BTreeMap::new();
+    if failed.is_none() {
+        match session.port.node.group_offsets(group, ids).await {
+            Ok(read) => offsets = read,
+            Err(failure) => failed = Some(Code::of_group(&failure)),
+        }
+    }
+    if failed.is_some() && to.version >= 2 {
+        topics.clear();
+    }
+    let done = failed.map_or(Ok(()), Err);
+    to.throttle_since(3).topics(topics, |to, found| {
+        let (offset, text) =
+            found.ok().and_then(|(id, ())| offsets.get(&id)).map_or((-1, ""), |(at, text)| (*at, &**text));
+        // A missing topic has no offset, which is no error.
+        let found =
+            found.map(drop).or_else(|code| if code == Code::UnknownTopicOrPartition { Ok(()) } else { Err(code) });
+        to.i64(offset).since(5, |to| to.i32(-1)).string(text).code(&done.and(found))
+    });
+    to.since(2, |to| to.code(&done));
+    Ok(())
+}
+
+pub(crate) async fn delete(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
+    let (name, asked) = (from.string()?, from.topics(|_| Ok(()))?);
+    let forget = async {
+        session.service.caller.check_role(Role::Admin).map_err(|it| Code::of_group(&it))?;
+        let in_use =
+            session.with_group(name, Use::Visit, |group, _| subscriptions(group).ok_or(Code::NonEmptyGroup))?;
+        let mut topics = resolve(session, name, asked, None).await;
+        for (_, partitions) in topics.iter_mut().filter(|(topic, _)| in_use.iter().any(|used| used == topic)) {
+            partitions.iter_mut().for_each(|(_, found)| *found = found.and(Err(Code::GroupSubscribedToTopic)));
+        }
+        let change = GroupChange::Forget(found(&topics).map(|(id, ())| *id).collect());
+        session.service.change_group(name, change).await.map_err(|it| Code::of_group(&it))?;
+        Ok(topics)
+    };
+    let topics = forget.await;
+    to.code(&topics).throttle_since(0).topics(topics.unwrap_or_default(), |to, found| to.code(&found));
+    Ok(())
+}
+
+/// The topics to which the members subscribe; `None` if they are not consumers.
+fn subscriptions(group: &Group) -> Option<Vec<String>> {
+    let mut topics = Vec::new();
+    for member in &group.members {
+        let mut from = Reader::new(&member.protocols.first().filter(|_| group.protocol_type == "consumer")?.1);
+        let _version = from.i16().ok()?;
+        topics.extend(from.array(|from| from.string().map(str::to_owned)).ok()?);
+    }
+    Some(topics)
+}

@@ -1,0 +1,338 @@
+//! Accepts connections, and answers their requests in order.
+//!
+//! Produce requests are pipelined, so that a client's batches share a sync. Any other request waits
+//! for the earlier ones, and the next request waits for it, as in Kafka.
+
+use std::collections::VecDeque;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::{Buf as _, BytesMut};
+use graven_frame::MAX_GROUP_BYTES;
+use graven_net::server::Origin;
+use graven_net::tls::Verified;
+use graven_node::handle::{Charge, is_refusal};
+use graven_protocol::topics::KAFKA_LEVEL;
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::Semaphore;
+use tokio::time::timeout;
+use tokio_rustls::TlsAcceptor;
+use tracing::{debug, info, warn};
+
+use super::apis::{self, Api, Request};
+use super::fetch::Readers;
+use super::produce::{Failover, Produced, Writers};
+use super::sasl::{Login, Step};
+use super::session::{KafkaPort, Session};
+use super::wire::{Decoded, Malformed};
+use super::{commits, configs, group_admin, membership, metadata, offsets, produce, topics};
+
+/// Accepts connections until the port's runtime ends.
+pub(crate) async fn accept(listener: std::net::TcpListener, port: Arc<KafkaPort>) {
+    let listener = match TcpListener::from_std(listener) {
+        Ok(listener) => listener,
+        Err(cause) => return warn!("cannot use the Kafka port: {cause}"),
+    };
+    if let Ok(address) = listener.local_addr() {
+        info!(%address, plain = port.node.config().http.plain, "Kafka port open");
+    }
+    let strangers = Arc::new(Semaphore::new(port.node.config().limits.connections));
+    let (mut credentials, mut acceptor) = (port.node.tls().watch(), None);
+    let mut is_level_told = false;
+    loop {
+        let Ok((mut stream, address)) = listener.accept().await else {
+            // Usually the process has reached its limit of open files.
+            tokio::time::sleep(ACCEPT_AGAIN).await;
+            continue;
+        };
+        if port.node.members().borrow().feature_level < KAFKA_LEVEL {
+            if !std::mem::replace(&mut is_level_told, true) {
+                info!("Kafka clients are refused until the cluster is at feature level {KAFKA_LEVEL}");
+            }
+            continue;
+        }
+        let Ok(stranger) = Arc::clone(&strangers).try_acquire_owned() else { continue };
+        if !port.node.config().http.plain && (acceptor.is_none() || credentials.has_changed().unwrap_or(false)) {
+            acceptor = credentials.borrow_and_update().https_server().map(TlsAcceptor::from).ok().or(acceptor);
+        }
+        let (port, acceptor) = (Arc::clone(&port), acceptor.clone());
+        tokio::spawn(async move {
+            let _open = port.brokers.connection();
+            let is_unfit = port.brokers.is_unfit();
+            // Makes closing the socket send a TCP reset, also if the process is killed. franz-go
+            // retries after a reset, but gives up after an orderly close before the first response.
+            let _ = stream.set_zero_linger();
+            let ended = tokio::select! {
+                biased;
+                () = port.brokers.unfit(), if !is_unfit => return,
+                () = tokio::time::sleep(REDIRECT_TIMEOUT), if is_unfit => return,
+                ended = serve(&port, (&mut stream, address), acceptor, (stranger, is_unfit)) => ended,
+            };
+            if !is_unfit {
+                // An orderly close delivers the last responses.
+                let _ = rustix::net::sockopt::set_socket_linger(&stream, None);
+            }
+            if let Err(cause) = ended {
+                debug!(%address, "Kafka connection ended: {cause}");
+            }
+        });
+    }
+}
+
+trait Socket: AsyncRead + AsyncWrite + Unpin + Send {}
+impl<S: AsyncRead + AsyncWrite + Unpin + Send> Socket for S {}
+
+/// Serves one connection. `stranger` is released when its caller is authenticated.
+async fn serve(
+    port: &Arc<KafkaPort>,
+    (stream, address): (&mut TcpStream, SocketAddr),
+    acceptor: Option<TlsAcceptor>,
+    (stranger, is_unfit): (impl Send, bool),
+) -> io::Result<()> {
+    stream.set_nodelay(true)?;
+    let greet = async {
+        let (socket, certificate): (Box<dyn Socket + '_>, _) = match acceptor {
+            None if port.node.config().http.plain => (Box::new(stream), None),
+            None => return Err(io::Error::other("the node's certificate cannot be used")),
+            Some(acceptor) => {
+                let note = |cause: &io::Error| is_refusal(cause).then(|| port.node.tls().note_refusal(address.ip()));
+                let stream = acceptor.accept(stream).await.inspect_err(|cause| _ = note(cause))?;
+                let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
+                let certificate =
+                    Verified::of_chain(chain).ok().zip(chain.first().map(|leaf| port.node.tls().trust(leaf.clone())));
+                (Box::new(stream), certificate)
+            }
+        };
+        let mut link = Link { socket, buffer: BytesMut::new() };
+        // Most clients begin with this request, and try another node after a reset. kafkajs skips
+        // it when it reconnects, and asks the same node again until that names another one.
+        if is_unfit && link.next_api().await? == Api::Versions as i16 {
+            return Err(io::Error::other("this node lags or has no leader"));
+        }
+        let mut login = Login::new(port, certificate);
+        // A client with a certificate may connect long before it asks anything.
+        if login.is_known() {
+            return Ok((link, login));
+        }
+        log_in(&mut link, &mut login).await?;
+        Ok((link, login))
+    };
+    let (mut link, mut login) = timeout(LOGIN_TIMEOUT, greet).await??;
+    let mut counted = login.count()?;
+    drop(stranger);
+    if login.may_begin_sasl() {
+        timeout(IDLE_TIMEOUT, log_in(&mut link, &mut login)).await??;
+        drop(counted);
+        counted = login.count()?;
+    }
+    let session =
+        Session { port: Arc::clone(port), service: Arc::new(port.node.admit(login.caller()?)), address: address.ip() };
+    let (writers, failover, readers) = Default::default();
+    let mut connection = Connection { link, session, writers, failover, readers };
+    let ended = tokio::select! {
+        ended = Origin::scope(Some(login.origin(address)), connection.run()) => ended,
+        () = login.ended() => Ok(()),
+    };
+    drop(counted);
+    ended
+}
+
+/// Answers requests until SASL has succeeded, or until a request arrives that is not part of a
+/// login.
+async fn log_in(link: &mut Link<'_>, login: &mut Login<'_>) -> io::Result<()> {
+    loop {
+        let len = link.next_len().await?;
+        if len > BUFFER_BYTES - 4 {
+            return Ok(());
+        }
+        link.fill(4 + len).await?;
+        let Some(Step { response, is_last }) = login.answer(&link.buffer[4..4 + len]).await? else { return Ok(()) };
+        link.buffer.advance(4 + len);
+        link.write(&response).await?;
+        if is_last {
+            return Ok(());
+        }
+    }
+}
+
+/// A socket, and the bytes of requests that were read from it.
+struct Link<'a> {
+    socket: Box<dyn Socket + 'a>,
+    buffer: BytesMut,
+}
+
+impl Link<'_> {
+    /// Reads until the buffer has `len` bytes. Cancel safe.
+    async fn fill(&mut self, len: usize) -> io::Result<()> {
+        while self.buffer.len() < len {
+            self.buffer.reserve((len - self.buffer.len()).max(READ_BYTES));
+            if self.socket.read_buf(&mut self.buffer).await? == 0 {
+                return Err(io::ErrorKind::UnexpectedEof.into());
+            }
+        }
+        Ok(())
+    }
+
+    /// The length of the next request, which stays in the buffer. Cancel safe.
+    async fn next_len(&mut self) -> io::Result<usize> {
+        self.fill(4).await?;
+        let len = (&self.buffer[..]).get_u32() as usize;
+        if len > REQUEST_BYTES_MAX {
+            return Err(io::Error::other(format!("a request has {len} bytes, the limit is {REQUEST_BYTES_MAX}")));
+        }
+        Ok(len)
+    }
+
+    /// The API key of the next request, which stays in the buffer.
+    async fn next_api(&mut self) -> io::Result<i16> {
+        self.fill(6).await?;
+        Ok((&self.buffer[4..]).get_i16())
+    }
+
+    async fn write(&mut self, response: &[u8]) -> io::Result<()> {
+        let write = async {
+            self.socket.write_all(response).await?;
+            self.socket.flush().await
+        };
+        timeout(TRANSFER_TIMEOUT, write).await?
+    }
+}
+
+struct Connection<'a> {
+    link: Link<'a>,
+    session: Session,
+    writers: Writers,
+    failover: Failover,
+    readers: Readers,
+}
+
+impl Connection<'_> {
+    async fn run(&mut self) -> io::Result<()> {
+        let mut produced = VecDeque::<Produced>::new();
+        loop {
+            let ended = match self.step(&mut produced).await {
+                Ok(()) => continue,
+                Err(ended) => ended,
+            };
+            // A client may close its side and still read; one without acknowledgements just leaves.
+            while let Some(oldest) = produced.pop_front() {
+                self.respond(oldest).await?;
+            }
+            return Err(ended);
+        }
+    }
+
+    /// Answers the oldest produce request, or handles the next request, whichever is ready first.
+    async fn step(&mut self, produced: &mut VecDeque<Produced>) -> io::Result<()> {
+        let has_room = produced.len() < PIPELINE_MAX;
+        let len = match produced.front_mut() {
+            None => Some(timeout(IDLE_TIMEOUT, self.link.next_len()).await??),
+            Some(oldest) => tokio::select! {
+                biased;
+                () = oldest.finished() => None,
+                len = self.link.next_len(), if has_room => Some(len?),
+            },
+        };
+        let Some(len) = len else {
+            return match produced.pop_front() {
+                Some(oldest) => self.respond(oldest).await,
+                None => Ok(()),
+            };
+        };
+        let (frame, _charge) = self.receive(len).await?;
+        let mut request = Request::parse(&frame)?;
+        if request.api == Api::Produce {
+            produced.push_back(produce::produce(&self.session, &mut self.writers, request).await?);
+            return Ok(());
+        }
+        while let Some(oldest) = produced.pop_front() {
+            self.respond(oldest).await?;
+        }
+        if len > OTHER_REQUEST_BYTES_MAX {
+            return Err(Malformed.into());
+        }
+        // Boxed, so that an idle connection does not carry the state of the largest handler.
+        Box::pin(self.answer(&mut request)).await?;
+        self.link.write(&request.to.finish()).await
+    }
+
+    /// Reads a request of `len` bytes. A large one is charged to the caller's budget first.
+    async fn receive(&mut self, len: usize) -> io::Result<(BytesMut, Option<Charge>)> {
+        let (Session { port, service, .. }, is_large) = (&self.session, len > BUFFER_BYTES);
+        let charge = if is_large { port.requests.charge(&service.caller.name, len).await } else { None };
+        if self.link.buffer.len() < 4 + len {
+            timeout(TRANSFER_TIMEOUT, self.link.fill(4 + len)).await??;
+        }
+        self.link.buffer.advance(4);
+        let frame = self.link.buffer.split_to(len);
+        if is_large {
+            self.link.buffer = BytesMut::from(&self.link.buffer[..]);
+        }
+        Ok((frame, charge))
+    }
+
+    async fn respond(&mut self, produced: Produced) -> io::Result<()> {
+        match produced.response(&mut self.failover).await? {
+            Some(response) => self.link.write(&response).await,
+            None => Ok(()),
+        }
+    }
+
+    async fn answer(&mut self, Request { api, client_id, from, to }: &mut Request<'_>) -> Decoded<()> {
+        let session = &self.session;
+        match api {
+            Api::Versions => apis::versions(to),
+            Api::Metadata => metadata::metadata(session, from, to).await?,
+            Api::FindCoordinator => metadata::find_coordinator(session, from, to).await?,
+            Api::InitProducerId => produce::init_producer(session, from, to)?,
+            Api::Fetch => self.readers.fetch(session, from, to).await?,
+            Api::ListOffsets => offsets::list(session, from, to).await?,
+            Api::DeleteRecords => offsets::delete_records(session, from, to).await?,
+            Api::CreateTopics => topics::create(session, from, to).await?,
+            Api::CreatePartitions => topics::grow(session, from, to).await?,
+            Api::DeleteTopics => topics::delete(session, from, to).await?,
+            Api::DescribeConfigs => configs::describe(session, from, to).await?,
+            Api::IncrementalAlterConfigs => configs::alter(session, from, to).await?,
+            Api::JoinGroup => membership::join(session, client_id, from, to).await?,
+            Api::SyncGroup => membership::sync(session, from, to).await?,
+            Api::Heartbeat => membership::heartbeat(session, from, to)?,
+            Api::LeaveGroup => membership::leave(session, from, to)?,
+            Api::OffsetCommit => commits::commit(session, from, to).await?,
+            Api::OffsetFetch => commits::fetch(session, from, to).await?,
+            Api::OffsetDelete => commits::delete(session, from, to).await?,
+            Api::ListGroups => group_admin::list(session, to).await,
+            Api::DescribeGroups => group_admin::describe(session, from, to).await?,
+            Api::DeleteGroups => group_admin::delete(session, from, to).await?,
+            Api::Produce | Api::SaslHandshake | Api::SaslAuthenticate => return Err(Malformed),
+        }
+        Ok(())
+    }
+}
+
+impl From<Malformed> for io::Error {
+    fn from(_: Malformed) -> io::Error {
+        io::Error::other("a request is malformed, out of place, or of an unsupported kind or version")
+    }
+}
+
+/// Maximum size of a produce request: room for the largest record.
+const REQUEST_BYTES_MAX: usize = MAX_GROUP_BYTES;
+/// Maximum size of any other request: room for the assignments of the largest group.
+const OTHER_REQUEST_BYTES_MAX: usize = 2 << 20;
+/// A request up to this size needs no budget.
+const BUFFER_BYTES: usize = 64 << 10;
+const READ_BYTES: usize = 4 << 10;
+/// Maximum number of unanswered produce requests on a connection.
+const PIPELINE_MAX: usize = 64;
+/// Time limit for the TLS handshake and SASL.
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time limit for receiving a request that has begun, and for sending a response.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(60);
+/// As Kafka's `connections.max.idle.ms`, which clients expect.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
+/// Lifetime of a connection that was accepted while the node lagged or had no leader.
+const REDIRECT_TIMEOUT: Duration = Duration::from_secs(5);
+const ACCEPT_AGAIN: Duration = Duration::from_millis(100);

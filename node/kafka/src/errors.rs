@@ -1,0 +1,153 @@
+//! Kafka's error codes, and which of them stand for the service's failures.
+//!
+//! Clients decide by the code alone whether they retry, look for another broker or give up.
+
+use graven_net::server::{ErrorCode, Failure, Outcome};
+
+use super::wire::Writer;
+
+/// An error code of Kafka's protocol, under its name there.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[repr(i16)]
+pub(crate) enum Code {
+    UnknownServerError = -1,
+    OffsetOutOfRange = 1,
+    CorruptMessage = 2,
+    UnknownTopicOrPartition = 3,
+    LeaderNotAvailable = 5,
+    NotLeaderOrFollower = 6,
+    RequestTimedOut = 7,
+    MessageTooLarge = 10,
+    OffsetMetadataTooLarge = 12,
+    CoordinatorLoadInProgress = 14,
+    CoordinatorNotAvailable = 15,
+    NotCoordinator = 16,
+    InvalidTopic = 17,
+    InvalidRequiredAcks = 21,
+    IllegalGeneration = 22,
+    InconsistentGroupProtocol = 23,
+    InvalidGroupId = 24,
+    UnknownMemberId = 25,
+    InvalidSessionTimeout = 26,
+    RebalanceInProgress = 27,
+    InvalidCommitOffsetSize = 28,
+    TopicAuthorizationFailed = 29,
+    GroupAuthorizationFailed = 30,
+    ClusterAuthorizationFailed = 31,
+    UnsupportedSaslMechanism = 33,
+    IllegalSaslState = 34,
+    UnsupportedVersion = 35,
+    TopicAlreadyExists = 36,
+    InvalidPartitions = 37,
+    InvalidReplicationFactor = 38,
+    InvalidConfig = 40,
+    NotController = 41,
+    InvalidRequest = 42,
+    PolicyViolation = 44,
+    OutOfOrderSequenceNumber = 45,
+    DuplicateSequenceNumber = 46,
+    InvalidProducerEpoch = 47,
+    KafkaStorageError = 56,
+    SaslAuthenticationFailed = 58,
+    UnknownProducerId = 59,
+    NonEmptyGroup = 68,
+    GroupIdNotFound = 69,
+    FetchSessionIdNotFound = 70,
+    UnsupportedCompressionType = 76,
+    MemberIdRequired = 79,
+    GroupMaxSizeReached = 81,
+    FencedInstanceId = 82,
+    GroupSubscribedToTopic = 86,
+    InvalidRecord = 87,
+}
+
+/// An error code, with a sentence for the responses that can carry one.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Error {
+    pub(crate) code: Code,
+    pub(crate) message: String,
+}
+
+impl Code {
+    pub(crate) fn because(self, message: impl Into<String>) -> Error {
+        Error { code: self, message: message.into() }
+    }
+}
+
+impl From<Error> for Code {
+    fn from(error: Error) -> Code {
+        error.code
+    }
+}
+
+impl Error {
+    /// The error of a read. Java's consumer retries these codes, except for a lack of rights.
+    pub(crate) fn of_read(failure: Failure) -> Error {
+        let code = match failure.code {
+            ErrorCode::NotFound => Code::UnknownTopicOrPartition,
+            ErrorCode::Forbidden | ErrorCode::Unauthenticated => Code::TopicAuthorizationFailed,
+            ErrorCode::OutOfRange | ErrorCode::Trimmed => Code::OffsetOutOfRange,
+            ErrorCode::Damaged | ErrorCode::DiskFull => Code::KafkaStorageError,
+            _ => Code::NotLeaderOrFollower,
+        };
+        code.because(failure.message)
+    }
+
+    /// The error of an append. `replica/src/topics/producers.rs` lists the refusals of
+    /// batches.
+    pub(crate) fn of_append(failure: Failure) -> Error {
+        let code = match failure.code {
+            _ if failure.outcome == Outcome::Unknown => Code::RequestTimedOut,
+            ErrorCode::Conflict if failure.number("limit").is_some() => Code::OutOfOrderSequenceNumber,
+            ErrorCode::Conflict if failure.number("next_offset").is_some() => Code::DuplicateSequenceNumber,
+            ErrorCode::Conflict | ErrorCode::Closed => Code::PolicyViolation,
+            ErrorCode::Fenced => Code::InvalidProducerEpoch,
+            ErrorCode::SessionExpired => Code::UnknownProducerId,
+            ErrorCode::TooLarge => Code::MessageTooLarge,
+            ErrorCode::Usage => Code::InvalidRecord,
+            _ => return Error::of_read(failure),
+        };
+        code.because(failure.message)
+    }
+
+    /// The error of a request that creates, changes or deletes a topic.
+    pub(crate) fn of_admin(failure: Failure) -> Error {
+        let code = match failure.code {
+            _ if failure.outcome == Outcome::Unknown => Code::RequestTimedOut,
+            ErrorCode::Unavailable | ErrorCode::Timeout => Code::NotController,
+            ErrorCode::OutOfRange => Code::InvalidPartitions,
+            ErrorCode::TooLarge | ErrorCode::Usage => Code::InvalidConfig,
+            ErrorCode::Conflict => Code::PolicyViolation,
+            ErrorCode::Internal => Code::UnknownServerError,
+            _ => return Error::of_read(failure),
+        };
+        code.because(failure.message)
+    }
+}
+
+impl Code {
+    /// The error of a request about a group.
+    pub(crate) fn of_group(failure: &Failure) -> Code {
+        match failure.code {
+            ErrorCode::Forbidden => Code::GroupAuthorizationFailed,
+            ErrorCode::NotFound => Code::GroupIdNotFound,
+            ErrorCode::Usage => Code::InvalidGroupId,
+            ErrorCode::TooLarge | ErrorCode::Conflict => Code::InvalidCommitOffsetSize,
+            ErrorCode::DiskFull => Code::CoordinatorNotAvailable,
+            _ => Code::NotCoordinator,
+        }
+    }
+}
+
+impl Writer {
+    /// Writes the error code of a result, 0 for success.
+    pub(crate) fn code<T>(&mut self, result: &Result<T, Code>) -> &mut Writer {
+        self.i16(result.as_ref().err().map_or(0, |code| *code as i16))
+    }
+
+    /// Writes the error code and the message of a result.
+    pub(crate) fn error<T>(&mut self, result: &Result<T, Error>) -> &mut Writer {
+        let error = result.as_ref().err();
+        self.i16(error.map_or(0, |error| error.code as i16)).nullable_string(error.map(|error| &*error.message))
+    }
+}

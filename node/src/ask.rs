@@ -1,0 +1,221 @@
+//! Requests to the replica on behalf of clients.
+
+use std::time::{Duration, Instant};
+
+use graven_net::server::{Caller, ErrorCode, Failure, LeaderView, Outcome, Response};
+use graven_net::tls::Role;
+use graven_replica::shares::Submitter;
+use graven_replica::{Answer, Command, Now, Rejection, Replica, RequestId};
+use tokio::sync::{oneshot, watch};
+
+use super::refused::{Refused, client_error};
+use crate::context::NodeContext;
+use crate::input::Input;
+use crate::replica_requests::ReplicaRequest;
+
+/// Runs the closure `start` on the protocol thread, where it submits a request to the replica.
+/// Waits for the replica's answer.
+///
+/// # Errors
+/// The replica rejected the request, or the node is stopping.
+///
+/// # Cancel safety
+/// Dropping the future does not cancel the request.
+pub(crate) async fn ask(
+    context: &NodeContext,
+    start: impl FnOnce(&mut Replica, Now, RequestId) + Send + 'static,
+) -> Result<Answer, Refused> {
+    let stopping = "the node is stopping; ask another one";
+    let (request, reply) = ReplicaRequest::new(start);
+    let sent = context.inputs.send(Input::Request(request)).await;
+    sent.map_err(|_| Failure::refused(ErrorCode::Unavailable, stopping))?;
+    Ok(reply.await.map_err(|_| Failure::unknown(ErrorCode::Unavailable, stopping))??)
+}
+
+/// Proposes a command that changes replicated state, such as keys or locks, and waits for the
+/// result. Fails unless this node is the leader.
+pub(crate) async fn submit(context: &NodeContext, caller: &Caller, command: impl Command) -> Result<Answer, Refused> {
+    let by = Submitter::new(caller.name.clone(), caller.role == Role::Admin && caller.scope.is_none());
+    ask(context, move |replica, now, request| replica.submit(now, request, by, command)).await
+}
+
+/// Converts the replica's answer to the response that is sent to the client.
+pub(crate) fn response(answer: Answer) -> Response {
+    match answer {
+        Answer::SessionOpened { session } => Response::SessionOpened { session },
+        Answer::Transferred => Response::Transferred,
+        Answer::MembersChanged => Response::MembersChanged,
+        Answer::UpgradeFinished { feature_level } => Response::UpgradeFinished { feature_level },
+        Answer::Fence { fence } => Response::Fence { fence },
+        Answer::Trimmed { first_offset } => Response::Trimmed { first_offset },
+        Answer::SnapshotDropped => Response::SnapshotDropped,
+        Answer::TokenChanged => Response::TokenChanged,
+        Answer::LeaseOpened { lease } => Response::LeaseOpened { lease },
+        Answer::LeasesRenewed { ended } => Response::LeasesRenewed { ended },
+        Answer::LeaseEnded => Response::LeaseEnded,
+        Answer::LockClaimed { fence } => Response::LockClaimed { fence },
+        Answer::LockReleased => Response::LockReleased,
+        Answer::StreamOpened { id, is_new } => Response::StreamOpened { id, is_new },
+        Answer::StreamChanged => Response::StreamChanged,
+        Answer::CursorAt { offset } => Response::Cursor { offset: Some(offset) },
+        Answer::CursorDropped { offset } => Response::CursorDropped { offset },
+        other => Response::Failed(Failure::unexpected(&other)),
+    }
+}
+
+/// Runs `look` on the replica's current state. The state may lag behind other nodes.
+///
+/// # Errors
+/// The node is stopping.
+pub(crate) async fn look<T: Send + 'static>(
+    context: &NodeContext,
+    look: impl FnOnce(&Replica) -> T + Send + 'static,
+) -> Result<T, Failure> {
+    let stopping = || Failure::refused(ErrorCode::Unavailable, "the node is stopping; ask another one");
+    let (reply, seen) = oneshot::channel();
+    // The receiver is gone if the client has disconnected.
+    let look = Box::new(move |replica: &Replica| drop(reply.send(look(replica))));
+    context.inputs.send(Input::Look(look)).await.map_err(|_| stopping())?;
+    seen.await.map_err(|_| stopping())
+}
+
+/// Liveness check: whether the protocol thread handles a no-op within `within`. That thread never
+/// blocks, so even a second's delay is abnormal.
+pub(crate) async fn answers(context: &NodeContext, within: Duration) -> bool {
+    matches!(tokio::time::timeout(within, look(context, |_| ())).await, Ok(Ok(())))
+}
+
+/// Runs `at` on the replica's state, once this node has caught up with everything that was
+/// acknowledged before the call.
+pub(crate) async fn look_linearizable<T: Send + 'static>(
+    context: &NodeContext,
+    at: impl FnOnce(&Replica) -> T + Send + 'static,
+) -> Result<T, Failure> {
+    read_index(context).await?;
+    look(context, at).await
+}
+
+/// Waits until everything acknowledged before the call is readable on this node. Returns a log
+/// offset beyond all of those records.
+///
+/// # Errors
+/// No leader confirmed the read, this node lags too far behind, or it is stopping.
+pub(crate) async fn read_index(context: &NodeContext) -> Result<u64, Failure> {
+    let reached = async {
+        // The replica replies when this node has applied everything below the read index.
+        let answer = ask(context, |replica, now, request| replica.read_index(now, request)).await?;
+        let Answer::ReadIndex { next_offset } = answer else { return Err(Failure::unexpected(&answer)) };
+        // Waits until the shared `view` also shows that offset, because the protocol thread may
+        // reply before it publishes the view.
+        let mut view = context.view.clone();
+        let _ = view.wait_for(|view| view.next_offset >= next_offset).await;
+        Ok(next_offset)
+    };
+    let behind = || {
+        let message =
+            format!("this node did not catch up with the others within {} s; ask another one", BEHIND_MAX.as_secs());
+        Err(Failure::refused(ErrorCode::Unavailable, message))
+    };
+    tokio::time::timeout(BEHIND_MAX, reached).await.unwrap_or_else(|_| behind())
+}
+
+/// How long a linearizable read waits for this node to catch up. The node may lag because its disk
+/// is full or it has just restarted.
+const BEHIND_MAX: Duration = Duration::from_secs(3);
+
+/// Fails if this node lacks records that were acknowledged a second ago, so that its subscribers
+/// can switch to another node.
+pub(crate) async fn check_up_to_date(context: &NodeContext) -> Result<(), Failure> {
+    let check = async { until_led(context.leader.clone(), LEADERLESS_MAX, || read_index(context)).await.map(drop) };
+    context.up_to_date.get((), CHECK_AGAIN, check).await
+}
+
+const CHECK_AGAIN: Duration = Duration::from_secs(1);
+/// How long a node may be without a leader before it ends its subscriptions; enough for several
+/// elections.
+const LEADERLESS_MAX: Duration = Duration::from_secs(3);
+
+/// Retries `ask` while there is no leader, for at most `timeout`.
+///
+/// # Errors
+/// The last error of `ask`: there was still no leader, or the error has another cause.
+pub(crate) async fn until_led<T, F>(
+    mut leader: watch::Receiver<LeaderView>,
+    timeout: Duration,
+    ask: impl Fn() -> F,
+) -> Result<T, Failure>
+where
+    F: Future<Output = Result<T, Failure>>,
+{
+    let until = Instant::now() + timeout;
+    loop {
+        leader.mark_unchanged();
+        match ask().await {
+            Err(Failure { code: ErrorCode::Unavailable, outcome: Outcome::Refused, .. }) if Instant::now() < until => {
+                let _ = tokio::time::timeout(ASK_AGAIN, leader.changed()).await;
+            }
+            answered => return answered,
+        }
+    }
+}
+
+/// Pause before retrying a request that found no leader. A leader change ends the pause early.
+const ASK_AGAIN: Duration = Duration::from_millis(50);
+
+/// Collects one page of a list: items until their sizes exceed `max_bytes`. Also returns whether
+/// more items follow.
+pub(crate) fn page_of<T>(
+    items: impl Iterator<Item = T>,
+    max_bytes: usize,
+    size: impl Fn(&T) -> usize,
+) -> (Vec<T>, bool) {
+    let (mut page, mut bytes) = (Vec::new(), 0);
+    for item in items {
+        if bytes > max_bytes {
+            return (page, true);
+        }
+        bytes += size(&item);
+        page.push(item);
+    }
+    (page, false)
+}
+
+/// Fails if the cluster's feature level is below `needed`.
+pub(crate) fn check_level(level: u32, needed: u32) -> Result<(), Failure> {
+    if level >= needed { Ok(()) } else { Err(client_error(Rejection::Level { needed })) }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_read_waits_for_a_leader_but_not_for_ever() {
+        let (told, leader) = watch::channel(LeaderView::default());
+        let asked = Cell::new(0);
+        let refused = |code| Err::<u64, _>(Failure::refused(code, "no"));
+        let answer = until_led(leader.clone(), Duration::from_secs(60), || {
+            asked.set(asked.get() + 1);
+            if asked.get() == 3 {
+                told.send_replace(LeaderView { leader: Some("n1".to_owned()), ..LeaderView::default() });
+            }
+            let leads = leader.borrow().leader.is_some();
+            async move { if leads { Ok(7) } else { refused(ErrorCode::Unavailable) } }
+        });
+        assert_eq!((answer.await, asked.get()), (Ok(7), 3));
+
+        let timeout = Duration::from_millis(100);
+        let began = Instant::now();
+        let late = until_led(leader.clone(), timeout, async || refused(ErrorCode::Unavailable)).await;
+        assert_eq!(late, refused(ErrorCode::Unavailable));
+        assert!(began.elapsed() >= timeout);
+        asked.set(0);
+        let trimmed = until_led(leader, Duration::from_secs(60), || {
+            asked.set(asked.get() + 1);
+            async move { refused(ErrorCode::Trimmed) }
+        });
+        assert_eq!((trimmed.await, asked.get()), (refused(ErrorCode::Trimmed), 1), "no leader would help");
+    }
+}

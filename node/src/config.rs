@@ -1,0 +1,667 @@
+//! The configuration of a node, `graven.toml`.
+//!
+//! An unknown key is an error that names its line, because a setting that is silently ignored looks
+//! as if it were in force. Sizes are integers or strings such as `"64M"` (K, M, G = 1024). Relative
+//! paths are relative to the file, so that a node's directory can be copied to its host as a whole.
+
+mod http;
+mod kafka;
+mod load;
+
+use std::fmt;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use graven_net::tls::{hide_keys, looks_like_key};
+pub use graven_replica::Retention;
+use serde::Deserialize;
+use serde::de::{self, Deserializer, Visitor};
+
+pub use self::http::HttpSection;
+use self::http::RawHttp;
+pub use self::kafka::KafkaSection;
+
+/// A validated configuration with all paths resolved.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+#[allow(missing_docs, reason = "the fields are named after their content")]
+pub struct NodeConfig {
+    /// Absolute path of the configuration file. `graven.pid` is written beside it.
+    pub file: PathBuf,
+    /// The node's name, unique in the cluster.
+    pub name: String,
+    /// Directory of the log. `graven init` creates it, `graven start` never does.
+    pub data_dir: PathBuf,
+    pub listen: Listen,
+    pub advertise: Advertise,
+    pub tls: TlsFiles,
+    pub raft: RaftSection,
+    pub wal: WalSection,
+    pub limits: Limits,
+    pub retention: Retention,
+    pub snapshot: SnapshotSection,
+    pub log: LogSection,
+    /// The settings of the HTTP port, from `listen.http` and `[http]`.
+    pub http: HttpSection,
+    pub kafka: KafkaSection,
+    /// The highest cluster feature level that this node supports. Not a key of the file: a program
+    /// that embeds nodes lowers it to test clusters of mixed versions.
+    #[doc(hidden)]
+    pub feature_level: u32,
+    /// How long after all members are upgraded the cluster raises its feature level by itself. Not
+    /// a key of the file.
+    #[doc(hidden)]
+    pub feature_level_wait: Duration,
+}
+
+/// `[listen]`: the UDP addresses that a node binds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[allow(missing_docs, reason = "the fields are named after their content")]
+pub struct Listen {
+    pub peer: SocketAddr,
+    pub client: SocketAddr,
+}
+
+/// `[advertise]`: the `HOST:PORT` at which others reach this node. Defaults to the listen
+/// addresses.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[allow(missing_docs, reason = "the fields are named after their content")]
+pub struct Advertise {
+    pub peer: String,
+    pub client: String,
+}
+
+/// `[tls]`: the paths of the node's certificate, key and certificate authority, all in PEM format.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[allow(missing_docs, reason = "the fields are named after their content")]
+pub struct TlsFiles {
+    /// Certificate of the cluster's authority.
+    pub ca: PathBuf,
+    pub certificate: PathBuf,
+    pub key: PathBuf,
+}
+
+/// `[raft]`: timing of elections.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RaftSection {
+    /// Interval of the heartbeats of an idle leader.
+    pub heartbeat_ms: u64,
+    /// Minimum election timeout; the maximum is twice that.
+    pub election_ms: u64,
+    /// A leader transfers its leadership when its oldest unsynced write is older than this.
+    pub disk_stall_ms: u64,
+}
+
+/// `[wal]`: how the log is written.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[allow(missing_docs, reason = "the fields are named after their content")]
+pub struct WalSection {
+    pub segment_bytes: u64,
+    pub sync: SyncMode,
+    /// Rate at which a running node re-reads its sealed segments to detect bit rot. After the first
+    /// full pass, the node uses a quarter of this rate. 0 turns scrubbing off.
+    pub scrub_bytes_per_second: u64,
+}
+
+/// How written bytes are made durable.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum SyncMode {
+    /// Write, then `fdatasync`.
+    Fdatasync,
+    /// Every write returns when durable (`O_DSYNC`).
+    Dsync,
+    /// Bypasses the page cache (`O_DIRECT`), then calls `fdatasync`. The node keeps a copy of the
+    /// active segment in memory. Linux only.
+    Direct,
+    /// No sync: a power failure loses acknowledged records. Requires `unsafe_no_sync = true`.
+    None,
+}
+
+/// `[limits]`: bounds on what clients may do.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+#[allow(missing_docs, reason = "the fields are named after their content")]
+pub struct Limits {
+    pub max_record_bytes: usize,
+    /// Clients are slowed down when this many bytes of appends wait in the node.
+    pub queue_bytes: usize,
+    /// Maximum number of open client connections, from 1 to 65,536. The default is 2048.
+    pub connections: usize,
+}
+
+/// `[snapshot]`: when an embedded state machine is saved, and how fast snapshots are transferred. A
+/// save is triggered by whichever of `bytes`, `entries` and `age` is reached first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct SnapshotSection {
+    /// Saves the state machine after this many bytes of log since the last save. At least 64K.
+    pub bytes: u64,
+    /// Saves the state machine after this many entries since the last save. `None` sets no such
+    /// limit.
+    pub entries: Option<u64>,
+    /// Saves the state machine this long after the last save, provided that there is a new entry.
+    /// `None` sets no such limit.
+    pub age: Option<Duration>,
+    /// Maximum bytes per second at which this node receives snapshots, from clients and from other
+    /// nodes. 0 is unlimited.
+    pub transfer_rate: u64,
+}
+
+/// `[log]`: the node's diagnostic output, as opposed to the replicated log.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+#[allow(missing_docs, reason = "the fields are named after their content")]
+pub struct LogSection {
+    /// One of `off`, `error`, `warn`, `info`, `debug`, `trace`.
+    pub level: String,
+    pub format: LogFormat,
+    /// Log file that replaces stderr. SIGHUP reopens it.
+    pub file: Option<PathBuf>,
+}
+
+/// The value of `log.format`: how the node's diagnostic messages are written.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum LogFormat {
+    /// One line of plain text per message. The default.
+    Text,
+    /// One JSON object per line, for log collectors.
+    Json,
+}
+
+/// Why a node's `graven.toml` was refused. The message names the file, and the line or key if
+/// known.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+#[allow(missing_docs, reason = "the messages and the names of the fields say it")]
+pub enum ConfigError {
+    #[error("cannot read {}: {cause}", path.display())]
+    Read {
+        path: PathBuf,
+        #[source]
+        cause: std::io::Error,
+    },
+    /// Not TOML, an unknown or missing key, or a value of the wrong type.
+    #[error("{}: line {line}: {message}", path.display())]
+    Syntax {
+        path: PathBuf,
+        /// The line of the error, counted from 1.
+        line: usize,
+        message: String,
+    },
+    /// A value that is out of range or contradicts another one.
+    #[error("{}: {key} {reason}", path.display())]
+    Value {
+        path: PathBuf,
+        /// The invalid key with its section, such as `wal.segment_bytes`.
+        key: &'static str,
+        /// The rest of the message after the key, such as `is 63K, it must be 64K to 4G`.
+        reason: String,
+    },
+}
+
+impl NodeConfig {
+    /// Parses and validates `text`, the contents of `file`. Relative paths are resolved against the
+    /// directory of `file`.
+    ///
+    /// # Errors
+    /// [`ConfigError::Syntax`] or [`ConfigError::Value`].
+    pub fn parse(text: &str, file: &Path) -> Result<NodeConfig, ConfigError> {
+        let raw: RawConfig = toml::from_str(text).map_err(|error| ConfigError::Syntax {
+            path: file.to_owned(),
+            line: line_of(text, error.span().map_or(0, |span| span.start)),
+            message: hide_keys(&error.message().replace('\n', ", ")),
+        })?;
+        let fail = |key: &'static str, reason: String| ConfigError::Value { path: file.to_owned(), key, reason };
+        for (key, path) in
+            [("tls.key", &raw.tls.key), ("tls.certificate", &raw.tls.certificate), ("tls.ca", &raw.tls.ca)]
+        {
+            if path.to_str().is_some_and(looks_like_key) {
+                return Err(fail(key, "is a private key itself; write it to a file and name that".to_owned()));
+            }
+        }
+        let dir = file.parent().unwrap_or(Path::new("."));
+        let client =
+            advertised(raw.advertise.client, raw.listen.client).map_err(|why| fail("advertise.client", why))?;
+        let kafka = KafkaSection::new(raw.listen.kafka, raw.advertise.kafka, &client);
+        let config = NodeConfig {
+            file: file.to_owned(),
+            name: raw.name,
+            data_dir: dir.join(raw.data_dir),
+            advertise: Advertise {
+                peer: advertised(raw.advertise.peer, raw.listen.peer).map_err(|why| fail("advertise.peer", why))?,
+                client,
+            },
+            listen: Listen { peer: raw.listen.peer, client: raw.listen.client },
+            tls: TlsFiles {
+                ca: dir.join(raw.tls.ca),
+                certificate: dir.join(raw.tls.certificate),
+                key: dir.join(raw.tls.key),
+            },
+            raft: RaftSection {
+                heartbeat_ms: raw.raft.heartbeat_ms,
+                election_ms: raw.raft.election_ms,
+                disk_stall_ms: raw.raft.disk_stall_ms,
+            },
+            wal: WalSection {
+                segment_bytes: raw.wal.segment_bytes.0,
+                sync: raw.wal.sync,
+                scrub_bytes_per_second: raw.wal.scrub_bytes_per_second.0,
+            },
+            limits: Limits {
+                max_record_bytes: clamp_usize(raw.limits.max_record_bytes.0),
+                queue_bytes: clamp_usize(raw.limits.queue_bytes.0),
+                connections: raw.limits.connections,
+            },
+            retention: raw.retention.checked().map_err(|why| fail("retention.share", why))?,
+            snapshot: SnapshotSection {
+                bytes: raw.snapshot.bytes.0,
+                entries: raw.snapshot.entries,
+                age: raw.snapshot.age.map(|age| age.0),
+                transfer_rate: raw.snapshot.transfer_rate.0,
+            },
+            log: LogSection {
+                level: raw.log.level,
+                format: raw.log.format,
+                file: raw.log.file.map(|file| dir.join(file)),
+            },
+            http: raw.http.listening_on(raw.listen.http),
+            kafka,
+            feature_level: graven_protocol::FEATURE_LEVEL,
+            feature_level_wait: graven_replica::config::LEVEL_WAIT,
+        };
+        check_name(&config.name).map_err(|why| fail("name", why))?;
+        if raw.version != CONFIG_VERSION {
+            return Err(fail("version", format!("is {}, this graven reads version {CONFIG_VERSION}", raw.version)));
+        }
+        if config.wal.sync == SyncMode::None && !raw.wal.unsafe_no_sync {
+            let why = "\"none\" loses acknowledged records at a power failure; if you want that, set wal.unsafe_no_sync = true";
+            return Err(fail("wal.sync", why.to_owned()));
+        }
+        config.check_ranges().map_err(|(key, why)| fail(key, why))?;
+        Ok(config)
+    }
+
+    fn check_ranges(&self) -> Result<(), (&'static str, String)> {
+        let range = |key, value: u64, low: u64, high: u64, show: fn(u64) -> String| {
+            if (low..=high).contains(&value) {
+                return Ok(());
+            }
+            Err((key, format!("is {}, it must be {} to {}", show(value), show(low), show(high))))
+        };
+        let plain = |value: u64| value.to_string();
+        range("raft.heartbeat_ms", self.raft.heartbeat_ms, 1, 10_000, plain)?;
+        range("raft.election_ms", self.raft.election_ms, 10, 60_000, plain)?;
+        if self.raft.heartbeat_ms * 2 > self.raft.election_ms {
+            let why = format!(
+                "is {}, it must be at most half of raft.election_ms ({})",
+                self.raft.heartbeat_ms, self.raft.election_ms
+            );
+            return Err(("raft.heartbeat_ms", why));
+        }
+        range("raft.disk_stall_ms", self.raft.disk_stall_ms, 50, 30_000, plain)?;
+        range("wal.segment_bytes", self.wal.segment_bytes, 64 << 10, 4 << 30, show_size)?;
+        range("limits.max_record_bytes", self.limits.max_record_bytes as u64, 1, 16 << 20, show_size)?;
+        range("limits.queue_bytes", self.limits.queue_bytes as u64, 1 << 20, 4 << 30, show_size)?;
+        if self.limits.queue_bytes < self.limits.max_record_bytes {
+            return Err((
+                "limits.queue_bytes",
+                "is below limits.max_record_bytes: the largest record would never fit".to_owned(),
+            ));
+        }
+        range("limits.connections", self.limits.connections as u64, 1, 65_536, plain)?;
+        range("snapshot.bytes", self.snapshot.bytes, 64 << 10, u64::MAX >> 1, show_size)?;
+        if let Some(entries) = self.snapshot.entries {
+            range("snapshot.entries", entries, 1, u64::MAX, plain)?;
+        }
+        if let Some(age) = self.snapshot.age {
+            range("snapshot.age", age.as_secs(), 1, 365 * 86_400, |s| format!("{s}s"))?;
+        }
+        if let Some(bytes) = self.retention.bytes {
+            range("retention.bytes", bytes, 1 << 20, u64::MAX >> 1, show_size)?;
+        }
+        if let Some(age) = self.retention.age {
+            range("retention.age", age.as_secs(), 1, 100 * 365 * 86_400, |s| format!("{s}s"))?;
+        }
+        if self.listen.peer == self.listen.client && self.listen.peer.port() != 0 {
+            return Err(("listen.client", format!("is {}, the same as listen.peer", self.listen.client)));
+        }
+        self.http.check()?;
+        self.kafka.check(self.http.plain)?;
+        if !LOG_LEVELS.contains(&self.log.level.as_str()) {
+            return Err((
+                "log.level",
+                format!("is \"{}\", it must be one of {}", self.log.level, LOG_LEVELS.join(", ")),
+            ));
+        }
+        Ok(())
+    }
+
+    /// The file with the process id of the running node, beside the configuration.
+    #[must_use]
+    pub fn pid_file(&self) -> PathBuf {
+        self.file.with_file_name("graven.pid")
+    }
+}
+
+/// The only value of the key `version` that this graven accepts in `graven.toml`.
+pub const CONFIG_VERSION: u32 = 1;
+
+const LOG_LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
+
+/// Validates the name of a node. The rules are strict because such a name becomes a
+/// directory name and part of a DNS name in a certificate.
+///
+/// # Errors
+/// The end of an error message, such as `is "ca", ..`. The caller puts the setting's name in front.
+pub fn check_name(name: &str) -> Result<(), String> {
+    if graven_net::tls::check_name(name).is_err() {
+        return Err(format!(
+            "is {name:?}, it must be 1 to 40 letters, digits, - or _, with a letter or digit at both ends"
+        ));
+    }
+    if name == "ca" {
+        return Err("is \"ca\", which is the directory of the authority; take another one".to_owned());
+    }
+    Ok(())
+}
+
+/// Splits `HOST:PORT`. An IPv6 host is in brackets.
+///
+/// # Errors
+/// Why the address is invalid, worded to follow the name of a key or option: `is "a", ..`.
+pub fn split_address(address: &str) -> Result<(&str, u16), String> {
+    let wrong = || format!("is {address:?}, it must be HOST:PORT");
+    let (host, port) = address.rsplit_once(':').ok_or_else(wrong)?;
+    let port: u16 = port.parse().map_err(|_| wrong())?;
+    let host = match host.strip_prefix('[') {
+        Some(rest) => rest.strip_suffix(']').filter(|h| h.parse::<std::net::Ipv6Addr>().is_ok()).ok_or_else(wrong)?,
+        None if host.contains(':') => return Err(wrong()),
+        None => host,
+    };
+    let shape = !host.is_empty()
+        && host.len() <= 253
+        && host.bytes().all(|b| b.is_ascii_alphanumeric() || b".-_:".contains(&b));
+    if shape { Ok((host, port)) } else { Err(wrong()) }
+}
+
+fn advertised(given: Option<String>, listen: SocketAddr) -> Result<String, String> {
+    match given {
+        Some(address) => split_address(&address).map(|_| ()).map(|()| address),
+        None if listen.ip().is_unspecified() => {
+            Err(format!("is missing and {listen} is no address that others can reach; set it to HOST:PORT"))
+        }
+        None => Ok(listen.to_string()),
+    }
+}
+
+fn line_of(text: &str, at: usize) -> usize {
+    text.as_bytes().iter().take(at).filter(|b| **b == b'\n').count() + 1
+}
+
+fn clamp_usize(value: u64) -> usize {
+    usize::try_from(value).unwrap_or(usize::MAX)
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct RawConfig {
+    version: u32,
+    name: String,
+    data_dir: PathBuf,
+    listen: RawListen,
+    #[serde(default)]
+    advertise: RawAdvertise,
+    tls: RawTls,
+    #[serde(default)]
+    raft: RawRaft,
+    #[serde(default)]
+    wal: RawWal,
+    #[serde(default)]
+    limits: RawLimits,
+    #[serde(default)]
+    retention: RawRetention,
+    #[serde(default)]
+    snapshot: RawSnapshot,
+    #[serde(default)]
+    log: RawLog,
+    #[serde(default)]
+    http: RawHttp,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct RawListen {
+    peer: SocketAddr,
+    client: SocketAddr,
+    http: Option<SocketAddr>,
+    kafka: Option<SocketAddr>,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(deny_unknown_fields)]
+struct RawAdvertise {
+    peer: Option<String>,
+    client: Option<String>,
+    kafka: Option<String>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct RawTls {
+    ca: PathBuf,
+    certificate: PathBuf,
+    key: PathBuf,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields, default)]
+struct RawRaft {
+    heartbeat_ms: u64,
+    election_ms: u64,
+    disk_stall_ms: u64,
+}
+
+/// The default of `raft.election_ms`.
+#[doc(hidden)]
+pub const ELECTION_MS: u64 = 150;
+impl Default for RawRaft {
+    fn default() -> RawRaft {
+        RawRaft { heartbeat_ms: 50, election_ms: ELECTION_MS, disk_stall_ms: 1000 }
+    }
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields, default)]
+struct RawWal {
+    segment_bytes: Size,
+    sync: SyncMode,
+    unsafe_no_sync: bool,
+    scrub_bytes_per_second: Size,
+}
+
+impl Default for RawWal {
+    fn default() -> RawWal {
+        RawWal {
+            segment_bytes: Size(64 << 20),
+            sync: SyncMode::Fdatasync,
+            unsafe_no_sync: false,
+            scrub_bytes_per_second: Size(32 << 20),
+        }
+    }
+}
+
+/// The default of `snapshot.transfer_rate` in bytes per second: roughly a 1 Gbit/s network. Faster
+/// networks and disks keep most of their bandwidth for other traffic.
+const TRANSFER_RATE: u64 = 100 << 20;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields, default)]
+struct RawLimits {
+    max_record_bytes: Size,
+    queue_bytes: Size,
+    connections: usize,
+}
+
+impl Default for RawLimits {
+    fn default() -> RawLimits {
+        RawLimits { max_record_bytes: Size(1 << 20), queue_bytes: Size(64 << 20), connections: 2048 }
+    }
+}
+
+#[derive(Deserialize, Default)]
+#[serde(deny_unknown_fields, default)]
+struct RawRetention {
+    bytes: Option<Size>,
+    age: Option<Age>,
+    share: Option<f64>,
+}
+
+impl RawRetention {
+    /// Validates the section. Only `retention.share` can be invalid here, so the message omits the
+    /// key.
+    fn checked(self) -> Result<Retention, String> {
+        let mut retention =
+            Retention { bytes: self.bytes.map(|it| it.0), age: self.age.map(|it| it.0), ..Retention::default() };
+        if let Some(share) = self.share {
+            if !(0.01..=1.0).contains(&share) {
+                return Err(format!("is {share}, it must be 0.01 to 1"));
+            }
+            if retention.age.is_none() {
+                return Err("is set without retention.age, and is for that alone".to_owned());
+            }
+            retention.share_thousandths = (share * 1000.0) as u32;
+        }
+        Ok(retention)
+    }
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields, default)]
+struct RawSnapshot {
+    bytes: Size,
+    entries: Option<u64>,
+    age: Option<Age>,
+    transfer_rate: Size,
+}
+
+impl Default for RawSnapshot {
+    fn default() -> RawSnapshot {
+        // Saves after 256 MiB of log, or four default segments. That bounds what a restart replays,
+        // without writing a large state too often.
+        RawSnapshot { bytes: Size(256 << 20), entries: None, age: None, transfer_rate: Size(TRANSFER_RATE) }
+    }
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields, default)]
+struct RawLog {
+    level: String,
+    format: LogFormat,
+    file: Option<PathBuf>,
+}
+
+impl Default for RawLog {
+    fn default() -> RawLog {
+        RawLog { level: "info".to_owned(), format: LogFormat::Text, file: None }
+    }
+}
+
+/// Parses a size: digits, optionally followed by K, M or G (1024).
+///
+/// # Errors
+/// A complete sentence for the user if `text` is not a size, or overflows.
+pub fn parse_size(text: &str) -> Result<u64, String> {
+    let wrong = || format!("{text:?} is not a size: digits, then nothing or one of K, M, G");
+    let (digits, shift) = match text.as_bytes().last() {
+        Some(b'K' | b'k') => (&text[..text.len() - 1], 10),
+        Some(b'M' | b'm') => (&text[..text.len() - 1], 20),
+        Some(b'G' | b'g') => (&text[..text.len() - 1], 30),
+        _ => (text, 0),
+    };
+    if digits.is_empty() || !digits.bytes().all(|b| b.is_ascii_digit()) {
+        return Err(wrong());
+    }
+    let number: u64 = digits.parse().map_err(|_| wrong())?;
+    number.checked_mul(1 << shift).ok_or_else(wrong)
+}
+
+/// Parses the time to live of a session.
+///
+/// # Errors
+/// Not a duration, or out of range. The message is a whole sentence.
+#[doc(hidden)]
+pub fn parse_ttl(text: &str) -> Result<Duration, String> {
+    let ttl = parse_duration(text)?;
+    let is_fine = u32::try_from(ttl.as_millis()).is_ok_and(|ms| graven_protocol::locks::TTL_MS.contains(&ms));
+    if is_fine { Ok(ttl) } else { Err(format!("{text} is not from 1s to 1h")) }
+}
+
+/// Parses a duration: digits and one of ms, s, m, h, d.
+///
+/// # Errors
+/// A complete sentence for the user if `text` is not a duration, or overflows.
+pub fn parse_duration(text: &str) -> Result<Duration, String> {
+    let wrong = || format!("{text:?} is not a duration: digits and one of ms, s, m, h, d");
+    let at = text.find(|c: char| !c.is_ascii_digit()).ok_or_else(wrong)?;
+    let number: u64 = text[..at].parse().map_err(|_| wrong())?;
+    let unit_ms: u64 = match &text[at..] {
+        "ms" => 1,
+        "s" => 1000,
+        "m" => 60_000,
+        "h" => 3_600_000,
+        "d" => 86_400_000,
+        _ => return Err(wrong()),
+    };
+    number.checked_mul(unit_ms).map(Duration::from_millis).ok_or_else(wrong)
+}
+
+/// Formats a size for [`parse_size`], with the largest unit that needs no fraction: `64M`, `1500`.
+#[must_use]
+pub fn show_size(bytes: u64) -> String {
+    for (shift, unit) in [(30, "G"), (20, "M"), (10, "K")] {
+        if bytes >> shift > 0 && bytes.trailing_zeros() >= shift {
+            return format!("{}{unit}", bytes >> shift);
+        }
+    }
+    bytes.to_string()
+}
+
+/// A size in the file: an integer, or a string with a unit.
+struct Size(u64);
+
+impl<'de> Deserialize<'de> for Size {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Size, D::Error> {
+        struct SizeVisitor;
+        impl Visitor<'_> for SizeVisitor {
+            type Value = Size;
+            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.write_str("a size: an integer or a string such as \"64M\"")
+            }
+            fn visit_i64<E: de::Error>(self, value: i64) -> Result<Size, E> {
+                u64::try_from(value).map(Size).map_err(|_| E::custom("a size cannot be negative"))
+            }
+            fn visit_u64<E: de::Error>(self, value: u64) -> Result<Size, E> {
+                Ok(Size(value))
+            }
+            fn visit_str<E: de::Error>(self, value: &str) -> Result<Size, E> {
+                parse_size(value).map(Size).map_err(E::custom)
+            }
+        }
+        deserializer.deserialize_any(SizeVisitor)
+    }
+}
+
+/// A duration in the file: `"7d"`.
+struct Age(Duration);
+
+impl<'de> Deserialize<'de> for Age {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Age, D::Error> {
+        let text = String::deserialize(deserializer)?;
+        parse_duration(&text).map(Age).map_err(de::Error::custom)
+    }
+}
+
+#[cfg(test)]
+mod tests;

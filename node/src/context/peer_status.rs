@@ -1,0 +1,35 @@
+//! This node's view of its peers, written by the protocol thread and read by status requests.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
+
+use graven_protocol::{FollowerLag, PeerHealth, SocketHealth};
+
+#[derive(Debug, Default)]
+pub(crate) struct PeerStatus(Mutex<Peers>);
+
+/// The state of this node's connections to its peers, as last published by the protocol thread.
+#[derive(Debug, Clone, Default)]
+pub struct Peers {
+    pub(crate) socket: SocketHealth,
+    /// The connection to each other member.
+    pub peers: Vec<PeerHealth>,
+    /// Replication lag by node id, if this node leads.
+    pub followers: Vec<(u64, FollowerLag)>,
+    /// Why peers reject this node, in one sentence.
+    pub(crate) trouble: Option<String>,
+    /// Unreachable members by node id, each with its name, address and the error.
+    pub(crate) unreachable: BTreeMap<u64, String>,
+    /// Members that stopped for good, by node id, each with the reason that it gave.
+    pub(crate) stopped: BTreeMap<u64, String>,
+}
+
+impl PeerStatus {
+    pub(crate) fn read(&self) -> Peers {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    pub(crate) fn update(&self, update: impl FnOnce(&mut Peers)) {
+        update(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner));
+    }
+}

@@ -1,0 +1,102 @@
+//! Per-stream notifications: a write to a stream wakes only the readers waiting on that stream.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use graven_replica::streams::table::Stream;
+use tokio::sync::watch;
+
+/// A stream's state as visible to readers of this node; `None` if the stream is gone.
+pub(crate) type Seen = Option<Arc<Stream>>;
+
+/// One watch channel for each stream that has waiting readers, by stream id.
+#[derive(Debug, Default)]
+pub(crate) struct StreamFollowers(Mutex<HashMap<u64, Followed>>);
+
+#[derive(Debug)]
+struct Followed {
+    stream: watch::Sender<Seen>,
+    followers: usize,
+}
+
+/// A subscription to the state of one stream, ended on drop.
+#[derive(Debug)]
+pub struct Following {
+    id: u64,
+    /// The stream's current state.
+    pub stream: watch::Receiver<Seen>,
+    all: Arc<StreamFollowers>,
+}
+
+impl StreamFollowers {
+    fn lock(&self) -> MutexGuard<'_, HashMap<u64, Followed>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Subscribes to stream `id`, whose current state is `seen`. Must run on the protocol thread,
+    /// so that the stream cannot change between reading `seen` and subscribing.
+    pub(crate) fn follow(self: &Arc<StreamFollowers>, id: u64, seen: Seen) -> Following {
+        let mut all = self.lock();
+        let followed = all.entry(id).or_insert_with(|| Followed { stream: watch::Sender::new(None), followers: 0 });
+        followed.followers += 1;
+        followed.stream.send_replace(seen);
+        Following { id, stream: followed.stream.subscribe(), all: Arc::clone(self) }
+    }
+
+    /// Sends the subscribers of the `changed` streams their new state. If `changed` is `None`, all
+    /// subscribers are notified.
+    pub(crate) fn publish(&self, changed: Option<HashSet<u64>>, see: impl Fn(u64) -> Seen) {
+        if changed.as_ref().is_some_and(HashSet::is_empty) {
+            return;
+        }
+        let all = self.lock();
+        let tell = |id: u64, followed: &Followed| drop(followed.stream.send_replace(see(id)));
+        match changed {
+            Some(changed) if changed.len() < all.len() => {
+                changed
+                    .into_iter()
+                    .filter_map(|id| Some((id, all.get(&id)?)))
+                    .for_each(|(id, sender)| tell(id, sender));
+            }
+            changed => {
+                let is_changed = |id: &u64| changed.as_ref().is_none_or(|changed| changed.contains(id));
+                all.iter().filter(|(id, _)| is_changed(id)).for_each(|(id, sender)| tell(*id, sender));
+            }
+        }
+    }
+}
+
+impl Drop for Following {
+    fn drop(&mut self) {
+        let mut all = self.all.lock();
+        let Some(followed) = all.get_mut(&self.id) else { return };
+        followed.followers -= 1;
+        if followed.followers == 0 {
+            all.remove(&self.id);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_those_who_follow_a_changed_stream_are_woken_and_nobody_is_kept() {
+        let all = Arc::new(StreamFollowers::default());
+        let (mut one, mut two) = (all.follow(1, None), all.follow(2, None));
+        let also_one = all.follow(1, None);
+        one.stream.mark_unchanged();
+        all.publish(Some(HashSet::from([1, 7])), |_| None);
+        let changed = |following: &Following| following.stream.has_changed().expect("there is a sender");
+        assert!(changed(&one) && !changed(&two));
+        one.stream.mark_unchanged();
+        all.publish(None, |_| None);
+        assert!(changed(&one) && changed(&two));
+        two.stream.mark_unchanged();
+        drop((one, two));
+        assert_eq!(all.lock().len(), 1);
+        drop(also_one);
+        assert!(all.lock().is_empty());
+    }
+}

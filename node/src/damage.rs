@@ -1,0 +1,65 @@
+//! Known damage in the log of a running node, and the queue by which readers report more of it to
+//! the scrubber.
+
+use graven_frame::Frame;
+use graven_net::server::{DamagedRange, NodeState};
+use graven_wal::Damage;
+use tokio::sync::mpsc;
+
+/// Whether the node knows of damage in its log.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct LogHealth {
+    pub(crate) state: NodeState,
+    /// The first damaged range of log entries; `None` if no damage is known.
+    pub(crate) range: Option<DamagedRange>,
+}
+
+impl LogHealth {
+    pub(crate) fn whole() -> LogHealth {
+        LogHealth { state: NodeState::Ok, range: None }
+    }
+
+    pub(crate) fn repairing(damage: &Damage) -> LogHealth {
+        LogHealth { state: NodeState::Recovering, range: Some(range_of(damage)) }
+    }
+}
+
+fn range_of(damage: &Damage) -> DamagedRange {
+    DamagedRange {
+        first: damage.first_index,
+        last: Some(damage.last_index),
+        segment: damage.segment.to_string(),
+        from: damage.from,
+        to: damage.to,
+    }
+}
+
+/// Cuts `frames` off at the first one that fails verification. Returns the intact frames before it,
+/// and the log index of the damaged frame if there is one.
+pub(crate) fn intact(mut frames: Vec<Frame>) -> (Vec<Frame>, Option<u64>) {
+    let Some(at) = frames.iter().position(|frame| frame.verify(None).is_err()) else { return (frames, None) };
+    let index = frames[at].header().index;
+    frames.truncate(at);
+    (frames, Some(index))
+}
+
+/// Sends the scrubber the indexes of entries that a reader found damaged.
+#[derive(Debug, Clone)]
+pub(crate) struct DamageReports(mpsc::Sender<u64>);
+
+impl DamageReports {
+    pub(crate) fn new() -> (DamageReports, mpsc::Receiver<u64>) {
+        let (sender, receiver) = mpsc::channel(REPORTS_MAX);
+        (DamageReports(sender), receiver)
+    }
+
+    /// Reports that entry `index` cannot be read. Dropped if the queue is full: the scrubber finds
+    /// the damage on its own.
+    pub(crate) fn report(&self, index: u64) {
+        let _ = self.0.try_send(index);
+    }
+}
+
+/// Capacity of the queue of damage reports. Dropping reports is harmless, because a reader reports
+/// the damage again at its next attempt.
+const REPORTS_MAX: usize = 16;

@@ -1,0 +1,98 @@
+//! Blocking disk calls, made on behalf of threads that must not block.
+
+use std::sync::mpsc::sync_channel;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use graven_net::server::{ErrorCode, Failure};
+use tokio::sync::Semaphore;
+use tokio::task::JoinError;
+
+/// Maximum number of concurrent disk reads, each of which occupies a thread. Enough to keep a disk
+/// busy; further reads queue.
+pub(crate) const READS_MAX: usize = 16;
+
+#[derive(Debug, Clone)]
+pub(crate) struct DiskReads {
+    /// Permits for reading log segments older than the most recently sealed one.
+    pub(crate) old: Arc<Semaphore>,
+    /// Separate permits for reading the most recently sealed log segment, so that subscribers near
+    /// the log's end do not queue behind readers of old data.
+    pub(crate) recent: Arc<Semaphore>,
+}
+
+impl Default for DiskReads {
+    fn default() -> DiskReads {
+        let permits = || Arc::new(Semaphore::new(READS_MAX));
+        DiskReads { old: permits(), recent: permits() }
+    }
+}
+
+/// Runs blocking `work` on another thread, once one of `permits` is free.
+///
+/// # Cancel safety
+/// If the future is dropped after `work` has started, `work` runs on and its result is lost.
+pub(crate) async fn with_permit<T: Send + 'static>(
+    permits: &Arc<Semaphore>,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, Failure> {
+    let permit = Arc::clone(permits).acquire_owned().await;
+    let work = move || {
+        let _permit = permit;
+        work()
+    };
+    tokio::task::spawn_blocking(work).await.map_err(ended)
+}
+
+/// Converts a join error to a failure if the runtime is shutting down; propagates a panic.
+pub(crate) fn ended(cause: JoinError) -> Failure {
+    match cause.try_into_panic() {
+        Ok(panic) => std::panic::resume_unwind(panic),
+        Err(_) => stopping(),
+    }
+}
+
+/// The error that ends a subscription because the node is stopping.
+pub(crate) fn stopping() -> Failure {
+    Failure::refused(ErrorCode::Unavailable, "the node is stopping; continue at another one")
+}
+
+/// Runs `work` on a thread of its own and waits at most `timeout`, so that a hung disk cannot keep
+/// the process from ending. `None` means that `work` is still running; its thread ends with the
+/// process.
+///
+/// If no thread can be started, `work` runs on the caller's, without a limit.
+pub fn with_timeout<T: Send + 'static>(timeout: Duration, work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
+    let (done, is_done) = sync_channel(1);
+    let work = Arc::new(Mutex::new(Some(work)));
+    let take = |work: &Mutex<Option<_>>| work.lock().unwrap_or_else(PoisonError::into_inner).take();
+    let for_thread = Arc::clone(&work);
+    let run = move || {
+        if let Some(work) = take(&for_thread) {
+            // The receiver is gone after the timeout.
+            let _ = done.send(work());
+        }
+    };
+    match std::thread::Builder::new().name("graven-ending".to_owned()).spawn(run) {
+        Ok(_) => is_done.recv_timeout(timeout).ok(),
+        Err(_) => take(&work).map(|work| work()),
+    }
+}
+
+/// Bytes available to this process on the filesystem of `dir`.
+pub fn free_bytes(dir: &std::path::Path) -> Option<u64> {
+    let stat = rustix::fs::statvfs(dir).ok()?;
+    Some(stat.f_bavail.saturating_mul(stat.f_frsize))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn work_that_hangs_is_left_behind() {
+        assert_eq!(with_timeout(Duration::from_secs(60), || 7), Some(7));
+        let (_kept, never) = sync_channel::<()>(1);
+        assert_eq!(with_timeout(Duration::from_millis(10), move || never.recv()), None);
+    }
+}

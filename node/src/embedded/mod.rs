@@ -1,0 +1,267 @@
+//! The state machine of an embedded node: its thread, and the proposals, queries and subscriptions
+//! of the program. `graven::Node` adds the ports, and documents the methods.
+
+mod apply;
+mod counters;
+pub(crate) mod machine_snapshots;
+mod state_machine;
+
+use std::pin::Pin;
+use std::sync::{Arc, OnceLock};
+use std::task::{Context, Poll};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use graven_frame::{GroupBuilder, GroupHeaderSpec};
+use graven_net::client::{Consistency, Item, Records, Start};
+use graven_net::server::{ErrorCode, Failure, Feed as Source, FeedItem};
+use graven_replica::Rejection;
+use graven_replica::append::sessions::Placed;
+use tokio::sync::{mpsc, oneshot};
+
+pub use self::counters::Counters;
+use self::state_machine::Command;
+pub use self::state_machine::{ApplyError, NodeError, Offset, StateMachine, WriteSnapshot};
+use crate::ask;
+use crate::ask::read_index;
+use crate::context::{CallHandler, NodeContext};
+use crate::errors::StartError;
+use crate::input::{Input, LocalReply, PendingAppend, ReplyTo};
+use crate::refused::client_error;
+use crate::service::subscriptions::{MISSING_OFFSET, NodeFeed, start_offset};
+use crate::start::NodeThreads;
+
+/// Capacity of the state machine thread's queue of proposals and queries. When it is full, queries
+/// wait.
+const COMMANDS_MAX: usize = 65_536;
+/// During an election, a read waits at least this long for a leader before it fails.
+const LEADER_TIMEOUT_MIN: Duration = Duration::from_secs(2);
+
+/// A state machine that applies the log of a running node.
+#[derive(Debug)]
+pub struct Machine<M: StateMachine> {
+    context: Arc<NodeContext>,
+    commands: mpsc::Sender<Command<M>>,
+}
+
+impl<M: StateMachine> Machine<M> {
+    /// Starts the thread that applies the log to `machine`. It ends when the node does.
+    pub fn start(threads: &NodeThreads, machine: M) -> Result<(Machine<M>, JoinHandle<()>), StartError> {
+        let context = Arc::clone(&threads.context);
+        let (commands, commands_end) = mpsc::channel(COMMANDS_MAX);
+        let (for_thread, fatal) = (Arc::clone(&context), threads.fatal_sender.clone());
+        let thread = std::thread::Builder::new()
+            .name("graven-apply".to_owned())
+            .spawn(move || apply::run(machine, &for_thread, commands_end, &fatal))
+            .map_err(StartError::Thread)?;
+        Ok((Machine { context, commands }, thread))
+    }
+
+    /// Proposes a record without waiting.
+    pub fn propose(&self, record: Bytes) -> Result<Proposal<M::Response>, NodeError> {
+        let limit = self.context.config.limits.max_record_bytes;
+        if record.len() > limit {
+            return Err(NodeError::RecordTooLarge { size: record.len(), limit });
+        }
+        let mut builder = GroupBuilder::new();
+        builder.push(&[], &record).map_err(|_| NodeError::RecordTooLarge { size: record.len(), limit })?;
+        let group = builder.finish(GroupHeaderSpec::default());
+        let charge = self.context.budget.try_charge(group.body().len()).ok_or(NodeError::Busy)?;
+        let offset = Arc::new(OnceLock::new());
+        let (response, responded) = oneshot::channel();
+        let waiting = Proposed::<M> { commands: self.commands.clone(), offset: Arc::clone(&offset), response };
+        let input = Input::Append(group, PendingAppend::new(ReplyTo::Local(Box::new(waiting)), charge));
+        self.context.inputs.try_send(input).map_err(|error| match error {
+            mpsc::error::TrySendError::Full(_) => NodeError::Busy,
+            mpsc::error::TrySendError::Closed(_) => NodeError::Stopped,
+        })?;
+        Ok(Proposal { offset, responded })
+    }
+
+    /// Runs `look` on the state machine's thread.
+    pub async fn query<T, F>(&self, consistency: Consistency, look: F) -> Result<T, NodeError>
+    where
+        T: Send + 'static,
+        F: FnOnce(&M) -> T + Send + 'static,
+    {
+        let from = match consistency {
+            Consistency::Linearizable => confirmed_offset(&self.context).await?,
+            Consistency::Local => 0,
+        };
+        let (answer, answered) = oneshot::channel();
+        let run = Box::new(move |machine: &M| {
+            // The receiver is gone if the query was cancelled.
+            let _ = answer.send(look(machine));
+        });
+        self.commands.send(Command::Query(from, run)).await.map_err(|_| NodeError::Stopped)?;
+        answered.await.map_err(|_| NodeError::Stopped)
+    }
+
+    /// Streams the committed records from `start` on.
+    pub async fn subscribe(&self, start: Start) -> Result<LocalStream, NodeError> {
+        LocalStream::open(&self.context, start).await
+    }
+
+    /// Sets the handler of clients' calls, unless there is one.
+    pub fn on_call(&self, handler: Box<CallHandler>) {
+        let _ = self.context.calls.set(handler);
+    }
+
+    /// Selected counters of the node.
+    pub fn counters(&self) -> Counters {
+        Counters::new(&self.context)
+    }
+
+    /// Whether the node's protocol thread has ended.
+    pub fn has_stopped(&self) -> bool {
+        self.context.inputs.is_closed()
+    }
+
+    /// Stops the node at once, as a crash would.
+    pub fn stop_node(&self) {
+        // A failed send is fine. If the queue is full, the protocol thread ends once its last
+        // sender is dropped. If the queue is closed, the thread has ended already.
+        let _ = self.context.inputs.try_send(Input::Stop);
+    }
+}
+
+/// An offset beyond all acknowledged records.
+fn confirmed_offset(context: &NodeContext) -> BoxFuture<'_, Result<u64, Failure>> {
+    Box::pin(with_leader(context, || read_index(context)))
+}
+
+/// A proposed record. Await it for the state machine's response.
+///
+/// Dropping the proposal does not cancel it.
+#[derive(Debug)]
+pub struct Proposal<R> {
+    offset: Arc<OnceLock<Offset>>,
+    responded: oneshot::Receiver<Result<R, NodeError>>,
+}
+
+impl<R> Proposal<R> {
+    /// The record's offset, once committed.
+    #[must_use]
+    pub fn offset(&self) -> Option<Offset> {
+        self.offset.get().copied()
+    }
+}
+
+impl<R> Future for Proposal<R> {
+    type Output = Result<R, NodeError>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        Pin::new(&mut self.responded).poll(cx).map(|received| received.unwrap_or(Err(NodeError::Stopped)))
+    }
+}
+
+/// Receives the commit result of a proposal. On success, asks the state machine's thread to send
+/// the record's response to the proposer.
+struct Proposed<M: StateMachine> {
+    commands: mpsc::Sender<Command<M>>,
+    offset: Arc<OnceLock<Offset>>,
+    response: oneshot::Sender<Result<M::Response, NodeError>>,
+}
+
+impl<M: StateMachine> std::fmt::Debug for Proposed<M> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Proposed")
+    }
+}
+
+impl<M: StateMachine> LocalReply for Proposed<M> {
+    /// Runs on the protocol thread, before the state machine's thread can see the committed entry.
+    /// The proposer is therefore always registered before its record is applied.
+    fn done(self: Box<Self>, answer: Result<Placed, Rejection>) {
+        match answer {
+            Ok(placed) => {
+                let _ = self.offset.set(placed.first);
+                if let Err(error) = self.commands.try_send(Command::Expect(placed.first, self.response))
+                    && let Command::Expect(_, response) = error.into_inner()
+                {
+                    // The record is committed, but the state machine's queue did not accept the
+                    // proposer's registration, so no response will come.
+                    let message = "the record is committed, but this node cannot return its response";
+                    let _ = response.send(Err(Failure::unknown(ErrorCode::Unavailable, message).into()));
+                }
+            }
+            Err(rejection) => {
+                let _ = self.response.send(Err(client_error(rejection).into()));
+            }
+        }
+    }
+}
+
+/// A stream of committed records from a node in this process; see [`Node::subscribe`].
+#[derive(Debug)]
+pub struct LocalStream {
+    /// A notice that the records before the log's start were trimmed; returned as the first item.
+    trimmed: Option<Item>,
+    feed: NodeFeed,
+    from: Offset,
+    frames: std::vec::IntoIter<graven_frame::Frame>,
+}
+
+/// Approximate number of bytes per read of a [`LocalStream`].
+const LOCAL_READ_BYTES: usize = 256 << 10;
+
+impl LocalStream {
+    async fn open(context: &Arc<NodeContext>, start: Start) -> Result<LocalStream, NodeError> {
+        let from = with_leader(context, || start_offset(context, &start, false)).await?;
+        let is_beginning = matches!(start, Start::Beginning);
+        let trimmed = (is_beginning && from > 0).then_some(Item::Trimmed { from: 0, to: from });
+        Ok(LocalStream { trimmed, feed: NodeFeed::new(context, from, None), from, frames: Vec::new().into_iter() })
+    }
+
+    /// Waits for the next item. `None` when the node has stopped.
+    ///
+    /// # Errors
+    /// This node cannot read its log at this position.
+    ///
+    /// # Cancel safety
+    /// Cancel-safe: no item is lost.
+    pub async fn next(&mut self) -> Option<Result<Item, NodeError>> {
+        if let Some(trimmed) = self.trimmed.take() {
+            return Some(Ok(trimmed));
+        }
+        loop {
+            if let Some(frame) = self.frames.next() {
+                match Records::of_frame(frame, self.from) {
+                    Ok(Some(records)) => return Some(Ok(Item::Records(records))),
+                    Ok(None) => continue,
+                    Err(cause) => return Some(Err(damaged(&cause).into())),
+                }
+            }
+            return match self.feed.next(LOCAL_READ_BYTES).await {
+                FeedItem::Frames(frames) => {
+                    self.frames = frames.into_iter();
+                    continue;
+                }
+                FeedItem::Trimmed { from, to } => Some(Ok(Item::Trimmed { from, to })),
+                FeedItem::Progress { next_offset } => Some(Ok(Item::Progress { next_offset })),
+                FeedItem::CaughtUp { next_offset } => Some(Ok(Item::CaughtUp { next_offset })),
+                FeedItem::Done => None,
+                // This node is catching up.
+                FeedItem::End(failure) if failure.number(MISSING_OFFSET).is_some() => continue,
+                FeedItem::End(failure) if failure.code == ErrorCode::Unavailable => None,
+                FeedItem::End(failure) => Some(Err(failure.into())),
+            };
+        }
+    }
+}
+
+/// Retries `ask` while there is no leader, for up to the duration of two elections (twice
+/// `raft.election_ms` each) and at least [`LEADER_TIMEOUT_MIN`].
+async fn with_leader<T, F>(context: &NodeContext, ask: impl Fn() -> F) -> Result<T, Failure>
+where
+    F: Future<Output = Result<T, Failure>>,
+{
+    let timeout = LEADER_TIMEOUT_MIN.max(4 * Duration::from_millis(context.config.raft.election_ms));
+    ask::until_led(context.leader.clone(), timeout, ask).await
+}
+
+fn damaged(cause: &graven_frame::FrameError) -> Failure {
+    Failure::refused(ErrorCode::Damaged, cause.to_string())
+}

@@ -1,0 +1,157 @@
+//! Errors that keep a node from starting, and those that stop a running one.
+
+use std::path::PathBuf;
+
+use graven_replica::Alarm;
+use graven_replica::disk::jobs::DiskError;
+use graven_replica::disk::restore::RestoreError;
+
+/// Why a node does not start.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+#[allow(missing_docs, reason = "the fields are named after their content")]
+pub enum StartError {
+    /// The certificate, its key or the authority's certificate cannot be used.
+    #[error(transparent)]
+    Tls(#[from] graven_net::tls::TlsError),
+    /// The certificate names another node, or is not a node's.
+    #[error("{file}: {reason}; `graven certs check {file}` describes it", file = file.display())]
+    WrongCertificate { file: PathBuf, reason: String },
+    /// Opening or recovering the write-ahead log in the data directory `dir` failed.
+    #[error("{source}")]
+    Log {
+        dir: PathBuf,
+        #[source]
+        source: graven_wal::OpenError,
+    },
+    /// The log was opened, but its entries cannot be read.
+    #[error("the log in {} cannot be read: {cause}", dir.display())]
+    Read { dir: PathBuf, cause: String },
+    /// The replica's state cannot be restored, because the stored checkpoints do not match the log.
+    #[error("{}: {source}", dir.display())]
+    Restore {
+        dir: PathBuf,
+        #[source]
+        source: RestoreError,
+    },
+    /// The cluster's feature level is higher than this version supports.
+    #[error(
+        "the cluster is at feature level {in_force}, this software knows levels up to {known}; start a newer graven \
+        here"
+    )]
+    FeatureLevel {
+        /// The cluster's current feature level, according to this node's log.
+        in_force: u32,
+        /// The highest level that this version supports.
+        known: u32,
+    },
+    /// The log is damaged, and no other node has the missing entries.
+    #[error("the log in {} is damaged: {damage}; nothing was deleted, and {why}", dir.display())]
+    Unmendable {
+        dir: PathBuf,
+        /// The damaged ranges of the log, as text for the error message.
+        damage: String,
+        /// Why the damaged entries could not be repaired.
+        why: String,
+        /// Whether the cluster has no other node.
+        alone: bool,
+    },
+    /// The log is complete again, but a vote or an acknowledgement of this node may have been lost.
+    #[error("the log in {} was damaged: {why}", dir.display())]
+    InDoubt {
+        dir: PathBuf,
+        /// What the damage may have destroyed, as text for the error message.
+        why: String,
+    },
+    /// An earlier run of this node found that its log differs from the other members'.
+    #[error("{} is no longer used: {why} (recorded in its file `diverged`)", dir.display())]
+    Diverged {
+        dir: PathBuf,
+        /// How this node's log differs, as recorded in the file `diverged`.
+        why: String,
+    },
+    /// The disk failed during the repair of the log.
+    #[error("the log in {} is damaged and cannot be repaired: {cause}", dir.display())]
+    Mending { dir: PathBuf, cause: String },
+    /// The configuration has a `[retention]` section, which is not allowed on a node with a state
+    /// machine: snapshots decide how far its log is trimmed.
+    #[error("[retention] in {} has no effect on a log with a state machine: remove it and see [snapshot]", file.display())]
+    Retention { file: PathBuf },
+    /// A socket cannot be bound, or the peers' endpoint does not start.
+    #[error(transparent)]
+    Peers(#[from] graven_net::peer::StartError),
+    /// The QUIC listener for clients does not start, for example because its port is in use.
+    #[error(transparent)]
+    Clients(#[from] graven_net::server::StartError),
+    /// The address in `listen.http` cannot be bound.
+    #[error("cannot listen on {address} for HTTP: {cause}; change listen.http, or remove it to have no HTTP port")]
+    Http {
+        address: std::net::SocketAddr,
+        #[source]
+        cause: std::io::Error,
+    },
+    /// The address in `listen.kafka` cannot be bound.
+    #[error("cannot listen on {address} for Kafka: {cause}; change listen.kafka, or remove it to have no Kafka port")]
+    Kafka {
+        address: std::net::SocketAddr,
+        #[source]
+        cause: std::io::Error,
+    },
+    /// The system refused a thread or a runtime.
+    #[error("cannot start a thread: {0}")]
+    Thread(#[source] std::io::Error),
+}
+
+impl StartError {
+    /// The system's error if an address could not be bound.
+    pub fn bind_error(&self) -> Option<&std::io::Error> {
+        match self {
+            StartError::Peers(graven_net::peer::StartError::Bind { cause, .. })
+            | StartError::Clients(graven_net::server::StartError::Bind { cause, .. })
+            | StartError::Http { cause, .. }
+            | StartError::Kafka { cause, .. } => Some(cause),
+            _ => None,
+        }
+    }
+}
+
+/// Why a running node must stop.
+#[derive(Debug)]
+#[allow(missing_docs, reason = "the fields are named after their content")]
+pub enum Fatal {
+    /// A write or sync of the log failed; the log is closed.
+    Log(DiskError),
+    /// The replica detected a condition in which this node must not continue.
+    Alarm(Alarm),
+    Machine(String),
+    /// The cluster's feature level rose above the highest that this version supports.
+    FeatureLevel {
+        in_force: u32,
+        known: u32,
+    },
+    /// A peer repeatedly rejects the identity of this process.
+    Disowned {
+        /// The peer's node id.
+        by: u64,
+        refusal: String,
+    },
+}
+
+impl std::fmt::Display for Fatal {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Fatal::Log(DiskError::Log(error @ graven_wal::AppendError::Closed { cause, .. })) => {
+                write!(f, "{error}: {cause}")
+            }
+            Fatal::Log(cause) => write!(f, "{cause}"),
+            Fatal::Alarm(alarm) => write!(f, "{alarm}"),
+            Fatal::Machine(cause) => write!(f, "the state machine failed: {cause}"),
+            Fatal::FeatureLevel { in_force, known } => {
+                StartError::FeatureLevel { in_force: *in_force, known: *known }.fmt(f)
+            }
+            Fatal::Disowned { by, refusal } => {
+                write!(f, "node {by} rejects this process as a peer: {refusal}")
+            }
+        }
+    }
+}

@@ -1,0 +1,225 @@
+//! All that the HTTP and Kafka ports may use of a node.
+//!
+//! A port holds a [`NodeHandle`]. It reads the node's published state there, and turns an
+//! authenticated caller into an [`Admitted`], which makes requests with that caller's rights. No
+//! method exposes the replica or the queues between the node's threads.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use graven_net::server::{Caller, Failure, LeaderView, Request, Response};
+use graven_net::tls::TlsIdentity;
+use graven_protocol::feed::Start;
+use graven_protocol::stream_retention::StreamRetention;
+use graven_protocol::streams::StreamSource;
+use graven_protocol::work::CursorInfo;
+use graven_protocol::{ClusterStatus, NodeState, StageTimes, StorageHealth};
+use graven_replica::View;
+use graven_replica::membership::Members;
+use tokio::sync::watch;
+
+use super::ask;
+pub use super::budget::{Budget, Charge};
+pub use super::certificate::is_refusal;
+use super::context::NodeContext;
+pub use super::context::peer_status::Peers;
+pub use super::context::stream_followers::Following;
+pub use super::errors::StartError;
+pub use super::last_answer::LastAnswer;
+use super::metrics::Stat;
+pub use super::open::load_tls;
+pub use super::refused::client_error;
+pub use super::service::status_fields::KAFKA_ADDRESS;
+pub use super::service::streams::feed::{ClientFeed, StreamFeed};
+pub use super::service::streams::types::{check_json, is_json_type, json_element};
+pub use super::service::subscriptions::NodeFeed;
+pub use super::service::token_cache::{Digest, Resource, TokenCache};
+pub use super::service::{Admitted, Again, LEADER_WAIT, Partition, process_usage};
+use super::service::{ForwardedCallers, cluster_status, keys, locks, stalled_ms, streams, subscriptions, work};
+use crate::config::NodeConfig;
+use crate::health;
+pub use crate::health::open_files;
+
+/// One port's access to a running node.
+///
+/// Methods return boxed futures, so that they are compiled once and not again in each port.
+#[derive(Debug, Clone)]
+pub struct NodeHandle {
+    pub(crate) context: Arc<NodeContext>,
+    /// The port's append streams to the leader, whose tasks run on the port's thread.
+    pub(crate) forwarded: Arc<ForwardedCallers>,
+}
+
+impl NodeHandle {
+    pub(crate) fn new(context: &Arc<NodeContext>) -> NodeHandle {
+        NodeHandle { context: Arc::clone(context), forwarded: Arc::default() }
+    }
+
+    /// Lets an authenticated caller make requests.
+    pub fn admit(&self, caller: Caller) -> Admitted {
+        Admitted { node: self.clone(), caller }
+    }
+
+    /// The configuration that the node started with.
+    pub fn config(&self) -> &NodeConfig {
+        &self.context.config
+    }
+
+    /// The ids of the cluster and of this node.
+    pub fn identity(&self) -> graven_wal::Identity {
+        self.context.identity
+    }
+
+    /// The node's certificate, which follows renewals.
+    pub fn tls(&self) -> &TlsIdentity {
+        &self.context.tls
+    }
+
+    /// Time since the node's startup began.
+    pub fn uptime(&self) -> Duration {
+        self.context.started.elapsed()
+    }
+
+    /// The node's role, term and log positions.
+    pub fn view(&self) -> &watch::Receiver<View> {
+        &self.context.view
+    }
+
+    /// The leader, as far as this node knows.
+    pub fn leader(&self) -> &watch::Receiver<LeaderView> {
+        &self.context.leader
+    }
+
+    /// The cluster's members and its feature level.
+    pub fn members(&self) -> &watch::Receiver<Members> {
+        &self.context.members
+    }
+
+    /// Whether the cluster has an audit log, so that requests may carry their origin to the leader.
+    pub fn audits(&self) -> bool {
+        self.context.audits()
+    }
+
+    /// Whether the log is intact, damaged or under repair.
+    pub fn log_state(&self) -> NodeState {
+        self.context.log_health.borrow().state
+    }
+
+    /// How long the oldest unsynced write has been waiting; 0 if there is none.
+    pub fn stalled_ms(&self) -> u64 {
+        let view = *self.context.view.borrow();
+        stalled_ms(&view, self.uptime())
+    }
+
+    /// The state of the connections to the other nodes.
+    pub fn peers(&self) -> Peers {
+        self.context.peer_status.read()
+    }
+
+    /// The node's counters and histograms.
+    pub fn stats(&self) -> Vec<Stat> {
+        self.context.metrics.read()
+    }
+
+    /// The latencies of the stages that an append passes through.
+    pub fn stages(&self) -> StageTimes {
+        self.context.stages.read()
+    }
+
+    /// The size of the log and the archive.
+    pub fn files(&self) -> Files {
+        let (log, archive) = (self.context.reader.stats(), &self.context.archive);
+        Files {
+            segments: log.segments,
+            log_bytes: log.bytes,
+            archive_bytes: archive.bytes(),
+            archive_missing: archive.missing_files(),
+        }
+    }
+
+    /// The size and free space of the data directory's file system. Blocks if the disk hangs.
+    pub fn storage(&self) -> StorageHealth {
+        health::place(&self.context.config)
+    }
+
+    /// Liveness check: whether the protocol thread answers in time.
+    pub fn answers(&self, within: Duration) -> BoxFuture<'_, bool> {
+        Box::pin(ask::answers(&self.context, within))
+    }
+
+    /// Fails if this node lacks records that were acknowledged a second ago.
+    pub fn check_up_to_date(&self) -> BoxFuture<'_, Result<(), Failure>> {
+        Box::pin(ask::check_up_to_date(&self.context))
+    }
+
+    /// The offset of the first record of the log that was appended at or after `time_ms`.
+    pub fn offset_at(&self, time_ms: u64) -> BoxFuture<'_, Result<u64, Failure>> {
+        Box::pin(async move { subscriptions::start_offset(&self.context, &Start::Time(time_ms), false).await })
+    }
+
+    /// Reads the whole log. The port must have checked its caller with [`Admitted::read_log`].
+    pub fn log_feed(&self, from: u64, until: Option<u64>) -> NodeFeed {
+        NodeFeed::new(&self.context, from, until)
+    }
+
+    /// The kept bytes and the retention of the streams with these ids; `None` for one that is gone.
+    pub fn retentions(&self, ids: Vec<u64>) -> BoxFuture<'_, Result<Vec<Option<Kept>>, Failure>> {
+        Box::pin(ask::look(&self.context, move |replica| {
+            ids.into_iter().map(|id| replica.streams().get(id).map(|it| (it.kept_bytes(), it.retention()))).collect()
+        }))
+    }
+
+    /// Where a fork of the stream `id` begins: `further.0` records after `offset` if `further.1`,
+    /// otherwise that many bytes.
+    pub fn fork_point(
+        &self,
+        id: u64,
+        offset: u64,
+        further: (u32, bool),
+    ) -> BoxFuture<'_, Result<StreamSource, Failure>> {
+        Box::pin(streams::feed::fork_point(&self.context, id, offset, further))
+    }
+
+    /// The condition of an append that needs the lock with this fencing token.
+    pub fn under_lock(&self, fence: u64) -> BoxFuture<'_, Result<u64, Failure>> {
+        Box::pin(locks::under_lock(&self.context, fence))
+    }
+
+    /// Fails if this node no longer has all changes of keys after the revision `after`.
+    pub fn check_remembered(&self, after: u64) -> BoxFuture<'_, Result<(), Failure>> {
+        Box::pin(keys::check_remembered(&self.context, after))
+    }
+
+    /// A page of the cursors with the largest lag, as this node knows them.
+    pub fn lagging_cursors(&self) -> BoxFuture<'_, Result<Vec<CursorInfo>, Failure>> {
+        Box::pin(work::info::lagging(&self.context, None))
+    }
+
+    /// Asks all members for their status.
+    pub fn cluster_status(&self) -> BoxFuture<'_, ClusterStatus> {
+        Box::pin(cluster_status::collect(&self.context))
+    }
+
+    /// Sends a read-only request to the member `id`, which may be this node.
+    ///
+    /// # Errors
+    /// Why there is no answer within a second.
+    pub fn ask_member(&self, id: u64, request: Request) -> BoxFuture<'_, Result<Response, String>> {
+        Box::pin(cluster_status::ask_member(&self.context, id, request))
+    }
+}
+
+/// A stream's kept bytes, and its retention.
+type Kept = (u64, StreamRetention);
+
+/// The result of [`NodeHandle::files`].
+#[derive(Debug, Clone, Copy)]
+#[allow(missing_docs, reason = "the fields are named after their content")]
+pub struct Files {
+    pub segments: u64,
+    pub log_bytes: u64,
+    pub archive_bytes: u64,
+    /// Number of archive files that are missing or damaged on this node.
+    pub archive_missing: u64,
+}

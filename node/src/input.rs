@@ -1,0 +1,103 @@
+//! Messages to the protocol thread.
+
+use std::time::Instant;
+
+use graven_frame::{Frame, Group};
+use graven_net::byte_budget::Charge;
+use graven_net::server::AppendReply;
+use graven_replica::append::sessions::Placed;
+use graven_replica::archive::ArchiveReport;
+use graven_replica::replicate::divergence::Said;
+use graven_replica::{Rejection, Replica, StatesKept};
+use graven_snapshot::Checkpoint;
+use tokio::sync::oneshot;
+
+use super::replica_requests::ReplicaRequest;
+
+/// Capacity of the protocol thread's queue, in messages: four times what 256 clients can have in
+/// flight. The bytes of queued appends are limited separately.
+pub(crate) const INPUTS_MAX: usize = 16_384;
+
+pub(crate) enum Input {
+    Append(Group, PendingAppend),
+    /// A client's request, answered by the replica at once or when an entry is committed.
+    Request(ReplicaRequest),
+    /// Runs a closure with read access to the replica. The closure itself sends any result back.
+    Look(Look),
+    /// The download of a named snapshot's file has ended: the snapshot's id, and whether it
+    /// succeeded.
+    SnapshotFetched(u64, bool),
+    /// The local file of the named snapshot with this id is missing or damaged.
+    SnapshotLost(u64),
+    /// The result of a round of the archive thread.
+    ArchiveKept(Box<ArchiveReport>),
+    /// Reports the offsets of the state machine snapshots that this node has on disk.
+    StatesKept(StatesKept),
+    /// The download of a checkpoint from another node has ended; `None` if it failed.
+    Fetched(u64, Option<Box<Checkpoint>>),
+    /// The checkpoint at this index was damaged and has been removed.
+    CheckpointLost(u64),
+    /// This node's log differs from the leader's; these are the other members' answers on whether
+    /// their logs match this node's.
+    Compared(Vec<Said>),
+    /// Whether the log has known damage.
+    Damaged(bool),
+    /// The state machine has applied up to this index.
+    Applied(u64),
+    /// Frames read from disk for a follower.
+    Loaded(u64, Vec<Frame>),
+    /// Transfer leadership away if this node leads, then answer: the node is about to stop.
+    StepDown(oneshot::Sender<()>),
+    /// End the thread immediately.
+    Stop,
+}
+
+/// A closure that the protocol thread runs with read access to the replica.
+pub(crate) type Look = Box<dyn FnOnce(&Replica) + Send>;
+
+/// An append that has not been answered yet. Its bytes count against the node's memory limit for
+/// appends until it is dropped.
+#[derive(Debug)]
+pub(crate) struct PendingAppend {
+    pub(crate) reply_to: ReplyTo,
+    pub(crate) charge: Charge,
+    /// Time of arrival, for the appends whose latency is measured.
+    pub(crate) arrived: Option<Instant>,
+}
+
+/// Every eighth append of a client is timed, which saves reading the clock for the others.
+const TIMED: u64 = 8;
+
+impl PendingAppend {
+    pub(crate) fn new(reply_to: ReplyTo, charge: Charge) -> PendingAppend {
+        let timed = match &reply_to {
+            ReplyTo::Client(reply) => reply.sequence() % TIMED == 1,
+            ReplyTo::Local(_) => true,
+        };
+        PendingAppend { reply_to, charge, arrived: timed.then(Instant::now) }
+    }
+}
+
+#[derive(Debug)]
+pub(crate) enum ReplyTo {
+    /// A client of this cluster, over the network.
+    Client(AppendReply),
+    /// A caller in this process: the program that embeds the node, or the HTTP port.
+    Local(Box<dyn LocalReply>),
+}
+
+impl ReplyTo {
+    /// The id under which the append is queued for fair scheduling among clients; 0 for callers in
+    /// this process.
+    pub(crate) fn client(&self) -> u64 {
+        match self {
+            ReplyTo::Client(reply) => reply.client(),
+            ReplyTo::Local(_) => 0,
+        }
+    }
+}
+
+/// Receives the answer to an append from this process.
+pub(crate) trait LocalReply: Send + std::fmt::Debug {
+    fn done(self: Box<Self>, answer: Result<Placed, Rejection>);
+}

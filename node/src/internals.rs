@@ -1,0 +1,13 @@
+//! Private parts of the node that the commands and the daemon use. Not a stable interface.
+
+pub use crate::disk_calls::{free_bytes, with_timeout};
+pub use crate::log_place::STDERR_FILE;
+pub use crate::open::check_may_start;
+pub use crate::service::status_fields::{
+    ARCHIVE_MISSING_FILES, FIELDS as STATUS_FIELDS, OLD_AUTHORITY_CLIENTS, StatusField,
+};
+
+/// The thread that writes the log, which `graven bench` measures alone.
+pub mod log_thread {
+    pub use crate::threads::log::{LogInput, LogMeasures, LogReport, run};
+}

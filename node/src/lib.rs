@@ -1,0 +1,55 @@
+//! A running node: threads and sockets around a [replica](graven_replica), its configuration, and
+//! the creation, backup and restore of its directory.
+//!
+//! Programs use the crate `graven`, which re-exports the stable parts of this one.
+//!
+//! | layer, from the top | modules |
+//! |---|---|
+//! | for the crates above | [`handle`] (ports), [`start`], [`embedded`], [`daemon`] |
+//! | requests | `service` |
+//! | threads, and transfers between nodes | `threads`, `transfer` |
+//! | requests to the replica | `ask`, `refused` |
+//! | shared state | `context` |
+
+mod ask;
+mod background_io;
+pub mod backup;
+mod budget;
+#[doc(hidden)]
+pub mod certificate;
+pub mod config;
+mod context;
+pub mod daemon;
+mod damage;
+mod disk_calls;
+pub mod embedded;
+mod errors;
+pub mod handle;
+#[doc(hidden)]
+pub mod health;
+pub mod init;
+mod input;
+#[doc(hidden)]
+pub mod internals;
+mod last_answer;
+mod log_place;
+mod machine_files;
+mod metrics;
+mod moved_members;
+mod open;
+mod peers_file;
+#[doc(hidden)]
+pub mod range;
+#[doc(hidden)]
+pub mod receipts;
+mod refused;
+#[doc(hidden)]
+pub mod render;
+mod replica_requests;
+mod service;
+pub mod start;
+mod threads;
+mod transfer;
+
+pub use errors::{Fatal, StartError};
+pub use metrics::{Counter, Stat};

@@ -1,0 +1,87 @@
+//! Updates the addresses of moved members in the log: a node that reaches a member at a new address
+//! asks the leader to record it.
+//!
+//! An operator who moves one node edits only its `graven.toml`, because the node tells its peers
+//! the new address. When all nodes move at once, they find each other through `peers.toml`, and the
+//! leader that they elect updates the log.
+
+use std::sync::Weak;
+use std::time::Duration;
+
+use graven_net::server::{MemberChange, Request, Response, ask_leader};
+use graven_raft::Role;
+use tokio::sync::mpsc;
+use tracing::{info, warn};
+
+use super::context::NodeContext;
+use super::peers_file::{MovedPeers, moved_alike};
+use super::service::change_members;
+
+/// Capacity of the queue of members that were reached at a new address; a cluster never has more
+/// members than this.
+pub(crate) const REACHED_MAX: usize = 16;
+/// Pause before asking the leader again to record a member's new address. The request fails during
+/// an election or another membership change.
+const ASK_AGAIN: Duration = Duration::from_secs(1);
+const ASKED_MAX: usize = 60;
+
+/// Records new addresses until the node stops. `reached` delivers the ids of members, each with the
+/// peer address at which it answered.
+pub(crate) async fn write_addresses(
+    context: Weak<NodeContext>,
+    mut reached: mpsc::Receiver<(u64, String)>,
+    moved: MovedPeers,
+) {
+    while let Some((id, peer_address)) = reached.recv().await {
+        let mut told = None;
+        for _ in 0..ASKED_MAX {
+            let Some(context) = context.upgrade() else { return };
+            let Some(change) = change_of(&context, id, &peer_address, &moved) else { break };
+            match ask(&context, change.clone()).await {
+                Ok(()) => {
+                    info!(node = id, "the member answers at {peer_address}: its new addresses are in the log");
+                    break;
+                }
+                Err(cause) if told.as_ref() == Some(&cause) => {}
+                Err(cause) => {
+                    warn!(
+                        node = id,
+                        "the member answers at {peer_address}, but its new addresses are not in the log yet: {cause}"
+                    );
+                    told = Some(cause);
+                }
+            }
+            drop(context);
+            tokio::time::sleep(ASK_AGAIN).await;
+        }
+    }
+}
+
+/// The membership change that records the new addresses of member `id`; `None` if the log already
+/// has `peer_address`.
+fn change_of(context: &NodeContext, id: u64, peer_address: &str, moved: &MovedPeers) -> Option<MemberChange> {
+    let members = context.members.borrow();
+    let member = members.by_id(id).filter(|member| member.peer_address != peer_address)?;
+    let edited = moved.still_moved(&members).find(|peer| peer.id == id && peer.peer_address == peer_address);
+    let client_address = match edited {
+        Some(peer) => peer.address.clone(),
+        None => moved_alike(&member.peer_address, peer_address, &member.client_address)?,
+    };
+    Some(MemberChange::Move { name: member.name.clone(), peer_address: peer_address.to_owned(), client_address })
+}
+
+async fn ask(context: &NodeContext, change: MemberChange) -> Result<(), String> {
+    let view = *context.view.borrow();
+    if view.role == Role::Leader {
+        return change_members(context, change).await.map_err(|failure| failure.message);
+    }
+    let MemberChange::Move { name, peer_address, client_address } = change else { return Ok(()) };
+    let leader = view.leader.ok_or("no leader is known")?;
+    let streams = context.peer_streams.get().ok_or("the peers' endpoint does not run yet")?;
+    let request = Request::MoveMember { name, peer_address, client_address };
+    match ask_leader(streams, leader, &context.config.name, &request).await? {
+        Response::MembersChanged => Ok(()),
+        Response::Failed(failure) => Err(failure.message),
+        _ => Err("the node no longer leads".to_owned()),
+    }
+}

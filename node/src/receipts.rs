@@ -1,0 +1,128 @@
+//! Compares a [receipt](graven_protocol::receipts) with a copy of the log: a node's or a
+//! backup's.
+
+use std::fmt::Write as _;
+
+use graven_frame::{Frame, Group};
+use graven_protocol::receipts::{Finding, Receipt};
+use graven_protocol::streams::StreamHead;
+use graven_protocol::topics::split_partition;
+use graven_replica::audit::table::Audit;
+use graven_replica::streams::table::{Streams, stream_of};
+use ring::digest::{SHA256, digest};
+
+/// A copy of the log, as far as it is committed.
+pub struct LogCopy<'a> {
+    /// Index, term and timestamp of the last entry.
+    pub last: (u64, u64, u64),
+    pub first_offset: u64,
+    /// The archive's front, before which the copy lacks the records that streams have trimmed.
+    pub archived: u64,
+    pub streams: &'a Streams,
+    pub audit: &'a Audit,
+}
+
+/// What an entry says about some records of one append.
+#[derive(Debug)]
+pub struct Statement {
+    /// Without the fields about cluster and nodes.
+    pub(crate) receipt: Receipt,
+    stream_id: Option<u64>,
+}
+
+pub(crate) fn hex(bytes: &[u8]) -> String {
+    bytes.iter().fold(String::new(), |mut text, byte| {
+        // Writing into a string cannot fail.
+        let _ = write!(text, "{byte:02x}");
+        text
+    })
+}
+
+/// The appends in an entry, each with the log offset of its first record, and the id and header of
+/// its stream if it has one.
+pub(crate) fn appends(frame: &Frame) -> impl Iterator<Item = (u64, Group, Option<(u64, StreamHead)>)> {
+    frame.groups().map_while(Result::ok).scan(frame.header().base_offset, |next, group| {
+        let first = std::mem::replace(next, *next + u64::from(group.header().count));
+        let head = group.records().next().and_then(|record| StreamHead::decode(&record.meta())).map(|(head, _)| head);
+        let stream = stream_of(group.header().fence).zip(head);
+        Some((first, group, stream))
+    })
+}
+
+impl Statement {
+    /// Describes `count` records from `log_offset` on; `None` unless one append in `frame` has
+    /// them.
+    pub fn of(frame: &Frame, log_offset: u64, count: u64) -> Option<Statement> {
+        let end = log_offset.checked_add(count).filter(|_| count > 0)?;
+        let (first, group, stream) = appends(frame)
+            .find(|(first, group, _)| *first <= log_offset && end <= first + u64::from(group.header().count))?;
+        let (header, skipped) = (frame.header(), log_offset - first);
+        let records = group.records().skip(skipped as usize).take(count as usize);
+        let receipt = Receipt {
+            stream: stream.as_ref().map(|(_, head)| head.name.clone()),
+            offset: stream.as_ref().map_or(log_offset, |(_, head)| head.number + skipped),
+            log_offset,
+            index: header.index,
+            term: header.term,
+            time: header.timestamp_ms,
+            chain: format!("{:016x}", header.chain.0),
+            records: records.map(|record| hex(digest(&SHA256, &record.payload()).as_ref())).collect(),
+            ..Receipt::default()
+        };
+        Some(Statement { receipt, stream_id: stream.map(|(id, _)| id) })
+    }
+
+    /// How this differs from `claimed`, if it does.
+    fn difference(&self, claimed: &Receipt) -> Option<&'static str> {
+        let found = &self.receipt;
+        if (&found.records, &found.stream, found.offset) != (&claimed.records, &claimed.stream, claimed.offset) {
+            Some("has other records")
+        } else if (found.term, found.time) != (claimed.term, claimed.time) {
+            Some("was written at another time")
+        } else {
+            (found.chain != claimed.chain).then_some("has these records, but the log up to it differs")
+        }
+    }
+}
+
+impl LogCopy<'_> {
+    /// `entry` is what the copy's entry with the receipt's index says about its records; `None` if
+    /// the copy lacks that entry.
+    pub fn compare(&self, receipt: &Receipt, entry: Option<&Option<Statement>>) -> Finding {
+        let (index, (last_index, last_term, last_ms)) = (receipt.index, self.last);
+        if last_index < index {
+            // Terms and timestamps never decrease along a log.
+            if last_term > receipt.term || last_ms > receipt.time {
+                return Finding::Contradicted(format!("its log went on without entry {index}"));
+            }
+            return Finding::EndsBefore(last_index);
+        }
+        let is_trimmed = receipt.log_offset < self.first_offset;
+        let found = match entry {
+            Some(Some(found)) => found,
+            None if is_trimmed || (receipt.stream.is_some() && receipt.log_offset < self.archived) => {
+                return self.removed(receipt);
+            }
+            _ => return Finding::Contradicted(format!("its entry {index} does not have such records")),
+        };
+        if let Some(difference) = found.difference(receipt) {
+            return Finding::Contradicted(format!("its entry {index} {difference}"));
+        }
+        let is_kept =
+            |id| self.streams.get(id).is_some_and(|it| !it.info.is_dropped && it.first_offset() <= receipt.offset);
+        if is_trimmed || !found.stream_id.is_none_or(is_kept) { self.removed(receipt) } else { Finding::Confirmed }
+    }
+
+    fn removed(&self, receipt: &Receipt) -> Finding {
+        let stream = receipt.stream.as_deref();
+        let find = |stream| {
+            self.audit.after(receipt.index).find(move |event| {
+                event.removed.is_some_and(|it| it.covers(None, receipt.log_offset) || it.covers(stream, receipt.offset))
+            })
+        };
+        // The drop of a topic names only its partition 0.
+        let topic = stream.map(|name| split_partition(name).0);
+        let event = find(stream).or_else(|| find(topic).filter(|event| event.what == "drop"));
+        Finding::Removed(event.cloned())
+    }
+}

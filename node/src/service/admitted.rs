@@ -1,0 +1,174 @@
+//! The node's service, for the protocols other than graven's native one, such as HTTP.
+//!
+//! Native clients are redirected to the leader. Other clients cannot be, so the methods here
+//! forward to the leader themselves, and wait while there is none.
+
+use bytes::Bytes;
+use graven_frame::Group;
+use graven_net::server::{
+    Ack, Caller, Failure, KeyPage, KeyRange, KeyWrite, Opened, Request, Response, SubscribeRequest, change_key_at,
+    operation_at, request_at,
+};
+use graven_net::tls::Access;
+use graven_protocol::operation::{OPERATIONS_LEVEL, Operation, Semantics};
+use graven_protocol::streams::{StreamInfo, StreamStart};
+use graven_protocol::work::CursorName;
+use graven_protocol::{Action, operation, role_needed};
+
+use super::leader::{Again, LEADER_WAIT, Leader, at_leader};
+use super::streams::feed::StreamFeed;
+use super::{forward, keys, operations, requests, streams, work};
+use crate::ask::{check_level, read_index, until_led};
+use crate::handle::NodeHandle;
+
+/// An authenticated caller's access to the node. The caller has the rights and the limits of a
+/// native client with the same name.
+#[derive(Debug, Clone)]
+pub struct Admitted {
+    /// The node that serves the caller.
+    pub node: NodeHandle,
+    /// The name and the rights under which requests are made.
+    pub caller: Caller,
+}
+
+impl Admitted {
+    /// Fails if the caller's role may not write. Lets a protocol refuse a request before reading
+    /// its body. Optional, because every writing method checks the role again.
+    pub fn may_write(&self) -> Result<(), Failure> {
+        self.caller.check_role(role_needed(Action::Append))
+    }
+
+    /// Appends a batch of records through the leader, without a client session. `again` says which
+    /// failures are retried.
+    pub async fn append(&self, group: &Group, again: Again) -> Result<Ack, Failure> {
+        let Admitted { node: NodeHandle { context: node, forwarded }, caller } = self;
+        let attempt = |leader| async move {
+            match leader {
+                Leader::Here => node.forwarded_clients.append(caller, group).await.map_err(forward::failure),
+                // Boxed, so that the leader's appends do not carry this larger state.
+                Leader::There(_, leader) => Box::pin(forwarded.append(node, leader, caller, group)).await,
+            }
+        };
+        at_leader(node, again, attempt).await
+    }
+
+    /// Sends an idempotent request to the leader.
+    pub async fn request(&self, request: &Request) -> Result<Response, Failure> {
+        let (node, caller) = (&self.node.context, &self.caller);
+        let attempt = |leader| async move {
+            let response = match leader {
+                Leader::Here => node.forwarded_clients.ask(caller, request).await,
+                Leader::There(streams, leader) => request_at(streams, leader, caller, request).await?,
+            };
+            match response {
+                Response::Failed(failure) => Err(failure),
+                Response::NotLeader(_) => Err(Failure::leader_changed()),
+                response => Ok(response),
+            }
+        };
+        at_leader(node, Again::Always, attempt).await
+    }
+
+    /// Puts or deletes a key through the leader. Returns the revision of the change.
+    pub async fn change_key(&self, write: &KeyWrite) -> Result<u64, Failure> {
+        let (node, caller) = (&self.node.context, &self.caller);
+        let attempt = |leader| async move {
+            match leader {
+                Leader::Here => node.forwarded_clients.change_key(caller, write).await.into_revision(),
+                Leader::There(streams, leader) => change_key_at(streams, leader, caller, write).await,
+            }
+        };
+        at_leader(node, Again::IfRefused, attempt).await
+    }
+
+    /// Executes `request`. Reads run on this node; writes are forwarded to the leader.
+    pub async fn run<O: Operation>(&self, request: &O) -> Result<O::Reply, Failure> {
+        operation::decode_reply::<O>(&self.run_sealed(operation::seal(request)?, O::SEMANTICS).await?)
+    }
+
+    async fn run_sealed(&self, envelope: Bytes, semantics: Semantics) -> Result<Bytes, Failure> {
+        let (node, caller, envelope) = (&self.node.context, &self.caller, &envelope);
+        let here = || async move { Ok(operations::dispatch(node, caller, envelope).await?) };
+        let again = match semantics {
+            Semantics::Read => return self.read_here(here).await,
+            Semantics::Idempotent => Again::Always,
+            Semantics::AtMostOnce => Again::IfRefused,
+        };
+        // Refuse early if the leader may be too old for this request. It would close the QUIC
+        // stream without an answer, and the client would not know the outcome.
+        check_level(node.members.borrow().feature_level, OPERATIONS_LEVEL)?;
+        let attempt = |leader| async move {
+            let Leader::There(streams, leader) = leader else {
+                let _turn = node.forwarded_clients.turn(caller).await?;
+                return here().await;
+            };
+            operation_at(streams, leader, caller, envelope.clone()).await
+        };
+        at_leader(node, again, attempt).await
+    }
+
+    /// Answers a read-only request on this node, without forwarding it to the leader.
+    pub async fn query(&self, request: &Request) -> Result<Response, Failure> {
+        self.caller.check_role(role_needed(Action::Unary(request)))?;
+        self.read_here(|| async { Ok(requests::answer(&self.node.context, &self.caller, request.clone()).await?) })
+            .await
+    }
+
+    /// Looks up a stream, also a dropped one that still has forks. Linearizable.
+    pub async fn stream(&self, name: &str) -> Result<Option<StreamInfo>, Failure> {
+        match self.query(&Request::StreamInfo { name: name.to_owned() }).await? {
+            Response::StreamInfo(info) => Ok(info),
+            other => Err(Failure::unexpected(&other)),
+        }
+    }
+
+    /// Looks up a stream in this node's state, which may be outdated.
+    pub async fn cached_stream(&self, name: &str) -> Result<Option<StreamInfo>, Failure> {
+        self.caller.check_stream(name, Access::Read)?;
+        streams::seen(&self.node.context, name.to_owned()).await
+    }
+
+    /// Returns a page of keys, or of their changes. A read of changes is a long poll, so it does
+    /// not count against the caller's concurrent requests. It is not retried if this node lags.
+    pub async fn keys(&self, range: &KeyRange) -> Result<KeyPage, Failure> {
+        let page = || keys::page(&self.node.context, &self.caller, range.clone());
+        if matches!(range, KeyRange::Changes { .. }) { page().await } else { self.read_here(page).await }
+    }
+
+    /// Waits until the work queue `cursor` has records to give out, as far as this node knows.
+    /// Returns `false` at the deadline `until`. Does not count against the caller's concurrent
+    /// requests.
+    pub async fn wait_for_work(&self, cursor: &CursorName, until: tokio::time::Instant) -> Result<bool, Failure> {
+        let stream = work::stream_of(&self.node.context, &self.caller, cursor).await?;
+        work::wait(&self.node.context, (&stream, &cursor.name), until).await
+    }
+
+    /// Checks that the caller may read the whole log, and returns the log's linearizable end
+    /// offset.
+    pub async fn read_log(&self) -> Result<u64, Failure> {
+        self.caller.check_unrestricted("read the whole log")?;
+        self.read_here(|| read_index(&self.node.context)).await
+    }
+
+    /// Opens a feed of the stream with the id `from.0`, at the position `from.1`.
+    pub async fn read_stream(
+        &self,
+        from: (u64, StreamStart),
+        request: &SubscribeRequest,
+    ) -> Result<Opened<StreamFeed>, Failure> {
+        streams::feed::open(&self.node.context, &self.caller, from, request).await
+    }
+
+    /// Runs a linearizable read on this node, within the caller's limit on concurrent requests.
+    /// Retries while there is no leader to confirm the read.
+    pub(super) async fn read_here<T, F: Future<Output = Result<T, Failure>>>(
+        &self,
+        read: impl Fn() -> F,
+    ) -> Result<T, Failure> {
+        let in_turn = || async {
+            let _turn = self.node.context.forwarded_clients.turn(&self.caller).await?;
+            read().await
+        };
+        until_led(self.node.context.leader.clone(), LEADER_WAIT, in_turn).await
+    }
+}

@@ -1,0 +1,228 @@
+//! Writes the audit log: who made the changes that cannot be undone.
+//!
+//! An event is committed after its change, and before the caller gets the answer. While that is
+//! impossible, for example on a full disk, the node keeps trying in the background. So an event is
+//! missing only if its node dies in between; `replica/src/journal.rs` logs the change itself
+//! on every node.
+
+use std::net::SocketAddr;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use graven_net::server::{Caller, Credential, ErrorCode, Failure, MemberChange, Origin, Request, operation_at};
+use graven_net::tls::{Role, Scope};
+use graven_protocol::TokenInfo;
+use graven_protocol::audit::{AUDIT_LEVEL, AuditEvent, ReadAudit, RecordEvent, Removed};
+use graven_protocol::operation::seal;
+use graven_protocol::stream_retention::{Keep, StreamChanges};
+use graven_replica::Replica;
+use graven_replica::audit::table::AuditCommand;
+use tokio::sync::OwnedSemaphorePermit;
+use tracing::{info, warn};
+
+use super::execute::{Change, Execute, Target};
+use super::leader::{Again, Leader, at_leader};
+use crate::ask::{look, look_linearizable, submit};
+use crate::context::NodeContext;
+use crate::range::now_ms;
+use crate::receipts::hex;
+use crate::refused::Refused;
+
+/// The name under which nodes record events. No certificate or token can have it.
+const NODE: &str = "(node)";
+/// In place of a caller's name, for what retention does.
+const AUTOMATIC: &str = "automatic";
+const TARGET_BYTES_MAX: usize = 600;
+const PAGE_EVENTS: usize = 1000;
+/// How long the answer to a change waits for its event.
+const ANSWER_WAIT: Duration = Duration::from_secs(2);
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+const RETRIES: u32 = 3600;
+const HOUR_MS: u64 = 3_600_000;
+
+/// What a request changes; `None` for requests that are reversible or routine.
+pub(super) fn change_of(request: &Request) -> Option<Change> {
+    let other = |text: String| Target::Other(text);
+    Some(match request {
+        Request::Trim { before } => ("trim", Target::Log(*before)),
+        Request::DropStream { id } => ("drop", Target::Stream(*id, Some(u64::MAX), String::new())),
+        Request::DropSnapshot { name } => ("drop", other(format!("snapshot {name}"))),
+        Request::DropCursor { name } => ("drop", other(format!("cursor {name}"))),
+        Request::AddToken(token, _) => token_added(token, None),
+        Request::RevokeToken { name } => ("revoke", other(format!("token {name}"))),
+        Request::SetFence { fence } => ("fence", other(format!("fence {fence}"))),
+        Request::MoveMember { name, peer_address, .. } => ("members", other(format!("move {name} to {peer_address}"))),
+        Request::ChangeMembers(change) => ("members", other(describe_members(change))),
+        _ => return None,
+    })
+}
+
+pub(super) fn token_added(TokenInfo { name, role, .. }: &TokenInfo, scope: Option<&Scope>) -> Change {
+    let scope = scope.map(|scope| format!(" and {scope}")).unwrap_or_default();
+    ("token", Target::Other(format!("token {name} with the role {role}{scope}")))
+}
+
+fn describe_members(change: &MemberChange) -> String {
+    match change {
+        MemberChange::Add(new) | MemberChange::AddInPlace { new, .. } => {
+            format!("add {} at {}", new.name, new.peer_address)
+        }
+        MemberChange::Promote { name } => format!("promote {name}"),
+        MemberChange::Remove { name } => format!("remove {name}"),
+        MemberChange::Replace { old, new } => format!("replace {old} by {new}"),
+        MemberChange::Move { name, peer_address, .. } => format!("move {name} to {peer_address}"),
+        other => format!("{other:?}"),
+    }
+}
+
+/// New limits of a stream, in the words of `graven stream set`.
+pub(super) fn describe_retention(&StreamChanges { keep, keep_bytes, ttl_seconds }: &StreamChanges) -> String {
+    let keep = keep.map(|keep| match keep {
+        Keep::For(age) => format!(" --keep {age:?}"),
+        Keep::AfterRead(age) => format!(" --keep-read {age:?}"),
+        Keep::UntilRead => " --keep until-read".to_owned(),
+        Keep::AsLog => " --keep log".to_owned(),
+        _ => " --keep forever".to_owned(),
+    });
+    let bytes =
+        keep_bytes.map(|bytes| bytes.map_or(" --keep-bytes all".to_owned(), |bytes| format!(" --keep-bytes {bytes}")));
+    let ttl = ttl_seconds.map(|ttl| ttl.map_or(" --ttl never".to_owned(), |seconds| format!(" --ttl {seconds}s")));
+    [keep, bytes, ttl].into_iter().flatten().collect()
+}
+
+/// Runs `work`, and records `change` if it succeeds or may have.
+pub(super) async fn audited<T: Send + 'static>(
+    context: &Arc<NodeContext>,
+    caller: &Caller,
+    change: Change,
+    work: BoxFuture<'static, Result<T, Refused>>,
+) -> Result<T, Refused> {
+    let busy =
+        || Failure::refused(ErrorCode::Unavailable, "too many changes wait for the audit log; try again in a moment");
+    let pending = context.pending_events.add().ok_or_else(busy)?;
+    let (mut event, context) = (event_of(context, &caller.name, change).await?, Arc::clone(context));
+    // In a task of its own, so that a caller cannot avoid its event by disconnecting.
+    let task = tokio::spawn(async move {
+        // A leader that has removed itself cannot reach its successor, so it records that first.
+        let is_own_removal = event.what == "members" && removes(&event.target, &context.config.name);
+        if is_own_removal && context.view.borrow().role == graven_raft::Role::Leader {
+            let asked = AuditEvent { target: format!("{} (requested)", event.target), ..event.clone() };
+            let _ = record(&context, &asked).await;
+            return work.await;
+        }
+        let result = work.await;
+        match &result {
+            Ok(_) => {}
+            Err(refused) if refused.may_have_happened() => event.target += " (outcome unknown)",
+            Err(_) => return result,
+        }
+        info!("{:?} asked for: {}, {}", event.by, event.what, event.target.escape_debug());
+        let recording = tokio::spawn(keep_recording(Arc::downgrade(&context), event, pending));
+        if result.is_ok() && !context.view.borrow().disk_full {
+            let _ = tokio::time::timeout(ANSWER_WAIT, recording).await;
+        }
+        result
+    });
+    task.await.map_err(|_| Failure::unknown(ErrorCode::Unavailable, "the node is stopping"))?
+}
+
+fn removes(target: &str, member: &str) -> bool {
+    let mut words = target.split(' ');
+    matches!(words.next(), Some("remove" | "replace")) && words.next() == Some(member)
+}
+
+async fn event_of(context: &NodeContext, by: &str, (what, target): Change) -> Result<AuditEvent, Failure> {
+    let (mut target, removed) = match target {
+        Target::Log(before) => (format!("log before {before}"), Some(Removed::new(None, before))),
+        Target::Other(text) => (text, None),
+        Target::Stream(id, before, more) => {
+            let name = look(context, move |replica| replica.streams().get(id).map(|it| it.info.name.clone())).await?;
+            let name = name.unwrap_or_else(|| id.to_string());
+            (format!("stream {name}{more}"), before.map(|before| Removed::new(Some(&name), before)))
+        }
+    };
+    target.truncate((0..=TARGET_BYTES_MAX).rfind(|at| target.is_char_boundary(*at)).unwrap_or(0));
+    let origin = Origin::current();
+    let (credential, fingerprint) = match origin.map(|origin| origin.credential) {
+        Some(Credential::Certificate(digest)) => ("certificate", Some(hex(&digest))),
+        Some(Credential::Token(digest)) => ("token", Some(hex(&digest))),
+        _ => ("none", None),
+    };
+    let address = origin.map(|origin| SocketAddr::from(origin.address).to_string());
+    let (what, by, credential) = (what.to_owned(), by.to_owned(), credential.to_owned());
+    Ok(AuditEvent { time_ms: now_ms(), index: 0, what, target, by, credential, fingerprint, address, removed })
+}
+
+async fn keep_recording(context: Weak<NodeContext>, event: AuditEvent, _pending: OwnedSemaphorePermit) {
+    for _ in 0..RETRIES {
+        let Some(context) = context.upgrade() else { return };
+        if record(&context, &event).await.is_ok() {
+            return;
+        }
+        drop(context);
+        tokio::time::sleep(RETRY_PAUSE).await;
+    }
+    warn!("the audit log lacks this event: {event:?}");
+}
+
+async fn record(context: &NodeContext, event: &AuditEvent) -> Result<(), Failure> {
+    if context.members.borrow().feature_level < AUDIT_LEVEL {
+        return Ok(());
+    }
+    let (caller, envelope) = (&Caller::new(NODE, Role::Admin), &seal(&RecordEvent(event.clone()))?);
+    let attempt = |leader| async move {
+        match leader {
+            Leader::Here => Ok(submit(context, caller, AuditCommand::Event(event.clone())).await.map(drop)?),
+            Leader::There(streams, leader) => operation_at(streams, leader, caller, envelope.clone()).await.map(drop),
+        }
+    };
+    at_leader(context, Again::Never, attempt).await
+}
+
+/// Records what retention has trimmed, at most once an hour. `seen` is the log's first offset at
+/// the last event. Returns `false` if there is something to record, and it must wait.
+pub(crate) async fn record_retention(context: &NodeContext, seen: u64, has_trimmed_streams: bool) -> bool {
+    let (first, hour_ago) = (context.view.borrow().first_offset, now_ms().saturating_sub(HOUR_MS));
+    if first <= seen && !has_trimmed_streams {
+        return true;
+    }
+    // A pending event may explain the trim.
+    if !context.pending_events.is_empty() {
+        return false;
+    }
+    let known = move |replica: &Replica| {
+        let events = || replica.audit().after(0).rev();
+        let is_known = first <= seen || events().any(|it| it.removed.is_some_and(|it| it.covers(None, first - 1)));
+        (
+            is_known,
+            events().take_while(|it| it.time_ms > hour_ago).any(|it| it.by == AUTOMATIC && it.credential == "none"),
+        )
+    };
+    let target = match look(context, known).await {
+        Ok((true, _)) if !has_trimmed_streams => return true,
+        Ok((_, true)) | Err(_) => return false,
+        Ok((true, false)) => Target::Other("streams, by their retention".to_owned()),
+        Ok((false, false)) => Target::Log(first),
+    };
+    let Ok(event) = event_of(context, AUTOMATIC, ("trim", target)).await else { return false };
+    record(context, &event).await.is_ok()
+}
+
+impl Execute for RecordEvent {
+    async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<(), Refused> {
+        if &*caller.name != NODE {
+            return Err(Failure::refused(ErrorCode::Forbidden, "only nodes write the audit log").into());
+        }
+        submit(context, caller, AuditCommand::Event(self.0)).await.map(drop)
+    }
+}
+
+impl Execute for ReadAudit {
+    async fn execute(self, context: &Arc<NodeContext>, _: &Caller) -> Result<Vec<AuditEvent>, Refused> {
+        Ok(look_linearizable(context, move |replica| {
+            replica.audit().after(self.0).take(PAGE_EVENTS).cloned().collect()
+        })
+        .await?)
+    }
+}

@@ -1,0 +1,163 @@
+//! Backups: streams the whole log to a client, and gives it the files of the archive.
+//!
+//! Each backup has its own thread, which reads slightly ahead of the client. Old segments may block
+//! on the disk, and a slow client must not delay others. Every frame is verified before it is sent.
+
+use std::sync::Arc;
+
+use graven_frame::Frame;
+use graven_net::server::{BackupHead, BackupRequest, Caller, ErrorCode, Failure, OpenedBackup};
+use graven_protocol::archive::ArchiveRange;
+use graven_replica::View;
+use graven_wal::{ReadError, RealDisk};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+
+use super::execute::Execute;
+use crate::ask::{look, read_index};
+use crate::backup;
+use crate::context::NodeContext;
+use crate::damage::intact;
+use crate::disk_calls::with_permit;
+use crate::refused::{Refused, unreadable};
+use crate::transfer::bulk::read_archive;
+
+/// Limit of concurrent backups. Each has a thread and two batches in memory, and reads at the
+/// disk's full speed.
+pub(crate) const BACKUPS_MAX: usize = 2;
+/// Number of batches of log entries that a backup reads ahead of its client.
+const BATCHES: usize = 2;
+/// Size of the batches in which a backup reads the log; large enough to amortise the handover
+/// between threads.
+const BATCH_BYTES: usize = 256 << 10;
+
+/// Begins or resumes a backup. Fails if the node is already sending [`BACKUPS_MAX`] backups.
+pub(super) async fn open(
+    context: &Arc<NodeContext>,
+    backups: &Arc<Semaphore>,
+    request: BackupRequest,
+) -> Result<OpenedBackup, Failure> {
+    let Ok(permit) = Arc::clone(backups).try_acquire_owned() else {
+        let message = format!("this node is already sending {BACKUPS_MAX} backups; ask another one");
+        return Err(Failure::refused(ErrorCode::Unavailable, message));
+    };
+    let (first, last) = match request {
+        BackupRequest::Begin => {
+            read_index(context).await?;
+            (None, 0)
+        }
+        BackupRequest::Resume { first, last } => {
+            let mut views = context.view.clone();
+            let _ = views.wait_for(|view| view.readable_index >= last).await;
+            (Some(first), last)
+        }
+    };
+    context.archive.note_backup();
+    let (view, archived) = look(context, |replica| (replica.view(), replica.archive().front)).await?;
+    check(&view)?;
+    let for_thread = Arc::clone(context);
+    let begun = tokio::task::spawn_blocking(move || match first {
+        Some(first) => Ok((first, last, Vec::new())),
+        None => begin(&for_thread, &view, archived),
+    });
+    let stopping = |_| Failure::refused(ErrorCode::Unavailable, "the node is stopping; ask another one");
+    let (first, last, checkpoint) = begun.await.map_err(stopping)??;
+    let (sender, frames) = mpsc::channel(BATCHES);
+    let for_thread = Arc::clone(context);
+    // The thread ends after the last frame, or when the client drops the receiver.
+    tokio::task::spawn_blocking(move || give(&for_thread, first, last, &sender, permit));
+    let head = BackupHead {
+        cluster: context.identity.cluster,
+        first,
+        last,
+        first_offset: view.first_offset,
+        next_offset: view.next_offset,
+        checkpoint_bytes: checkpoint.len() as u64,
+    };
+    Ok(OpenedBackup { head, checkpoint: checkpoint.into(), frames })
+}
+
+/// Refuses a backup while this node's log has diverged or is being recovered; the client should use
+/// another node.
+fn check(view: &View) -> Result<(), Failure> {
+    let what = match view {
+        View { diverged: true, .. } => "differs from the others'",
+        View { recovering: true, .. } => "is being restored",
+        _ => return Ok(()),
+    };
+    Err(Failure::refused(ErrorCode::Unavailable, format!("this node's log {what}; ask another one")))
+}
+
+/// Returns the backup's first and last entry index, and the encoded checkpoint with the state
+/// before the first entry. The checkpoint is empty if the log begins with entry 1. `archived` is
+/// the archive's front.
+fn begin(context: &NodeContext, view: &View, archived: u64) -> Result<(u64, u64, Vec<u8>), Failure> {
+    let (base, last) = (context.reader.first_index() - 1, view.readable_index);
+    if base == 0 {
+        return Ok((1, last, Vec::new()));
+    }
+    let disk = RealDisk::open(&context.config.data_dir);
+    // Fails if the checkpoint is damaged or was just removed. The error is `Unavailable`, so that
+    // the client retries.
+    let found = backup::beginning(&disk, base, view.first_offset.max(archived), last).map_err(|cause| {
+        let message = format!("this node cannot read the checkpoint at the start of its log: {cause}; ask another one");
+        Failure::refused(ErrorCode::Unavailable, message)
+    })?;
+    if let Some(found) = found {
+        return Ok((found.base.index + 1, last, found.encode()));
+    }
+    let message = "this node has no checkpoint for the start of its log; ask another one";
+    Err(Failure::refused(ErrorCode::Unavailable, message))
+}
+
+fn give(
+    context: &NodeContext,
+    first: u64,
+    last: u64,
+    sender: &mpsc::Sender<Result<Vec<Frame>, Failure>>,
+    _permit: OwnedSemaphorePermit,
+) {
+    let mut next = first;
+    while next <= last {
+        let batch = read(context, next, last);
+        let ends = batch.is_err();
+        next = batch.as_ref().ok().and_then(|frames| frames.last()).map_or(next, |frame| frame.header().index + 1);
+        if sender.blocking_send(batch).is_err() || ends {
+            return;
+        }
+    }
+}
+
+/// Reads and verifies the next batch of a backup, starting at entry `next`. Returns at least one
+/// frame or an error.
+fn read(context: &NodeContext, next: u64, last: u64) -> Result<Vec<Frame>, Failure> {
+    check(&context.view.borrow())?;
+    context.archive.note_backup();
+    let frames = context.reader.frames(next, last, BATCH_BYTES).map_err(|cause| {
+        if let ReadError::Damaged(damage) = &cause {
+            context.damage_reports.report(damage.first_index);
+        }
+        match cause {
+            ReadError::Trimmed { .. } => {
+                let message = format!("entry {next} was trimmed during the backup; start the backup again");
+                Failure::refused(ErrorCode::Trimmed, message)
+            }
+            cause => unreadable(&cause),
+        }
+    })?;
+    let (frames, broken) = intact(frames);
+    let Some(index) = broken else { return Ok(frames) };
+    context.damage_reports.report(index);
+    if frames.is_empty() {
+        let message = format!("entry {index} of this node's log is damaged; ask another node");
+        return Err(Failure::refused(ErrorCode::Damaged, message).with("index", index));
+    }
+    Ok(frames)
+}
+
+impl Execute for ArchiveRange {
+    async fn execute(self, context: &Arc<NodeContext>, _: &Caller) -> Result<Option<Vec<u8>>, Refused> {
+        context.archive.note_backup();
+        let node = Arc::clone(context);
+        Ok(with_permit(&context.disk_reads.old, move || read_archive(&node, self)).await?)
+    }
+}

@@ -1,0 +1,105 @@
+//! Requests about consumer groups; their rules are in [`graven_replica::groups::commands`].
+//!
+//! The lookups do not check the caller's rights, which depend on a group's topics: the port filters
+//! their results with [`Admitted::check_offsets`].
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use futures_util::future::BoxFuture;
+use graven_net::server::Failure;
+use graven_replica::Replica;
+use graven_replica::groups::table::{GroupChange, GroupCommand};
+
+use super::audit::audited;
+use super::execute::Target;
+use super::{Admitted, work};
+use crate::ask::{look, look_linearizable, submit};
+use crate::handle::NodeHandle;
+
+impl NodeHandle {
+    /// The names and protocol types of all stored groups, as this node has them.
+    pub fn groups(&self) -> BoxFuture<'_, Result<Vec<(String, String)>, Failure>> {
+        Box::pin(look(&self.context, |replica| {
+            let groups = replica.stream_cursors().groups().iter();
+            groups.map(|(name, group)| (name.clone(), group.protocol_type.clone())).collect()
+        }))
+    }
+
+    /// The protocol type of a group; `None` if this node has no such group.
+    pub fn group_type(&self, name: String) -> BoxFuture<'_, Result<Option<String>, Failure>> {
+        Box::pin(look(&self.context, move |replica| {
+            replica.stream_cursors().groups().get(&name).map(|group| group.protocol_type.clone())
+        }))
+    }
+
+    /// The names and encoded members of the groups that have members. Linearizable.
+    pub fn group_members(&self) -> BoxFuture<'_, Result<GroupMembers, Failure>> {
+        Box::pin(look_linearizable(&self.context, |replica| {
+            let active = replica.stream_cursors().groups().iter().filter(|(_, group)| !group.members.is_empty());
+            active.map(|(name, group)| (name.clone(), group.members.clone())).collect()
+        }))
+    }
+
+    /// The names of the streams in which a group has committed, as this node has them.
+    pub fn group_streams(&self, name: String) -> BoxFuture<'_, Result<Vec<String>, Failure>> {
+        Box::pin(look(&self.context, move |replica| {
+            let ids = replica.stream_cursors().groups().get(&name).into_iter().flat_map(|group| group.offsets.keys());
+            ids.filter_map(|id| Some(replica.streams().get(*id)?.info.name.clone())).collect()
+        }))
+    }
+
+    /// A group's offsets in the streams with these ids. Linearizable.
+    pub fn group_offsets(&self, name: String, streams: Vec<u64>) -> BoxFuture<'_, Result<GroupOffsets, Failure>> {
+        Box::pin(look_linearizable(&self.context, move |replica| {
+            streams.into_iter().filter_map(|id| Some((id, committed(replica, &name, id)?))).collect()
+        }))
+    }
+}
+
+/// The name and the encoded members of each group.
+type GroupMembers = Vec<(String, Vec<u8>)>;
+/// Committed offsets and their texts, by stream id.
+type GroupOffsets = BTreeMap<u64, (i64, String)>;
+
+/// A group's offset in a stream, and the text committed with it. Other protocols may have created
+/// or moved the cursor.
+fn committed(replica: &Replica, group: &str, stream: u64) -> Option<(i64, String)> {
+    let cursors = replica.stream_cursors();
+    let cursor = cursors.get(&(stream, group.to_owned()))?.offset();
+    let committed = cursors.groups().get(group).and_then(|group| group.offsets.get(&stream));
+    Some(
+        committed
+            .filter(|it| it.cursor == cursor)
+            .map_or((cursor as i64, String::new()), |it| (it.offset, it.text.clone())),
+    )
+}
+
+impl Admitted {
+    /// Checks the caller's right to the offsets of `group` in `topic`.
+    pub fn check_offsets(&self, group: &str, topic: &str) -> Result<(), Failure> {
+        self.caller
+            .check_scope(|scope| work::allows(scope, topic, group), || format!("use the group {group:?} in {topic:?}"))
+    }
+
+    /// Changes a consumer group. Fails unless this node leads. Does not check the caller's rights.
+    pub async fn change_group(&self, group: &str, change: GroupChange) -> Result<(), Failure> {
+        let _turn = self.node.context.forwarded_clients.turn(&self.caller).await?;
+        let is_drop = matches!(change, GroupChange::Delete | GroupChange::Forget(_));
+        let (node, by, command) =
+            (Arc::clone(&self.node.context), self.caller.clone(), GroupCommand::new(group.to_owned(), change));
+        let work = Box::pin(async move { submit(&node, &by, command).await });
+        if is_drop {
+            audited(
+                &self.node.context,
+                &self.caller,
+                ("drop", Target::Other(format!("cursors of group {group}"))),
+                work,
+            )
+            .await?;
+        } else {
+            work.await?;
+        }
+        Ok(())
+    }
+}

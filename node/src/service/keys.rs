@@ -1,0 +1,169 @@
+//! Requests about the key-value table, from clients and the HTTP port.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use graven_net::server::{Caller, ErrorCode, Failure, KeyChange, KeyPage, KeyRange, KeyWrite};
+use graven_net::tls::{Access, Scope};
+use graven_protocol::keys::{ApplyChanges, Change};
+use graven_replica::keys::commands::{KeyBatch, KeyRequest, conflict};
+use graven_replica::keys::table;
+use graven_replica::keys::table::KeyValue;
+use graven_replica::{Answer, Rejection, Replica};
+use tokio::time::timeout;
+
+use super::execute::Execute;
+use super::rights::ranges;
+use crate::ask::{check_up_to_date, look, look_linearizable, submit};
+use crate::context::NodeContext;
+use crate::refused::Refused;
+
+/// Maximum number of keys or key changes in one response.
+const PAGE: usize = 1024;
+const PAGE_BYTES: usize = 256 << 10;
+/// How long a watch request waits for key changes. An empty response then shows the client that the
+/// node is alive.
+const IDLE: Duration = Duration::from_secs(1);
+
+/// Changes a key and waits for the commit; leader only. Returns the revision of the change.
+pub(crate) async fn change(context: &NodeContext, caller: &Caller, write: KeyWrite) -> Result<u64, Refused> {
+    let KeyWrite { key, value, expected, lease } = write;
+    check_key(caller, &key)?;
+    let wanted = KeyRequest { change: table::KeyChange { lease, ..table::KeyChange::new(key, value) }, expected };
+    revision(submit(context, caller, wanted).await?)
+}
+
+fn check_key(caller: &Caller, key: &str) -> Result<(), Failure> {
+    caller.check_name("key", key, Access::Write)
+}
+
+impl Execute for ApplyChanges {
+    const CHECKS_SCOPE: bool = true;
+
+    async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<u64, Refused> {
+        self.0.iter().try_for_each(|change| check_key(caller, &change.key))?;
+        let first = self.0.first().map(|change| change.key.clone()).unwrap_or_default();
+        let request = |Change { key, value, expected, .. }| KeyRequest {
+            change: table::KeyChange::new(key, value.map(Bytes::from)),
+            expected,
+        };
+        match submit(context, caller, KeyBatch(self.0.into_iter().map(request).collect())).await {
+            // For a batch of one change, the replica's conflict error lacks the key's name, so it
+            // is added here.
+            Err(Refused::Rejected(Rejection::KeyConflict { revision })) => Err(conflict(&first, revision).into()),
+            answered => revision(answered?),
+        }
+    }
+}
+
+fn revision(answer: Answer) -> Result<u64, Refused> {
+    match answer {
+        Answer::KeyChanged { revision } => Ok(revision),
+        other => Err(Failure::unexpected(&other).into()),
+    }
+}
+
+/// Returns one page of the keys or changes that the caller may read.
+pub(crate) async fn page(context: &NodeContext, caller: &Caller, range: KeyRange) -> Result<KeyPage, Failure> {
+    let scope = caller.scope.clone();
+    match range {
+        KeyRange::Key(key) => {
+            // No key is empty: clients ask for this one to learn the revision.
+            if !key.is_empty() {
+                caller.check_name("key", &key, Access::Read)?;
+            }
+            let found = move |replica: &Replica| {
+                let keys = replica.keys();
+                KeyPage {
+                    items: keys.get(&key).map(|found| item(&key, found)).into_iter().collect(),
+                    revision: keys.revision(),
+                    next: None,
+                }
+            };
+            look_linearizable(context, found).await
+        }
+        KeyRange::Prefix { prefix, after } => {
+            look_linearizable(context, move |replica| list(replica, scope.as_deref(), prefix, &after)).await
+        }
+        KeyRange::Changes { prefix, after } => {
+            let mut page = changes(context, prefix, after).await?;
+            page.items.retain(|change| is_readable(scope.as_deref(), &change.key));
+            Ok(page)
+        }
+        _ => Err(Failure::refused(ErrorCode::Usage, "this node does not know that range of keys")),
+    }
+}
+
+fn is_readable(scope: Option<&Scope>, key: &str) -> bool {
+    scope.is_none_or(|scope| scope.allows(key, Access::Read))
+}
+
+fn item(key: &str, found: &KeyValue) -> KeyChange {
+    KeyChange { key: key.to_owned(), value: Some(found.value.clone()), revision: found.revision }
+}
+
+/// Moves items from `from` to `items` until the count or byte limit of a response is reached.
+/// Returns whether `from` may have more.
+fn fill(items: &mut Vec<KeyChange>, mut from: impl Iterator<Item = KeyChange>) -> bool {
+    let mut bytes = 0;
+    while items.len() < PAGE && bytes < PAGE_BYTES {
+        let Some(next) = from.next() else { return false };
+        bytes += next.key.len() + next.value.as_ref().map_or(0, Bytes::len);
+        items.push(next);
+    }
+    true
+}
+
+fn list(replica: &Replica, scope: Option<&Scope>, prefix: String, after: &str) -> KeyPage {
+    let keys = replica.keys();
+    let mut items = Vec::new();
+    let found = ranges(scope, &prefix).into_iter().flat_map(|range| keys.list(range, after));
+    let more = fill(&mut items, found.filter(|(key, _)| is_readable(scope, key)).map(|(key, found)| item(key, found)));
+    let last = items.last().map(|last| last.key.clone()).filter(|_| more);
+    let next = last.map(|after| KeyRange::Prefix { prefix, after });
+    KeyPage { items, revision: keys.revision(), next }
+}
+
+/// Returns the changes after revision `after`, or an empty page if there are none within [`IDLE`].
+async fn changes(context: &NodeContext, prefix: String, after: u64) -> Result<KeyPage, Failure> {
+    // Holding a clone of `view` marks this node as having readers, which makes the leader send it
+    // new commits without delay.
+    let _reader = context.view.clone();
+    let mut revision = context.keys_revision.clone();
+    let has_changes = timeout(IDLE, revision.wait_for(|revision| *revision > after)).await.is_ok();
+    check_up_to_date(context).await?;
+    let next = |after| Some(KeyRange::Changes { prefix: prefix.clone(), after });
+    if !has_changes {
+        return Ok(KeyPage { items: Vec::new(), revision: after, next: next(after) });
+    }
+    let look = async { look(context, move |replica| changes_after(replica, after)).await?.map_err(forgotten) };
+    let all = context.key_changes.get(after, IDLE, async { look.await.map(Arc::new) }).await?;
+    let items = all.items.iter().filter(|change| change.key.starts_with(&prefix)).cloned().collect();
+    Ok(KeyPage { items, revision: all.revision, next: next(all.revision) })
+}
+
+/// Fails if this node no longer has all changes after revision `after`.
+pub(crate) async fn check_remembered(context: &NodeContext, after: u64) -> Result<(), Failure> {
+    look(context, move |replica| replica.keys().changes(after).map(drop)).await?.map_err(forgotten)
+}
+
+fn forgotten(upto: u64) -> Failure {
+    let message = format!("changes up to revision {upto} are no longer available; list the keys, and watch from there");
+    Failure::refused(ErrorCode::Trimmed, message).with("revision", upto)
+}
+
+/// Returns the changes of all keys after revision `after`, as many as fit in a page. The page's
+/// `revision` tells up to where the list is complete.
+fn changes_after(replica: &Replica, after: u64) -> Result<KeyPage, u64> {
+    let keys = replica.keys();
+    let mut items = Vec::new();
+    let changes = keys.changes(after)?.map(|(revision, change)| KeyChange {
+        key: change.key.clone(),
+        value: change.value.clone(),
+        revision: *revision,
+    });
+    let more = fill(&mut items, changes);
+    let last = items.last().map_or(after, |last| last.revision);
+    Ok(KeyPage { items, revision: if more { last } else { keys.revision().max(last) }, next: None })
+}

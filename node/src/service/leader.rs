@@ -1,0 +1,127 @@
+//! Routes requests to the leader, for protocols whose callers cannot follow a redirect.
+//!
+//! Only this file decides whether such a request is retried, and whether a failure is reported as
+//! *refused* (certainly no effect) or *unknown* (may have taken effect).
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use graven_net::peer::PeerStreams;
+use graven_net::server::{ErrorCode, Failure, LeaderView, Outcome};
+use graven_raft::{NodeId, Role};
+use tokio::sync::watch;
+
+use crate::ask::until_led;
+use crate::context::NodeContext;
+
+/// How long a request is retried while the cluster has no leader, before it fails.
+pub const LEADER_WAIT: Duration = Duration::from_secs(10);
+
+/// The retry policy of a request to the leader.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Again {
+    /// Make one attempt. For pipelined appends, which a retry would reorder.
+    Never,
+    /// Retry only if the previous attempt was certainly not executed.
+    IfRefused,
+    /// Retry even if the previous attempt's outcome is unknown. Only for requests whose duplicates
+    /// the leader detects.
+    Always,
+}
+
+pub(super) enum Leader<'a> {
+    Here,
+    There(&'a PeerStreams, NodeId),
+}
+
+/// Runs `attempt` against the current leader, retrying for up to [`LEADER_WAIT`] while there is
+/// none.
+///
+/// # Errors
+/// The last attempt's error. If an earlier attempt's answer was lost, the outcome is reported as
+/// *unknown*, unless the error proves that the attempt had no effect: see [`was_checked`].
+pub(super) async fn at_leader<'a, T, F: Future<Output = Result<T, Failure>>>(
+    node: &'a NodeContext,
+    again: Again,
+    attempt: impl Fn(Leader<'a>) -> F,
+) -> Result<T, Failure> {
+    let attempt = &attempt;
+    until_answered(node.leader.clone(), again, move || async move { attempt(leader_of(node)?).await }).await
+}
+
+fn leader_of(node: &NodeContext) -> Result<Leader<'_>, Failure> {
+    let refused = |message: &str| Failure::refused(ErrorCode::Unavailable, message);
+    let view = *node.view.borrow();
+    if view.role == Role::Leader {
+        return Ok(Leader::Here);
+    }
+    let leader = view.leader.ok_or_else(|| refused("no leader is known; is a majority of the nodes up?"))?;
+    Ok(Leader::There(node.peer_streams.get().ok_or_else(|| refused("the node is starting"))?, leader))
+}
+
+async fn until_answered<T, F: Future<Output = Result<T, Failure>>>(
+    leader: watch::Receiver<LeaderView>,
+    again: Again,
+    attempt: impl Fn() -> F,
+) -> Result<T, Failure> {
+    // Whether an earlier attempt may have succeeded.
+    let is_unsure = AtomicBool::new(false);
+    // Classifies each attempt for `until_led`: `Err(_)` is retried, while `Ok(Err(_))` is a final
+    // failure.
+    let classified = async || match attempt().await {
+        // Only `Unavailable` is retried, and not if it has the detail `limit`: that means a
+        // replicated table is full.
+        Err(failure) if failure.code != ErrorCode::Unavailable || failure.number("limit").is_some() => Ok(Err(failure)),
+        Err(failure) if again == Again::Never => Ok(Err(failure)),
+        Err(failure) if failure.outcome == Outcome::Refused => Err(failure),
+        Err(failure) if again == Again::Always => {
+            is_unsure.store(true, Ordering::Relaxed);
+            Err(Failure { outcome: Outcome::Refused, ..failure })
+        }
+        answered => Ok(answered),
+    };
+    match until_led(leader, LEADER_WAIT, classified).await.and_then(|answered| answered) {
+        Err(failure) if is_unsure.into_inner() && !was_checked(&failure) => {
+            Err(Failure { outcome: Outcome::Unknown, ..failure })
+        }
+        answered => answered,
+    }
+}
+
+/// Whether this error comes from the leader's check of the replicated state. That check would have
+/// detected a successful earlier attempt, so the request certainly had no effect.
+fn was_checked(failure: &Failure) -> bool {
+    let is_full = failure.code == ErrorCode::Unavailable && failure.number("limit").is_some();
+    is_full || matches!(failure.code, ErrorCode::Conflict | ErrorCode::Fenced | ErrorCode::NotFound | ErrorCode::Closed)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+
+    /// The result for a caller whose first attempt gets no answer, and whose retry gets `second`.
+    async fn after_a_lost_answer(second: Result<u64, Failure>) -> Result<u64, Failure> {
+        let (_told, leader) = watch::channel(LeaderView::default());
+        let is_first = Cell::new(true);
+        let lost = Failure::unknown(ErrorCode::Unavailable, "no answer");
+        let attempt = async || if is_first.replace(false) { Err(lost.clone()) } else { second.clone() };
+        until_answered(leader, Again::Always, attempt).await
+    }
+
+    #[tokio::test]
+    async fn a_lost_answer_makes_the_outcome_unknown() {
+        assert_eq!(after_a_lost_answer(Ok(7)).await, Ok(7), "the request is retried");
+        let outcome = async |code| {
+            let told = after_a_lost_answer(Err(Failure::refused(code, "no"))).await;
+            told.map_err(|failure| (failure.code, failure.outcome))
+        };
+        assert_eq!(outcome(ErrorCode::DiskFull).await, Err((ErrorCode::DiskFull, Outcome::Unknown)));
+        assert_eq!(
+            outcome(ErrorCode::NotFound).await,
+            Err((ErrorCode::NotFound, Outcome::Refused)),
+            "the leader checked its state"
+        );
+    }
+}

@@ -1,0 +1,96 @@
+//! Requests about leases, locks and elections, from clients and the HTTP port.
+
+use std::time::Duration;
+
+use graven_net::server::{Caller, ErrorCode, Failure, Response};
+use graven_net::tls::Access;
+use graven_protocol::locks::{LOCK_BIT, LOCKS_LEVEL, LockClaim, LockHolder, LockKind, LockName};
+use graven_replica::locks::table::LockCommand;
+use graven_replica::{Answer, Replica};
+use tokio::time::{Instant, timeout, timeout_at};
+
+use crate::ask::{check_level, look, look_linearizable, page_of, submit};
+use crate::context::NodeContext;
+use crate::refused::Refused;
+
+/// How long a lock request waits for the lock before it is answered with "not yet", and the client
+/// asks again. Shorter than the timeout of requests between nodes.
+const CLAIM_WAIT: Duration = Duration::from_secs(3);
+/// How long a request that observes a lock waits for its holder to change. Short, so that the
+/// observer soon notices if this node dies.
+const HOLDER_WAIT: Duration = Duration::from_secs(1);
+/// Approximate size of one response in a listing of lock holders: half of the message size limit.
+const PAGE_BYTES: usize = 32 << 10;
+
+/// Tags the fencing token `fence` as belonging to a lock, for an append that requires the lock to
+/// be held.
+///
+/// Fails if the cluster's feature level predates locks. An older leader would take the tagged token
+/// for a very high ordinary one, and reject all other appends from then on.
+pub(crate) async fn under_lock(context: &NodeContext, fence: u64) -> Result<u64, Failure> {
+    look(context, has_locks).await??;
+    Ok(fence | LOCK_BIT)
+}
+
+/// Requests a lock. If it is not granted within [`CLAIM_WAIT`], the request stays queued and the
+/// answer has no fencing token.
+pub(super) async fn claim(context: &NodeContext, caller: &Caller, claim: LockClaim) -> Result<Answer, Refused> {
+    let (lease, number) = (claim.lease, claim.number);
+    if let Ok(claimed) = timeout(CLAIM_WAIT, submit(context, caller, LockCommand::Claim(claim))).await {
+        return claimed;
+    }
+    if look(context, move |replica| replica.locks().has_claim(lease, number)).await? {
+        return Ok(Answer::LockClaimed { fence: None });
+    }
+    Err(Failure::unknown(ErrorCode::Unavailable, "the claim is not committed yet; send it again").into())
+}
+
+fn has_locks(replica: &Replica) -> Result<(), Failure> {
+    check_level(replica.feature_level(), LOCKS_LEVEL)
+}
+
+/// Lists one page of the holders of locks or elections, starting with the first name that sorts
+/// after `after`.
+pub(super) async fn list(
+    context: &NodeContext,
+    caller: &Caller,
+    kind: LockKind,
+    after: String,
+) -> Result<Response, Failure> {
+    let scope = caller.scope.clone();
+    let page = move |replica: &Replica| {
+        has_locks(replica)?;
+        let size = |holder: &LockHolder| holder.name.len() + holder.owner.len() + holder.value.len() + NUMBERS_BYTES;
+        let is_readable = |it: &LockHolder| scope.as_ref().is_none_or(|scope| scope.allows(&it.name, Access::Read));
+        let (holders, more) = page_of(replica.locks().holders(kind, &after).filter(is_readable), PAGE_BYTES, size);
+        Ok(Response::Locks { holders, more })
+    };
+    look_linearizable(context, page).await?
+}
+
+/// Estimated encoded size of one lock holder in a response, not counting its strings.
+const NUMBERS_BYTES: usize = 64;
+
+/// Returns the current holder of a lock. If the caller passes the fencing token that it already
+/// knows, waits up to [`HOLDER_WAIT`] for the holder to change.
+pub(super) async fn holder(
+    context: &NodeContext,
+    lock: LockName,
+    known: Option<u64>,
+) -> Result<Option<LockHolder>, Failure> {
+    let find = move |replica: &Replica| has_locks(replica).map(|()| replica.locks().holder(&lock));
+    // Holding a clone of `view` marks this node as having readers, which makes the leader send it
+    // new commits without delay.
+    let _reader = context.view.clone();
+    let mut changes = context.lock_changes.clone();
+    // Linearizable, because a lagging node would return an earlier holder.
+    let mut found = look_linearizable(context, find.clone()).await??;
+    let Some(known) = known else { return Ok(found) };
+    let until = Instant::now() + HOLDER_WAIT;
+    while found.as_ref().map_or(0, |holder| holder.fence) == known
+        && matches!(timeout_at(until, changes.changed()).await, Ok(Ok(())))
+    {
+        found = look(context, find.clone()).await??;
+    }
+    Ok(found)
+}

@@ -1,0 +1,71 @@
+//! Requests about membership and leadership: `graven member` and `graven transfer`.
+
+use std::time::{Duration, Instant};
+
+use graven_net::server::{ErrorCode, Failure, MemberChange, MemberEntry, MemberList, MemberRole as Shown, Response};
+use graven_raft::{NodeId, Role};
+use graven_replica::membership::{Member, MemberRole};
+use graven_replica::{Answer, Rejection};
+
+use crate::ask::ask;
+use crate::context::NodeContext;
+use crate::refused::Refused;
+
+/// How long a leadership transfer is retried if the target is alive but does not take over. Shorter
+/// than the clients' request timeout.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Transfers the leadership to the node of this name; leader only. Returns when that node leads.
+pub(super) async fn transfer(context: &NodeContext, node: &str) -> Result<Answer, Refused> {
+    let member = context.members.borrow().by_name(node).map(|member| member.id);
+    let Some(id) = member else {
+        let message = format!("no node is named {node}; `graven status` lists them");
+        return Err(Failure::refused(ErrorCode::Usage, message).into());
+    };
+    // The pause between two transfer attempts lets appends through, which are refused during a
+    // transfer.
+    let pause = 2 * Duration::from_millis(context.config.raft.election_ms);
+    let until = Instant::now() + TRANSFER_TIMEOUT;
+    loop {
+        match ask(context, move |replica, now, request| replica.transfer(now, request, NodeId(id))).await {
+            // The target's disk or CPU was busy, so another attempt may succeed.
+            Err(Refused::Rejected(Rejection::TransferLate)) if Instant::now() + pause < until => {}
+            answered => return answered,
+        }
+        tokio::time::sleep(pause).await;
+    }
+}
+
+/// Changes the membership on this node's own initiative and waits for the commit. Fails unless this
+/// node is the leader.
+pub(crate) async fn change_members(context: &NodeContext, change: MemberChange) -> Result<(), Failure> {
+    self::change(context, change).await.map(drop).map_err(Failure::from)
+}
+
+/// Changes the membership and waits for the commit; leader only.
+pub(super) async fn change(context: &NodeContext, change: MemberChange) -> Result<Answer, Refused> {
+    ask(context, move |replica, now, request| replica.change_members(now, request, &change)).await
+}
+
+/// Lists the members; leader only, because a partitioned node may have an outdated list.
+pub(super) fn list(context: &NodeContext) -> Result<Response, Refused> {
+    if context.view.borrow().role != Role::Leader {
+        return Err(Rejection::NotLeader { leader: None }.into());
+    }
+    let members = context.members.borrow();
+    let entry = |member: &Member| MemberEntry {
+        name: member.name.clone(),
+        id: member.id,
+        role: match member.role {
+            MemberRole::Voter => Shown::Voter,
+            MemberRole::Joining => Shown::Joining,
+            MemberRole::Leaving => Shown::Leaving,
+            MemberRole::Learner | MemberRole::Removed => Shown::Learner,
+        },
+        address: member.client_address.clone(),
+        peer_address: member.peer_address.clone(),
+        incarnation: format!("{:032x}", member.incarnation()),
+    };
+    let members = MemberList { members: members.present().map(entry).collect(), changing: members.is_joint() };
+    Ok(Response::Members(members))
+}

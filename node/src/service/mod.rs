@@ -1,0 +1,228 @@
+//! The request layer: every protocol decodes a request, calls this module, and encodes the result.
+//!
+//! | caller | entry | routing |
+//! |---|---|---|
+//! | native clients, over QUIC or TCP | [`NodeService`], from the listener | a redirect |
+//! | HTTP, Kafka | [`Admitted`] | [`leader`] |
+//!
+//! Both entries apply the same role check and the same limits by caller name, which the listener
+//! keeps. Appends go to the protocol thread through a bounded channel, limited by a budget in
+//! bytes. Subscriptions read records through their feed, never on the protocol thread.
+//!
+//! A new request is an operation: see [`operations`].
+
+mod admitted;
+pub(crate) mod audit;
+mod backup;
+pub(crate) mod cluster_status;
+mod cursors;
+mod execute;
+mod forward;
+mod groups;
+pub(crate) mod keys;
+mod lag;
+mod leader;
+pub(crate) mod locks;
+mod members;
+mod operations;
+mod receipts;
+mod requests;
+mod rights;
+mod snapshots;
+mod status;
+pub(crate) mod status_fields;
+pub(crate) mod streams;
+pub(crate) mod subscriptions;
+pub(crate) mod token_cache;
+mod tokens;
+mod topics;
+pub(crate) mod work;
+
+use std::sync::Arc;
+
+pub use admitted::Admitted;
+use bytes::Bytes;
+pub(crate) use forward::ForwardedCallers;
+use graven_frame::Group;
+use graven_net::peer::ForwardedStream;
+use graven_net::server::{
+    AppendReply, BackupRequest, Busy, Caller, ErrorCode, Failure, GetRequest, KeyPage, KeyRange, KeyReply, KeyWrite,
+    LeaderView, Opened, OpenedBackup, OpenedSnapshot, PutAnswer, PutRequest, Rejection, Request, Response, Server,
+    ServerConfig, Service, SnapshotSink, Start, SubscribeRequest,
+};
+use graven_raft::Role;
+pub use leader::{Again, LEADER_WAIT};
+pub(crate) use members::change_members;
+pub use status::process_usage;
+pub(crate) use status::stalled_ms;
+use tokio::sync::{Semaphore, mpsc, watch};
+pub use topics::Partition;
+
+use self::lag::{GuardedFeed, LagWatch};
+use self::rights::DiskShares;
+use self::snapshots::Uploads;
+use self::streams::feed::ClientFeed;
+use self::streams::types::StreamTypes;
+use crate::context::NodeContext;
+use crate::errors::StartError;
+use crate::input::{Input, PendingAppend, ReplyTo};
+use crate::transfer::bulk::NodeBulk;
+
+/// Handles the requests of native (non-HTTP) clients on this node.
+#[derive(Debug)]
+pub(crate) struct NodeService {
+    context: Arc<NodeContext>,
+    uploads: Arc<Uploads>,
+    /// One permit per concurrent backup.
+    backups: Arc<Semaphore>,
+    lag: LagWatch,
+    stream_types: StreamTypes,
+    disk_shares: DiskShares,
+}
+
+/// Starts the listener for clients and for nodes that fetch data from this one.
+pub(crate) async fn start_server(context: &Arc<NodeContext>) -> Result<Server, StartError> {
+    let mut config = ServerConfig::new(context.config.listen.client);
+    config.reset_key = context.reset_key;
+    config.max_record_bytes = context.config.limits.max_record_bytes;
+    config.max_connections = context.config.limits.connections;
+    config.max_subscriptions = 2 * config.max_connections;
+    // Memory limits for requests and responses in transit, per client and in total. They scale with
+    // `queue_bytes`, which itself limits only the appends queued for the replica.
+    config.client_bytes = context.config.limits.queue_bytes / 4 * 3;
+    config.total_bytes = (2 * context.config.limits.queue_bytes).max(4 * graven_frame::MAX_GROUP_BYTES);
+    let bulk = Arc::new(NodeBulk::new(Arc::clone(context)));
+    let service = NodeService {
+        context: Arc::clone(context),
+        uploads: Arc::default(),
+        backups: Arc::new(Semaphore::new(backup::BACKUPS_MAX)),
+        lag: LagWatch::start(context),
+        stream_types: StreamTypes::default(),
+        disk_shares: DiskShares::default(),
+    };
+    let server = Server::start_with_bulk(config, context.tls.clone(), service, bulk).await?;
+    server.serve_forwarded(&context.forwarded_clients);
+    let processors = std::thread::available_parallelism().map_or(1, usize::from);
+    if let Some(executor) = context.tcp_executor.get().filter(|_| processors <= ONE_THREAD_PROCESSORS_MAX) {
+        server.serve_tcp_appends_on(executor.clone());
+    }
+    Ok(server)
+}
+
+/// With at most this many processors, the protocol thread also serves the TCP append streams.
+const ONE_THREAD_PROCESSORS_MAX: usize = 2;
+
+impl Service for NodeService {
+    type Feed = GuardedFeed<ClientFeed>;
+
+    fn append(&self, group: Group, reply: AppendReply) -> Result<(), Busy> {
+        let Some(charge) = self.context.budget.try_charge(group.body().len()) else {
+            return Err(Busy(Box::new((group, reply))));
+        };
+        let pending = PendingAppend::new(ReplyTo::Client(reply), charge);
+        match self.context.inputs.try_send(Input::Append(group, pending)) {
+            Err(mpsc::error::TrySendError::Full(Input::Append(
+                group,
+                PendingAppend { reply_to: ReplyTo::Client(reply), .. },
+            ))) => Err(Busy(Box::new((group, reply)))),
+            // Sent, or the protocol thread has ended. In the latter case `reply` is dropped, which
+            // reports an unknown outcome to the client.
+            _ => Ok(()),
+        }
+    }
+
+    async fn check(&self, group: &Group) -> Result<(), Rejection> {
+        self.stream_types.check(&self.context, group).await
+    }
+
+    async fn check_quota(&self, caller: &Caller) -> Result<(), Failure> {
+        self.disk_shares.check(&self.context, caller).await
+    }
+
+    async fn ready(&self) {
+        self.context.budget.room().await;
+        // Waits for room in the protocol thread's queue. If the queue is closed, the next append
+        // reports the error.
+        let _ = self.context.inputs.reserve().await;
+    }
+
+    async fn unary(&self, caller: Caller, request: Request) -> Response {
+        let answered = requests::answer(&self.context, &caller, request).await;
+        answered.unwrap_or_else(|refused| {
+            refused.redirect(&self.context).map_or_else(Response::Failed, Response::NotLeader)
+        })
+    }
+
+    async fn operate(&self, caller: Caller, envelope: Bytes) -> Result<Result<Bytes, LeaderView>, Failure> {
+        match operations::dispatch(&self.context, &caller, &envelope).await {
+            Ok(reply) => Ok(Ok(reply)),
+            Err(refused) => refused.redirect(&self.context).map(Err),
+        }
+    }
+
+    async fn subscribe(&self, caller: Caller, request: SubscribeRequest) -> Result<Opened<Self::Feed>, Failure> {
+        let resumes = request.resume;
+        let (from, feed) = if let Start::Stream { id, start, .. } = request.start {
+            let Opened { from, feed } = streams::feed::open(&self.context, &caller, (id, start), &request).await?;
+            (from, ClientFeed::Stream(Box::new(feed)))
+        } else {
+            caller.check_unrestricted("read the whole log")?;
+            let Opened { from, feed } = subscriptions::open(&self.context, request).await?;
+            (from, ClientFeed::Log(Box::new(feed)))
+        };
+        Ok(Opened { from, feed: self.lag.guard(feed, resumes) })
+    }
+
+    async fn put_snapshot(&self, caller: Caller, request: PutRequest) -> Result<Box<dyn SnapshotSink>, PutAnswer> {
+        caller.check_unrestricted("store snapshots").map_err(PutAnswer::Failed)?;
+        let put = snapshots::put(&self.context, &self.uploads, request).await;
+        put.map_err(|refused| refused.redirect(&self.context).map_or_else(PutAnswer::Failed, PutAnswer::NotLeader))
+    }
+
+    async fn get_snapshot(&self, caller: Caller, request: GetRequest) -> Result<OpenedSnapshot, Failure> {
+        caller.check_unrestricted("read snapshots")?;
+        snapshots::get(&self.context, &request).await
+    }
+
+    async fn backup(&self, caller: Caller, request: BackupRequest) -> Result<OpenedBackup, Failure> {
+        caller.check_unrestricted("make a backup")?;
+        backup::open(&self.context, &self.backups, request).await
+    }
+
+    async fn change_key(&self, caller: Caller, write: KeyWrite) -> KeyReply {
+        match keys::change(&self.context, &caller, write).await {
+            Ok(revision) => KeyReply::Changed { revision },
+            Err(refused) => refused.redirect(&self.context).map_or_else(KeyReply::Failed, KeyReply::NotLeader),
+        }
+    }
+
+    async fn call(&self, caller: Caller, request: Bytes) -> Result<Result<Bytes, LeaderView>, Failure> {
+        caller.check_unrestricted("call the program in the nodes")?;
+        let Some(answer) = self.context.calls.get() else {
+            let message = "the nodes run no program that answers calls; see `Node::on_call`";
+            return Err(Failure::refused(ErrorCode::Usage, message));
+        };
+        if self.context.view.borrow().role != Role::Leader {
+            return Ok(Err(self.context.leader.borrow().clone()));
+        }
+        answer(caller, request).await.map(Ok)
+    }
+
+    async fn keys_of(&self, caller: &Caller, range: KeyRange) -> Result<KeyPage, Failure> {
+        keys::page(&self.context, caller, range).await
+    }
+
+    async fn forward(&self) -> Result<ForwardedStream, String> {
+        let leader = self.context.view.borrow().leader.ok_or("no leader is known")?;
+        let streams = self.context.peer_streams.get().ok_or("the peers' endpoint does not run yet")?;
+        streams.open(leader).await
+    }
+
+    fn audits(&self) -> bool {
+        self.context.audits()
+    }
+
+    fn leader(&self) -> watch::Receiver<LeaderView> {
+        self.context.leader.clone()
+    }
+}

@@ -1,0 +1,88 @@
+//! The registry of [operations](graven_protocol::operation).
+//!
+//! A feature implements [`Execute`] for each of its operations in its own file, and adds a line to
+//! [`OPERATIONS`].
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use graven_net::server::{Caller, ErrorCode, Failure, Role};
+use graven_protocol::{
+    archive, audit, keys, operation, receipts as receipt, stream_retention, tokens, topics as kafka, work,
+};
+
+use super::audit::audited;
+use super::execute::{Change, Execute};
+use crate::context::NodeContext;
+use crate::refused::Refused;
+
+/// The handler of each client operation, by the name that identifies it on the wire.
+const OPERATIONS: &[Entry] = &[
+    entry::<archive::ArchiveRange>(),
+    entry::<audit::ReadAudit>(),
+    entry::<audit::RecordEvent>(),
+    entry::<kafka::ChangeTopic>(),
+    entry::<kafka::CreateTopic>(),
+    entry::<keys::ApplyChanges>(),
+    entry::<receipt::FindEvidence>(),
+    entry::<receipt::IssueReceipt>(),
+    entry::<receipt::StoreAuthorities>(),
+    entry::<stream_retention::CreateStream>(),
+    entry::<stream_retention::DescribeFront>(),
+    entry::<stream_retention::DescribeStream>(),
+    entry::<stream_retention::SetStream>(),
+    entry::<stream_retention::TrimStream>(),
+    entry::<tokens::AddRestrictedToken>(),
+    entry::<tokens::TokenScopes>(),
+    entry::<work::DescribeCursors>(),
+    entry::<work::FinishWork>(),
+    entry::<work::ManageCursor>(),
+    entry::<work::MoveCursor>(),
+    entry::<work::TakeWork>(),
+];
+
+struct Entry {
+    name: &'static str,
+    role: Role,
+    checks_scope: bool,
+    prepare: Prepare,
+}
+
+type Prepare = fn(Arc<NodeContext>, Caller, &[u8]) -> Result<Prepared, Failure>;
+/// A decoded operation: its text for the audit log, and the work that yields its encoded reply.
+type Prepared = (Option<Change>, BoxFuture<'static, Result<Bytes, Refused>>);
+
+/// Only this function is compiled for each operation, so it holds nothing that they share.
+const fn entry<O: Execute>() -> Entry {
+    Entry {
+        name: O::NAME,
+        role: O::ROLE,
+        checks_scope: O::CHECKS_SCOPE,
+        prepare: |context, caller, body| {
+            let request = operation::decode::<O>(body)?;
+            let change = request.change();
+            let work = async move { Ok(operation::encode_reply::<O>(&request.execute(&context, &caller).await?)?) };
+            Ok((change, Box::pin(work)))
+        },
+    }
+}
+
+/// Executes the operation in `envelope` on this node, if the caller's role and scope allow it.
+/// Returns the encoded reply.
+pub(super) async fn dispatch(context: &Arc<NodeContext>, caller: &Caller, envelope: &[u8]) -> Result<Bytes, Refused> {
+    let (name, body) = operation::open(envelope).ok_or_else(unknown_request)?;
+    let entry = OPERATIONS.iter().find(|entry| entry.name == name).ok_or_else(unknown_request)?;
+    caller.check_role(entry.role)?;
+    if !entry.checks_scope {
+        caller.check_unrestricted(&format!("run the operation {name}"))?;
+    }
+    match (entry.prepare)(Arc::clone(context), caller.clone(), body)? {
+        (Some(change), work) => audited(context, caller, change, work).await,
+        (None, work) => work.await,
+    }
+}
+
+pub(super) fn unknown_request() -> Failure {
+    Failure::refused(ErrorCode::Usage, "this node does not know the request; upgrade it first")
+}

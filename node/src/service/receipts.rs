@@ -1,0 +1,161 @@
+//! Issues receipts from this node's log, and looks up the records that a receipt names.
+
+use std::sync::Arc;
+
+use graven_frame::Frame;
+use graven_net::server::{Caller, ErrorCode, Failure};
+use graven_net::tls::{Access, Role};
+use graven_protocol::audit::AUDIT_LEVEL;
+use graven_protocol::receipts::{
+    Evidence, FindEvidence, Finding, IssueReceipt, RECEIPT_RECORDS_MAX, Receipt, StoreAuthorities,
+};
+use graven_protocol::streams::StreamStart;
+use graven_replica::archive::{RecordReadError, RecordReader};
+use graven_replica::audit::table::AuditCommand;
+use graven_replica::streams::reader::StreamCursor;
+use graven_replica::streams::table::Stream;
+use graven_replica::{Rejection, Replica};
+use graven_wal::ReadError;
+
+use super::execute::Execute;
+use super::streams::feed::unread;
+use super::work::named;
+use crate::ask::{check_level, look, look_linearizable, read_index, submit};
+use crate::context::NodeContext;
+use crate::disk_calls::with_permit;
+use crate::receipts::{LogCopy, Statement, appends, hex};
+use crate::refused::Refused;
+
+fn check_rights(caller: &Caller, stream: Option<&str>) -> Result<(), Failure> {
+    stream
+        .map_or_else(|| caller.check_unrestricted("read the whole log"), |name| caller.check_stream(name, Access::Read))
+}
+
+/// The verified entry with this index, or what the archive has at `log_offset`; `None` if neither
+/// is stored any more.
+fn entry(reader: &RecordReader, index: u64, log_offset: u64) -> Result<Option<Frame>, RecordReadError> {
+    match reader.log().frame(index) {
+        Err(ReadError::Trimmed { .. }) => reader.frame_at(log_offset),
+        Err(cause) => Err(cause.into()),
+        Ok(frame) => frame.verify(None).map(|()| Some(frame.clone())).map_err(|_| RecordReadError::Damaged { index }),
+    }
+}
+
+/// Describes `count` records from `offset` on, which counts within `stream` if there is one.
+fn describe(
+    reader: &RecordReader,
+    stream: Option<&Stream>,
+    (offset, count): (u64, u64),
+) -> Result<Option<Statement>, RecordReadError> {
+    let near = match stream {
+        None => Some(offset),
+        Some(stream) => {
+            StreamCursor::open(reader, stream, 0, StreamStart::Offset(offset))?.0.next_place().map(|place| place - 1)
+        }
+    };
+    let Some(frame) = near.map(|offset| reader.frame_at(offset)).transpose()?.flatten() else { return Ok(None) };
+    let in_stream = |stream: &Stream| {
+        appends(&frame).find_map(|(first, group, of)| {
+            let skipped = offset.checked_sub(of.filter(|(id, _)| *id == stream.info.id)?.1.number)?;
+            (skipped < group.header().count.into()).then_some(first + skipped)
+        })
+    };
+    Ok(stream.map_or(Some(offset), in_stream).and_then(|log_offset| Statement::of(&frame, log_offset, count)))
+}
+
+impl Execute for IssueReceipt {
+    const CHECKS_SCOPE: bool = true;
+
+    async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<Receipt, Refused> {
+        let IssueReceipt { stream, offset, count } = self;
+        check_rights(caller, stream.as_deref())?;
+        check_level(context.members.borrow().feature_level, AUDIT_LEVEL)?;
+        if count > RECEIPT_RECORDS_MAX.into() {
+            let message = format!("a receipt covers at most {RECEIPT_RECORDS_MAX} records");
+            return Err(Failure::refused(ErrorCode::TooLarge, message).into());
+        }
+        store_authorities(context, caller).await?;
+        let end = read_index(context).await?;
+        let stream = if let Some(name) = &stream { Some(named(context, name).await?) } else { None };
+        if offset.saturating_add(count) > stream.as_ref().map_or(end, |stream| stream.info.next_offset) {
+            return Err(Failure::refused(ErrorCode::OutOfRange, "the records are beyond the end").into());
+        }
+        let reader = context.records.clone();
+        let found =
+            with_permit(&context.disk_reads.old, move || describe(&reader, stream.as_deref(), (offset, count))).await?;
+        let gone = || Failure::refused(ErrorCode::Trimmed, "the records were trimmed, or are not of one append");
+        let mut receipt = found.map_err(|error| unread(context, &error))?.ok_or_else(gone)?.receipt;
+        let (index, credentials) = (receipt.index, context.tls.current());
+        let not_leader = Rejection::NotLeader { leader: None };
+        receipt.synced = look(context, move |replica| synced(replica, index)).await?.ok_or(not_leader)?;
+        (receipt.cluster_id, receipt.signer) =
+            (format!("{:032x}", context.identity.cluster), context.config.name.clone());
+        let signature = credentials.sign(receipt.signed_text().as_bytes());
+        receipt.signature = hex(&signature.map_err(|cause| Failure::refused(ErrorCode::Config, cause.to_string()))?);
+        receipt.certificate = hex(credentials.certificate());
+        Ok(receipt)
+    }
+}
+
+/// The members that have synced the readable entry `index`; `None` unless this node leads.
+fn synced(replica: &Replica, index: u64) -> Option<Vec<String>> {
+    let followers = replica.core().progress().filter(|follower| follower.matched.0 >= index);
+    let ids: Vec<u64> = followers.map(|follower| follower.node.0).chain([replica.id().0]).collect();
+    let members = replica.members().filter(|_| replica.leads())?;
+    Some(members.present().filter(|member| ids.contains(&member.id)).map(|member| member.name.clone()).collect())
+}
+
+/// Adds this node's authorities to the replicated state, unless they are there.
+async fn store_authorities(context: &NodeContext, caller: &Caller) -> Result<(), Refused> {
+    let mut missing: Vec<Vec<u8>> = context.tls.current().authorities().map(<[u8]>::to_vec).collect();
+    let missing = look(context, move |replica| {
+        missing.retain(|own| replica.audit().authorities().all(|known| known != own));
+        missing
+    });
+    for authority in missing.await? {
+        submit(context, caller, AuditCommand::Authority(authority)).await?;
+    }
+    Ok(())
+}
+
+impl Execute for StoreAuthorities {
+    async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<(), Refused> {
+        store_authorities(context, caller).await
+    }
+}
+
+impl Execute for FindEvidence {
+    const CHECKS_SCOPE: bool = true;
+
+    async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<Evidence, Refused> {
+        let FindEvidence(receipt) = self;
+        check_rights(caller, receipt.stream.as_deref())?;
+        // A node that cannot catch up answers with what it has.
+        let _ = look_linearizable(context, |_| ()).await;
+        let last = look(context, |replica| replica.readable_mark()).await?;
+        let (reader, index, count) = (context.records.clone(), receipt.index, receipt.records.len() as u64);
+        let log_offset = receipt.log_offset;
+        let read = move || -> Result<_, RecordReadError> {
+            let frame = if (1..=last.index).contains(&index) { entry(&reader, index, log_offset)? } else { None };
+            Ok(frame.map(|frame| Statement::of(&frame, log_offset, count)))
+        };
+        let mut entry = with_permit(&context.disk_reads.old, read).await?.map_err(|error| unread(context, &error))?;
+        if let Some(statement) = &mut entry {
+            // The answer must not tell anything about the records of another stream.
+            statement.take_if(|statement| statement.receipt.stream != receipt.stream);
+        }
+        let own: Vec<Vec<u8>> = context.tls.current().authorities().map(<[u8]>::to_vec).collect();
+        let is_admin = caller.role == Role::Admin && caller.scope.is_none();
+        let compare = move |replica: &Replica| {
+            let (streams, audit, first_offset) = (replica.streams(), replica.audit(), replica.view().first_offset);
+            let (last, archived) = ((last.index, last.term, last.timestamp_ms), replica.archive().front);
+            let copy = LogCopy { last, first_offset, archived, streams, audit };
+            let mut finding = copy.compare(&receipt, entry.as_ref());
+            if let (Finding::Removed(Some(event)), false) = (&mut finding, is_admin) {
+                (event.fingerprint, event.address) = (None, None);
+            }
+            Evidence { finding, authorities: audit.authorities().cloned().chain(own).collect() }
+        };
+        Ok(look(context, compare).await?)
+    }
+}

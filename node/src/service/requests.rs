@@ -1,0 +1,119 @@
+//! Dispatches the single-response requests of the `Request` enum. That enum is frozen: add new
+//! requests as [operations](super::operations).
+
+use std::sync::Arc;
+
+use futures_util::future::BoxFuture;
+use graven_net::server::{Caller, MemberChange, Request, Response};
+use graven_protocol::stream_retention::{CreateStream, StreamRetention};
+use graven_replica::cursors::table::Move;
+use graven_replica::locks::table::LockCommand;
+use graven_replica::streams::table::StreamCommand;
+use graven_replica::{Answer, Rejection};
+use tracing::info;
+
+use super::execute::Execute as _;
+use super::operations::unknown_request;
+use super::{audit, cursors, locks, members, rights, snapshots, status, status_fields, streams, tokens};
+use crate::ask::{ask, response, submit};
+use crate::context::NodeContext;
+use crate::refused::Refused;
+
+/// Answers a request on this node. The caller's role is checked already.
+pub(super) fn answer<'a>(
+    context: &'a Arc<NodeContext>,
+    caller: &'a Caller,
+    request: Request,
+) -> BoxFuture<'a, Result<Response, Refused>> {
+    Box::pin(dispatch(context, caller, request))
+}
+
+async fn dispatch(context: &Arc<NodeContext>, caller: &Caller, request: Request) -> Result<Response, Refused> {
+    rights::check_request(context, caller, &request).await?;
+    Ok(match request {
+        Request::NodeStatus => status::report(context),
+        Request::NodeStats => status::stats(context),
+        Request::NodeHealth => status::health(context).await,
+        Request::NodeValues => status_fields::values(context),
+        Request::CanForward => Response::CanForward(true),
+        Request::StageTimes => Response::StageTimes(context.stages.read()),
+        Request::Followers => Response::Followers(context.peer_status.read().followers),
+        Request::Stopped => Response::Stopped(context.peer_status.read().stopped.into_iter().collect()),
+        Request::Damage => Response::Damage(context.log_health.borrow().range.clone()),
+        Request::Bounds { linearizable } => status::bounds(context, linearizable).await?,
+        Request::Members => members::list(context)?,
+        Request::Tokens => tokens::list(context).await?,
+        Request::Cursor { name } => cursors::get(context, name).await?,
+        Request::Cursors { after } => cursors::list(context, after).await?,
+        Request::Snapshots => snapshots::list(context).await,
+        Request::SnapshotHolders => snapshots::holders(context).await?,
+        Request::Locks { kind, after } => locks::list(context, caller, kind, after).await?,
+        Request::LockHolder { lock, known } => Response::LockHolder(locks::holder(context, lock, known).await?),
+        Request::StreamInfo { name } => Response::StreamInfo(streams::info(context, name).await?),
+        Request::Streams { prefix, after } => streams::list(context, caller, prefix, after).await?,
+        Request::CreateStream { name, attributes, is_closed, source } => {
+            // The released form of the operation, which checks the caller's rights itself.
+            let operation = CreateStream { name, attributes, is_closed, source, retention: StreamRetention::default() };
+            let (id, is_new) = operation.execute(context, caller).await?;
+            Response::StreamOpened { id, is_new }
+        }
+        request => {
+            let audited = audit::change_of(&request);
+            let (node, by) = (Arc::clone(context), caller.clone());
+            let work = Box::pin(async move { change(&node, &by, request).await });
+            response(match audited {
+                Some(audited) => audit::audited(context, caller, audited, work).await?,
+                None => work.await?,
+            })
+        }
+    })
+}
+
+/// Executes a request that only the leader can answer, and waits for its commit.
+async fn change(context: &Arc<NodeContext>, caller: &Caller, request: Request) -> Result<Answer, Refused> {
+    let owner = caller.name.to_string();
+    match request {
+        Request::OpenSession => open_session(context, caller.session_tag()).await,
+        Request::ChangeMembers(change) => members::change(context, change).await,
+        Request::MoveMember { name, peer_address, client_address } => {
+            members::change(context, MemberChange::Move { name, peer_address, client_address }).await
+        }
+        Request::Transfer { node } => members::transfer(context, &node)
+            .await
+            .inspect(|_| info!("{owner:?} asked to hand the leadership to {node:?}: done")),
+        Request::FinishUpgrade => ask(context, |replica, now, id| replica.finish_upgrade(now, id))
+            .await
+            .inspect(|_| info!("{owner:?} asked to finish the upgrade: done")),
+        Request::Trim { before } => ask(context, move |replica, now, id| replica.trim(now, id, before)).await,
+        Request::Fence => ask(context, |replica, now, id| replica.fence(now, id)).await,
+        Request::SetFence { fence } => ask(context, move |replica, now, id| replica.set_fence(now, id, fence)).await,
+        Request::AddToken(token, digest) => tokens::add(context, token, digest, None).await,
+        Request::RevokeToken { name } => ask(context, |replica, now, id| replica.revoke_token(now, id, name)).await,
+        Request::DropSnapshot { name } => {
+            ask(context, move |replica, now, id| replica.drop_snapshot(now, id, &name)).await
+        }
+        Request::AdvanceCursor { name, offset } => submit(context, caller, Move::Advance(name, offset)).await,
+        Request::SetCursor { name, offset } => submit(context, caller, Move::Set(name, offset)).await,
+        Request::DropCursor { name } => submit(context, caller, Move::Drop(name)).await,
+        Request::OpenLease { ttl_ms } => submit(context, caller, LockCommand::Open { owner, ttl_ms }).await,
+        Request::RenewLeases { leases } => {
+            ask(context, move |replica, now, id| replica.renew_leases(now, id, &owner, leases)).await
+        }
+        Request::EndLease { lease } => submit(context, caller, LockCommand::End { lease }).await,
+        Request::ClaimLock(claim) => locks::claim(context, caller, claim).await,
+        Request::ReleaseLock { lease, number } => submit(context, caller, LockCommand::Release { lease, number }).await,
+        Request::CloseStream { id, producer } => submit(context, caller, StreamCommand::Close { id, producer }).await,
+        Request::DropStream { id } => submit(context, caller, StreamCommand::Drop(id)).await,
+        Request::TouchStream { id } => submit(context, caller, StreamCommand::Touch(id)).await,
+        _ => Err(unknown_request().into()),
+    }
+}
+
+async fn open_session(context: &Arc<NodeContext>, tag: u32) -> Result<Answer, Refused> {
+    match ask(context, move |replica, now, request| replica.open_tagged_session(now, request, tag)).await {
+        // Reports lost leadership as a plain redirect. Even if the session was created, it is
+        // unused, so the client can safely open another one at the new leader.
+        Err(Refused::Rejected(Rejection::LostLeadership { leader })) => Err(Rejection::NotLeader { leader }.into()),
+        answered => answered,
+    }
+}

@@ -1,0 +1,145 @@
+//! Authorization of callers that are restricted to certain streams, keys and locks.
+//!
+//! Requests are refused unless they are listed here. Appends are checked by the listener, because
+//! they contain their stream's name: see [`Caller`].
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use graven_net::server::{Caller, Failure, Request};
+use graven_net::tls::{Access, Scope};
+use graven_protocol::locks::{LockKind, LockName};
+use graven_replica::Replica;
+use graven_replica::shares::Capacity;
+use graven_replica::streams::table::Stream;
+
+use super::streams::feed::gone;
+use crate::ask::{look, look_linearizable};
+use crate::context::NodeContext;
+use crate::disk_calls::free_bytes;
+
+/// Checks whether a restricted caller may make `request`. List requests always pass, because their
+/// results are filtered later.
+pub(super) async fn check_request(context: &NodeContext, caller: &Caller, request: &Request) -> Result<(), Failure> {
+    if caller.scope.is_none() {
+        return Ok(());
+    }
+    match request {
+        Request::OpenSession | Request::CanForward | Request::Locks { .. } | Request::Streams { .. } => Ok(()),
+        // Cluster status is open to all callers: it reveals no names of streams, keys or locks.
+        Request::NodeStatus | Request::NodeValues | Request::Followers | Request::Stopped | Request::Members => Ok(()),
+        Request::Bounds { .. } => Ok(()),
+        // The leader checks that a lease belongs to the caller.
+        Request::OpenLease { .. } | Request::RenewLeases { .. } | Request::EndLease { .. } => Ok(()),
+        Request::ReleaseLock { .. } => Ok(()),
+        Request::ClaimLock(claim) => check_lock(caller, &claim.lock, Access::Write),
+        Request::LockHolder { lock, .. } => check_lock(caller, lock, Access::Read),
+        Request::StreamInfo { name } => caller.check_stream(name, Access::Read),
+        // The operation that it is translated to checks the rights.
+        Request::CreateStream { .. } => Ok(()),
+        Request::CloseStream { id, .. } | Request::DropStream { id } => {
+            check_stream_id(context, caller, *id, Access::Write).await
+        }
+        // A touch only restarts the stream's time to live. A read does that too, so read access
+        // suffices.
+        Request::TouchStream { id } => check_stream_id(context, caller, *id, Access::Read).await,
+        _ => caller.check_unrestricted("make requests about the whole log or cluster"),
+    }
+}
+
+fn check_lock(caller: &Caller, lock: &LockName, access: Access) -> Result<(), Failure> {
+    caller.check_name(if lock.kind == LockKind::Lock { "lock" } else { "election" }, &lock.name, access)
+}
+
+/// Checks the right to create a stream, and to read the stream with the id `source` that it forks.
+pub(super) async fn check_create(
+    context: &NodeContext,
+    caller: &Caller,
+    name: &str,
+    source: Option<u64>,
+) -> Result<(), Failure> {
+    caller.check_stream(name, Access::Write)?;
+    let Some(source) = source else { return Ok(()) };
+    check_stream_id(context, caller, source, Access::Read).await
+}
+
+/// Checks the caller's access to the stream with this id. Fails for an unknown id too, because that
+/// id may be assigned to another caller's stream next.
+pub(super) async fn check_stream_id(
+    context: &NodeContext,
+    caller: &Caller,
+    id: u64,
+    access: Access,
+) -> Result<(), Failure> {
+    if caller.scope.is_none() {
+        return Ok(());
+    }
+    let find = move |replica: &Replica| replica.streams().get(id).cloned();
+    let stream = match look(context, find).await? {
+        Some(stream) => stream,
+        None => look_linearizable(context, find).await?.ok_or_else(gone)?,
+    };
+    // Give only the id in the error, so as not to leak the stream's name.
+    caller
+        .check_scope(|scope| scope.allows_stream(&stream.info.name, access), || format!("use stream {id} in this way"))
+}
+
+/// Narrows a listing by `prefix` to what `scope` may read. Returns the prefixes to search, sorted.
+pub(super) fn ranges<'a>(scope: Option<&'a Scope>, prefix: &'a str) -> Vec<&'a str> {
+    scope.map_or_else(|| vec![prefix], |scope| scope.ranges(prefix))
+}
+
+/// The streams whose names start with `prefix` and sort after `after`, in order of name. Omits
+/// those to which `scope` lacks `access`.
+pub(super) fn streams_of<'a>(
+    replica: &'a Replica,
+    (scope, access): (Option<&'a Scope>, Access),
+    prefix: &'a str,
+    after: &'a str,
+) -> impl Iterator<Item = &'a Arc<Stream>> {
+    let found = ranges(scope, prefix).into_iter().flat_map(move |range| replica.streams().list(range, after));
+    found.filter(move |stream| scope.is_none_or(|scope| scope.allows_stream(&stream.info.name, access)))
+}
+
+/// Enforces the disk quota of restricted callers, and caches the result per caller. A caller is
+/// charged for the untrimmed records of all streams that it may write.
+#[derive(Debug, Default)]
+pub(super) struct DiskShares(Mutex<HashMap<Arc<str>, Checked>>);
+
+type Checked = (Instant, Result<(), Failure>);
+
+/// How long the result of a caller's disk quota check is cached.
+const CHECK_AGAIN: Duration = Duration::from_secs(1);
+
+impl DiskShares {
+    /// Fails if the disk is nearly full and the caller has exceeded its quota.
+    pub(super) async fn check(&self, context: &NodeContext, caller: &Caller) -> Result<(), Failure> {
+        let is_fresh = |(at, _): &(Instant, _)| at.elapsed() < CHECK_AGAIN;
+        let results = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((_, result)) = results().get(&caller.name).filter(|known| is_fresh(known)) {
+            return result.clone();
+        }
+        let result = check_disk(context, caller).await;
+        let mut results = results();
+        results.retain(|_, known| is_fresh(known));
+        results.insert(Arc::clone(&caller.name), (Instant::now(), result.clone()));
+        result
+    }
+}
+
+async fn check_disk(context: &NodeContext, caller: &Caller) -> Result<(), Failure> {
+    let size = |bytes: u64| usize::try_from(bytes).unwrap_or(usize::MAX);
+    let used = size(context.reader.stats().bytes + context.archive.bytes());
+    let Some(free) = free_bytes(&context.config.data_dir) else { return Ok(()) };
+    let disk = Capacity { limit: used.saturating_add(size(free)), of: "bytes of disk" };
+    if !disk.is_scarce(used) {
+        return Ok(());
+    }
+    let scope = caller.scope.clone();
+    let held = move |replica: &Replica| {
+        streams_of(replica, (scope.as_deref(), Access::Write), "", "").map(|stream| stream.kept_bytes()).sum()
+    };
+    // `look` fails only while the node shuts down. Pass then: the append will be refused anyway.
+    look(context, held).await.map_or(Ok(()), |held| disk.check(&caller.name, used, size(held)))
+}

@@ -1,0 +1,373 @@
+//! Uploads and downloads of snapshots between clients and this node's disk.
+
+use std::collections::BTreeSet;
+use std::future::Future;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use graven_net::server::{
+    ErrorCode, Failure, GetRequest, OpenedSnapshot, PutAnswer, PutRequest, Response, SnapshotBody, SnapshotEntry,
+    SnapshotInfo, SnapshotSink, SnapshotState,
+};
+use graven_protocol::snapshots::STATE_MACHINES;
+use graven_raft::Role;
+use graven_replica::snapshots::files::UPLOADS_MAX;
+use graven_replica::snapshots::table::{SnapshotCatalogue, SnapshotMeta, is_name};
+use graven_replica::{Rejection, Replica};
+use graven_snapshot::body::{self, BodyError, BodyReader, BodyWriter, Header, Info, Name, Options};
+use graven_wal::RealDisk;
+use tracing::{info, warn};
+
+use crate::ask::{ask, look, read_index};
+use crate::background_io::BackgroundPace;
+use crate::context::NodeContext;
+use crate::disk_calls::with_permit;
+use crate::refused::{Refused, client_error};
+use crate::transfer::fetch_snapshot::SnapshotFetcher;
+use crate::transfer::snapshot_files::set_damaged_aside;
+
+/// Names of the snapshots that are being uploaded. Limited to [`UPLOADS_MAX`], because each holds a
+/// file and a few chunks.
+#[derive(Debug, Default)]
+pub(super) struct Uploads(Mutex<BTreeSet<String>>);
+
+/// Reserves a snapshot name for one upload, until dropped.
+#[derive(Debug)]
+struct UploadSlot {
+    uploads: Arc<Uploads>,
+    name: String,
+}
+
+impl Uploads {
+    fn take(self: &Arc<Self>, name: &str) -> Result<UploadSlot, Rejection> {
+        let mut names = self.lock();
+        if names.contains(name) {
+            return Err(Rejection::SnapshotComing);
+        }
+        if names.len() >= UPLOADS_MAX {
+            return Err(Rejection::TooManySnapshots);
+        }
+        names.insert(name.to_owned());
+        Ok(UploadSlot { uploads: Arc::clone(self), name: name.to_owned() })
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeSet<String>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Drop for UploadSlot {
+    fn drop(&mut self) {
+        self.uploads.lock().remove(&self.name);
+    }
+}
+
+/// Begins the upload of a named snapshot, after checking that its name and offset are acceptable.
+/// Fails unless this node is the leader.
+pub(super) async fn put(
+    context: &Arc<NodeContext>,
+    uploads: &Arc<Uploads>,
+    request: PutRequest,
+) -> Result<Box<dyn SnapshotSink>, Refused> {
+    let PutRequest { name, offset, bytes } = request;
+    let Some(of) = Name::new(&name).ok().filter(|_| is_name(&name)) else {
+        return Err(no_name().into());
+    };
+    if context.view.borrow().role != Role::Leader {
+        return Err(Rejection::NotLeader { leader: None }.into());
+    }
+    // Catches up with all acknowledged appends first, so that a valid snapshot offset is not
+    // rejected as beyond the log's end.
+    read_index(context).await?;
+    let offered = name.clone();
+    look(context, move |replica| replica.may_offer(&offered, offset)).await??;
+    let slot = uploads.take(&name)?;
+    let header = Header {
+        cluster: context.identity.cluster,
+        id: rand::random_range(1..=u64::MAX),
+        name: of,
+        offset,
+        timestamp_ms: timestamp_before(context, offset).await,
+    };
+    let options = Options {
+        keep_free_bytes: SnapshotFetcher::of(context).keep_free_bytes,
+        expected_bytes: bytes,
+        pace: Some(Box::new(BackgroundPace::new(&context.log_activity, context.config.snapshot.transfer_rate))),
+        ..Options::default()
+    };
+    let disk = RealDisk::open(&context.config.data_dir);
+    let made = tokio::task::spawn_blocking(move || BodyWriter::create(&disk, header, options)).await;
+    let writer = match made {
+        Ok(Ok(writer)) => writer,
+        Ok(Err(error)) => return Err(not_written(context, &error).into()),
+        Err(cause) => return Err(Failure::refused(ErrorCode::Internal, cause.to_string()).into()),
+    };
+    Ok(Box::new(Upload { context: Arc::clone(context), slot, writer: Some(writer) }))
+}
+
+fn no_name() -> Failure {
+    let message =
+        "a snapshot's name has 1 to 64 letters, digits, `.`, `_` and `-`, and does not begin with a dot or a dash";
+    Failure::refused(ErrorCode::Usage, message)
+}
+
+/// Timestamp of the last record that a snapshot at this offset covers; 0 if there is none or it is
+/// trimmed.
+async fn timestamp_before(context: &NodeContext, offset: u64) -> u64 {
+    let reader = context.reader.clone();
+    let find = move || {
+        let index = reader.index_of_offset(offset.checked_sub(1)?).ok()??;
+        Some(reader.header(index).ok()?.timestamp_ms)
+    };
+    with_permit(&context.disk_reads.old, find).await.ok().flatten().unwrap_or(0)
+}
+
+/// Converts a failure to write an uploaded snapshot to the error that the client gets.
+fn not_written(context: &NodeContext, error: &BodyError) -> Failure {
+    let node = &context.config.name;
+    if error.is_full() {
+        let message = format!(
+            "node {node} has no disk space for the snapshot, and nothing of it was kept; free space there, or drop a \
+            snapshot that nobody needs"
+        );
+        return Failure::refused(ErrorCode::DiskFull, message).with("node", node.as_str());
+    }
+    match error {
+        BodyError::Length { have, expected, .. } => {
+            let message = format!("the snapshot has {have} bytes, {expected} were announced; nothing of it was kept");
+            Failure::refused(ErrorCode::Usage, message)
+        }
+        error => {
+            warn!("cannot store a snapshot: {error}");
+            let message =
+                format!("node {node} cannot write the snapshot, and nothing of it was kept; check its disk: {error}");
+            Failure::refused(ErrorCode::Internal, message).with("node", node.as_str())
+        }
+    }
+}
+
+struct Upload {
+    context: Arc<NodeContext>,
+    slot: UploadSlot,
+    /// Writes the snapshot's file; `None` once the upload is finished.
+    writer: Option<BodyWriter<RealDisk>>,
+}
+
+impl SnapshotSink for Upload {
+    fn put(&mut self, bytes: &[u8]) -> Result<(), Failure> {
+        let closed = || Failure::refused(ErrorCode::Internal, "the snapshot is closed");
+        let writer = self.writer.as_mut().ok_or_else(closed)?;
+        writer.put(bytes).map_err(|error| not_written(&self.context, &error))
+    }
+
+    fn finish(self: Box<Self>) -> Pin<Box<dyn Future<Output = PutAnswer> + Send>> {
+        Box::pin(async move {
+            // A separate task, so that a disconnect does not abort the upload between writing the
+            // file and committing it.
+            let context = Arc::clone(&self.context);
+            match tokio::spawn(commit(self)).await {
+                Ok(Ok(info)) => PutAnswer::Done(info),
+                Ok(Err(refused)) => refused.redirect(&context).map_or_else(PutAnswer::Failed, PutAnswer::NotLeader),
+                Err(cause) => PutAnswer::Failed(Failure::unknown(ErrorCode::Internal, cause.to_string())),
+            }
+        })
+    }
+}
+
+impl Drop for Upload {
+    fn drop(&mut self) {
+        // Drops the writer on the blocking pool: that deletes the unfinished file, which takes a
+        // while if it has gigabytes.
+        if let (Some(writer), Ok(runtime)) = (self.writer.take(), tokio::runtime::Handle::try_current()) {
+            drop(runtime.spawn_blocking(move || drop(writer)));
+        }
+    }
+}
+
+/// Finishes an upload: syncs the snapshot's file, proposes the snapshot to the cluster, and waits
+/// until it is committed.
+async fn commit(mut upload: Box<Upload>) -> Result<SnapshotInfo, Refused> {
+    let context = Arc::clone(&upload.context);
+    let name = upload.slot.name.clone();
+    let writer = upload.writer.take();
+    let writer = writer.ok_or_else(|| Failure::refused(ErrorCode::Internal, "the snapshot is closed"))?;
+    let Info { header, bytes, digest } = match tokio::task::spawn_blocking(move || writer.finish()).await {
+        Ok(Ok(info)) => info,
+        Ok(Err(error)) => return Err(not_written(&context, &error).into()),
+        Err(cause) => return Err(Failure::refused(ErrorCode::Internal, cause.to_string()).into()),
+    };
+    let Header { id, offset, timestamp_ms, .. } = header;
+    let snapshot = SnapshotMeta { id, offset, bytes, digest: u128::from(digest), timestamp_ms };
+    let timeout = SPREAD_MIN + Duration::from_secs(bytes / SPREAD_RATE);
+    let offered = name.clone();
+    // Once the snapshot is offered, the replica rejects other uploads of the same name.
+    let offer = move |replica: &mut Replica, now, request| replica.offer(now, request, offered, snapshot);
+    match tokio::time::timeout(timeout, ask(&context, offer)).await {
+        Ok(named) => drop(named?),
+        Err(_) => {
+            let message = format!(
+                "the snapshot is on node {}, but did not reach a majority of the nodes within {} s; it is committed \
+                as soon as it does, see `graven snapshot list`",
+                context.config.name,
+                timeout.as_secs()
+            );
+            return Err(Failure::unknown(ErrorCode::Timeout, message).into());
+        }
+    };
+    info!(name, offset, bytes, "stored a snapshot");
+    let names = context.snapshot_names.borrow().clone();
+    let current = names.get(&name).and_then(|named| named.current).filter(|current| current.id == id);
+    Ok(info_of(&name, &current.unwrap_or(snapshot)))
+}
+
+fn info_of(name: &str, snapshot: &SnapshotMeta) -> SnapshotInfo {
+    let SnapshotMeta { id, offset, bytes, digest, timestamp_ms } = *snapshot;
+    // The cast loses nothing: the log stores the digest in 128 bits, but only 64 are used.
+    SnapshotInfo { name: name.to_owned(), id, offset, bytes, digest: digest as u64, timestamp: timestamp_ms }
+}
+
+/// The list of named snapshots. Up to date if a leader is reachable, otherwise possibly stale.
+async fn names(context: &NodeContext) -> Arc<SnapshotCatalogue> {
+    // Best effort: a partitioned node answers from its possibly stale list of snapshots.
+    let _ = tokio::time::timeout(READ_INDEX_TIMEOUT, read_index(context)).await;
+    context.snapshot_names.borrow().clone()
+}
+
+pub(super) async fn list(context: &NodeContext) -> Response {
+    let names = names(context).await;
+    let entries = names.iter().flat_map(|(name, named)| {
+        let of = move |snapshot: Option<SnapshotMeta>, state| {
+            snapshot.map(|snapshot| SnapshotEntry { info: info_of(name, &snapshot), state, held_by: None })
+        };
+        [of(named.current, SnapshotState::Committed), of(named.offered, SnapshotState::Spreading)].into_iter().flatten()
+    });
+    Response::Snapshots(entries.collect())
+}
+
+/// Lists which members hold which snapshots, as they have reported it. Fails unless this node is
+/// the leader.
+pub(super) async fn holders(context: &NodeContext) -> Result<Response, Refused> {
+    if context.view.borrow().role != Role::Leader {
+        return Err(Rejection::NotLeader { leader: None }.into());
+    }
+    Ok(Response::SnapshotHolders(look(context, Replica::snapshot_holders).await?))
+}
+
+pub(super) async fn get(context: &Arc<NodeContext>, request: &GetRequest) -> Result<OpenedSnapshot, Failure> {
+    let GetRequest { name, id, .. } = request;
+    if name.is_empty() {
+        return own_state(context, *id).await;
+    }
+    if !is_name(name) {
+        return Err(no_name());
+    }
+    let names = names(context).await;
+    let Some(snapshot) = names.get(name).and_then(|named| named.current) else {
+        if let Some(id) = id {
+            return Err(replaced(name, *id));
+        }
+        return Err(client_error(Rejection::NoSuchSnapshot));
+    };
+    if let Some(id) = id.filter(|id| *id != snapshot.id) {
+        return Err(replaced(name, id));
+    }
+    let (info, context) = (info_of(name, &snapshot), Arc::clone(context));
+    blocking(move || open(&context, body::file_of(snapshot.id), info)).await
+}
+
+/// Opens a snapshot of this node's own state machine: the one with this id, or the newest.
+async fn own_state(context: &Arc<NodeContext>, id: Option<u64>) -> Result<OpenedSnapshot, Failure> {
+    let context = Arc::clone(context);
+    let find = move || {
+        let node = &context.config.name;
+        let stored = body::stored(&RealDisk::open(&context.config.data_dir)).map_err(|cause| {
+            let message = format!("node {node} cannot list its files, ask another node: {cause}");
+            Failure::refused(ErrorCode::Unavailable, message)
+        })?;
+        let own = stored.into_iter().filter_map(|stored| stored.info.ok());
+        let own = own.filter(|info| info.header.name.is_own() && id.is_none_or(|id| id == info.header.id));
+        let Some(Info { header, bytes, digest }) = own.max_by_key(|info| info.header.offset) else {
+            return Err(match id {
+                None => Failure::refused(
+                    ErrorCode::OutOfRange,
+                    format!("no state machine has saved a snapshot on node {node}"),
+                )
+                .with(STATE_MACHINES, u64::from(context.is_embedded)),
+                // `Unavailable` makes the client try elsewhere: it may be resuming a download that
+                // it began at another node.
+                Some(_) => {
+                    let message =
+                        format!("node {node} does not have that snapshot of the state machine; ask another node");
+                    Failure::refused(ErrorCode::Unavailable, message)
+                }
+            });
+        };
+        let Header { id, offset, timestamp_ms: timestamp, .. } = header;
+        let info = SnapshotInfo { name: String::new(), id, offset, bytes, digest, timestamp };
+        open(&context, body::own_file_at(offset), info)
+    };
+    blocking(find).await
+}
+
+/// Opens a snapshot's file for a client's download. Does blocking I/O.
+fn open(context: &Arc<NodeContext>, file: String, info: SnapshotInfo) -> Result<OpenedSnapshot, Failure> {
+    let id = info.id;
+    match BodyReader::open(&RealDisk::open(&context.config.data_dir), &file) {
+        Ok(reader) => {
+            let chunks = reader.info().chunks();
+            let body = Stored { context: Arc::clone(context), reader, file, id };
+            Ok(OpenedSnapshot { info, chunks, body: Box::new(body) })
+        }
+        Err(error) => Err(unreadable(context, &file, id, &error)),
+    }
+}
+
+async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T, Failure> + Send + 'static) -> Result<T, Failure> {
+    let done = tokio::task::spawn_blocking(work).await;
+    done.map_err(|cause| Failure::refused(ErrorCode::Internal, cause.to_string()))?
+}
+
+fn replaced(name: &str, id: u64) -> Failure {
+    let message =
+        format!("the snapshot {name} was dropped or replaced by a newer one while it was being read; get it again");
+    Failure::refused(ErrorCode::Conflict, message).with("id", id)
+}
+
+struct Stored {
+    context: Arc<NodeContext>,
+    reader: BodyReader<RealDisk>,
+    file: String,
+    id: u64,
+}
+
+impl SnapshotBody for Stored {
+    fn chunk(&mut self, number: u64) -> Result<Bytes, Failure> {
+        self.reader.read_chunk(number).map_err(|error| unreadable(&self.context, &self.file, self.id, &error))
+    }
+}
+
+/// Converts a failure to read a snapshot to the error that the client gets. Renames the file out of
+/// the way if it is damaged. Does blocking I/O.
+pub(super) fn unreadable(context: &NodeContext, file: &str, id: u64, cause: &BodyError) -> Failure {
+    let node = &context.config.name;
+    if cause.is_missing() {
+        // This node has not downloaded the snapshot's file yet, or has just removed it.
+        let message = format!("node {node} does not have the snapshot yet; ask another node");
+        return Failure::refused(ErrorCode::Unavailable, message).with("node", node.as_str());
+    }
+    set_damaged_aside(context, file, id, cause);
+    let message = format!("node {node} cannot read its copy of the snapshot; ask another node: {cause}");
+    Failure::refused(ErrorCode::Damaged, message).with("node", node.as_str())
+}
+
+/// Base timeout for replicating an uploaded snapshot to a majority of the nodes; larger snapshots
+/// get more time.
+const SPREAD_MIN: Duration = Duration::from_secs(60);
+/// Assumed replication speed in bytes per second, which scales an upload's timeout with the
+/// snapshot's size. Far below the real bandwidth between nodes.
+const SPREAD_RATE: u64 = 1 << 20;
+/// How long a snapshot request waits for a read index before it uses this node's possibly stale
+/// list of snapshots.
+const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(2);

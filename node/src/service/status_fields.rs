@@ -1,0 +1,123 @@
+//! Status fields that nodes report by name.
+//!
+//! To add a field, declare it in [`FIELDS`]; nothing else is needed. `graven status` prints it in
+//! JSON and, if it has a heading, in the table. It is `null` for nodes of earlier versions.
+//!
+//! Fields that predate this mechanism are members of
+//! [`NodeStatus`](graven_protocol::NodeStatus), whose wire format cannot change.
+
+use graven_net::server::Response;
+use graven_protocol::{NodeValue, NodeValues, VALUES_MAX};
+
+use crate::context::NodeContext;
+use crate::threads::log::SYNC_DURATION;
+use crate::{certificate, log_place};
+
+/// A field of `graven status --json`.
+pub struct StatusField {
+    /// Key in `graven status --json`.
+    pub name: &'static str,
+    /// Column heading in the table of `graven status`; `None` if the field appears only in JSON.
+    pub heading: Option<&'static str>,
+    /// Evaluates the field on the node; `None` becomes `null`.
+    read: fn(&NodeContext) -> Option<NodeValue>,
+}
+
+impl StatusField {
+    /// A field without a value, for the tests of the command's table.
+    pub fn for_test(name: &'static str, heading: Option<&'static str>) -> StatusField {
+        StatusField { name, heading, read: |_| None }
+    }
+}
+
+/// The field with the `HOST:PORT` of a node's Kafka port.
+pub const KAFKA_ADDRESS: &str = "kafka_address";
+
+/// The field that names who still uses the first authority, while a node trusts two.
+pub const OLD_AUTHORITY_CLIENTS: &str = "old_authority_clients";
+const USERS_SHOWN: usize = 50;
+
+/// The field with the number of archive files that a node lacks, or that are damaged there.
+pub const ARCHIVE_MISSING_FILES: &str = "archive_missing_files";
+
+/// All named status fields, in the order of their columns in `graven status`.
+pub const FIELDS: &[StatusField] = &[
+    StatusField {
+        name: "sync_p99_us",
+        heading: None,
+        // 99th percentile of the log's sync latency. Measures only the sync call, not the preceding
+        // writes.
+        read: |context| {
+            let syncs = context.metrics.histogram(SYNC_DURATION).read();
+            (syncs.count() > 0).then(|| NodeValue::Number(syncs.quantile_us(0.99)))
+        },
+    },
+    StatusField {
+        name: "http_address",
+        heading: None,
+        // Address of the HTTP port, on the host that the node advertises to clients.
+        read: |context| {
+            let port = context.config.http.listen?.port();
+            let (host, _) = context.config.advertise.client.rsplit_once(':')?;
+            Some(NodeValue::Text(format!("{host}:{port}")))
+        },
+    },
+    StatusField {
+        name: KAFKA_ADDRESS,
+        heading: None,
+        read: |context| context.config.kafka.advertise.clone().filter(|_| !context.is_embedded).map(NodeValue::Text),
+    },
+    StatusField {
+        name: "unreachable_peers",
+        heading: None,
+        // Members that this node cannot reach, each with the error.
+        read: |context| {
+            let peers: Vec<String> = context.peer_status.read().unreachable.into_values().collect();
+            (!peers.is_empty()).then(|| NodeValue::Text(peers.join("; ")))
+        },
+    },
+    StatusField {
+        name: "log_command",
+        heading: None,
+        // A shell command that prints the node's latest diagnostic output on its host.
+        read: |context| log_place::command(&context.config).map(NodeValue::Text),
+    },
+    StatusField {
+        name: "certificate_problem",
+        heading: None,
+        // Why HTTP clients reject this node's certificate, or why new certificate files are not in
+        // use.
+        read: |context| certificate::problem(&context.config, &context.tls).map(NodeValue::Text),
+    },
+    StatusField {
+        name: OLD_AUTHORITY_CLIENTS,
+        heading: None,
+        read: |context| {
+            let mut users = context.tls.users_of_first_authority();
+            if let Some(more @ 1..) = users.len().checked_sub(USERS_SHOWN) {
+                users.splice(USERS_SHOWN.., [format!("{more} more")]);
+            }
+            (!users.is_empty()).then(|| NodeValue::Text(users.join(", ")))
+        },
+    },
+    StatusField {
+        name: "archive_bytes",
+        heading: None,
+        read: |context| Some(NodeValue::Number(context.archive.bytes())),
+    },
+    StatusField {
+        name: ARCHIVE_MISSING_FILES,
+        heading: None,
+        read: |context| Some(NodeValue::Number(context.archive.missing_files())),
+    },
+];
+
+/// All status fields and metrics of this node by name.
+pub(crate) fn values(context: &NodeContext) -> Response {
+    let status = FIELDS.iter().filter_map(|field| Some((field.name.to_owned(), (field.read)(context)?)));
+    let metrics = context.metrics.read().into_iter().map(|stat| (stat.name.to_owned(), stat.value));
+    Response::NodeValues(NodeValues {
+        status: status.take(VALUES_MAX).collect(),
+        metrics: metrics.take(VALUES_MAX).collect(),
+    })
+}

@@ -1,0 +1,314 @@
+//! Subscriptions to a single named stream, as opposed to the whole log.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use graven_frame::Frame;
+use graven_net::server::{Caller, ErrorCode, Failure, Feed, FeedItem, Opened, SubscribeRequest};
+use graven_net::tls::Access;
+use graven_protocol::streams::{StreamSource, StreamStart};
+use graven_replica::View;
+use graven_replica::archive::RecordReadError;
+use graven_replica::streams::reader::{StreamCursor, StreamStep};
+use graven_replica::streams::table::Stream;
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+
+use crate::ask::{look, read_index};
+use crate::context::NodeContext;
+use crate::context::stream_followers::Following;
+use crate::disk_calls::{DiskReads, ended, stopping, with_permit};
+use crate::service::rights::check_stream_id;
+use crate::service::subscriptions::{NodeFeed, read_failure};
+
+/// Interval between progress messages to an idle subscriber.
+const PROGRESS_EVERY: Duration = Duration::from_secs(1);
+
+/// The source of a client's subscription.
+#[derive(Debug)]
+pub enum ClientFeed {
+    /// Reads the whole log.
+    Log(Box<NodeFeed>),
+    /// Reads one stream.
+    Stream(Box<StreamFeed>),
+}
+
+impl Feed for ClientFeed {
+    async fn next(&mut self, max_bytes: usize) -> FeedItem {
+        match self {
+            ClientFeed::Log(feed) => feed.next(max_bytes).await,
+            ClientFeed::Stream(feed) => feed.next(max_bytes).await,
+        }
+    }
+
+    fn is_gap(&self, from: u64) -> bool {
+        matches!(self, ClientFeed::Log(feed) if feed.is_gap(from))
+    }
+}
+
+/// Delivers the committed records of one stream to a subscriber.
+#[derive(Debug)]
+pub struct StreamFeed {
+    context: Arc<NodeContext>,
+    /// The replica's state. Holding it also marks this node as having readers, which makes the
+    /// leader send it new commits without delay.
+    view: watch::Receiver<View>,
+    followed: Following,
+    cursor: StreamCursor,
+    until: Option<u64>,
+    /// The offset at which the subscriber was last told `CaughtUp`, so that it is told only once.
+    told: Option<u64>,
+    reading: Option<Reading>,
+    /// If `reading` is a read ahead: the first offsets of the log and of the stream when it began.
+    ahead_at: Option<(u64, u64)>,
+}
+
+/// A stream read that is in progress on the blocking pool.
+type Reading = JoinHandle<Result<(StreamCursor, Result<StreamStep, RecordReadError>), Failure>>;
+
+pub(crate) async fn open(
+    context: &Arc<NodeContext>,
+    caller: &Caller,
+    (id, start): (u64, StreamStart),
+    request: &SubscribeRequest,
+) -> Result<Opened<StreamFeed>, Failure> {
+    check_stream_id(context, caller, id, Access::Read).await?;
+    let mut followed = follow(context, id).await?;
+    if may_be_behind(&followed, start, request.resume) {
+        read_index(context).await?;
+        followed = follow(context, id).await?;
+    }
+    let seen = followed.stream.borrow_and_update().clone().filter(|stream| !stream.info.is_dropped);
+    let stream = seen.ok_or_else(gone)?;
+    let end = stream.info.next_offset;
+    if let StreamStart::Offset(offset) = start
+        && offset > end
+        && !request.resume
+    {
+        let message = format!("offset {offset} is beyond the end of the stream; the next record gets offset {end}");
+        return Err(Failure::refused(ErrorCode::OutOfRange, message).with("next_offset", end));
+    }
+    let (reader, first_offset) = (context.records.clone(), context.view.borrow().first_offset);
+    let find = move || StreamCursor::open(&reader, &stream, first_offset, start);
+    let found = with_permit(&context.disk_reads.old, find).await?;
+    let (cursor, begins) = found.map_err(|error| unread(context, &error))?;
+    let from = cursor.next_offset();
+    if from < begins && !request.skip_trimmed && !request.resume {
+        let message = format!("offset {from} was trimmed; the first record of the stream is at {begins}");
+        return Err(Failure::refused(ErrorCode::Trimmed, message).with("first_offset", begins));
+    }
+    let (context, view, until) = (Arc::clone(context), context.view.clone(), request.until);
+    let feed = StreamFeed { context, view, followed, cursor, until, told: None, reading: None, ahead_at: None };
+    Ok(Opened { from, feed })
+}
+
+/// The first offset of a stream that can be read, given its own trims and those of the log.
+pub(crate) async fn first_offset(context: &NodeContext, stream: Arc<Stream>) -> Result<u64, Failure> {
+    let (reader, first_offset) = (context.records.clone(), context.view.borrow().first_offset);
+    if first_offset == 0 {
+        return Ok(stream.first_offset());
+    }
+    let find = move || StreamCursor::open(&reader, &stream, first_offset, StreamStart::Beginning);
+    Ok(with_permit(&context.disk_reads.old, find).await?.map_err(|error| unread(context, &error))?.1)
+}
+
+/// Resolves the position at which stream `id` is forked: `further` units after `offset`. The unit
+/// is records if `counts_records`, otherwise bytes. Fails if the position lies beyond the append
+/// that contains `offset`.
+pub(crate) async fn fork_point(
+    context: &NodeContext,
+    id: u64,
+    offset: u64,
+    (further, counts_records): (u32, bool),
+) -> Result<StreamSource, Failure> {
+    let followed = follow(context, id).await?;
+    let stream = followed.stream.borrow().clone().ok_or_else(gone)?;
+    let (reader, first_offset) = (context.records.clone(), context.view.borrow().first_offset);
+    let find = move || -> Result<Option<StreamSource>, RecordReadError> {
+        let open = |offset| StreamCursor::open(&reader, &stream, first_offset, StreamStart::Offset(offset));
+        let mut source = StreamSource { id, offset, bytes: 0, place: 0 };
+        if further > 0 {
+            let (mut cursor, _) = open(offset)?;
+            let StreamStep::Frames(frames) = cursor.read(&reader, &stream, first_offset, 1)? else { return Ok(None) };
+            let Some((left, bytes)) = frames.first().and_then(|frame| behind(frame, offset)) else { return Ok(None) };
+            if counts_records && u64::from(further) <= left {
+                source.offset += u64::from(further);
+            } else if !counts_records && further < bytes {
+                source.bytes = further;
+            } else if !counts_records && further == bytes {
+                source.offset += 1;
+            } else {
+                return Ok(None);
+            }
+        }
+        if let Some(last) = source.next_offset().checked_sub(1) {
+            // The fork inherits no trimmed record, so it needs no link to one.
+            let place = if last < stream.first_offset() { 0 } else { open(last)?.0.next_place().unwrap_or(0) };
+            // An old fork without appends of its own accepts no later place than its own link.
+            source.place = place.min(stream.newest());
+        }
+        Ok(Some(source))
+    };
+    let found = with_permit(&context.disk_reads.old, find).await?.map_err(|error| unread(context, &error))?;
+    let beyond =
+        || Failure::refused(ErrorCode::Usage, "the fork would begin after the end of the append at that offset");
+    found.ok_or_else(beyond)
+}
+
+/// Finds the append in `frame` that contains the record at `offset`. Returns how many records the
+/// append has from there on, and that record's size in bytes.
+fn behind(frame: &Frame, offset: u64) -> Option<(u64, u32)> {
+    let mut number = frame.header().base_offset;
+    for group in frame.groups().map_while(Result::ok) {
+        let end = number + u64::from(group.header().count);
+        if offset < end {
+            let record = group.records().nth(usize::try_from(offset.checked_sub(number)?).ok()?)?;
+            return Some((end - offset, u32::try_from(record.payload_len()).ok()?));
+        }
+        number = end;
+    }
+    None
+}
+
+pub(crate) async fn follow(context: &NodeContext, id: u64) -> Result<Following, Failure> {
+    let followers = Arc::clone(&context.stream_followers);
+    look(context, move |replica| followers.follow(id, replica.streams().get(id).cloned())).await
+}
+
+/// Whether a subscription needs a read index first, because a lagging node could resolve `start`
+/// wrongly or not know the stream yet.
+fn may_be_behind(followed: &Following, start: StreamStart, resumes: bool) -> bool {
+    let seen = followed.stream.borrow();
+    let Some(stream) = &*seen else { return true };
+    match start {
+        StreamStart::End | StreamStart::Last(_) => true,
+        StreamStart::Offset(offset) => offset > stream.info.next_offset && !resumes,
+        StreamStart::Beginning | StreamStart::Time(_) => false,
+    }
+}
+
+pub(crate) fn gone() -> Failure {
+    Failure::refused(ErrorCode::NotFound, "the stream no longer exists")
+}
+
+pub(crate) fn unread(context: &NodeContext, error: &RecordReadError) -> Failure {
+    read_failure(&context.damage_reports, error)
+}
+
+impl StreamFeed {
+    /// The stream's next offset and whether the stream is closed; `None` if it is gone.
+    pub fn end(&self) -> Option<(u64, bool)> {
+        self.followed.stream.borrow().as_ref().map(|stream| (stream.info.next_offset, stream.info.is_closed))
+    }
+
+    /// The stream as it is now; `None` if it is gone. [`StreamFeed::changed`] waits for a later
+    /// state.
+    pub fn stream(&mut self) -> Option<Arc<Stream>> {
+        self.followed.stream.borrow_and_update().clone().filter(|stream| !stream.info.is_dropped)
+    }
+
+    /// Waits until the stream differs from the last state that this feed has seen.
+    pub async fn changed(&mut self) {
+        // The sender lives as long as `followed`.
+        let _ = self.followed.stream.changed().await;
+    }
+
+    /// Whether a read on the blocking pool is running, or its result has not been taken yet.
+    pub fn is_reading(&self) -> bool {
+        self.reading.is_some()
+    }
+
+    /// Starts reading the records that [`Feed::next`] will return, if there are any.
+    pub fn read_ahead(&mut self, max_bytes: usize) {
+        if let Some(stream) = self.stream().filter(|stream| self.cursor.next_offset() < stream.info.next_offset) {
+            self.ahead_at.get_or_insert((self.view.borrow().first_offset, stream.first_offset()));
+            self.begin_read(stream, max_bytes);
+        }
+    }
+
+    /// Starts a read on the blocking pool, unless there is one.
+    fn begin_read(&mut self, stream: Arc<Stream>, max_bytes: usize) -> &mut Reading {
+        self.reading.get_or_insert_with(|| {
+            let (reader, mut cursor) = (self.context.records.clone(), self.cursor.clone());
+            let DiskReads { recent, old } = &self.context.disk_reads;
+            let permits = Arc::clone(if cursor.is_near_end(&reader) { recent } else { old });
+            let first_offset = self.view.borrow().first_offset;
+            let work = move || {
+                let step = cursor.read(&reader, &stream, first_offset, max_bytes);
+                (cursor, step)
+            };
+            tokio::spawn(async move { with_permit(&permits, work).await })
+        })
+    }
+
+    /// Reads the stream's next records: inline if they are certainly in memory, otherwise on the
+    /// blocking pool.
+    async fn read(&mut self, stream: Arc<Stream>, max_bytes: usize) -> Result<StreamStep, Failure> {
+        let first_offset = self.view.borrow().first_offset;
+        // Discards records that were read ahead before a trim.
+        let is_stale = self.ahead_at.take().is_some_and(|then| then != (first_offset, stream.first_offset()));
+        if is_stale && let Some(reading) = self.reading.take() {
+            reading.abort();
+        }
+        if self.reading.is_none() && self.cursor.is_near_end(&self.context.records) {
+            let step = self.cursor.read(&self.context.records, &stream, first_offset, max_bytes);
+            return step.map_err(|error| unread(&self.context, &error));
+        }
+        let read = self.begin_read(stream, max_bytes).await;
+        self.reading = None;
+        let (cursor, step) = read.map_err(ended)??;
+        self.cursor = cursor;
+        step.map_err(|error| unread(&self.context, &error))
+    }
+}
+
+impl Feed for StreamFeed {
+    async fn next(&mut self, max_bytes: usize) -> FeedItem {
+        loop {
+            let next = self.cursor.next_offset();
+            if self.until.is_some_and(|until| next >= until) {
+                return FeedItem::Done;
+            }
+            let seen = self.followed.stream.borrow_and_update().clone();
+            let Some(stream) = seen.filter(|stream| !stream.info.is_dropped) else { return FeedItem::End(gone()) };
+            if self.view.borrow().diverged {
+                let message = "this node's log differs from the others'; read from another node";
+                return FeedItem::End(Failure::refused(ErrorCode::Damaged, message));
+            }
+            let end = stream.info.next_offset;
+            if next < end {
+                return match tokio::time::timeout(PROGRESS_EVERY, self.read(stream, max_bytes)).await {
+                    Ok(Ok(StreamStep::Frames(frames))) => FeedItem::Frames(frames),
+                    Ok(Ok(StreamStep::Trimmed { from, to })) => FeedItem::Trimmed { from, to },
+                    Ok(Err(failure)) => FeedItem::End(failure),
+                    // The read is slow, so the client gets a progress message meanwhile. The next
+                    // call resumes waiting for the same read.
+                    Err(_) => FeedItem::Progress { next_offset: next },
+                };
+            }
+            if stream.info.is_closed && next == end {
+                let message = format!("the stream is closed, and offset {end} is its end");
+                return FeedItem::End(Failure::refused(ErrorCode::Closed, message).with("next_offset", end));
+            }
+            if next == end && self.told != Some(next) {
+                self.told = Some(next);
+                return FeedItem::CaughtUp { next_offset: next };
+            }
+            match tokio::time::timeout(PROGRESS_EVERY, self.followed.stream.changed()).await {
+                Ok(Ok(())) => {}
+                Ok(Err(_)) => return FeedItem::End(stopping()),
+                Err(_) => return FeedItem::Progress { next_offset: next },
+            }
+        }
+    }
+}
+
+impl Drop for StreamFeed {
+    fn drop(&mut self) {
+        // Cancels the read if it is still queued for the disk. A read that has started runs to its
+        // end.
+        if let Some(reading) = &self.reading {
+            reading.abort();
+        }
+    }
+}

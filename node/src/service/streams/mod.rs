@@ -1,0 +1,158 @@
+//! Requests about streams; their table is [`graven_replica::streams::table`].
+
+pub(crate) mod feed;
+pub(crate) mod retention;
+pub(crate) mod types;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use graven_net::server::{Caller, ErrorCode, Failure, Response};
+use graven_net::tls::Access;
+use graven_protocol::stream_retention::{
+    CreateStream, DescribeFront, DescribeStream, Keep, LogFront, SetStream, StreamChanges, StreamDetails,
+    StreamRetention, TrimStream,
+};
+use graven_protocol::streams::{STREAMS_LEVEL, StreamAttributes, StreamInfo};
+use graven_replica::streams::table::{NewStream, StreamCommand};
+use graven_replica::{Answer, Replica};
+
+use self::feed::first_offset;
+use super::audit::describe_retention;
+use super::execute::{Change, Execute, Target};
+use super::rights::{check_create, check_stream_id, streams_of};
+use crate::ask::{check_level, look, look_linearizable, page_of, read_index, submit};
+use crate::context::NodeContext;
+use crate::refused::Refused;
+
+/// Approximate size limit of one page of a stream listing. The last stream may exceed it.
+const PAGE_BYTES: usize = 32 << 10;
+/// Allowance per listed stream for its numeric fields and the length prefixes of its strings.
+const NUMBERS_BYTES: usize = 64;
+
+/// Validates a stream's settings. The content type must be valid in an HTTP header. Limits must not
+/// be zero, because the log's encoding uses zero for "not set".
+pub(super) fn check(attributes: &StreamAttributes, retention: StreamRetention) -> Result<(), Failure> {
+    let StreamAttributes { content_type, ttl_seconds, expires_ms } = attributes;
+    let usage = |message: String| Err(Failure::refused(ErrorCode::Usage, message));
+    if content_type.chars().any(char::is_control) {
+        return usage(format!("the type {content_type:?} of the stream has control characters"));
+    }
+    if *ttl_seconds == Some(0) {
+        return usage("the time to live of a stream is at least a second".to_owned());
+    }
+    if *expires_ms == Some(0) {
+        return usage("the stream would expire in 1970; choose a time in the future".to_owned());
+    }
+    if retention.keep_bytes == Some(0)
+        || matches!(retention.keep, Keep::For(age) | Keep::AfterRead(age) if age < Duration::from_millis(1))
+    {
+        return usage("a stream keeps at least a millisecond and a byte; `graven stream trim` empties it".to_owned());
+    }
+    Ok(())
+}
+
+impl Execute for CreateStream {
+    const CHECKS_SCOPE: bool = true;
+
+    async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<(u64, bool), Refused> {
+        let CreateStream { name, attributes, is_closed, source, retention } = self;
+        check_create(context, caller, &name, source.map(|source| source.id)).await?;
+        check(&attributes, retention)?;
+        let new = NewStream { name, attributes, is_closed, source, retention, ..NewStream::default() };
+        match submit(context, caller, StreamCommand::Create(new)).await? {
+            Answer::StreamOpened { id, is_new } => Ok((id, is_new)),
+            other => Err(Failure::unexpected(&other).into()),
+        }
+    }
+}
+
+impl Execute for SetStream {
+    const CHECKS_SCOPE: bool = true;
+
+    fn change(&self) -> Option<Change> {
+        Some(("retention", Target::Other(format!("stream {}{}", self.name, describe_retention(&self.changes)))))
+    }
+
+    async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<(), Refused> {
+        let SetStream { name, changes } = self;
+        caller.check_stream(&name, Access::Write)?;
+        let StreamChanges { keep, keep_bytes, ttl_seconds } = changes;
+        let attributes = StreamAttributes { ttl_seconds: ttl_seconds.flatten(), ..StreamAttributes::default() };
+        check(&attributes, StreamRetention { keep: keep.unwrap_or_default(), keep_bytes: keep_bytes.flatten() })?;
+        let missing = Failure::refused(ErrorCode::NotFound, format!("there is no stream {name:?}"));
+        let id = info(context, name).await?.ok_or(missing)?.id;
+        submit(context, caller, StreamCommand::Set { id, changes }).await.map(drop)
+    }
+}
+
+impl Execute for TrimStream {
+    const CHECKS_SCOPE: bool = true;
+
+    fn change(&self) -> Option<Change> {
+        Some(("trim", Target::Stream(self.id, Some(self.before), format!(" before {}", self.before))))
+    }
+
+    async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<u64, Refused> {
+        let TrimStream { id, before } = self;
+        check_stream_id(context, caller, id, Access::Write).await?;
+        submit(context, caller, StreamCommand::Trim { id, before }).await?;
+        let first = look(context, move |replica| replica.streams().get(id).map(|stream| stream.first_offset())).await;
+        // The trim is committed, so report success even if the lookup of the new first offset
+        // failed.
+        Ok(first.ok().flatten().unwrap_or(0).max(before))
+    }
+}
+
+impl Execute for DescribeStream {
+    const CHECKS_SCOPE: bool = true;
+
+    async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<Option<StreamDetails>, Refused> {
+        caller.check_stream(&self.0, Access::Read)?;
+        let found = look_linearizable(context, move |replica| replica.streams().named(&self.0).cloned()).await?;
+        let Some(stream) = found.filter(|stream| !stream.info.is_dropped) else { return Ok(None) };
+        let first = first_offset(context, Arc::clone(&stream)).await?;
+        Ok(Some(StreamDetails::new(stream.info.clone(), first, stream.retention())))
+    }
+}
+
+impl Execute for DescribeFront {
+    async fn execute(self, context: &Arc<NodeContext>, _: &Caller) -> Result<Option<LogFront>, Refused> {
+        Ok(retention::describe(context).await?)
+    }
+}
+
+/// Information on a stream, including all changes acknowledged before the call.
+pub(super) async fn info(context: &NodeContext, name: String) -> Result<Option<StreamInfo>, Failure> {
+    read_index(context).await?;
+    seen(context, name).await
+}
+
+/// Information on a stream as this node has it, which may be outdated.
+pub(super) async fn seen(context: &NodeContext, name: String) -> Result<Option<StreamInfo>, Failure> {
+    let named = move |replica: &Replica| {
+        check_level(replica.feature_level(), STREAMS_LEVEL)
+            .map(|()| replica.streams().named(&name).map(|stream| stream.info.clone()))
+    };
+    look(context, named).await?
+}
+
+/// Returns one page of the streams whose names start with `prefix` and sort after `after`. Omits
+/// those that the caller may not read.
+pub(super) async fn list(
+    context: &NodeContext,
+    caller: &Caller,
+    prefix: String,
+    after: String,
+) -> Result<Response, Failure> {
+    let scope = caller.scope.clone();
+    let page = move |replica: &Replica| {
+        check_level(replica.feature_level(), STREAMS_LEVEL)?;
+        let size = |info: &StreamInfo| info.name.len() + info.attributes.content_type.len() + NUMBERS_BYTES;
+        let found =
+            streams_of(replica, (scope.as_deref(), Access::Read), &prefix, &after).map(|stream| stream.info.clone());
+        let (streams, more) = page_of(found, PAGE_BYTES, size);
+        Ok(Response::Streams { streams, more })
+    };
+    look_linearizable(context, page).await?
+}

@@ -1,0 +1,191 @@
+//! The leader's background trimming. It trims each stream according to its retention, and trims the
+//! log up to the oldest record that is still needed.
+//!
+//! A record is no longer needed once its stream has trimmed it or was dropped, unless a fork of the
+//! stream includes it. The search for the oldest needed record reads each part of the log only
+//! once. Trimming adds at most one entry a second to the log.
+
+use std::collections::HashMap;
+use std::sync::{Arc, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
+
+use graven_frame::{Frame, Kind};
+use graven_net::server::{ErrorCode, Failure, Feed as _, FeedItem};
+use graven_protocol::stream_retention::{LogFront, STREAM_RETENTION_LEVEL};
+use graven_protocol::streams::StreamHead;
+use graven_raft::Role;
+use graven_replica::streams::table::stream_of;
+use graven_replica::streams::trim::DueStreams;
+use graven_replica::{Replica, View};
+use tracing::debug;
+
+use super::feed::unread;
+use crate::ask::{ask, look};
+use crate::context::NodeContext;
+use crate::context::log_front::{Append, Front};
+use crate::disk_calls::with_permit;
+use crate::range::now_ms;
+use crate::service::audit::record_retention;
+use crate::service::subscriptions::NodeFeed;
+
+/// Pause between two rounds of trimming. Rounds alternate between trimming only streams, and first
+/// trying to trim the log itself.
+const PAUSE: Duration = Duration::from_secs(1);
+/// Maximum number of streams trimmed by one log entry, which then has about 200 KB.
+const STREAMS_AT_ONCE: usize = 4096;
+const READ_BYTES: usize = 1 << 20;
+
+/// Background task that trims streams and the log whenever this node is the leader. Ends when the
+/// node shuts down.
+pub(crate) async fn keep_trimmed(context: Weak<NodeContext>) {
+    // What the audit log has not been told: trims of the log from this offset on, and trims of
+    // streams.
+    let (mut audited_first, mut has_trimmed_streams) = (None, false);
+    for checks_front in [false, true].into_iter().cycle() {
+        tokio::time::sleep(PAUSE).await;
+        let Some(context) = context.upgrade() else { return };
+        let View { role, first_offset, .. } = *context.view.borrow();
+        let seen = *audited_first.get_or_insert(first_offset);
+        // Logs of embedded state machines have no streams.
+        if role != Role::Leader || context.is_embedded {
+            audited_first = Some(first_offset);
+            continue;
+        }
+        if record_retention(&context, seen, has_trimmed_streams).await {
+            (audited_first, has_trimmed_streams) = (Some(first_offset), false);
+        }
+        // A failed trim is routine: a snapshot still needs the records, or leadership has moved.
+        let failed = |failure| debug!("cannot trim now: {failure}");
+        if !(checks_front && trim_log(&context).await.map_err(failed).unwrap_or(false)) {
+            let _ = trim_streams(&context, &mut has_trimmed_streams).await.map_err(failed);
+        }
+    }
+}
+
+async fn trim_streams(context: &NodeContext, has_trimmed: &mut bool) -> Result<(), Failure> {
+    if context.members.borrow().feature_level < STREAM_RETENTION_LEVEL {
+        return Ok(());
+    }
+    let due = ask(context, |replica, now, request| replica.due_streams(now, request, STREAMS_AT_ONCE)).await?;
+    let (due, reader) = (due.typed::<DueStreams>()?, context.records.clone());
+    if due.streams.is_empty() {
+        return Ok(());
+    }
+    let firsts: HashMap<u64, u64> = due.streams.iter().map(|stream| (stream.info.id, stream.first_offset())).collect();
+    let (trims, error) = with_permit(&context.disk_reads.old, move || due.plan(&reader)).await?;
+    let deletes = trims.first_offsets().any(|(id, first)| firsts.get(&id) < Some(&first));
+    if !trims.is_empty() {
+        ask(context, move |replica, now, request| replica.submit(now, request, "", trims)).await?;
+        *has_trimmed |= deletes;
+    }
+    error.map_or(Ok(()), |error| Err(unread(context, &error)))
+}
+
+/// Trims the log up to the first record that is needed. Returns whether there was anything to trim.
+async fn trim_log(context: &Arc<NodeContext>) -> Result<bool, Failure> {
+    let view = *context.view.borrow();
+    let mut front = stored(context).clone();
+    if front.offset < view.first_offset {
+        front = Front { offset: view.first_offset, append: None };
+    }
+    let searched = advance(context, &mut front, view.next_offset).await;
+    let found = front.offset;
+    *stored(context) = front;
+    searched?;
+    if found <= view.first_offset {
+        return Ok(false);
+    }
+    let before = look(context, |replica| replica.streams().first_kept()).await?.map_or(found, |kept| kept.min(found));
+    if before > view.first_offset {
+        ask(context, move |replica, now, request| replica.trim(now, request, before)).await?;
+        debug!("trimmed the log before offset {before}: no stream needs those records");
+    }
+    Ok(before > view.first_offset)
+}
+
+fn stored(context: &NodeContext) -> MutexGuard<'_, Front> {
+    context.log_front.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Moves `front` forward to the oldest record that is still needed, but not beyond the offset
+/// `end`.
+async fn advance(context: &Arc<NodeContext>, front: &mut Front, end: u64) -> Result<(), Failure> {
+    if let Some(append) = front.append.clone() {
+        front.append = look(context, move |replica| first_needed(replica, vec![append])).await?;
+    }
+    if front.append.is_some() {
+        return Ok(());
+    }
+    let mut feed = NodeFeed::new(context, front.offset, Some(end));
+    while front.offset < end && front.append.is_none() {
+        let frames = match feed.next(READ_BYTES).await {
+            FeedItem::Frames(frames) => frames,
+            FeedItem::End(failure) => return Err(failure),
+            FeedItem::Trimmed { to, .. } => {
+                front.offset = to;
+                continue;
+            }
+            FeedItem::Done => break,
+            FeedItem::Progress { .. } | FeedItem::CaughtUp { .. } => continue,
+        };
+        let (appends, next) = appends_in(&frames, front.offset)?;
+        let append = look(context, move |replica| first_needed(replica, appends)).await?;
+        *front = Front { offset: append.as_ref().map_or(next, |append| append.offset.max(front.offset)), append };
+    }
+    Ok(())
+}
+
+/// Lists the appends in `frames` that have records at log offset `from` or later. Also returns the
+/// offset after the last record in `frames`.
+fn appends_in(frames: &[Frame], from: u64) -> Result<(Vec<Append>, u64), Failure> {
+    let (mut appends, mut next) = (Vec::new(), from);
+    for frame in frames.iter().filter(|frame| frame.header().kind == Kind::Records) {
+        next = frame.header().base_offset;
+        for group in frame.groups() {
+            let group = group.map_err(|cause| Failure::unknown(ErrorCode::Damaged, cause.to_string()))?;
+            let count = u64::from(group.header().count);
+            // The fence field doubles as the stream id, but an old append may have a real fencing
+            // token that looks like one. So also require a valid `StreamHead`.
+            let head = group.records().next().and_then(|record| StreamHead::decode(&record.meta()));
+            let offsets = head.map(|(head, _)| head.number..head.number.saturating_add(count));
+            let stream = stream_of(group.header().fence).zip(offsets);
+            if next + count > from {
+                appends.push(Append { offset: next, timestamp_ms: frame.header().timestamp_ms, stream });
+            }
+            next += count;
+        }
+    }
+    Ok((appends, next))
+}
+
+fn first_needed(replica: &Replica, appends: Vec<Append>) -> Option<Append> {
+    let mut wanted = HashMap::new();
+    appends.into_iter().find(|append| {
+        let Some((id, offsets)) = &append.stream else { return true };
+        let ranges = wanted.entry(*id).or_insert_with(|| replica.streams().wanted(*id));
+        ranges.iter().any(|range| range.start.max(offsets.start) < range.end.min(offsets.end))
+    })
+}
+
+/// Describes the oldest record that is still needed, which keeps the log from being trimmed
+/// further. `None` if no dropped or trimmed stream has space to reclaim, or the record is archived.
+pub(super) async fn describe(context: &NodeContext) -> Result<Option<LogFront>, Failure> {
+    let Some(Append { offset, timestamp_ms, stream }) = stored(context).append.clone() else { return Ok(None) };
+    let (age_ms, log_bytes) = (now_ms().saturating_sub(timestamp_ms), context.reader.stats().bytes);
+    let describe = move |replica: &Replica| {
+        let streams = replica.streams();
+        let stream = match stream {
+            Some((id, _)) => Some(streams.get(id)?.info.name.clone()),
+            None => None,
+        };
+        let stream_bytes = streams.list("", "").map(|stream| stream.kept_bytes()).sum();
+        (streams.has_dead_records() && offset >= replica.archive().front).then_some(LogFront {
+            stream,
+            offset,
+            age_ms,
+            log_bytes,
+            stream_bytes,
+        })
+    };
+    look(context, describe).await
+}

@@ -1,0 +1,147 @@
+//! Validates records of streams with the type `application/json`: each must be one JSON value, over
+//! every protocol.
+
+use std::borrow::Cow;
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use graven_frame::Group;
+use graven_net::server::{ErrorCode, Failure, Rejection};
+use graven_replica::streams::table::{STREAMS_MAX, stream_of};
+use serde_json::value::RawValue;
+use tokio::sync::Semaphore;
+
+use crate::ask::{look, read_index};
+use crate::context::NodeContext;
+use crate::disk_calls::with_permit;
+
+/// Caches, by stream id, whether a stream's content type is JSON. Entries never go stale, because
+/// types are immutable and ids are not reused.
+#[derive(Debug)]
+pub(crate) struct StreamTypes {
+    holds_json: Mutex<HashMap<u64, bool>>,
+    /// Limits how many large appends are validated as JSON at once; each occupies a thread.
+    checks: Arc<Semaphore>,
+}
+
+impl Default for StreamTypes {
+    fn default() -> StreamTypes {
+        StreamTypes { holds_json: Mutex::default(), checks: Arc::new(Semaphore::new(CHECKS_MAX)) }
+    }
+}
+
+impl StreamTypes {
+    /// Checks the records of an append against the type of their stream.
+    ///
+    /// # Errors
+    /// A record is not one JSON value, or the type cannot be determined now.
+    pub(crate) async fn check(&self, context: &NodeContext, group: &Group) -> Result<(), Rejection> {
+        let Some(id) = stream_of(group.header().fence) else { return Ok(()) };
+        let known = self.holds_json.lock().unwrap_or_else(PoisonError::into_inner).get(&id).copied();
+        let holds_json = match known {
+            Some(holds_json) => holds_json,
+            None => self.find(context, id).await.map_err(|_| Rejection::Again)?,
+        };
+        if !holds_json {
+            return Ok(());
+        }
+        let checked = if group.body().len() <= INLINE_BYTES {
+            check_json(group)
+        } else {
+            let group = group.clone();
+            with_permit(&self.checks, move || check_json(&group)).await.map_err(|_| Rejection::Again)?
+        };
+        checked.map_err(Rejection::Failed)
+    }
+
+    /// Looks up whether stream `id` has the JSON content type, and caches the answer.
+    async fn find(&self, context: &NodeContext, id: u64) -> Result<bool, Failure> {
+        let find = |context| {
+            look(context, move |replica| {
+                replica.streams().get(id).map(|stream| is_json_type(&stream.info.attributes.content_type))
+            })
+        };
+        let mut found = find(context).await?;
+        if found.is_none() {
+            // The stream may have been created a moment ago through another node.
+            read_index(context).await?;
+            found = find(context).await?;
+        }
+        // An unknown stream needs no JSON check: it was dropped, and the replica will reject the
+        // append.
+        let Some(holds_json) = found else { return Ok(false) };
+        let mut known = self.holds_json.lock().unwrap_or_else(PoisonError::into_inner);
+        if known.len() >= STREAMS_MAX {
+            known.clear();
+        }
+        known.insert(id, holds_json);
+        Ok(holds_json)
+    }
+}
+
+/// Whether a stream of this content type holds JSON values.
+pub fn is_json_type(content_type: &str) -> bool {
+    content_type.split(';').next().unwrap_or_default().trim().eq_ignore_ascii_case("application/json")
+}
+
+/// Fails unless every record of the append is a JSON value.
+pub fn check_json(group: &Group) -> Result<(), Failure> {
+    for (number, record) in group.records().enumerate() {
+        let payload = record.payload();
+        if !is_json(&payload) {
+            let text = String::from_utf8_lossy(&payload[..payload.len().min(QUOTED_BYTES)]);
+            let more = if payload.len() > QUOTED_BYTES { " and so on" } else { "" };
+            let message = format!(
+                "record {number} of the append, {text:?}{more}, is not one JSON value, and the stream is of type application/json; \
+                 none of its records was stored"
+            );
+            return Err(Failure::refused(ErrorCode::Conflict, message));
+        }
+    }
+    Ok(())
+}
+
+fn is_json(payload: &[u8]) -> bool {
+    serde_json::from_slice::<&RawValue>(payload).is_ok()
+}
+
+/// Formats a record of a JSON stream as an array element. A record that is not valid JSON, which
+/// earlier versions allowed, becomes a JSON string.
+pub fn json_element(payload: &[u8]) -> Cow<'_, [u8]> {
+    if is_json(payload) {
+        return Cow::Borrowed(payload);
+    }
+    Cow::Owned(serde_json::Value::from(String::from_utf8_lossy(payload)).to_string().into_bytes())
+}
+
+/// Appends up to this size are validated as JSON on the calling thread, which takes a fraction of a
+/// millisecond.
+const INLINE_BYTES: usize = 64 << 10;
+/// Maximum number of large appends that are validated as JSON at once. Low, because the work is
+/// CPU-bound.
+const CHECKS_MAX: usize = 2;
+/// Length of the quotation from an invalid record in the error message.
+const QUOTED_BYTES: usize = 40;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_record_becomes_an_element_that_parsers_take() {
+        for json in ["{\"a\":1}", " [1, 2]\r", "null", "\"text\"", "1.50"] {
+            assert_eq!(json_element(json.as_bytes()), json.as_bytes(), "as it was stored");
+        }
+        let texts: [&[u8]; 8] = [b"", b"not json", b"{}{}", b"1,2", b"{\"a\":", b"\"\xff\"", b"\x1b[31m", b"] [\n"];
+        for text in texts {
+            let element = serde_json::from_slice::<String>(&json_element(text)).expect("a string");
+            assert_eq!(element, String::from_utf8_lossy(text));
+        }
+    }
+
+    #[test]
+    fn parameters_and_case_do_not_matter_for_a_type() {
+        assert!(["application/json", "Application/JSON ; charset=utf-8"].into_iter().all(is_json_type));
+        assert!(!["", "text/plain", "application/jsonl", "application/problem+json"].into_iter().any(is_json_type));
+    }
+}

@@ -1,0 +1,478 @@
+//! Subscriptions to the whole log.
+//!
+//! One thread serves all clients, so a blocking read on it would delay everybody's appends. Records
+//! are therefore read inline only if they are known to be in memory: in the active segment or in
+//! the page cache. All other reads run on the blocking pool, one read ahead of the subscriber. So
+//! does a subscription's first read from an older segment.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use graven_frame::Frame;
+use graven_net::server::{ErrorCode, Failure, Feed, FeedItem, Opened, Start, SubscribeRequest};
+use graven_replica::View;
+use graven_replica::archive::{RecordReadError, RecordReader};
+use graven_replica::log_reader::{ReadCursor, Step};
+use graven_wal::{Age, ReadError};
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+
+use crate::ask::read_index;
+use crate::context::NodeContext;
+use crate::damage::{DamageReports, intact};
+use crate::disk_calls::{DiskReads, ended, stopping, with_permit};
+use crate::refused::unreadable;
+
+/// Interval between progress messages to an idle subscriber.
+const PROGRESS_EVERY: Duration = Duration::from_secs(1);
+
+/// A subscription stops reading ahead once this many consecutive bytes were found in the page
+/// cache. Larger than the kernel's usual readahead.
+const ENOUGH_IN_MEMORY: usize = 8 << 20;
+
+/// Reads committed frames for a subscription.
+#[derive(Debug)]
+pub struct NodeFeed {
+    log: Log,
+    view: watch::Receiver<View>,
+    feed: ReadCursor,
+    until: Option<u64>,
+    /// Whether to return records below the log's first offset too, as long as their segment files
+    /// still exist.
+    trimmed_too: bool,
+    /// Set when a damaged entry was found: the index of the last intact entry, and the error that
+    /// ends the subscription.
+    broken: Option<(u64, Failure)>,
+    /// A read from an older segment that is running on the blocking pool, possibly as read-ahead.
+    old: Option<OldRead>,
+    /// Consecutive bytes found in the page cache. Read-ahead is off while this is at its maximum,
+    /// [`ENOUGH_IN_MEMORY`].
+    in_memory: usize,
+}
+
+#[derive(Debug, Clone)]
+struct Log {
+    reader: RecordReader,
+    damage_reports: DamageReports,
+    disk_reads: DiskReads,
+}
+
+#[derive(Debug)]
+struct Found {
+    frames: Vec<Frame>,
+    /// Index of the damaged entry after `frames`, if any.
+    broken: Option<u64>,
+    /// The subscription's read position, advanced past `frames`.
+    feed: ReadCursor,
+}
+
+#[derive(Debug)]
+struct OldRead {
+    /// The log offset at which this read starts.
+    from: u64,
+    /// Whether this is a read-ahead, started before the subscriber asked. A failed read-ahead is
+    /// repeated, because the cause may be gone by then.
+    ahead: bool,
+    reading: JoinHandle<Result<Result<Found, RecordReadError>, Failure>>,
+}
+
+impl Drop for OldRead {
+    fn drop(&mut self) {
+        // Cancels the read if it is still queued for the disk. A read that has started runs to its
+        // end.
+        self.reading.abort();
+    }
+}
+
+/// Reads the next frames of `feed` and verifies them, which also brings all their bytes into memory
+/// for sending.
+fn read(reader: &RecordReader, mut feed: ReadCursor, view: &View, max_bytes: usize) -> Result<Found, RecordReadError> {
+    let (frames, broken) = intact(feed.read(reader, view, max_bytes)?);
+    Ok(Found { frames, broken, feed })
+}
+
+pub(super) async fn open(context: &Arc<NodeContext>, request: SubscribeRequest) -> Result<Opened<NodeFeed>, Failure> {
+    let from = start_offset(context, &request.start, request.skip_trimmed || request.resume).await?;
+    // An offset beyond this node's log end is not yet an error, because this node may be lagging.
+    let next_offset = context.view.borrow().next_offset;
+    if from > next_offset && !request.resume {
+        // Asks the leader for the true end of the log. On a partitioned node this fails, and the
+        // client tries another node.
+        let next_offset = read_index(context).await?.max(next_offset);
+        if from > next_offset {
+            let message = format!("offset {from} is beyond the end; the next record gets offset {next_offset}");
+            return Err(Failure::refused(ErrorCode::OutOfRange, message).with("next_offset", next_offset));
+        }
+    }
+    let feed = NodeFeed::new(context, from, request.until);
+    Ok(Opened { from, feed })
+}
+
+/// Resolves `start` to a log offset. An offset that was already trimmed is an error, unless
+/// `below_first` is set.
+pub(crate) async fn start_offset(context: &NodeContext, start: &Start, below_first: bool) -> Result<u64, Failure> {
+    let end = match start {
+        Start::End | Start::Last(_) => read_index(context).await?,
+        _ => 0,
+    };
+    let view = *context.view.borrow();
+    let from = match start {
+        Start::Beginning => view.first_offset,
+        Start::End => end,
+        Start::Last(count) => end.saturating_sub(*count).max(view.first_offset),
+        Start::Offset(offset) => *offset,
+        Start::Time(ms) => {
+            let (reader, ms) = (context.records.clone(), *ms);
+            let found = with_permit(&context.disk_reads.old, move || reader.offset_of_time(ms, view.readable_index));
+            let found = found.await?.map_err(|cause| read_failure(&context.damage_reports, &cause))?;
+            found.map_or(view.next_offset, |offset| offset.max(view.first_offset))
+        }
+        _ => return Err(Failure::refused(ErrorCode::Usage, "this node does not know that kind of start")),
+    };
+    if from < view.first_offset && !below_first {
+        let message = format!("offset {from} was trimmed; the first record is at {}", view.first_offset);
+        return Err(Failure::refused(ErrorCode::Trimmed, message).with("first_offset", view.first_offset));
+    }
+    Ok(from)
+}
+
+/// The detail of a failure that names a record which this node lacks, and others may have.
+pub(crate) const MISSING_OFFSET: &str = "missing_offset";
+
+/// The client's error for a failed read. Reports damage of the log to the scrubber.
+pub(super) fn read_failure(damage_reports: &DamageReports, error: &RecordReadError) -> Failure {
+    let index = match error {
+        RecordReadError::Log(ReadError::Damaged(damage)) => damage.first_index,
+        RecordReadError::Log(cause) => return unreadable(cause),
+        RecordReadError::Damaged { index } => *index,
+        RecordReadError::Missing { offset } => {
+            let message = format!("this node lacks the archived records at offset {offset}; see `graven doctor`");
+            return Failure::refused(ErrorCode::Unavailable, message).with(MISSING_OFFSET, *offset);
+        }
+    };
+    damage_reports.report(index);
+    let message = format!("entry {index} of this node's log is damaged; read from another node");
+    Failure::refused(ErrorCode::Damaged, message).with("index", index)
+}
+
+impl NodeFeed {
+    pub(crate) fn new(context: &Arc<NodeContext>, from: u64, until: Option<u64>) -> NodeFeed {
+        let NodeContext { records, damage_reports, disk_reads, .. } = &**context;
+        let log =
+            Log { reader: records.clone(), damage_reports: damage_reports.clone(), disk_reads: disk_reads.clone() };
+        NodeFeed::of_log(log, context.view.clone(), from, until)
+    }
+
+    fn of_log(log: Log, view: watch::Receiver<View>, from: u64, until: Option<u64>) -> NodeFeed {
+        NodeFeed {
+            log,
+            view,
+            feed: ReadCursor::new(from),
+            until,
+            trimmed_too: false,
+            broken: None,
+            old: None,
+            in_memory: ENOUGH_IN_MEMORY,
+        }
+    }
+
+    /// A feed for an embedded state machine, starting at `from`. It includes trimmed records whose
+    /// files still exist, because the machine's state depends on them.
+    pub(crate) fn of_machine(context: &Arc<NodeContext>, from: u64) -> NodeFeed {
+        let mut feed = NodeFeed { trimmed_too: true, ..NodeFeed::new(context, from, None) };
+        feed.log.reader = RecordReader::without_archive(context.reader.clone());
+        feed
+    }
+
+    /// The index of the last log entry whose records this feed has returned completely.
+    pub(crate) fn passed(&self) -> u64 {
+        self.broken.as_ref().map_or(self.feed.passed(), |(before, _)| *before)
+    }
+
+    /// Reads the next frames, up to the first damaged one.
+    ///
+    /// # Cancel safety
+    /// Cancel-safe: the next call continues with the same read.
+    async fn read(&mut self, view: &View, max_bytes: usize) -> Result<Vec<Frame>, Failure> {
+        let found = match self.age() {
+            Age::Current => read(&self.log.reader, self.feed.clone(), view, max_bytes),
+            age => match self.read_in_memory(view, max_bytes) {
+                Some(found) => Ok(found),
+                None => self.read_elsewhere(age, view, max_bytes).await?,
+            },
+        };
+        let damage_reports = &self.log.damage_reports;
+        let Found { frames, broken, feed } = found.map_err(|cause| match cause {
+            RecordReadError::Log(cause @ ReadError::Trimmed { .. }) => {
+                Failure::refused(ErrorCode::Trimmed, cause.to_string())
+            }
+            cause => read_failure(damage_reports, &cause),
+        })?;
+        self.feed = feed;
+        let Some(index) = broken else {
+            self.read_ahead(&frames, view, max_bytes);
+            return Ok(frames);
+        };
+        let failure = read_failure(damage_reports, &RecordReadError::Damaged { index });
+        self.broken = Some((index.saturating_sub(1), failure.clone()));
+        if frames.is_empty() { Err(failure) } else { Ok(frames) }
+    }
+
+    /// Age of the segment that the next read starts in.
+    fn age(&self) -> Age {
+        let reader = self.log.reader.log();
+        self.feed.entry().map_or_else(|| reader.age_at(self.feed.next_offset()), |index| reader.age(index))
+    }
+
+    /// Reads the next frames without blocking. `None` unless they are intact and in the page cache.
+    fn read_in_memory(&self, view: &View, max_bytes: usize) -> Option<Found> {
+        if self.old.is_some() {
+            return None;
+        }
+        let mut feed = self.feed.clone();
+        let (frames, broken) = intact(feed.read_in_memory(&self.log.reader, view, max_bytes));
+        (broken.is_none() && !frames.is_empty()).then_some(Found { frames, broken, feed })
+    }
+
+    /// Reads the next frames on the blocking pool, reusing a read-ahead if one is in progress. The
+    /// outer error means that the node is stopping.
+    async fn read_elsewhere(
+        &mut self,
+        age: Age,
+        view: &View,
+        max_bytes: usize,
+    ) -> Result<Result<Found, RecordReadError>, Failure> {
+        loop {
+            let from = self.feed.next_offset();
+            let begun = self.old.take().filter(|old| old.from == from);
+            let old = self.old.insert(begun.unwrap_or_else(|| self.begin(age, false, view, max_bytes)));
+            // The read stays in `self.old` while it is awaited. If this future is dropped, the next
+            // call resumes the same read.
+            let (found, ahead) = ((&mut old.reading).await, old.ahead);
+            self.old = None;
+            let found = found.map_err(ended)??;
+            if !ahead || found.as_ref().is_ok_and(|found| !found.frames.is_empty() && found.broken.is_none()) {
+                return Ok(found);
+            }
+        }
+    }
+
+    /// Starts reading the next records in the background while `given` is being sent. Does so only
+    /// in older segments, and only if a recent read missed the page cache.
+    fn read_ahead(&mut self, given: &[Frame], view: &View, max_bytes: usize) {
+        let next = self.feed.next_offset();
+        // The cursor has no entry while it is in the archive, where it reads ahead by itself.
+        if next < view.next_offset && self.until.is_none_or(|until| next < until) && self.feed.entry().is_some() {
+            let (age, reader) = (self.age(), self.log.reader.log());
+            let is_there = |entry| !reader.frames_in_memory(entry, view.readable_index, 1).is_empty();
+            if age != Age::Current {
+                let bytes = self.in_memory + given.iter().map(Frame::encoded_len).sum::<usize>();
+                let there = self.feed.entry().is_some_and(is_there);
+                self.in_memory = if there { bytes.min(ENOUGH_IN_MEMORY) } else { 0 };
+                self.old = (self.in_memory < ENOUGH_IN_MEMORY).then(|| self.begin(age, true, view, max_bytes));
+            }
+        }
+    }
+
+    fn begin(&self, age: Age, ahead: bool, view: &View, max_bytes: usize) -> OldRead {
+        let permits = if age == Age::Old { &self.log.disk_reads.old } else { &self.log.disk_reads.recent };
+        let permits = Arc::clone(permits);
+        let (reader, feed, view) = (self.log.reader.clone(), self.feed.clone(), *view);
+        let from = feed.next_offset();
+        let reading = async move { with_permit(&permits, move || read(&reader, feed, &view, max_bytes)).await };
+        OldRead { from, ahead, reading: tokio::spawn(reading) }
+    }
+}
+
+impl Feed for NodeFeed {
+    async fn next(&mut self, max_bytes: usize) -> FeedItem {
+        loop {
+            if self.until.is_some_and(|until| self.feed.next_offset() >= until) {
+                return FeedItem::Done;
+            }
+            if let Some((_, failure)) = &self.broken {
+                return FeedItem::End(failure.clone());
+            }
+            let mut view = *self.view.borrow_and_update();
+            if view.diverged {
+                let message = "this node's log differs from the others'; read from another node";
+                return FeedItem::End(Failure::refused(ErrorCode::Damaged, message));
+            }
+            if self.trimmed_too {
+                view.first_offset = 0;
+            }
+            match self.feed.step(&view) {
+                Step::Read => match tokio::time::timeout(PROGRESS_EVERY, self.read(&view, max_bytes)).await {
+                    Ok(Ok(frames)) if frames.is_empty() && self.feed.is_at_gap() => continue,
+                    Ok(Ok(frames)) if frames.is_empty() => {}
+                    // The log was trimmed during the read, or this node is about to learn of a
+                    // trim. Loops then, so that the subscriber gets a `Trimmed` item.
+                    Ok(Err(failure))
+                        if !self.trimmed_too
+                            && (failure.code == ErrorCode::Trimmed || failure.number(MISSING_OFFSET).is_some()) =>
+                    {
+                        let next = self.feed.next_offset();
+                        let trimmed = self.view.wait_for(|view| next < view.first_offset);
+                        if tokio::time::timeout(PROGRESS_EVERY, trimmed).await.is_ok_and(|seen| seen.is_ok()) {
+                            continue;
+                        }
+                        return FeedItem::End(failure);
+                    }
+                    Ok(Ok(frames)) => return FeedItem::Frames(frames),
+                    Ok(Err(failure)) => return FeedItem::End(failure),
+                    // The disk is slow, or other reads are queued. Without a progress message the
+                    // client would switch to another node.
+                    Err(_) => return FeedItem::Progress { next_offset: self.feed.next_offset() },
+                },
+                Step::Trimmed { from, to } => {
+                    // Drops any read-ahead, whose frames would keep the disk space of deleted
+                    // segments in use.
+                    self.old = None;
+                    return FeedItem::Trimmed { from, to };
+                }
+                Step::CaughtUp { next_offset } => return FeedItem::CaughtUp { next_offset },
+                Step::Wait => {}
+            }
+            match tokio::time::timeout(PROGRESS_EVERY, self.view.changed()).await {
+                Ok(Ok(())) => {}
+                Ok(Err(_)) => return FeedItem::End(stopping()),
+                Err(_) => return FeedItem::Progress { next_offset: self.feed.next_offset() },
+            }
+        }
+    }
+
+    fn is_gap(&self, from: u64) -> bool {
+        from >= self.log.reader.first_offset()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+    use graven_frame::{Body, Chain, GroupBuilder, GroupHeaderSpec, HeaderSpec, Kind};
+    use graven_raft::{Role, Term};
+    use graven_wal::sim::SimDisk;
+    use graven_wal::{Identity, Options, Wal};
+
+    use super::*;
+    use crate::disk_calls::READS_MAX;
+
+    const RECORDS: u64 = 400;
+
+    /// A log of several segments that is completely readable. Entries with one record alternate
+    /// with empty ones.
+    fn log() -> (SimDisk, Wal<SimDisk>, Log, watch::Sender<View>) {
+        let (disk, options) = (SimDisk::new(1), Options { segment_bytes: 64 << 10, ..Options::default() });
+        let noop = HeaderSpec { kind: Kind::Noop, term: 1, index: 1, base_offset: 0, count: 0, timestamp_ms: 0 };
+        let mut newest = Frame::seal(noop, Chain::START, Body::default(), 0);
+        let identity = Identity { cluster: 7, node: 1, incarnation: 1 };
+        Wal::create(disk.clone(), identity, options.clone(), std::slice::from_ref(&newest)).expect("new");
+        let (mut wal, _) = Wal::open(disk.clone(), options).expect("opens");
+        for offset in 0..RECORDS {
+            let mut group = GroupBuilder::new();
+            group.push(b"", &[1; 1000]).expect("fits");
+            let group = group.finish(GroupHeaderSpec::default());
+            let index = newest.header().index + 1;
+            let spec = HeaderSpec { kind: Kind::Records, index, base_offset: offset, count: 1, ..noop };
+            let records = Frame::seal(spec, newest.header().chain, group.body().clone(), group.crc());
+            let none = HeaderSpec { index: index + 1, base_offset: offset + 1, ..noop };
+            newest = Frame::seal(none, records.header().chain, Body::default(), 0);
+            wal.append(&[records, newest.clone()]).expect("room");
+            wal.sync().expect("healthy disk");
+            while wal.prepare(1 << 20).expect("healthy disk") != graven_wal::PrepareState::Ready {}
+        }
+        let last_index = wal.last_index();
+        let view = View {
+            term: Term(1),
+            role: Role::Follower,
+            leader: None,
+            commit_index: last_index,
+            last_index,
+            durable_index: last_index,
+            readable_index: last_index,
+            applied_index: last_index,
+            first_offset: 0,
+            next_offset: RECORDS,
+            diverged: false,
+            disk_full: false,
+            recovering: false,
+            unsynced_since: None,
+        };
+        let log = Log {
+            reader: RecordReader::without_archive(wal.reader()),
+            damage_reports: DamageReports::new().0,
+            disk_reads: DiskReads::default(),
+        };
+        (disk, wal, log, watch::channel(view).0)
+    }
+
+    fn offsets(item: FeedItem) -> Vec<u64> {
+        match item {
+            FeedItem::Frames(frames) => frames.iter().map(|frame| frame.header().base_offset).collect(),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    /// The test runs on a single thread, like the node's client handling, so one blocking read
+    /// would stall the other subscriber.
+    #[tokio::test]
+    async fn who_reads_old_records_from_a_slow_disk_holds_up_nobody() {
+        let (disk, _wal, log, view) = log();
+        disk.evict();
+        let feed = |from| NodeFeed::of_log(log.clone(), view.subscribe(), from, Some(RECORDS));
+        // Simulates a busy disk by taking all permits.
+        let permits = Arc::clone(&log.disk_reads.old).acquire_many_owned(READS_MAX as u32).await.expect("open");
+        let (mut old, mut new) = (feed(0), feed(RECORDS - 1));
+        assert!(old.next(4096).now_or_never().is_none(), "it waits, and does not read on this thread");
+        let item = new.next(4096).now_or_never().expect("nothing to wait for at the end of the log");
+        assert_eq!(offsets(item), [RECORDS - 1]);
+        let item = old.next(4096).await;
+        assert!(
+            matches!(item, FeedItem::Progress { next_offset: 0 }),
+            "its client hears that the node lives: {item:?}"
+        );
+        drop(permits);
+        // Polls each `next` call only once and then drops it. Every record must still arrive
+        // exactly once.
+        let mut next = 0;
+        while next < RECORDS {
+            let _impatient = old.next(4096).now_or_never().map(|item| {
+                let got = offsets(item);
+                assert_eq!(got, (next..next + got.len() as u64).collect::<Vec<_>>());
+                next += got.len() as u64;
+            });
+            tokio::task::yield_now().await;
+        }
+        assert!(matches!(old.next(4096).await, FeedItem::Done));
+    }
+
+    #[tokio::test]
+    async fn old_records_that_are_in_memory_wait_for_nobody() {
+        let (_disk, _wal, log, view) = log();
+        let mut feed = NodeFeed::of_log(log.clone(), view.subscribe(), 0, Some(RECORDS));
+        assert_eq!(offsets(feed.next(1).await), [0]);
+        let _old = Arc::clone(&log.disk_reads.old).acquire_many_owned(READS_MAX as u32).await.expect("open");
+        let _recent = Arc::clone(&log.disk_reads.recent).acquire_many_owned(READS_MAX as u32).await.expect("open");
+        let mut next = 1;
+        while next < RECORDS {
+            // Touches the entry so that its segment is memory-mapped. The feed does not map
+            // segments inline, because that may block.
+            log.reader.log().header(2 + 2 * next).expect("readable");
+            let got = offsets(feed.next(1).now_or_never().expect("all of it is in memory"));
+            assert_eq!(got, (next..next + got.len() as u64).collect::<Vec<_>>());
+            next += got.len() as u64;
+        }
+    }
+
+    #[tokio::test]
+    async fn what_was_read_ahead_and_then_trimmed_is_not_given() {
+        let (disk, _wal, log, view) = log();
+        disk.evict();
+        let mut feed = NodeFeed::of_log(log, view.subscribe(), 0, None);
+        assert_eq!(offsets(feed.next(1).await), [0]);
+        assert!(feed.old.is_some(), "record 1 is being read");
+        view.send_modify(|view| view.first_offset = 100);
+        assert!(matches!(feed.next(1).await, FeedItem::Trimmed { from: 1, to: 100 }));
+        assert_eq!(offsets(feed.next(1).await), [100]);
+    }
+}

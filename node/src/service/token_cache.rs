@@ -1,0 +1,136 @@
+//! Access tokens of callers without a client certificate.
+//!
+//! The replicated state holds a digest of each token. Each node caches the digests for one second,
+//! so a revocation takes effect everywhere within that time. The cache is refreshed by a
+//! linearizable read. An unknown token triggers an early refresh, because it may be new.
+//!
+//! A node without a leader may have missed a revocation. After [`LEADERLESS_MAX`] it refuses data
+//! requests that use a token. Status and metrics stay available, because operators need them then.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use graven_net::server::{Caller, ErrorCode, Failure};
+use graven_replica::Replica;
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep, sleep_until};
+
+use crate::ask::{look, read_index};
+use crate::handle::NodeHandle;
+
+/// How long access tokens are cached; a revoked token may be accepted for this long.
+const CACHE_LIFETIME: Duration = Duration::from_secs(1);
+/// Minimum interval between refreshes of the token cache. Each unknown token triggers a refresh, so
+/// this bounds the load that bad tokens can cause.
+const REFRESH_PAUSE: Duration = Duration::from_millis(50);
+/// How long a node without a leader still accepts tokens for data requests. It cannot learn of
+/// revocations in that state.
+const LEADERLESS_MAX: Duration = Duration::from_secs(10);
+
+/// What a caller wants to use, which decides how recently its token must have been confirmed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Resource {
+    /// The log, streams, keys and locks.
+    Data,
+    /// Status and metrics.
+    Status,
+}
+
+/// The SHA-256 of a token.
+pub type Digest = [u8; 32];
+
+/// One port's copy of the cluster's tokens.
+#[derive(Debug, Default)]
+pub struct TokenCache {
+    cached: Mutex<CachedTokens>,
+    /// Held during a refresh, so that there is one at a time.
+    refreshing: tokio::sync::Mutex<()>,
+    /// Notified when a cache refresh finds that a token was revoked.
+    removed: Notify,
+}
+
+#[derive(Debug, Clone, Default)]
+struct CachedTokens {
+    callers: Arc<HashMap<Digest, Caller>>,
+    refreshed: Option<Instant>,
+    /// When a leader last confirmed that the digests are up to date.
+    confirmed: Option<Instant>,
+}
+
+impl TokenCache {
+    /// Authenticates a caller by its token.
+    ///
+    /// # Errors
+    /// The token is unknown, or this node cannot tell whether it was revoked.
+    pub async fn caller(&self, node: &NodeHandle, token: &Digest, resource: Resource) -> Result<Caller, Failure> {
+        let mut cached = self.cached().clone();
+        let is_fresh = cached.refreshed.is_some_and(|refreshed| refreshed.elapsed() < CACHE_LIFETIME);
+        if !is_fresh || !cached.callers.contains_key(token) {
+            cached = self.tokens_since(node, Instant::now()).await?;
+        }
+        if resource == Resource::Data && cached.confirmed.is_none_or(|at| at.elapsed() > LEADERLESS_MAX) {
+            let message = "without a leader this node cannot tell whether the token was revoked; ask another node";
+            return Err(Failure::refused(ErrorCode::Unavailable, message));
+        }
+        let unknown = "the token is unknown or was revoked; `graven certs token` makes a new one";
+        cached.callers.get(token).cloned().ok_or_else(|| Failure::refused(ErrorCode::Unauthenticated, unknown))
+    }
+
+    /// Resolves when the token is no longer accepted.
+    pub async fn revoked(&self, node: &NodeHandle, token: &Digest) {
+        let is_removed = async {
+            loop {
+                let removed = self.removed.notified();
+                if !self.cached().callers.contains_key(token) {
+                    return;
+                }
+                removed.await;
+            }
+        };
+        let is_refused = async {
+            while self.caller(node, token, Resource::Data).await.is_ok() {
+                sleep(CACHE_LIFETIME).await;
+            }
+        };
+        tokio::select! {
+            () = is_removed => {}
+            () = is_refused => {}
+        }
+    }
+
+    fn cached(&self) -> MutexGuard<'_, CachedTokens> {
+        self.cached.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the cached tokens, after refreshing them if they were last read before the instant
+    /// `wanted`.
+    async fn tokens_since(&self, node: &NodeHandle, wanted: Instant) -> Result<CachedTokens, Failure> {
+        let _one = self.refreshing.lock().await;
+        let before = self.cached().clone();
+        if let Some(refreshed) = before.refreshed {
+            if refreshed >= wanted {
+                return Ok(before);
+            }
+            sleep_until(refreshed + REFRESH_PAUSE).await;
+        }
+        let began = Instant::now();
+        let is_confirmed = read_index(&node.context).await.is_ok();
+        let all = |replica: &Replica| -> HashMap<Digest, Caller> {
+            let tokens = replica.tokens().iter();
+            tokens
+                .map(|(name, token)| {
+                    (token.digest, Caller { scope: token.scope.clone(), ..Caller::new(name, token.role) })
+                })
+                .collect()
+        };
+        let callers = Arc::new(look(&node.context, all).await?);
+        let confirmed = if is_confirmed { Some(began) } else { before.confirmed };
+        let cached = CachedTokens { callers, refreshed: Some(Instant::now()), confirmed };
+        *self.cached() = cached.clone();
+        if before.callers.keys().any(|token| !cached.callers.contains_key(token)) {
+            self.removed.notify_waiters();
+        }
+        Ok(cached)
+    }
+}

@@ -1,0 +1,125 @@
+//! Requests about topics; their rules are in [`graven_replica::topics::commands`].
+
+use std::sync::Arc;
+
+use graven_net::server::{Caller, ErrorCode, Failure};
+use graven_net::tls::Access;
+use graven_protocol::stream_retention::{CreateStream, StreamChanges, StreamRetention};
+use graven_protocol::streams::StreamAttributes;
+use graven_protocol::topics::{ChangeTopic, CreateTopic};
+use graven_replica::streams::table::{NewStream, Stream};
+use graven_replica::topics::commands::TopicCommand;
+use graven_replica::{Answer, Replica};
+
+use super::Admitted;
+use super::audit::describe_retention;
+use super::execute::{Change, Execute, Target};
+use super::rights::{check_stream_id, streams_of};
+use super::streams::check;
+use super::streams::feed::{first_offset, follow};
+use crate::ask::{look, read_index, submit};
+use crate::context::NodeContext;
+use crate::context::stream_followers::Following;
+use crate::refused::Refused;
+
+/// Number of streams that a listing reads in one turn of the protocol thread.
+const PAGE_STREAMS: usize = 2048;
+
+impl Execute for CreateTopic {
+    const CHECKS_SCOPE: bool = true;
+
+    async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<(u64, bool), Refused> {
+        let CreateStream { name, attributes, is_closed, source, retention } = self.stream;
+        caller.check_stream(&name, Access::Write)?;
+        check_partitions(caller, &name, self.partitions)?;
+        check(&attributes, retention)?;
+        let new = NewStream { name, attributes, is_closed, source, retention, ..NewStream::default() };
+        match submit(context, caller, TopicCommand::Create(new, self.partitions, self.settings)).await? {
+            Answer::StreamOpened { id, is_new } => Ok((id, is_new)),
+            other => Err(Failure::unexpected(&other).into()),
+        }
+    }
+}
+
+impl Execute for ChangeTopic {
+    const CHECKS_SCOPE: bool = true;
+
+    fn change(&self) -> Option<Change> {
+        let changes = Some(describe_retention(&self.changes)).filter(|changes| !changes.is_empty());
+        Some(("retention", Target::Stream(self.id, None, changes?)))
+    }
+
+    async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<(), Refused> {
+        let (id, StreamChanges { keep, keep_bytes, ttl_seconds }) = (self.id, self.changes);
+        check_stream_id(context, caller, id, Access::Write).await?;
+        if let Some(stream) = look(context, move |replica| replica.streams().get(id).cloned()).await? {
+            check_partitions(caller, &stream.info.name, self.partitions.unwrap_or(1))?;
+        }
+        let attributes = StreamAttributes { ttl_seconds: ttl_seconds.flatten(), ..StreamAttributes::default() };
+        check(&attributes, StreamRetention { keep: keep.unwrap_or_default(), keep_bytes: keep_bytes.flatten() })?;
+        submit(context, caller, TopicCommand::Change(self)).await.map(drop)
+    }
+}
+
+/// The right to `T` includes `T/1` and `T/failed`, but not their partitions.
+fn check_partitions(caller: &Caller, topic: &str, partitions: u32) -> Result<(), Failure> {
+    if partitions > 1 { caller.check_stream(&format!("{topic}/1"), Access::Write) } else { Ok(()) }
+}
+
+/// A partition and its topic, as this node knew them at one moment.
+#[derive(Debug, Clone)]
+pub struct Partition {
+    /// Partition 0, which holds the settings.
+    pub topic: Arc<Stream>,
+    /// The partition's own stream.
+    pub stream: Arc<Stream>,
+}
+
+impl Admitted {
+    /// Waits until this node has everything that was acknowledged before the call.
+    pub async fn catch_up(&self) -> Result<(), Failure> {
+        self.read_here(|| read_index(&self.node.context)).await.map(drop)
+    }
+
+    /// Looks up a partition in this node's state, which may be outdated.
+    pub async fn cached_partition(&self, topic: &str, number: u32, access: Access) -> Result<Partition, Failure> {
+        self.caller.check_stream(topic, access)?;
+        let name = topic.to_owned();
+        let find = move |replica: &Replica| {
+            let topic = replica.streams().named(&name)?;
+            Some(Partition {
+                stream: Arc::clone(replica.streams().partition(topic, number)?),
+                topic: Arc::clone(topic),
+            })
+        };
+        let missing =
+            || Failure::refused(ErrorCode::NotFound, format!("there is no partition {number} of a topic {topic:?}"));
+        look(&self.node.context, find).await?.ok_or_else(missing)
+    }
+
+    /// Follows the state of a topic's partition 0, which changes with the topic's settings.
+    pub async fn follow_topic(&self, partition: &Partition) -> Result<Following, Failure> {
+        follow(&self.node.context, partition.topic.info.id).await
+    }
+
+    /// The offset of the partition's first untrimmed record.
+    pub async fn first_offset(&self, partition: &Partition) -> Result<u64, Failure> {
+        first_offset(&self.node.context, Arc::clone(&partition.stream)).await
+    }
+
+    /// The streams that the caller may read and whose names pass `is_wanted`, as this node has
+    /// them.
+    pub async fn cached_streams(&self, is_wanted: fn(&str) -> bool) -> Result<Vec<Arc<Stream>>, Failure> {
+        let (mut found, mut after) = (Vec::new(), String::new());
+        loop {
+            let scope = self.caller.scope.clone();
+            let page = move |replica: &Replica| -> Vec<Arc<Stream>> {
+                streams_of(replica, (scope.as_deref(), Access::Read), "", &after).take(PAGE_STREAMS).cloned().collect()
+            };
+            let page = look(&self.node.context, page).await?;
+            let Some(last) = page.last() else { return Ok(found) };
+            after = last.info.name.clone();
+            found.extend(page.into_iter().filter(|stream| is_wanted(&stream.info.name)));
+        }
+    }
+}

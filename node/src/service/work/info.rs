@@ -1,0 +1,147 @@
+//! Describes the cursors of streams: their lag, and their unfinished records.
+
+use std::collections::hash_map::Entry;
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
+
+use graven_net::server::{Caller, Failure};
+use graven_net::tls::{Access, Scope};
+use graven_protocol::work::{CursorInfo, DescribeCursors, Unfinished};
+use graven_replica::Replica;
+use graven_replica::streams::table::Stream;
+use graven_replica::work::queue::{Delivery, State, UNFINISHED_MAX, WorkQueue};
+
+use super::reads::read;
+use super::{allows, named, stream_of};
+use crate::ask::{look, look_linearizable};
+use crate::context::NodeContext;
+use crate::range::now_ms;
+use crate::refused::Refused;
+use crate::service::execute::Execute;
+use crate::service::rights::streams_of;
+
+/// Cursors per page of a listing. Kept small because each cursor may cost a read of the log, to
+/// find the age of its oldest record.
+const PAGE: usize = 256;
+
+type Found = Vec<(Arc<Stream>, CursorInfo)>;
+
+impl Execute for DescribeCursors {
+    const CHECKS_SCOPE: bool = true;
+
+    async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<(Vec<CursorInfo>, bool), Refused> {
+        let scope = caller.scope.clone();
+        let mut found = match self {
+            DescribeCursors::One(cursor) => {
+                let key = (stream_of(context, caller, &cursor).await?.info.id, cursor.name);
+                let find = move |replica: &Replica| {
+                    let (stream, queue) = (replica.streams().get(key.0)?, replica.stream_cursors().get(&key)?);
+                    let (stream, info) = describe(stream, &key.1, queue);
+                    Some((stream, CursorInfo { unfinished: queue.unfinished.iter().map(unfinished).collect(), ..info }))
+                };
+                Vec::from_iter(look_linearizable(context, find).await?)
+            }
+            DescribeCursors::List { stream, after } => {
+                if let Some(stream) = &stream {
+                    caller.check_stream(stream, Access::Read)?;
+                    named(context, stream).await?;
+                }
+                let after = after.map(|after| (after.stream, after.name)).unwrap_or_default();
+                look_linearizable(context, move |replica| list(replica, scope.as_deref(), stream.as_deref(), &after))
+                    .await?
+            }
+            DescribeCursors::Lagging => return Ok((lagging(context, scope).await?, false)),
+        };
+        let more = found.len() > PAGE;
+        found.truncate(PAGE);
+        Ok((with_ages(context, found).await?, more))
+    }
+}
+
+/// Lists the cursors that sort after `after`, a stream name and a cursor name. `only` limits the
+/// list to one stream. Returns up to `PAGE + 1`, so that the caller can tell whether more follow.
+fn list(replica: &Replica, scope: Option<&Scope>, only: Option<&str>, after: &(String, String)) -> Found {
+    let current = replica.streams().named(only.unwrap_or(&after.0));
+    let later = streams_of(replica, (scope, Access::Read), "", &after.0).take_while(|_| only.is_none());
+    let streams = current.map(|stream| (stream, after.1.as_str())).into_iter().chain(later.map(|stream| (stream, "")));
+    let cursors = streams.flat_map(|(stream, after)| {
+        replica.stream_cursors().of_stream(stream.info.id, after).map(move |(name, queue)| (stream, name, queue))
+    });
+    let allowed = cursors.filter(|(stream, name, _)| scope.is_none_or(|scope| allows(scope, &stream.info.name, name)));
+    allowed.take(PAGE + 1).map(|(stream, name, queue)| describe(stream, name, queue)).collect()
+}
+
+/// A page of the cursors with the largest lag, as this node knows them.
+pub(crate) async fn lagging(context: &NodeContext, scope: Option<Arc<Scope>>) -> Result<Vec<CursorInfo>, Failure> {
+    let find = move |replica: &Replica| -> Found {
+        let all = replica
+            .stream_cursors()
+            .iter()
+            .filter_map(|((id, name), queue)| Some((replica.streams().get(*id)?, name, queue)));
+        let mut all: Vec<_> = all
+            .filter(|(stream, name, _)| scope.as_ref().is_none_or(|it| allows(it, &stream.info.name, name)))
+            .collect();
+        all.sort_by_cached_key(|(stream, _, queue)| {
+            std::cmp::Reverse(stream.info.next_offset.saturating_sub(queue.offset()))
+        });
+        all.into_iter().take(PAGE).map(|(stream, name, queue)| describe(stream, name, queue)).collect()
+    };
+    with_ages(context, look(context, find).await?).await
+}
+
+fn describe(stream: &Arc<Stream>, name: &str, queue: &WorkQueue) -> (Arc<Stream>, CursorInfo) {
+    let now_ms = now_ms();
+    let held = queue.unfinished.values().filter(|it| it.state == State::Held && it.until_ms > now_ms);
+    let info = CursorInfo {
+        name: name.to_owned(),
+        stream: stream.info.name.clone(),
+        offset: queue.offset(),
+        lag: stream.info.next_offset.saturating_sub(queue.next) + queue.unfinished.len() as u64,
+        still_ms: now_ms.saturating_sub(queue.moved_ms),
+        workers: held.map(|it| &it.holder).collect::<HashSet<_>>().len() as u64,
+        failed: queue.failed,
+        full: queue.unfinished.len() >= UNFINISHED_MAX,
+        ..CursorInfo::default()
+    };
+    (Arc::clone(stream), info)
+}
+
+fn unfinished((offset, it): (&u64, &Delivery)) -> Unfinished {
+    let state = match it.state {
+        State::Held if it.until_ms > now_ms() => "held",
+        State::Held | State::Waiting => "waiting",
+        State::Failed { .. } => "failed",
+    };
+    let (holder, error) = (it.holder.clone(), it.error.clone());
+    Unfinished {
+        offset: *offset,
+        state: state.to_owned(),
+        attempt: it.failures + 1,
+        holder,
+        since: it.since_ms,
+        until: it.until_ms,
+        error,
+    }
+}
+
+/// Fills in the age of each cursor's oldest unacknowledged record.
+async fn with_ages(context: &NodeContext, found: Found) -> Result<Vec<CursorInfo>, Failure> {
+    // Cursors that are at the same record share one read.
+    let (mut infos, mut timestamps) = (Vec::new(), HashMap::new());
+    for (stream, mut info) in found {
+        if info.offset < stream.info.next_offset {
+            let timestamp = match timestamps.entry((stream.info.id, info.offset)) {
+                Entry::Occupied(known) => *known.get(),
+                Entry::Vacant(new) => {
+                    let oldest = read(context, (stream, None), vec![(info.offset, 0)], 0).await?.found.pop();
+                    *new.insert(oldest.map(|record| record.timestamp))
+                }
+            };
+            // If the record was trimmed, its timestamp is unknown. Use the time since the cursor
+            // last moved instead.
+            info.lag_ms = timestamp.map_or(info.still_ms, |timestamp| now_ms().saturating_sub(timestamp));
+        }
+        infos.push(info);
+    }
+    Ok(infos)
+}

@@ -1,0 +1,271 @@
+//! Cursors of streams and work queues; their rules are in [`graven_replica::work::queue`].
+
+pub(crate) mod dead_letters;
+pub(crate) mod info;
+mod reads;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use graven_net::server::{Caller, ErrorCode, Failure};
+use graven_net::tls::{Access, Role, Scope};
+use graven_protocol::streams::StreamStart;
+use graven_protocol::work::{
+    CursorName, FinishWork, Finished, ManageCursor, Management, MoveCursor, Report, TakeWork, Taken, Terms,
+};
+use graven_replica::Replica;
+use graven_replica::streams::reader::StreamCursor;
+use graven_replica::streams::table::Stream;
+use graven_replica::work::queue::TRIMMED;
+use graven_replica::work::table::{Applied, CursorChange, CursorCommand};
+use tokio::time::{Instant, timeout_at};
+
+use self::reads::{Records, read, size};
+use super::execute::{Change, Execute, Target};
+use super::streams::feed::{first_offset, follow, unread};
+use crate::ask::{look, look_linearizable, submit};
+use crate::context::NodeContext;
+use crate::disk_calls::with_permit;
+use crate::range::now_ms;
+use crate::refused::Refused;
+
+/// Maximum total size of the records handed to a worker at once, so that they fit into one reply.
+const TAKE_BYTES_MAX: usize = 1900 << 10;
+/// How long a worker's request for records waits if the queue is empty.
+const TAKE_WAIT: Duration = Duration::from_secs(1);
+/// How often a waiting worker's request polls for records that are due for redelivery. New appends
+/// wake it at once.
+const CHECK_EVERY: Duration = Duration::from_millis(100);
+const EMPTY_PAUSE: Duration = Duration::from_millis(10);
+
+/// Whether `scope` permits using a cursor. Write access to a stream covers all its cursors. Read
+/// access covers only the cursors that the scope names.
+pub(super) fn allows(scope: &Scope, stream: &str, cursor: &str) -> bool {
+    let is_given = scope.cursors.iter().any(|given| given == cursor);
+    scope.allows_stream(stream, if is_given { Access::Read } else { Access::Write })
+}
+
+/// Checks the caller's right to a cursor, and looks up its stream.
+pub(super) async fn stream_of(
+    context: &NodeContext,
+    caller: &Caller,
+    cursor: &CursorName,
+) -> Result<Arc<Stream>, Failure> {
+    let CursorName { stream, name } = cursor;
+    caller.check_scope(|scope| allows(scope, stream, name), || format!("use the cursor {name:?} of {stream:?}"))?;
+    named(context, stream).await
+}
+
+/// The stream with this name. Asks the leader only if this node does not know it.
+pub(super) async fn named(context: &NodeContext, name: &str) -> Result<Arc<Stream>, Failure> {
+    let owned = name.to_owned();
+    let find = move |replica: &Replica| replica.streams().named(&owned).filter(|it| !it.info.is_dropped).cloned();
+    if let Some(stream) = look(context, find.clone()).await? {
+        return Ok(stream);
+    }
+    let found = look_linearizable(context, find).await?;
+    found.ok_or_else(|| {
+        Failure::refused(ErrorCode::NotFound, format!("there is no stream {name:?}; `graven stream create` makes one"))
+    })
+}
+
+pub(super) async fn change(
+    context: &NodeContext,
+    caller: &Caller,
+    (stream, name): (&Stream, &str),
+    change: CursorChange,
+) -> Result<Applied, Refused> {
+    Ok(submit(context, caller, CursorCommand::new(stream.info.id, name.to_owned(), change)).await?.typed()?)
+}
+
+/// Converts `start` to an offset in the named stream. Linearizable: it sees all acknowledged
+/// appends.
+async fn resolve(context: &NodeContext, name: &str, start: StreamStart) -> Result<u64, Failure> {
+    if let StreamStart::Offset(offset) = start {
+        return Ok(offset);
+    }
+    look_linearizable(context, |_| ()).await?;
+    let (stream, reader, first) =
+        (named(context, name).await?, context.records.clone(), context.view.borrow().first_offset);
+    let found =
+        with_permit(&context.disk_reads.old, move || StreamCursor::open(&reader, &stream, first, start)).await?;
+    Ok(found.map_err(|error| unread(context, &error))?.1)
+}
+
+impl Execute for MoveCursor {
+    const CHECKS_SCOPE: bool = true;
+
+    async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<(u64, bool), Refused> {
+        let (MoveCursor::Create { cursor, .. } | MoveCursor::Advance { cursor, .. }) = &self;
+        let stream = stream_of(context, caller, cursor).await?;
+        let wanted = match self {
+            MoveCursor::Create { start, .. } => CursorChange::Create(resolve(context, &cursor.stream, start).await?),
+            // `graven read --cursor` names `expected`. It must not discard work, even for an admin.
+            MoveCursor::Advance { offset, expected, .. } => {
+                CursorChange::Advance { offset, expected, by_admin: caller.role == Role::Admin && expected.is_none() }
+            }
+        };
+        let applied = change(context, caller, (&stream, &cursor.name), wanted).await?;
+        if matches!(self, MoveCursor::Advance { offset, expected: Some(_), .. } if offset != applied.offset) {
+            let message = format!("something else has moved the cursor {:?} to {}", cursor.name, applied.offset);
+            return Err(Failure::refused(ErrorCode::Conflict, message).with("offset", applied.offset).into());
+        }
+        Ok((applied.offset, applied.is_new))
+    }
+}
+
+impl Execute for ManageCursor {
+    const CHECKS_SCOPE: bool = true;
+
+    fn change(&self) -> Option<Change> {
+        let ManageCursor(CursorName { stream, name }, management) = self;
+        matches!(management, Management::Drop)
+            .then(|| ("drop", Target::Other(format!("cursor {name} of stream {stream}"))))
+    }
+
+    async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<u64, Refused> {
+        let ManageCursor(cursor, management) = self;
+        let stream = stream_of(context, caller, &cursor).await?;
+        let wanted = match management {
+            Management::Set(start) => CursorChange::Set(resolve(context, &cursor.stream, start).await?),
+            Management::Drop => CursorChange::Drop,
+            Management::Retry(offsets) => CursorChange::Retry(offsets),
+            Management::Skip(offsets) => return skip(context, caller, (&stream, &cursor.name), offsets).await,
+        };
+        Ok(change(context, caller, (&stream, &cursor.name), wanted).await?.offset)
+    }
+}
+
+/// Gives up on the records at `offsets` and moves them to `STREAM/failed`. Returns the cursor's new
+/// offset.
+async fn skip(
+    context: &NodeContext,
+    caller: &Caller,
+    cursor: (&Stream, &str),
+    mut offsets: Vec<u64>,
+) -> Result<u64, Refused> {
+    offsets.sort_unstable();
+    let (key, end) = ((cursor.0.info.id, cursor.1.to_owned()), cursor.0.info.next_offset);
+    let next = {
+        let key = key.clone();
+        look_linearizable(context, move |replica| replica.stream_cursors().get(&key).map(|queue| queue.next)).await?
+    };
+    // The first offset that cannot be skipped. Records not yet given out can be skipped only as an
+    // unbroken run from the cursor's next offset.
+    let reach = next
+        .map_or(u64::MAX, |next| offsets.iter().fold(next, |next, offset| next + u64::from(*offset == next)).min(end));
+    if let Some(early) = offsets.last().filter(|last| **last >= reach) {
+        let message = format!("nothing was skipped: the cursor has not reached record {early}");
+        return Err(Failure::refused(ErrorCode::OutOfRange, message).into());
+    }
+    let error = format!("skipped by {}", caller.name);
+    let skipped = change(context, caller, cursor, CursorChange::Skip { offsets, error, end }).await?;
+    // Best effort: on failure, the leader's background task moves the skipped records later.
+    Ok(dead_letters::move_all(context, &key).await.ok().flatten().unwrap_or(skipped.offset))
+}
+
+impl Execute for FinishWork {
+    const CHECKS_SCOPE: bool = true;
+
+    async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<Finished, Refused> {
+        let FinishWork { cursor, hold, offsets, report } = self;
+        let stream = stream_of(context, caller, &cursor).await?;
+        Ok(change(context, caller, (&stream, &cursor.name), CursorChange::Report { hold, offsets, report })
+            .await?
+            .finished)
+    }
+}
+
+impl Execute for TakeWork {
+    const CHECKS_SCOPE: bool = true;
+
+    async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<Taken, Refused> {
+        let TakeWork { cursor, mut terms, waits } = self;
+        terms.worker =
+            if terms.worker.is_empty() { caller.name.to_string() } else { format!("{}/{}", caller.name, terms.worker) };
+        let stream = stream_of(context, caller, &cursor).await?;
+        let taken = take(context, caller, (&stream, &cursor), &terms).await?;
+        let is_done = !waits || taken.is_drained || !taken.records.is_empty();
+        if is_done || !wait(context, (&stream, &cursor.name), Instant::now() + TAKE_WAIT).await? {
+            return Ok(taken);
+        }
+        let taken = take(context, caller, (&stream, &cursor), &terms).await?;
+        if taken.records.is_empty() {
+            // The records may look available for a long time, for example while the table is full
+            // or this node's clock is ahead. The worker must not retry in a busy loop.
+            tokio::time::sleep(EMPTY_PAUSE).await;
+        }
+        Ok(taken)
+    }
+}
+
+/// Waits until the work queue has records to give out, as far as this node knows. Returns `false`
+/// at the deadline `until`.
+pub(super) async fn wait(
+    context: &NodeContext,
+    (stream, name): (&Stream, &str),
+    until: Instant,
+) -> Result<bool, Failure> {
+    let (key, mut followed) = ((stream.info.id, name.to_owned()), follow(context, stream.info.id).await?);
+    while Instant::now() < until {
+        let (key, end) =
+            (key.clone(), followed.stream.borrow_and_update().as_ref().map_or(0, |it| it.info.next_offset));
+        // A deleted cursor ends the wait too, so that the worker's next request gets the error.
+        let has_work =
+            move |replica: &Replica| replica.stream_cursors().get(&key).is_none_or(|it| it.has_work(end, now_ms()));
+        if look(context, has_work).await? {
+            return Ok(true);
+        }
+        let _ = timeout_at(until.min(Instant::now() + CHECK_EVERY), followed.stream.changed()).await;
+    }
+    Ok(false)
+}
+
+/// Leases the next records of the work queue to a worker, and reads them from the log.
+async fn take(
+    context: &NodeContext,
+    caller: &Caller,
+    (stream, cursor): (&Stream, &CursorName),
+    terms: &Terms,
+) -> Result<Taken, Refused> {
+    let (at, id, mut first) = ((stream, cursor.name.as_str()), stream.info.id, 0);
+    loop {
+        let Applied { hold, taken, offset, .. } =
+            change(context, caller, at, CursorChange::Take { terms: terms.clone(), first, end: 0 }).await?;
+        if taken.is_empty() {
+            let is_drained = stream.info.is_closed && offset == stream.info.next_offset;
+            return Ok(Taken { is_drained, ..Taken::default() });
+        }
+        // The records are leased now, so a later error must not claim that the request had no
+        // effect.
+        let unknown = |failure| Failure { outcome: graven_net::server::Outcome::Unknown, ..failure };
+        let stream = look(context, move |replica| replica.streams().get(id).cloned()).await.map_err(unknown)?;
+        let stream = stream.ok_or_else(super::streams::feed::gone)?;
+        let Records { mut found, trimmed, mut left } =
+            read(context, (Arc::clone(&stream), Some(&cursor.name)), taken, TAKE_BYTES_MAX).await.map_err(unknown)?;
+        let mut skipped = (trimmed, TRIMMED);
+        if found.first().is_some_and(|record| size(record) > TAKE_BYTES_MAX) {
+            left.append(&mut skipped.0);
+            skipped = (found.drain(..).map(|record| record.offset).collect(), "too large for a work queue");
+        }
+        if !left.is_empty() {
+            change(context, caller, at, CursorChange::Report { hold, offsets: left, report: Report::Release(0) })
+                .await?;
+        }
+        if let (offsets @ [_, ..], error) = (&skipped.0[..], skipped.1) {
+            change(
+                context,
+                caller,
+                at,
+                CursorChange::Skip { offsets: offsets.to_vec(), error: error.to_owned(), end: 0 },
+            )
+            .await?;
+        }
+        if !found.is_empty() {
+            return Ok(Taken { hold, records: found, is_drained: false });
+        }
+        // No leased record was usable. A trim of the whole log may have removed them unknown to the
+        // queue, so retry from the stream's real first offset.
+        first = first_offset(context, stream).await?;
+    }
+}

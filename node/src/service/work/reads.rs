@@ -1,0 +1,84 @@
+//! Reads records of a stream by their offsets, for work queues.
+
+use std::sync::{Arc, Mutex};
+
+use graven_frame::Frame;
+use graven_net::server::Failure;
+use graven_protocol::work::WorkRecord;
+use graven_replica::archive::RecordReadError;
+use graven_replica::streams::table::Stream;
+
+use crate::context::NodeContext;
+use crate::context::work_positions::lock;
+use crate::disk_calls::with_permit;
+use crate::service::streams::feed::unread;
+
+/// The result of [`read`]. Each requested offset is in one of the lists.
+#[derive(Default)]
+pub(super) struct Records {
+    pub(super) found: Vec<WorkRecord>,
+    pub(super) trimmed: Vec<u64>,
+    /// Offsets left out because the result had reached its size limit.
+    pub(super) left: Vec<u64>,
+}
+
+/// Upper bound of a record's size in a reply.
+pub(super) fn size(record: &WorkRecord) -> usize {
+    record.meta.len() + record.payload.len() + 40
+}
+
+/// Reads committed records of `stream`. `wanted` has their offsets, ascending, each with the
+/// attempt number to put in the result. Stops at `max_bytes`, but reads at least one record.
+/// `queue` names the cursor whose position is used and kept.
+pub(super) async fn read(
+    context: &NodeContext,
+    (stream, queue): (Arc<Stream>, Option<&str>),
+    wanted: Vec<(u64, u32)>,
+    max_bytes: usize,
+) -> Result<Records, Failure> {
+    let (reader, log_first) = (context.records.clone(), context.view.borrow().first_offset);
+    let position = queue.map(|name| context.work_positions.of((stream.info.id, name.to_owned()))).unwrap_or_default();
+    // Most takes find their records in the entry of the previous one, and need no reader thread.
+    let in_memory = position.try_lock().ok().and_then(|position| position.copy_with(&stream, &wanted));
+    let is_in_memory = in_memory.is_some();
+    let position = in_memory.map_or(position, |copy| Arc::new(Mutex::new(copy)));
+    let read = move || -> Result<Records, RecordReadError> {
+        let (mut records, mut bytes, mut wanted) = (Records::default(), 0, wanted.into_iter().peekable());
+        while let Some((first, _)) = wanted.peek().copied().filter(|_| bytes <= max_bytes) {
+            let frame = lock(&position).frame(&reader, &stream, log_first, first)?;
+            let timestamp = frame.as_ref().map_or(0, |frame| frame.header().timestamp_ms);
+            let mut offset = frame.as_ref().map_or(0, |frame| frame.header().base_offset);
+            for group in frame.iter().flat_map(Frame::groups).map_while(Result::ok) {
+                let offsets = offset..offset + u64::from(group.header().count);
+                offset = offsets.end;
+                let mut rest = offsets.clone().zip(group.records());
+                while let Some((at, attempt)) = wanted.next_if(|(at, _)| offsets.contains(at) && bytes <= max_bytes) {
+                    let Some((_, record)) = rest.find(|(offset, _)| *offset == at) else { break };
+                    let record = WorkRecord {
+                        offset: at,
+                        timestamp,
+                        attempt,
+                        meta: record.meta().into(),
+                        payload: record.payload().into(),
+                    };
+                    bytes += size(&record);
+                    if bytes <= max_bytes || records.found.is_empty() {
+                        records.found.push(record);
+                    } else {
+                        records.left.push(at);
+                    }
+                }
+                if wanted.peek().is_none() {
+                    break;
+                }
+            }
+            if wanted.next_if(|(at, _)| *at == first).is_some() {
+                records.trimmed.push(first);
+            }
+        }
+        records.left.extend(wanted.map(|(offset, _)| offset));
+        Ok(records)
+    };
+    let records = if is_in_memory { read() } else { with_permit(&context.disk_reads.old, read).await? };
+    records.map_err(|error| unread(context, &error))
+}

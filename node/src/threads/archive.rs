@@ -1,0 +1,223 @@
+//! The archive thread: runs the [keeper](graven_replica::archive::keeper) of this node's archive
+//! files, and decides how often it surveys the log and scrubs the files.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::time::{Duration, Instant};
+
+use graven_net::bulk::BulkClient;
+use graven_protocol::archive::ArchiveRange;
+use graven_replica::Replica;
+use graven_replica::archive::table::FileId;
+use graven_replica::archive::{ArchiveKeeper, Peers, Round};
+use graven_snapshot::body::Pace;
+use graven_wal::RealDisk;
+use tokio::runtime::Runtime;
+use tokio::sync::watch;
+use tracing::{debug, error, warn};
+
+use crate::ask::look;
+use crate::background_io::BackgroundPace;
+use crate::context::NodeContext;
+use crate::input::Input;
+use crate::peers_file;
+use crate::peers_file::Peer;
+use crate::transfer::fetch_entries::Fetcher;
+
+/// Pause between two rounds.
+const IDLE: Duration = Duration::from_secs(1);
+/// Pause between two rounds for [`BUSY_FOR`] after a change, so that steps follow each other
+/// quickly.
+const BUSY: Duration = Duration::from_millis(25);
+const BUSY_FOR: Duration = Duration::from_secs(3);
+/// Records are archived only after one to two times this long, so that readers of the whole log
+/// that lag slightly see no gaps.
+const SETTLING: Duration = Duration::from_secs(3);
+/// A survey that finds nothing is followed by a pause of this many times its duration.
+const SURVEY_REST: u32 = 50;
+/// Pause between two passes of verifying all files. Readers notice damage too.
+const SCRUB_EVERY: Duration = Duration::from_secs(15 * 60);
+/// Minimum interval between two warnings.
+const TOLD_EVERY: Duration = Duration::from_secs(60);
+/// A problem is logged when it has lasted this long. A node that catches up briefly asks for files
+/// that were replaced since.
+const TOLD_AFTER: Duration = Duration::from_secs(3);
+
+/// The thread's main loop; runs until `stopped` becomes true.
+pub(crate) fn run(context: &NodeContext, stopped: watch::Receiver<bool>) {
+    let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+        Ok(runtime) => runtime,
+        Err(cause) => return error!("cannot keep the archive while this node runs: {cause}"),
+    };
+    let _entered = runtime.enter();
+    let (disk, now) = (RealDisk::open(&context.config.data_dir), Instant::now());
+    let mut thread = ArchiveThread {
+        keeper: ArchiveKeeper::new(disk, context.records.clone(), context.config.wal.segment_bytes),
+        nodes: Nodes {
+            context,
+            runtime: &runtime,
+            stopped,
+            pace: BackgroundPace::new(&context.log_activity, 0),
+            clients: BTreeMap::new(),
+        },
+        serial: 0,
+        busy_until: now,
+        settled: 0,
+        settling: (0, now),
+        next_survey: now,
+        next_scrub: (0, now),
+        next_warning: None,
+    };
+    // A new node waits until its addition is committed. Earlier entries may have a front that a
+    // restore moved back, and a node deletes the log before its front.
+    let me = context.identity.node;
+    let is_added = move |replica: &Replica| {
+        let is_named = replica.members().is_some_and(|members| members.by_id(me).is_some());
+        is_named && replica.members_index() <= replica.view().readable_index
+    };
+    while let Some(Ok(false)) = thread.nodes.wait(look(context, is_added)) {
+        thread.nodes.wait(tokio::time::sleep(IDLE));
+    }
+    while let Some(pause) = thread.round() {
+        thread.nodes.wait(tokio::time::sleep(pause));
+    }
+}
+
+struct ArchiveThread<'a> {
+    keeper: ArchiveKeeper<RealDisk>,
+    nodes: Nodes<'a>,
+    /// Number of the last step that was seen.
+    serial: u64,
+    busy_until: Instant,
+    /// The offset up to which records are old enough to be archived.
+    settled: u64,
+    /// The next value of `settled`, and when the log ended there.
+    settling: (u64, Instant),
+    next_survey: Instant,
+    /// The position in the list of the file to verify next, and when.
+    next_scrub: (usize, Instant),
+    /// When to log a problem, while there is one.
+    next_warning: Option<Instant>,
+}
+
+impl ArchiveThread<'_> {
+    /// Runs one round of the keeper. Returns the pause before the next; `None` if the node stops.
+    fn round(&mut self) -> Option<Duration> {
+        let (context, began) = (self.nodes.context, Instant::now());
+        if began >= self.settling.1 + SETTLING {
+            (self.settled, self.settling) = (self.settling.0, (context.view.borrow().next_offset, began));
+        }
+        let until = (began >= self.next_survey).then_some(self.settled);
+        let mut task = self.nodes.wait(look(context, move |replica| replica.archive_task(until)))?.ok()?;
+        task.is_backed_up = context.archive.is_backed_up();
+        let round = self.keeper.round(&task, &mut self.nodes);
+        let (list, now) = (task.archive.list(), Instant::now());
+        context.archive.set(list.bytes(), round.missing as u64);
+        self.tell(&round);
+        let has_changed = std::mem::replace(&mut self.serial, list.serial) != list.serial;
+        if has_changed || round.fetched > 0 || round.report.step.is_some() {
+            self.busy_until = now + BUSY_FOR;
+        } else if until.is_some() && task.archive.offered().is_none() {
+            self.next_survey = now + (now - began) * SURVEY_REST;
+        }
+        if now >= self.busy_until || round.problem.is_some() {
+            self.nodes.clients.clear();
+        }
+        self.nodes.wait(context.inputs.send(Input::ArchiveKept(Box::new(round.report))))?.ok()?;
+        self.maybe_scrub(now);
+        Some(if now < self.busy_until && round.problem.is_none() { BUSY } else { IDLE })
+    }
+
+    fn tell(&mut self, round: &Round) {
+        for file in &round.damaged {
+            error!("{} is damaged or missing; it is fetched from the other nodes, check the disk", file.name());
+        }
+        if let Some(index) = round.damaged_entry {
+            self.nodes.context.damage_reports.report(index);
+        }
+        if let Some(step) = &round.report.step {
+            let bytes = step.file.as_ref().map_or(0, |file| file.bytes);
+            debug!("archiving the offsets {:?}, of which {bytes} bytes are live", step.replaces);
+        }
+        let now = Instant::now();
+        self.next_warning = round.problem.as_ref().map(|problem| match self.next_warning {
+            Some(due) if due <= now => {
+                warn!("{problem}");
+                now + TOLD_EVERY
+            }
+            due => due.unwrap_or(now + TOLD_AFTER),
+        });
+    }
+
+    fn maybe_scrub(&mut self, now: Instant) {
+        let ((mut at, mut due), rate) = (self.next_scrub, self.nodes.context.config.wal.scrub_bytes_per_second);
+        // Catches up on the pause after the last round, so that small files take no round each.
+        due = due.max(now.checked_sub(IDLE).unwrap_or(now));
+        while rate > 0 && due <= now && now.elapsed() < IDLE {
+            (at, due) = match self.keeper.scrub(at) {
+                Some(bytes) => (at + 1, due + Duration::from_secs_f64(bytes as f64 / rate as f64)),
+                None if at == 0 => break,
+                None => (0, now + SCRUB_EVERY),
+            };
+        }
+        self.next_scrub = (at, due);
+    }
+}
+
+/// The keeper's access to the other nodes, and its pace.
+struct Nodes<'a> {
+    context: &'a NodeContext,
+    runtime: &'a Runtime,
+    stopped: watch::Receiver<bool>,
+    pace: BackgroundPace,
+    /// Connections by node id; `None` for a node that did not answer.
+    clients: BTreeMap<u64, Option<BulkClient>>,
+}
+
+impl Nodes<'_> {
+    /// Runs `work` to its end; `None` if the node stops first.
+    fn wait<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+        let mut stopped = self.stopped.clone();
+        self.runtime.block_on(async {
+            tokio::select! {
+                biased;
+                _ = stopped.wait_for(|stopped| *stopped) => None,
+                done = work => Some(done),
+            }
+        })
+    }
+
+    fn fetch_from(&mut self, peer: &Peer, wanted: ArchiveRange) -> Option<Vec<u8>> {
+        if !self.clients.contains_key(&peer.id) {
+            let fetcher = Fetcher { local: self.context.bulk_identity(), tls: self.context.tls.clone() };
+            let connected = self.wait(BulkClient::connect(fetcher.config_for(peer), &fetcher.tls))?;
+            self.clients.insert(peer.id, connected.ok());
+        }
+        let fetched = self.wait(self.clients.get(&peer.id)?.as_ref()?.archive(wanted))?;
+        if fetched.is_err() {
+            self.clients.insert(peer.id, None);
+        }
+        fetched.ok()?.map(Vec::from)
+    }
+}
+
+impl Pace for Nodes<'_> {
+    fn admit(&mut self, bytes: usize) -> usize {
+        if *self.stopped.borrow() { 0 } else { self.pace.admit(bytes) }
+    }
+
+    fn written(&mut self) {
+        self.pace.written();
+    }
+}
+
+impl Peers for Nodes<'_> {
+    fn fetch(&mut self, file: FileId, range: Range<u64>, crc: u32) -> Option<Vec<u8>> {
+        let wanted = ArchiveRange { serial: file.serial, crc: file.crc, from: range.start, to: range.end };
+        let mut peers = peers_file::others(&self.context.members.borrow(), self.context.identity.node);
+        // The leader has a new file first.
+        let leader = self.context.view.borrow().leader;
+        peers.sort_by_key(|peer| leader.is_none_or(|leader| leader.0 != peer.id));
+        peers.iter().find_map(|peer| self.fetch_from(peer, wanted).filter(|bytes| crc32fast::hash(bytes) == crc))
+    }
+}

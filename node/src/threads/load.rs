@@ -1,0 +1,37 @@
+//! The load thread: reads old entries for followers, so that page faults and slow disks do not
+//! block the protocol thread.
+
+use std::sync::mpsc::Receiver;
+
+use graven_replica::Load;
+use graven_wal::{LogReader, ReadError};
+use tokio::sync::mpsc::Sender;
+use tracing::error;
+
+use crate::damage::{DamageReports, intact};
+use crate::input::Input;
+
+/// The load thread's main loop: reads the requested entries from disk for lagging followers. Ends
+/// when `loads` is closed.
+pub(crate) fn run(reader: &LogReader, loads: &Receiver<Load>, inputs: &Sender<Input>, damage_reports: &DamageReports) {
+    while let Ok(load) = loads.recv() {
+        let frames = match reader.frames(load.first, load.last, load.max_bytes) {
+            Ok(frames) => frames,
+            Err(cause) => {
+                error!("cannot read entries {} to {} for a follower: {cause}", load.first, load.last);
+                if let ReadError::Damaged(damage) = &cause {
+                    damage_reports.report(damage.first_index);
+                }
+                Vec::new()
+            }
+        };
+        let (frames, broken) = intact(frames);
+        if let Some(index) = broken {
+            error!("entry {index} is damaged and was not sent to a follower");
+            damage_reports.report(index);
+        }
+        if inputs.blocking_send(Input::Loaded(load.token, frames)).is_err() {
+            return;
+        }
+    }
+}

@@ -1,0 +1,365 @@
+//! The log thread: owns the log, writes and syncs it, and preallocates segments while idle.
+//!
+//! It writes all queued jobs, syncs once and reports once, so a slower disk means larger batches.
+//! The first error ends the thread: the log stays closed for the life of the process, and nothing
+//! more is reported as durable.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, RecvTimeoutError};
+use std::time::{Duration, Instant};
+
+use graven_protocol::Stage;
+use graven_replica::disk::jobs;
+use graven_replica::disk::jobs::{DiskError, DiskReport};
+use graven_replica::{DiskJob, Stages};
+use graven_wal::{PrepareState, RealDisk, Wal};
+use tokio::sync::mpsc::Sender;
+use tracing::warn;
+
+use super::freeing::Freeing;
+use crate::background_io::LogActivity;
+use crate::context::NodeContext;
+use crate::context::write_times::WriteTimes;
+use crate::metrics::{Counter, Histogram, Metric};
+
+/// A message to the log thread.
+#[derive(Debug)]
+pub enum LogInput {
+    /// A write for the log, and the time at which it was queued.
+    Job(DiskJob, Instant),
+    /// A closure that needs exclusive access to the log; runs between two writes.
+    Errand(Errand),
+}
+
+/// A short closure that the log thread runs with exclusive access to the log. The closure itself
+/// sends any result back.
+pub struct Errand(Box<Work>);
+
+type Work = dyn FnOnce(&mut Wal<RealDisk>) + Send;
+
+impl Errand {
+    pub(crate) fn new(work: impl FnOnce(&mut Wal<RealDisk>) + Send + 'static) -> Errand {
+        Errand(Box::new(work))
+    }
+}
+
+impl std::fmt::Debug for Errand {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Errand")
+    }
+}
+
+/// A message from the log thread.
+#[derive(Debug)]
+pub enum LogReport {
+    /// All disk jobs up to the report's sequence number are durable.
+    Done(DiskReport, Synced),
+    /// The log failed and is closed.
+    Failed(DiskError),
+}
+
+/// A finished sync, for measuring how long its report takes to reach the protocol thread.
+#[derive(Debug, Clone, Copy)]
+pub struct Synced {
+    pub(crate) at: Instant,
+    /// Number of records that this sync made durable.
+    pub(crate) records: u64,
+}
+
+/// Maximum bytes written per sync. Bounds the memory held by a batch, and how long its first job
+/// waits to be reported durable.
+const BATCH_BYTES: usize = 8 << 20;
+/// If the log is idle this long after a sync, a sync-point record is written to prove that the
+/// preceding entries were durable. Until then, recovery could mistake their corruption for a torn
+/// write.
+const SYNC_POINT_AFTER: Duration = Duration::from_millis(8);
+/// Bytes of segment space preallocated in one step. Small, because an arriving write has to wait
+/// for the current step.
+const PREPARE_STEP_BYTES: u64 = 256 << 10;
+/// Pause between segment preallocation steps while the log is idle. It limits preallocation to 4
+/// MB/s, leaving disk and CPU to readers.
+const PREPARE_PAUSE: Duration = Duration::from_millis(64);
+/// Write batches of at least this size go into segment space that was not zeroed beforehand. That
+/// makes their syncs slower, but costs less than writing the zeroes (docs/decisions/write-path.md).
+const BULK_BYTES: usize = 64 << 10;
+/// How often the log thread checks whether a full disk has room again.
+const FULL_RETRY: Duration = Duration::from_millis(200);
+/// A log write that takes this long causes a warning. By default, a leader whose disk stalls this
+/// long also gives up its leadership.
+const SLOW: Duration = Duration::from_secs(1);
+/// Minimum interval between warnings about a slow disk.
+const SLOW_TOLD_EVERY: Duration = Duration::from_secs(10);
+/// Longest wait for a job before the thread looks for maintenance work.
+const IDLE: Duration = Duration::from_secs(1);
+
+pub(crate) const SYNCS: Metric = Metric { name: "log_syncs_total", help: "Syncs of the log." };
+pub(crate) const ENTRIES: Metric = Metric { name: "log_entries_total", help: "Entries written to the log." };
+pub(crate) const WRITTEN_BYTES: Metric = Metric { name: "log_written_bytes_total", help: "Bytes written to the log." };
+
+pub(crate) const SYNC_DURATION: Metric =
+    Metric { name: "disk_wal_fsync_duration", help: "How long syncs of the log took, without the writes before them." };
+
+/// The metrics that the log thread updates.
+#[derive(Debug, Default)]
+pub struct LogMeasures {
+    syncs: Counter,
+    sync_duration: Histogram,
+    entries: Counter,
+    written_bytes: Counter,
+    write_times: Arc<WriteTimes>,
+    stages: Arc<Stages>,
+    activity: Arc<LogActivity>,
+}
+
+impl LogMeasures {
+    pub(crate) fn new(context: &NodeContext) -> LogMeasures {
+        LogMeasures {
+            syncs: context.metrics.counter(SYNCS),
+            sync_duration: context.metrics.histogram(SYNC_DURATION),
+            entries: context.metrics.counter(ENTRIES),
+            written_bytes: context.metrics.counter(WRITTEN_BYTES),
+            write_times: Arc::clone(&context.write_times),
+            stages: Arc::clone(&context.stages),
+            activity: Arc::clone(&context.log_activity),
+        }
+    }
+}
+
+/// The log thread's main loop. Ends when the log fails, or when `jobs` is closed; the latter closes
+/// the log cleanly.
+pub fn run(wal: Wal<RealDisk>, jobs: &Receiver<LogInput>, reports: &Sender<LogReport>, measures: &LogMeasures) {
+    let mut thread = LogThread {
+        wal,
+        queue: VecDeque::new(),
+        handed: Vec::new(),
+        done: 0,
+        full: false,
+        preparing: true,
+        behind_bytes: 0,
+        released: None,
+        freeing: Freeing::new(Instant::now()),
+        prepared: Instant::now(),
+        slow_told: None,
+    };
+    if let Err(error) = thread.work(jobs, reports, measures).and_then(|()| Ok(thread.wal.close()?)) {
+        // Sending fails only if the protocol thread has ended, and then nobody can acknowledge the
+        // failed writes anyway.
+        let _ = reports.blocking_send(LogReport::Failed(error));
+    }
+}
+
+struct LogThread {
+    wal: Wal<RealDisk>,
+    queue: VecDeque<DiskJob>,
+    /// For each job in the current batch: when it was queued, and its number of records. Used for
+    /// latency metrics.
+    handed: Vec<(Instant, u64)>,
+    done: u64,
+    full: bool,
+    preparing: bool,
+    /// Appended bytes for which no replacement space has been preallocated yet.
+    behind_bytes: u64,
+    /// If set, the entries up to this index are no longer needed, and some of their segment files
+    /// have yet to be deleted.
+    released: Option<u64>,
+    freeing: Freeing<<RealDisk as graven_wal::Disk>::File>,
+    /// Time of the last preallocation step.
+    prepared: Instant,
+    /// When the last warning about a slow disk was printed.
+    slow_told: Option<Instant>,
+}
+
+impl LogThread {
+    fn work(
+        &mut self,
+        jobs: &Receiver<LogInput>,
+        reports: &Sender<LogReport>,
+        measures: &LogMeasures,
+    ) -> Result<(), DiskError> {
+        loop {
+            match jobs.recv_timeout(self.pause()) {
+                Ok(LogInput::Job(job, handed)) => self.gather(job, handed, jobs),
+                Ok(LogInput::Errand(errand)) => (errand.0)(&mut self.wal),
+                Err(RecvTimeoutError::Timeout) => self.idle()?,
+                Err(RecvTimeoutError::Disconnected) => return Ok(()),
+            }
+            // Checks here whether a full disk has room again. The idle path does so too, but may
+            // never run under steady load.
+            if self.full && self.prepared.elapsed() >= FULL_RETRY {
+                self.prepare()?;
+            }
+            // Runs even with an empty queue if the disk is full, so that the protocol thread is
+            // told.
+            if !self.queue.is_empty() || self.full || self.wal.disk_full() {
+                let appended: usize = self.queue.iter().map(bytes_of).sum();
+                let began = Instant::now();
+                let records = self.begins(began, measures);
+                measures.activity.begin();
+                let ran = jobs::run_with(&mut self.wal, &mut self.queue, |wal| {
+                    let began = Instant::now();
+                    let synced = wal.sync();
+                    measures.sync_duration.note(began.elapsed());
+                    synced
+                })?;
+                measures.activity.end();
+                let synced = Synced { at: Instant::now(), records };
+                self.note_slow(synced.at - began);
+                if ran.done.is_some() {
+                    let took = synced.at - began;
+                    measures.write_times.note(took);
+                    measures.stages.note(Stage::Log, micros(took), records);
+                }
+                self.done = ran.done.unwrap_or(self.done);
+                self.released = ran.released.or(self.released);
+                let report = DiskReport {
+                    sequence: self.done,
+                    room: self.wal.free_space(),
+                    waits: ran.disk_full,
+                    saved: ran.saved,
+                };
+                self.note_room(report.waits || report.room.is_full());
+                self.count(measures);
+                if reports.blocking_send(LogReport::Done(report, synced)).is_err() {
+                    return Ok(());
+                }
+                self.freeing.note_append(appended as u64, Instant::now());
+                self.keep_ahead(appended)?;
+            }
+            self.free_space()?;
+            // Preallocates as much space as was just appended. The idle path, which also
+            // preallocates, may never run under steady load.
+            while self.preparing && self.behind_bytes >= PREPARE_STEP_BYTES {
+                self.prepare()?;
+            }
+        }
+    }
+
+    /// Deletes at most one trimmed segment: each deletion costs a directory sync, and one trim may
+    /// free a thousand files.
+    fn free_space(&mut self) -> Result<(), DiskError> {
+        if self.freeing.due().is_none() && self.released.is_some() {
+            let file = jobs::let_go_step_open(&mut self.wal, &mut self.released)?;
+            self.freeing.begin(file, Instant::now());
+        }
+        if self.freeing.due().is_some() {
+            self.freeing.step(Instant::now(), self.full);
+        }
+        Ok(())
+    }
+
+    fn pause(&self) -> Duration {
+        if let Some(due) = self.freeing.due() {
+            due.saturating_duration_since(Instant::now())
+        } else if self.released.is_some() {
+            Duration::ZERO
+        } else if self.full {
+            FULL_RETRY
+        } else if self.wal.sync_point_due() {
+            SYNC_POINT_AFTER
+        } else if self.preparing {
+            PREPARE_PAUSE
+        } else {
+            IDLE
+        }
+    }
+
+    /// Records how long the jobs of this batch were queued. Returns their number of records.
+    fn begins(&mut self, now: Instant, measures: &LogMeasures) -> u64 {
+        let waited = |(handed, records): (Instant, u64)| {
+            measures.stages.note(Stage::LogWait, micros(now - handed), records);
+            records
+        };
+        self.handed.drain(..).map(waited).sum()
+    }
+
+    fn gather(&mut self, first: DiskJob, handed: Instant, jobs: &Receiver<LogInput>) {
+        let mut bytes = bytes_of(&first);
+        self.handed.push((handed, records_of(&first)));
+        self.queue.push_back(first);
+        while bytes < BATCH_BYTES
+            && let Ok(input) = jobs.try_recv()
+        {
+            match input {
+                LogInput::Job(job, handed) => {
+                    bytes += bytes_of(&job);
+                    self.handed.push((handed, records_of(&job)));
+                    self.queue.push_back(job);
+                }
+                LogInput::Errand(errand) => (errand.0)(&mut self.wal),
+            }
+        }
+    }
+
+    fn idle(&mut self) -> Result<(), DiskError> {
+        // While segments are deleted, the main loop comes here without the usual pause.
+        let is_deleting = self.released.is_some() || self.freeing.due().is_some();
+        if self.wal.sync_point_due() && (!is_deleting || self.freeing.quiet_for(Instant::now()) >= SYNC_POINT_AFTER) {
+            let began = Instant::now();
+            self.wal.write_sync_point()?;
+            self.note_slow(began.elapsed());
+            return Ok(());
+        }
+        if is_deleting { Ok(()) } else { self.prepare() }
+    }
+
+    fn prepare(&mut self) -> Result<(), DiskError> {
+        self.prepared = Instant::now();
+        self.behind_bytes = self.behind_bytes.saturating_sub(PREPARE_STEP_BYTES);
+        self.preparing = matches!(self.wal.prepare(PREPARE_STEP_BYTES)?, PrepareState::More);
+        self.note_slow(self.prepared.elapsed());
+        Ok(())
+    }
+
+    /// Schedules or performs the preallocation that replaces the space used by `appended` bytes.
+    fn keep_ahead(&mut self, appended: usize) -> Result<(), DiskError> {
+        self.preparing |= appended > 0;
+        if appended < BULK_BYTES {
+            self.behind_bytes += appended as u64;
+        } else if self.wal.wants_space() {
+            self.prepare()?;
+        }
+        Ok(())
+    }
+
+    /// Warns if a disk operation took at least [`SLOW`], unless a warning was printed recently.
+    fn note_slow(&mut self, took: Duration) {
+        let told_lately = self.slow_told.is_some_and(|told| told.elapsed() < SLOW_TOLD_EVERY);
+        if took >= SLOW && !told_lately {
+            self.slow_told = Some(Instant::now());
+            let (dir, took) = (self.wal.disk().path().display(), took.as_secs_f64());
+            warn!("the disk of {dir} took {took:.1} s for a write to the log; check the disk if this happens again");
+        }
+    }
+
+    fn note_room(&mut self, full: bool) {
+        if full != self.full {
+            let dir = self.wal.disk().path().display();
+            if full {
+                warn!("the disk of {dir} is full: appends wait for room; free space there, or trim the log");
+            } else {
+                warn!("the disk of {dir} has room again");
+            }
+        }
+        self.full = full;
+    }
+
+    fn count(&self, measures: &LogMeasures) {
+        let stats = self.wal.stats();
+        measures.syncs.set(stats.syncs);
+        measures.entries.set(stats.frames);
+        measures.written_bytes.set(stats.bytes_written);
+    }
+}
+
+fn records_of(job: &DiskJob) -> u64 {
+    job.frames.iter().map(|frame| u64::from(frame.header().count)).sum()
+}
+
+fn micros(took: Duration) -> u64 {
+    u64::try_from(took.as_micros()).unwrap_or(u64::MAX)
+}
+
+fn bytes_of(job: &DiskJob) -> usize {
+    job.frames.iter().map(graven_frame::Frame::encoded_len).sum()
+}

@@ -1,0 +1,19 @@
+//! A node's threads.
+//!
+//! | thread | work |
+//! |---|---|
+//! | protocol | the replica and the peers' endpoint ([`self::protocol`]) |
+//! | log | writes and syncs ([`self::log`]) |
+//! | load | reads old entries for followers ([`self::load`]) |
+//! | scrub | verifies sealed segments and repairs damage ([`self::scrub`]) |
+//! | archive | writes, fetches and deletes archive files ([`self::archive`]) |
+//!
+//! The clients' endpoint ([`crate::service`]) runs beside them on its own runtime.
+
+pub(crate) mod archive;
+mod freeing;
+pub(crate) mod load;
+pub(crate) mod log;
+pub(crate) mod protocol;
+pub(crate) mod scrub;
+mod turn;

@@ -1,0 +1,418 @@
+//! The scrubber: verifies sealed segments at a limited rate, and repairs damage with entries from
+//! other nodes.
+//!
+//! It reads with `pread` on its own thread. The steps of a repair that modify the log are sent to
+//! the log thread as an [`Errand`]. Damage that readers report ([`DamageReports`]) is repaired at
+//! once. The active segment is not scrubbed: its damage is found at the next start.
+//!
+//! Opening a log reads little more than segment footers, so older damage is found only by the
+//! scrubber's first pass. That pass is faster: it uses half of the disk's throughput while the log
+//! is idle.
+//!
+//! While repairable damage is known, the node neither votes nor leads
+//! ([`graven_replica::Replica::note_damage`]).
+//!
+//! [`DamageReports`]: crate::damage::DamageReports
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::mpsc::SyncSender;
+use std::time::{Duration, Instant};
+
+use graven_frame::Frame;
+use graven_net::bulk::RateLimit;
+use graven_net::server::NodeState;
+use graven_replica::membership::Members;
+use graven_wal::repair::{self, Filled, RepairError, RepairStep, SegmentRepair};
+use graven_wal::{Damage, LogReader, RealDisk, ScrubError, ScrubPosition, SegmentId, Wal};
+use tokio::sync::{mpsc, oneshot, watch};
+use tracing::{error, info, warn};
+
+use super::log::{Errand, LogInput};
+use crate::damage::LogHealth;
+use crate::input::Input;
+use crate::metrics::Counter;
+use crate::peers_file;
+use crate::peers_file::Peer;
+use crate::transfer::checkpoints;
+use crate::transfer::fetch_entries::{Fetcher, Hole, Round};
+
+/// Bytes that the scrubber reads at once; small enough not to delay a concurrent log write
+/// noticeably.
+const STEP_BYTES: u64 = 256 << 10;
+/// Bytes that the scrubber reads at once during its first pass over the log, while nothing is being
+/// appended.
+const IDLE_STEP_BYTES: u64 = 1 << 20;
+/// The log counts as idle this long after the last write.
+const IDLE_AFTER: Duration = Duration::from_millis(200);
+/// Longest time for which unrepaired log damage keeps this node from voting and leading. A repair
+/// normally takes seconds. The limit matters if all nodes have the same damage: without it, they
+/// could never elect a leader.
+///
+/// Voting is safe despite the damage, because elections compare only the logs' ends, which are
+/// intact.
+const ABSTAIN_MAX: Duration = Duration::from_secs(60);
+/// After its first pass over the log, the scrubber slows down by this factor, because new damage
+/// develops only over weeks.
+const LATER_SLOWER: u64 = 4;
+/// Pause between two scrub passes over the log, so that a small log is not reread continuously.
+const PASS_PAUSE: Duration = Duration::from_secs(60);
+/// Interval between repair attempts while no node has the missing entries.
+const RETRY: Duration = Duration::from_secs(5);
+/// Pause between the steps of a segment repair, which leaves the disk time for appends.
+const REPAIR_PAUSE: Duration = Duration::from_millis(2);
+
+/// Settings and channels of the thread that verifies the log in the background and repairs damage.
+pub(crate) struct Scrubber {
+    pub(crate) reader: LogReader,
+    pub(crate) fetcher: Fetcher,
+    pub(crate) members: watch::Receiver<Members>,
+    pub(crate) jobs: SyncSender<LogInput>,
+    /// Indexes of entries that readers found damaged.
+    pub(crate) reported: mpsc::Receiver<u64>,
+    pub(crate) log_health: watch::Sender<LogHealth>,
+    pub(crate) inputs: mpsc::Sender<Input>,
+    pub(crate) data_dir: PathBuf,
+    pub(crate) written_bytes: Counter,
+    /// Rate limit for scrubbing. 0 disables it; damage that readers report is still repaired.
+    pub(crate) bytes_per_second: u64,
+}
+
+/// Why a damaged segment could not be repaired yet.
+#[derive(Debug, thiserror::Error)]
+enum NotRepaired {
+    #[error("{0}")]
+    Repair(#[from] RepairError),
+    #[error("no other node has the missing entries: {}", .0.join("; "))]
+    Nobody(Vec<String>),
+    #[error("not every node can be asked now: {}", .0.join("; "))]
+    Later(Vec<String>),
+    #[error("this node is alone in its cluster")]
+    Alone,
+    #[error("the log is closed")]
+    Closed,
+}
+
+impl NotRepaired {
+    /// Whether an offline repair at the next startup may succeed where this online one failed. An
+    /// offline repair can also replace the entries after the damage, or restart the log from its
+    /// checkpoint.
+    fn may_end_with_the_log_closed(&self) -> bool {
+        matches!(self, NotRepaired::Nobody(_) | NotRepaired::Repair(RepairError::NotSealed { .. }))
+    }
+}
+
+/// The scrubber thread's main loop; runs until `stopped` becomes true.
+pub(crate) fn run(scrubber: Scrubber, mut stopped: watch::Receiver<bool>) {
+    // The scrubber has its own runtime, so that its downloads do not depend on one that may be
+    // shutting down.
+    let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+        Ok(runtime) => runtime,
+        Err(cause) => return error!("cannot scrub the log while this node runs: {cause}"),
+    };
+    runtime.block_on(async {
+        let now = Instant::now();
+        let state = State {
+            scrubber,
+            broken: BTreeMap::new(),
+            turn: 0,
+            position: ScrubPosition::default(),
+            first_pass: true,
+            written: (0, now),
+            told: false,
+        };
+        tokio::select! {
+            _ = stopped.wait_for(|stopped| *stopped) => {}
+            () = state.run() => {}
+        }
+    });
+}
+
+struct State {
+    scrubber: Scrubber,
+    /// The damaged segments that are not repaired yet.
+    broken: BTreeMap<SegmentId, Broken>,
+    /// Position in the peer list of the node to ask first for missing entries: the one that helped
+    /// last.
+    turn: usize,
+    position: ScrubPosition,
+    first_pass: bool,
+    /// The log's written-bytes counter as last seen, and when it last changed. Used to detect an
+    /// idle log.
+    written: (u64, Instant),
+    /// The damage flag as last sent to the protocol thread; while true, the node does not vote.
+    told: bool,
+}
+
+struct Broken {
+    damage: Damage,
+    since: Instant,
+    /// When to retry the repair.
+    again: Instant,
+    /// Whether the last attempt showed that no other node has the missing entries.
+    hopeless: bool,
+}
+
+impl Broken {
+    /// Whether this node must abstain from elections because of this damage.
+    fn keeps_from_voting(&self, now: Instant) -> bool {
+        !self.hopeless && now.saturating_duration_since(self.since) < ABSTAIN_MAX
+    }
+}
+
+impl State {
+    async fn run(mut self) {
+        let rate = self.scrubber.bytes_per_second;
+        let (mut pace, mut next) = (RateLimit::new(rate), Instant::now());
+        loop {
+            let read = async {
+                if rate == 0 {
+                    return std::future::pending().await;
+                }
+                tokio::time::sleep_until(next.into()).await;
+            };
+            let due = self.broken.values().map(|broken| broken.again).min();
+            let due = async {
+                match due {
+                    Some(at) => tokio::time::sleep_until(at.into()).await,
+                    None => std::future::pending().await,
+                }
+            };
+            // Not `biased`: readers may report the same damage continuously, which must not delay
+            // its repair.
+            tokio::select! {
+                Some(index) = self.scrubber.reported.recv() => self.look_at(index).await,
+                () = due => self.retry().await,
+                () = read => {
+                    let wait = self.step(&mut pace).await;
+                    next = Instant::now() + wait;
+                }
+            }
+        }
+    }
+
+    /// Verifies the next piece of the log. Returns how long to pause before the following one.
+    async fn step(&mut self, pace: &mut RateLimit) -> Duration {
+        let began = Instant::now();
+        let idle = self.first_pass && self.is_idle(began);
+        match self.scrubber.reader.scrub(self.position, if idle { IDLE_STEP_BYTES } else { STEP_BYTES }) {
+            Ok(step) => {
+                let now = Instant::now();
+                let wait =
+                    if idle { now - began } else { pace.take(usize::try_from(step.bytes).unwrap_or(usize::MAX), now) };
+                match step.next {
+                    Some(next) => {
+                        self.position = next;
+                        wait
+                    }
+                    None => {
+                        self.check_checkpoints(pace).await;
+                        if std::mem::take(&mut self.first_pass) {
+                            info!("verified all sealed segments once since the start");
+                        }
+                        self.position = ScrubPosition::default();
+                        *pace = RateLimit::new((self.scrubber.bytes_per_second / LATER_SLOWER).max(1));
+                        wait + PASS_PAUSE
+                    }
+                }
+            }
+            Err(ScrubError::Damaged { damage, skip }) => {
+                self.position = skip;
+                self.found(*damage).await;
+                Duration::ZERO
+            }
+            Err(ScrubError::Io { segment, cause }) => {
+                error!("cannot open segment {segment} to verify it: {cause}; check the disk");
+                PASS_PAUSE
+            }
+            Err(cause) => {
+                error!("cannot verify the log: {cause}");
+                PASS_PAUSE
+            }
+        }
+    }
+
+    /// Verifies all checkpoint files. A damaged one is renamed and reported to the replica, which
+    /// replaces it.
+    async fn check_checkpoints(&self, pace: &mut RateLimit) {
+        let dir = &self.scrubber.data_dir;
+        let Ok(stored) = graven_snapshot::stored(&RealDisk::open(dir)) else { return };
+        for index in stored {
+            let size = std::fs::metadata(dir.join(graven_snapshot::name_of(index))).map_or(0, |file| file.len());
+            pace.pass(usize::try_from(size).unwrap_or(usize::MAX)).await;
+            if checkpoints::is_damaged(dir, index) {
+                // The channel is closed if the node is stopping.
+                let _ = self.scrubber.inputs.send(Input::CheckpointLost(index)).await;
+            }
+        }
+    }
+
+    /// Handles a reader's report that entry `index` is damaged: starts repairing its segment,
+    /// unless that is already known to be damaged.
+    async fn look_at(&mut self, index: u64) {
+        let Some(segment) = self.scrubber.reader.segment_of(index) else { return };
+        if self.broken.contains_key(&segment) {
+            return;
+        }
+        let what = "an entry is damaged";
+        self.found(Damage { segment, from: 0, to: 0, first_index: index, last_index: index, what }).await;
+    }
+
+    async fn found(&mut self, damage: Damage) {
+        error!("damage found in the log of this running node: {damage}; its entries are fetched from other nodes");
+        let now = Instant::now();
+        let hopeless = self.others().is_empty();
+        self.broken.insert(damage.segment, Broken { damage, since: now, again: now, hopeless });
+        self.retry().await;
+    }
+
+    /// Tries to repair all damage whose next attempt is due.
+    async fn retry(&mut self) {
+        let now = Instant::now();
+        let due: Vec<Damage> =
+            self.broken.values().filter(|broken| broken.again <= now).map(|broken| broken.damage.clone()).collect();
+        for damage in due {
+            self.scrubber.log_health.send_replace(LogHealth::repairing(&damage));
+            self.tell_protocol().await;
+            match self.repair(damage.segment).await {
+                Ok(()) => {
+                    info!("segment {} is repaired", damage.segment);
+                    self.broken.remove(&damage.segment);
+                }
+                Err(NotRepaired::Repair(RepairError::Gone { segment })) => {
+                    info!("segment {segment} was removed; nothing is left to repair");
+                    self.broken.remove(&damage.segment);
+                }
+                Err(NotRepaired::Repair(RepairError::Whole { segment })) => {
+                    warn!("segment {segment} is intact when read again: a single read failed, check the disk");
+                    self.broken.remove(&damage.segment);
+                }
+                Err(why) => {
+                    warn!("segment {} cannot be repaired now: {why}", damage.segment);
+                    if why.may_end_with_the_log_closed() {
+                        self.ask_at_start();
+                    }
+                    if let Some(broken) = self.broken.get_mut(&damage.segment) {
+                        broken.hopeless = matches!(why, NotRepaired::Nobody(_) | NotRepaired::Alone);
+                        broken.again = Instant::now() + RETRY;
+                    }
+                }
+            }
+        }
+        self.tell();
+        self.tell_protocol().await;
+    }
+
+    /// Requests a repair of the whole log at the next start.
+    fn ask_at_start(&self) {
+        let disk = RealDisk::open(&self.scrubber.data_dir);
+        if repair::is_requested(&disk) {
+            return;
+        }
+        match repair::request_at_start(&disk) {
+            Ok(()) => {
+                warn!("restart this node when the others are up: it then repairs its whole log before it takes part")
+            }
+            Err(cause) => error!("cannot request a repair of the log at the next start: {cause}"),
+        }
+    }
+
+    /// Tells the protocol thread whether log damage keeps this node from voting and leading. The
+    /// message is repeated while the damage lasts, so that a damaged leader retries a failed
+    /// leadership transfer.
+    async fn tell_protocol(&mut self) {
+        let now = Instant::now();
+        let damaged = self.broken.values().any(|broken| broken.keeps_from_voting(now));
+        if damaged != self.told {
+            if damaged {
+                warn!("this node neither votes nor leads until its log is repaired");
+            } else {
+                info!("this node votes again");
+            }
+        }
+        if damaged || self.told {
+            self.told = damaged;
+            // The channel is closed if the node is stopping.
+            let _ = self.scrubber.inputs.send(Input::Damaged(damaged)).await;
+        }
+    }
+
+    fn tell(&self) {
+        let health = match self.broken.values().next() {
+            None => LogHealth::whole(),
+            Some(broken) => LogHealth { state: NodeState::Damaged, ..LogHealth::repairing(&broken.damage) },
+        };
+        self.scrubber.log_health.send_if_modified(|told| {
+            let changed = *told != health;
+            *told = health;
+            changed
+        });
+    }
+
+    fn is_idle(&mut self, now: Instant) -> bool {
+        let written = self.scrubber.written_bytes.now();
+        if written != self.written.0 {
+            self.written = (written, now);
+        }
+        now.saturating_duration_since(self.written.1) >= IDLE_AFTER
+    }
+
+    fn others(&self) -> Vec<Peer> {
+        peers_file::others(&self.scrubber.members.borrow(), self.scrubber.fetcher.local.node)
+    }
+
+    async fn repair(&mut self, segment: SegmentId) -> Result<(), NotRepaired> {
+        let repair = self.on_log_thread(move |wal| wal.repair_segment(segment)).await??;
+        let mut segment = SegmentHole { repair };
+        loop {
+            match segment.repair.step()? {
+                RepairStep::More => tokio::time::sleep(REPAIR_PAUSE).await,
+                RepairStep::Wants { .. } => self.fetch(&mut segment).await?,
+                RepairStep::Ready => break,
+            }
+        }
+        self.on_log_thread(move |wal| wal.finish_segment_repair(segment.repair)).await??;
+        Ok(())
+    }
+
+    async fn fetch(&mut self, segment: &mut SegmentHole) -> Result<(), NotRepaired> {
+        let peers = self.others();
+        if peers.is_empty() {
+            return Err(NotRepaired::Alone);
+        }
+        match self.scrubber.fetcher.round(&peers, &mut self.turn, segment).await? {
+            Round::Closed => Ok(()),
+            Round::Nobody { sentences, .. } => Err(NotRepaired::Nobody(sentences)),
+            Round::Later(sentences) => Err(NotRepaired::Later(sentences)),
+        }
+    }
+
+    /// Runs `work` on the log thread, with exclusive access to the log, and returns its result.
+    async fn on_log_thread<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&mut Wal<RealDisk>) -> T + Send + 'static,
+    ) -> Result<T, NotRepaired> {
+        let (done, answer) = oneshot::channel();
+        let errand = Errand::new(move |wal| drop(done.send(work(wal))));
+        self.scrubber.jobs.send(LogInput::Errand(errand)).map_err(|_| NotRepaired::Closed)?;
+        answer.await.map_err(|_| NotRepaired::Closed)
+    }
+}
+
+/// Adapts the repair of a sealed segment to the code that fetches missing entries from peers.
+struct SegmentHole {
+    repair: SegmentRepair<RealDisk>,
+}
+
+impl Hole for SegmentHole {
+    fn wanted(&mut self) -> Result<Option<(u64, u64)>, RepairError> {
+        Ok(match self.repair.step()? {
+            RepairStep::Wants { first, last } => Some((first, last)),
+            _ => None,
+        })
+    }
+
+    fn fill(&mut self, frames: &[Frame]) -> Result<Filled, RepairError> {
+        self.repair.fill(frames)
+    }
+}

@@ -1,0 +1,192 @@
+//! Transfer of checkpoints: serves them to other nodes, and fetches those that a leader offers.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::sync::Arc;
+
+use graven_net::bulk::{BulkClient, BulkConfig, BulkError, CheckpointReader, Refusal};
+use graven_net::peer::RosterEntry;
+use graven_net::tls::TlsIdentity;
+use graven_replica::Fetch;
+use graven_snapshot::{Checkpoint, CheckpointError, Flaw, file_bytes_max};
+use graven_wal::RealDisk;
+use tokio::sync::mpsc;
+use tracing::{error, info, warn};
+
+use crate::context::NodeContext;
+use crate::input::Input;
+
+/// An open checkpoint file. Its content stays readable after the file is renamed or removed.
+struct OpenCheckpoint {
+    file: File,
+    size: u64,
+    /// Index of the last entry that the checkpoint covers, in little-endian.
+    meta: [u8; 8],
+}
+
+impl CheckpointReader for OpenCheckpoint {
+    fn meta(&self) -> &[u8] {
+        &self.meta
+    }
+
+    fn size(&self) -> u64 {
+        self.size
+    }
+
+    fn read_at(&self, at: u64, into: &mut [u8]) -> io::Result<()> {
+        self.file.read_exact_at(into, at)
+    }
+}
+
+/// Opens the oldest intact checkpoint that a peer can use. Its index must be at least the requested
+/// one (`place`, little-endian) and at least `base`, the index before this log's first entry.
+///
+/// The file is verified completely before any of it is sent. Damaged checkpoints are renamed, and
+/// their indexes passed to `lost`.
+pub(crate) fn open_checkpoint(
+    dir: &Path,
+    place: &[u8],
+    base: u64,
+    lost: impl Fn(u64),
+) -> Result<Box<dyn CheckpointReader>, Refusal> {
+    let from = <[u8; 8]>::try_from(place).map_or(base, |place| u64::from_le_bytes(place).max(base));
+    let disk = RealDisk::open(dir);
+    let stored = graven_snapshot::stored(&disk).map_err(|_| Refusal::Busy)?;
+    let mut refusal = Refusal::NoCheckpoint;
+    for index in stored.into_iter().filter(|index| *index >= from) {
+        match open_whole(&disk, dir, index) {
+            Err(error) if is_damage(&error) => {
+                set_aside(&disk, index, &error);
+                lost(index);
+                refusal = Refusal::Busy;
+            }
+            // If the checkpoint was removed since it was listed, the other node asks again.
+            opened => return opened.map_err(|_| Refusal::Busy),
+        }
+    }
+    Err(refusal)
+}
+
+/// Verifies the checkpoint at `index`. If it is damaged, renames the file so that it is no longer
+/// used.
+pub(crate) fn is_damaged(dir: &Path, index: u64) -> bool {
+    let disk = RealDisk::open(dir);
+    let Err(error) = graven_snapshot::load(&disk, index) else { return false };
+    let damaged = is_damage(&error);
+    if damaged {
+        set_aside(&disk, index, &error);
+    }
+    damaged
+}
+
+fn is_damage(error: &CheckpointError) -> bool {
+    matches!(error, CheckpointError::Flawed { flaw, .. } if !matches!(flaw, Flaw::Newer { .. }))
+}
+
+fn set_aside(disk: &RealDisk, index: u64, error: &CheckpointError) {
+    match graven_snapshot::set_aside(disk, index) {
+        Ok(name) => error!("the checkpoint at entry {index} is damaged: {error}; it was renamed to {name}"),
+        Err(cause) => error!("the checkpoint at entry {index} is damaged: {error}; {cause}"),
+    }
+}
+
+/// Opens and verifies a checkpoint file. Opens it first, so that the file that is served is the one
+/// that was verified.
+fn open_whole(disk: &RealDisk, dir: &Path, index: u64) -> Result<Box<dyn CheckpointReader>, CheckpointError> {
+    let name = graven_snapshot::name_of(index);
+    let failed = |cause| CheckpointError::Io { operation: "open", name: name.clone(), cause };
+    let file = File::open(dir.join(&name)).map_err(failed)?;
+    graven_snapshot::load(disk, index)?;
+    let size = file.metadata().map_err(failed)?.len();
+    Ok(Box::new(OpenCheckpoint { file, size, meta: index.to_le_bytes() }))
+}
+
+/// Fetches offered checkpoints one at a time, until the channel is closed.
+pub(crate) async fn fetch_all(context: Arc<NodeContext>, mut fetches: mpsc::Receiver<Wanted>) {
+    while let Some((wanted, guest)) = fetches.recv().await {
+        let fetched = match fetch(&context, &wanted, guest).await {
+            Ok(checkpoint) => {
+                info!(
+                    index = checkpoint.base.index,
+                    "fetched a checkpoint, because the entries that this node lacks are trimmed"
+                );
+                Some(Box::new(checkpoint))
+            }
+            Err(cause) => {
+                warn!("the checkpoint at entry {} was not fetched: {cause}", wanted.base.index.0);
+                None
+            }
+        };
+        if context.inputs.send(Input::Fetched(wanted.token, fetched)).await.is_err() {
+            return;
+        }
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum FetchError {
+    #[error("this node knows no member with id {0}")]
+    Unknown(u64),
+    #[error(transparent)]
+    Bulk(#[from] BulkError),
+    #[error("it has {size} bytes, the limit is {most}")]
+    Large { size: u64, most: usize },
+    #[error(transparent)]
+    Flawed(#[from] Flaw),
+}
+
+impl FetchError {
+    /// Whether retrying at the same peer is pointless, as opposed to the peer being busy or
+    /// unreachable.
+    pub(crate) fn is_final(&self) -> bool {
+        !matches!(
+            self,
+            FetchError::Bulk(
+                BulkError::Refused { refusal: Refusal::Busy, .. }
+                    | BulkError::Unreachable { .. }
+                    | BulkError::Unwelcome { .. }
+            )
+        )
+    }
+}
+
+/// A checkpoint to fetch, and the offering node's address if it is not a known member.
+pub(crate) type Wanted = (Fetch, Option<RosterEntry>);
+
+/// Name and client address of the node that offers a checkpoint.
+///
+/// A new node does not know the members yet, only the sender's peer address (`guest`). It guesses
+/// the client port as the peer port plus one, as `graven init` assigns it. A wrong guess is safe,
+/// because the certificate is checked.
+fn offering_node(context: &NodeContext, from: u64, guest: Option<RosterEntry>) -> Option<(String, String)> {
+    if let Some(member) = context.members.borrow().by_id(from) {
+        return Some((member.name.clone(), member.client_address.clone()));
+    }
+    let guest = guest?;
+    let (host, port) = guest.address.rsplit_once(':')?;
+    let port = port.parse::<u16>().ok()?.checked_add(1)?;
+    Some((guest.name, format!("{host}:{port}")))
+}
+
+async fn fetch(context: &NodeContext, wanted: &Fetch, guest: Option<RosterEntry>) -> Result<Checkpoint, FetchError> {
+    let (name, address) = offering_node(context, wanted.from.0, guest).ok_or(FetchError::Unknown(wanted.from.0))?;
+    let config = BulkConfig::new(address, name, wanted.from.0, context.bulk_identity());
+    fetch_from(config, &context.tls, wanted.base.index.0).await
+}
+
+/// Downloads a peer's oldest checkpoint whose index is at least `from`.
+pub(crate) async fn fetch_from(config: BulkConfig, tls: &TlsIdentity, from: u64) -> Result<Checkpoint, FetchError> {
+    let client = BulkClient::connect(config, tls).await?;
+    let mut stream = client.checkpoint(Some((&from.to_le_bytes(), 0))).await?;
+    let (size, most) = (stream.size(), file_bytes_max());
+    if size > most as u64 {
+        return Err(FetchError::Large { size, most });
+    }
+    let mut bytes = Vec::with_capacity(size as usize);
+    while let Some(chunk) = stream.next().await {
+        bytes.extend(chunk?);
+    }
+    Ok(Checkpoint::decode(&bytes)?)
+}

@@ -1,0 +1,171 @@
+//! Fetches missing log entries from other nodes.
+//!
+//! Entries are verified on arrival, by checksum, index and hash chain. The log under repair then
+//! accepts them only if their hash chain connects to its entries on both sides of the gap. Any node
+//! may therefore be the source, even one that does not know whether the entries are committed.
+
+use graven_frame::Frame;
+use graven_net::bulk::{BulkClient, BulkConfig, BulkError, BulkIdentity, FrameFilter, FrameRange, Refusal};
+use graven_net::tls::TlsIdentity;
+use graven_wal::repair::{Filled, RepairError};
+
+use crate::peers_file::Peer;
+
+/// A range of missing or damaged log entries, to be refilled in index order with entries from
+/// peers.
+pub(crate) trait Hole: Send {
+    /// Indexes of the first and last entry that are still missing; `None` when all have been
+    /// supplied.
+    fn wanted(&mut self) -> Result<Option<(u64, u64)>, RepairError>;
+
+    /// Supplies the next missing entries, in index order.
+    fn fill(&mut self, frames: &[Frame]) -> Result<Filled, RepairError>;
+}
+
+/// The result of asking all peers for missing log entries.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Round {
+    /// All missing entries were fetched.
+    Closed,
+    /// Every peer has answered, and none has the missing entries.
+    Nobody {
+        /// Each peer's reason, for the error message.
+        sentences: Vec<String>,
+        /// Whether every peer's intact log shows that it never had the missing entries. If so, they
+        /// were never committed.
+        never: bool,
+    },
+    /// Some peer was unreachable or busy, so a retry may succeed. Holds each peer's reason, for
+    /// messages.
+    Later(Vec<String>),
+}
+
+/// Downloads missing log entries from peers, authenticated as this node.
+#[derive(Debug, Clone)]
+pub(crate) struct Fetcher {
+    pub(crate) local: BulkIdentity,
+    pub(crate) tls: TlsIdentity,
+}
+
+/// The result of asking one peer for missing log entries.
+enum Asked {
+    Closed,
+    /// The peer does not have the missing entries.
+    Lacks(String),
+    /// The peer never had the missing entries: its intact log ends before them, or has different
+    /// ones.
+    Never(String),
+    /// The peer is unreachable or busy.
+    Away(String),
+}
+
+/// Fetched entries are written to the log under repair in batches of this size: large enough to be
+/// efficient, and far below the repair's limit per call.
+const BATCH_BYTES: usize = 1 << 20;
+
+impl Fetcher {
+    /// Fetches the entries that `hole` lacks, asking `peers` in order from position `turn`. Goes
+    /// through the peers again as long as that makes progress, because each may have a different
+    /// part. Sets `turn` to the peer that supplied the last entries.
+    ///
+    /// # Errors
+    /// An I/O error of this node's own disk.
+    pub(crate) async fn round(
+        &self,
+        peers: &[Peer],
+        turn: &mut usize,
+        hole: &mut dyn Hole,
+    ) -> Result<Round, RepairError> {
+        // The highest index that the repair has reached so far. Only passing it counts as progress,
+        // because a repair may have to restart and refetch earlier entries.
+        let mut furthest = hole.wanted()?.map_or(0, |(first, _)| first);
+        loop {
+            let round = self.ask_each(peers, turn, hole).await?;
+            match hole.wanted()? {
+                Some((first, _)) if first > furthest => furthest = first,
+                _ => return Ok(round),
+            }
+        }
+    }
+
+    async fn ask_each(&self, peers: &[Peer], turn: &mut usize, hole: &mut dyn Hole) -> Result<Round, RepairError> {
+        let (mut sentences, mut all_answered, mut never) = (Vec::new(), true, true);
+        for step in 0..peers.len() {
+            let at = (*turn + step) % peers.len();
+            let Some(range) = hole.wanted()? else { return Ok(Round::Closed) };
+            match self.ask(&peers[at], range, hole).await? {
+                Asked::Closed => {
+                    *turn = at;
+                    return Ok(Round::Closed);
+                }
+                Asked::Never(sentence) => sentences.push(sentence),
+                Asked::Lacks(sentence) => {
+                    never = false;
+                    sentences.push(sentence);
+                }
+                Asked::Away(sentence) => {
+                    all_answered = false;
+                    sentences.push(sentence);
+                }
+            }
+        }
+        Ok(if all_answered { Round::Nobody { sentences, never } } else { Round::Later(sentences) })
+    }
+
+    pub(crate) fn config_for(&self, peer: &Peer) -> BulkConfig {
+        BulkConfig::new(peer.address.as_str(), peer.name.as_str(), peer.id, self.local)
+    }
+
+    async fn ask(&self, peer: &Peer, (first, last): (u64, u64), hole: &mut dyn Hole) -> Result<Asked, RepairError> {
+        let client = match BulkClient::connect(self.config_for(peer), &self.tls).await {
+            Ok(client) => client,
+            Err(error) => return Ok(Asked::of(&error)),
+        };
+        let mut stream = match client.frames(FrameRange { first, last, only: FrameFilter::Durable }, u64::MAX).await {
+            Ok(stream) => stream,
+            Err(error) => return Ok(Asked::of(&error)),
+        };
+        let (mut batch, mut bytes) = (Vec::new(), 0);
+        loop {
+            let (frame, ended) = match stream.next().await {
+                Some(Ok(frame)) => (Some(frame), None),
+                Some(Err(error)) => (None, Some(Asked::of(&error))),
+                None => (None, Some(Asked::Lacks(format!("node {} sent fewer entries than requested", peer.name)))),
+            };
+            let len = frame.as_ref().map_or(0, Frame::encoded_len);
+            if !batch.is_empty() && (frame.is_none() || bytes + len > BATCH_BYTES) {
+                match hole.fill(&batch) {
+                    Ok(filled) if filled.done => return Ok(Asked::Closed),
+                    Ok(_) => {}
+                    Err(RepairError::Refused { index, what }) => {
+                        let name = &peer.name;
+                        return Ok(Asked::Never(format!("entry {index} of node {name} does not fit here: {what}")));
+                    }
+                    Err(error) => return Err(error),
+                }
+                batch.clear();
+                bytes = 0;
+            }
+            bytes += len;
+            batch.extend(frame);
+            if let Some(asked) = ended {
+                return Ok(asked);
+            }
+        }
+    }
+}
+
+impl Asked {
+    fn of(error: &BulkError) -> Asked {
+        match error {
+            // These errors say nothing about the peer's log, so it is asked again later. Even a
+            // rejection may come from another node that now has the peer's address.
+            BulkError::Refused { refusal: Refusal::Busy, .. }
+            | BulkError::Unreachable { .. }
+            | BulkError::Unwelcome { .. } => Asked::Away(error.to_string()),
+            BulkError::Refused { refusal: Refusal::NotYet { .. }, .. } => Asked::Never(error.to_string()),
+            // All other errors, including protocol violations, are final: a retry would not help.
+            _ => Asked::Lacks(error.to_string()),
+        }
+    }
+}

@@ -1,0 +1,380 @@
+//! Fetches a snapshot from other nodes, resuming partial transfers.
+//!
+//! Peers are asked in turn. Received chunks are verified and kept in a partial file, so a transfer
+//! can resume after a disconnect or a restart, even at another peer. If no peer sends anything, all
+//! are asked again a few times, with pauses.
+//!
+//! Snapshots of the embedded state machine differ between nodes, so only the original sender can
+//! complete such a transfer. If that node no longer has the snapshot or stays unreachable, the
+//! transfer starts over with another node's snapshot.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use graven_net::bulk::{
+    BulkClient, BulkConfig, BulkError, BulkIdentity, Refusal, SnapshotResume, SnapshotStream, SnapshotWanted,
+};
+use graven_net::tls::TlsIdentity;
+use graven_snapshot::body::{self, BodyError, Info, Options, Partial};
+use graven_wal::RealDisk;
+use tokio::sync::mpsc;
+use tracing::warn;
+
+use crate::background_io::{BackgroundPace, LogActivity};
+use crate::context::NodeContext;
+use crate::peers_file::Peer;
+
+/// Fetches snapshots into this node's data directory.
+#[derive(Debug, Clone)]
+pub(crate) struct SnapshotFetcher {
+    pub(crate) local: BulkIdentity,
+    pub(crate) tls: TlsIdentity,
+    pub(crate) disk: RealDisk,
+    /// Download rate limit; 0 means no limit.
+    pub(crate) bytes_per_second: u64,
+    /// Disk space to leave free for the log.
+    pub(crate) keep_free_bytes: u64,
+    /// Initial backoff before all peers are asked again; doubles while no data arrives.
+    pub(crate) pause: Duration,
+    /// Tells when the log is writing, so that the download can yield the disk to it.
+    pub(crate) log_activity: Arc<LogActivity>,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum FetchError {
+    /// Every peer has answered, and none has the snapshot.
+    #[error("no other node has it: {}", .0.join("; "))]
+    Nobody(Vec<String>),
+    /// Some peer was unreachable or busy, so a retry may succeed. The chunks received so far are
+    /// kept.
+    #[error("it cannot be fetched yet: {}", .0.join("; "))]
+    Later(Vec<String>),
+    /// An error of this node's own disk.
+    #[error(transparent)]
+    Own(#[from] BodyError),
+}
+
+/// Why a peer did not deliver the complete snapshot.
+enum Ended {
+    /// The peer does not have a matching snapshot.
+    Lacks(String),
+    /// The peer has a suitable snapshot, but not the one that is already partly downloaded.
+    Another(String),
+    /// The peer is busy or unreachable, or the connection was lost.
+    Away(String),
+    Own(BodyError),
+}
+
+/// The combined result of asking every peer once for a snapshot.
+#[derive(Default)]
+struct Round {
+    sentences: Vec<String>,
+    /// Whether a peer sent new chunks.
+    progress: bool,
+    /// Whether some peer was unreachable or busy.
+    away: bool,
+    /// Whether some peer offers a suitable snapshot other than the partly downloaded one.
+    another: bool,
+    /// Ids of the peers that failed without offering an alternative snapshot. They are asked last
+    /// if the download starts over.
+    failed: BTreeSet<u64>,
+}
+
+impl Round {
+    fn note(&mut self, peer: u64, ended: Ended) -> Result<(), BodyError> {
+        self.away |= matches!(ended, Ended::Away(_));
+        match ended {
+            Ended::Another(_) => self.another = true,
+            _ => drop(self.failed.insert(peer)),
+        }
+        match ended {
+            Ended::Own(error) => return Err(error),
+            Ended::Lacks(sentence) | Ended::Another(sentence) | Ended::Away(sentence) => self.sentences.push(sentence),
+        }
+        Ok(())
+    }
+}
+
+type Received = Option<Partial<RealDisk>>;
+
+#[derive(Clone, Copy)]
+struct Goal<'a> {
+    wanted: SnapshotWanted,
+    fits: &'a (dyn Fn(&Info) -> bool + Send + Sync),
+}
+
+impl Goal<'_> {
+    fn is(&self, cluster: u128, info: &Info) -> bool {
+        let header = &info.header;
+        let asked = match self.wanted {
+            SnapshotWanted::Id(id) => !header.name.is_own() && header.id == id,
+            SnapshotWanted::Own { offset } => header.name.is_own() && header.offset >= offset,
+        };
+        asked && header.cluster == cluster && (self.fits)(info)
+    }
+}
+
+impl SnapshotFetcher {
+    pub(crate) fn of(context: &NodeContext) -> SnapshotFetcher {
+        SnapshotFetcher {
+            local: context.bulk_identity(),
+            tls: context.tls.clone(),
+            disk: RealDisk::open(&context.config.data_dir),
+            bytes_per_second: context.config.snapshot.transfer_rate,
+            // Leaves room for two log segments, plus the margin below which the log considers the
+            // disk full.
+            keep_free_bytes: 2 * context.config.wal.segment_bytes + LOG_MARGIN_BYTES,
+            pause: PAUSE,
+            log_activity: Arc::clone(&context.log_activity),
+        }
+    }
+
+    /// Downloads the `wanted` snapshot from one of `peers`, accepting only one for which `fits`
+    /// returns true. On success the file is durable under its final name.
+    ///
+    /// # Errors
+    /// [`FetchError`]. Received chunks are kept for the next attempt, unless this node's disk
+    /// failed.
+    ///
+    /// # Cancel safety
+    /// Received chunks are kept.
+    pub(crate) async fn fetch(
+        &self,
+        wanted: SnapshotWanted,
+        peers: &(dyn Fn() -> Vec<Peer> + Send + Sync),
+        fits: &(dyn Fn(&Info) -> bool + Send + Sync),
+    ) -> Result<Info, FetchError> {
+        let goal = Goal { wanted, fits };
+        let mut received = self.begun(goal).await?;
+        // `failed` collects the peers that could not complete a download. They are asked last after
+        // starting over, so that the same snapshot is not picked again.
+        let (mut idle, mut pause, mut failed) = (0, self.pause, BTreeSet::new());
+        loop {
+            let mut round = Round::default();
+            let mut asked = peers();
+            asked.sort_by_key(|peer| failed.contains(&peer.id));
+            for peer in asked {
+                let ended = loop {
+                    let before = count(&received);
+                    match self.ask(&peer, goal, &mut received).await {
+                        Ok(info) => return Ok(info),
+                        Err(Ended::Away(_)) if count(&received) > before => round.progress = true,
+                        Err(ended) => break ended,
+                    }
+                };
+                round.note(peer.id, ended)?;
+            }
+            idle += 1;
+            if round.progress {
+                (idle, pause) = (0, self.pause);
+            } else if round.another && (!round.away || idle >= IDLE_ROUNDS_MAX || count(&received) == 0) {
+                let has_begun = count(&received) > 0;
+                start_over(&mut received, &round.sentences).await?;
+                failed.append(&mut round.failed);
+                pause = self.pause;
+                if has_begun {
+                    idle = 0;
+                } else if idle >= IDLE_ROUNDS_MAX {
+                    return Err(FetchError::Later(round.sentences));
+                }
+            } else if !round.away {
+                return Err(FetchError::Nobody(round.sentences));
+            } else if idle >= IDLE_ROUNDS_MAX {
+                return Err(FetchError::Later(round.sentences));
+            }
+            tokio::time::sleep(pause).await;
+            pause = (pause * 2).min(PAUSE_MAX);
+        }
+    }
+
+    /// Reopens a partial download that an earlier attempt left on disk, if one matches `goal`.
+    async fn begun(&self, goal: Goal<'_>) -> Result<Received, BodyError> {
+        let disk = self.disk.clone();
+        let found = blocking(move || body::partials(&disk)).await?;
+        let fitting = found.into_iter().filter(|info| goal.is(self.local.cluster, info));
+        match fitting.max_by_key(|info| info.header.offset) {
+            Some(info) => self.open(info).await.map(Some),
+            None => Ok(None),
+        }
+    }
+
+    async fn open(&self, info: Info) -> Result<Partial<RealDisk>, BodyError> {
+        let (disk, keep_free_bytes) = (self.disk.clone(), self.keep_free_bytes);
+        let pace = Box::new(BackgroundPace::new(&self.log_activity, 0));
+        blocking(move || {
+            Partial::open(&disk, info, Options { keep_free_bytes, pace: Some(pace), ..Options::default() })
+        })
+        .await
+    }
+
+    /// Asks one peer for the missing chunks. On failure, `received` holds what has arrived so far.
+    async fn ask(&self, peer: &Peer, goal: Goal<'_>, received: &mut Received) -> Result<Info, Ended> {
+        let mut config = BulkConfig::new(peer.address.as_str(), peer.name.as_str(), peer.id, self.local);
+        config.bytes_per_second = self.bytes_per_second;
+        let client = BulkClient::connect(config, &self.tls).await?;
+        // When resuming, first requests only the snapshot's header, to check that the peer has the
+        // same snapshot before it sends any chunks.
+        let max_chunks = if received.is_some() { 0 } else { u64::MAX };
+        let mut stream = client.snapshot(goal.wanted, resume(received), max_chunks).await?;
+        let info =
+            Info::decode(stream.head()).map_err(|flaw| peer.lacks(format_args!("its snapshot is invalid: {flaw}")))?;
+        if !goal.is(self.local.cluster, &info) || stream.chunks() != info.chunks() {
+            return Err(peer.lacks("it has another snapshot than the requested one"));
+        }
+        match received {
+            Some(begun) if *begun.info() != info => {
+                let (has, wanted) = (info.header.offset, begun.info().header.offset);
+                let sentence = format!(
+                    "node {}: it has a snapshot at offset {has}, not the partly received one at {wanted}",
+                    peer.name
+                );
+                return Err(Ended::Another(sentence));
+            }
+            Some(_) => {}
+            None => *received = Some(self.open(info.clone()).await?),
+        }
+        if max_chunks == 0 || stream.at() != next(received) {
+            // Requests the snapshot again, this time starting at the first chunk that is missing
+            // locally.
+            stream = client.snapshot(goal.wanted, resume(received), u64::MAX).await?;
+            if *stream.head() != info.encode().as_slice() || stream.at() != next(received) {
+                return Err(Ended::Away(format!(
+                    "node {} offered another snapshot the second time; ask again",
+                    peer.name
+                )));
+            }
+        }
+        let Some(partial) = received.take() else { return Err(peer.lacks("no transfer has begun")) };
+        let (partial, ended) = receive(peer, stream, partial).await?;
+        if let Err(ended) = ended {
+            *received = Some(partial);
+            return Err(ended);
+        }
+        match blocking(move || partial.finish()).await {
+            Ok(info) => Ok(info),
+            Err(error @ BodyError::Flawed { .. }) => Err(peer.lacks(error)),
+            Err(error) => Err(Ended::Own(error)),
+        }
+    }
+}
+
+/// Discards the partial transfer, which no peer can complete.
+async fn start_over(received: &mut Received, sentences: &[String]) -> Result<(), BodyError> {
+    let Some(begun) = received.take() else { return Ok(()) };
+    let (offset, bytes) = (begun.info().header.offset, begun.received_bytes());
+    warn!(offset, bytes, "the transfer of a snapshot starts over with another one: {}", sentences.join("; "));
+    blocking(move || {
+        begun.discard();
+        Ok(())
+    })
+    .await
+}
+
+/// Writes the chunks from `stream` to the partial snapshot file, on the blocking pool. Returns that
+/// file and how the stream ended, or an error if the local disk failed.
+async fn receive(
+    peer: &Peer,
+    mut stream: SnapshotStream,
+    mut partial: Partial<RealDisk>,
+) -> Result<(Partial<RealDisk>, Result<(), Ended>), Ended> {
+    let (sender, mut chunks) = mpsc::channel::<(u64, Bytes)>(CHUNKS_AHEAD);
+    let writing = tokio::task::spawn_blocking(move || {
+        while let Some((number, chunk)) = chunks.blocking_recv() {
+            if let Err(error) = partial.accept(number, &chunk) {
+                return (partial, Err(error));
+            }
+        }
+        (partial, Ok(()))
+    });
+    let ended = loop {
+        // Waits for room in the writer's queue before reading the next chunk. This minimises the
+        // received but unwritten data that must be resent if the process is killed.
+        let Ok(place) = sender.reserve().await else {
+            // The task that writes the chunks has stopped. Its error is collected after this loop.
+            break Ok(());
+        };
+        match stream.next().await {
+            None => break Ok(()),
+            Some(Err(error)) => break Err(Ended::from(error)),
+            Some(Ok(chunk)) => place.send(chunk),
+        }
+    };
+    drop(sender);
+    let (partial, written) = writing.await.map_err(|cause| Ended::Away(cause.to_string()))?;
+    match written {
+        Ok(()) => Ok((partial, ended)),
+        Err(error @ BodyError::Refused { .. }) => Ok((partial, Err(peer.lacks(error)))),
+        Err(error) => Err(Ended::Own(error)),
+    }
+}
+
+fn resume(received: &Received) -> Option<SnapshotResume> {
+    let partial = received.as_ref()?;
+    Some(SnapshotResume { head: Bytes::copy_from_slice(&partial.info().encode()), chunk: next(received) })
+}
+
+fn next(received: &Received) -> u64 {
+    received.as_ref().map_or(0, |partial| partial.wanted().unwrap_or(partial.info().chunks()))
+}
+
+/// Bytes of the snapshot downloaded so far; compared before and after an attempt to detect
+/// progress.
+fn count(received: &Received) -> u64 {
+    received.as_ref().map_or(0, Partial::received_bytes)
+}
+
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, BodyError> + Send + 'static,
+) -> Result<T, BodyError> {
+    match tokio::task::spawn_blocking(work).await {
+        Ok(done) => done,
+        Err(cause) => Err(BodyError::Io {
+            operation: "wait for",
+            file: "a snapshot's file".to_owned(),
+            cause: std::io::Error::other(cause),
+        }),
+    }
+}
+
+impl Peer {
+    fn lacks(&self, what: impl fmt::Display) -> Ended {
+        Ended::Lacks(format!("node {}: {what}", self.name))
+    }
+}
+
+impl From<BulkError> for Ended {
+    fn from(error: BulkError) -> Ended {
+        match &error {
+            BulkError::Refused { refusal: Refusal::Busy, .. } | BulkError::Unreachable { .. } => {
+                Ended::Away(error.to_string())
+            }
+            // Any other error is treated as permanent for this peer: it rejects this node, violates
+            // the protocol, or is too old to know the request.
+            _ => Ended::Lacks(error.to_string()),
+        }
+    }
+}
+
+impl From<BodyError> for Ended {
+    fn from(error: BodyError) -> Ended {
+        Ended::Own(error)
+    }
+}
+
+/// Received chunks waiting for the disk, in addition to the one being written.
+const CHUNKS_AHEAD: usize = 1;
+/// Initial backoff when no peer delivers a snapshot; about as long as a node takes to restart.
+const PAUSE: Duration = Duration::from_millis(500);
+/// Maximum backoff when no peer delivers a snapshot.
+const PAUSE_MAX: Duration = Duration::from_secs(5);
+/// How many times in a row all peers are asked for a snapshot without progress (about half a
+/// minute). The download then starts over with another snapshot, or fails.
+const IDLE_ROUNDS_MAX: u32 = 8;
+/// Free space below which the log calls the disk full.
+const LOG_MARGIN_BYTES: u64 = 16 << 20;
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,259 @@
+//! Manages the files of named snapshots: fetches those that the log refers to, removes those that
+//! it no longer refers to, and scrubs the rest.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures_util::future::OptionFuture;
+use graven_net::bulk::SnapshotWanted;
+use graven_replica::snapshots::table::{SnapshotCatalogue, SnapshotMeta};
+use graven_snapshot::body::{self, BodyError, BodyReader, Info};
+use graven_wal::{Disk, RealDisk};
+use tokio::sync::{mpsc, watch};
+use tracing::{error, info, warn};
+
+use super::fetch_snapshot::SnapshotFetcher;
+use crate::context::NodeContext;
+use crate::input::Input;
+use crate::peers_file;
+
+/// Capacity of the queue of snapshot file operations. Ample: only one download runs at a time, and
+/// dropping a snapshot name removes at most two files.
+pub(crate) const TASKS_MAX: usize = 256;
+
+/// A file operation on a named snapshot.
+#[derive(Debug)]
+pub(crate) enum SnapshotFileTask {
+    Fetch { name: String, snapshot: SnapshotMeta },
+    Remove(u64),
+}
+
+/// A snapshot download in progress. Resolves when the file is durable on this node, or with an
+/// error.
+type Fetching = Pin<Box<dyn Future<Output = Result<(), String>> + Send>>;
+
+/// The removal of a snapshot file, in progress. It runs concurrently with a download, because
+/// removing a large file is slow.
+type Removing = Pin<Box<dyn Future<Output = ()> + Send>>;
+
+/// Minimum interval between warnings about a failing snapshot download, which is retried twice a
+/// second.
+const TOLD_EVERY: Duration = Duration::from_secs(60);
+
+/// Downloads and removes snapshot files as the replica requests, until `tasks` is closed. One
+/// removal and one download may run concurrently.
+pub(crate) async fn keep(context: Arc<NodeContext>, mut tasks: mpsc::Receiver<SnapshotFileTask>) {
+    let mut fetching: Option<(u64, Fetching)> = None;
+    let mut removing: Option<Removing> = None;
+    let mut names = context.snapshot_names.clone();
+    let mut told: Option<(u64, Instant)> = None;
+    loop {
+        let wanted = fetching.as_ref().map(|(id, _)| *id);
+        let (id, failed) = tokio::select! {
+            task = tasks.recv(), if removing.is_none() => match task {
+                Some(SnapshotFileTask::Fetch { name, snapshot }) => {
+                    // The replica wants one fetch at a time, so a new one replaces the current one.
+                    fetching = Some((snapshot.id, Box::pin(fetch(Arc::clone(&context), name, snapshot))));
+                    continue;
+                }
+                Some(SnapshotFileTask::Remove(id)) => {
+                    let context = Arc::clone(&context);
+                    removing = Some(Box::pin(async move { forget(&context, id).await }));
+                    continue;
+                }
+                None => return,
+            },
+            Some(()) = OptionFuture::from(removing.as_mut()) => {
+                removing = None;
+                continue;
+            }
+            (id, ended) = under_way(&mut fetching) => (id, ended.err()),
+            // The snapshot was deleted during its download, so abort the download as failed. The
+            // error text is empty because failures of deleted snapshots are not logged.
+            id = unwanted(&mut names, wanted) => (id, Some(String::new())),
+        };
+        fetching = None;
+        let is_told = told.is_some_and(|(of, at)| of == id && at.elapsed() < TOLD_EVERY);
+        let fetched = failed.is_none();
+        let is_named = is_named(&names.borrow(), id);
+        if !fetched && !is_named {
+            // The snapshot is no longer wanted, so whatever was downloaded of it is removed.
+            forget(&context, id).await;
+        }
+        if let Some(words) = failed.filter(|_| is_named && !is_told) {
+            warn!("{words}");
+            told = Some((id, Instant::now()));
+        }
+        if context.inputs.send(Input::SnapshotFetched(id, fetched)).await.is_err() {
+            return;
+        }
+    }
+}
+
+/// The result of the current fetch; pending forever if there is none.
+async fn under_way(fetching: &mut Option<(u64, Fetching)>) -> (u64, Result<(), String>) {
+    match fetching {
+        Some((id, fetch)) => (*id, fetch.await),
+        None => std::future::pending().await,
+    }
+}
+
+/// Resolves when the log no longer refers to snapshot `id`; never if `id` is `None`.
+async fn unwanted(names: &mut watch::Receiver<Arc<SnapshotCatalogue>>, id: Option<u64>) -> u64 {
+    match id {
+        Some(id) if names.wait_for(|names| !is_named(names, id)).await.is_ok() => id,
+        _ => std::future::pending().await,
+    }
+}
+
+fn is_named(names: &SnapshotCatalogue, id: u64) -> bool {
+    names.ids().contains(&id)
+}
+
+async fn fetch(context: Arc<NodeContext>, name: String, snapshot: SnapshotMeta) -> Result<(), String> {
+    let (members, me) = (context.members.clone(), context.identity.node);
+    let peers = move || peers_file::others(&members.borrow(), me);
+    let fits = move |found: &Info| {
+        (found.header.offset, found.bytes, u128::from(found.digest))
+            == (snapshot.offset, snapshot.bytes, snapshot.digest)
+    };
+    let fetched = SnapshotFetcher::of(&context).fetch(SnapshotWanted::Id(snapshot.id), &peers, &fits).await;
+    match fetched {
+        Ok(found) => {
+            info!(name, offset = snapshot.offset, bytes = found.bytes, "fetched a snapshot");
+            Ok(())
+        }
+        Err(cause) => Err(format!("the snapshot {name} of offset {} was not fetched: {cause}", snapshot.offset)),
+    }
+}
+
+/// Removes the file of a snapshot and its partial transfer.
+async fn forget(context: &NodeContext, id: u64) {
+    let disk = RealDisk::open(&context.config.data_dir);
+    let log = Arc::clone(&context.log_activity);
+    let removed = tokio::task::spawn_blocking(move || {
+        let file = body::file_of(id);
+        match disk.remove(&format!("{file}{PARTIAL}")) {
+            Err(cause) if cause.kind() != std::io::ErrorKind::NotFound => return Err(cause),
+            _ => {}
+        }
+        log.remove(&disk, &file).map_err(std::io::Error::from)
+    });
+    if let Ok(Err(cause)) = removed.await {
+        warn!("cannot remove the file of a dropped snapshot before the next start: {cause}");
+    }
+}
+
+/// Removes unfinished snapshot files at startup, except partial downloads that are worth resuming:
+/// those of the snapshots in `named` and, if the node has a `state_machine`, those of its
+/// snapshots.
+///
+/// Complete files always stay, because log entries that refer to them may exist on other nodes.
+///
+/// # Errors
+/// The directory cannot be read or changed.
+pub(crate) fn sweep<D: Disk>(
+    disk: &D,
+    named: &std::collections::BTreeSet<u64>,
+    state_machine: bool,
+) -> Result<(), BodyError> {
+    let keep = |info: &Info| if info.header.name.is_own() { state_machine } else { named.contains(&info.header.id) };
+    let swept = body::sweep(disk, keep)?;
+    if !swept.removed.is_empty() {
+        info!("removed unfinished snapshots: {}", swept.removed.join(", "));
+    }
+    Ok(())
+}
+
+/// Verifies the files of all named snapshots periodically and slowly, until the node stops. Damaged
+/// files are set aside and fetched again.
+pub(crate) async fn scrub(context: std::sync::Weak<NodeContext>) {
+    loop {
+        let Some(running) = context.upgrade() else { return };
+        let (disk, cluster) = (RealDisk::open(&running.config.data_dir), running.identity.cluster);
+        drop(running);
+        for id in tokio::task::spawn_blocking(move || files_of(cluster, &disk)).await.unwrap_or_default() {
+            scrub_one(&context, id).await;
+        }
+        tokio::time::sleep(SCRUB_EVERY).await;
+    }
+}
+
+/// Ids of the named snapshots that have a file in the data directory. Lists the directory instead
+/// of asking the replica, whose list may be incomplete just after startup.
+fn files_of(cluster: u128, disk: &RealDisk) -> Vec<u64> {
+    // If the directory cannot be listed, this scrub pass is skipped; the next one tries again.
+    let stored = body::stored(disk).unwrap_or_default();
+    // Ignores files that were copied here from another cluster.
+    let is_own = |stored: &body::Stored| stored.info.as_ref().map_or(true, |info| info.header.cluster == cluster);
+    stored.iter().filter(|stored| is_own(stored)).filter_map(|stored| body::id_of(&stored.file)).collect()
+}
+
+async fn scrub_one(context: &std::sync::Weak<NodeContext>, id: u64) {
+    let file = body::file_of(id);
+    let Some(running) = context.upgrade() else { return };
+    let bytes_per_second = running.config.wal.scrub_bytes_per_second;
+    if bytes_per_second == 0 {
+        return;
+    }
+    let disk = RealDisk::open(&running.config.data_dir);
+    drop(running);
+    let own = file.clone();
+    let Ok(mut opened) = tokio::task::spawn_blocking(move || BodyReader::open(&disk, &own)).await else { return };
+    let mut number = 0;
+    let cause = loop {
+        let reader = match opened {
+            Ok(reader) if number < reader.info().chunks() => reader,
+            Ok(_) => return,
+            Err(cause) => break cause,
+        };
+        let read = tokio::task::spawn_blocking(move || reader.read_chunk(number).map(|chunk| (reader, chunk.len())));
+        match read.await {
+            Ok(Ok((reader, len))) => {
+                tokio::time::sleep(Duration::from_secs_f64(len as f64 / bytes_per_second as f64)).await;
+                opened = Ok(reader);
+            }
+            Ok(Err(cause)) => break cause,
+            Err(_) => return,
+        }
+        number += 1;
+    };
+    let Some(running) = context.upgrade() else { return };
+    // A missing file is not damage: the snapshot is still being downloaded, or was removed
+    // meanwhile.
+    if !cause.is_missing() {
+        drop(tokio::task::spawn_blocking(move || set_damaged_aside(&running, &file, id, &cause)).await);
+    }
+}
+
+/// If a snapshot file is damaged, renames it out of the way and requests a new copy from a peer.
+/// Does blocking I/O.
+pub(crate) fn set_damaged_aside(context: &NodeContext, file: &str, id: u64, cause: &BodyError) {
+    let disk = RealDisk::open(&context.config.data_dir);
+    warn!("cannot read a snapshot: {cause}");
+    // Verifies the file again, because another reader may have reported the damage already, and the
+    // file may have been replaced since.
+    if !cause.is_damage() || !body::verify(&disk, file).is_err_and(|error| error.is_damage()) {
+        return;
+    }
+    match body::set_aside(&disk, file) {
+        Ok(aside) if body::id_of(file).is_none() => {
+            error!("the state machine's snapshot {file} is damaged; it was renamed to {aside}, check the disk");
+            return;
+        }
+        Ok(aside) => {
+            error!("the snapshot {file} is damaged; it was renamed to {aside}, and another node's copy is fetched")
+        }
+        Err(error) if error.is_missing() => {}
+        Err(error) => error!("the snapshot {file} is damaged and cannot be renamed: {error}"),
+    }
+    // Fails only if the node is stopping; the next start finds the file missing.
+    let _ = context.inputs.blocking_send(Input::SnapshotLost(id));
+}
+
+/// Suffix of partially received files.
+const PARTIAL: &str = ".part";
+/// Pause between two passes of verifying all snapshot files. Long, because damage is also detected
+/// whenever a snapshot is served.
+const SCRUB_EVERY: Duration = Duration::from_secs(15 * 60);
