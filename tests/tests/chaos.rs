@@ -1,6 +1,11 @@
 //! Fault injection into a cluster of real processes, at smoke size; `GRAVEN_LONG=1` runs half an
 //! hour. `GRAVEN_CHAOS_SEED` sets the seed.
 
+#[path = "common/child.rs"]
+mod child;
+#[path = "common/watchdog.rs"]
+mod watchdog;
+
 use std::io::{BufRead, BufReader, Read};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
@@ -9,6 +14,8 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
+
+use crate::child::isolated;
 
 /// Enough for about one fault of each kind. `.ci/run` also runs a full minute.
 const SMOKE_SECONDS: u64 = 12;
@@ -20,8 +27,8 @@ const LONG_POWER_CUTS: u64 = 60;
 static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
 
 fn chaos(temp: &Path, arguments: &[&str]) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_chaos"));
-    command.env("TMPDIR", temp).args(arguments).stdin(Stdio::null());
+    let mut command = isolated(env!("CARGO_BIN_EXE_chaos"));
+    command.env("TMPDIR", temp).args(arguments);
     command
 }
 

@@ -1,11 +1,17 @@
 //! A seed has the same trace, byte for byte, in one thread, in two parallel threads, and in two
 //! processes with different hash maps and addresses.
 
-use std::process::Command;
+#[path = "common/child.rs"]
+mod child;
+#[path = "common/watchdog.rs"]
+mod watchdog;
+
 use std::thread;
 
 use graven_tests::trace::TraceTo;
 use graven_tests::{Settings, run};
+
+use crate::child::isolated;
 
 /// One seed of almost every profile.
 const SEEDS: std::ops::Range<u64> = 0..13;
@@ -31,7 +37,7 @@ fn one_seed_run_in_two_threads_at_once_gives_the_same_trace_byte_for_byte() {
 fn one_seed_run_in_two_processes_gives_the_same_bytes() {
     for seed in [0, 5, 11] {
         let run = || {
-            let sim = Command::new(env!("CARGO_BIN_EXE_sim"))
+            let sim = isolated(env!("CARGO_BIN_EXE_sim"))
                 .args(["--steps", "3000", "--trace", "--seed", &seed.to_string()])
                 .output()
                 .expect("sim starts");

@@ -1,9 +1,14 @@
 //! The deliberate bugs in `tests/mutants` still fit the sources. With `GRAVEN_LONG=1`, each is also
 //! built and must be found by its command.
 
+#[path = "common/watchdog.rs"]
+mod watchdog;
+
 use std::process::Command;
 
 fn mutants(argument: &str) {
+    watchdog::watch();
+    // Not isolated: cargo may need the proxy to reach the registry.
     let ran = Command::new(env!("CARGO_BIN_EXE_mutants")).arg(argument).output().expect("mutants starts");
     println!("{}", String::from_utf8_lossy(&ran.stdout));
     assert!(ran.status.success(), "{}", String::from_utf8_lossy(&ran.stderr));

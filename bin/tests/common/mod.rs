@@ -1,6 +1,11 @@
 //! Shared by tests that start the binary: commands with a deadline, clusters in a temporary
 //! directory, polling of conditions.
 
+#[path = "../../../tests/tests/common/child.rs"]
+mod child;
+#[path = "../../../tests/tests/common/watchdog.rs"]
+pub(crate) mod watchdog;
+
 use std::ffi::OsStr;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::UdpSocket;
@@ -15,6 +20,9 @@ use graven::{Client, ClientConfig};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tempfile::TempDir;
+
+pub(crate) use self::child::isolated;
+use self::watchdog::watch;
 
 /// Deadline for any command of a test, on a busy machine with one slow core.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(150);
@@ -59,8 +67,8 @@ impl Done {
 
 /// The binary under test, isolated from the clusters of this machine.
 pub(crate) fn graven() -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_graven"));
-    for name in ["GRAVEN_CLIENT", "XDG_CONFIG_HOME", "HOME"] {
+    let mut command = isolated(env!("CARGO_BIN_EXE_graven"));
+    for name in ["XDG_CONFIG_HOME", "HOME"] {
         command.env_remove(name);
     }
     command
@@ -90,6 +98,7 @@ pub(crate) fn run(args: impl IntoIterator<Item = impl AsRef<OsStr>>) -> Done {
 
 /// Runs a command with this input. Panics after [`PATIENCE`].
 pub(crate) fn finish(command: &mut Command, input: &[u8]) -> Done {
+    watch();
     let mut child =
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("graven starts");
     let mut stdin = child.stdin.take().expect("piped");
@@ -98,8 +107,8 @@ pub(crate) fn finish(command: &mut Command, input: &[u8]) -> Done {
     let stdout = collect(child.stdout.take().expect("piped"));
     let stderr = collect(child.stderr.take().expect("piped"));
     let status = wait_for_exit(&mut child, PATIENCE);
-    let stderr = String::from_utf8_lossy(&stderr.recv().expect("stderr")).into_owned();
-    Done { status, stdout: stdout.recv().expect("stdout"), stderr }
+    let stderr = String::from_utf8_lossy(&collected(&stderr)).into_owned();
+    Done { status, stdout: collected(&stdout), stderr }
 }
 
 fn collect(mut from: impl Read + Send + 'static) -> mpsc::Receiver<Vec<u8>> {
@@ -110,6 +119,11 @@ fn collect(mut from: impl Read + Send + 'static) -> mpsc::Receiver<Vec<u8>> {
         let _ = done.send(all);
     });
     bytes
+}
+
+/// The output of a process that has ended. Panics if a descendant keeps the pipe open.
+fn collected(output: &mpsc::Receiver<Vec<u8>>) -> Vec<u8> {
+    output.recv_timeout(PATIENCE).expect("the pipe is closed after the process has ended")
 }
 
 /// Waits for a process. Kills it and panics after the deadline.
@@ -195,6 +209,8 @@ const RESERVATION: u16 = PORTS_A_NODE - 1;
 pub(crate) fn free_base_port(nodes: u16) -> u16 {
     static RESERVED: Mutex<Vec<UdpSocket>> = Mutex::new(Vec::new());
     static NEXT: LazyLock<AtomicUsize> = LazyLock::new(|| AtomicUsize::new(rand::random::<u16>().into()));
+    // Tests of embedded nodes use no other fixture.
+    watch();
     let bases: Vec<u16> = PORTS.step_by(PORTS_A_NODE.into()).collect();
     wait_for("free ports", || {
         let first = NEXT.fetch_add(nodes.into(), Ordering::Relaxed) % bases.len();
@@ -256,7 +272,7 @@ impl Dev {
             return Ok(line.trim_end().to_owned());
         }
         wait_for_exit(&mut child, PATIENCE);
-        Err(String::from_utf8_lossy(&stderr.recv().expect("stderr")).into_owned())
+        Err(String::from_utf8_lossy(&collected(&stderr)).into_owned())
     }
 
     pub(crate) fn pid(&self) -> i32 {

@@ -2,10 +2,9 @@
 
 use std::fs;
 use std::path::Path;
-use std::process::Command;
 
 use crate::bare::{Bare, skipped, works};
-use crate::common::{Done, finish, run, wait_for};
+use crate::common::{Done, finish, isolated, run, wait_for};
 
 /// Gives each node the ports of the next one, and updates the client file.
 fn rotate(bare: &Bare, nodes: u16) {
@@ -129,7 +128,7 @@ fn is_reached_by_ipv4(wrapper: &[&str]) {
         }
     }
     let temp = tempfile::tempdir().expect("a directory");
-    let mut command = Command::new("unshare");
+    let mut command = isolated("unshare");
     command.args(["-n", "-m", "sh", "-c", BY_IPV4, "sh", env!("CARGO_BIN_EXE_graven")]);
     command.arg(Path::new(temp.path())).args(if wrapper.is_empty() { &["env"] } else { wrapper });
     let done = finish(&mut command, b"");

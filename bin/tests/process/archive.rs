@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use crate::backup::{TINY_SEGMENTS, restore_command, restored, rfc3339};
 use crate::bare::{Bare, SMALL_SEGMENTS, lines, skipped};
-use crate::common::{Dev, Done, connect, finish, run, wait_for};
+use crate::common::{Dev, Done, connect, finish, isolated, run, wait_for};
 use crate::http::has_curl;
 use crate::member::new_node;
 
@@ -107,7 +107,7 @@ fn old_records_stay_as_they_were_while_the_space_around_them_is_freed() {
     if has_fork {
         let url = format!("localhost:{}/v1/stream/fork", dev.base_port + 2);
         let fork = ["-fs", "-X", "PUT", &url, "-H", "stream-forked-from: /v1/stream/source"];
-        finish(std::process::Command::new("curl").args(fork), b"").expect(0);
+        finish(isolated("curl").args(fork), b"").expect(0);
         dev.run_with(&["append", "--stream", "source"], &junk_lines(1)).expect(0);
         dev.run(&["stream", "drop", "source"]).expect(0);
     }

@@ -11,7 +11,7 @@ use tempfile::TempDir;
 use tokio::io::AsyncReadExt;
 
 use crate::bare::{Bare, can_trace, lines, skipped, works};
-use crate::common::{Dev, Done, connect, finish, free_base_port, graven, now_ms, run, wait_for};
+use crate::common::{Dev, Done, connect, finish, free_base_port, graven, isolated, now_ms, run, wait_for};
 use crate::member::Load;
 
 /// Makes a hundred segments from a few megabytes.
@@ -270,7 +270,7 @@ fn a_copy_that_a_trim_outran_is_begun_anew() {
 pub(crate) fn stopped_backup(client: &Path, temp: &Path) -> (std::thread::JoinHandle<Done>, PathBuf) {
     let made = temp.join("made");
     let backup = made.join("backup");
-    let mut traced = Command::new("strace");
+    let mut traced = isolated("strace");
     traced.args(["-f", "-qq", "-o", "/dev/null", "-e", "trace=mkdir", "-e", "inject=mkdir:signal=STOP:when=1"]);
     traced.arg(env!("CARGO_BIN_EXE_graven")).arg("--client").arg(client).args(["--json", "backup", text(&backup)]);
     let copying = std::thread::spawn(move || finish(&mut traced, b""));
@@ -420,7 +420,7 @@ fn a_backup_on_stdout_is_an_archive_of_its_files() {
     let archive = dev.run(&["backup", "-"]).expect(0).stdout;
     let dir = temp.path().join("from-archive");
     std::fs::create_dir(&dir).expect("made");
-    finish(Command::new("tar").arg("-xC").arg(&dir), &archive).expect(0);
+    finish(isolated("tar").arg("-xC").arg(&dir), &archive).expect(0);
     let sorted = |dir: &Path| {
         let mut names = names(dir);
         names.sort();
@@ -528,7 +528,7 @@ fn a_backup_that_is_killed_before_its_end_is_told_apart_and_one_that_is_stopped_
     let temp = tempfile::tempdir().expect("a temporary directory");
     let made = |name: &str, signal: &str| {
         let backup = temp.path().join(name);
-        let mut traced = Command::new("strace");
+        let mut traced = isolated("strace");
         traced.args(["-f", "-qq", "-o", "/dev/null", "-e", "trace=rename"]);
         // The last step: the manifest is renamed to its final name.
         traced.arg("-e").arg(format!("inject=rename:error=EIO:signal={signal}:when=1"));
@@ -570,7 +570,7 @@ fn a_full_disk_is_one_sentence_and_leaves_no_backup_and_no_cluster() {
             "mount --make-rprivate / && mount -t tmpfs -o size={size} none {0} && \"$@\"; code=$?; ls -A {0}; exit $code",
             text(&place)
         );
-        let mut command = Command::new("unshare");
+        let mut command = isolated("unshare");
         command.args(["-m", "sh", "-c", &script, "sh", env!("CARGO_BIN_EXE_graven"), "--json"]).args(words);
         finish(&mut command, b"").expect(4)
     };

@@ -10,7 +10,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::common::{self, Done, finish, graven, is_running, signal, wait_for, wait_for_exit};
+use crate::common::{self, Done, finish, graven, is_running, isolated, signal, wait_for, wait_for_exit};
 
 /// Overhead of ext4 in MiB, including 4 for the journal.
 const EXT4_MIB: u32 = 6;
@@ -79,7 +79,7 @@ impl Bare {
         let mut script = String::from("mount --make-rprivate / || exit 1\n");
         commands.iter().for_each(|command| script += &format!("{command} || exit 1\n"));
         script += "echo mounted\nexec cat\n";
-        let mut command = Command::new("unshare");
+        let mut command = isolated("unshare");
         command.args(["-m", "sh", "-c", &script]).current_dir(&self.dir);
         let child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn();
         let mut child = child.map_err(|error| format!("unshare: {error}"))?;
@@ -152,7 +152,7 @@ impl Bare {
         };
         words.extend(wrapper.iter().map(|word| (*word).to_owned()));
         words.push(env!("CARGO_BIN_EXE_graven").into());
-        let mut command = Command::new(&words[0]);
+        let mut command = isolated(&words[0]);
         let config = self.dir.join(format!("n{node}/graven.toml"));
         command.args(&words[1..]).arg("start").arg("--config").arg(config);
         let log = File::create(self.log(node)).expect("a log");
@@ -289,7 +289,7 @@ pub(crate) fn skipped(why: &str) {
 
 /// Whether a command succeeds on this machine.
 pub(crate) fn works(command: &str, args: &[&str]) -> bool {
-    let mut command = Command::new(command);
+    let mut command = isolated(command);
     command.args(args).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
     command.status().is_ok_and(|status| status.success())
 }

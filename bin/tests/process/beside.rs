@@ -7,7 +7,7 @@
 
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 use std::sync::{Arc, Condvar, Mutex};
 
 use graven::config::NodeConfig;
@@ -15,7 +15,7 @@ use graven::init::{NewCluster, NewNode, Setting};
 use graven::{ApplyError, Node, Record, StateMachine, WriteSnapshot};
 use serde_json::Value;
 
-use crate::common::{Dev, PATIENCE, finish, free_base_port, graven, wait_for, wait_for_exit};
+use crate::common::{Dev, PATIENCE, finish, free_base_port, graven, isolated, wait_for, wait_for_exit};
 
 const MIB: u64 = 1 << 20;
 /// Memory that a node may use for a snapshot of any size.
@@ -147,7 +147,7 @@ fn appends_go_on_while_a_state_machine_is_saved() {
     if std::env::var_os(ALONE).is_some() {
         return save_beside_appends();
     }
-    let mut command = Command::new(std::env::current_exe().expect("a path"));
+    let mut command = isolated(std::env::current_exe().expect("a path"));
     command.args(["--exact", "beside::appends_go_on_while_a_state_machine_is_saved", "--nocapture"]);
     let done = command.env(ALONE, "1").output().expect("it starts");
     let said = String::from_utf8_lossy(&done.stdout);

@@ -7,7 +7,7 @@ use std::process::Stdio;
 
 use tempfile::tempdir;
 
-use crate::common::{self, finish, graven, run};
+use crate::common::{self, finish, graven, isolated, run};
 
 fn init(dir: &Path) -> common::Done {
     let dir = dir.to_str().expect("UTF-8");
@@ -225,7 +225,7 @@ fn append_many(files: usize, soft: u32, hard: u32) -> common::Done {
     let temp = tempdir().expect("a directory");
     let file = temp.path().join("file");
     fs::write(&file, "").expect("written");
-    let mut command = std::process::Command::new("sh");
+    let mut command = isolated("sh");
     let script = format!("ulimit -Sn {soft} && ulimit -Hn {hard} && exec \"$@\"");
     command.args(["-c", &script, "sh", env!("CARGO_BIN_EXE_graven"), "append", "--client", "missing.toml"]);
     command.current_dir(temp.path()).args(vec![&file; files]);

@@ -3,10 +3,9 @@
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
-use std::process::Command;
 
 use crate::bare::{Bare, SMALL_SEGMENTS, lines, skipped, works};
-use crate::common::wait_for;
+use crate::common::{isolated, wait_for};
 
 /// Commands that create a btrfs of this size with the files of `node`. Copied files have checksums,
 /// so a changed byte makes a block unreadable.
@@ -20,7 +19,7 @@ fn btrfs(node: u16, mebibytes: u32) -> String {
 /// Changes bytes of a record in the image of an unmounted file system, including older copies of
 /// the record.
 fn spoil(image: &Path, record: &str) {
-    let found = Command::new("grep").args(["-aboF", record]).arg(image).output().expect("grep runs").stdout;
+    let found = isolated("grep").args(["-aboF", record]).arg(image).output().expect("grep runs").stdout;
     let places: Vec<u64> =
         String::from_utf8_lossy(&found).lines().filter_map(|line| line.split(':').next()?.parse().ok()).collect();
     assert!(!places.is_empty(), "the record is there");

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use rustix::process::Signal;
 
 use crate::bare::{skipped, works};
-use crate::common::{Dev, PATIENCE, is_running, signal, wait_for, wait_for_exit};
+use crate::common::{Dev, PATIENCE, is_running, isolated, signal, wait_for, wait_for_exit};
 
 /// `graven lock` with a command that first prints its process id and its guard's.
 struct Guarded {
@@ -123,7 +123,7 @@ fn a_lock_is_kept_as_long_as_a_process_lives_that_cannot_be_ended() {
     }
     let dev = Dev::start(1, &[]);
     let start = |ttl: &str, command: &[&str]| {
-        let mut lock = Command::new("setpriv");
+        let mut lock = isolated("setpriv");
         lock.args(&wanted).arg(program).arg("--client").arg(&dev.client).args(["--timeout", "60s"]);
         lock.args(["lock", "job", "--ttl", ttl, "--"]).args(command);
         Guarded::run(lock)

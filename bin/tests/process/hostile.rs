@@ -23,7 +23,7 @@ use tokio::runtime::{Handle, Runtime};
 use tokio::task::JoinSet;
 
 use crate::attacker::{Attacker, begin_handshakes, crypto, exchange, host, rss_anon};
-use crate::common::{Dev, PATIENCE, connect, wait_for};
+use crate::common::{Dev, PATIENCE, connect, isolated, wait_for};
 
 /// Maximum number of client connections per node in these tests.
 const CONNECTIONS: usize = 64;
@@ -402,7 +402,7 @@ fn use_idle_time_only() {
     rustix::process::setpriority_process(None, 19).expect("lowering is allowed");
     let thread = std::fs::read_link("/proc/thread-self").expect("Linux tells");
     let thread = thread.file_name().expect("a thread");
-    let lowered = std::process::Command::new("chrt").args(["--idle", "--pid", "0"]).arg(thread).status();
+    let lowered = isolated("chrt").args(["--idle", "--pid", "0"]).arg(thread).status();
     if !lowered.is_ok_and(|status| status.success()) {
         println!("no chrt: the attacker runs with the lowest priority only");
     }

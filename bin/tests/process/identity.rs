@@ -6,7 +6,7 @@ use std::process::{Child, Command, Stdio};
 
 use serde_json::Value;
 
-use crate::common::{Dev, Done, PATIENCE, finish, free_base_port, graven, run, wait_for, wait_for_exit};
+use crate::common::{Dev, Done, PATIENCE, finish, free_base_port, graven, isolated, run, wait_for, wait_for_exit};
 use crate::member::{Load, is_whole, voters};
 
 /// A node that a test started itself. Dropping it kills the process.
@@ -59,7 +59,7 @@ fn advised_commands(config: &Path) -> Vec<String> {
 }
 
 fn copy(from: &Path, to: &Path) {
-    let mut command = Command::new("cp");
+    let mut command = isolated("cp");
     let done: Done = finish(command.arg("-a").arg(from).arg(to), b"");
     done.expect(0);
 }

@@ -1,9 +1,7 @@
 //! Subscriptions on a lagging node.
 
-use std::process::Command;
-
 use crate::bare::{skipped, works};
-use crate::common::finish;
+use crate::common::{finish, isolated};
 
 /// Runs in its own network and mount namespaces, so that nothing outside is affected. The first
 /// argument is the program. The second one names the nodes from which n3 is cut off. Prints the
@@ -38,7 +36,7 @@ cat got
 
 fn follow_when_cut_off_from(others: &str) {
     let temp = tempfile::tempdir().expect("a directory");
-    let mut command = Command::new("unshare");
+    let mut command = isolated("unshare");
     command.args(["-n", "-m", "sh", "-c", SCRIPT, "sh", env!("CARGO_BIN_EXE_graven"), others]).arg(temp.path());
     if !works("unshare", &["--version"]) {
         return skipped("unshare is not installed");

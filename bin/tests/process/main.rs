@@ -22,6 +22,7 @@ mod doctor;
 mod file_systems;
 mod full;
 mod guard;
+mod harness;
 mod heal;
 mod history;
 mod hostile;

@@ -1,9 +1,7 @@
 //! Nodes with host names, on a network where each name has addresses of one family only.
 
-use std::process::Command;
-
 use crate::bare::{skipped, works};
-use crate::common::finish;
+use crate::common::{finish, isolated};
 
 /// Exit status of the script without the permission to create a network.
 const NO_NETWORK: i32 = 77;
@@ -26,7 +24,7 @@ exit $status
 #[test]
 fn nodes_with_names_of_ipv6_and_of_ipv4_make_one_cluster() {
     let temp = tempfile::tempdir().expect("a directory");
-    let mut command = Command::new("unshare");
+    let mut command = isolated("unshare");
     command.args(["-n", "-m", "sh", "-c", SCRIPT, "sh", env!("CARGO_BIN_EXE_graven")]).arg(temp.path());
     if !works("unshare", &["--version"]) {
         return skipped("unshare is not installed");

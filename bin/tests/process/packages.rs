@@ -1,10 +1,11 @@
 //! Distribution: the packages of the crates, the commit in the version, and the systemd service.
 
 use std::path::Path;
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 use crate::bare::{Bare, skipped, works};
-use crate::common::{Done, finish, run};
+use crate::common::watchdog::watch;
+use crate::common::{Done, finish, isolated, run};
 
 /// The published crates.
 const CRATES: [&str; 7] =
@@ -29,7 +30,7 @@ fn every_crate_packages_with_its_licences_and_without_test_data() {
     finish(command.arg(temp.path()), b"").expect(0);
     for name in CRATES {
         let package = temp.path().join(format!("package/{name}-0.1.0.crate"));
-        let list = finish(Command::new("tar").arg("-tzf").arg(package), b"").expect(0).text();
+        let list = finish(isolated("tar").arg("-tzf").arg(package), b"").expect(0).text();
         let files: Vec<&str> = list.lines().filter_map(|path| path.split_once('/')).map(|(_, path)| path).collect();
         for wanted in ["Cargo.toml", "README.md", "LICENSE-MIT", "LICENSE-APACHE", "src/lib.rs"] {
             assert!(files.contains(&wanted), "{name} lacks {wanted}");
@@ -44,9 +45,8 @@ fn every_crate_packages_with_its_licences_and_without_test_data() {
 fn the_version_names_the_commit_of_the_checkout() {
     let version = run(["--version"]).expect(0).text();
     let first = version.lines().next().expect("a line");
-    let git = |args: &[&str]| {
-        Command::new("git").arg("-C").arg(root()).args(args).output().is_ok_and(|it| it.status.success())
-    };
+    let git =
+        |args: &[&str]| isolated("git").arg("-C").arg(root()).args(args).output().is_ok_and(|it| it.status.success());
     if !root().join(".git").exists() || !git(&["rev-parse", "HEAD"]) {
         return skipped("this is no checkout of git, or git is not installed");
     }
@@ -73,8 +73,9 @@ fn cargo_installs_the_program_from_a_git_url() {
         "--root",
     ]);
     install.arg(temp.path()).env("CARGO_TARGET_DIR", temp.path().join("target"));
-    assert!(install.status().expect("cargo runs").success());
-    finish(Command::new(temp.path().join("bin/graven")).arg("--version"), b"").expect(0);
+    watch();
+    assert!(install.stdin(Stdio::null()).status().expect("cargo runs").success());
+    finish(isolated(temp.path().join("bin/graven")).arg("--version"), b"").expect(0);
 }
 
 /// Runs a script in its own mount namespace. Returns `None` if that is impossible.
@@ -83,7 +84,7 @@ fn among_own_mounts(script: &str) -> Option<Done> {
         skipped("only root mounts file systems");
         return None;
     }
-    Some(finish(Command::new("unshare").args(["-m", "sh", "-ec", script]), b""))
+    Some(finish(isolated("unshare").args(["-m", "sh", "-ec", script]), b""))
 }
 
 #[test]
@@ -108,7 +109,7 @@ fn what_the_sandbox_does_not_let_a_node_write_is_named_with_what_to_do() {
     let bare = Bare::made(1, &["log.file=log/n1.log"]);
     let (dir, graven) = (bare.dir.join("n1"), env!("CARGO_BIN_EXE_graven"));
     let start = format!("{graven} start --config {}/graven.toml", dir.display());
-    let missing = finish(Command::new("sh").args(["-c", &start]), b"").expect(2);
+    let missing = finish(isolated("sh").args(["-c", &start]), b"").expect(2);
     assert!(missing.stderr.contains("log/n1.log: No such file") && missing.stderr.contains("make its directory"));
     std::fs::create_dir(dir.join("log")).expect("made");
     if let Some(done) = among_own_mounts(&format!("mount -t tmpfs -o ro none {}/log; {start}", dir.display())) {

@@ -1,11 +1,10 @@
 //! Runs the examples in docs/operations.md for a single machine exactly as printed.
 
 use std::path::Path;
-use std::process::Command;
 
 use tempfile::TempDir;
 
-use crate::common::{Dev, Done, finish, wait_for};
+use crate::common::{Dev, Done, finish, isolated, wait_for};
 
 const PAGE: &str = include_str!("../../../docs/operations.md");
 /// The last line of both examples. The node stays in the foreground, so the test runs this command
@@ -34,9 +33,13 @@ impl Terminal {
     pub(crate) fn types(&self, line: &str) -> Done {
         let binary = Path::new(env!("CARGO_BIN_EXE_graven")).parent().expect("a directory");
         let path = format!("{}:{}", binary.display(), std::env::var("PATH").unwrap_or_default());
-        let mut shell = Command::new("sh");
-        for name in ["GRAVEN_CLIENT", "XDG_CONFIG_HOME", "HOME"] {
+        let mut shell = isolated("sh");
+        for name in ["XDG_CONFIG_HOME", "HOME"] {
             shell.env_remove(name);
+        }
+        // `cargo add` may need the proxy to reach the registry.
+        if let Some(proxy) = ["CARGO_HTTP_PROXY", "https_proxy", "HTTPS_PROXY"].into_iter().find_map(std::env::var_os) {
+            shell.env("CARGO_HTTP_PROXY", proxy);
         }
         let done = finish(shell.args(["-c", line]).current_dir(self.home.path()).env("PATH", path), b"");
         if line.starts_with("kill ") {

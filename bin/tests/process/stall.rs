@@ -4,7 +4,7 @@
 use std::io::{BufRead, BufReader, Read, Write};
 use std::os::unix::net::UnixDatagram;
 use std::path::Path;
-use std::process::{Child, ChildStderr, Command, Stdio};
+use std::process::{Child, ChildStderr, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
@@ -15,7 +15,7 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
 use crate::bare::{Bare, SMALL_SEGMENTS, lines, skipped};
-use crate::common::{PATIENCE, signal, wait_for, wait_for_exit};
+use crate::common::{PATIENCE, isolated, signal, wait_for, wait_for_exit};
 
 /// A leader transfers its leadership when its oldest write is this old (`disk_stall_ms`). The
 /// transfer may take twice as long again.
@@ -59,7 +59,7 @@ impl Hang {
 
     fn traced(what: &[&str], calls: &str, hangs: Duration) -> Result<Hang, String> {
         let inject = format!("inject={calls}:delay_enter={}:when=1", hangs.as_micros());
-        let mut command = Command::new("strace");
+        let mut command = isolated("strace");
         command.args(what).args(["-o", "/dev/null", "-e", &inject]);
         let child = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn();
         let mut tracer = child.map_err(|error| format!("strace, which holds up the call, is missing: {error}"))?;

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::Command;
 
 use crate::bare::skipped;
-use crate::common::finish;
+use crate::common::{finish, isolated};
 use crate::page::Terminal;
 
 /// The code blocks of a page in this language.
@@ -40,7 +40,7 @@ const RUST: &str = include_str!("../../../docs/start/rust.md");
 /// Saves the Python program of the page, with the ports of this cluster. Returns `false` without
 /// Python.
 fn save_python(terminal: &Terminal) -> bool {
-    if !Command::new("python3").arg("--version").output().is_ok_and(|done| done.status.success()) {
+    if !isolated("python3").arg("--version").output().is_ok_and(|done| done.status.success()) {
         skipped("python3 is not installed");
         return false;
     }

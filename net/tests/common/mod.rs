@@ -1,6 +1,9 @@
 //! Certificates of a test cluster, and peer planes that use them.
 #![allow(dead_code, reason = "each test file uses a part of it")]
 
+#[path = "../../../tests/tests/common/watchdog.rs"]
+pub(crate) mod watchdog;
+
 use std::{collections::BTreeMap, fs, net::SocketAddr, path::PathBuf, time::Duration};
 
 use bytes::Bytes;
@@ -25,7 +28,9 @@ pub(crate) struct House {
 }
 
 impl House {
+    /// Also starts the deadline of the test.
     pub(crate) fn new() -> Self {
+        watchdog::watch();
         Self { authority: Authority::create(CLUSTER).unwrap(), dir: tempfile::tempdir().unwrap() }
     }
 

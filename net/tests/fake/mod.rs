@@ -21,7 +21,7 @@ use graven_net::server::{
 use graven_net::tls::{Authority, Role, TlsFiles, TlsIdentity};
 use tokio::sync::{Notify, watch};
 
-use crate::common::PATIENCE;
+use crate::common::{PATIENCE, watchdog};
 
 /// Size of the snapshot: more than a client buffers for its reader.
 const ZEROES_CHUNKS: usize = 64;
@@ -415,6 +415,7 @@ impl Cluster {
 
     /// As [`Cluster::start`], with server settings changed by `tune`.
     pub(crate) async fn tuned(count: usize, tune: fn(&mut ServerConfig)) -> Cluster {
+        watchdog::watch();
         let mut cluster = Cluster {
             world: Arc::default(),
             nodes: BTreeMap::new(),

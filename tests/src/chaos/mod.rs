@@ -29,6 +29,7 @@ pub mod wires;
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use serde::Serialize;
@@ -45,6 +46,10 @@ use crate::rng::Rng;
 
 /// Extra time for a run in which some kind of fault has not occurred yet.
 const OVERTIME: Duration = Duration::from_secs(120);
+/// Time allowed for the start and the final checks of a run, on a slow machine.
+const SPARE_TIME: Duration = Duration::from_secs(20 * 60);
+/// Time allowed for one power cut with its recovery, on a slow machine.
+const POWER_CUT_TIME: Duration = Duration::from_secs(5 * 60);
 /// Combined with the seed for power cuts, so that their number does not change the other faults.
 const POWER: u64 = 0x0070_6f77_6572;
 
@@ -119,12 +124,14 @@ pub enum Ended {
     Asked,
 }
 
-/// Runs power cuts, then the other faults. A run ends early when `asked` is set.
+/// Runs power cuts, then the other faults. A run ends early when `asked` is set. A run that hangs
+/// ends the process with exit code 1.
 ///
 /// # Errors
 /// A part of the run could not begin; why, in a sentence.
 pub fn run(settings: &Settings, asked: &AtomicBool) -> Result<Ended, String> {
     let home = scratch::Home::open(settings.dir.as_deref())?;
+    let _watchdog = start_watchdog(settings, home.path());
     let events = Events::open(home.path())?;
     events.tell(&format!("seed {}, in {}", settings.seed, home.path().display()));
     let minutes = settings.time.as_secs_f64() / 60.0;
@@ -155,6 +162,23 @@ pub fn run(settings: &Settings, asked: &AtomicBool) -> Result<Ended, String> {
         home.keep();
     }
     Ok(Ended::Done(report))
+}
+
+/// Bounds all waits of a run: exits unless the returned sender is dropped in time. The nodes end
+/// with this process.
+fn start_watchdog(settings: &Settings, home: &Path) -> mpsc::Sender<()> {
+    let cuts = u32::try_from(settings.power_cuts).unwrap_or(u32::MAX);
+    // The final checks read the whole log, which grows with the duration of the faults.
+    let limit = SPARE_TIME + 3 * settings.time + cuts * POWER_CUT_TIME;
+    let (seed, home) = (settings.seed, home.to_owned());
+    let (alive, dropped) = mpsc::channel();
+    std::thread::spawn(move || {
+        if dropped.recv_timeout(limit) == Err(RecvTimeoutError::Timeout) {
+            eprintln!("the run did not end within {limit:?}; seed {seed}, in {}", home.display());
+            std::process::exit(1);
+        }
+    });
+    alive
 }
 
 /// Prints that a part of the run is skipped.

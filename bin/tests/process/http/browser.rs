@@ -2,14 +2,14 @@
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
-use std::process::{Child, ChildStdin, Command, Stdio};
+use std::process::{Child, ChildStdin, Stdio};
 use std::sync::mpsc;
 use std::time::Instant;
 
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::common::{PATIENCE, pause, wait_for_exit};
+use crate::common::{PATIENCE, isolated, pause, wait_for_exit};
 
 /// A browser with one open page. An uncaught exception in the page fails the test.
 pub(super) struct Browser {
@@ -34,7 +34,7 @@ pub(super) fn options(profile: &Path) -> Vec<String> {
 impl Browser {
     pub(super) fn open(url: &str) -> Browser {
         let profile = tempfile::tempdir().expect("a directory");
-        let mut command = Command::new("sh");
+        let mut command = isolated("sh");
         // Chromium reads commands from descriptor 3, and writes messages to descriptor 4.
         command.args(["-c", "exec chromium \"$@\" 3<&0 4>&1 </dev/null >/dev/null 2>&1", "sh"]);
         // Each test cluster has a certificate authority of its own.

@@ -1,11 +1,11 @@
 //! Truncated responses must not look complete to their callers.
 
 use std::io::Read as _;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 
 use super::access::Secured;
 use super::has_curl;
-use crate::common::{Dev, PATIENCE, signal, wait_for, wait_for_exit};
+use crate::common::{Dev, PATIENCE, isolated, signal, wait_for, wait_for_exit};
 
 /// 20 MB, more than the buffers between a node and its caller hold.
 fn lines() -> Vec<u8> {
@@ -14,7 +14,7 @@ fn lines() -> Vec<u8> {
 
 /// Starts a read and takes only the first records, so that backpressure stops the rest.
 fn begin_to_read(args: &[&str]) -> Child {
-    let mut command = Command::new("curl");
+    let mut command = isolated("curl");
     let mut reader = command.arg("-sS").args(args).stdout(Stdio::piped()).spawn().expect("curl starts");
     reader.stdout.as_mut().expect("piped").read_exact(&mut [0; 1000]).expect("the first record comes");
     reader

@@ -2,10 +2,10 @@
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
 use super::{AT_ONCE, curl, has_curl, wait_for_status};
-use crate::common::{Dev, wait_for};
+use crate::common::{Dev, isolated, wait_for};
 
 #[test]
 fn a_node_without_a_leader_is_alive_and_not_ready() {
@@ -87,7 +87,7 @@ fn metrics_are_valid_for_prometheus() {
     let first = started();
     assert!((0..20).all(|_| started() == first), "the start time of a process is constant");
     let Ok(mut promtool) =
-        Command::new("promtool").args(["check", "metrics"]).stdin(Stdio::piped()).stderr(Stdio::piped()).spawn()
+        isolated("promtool").args(["check", "metrics"]).stdin(Stdio::piped()).stderr(Stdio::piped()).spawn()
     else {
         return println!("SKIPPED in part: there is no promtool");
     };

@@ -17,13 +17,13 @@ mod stream_reads;
 mod work;
 
 use std::io::{BufRead, BufReader};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 use std::sync::mpsc;
 use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::common::{Dev, PATIENCE, finish, wait_for};
+use crate::common::{Dev, PATIENCE, finish, isolated, wait_for};
 
 #[derive(Debug)]
 struct Reply {
@@ -53,7 +53,7 @@ impl Reply {
 
 /// Runs curl until it exits. The status is 0 if the node was not reached.
 fn curl(args: &[&str]) -> Reply {
-    let mut command = Command::new("curl");
+    let mut command = isolated("curl");
     command.args(["-s", "--max-time", "60", "-D", "/dev/stderr", "-w", "\n%{http_code}"]).args(args);
     let done = finish(&mut command, b"");
     let text = done.text();
@@ -63,7 +63,7 @@ fn curl(args: &[&str]) -> Reply {
 
 /// Whether curl is installed. If not, reports the test as skipped.
 pub(crate) fn has_curl() -> bool {
-    let found = Command::new("curl").arg("--version").output().is_ok_and(|output| output.status.success());
+    let found = isolated("curl").arg("--version").output().is_ok_and(|output| output.status.success());
     if !found {
         println!("SKIPPED: there is no curl");
     }
@@ -85,7 +85,7 @@ pub(crate) struct Follower {
 
 impl Follower {
     pub(crate) fn start(args: &[&str]) -> Follower {
-        let mut command = Command::new("curl");
+        let mut command = isolated("curl");
         let mut curl =
             command.args(["-sN"]).args(args).stdin(Stdio::null()).stdout(Stdio::piped()).spawn().expect("curl starts");
         let stdout = BufReader::new(curl.stdout.take().expect("piped"));

@@ -1,10 +1,9 @@
 //! Tests the files in `docs/monitoring` with a real Prometheus.
 
 use std::path::Path;
-use std::process::Command;
 
 use super::page::has;
-use crate::common::finish;
+use crate::common::{finish, isolated};
 
 /// The quick scenarios, in two runs with a time limit each, because `files` is slow on a busy
 /// machine. The other scenarios take 90 seconds together.
@@ -23,7 +22,7 @@ fn alerts_fire_for_their_causes_only() {
     let runs: &[&[&str]] = if std::env::var_os("GRAVEN_LONG").is_some() { &[&[]] } else { &QUICK };
     for scenarios in runs {
         let work = tempfile::tempdir().expect("a directory");
-        let mut command = Command::new("bash");
+        let mut command = isolated("bash");
         command.arg(&script).args(*scenarios).env("GRAVEN", env!("CARGO_BIN_EXE_graven")).env("WORK", work.path());
         let done = finish(&mut command, b"");
         assert!(done.code() == 0, "{}\n{}", done.text(), done.stderr);

@@ -1,16 +1,15 @@
 //! The status page in a real browser, and the programs in `examples/`.
 
 use std::path::Path;
-use std::process::Command;
 
 use super::access::Secured;
 use super::browser::{Browser, options};
 use super::{curl, has_curl};
-use crate::common::{Dev, Done, finish, wait_for};
+use crate::common::{Dev, Done, finish, isolated, wait_for};
 
 /// Whether a program is installed. If not, reports the test as skipped.
 pub(super) fn has(program: &str) -> bool {
-    let found = Command::new(program).arg(if program == "openssl" { "version" } else { "--version" }).output().is_ok();
+    let found = isolated(program).arg(if program == "openssl" { "version" } else { "--version" }).output().is_ok();
     if !found {
         println!("SKIPPED: there is no {program}");
     }
@@ -20,7 +19,7 @@ pub(super) fn has(program: &str) -> bool {
 /// The DOM of a page after five seconds of the browser's virtual time.
 fn dump_dom(url: &str) -> String {
     let profile = tempfile::tempdir().expect("a directory");
-    let mut command = Command::new("chromium");
+    let mut command = isolated("chromium");
     command.args(options(profile.path())).args(["--virtual-time-budget=5000", "--dump-dom"]);
     finish(command.arg(url), b"").expect(0).text()
 }
@@ -195,7 +194,7 @@ fn the_page_shows_a_restricted_caller_only_its_names() {
 /// Runs an example until it has printed `count` records.
 fn example(dev: &Dev, program: &str, file: &str, count: u64) -> Done {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples").join(file);
-    let mut command = Command::new(program);
+    let mut command = isolated(program);
     command.arg(path).args(["--count", &count.to_string()]);
     finish(command.args((1..=3).map(|node| dev.url(node, ""))), b"")
 }
@@ -210,7 +209,7 @@ fn the_examples_append_and_follow_from_every_language() {
         let done = example(&dev, program, file, 1).expect(0);
         let record: serde_json::Value = serde_json::from_str(done.text().trim()).expect("a record");
         assert_eq!(record["text"], format!("hello from {greeting}"));
-        let wrong = Command::new(program)
+        let wrong = isolated(program)
             .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples").join(file))
             .arg("nonsense")
             .output()
@@ -227,7 +226,7 @@ fn the_example_for_browsers_follows_from_another_origin() {
     }
     let examples = Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples");
     let port = std::net::TcpListener::bind("127.0.0.1:0").and_then(|free| free.local_addr()).expect("a port").port();
-    let mut server = Command::new("python3");
+    let mut server = isolated("python3");
     server.args(["-m", "http.server", "--bind", "127.0.0.1", &port.to_string()]).current_dir(examples);
     let mut server = server
         .stdout(std::process::Stdio::null())

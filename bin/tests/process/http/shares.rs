@@ -1,11 +1,11 @@
 //! Fairness between callers of the HTTP port.
 
 use std::fs::File;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 
 use super::access::Secured;
 use super::has_curl;
-use crate::common::wait_for;
+use crate::common::{isolated, wait_for};
 
 /// Slow uploads, which are aborted when this is dropped.
 struct Uploads(Vec<Child>);
@@ -40,7 +40,7 @@ fn a_caller_with_many_requests_in_flight_does_not_keep_another_one_waiting() {
         let url = format!("https://127.0.0.1:{}/v1/log", cluster.base_port + 10 * (node - 1) + 2);
         let log = |number: i32| cluster.path(&format!("upload-{node}-{number}"));
         let upload = |number| {
-            let mut curl = Command::new("curl");
+            let mut curl = isolated("curl");
             curl.args(["-sv", "--http1.1", "--limit-rate", "200k", "--expect100-timeout", "60", &url, "-H", &greedy]);
             curl.args(["-H", "content-type: application/x-ndjson", "-H", "expect: 100-continue", "--cacert"]).arg(&ca);
             curl.arg("--data-binary").arg(format!("@{}", body.display())).stdout(Stdio::null());

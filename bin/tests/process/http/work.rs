@@ -2,13 +2,13 @@
 
 use std::io::{BufRead as _, BufReader};
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
 use serde_json::{Value, json};
 
 use super::page::has;
 use super::{curl, has_curl};
-use crate::common::{Dev, wait_for};
+use crate::common::{Dev, isolated, wait_for};
 use crate::work::Running;
 
 #[test]
@@ -68,7 +68,7 @@ fn the_example_workers_survive_the_death_of_their_node() {
         }
         let dev = Dev::start(3, &[]);
         dev.run_with(&["append", "--stream", "orders"], b"first\n").expect(0);
-        let mut command = Command::new(program);
+        let mut command = isolated(program);
         command.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples").join(file));
         command.args((1..=3).map(|node| dev.url(node, ""))).stdout(Stdio::piped());
         let mut worker = Running(command.spawn().expect("the example runs"));
