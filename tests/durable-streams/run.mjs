@@ -30,12 +30,30 @@ if (!existsSync(join(dir, "node_modules", "vitest"))) {
 const pause = ms => new Promise(resolve => setTimeout(resolve, ms))
 const home = mkdtempSync(join(tmpdir(), "graven-streams-"))
 
+// Node.js itself resets signal dispositions and the signal mask for its children.
+for (const name of ["GRAVEN_CLIENT", "GRAVEN_STDERR_FILE", "NOTIFY_SOCKET", "JOURNAL_STREAM"]) delete process.env[name]
+
+const children = []
+function start(...parameters) {
+    children.push(spawn(...parameters))
+    return children.at(-1)
+}
+
+// Bounds every wait below. Many times the duration of a run on a slow machine.
+const DEADLINE_MINUTES = 20
+setTimeout(() => {
+    console.error(`FAILED: no end within ${DEADLINE_MINUTES} minutes; the cluster's files are in ${home}`)
+    // npx passes SIGTERM on to the suite. The nodes of `graven dev` end with it.
+    for (const child of children) child.kill(child.spawnfile === graven ? "SIGKILL" : "SIGTERM")
+    process.exit(1)
+}, DEADLINE_MINUTES * 60_000)
+
 // Tries random ports until the cluster starts. Checking for free ports first would be a race.
 async function startCluster() {
     for (let attempt = 0; attempt < 10; attempt++) {
         const base = 20_000 + 100 * Math.floor(Math.random() * 400)
         const cluster = join(home, `c${attempt}`)
-        const dev = spawn(graven, ["dev", "--dir", cluster, "--base-port", String(base)], { stdio: ["ignore", "pipe", "inherit"] })
+        const dev = start(graven, ["dev", "--dir", cluster, "--base-port", String(base)], { stdio: ["ignore", "pipe", "inherit"] })
         const ready = await new Promise(resolve => {
             dev.stdout.on("data", text => resolve(String(text).includes("ready")))
             dev.on("exit", () => resolve(false))
@@ -86,20 +104,20 @@ async function killNodes() {
         const pid = node.own?.pid ?? Number(readFileSync(join(cluster, node.name, "graven.pid"), "utf8"))
         process.kill(pid, "SIGKILL")
         await pause(1000)
-        node.own = spawn(graven, ["start", "--config", join(cluster, node.name, "graven.toml")], { stdio: "ignore" })
+        node.own = start(graven, ["start", "--config", join(cluster, node.name, "graven.toml")], { stdio: "ignore" })
     }
 }
 const killed = kills ? killNodes() : undefined
 
 const address = `http://localhost:${proxy.address().port}`
 const environment = { ...process.env, NO_COLOR: "1", STREAMS_URL: address, STREAMS_PAUSE: kills ? "300" : "0" }
-const suite = spawn("npx", ["vitest", "run", "--testTimeout=30000", "--reporter=minimal"], { cwd: dir, env: environment, stdio: "inherit" })
+const suite = start("npx", ["vitest", "run", "--testTimeout=30000", "--reporter=minimal"], { cwd: dir, env: environment, stdio: ["ignore", "inherit", "inherit"] })
 const status = await new Promise(resolve => suite.on("exit", resolve))
 isDone = true
 await killed
 nodes.forEach(node => node.own?.kill("SIGKILL"))
-dev.kill("SIGTERM")
-await new Promise(resolve => dev.on("exit", resolve))
+// `kill` returns false if the process has ended already.
+if (dev.kill("SIGTERM")) await new Promise(resolve => dev.on("exit", resolve))
 proxy.closeAllConnections()
 proxy.close()
 rmSync(home, { recursive: true, force: true })

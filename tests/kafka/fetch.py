@@ -16,6 +16,8 @@ PYTHON_PACKAGES = {
     " xxhash==4.1.0",
     "aiokafka": "aiokafka==0.15.0 cramjam==2.15.0",
 }
+# Enough for a download from a slow mirror, or a build on one core.
+COMMAND_DEADLINE_S = 1800
 lock = threading.Lock()
 
 
@@ -34,15 +36,19 @@ def prepare(directory, sources, download, build="true"):
         for file in files:
             shutil.copy(file, directory)
         for command, problem in ((download, Skipped), (build, Failed)):
-            result = subprocess.run(
-                command,
-                shell=True,
-                cwd=directory,
-                text=True,
-                stdin=subprocess.DEVNULL,
-                stdout=subprocess.PIPE,
-                stderr=subprocess.STDOUT,
-            )
+            try:
+                result = subprocess.run(
+                    command,
+                    shell=True,
+                    cwd=directory,
+                    text=True,
+                    stdin=subprocess.DEVNULL,
+                    stdout=subprocess.PIPE,
+                    stderr=subprocess.STDOUT,
+                    timeout=COMMAND_DEADLINE_S,
+                )
+            except subprocess.TimeoutExpired:
+                raise problem(f"`{command}` did not end within {COMMAND_DEADLINE_S} s") from None
             if result.returncode != 0:
                 raise problem(f"`{command}` failed: {result.stdout.strip()[-800:]}")
         stamp.write_text(digest)

@@ -1,6 +1,7 @@
 """Child processes, waiting with deadlines, and the cluster under test."""
 
 import contextlib
+import faulthandler
 import json
 import os
 import random
@@ -14,6 +15,8 @@ import time
 LONG = os.environ.get("GRAVEN_LONG") == "1"
 SEED = int(os.environ.get("GRAVEN_SEED") or random.randrange(1 << 32))
 PATIENCE_S = int(os.environ.get("GRAVEN_PATIENCE") or (180 if LONG else 60))
+# The deadline of a whole check, which bounds the waits that have no limit of their own.
+DEADLINE_S = 20 * PATIENCE_S
 NODES = ("n1", "n2", "n3")
 # Set by a signal. Running checks then fail at their next wait, and end their processes.
 interrupted = threading.Event()
@@ -35,6 +38,15 @@ def require(condition, problem):
 def equal(actual, expected, what):
     if actual != expected:
         raise Failed(f"{what}: got {actual!r:.600}, expected {expected!r:.600}")
+
+
+def reset_inherited_state():
+    """Resets the signals and variables that children would inherit. Must run before any thread starts."""
+    signal.pthread_sigmask(signal.SIG_SETMASK, [])
+    for number in (signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2, signal.SIGALRM, signal.SIGCHLD):
+        signal.signal(number, signal.SIG_DFL)
+    for name in ("GRAVEN_CLIENT", "GRAVEN_STDERR_FILE", "NOTIFY_SOCKET", "JOURNAL_STREAM"):
+        os.environ.pop(name, None)
 
 
 def free_ports(count):
@@ -108,6 +120,8 @@ class Process:
 class Test(contextlib.ExitStack):
     """One run of a check: its directory, its processes, and its cluster or foreign broker."""
 
+    running = set()
+
     def __init__(self, options, name, home):
         super().__init__()
         self.options, self.home, self.work = options, home, options.work
@@ -115,6 +129,25 @@ class Test(contextlib.ExitStack):
         self.prefix = f"{name}-{os.urandom(3).hex()}"  # A foreign broker keeps the topics of earlier runs.
         self.processes, self.thread_errors, self.notes, self.before_exit = [], [], [], []
         self.cluster, self.bootstrap, self.is_over = None, options.bootstrap, False
+        watchdog = threading.Timer(DEADLINE_S, self.abort_run, [name])
+        watchdog.daemon = True
+        watchdog.start()
+        Test.running.add(self)
+        # Callbacks run in reverse order, so the deadline covers the other ones.
+        self.callback(lambda: (watchdog.cancel(), Test.running.discard(self)))
+
+    def abort_run(self, name):
+        """Kills the processes of all running checks and exits, because a blocked thread cannot be cancelled."""
+        try:
+            interrupted.set()
+            print(f"FAILED {name}: no end within {DEADLINE_S} s\n    logs: {self.home}", flush=True)
+            faulthandler.dump_traceback()
+            for process in [process for test in list(Test.running) for process in test.processes]:
+                if process.child.returncode is None:
+                    with contextlib.suppress(ProcessLookupError):
+                        os.killpg(process.child.pid, signal.SIGKILL)
+        finally:
+            os._exit(1)
 
     def connect(self, needs_graven=False, **cluster_options):
         if self.options.bootstrap and needs_graven:

@@ -85,6 +85,7 @@ def main():
     options = parser.parse_intermixed_args()
     if unknown := set(options.names) - CHECKS.keys():
         parser.error(f"unknown checks: {' '.join(unknown)}")
+    harness.reset_inherited_state()
     names = options.names or (list(CHECKS) if harness.LONG else QUICK)
     (options.work / "runs").mkdir(parents=True, exist_ok=True)
     print(f"GRAVEN_SEED={harness.SEED}", flush=True)

@@ -11,7 +11,9 @@ HERE=$(cd "$(dirname "$0")" && pwd)
 FILES=$HERE/../../docs/monitoring
 : "${GRAVEN:?names the binary}" "${WORK:?names a directory}"
 if [ -z "${IN_NAMESPACE:-}" ]; then
-    exec env IN_NAMESPACE=1 unshare --mount --net --pid --fork --kill-child --mount-proc "$0" "$@"
+    # The deadline bounds every wait below. `timeout` is process 1 of the namespace, so all processes end with it.
+    exec env --default-signal IN_NAMESPACE=1 unshare --mount --net --pid --fork --kill-child --mount-proc \
+        timeout --foreground --verbose --kill-after=10 30m "$0" "$@" </dev/null
 fi
 
 SECONDS=0
@@ -23,7 +25,7 @@ ip rule add pref 1 lookup local && ip rule del pref 0
 cd "$WORK/disk"
 trap 'status=$?; [ $status = 0 ] || cp ./*.log "$WORK"; exit $status' EXIT
 export GRAVEN_CLIENT=$PWD/c/client.toml
-unset http_proxy https_proxy HTTP_PROXY HTTPS_PROXY
+unset http_proxy https_proxy all_proxy HTTP_PROXY HTTPS_PROXY ALL_PROXY NOTIFY_SOCKET JOURNAL_STREAM
 
 # ---- the cluster
 
