@@ -19,74 +19,81 @@ pub trait Nodes: Sync {
 }
 
 /// Combines the results of [`report_of`], by node name, and adds the followers' lag.
-pub async fn assemble(cluster: &dyn Nodes, reports: BTreeMap<String, Result<NodeReport, String>>) -> ClusterStatus {
-    let known = |name: &str| cluster.address(name);
-    let best =
-        reports.values().flatten().filter(|report| report.leader.is_some()).max_by_key(|report| report.status.term);
-    // Only the leader certainly knows the current members. A removed node may not even know of
-    // its removal.
-    let by_leader = best.and_then(|report| reports.get(report.leader.as_ref()?)?.as_ref().ok());
-    let is_member: Option<BTreeSet<String>> =
-        by_leader.map(|report| report.members.iter().map(|member| member.name.clone()).collect());
-    let cluster_id = reports.values().flatten().map(|report| report.cluster_id.clone()).next();
-    let leader = best.and_then(|report| report.leader.clone());
-    let members: BTreeMap<_, _> = reports
-        .values()
-        .flatten()
-        .flat_map(|report| &report.members)
-        .map(|member| (member.name.clone(), member.clone()))
-        .collect();
-    let mut nodes: BTreeMap<String, NodeStatus> = BTreeMap::new();
-    for (name, member) in &members {
-        let mut status = NodeStatus::unreachable(name.clone(), member.address.clone().or_else(|| known(name)));
-        (status.id, status.peer_address) = (Some(member.id), member.peer_address.clone());
-        nodes.insert(name.clone(), status);
-    }
-    for (name, report) in reports {
-        let unreachable = || NodeStatus::unreachable(name.clone(), known(&name));
-        let status = nodes.entry(name.clone()).or_insert_with(unreachable);
-        match report {
-            Ok(report) => *status = NodeStatus { reachable: true, ..report.status },
-            Err(reason) => {
-                _ = status.more.insert(NodeStatus::UNREACHABLE_REASON.to_owned(), Some(NodeValue::Text(reason)))
+pub fn assemble(
+    cluster: &dyn Nodes,
+    reports: BTreeMap<String, Result<NodeReport, String>>,
+) -> BoxFuture<'_, ClusterStatus> {
+    Box::pin(async move {
+        let known = |name: &str| cluster.address(name);
+        let best =
+            reports.values().flatten().filter(|report| report.leader.is_some()).max_by_key(|report| report.status.term);
+        // Only the leader certainly knows the current members. A removed node may not even know of
+        // its removal.
+        let by_leader = best.and_then(|report| reports.get(report.leader.as_ref()?)?.as_ref().ok());
+        let is_member: Option<BTreeSet<String>> =
+            by_leader.map(|report| report.members.iter().map(|member| member.name.clone()).collect());
+        let cluster_id = reports.values().flatten().map(|report| report.cluster_id.clone()).next();
+        let leader = best.and_then(|report| report.leader.clone());
+        let members: BTreeMap<_, _> = reports
+            .values()
+            .flatten()
+            .flat_map(|report| &report.members)
+            .map(|member| (member.name.clone(), member.clone()))
+            .collect();
+        let mut nodes: BTreeMap<String, NodeStatus> = BTreeMap::new();
+        for (name, member) in &members {
+            let mut status = NodeStatus::unreachable(name.clone(), member.address.clone().or_else(|| known(name)));
+            (status.id, status.peer_address) = (Some(member.id), member.peer_address.clone());
+            nodes.insert(name.clone(), status);
+        }
+        for (name, report) in reports {
+            let unreachable = || NodeStatus::unreachable(name.clone(), known(&name));
+            let status = nodes.entry(name.clone()).or_insert_with(unreachable);
+            match report {
+                Ok(report) => *status = NodeStatus { reachable: true, ..report.status },
+                Err(reason) => {
+                    _ = status.more.insert(NodeStatus::UNREACHABLE_REASON.to_owned(), Some(NodeValue::Text(reason)))
+                }
             }
         }
-    }
-    for node in nodes.values_mut() {
-        let is_member = is_member.as_ref().map(|members| NodeValue::Flag(members.contains(&node.name)));
-        node.more.insert(NodeStatus::MEMBER.to_owned(), is_member);
-    }
-    if let Some(leader) = &leader {
-        for (id, behind) in followers_of(cluster, leader).await {
-            if let Some(node) = nodes.values_mut().find(|node| node.id == Some(id)) {
-                node.behind = Some(behind);
+        for node in nodes.values_mut() {
+            let is_member = is_member.as_ref().map(|members| NodeValue::Flag(members.contains(&node.name)));
+            node.more.insert(NodeStatus::MEMBER.to_owned(), is_member);
+        }
+        if let Some(leader) = &leader {
+            for (id, behind) in followers_of(cluster, leader).await {
+                if let Some(node) = nodes.values_mut().find(|node| node.id == Some(id)) {
+                    node.behind = Some(behind);
+                }
             }
         }
-    }
-    add_stop_reasons(cluster, &mut nodes).await;
-    ClusterStatus { cluster_id, leader, nodes: nodes.into_values().collect() }
+        add_stop_reasons(cluster, &mut nodes).await;
+        ClusterStatus { cluster_id, leader, nodes: nodes.into_values().collect() }
+    })
 }
 
 /// Asks a node for its report, its damage and its newer status fields.
 ///
 /// # Errors
 /// A message for the user that says why the node did not answer.
-pub async fn report_of(cluster: &dyn Nodes, name: &str) -> Result<NodeReport, String> {
-    let mut report = match cluster.ask(name, Request::NodeStatus).await? {
-        Response::NodeStatus(report) => report,
-        Response::Failed(failure) => return Err(failure.message),
-        other => return Err(Failure::unexpected(&other).message),
-    };
-    if matches!(report.status.state, Some(NodeState::Recovering | NodeState::Damaged))
-        && let Ok(Response::Damage(range)) = cluster.ask(name, Request::Damage).await
-    {
-        report.status.recovering = range;
-    }
-    // Nodes of earlier versions refuse `NodeValues`. Their `status.more` then stays empty.
-    if let Ok(Response::NodeValues(values)) = cluster.ask(name, Request::NodeValues).await {
-        report.status.more = values.status.into_iter().map(|(name, value)| (name, Some(value))).collect();
-    }
-    Ok(*report)
+pub fn report_of<'a>(cluster: &'a dyn Nodes, name: &'a str) -> BoxFuture<'a, Result<NodeReport, String>> {
+    Box::pin(async move {
+        let mut report = match cluster.ask(name, Request::NodeStatus).await? {
+            Response::NodeStatus(report) => report,
+            Response::Failed(failure) => return Err(failure.message),
+            other => return Err(Failure::unexpected(&other).message),
+        };
+        if matches!(report.status.state, Some(NodeState::Recovering | NodeState::Damaged))
+            && let Ok(Response::Damage(range)) = cluster.ask(name, Request::Damage).await
+        {
+            report.status.recovering = range;
+        }
+        // Nodes of earlier versions refuse `NodeValues`. Their `status.more` then stays empty.
+        if let Ok(Response::NodeValues(values)) = cluster.ask(name, Request::NodeValues).await {
+            report.status.more = values.status.into_iter().map(|(name, value)| (name, Some(value))).collect();
+        }
+        Ok(*report)
+    })
 }
 
 /// Asks `leader` for the lag of each follower, by member id. Empty if the request fails.

@@ -36,7 +36,7 @@ pub mod cluster_status;
 mod congestion;
 #[cfg(feature = "peer")]
 mod fair_schedule;
-#[cfg(feature = "peer")]
+#[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 mod lock;
 #[cfg(feature = "peer")]
@@ -52,6 +52,8 @@ mod runtime;
 #[cfg(feature = "peer")]
 pub mod server;
 mod socket;
+#[doc(hidden)]
+pub mod task;
 #[doc(hidden)]
 pub mod text_file;
 pub mod tls;

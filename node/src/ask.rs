@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use futures_util::future::BoxFuture;
 use graven_net::server::{Caller, ErrorCode, Failure, LeaderView, Outcome, Response};
 use graven_net::tls::Role;
 use graven_replica::shares::Submitter;
@@ -100,23 +101,27 @@ pub(crate) async fn look_linearizable<T: Send + 'static>(
 ///
 /// # Errors
 /// No leader confirmed the read, this node lags too far behind, or it is stopping.
-pub(crate) async fn read_index(context: &NodeContext) -> Result<u64, Failure> {
-    let reached = async {
-        // The replica replies when this node has applied everything below the read index.
-        let answer = ask(context, |replica, now, request| replica.read_index(now, request)).await?;
-        let Answer::ReadIndex { next_offset } = answer else { return Err(Failure::unexpected(&answer)) };
-        // Waits until the shared `view` also shows that offset, because the protocol thread may
-        // reply before it publishes the view.
-        let mut view = context.view.clone();
-        let _ = view.wait_for(|view| view.next_offset >= next_offset).await;
-        Ok(next_offset)
-    };
-    let behind = || {
-        let message =
-            format!("this node did not catch up with the others within {} s; ask another one", BEHIND_MAX.as_secs());
-        Err(Failure::refused(ErrorCode::Unavailable, message))
-    };
-    tokio::time::timeout(BEHIND_MAX, reached).await.unwrap_or_else(|_| behind())
+pub(crate) fn read_index(context: &NodeContext) -> BoxFuture<'_, Result<u64, Failure>> {
+    Box::pin(async move {
+        let reached = async {
+            // The replica replies when this node has applied everything below the read index.
+            let answer = ask(context, |replica, now, request| replica.read_index(now, request)).await?;
+            let Answer::ReadIndex { next_offset } = answer else { return Err(Failure::unexpected(&answer)) };
+            // Waits until the shared `view` also shows that offset, because the protocol thread may
+            // reply before it publishes the view.
+            let mut view = context.view.clone();
+            let _ = view.wait_for(|view| view.next_offset >= next_offset).await;
+            Ok(next_offset)
+        };
+        let behind = || {
+            let message = format!(
+                "this node did not catch up with the others within {} s; ask another one",
+                BEHIND_MAX.as_secs()
+            );
+            Err(Failure::refused(ErrorCode::Unavailable, message))
+        };
+        tokio::time::timeout(BEHIND_MAX, reached).await.unwrap_or_else(|_| behind())
+    })
 }
 
 /// How long a linearizable read waits for this node to catch up. The node may lag because its disk
@@ -125,9 +130,11 @@ const BEHIND_MAX: Duration = Duration::from_secs(3);
 
 /// Fails if this node lacks records that were acknowledged a second ago, so that its subscribers
 /// can switch to another node.
-pub(crate) async fn check_up_to_date(context: &NodeContext) -> Result<(), Failure> {
-    let check = async { until_led(context.leader.clone(), LEADERLESS_MAX, || read_index(context)).await.map(drop) };
-    context.up_to_date.get((), CHECK_AGAIN, check).await
+pub(crate) fn check_up_to_date(context: &NodeContext) -> BoxFuture<'_, Result<(), Failure>> {
+    Box::pin(async move {
+        let check = async { until_led(context.leader.clone(), LEADERLESS_MAX, || read_index(context)).await.map(drop) };
+        context.up_to_date.get((), CHECK_AGAIN, check).await
+    })
 }
 
 const CHECK_AGAIN: Duration = Duration::from_secs(1);

@@ -7,6 +7,7 @@
 use std::sync::Weak;
 use std::time::{Duration, Instant};
 
+use graven_net::task;
 use graven_net::tls::{Reload, TlsIdentity, UnixTime};
 use tracing::{info, warn};
 
@@ -64,7 +65,7 @@ impl CertificateCheck {
         // Runs on the blocking pool: the certificate files may be on a hung disk, which must not
         // stall the signals and timers of this thread.
         let shared = tls.clone();
-        match tokio::task::spawn_blocking(move || shared.reload_if_changed()).await {
+        match task::spawn_blocking(move || shared.reload_if_changed()).await {
             Ok(Ok(Reload::Replaced)) => {
                 self.warned = None;
                 info!("new certificate in use");

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use graven_net::server::{ErrorCode, Failure};
+use graven_net::task;
 use tokio::sync::Semaphore;
 use tokio::task::JoinError;
 
@@ -41,7 +42,7 @@ pub(crate) async fn with_permit<T: Send + 'static>(
         let _permit = permit;
         work()
     };
-    tokio::task::spawn_blocking(work).await.map_err(ended)
+    task::spawn_blocking(work).await.map_err(ended)
 }
 
 /// Converts a join error to a failure if the runtime is shutting down; propagates a panic.

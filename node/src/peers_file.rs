@@ -12,6 +12,7 @@ use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
 use graven_net::peer::{Roster, RosterEntry};
+use graven_net::task;
 use graven_raft::NodeId;
 use graven_replica::membership::{Member, Members};
 use serde::{Deserialize, Serialize};
@@ -138,7 +139,7 @@ pub(crate) async fn keep(mut members: watch::Receiver<Members>, config: NodeConf
         };
         let path = path(&config);
         // Runs on the blocking pool, because the disk may hang.
-        let written = tokio::task::spawn_blocking(move || write(&path, peers).map_err(|cause| (path, cause)));
+        let written = task::spawn_blocking(move || write(&path, peers).map_err(|cause| (path, cause)));
         if let Ok(Err((path, cause))) = written.await {
             warn!("cannot write {}: {cause}; a node with a damaged log needs it to find the others", path.display());
         }

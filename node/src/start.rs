@@ -9,6 +9,7 @@ use futures_util::future::BoxFuture;
 use graven_net::byte_budget::ByteBudget;
 use graven_net::peer::{PeerConfig, PeerPlane, Roster};
 use graven_net::server::{ForwardedClients, LeaderView, Server, TcpExecutor};
+use graven_net::task;
 use graven_raft::NodeId;
 use graven_replica::Replica;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -231,18 +232,18 @@ impl NodeThreads {
         let (for_archive, stopped) = (Arc::clone(&context), scrub_stopped.clone());
         handles.push(spawn("graven-archive", move || archive::run(&for_archive, stopped))?);
         handles.push(spawn("graven-scrub", move || scrub::run(scrubber, scrub_stopped))?);
-        tokio::spawn(peers_file::keep(context.members.clone(), context.config.clone(), identity.node, moved.clone()));
-        tokio::spawn(moved_members::write_addresses(Arc::downgrade(&context), reached_end, moved));
-        tokio::spawn(checkpoints::fetch_all(Arc::clone(&context), fetches_end));
-        tokio::spawn(divergence::compare_all(Arc::clone(&context), comparisons_end));
-        tokio::spawn(snapshot_files::keep(Arc::clone(&context), snapshot_files_end));
-        tokio::spawn(snapshot_files::scrub(Arc::downgrade(&context)));
-        tokio::spawn(dead_letters::keep_moving(Arc::downgrade(&context)));
-        tokio::spawn(retention::keep_trimmed(Arc::downgrade(&context)));
+        task::spawn(peers_file::keep(context.members.clone(), context.config.clone(), identity.node, moved.clone()));
+        task::spawn(moved_members::write_addresses(Arc::downgrade(&context), reached_end, moved));
+        task::spawn(checkpoints::fetch_all(Arc::clone(&context), fetches_end));
+        task::spawn(divergence::compare_all(Arc::clone(&context), comparisons_end));
+        task::spawn(snapshot_files::keep(Arc::clone(&context), snapshot_files_end));
+        task::spawn(snapshot_files::scrub(Arc::downgrade(&context)));
+        task::spawn(dead_letters::keep_moving(Arc::downgrade(&context)));
+        task::spawn(retention::keep_trimmed(Arc::downgrade(&context)));
         if state_machine {
             // Only an embedded node needs this task. The daemon reloads certificates itself, also
             // on SIGHUP.
-            tokio::spawn(certificate::keep_current(Arc::downgrade(&context)));
+            task::spawn(certificate::keep_current(Arc::downgrade(&context)));
         }
         Ok(NodeThreads { context, fatal, fatal_sender, handles, stop_scrub })
     }
@@ -260,7 +261,7 @@ impl NodeThreads {
 
     /// Ends the threads, then syncs and closes the log. Takes as long as the disk needs.
     pub async fn stop(self) {
-        if tokio::task::spawn_blocking(move || self.join()).await.is_err() {
+        if task::spawn_blocking(move || self.join()).await.is_err() {
             error!("a thread of the node panicked while stopping");
         }
     }
@@ -342,7 +343,7 @@ async fn start_protocol(
                     // Drops this reference to the context, which holds a sender to this thread's
                     // queue. Keeping it would prevent the queue from ever closing.
                     drop(context);
-                    let mut running = tokio::spawn(protocol.run());
+                    let mut running = task::spawn(protocol.run());
                     tokio::select! {
                         _ = &mut running => {}
                         () = tcp_appends => drop(running.await),

@@ -12,11 +12,12 @@ use std::time::Duration;
 
 use clap::Args;
 use graven_net::client::{Ack, AckStream, AppendError, AppendOptions, AppendSender, Client};
+use graven_net::task;
+use graven_net::task::JoinHandle;
 use graven_protocol::audit::AUDIT_LEVEL;
 use graven_protocol::receipts::{IssueReceipt, RECEIPT_RECORDS_MAX};
 use serde::Serialize;
 use serde_json::{Value, json};
-use tokio::task::JoinHandle;
 
 use super::Global;
 use super::context::{self, Signals};
@@ -115,7 +116,7 @@ impl Append {
         let options = signals.interrupt(under_lock).await.map_err(nothing)?;
         let size = sources.iter().map(|source| source.size).sum::<Option<u64>>();
         let queue = Queue::start(sources, cut, Grouping { records: self.batch, max_record_bytes: limit })?;
-        let sending = tokio::spawn(send(Arc::clone(&queue), sender, AppendOptions { expect: self.expect, ..options }));
+        let sending = task::spawn(send(Arc::clone(&queue), sender, AppendOptions { expect: self.expect, ..options }));
         let mut run = Run {
             out: Out::stdout()?,
             acknowledged: Acknowledged::default(),

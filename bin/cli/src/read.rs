@@ -12,11 +12,12 @@ use futures_util::FutureExt;
 use graven_net::client::{
     Bounds, Client, Consistency, Item, NamedStream, Records, Start, SubscribeOptions, Subscription,
 };
+use graven_net::task;
+use graven_net::task::JoinHandle;
 use graven_node::range::{From, Until, now_ms, parse_from, parse_until};
 use graven_node::render;
 use graven_node::render::RecordId;
 use tokio::sync::oneshot;
-use tokio::task::JoinHandle;
 
 use super::Global;
 use super::context::{self, Signals};
@@ -178,7 +179,7 @@ impl Committer {
     fn start(cursor: AnyCursor, offset: u64, delivered: Arc<Delivered>) -> Committer {
         let (end, ended) = oneshot::channel();
         Committer {
-            task: Some(tokio::spawn(keep_committed(cursor, offset, Arc::clone(&delivered), ended))),
+            task: Some(task::spawn(keep_committed(cursor, offset, Arc::clone(&delivered), ended))),
             delivered,
             end,
         }
@@ -207,7 +208,7 @@ fn interrupted() -> Failure {
 fn stop_by_signal(follow: bool) -> CliResult<oneshot::Receiver<()>> {
     let mut signals = Signals::install()?;
     let (stop, stopped) = oneshot::channel();
-    tokio::spawn(async move {
+    task::spawn(async move {
         signals.recv().await;
         let _ = stop.send(());
         // The main thread may be blocked in a write to a pipe that nobody reads. So force the exit

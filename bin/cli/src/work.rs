@@ -8,6 +8,7 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 use futures_util::future::try_join_all;
 use graven_net::client::{Client, RequestError, Task, Work as Worker, WorkOptions, WorkRecord};
+use graven_net::task;
 use graven_node::config::parse_duration;
 use graven_node::range::{From, parse_from};
 use graven_node::render;
@@ -261,9 +262,9 @@ impl Work {
         let signal = |signal| group.map(|group| kill_process_group(group, signal));
         // Write stdin from a separate task and ignore errors, because the command may never read
         // it.
-        let feeder = child.stdin.take().map(|mut stdin| tokio::spawn(async move { stdin.write_all(&input).await }));
+        let feeder = child.stdin.take().map(|mut stdin| task::spawn(async move { stdin.write_all(&input).await }));
         let (last_line, seen) = watch::channel(Vec::new());
-        let copier = child.stderr.take().map(|stderr| tokio::spawn(copy_stderr(stderr, last_line)));
+        let copier = child.stderr.take().map(|stderr| task::spawn(copy_stderr(stderr, last_line)));
         let mut is_late = false;
         let overdue = async {
             tokio::time::sleep(self.limit).await;

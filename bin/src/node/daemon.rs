@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use graven_http::HttpServer;
 use graven_kafka::KafkaServer;
 use graven_net::server::Server;
+use graven_net::task;
 use graven_net::tls::TlsError;
 use graven_node::StartError;
 use graven_node::certificate::{CertificateCheck, RELOAD_EVERY};
@@ -79,7 +80,7 @@ async fn serve(
     ready: &Arc<Ready>,
 ) -> Result<(), DaemonError> {
     let (node, watched) = (Arc::new(OnceLock::new()), Arc::clone(ready));
-    let signs = tokio::spawn({
+    let signs = task::spawn({
         let node = Arc::clone(&node);
         async move { watched.manager.keep_alive(node).await }
     });
@@ -103,7 +104,7 @@ async fn serve(
     if let Some(counter) = options.lines_dropped {
         threads.count_dropped_lines(counter());
     }
-    let reloading = tokio::spawn(reload(handle, Arc::clone(&signals.hangup), options.on_hangup));
+    let reloading = task::spawn(reload(handle, Arc::clone(&signals.hangup), options.on_hangup));
     let ended = tokio::select! {
         () = signals.stopped() => None,
         () = stdin_closed(), if options.exit_with_stdin => None,
@@ -170,7 +171,7 @@ async fn start_once(config: NodeConfig, ready: Arc<Ready>) -> Result<Started, St
     // be cancelled by a signal.
     let runtime = Handle::current();
     let open = move || runtime.block_on(NodeThreads::start(config, false, Box::new(move || ready.say())));
-    let threads = match tokio::task::spawn_blocking(open).await {
+    let threads = match task::spawn_blocking(open).await {
         Ok(opened) => opened?,
         Err(cause) => return Err(StartError::Thread(std::io::Error::other(cause))),
     };

@@ -15,6 +15,7 @@ use bytes::Bytes;
 use graven_http::HttpServer;
 use graven_net::client::{Client, ClientConfig, ConfigError, ConnectError, Consistency, Start};
 use graven_net::server::{Caller, Failure, LeaderView, Server};
+use graven_net::task;
 use graven_node::config::NodeConfig;
 use graven_node::embedded::{Counters, LocalStream, Machine, NodeError, Proposal, StateMachine};
 use graven_node::handle::NodeHandle;
@@ -259,7 +260,7 @@ impl<M: StateMachine> Node<M> {
         server.close().await;
         close(http).await;
         threads.stop().await;
-        let joined = tokio::task::spawn_blocking(move || applying.join()).await;
+        let joined = task::spawn_blocking(move || applying.join()).await;
         if had_stopped || !matches!(joined, Ok(Ok(()))) { Err(NodeError::Stopped) } else { Ok(()) }
     }
 }

@@ -8,7 +8,7 @@ use graven_protocol::{CLOSE_BUSY, CLOSE_PROTOCOL, CLOSE_SHUTDOWN, CLOSE_UNAUTHEN
 use graven_raft::NodeId;
 use quinn::{Connection, RecvStream, SendStream};
 use tokio::sync::{Semaphore, watch};
-use tokio::task::{JoinHandle, JoinSet};
+use tokio::task::JoinSet;
 
 use super::serial_transfers::SerialTransfers;
 use super::wire::{
@@ -24,9 +24,10 @@ use crate::congestion::min_rtt;
 use crate::lock::lock;
 use crate::peer::hello::{Claims, HELLO_BYTES_MAX, write_message};
 use crate::peer::{self, Roster};
+use crate::task::{JoinHandle, boxed};
 use crate::tls::{Identity, Verified};
 use crate::transport::bandwidth_delay_bytes;
-use crate::wire;
+use crate::{task, wire};
 
 /// State shared by all fetches from this node.
 pub(crate) struct Bulk {
@@ -145,7 +146,7 @@ async fn accept_streams(bulk: &Arc<Bulk>, connection: &Connection) {
             accepted = connection.accept_bi() => {
                 let Ok((mut send, receive)) = accepted else { return };
                 let (bulk, slot) = (bulk.clone(), slots.clone().try_acquire_owned());
-                streams.spawn(async move {
+                streams.spawn(boxed(async move {
                     let ended = match slot {
                         Ok(_slot) => answer(&bulk, &mut send, receive).await,
                         Err(_) => write(&mut send, refusal_block(&Refusal::Busy).into()).await,
@@ -160,7 +161,7 @@ async fn accept_streams(bulk: &Arc<Bulk>, connection: &Connection) {
                             let _ = send.reset(CLOSE_PROTOCOL.into());
                         }
                     }
-                });
+                }));
             }
             Some(_) = streams.join_next() => {}
         }
@@ -313,7 +314,7 @@ async fn send_snapshot(
 /// Reads a chunk on a thread that may wait for a disk.
 fn read_chunk(reader: &Arc<Mutex<Box<dyn SnapshotReader>>>, number: u64) -> JoinHandle<Result<Bytes, Refusal>> {
     let reader = reader.clone();
-    tokio::task::spawn_blocking(move || {
+    task::spawn_blocking(move || {
         let chunk = lock(&reader).chunk(number)?;
         if chunk.len() > SNAPSHOT_CHUNK_BYTES_MAX {
             return Err(Refusal::SnapshotDamaged { chunk: number });
@@ -323,7 +324,7 @@ fn read_chunk(reader: &Arc<Mutex<Box<dyn SnapshotReader>>>, number: u64) -> Join
 }
 
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, String> {
-    tokio::task::spawn_blocking(work).await.map_err(|cause| cause.to_string())
+    task::spawn_blocking(work).await.map_err(|cause| cause.to_string())
 }
 
 async fn write(send: &mut SendStream, bytes: Bytes) -> Result<(), String> {

@@ -7,6 +7,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures_core::future::BoxFuture;
 use graven_frame::{Chain, Frame};
 pub use graven_protocol::backup::BackupHead;
 use graven_protocol::backup::{BackupReply, BackupRequest, CHECKPOINT_BYTES_MAX};
@@ -209,20 +210,22 @@ impl BackupStream {
     }
 
     /// Requests the backup, with retries until the timeout. Returns its header and the checkpoint.
-    async fn connect(&mut self, request: BackupRequest) -> Result<(BackupHead, Bytes), Failure> {
-        let pool = self.inner.pool.clone();
-        let deadline = self.progress + pool.timeout;
-        let mut last_error = None;
-        loop {
-            match tokio::time::timeout_at(deadline, self.try_connect(request)).await {
-                Ok(Ok(begun)) => return Ok(begun),
-                Ok(Err(End::Failed(failure) | End::NeedsSnapshot(failure))) => return Err(failure),
-                Ok(Err(End::Lost(sentence))) => last_error = Some(sentence),
-                Ok(Err(End::Damaged(failure))) => last_error = Some(failure.message),
-                Ok(Err(End::Done)) | Err(_) => {}
+    fn connect(&mut self, request: BackupRequest) -> BoxFuture<'_, Result<(BackupHead, Bytes), Failure>> {
+        Box::pin(async move {
+            let pool = self.inner.pool.clone();
+            let deadline = self.progress + pool.timeout;
+            let mut last_error = None;
+            loop {
+                match tokio::time::timeout_at(deadline, self.try_connect(request)).await {
+                    Ok(Ok(begun)) => return Ok(begun),
+                    Ok(Err(End::Failed(failure) | End::NeedsSnapshot(failure))) => return Err(failure),
+                    Ok(Err(End::Lost(sentence))) => last_error = Some(sentence),
+                    Ok(Err(End::Damaged(failure))) => last_error = Some(failure.message),
+                    Ok(Err(End::Done)) | Err(_) => {}
+                }
+                pool.before_retry(deadline, || pool.no_node("sent its log", last_error.take())).await?;
             }
-            pool.before_retry(deadline, || pool.no_node("sent its log", last_error.take())).await?;
-        }
+        })
     }
 
     async fn try_connect(&mut self, request: BackupRequest) -> Result<(BackupHead, Bytes), End> {

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures_core::future::BoxFuture;
 use graven_protocol::call::{CALL_BYTES_MAX, CALLS_LEVEL, CallReply};
 use graven_protocol::operation::{OPERATIONS_LEVEL, Operation, Semantics};
 use graven_protocol::receipts::{IssueReceipt, Receipt};
@@ -93,48 +94,58 @@ impl Client {
 impl Inner {
     /// Sends an operation to the leader, and retries it as far as its [`Semantics`] allow.
     pub(super) async fn run<O: Operation>(&self, request: &O) -> Result<O::Reply, Failure> {
-        let envelope = operation::seal(request)?;
-        let deadline = Instant::now() + self.pool.timeout;
-        let attempt = |link| exchange(link, StreamKind::Operation, envelope.clone());
-        let unknown = |cause: &str| {
-            Failure::unknown(ErrorCode::Unavailable, format!("the request may or may not have taken effect: {cause}"))
-        };
-        let mut outcome = Outcome::Refused;
-        loop {
-            let failure = match send_once(&self.pool, deadline, attempt, unknown).await {
-                Ok(reply) => return operation::decode_reply::<O>(&reply),
-                Err(failure) => failure,
+        operation::decode_reply::<O>(&self.run_sealed(operation::seal(request)?, O::SEMANTICS).await?)
+    }
+
+    fn run_sealed(&self, envelope: Bytes, semantics: Semantics) -> BoxFuture<'_, Result<Bytes, Failure>> {
+        Box::pin(async move {
+            let deadline = Instant::now() + self.pool.timeout;
+            let attempt = |link| exchange(link, StreamKind::Operation, envelope.clone());
+            let unknown = |cause: &str| {
+                Failure::unknown(
+                    ErrorCode::Unavailable,
+                    format!("the request may or may not have taken effect: {cause}"),
+                )
             };
-            if failure.outcome == Outcome::Unknown && O::SEMANTICS != Semantics::Read {
-                outcome = Outcome::Unknown;
+            let mut outcome = Outcome::Refused;
+            loop {
+                let failure = match send_once(&self.pool, deadline, attempt, unknown).await {
+                    Ok(reply) => return Ok(reply),
+                    Err(failure) => failure,
+                };
+                if failure.outcome == Outcome::Unknown && semantics != Semantics::Read {
+                    outcome = Outcome::Unknown;
+                }
+                let is_lost = (failure.code, failure.outcome) == (ErrorCode::Unavailable, Outcome::Unknown);
+                if !is_lost || semantics == Semantics::AtMostOnce || Instant::now() >= deadline {
+                    return Err(Failure { outcome, ..failure });
+                }
+                self.pool.pause().await;
             }
-            let is_lost = (failure.code, failure.outcome) == (ErrorCode::Unavailable, Outcome::Unknown);
-            if !is_lost || O::SEMANTICS == Semantics::AtMostOnce || Instant::now() >= deadline {
-                return Err(Failure { outcome, ..failure });
-            }
-            self.pool.pause().await;
-        }
+        })
     }
 }
 
-async fn exchange(link: Arc<Link>, kind: StreamKind, request: Bytes) -> Result<Reply<Bytes>, String> {
-    // Checked before sending, because an older node closes the connection when it sees an unknown
-    // kind of stream.
-    if link.feature_level < if kind == StreamKind::Call { CALLS_LEVEL } else { OPERATIONS_LEVEL } {
-        let message = format!("node {} does not support this request; upgrade it first", link.name);
-        // `unavailable` is retried until the timeout. Callers of operations may have a fallback.
-        let code = if kind == StreamKind::Call { ErrorCode::Unavailable } else { ErrorCode::Usage };
-        return Ok(Reply::Failed(Failure::refused(code, message).with(OLD_LEVEL, u64::from(link.feature_level))));
-    }
-    let stream = match link.open(kind).await {
-        Ok(stream) => stream,
-        Err(cause) => return Ok(Reply::not_sent(&link, &cause)),
-    };
-    Ok(match replies::exchange(stream, request).await? {
-        (CallReply::Answered { .. }, answer) => Reply::Done(answer),
-        (CallReply::NotLeader(view), _) => Reply::NotLeader(view),
-        (CallReply::Failed(failure), _) => Reply::Failed(failure),
-        (other, _) => Reply::Failed(Failure::unexpected(&other)),
+fn exchange(link: Arc<Link>, kind: StreamKind, request: Bytes) -> BoxFuture<'static, Result<Reply<Bytes>, String>> {
+    Box::pin(async move {
+        // Checked before sending, because an older node closes the connection when it sees an unknown
+        // kind of stream.
+        if link.feature_level < if kind == StreamKind::Call { CALLS_LEVEL } else { OPERATIONS_LEVEL } {
+            let message = format!("node {} does not support this request; upgrade it first", link.name);
+            // `unavailable` is retried until the timeout. Callers of operations may have a fallback.
+            let code = if kind == StreamKind::Call { ErrorCode::Unavailable } else { ErrorCode::Usage };
+            return Ok(Reply::Failed(Failure::refused(code, message).with(OLD_LEVEL, u64::from(link.feature_level))));
+        }
+        let stream = match link.open(kind).await {
+            Ok(stream) => stream,
+            Err(cause) => return Ok(Reply::not_sent(&link, &cause)),
+        };
+        Ok(match replies::exchange(stream, request).await? {
+            (CallReply::Answered { .. }, answer) => Reply::Done(answer),
+            (CallReply::NotLeader(view), _) => Reply::NotLeader(view),
+            (CallReply::Failed(failure), _) => Reply::Failed(failure),
+            (other, _) => Reply::Failed(Failure::unexpected(&other)),
+        })
     })
 }
 

@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use futures_core::future::BoxFuture;
 use graven_protocol::{
     ErrorCode, Failure, LeaderView, MAX_MESSAGE_BYTES, NodeReport, Outcome, Request, Response, StreamKind,
 };
@@ -26,7 +27,7 @@ use crate::lock::lock;
 use crate::runtime::EndpointRuntime;
 use crate::tls::{Reload, TlsFiles, TlsIdentity};
 use crate::transport::{self, Mtu};
-use crate::wire;
+use crate::{task, wire};
 
 pub(super) struct ConnectionPool {
     endpoint: quinn::Endpoint,
@@ -133,62 +134,64 @@ impl ConnectionPool {
 
     /// Returns a connection to the named node, and dials if there is none. During the backoff after
     /// a failed dial, returns that dial's failure at once.
-    pub(super) async fn link_to(self: &Arc<Self>, name: &str) -> Result<Arc<Link>, Failure> {
-        let unknown = |nodes: &KnownNodes| {
-            let names: Vec<&str> = nodes.keys().map(String::as_str).collect();
-            Failure::refused(ErrorCode::Usage, format!("no node is called {name}; nodes: {}", names.join(", ")))
-        };
-        let dialling = {
-            let nodes = lock(&self.nodes);
-            let node = nodes.get(name).ok_or_else(|| unknown(&nodes))?;
-            match node.live() {
-                Some(link) => return Ok(link),
-                None => node.dialling.clone(),
-            }
-        };
-        let _one = dialling.lock().await;
-        let address = {
+    pub(super) fn link_to<'a>(self: &'a Arc<Self>, name: &'a str) -> BoxFuture<'a, Result<Arc<Link>, Failure>> {
+        Box::pin(async move {
+            let unknown = |nodes: &KnownNodes| {
+                let names: Vec<&str> = nodes.keys().map(String::as_str).collect();
+                Failure::refused(ErrorCode::Usage, format!("no node is called {name}; nodes: {}", names.join(", ")))
+            };
+            let dialling = {
+                let nodes = lock(&self.nodes);
+                let node = nodes.get(name).ok_or_else(|| unknown(&nodes))?;
+                match node.live() {
+                    Some(link) => return Ok(link),
+                    None => node.dialling.clone(),
+                }
+            };
+            let _one = dialling.lock().await;
+            let address = {
+                let mut nodes = lock(&self.nodes);
+                let Some(node) = nodes.get_mut(name) else { return Err(unknown(&nodes)) };
+                match (node.live(), &node.failure) {
+                    (Some(link), _) => return Ok(link),
+                    (None, Some(failure)) if Instant::now() < node.next_try => return Err(failure.clone()),
+                    _ => node.next_address(),
+                }
+            };
+            // Lets a long-running client use renewed certificates. If the new files are unusable, the
+            // old certificate stays in use.
+            self.reload_certificate();
+            let dialled = dial(&self.endpoint, &self.tls, self.mtu, (name, &address), CONNECTION_WINDOW_BYTES).await;
             let mut nodes = lock(&self.nodes);
+            // The lock was released during the dial, so the node may have been evicted meanwhile.
             let Some(node) = nodes.get_mut(name) else { return Err(unknown(&nodes)) };
-            match (node.live(), &node.failure) {
-                (Some(link), _) => return Ok(link),
-                (None, Some(failure)) if Instant::now() < node.next_try => return Err(failure.clone()),
-                _ => node.next_address(),
+            match dialled {
+                Ok(link) => {
+                    self.record_limit.store(link.max_record_bytes, Ordering::Relaxed);
+                    let link = Arc::new(link);
+                    (node.link, node.failure, node.failures, node.refused) = (Some(link.clone()), None, 0, None);
+                    (node.attempts, node.linked_at) = (0, Instant::now());
+                    drop(nodes);
+                    task::spawn(follow(Arc::downgrade(self), link.clone()));
+                    self.changed.notify_one();
+                    Ok(link)
+                }
+                Err(failure) => {
+                    // No backoff if the next attempt uses the node's alternative address: it may have
+                    // moved there.
+                    let is_other_next = node.alternative.is_some() && node.attempts % 2 == 1;
+                    let wait = if is_other_next { Duration::ZERO } else { backoff(node.failures) };
+                    node.next_try = Instant::now() + wait;
+                    node.failures += 1;
+                    node.refused = (failure.code == ErrorCode::Unauthenticated).then(|| {
+                        let (since, times) = node.refused.unwrap_or((Instant::now(), 0));
+                        (since, times.saturating_add(1))
+                    });
+                    node.failure = Some(failure.clone());
+                    Err(failure)
+                }
             }
-        };
-        // Lets a long-running client use renewed certificates. If the new files are unusable, the
-        // old certificate stays in use.
-        self.reload_certificate();
-        let dialled = dial(&self.endpoint, &self.tls, self.mtu, (name, &address), CONNECTION_WINDOW_BYTES).await;
-        let mut nodes = lock(&self.nodes);
-        // The lock was released during the dial, so the node may have been evicted meanwhile.
-        let Some(node) = nodes.get_mut(name) else { return Err(unknown(&nodes)) };
-        match dialled {
-            Ok(link) => {
-                self.record_limit.store(link.max_record_bytes, Ordering::Relaxed);
-                let link = Arc::new(link);
-                (node.link, node.failure, node.failures, node.refused) = (Some(link.clone()), None, 0, None);
-                (node.attempts, node.linked_at) = (0, Instant::now());
-                drop(nodes);
-                tokio::spawn(follow(Arc::downgrade(self), link.clone()));
-                self.changed.notify_one();
-                Ok(link)
-            }
-            Err(failure) => {
-                // No backoff if the next attempt uses the node's alternative address: it may have
-                // moved there.
-                let is_other_next = node.alternative.is_some() && node.attempts % 2 == 1;
-                let wait = if is_other_next { Duration::ZERO } else { backoff(node.failures) };
-                node.next_try = Instant::now() + wait;
-                node.failures += 1;
-                node.refused = (failure.code == ErrorCode::Unauthenticated).then(|| {
-                    let (since, times) = node.refused.unwrap_or((Instant::now(), 0));
-                    (since, times.saturating_add(1))
-                });
-                node.failure = Some(failure.clone());
-                Err(failure)
-            }
-        }
+        })
     }
 
     pub(super) async fn dial_tcp(&self, link: &Link) -> Result<(TcpWriter, TcpReader), String> {
@@ -200,12 +203,14 @@ impl ConnectionPool {
     ///
     /// A transfer that is not read, or that waits for a slow disk, fills the windows of its whole
     /// connection. On a shared connection it would block appends and subscriptions.
-    pub(super) async fn dedicated_link(&self, link: &Link) -> Result<Arc<Link>, Failure> {
-        let window = link.long_path_bytes().unwrap_or_default().max(CONNECTION_WINDOW_BYTES);
-        let dedicated_link = dial(&self.endpoint, &self.tls, self.mtu, (&link.name, &link.address), window).await?;
-        // Shares the original link's view of the leader: nobody reads announcements on the new
-        // connection.
-        Ok(Arc::new(Link { view: link.view.clone(), ..dedicated_link }))
+    pub(super) fn dedicated_link<'a>(&'a self, link: &'a Link) -> BoxFuture<'a, Result<Arc<Link>, Failure>> {
+        Box::pin(async move {
+            let window = link.long_path_bytes().unwrap_or_default().max(CONNECTION_WINDOW_BYTES);
+            let dedicated_link = dial(&self.endpoint, &self.tls, self.mtu, (&link.name, &link.address), window).await?;
+            // Shares the original link's view of the leader: nobody reads announcements on the new
+            // connection.
+            Ok(Arc::new(Link { view: link.view.clone(), ..dedicated_link }))
+        })
     }
 
     /// The connection to use for a long transfer. A distant node gets a dedicated connection with
@@ -219,31 +224,33 @@ impl ConnectionPool {
 
     /// A connection to the leader, through a follower if it cannot be reached directly. If a new
     /// leader is announced during the dial, switches to it.
-    pub(super) async fn leader_link(self: &Arc<Self>) -> Result<Arc<Link>, Failure> {
-        let mut views = self.view();
-        loop {
-            let Some(leader) = views.borrow_and_update().leader.clone() else {
-                // Makes sure that some node is connected, so that the client hears of the next
-                // leader.
-                self.any_link(None).await?;
-                return Err(Failure::refused(ErrorCode::Unavailable, "no leader is known"));
-            };
-            let link = async {
-                if self.is_failing(&leader)
-                    && let Some(link) = self.link_through_follower(&leader).await
-                {
-                    return Ok(link);
+    pub(super) fn leader_link(self: &Arc<Self>) -> BoxFuture<'_, Result<Arc<Link>, Failure>> {
+        Box::pin(async move {
+            let mut views = self.view();
+            loop {
+                let Some(leader) = views.borrow_and_update().leader.clone() else {
+                    // Makes sure that some node is connected, so that the client hears of the next
+                    // leader.
+                    self.any_link(None).await?;
+                    return Err(Failure::refused(ErrorCode::Unavailable, "no leader is known"));
+                };
+                let link = async {
+                    if self.is_failing(&leader)
+                        && let Some(link) = self.link_through_follower(&leader).await
+                    {
+                        return Ok(link);
+                    }
+                    match self.link_to(&leader).await {
+                        Ok(link) => Ok(link),
+                        Err(failure) => self.link_through_follower(&leader).await.ok_or(failure),
+                    }
+                };
+                tokio::select! {
+                    link = link => return link,
+                    _ = views.wait_for(|view| view.leader.as_ref().is_some_and(|name| *name != leader)) => {}
                 }
-                match self.link_to(&leader).await {
-                    Ok(link) => Ok(link),
-                    Err(failure) => self.link_through_follower(&leader).await.ok_or(failure),
-                }
-            };
-            tokio::select! {
-                link = link => return link,
-                _ = views.wait_for(|view| view.leader.as_ref().is_some_and(|name| *name != leader)) => {}
             }
-        }
+        })
     }
 
     /// Whether the named node is disconnected, and the last attempt to dial it failed.
@@ -299,27 +306,29 @@ impl ConnectionPool {
 
     /// Dials the named nodes in order, and returns the first connection. The next dial begins when
     /// the previous one has failed, or its node seems dead.
-    async fn link_to_first(self: &Arc<Self>, names: Vec<String>) -> Result<Arc<Link>, Failure> {
-        let (mut names, mut attempts) = (names.into_iter(), JoinSet::new());
-        let mut failure = Failure::refused(ErrorCode::Unavailable, "no node is known");
-        loop {
-            let mut address = None;
-            if let Some(name) = names.next() {
-                address = self.address(&name).filter(|_| names.len() > 0);
-                let pool = self.clone();
-                attempts.spawn(async move { pool.link_to(&name).await });
+    fn link_to_first(self: &Arc<Self>, names: Vec<String>) -> BoxFuture<'_, Result<Arc<Link>, Failure>> {
+        Box::pin(async move {
+            let (mut names, mut attempts) = (names.into_iter(), JoinSet::new());
+            let mut failure = Failure::refused(ErrorCode::Unavailable, "no node is known");
+            loop {
+                let mut address = None;
+                if let Some(name) = names.next() {
+                    address = self.address(&name).filter(|_| names.len() > 0);
+                    let pool = self.clone();
+                    attempts.spawn(async move { pool.link_to(&name).await });
+                }
+                tokio::select! {
+                    biased;
+                    attempt = attempts.join_next() => match attempt {
+                        None => return Err(failure),
+                        Some(Ok(Ok(link))) => return Ok(link),
+                        Some(Ok(Err(cause))) if failure.code != ErrorCode::Unauthenticated => failure = cause,
+                        Some(_) => {}
+                    },
+                    () = seems_dead(address) => {}
+                }
             }
-            tokio::select! {
-                biased;
-                attempt = attempts.join_next() => match attempt {
-                    None => return Err(failure),
-                    Some(Ok(Ok(link))) => return Ok(link),
-                    Some(Ok(Err(cause))) if failure.code != ErrorCode::Unauthenticated => failure = cause,
-                    Some(_) => {}
-                },
-                () = seems_dead(address) => {}
-            }
-        }
+        })
     }
 
     /// Returns a failure if retrying is useless. That is so if the client was closed, or if
@@ -383,48 +392,53 @@ impl ConnectionPool {
 
     /// Sends a request to the leader, with retries across leader changes, until it is answered or
     /// the timeout has passed. Only for idempotent requests.
-    pub(super) async fn ask_leader(self: &Arc<Self>, request: &Request) -> Result<Response, Failure> {
-        let deadline = Instant::now() + self.timeout;
-        // Whether a node received the request without answering, which makes the outcome unknown.
-        let mut asked = false;
-        let told = |failure: Failure, asked| Failure {
-            outcome: if asked { Outcome::Unknown } else { failure.outcome },
-            ..failure
-        };
-        let mut last_failure = None;
-        loop {
-            if let Some(failure) = self.fatal_leader_failure() {
-                return Err(told(failure, asked));
-            }
-            let before = asked;
-            let attempt = async {
-                let link = self.leader_link().await.ok()?;
-                asked = true;
-                tokio::select! {
-                    response = link.unary(request) => response.ok(),
-                    () = self.superseded_while_silent(&link) => None,
-                }
+    pub(super) fn ask_leader<'a>(
+        self: &'a Arc<Self>,
+        request: &'a Request,
+    ) -> BoxFuture<'a, Result<Response, Failure>> {
+        Box::pin(async move {
+            let deadline = Instant::now() + self.timeout;
+            // Whether a node received the request without answering, which makes the outcome unknown.
+            let mut asked = false;
+            let told = |failure: Failure, asked| Failure {
+                outcome: if asked { Outcome::Unknown } else { failure.outcome },
+                ..failure
             };
-            let answer = tokio::time::timeout_at(deadline, attempt).await;
-            if let Ok(Some(Response::NotLeader(_) | Response::Failed(_))) = &answer {
-                asked = before;
-            }
-            match answer {
-                Ok(Some(Response::NotLeader(view))) => self.merge_view(&view),
-                // `unavailable` is temporary, so the request is retried.
-                Ok(Some(Response::Failed(failure))) if failure.code == ErrorCode::Unavailable => {
-                    asked |= failure.outcome == Outcome::Unknown;
-                    last_failure = Some(failure)
+            let mut last_failure = None;
+            loop {
+                if let Some(failure) = self.fatal_leader_failure() {
+                    return Err(told(failure, asked));
                 }
-                Ok(Some(Response::Failed(failure))) => return Err(told(failure, asked)),
-                Ok(Some(response)) => return Ok(response),
-                Ok(None) | Err(_) => {}
+                let before = asked;
+                let attempt = async {
+                    let link = self.leader_link().await.ok()?;
+                    asked = true;
+                    tokio::select! {
+                        response = link.unary(request) => response.ok(),
+                        () = self.superseded_while_silent(&link) => None,
+                    }
+                };
+                let answer = tokio::time::timeout_at(deadline, attempt).await;
+                if let Ok(Some(Response::NotLeader(_) | Response::Failed(_))) = &answer {
+                    asked = before;
+                }
+                match answer {
+                    Ok(Some(Response::NotLeader(view))) => self.merge_view(&view),
+                    // `unavailable` is temporary, so the request is retried.
+                    Ok(Some(Response::Failed(failure))) if failure.code == ErrorCode::Unavailable => {
+                        asked |= failure.outcome == Outcome::Unknown;
+                        last_failure = Some(failure)
+                    }
+                    Ok(Some(Response::Failed(failure))) => return Err(told(failure, asked)),
+                    Ok(Some(response)) => return Ok(response),
+                    Ok(None) | Err(_) => {}
+                }
+                if Instant::now() >= deadline {
+                    return Err(last_failure.map_or_else(|| self.timed_out(asked), |failure| told(failure, asked)));
+                }
+                self.pause().await;
             }
-            if Instant::now() >= deadline {
-                return Err(last_failure.map_or_else(|| self.timed_out(asked), |failure| told(failure, asked)));
-            }
-            self.pause().await;
-        }
+        })
     }
 
     /// Resolves after a short grace period, once another node than that of `link` leads. Callers
@@ -531,7 +545,7 @@ impl ConnectionPool {
         }
         let outdated = lock(&self.nodes).take_links();
         let grace = self.timeout.min(RELOAD_INTERVAL);
-        tokio::spawn(async move {
+        task::spawn(async move {
             tokio::time::sleep(grace).await;
             outdated
                 .iter()
@@ -632,7 +646,7 @@ async fn follow(pool: std::sync::Weak<ConnectionPool>, link: Arc<Link>) {
             known.changed.notify_one();
             // Nodes also announce the leader after each membership change, so the members may be
             // new.
-            tokio::spawn(discover_members(pool.clone(), link.clone()));
+            task::spawn(discover_members(pool.clone(), link.clone()));
         }
     };
     let _: Option<()> = views.await;

@@ -6,6 +6,7 @@ use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use futures_core::Stream;
+use futures_core::future::BoxFuture;
 pub use graven_protocol::keys::Change;
 use graven_protocol::keys::{
     ApplyChanges, KEYS_LEVEL, KeyChange, KeyRange, KeyReply, KeyRequest, KeyWrite, VALUE_BYTES_MAX,
@@ -20,6 +21,7 @@ use super::reader::SILENCE_TIMEOUT;
 use super::send_once::{Reply, send_once};
 use super::{Client, Inner, RequestError};
 use crate::replies::{Received, read_reply};
+use crate::task;
 
 /// The condition under which a put or a delete is applied, for compare-and-swap.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -169,7 +171,7 @@ impl Client {
         let mut position = Position { prefix: prefix.to_owned(), after: revision, avoid: None };
         let stream = position.connect(&self.inner).await?;
         let (changes, received) = mpsc::channel(CHANGES);
-        let task = tokio::spawn(position.run(self.inner.clone(), stream, changes)).abort_handle();
+        let task = task::spawn(position.run(self.inner.clone(), stream, changes)).abort_handle();
         Ok(KeyWatch { changes: received, task, _inner: self.inner.clone() })
     }
 }
@@ -177,37 +179,41 @@ impl Client {
 impl Inner {
     /// Sends a put or a delete to the leader. Retries only if the previous attempt certainly had no
     /// effect.
-    pub(super) async fn change_key(&self, write: &KeyWrite) -> Result<u64, Failure> {
-        let value = write.value.clone().unwrap_or_default();
-        if value.len() > VALUE_BYTES_MAX {
-            let message = format!("the value has {} bytes, the limit is {VALUE_BYTES_MAX}", value.len());
-            return Err(Failure::refused(ErrorCode::TooLarge, message));
-        }
-        let head = write.request().encode().map_err(|cause| Failure::refused(ErrorCode::Usage, cause))?;
-        let deadline = Instant::now() + self.pool.timeout;
-        send_once(&self.pool, deadline, |link| change(link, head.clone(), value.clone()), unknown).await
+    pub(super) fn change_key<'a>(&'a self, write: &'a KeyWrite) -> BoxFuture<'a, Result<u64, Failure>> {
+        Box::pin(async move {
+            let value = write.value.clone().unwrap_or_default();
+            if value.len() > VALUE_BYTES_MAX {
+                let message = format!("the value has {} bytes, the limit is {VALUE_BYTES_MAX}", value.len());
+                return Err(Failure::refused(ErrorCode::TooLarge, message));
+            }
+            let head = write.request().encode().map_err(|cause| Failure::refused(ErrorCode::Usage, cause))?;
+            let deadline = Instant::now() + self.pool.timeout;
+            send_once(&self.pool, deadline, |link| change(link, head.clone(), value.clone()), unknown).await
+        })
     }
 
     /// Reads one key or a list of keys from any node, with retries at other nodes until the
     /// timeout.
-    async fn read_keys(&self, range: KeyRange) -> Result<KeyList, Failure> {
-        let deadline = Instant::now() + self.pool.timeout;
-        let mut avoid = None;
-        loop {
-            let read = async {
-                let link = self.pool.any_link(avoid.as_deref()).await?;
-                let list = read_all(&link, range.clone()).await;
-                avoid = Some(link.name.clone());
-                list
-            };
-            let failure = match timeout_at(deadline, read).await {
-                Ok(Ok(list)) => return Ok(list),
-                Ok(Err(failure)) if failure.code != ErrorCode::Unavailable => return Err(failure),
-                Ok(Err(failure)) => Some(failure.message),
-                Err(_) => None,
-            };
-            self.pool.before_retry(deadline, || self.pool.no_node("sent its keys", failure)).await?;
-        }
+    fn read_keys(&self, range: KeyRange) -> BoxFuture<'_, Result<KeyList, Failure>> {
+        Box::pin(async move {
+            let deadline = Instant::now() + self.pool.timeout;
+            let mut avoid = None;
+            loop {
+                let read = async {
+                    let link = self.pool.any_link(avoid.as_deref()).await?;
+                    let list = read_all(&link, range.clone()).await;
+                    avoid = Some(link.name.clone());
+                    list
+                };
+                let failure = match timeout_at(deadline, read).await {
+                    Ok(Ok(list)) => return Ok(list),
+                    Ok(Err(failure)) if failure.code != ErrorCode::Unavailable => return Err(failure),
+                    Ok(Err(failure)) => Some(failure.message),
+                    Err(_) => None,
+                };
+                self.pool.before_retry(deadline, || self.pool.no_node("sent its keys", failure)).await?;
+            }
+        })
     }
 }
 

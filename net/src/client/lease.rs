@@ -18,6 +18,7 @@ use tokio::sync::{Mutex as AsyncMutex, mpsc, oneshot, watch};
 
 use super::connection_pool::ConnectionPool;
 use crate::lock::lock;
+use crate::task;
 
 /// Time since the host was started, including suspension: the clock of
 /// [`Session::deadline`](super::Session::deadline).
@@ -184,10 +185,10 @@ fn start(pool: &Arc<ConnectionPool>, leases: &mut BTreeMap<u64, Weak<Lease>>, jo
             }
         }
         LeaseJob::Release(lease, number) => {
-            tokio::spawn(async move { release(&pool, &lease, number).await });
+            task::spawn(async move { release(&pool, &lease, number).await });
         }
         LeaseJob::End(lease, until, ended) => {
-            tokio::spawn(async move {
+            task::spawn(async move {
                 end(&pool, &lease, until).await;
                 if let Some(ended) = ended {
                     // Fails only if the caller has stopped waiting for the lease to end.

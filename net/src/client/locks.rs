@@ -15,6 +15,7 @@ use tokio::task::AbortHandle;
 use super::keys::If;
 use super::lease::{self, Lease, LeaseJob, since_boot};
 use super::{AppendOptions, Client, Inner, RequestError, unexpected};
+use crate::task;
 
 /// A session, under which a client holds locks, leaderships and ephemeral keys. Clones share it.
 ///
@@ -117,7 +118,7 @@ impl Client {
         let lock = LockName { kind: LockKind::Election, name: election.to_owned() };
         let first = self.inner.holder(&lock, None).await?;
         let (changes, received) = mpsc::channel(1);
-        let task = tokio::spawn(follow(self.inner.clone(), lock, first, changes)).abort_handle();
+        let task = task::spawn(follow(self.inner.clone(), lock, first, changes)).abort_handle();
         Ok(Leaders { changes: received, task })
     }
 
@@ -321,7 +322,7 @@ impl Held {
         let (pool, lease, number) = (inner.pool.clone(), lease.clone(), self.number);
         self.is_over = true;
         // Fails only when the runtime shuts down.
-        let _ = tokio::spawn(async move { lease::release(&pool, &lease, number).await }).await;
+        let _ = task::spawn(async move { lease::release(&pool, &lease, number).await }).await;
     }
 }
 

@@ -40,6 +40,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_core::future::BoxFuture;
 pub use graven_frame::RecordError;
 pub use graven_protocol::append::Ack;
 pub use graven_protocol::feed::Start;
@@ -80,6 +81,7 @@ pub use self::stream_cursor::StreamCursor;
 pub use self::streams::NamedStream;
 pub use self::subscription::{Item, Record, Records, RecordsIter, SubscribeOptions, Subscription};
 pub use self::work::{Task, Work, WorkOptions};
+use crate::task;
 pub use crate::tls::Scope;
 pub use crate::transport::Mtu;
 
@@ -183,10 +185,10 @@ impl Client {
         let (lease_jobs, jobs) = mpsc::unbounded_channel();
         // Unlike the other tasks, this one outlives the client: it must still end the client's
         // leases.
-        tokio::spawn(lease::renew_leases(pool.clone(), jobs));
+        task::spawn(lease::renew_leases(pool.clone(), jobs));
         let tasks = [
-            tokio::spawn(pool.clone().maintain()).abort_handle(),
-            tokio::spawn(append_stream::run(pool.clone(), sessions.clone())).abort_handle(),
+            task::spawn(pool.clone().maintain()).abort_handle(),
+            task::spawn(append_stream::run(pool.clone(), sessions.clone())).abort_handle(),
         ];
         let inner = Inner {
             pool,
@@ -380,50 +382,52 @@ impl Client {
 impl Inner {
     /// Sends a request to `node` or to any node, with retries until it is answered or the timeout
     /// has passed. Only for idempotent requests.
-    async fn ask(&self, node: Option<&str>, request: &Request) -> Result<Response, Failure> {
-        let pool = &self.pool;
-        let deadline = Instant::now() + pool.timeout;
-        let (mut asked, mut avoid, mut last_failure) = (false, None, None);
-        loop {
-            let attempt = async {
-                let link = match node {
-                    Some(node) => pool.link_to(node).await?,
-                    None => pool.any_link(avoid.as_deref()).await?,
+    fn ask<'a>(&'a self, node: Option<&'a str>, request: &'a Request) -> BoxFuture<'a, Result<Response, Failure>> {
+        Box::pin(async move {
+            let pool = &self.pool;
+            let deadline = Instant::now() + pool.timeout;
+            let (mut asked, mut avoid, mut last_failure) = (false, None, None);
+            loop {
+                let attempt = async {
+                    let link = match node {
+                        Some(node) => pool.link_to(node).await?,
+                        None => pool.any_link(avoid.as_deref()).await?,
+                    };
+                    asked = true;
+                    // A dead node's connection still looks open, so only a timeout reveals it. The
+                    // timeout is short if another node can be asked instead.
+                    let timeout = if node.is_some() { pool.timeout } else { ANSWER_TIMEOUT };
+                    let answer = tokio::select! {
+                        answer = link.unary(request) => answer,
+                        () = tokio::time::sleep(timeout) => Err(link.lost("no answer")),
+                        () = pool.missed_leader_change(&link), if node.is_none() => Err(link.lost("silent while another node leads")),
+                    };
+                    answer.map_err(|sentence| {
+                        avoid = Some(link.name.clone());
+                        Failure::refused(ErrorCode::Unavailable, sentence)
+                    })
                 };
-                asked = true;
-                // A dead node's connection still looks open, so only a timeout reveals it. The
-                // timeout is short if another node can be asked instead.
-                let timeout = if node.is_some() { pool.timeout } else { ANSWER_TIMEOUT };
-                let answer = tokio::select! {
-                    answer = link.unary(request) => answer,
-                    () = tokio::time::sleep(timeout) => Err(link.lost("no answer")),
-                    () = pool.missed_leader_change(&link), if node.is_none() => Err(link.lost("silent while another node leads")),
+                let failure = match tokio::time::timeout_at(deadline, attempt).await {
+                    Ok(Ok(Response::Failed(failure)) | Err(failure)) => Some(failure),
+                    Ok(Ok(Response::NotLeader(view))) => {
+                        pool.merge_view(&view);
+                        None
+                    }
+                    Ok(Ok(response)) => return Ok(response),
+                    Err(_) => None,
                 };
-                answer.map_err(|sentence| {
-                    avoid = Some(link.name.clone());
-                    Failure::refused(ErrorCode::Unavailable, sentence)
-                })
-            };
-            let failure = match tokio::time::timeout_at(deadline, attempt).await {
-                Ok(Ok(Response::Failed(failure)) | Err(failure)) => Some(failure),
-                Ok(Ok(Response::NotLeader(view))) => {
-                    pool.merge_view(&view);
-                    None
+                match failure {
+                    Some(failure) if failure.code == ErrorCode::Unavailable => last_failure = Some(failure),
+                    // Retried, because another node may accept the client's certificate.
+                    Some(failure) if failure.code == ErrorCode::Unauthenticated && node.is_none() => {
+                        last_failure = Some(failure)
+                    }
+                    Some(failure) => return Err(failure),
+                    None => {}
                 }
-                Ok(Ok(response)) => return Ok(response),
-                Err(_) => None,
-            };
-            match failure {
-                Some(failure) if failure.code == ErrorCode::Unavailable => last_failure = Some(failure),
-                // Retried, because another node may accept the client's certificate.
-                Some(failure) if failure.code == ErrorCode::Unauthenticated && node.is_none() => {
-                    last_failure = Some(failure)
-                }
-                Some(failure) => return Err(failure),
-                None => {}
+                pool.before_retry(deadline, || last_failure.take().unwrap_or_else(|| pool.timed_out(asked))).await?;
             }
-            pool.before_retry(deadline, || last_failure.take().unwrap_or_else(|| pool.timed_out(asked))).await?;
-        }
+        })
     }
 }
 

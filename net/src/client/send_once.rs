@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use futures_core::future::BoxFuture;
 use graven_protocol::{ErrorCode, Failure, LeaderView, MAX_MESSAGE_BYTES, Outcome, Request, Response, StreamKind};
 use tokio::time::{Instant, timeout_at};
 
@@ -30,25 +31,31 @@ impl ConnectionPool {
     /// Sends a request to the leader at most once: unlike [`ConnectionPool::ask_leader`], it does
     /// not retry after a lost answer. For requests whose repetition could undo another client's
     /// change.
-    pub(super) async fn ask_leader_once(self: &Arc<Self>, request: &Request) -> Result<Response, Failure> {
-        let unencoded = |cause: wire::WireError| Failure::refused(ErrorCode::Usage, cause.to_string());
-        let request = wire::encode::<MAX_MESSAGE_BYTES>(request).map_err(unencoded)?;
-        let ask = async |link: Arc<Link>| {
-            let (send, recv) = match link.open(StreamKind::Unary).await {
-                Ok(stream) => stream,
-                Err(cause) => return Ok(Reply::not_sent(&link, &cause)),
+    pub(super) fn ask_leader_once<'a>(
+        self: &'a Arc<Self>,
+        request: &'a Request,
+    ) -> BoxFuture<'a, Result<Response, Failure>> {
+        Box::pin(async move {
+            let unencoded = |cause: wire::WireError| Failure::refused(ErrorCode::Usage, cause.to_string());
+            let request = wire::encode::<MAX_MESSAGE_BYTES>(request).map_err(unencoded)?;
+            let ask = async |link: Arc<Link>| {
+                let (send, recv) = match link.open(StreamKind::Unary).await {
+                    Ok(stream) => stream,
+                    Err(cause) => return Ok(Reply::not_sent(&link, &cause)),
+                };
+                Ok(match exchange(send, recv, request.clone()).await? {
+                    Response::NotLeader(view) => Reply::NotLeader(view),
+                    Response::Failed(failure) => Reply::Failed(failure),
+                    response => Reply::Done(response),
+                })
             };
-            Ok(match exchange(send, recv, request.clone()).await? {
-                Response::NotLeader(view) => Reply::NotLeader(view),
-                Response::Failed(failure) => Reply::Failed(failure),
-                response => Reply::Done(response),
-            })
-        };
-        let unknown = |cause: &str| {
-            let message = format!("the request may or may not have been executed, check before you retry it: {cause}");
-            Failure::unknown(ErrorCode::Unavailable, message)
-        };
-        send_once(self, Instant::now() + self.timeout, ask, unknown).await
+            let unknown = |cause: &str| {
+                let message =
+                    format!("the request may or may not have been executed, check before you retry it: {cause}");
+                Failure::unknown(ErrorCode::Unavailable, message)
+            };
+            send_once(self, Instant::now() + self.timeout, ask, unknown).await
+        })
     }
 }
 

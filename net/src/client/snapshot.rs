@@ -11,6 +11,7 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use bytes::{Buf, Bytes};
+use futures_core::future::BoxFuture;
 use graven_protocol::snapshots::{
     BLOCK_BYTES, BlockHead, BodyDigest, CHUNK_BYTES, END_BYTES, GetAnswer, GetRequest, PutAnswer, PutRequest,
     STATE_MACHINES, SnapshotEntry, SnapshotInfo, chunk_head, decode_end, end_block, message_block,
@@ -27,7 +28,7 @@ use super::dial::Link;
 use super::{Client, Inner, RequestError, unexpected};
 use crate::chunk_writer::split;
 use crate::lock::lock;
-use crate::wire;
+use crate::{task, wire};
 
 impl Client {
     /// Uploads a snapshot of an application: its state after all records before `offset`, read from
@@ -476,7 +477,7 @@ impl Download {
 
     pub(super) fn read(self) -> SnapshotReader {
         let (chunks, received) = mpsc::channel(CHUNKS_AHEAD);
-        let task = tokio::spawn(self.run(chunks)).abort_handle();
+        let task = task::spawn(self.run(chunks)).abort_handle();
         SnapshotReader { chunks: received, chunk: Bytes::new(), ended: false, task }
     }
 
@@ -569,51 +570,54 @@ fn may_succeed_elsewhere(failure: &Failure) -> bool {
 
 /// Requests the snapshot from `node`, or from any node, with retries until `deadline`. Adds the
 /// nodes that fail to `avoid`.
-async fn connect(
-    inner: &Arc<Inner>,
-    node: Option<&str>,
-    request: &GetRequest,
-    avoid: &mut Vec<String>,
+fn connect<'a>(
+    inner: &'a Arc<Inner>,
+    node: Option<&'a str>,
+    request: &'a GetRequest,
+    avoid: &'a mut Vec<String>,
     deadline: Instant,
-) -> Result<(SnapshotInfo, Incoming), Failure> {
-    let pool = &inner.pool;
-    let message = encode(request)?;
-    let mut last_failure = None;
-    loop {
-        let mut asked = None;
-        let attempt = async {
-            let link = match node {
-                Some(node) => pool.link_to(node).await?,
-                None => pool.any_link_except(|name| avoid.iter().any(|other| other == name)).await?,
+) -> BoxFuture<'a, Result<(SnapshotInfo, Incoming), Failure>> {
+    Box::pin(async move {
+        let pool = &inner.pool;
+        let message = encode(request)?;
+        let mut last_failure = None;
+        loop {
+            let mut asked = None;
+            let attempt = async {
+                let link = match node {
+                    Some(node) => pool.link_to(node).await?,
+                    None => pool.any_link_except(|name| avoid.iter().any(|other| other == name)).await?,
+                };
+                asked = Some(link.name.clone());
+                let link = pool.dedicated_link(&link).await?;
+                let (mut send, mut incoming) =
+                    open(link, StreamKind::GetSnapshot, &message).await.map_err(unavailable)?;
+                // Fails only if the node has stopped the stream. Its answer, read next, says why.
+                let _ = send.finish();
+                match tokio::time::timeout(ACCEPT_TIMEOUT, incoming.message::<GetAnswer>()).await {
+                    Ok(Ok(GetAnswer::Begin(info))) => Ok((info, incoming)),
+                    Ok(Ok(GetAnswer::Failed(failure))) => Err(failure),
+                    Ok(Ok(_)) => Err(unavailable(incoming.link.lost("an unexpected answer"))),
+                    Ok(Err(lost)) => Err(unavailable(lost)),
+                    Err(_) => Err(unavailable(incoming.link.lost("no answer"))),
+                }
             };
-            asked = Some(link.name.clone());
-            let link = pool.dedicated_link(&link).await?;
-            let (mut send, mut incoming) = open(link, StreamKind::GetSnapshot, &message).await.map_err(unavailable)?;
-            // Fails only if the node has stopped the stream. Its answer, read next, says why.
-            let _ = send.finish();
-            match tokio::time::timeout(ACCEPT_TIMEOUT, incoming.message::<GetAnswer>()).await {
-                Ok(Ok(GetAnswer::Begin(info))) => Ok((info, incoming)),
-                Ok(Ok(GetAnswer::Failed(failure))) => Err(failure),
-                Ok(Ok(_)) => Err(unavailable(incoming.link.lost("an unexpected answer"))),
-                Ok(Err(lost)) => Err(unavailable(lost)),
-                Err(_) => Err(unavailable(incoming.link.lost("no answer"))),
+            match tokio::time::timeout_at(deadline, attempt).await {
+                Ok(Ok(opened)) => return Ok(opened),
+                Ok(Err(failure)) if may_succeed_elsewhere(&failure) => last_failure = Some(failure),
+                Ok(Err(failure)) => return Err(failure),
+                Err(_) => {}
             }
-        };
-        match tokio::time::timeout_at(deadline, attempt).await {
-            Ok(Ok(opened)) => return Ok(opened),
-            Ok(Err(failure)) if may_succeed_elsewhere(&failure) => last_failure = Some(failure),
-            Ok(Err(failure)) => return Err(failure),
-            Err(_) => {}
-        }
-        if let Some(name) = asked {
-            avoid.push(name);
-            if pool.names().iter().all(|name| avoid.contains(name)) {
-                // Every node has failed once. Starts over, because some may have recovered.
-                avoid.clear();
+            if let Some(name) = asked {
+                avoid.push(name);
+                if pool.names().iter().all(|name| avoid.contains(name)) {
+                    // Every node has failed once. Starts over, because some may have recovered.
+                    avoid.clear();
+                }
             }
+            pool.before_retry(deadline, || last_failure.take().unwrap_or_else(|| pool.timed_out(false))).await?;
         }
-        pool.before_retry(deadline, || last_failure.take().unwrap_or_else(|| pool.timed_out(false))).await?;
-    }
+    })
 }
 
 /// Reads the body of a snapshot, as an [`AsyncRead`].

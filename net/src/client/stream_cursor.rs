@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use futures_core::future::BoxFuture;
 use graven_protocol::work::{CursorInfo, CursorName, DescribeCursors, ManageCursor, Management, MoveCursor};
 
 use super::call::if_supported;
@@ -76,8 +77,8 @@ impl StreamCursor {
         self.manage(Management::Retry(offsets.to_vec())).await
     }
 
-    async fn manage(&self, management: Management) -> Result<u64, RequestError> {
-        Ok(self.inner.run(&ManageCursor(self.name.clone(), management)).await?)
+    fn manage(&self, management: Management) -> BoxFuture<'_, Result<u64, RequestError>> {
+        Box::pin(async move { Ok(self.inner.run(&ManageCursor(self.name.clone(), management)).await?) })
     }
 }
 

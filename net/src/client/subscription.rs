@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_core::Stream;
+use futures_core::future::BoxFuture;
 use graven_frame::{Body, Frame, Kind};
 use graven_protocol::feed::{ItemHead, Start, SubscribeRequest};
 use graven_protocol::streams::{StreamHead, is_of_stream};
@@ -33,6 +34,7 @@ use super::snapshot::{Download, SnapshotItem};
 use super::streams::start_in;
 use super::{Inner, StreamError};
 use crate::byte_budget::{ByteBudget, Charge};
+use crate::task;
 use crate::transport::CATCH_UP_BYTES;
 
 /// An item of a subscription.
@@ -298,23 +300,25 @@ impl Drop for Subscription {
 }
 
 /// Opens a subscription. Returns when a node has accepted it.
-pub(super) async fn open(inner: Arc<Inner>, options: SubscribeOptions) -> Result<Subscription, Failure> {
-    let mut task_state = SubscriptionTask::new(inner.clone(), options);
-    let snapshot = task_state.snapshot().await?;
-    let reader = task_state.connect().await?;
-    let from = task_state.position.next.unwrap_or_default();
-    let is_beginning = matches!(task_state.options.start, Start::Beginning);
-    let trimmed = (is_beginning && from > 0).then_some(Item::Trimmed { from: 0, to: from });
-    let (items, received) = mpsc::channel(ITEMS);
-    let (notices, noticed) = mpsc::channel(NOTICES);
-    let out = Out { items, notices, budget: ByteBudget::new(task_state.options.window_bytes) };
-    if let Some(trimmed) = trimmed {
-        out.give(Ok(trimmed), 0).await;
-    }
-    // The task holds a reference to the client, which keeps its connections open. Dropping the
-    // subscription aborts the task.
-    let task = tokio::spawn(task_state.run(snapshot, reader, out)).abort_handle();
-    Ok(Subscription { items: received, notices: Some(noticed), from, task, _inner: inner })
+pub(super) fn open(inner: Arc<Inner>, options: SubscribeOptions) -> BoxFuture<'static, Result<Subscription, Failure>> {
+    Box::pin(async move {
+        let mut task_state = SubscriptionTask::new(inner.clone(), options);
+        let snapshot = task_state.snapshot().await?;
+        let reader = task_state.connect().await?;
+        let from = task_state.position.next.unwrap_or_default();
+        let is_beginning = matches!(task_state.options.start, Start::Beginning);
+        let trimmed = (is_beginning && from > 0).then_some(Item::Trimmed { from: 0, to: from });
+        let (items, received) = mpsc::channel(ITEMS);
+        let (notices, noticed) = mpsc::channel(NOTICES);
+        let out = Out { items, notices, budget: ByteBudget::new(task_state.options.window_bytes) };
+        if let Some(trimmed) = trimmed {
+            out.give(Ok(trimmed), 0).await;
+        }
+        // The task holds a reference to the client, which keeps its connections open. Dropping the
+        // subscription aborts the task.
+        let task = task::spawn(task_state.run(snapshot, reader, out)).abort_handle();
+        Ok(Subscription { items: received, notices: Some(noticed), from, task, _inner: inner })
+    })
 }
 
 /// The channels on which the background task passes items and notices to the [`Subscription`].

@@ -3,13 +3,15 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use futures_core::future::BoxFuture;
 use graven_protocol::work::{FinishWork, Finished, Report, TakeWork, Terms, WorkRecord};
 use graven_protocol::{ErrorCode, Failure};
 use tokio::sync::watch;
-use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::{RequestError, Start, StreamCursor};
+use crate::task;
+use crate::task::{JoinHandle, boxed};
 
 /// Settings of a [`Work`].
 #[derive(Debug, Clone)]
@@ -112,7 +114,7 @@ impl Work {
         let offsets = taken.records.iter().map(|record| record.offset).collect();
         let hold = Hold { cursor: self.cursor.clone(), number: taken.hold, offsets };
         let (tell, lost) = watch::channel(());
-        let extender = tokio::spawn(hold.clone().extend(asked, lease, tell));
+        let extender = task::spawn(hold.clone().extend(asked, lease, tell));
         Ok((Some(Task { records: taken.records, hold: Some(hold), extender, lost }), false))
     }
 }
@@ -129,9 +131,11 @@ struct Hold {
 }
 
 impl Hold {
-    async fn report(&self, report: Report) -> Result<Finished, Failure> {
-        let (cursor, offsets) = (self.cursor.name.clone(), self.offsets.clone());
-        self.cursor.inner.run(&FinishWork { cursor, hold: self.number, offsets, report }).await
+    fn report(&self, report: Report) -> BoxFuture<'_, Result<Finished, Failure>> {
+        Box::pin(async move {
+            let (cursor, offsets) = (self.cursor.name.clone(), self.offsets.clone());
+            self.cursor.inner.run(&FinishWork { cursor, hold: self.number, offsets, report }).await
+        })
     }
 
     /// Renews the lease, which began no earlier than `renewed`, after each third of it. Drops
@@ -227,7 +231,7 @@ impl Drop for Task {
         self.extender.abort();
         // Without a runtime, or if the release fails, the lease runs out.
         if let (Some(hold), Ok(runtime)) = (self.hold.take(), tokio::runtime::Handle::try_current()) {
-            runtime.spawn(async move { hold.report(Report::Release(0)).await });
+            runtime.spawn(boxed(async move { hold.report(Report::Release(0)).await }));
         }
     }
 }

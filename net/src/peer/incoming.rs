@@ -14,26 +14,21 @@ use quinn::{Connection, Incoming, ReadError};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::{
-    CONTROL_MESSAGE_BYTES_MAX,
-    accepted::Accepted,
-    append::{AppendReadError, read_append},
-    chunk_reader::{ChunkError, ChunkReader},
-    close::{CLOSE_EXPIRED, CLOSE_PROTOCOL, CLOSE_REFUSED, CLOSE_RETIRED, CloseOnDrop, close},
-    context::PeerContext,
-    events::{Held, PeerEvent},
-    forward,
-    hello::{HELLO_BYTES_MAX, Hello, HelloError, Lane, PREAMBLE, Reply, Welcome, write_message},
-    incarnations,
-    links::{AddressSource, OtherAddress, PeerLinks},
-    outgoing::add_unknown_member,
-    refusals::{Refusal, RefusedBy},
-};
-use crate::{
-    admission::{Admission, Decision, HandshakeLimits},
-    tls::{Verified, lapsed},
-    wire,
-};
+use super::accepted::Accepted;
+use super::append::{AppendReadError, read_append};
+use super::chunk_reader::{ChunkError, ChunkReader};
+use super::close::{CLOSE_EXPIRED, CLOSE_PROTOCOL, CLOSE_REFUSED, CLOSE_RETIRED, CloseOnDrop, close};
+use super::context::PeerContext;
+use super::events::{Held, PeerEvent};
+use super::hello::{HELLO_BYTES_MAX, Hello, HelloError, Lane, PREAMBLE, Reply, Welcome, write_message};
+use super::links::{AddressSource, OtherAddress, PeerLinks};
+use super::outgoing::add_unknown_member;
+use super::refusals::{Refusal, RefusedBy};
+use super::{CONTROL_MESSAGE_BYTES_MAX, forward, incarnations};
+use crate::admission::{Admission, Decision, HandshakeLimits};
+use crate::task::boxed;
+use crate::tls::{Verified, lapsed};
+use crate::wire;
 
 /// Accepts connections from peers, with admission control, until the endpoint is closed.
 pub(super) async fn accept(context: Arc<PeerContext>) {
@@ -44,7 +39,7 @@ pub(super) async fn accept(context: Arc<PeerContext>) {
         match admission.decide(incoming.remote_address(), incoming.remote_address_validated(), Instant::now()) {
             Decision::Accept(slot) => {
                 let context = context.clone();
-                handshakes.spawn(async move {
+                handshakes.spawn(boxed(async move {
                     let handshake = async {
                         slot.wait_in_queue().await;
                         shake_hands(&context, incoming).await;
@@ -53,7 +48,7 @@ pub(super) async fn accept(context: Arc<PeerContext>) {
                         () = handshake => {}
                         () = slot.evicted() => context.turned_away.add(1),
                     }
-                });
+                }));
             }
             // `retry` fails only for an address that is already validated, and `decide` never asks
             // to retry such an address.
@@ -191,7 +186,7 @@ async fn take_over(context: &Arc<PeerContext>, admitted: AdmittedPeer, connectio
     }
     peer.connected_to_us(hello.boot);
     let reader = read_lane(context.clone(), peer, hello.from, hello.lane, connection.clone());
-    let reader = context.runtime.spawn(reader);
+    let reader = context.runtime.spawn(boxed(reader));
     accepted.insert(key, Accepted { connection, boot: hello.boot, entry, reader });
     drop(replacing);
 }

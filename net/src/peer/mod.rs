@@ -54,37 +54,37 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use accepted::AcceptedConnections;
+pub use append::{APPEND_BYTES_MAX, APPEND_FRAMES_MAX, APPEND_HEAD_BYTES_MAX};
+use close::{CLOSE_NORMAL, CLOSE_STOPPED, shorten};
+pub use context::PeerConfig;
+use context::PeerContext;
+pub use events::{Held, PeerEvent, SendError, SendResult};
+pub use forward::{ForwardedStream, PeerStreams};
 use graven_frame::Frame;
 use graven_raft::{AppendHead, Message, NodeId};
+pub use hello::Lane;
+use hello::LocalNode;
+use incarnations::FinalRefusal;
+pub use incarnations::check_incarnation;
+use links::{AddressSource, OtherAddress};
+use refusals::RefusalLog;
+pub use refusals::{Refusal, RefusedBy};
+pub use roster::{Roster, RosterEntry};
+use stats::Counter;
+pub use stats::{LaneStats, LinkStats, PeerStats};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-pub use append::{APPEND_BYTES_MAX, APPEND_FRAMES_MAX, APPEND_HEAD_BYTES_MAX};
-pub use context::PeerConfig;
-pub use events::{Held, PeerEvent, SendError, SendResult};
-pub use forward::{ForwardedStream, PeerStreams};
-pub use hello::Lane;
-pub use incarnations::check_incarnation;
-pub use refusals::{Refusal, RefusedBy};
-pub use roster::{Roster, RosterEntry};
-pub use stats::{LaneStats, LinkStats, PeerStats};
-
 use crate::byte_budget::ByteBudget;
 use crate::lock::lock;
 use crate::runtime::EndpointRuntime;
+use crate::task::boxed;
 use crate::tls::{ALPN_PEER, Credentials, Identity, TlsError, TlsIdentity};
 use crate::transport::{self, Profile, WINDOW_BYTES_MAX};
 use crate::wire;
-use accepted::AcceptedConnections;
-use close::{CLOSE_NORMAL, CLOSE_STOPPED, shorten};
-use context::PeerContext;
-use hello::LocalNode;
-use incarnations::FinalRefusal;
-use links::{AddressSource, OtherAddress};
-use refusals::RefusalLog;
-use stats::Counter;
 
 /// The running transport between this node and its peers. Dropping it closes every connection.
 pub struct PeerPlane {
@@ -161,9 +161,9 @@ impl PeerPlane {
             runtime: Handle::current(),
         });
         let tasks = vec![
-            tokio::spawn(incoming::accept(context.clone())),
-            tokio::spawn(incoming::follow_roster(context.clone())),
-            tokio::spawn(follow_credentials(context.clone(), renewals)),
+            tokio::spawn(boxed(incoming::accept(context.clone()))),
+            tokio::spawn(boxed(incoming::follow_roster(context.clone()))),
+            tokio::spawn(boxed(follow_credentials(context.clone(), renewals))),
         ];
         let plane = Self { context, tasks, runtime };
         plane.set_roster(roster);

@@ -14,26 +14,23 @@ use graven_raft::NodeId;
 use quinn::{Connection, ConnectionError, VarInt, WriteError};
 use tokio::time::timeout;
 
-use super::{
-    close::{
-        CLOSE_EXPIRED, CLOSE_NORMAL, CLOSE_PROTOCOL, CLOSE_REFUSED, CLOSE_RETIRED, CLOSE_STOPPED, CloseOnDrop, close,
-    },
-    context::PeerContext,
-    events::PeerEvent,
-    hello::{HELLO_BYTES_MAX, HelloError, Lane, PREAMBLE, Reply, Welcome},
-    incarnations::{ProcessConnection, check_incarnation},
-    links::{AddressSource, OtherAddress, PeerLinks},
-    queue::Next,
-    refusals::{Refusal, RefusedBy},
-    roster::{Roster, RosterEntry},
+use super::close::{
+    CLOSE_EXPIRED, CLOSE_NORMAL, CLOSE_PROTOCOL, CLOSE_REFUSED, CLOSE_RETIRED, CLOSE_STOPPED, CloseOnDrop, close,
 };
-use crate::{
-    chunk_writer::ChunkBuffer,
-    lock::lock,
-    tls::{ALPN_PEER, Identity, NodeIdentity, Verified, lapsed, server_name},
-    transport::Profile,
-    wire,
-};
+use super::context::PeerContext;
+use super::events::PeerEvent;
+use super::hello::{HELLO_BYTES_MAX, HelloError, Lane, PREAMBLE, Reply, Welcome};
+use super::incarnations::{ProcessConnection, check_incarnation};
+use super::links::{AddressSource, OtherAddress, PeerLinks};
+use super::queue::Next;
+use super::refusals::{Refusal, RefusedBy};
+use super::roster::{Roster, RosterEntry};
+use crate::chunk_writer::ChunkBuffer;
+use crate::lock::lock;
+use crate::task::boxed;
+use crate::tls::{ALPN_PEER, Identity, NodeIdentity, Verified, lapsed, server_name};
+use crate::transport::Profile;
+use crate::wire;
 
 /// Replaces the members, and dials new ones.
 pub(super) fn set_members(context: &Arc<PeerContext>, members: Roster) {
@@ -63,7 +60,7 @@ fn follow_roster(context: &Arc<PeerContext>, roster: Roster) {
     context.roster.send_replace(Arc::new(roster));
     for node in new {
         let peer = Arc::new(PeerLinks::new(node));
-        let keep_up = |lane| context.runtime.spawn(keep_lane_up(Arc::downgrade(context), peer.clone(), lane));
+        let keep_up = |lane| context.runtime.spawn(boxed(keep_lane_up(Arc::downgrade(context), peer.clone(), lane)));
         peer.set_tasks(vec![keep_up(Lane::Control), keep_up(Lane::Append)]);
         peers.insert(node, peer);
     }

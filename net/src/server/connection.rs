@@ -16,6 +16,7 @@ use super::flow_control::{RECEIVE_WINDOW_MIN, ReceiveWindow, SendWindow, WindowB
 use super::origin::Origin;
 use super::streams::{self, StreamContext};
 use super::{Caller, ErrorCode, Failure, LeaderView, Service};
+use crate::task::boxed;
 use crate::tls::{Identity, Verified, lapsed};
 use crate::wire;
 
@@ -194,7 +195,7 @@ async fn accept_streams<S: Service>(
                 let (send, recv) = accepted.ok()?;
                 let (context, caller, shared) = (context.clone(), caller.clone(), shared.clone());
                 let origin = context.service.audits().then_some(origin);
-                tasks.spawn(Origin::scope(origin, async move { streams::serve(&context, caller, &shared, send, recv).await }));
+                tasks.spawn(boxed(Origin::scope(origin, async move { streams::serve(&context, caller, &shared, send, recv).await })));
             }
             Some(ended) = tasks.join_next() => {
                 if let Ok(Err(violation)) = ended {

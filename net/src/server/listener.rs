@@ -22,6 +22,8 @@ use crate::bulk::{self, BulkSource};
 use crate::byte_budget::ByteBudget;
 use crate::rate_limit::LogLimiter;
 use crate::runtime::EndpointRuntime;
+use crate::task;
+use crate::task::boxed;
 use crate::tls::{self, ALPN_BULK, Alert, Credentials, Identity, TlsError, TlsIdentity};
 use crate::transport::{self, Mtu, Profile, ResetKey, var_int};
 
@@ -110,7 +112,7 @@ pub struct Server {
     draining: watch::Sender<bool>,
     client_limits: Arc<ClientLimits>,
     appends: Arc<ByteBudget>,
-    accepting: tokio::task::JoinHandle<()>,
+    accepting: task::JoinHandle<()>,
     forwarded: Weak<dyn forward::Serve>,
     tcp_executor: Arc<OnceLock<TcpExecutor>>,
 }
@@ -213,7 +215,7 @@ impl Server {
         let over_tcp =
             tcp_append::accept((over_tcp, address), renewals.clone(), context.clone(), Admission::new(handshakes));
         let over_quic = accept(endpoint.clone(), config, renewals, context, bulk, Admission::new(handshakes));
-        let accepting = tokio::spawn(async {
+        let accepting = task::spawn(async {
             tokio::join!(over_quic, over_tcp);
         });
         Ok(Server { endpoint, runtime, address, draining, client_limits, appends, accepting, forwarded, tcp_executor })
@@ -390,7 +392,7 @@ async fn accept<S: Service>(
             && context.client_limits.has_window(context.receive_bytes.saturating_add(context.transfer_bytes));
         let quic = on_loopback.clone().filter(|_| gets_large_datagrams);
         let (context, bulk) = (context.clone(), bulk.clone());
-        tasks.spawn(async move {
+        tasks.spawn(boxed(async move {
             let Some(connection) = shake_hands(&context, incoming, quic, slot).await else { return };
             match bulk.filter(|_| tls::agreed_alpn(&connection).is_some_and(|name| name == ALPN_BULK)) {
                 // Another node fetches log entries or snapshots. It is exempt from the client
@@ -406,7 +408,7 @@ async fn accept<S: Service>(
                 }
                 None => connection::serve(context, connection).await,
             }
-        });
+        }));
     }
     while tasks.join_next().await.is_some() {}
 }

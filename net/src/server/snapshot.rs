@@ -12,14 +12,14 @@ use graven_protocol::snapshots::{
 };
 use graven_protocol::{Action, MAX_MESSAGE_BYTES, MAX_REQUEST_BYTES};
 use serde::Serialize;
-use tokio::task::JoinHandle;
 
 use super::client_limits::{CLIENT_DOWNLOADS_MAX, DOWNLOADS_MAX};
 use super::context::{ServerContext, check_role};
 use super::flow_control::ReceiveWindow;
 use super::{Caller, ErrorCode, Failure, OpenedSnapshot, Service, SnapshotBody, SnapshotSink};
 use crate::chunk_writer::{finish, write_all};
-use crate::wire;
+use crate::task::JoinHandle;
+use crate::{task, wire};
 
 /// Receives a snapshot upload and answers it. An `Err` describes a protocol violation.
 pub(super) async fn put<S: Service>(
@@ -121,7 +121,7 @@ enum Writing {
 
 impl Writing {
     fn begin(mut sink: Box<dyn SnapshotSink>, bytes: Vec<u8>) -> Writing {
-        Writing::Busy(tokio::task::spawn_blocking(move || {
+        Writing::Busy(task::spawn_blocking(move || {
             let put = sink.put(&bytes);
             (sink, put)
         }))
@@ -146,7 +146,7 @@ impl Writing {
 
 /// Drops the sink on a blocking thread, because discarding its bytes may wait for the disk.
 fn discard(sink: Box<dyn SnapshotSink>) {
-    drop(tokio::task::spawn_blocking(move || drop(sink)));
+    drop(task::spawn_blocking(move || drop(sink)));
 }
 
 /// Sends a snapshot. `widen` enlarges the send window, and is called once the snapshot is open.
@@ -215,7 +215,7 @@ type Reading = JoinHandle<(Box<dyn SnapshotBody>, Result<Bytes, Failure>)>;
 
 /// Reads a chunk on tokio's blocking pool. The task hands `body` back with the result.
 fn read_chunk(mut body: Box<dyn SnapshotBody>, number: u64) -> Reading {
-    tokio::task::spawn_blocking(move || {
+    task::spawn_blocking(move || {
         let chunk = body.chunk(number);
         (body, chunk)
     })

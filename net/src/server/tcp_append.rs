@@ -20,10 +20,10 @@ use super::context::{ServerContext, Violation};
 use super::flow_control::{ReceiveWindow, WindowBudget};
 use super::{Caller, Service, tcp_executor};
 use crate::admission::{Admission, Decision, HandshakeSlot};
-use crate::append_io;
 use crate::socket::BoundSocket;
+use crate::task::boxed;
 use crate::tls::{ALPN_APPEND, Credentials, Trusted, Verified, lapsed};
-use crate::transport;
+use crate::{append_io, transport};
 
 /// Binds the same port for UDP and TCP. With port 0, tries several ports to find one that is free
 /// for both. A failure to bind TCP is not fatal, and is returned in the inner result.
@@ -100,7 +100,7 @@ pub(super) async fn accept<S: Service>(
         // Passes `true` for "address validated": the TCP handshake has proven the client's address.
         let Decision::Accept(slot) = admission.decide(address, true, Instant::now()) else { continue };
         let Some(acceptor) = current.clone() else { continue };
-        tasks.spawn(serve(context.clone(), acceptor, stream, slot));
+        tasks.spawn(boxed(serve(context.clone(), acceptor, stream, slot)));
     }
     drop(listener);
     while tasks.join_next().await.is_some() {}

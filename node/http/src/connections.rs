@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use graven_net::server::{Credential, Origin};
+use graven_net::task;
 use graven_net::tls::{Credentials, Verified, lapsed};
 use graven_node::handle::is_refusal;
 use http_body_util::{BodyExt as _, BodyStream, StreamBody};
@@ -77,7 +78,7 @@ pub(crate) async fn accept(listener: TcpListener, port: Arc<HttpPort>, mut stop:
         let Ok(permit) = permit.or_else(|_| Arc::clone(&reserve).try_acquire_owned()) else { continue };
         let _ = stream.set_nodelay(true);
         let peer = Peer { is_beyond_limit, origin: Some(Origin::new(Credential::None, address)), ..Peer::default() };
-        tokio::spawn(acceptor.clone().serve(Arc::clone(&port), stream, peer, permit, stop.clone()));
+        task::spawn(acceptor.clone().serve(Arc::clone(&port), stream, peer, permit, stop.clone()));
     }
     drop(listener);
     port.live.stop();

@@ -53,7 +53,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, SystemTime};
 
 use graven_net::tls::TlsIdentity;
-use graven_net::transport;
+use graven_net::{task, transport};
 use graven_node::config::{HttpSection, NodeConfig};
 use graven_node::handle::{LEADER_WAIT, LastAnswer, NodeHandle, StartError, load_tls};
 use tokio::sync::{SetOnce, watch};
@@ -141,7 +141,7 @@ impl HttpServer {
     pub async fn close(mut self) {
         self.stop.send_replace(true);
         let Some(thread) = self.thread.take() else { return };
-        let joined = tokio::task::spawn_blocking(move || thread.join());
+        let joined = task::spawn_blocking(move || thread.join());
         // If this times out, the HTTP thread is left to end by itself.
         let _ = tokio::time::timeout(CLOSE_MAX, joined).await;
     }

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use graven_net::server::{Feed as _, FeedItem};
+use graven_net::task;
 use graven_node::handle::{NodeFeed, NodeHandle};
 use graven_node::render::Preview;
 use http_body_util::{BodyExt as _, StreamBody};
@@ -204,7 +205,7 @@ impl Follower {
         if ring.next.is_none() {
             let end = node.view().borrow().next_offset;
             ring.next = Some(end);
-            tokio::spawn(Arc::clone(live).run(node.clone(), end));
+            task::spawn(Arc::clone(live).run(node.clone(), end));
         }
         drop(ring);
         let (live, node) = (Arc::clone(live), node.clone());

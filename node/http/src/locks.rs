@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use graven_net::server::{ErrorCode, Failure, Request, Response as Answer};
+use graven_net::task;
 use graven_node::config::{parse_duration, parse_ttl};
 use graven_node::handle::Admitted;
 use graven_node::render::JsonLock;
@@ -143,7 +144,7 @@ impl Drop for UnsentSession {
         let Some(lease) = self.lease else { return };
         let by = self.by.clone();
         // Best effort: without a leader, the session ends when its time to live is over.
-        tokio::spawn(async move { by.request(&Request::EndLease { lease }).await });
+        task::spawn(async move { by.request(&Request::EndLease { lease }).await });
     }
 }
 

@@ -6,6 +6,7 @@
 use std::fmt;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use graven_net::task;
 use graven_node::handle::{NodeHandle, open_files, process_usage};
 use graven_protocol::work::CursorInfo;
 use graven_protocol::{LatencyHistogram, NodeState, NodeValue, Stage, bucket_of};
@@ -27,7 +28,7 @@ pub(crate) async fn answer(port: &HttpPort) -> Result<Response<Body>, HttpError>
     let for_disk = node.clone();
     // Queries the disk space on another thread, with a timeout: metrics must still be served when
     // the disk hangs.
-    let disk = tokio::task::spawn_blocking(move || {
+    let disk = task::spawn_blocking(move || {
         let place = for_disk.storage();
         DiskSpace { total_bytes: place.total_bytes, free_bytes: place.free_bytes }
     });

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use graven_net::task;
 use hyper::body::{Body as _, Incoming};
 use hyper::header::{self, HeaderName, HeaderValue};
 use hyper::http::request::Parts;
@@ -62,7 +63,7 @@ fn until_revoked(port: &Arc<HttpPort>, parts: &Parts, response: Response<Body>) 
     let (mut tell, revoked) = oneshot::channel::<()>();
     // Watches for revocation in its own task, because a response body is not polled while its
     // client does not read. A token cache refresh stalled there would block all other requests.
-    tokio::spawn(async move {
+    task::spawn(async move {
         tokio::select! {
             () = port.tokens.revoked(&node, &token) => {}
             () = tell.closed() => {}

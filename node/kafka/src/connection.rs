@@ -12,6 +12,7 @@ use std::time::Duration;
 use bytes::{Buf as _, BytesMut};
 use graven_frame::MAX_GROUP_BYTES;
 use graven_net::server::Origin;
+use graven_net::task;
 use graven_net::tls::Verified;
 use graven_node::handle::{Charge, is_refusal};
 use graven_protocol::topics::KAFKA_LEVEL;
@@ -59,7 +60,7 @@ pub(crate) async fn accept(listener: std::net::TcpListener, port: Arc<KafkaPort>
             acceptor = credentials.borrow_and_update().https_server().map(TlsAcceptor::from).ok().or(acceptor);
         }
         let (port, acceptor) = (Arc::clone(&port), acceptor.clone());
-        tokio::spawn(async move {
+        task::spawn(async move {
             let _open = port.brokers.connection();
             let is_unfit = port.brokers.is_unfit();
             // Makes closing the socket send a TCP reset, also if the process is killed. franz-go

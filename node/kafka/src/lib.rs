@@ -36,6 +36,7 @@ mod wire;
 use std::sync::Arc;
 use std::time::Duration;
 
+use graven_net::task::boxed;
 use graven_net::transport;
 use graven_node::handle::{NodeHandle, StartError};
 use tokio::sync::oneshot;
@@ -64,9 +65,9 @@ impl KafkaServer {
         let ((stop, stopping), (running, stopped)) = (oneshot::channel(), oneshot::channel());
         let port = Arc::new(KafkaPort::new(node));
         let run = move || {
-            runtime.spawn(brokers::keep_current(Arc::clone(&port)));
-            runtime.spawn(coordinator::run(Arc::clone(&port)));
-            runtime.spawn(connection::accept(listener, port));
+            runtime.spawn(boxed(brokers::keep_current(Arc::clone(&port))));
+            runtime.spawn(boxed(coordinator::run(Arc::clone(&port))));
+            runtime.spawn(boxed(connection::accept(listener, port)));
             let _ = runtime.block_on(stopping);
             // Does not wait for disk reads in flight on blocking threads.
             runtime.shutdown_background();

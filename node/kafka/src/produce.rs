@@ -7,9 +7,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
+use graven_net::task;
+use graven_net::task::JoinHandle;
 use graven_net::tls::Access;
 use graven_node::handle::{Again, Charge, Following, Partition, check_json, is_json_type};
-use tokio::task::{JoinHandle, unconstrained};
+use tokio::task::unconstrained;
 use tokio::time::{Instant, timeout_at};
 
 use super::apis::Request;
@@ -154,7 +156,7 @@ async fn start(
         drop(charge);
         Ok(Stored { offset: ack?.first, first_offset })
     }));
-    Ok(append.as_mut().now_or_never().map_or_else(|| Appending::Running(tokio::spawn(append)), Appending::Done))
+    Ok(append.as_mut().now_or_never().map_or_else(|| Appending::Running(task::spawn(append)), Appending::Done))
 }
 
 impl Produced {

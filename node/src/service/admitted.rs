@@ -1,9 +1,11 @@
 //! The node's service, for the protocols other than graven's native one, such as HTTP.
 //!
 //! Native clients are redirected to the leader. Other clients cannot be, so the methods here
-//! forward to the leader themselves, and wait while there is none.
+//! forward to the leader themselves, and wait while there is none. Those that no append passes
+//! return boxed futures, which are compiled here and not again in each port.
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use graven_frame::Group;
 use graven_net::server::{
     Ack, Caller, Failure, KeyPage, KeyRange, KeyWrite, Opened, Request, Response, SubscribeRequest, change_key_at,
@@ -45,40 +47,43 @@ impl Admitted {
         let attempt = |leader| async move {
             match leader {
                 Leader::Here => node.forwarded_clients.append(caller, group).await.map_err(forward::failure),
-                // Boxed, so that the leader's appends do not carry this larger state.
-                Leader::There(_, leader) => Box::pin(forwarded.append(node, leader, caller, group)).await,
+                Leader::There(_, leader) => forwarded.append(node, leader, caller, group).await,
             }
         };
         at_leader(node, again, attempt).await
     }
 
     /// Sends an idempotent request to the leader.
-    pub async fn request(&self, request: &Request) -> Result<Response, Failure> {
-        let (node, caller) = (&self.node.context, &self.caller);
-        let attempt = |leader| async move {
-            let response = match leader {
-                Leader::Here => node.forwarded_clients.ask(caller, request).await,
-                Leader::There(streams, leader) => request_at(streams, leader, caller, request).await?,
+    pub fn request<'a>(&'a self, request: &'a Request) -> BoxFuture<'a, Result<Response, Failure>> {
+        Box::pin(async move {
+            let (node, caller) = (&self.node.context, &self.caller);
+            let attempt = |leader| async move {
+                let response = match leader {
+                    Leader::Here => node.forwarded_clients.ask(caller, request).await,
+                    Leader::There(streams, leader) => request_at(streams, leader, caller, request).await?,
+                };
+                match response {
+                    Response::Failed(failure) => Err(failure),
+                    Response::NotLeader(_) => Err(Failure::leader_changed()),
+                    response => Ok(response),
+                }
             };
-            match response {
-                Response::Failed(failure) => Err(failure),
-                Response::NotLeader(_) => Err(Failure::leader_changed()),
-                response => Ok(response),
-            }
-        };
-        at_leader(node, Again::Always, attempt).await
+            at_leader(node, Again::Always, attempt).await
+        })
     }
 
     /// Puts or deletes a key through the leader. Returns the revision of the change.
-    pub async fn change_key(&self, write: &KeyWrite) -> Result<u64, Failure> {
-        let (node, caller) = (&self.node.context, &self.caller);
-        let attempt = |leader| async move {
-            match leader {
-                Leader::Here => node.forwarded_clients.change_key(caller, write).await.into_revision(),
-                Leader::There(streams, leader) => change_key_at(streams, leader, caller, write).await,
-            }
-        };
-        at_leader(node, Again::IfRefused, attempt).await
+    pub fn change_key<'a>(&'a self, write: &'a KeyWrite) -> BoxFuture<'a, Result<u64, Failure>> {
+        Box::pin(async move {
+            let (node, caller) = (&self.node.context, &self.caller);
+            let attempt = |leader| async move {
+                match leader {
+                    Leader::Here => node.forwarded_clients.change_key(caller, write).await.into_revision(),
+                    Leader::There(streams, leader) => change_key_at(streams, leader, caller, write).await,
+                }
+            };
+            at_leader(node, Again::IfRefused, attempt).await
+        })
     }
 
     /// Executes `request`. Reads run on this node; writes are forwarded to the leader.
@@ -86,32 +91,36 @@ impl Admitted {
         operation::decode_reply::<O>(&self.run_sealed(operation::seal(request)?, O::SEMANTICS).await?)
     }
 
-    async fn run_sealed(&self, envelope: Bytes, semantics: Semantics) -> Result<Bytes, Failure> {
-        let (node, caller, envelope) = (&self.node.context, &self.caller, &envelope);
-        let here = || async move { Ok(operations::dispatch(node, caller, envelope).await?) };
-        let again = match semantics {
-            Semantics::Read => return self.read_here(here).await,
-            Semantics::Idempotent => Again::Always,
-            Semantics::AtMostOnce => Again::IfRefused,
-        };
-        // Refuse early if the leader may be too old for this request. It would close the QUIC
-        // stream without an answer, and the client would not know the outcome.
-        check_level(node.members.borrow().feature_level, OPERATIONS_LEVEL)?;
-        let attempt = |leader| async move {
-            let Leader::There(streams, leader) = leader else {
-                let _turn = node.forwarded_clients.turn(caller).await?;
-                return here().await;
+    fn run_sealed(&self, envelope: Bytes, semantics: Semantics) -> BoxFuture<'_, Result<Bytes, Failure>> {
+        Box::pin(async move {
+            let (node, caller, envelope) = (&self.node.context, &self.caller, &envelope);
+            let here = || async move { Ok(operations::dispatch(node, caller, envelope).await?) };
+            let again = match semantics {
+                Semantics::Read => return self.read_here(here).await,
+                Semantics::Idempotent => Again::Always,
+                Semantics::AtMostOnce => Again::IfRefused,
             };
-            operation_at(streams, leader, caller, envelope.clone()).await
-        };
-        at_leader(node, again, attempt).await
+            // Refuse early if the leader may be too old for this request. It would close the QUIC
+            // stream without an answer, and the client would not know the outcome.
+            check_level(node.members.borrow().feature_level, OPERATIONS_LEVEL)?;
+            let attempt = |leader| async move {
+                let Leader::There(streams, leader) = leader else {
+                    let _turn = node.forwarded_clients.turn(caller).await?;
+                    return here().await;
+                };
+                operation_at(streams, leader, caller, envelope.clone()).await
+            };
+            at_leader(node, again, attempt).await
+        })
     }
 
     /// Answers a read-only request on this node, without forwarding it to the leader.
-    pub async fn query(&self, request: &Request) -> Result<Response, Failure> {
-        self.caller.check_role(role_needed(Action::Unary(request)))?;
-        self.read_here(|| async { Ok(requests::answer(&self.node.context, &self.caller, request.clone()).await?) })
-            .await
+    pub fn query<'a>(&'a self, request: &'a Request) -> BoxFuture<'a, Result<Response, Failure>> {
+        Box::pin(async move {
+            self.caller.check_role(role_needed(Action::Unary(request)))?;
+            self.read_here(|| async { Ok(requests::answer(&self.node.context, &self.caller, request.clone()).await?) })
+                .await
+        })
     }
 
     /// Looks up a stream, also a dropped one that still has forks. Linearizable.
@@ -130,33 +139,43 @@ impl Admitted {
 
     /// Returns a page of keys, or of their changes. A read of changes is a long poll, so it does
     /// not count against the caller's concurrent requests. It is not retried if this node lags.
-    pub async fn keys(&self, range: &KeyRange) -> Result<KeyPage, Failure> {
-        let page = || keys::page(&self.node.context, &self.caller, range.clone());
-        if matches!(range, KeyRange::Changes { .. }) { page().await } else { self.read_here(page).await }
+    pub fn keys<'a>(&'a self, range: &'a KeyRange) -> BoxFuture<'a, Result<KeyPage, Failure>> {
+        Box::pin(async move {
+            let page = || keys::page(&self.node.context, &self.caller, range.clone());
+            if matches!(range, KeyRange::Changes { .. }) { page().await } else { self.read_here(page).await }
+        })
     }
 
     /// Waits until the work queue `cursor` has records to give out, as far as this node knows.
     /// Returns `false` at the deadline `until`. Does not count against the caller's concurrent
     /// requests.
-    pub async fn wait_for_work(&self, cursor: &CursorName, until: tokio::time::Instant) -> Result<bool, Failure> {
-        let stream = work::stream_of(&self.node.context, &self.caller, cursor).await?;
-        work::wait(&self.node.context, (&stream, &cursor.name), until).await
+    pub fn wait_for_work<'a>(
+        &'a self,
+        cursor: &'a CursorName,
+        until: tokio::time::Instant,
+    ) -> BoxFuture<'a, Result<bool, Failure>> {
+        Box::pin(async move {
+            let stream = work::stream_of(&self.node.context, &self.caller, cursor).await?;
+            work::wait(&self.node.context, (&stream, &cursor.name), until).await
+        })
     }
 
     /// Checks that the caller may read the whole log, and returns the log's linearizable end
     /// offset.
-    pub async fn read_log(&self) -> Result<u64, Failure> {
-        self.caller.check_unrestricted("read the whole log")?;
-        self.read_here(|| read_index(&self.node.context)).await
+    pub fn read_log(&self) -> BoxFuture<'_, Result<u64, Failure>> {
+        Box::pin(async move {
+            self.caller.check_unrestricted("read the whole log")?;
+            self.read_here(|| read_index(&self.node.context)).await
+        })
     }
 
     /// Opens a feed of the stream with the id `from.0`, at the position `from.1`.
-    pub async fn read_stream(
-        &self,
+    pub fn read_stream<'a>(
+        &'a self,
         from: (u64, StreamStart),
-        request: &SubscribeRequest,
-    ) -> Result<Opened<StreamFeed>, Failure> {
-        streams::feed::open(&self.node.context, &self.caller, from, request).await
+        request: &'a SubscribeRequest,
+    ) -> BoxFuture<'a, Result<Opened<StreamFeed>, Failure>> {
+        Box::pin(async move { streams::feed::open(&self.node.context, &self.caller, from, request).await })
     }
 
     /// Runs a linearizable read on this node, within the caller's limit on concurrent requests.

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use graven_net::server::{Caller, Credential, ErrorCode, Failure, MemberChange, Origin, Request, operation_at};
+use graven_net::task;
 use graven_net::tls::{Role, Scope};
 use graven_protocol::TokenInfo;
 use graven_protocol::audit::{AUDIT_LEVEL, AuditEvent, ReadAudit, RecordEvent, Removed};
@@ -103,7 +104,7 @@ pub(super) async fn audited<T: Send + 'static>(
     let pending = context.pending_events.add().ok_or_else(busy)?;
     let (mut event, context) = (event_of(context, &caller.name, change).await?, Arc::clone(context));
     // In a task of its own, so that a caller cannot avoid its event by disconnecting.
-    let task = tokio::spawn(async move {
+    let task = task::spawn(async move {
         // A leader that has removed itself cannot reach its successor, so it records that first.
         let is_own_removal = event.what == "members" && removes(&event.target, &context.config.name);
         if is_own_removal && context.view.borrow().role == graven_raft::Role::Leader {
@@ -118,7 +119,7 @@ pub(super) async fn audited<T: Send + 'static>(
             Err(_) => return result,
         }
         info!("{:?} asked for: {}, {}", event.by, event.what, event.target.escape_debug());
-        let recording = tokio::spawn(keep_recording(Arc::downgrade(&context), event, pending));
+        let recording = task::spawn(keep_recording(Arc::downgrade(&context), event, pending));
         if result.is_ok() && !context.view.borrow().disk_full {
             let _ = tokio::time::timeout(ANSWER_WAIT, recording).await;
         }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use graven_frame::Frame;
 use graven_net::server::{BackupHead, BackupRequest, Caller, ErrorCode, Failure, OpenedBackup};
+use graven_net::task;
 use graven_protocol::archive::ArchiveRange;
 use graven_replica::View;
 use graven_wal::{ReadError, RealDisk};
@@ -55,7 +56,7 @@ pub(super) async fn open(
     let (view, archived) = look(context, |replica| (replica.view(), replica.archive().front)).await?;
     check(&view)?;
     let for_thread = Arc::clone(context);
-    let begun = tokio::task::spawn_blocking(move || match first {
+    let begun = task::spawn_blocking(move || match first {
         Some(first) => Ok((first, last, Vec::new())),
         None => begin(&for_thread, &view, archived),
     });
@@ -64,7 +65,7 @@ pub(super) async fn open(
     let (sender, frames) = mpsc::channel(BATCHES);
     let for_thread = Arc::clone(context);
     // The thread ends after the last frame, or when the client drops the receiver.
-    tokio::task::spawn_blocking(move || give(&for_thread, first, last, &sender, permit));
+    task::spawn_blocking(move || give(&for_thread, first, last, &sender, permit));
     let head = BackupHead {
         cluster: context.identity.cluster,
         first,

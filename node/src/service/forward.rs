@@ -8,8 +8,10 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use graven_frame::Group;
 use graven_net::server::{Ack, Caller, ErrorCode, Failure, ForwardedAppends, GroupSender, Rejection};
+use graven_net::task;
 use graven_raft::NodeId;
 use tokio::sync::{Notify, mpsc, oneshot};
 
@@ -43,25 +45,27 @@ struct Forwarded {
 
 impl ForwardedCallers {
     /// Forwards an append to `leader` on behalf of `caller`, and waits for the answer.
-    pub(super) async fn append(
-        &self,
-        node: &Arc<NodeContext>,
+    pub(super) fn append<'a>(
+        &'a self,
+        node: &'a Arc<NodeContext>,
         leader: NodeId,
-        caller: &Caller,
-        group: &Group,
-    ) -> Result<Ack, Failure> {
-        if node.members.borrow().feature_level < FORWARD_LEVEL {
-            let message =
-                "the cluster is being upgraded, and followers cannot forward appends yet; send it to the leader";
-            return Err(Failure::refused(ErrorCode::Unavailable, message));
-        }
-        let (reply, answered) = oneshot::channel();
-        let stream = self.stream(node, leader, caller);
-        let lost = || Failure::refused(ErrorCode::Unavailable, "the connection to the leader is lost");
-        stream.send(Forwarded { group: group.clone(), reply }).await.map_err(|_| lost())?;
-        // A dropped sender means that the append was never sent, so it is reported as refused. An
-        // append that was sent always gets an answer, at the latest from `Sent::drop`.
-        answered.await.unwrap_or_else(|_| Err(lost()))
+        caller: &'a Caller,
+        group: &'a Group,
+    ) -> BoxFuture<'a, Result<Ack, Failure>> {
+        Box::pin(async move {
+            if node.members.borrow().feature_level < FORWARD_LEVEL {
+                let message =
+                    "the cluster is being upgraded, and followers cannot forward appends yet; send it to the leader";
+                return Err(Failure::refused(ErrorCode::Unavailable, message));
+            }
+            let (reply, answered) = oneshot::channel();
+            let stream = self.stream(node, leader, caller);
+            let lost = || Failure::refused(ErrorCode::Unavailable, "the connection to the leader is lost");
+            stream.send(Forwarded { group: group.clone(), reply }).await.map_err(|_| lost())?;
+            // A dropped sender means that the append was never sent, so it is reported as refused. An
+            // append that was sent always gets an answer, at the latest from `Sent::drop`.
+            answered.await.unwrap_or_else(|_| Err(lost()))
+        })
     }
 
     fn stream(&self, node: &Arc<NodeContext>, leader: NodeId, caller: &Caller) -> mpsc::Sender<Forwarded> {
@@ -71,7 +75,7 @@ impl ForwardedCallers {
             Some(stream) if stream.leader == leader && stream.caller == *caller => stream.appends.clone(),
             _ => {
                 let (appends, queue) = mpsc::channel(QUEUE_MAX);
-                tokio::spawn(serve(Arc::clone(node), leader, caller.clone(), queue));
+                task::spawn(serve(Arc::clone(node), leader, caller.clone(), queue));
                 let stream = Stream { leader, caller: caller.clone(), appends: appends.clone() };
                 streams.insert(Arc::clone(&caller.name), stream);
                 appends

@@ -83,23 +83,25 @@ impl Admitted {
     }
 
     /// Changes a consumer group. Fails unless this node leads. Does not check the caller's rights.
-    pub async fn change_group(&self, group: &str, change: GroupChange) -> Result<(), Failure> {
-        let _turn = self.node.context.forwarded_clients.turn(&self.caller).await?;
-        let is_drop = matches!(change, GroupChange::Delete | GroupChange::Forget(_));
-        let (node, by, command) =
-            (Arc::clone(&self.node.context), self.caller.clone(), GroupCommand::new(group.to_owned(), change));
-        let work = Box::pin(async move { submit(&node, &by, command).await });
-        if is_drop {
-            audited(
-                &self.node.context,
-                &self.caller,
-                ("drop", Target::Other(format!("cursors of group {group}"))),
-                work,
-            )
-            .await?;
-        } else {
-            work.await?;
-        }
-        Ok(())
+    pub fn change_group<'a>(&'a self, group: &'a str, change: GroupChange) -> BoxFuture<'a, Result<(), Failure>> {
+        Box::pin(async move {
+            let _turn = self.node.context.forwarded_clients.turn(&self.caller).await?;
+            let is_drop = matches!(change, GroupChange::Delete | GroupChange::Forget(_));
+            let (node, by, command) =
+                (Arc::clone(&self.node.context), self.caller.clone(), GroupCommand::new(group.to_owned(), change));
+            let work = Box::pin(async move { submit(&node, &by, command).await });
+            if is_drop {
+                audited(
+                    &self.node.context,
+                    &self.caller,
+                    ("drop", Target::Other(format!("cursors of group {group}"))),
+                    work,
+                )
+                .await?;
+            } else {
+                work.await?;
+            }
+            Ok(())
+        })
     }
 }

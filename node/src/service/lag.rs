@@ -19,6 +19,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use graven_net::server::{Caller, ErrorCode, Failure, Feed, FeedItem, Request, Response, ask_node};
+use graven_net::task;
 use graven_net::tls::Role;
 use graven_raft::NodeId;
 use tokio::sync::watch;
@@ -64,7 +65,7 @@ impl LagWatch {
     /// guards are dropped.
     pub(super) fn start(context: &Arc<NodeContext>) -> LagWatch {
         let (checked, results) = watch::channel(Checked { lag: Lag::None, at: Instant::now(), outage: 0 });
-        tokio::spawn(run(Arc::clone(context), checked));
+        task::spawn(run(Arc::clone(context), checked));
         LagWatch(results)
     }
 

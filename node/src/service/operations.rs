@@ -18,7 +18,7 @@ use crate::context::NodeContext;
 use crate::refused::Refused;
 
 /// The handler of each client operation, by the name that identifies it on the wire.
-const OPERATIONS: &[Entry] = &[
+static OPERATIONS: &[Entry] = &[
     entry::<archive::ArchiveRange>(),
     entry::<audit::ReadAudit>(),
     entry::<audit::RecordEvent>(),

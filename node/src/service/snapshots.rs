@@ -11,6 +11,7 @@ use graven_net::server::{
     ErrorCode, Failure, GetRequest, OpenedSnapshot, PutAnswer, PutRequest, Response, SnapshotBody, SnapshotEntry,
     SnapshotInfo, SnapshotSink, SnapshotState,
 };
+use graven_net::task;
 use graven_protocol::snapshots::STATE_MACHINES;
 use graven_raft::Role;
 use graven_replica::snapshots::files::UPLOADS_MAX;
@@ -98,7 +99,7 @@ pub(super) async fn put(
         ..Options::default()
     };
     let disk = RealDisk::open(&context.config.data_dir);
-    let made = tokio::task::spawn_blocking(move || BodyWriter::create(&disk, header, options)).await;
+    let made = task::spawn_blocking(move || BodyWriter::create(&disk, header, options)).await;
     let writer = match made {
         Ok(Ok(writer)) => writer,
         Ok(Err(error)) => return Err(not_written(context, &error).into()),
@@ -167,7 +168,7 @@ impl SnapshotSink for Upload {
             // A separate task, so that a disconnect does not abort the upload between writing the
             // file and committing it.
             let context = Arc::clone(&self.context);
-            match tokio::spawn(commit(self)).await {
+            match task::spawn(commit(self)).await {
                 Ok(Ok(info)) => PutAnswer::Done(info),
                 Ok(Err(refused)) => refused.redirect(&context).map_or_else(PutAnswer::Failed, PutAnswer::NotLeader),
                 Err(cause) => PutAnswer::Failed(Failure::unknown(ErrorCode::Internal, cause.to_string())),
@@ -193,7 +194,7 @@ async fn commit(mut upload: Box<Upload>) -> Result<SnapshotInfo, Refused> {
     let name = upload.slot.name.clone();
     let writer = upload.writer.take();
     let writer = writer.ok_or_else(|| Failure::refused(ErrorCode::Internal, "the snapshot is closed"))?;
-    let Info { header, bytes, digest } = match tokio::task::spawn_blocking(move || writer.finish()).await {
+    let Info { header, bytes, digest } = match task::spawn_blocking(move || writer.finish()).await {
         Ok(Ok(info)) => info,
         Ok(Err(error)) => return Err(not_written(&context, &error).into()),
         Err(cause) => return Err(Failure::refused(ErrorCode::Internal, cause.to_string()).into()),
@@ -325,7 +326,7 @@ fn open(context: &Arc<NodeContext>, file: String, info: SnapshotInfo) -> Result<
 }
 
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T, Failure> + Send + 'static) -> Result<T, Failure> {
-    let done = tokio::task::spawn_blocking(work).await;
+    let done = task::spawn_blocking(work).await;
     done.map_err(|cause| Failure::refused(ErrorCode::Internal, cause.to_string()))?
 }
 

@@ -7,6 +7,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use graven_net::server::{
     Bounds, MemberReport, NodeHealth, NodeReport, NodeRole, NodeState, NodeStats, NodeStatus, Response,
 };
+use graven_net::task;
 use graven_raft::Role;
 use graven_replica::View;
 use graven_replica::membership::{Member, MemberRole, Members};
@@ -96,7 +97,7 @@ fn status(context: &NodeContext, members: &Members) -> NodeStatus {
 pub(super) async fn health(context: &Arc<NodeContext>) -> Response {
     let for_disk = Arc::clone(context);
     let look = move || (health::place(&for_disk.config), health::expires(&for_disk.config.tls.ca));
-    let looked = tokio::time::timeout(DISK_TIMEOUT, tokio::task::spawn_blocking(look)).await;
+    let looked = tokio::time::timeout(DISK_TIMEOUT, task::spawn_blocking(look)).await;
     let (place, ca_expires) = match looked {
         Ok(Ok((place, ca_expires))) => (Some(place), ca_expires),
         _ => (None, None),

@@ -10,12 +10,13 @@ use std::time::Duration;
 
 use graven_frame::Frame;
 use graven_net::server::{ErrorCode, Failure, Feed, FeedItem, Opened, Start, SubscribeRequest};
+use graven_net::task;
+use graven_net::task::JoinHandle;
 use graven_replica::View;
 use graven_replica::archive::{RecordReadError, RecordReader};
 use graven_replica::log_reader::{ReadCursor, Step};
 use graven_wal::{Age, ReadError};
 use tokio::sync::watch;
-use tokio::task::JoinHandle;
 
 use crate::ask::read_index;
 use crate::context::NodeContext;
@@ -280,7 +281,7 @@ impl NodeFeed {
         let (reader, feed, view) = (self.log.reader.clone(), self.feed.clone(), *view);
         let from = feed.next_offset();
         let reading = async move { with_permit(&permits, move || read(&reader, feed, &view, max_bytes)).await };
-        OldRead { from, ahead, reading: tokio::spawn(reading) }
+        OldRead { from, ahead, reading: task::spawn(reading) }
     }
 }
 

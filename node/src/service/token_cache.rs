@@ -11,6 +11,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use graven_net::server::{Caller, ErrorCode, Failure};
 use graven_replica::Replica;
 use tokio::sync::Notify;
@@ -105,32 +106,38 @@ impl TokenCache {
 
     /// Returns the cached tokens, after refreshing them if they were last read before the instant
     /// `wanted`.
-    async fn tokens_since(&self, node: &NodeHandle, wanted: Instant) -> Result<CachedTokens, Failure> {
-        let _one = self.refreshing.lock().await;
-        let before = self.cached().clone();
-        if let Some(refreshed) = before.refreshed {
-            if refreshed >= wanted {
-                return Ok(before);
+    fn tokens_since<'a>(
+        &'a self,
+        node: &'a NodeHandle,
+        wanted: Instant,
+    ) -> BoxFuture<'a, Result<CachedTokens, Failure>> {
+        Box::pin(async move {
+            let _one = self.refreshing.lock().await;
+            let before = self.cached().clone();
+            if let Some(refreshed) = before.refreshed {
+                if refreshed >= wanted {
+                    return Ok(before);
+                }
+                sleep_until(refreshed + REFRESH_PAUSE).await;
             }
-            sleep_until(refreshed + REFRESH_PAUSE).await;
-        }
-        let began = Instant::now();
-        let is_confirmed = read_index(&node.context).await.is_ok();
-        let all = |replica: &Replica| -> HashMap<Digest, Caller> {
-            let tokens = replica.tokens().iter();
-            tokens
-                .map(|(name, token)| {
-                    (token.digest, Caller { scope: token.scope.clone(), ..Caller::new(name, token.role) })
-                })
-                .collect()
-        };
-        let callers = Arc::new(look(&node.context, all).await?);
-        let confirmed = if is_confirmed { Some(began) } else { before.confirmed };
-        let cached = CachedTokens { callers, refreshed: Some(Instant::now()), confirmed };
-        *self.cached() = cached.clone();
-        if before.callers.keys().any(|token| !cached.callers.contains_key(token)) {
-            self.removed.notify_waiters();
-        }
-        Ok(cached)
+            let began = Instant::now();
+            let is_confirmed = read_index(&node.context).await.is_ok();
+            let all = |replica: &Replica| -> HashMap<Digest, Caller> {
+                let tokens = replica.tokens().iter();
+                tokens
+                    .map(|(name, token)| {
+                        (token.digest, Caller { scope: token.scope.clone(), ..Caller::new(name, token.role) })
+                    })
+                    .collect()
+            };
+            let callers = Arc::new(look(&node.context, all).await?);
+            let confirmed = if is_confirmed { Some(began) } else { before.confirmed };
+            let cached = CachedTokens { callers, refreshed: Some(Instant::now()), confirmed };
+            *self.cached() = cached.clone();
+            if before.callers.keys().any(|token| !cached.callers.contains_key(token)) {
+                self.removed.notify_waiters();
+            }
+            Ok(cached)
+        })
     }
 }

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use futures_util::future::BoxFuture;
 use graven_net::server::{Caller, ErrorCode, Failure};
 use graven_net::tls::Access;
 use graven_protocol::stream_retention::{CreateStream, StreamChanges, StreamRetention};
@@ -77,8 +78,8 @@ pub struct Partition {
 
 impl Admitted {
     /// Waits until this node has everything that was acknowledged before the call.
-    pub async fn catch_up(&self) -> Result<(), Failure> {
-        self.read_here(|| read_index(&self.node.context)).await.map(drop)
+    pub fn catch_up(&self) -> BoxFuture<'_, Result<(), Failure>> {
+        Box::pin(async move { self.read_here(|| read_index(&self.node.context)).await.map(drop) })
     }
 
     /// Looks up a partition in this node's state, which may be outdated.
@@ -98,28 +99,33 @@ impl Admitted {
     }
 
     /// Follows the state of a topic's partition 0, which changes with the topic's settings.
-    pub async fn follow_topic(&self, partition: &Partition) -> Result<Following, Failure> {
-        follow(&self.node.context, partition.topic.info.id).await
+    pub fn follow_topic<'a>(&'a self, partition: &'a Partition) -> BoxFuture<'a, Result<Following, Failure>> {
+        Box::pin(async move { follow(&self.node.context, partition.topic.info.id).await })
     }
 
     /// The offset of the partition's first untrimmed record.
-    pub async fn first_offset(&self, partition: &Partition) -> Result<u64, Failure> {
-        first_offset(&self.node.context, Arc::clone(&partition.stream)).await
+    pub fn first_offset<'a>(&'a self, partition: &'a Partition) -> BoxFuture<'a, Result<u64, Failure>> {
+        Box::pin(async move { first_offset(&self.node.context, Arc::clone(&partition.stream)).await })
     }
 
     /// The streams that the caller may read and whose names pass `is_wanted`, as this node has
     /// them.
-    pub async fn cached_streams(&self, is_wanted: fn(&str) -> bool) -> Result<Vec<Arc<Stream>>, Failure> {
-        let (mut found, mut after) = (Vec::new(), String::new());
-        loop {
-            let scope = self.caller.scope.clone();
-            let page = move |replica: &Replica| -> Vec<Arc<Stream>> {
-                streams_of(replica, (scope.as_deref(), Access::Read), "", &after).take(PAGE_STREAMS).cloned().collect()
-            };
-            let page = look(&self.node.context, page).await?;
-            let Some(last) = page.last() else { return Ok(found) };
-            after = last.info.name.clone();
-            found.extend(page.into_iter().filter(|stream| is_wanted(&stream.info.name)));
-        }
+    pub fn cached_streams(&self, is_wanted: fn(&str) -> bool) -> BoxFuture<'_, Result<Vec<Arc<Stream>>, Failure>> {
+        Box::pin(async move {
+            let (mut found, mut after) = (Vec::new(), String::new());
+            loop {
+                let scope = self.caller.scope.clone();
+                let page = move |replica: &Replica| -> Vec<Arc<Stream>> {
+                    streams_of(replica, (scope.as_deref(), Access::Read), "", &after)
+                        .take(PAGE_STREAMS)
+                        .cloned()
+                        .collect()
+                };
+                let page = look(&self.node.context, page).await?;
+                let Some(last) = page.last() else { return Ok(found) };
+                after = last.info.name.clone();
+                found.extend(page.into_iter().filter(|stream| is_wanted(&stream.info.name)));
+            }
+        })
     }
 }

@@ -14,6 +14,8 @@ use graven_net::peer::{Held, PeerEvent, PeerPlane, RefusedBy};
 use graven_net::server::{
     Ack, DeferredWake, ForwardedClients, LeaderView, PeerHealth, Rejection as Rejected, SocketHealth,
 };
+use graven_net::task;
+use graven_net::task::boxed;
 use graven_protocol::{FollowerLag, Stage};
 use graven_raft::{NodeId, Role, Tick};
 use graven_replica::membership::Members;
@@ -182,7 +184,7 @@ impl ForwardingThread {
             self.0 = started.map_err(|cause| warn!("cannot start a thread for forwarded clients: {cause}")).ok();
         }
         if let Some(runtime) = &self.0 {
-            drop(runtime.spawn(serve));
+            drop(runtime.spawn(boxed(serve)));
         }
     }
 }
@@ -283,7 +285,7 @@ impl Protocol {
                 let (data_dir, why) = (self.channels.data_dir.clone(), alarm.clone());
                 // Runs on the blocking pool, so that this thread keeps the peer connections alive
                 // meanwhile.
-                let _ = tokio::task::spawn_blocking(move || divergence::note(&data_dir, &why)).await;
+                let _ = task::spawn_blocking(move || divergence::note(&data_dir, &why)).await;
                 // Sends the peers the reason for stopping, so that their status can show it after
                 // this process has exited.
                 let _ = tokio::time::timeout(CLOSE_REASON_MAX, self.plane.close_for_good(&reason)).await;

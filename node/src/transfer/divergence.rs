@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use graven_frame::{Chain, Header};
 use graven_net::bulk::{BulkClient, BulkError, FrameFilter, FrameRange, Refusal};
+use graven_net::task;
 use graven_raft::NodeId;
 use graven_replica::replicate::divergence::Said;
 use graven_replica::{Alarm, Compare, Standing};
@@ -192,7 +193,7 @@ async fn own_entry(reader: &LogReader, index: u64) -> Found {
     }
     let reader = reader.clone();
     // Runs on the blocking pool, because the entry may have to be read from disk.
-    match tokio::task::spawn_blocking(move || reader.header(index)).await {
+    match task::spawn_blocking(move || reader.header(index)).await {
         Ok(Ok(header)) => Found::Entry(Entry::from(&header)),
         Ok(Err(ReadError::NotYet { last, .. })) => Found::EndsAt(last),
         _ => Found::Nothing,

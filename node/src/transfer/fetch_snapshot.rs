@@ -17,6 +17,7 @@ use bytes::Bytes;
 use graven_net::bulk::{
     BulkClient, BulkConfig, BulkError, BulkIdentity, Refusal, SnapshotResume, SnapshotStream, SnapshotWanted,
 };
+use graven_net::task;
 use graven_net::tls::TlsIdentity;
 use graven_snapshot::body::{self, BodyError, Info, Options, Partial};
 use graven_wal::RealDisk;
@@ -281,7 +282,7 @@ async fn receive(
     mut partial: Partial<RealDisk>,
 ) -> Result<(Partial<RealDisk>, Result<(), Ended>), Ended> {
     let (sender, mut chunks) = mpsc::channel::<(u64, Bytes)>(CHUNKS_AHEAD);
-    let writing = tokio::task::spawn_blocking(move || {
+    let writing = task::spawn_blocking(move || {
         while let Some((number, chunk)) = chunks.blocking_recv() {
             if let Err(error) = partial.accept(number, &chunk) {
                 return (partial, Err(error));
@@ -329,7 +330,7 @@ fn count(received: &Received) -> u64 {
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, BodyError> + Send + 'static,
 ) -> Result<T, BodyError> {
-    match tokio::task::spawn_blocking(work).await {
+    match task::spawn_blocking(work).await {
         Ok(done) => done,
         Err(cause) => Err(BodyError::Io {
             operation: "wait for",

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::OptionFuture;
 use graven_net::bulk::SnapshotWanted;
+use graven_net::task;
 use graven_replica::snapshots::table::{SnapshotCatalogue, SnapshotMeta};
 use graven_snapshot::body::{self, BodyError, BodyReader, Info};
 use graven_wal::{Disk, RealDisk};
@@ -132,7 +133,7 @@ async fn fetch(context: Arc<NodeContext>, name: String, snapshot: SnapshotMeta) 
 async fn forget(context: &NodeContext, id: u64) {
     let disk = RealDisk::open(&context.config.data_dir);
     let log = Arc::clone(&context.log_activity);
-    let removed = tokio::task::spawn_blocking(move || {
+    let removed = task::spawn_blocking(move || {
         let file = body::file_of(id);
         match disk.remove(&format!("{file}{PARTIAL}")) {
             Err(cause) if cause.kind() != std::io::ErrorKind::NotFound => return Err(cause),
@@ -173,7 +174,7 @@ pub(crate) async fn scrub(context: std::sync::Weak<NodeContext>) {
         let Some(running) = context.upgrade() else { return };
         let (disk, cluster) = (RealDisk::open(&running.config.data_dir), running.identity.cluster);
         drop(running);
-        for id in tokio::task::spawn_blocking(move || files_of(cluster, &disk)).await.unwrap_or_default() {
+        for id in task::spawn_blocking(move || files_of(cluster, &disk)).await.unwrap_or_default() {
             scrub_one(&context, id).await;
         }
         tokio::time::sleep(SCRUB_EVERY).await;
@@ -200,7 +201,7 @@ async fn scrub_one(context: &std::sync::Weak<NodeContext>, id: u64) {
     let disk = RealDisk::open(&running.config.data_dir);
     drop(running);
     let own = file.clone();
-    let Ok(mut opened) = tokio::task::spawn_blocking(move || BodyReader::open(&disk, &own)).await else { return };
+    let Ok(mut opened) = task::spawn_blocking(move || BodyReader::open(&disk, &own)).await else { return };
     let mut number = 0;
     let cause = loop {
         let reader = match opened {
@@ -208,7 +209,7 @@ async fn scrub_one(context: &std::sync::Weak<NodeContext>, id: u64) {
             Ok(_) => return,
             Err(cause) => break cause,
         };
-        let read = tokio::task::spawn_blocking(move || reader.read_chunk(number).map(|chunk| (reader, chunk.len())));
+        let read = task::spawn_blocking(move || reader.read_chunk(number).map(|chunk| (reader, chunk.len())));
         match read.await {
             Ok(Ok((reader, len))) => {
                 tokio::time::sleep(Duration::from_secs_f64(len as f64 / bytes_per_second as f64)).await;
@@ -223,7 +224,7 @@ async fn scrub_one(context: &std::sync::Weak<NodeContext>, id: u64) {
     // A missing file is not damage: the snapshot is still being downloaded, or was removed
     // meanwhile.
     if !cause.is_missing() {
-        drop(tokio::task::spawn_blocking(move || set_damaged_aside(&running, &file, id, &cause)).await);
+        drop(task::spawn_blocking(move || set_damaged_aside(&running, &file, id, &cause)).await);
     }
 }
 

@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use graven_frame::Frame;
 use graven_net::server::{DamagedRange, NodeState, Server, ServerConfig};
+use graven_net::task;
 use graven_net::tls::{Identity as Certified, NodeIdentity, TlsIdentity};
 use graven_replica::disk::restore;
 use graven_replica::disk::restore::{CUT_CHECKPOINTS, RestoreError};
@@ -212,7 +213,7 @@ impl<F: FnMut()> StartupRepair<'_, F> {
             log_repair.note_committed(restore::committed_by_checkpoints(&disk));
             Ok(log_repair)
         };
-        let opened = tokio::task::spawn_blocking(open).await;
+        let opened = task::spawn_blocking(open).await;
         let opened = opened.map_err(|cause| StartError::Thread(std::io::Error::other(cause)))?;
         opened.map_err(|source| StartError::Log { dir: self.config.data_dir.clone(), source })
     }
@@ -322,7 +323,7 @@ impl<F: FnMut()> StartupRepair<'_, F> {
     }
 
     async fn finish(&self, log_repair: LogRepair<RealDisk>) -> Result<(), StartError> {
-        let finished = tokio::task::spawn_blocking(move || log_repair.finish()).await;
+        let finished = task::spawn_blocking(move || log_repair.finish()).await;
         let finished = finished.map_err(|cause| StartError::Thread(std::io::Error::other(cause)))?;
         let repaired = finished.map_err(|cause| self.failed(&cause))?;
         info!(

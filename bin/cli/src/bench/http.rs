@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use clap::Args;
 use graven_net::client::{Client, ClientConfig};
+use graven_net::task;
 use graven_protocol::NodeValue;
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
@@ -191,7 +192,7 @@ async fn connect(address: &str) -> CliResult<SendRequest<Full<Bytes>>> {
     // Disables Nagle's algorithm, which would delay small requests.
     let _ = stream.set_nodelay(true);
     let (sender, connection) = handshake(TokioIo::new(stream)).await.map_err(lost)?;
-    tokio::spawn(connection);
+    task::spawn(connection);
     Ok(sender)
 }
 

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use graven_net::client::{Appender, Batch, Client, ClientConfig};
+use graven_net::task;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
@@ -113,7 +114,7 @@ impl Clients {
         }
         if let Some(rate) = self.load.rate {
             let stop = Arc::clone(&stop);
-            tokio::task::spawn_blocking(move || {
+            task::spawn_blocking(move || {
                 // Hands out the calls round robin. A client that has failed loses its turns.
                 pace(rate, Instant::now(), end, PACE_STEP, |number, at| {
                     let _ = calls[number as usize % calls.len()].blocking_send(at);

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use graven_net::client::{Appender, Batch, Client, ClientConfig, Consistency, Item, Start, SubscribeOptions};
+use graven_net::task;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
@@ -228,7 +229,7 @@ async fn follow(
     let before = Counters::read(writer).await;
     let size = bench.size;
     let runtime = tokio::runtime::Handle::current();
-    let appending = tokio::task::spawn_blocking(move || append(appenders, rate, size, clock, &runtime));
+    let appending = task::spawn_blocking(move || append(appenders, rate, size, clock, &runtime));
     let (appenders, appended) = appending.await.map_err(Failure::internal)??;
     for appender in appenders {
         appender.finish().await?;

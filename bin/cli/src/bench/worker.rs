@@ -9,6 +9,7 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
+use graven_net::task;
 use graven_net::tls::{Authority, TlsFiles, TlsIdentity};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};
@@ -57,7 +58,7 @@ impl Worker {
 
 /// In a worker: resolves when the parent process has closed stdin or ended.
 pub(super) async fn stdin_closed() {
-    let _ = tokio::task::spawn_blocking(|| std::io::stdin().read(&mut [0])).await;
+    let _ = task::spawn_blocking(|| std::io::stdin().read(&mut [0])).await;
 }
 
 /// Creates a certificate authority and the certificate of the workers in `dir`.

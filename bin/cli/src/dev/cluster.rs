@@ -6,6 +6,7 @@ use std::process::{ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use graven_net::client::{Client, ClientConfig};
+use graven_net::task;
 use graven_node::internals::STDERR_FILE;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncBufReadExt, BufReader};
@@ -148,11 +149,11 @@ impl Cluster {
         let mut child = command.spawn().map_err(failed)?;
         let log = RotatingLog::open(&self.log_file(at)).map_err(failed)?;
         if let Some(stderr) = child.stderr.take() {
-            tokio::spawn(log::pump(stderr, log));
+            task::spawn(log::pump(stderr, log));
         }
         let pid = child.id().and_then(|pid| i32::try_from(pid).ok()).and_then(Pid::from_raw);
         let stdin = child.stdin.take();
-        tokio::spawn(watch(at, child, self.events_in.clone()));
+        task::spawn(watch(at, child, self.events_in.clone()));
         Ok(NodeProcess { at, pid, ready: false, stdin })
     }
 
@@ -313,7 +314,7 @@ impl NodeProcess {
 async fn watch(at: u16, mut child: Child, events: mpsc::Sender<(u16, Event)>) {
     if let Some(stdout) = child.stdout.take() {
         let events = events.clone();
-        tokio::spawn(async move {
+        task::spawn(async move {
             let mut lines = BufReader::new(stdout).lines();
             while let Ok(Some(line)) = lines.next_line().await {
                 if line.trim_end() == "ready" {

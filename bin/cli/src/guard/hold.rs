@@ -7,8 +7,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use graven_net::task;
+use graven_net::task::JoinHandle;
 use tokio::sync::watch;
-use tokio::task::JoinHandle;
 
 use super::super::{Global, context};
 
@@ -26,7 +27,7 @@ impl Hold {
         let is_over = Arc::new(AtomicBool::new(false));
         let mut global = global.clone();
         global.timeout = global.timeout.min(ttl.max(LEAST_TIMEOUT));
-        let task = tokio::spawn(keep(global, session, ttl, wants_end, Arc::clone(&is_over)));
+        let task = task::spawn(keep(global, session, ttl, wants_end, Arc::clone(&is_over)));
         Hold { ending, is_over, task }
     }
 

@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use graven_frame::Frame;
 use graven_net::server::{Caller, ErrorCode, Failure, Feed, FeedItem, Opened, SubscribeRequest};
+use graven_net::task;
+use graven_net::task::JoinHandle;
 use graven_net::tls::Access;
 use graven_protocol::streams::{StreamSource, StreamStart};
 use graven_replica::View;
@@ -12,7 +14,6 @@ use graven_replica::archive::RecordReadError;
 use graven_replica::streams::reader::{StreamCursor, StreamStep};
 use graven_replica::streams::table::Stream;
 use tokio::sync::watch;
-use tokio::task::JoinHandle;
 
 use crate::ask::{look, read_index};
 use crate::context::NodeContext;
@@ -237,7 +238,7 @@ impl StreamFeed {
                 let step = cursor.read(&reader, &stream, first_offset, max_bytes);
                 (cursor, step)
             };
-            tokio::spawn(async move { with_permit(&permits, work).await })
+            task::spawn(async move { with_permit(&permits, work).await })
         })
     }
 

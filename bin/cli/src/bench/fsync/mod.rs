@@ -9,6 +9,7 @@ use std::pin::pin;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use graven_net::task;
 use graven_wal::{Disk, RealDisk};
 
 use self::log::LogTarget;
@@ -86,7 +87,7 @@ impl Fsync {
             let scratch = Scratch::create(&self.dir)?;
             let stop = Stop::default();
             let session = Session::new(self, scratch.path.clone(), stop.clone(), global)?;
-            let mut work = pin!(tokio::task::spawn_blocking(move || session.measure()));
+            let mut work = pin!(task::spawn_blocking(move || session.measure()));
             let report = tokio::select! {
                 done = &mut work => done.map_err(Failure::internal)?,
                 () = signals.recv() => {
