@@ -15,7 +15,7 @@ use serde_json::json;
 use super::context::Signals;
 use super::error::{CliResult, ErrorCode, Failure};
 use super::{Global, context, guard, out};
-use crate::locks as lock;
+use crate::locks;
 
 /// Read, change and watch keys, for configuration and service discovery
 #[derive(Debug, Args)]
@@ -113,7 +113,7 @@ impl Key {
                     Ok(_) => guard::run(global, &session, *ttl, None, command, &mut signals).await,
                     Err(failure) => Err(failure),
                 };
-                lock::end(global, session, *ttl).await;
+                locks::end(global, session, *ttl).await;
                 ended
             });
         }

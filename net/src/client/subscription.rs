@@ -30,7 +30,7 @@ use tokio::time::Instant;
 
 use super::dial::Link;
 use super::reader::{End, Reader, SILENCE_TIMEOUT};
-use super::snapshot::{Download, SnapshotItem};
+use super::snapshots::{Download, SnapshotItem};
 use super::streams::start_in;
 use super::{Inner, StreamError};
 use crate::byte_budget::{ByteBudget, Charge};

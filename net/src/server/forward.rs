@@ -32,7 +32,7 @@ use super::context::{ServerContext, Violation};
 use super::flow_control::{ReceiveWindow, WindowBudget};
 use super::{
     Ack, Caller, ErrorCode, Failure, KeyReply, Origin, Rejection, Request, Response, Service, call, keys, local,
-    snapshot, streams,
+    snapshots, streams,
 };
 use crate::chunk_writer::{ChunkBuffer, finish};
 use crate::peer::{ForwardedStream, PeerStreams};
@@ -174,7 +174,7 @@ async fn serve_as<S: Service>(
         Some(kind @ (StreamKind::Call | StreamKind::Operation)) => {
             call::serve(context, (caller, kind), &appends, send, recv).await
         }
-        Some(StreamKind::PutSnapshot) => Ok(snapshot::put(context, caller, &appends.window, send, recv).await?),
+        Some(StreamKind::PutSnapshot) => Ok(snapshots::put(context, caller, &appends.window, send, recv).await?),
         _ => Err(format!("streams of the kind {kind} cannot be forwarded").into()),
     }
 }

@@ -54,7 +54,7 @@ mod keys;
 mod listener;
 mod local;
 mod origin;
-mod snapshot;
+mod snapshots;
 mod streams;
 mod subscribe;
 mod tcp_append;

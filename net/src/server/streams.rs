@@ -13,7 +13,7 @@ use super::context::{ServerContext, Violation, check_role};
 use super::flow_control::{LongPathWindow, SendWindow};
 use super::{
     BackupRequest, Caller, ErrorCode, Failure, GetRequest, Request, Response, Service, SubscribeRequest, backup, call,
-    forward, keys, snapshot, subscribe,
+    forward, keys, snapshots, subscribe,
 };
 use crate::chunk_writer::{ChunkWriteError, finish};
 use crate::wire;
@@ -48,7 +48,7 @@ pub(super) async fn serve<S: Service>(
                 serve_subscription(context, caller, sending, decode(&bytes)?, send).await;
             }
         }
-        Some(StreamKind::PutSnapshot) => snapshot::put(context, caller, &appends.window, send, recv).await?,
+        Some(StreamKind::PutSnapshot) => snapshots::put(context, caller, &appends.window, send, recv).await?,
         Some(StreamKind::GetSnapshot) => {
             if let Some(bytes) = read_request(context, reading, recv).await? {
                 serve_snapshot(context, caller, sending, decode(&bytes)?, send).await;
@@ -184,7 +184,7 @@ async fn serve_snapshot<S: Service>(
         let widen = || {
             window.get_or_insert_with(|| (sending.add_transfer(), sending.add_long_path()));
         };
-        snapshot::get(context, caller, request, &mut send, widen).await;
+        snapshots::get(context, caller, request, &mut send, widen).await;
         finish(&mut send).await;
     };
     until_stopped(stopped, serve).await;

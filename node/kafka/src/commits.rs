@@ -9,10 +9,10 @@ use graven_replica::groups::table::{COMMIT_TEXT_BYTES_MAX, Committed, GroupChang
 
 use super::coordinator::Use;
 use super::errors::Code;
-use super::group::Group;
 use super::membership::read_claim;
 use super::session::{Session, is_topic_name};
 use super::wire::{ByTopic, Decoded, Reader, Writer};
+use crate::groups::Group;
 
 /// Topics with the id of each partition's stream, or the reason why the request skips it.
 type Resolved<'a, T> = ByTopic<'a, Result<(u64, T), Code>>;

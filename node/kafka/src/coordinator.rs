@@ -18,8 +18,8 @@ use graven_replica::groups::table::{GroupChange, MEMBERS_BYTES_MAX};
 use tokio::sync::Notify;
 
 use super::errors::Code;
-use super::group::Group;
 use super::session::{KafkaPort, Session};
+use crate::groups::Group;
 
 /// Memory for the members of all groups. One caller gets three quarters.
 const BYTES_MAX: usize = 64 << 20;

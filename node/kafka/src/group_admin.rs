@@ -8,10 +8,10 @@ use graven_replica::groups::table::GroupChange;
 use super::commits::partitions_of;
 use super::coordinator::Use;
 use super::errors::Code;
-use super::group::Group;
 use super::metadata::NO_OPERATIONS;
 use super::session::Session;
 use super::wire::{Decoded, Reader, Writer};
+use crate::groups::Group;
 
 /// Clients ask every broker, so all but the leader list no group.
 pub(crate) async fn list(session: &Session, to: &mut Writer) {

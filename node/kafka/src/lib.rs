@@ -7,7 +7,7 @@
 //! | encodings | [`wire`], [`errors`], [`batch`], [`inflate`] |
 //! | brokers and topics | [`brokers`], [`metadata`], [`topics`], [`configs`] |
 //! | records | [`produce`], [`fetch`], [`offsets`] |
-//! | members of groups, on the leader only | [`group`], [`coordinator`], [`membership`] |
+//! | members of groups, on the leader only | [`groups`], [`coordinator`], [`membership`] |
 //! | offsets and administration of groups | [`commits`], [`group_admin`] |
 //!
 //! The port has its own thread, and passes requests to its [`NodeHandle`].
@@ -21,8 +21,8 @@ mod connection;
 mod coordinator;
 mod errors;
 mod fetch;
-mod group;
 mod group_admin;
+mod groups;
 mod inflate;
 mod membership;
 mod metadata;

@@ -1,12 +1,12 @@
-//! `JoinGroup`, `SyncGroup`, `Heartbeat` and `LeaveGroup`; their rules are in [`super::group`].
+//! `JoinGroup`, `SyncGroup`, `Heartbeat` and `LeaveGroup`; their rules are in [`crate::groups`].
 
 use std::ops::RangeInclusive;
 
 use super::coordinator::Use;
 use super::errors::Code;
-use super::group::{Answer, Claim, Joined, Member};
 use super::session::Session;
 use super::wire::{Decoded, Reader, Writer};
+use crate::groups::{Answer, Claim, Joined, Member};
 
 /// The allowed session timeouts; as in Kafka.
 const SESSION_MS: RangeInclusive<i32> = 6000..=1_800_000;

@@ -8,9 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use graven_net::server::{Caller, ErrorCode, Failure, Role};
-use graven_protocol::{
-    archive, audit, keys, operation, receipts as receipt, stream_retention, tokens, topics as kafka, work,
-};
+use graven_protocol::{archive, audit, keys, operation, receipts, stream_retention, tokens, topics, work};
 
 use super::audit::audited;
 use super::execute::{Change, Execute};
@@ -22,12 +20,12 @@ static OPERATIONS: &[Entry] = &[
     entry::<archive::ArchiveRange>(),
     entry::<audit::ReadAudit>(),
     entry::<audit::RecordEvent>(),
-    entry::<kafka::ChangeTopic>(),
-    entry::<kafka::CreateTopic>(),
+    entry::<topics::ChangeTopic>(),
+    entry::<topics::CreateTopic>(),
     entry::<keys::ApplyChanges>(),
-    entry::<receipt::FindEvidence>(),
-    entry::<receipt::IssueReceipt>(),
-    entry::<receipt::StoreAuthorities>(),
+    entry::<receipts::FindEvidence>(),
+    entry::<receipts::IssueReceipt>(),
+    entry::<receipts::StoreAuthorities>(),
     entry::<stream_retention::CreateStream>(),
     entry::<stream_retention::DescribeFront>(),
     entry::<stream_retention::DescribeStream>(),
