@@ -6,7 +6,7 @@
 //! - `paths`: a step of the core, an append through the replica, a round trip between two nodes, a
 //!   read.
 //!
-//! `cargo run --profile dist -p graven-benches --bin instructions` counts the instructions per
+//! `cargo run --profile bench -p graven-benches --bin instructions` counts the instructions per
 //! record on the hot paths, and compares them with `instructions.txt`.
 
 mod cluster;

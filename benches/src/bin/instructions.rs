@@ -3,9 +3,9 @@
 //!
 //! ```sh
 //! # Compare with benches/instructions.txt:
-//! cargo run --profile dist -p graven-benches --bin instructions
+//! cargo run --profile bench -p graven-benches --bin instructions
 //! # Replace the stored values:
-//! cargo run --profile dist -p graven-benches --bin instructions -- --note
+//! cargo run --profile bench -p graven-benches --bin instructions -- --note
 //! ```
 //!
 //! Unlike times, these numbers are the same in each run, whatever else the machine does. They do

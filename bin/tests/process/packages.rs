@@ -8,8 +8,20 @@ use crate::common::watchdog::watch;
 use crate::common::{Done, finish, isolated, run};
 
 /// The published crates.
-const CRATES: [&str; 7] =
-    ["graven", "graven-frame", "graven-net", "graven-raft", "graven-replica", "graven-snapshot", "graven-wal"];
+const CRATES: [&str; 12] = [
+    "graven",
+    "graven-cli",
+    "graven-frame",
+    "graven-http",
+    "graven-kafka",
+    "graven-net",
+    "graven-node",
+    "graven-protocol",
+    "graven-raft",
+    "graven-replica",
+    "graven-snapshot",
+    "graven-wal",
+];
 
 fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the workspace")

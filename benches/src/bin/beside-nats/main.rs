@@ -2,7 +2,7 @@
 //! table:
 //!
 //! ```sh
-//! cargo install --locked --profile dist --path bin
+//! cargo install --locked --path bin
 //! # By default, 5 rounds of 8 seconds for each load:
 //! cargo run --release -p graven-benches --bin beside-nats -- [ROUNDS] [SECONDS] [CALLERS|work]..
 //! ```
