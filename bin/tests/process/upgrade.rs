@@ -270,7 +270,7 @@ fn backups_of_every_version_become_clusters_with_every_record() {
     for (version, records) in
         [("golden-v1", "record 1\nrecord 2\nrecord 3\n"), ("golden-v2", "record 2\nrecord 3\nrecord 4\n")]
     {
-        let backup = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/backup").join(version);
+        let backup = Path::new(env!("CARGO_MANIFEST_DIR")).join("../node/src/backup").join(version);
         let (bare, _) = restored(&backup, 1);
         assert_eq!(bare.run(&["read"], b"").expect(0).text(), records, "{version}");
     }
@@ -279,7 +279,7 @@ fn backups_of_every_version_become_clusters_with_every_record() {
 /// `golden-v4` is the backup of a cluster at feature level 8, whose live records are all archived.
 #[test]
 fn a_backup_with_an_archive_becomes_a_cluster_with_its_streams() {
-    let (bare, _) = restored(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src/backup/golden-v4"), 1);
+    let (bare, _) = restored(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../node/src/backup/golden-v4"), 1);
     for (command, expected) in [
         ("read --count 1", "plain"),
         ("read --stream orders", "b\nc\nd\nf"),
