@@ -60,7 +60,7 @@ pub fn assemble(
             let is_member = is_member.as_ref().map(|members| NodeValue::Flag(members.contains(&node.name)));
             node.more.insert(NodeStatus::MEMBER.to_owned(), is_member);
         }
-        if let Some(leader) = &leader {
+        if let Some(leader) = leader.as_ref().filter(|name| nodes.get(*name).is_some_and(|node| node.reachable)) {
             for (id, behind) in followers_of(cluster, leader).await {
                 if let Some(node) = nodes.values_mut().find(|node| node.id == Some(id)) {
                     node.behind = Some(behind);

@@ -23,6 +23,8 @@ pub(crate) async fn collect(context: &Arc<NodeContext>) -> ClusterStatus {
         peers.members.present().map(|member| async { (member.name.clone(), report_of(peers, &member.name).await) });
     let reports = join_all(asked.collect::<Vec<_>>()).await;
     let mut status = assemble(peers, reports.into_iter().collect()).await;
+    // Other nodes may know members that this one does not, and has therefore not asked.
+    status.nodes.retain(|node| peers.named(&node.name).is_some());
     for node in &mut status.nodes {
         // Missing fields become `null`, so that the JSON has the same keys for every node.
         for name in FIELDS.iter().map(|field| field.name).chain([NodeStatus::UNREACHABLE_REASON]) {
