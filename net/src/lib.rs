@@ -36,7 +36,7 @@ pub mod cluster_status;
 mod congestion;
 #[cfg(feature = "peer")]
 mod fair_schedule;
-#[cfg(feature = "fuzzing")]
+#[cfg(feature = "peer")]
 pub mod fuzzing;
 mod lock;
 #[cfg(feature = "peer")]

@@ -10,7 +10,8 @@ use quinn::RecvStream;
 use crate::wire::{self, ReadMessageError};
 
 /// Sends a call or an operation, and returns the node's reply with the answer that follows it. The
-/// caller has already written the stream's first byte, its [`StreamKind`](graven_protocol::StreamKind).
+/// caller has already written the stream's first byte, its
+/// [`StreamKind`](graven_protocol::StreamKind).
 ///
 /// # Errors
 /// The stream was lost, or the reply is malformed. The node may have executed the request.

@@ -12,8 +12,8 @@
 //! One is due when a quarter of the time from the last entry to the next expiry has passed. So each
 //! election extends a stream's life by at most that quarter.
 //!
-//! Other expiry works differently: the leader alone times leases ([`crate::locks::leases`]), sessions
-//! expire by log position, and records by their timestamps.
+//! Other expiry works differently: the leader alone times leases ([`crate::locks::leases`]),
+//! sessions expire by log position, and records by their timestamps.
 
 /// The lowest feature level at which all nodes understand the entries that exclude an outage from
 /// the time to live of streams and idempotency keys.

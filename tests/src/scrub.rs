@@ -1,6 +1,6 @@
-//! The scrubber of a running node, after `node/threads/scrub.rs` of the daemon. It reads the sealed
-//! segments in steps and repairs damaged ones with frames of other nodes. During a repair the node
-//! accepts entries but does not vote. Readers report damage too.
+//! The scrubber of a running node, after `node/src/threads/scrub.rs` of the daemon. It reads the
+//! sealed segments in steps and repairs damaged ones with frames of other nodes. During a repair
+//! the node accepts entries but does not vote. Readers report damage too.
 //!
 //! Two simplifications: it reads faster, and a node restarts if a segment can be repaired only
 //! while the log is closed.

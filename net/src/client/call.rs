@@ -128,11 +128,12 @@ impl Inner {
 
 fn exchange(link: Arc<Link>, kind: StreamKind, request: Bytes) -> BoxFuture<'static, Result<Reply<Bytes>, String>> {
     Box::pin(async move {
-        // Checked before sending, because an older node closes the connection when it sees an unknown
-        // kind of stream.
+        // Checked before sending, because an older node closes the connection when it sees an
+        // unknown kind of stream.
         if link.feature_level < if kind == StreamKind::Call { CALLS_LEVEL } else { OPERATIONS_LEVEL } {
             let message = format!("node {} does not support this request; upgrade it first", link.name);
-            // `unavailable` is retried until the timeout. Callers of operations may have a fallback.
+            // `unavailable` is retried until the timeout. Callers of operations may have a
+            // fallback.
             let code = if kind == StreamKind::Call { ErrorCode::Unavailable } else { ErrorCode::Usage };
             return Ok(Reply::Failed(Failure::refused(code, message).with(OLD_LEVEL, u64::from(link.feature_level))));
         }

@@ -158,8 +158,8 @@ impl ConnectionPool {
                     _ => node.next_address(),
                 }
             };
-            // Lets a long-running client use renewed certificates. If the new files are unusable, the
-            // old certificate stays in use.
+            // Lets a long-running client use renewed certificates. If the new files are unusable,
+            // the old certificate stays in use.
             self.reload_certificate();
             let dialled = dial(&self.endpoint, &self.tls, self.mtu, (name, &address), CONNECTION_WINDOW_BYTES).await;
             let mut nodes = lock(&self.nodes);
@@ -177,8 +177,8 @@ impl ConnectionPool {
                     Ok(link)
                 }
                 Err(failure) => {
-                    // No backoff if the next attempt uses the node's alternative address: it may have
-                    // moved there.
+                    // No backoff if the next attempt uses the node's alternative address: it may
+                    // have moved there.
                     let is_other_next = node.alternative.is_some() && node.attempts % 2 == 1;
                     let wait = if is_other_next { Duration::ZERO } else { backoff(node.failures) };
                     node.next_try = Instant::now() + wait;
@@ -398,7 +398,8 @@ impl ConnectionPool {
     ) -> BoxFuture<'a, Result<Response, Failure>> {
         Box::pin(async move {
             let deadline = Instant::now() + self.timeout;
-            // Whether a node received the request without answering, which makes the outcome unknown.
+            // Whether a node received the request without answering, which makes the outcome
+            // unknown.
             let mut asked = false;
             let told = |failure: Failure, asked| Failure {
                 outcome: if asked { Outcome::Unknown } else { failure.outcome },

@@ -1,5 +1,5 @@
-//! The counters of [`Node::counters`](super::Node::counters) as fields. New metrics are not added
-//! here: [`Node::stats`](super::Node::stats) returns all of them by name.
+//! The counters of `Node::counters` as fields. New metrics are not added
+//! here: `Node::stats` returns all of them by name.
 
 use std::sync::Arc;
 

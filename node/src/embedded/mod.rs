@@ -194,7 +194,7 @@ impl<M: StateMachine> LocalReply for Proposed<M> {
     }
 }
 
-/// A stream of committed records from a node in this process; see [`Node::subscribe`].
+/// A stream of committed records from a node in this process; see `Node::subscribe`.
 #[derive(Debug)]
 pub struct LocalStream {
     /// A notice that the records before the log's start were trimmed; returned as the first item.

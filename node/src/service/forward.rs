@@ -62,8 +62,8 @@ impl ForwardedCallers {
             let stream = self.stream(node, leader, caller);
             let lost = || Failure::refused(ErrorCode::Unavailable, "the connection to the leader is lost");
             stream.send(Forwarded { group: group.clone(), reply }).await.map_err(|_| lost())?;
-            // A dropped sender means that the append was never sent, so it is reported as refused. An
-            // append that was sent always gets an answer, at the latest from `Sent::drop`.
+            // A dropped sender means that the append was never sent, so it is reported as refused.
+            // An append that was sent always gets an answer, at the latest from `Sent::drop`.
             answered.await.unwrap_or_else(|_| Err(lost()))
         })
     }
