@@ -138,7 +138,7 @@ impl<M: StateMachine> Node<M> {
     /// leader. Only the first `on_call` has an effect.
     ///
     /// ```no_run
-    /// # use crate::node::{Node, StateMachine};
+    /// # use graven::node::{Node, StateMachine};
     /// # fn example<M: StateMachine<Response = u64>>(node: &Node<M>) {
     /// node.on_call(|node, call| async move {
     ///     let record = format!("{} {}", call.caller, String::from_utf8_lossy(&call.request));

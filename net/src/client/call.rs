@@ -61,7 +61,7 @@ impl Client {
     /// Request and answer have at most 1 MiB.
     ///
     /// ```no_run
-    /// # use super::Client;
+    /// # use graven_net::client::Client;
     /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
     /// let balance = client.call("deposit 5").await?;
     /// # Ok(())

@@ -14,7 +14,7 @@ use super::{Client, unexpected};
 /// processed a record sees each record at least once.
 ///
 /// ```no_run
-/// # use crate::client::{Client, Item, Start};
+/// # use graven_net::client::{Client, Item, Start};
 /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
 /// let cursor = client.cursor("billing");
 /// let start = cursor.get().await?.map_or(Start::Beginning, Start::Offset);

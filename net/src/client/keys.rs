@@ -60,7 +60,7 @@ impl Client {
     /// store holds at most 32 MiB.
     ///
     /// ```no_run
-    /// # use crate::client::{Client, If};
+    /// # use graven_net::client::{Client, If};
     /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
     /// let revision = client.put("db/url", "postgres://db-1", If::Any).await?;
     /// client.put("db/url", "postgres://db-2", If::Revision(revision)).await?;
@@ -100,7 +100,7 @@ impl Client {
     /// append.
     ///
     /// ```no_run
-    /// # use crate::client::{Change, Client};
+    /// # use graven_net::client::{Change, Client};
     /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
     /// client.apply([Change::put("a", "1"), Change::delete("b").at(17)]).await?;
     /// # Ok(())
@@ -150,7 +150,7 @@ impl Client {
     /// until the watch is dropped. Continues at another node when one fails. Needs the role read.
     ///
     /// ```no_run
-    /// # use super::Client;
+    /// # use graven_net::client::Client;
     /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
     /// let services = client.list("services/").await?;
     /// let mut changes = client.watch("services/", services.revision).await?;

@@ -58,7 +58,7 @@ impl Client {
     ///
     /// ```no_run
     /// # use std::time::Duration;
-    /// # use crate::client::{AppendOptions, Client};
+    /// # use graven_net::client::{AppendOptions, Client};
     /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
     /// let session = client.session(Duration::from_secs(10)).await?;
     /// let held = session.lock("backup").await?;

@@ -2,7 +2,7 @@
 //!
 //! ```no_run
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
-//! use crate::client::{Client, ClientConfig, Item, Start};
+//! use graven_net::client::{Client, ClientConfig, Item, Start};
 //!
 //! let client = Client::connect(ClientConfig::load("graven-dev/client.toml")?).await?;
 //! let ack = client.append(["hello", "world"]).await?;

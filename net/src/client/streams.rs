@@ -76,7 +76,7 @@ impl Client {
     /// if necessary.
     ///
     /// ```no_run
-    /// # use crate::client::{Client, Start};
+    /// # use graven_net::client::{Client, Start};
     /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
     /// let orders = client.stream("orders");
     /// let ack = orders.append(["a", "b"]).await?;
@@ -135,7 +135,7 @@ impl NamedStream {
     /// [`NamedStream::create`] with a retention of its own. An existing stream is not changed.
     ///
     /// ```no_run
-    /// # use crate::client::{Client, Keep, StreamAttributes, StreamRetention};
+    /// # use graven_net::client::{Client, Keep, StreamAttributes, StreamRetention};
     /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
     /// let keep = Keep::For(std::time::Duration::from_secs(86_400));
     /// let a_day = StreamRetention { keep, keep_bytes: None };

@@ -43,7 +43,7 @@ impl Default for WorkOptions {
 /// is at least once. Needs the role append.
 ///
 /// ```no_run
-/// # use super::Client;
+/// # use graven_net::client::Client;
 /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
 /// let mut work = client.stream("orders").work("billing").await?;
 /// while let Some(task) = work.next().await {
