@@ -69,7 +69,9 @@ pub const OLDEST_VERSION: u16 = 1;
 /// | 5 | idempotency keys, access tokens, keys with values |
 /// | 6 | locks, streams, calls of embedded programs |
 /// | 7 | [operations](operation); stream retention and cursors; scopes; shares; idle time |
-pub const FEATURE_LEVEL: u32 = 8;
+/// | 8 | Kafka topics and groups, the audit log, receipts, the archive |
+/// | 9 | further rules for retention, shares, work queues and Kafka producers |
+pub const FEATURE_LEVEL: u32 = 9;
 /// Maximum size of a control message. Most have a few hundred bytes; a report on a cluster of seven
 /// has less than 4 KiB.
 pub const MAX_MESSAGE_BYTES: usize = 64 << 10;
