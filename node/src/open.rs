@@ -231,9 +231,9 @@ pub(crate) fn reset_key(config: &NodeConfig) -> Option<ResetKey> {
 }
 
 /// Disk space preallocated ahead of the log's end, so that a full disk is noticed before an append
-/// fails. It is three times the limit on a leader's uncommitted bytes. The log also reports the
-/// disk as full below this much free space.
-const READY_BYTES: u64 = 16 << 20;
+/// fails. It holds the largest entry, or three times the limit on a leader's uncommitted bytes. The
+/// log also reports the disk as full below this much free space.
+const READY_BYTES: u64 = (16 << 20) + (256 << 10);
 const START_READ_BYTES: usize = 4 << 20;
 /// Error text for a node that refuses to start because the damaged part of its log may have held
 /// its Raft term or vote.

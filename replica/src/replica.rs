@@ -255,6 +255,12 @@ impl Replica {
         }
         let ctx = &mut self.ctx;
         ctx.disk.settle_durable(ctx.log.last().index);
+        if ctx.disk.is_full {
+            // The leader must learn of the full disk before the acknowledgements make it send more.
+            ctx.core.set_disk_full(now.tick, true);
+            self.drain_core(now);
+        }
+        let ctx = &mut self.ctx;
         while let Some((to, message)) = ctx.disk.next_message(report.sequence) {
             ctx.effects.push_back(Effect::Send { to, message });
         }

@@ -1,6 +1,7 @@
 //! Estimate of the space for records on a nearly full disk.
 
 use crate::format::{OPENING_BYTES, extent};
+use crate::segment_fill::least_capacity;
 
 /// An estimate of the space left for client records, from which callers reserve space for entries
 /// before they append them.
@@ -37,10 +38,11 @@ impl FreeSpace {
         FreeSpace { left: None }
     }
 
-    /// Limited space: `active` bytes in the active segment, plus `segments` spare segments. It
-    /// counts as full if the total is below `margin`, or below an eighth of a segment.
+    /// Limited space: `active` bytes in the active segment, plus `segments` spare segments. An
+    /// entry cannot use both, so the space counts as full if each is below `margin`, or below an
+    /// eighth of a segment.
     pub(crate) fn left(active: u64, segments: u64, segment_bytes: u64, margin: u64) -> FreeSpace {
-        let full = active.saturating_add(segments.saturating_mul(segment_bytes)) < margin.max(segment_bytes / 8);
+        let full = active.max(segments.saturating_mul(segment_bytes)) < margin.max(segment_bytes / 8);
         FreeSpace {
             left: Some(Left { active: active.saturating_sub(footer_bytes(active)), segments, segment_bytes, full }),
         }
@@ -59,6 +61,12 @@ impl FreeSpace {
         self.left.is_some_and(|left| left.full)
     }
 
+    /// Whether [`FreeSpace::reserve`] would succeed for a frame of `frame_len` bytes.
+    #[must_use]
+    pub fn fits(mut self, frame_len: usize) -> bool {
+        self.reserve(frame_len)
+    }
+
     /// Reserves space for a frame of `frame_len` bytes, after all frames reserved before. Returns
     /// whether it fits. The log may have slightly more space than estimated.
     pub fn reserve(&mut self, frame_len: usize) -> bool {
@@ -71,7 +79,10 @@ impl FreeSpace {
             left.segments -= 1;
             left.active = fresh - bytes;
         } else {
-            return false;
+            // The frame gets a larger segment of its own, for which spare ones are deleted.
+            let needed = least_capacity(frame_len).div_ceil(left.segment_bytes);
+            let Some(segments) = left.segments.checked_sub(needed) else { return false };
+            (left.active, left.segments) = (0, segments);
         }
         true
     }
@@ -97,6 +108,14 @@ mod tests {
         assert!(!space.reserve(20 << 10), "the rest is the reserve");
         assert!(space.reserve(1 << 10), "a smaller one still fits");
         assert!(!space.reserve(64 << 10), "larger than a segment");
+    }
+
+    #[test]
+    fn a_frame_larger_than_a_segment_takes_several() {
+        let mut space = FreeSpace::left(0, 5, 64 << 10, 8 << 20);
+        assert!(!space.reserve(320 << 10));
+        assert!(space.reserve(200 << 10) && space.reserve(50 << 10));
+        assert!(!space.reserve(50 << 10));
     }
 
     #[test]

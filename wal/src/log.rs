@@ -334,9 +334,17 @@ impl<D: Disk> Wal<D> {
     /// The space left for client records, not counting the segment reserved for a full disk.
     #[must_use]
     pub fn free_space(&self) -> FreeSpace {
-        if !self.pool.no_space() {
-            return FreeSpace::unlimited();
-        }
+        if self.pool.no_space() { self.allocated_space() } else { FreeSpace::unlimited() }
+    }
+
+    /// Whether [`Wal::free_space`] reports no limit although too little is allocated for entries in
+    /// flight. [`Wal::prepare`] then allocates more, or finds that the disk is full.
+    #[must_use]
+    pub fn lacks_margin(&self) -> bool {
+        self.pool.wants_space() && !self.pool.no_space() && self.allocated_space().is_full()
+    }
+
+    fn allocated_space(&self) -> FreeSpace {
         let spare = self.pool.len().saturating_sub(1);
         FreeSpace::left(self.fill().left(), spare as u64, self.options.segment_bytes, FULL_MARGIN_BYTES)
     }
@@ -632,8 +640,8 @@ pub(crate) fn settled_options(options: &Options) -> Result<Options, (&'static st
 const MAX_SEGMENT_BYTES: u64 = 64 << 30;
 /// Free space below which [`Wal::disk_full`] becomes true. A leader may have 5 MiB of entries in
 /// flight to this log, and sends more until it learns that the disk is full. The margin also covers
-/// space wasted at the ends of small segments.
-const FULL_MARGIN_BYTES: u64 = 16 << 20;
+/// space wasted at the ends of small segments, and one entry of the largest size.
+const FULL_MARGIN_BYTES: u64 = (16 << 20) + (256 << 10);
 
 impl<D: Disk> std::fmt::Debug for Wal<D> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {

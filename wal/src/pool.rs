@@ -12,6 +12,7 @@
 
 use std::collections::VecDeque;
 use std::io;
+use std::sync::atomic::Ordering;
 
 use crate::disk::{DIRECT_BYTES, Disk, DiskFile, WriteMode, is_full, is_unreadable};
 use crate::error::SegmentId;
@@ -200,20 +201,50 @@ impl<D: Disk> Pool<D> {
             self.create(counters)?;
         }
         for (at, capacity) in capacities.iter().enumerate() {
-            let prepared = &mut self.waiting[at];
-            let wanted = (*capacity).max(self.segment_bytes);
-            if prepared.capacity < wanted {
-                // Sync the new length before the header block is written. Otherwise a power failure
-                // could leave the file shorter than its header says, which looks like damage.
-                let made = prepared.file.allocate(wanted).and_then(|()| prepared.file.sync_data());
-                if let Err(cause) = made {
-                    return Err(self.failed(Failure::at("allocate", self.waiting[at].id, wanted)(cause)));
+            let mut extended = self.extend(at, *capacity, counters);
+            if extended.as_ref().is_err_and(Failure::is_full) {
+                let missing = capacity.saturating_sub(self.waiting[at].capacity);
+                if self.give_up(missing, capacities.len() + spare, counters)? {
+                    extended = self.extend(at, *capacity, counters);
                 }
-                Counters::add(&counters.bytes_on_disk, wanted - prepared.capacity);
-                prepared.capacity = wanted;
             }
+            extended?;
         }
         Ok(())
+    }
+
+    /// Extends the spare file at position `at` to at least `capacity` bytes.
+    fn extend(&mut self, at: usize, capacity: u64, counters: &Counters) -> Result<(), Failure> {
+        let (prepared, wanted) = (&mut self.waiting[at], capacity.max(self.segment_bytes));
+        if prepared.capacity < wanted {
+            // Sync the new length before the header block is written. Otherwise a power failure
+            // could leave the file shorter than its header says, which looks like damage.
+            let made = prepared.file.allocate(wanted).and_then(|()| prepared.file.sync_data());
+            if let Err(cause) = made {
+                return Err(self.failed(Failure::at("allocate", self.waiting[at].id, wanted)(cause)));
+            }
+            Counters::add(&counters.bytes_on_disk, wanted - prepared.capacity);
+            prepared.capacity = wanted;
+        }
+        Ok(())
+    }
+
+    /// Deletes the last spare files, so that an entry larger than a segment can use their `bytes`.
+    /// Returns false, and deletes nothing, if fewer than `keep` files would be left.
+    fn give_up(&mut self, bytes: u64, keep: usize, counters: &Counters) -> Result<bool, Failure> {
+        let count = usize::try_from(bytes.div_ceil(self.segment_bytes)).unwrap_or(usize::MAX);
+        let Some(left) = self.waiting.len().checked_sub(count).filter(|left| *left >= keep) else { return Ok(false) };
+        while self.waiting.len() > left
+            && let Some(Prepared { id, file, capacity, .. }) = self.waiting.pop_back()
+        {
+            drop(file);
+            self.disk.remove(&segment_name(id)).map_err(Failure::at("remove", id, 0))?;
+            // Each removal is synced, so that a power failure leaves no hole among the spare files.
+            self.disk.sync_dir().map_err(Failure::at("sync the directory for", id, 0))?;
+            self.next_id = id;
+            counters.bytes_on_disk.fetch_sub(capacity, Ordering::Relaxed);
+        }
+        Ok(true)
     }
 
     /// Takes the next spare file out of the pool. Call [`Pool::ensure`] first.

@@ -80,7 +80,7 @@ impl Fill {
             self = if with.takes(0) {
                 with
             } else {
-                let capacity = segment_bytes.max(least_capacity(frame.header()));
+                let capacity = segment_bytes.max(least_capacity(frame.encoded_len()));
                 cuts.push((at, capacity));
                 Fill::fresh(capacity, self.last_index).with(frame.header())
             };
@@ -106,9 +106,9 @@ impl Fill {
     }
 }
 
-/// The size of the smallest segment that can hold this entry.
-fn least_capacity(header: &Header) -> u64 {
+/// The size of the smallest segment that can hold an entry of `frame_len` bytes.
+pub(crate) fn least_capacity(frame_len: usize) -> u64 {
     let closing = PREFIX_BYTES as u64 + extent(Footer::payload_len(1, 1, 1)) + TRAILER_BYTES;
     // Two more blocks, so that a hard state still fits after the entry.
-    (OPENING_BYTES + extent(header.frame_len()) + closing + 2 * TWIN_BLOCK).next_multiple_of(4096)
+    (OPENING_BYTES + extent(frame_len) + closing + 2 * TWIN_BLOCK).next_multiple_of(4096)
 }

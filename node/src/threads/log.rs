@@ -212,6 +212,10 @@ impl LogThread {
                 }
                 self.done = ran.done.unwrap_or(self.done);
                 self.released = ran.released.or(self.released);
+                // The report lets the leader send more entries, so it must not assume any space.
+                while self.wal.lacks_margin() {
+                    self.prepare()?;
+                }
                 let report = DiskReport {
                     sequence: self.done,
                     room: self.wal.free_space(),

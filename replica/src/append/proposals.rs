@@ -5,9 +5,10 @@
 //! concurrent ones share a sync. [`super::group_commit`] decides whether appends wait longer to
 //! share an entry, and [`super::append_window`] limits the bytes in flight.
 
-use graven_frame::{Body, Frame, Group, GroupHeader, HeaderSpec, Kind, combine_crc};
+use graven_frame::{Body, Frame, Group, GroupHeader, HEADER_BYTES, HeaderSpec, Kind, combine_crc};
 use graven_protocol::locks::LOCK_BIT;
 use graven_raft::Tick;
+use graven_wal::FreeSpace;
 
 use super::append_window::AppendWindow;
 use super::fair_queue::FairQueue;
@@ -36,6 +37,9 @@ const ROUND_BYTES: usize = 1 << 20;
 /// Four full writes keep all followers busy. A higher limit would cost memory and reserved disk
 /// space: on a disk that fills up, a trim entry must still fit after these bytes.
 const TAIL_BYTES_MAX: usize = 4 << 20;
+/// The same limit before an append that is larger than [`TAIL_BYTES_MAX`]. A disk that does not
+/// report itself full has room for one such append, but not for a full tail as well.
+const TAIL_BEFORE_LARGE_BYTES: usize = 64 << 10;
 
 /// A request that may become part of a log entry.
 #[derive(Debug)]
@@ -128,14 +132,20 @@ impl ProposalQueue {
     pub(crate) fn is_next_due(&self, ctx: &Context, now: Tick, proposed: usize, appended: usize) -> bool {
         proposed < self.round_bytes(now)
             && self.queue.ahead().is_some_and(|next| self.window.is_due(now, next, appended))
+            && (appended == 0 || !self.is_next_large())
             && self.may_propose(ctx, now, proposed)
+    }
+
+    fn is_next_large(&self) -> bool {
+        self.queue.ahead().is_some_and(|next| next.bytes > TAIL_BYTES_MAX)
     }
 
     /// Whether leadership, disk and flow control allow another entry. `proposed` is the size of the
     /// current disk write so far.
     pub(crate) fn may_propose(&self, ctx: &Context, now: Tick, proposed: usize) -> bool {
         let writing = proposed == 0 && ctx.disk.is_writing();
-        let tail_max = self.window.limit_for(now, self.queue.ahead()).unwrap_or(TAIL_BYTES_MAX);
+        let most = if self.is_next_large() { proposed + TAIL_BEFORE_LARGE_BYTES } else { TAIL_BYTES_MAX };
+        let tail_max = self.window.limit_for(now, self.queue.ahead()).map_or(most, |limit| limit.min(most));
         let keeps_pace = !ctx.disk.is_backed_up() && ctx.core.free_disks_keep_up();
         ctx.leads() && !writing && ctx.log.tail_bytes() < tail_max && keeps_pace
     }
@@ -180,7 +190,7 @@ impl ProposalQueue {
             }
         } else {
             let most = self.frame_bytes(now);
-            draft.gather((&mut self.queue, &mut self.key_shares), tables, most);
+            draft.gather((&mut self.queue, &mut self.key_shares), tables, most, ctx.disk.room());
         }
         draft
     }
@@ -227,12 +237,14 @@ impl Draft {
         self.chunks.extend(group.body().chunks().iter().cloned());
     }
 
-    /// Validates queued appends in order and adds the accepted ones, up to `most` bytes.
+    /// Validates queued appends in order and adds the accepted ones, up to `most` bytes. Refuses an
+    /// append that does not fit into `room`, because it would block all later entries.
     fn gather(
         &mut self,
         (queue, key_shares): (&mut FairQueue<Proposal>, &mut KeyShares),
         (sessions, streams, locks, producers): (&mut Sessions, &mut Streams, &Locks, &Producers),
         most: usize,
+        room: FreeSpace,
     ) {
         let mut producers = ProducerJudge::new(producers);
         while let Some(Proposal::Append(_, group)) = queue.front() {
@@ -259,6 +271,9 @@ impl Draft {
                 continue;
             }
             let answer = match sessions.judge_at(group.header(), first, timestamp_ms) {
+                Verdict::Accept if !room.fits(HEADER_BYTES + self.bytes + group.body().len()) => {
+                    Err(Rejection::DiskFull)
+                }
                 Verdict::Accept if !is_held(group.header(), locks) => Err(Rejection::LockLost),
                 Verdict::Accept
                     if has_key(group.header())

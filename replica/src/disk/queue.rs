@@ -54,7 +54,6 @@ pub(crate) struct DiskQueue {
     /// Outgoing messages, each with the sequence number of the disk job that must complete first.
     messages: VecDeque<(u64, NodeId, Message)>,
     pub(crate) is_full: bool,
-    /// The free disk space that will remain once all queued jobs are written.
     room: FreeSpace,
 }
 
@@ -129,6 +128,11 @@ impl DiskQueue {
         for job in &self.jobs {
             self.room.reserve(job.bytes);
         }
+    }
+
+    /// The free disk space that will remain once all queued jobs are written.
+    pub(crate) fn room(&self) -> FreeSpace {
+        self.room
     }
 
     pub(crate) fn is_writing(&self) -> bool {

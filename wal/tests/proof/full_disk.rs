@@ -1,9 +1,10 @@
-//! A full disk, on a small real file system that this test mounts in its own mount namespace.
+//! A full disk: a small real file system in a mount namespace of its own, or a simulated one.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use graven_frame::{Frame, Kind};
+use graven_wal::sim::SimDisk;
 use graven_wal::{AppendError, HardState, Options, PrepareState, RealDisk, Wal, inspect};
 
 use crate::common::{IDENTITY, control, first, read_all, records};
@@ -45,6 +46,28 @@ fn full_file_system_refuses_records_and_keeps_going() {
                 Some(77 | 1) if !said.contains("panicked") => skipped(test, said.trim()),
                 code => panic!("exit {code:?}: {said}"),
             }
+        }
+    }
+}
+
+/// The power fails after each disk call in turn. The log must open, with or without the entry.
+#[test]
+fn an_entry_larger_than_a_segment_gets_the_space_of_spare_segments() {
+    let options = Options { prepared_segments: 8, ..options() };
+    for calls in 0.. {
+        let disk = SimDisk::new(calls);
+        Wal::create(disk.clone(), IDENTITY, options.clone(), &[first()]).expect("new");
+        let (mut wal, _) = Wal::open(disk.clone(), options.clone()).expect("opens");
+        while wal.prepare(64 << 10).expect("no fault") == PrepareState::More {}
+        disk.full(Some(disk.used_bytes()));
+        let large = records(&wal.tail(), wal.tail().term, 300 << 10);
+        disk.power_off_after(calls);
+        let written = wal.append(std::slice::from_ref(&large)).and_then(|()| wal.sync());
+        assert!(!matches!(written, Err(AppendError::DiskFull { .. })), "after {calls} calls");
+        assert!(written.is_err() || wal.has_reserve());
+        let (_, recovered) = Wal::open(disk.crash(calls), options.clone()).expect("opens again");
+        if written.is_ok() {
+            return assert_eq!(recovered.last_index, large.header().index);
         }
     }
 }
