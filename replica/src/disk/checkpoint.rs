@@ -181,7 +181,10 @@ impl Checkpoints {
         }
         let archive_bytes = ARCHIVE_FILE_BYTES * tables.archive.visible().list().files.len();
         let table_bytes = tables.keys.visible().bytes() + tables.streams.summary.bytes + archive_bytes;
-        if self.grown < ctx.config.checkpoint_bytes.max(TABLES_SPACING * table_bytes as u64) {
+        // Entries that are not readable yet count towards the next checkpoint. Otherwise a node
+        // with a slow disk could be left without one for many segments.
+        let grown = self.grown.saturating_sub(ctx.log.tail_bytes() as u64);
+        if grown < ctx.config.checkpoint_bytes.max(TABLES_SPACING * table_bytes as u64) {
             return;
         }
         let Some((members_index, members)) = ctx.members.entries().first().filter(|(index, _)| *index <= at.index)
@@ -191,7 +194,7 @@ impl Checkpoints {
         let state = encode_state((*members_index, members), &sessions.as_of(at.index), tables);
         let Some(state) = state else { return };
         let checkpoint = Arc::new(Checkpoint { cluster: ctx.config.cluster, base: at.into(), state });
-        let grown = std::mem::take(&mut self.grown);
+        self.grown -= grown;
         self.saving += 1;
         ctx.chore(Chore::Save(Arc::clone(&checkpoint)), After::Saved(Kept::of(&checkpoint.base), grown));
     }
@@ -284,6 +287,18 @@ mod tests {
         let mut tables = Tables::default();
         tables.trims.change(|trims| trims.first_offset = first_offset);
         tables
+    }
+
+    #[test]
+    fn a_burst_of_appends_is_followed_by_a_checkpoint_after_it() {
+        let mut node = TestNode::start(&SimDisk::new(1), 1, START);
+        let mut builder = graven_frame::GroupBuilder::new();
+        builder.push(&[], &[7; 4096]).expect("small");
+        let group = builder.finish(graven_frame::GroupHeaderSpec::default());
+        (0..100).for_each(|request| node.replica.append(RequestId(request), group.clone()));
+        node.replica.flush(node.now);
+        node.settle();
+        assert_eq!(node.checkpoints().last(), Some(&100));
     }
 
     #[test]
