@@ -6,7 +6,7 @@
 //! [`PLACES_MAX`]; a restart loads them from the segments' indexes.
 //!
 //! **By size.** Trims up to the newest waypoint that leaves at least the configured number of
-//!   bytes. This does not depend on clocks.
+//! bytes in the log and the archive. This does not depend on clocks.
 //!
 //! **By age.** A clock that is years off must not delete anything. So decisions use the cluster
 //! time: the highest time that the clocks of a majority of the voters have reached.
@@ -33,7 +33,7 @@ use graven_raft::{Membership, NodeId, Tick, quorum};
 use graven_wal::{FreeSpace, Waypoint};
 
 use super::table::encode_trim;
-use crate::archive::table::ArchiveFile;
+use crate::archive::table::FileList;
 use crate::config::Retention;
 use crate::context::{Context, ControlEntry};
 use crate::effect::Now;
@@ -151,25 +151,6 @@ impl RetentionMarks {
         self.has_news = true;
     }
 
-    /// Adds waypoints for the archive files between `first_offset` and the oldest waypoint, which
-    /// after a restart is at the start of the log.
-    fn reach_back(&mut self, files: &[ArchiveFile], first_offset: u64) {
-        let oldest = self.places.front().copied().unwrap_or(self.end);
-        let files = &files[..files.partition_point(|file| file.next_offset < oldest.next_offset)];
-        let files = &files[files.partition_point(|file| file.next_offset <= first_offset)..];
-        let Some(first) = files.first().filter(|_| self.places.len() + PARTS as usize <= PLACES_MAX) else { return };
-        let added = files.iter().map(|file| file.bytes).sum::<u64>() - first.bytes;
-        self.places.iter_mut().chain([&mut self.end]).for_each(|place| place.bytes += added);
-        let (mut bytes, every) = (oldest.bytes + added, files.len().div_ceil(PARTS as usize));
-        for (nth, file) in files.iter().enumerate().rev() {
-            if nth % every == 0 {
-                let (next_offset, timestamp_ms) = (file.next_offset, file.last_ms);
-                self.places.push_front(Waypoint { index: 0, next_offset, bytes, timestamp_ms });
-            }
-            bytes = bytes.saturating_sub(file.bytes);
-        }
-    }
-
     fn step_bytes(&self) -> u64 {
         self.retention.bytes.map_or(STEP_BYTES_AGE, |bytes| (bytes / PARTS).max(STEP_BYTES_MIN))
     }
@@ -198,23 +179,38 @@ impl RetentionMarks {
     }
 
     /// The highest offset up to which the log can be trimmed while keeping the configured size.
-    fn too_much(&self) -> Option<u64> {
+    /// Before the archive's front only its files count, because the dead records there are deleted.
+    fn too_much(&self, archive: &FileList) -> Option<u64> {
         let keep = self.retention.bytes?;
-        let most = self.end.bytes.checked_sub(keep)?;
-        self.newest(|place| place.bytes <= most)
+        let most = self.end.bytes.checked_sub(keep);
+        let in_log = most.and_then(|most| self.newest(|place| place.bytes <= most));
+        if in_log.is_some_and(|before| before >= archive.front) {
+            return in_log;
+        }
+        let front = self.places.iter().find(|place| place.next_offset >= archive.front).unwrap_or(&self.end);
+        let mut kept = self.end.bytes - front.bytes;
+        for file in archive.files.iter().rev() {
+            if kept >= keep {
+                return Some(file.next_offset);
+            }
+            kept += file.bytes;
+        }
+        None
     }
 
-    /// The offset up to which all records are too old at `time_ms`.
-    fn too_old(&self, time_ms: u64) -> Option<u64> {
+    /// The offset up to which all records are too old at `time_ms`. After a restart, the waypoints
+    /// begin after the archive's files.
+    fn too_old(&self, archive: &FileList, time_ms: u64) -> Option<u64> {
         let before_ms = time_ms.checked_sub(self.age_ms()?)?;
-        self.newest(|place| place.timestamp_ms < before_ms)
+        let old_files = &archive.files[..archive.files.partition_point(|file| file.last_ms < before_ms)];
+        self.newest(|place| place.timestamp_ms < before_ms).max(old_files.last().map(|file| file.next_offset))
     }
 
     /// The offset up to which one trim by age may go, in a log that begins at `first`. A trim
     /// removes at most the configured share of the records; the flag tells whether that cap
     /// applied.
-    fn too_old_within_share(&self, first: u64, time_ms: u64) -> Option<(u64, bool)> {
-        let before = self.too_old(time_ms)?;
+    fn too_old_within_share(&self, archive: &FileList, first: u64, time_ms: u64) -> Option<(u64, bool)> {
+        let before = self.too_old(archive, time_ms)?;
         let records = u128::from(self.end.next_offset.saturating_sub(first));
         let share = records * u128::from(self.retention.share_thousandths) / 1000;
         // Allow at least one record. Otherwise the share of a short log would round down to zero.
@@ -243,15 +239,15 @@ impl RetentionMarks {
         let first = tables.trims.visible().first_offset;
         (self.has_news, self.looked) = (false, Some(now.tick));
         self.forget_before(first);
-        self.reach_back(&tables.archive.visible().list().files, first);
         // Only one trim at a time, including trims requested by clients.
         if tables.trims.latest().first_offset > first {
             return None;
         }
         let may_age = self.paused_until.is_none_or(|until| until <= now.tick);
         let time_ms = trim_time(ctx, reports, now);
-        let aged = time_ms.filter(|_| may_age).and_then(|time_ms| self.too_old_within_share(first, time_ms));
-        let wanted = self.too_much().max(aged.map(|(before, _)| before))?;
+        let archive = tables.archive.visible().list();
+        let aged = time_ms.filter(|_| may_age).and_then(|time_ms| self.too_old_within_share(archive, first, time_ms));
+        let wanted = self.too_much(archive).max(aged.map(|(before, _)| before))?;
         let before = wanted.min(needed_by_snapshot(tables).map_or(u64::MAX, |(_, offset)| offset));
         let before = before.min(tables.streams.first_kept().unwrap_or(u64::MAX));
         if before <= first {
@@ -345,8 +341,10 @@ mod tests {
     use super::*;
     use crate::append::idempotency_keys::{IdempotencyKeys, KeyVerdict};
     use crate::append::sessions::Placed;
+    use crate::archive::table::{ArchiveFile, FileId};
     use crate::testing::TestNode;
 
+    const NO_ARCHIVE: FileList = FileList { serial: 0, front: 0, as_of: 0, files: Vec::new() };
     const YEAR_MS: u64 = 365 * 86_400_000;
     const NOW_MS: u64 = 60 * YEAR_MS;
 
@@ -367,7 +365,7 @@ mod tests {
             for index in 1..=20_000 {
                 keeper.extend(mark(index, 0), entry);
                 let total = index * entry;
-                before = keeper.too_much().unwrap_or(before).max(before);
+                before = keeper.too_much(&NO_ARCHIVE).unwrap_or(before).max(before);
                 let stay = total - before / 10 * entry;
                 assert!(stay >= keep.min(total), "{stay} of {keep} after {index}");
                 assert!(stay < keep + keeper.step_bytes() + 2 * entry, "{stay} of {keep} after {index}");
@@ -387,28 +385,39 @@ mod tests {
         let retention = Retention { bytes: Some(1 << 20), ..Retention::default() };
         let mut keeper = RetentionMarks::found(retention, &places, mark(4_999, 4_999)).expect("it is set");
         assert!(keeper.places.len() <= PLACES_MAX);
-        assert_eq!(keeper.too_much(), Some((4_999 - 16) * 10));
+        assert_eq!(keeper.too_much(&NO_ARCHIVE), Some((4_999 - 16) * 10));
         keeper.extend(mark(5_000, 5_000), 1 << 16);
-        assert_eq!(keeper.too_much(), Some((5_000 - 16) * 10));
+        assert_eq!(keeper.too_much(&NO_ARCHIVE), Some((5_000 - 16) * 10));
     }
 
-    #[test]
-    fn archived_records_grow_old_after_a_restart_too() {
-        let retention = Retention { age: Some(Duration::from_millis(1_000)), bytes: Some(150), ..Retention::default() };
-        let mut keeper = RetentionMarks::found(retention, &[], mark(9, 9_000)).expect("it is set");
+    /// Four files of 100 bytes, with the offsets up to 40.
+    fn archive(front: u64) -> FileList {
         let file = |nth: u64| ArchiveFile {
-            id: crate::archive::table::FileId { serial: nth, crc: 0 },
+            id: FileId { serial: nth, crc: 0 },
             first_offset: nth * 10 - 5,
             next_offset: nth * 10,
             last_ms: nth * 1_000,
             bytes: 100,
             checksums: vec![0],
         };
-        for _ in 0..2 {
-            keeper.reach_back(&[1, 2, 3, 4].map(file), 0);
-            assert_eq!([2_000, 2_001, 4_001].map(|ms| keeper.too_old(ms)), [None, Some(10), Some(30)]);
-            assert_eq!(keeper.too_much(), Some(20));
-        }
+        FileList { front, files: (1..=4).map(file).collect(), ..FileList::default() }
+    }
+
+    #[test]
+    fn archived_records_grow_old_after_a_restart_too() {
+        let retention = Retention { age: Some(Duration::from_millis(1_000)), bytes: Some(150), ..Retention::default() };
+        let keeper = RetentionMarks::found(retention, &[], mark(9, 9_000)).expect("it is set");
+        assert_eq!([2_000, 2_001, 4_001].map(|ms| keeper.too_old(&archive(90), ms)), [None, Some(10), Some(30)]);
+        assert_eq!(keeper.too_much(&archive(90)), Some(20));
+    }
+
+    #[test]
+    fn bytes_that_the_archive_has_freed_do_not_count() {
+        let mut keeper = keeper(Some((1 << 20) + 150), None);
+        (1..=100).for_each(|index| keeper.extend(mark(index, 0), 64 << 10));
+        assert_eq!(keeper.too_much(&archive(100)), Some(830), "the log after the front exceeds the limit");
+        assert_eq!(keeper.too_much(&archive(840)), Some(20), "the log and two files reach the limit");
+        assert_eq!(keeper.too_much(&archive(850)), None);
     }
 
     #[test]
@@ -429,7 +438,7 @@ mod tests {
             (656_000, Some(40)),
             (656_001, Some(50)),
         ] {
-            assert_eq!(keeper.too_old(now_ms).filter(|before| *before > 0), expected, "at {now_ms}");
+            assert_eq!(keeper.too_old(&NO_ARCHIVE, now_ms).filter(|before| *before > 0), expected, "at {now_ms}");
         }
     }
 
@@ -437,11 +446,11 @@ mod tests {
     fn one_trim_by_age_takes_a_share_and_the_last_record_goes_too() {
         let mut keeper = keeper(None, Some(1_000));
         (1..=100).for_each(|index| keeper.extend(mark(index, index), 100));
-        assert_eq!(keeper.too_old_within_share(0, NOW_MS), Some((250, true)));
-        assert_eq!(keeper.too_old_within_share(250, NOW_MS), Some((437, true)));
-        assert_eq!(keeper.too_old_within_share(998, NOW_MS), Some((999, true)));
-        assert_eq!(keeper.too_old_within_share(999, NOW_MS), Some((1_000, false)));
-        assert_eq!(keeper.too_old_within_share(980, 500), None, "the time before the age");
+        assert_eq!(keeper.too_old_within_share(&NO_ARCHIVE, 0, NOW_MS), Some((250, true)));
+        assert_eq!(keeper.too_old_within_share(&NO_ARCHIVE, 250, NOW_MS), Some((437, true)));
+        assert_eq!(keeper.too_old_within_share(&NO_ARCHIVE, 998, NOW_MS), Some((999, true)));
+        assert_eq!(keeper.too_old_within_share(&NO_ARCHIVE, 999, NOW_MS), Some((1_000, false)));
+        assert_eq!(keeper.too_old_within_share(&NO_ARCHIVE, 980, 500), None, "the time before the age");
     }
 
     fn voters(count: u64) -> Membership {
