@@ -20,11 +20,13 @@ fn text(path: &Path) -> &str {
 fn events_name_who_made_a_change_and_survive_a_trim_a_node_and_a_restore() {
     let dev = Dev::start(3, &[]);
     dev.run_with(&["append", "--stream", "orders"], b"a\nb\n").expect(0);
-    let changes: [&[&str]; 7] = [
+    let changes: [&[&str]; 8] = [
         &["certs", "token", "deploy", "--role", "read"],
         &["certs", "token", "revoke", "deploy"],
         &["fence", "set", "7"],
         &["stream", "set", "orders", "--keep", "30d"],
+        &["stream", "trim", "orders", "--before", "1"],
+        // Changes nothing, and is no event.
         &["stream", "trim", "orders", "--before", "1"],
         &["stream", "drop", "orders"],
         &["trim", "--before", "2"],

@@ -8,7 +8,7 @@ use crate::bare::{Bare, SMALL_SEGMENTS, lines, skipped};
 use crate::common::{Done, PATIENCE, client_command, finish, until_taken, wait_for};
 use crate::http::{Follower, has_curl};
 
-/// Size in MiB of a file system that these tests fill. A node needs 18 MiB before the first record.
+/// Size in MiB of a file system that these tests fill. A node needs 19 MiB before the first record.
 const SMALL: u32 = 70;
 /// Size in MiB of a file system that these tests do not fill.
 const LARGE: u32 = 600;
@@ -203,6 +203,36 @@ fn trims_and_drops_of_streams_make_room_on_full_disks() {
     wait_for("appends to resume", || (bare.run(&["append"], b"after\n").code() == 0).then_some(()));
     let read = bare.run(&["read", "--stream", "bulk", "--linearizable"], b"").expect(0).stdout;
     assert!(read == lines(acknowledged as usize - 1000, 1000), "the newest records are kept");
+}
+
+/// The log cannot be trimmed past the older record, so the space comes back through the archive.
+#[test]
+fn a_stream_behind_an_older_record_makes_room_on_a_full_disk() {
+    let Some(bare) = cluster(&[SMALL]) else { return };
+    bare.run(&["stream", "create", "settings", "--keep", "forever"], b"").expect(0);
+    bare.run(&["append", "--stream", "settings"], b"first\n").expect(0);
+    bare.run(&["stream", "create", "bulk", "--keep", "7d"], b"").expect(0);
+    refused_as_full(bare.run(&["append", "--json", "--batch", "500", "--stream", "bulk"], &lines(0, TOO_MANY)));
+    bare.run(&["stream", "set", "bulk", "--keep-bytes", "199000"], b"").expect(0);
+    wait_for("appends to resume", || (bare.run(&["append"], b"after\n").code() == 0).then_some(()));
+    assert_eq!(bare.run(&["read", "--stream", "settings"], b"").expect(0).text(), "first\n");
+}
+
+/// The append is larger than a segment and than the free space, but not than the spare segments.
+#[test]
+fn a_large_last_append_does_not_block_the_log() {
+    let Some(bare) = cluster_with(&[SMALL], &[SMALL_SEGMENTS, "limits.max_record_bytes=8M"]) else { return };
+    bare.run(&["append"], b"first\n").expect(0);
+    wait_for("the spare segments", || bare.path(1, "data/0000000000000012.seg").exists().then_some(()));
+    bare.fill_more(1, "rest");
+    let large = [vec![b'x'; 6 << 20], vec![b'\n']].concat();
+    let stored = bare.run(&["append", "--json"], &large);
+    if stored.code() == 0 {
+        assert!(bare.run(&["read", "--from", "1"], b"").expect(0).stdout == large);
+    } else {
+        refused_as_full(stored);
+    }
+    bare.run(&["trim", "--before", "1"], b"").expect(0);
 }
 
 #[test]

@@ -1,28 +1,84 @@
 //! The changes on this node whose audit events are not committed yet.
 
-use std::sync::Arc;
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use graven_replica::shares::Capacity;
 
-/// Maximum number of changes whose events are not committed yet.
-const PENDING_MAX: usize = 1024;
+/// The limit applies once to unrestricted admins, and once to all other callers.
+const PENDING: Capacity = Capacity { limit: 1024, of: "pending events" };
 
-#[derive(Debug)]
-pub(crate) struct PendingEvents(Arc<Semaphore>);
+/// Number of pending events by each caller of one kind.
+#[derive(Debug, Default)]
+struct Counts(Mutex<HashMap<Arc<str>, usize>>);
 
-impl Default for PendingEvents {
-    fn default() -> PendingEvents {
-        PendingEvents(Arc::new(Semaphore::new(PENDING_MAX)))
+impl Counts {
+    fn lock(&self) -> MutexGuard<'_, HashMap<Arc<str>, usize>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn add(self: &Arc<Counts>, caller: &Arc<str>) -> Option<PendingEvent> {
+        let mut counts = self.lock();
+        let (used, own) = (counts.values().sum::<usize>() + 1, counts.get(caller).map_or(1, |own| own + 1));
+        if used > PENDING.limit || PENDING.check(caller, used, own).is_err() {
+            return None;
+        }
+        counts.insert(Arc::clone(caller), own);
+        Some(PendingEvent { counts: Arc::clone(self), caller: Arc::clone(caller) })
     }
 }
 
+#[derive(Debug, Default)]
+pub(crate) struct PendingEvents {
+    admins: Arc<Counts>,
+    others: Arc<Counts>,
+}
+
 impl PendingEvents {
-    /// Counts an event until the permit is dropped; `None` if too many are pending.
-    pub(crate) fn add(&self) -> Option<OwnedSemaphorePermit> {
-        Arc::clone(&self.0).try_acquire_owned().ok()
+    /// Counts an event of an unrestricted admin; `None` if the caller's share is used up.
+    pub(crate) fn add_of_admin(&self, caller: &Arc<str>) -> Option<PendingEvent> {
+        self.admins.add(caller)
+    }
+
+    /// Counts an event of any other caller; `None` if the caller's share is used up.
+    pub(crate) fn add(&self, caller: &Arc<str>) -> Option<PendingEvent> {
+        self.others.add(caller)
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.0.available_permits() == PENDING_MAX
+        self.admins.lock().is_empty() && self.others.lock().is_empty()
+    }
+}
+
+/// An event that is counted until this is dropped.
+#[derive(Debug)]
+pub(crate) struct PendingEvent {
+    counts: Arc<Counts>,
+    caller: Arc<str>,
+}
+
+impl Drop for PendingEvent {
+    fn drop(&mut self) {
+        let mut counts = self.counts.lock();
+        match counts.get_mut(&self.caller) {
+            Some(count) if *count > 1 => *count -= 1,
+            _ => drop(counts.remove(&self.caller)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_caller_cannot_use_up_the_pending_events() {
+        let pending = PendingEvents::default();
+        let all_of = |name: &str| Vec::from_iter(std::iter::from_fn(|| pending.add(&name.into())));
+        let held = ["a", "b", "c", "d", "e", "f"].map(all_of);
+        assert_eq!(held.each_ref().map(Vec::len), [768, 64, 64, 64, 64, 0]);
+        assert!(pending.add_of_admin(&"admin".into()).is_some());
+        drop(held);
+        assert!(pending.is_empty());
     }
 }

@@ -19,13 +19,13 @@ use graven_protocol::operation::seal;
 use graven_protocol::stream_retention::{Keep, StreamChanges};
 use graven_replica::Replica;
 use graven_replica::audit::table::AuditCommand;
-use tokio::sync::OwnedSemaphorePermit;
 use tracing::{info, warn};
 
 use super::execute::{Change, Execute, Target};
 use super::leader::{Again, Leader, at_leader};
 use crate::ask::{look, look_linearizable, submit};
 use crate::context::NodeContext;
+use crate::context::pending_events::PendingEvent;
 use crate::range::now_ms;
 use crate::receipts::hex;
 use crate::refused::Refused;
@@ -99,9 +99,10 @@ pub(super) async fn audited<T: Send + 'static>(
     change: Change,
     work: BoxFuture<'static, Result<T, Refused>>,
 ) -> Result<T, Refused> {
-    let busy =
-        || Failure::refused(ErrorCode::Unavailable, "too many changes wait for the audit log; try again in a moment");
-    let pending = context.pending_events.add().ok_or_else(busy)?;
+    if is_trimmed_already(context, &change.1).await? {
+        return work.await;
+    }
+    let pending = admit(context, caller, &change)?;
     let (mut event, context) = (event_of(context, &caller.name, change).await?, Arc::clone(context));
     // In a task of its own, so that a caller cannot avoid its event by disconnecting.
     let task = task::spawn(async move {
@@ -119,6 +120,10 @@ pub(super) async fn audited<T: Send + 'static>(
             Err(_) => return result,
         }
         info!("{:?} asked for: {}, {}", event.by, event.what, event.target.escape_debug());
+        let Some(pending) = pending else {
+            warn!("the audit log lacks this event, because too many wait: {event:?}");
+            return result;
+        };
         let recording = task::spawn(keep_recording(Arc::downgrade(&context), event, pending));
         if result.is_ok() && !context.view.borrow().disk_full {
             let _ = tokio::time::timeout(ANSWER_WAIT, recording).await;
@@ -126,6 +131,26 @@ pub(super) async fn audited<T: Send + 'static>(
         result
     });
     task.await.map_err(|_| Failure::unknown(ErrorCode::Unavailable, "the node is stopping"))?
+}
+
+/// Whether `target` is a trim of a stream that cannot change anything. Applications repeat such
+/// trims after each batch that they have handled.
+async fn is_trimmed_already(context: &NodeContext, target: &Target) -> Result<bool, Failure> {
+    let Target::Stream(id, Some(before), _) = *target else { return Ok(false) };
+    look(context, move |replica| replica.streams().get(id).is_some_and(|stream| before <= stream.first_offset())).await
+}
+
+/// Counts the event of `change` as pending. An admin's change that frees space is never refused,
+/// because on a full disk the pending events wait for it; `None` means that it gets no event.
+fn admit(context: &NodeContext, caller: &Caller, (what, _): &Change) -> Result<Option<PendingEvent>, Failure> {
+    let (events, is_admin) = (&context.pending_events, caller.role == Role::Admin && caller.scope.is_none());
+    let pending = if is_admin { events.add_of_admin(&caller.name) } else { events.add(&caller.name) };
+    let is_remedy = is_admin && matches!(*what, "trim" | "drop" | "retention");
+    if pending.is_none() && !is_remedy {
+        let message = format!("too many changes by {} wait for the audit log; try again in a moment", caller.name);
+        return Err(Failure::refused(ErrorCode::Unavailable, message));
+    }
+    Ok(pending)
 }
 
 fn removes(target: &str, member: &str) -> bool {
@@ -155,7 +180,7 @@ async fn event_of(context: &NodeContext, by: &str, (what, target): Change) -> Re
     Ok(AuditEvent { time_ms: now_ms(), index: 0, what, target, by, credential, fingerprint, address, removed })
 }
 
-async fn keep_recording(context: Weak<NodeContext>, event: AuditEvent, _pending: OwnedSemaphorePermit) {
+async fn keep_recording(context: Weak<NodeContext>, event: AuditEvent, _pending: PendingEvent) {
     for _ in 0..RETRIES {
         let Some(context) = context.upgrade() else { return };
         if record(&context, &event).await.is_ok() {

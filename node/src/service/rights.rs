@@ -13,6 +13,7 @@ use graven_protocol::locks::{LockKind, LockName};
 use graven_replica::Replica;
 use graven_replica::shares::Capacity;
 use graven_replica::streams::table::Stream;
+use graven_replica::streams::usage::kept_by;
 
 use super::streams::feed::gone;
 use crate::ask::{look, look_linearizable};
@@ -103,7 +104,7 @@ pub(super) fn streams_of<'a>(
 }
 
 /// Enforces the disk quota of restricted callers, and caches the result per caller. A caller is
-/// charged for the untrimmed records of all streams that it may write.
+/// charged for the records that the streams which it may write keep on disk.
 #[derive(Debug, Default)]
 pub(super) struct DiskShares(Mutex<HashMap<Arc<str>, Checked>>);
 
@@ -136,9 +137,9 @@ async fn check_disk(context: &NodeContext, caller: &Caller) -> Result<(), Failur
     if !disk.is_scarce(used) {
         return Ok(());
     }
-    let scope = caller.scope.clone();
+    let (scope, record_bytes_max) = (caller.scope.clone(), context.config.limits.max_record_bytes as u64);
     let held = move |replica: &Replica| {
-        streams_of(replica, (scope.as_deref(), Access::Write), "", "").map(|stream| stream.kept_bytes()).sum()
+        kept_by(replica.streams(), streams_of(replica, (scope.as_deref(), Access::Write), "", ""), record_bytes_max)
     };
     // `look` fails only while the node shuts down. Pass then: the append will be refused anyway.
     look(context, held).await.map_or(Ok(()), |held| disk.check(&caller.name, used, size(held)))

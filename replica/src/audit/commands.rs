@@ -4,7 +4,7 @@
 use graven_protocol::ErrorCode;
 use graven_protocol::audit::AUDIT_LEVEL;
 
-use super::table::{AUTHORITY_BYTES_MAX, AuditCommand, EVENT_BYTES_MAX};
+use super::table::{AUTHORITY_BYTES_MAX, AuditCommand, EVENT_BYTES_MAX, FAIR_EVENTS_LEVEL};
 use crate::commands::queue::{Command, Draft, Leader, Queue, Waiting};
 use crate::effect::{Answer, Rejection, RequestId};
 use crate::shares::Submitter;
@@ -21,7 +21,7 @@ impl Command for AuditCommand {
     }
 
     fn enqueue(self, queue: &mut AuditQueue, request: RequestId, _: Submitter) -> Result<(), Rejection> {
-        let limit = if matches!(self, AuditCommand::Event(_)) { EVENT_BYTES_MAX } else { AUTHORITY_BYTES_MAX };
+        let limit = if matches!(self, AuditCommand::Authority(_)) { AUTHORITY_BYTES_MAX } else { EVENT_BYTES_MAX };
         if self.encode().len() > limit {
             return Err(Rejection::refused(
                 ErrorCode::TooLarge,
@@ -49,6 +49,12 @@ impl Queue for AuditQueue {
             if leader.tables.audit.latest().has(&command) {
                 draft.judged.push((request, Ok(Answer::of(()))));
             } else {
+                let command = match command {
+                    AuditCommand::Event(event) if leader.ctx.feature_level() >= FAIR_EVENTS_LEVEL => {
+                        AuditCommand::FairEvent(event)
+                    }
+                    command => command,
+                };
                 draft.body = Some(command.encode());
                 draft.replies.push((request, Answer::of(())));
             }

@@ -3,7 +3,7 @@
 //! Commands are stored in `Cursor` entries. The body: version 7 (`u32`, little-endian), then one
 //! [`AuditCommand`] in bincode's standard encoding. Checkpoint format: `snapshot/FORMAT.md`.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use graven_frame::{Frame, Kind};
@@ -15,6 +15,8 @@ use crate::codec::Fields;
 use crate::tables::table::Table;
 
 const ENTRY_VERSION: u32 = 7;
+/// The lowest feature level at which all nodes understand [`AuditCommand::FairEvent`].
+pub(crate) const FAIR_EVENTS_LEVEL: u32 = 9;
 /// The audit log keeps this many events.
 pub const EVENTS_MAX: usize = 10_000;
 /// Maximum number of authorities. Beyond it, the oldest one is forgotten.
@@ -36,6 +38,9 @@ pub enum AuditCommand {
     Event(AuditEvent),
     /// Adds the certificate of an authority, in DER.
     Authority(Vec<u8>),
+    /// Like `Event`, but a full table forgets the oldest event of the caller that has the most. The
+    /// leader logs each `Event` as this from feature level 9 on.
+    FairEvent(AuditEvent),
 }
 
 impl AuditCommand {
@@ -52,6 +57,8 @@ pub(crate) fn changes_audit(body: &[u8]) -> bool {
 #[derive(Debug, Clone, Default)]
 pub struct Audit {
     events: VecDeque<Arc<AuditEvent>>,
+    /// Number of events by each caller.
+    counts: BTreeMap<String, usize>,
     authorities: VecDeque<Vec<u8>>,
 }
 
@@ -69,10 +76,29 @@ impl Audit {
     /// Whether `command` repeats an earlier one.
     pub(crate) fn has(&self, command: &AuditCommand) -> bool {
         match command {
-            AuditCommand::Event(new) => self
+            AuditCommand::Event(new) | AuditCommand::FairEvent(new) => self
                 .after(0)
                 .any(|it| it.time_ms == new.time_ms && *new == AuditEvent { index: new.index, ..it.clone() }),
             AuditCommand::Authority(der) => self.authorities.contains(der),
+        }
+    }
+
+    fn push(&mut self, event: AuditEvent) {
+        *self.counts.entry(event.by.clone()).or_default() += 1;
+        self.events.push_back(Arc::new(event));
+    }
+
+    /// Position of the oldest event of the caller that has the most.
+    fn oldest_of_busiest(&self) -> usize {
+        let busiest = self.counts.iter().max_by_key(|(_, count)| **count).map(|(by, _)| by);
+        self.events.iter().position(|event| Some(&event.by) == busiest).unwrap_or(0)
+    }
+
+    fn forget(&mut self, at: usize) {
+        let Some(event) = self.events.remove(at) else { return };
+        match self.counts.get_mut(&event.by) {
+            Some(count) if *count > 1 => *count -= 1,
+            _ => drop(self.counts.remove(&event.by)),
         }
     }
 }
@@ -87,20 +113,21 @@ impl Table for Audit {
     }
 
     fn command(frame: &Frame) -> Option<AuditCommand> {
-        match wire::decode::<DECODED_BYTES_MAX, _>(frame.body().concat().get(4..)?).ok()? {
-            AuditCommand::Event(event) => {
-                Some(AuditCommand::Event(AuditEvent { index: frame.header().index, ..event }))
-            }
-            authority @ AuditCommand::Authority(_) => Some(authority),
+        let mut command = wire::decode::<DECODED_BYTES_MAX, _>(frame.body().concat().get(4..)?).ok()?;
+        if let AuditCommand::Event(event) | AuditCommand::FairEvent(event) = &mut command {
+            event.index = frame.header().index;
         }
+        Some(command)
     }
 
     fn apply(&mut self, command: &AuditCommand) {
         match command {
-            AuditCommand::Event(event) => self.events.push_back(Arc::new(event.clone())),
+            AuditCommand::Event(event) | AuditCommand::FairEvent(event) => self.push(event.clone()),
             AuditCommand::Authority(der) => self.authorities.push_back(der.clone()),
         }
-        self.events.drain(..self.events.len().saturating_sub(EVENTS_MAX));
+        while self.events.len() > EVENTS_MAX {
+            self.forget(if matches!(command, AuditCommand::FairEvent(_)) { self.oldest_of_busiest() } else { 0 });
+        }
         self.authorities.drain(..self.authorities.len().saturating_sub(AUTHORITIES_MAX));
     }
 
@@ -115,13 +142,27 @@ impl Table for Audit {
         let (events, authorities) = wire::decode::<DECODED_BYTES_MAX, (Vec<AuditEvent>, _)>(bytes).ok()?;
         let is_ordered = events.first().is_none_or(|first| first.index > 0)
             && events.is_sorted_by(|one, next| one.index < next.index);
-        is_ordered.then(|| Audit { events: events.into_iter().map(Arc::new).collect(), authorities })
+        let mut audit = Audit { authorities, ..Audit::default() };
+        events.into_iter().for_each(|event| audit.push(event));
+        is_ordered.then_some(audit)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_busy_caller_pushes_out_only_its_own_events() {
+        let event = |index, by: &str| AuditEvent { index, by: by.to_owned(), ..AuditEvent::default() };
+        let mut audit = Audit::default();
+        audit.apply(&AuditCommand::FairEvent(event(1, "admin")));
+        (2..=EVENTS_MAX as u64).for_each(|index| audit.apply(&AuditCommand::FairEvent(event(index, "app"))));
+        let mut audit = Audit::decode(&mut Fields::new(&audit.encode().expect("not empty"))).expect("valid");
+        audit.apply(&AuditCommand::FairEvent(event(20_000, "app")));
+        audit.apply(&AuditCommand::FairEvent(event(20_001, "admin")));
+        assert_eq!(Vec::from_iter(audit.after(0).take(2).map(|event| event.index)), [1, 4]);
+    }
 
     #[test]
     fn the_newest_events_survive_a_checkpoint_and_a_repetition_is_recognised() {

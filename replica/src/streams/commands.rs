@@ -9,15 +9,17 @@ use graven_protocol::stream_retention::{Keep, STREAM_RETENTION_LEVEL, StreamChan
 use graven_protocol::streams::{
     STREAM_NAME_BYTES_MAX, STREAM_TEXT_BYTES_MAX, STREAMS_LEVEL, StreamHead, is_stream_name,
 };
-use graven_protocol::topics::KAFKA_LEVEL;
+use graven_protocol::topics::{ChangeTopic, KAFKA_LEVEL};
 use graven_protocol::{ErrorCode, Failure};
 
+use super::full_disk::FullDiskBudgets;
 use super::table::{
     NewStream, SOURCES_MAX, STREAM_BYTES, STREAM_COUNT, STREAMS_MAX, Stream, StreamCommand, Streams, Topic,
     encode_commands, streams_full,
 };
 use super::trim::{PlannedTrim, PlannedTrims};
 use crate::commands::queue::{Command, Draft, Leader, Queue, Waiting, busy};
+use crate::context::Context;
 use crate::effect::{Answer, Rejection, RequestId};
 use crate::shares::{Submitter, Usage};
 use crate::tables::Tables;
@@ -28,10 +30,6 @@ use crate::topics::commands::TopicCommand;
 const COMMANDS_MAX: usize = 512;
 /// Maximum number of bytes that one command adds to the stream table.
 const COMMAND_BYTES_MAX: usize = 2 * STREAM_NAME_BYTES_MAX;
-/// Limit on the stream commands that a leader logs on a full disk; it applies separately to
-/// clients' commands and to retention trims. At 150 bytes each, they use little of the reserved
-/// space.
-const ON_FULL_DISK_MAX: usize = 64;
 
 /// Stream commands that are not in the log yet.
 #[derive(Debug, Default)]
@@ -39,10 +37,7 @@ pub struct StreamQueue {
     waiting: Waiting<(Submitter, StreamCommand)>,
     planned: Waiting<PlannedTrims>,
     topics: Waiting<(Submitter, TopicCommand)>,
-    /// Commands of clients that this leader has logged since the disk became full.
-    requested_on_full_disk: usize,
-    /// Retention trims that this leader has logged since the disk became full.
-    planned_on_full_disk: usize,
+    on_full_disk: FullDiskBudgets,
     /// The create requests in the log entry being built, each with its stream's name.
     creating: Vec<(RequestId, String)>,
     /// The highest stream id before the log entry being built. Streams with higher ids are new.
@@ -102,6 +97,10 @@ impl Command for TopicCommand {
         KAFKA_LEVEL
     }
 
+    fn frees_space(&self) -> bool {
+        matches!(self, TopicCommand::Change(change) if change.partitions.is_none() && change.changes != StreamChanges::default())
+    }
+
     fn enqueue(mut self, queue: &mut StreamQueue, request: RequestId, by: Submitter) -> Result<(), Rejection> {
         if let TopicCommand::Create(new, ..) = &mut self {
             new.owner = by.owner;
@@ -114,12 +113,48 @@ impl Command for TopicCommand {
 }
 
 impl StreamQueue {
+    /// Charges a command that is logged on a full disk to its budget.
+    fn spend(
+        &mut self,
+        ctx: &Context,
+        streams: &Streams,
+        by: &Submitter,
+        command: &StreamCommand,
+    ) -> Result<(), Failure> {
+        let partitions = match command {
+            StreamCommand::Drop(id) | StreamCommand::Set { id, .. } => {
+                streams.latest(*id).map_or(1, |it| it.partitions())
+            }
+            _ => 1,
+        };
+        self.on_full_disk.spend(by, (command, partitions), ctx.config.checkpoint_bytes)
+    }
+
     /// Adds the requests about topics to `commands`. Call it last: the other commands are checked
     /// against the partitions that exist before the entry.
-    fn draft_topics(&mut self, judge: &mut Judge<'_>, draft: &mut Draft, commands: &mut Vec<StreamCommand>) {
+    fn draft_topics(
+        &mut self,
+        ctx: &Context,
+        judge: &mut Judge<'_>,
+        draft: &mut Draft,
+        commands: &mut Vec<StreamCommand>,
+    ) {
         while commands.len() < COMMANDS_MAX
             && let Some((request, (by, command))) = self.topics.pop()
         {
+            if draft.uses_reserve {
+                let spent = match &command {
+                    TopicCommand::Change(ChangeTopic { id, changes, .. }) if command.frees_space() => {
+                        let set = StreamCommand::Set { id: *id, changes: *changes };
+                        self.spend(ctx, judge.streams, &by, &set).map_err(Rejection::from)
+                    }
+                    _ => Err(Rejection::DiskFull),
+                };
+                if let Err(rejection) = spent {
+                    draft.judged.push((request, Err(rejection)));
+                    continue;
+                }
+            }
             let created = if let TopicCommand::Create(new, ..) = &command { Some(new.name.clone()) } else { None };
             if let Some(answer) = created.as_ref().and_then(|name| judge.existing(name).transpose()) {
                 draft.judged.push((request, answer));
@@ -138,23 +173,19 @@ impl StreamQueue {
 
     /// Adds the next batch of retention trims to `commands`, skipping outdated ones. Call it first:
     /// an earlier command in the same entry could change the retention that a trim is based on.
-    fn draft_planned(&mut self, tables: &Tables, draft: &mut Draft, commands: &mut Vec<StreamCommand>) {
-        let Some((request, PlannedTrims(trims))) = self.planned.pop() else { return };
-        for PlannedTrim { id, retention, read, mark, needs_sample } in trims {
-            let is_valid = tables.streams.latest(id).is_some_and(|row| row.retention() == retention)
-                && (read == 0 || tables.stream_cursors.latest().slowest(id) >= read);
-            // On a full disk, trim only the stream that pins the oldest part of the log; no other
-            // frees space. Each client command raises the limit on trims, as it needs one to take
-            // effect.
-            let is_first =
-                tables.streams.latest(id).map(|row| row.mark().place.saturating_sub(1)) <= tables.streams.first_kept();
-            let is_worth_it = is_first && self.planned_on_full_disk < ON_FULL_DISK_MAX + self.requested_on_full_disk;
-            if is_valid && (!draft.uses_reserve || is_worth_it) {
-                self.planned_on_full_disk += usize::from(draft.uses_reserve);
-                commands.push(StreamCommand::Advance { id, mark });
-                let sample = || StreamCommand::Read { id, offset: tables.stream_cursors.latest().slowest(id) };
-                commands.extend(needs_sample.then(sample));
-            }
+    fn draft_planned(&mut self, ctx: &Context, tables: &Tables, draft: &mut Draft, commands: &mut Vec<StreamCommand>) {
+        let Some((request, PlannedTrims(mut trims))) = self.planned.pop() else { return };
+        trims.retain(|&PlannedTrim { id, retention, read, .. }| {
+            tables.streams.latest(id).is_some_and(|row| row.retention() == retention)
+                && (read == 0 || tables.stream_cursors.latest().slowest(id) >= read)
+        });
+        if draft.uses_reserve {
+            self.on_full_disk.select(&mut trims, &tables.streams, ctx.config.checkpoint_bytes);
+        }
+        for PlannedTrim { id, mark, needs_sample, .. } in trims {
+            commands.push(StreamCommand::Advance { id, mark });
+            let sample = || StreamCommand::Read { id, offset: tables.stream_cursors.latest().slowest(id) };
+            commands.extend(needs_sample.then(sample));
         }
         if commands.is_empty() {
             draft.judged.push((request, Ok(Answer::StreamChanged)));
@@ -174,7 +205,8 @@ impl Queue for StreamQueue {
     }
 
     fn drain_without_room(&mut self) -> Vec<RequestId> {
-        [self.waiting.drain_except(|(_, command)| command.frees_space()), self.topics.drain()].concat()
+        let streams = self.waiting.drain_except(|(_, command)| command.frees_space());
+        [streams, self.topics.drain_except(|(_, command)| command.frees_space())].concat()
     }
 
     fn draft(&mut self, leader: &mut Leader<'_>) -> Draft {
@@ -184,32 +216,38 @@ impl Queue for StreamQueue {
         let ended = if may_end { streams.ended(*time_ms) } else { Vec::new() };
         let mut draft = Draft { uses_reserve: ctx.no_room().is_some(), ..Draft::default() };
         if !draft.uses_reserve {
-            (self.requested_on_full_disk, self.planned_on_full_disk) = (0, 0);
+            self.on_full_disk = FullDiskBudgets::default();
         }
         if ended.is_empty() && self.len() == 0 {
             return draft;
         }
         let mut commands = Vec::new();
-        self.draft_planned(tables, &mut draft, &mut commands);
+        self.draft_planned(ctx, tables, &mut draft, &mut commands);
         let mut judge = Judge::new(streams);
         ended.into_iter().for_each(|id| judge.accept(topics::expire(streams, id, *time_ms), &mut commands));
         self.last_id = streams.last_id();
         // On a full disk, stream commands are logged in `Trim` entries. Allow none until all nodes
         // understand that.
-        let most = if ctx.feature_level() >= STREAM_RETENTION_LEVEL { ON_FULL_DISK_MAX } else { 0 };
+        let may_use_reserve = ctx.feature_level() >= STREAM_RETENTION_LEVEL;
         for _ in 0..COMMANDS_MAX {
             let Some((request, (by, command))) = self.waiting.pop() else { break };
             let judged = if ctx.config.state_machine {
                 // With an embedded state machine, the log is trimmed after each snapshot, which
                 // would delete the streams' records. So streams are refused.
                 Err(embedded())
-            } else if draft.uses_reserve && !(command.frees_space() && self.requested_on_full_disk < most) {
+            } else if draft.uses_reserve && !(command.frees_space() && may_use_reserve) {
                 Err(Rejection::DiskFull)
             } else {
                 judge.judge(&by, &command)
             };
             if let Some(answer) = judged.transpose() {
                 draft.judged.push((request, answer));
+                continue;
+            }
+            if draft.uses_reserve
+                && let Err(failure) = self.spend(ctx, streams, &by, &command)
+            {
+                draft.judged.push((request, Err(failure.into())));
                 continue;
             }
             match &command {
@@ -219,13 +257,12 @@ impl Queue for StreamQueue {
                 }
                 _ => draft.replies.push((request, Answer::StreamChanged)),
             }
-            self.requested_on_full_disk += usize::from(draft.uses_reserve);
             judge.accept(command, &mut commands);
         }
         if ctx.config.state_machine {
             draft.judged.extend(self.topics.drain().into_iter().map(|request| (request, Err(embedded()))));
-        } else if !draft.uses_reserve {
-            self.draft_topics(&mut judge, &mut draft, &mut commands);
+        } else {
+            self.draft_topics(ctx, &mut judge, &mut draft, &mut commands);
         }
         draft.body = (!commands.is_empty()).then(|| encode_commands(&commands));
         draft

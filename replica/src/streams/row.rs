@@ -158,6 +158,11 @@ impl Stream {
         self.info.bytes.saturating_sub(self.mark().bytes_before)
     }
 
+    /// Number of appends to this stream, including trimmed ones.
+    pub(super) fn appends(&self) -> u64 {
+        self.groups
+    }
+
     /// When the leader must next check this stream for records to trim; see [`Front::due_ms`].
     pub(super) fn due_ms(&self) -> Option<u64> {
         self.front.as_ref()?.due_ms(&self.info)

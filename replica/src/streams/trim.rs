@@ -16,6 +16,8 @@ use super::reader::{StreamCursor, StreamStep};
 use super::table::Stream;
 use crate::archive::{RecordReadError, RecordReader};
 
+/// Maximum number of streams trimmed by one log entry, which then has about 200 KB.
+pub const STREAMS_AT_ONCE: usize = 4096;
 /// Maximum bytes of records to read in one round of planning trims. The next round does the rest.
 const PLAN_BYTES: u64 = 256 << 20;
 /// Maximum size of one read of a stream. Reads start small and grow, because often only the first

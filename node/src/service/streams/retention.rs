@@ -15,7 +15,7 @@ use graven_protocol::stream_retention::{LogFront, STREAM_RETENTION_LEVEL};
 use graven_protocol::streams::StreamHead;
 use graven_raft::Role;
 use graven_replica::streams::table::stream_of;
-use graven_replica::streams::trim::DueStreams;
+use graven_replica::streams::trim::{DueStreams, STREAMS_AT_ONCE};
 use graven_replica::{Replica, View};
 use tracing::debug;
 
@@ -31,8 +31,6 @@ use crate::service::subscriptions::NodeFeed;
 /// Pause between two rounds of trimming. Rounds alternate between trimming only streams, and first
 /// trying to trim the log itself.
 const PAUSE: Duration = Duration::from_secs(1);
-/// Maximum number of streams trimmed by one log entry, which then has about 200 KB.
-const STREAMS_AT_ONCE: usize = 4096;
 const READ_BYTES: usize = 1 << 20;
 
 /// Background task that trims streams and the log whenever this node is the leader. Ends when the

@@ -1,0 +1,122 @@
+//! The budgets of stream commands on a full disk.
+//!
+//! Such commands use the segment that is reserved for votes and trims, so each leader logs only a
+//! limited number. Each kind of command has a budget of its own, so that routine commands cannot
+//! use up what an operator needs to free space.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use graven_protocol::{ErrorCode, Failure};
+
+use super::table::{StreamCommand, Streams};
+use super::trim::{PlannedTrim, STREAMS_AT_ONCE};
+use crate::shares::{Capacity, Submitter};
+
+/// A budget has one command for this many bytes of a segment. A command takes about 200.
+const SEGMENT_BYTES_PER_COMMAND: u64 = 2048;
+const COMMANDS_MIN: usize = 32;
+const COMMANDS_MAX: usize = 1024;
+/// A command for a topic counts once more for this many partitions.
+const PARTITIONS_PER_COMMAND: usize = 8;
+/// Limit on the trims by retention that are logged although they free less than a segment.
+const SMALL_TRIMS_MAX: usize = 64;
+/// The budget of the other trims has one for this many bytes of a segment. A trim takes about 50.
+const SEGMENT_BYTES_PER_TRIM: u64 = 256;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+enum Budget {
+    AdminDrops,
+    AdminChanges,
+    Others,
+}
+
+/// What this leader has logged since the disk became full.
+#[derive(Debug, Default)]
+pub(super) struct FullDiskBudgets {
+    /// Number of commands by each caller.
+    commands: HashMap<Budget, HashMap<Arc<str>, usize>>,
+    small_trims: usize,
+    large_trims: usize,
+}
+
+impl FullDiskBudgets {
+    /// Counts a client's command, which is logged for `partitions` streams.
+    ///
+    /// # Errors
+    /// `disk_full`, if its budget or the caller's share of it is used up.
+    pub(super) fn spend(
+        &mut self,
+        by: &Submitter,
+        (command, partitions): (&StreamCommand, u32),
+        segment_bytes: u64,
+    ) -> Result<(), Failure> {
+        let budget = match command {
+            _ if by.owner.is_some() => Budget::Others,
+            StreamCommand::Drop(_) => Budget::AdminDrops,
+            _ => Budget::AdminChanges,
+        };
+        let limit = count(segment_bytes / SEGMENT_BYTES_PER_COMMAND).clamp(COMMANDS_MIN, COMMANDS_MAX);
+        let callers = self.commands.entry(budget).or_default();
+        let (used, own) = (callers.values().sum::<usize>() + 1, callers.get(&by.name).map_or(1, |own| own + 1));
+        if used > limit || (Capacity { limit, of: "commands" }).check(&by.name, used, own).is_err() {
+            let message = format!(
+                "there is no disk space for more changes of streams by {}; free space with `graven trim`, or enlarge \
+                the disks",
+                by.name
+            );
+            return Err(Failure::refused(ErrorCode::DiskFull, message).with("limit", limit as u64));
+        }
+        callers.insert(Arc::clone(&by.name), own + partitions as usize / PARTITIONS_PER_COMMAND);
+        Ok(())
+    }
+
+    /// Keeps the planned trims that are worth their space in the reserve. The others are planned
+    /// again, so small trims add up until they free a segment.
+    pub(super) fn select(&mut self, trims: &mut Vec<PlannedTrim>, streams: &Streams, segment_bytes: u64) {
+        let freed = |trim: &PlannedTrim| {
+            streams.latest(trim.id).map_or(0, |row| trim.mark.bytes_before.saturating_sub(row.mark().bytes_before))
+        };
+        // A full batch of small trims may hide a large one.
+        let is_large = trims.iter().map(freed).sum::<u64>() >= segment_bytes || trims.len() >= STREAMS_AT_ONCE;
+        let mut large_left = count(segment_bytes / SEGMENT_BYTES_PER_TRIM).saturating_sub(self.large_trims);
+        trims.sort_by_key(|trim| std::cmp::Reverse(freed(trim)));
+        for trim in std::mem::take(trims) {
+            let Some(row) = streams.latest(trim.id) else { continue };
+            // A client's trim frees nothing until the stream's mark has followed it.
+            let is_requested = row.mark().offset < row.first_offset();
+            let pins_log = Some(row.mark().place.saturating_sub(1)) <= streams.first_kept();
+            if is_large && large_left > 0 {
+                (self.large_trims, large_left) = (self.large_trims + 1, large_left - 1);
+            } else if pins_log && self.small_trims < SMALL_TRIMS_MAX {
+                self.small_trims += 1;
+            } else if !is_requested {
+                continue;
+            }
+            trims.push(trim);
+        }
+    }
+}
+
+fn count(number: u64) -> usize {
+    usize::try_from(number).unwrap_or(usize::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn routine_commands_leave_room_for_other_callers_and_for_drops() {
+        let mut budgets = FullDiskBudgets::default();
+        let (trim, drop) = (StreamCommand::Trim { id: 1, before: 1 }, StreamCommand::Drop(1));
+        let mut accepted = |name: &str, is_admin, command| {
+            let by = Submitter::new(name.into(), is_admin);
+            (0..1000).take_while(|_| budgets.spend(&by, (command, 1), 256 << 10).is_ok()).count()
+        };
+        let others = ["a", "b", "c", "d", "e", "f"].map(|name| accepted(name, false, &trim));
+        assert_eq!(others, [96, 8, 8, 8, 8, 0]);
+        assert_eq!([accepted("local", true, &trim), accepted("admin", true, &trim)], [96, 8]);
+        assert_eq!(accepted("admin", true, &drop), 96);
+    }
+}

@@ -1,0 +1,98 @@
+//! The disk space that a caller's streams keep, for its share of the disk.
+
+use std::collections::HashMap;
+use std::ops::Range;
+use std::sync::Arc;
+
+use graven_frame::{GROUP_HEADER_BYTES, RECORD_HEADER_BYTES};
+
+use super::table::{Stream, Streams};
+
+/// An estimate of the bytes that the streams `own` keep on disk: their records with their headers,
+/// and the records of dropped or trimmed sources that their forks still return.
+///
+/// The table has no sizes of single records, so inherited records are counted at an upper bound.
+/// `record_bytes_max` is the size limit of a record.
+pub fn kept_by<'a>(streams: &Streams, own: impl Iterator<Item = &'a Arc<Stream>>, record_bytes_max: u64) -> u64 {
+    let (mut bytes, mut inherited) = (0_u64, HashMap::<u64, Range<u64>>::new());
+    for stream in own {
+        bytes += with_headers(stream, stream.first_offset()..stream.info.next_offset, |_| stream.kept_bytes());
+        for source in stream.sources() {
+            let (first, end) = (stream.first_offset(), source.end.0 + u64::from(source.end.1 > 0));
+            if first < end {
+                let range = inherited.entry(source.id).or_insert(first..end);
+                *range = range.start.min(first)..range.end.max(end);
+            }
+        }
+    }
+    let of_source = |(id, Range { start, end }): (u64, Range<u64>)| {
+        let source = streams.get(id)?;
+        let trimmed = if start < source.first_offset() { source.info.bytes - source.kept_bytes() } else { 0 };
+        // A source that is not dropped pays for its untrimmed records itself.
+        let (end, most) = if source.info.is_dropped {
+            (end, trimmed + source.kept_bytes())
+        } else {
+            (end.min(source.first_offset()), trimmed)
+        };
+        Some(with_headers(source, start..end, |records| most.min(records.saturating_mul(record_bytes_max))))
+    };
+    inherited.into_iter().filter_map(of_source).fold(bytes, u64::saturating_add)
+}
+
+/// The size of the records in `offsets` that were appended to `stream` itself. `payload` gives their
+/// size without headers from their number.
+fn with_headers(stream: &Stream, offsets: Range<u64>, payload: impl Fn(u64) -> u64) -> u64 {
+    let own_first = stream.info.source.map_or(0, |source| source.next_offset());
+    let records = offsets.end.saturating_sub(offsets.start.max(own_first));
+    let all = stream.info.next_offset.saturating_sub(own_first).max(1);
+    // Assumes that these records were batched like all of the stream's.
+    let appends = u128::from(stream.appends()) * u128::from(records) / u128::from(all);
+    let append_bytes = u64::try_from(appends).unwrap_or(records) * (GROUP_HEADER_BYTES + stream.info.name.len()) as u64;
+    payload(records) + records * RECORD_HEADER_BYTES as u64 + append_bytes
+}
+
+#[cfg(test)]
+mod tests {
+    use graven_frame::{Body, Chain, Frame, GroupBuilder, GroupHeaderSpec, HeaderSpec, Kind};
+    use graven_protocol::streams::{STREAM_BIT, StreamHead, StreamSource};
+
+    use super::*;
+    use crate::streams::table::{NewStream, StreamCommand, encode_commands};
+    use crate::tables::table::LogTable as _;
+
+    /// The bytes that the stream `name` keeps, after ten records of `size` bytes were appended to
+    /// `source`, it was forked as `fork` after five of them, and `commands` ran.
+    fn kept(name: &str, size: usize, commands: &[StreamCommand]) -> u64 {
+        let mut streams = Streams::default();
+        let run = |streams: &mut Streams, index, commands: &[StreamCommand]| {
+            let body = Body::from_chunks(vec![encode_commands(commands).into()]);
+            let spec = HeaderSpec { kind: Kind::Cursor, term: 1, index, base_offset: 0, count: 0, timestamp_ms: 1 };
+            let crc = body.crc();
+            streams.note(&Frame::seal(spec, Chain::START, body, crc)).expect("well formed");
+        };
+        let create = |name: &str, source| {
+            StreamCommand::Create(NewStream { name: name.to_owned(), source, ..NewStream::default() })
+        };
+        run(&mut streams, 1, &[create("source", None)]);
+        let (head, mut builder) =
+            (StreamHead { name: "source".to_owned(), ..StreamHead::default() }, GroupBuilder::new());
+        builder.push(&head.encode(), &vec![0; size]).expect("small");
+        let group = builder.finish(GroupHeaderSpec { fence: Some(STREAM_BIT | 1), ..GroupHeaderSpec::default() });
+        (0..10).for_each(|at| streams.append(2, &group, &head, at, 1));
+        let fork = create("fork", Some(StreamSource { id: 1, offset: 5, bytes: 0, place: 5 }));
+        run(&mut streams, 3, &[&[fork], commands].concat());
+        streams.pass(3);
+        kept_by(&streams, streams.named(name).into_iter(), 1000)
+    }
+
+    #[test]
+    fn a_fork_pays_for_the_records_that_only_it_keeps() {
+        let headers = (RECORD_HEADER_BYTES + GROUP_HEADER_BYTES + "source".len()) as u64;
+        let (drop, trim) = (StreamCommand::Drop(1), |id, before| StreamCommand::Trim { id, before });
+        assert_eq!(kept("fork", 1000, &[]), 0);
+        assert_eq!(kept("fork", 1000, std::slice::from_ref(&drop)), 5 * (1000 + headers));
+        assert_eq!(kept("fork", 1000, &[trim(1, 10)]), 5 * (1000 + headers));
+        assert_eq!(kept("fork", 1000, &[drop, trim(2, 5)]), 0);
+        assert_eq!(kept("source", 0, &[]), 10 * headers, "empty records take space too");
+    }
+}
