@@ -285,10 +285,10 @@ impl Replica {
     }
 
     /// Handles the result of [`ArchiveKeeper::round`](crate::archive::ArchiveKeeper::round).
-    pub fn archive_kept(&mut self, now: Now, report: ArchiveReport) {
-        self.reports.set_archive(report.held);
+    pub fn archive_kept(&mut self, now: Now, mut report: ArchiveReport) {
+        self.reports.set_archive(std::mem::take(&mut report.held));
         self.checkpoints.needs_no_log_before(report.front);
-        if let Some(entry) = report.step.and_then(|step| holders::offer(&self.ctx, &self.tables, step)) {
+        if let Some(entry) = holders::offer(&self.ctx, &self.tables, report) {
             // If the proposal fails, the next leader plans the step again.
             let _ = self.propose(now, entry);
         }

@@ -270,6 +270,62 @@ fn a_full_disk_gets_room_again() {
 }
 
 #[test]
+fn a_disk_that_is_full_of_archive_files_gets_room_again() {
+    let mut bare = Bare::made(1, &["wal.segment_bytes=256K"]);
+    if let Err(why) = bare.mount(&[32]) {
+        return skipped(&why);
+    }
+    bare.start(1, &[]);
+    let run = |args: &[&str], input: &[u8]| bare.run(args, input);
+    for round in 0..10 {
+        run(&["append", "--stream", "small"], &lines(round * 200, 200)).expect(0);
+        run(&["append", "--stream", "large"], &junk_lines(800)).expect(0);
+        run(&["append", "--stream", "traces"], &junk_lines(3000)).expect(0);
+    }
+    run(&["stream", "drop", "traces"], b"").expect(0);
+    wait_for_space(&run, "n1", 1 << 20);
+    wait_for("the reserve", || bare.path(1, "data/archive.reserve-3").exists().then_some(()));
+    bare.fill(1, u64::MAX);
+    wait_for("a full disk", || (run(&["append"], &lines(0, 200)).code() == 4).then_some(()));
+    bare.fill_more(1, "more");
+
+    run(&["stream", "drop", "large"], b"").expect(0);
+    wait_for("appends to be accepted", || (run(&["append"], b"again\n").code() == 0).then_some(()));
+    assert!(run(&["read", "--stream", "small"], b"").expect(0).stdout == lines(0, 2000));
+}
+
+#[test]
+fn a_lost_file_affects_only_its_streams_and_goes_with_them() {
+    let mut dev = Dev::start(1, &[TINY_SEGMENTS]);
+    for stream in ["dropped", "trimmed"] {
+        dev.run_with(&["append", "--stream", stream], &lines(0, 10)).expect(0);
+        dev.run(&["cursor", "advance", "billing", "1", "--stream", stream]).expect(0);
+    }
+    dev.run_with(&["append", "--stream", "traces", "--batch", "50"], &junk_lines(6000)).expect(0);
+    dev.run(&["stream", "drop", "traces"]).expect(0);
+    wait_for_space(&|args, input| dev.run_with(args, input), "n1", SMALL);
+    dev.run_with(&["append", "--stream", "trimmed"], &lines(10, 10)).expect(0);
+    dev.kill("n1");
+    archive_files(&data(&dev, "n1")).iter().for_each(|file| std::fs::remove_file(file).expect("is removed"));
+    dev.start_node("n1");
+
+    let later = ["read", "--stream", "trimmed", "--from", "10"];
+    assert!(dev.run(&later).expect(0).stdout == lines(10, 10));
+    assert_eq!(dev.run(&["cursor", "list", "--all"]).expect(0).text().matches("billing").count(), 2);
+    dev.run(&["stream", "drop", "dropped"]).expect(0);
+    // The node has found out which stream still needs the file.
+    let log = dev.dir.join("n1/by-hand.log");
+    wait_for("the stream to be named", || {
+        std::fs::read_to_string(&log).ok()?.contains("the stream \"trimmed\" needs archive-").then_some(())
+    });
+    dev.run(&["stream", "trim", "trimmed", "--before", "10"]).expect(0);
+    wait_for("the file to be forgotten", || (dev.status()["nodes"][0]["archive_missing_files"] == 0).then_some(()));
+    let temp = tempfile::tempdir().expect("a temporary directory");
+    dev.run(&["backup", text(&temp.path().join("backup"))]).expect(0);
+    assert!(dev.run(&later).expect(0).stdout == lines(10, 10));
+}
+
+#[test]
 fn a_backup_follows_the_archive_and_restores_only_true_states() {
     let dev = Dev::start(1, &[TINY_SEGMENTS]);
     let here = |args: &[&str], input: &[u8]| dev.run_with(args, input);

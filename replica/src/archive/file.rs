@@ -50,20 +50,26 @@ pub(super) struct Point {
 
 /// The frames of a new file.
 #[derive(Debug, Default)]
-pub(super) struct Frames(Vec<u8>);
+pub(super) struct Frames {
+    bytes: Vec<u8>,
+    /// Whether any record is outside of streams.
+    pub(super) has_plain: bool,
+}
 
 impl Frames {
     pub(super) fn len(&self) -> u64 {
-        self.0.len() as u64
+        self.bytes.len() as u64
     }
 
     pub(super) fn append(&mut self, later: &Frames) {
-        self.0.extend_from_slice(&later.0);
+        self.bytes.extend_from_slice(&later.bytes);
+        self.has_plain |= later.has_plain;
     }
 
     /// The live appends of a verified entry, with a frame for each run of adjacent ones.
     pub(super) fn of(entry: &Frame, live: &LiveRecords) -> Frames {
         let (mut frames, appends) = (Frames::default(), live.appends(entry));
+        frames.has_plain = appends.iter().any(|(_, group)| live.place_in_stream(group).is_none());
         for run in appends.chunk_by(|(offset, group), (next, _)| offset + u64::from(group.header().count) == *next) {
             frames.push(entry.header(), run);
         }
@@ -71,10 +77,10 @@ impl Frames {
     }
 
     fn push(&mut self, entry: &Header, run: &[(u64, Group)]) {
-        let at = self.0.len();
-        self.0.resize(at + HEADER_BYTES, 0);
-        run.iter().flat_map(|(_, group)| group.body().chunks()).for_each(|chunk| self.0.extend_from_slice(chunk));
-        let (head, body) = self.0[at..].split_at_mut(HEADER_BYTES);
+        let at = self.bytes.len();
+        self.bytes.resize(at + HEADER_BYTES, 0);
+        run.iter().flat_map(|(_, group)| group.body().chunks()).for_each(|chunk| self.bytes.extend_from_slice(chunk));
+        let (head, body) = self.bytes[at..].split_at_mut(HEADER_BYTES);
         // Index, term, timestamp and chain value stay those of the entry, because receipts name
         // them.
         let header = Header {
@@ -89,8 +95,8 @@ impl Frames {
 
     /// The description and the bytes of the file; `None` if there are no frames.
     pub(super) fn into_file(self, serial: u64) -> Option<(ArchiveFile, Vec<u8>)> {
-        let first = decode_header(&self.0).ok()?;
-        let (mut bytes, mut index) = (self.0, Vec::new());
+        let first = decode_header(&self.bytes).ok()?;
+        let (mut bytes, mut index) = (self.bytes, Vec::new());
         bytes.splice(..0, *HEAD);
         let (mut position, mut due, mut last) = (HEAD.len(), 0, first);
         while let Ok(header) = decode_header(&bytes[position..]) {

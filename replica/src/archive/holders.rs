@@ -8,7 +8,7 @@ use std::sync::Arc;
 use graven_frame::Kind;
 use graven_raft::{NodeId, quorum};
 
-use super::table::{ARCHIVE_LEVEL, Archive, ArchiveCommand, FileList, Step};
+use super::table::{ARCHIVE_LEVEL, Archive, ArchiveCommand, FileList, STREAM_FILES_LEVEL, Step};
 use crate::context::{Context, ControlEntry};
 use crate::membership::change::ChangeRefused;
 use crate::membership::{Member, MemberRole, Members};
@@ -51,6 +51,8 @@ pub struct ArchiveReport {
     pub(crate) front: u64,
     /// A new step, whose file is durable on this node.
     pub step: Option<Step>,
+    /// Whether the file of `step` has only records of streams.
+    pub(crate) has_only_streams: bool,
 }
 
 impl ArchiveTask {
@@ -85,10 +87,16 @@ fn front_max(tables: &Tables) -> u64 {
     needed_by_snapshot(tables).map_or(u64::MAX, |(_, offset)| offset)
 }
 
-/// The entry that announces `step`, if this node may still propose it.
-pub(crate) fn offer(ctx: &Context, tables: &Tables, step: Step) -> Option<ControlEntry> {
-    let is_allowed = step.replaces.end <= front_max(tables).max(tables.archive.latest().list().front);
-    (may_offer(ctx, tables) && is_allowed).then(|| ControlEntry::new(Kind::Trim, ArchiveCommand::Offer(step).encode()))
+/// The entry that announces the step of `report`, if this node may still propose it.
+pub(crate) fn offer(ctx: &Context, tables: &Tables, report: ArchiveReport) -> Option<ControlEntry> {
+    let end_max = front_max(tables).max(tables.archive.latest().list().front);
+    let step = report.step.filter(|step| may_offer(ctx, tables) && step.replaces.end <= end_max)?;
+    let body = if report.has_only_streams && ctx.feature_level() >= STREAM_FILES_LEVEL {
+        ArchiveCommand::encode_stream_offer(step)
+    } else {
+        ArchiveCommand::Offer(step).encode()
+    };
+    Some(ControlEntry::new(Kind::Trim, body))
 }
 
 /// The entry that completes the offered step, once a majority of the voters has all its files.

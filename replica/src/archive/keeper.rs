@@ -12,6 +12,7 @@ use graven_wal::{Disk, DiskFile, ReadError, WriteMode};
 use super::file::{UNFINISHED, assemble, store};
 use super::holders::{ArchiveReport, ArchiveTask, Survey};
 use super::live::LiveRecords;
+use super::lost::stream_in;
 use super::plan::{Planned, Planner};
 use super::reader::{RecordReadError, RecordReader};
 use super::table::{ArchiveFile, FILE_BYTES_MAX, FileId, Step};
@@ -19,7 +20,8 @@ use super::table::{ArchiveFile, FILE_BYTES_MAX, FileId, Step};
 /// Empty files of the size of one step, which are deleted to make room on a full disk. Segments are
 /// deleted only up to a checkpoint, so it may take three steps until the first one is.
 const RESERVE: [&str; 3] = ["archive.reserve-1", "archive.reserve-2", "archive.reserve-3"];
-/// The reserve exists from this many segments of log on, until half of them are left.
+/// The reserve exists from this many segments of log on, until half of them are left. It also
+/// exists beside an archive of at least its own file size, whose rewrites need room too.
 const RESERVE_SEGMENTS: u64 = 8;
 /// Maximum number of files that one round fetches.
 const FETCHES_MAX: usize = 4;
@@ -62,6 +64,8 @@ pub struct ArchiveKeeper<D> {
     unsound: BTreeSet<FileId>,
     /// The files of [`RESERVE`] that exist.
     reserve: Vec<&'static str>,
+    /// Number of reserve files that were deleted to make room, and not created again.
+    spent: usize,
     /// The offset before which this node needs no log.
     front: u64,
     rounds: usize,
@@ -81,6 +85,7 @@ impl<D: Disk> ArchiveKeeper<D> {
             stored: None,
             unsound: BTreeSet::new(),
             reserve: Vec::new(),
+            spent: 0,
             front: 0,
             rounds: 0,
             next_surveyed: 0,
@@ -138,6 +143,7 @@ impl<D: Disk> ArchiveKeeper<D> {
             let wanted: BTreeSet<FileId> = wanted().map(|file| file.id).collect();
             // A file with a higher number may belong to an entry that this node has not seen.
             self.remove(|id| id.serial <= list.serial && !wanted.contains(id))?;
+            self.refill_reserve()?;
         }
         round.report.front = self.front;
         match &task.survey {
@@ -146,9 +152,26 @@ impl<D: Disk> ArchiveKeeper<D> {
                 round.report.step = Some(Step { serial: list.serial + 1, ..Step::default() });
             }
             Some(survey) if offered.is_none() && round.missing == 0 => self.maybe_step(task, survey, peers, round)?,
+            Some(survey) if round.missing > 0 && round.fetched == 0 => self.maybe_forget(task, survey, round),
             _ => {}
         }
         self.keep_reserve(task)
+    }
+
+    /// Removes a file that cannot be fetched from the list, if none of its records is live.
+    fn maybe_forget(&self, task: &ArchiveTask, survey: &Survey, round: &mut Round) {
+        let (list, mut needed) = (task.archive.list(), None);
+        for file in list.files.iter().filter(|file| !self.has(file) && task.archive.has_only_streams(file.id)) {
+            let Some(stream) = stream_in(&self.records, survey, file) else {
+                let (serial, replaces) = (list.serial + 1, file.first_offset..file.next_offset);
+                round.report.step = Some(Step { serial, replaces, as_of: survey.as_of, file: None });
+                return;
+            };
+            needed = Some((file, stream));
+        }
+        if let (Some(problem), Some((file, stream))) = (&mut round.problem, needed) {
+            *problem = format!("{problem}; the stream {:?} needs {}", stream.info.name, file.id.name());
+        }
     }
 
     fn maybe_list(&mut self) -> io::Result<()> {
@@ -205,6 +228,7 @@ impl<D: Disk> ArchiveKeeper<D> {
                 return Err(cause);
             }
             self.shrink_reserve()?;
+            self.spent += 1;
         }
         self.unsound.remove(&id);
         self.records.reopen(id);
@@ -248,6 +272,7 @@ impl<D: Disk> ArchiveKeeper<D> {
             }
         };
         let serial = list.serial + 1;
+        round.report.has_only_streams = frames.len() > 0 && !frames.has_plain;
         let file = frames.into_file(serial);
         if let Some((file, bytes)) = &file {
             self.store(file.id, bytes, pace)?;
@@ -296,17 +321,37 @@ impl<D: Disk> ArchiveKeeper<D> {
 
     fn keep_reserve(&mut self, task: &ArchiveTask) -> io::Result<()> {
         let (segments, bytes) = (self.records.log().stats().segments, self.reserve_bytes());
-        if segments < RESERVE_SEGMENTS / 2 {
+        let has_archive = task.archive.list().bytes() >= bytes;
+        if segments < RESERVE_SEGMENTS / 2 && !has_archive {
+            self.spent = 0;
             return self.shrink_reserve();
         }
-        let Some(name) = RESERVE.into_iter().find(|name| !self.reserve.contains(name)) else { return Ok(()) };
-        if task.has_streams && segments >= RESERVE_SEGMENTS && self.disk.free_bytes()? > 2 * bytes {
-            let file = self.disk.create(name, WriteMode::Buffered)?;
-            self.reserve.push(name);
-            if file.allocate(bytes).is_err() {
-                return self.shrink_reserve();
+        let is_wanted = task.has_streams && (segments >= RESERVE_SEGMENTS || has_archive);
+        if is_wanted && self.reserve.len() < RESERVE.len() && self.disk.free_bytes()? > 2 * bytes {
+            self.grow_reserve()?;
+        }
+        Ok(())
+    }
+
+    /// Creates the spent reserve files again as soon as they fit. Otherwise the log would take the
+    /// space of the replaced files, and the next rewrite would find none.
+    fn refill_reserve(&mut self) -> io::Result<()> {
+        for _ in 0..self.spent {
+            if self.disk.free_bytes()? >= self.reserve_bytes() {
+                self.grow_reserve()?;
             }
         }
+        Ok(())
+    }
+
+    fn grow_reserve(&mut self) -> io::Result<()> {
+        let Some(name) = RESERVE.into_iter().find(|name| !self.reserve.contains(name)) else { return Ok(()) };
+        let file = self.disk.create(name, WriteMode::Buffered)?;
+        self.reserve.push(name);
+        if file.allocate(self.reserve_bytes()).is_err() {
+            return self.shrink_reserve();
+        }
+        self.spent = self.spent.saturating_sub(1);
         Ok(())
     }
 

@@ -76,11 +76,17 @@ impl LiveRecords {
         if log_offset + count <= self.first_offset {
             return false;
         }
-        // An old append may have a fencing token that looks like the id of a stream.
-        let Some(id) = stream_of(group.header().fence).filter(|id| *id <= self.last_id) else { return true };
-        let Some(number) = number_of(group) else { return true };
+        let Some((id, number)) = self.place_in_stream(group) else { return true };
         let overlaps = |live: &Range<u64>| live.start.max(number) < live.end.min(number.saturating_add(count));
         self.ranges.get(&id).is_some_and(|ranges| ranges.iter().any(overlaps))
+    }
+
+    /// The id of an append's stream, and the stream offset of its first record. `None` for an
+    /// append outside of streams.
+    pub(super) fn place_in_stream(&self, group: &Group) -> Option<(u64, u64)> {
+        // An old append may have a fencing token that looks like the id of a stream.
+        let id = stream_of(group.header().fence).filter(|id| *id <= self.last_id)?;
+        Some((id, number_of(group)?))
     }
 
     /// The part of an entry's bytes that is not live, from 0 to 1.

@@ -23,6 +23,7 @@ pub mod file;
 pub(crate) mod holders;
 pub mod keeper;
 pub mod live;
+mod lost;
 pub mod plan;
 pub mod reader;
 pub mod table;

@@ -4,6 +4,7 @@
 //! little-endian), then one [`ArchiveCommand`] in bincode's standard encoding. Checkpoint format:
 //! `snapshot/FORMAT.md`.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -17,12 +18,14 @@ use crate::trims::table::{ARCHIVE_VERSION, Trims};
 
 /// The lowest feature level at which the log may be archived.
 pub const ARCHIVE_LEVEL: u32 = 8;
+/// The lowest feature level at which the table notes which files have only records of streams.
+pub(crate) const STREAM_FILES_LEVEL: u32 = 9;
 /// Maximum number of files: between one and two TiB with segments of the default size.
 pub const FILES_MAX: usize = 32_768;
 /// Maximum size of a file, which is built and fetched in memory. A chunk then has 1 MiB.
 pub const FILE_BYTES_MAX: u64 = 64 << 20;
 /// Upper bound of the table's size in a checkpoint.
-pub(crate) const ARCHIVE_BYTES_MAX: usize = (FILES_MAX + 1) * (6 * 9 + 1 + 5 * CHUNKS as usize);
+pub(crate) const ARCHIVE_BYTES_MAX: usize = (FILES_MAX + 1) * (8 * 9 + 1 + 5 * CHUNKS as usize);
 /// Memory limit for bincode, which counts each number at its size in memory.
 const DECODED_BYTES_MAX: usize = 2 * ARCHIVE_BYTES_MAX;
 /// A file has at most this many chunks, each with a checksum.
@@ -146,27 +149,34 @@ pub enum ArchiveCommand {
     Set(FileList),
 }
 
+/// The byte after an `Offer` whose file has only records of streams.
+const ONLY_STREAMS: u8 = 1;
+
 impl ArchiveCommand {
     pub(crate) fn encode(&self) -> Vec<u8> {
         [&ARCHIVE_VERSION.to_le_bytes()[..], &wire::encode::<DECODED_BYTES_MAX>(self).unwrap_or_default()].concat()
     }
 
+    /// Encodes an offer of a file that has only records of streams.
+    pub(crate) fn encode_stream_offer(step: Step) -> Vec<u8> {
+        [ArchiveCommand::Offer(step).encode(), vec![ONLY_STREAMS]].concat()
+    }
+
     /// Decodes the command of an entry; `None` if it has none, or a malformed one.
     #[must_use]
     pub fn of(frame: &Frame) -> Option<ArchiveCommand> {
-        let body = (frame.header().kind == Kind::Trim).then(|| frame.body().concat())?;
-        let command = wire::decode::<DECODED_BYTES_MAX, _>(body.strip_prefix(&ARCHIVE_VERSION.to_le_bytes())?).ok()?;
-        let is_valid = match &command {
-            ArchiveCommand::Offer(step) => step.file.as_ref().is_none_or(ArchiveFile::is_valid),
-            ArchiveCommand::Complete(_) => true,
-            ArchiveCommand::Set(list) => list.is_valid(),
-        };
-        is_valid.then_some(command)
+        match Change::of_archive(frame)? {
+            Change::Command(command) => Some(command),
+            Change::StreamOffer(step) => Some(ArchiveCommand::Offer(step)),
+            Change::Trim { .. } => None,
+        }
     }
 }
 
 #[derive(Debug)]
 pub(crate) enum Change {
+    /// An [`ArchiveCommand::Offer`] whose file has only records of streams.
+    StreamOffer(Step),
     Command(ArchiveCommand),
     /// The entry `index` trims the log.
     Trim {
@@ -175,12 +185,36 @@ pub(crate) enum Change {
     },
 }
 
+impl Change {
+    fn of_archive(frame: &Frame) -> Option<Change> {
+        let body = (frame.header().kind == Kind::Trim).then(|| frame.body().concat())?;
+        let bytes = body.strip_prefix(&ARCHIVE_VERSION.to_le_bytes())?;
+        let change = match wire::decode::<DECODED_BYTES_MAX, _>(bytes) {
+            Ok(command) => Change::Command(command),
+            Err(_) => match wire::decode::<DECODED_BYTES_MAX, _>(bytes).ok()? {
+                (ArchiveCommand::Offer(step), ONLY_STREAMS) => Change::StreamOffer(step),
+                _ => return None,
+            },
+        };
+        let is_valid = match &change {
+            Change::Command(ArchiveCommand::Offer(step)) | Change::StreamOffer(step) => {
+                step.file.as_ref().is_none_or(ArchiveFile::is_valid)
+            }
+            Change::Command(ArchiveCommand::Set(list)) => list.is_valid(),
+            _ => true,
+        };
+        is_valid.then_some(change)
+    }
+}
+
 /// The table. Clones share the list.
 #[derive(Debug, Clone, Default)]
 pub struct Archive {
     list: Arc<FileList>,
     /// The step that waits for a majority to fetch its file, with the fingerprint of its result.
     offered: Option<(Arc<Step>, u64)>,
+    /// The listed or offered files that are known to have only records of streams.
+    stream_files: Arc<BTreeSet<FileId>>,
 }
 
 impl Archive {
@@ -194,6 +228,12 @@ impl Archive {
     #[must_use]
     pub fn offered(&self) -> Option<&Step> {
         self.offered.as_ref().map(|(step, _)| &**step)
+    }
+
+    /// Whether `file` is known to have only records of streams. The streams then tell whether it is
+    /// still needed, even if it cannot be read.
+    pub(crate) fn has_only_streams(&self, file: FileId) -> bool {
+        self.stream_files.contains(&file)
     }
 
     /// The fingerprint that the list will have after the offered step.
@@ -214,6 +254,25 @@ impl Archive {
         });
     }
 
+    /// Announces `step`, unless it was planned from another list.
+    fn announce(&mut self, step: &Step) {
+        if step.serial.checked_sub(1) == Some(self.list.serial) {
+            Arc::make_mut(&mut self.list).serial = step.serial;
+            self.offer(Some(Arc::new(step.clone())));
+            if step.file.is_none() {
+                self.complete();
+            }
+        }
+    }
+
+    /// Removes the files that are neither listed nor offered from `stream_files`.
+    fn prune(&mut self) {
+        if !self.stream_files.is_empty() {
+            let files = self.list.files.iter().chain(self.offered().and_then(|step| step.file.as_ref()));
+            self.stream_files = Arc::new(files.map(|file| file.id).filter(|id| self.has_only_streams(*id)).collect());
+        }
+    }
+
     fn complete(&mut self) {
         if let Some((step, _)) = self.offered.take() {
             self.list = Arc::new(self.list.after(&step));
@@ -228,6 +287,7 @@ impl Archive {
             list.as_of = index;
             let offered = self.offered.take();
             self.offer(offered.map(|(step, _)| step));
+            self.prune();
         }
     }
 }
@@ -244,40 +304,50 @@ impl Table for Archive {
     fn command(frame: &Frame) -> Option<Change> {
         match Trims::command(frame) {
             Some(before) => Some(Change::Trim { before, index: frame.header().index }),
-            None => ArchiveCommand::of(frame).map(Change::Command),
+            None => Change::of_archive(frame),
         }
     }
 
     fn apply(&mut self, change: &Change) {
         match change {
-            Change::Command(ArchiveCommand::Offer(step)) if step.serial.checked_sub(1) == Some(self.list.serial) => {
-                Arc::make_mut(&mut self.list).serial = step.serial;
-                self.offer(Some(Arc::new(step.clone())));
-                if step.file.is_none() {
-                    self.complete();
-                }
+            Change::Command(ArchiveCommand::Offer(step)) => self.announce(step),
+            Change::StreamOffer(step) => {
+                self.announce(step);
+                Arc::make_mut(&mut self.stream_files).extend(step.file.as_ref().map(|file| file.id));
             }
             Change::Command(ArchiveCommand::Complete(serial)) if *serial == self.list.serial => self.complete(),
             Change::Command(ArchiveCommand::Set(list)) => {
                 let serial = list.serial.max(self.list.serial);
-                *self = Archive { list: Arc::new(FileList { serial, ..list.clone() }), offered: None };
+                (self.list, self.offered) = (Arc::new(FileList { serial, ..list.clone() }), None);
             }
             Change::Command(_) => {}
-            Change::Trim { before, index } => self.trim(*before, *index),
+            Change::Trim { before, index } => return self.trim(*before, *index),
         }
+        self.prune();
     }
 
     fn encode(&self) -> Option<Vec<u8>> {
-        let encode = || wire::encode::<DECODED_BYTES_MAX>(&(&*self.list, self.offered()));
+        let encode = || {
+            if self.stream_files.is_empty() {
+                wire::encode::<DECODED_BYTES_MAX>(&(&*self.list, self.offered()))
+            } else {
+                wire::encode::<DECODED_BYTES_MAX>(&(&*self.list, self.offered(), &*self.stream_files))
+            }
+        };
         (self.list.serial > 0).then(|| encode().expect("the table is bounded"))
     }
 
     fn decode(from: &mut Fields<'_>) -> Option<Archive> {
         let bytes = from.bytes(from.rest().len())?;
-        let (list, offered) = wire::decode::<DECODED_BYTES_MAX, (FileList, Option<Step>)>(bytes).ok()?;
-        let mut archive = Archive { list: Arc::new(list), offered: None };
-        archive.offer(offered.clone().map(Arc::new));
-        (archive.list.serial > 0 && archive.list.is_valid() && archive.offered() == offered.as_ref()).then_some(archive)
+        let (list, offered, stream_files): (FileList, Option<Step>, _) =
+            match wire::decode::<DECODED_BYTES_MAX, _>(bytes) {
+                Ok((list, offered)) => (list, offered, BTreeSet::new()),
+                Err(_) => wire::decode::<DECODED_BYTES_MAX, _>(bytes).ok()?,
+            };
+        let mut archive = Archive { list: Arc::new(list), offered: None, stream_files: Arc::new(stream_files) };
+        archive.offer(offered.map(Arc::new));
+        archive.prune();
+        (archive.list.is_valid() && archive.encode()? == bytes).then_some(archive)
     }
 }
 
@@ -330,6 +400,18 @@ mod tests {
         assert_eq!((shape(&after(&changes)), after(&changes).list.as_of), ((20, vec![2]), 80));
         changes.extend([step(4, 12..14, Some(12..14)), complete(4)]);
         assert_eq!(shape(&after(&changes)), (20, vec![2]), "the files would overlap");
+    }
+
+    #[test]
+    fn a_file_is_noted_as_one_of_streams_while_it_is_listed() {
+        let Change::Command(ArchiveCommand::Offer(first)) = step(1, 0..10, Some(2..4)) else { unreachable!() };
+        let mut changes = vec![Change::StreamOffer(first), complete(1), step(2, 10..20, Some(10..20)), complete(2)];
+        let bytes = after(&changes).encode().expect("not empty");
+        assert!(bytes.ends_with(&[0, 1, 1, 7]), "no offered step, and one file: {bytes:?}");
+        let again = Archive::decode(&mut Fields::new(&bytes)).expect("valid");
+        assert_eq!([1, 2].map(|serial| again.has_only_streams(FileId { serial, crc: 7 })), [true, false]);
+        changes.push(step(3, 2..4, None));
+        assert!(after(&changes).stream_files.is_empty());
     }
 
     #[test]

@@ -108,7 +108,7 @@ impl StreamCursor {
         let mut cursor =
             StreamCursor { limits: limits_of(stream), next, passed, ahead: Vec::new(), recent: VecDeque::new() };
         let is_wanted = |part: &Part| part.frame.next_offset() > from && part.frame.header().timestamp_ms >= since;
-        let begins = match cursor.seek(reader, first_offset, stream.newest(), is_wanted)? {
+        let begins = match cursor.seek(reader, first_offset, stream.newest(), from, is_wanted)? {
             Some(part) if from < end => {
                 cursor.ahead.push(part.place_of(from));
                 part.begins.max(from)
@@ -143,12 +143,13 @@ impl StreamCursor {
 
     /// Searches the stream backwards for the earliest log entry whose records satisfy `is_wanted`.
     /// The predicate must also hold for all later entries. Stores the places of the later entries
-    /// that it passes in `ahead`.
+    /// that it passes in `ahead`. No record before the stream offset `from` is wanted.
     fn seek(
         &mut self,
         reader: &RecordReader,
         first_offset: u64,
         newest: u64,
+        from: u64,
         is_wanted: impl Fn(&Part) -> bool,
     ) -> Result<Option<Part>, RecordReadError> {
         if self.passed > 0 || newest == 0 {
@@ -158,8 +159,12 @@ impl StreamCursor {
             self.passed = newest;
             return Ok(None);
         };
-        loop {
-            let further = self.part(reader, first_offset, at.jump)?.filter(&is_wanted);
+        while at.frame.header().base_offset > from {
+            let further = match self.part(reader, first_offset, at.jump) {
+                // The jump may lead past the wanted records into a lost archive file.
+                Err(RecordReadError::Missing { .. }) => None,
+                further => further?.filter(&is_wanted),
+            };
             let earlier = match further {
                 None => self.part(reader, first_offset, at.previous)?.filter(&is_wanted),
                 further => further,

@@ -133,12 +133,13 @@ async fn with_ages(context: &NodeContext, found: Found) -> Result<Vec<CursorInfo
             let timestamp = match timestamps.entry((stream.info.id, info.offset)) {
                 Entry::Occupied(known) => *known.get(),
                 Entry::Vacant(new) => {
-                    let oldest = read(context, (stream, None), vec![(info.offset, 0)], 0).await?.found.pop();
+                    let read = read(context, (stream, None), vec![(info.offset, 0)], 0).await;
+                    let oldest = read.ok().and_then(|mut read| read.found.pop());
                     *new.insert(oldest.map(|record| record.timestamp))
                 }
             };
-            // If the record was trimmed, its timestamp is unknown. Use the time since the cursor
-            // last moved instead.
+            // If the record is trimmed or unreadable, its timestamp is unknown. Use the time since
+            // the cursor last moved instead.
             info.lag_ms = timestamp.map_or(info.still_ms, |timestamp| now_ms().saturating_sub(timestamp));
         }
         infos.push(info);

@@ -1,0 +1,25 @@
+//! Decides whether a file that cannot be read is still needed.
+//!
+//! The links between a stream's appends tell whether it has records in the file, because a reader
+//! reaches those only through the file. Nothing links to records outside of streams, so a file that
+//! may have some is needed until the log is trimmed.
+
+use graven_protocol::streams::StreamStart;
+
+use super::holders::Survey;
+use super::reader::RecordReader;
+use super::table::ArchiveFile;
+use crate::streams::reader::StreamCursor;
+use crate::streams::table::Stream;
+
+/// A stream that may have live records in `file`.
+pub(super) fn stream_in<'a>(records: &RecordReader, survey: &'a Survey, file: &ArchiveFile) -> Option<&'a Stream> {
+    let from = file.first_offset.max(survey.first_offset);
+    let may_have_records = |stream: &&Stream| {
+        // Finds the stream's first record at or after the start of the file.
+        let open = || StreamCursor::open(records, stream, from, StreamStart::Beginning);
+        stream.newest() > from
+            && !open().is_ok_and(|(cursor, _)| cursor.next_place().is_none_or(|place| place > file.next_offset))
+    };
+    survey.streams.iter().map(|stream| &**stream).filter(|stream| !stream.info.is_dropped).find(may_have_records)
+}
