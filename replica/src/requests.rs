@@ -227,7 +227,10 @@ impl Replica {
     fn change_tokens(&mut self, now: Now, request: RequestId, rejection: Option<Rejection>, command: &TokenCommand) {
         let is_restricted = matches!(command, TokenCommand::Add(_, Token { scope: Some(_), .. }));
         let level = if is_restricted { SCOPES_LEVEL } else { TOKENS_LEVEL };
-        if let Some(refusal) = self.ctx.refusal().or_else(|| self.ctx.below_level(level)) {
+        // A leaked token may be what fills the disk. The reserve has room for all revocations.
+        let is_revocation = matches!(command, TokenCommand::Revoke(_));
+        let refusal = self.ctx.refusal().filter(|why| *why != Rejection::DiskFull || !is_revocation);
+        if let Some(refusal) = refusal.or_else(|| self.ctx.below_level(level)) {
             self.ctx.answer(request, Err(refusal));
         } else if let Some(rejection) = rejection {
             self.ctx.hold_one(now, request, Err(rejection));

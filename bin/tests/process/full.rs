@@ -218,6 +218,24 @@ fn a_stream_behind_an_older_record_makes_room_on_a_full_disk() {
     assert_eq!(bare.run(&["read", "--stream", "settings"], b"").expect(0).text(), "first\n");
 }
 
+#[test]
+fn a_disk_that_changes_of_a_key_have_filled_takes_a_revocation_and_gets_room_again() {
+    let Some(bare) = cluster(&[150]) else { return };
+    bare.run(&["append", "--stream", "settings"], b"first\n").expect(0);
+    bare.run(&["certs", "token", "leaked", "--role", "append"], b"").expect(0);
+    // A named snapshot keeps the disk full for now.
+    bare.run(&["snapshot", "put", "state", "--offset", "0", "-"], b"state").expect(0);
+    let put = || bare.run(&["key", "put", "large", "-"], &vec![b'x'; 60_000]).code();
+    (0..150).for_each(|_| assert_eq!(put(), 0));
+    wait_for("the reserve", || bare.path(1, "data/archive.reserve-3").exists().then_some(()));
+    bare.fill_more(1, "rest");
+    wait_for("a full disk", || (put() == 4).then_some(()));
+    bare.run(&["certs", "token", "revoke", "leaked"], b"").expect(0);
+    bare.run(&["snapshot", "drop", "state"], b"").expect(0);
+    wait_for("appends to resume", || (bare.run(&["append"], b"after\n").code() == 0).then_some(()));
+    assert_eq!(bare.run(&["read", "--stream", "settings"], b"").expect(0).text(), "first\n");
+}
+
 /// The append is larger than a segment and than the free space, but not than the spare segments.
 #[test]
 fn a_large_last_append_does_not_block_the_log() {

@@ -59,7 +59,11 @@ impl ArchiveTask {
     /// With `until`, a leader may plan a step that moves the front up to that offset.
     pub(crate) fn of(ctx: &Context, tables: &Tables, until: Option<u64>) -> ArchiveTask {
         let (streams, readable) = (&tables.streams, ctx.log.readable());
-        let may_plan = || may_offer(ctx, tables) && ctx.knows_its_term() && streams.has_dead_records();
+        let has_streams = streams.committed_last_id() > 0 && ctx.feature_level() >= ARCHIVE_LEVEL;
+        // Changes of keys, locks and cursors are dead too. They alone cause a step only on a full
+        // disk, because a step limits how far back a backup can be restored.
+        let is_worth_a_survey = || streams.has_dead_records() || (has_streams && ctx.no_room().is_some());
+        let may_plan = || may_offer(ctx, tables) && ctx.knows_its_term() && is_worth_a_survey();
         let survey = until.filter(|_| may_plan()).map(|until| Survey {
             as_of: readable.index,
             streams: streams.all().cloned().collect(),
@@ -71,7 +75,7 @@ impl ArchiveTask {
             archive: tables.archive.visible().clone(),
             is_backed_up: false,
             is_full: ctx.disk.is_full,
-            has_streams: streams.committed_last_id() > 0 && ctx.feature_level() >= ARCHIVE_LEVEL,
+            has_streams,
             survey,
         }
     }
