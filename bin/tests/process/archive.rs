@@ -272,18 +272,19 @@ fn a_full_disk_gets_room_again() {
 #[test]
 fn a_disk_that_is_full_of_archive_files_gets_room_again() {
     let mut bare = Bare::made(1, &["wal.segment_bytes=256K"]);
-    if let Err(why) = bare.mount(&[32]) {
+    if let Err(why) = bare.mount(&[36]) {
         return skipped(&why);
     }
     bare.start(1, &[]);
     let run = |args: &[&str], input: &[u8]| bare.run(args, input);
-    for round in 0..10 {
+    for round in 0..20 {
         run(&["append", "--stream", "small"], &lines(round * 200, 200)).expect(0);
-        run(&["append", "--stream", "large"], &junk_lines(800)).expect(0);
-        run(&["append", "--stream", "traces"], &junk_lines(3000)).expect(0);
+        run(&["append", "--stream", "large"], &junk_lines(400)).expect(0);
+        run(&["append", "--stream", "traces", "--batch", "50"], &junk_lines(1500)).expect(0);
     }
     run(&["stream", "drop", "traces"], b"").expect(0);
-    wait_for_space(&run, "n1", 1 << 20);
+    // The log is too short for a reserve of its own.
+    wait_for_space(&run, "n1", SMALL);
     wait_for("the reserve", || bare.path(1, "data/archive.reserve-3").exists().then_some(()));
     bare.fill(1, u64::MAX);
     wait_for("a full disk", || (run(&["append"], &lines(0, 200)).code() == 4).then_some(()));
@@ -291,7 +292,7 @@ fn a_disk_that_is_full_of_archive_files_gets_room_again() {
 
     run(&["stream", "drop", "large"], b"").expect(0);
     wait_for("appends to be accepted", || (run(&["append"], b"again\n").code() == 0).then_some(()));
-    assert!(run(&["read", "--stream", "small"], b"").expect(0).stdout == lines(0, 2000));
+    assert!(run(&["read", "--stream", "small"], b"").expect(0).stdout == lines(0, 4000));
 }
 
 #[test]
