@@ -4,8 +4,7 @@ use std::borrow::Cow;
 use std::io::{self, Read};
 
 use flate2::bufread::MultiGzDecoder;
-use lz4_flex::frame::FrameDecoder;
-use ruzstd::decoding::StreamingDecoder;
+use ruzstd::decoding::BlockDecodingStrategy;
 
 use super::errors::{Code, Error};
 
@@ -14,16 +13,20 @@ pub(crate) const ZSTD: i16 = 4;
 /// Java's clients frame snappy like the library of xerial: these bytes and two version numbers,
 /// then blocks with their lengths.
 const XERIAL_MAGIC: &[u8] = b"\x82SNAPPY\0";
+/// In lz4 and zstd, a frame without content begins with this number plus 0 to 15, then its length.
+const SKIPPABLE_MAGIC: u32 = 0x184D_2A50;
+/// Maximum number of frames in a batch. Clients write one; each may need megabytes of buffers.
+const FRAMES_MAX: usize = 1024;
 
 /// Returns the bytes that `codec` has compressed into `bytes`. Fails if they exceed `limit`.
-pub(crate) fn inflate(codec: i16, mut bytes: &[u8], limit: usize) -> Result<Cow<'_, [u8]>, Error> {
+pub(crate) fn inflate(codec: i16, bytes: &[u8], limit: usize) -> Result<Cow<'_, [u8]>, Error> {
     let mut out = Vec::new();
     let inflated = match codec {
         0 => return Ok(Cow::Borrowed(bytes)),
         1 => read(MultiGzDecoder::new(bytes), &mut out, limit),
         2 => snappy(bytes, &mut out, limit),
-        3 => read(FrameDecoder::new(bytes), &mut out, limit),
-        ZSTD => zstd(&mut bytes, &mut out, limit),
+        3 => each_frame(bytes, |rest| read(lz4_flex::frame::FrameDecoder::new(rest), &mut out, limit)),
+        ZSTD => each_frame(bytes, |rest| zstd_frame(rest, &mut out, limit)),
         _ => return Err(Code::UnsupportedCompressionType.because(format!("there is no codec {codec}"))),
     };
     match inflated {
@@ -40,11 +43,33 @@ fn read(decoder: impl Read, out: &mut Vec<u8>, limit: usize) -> io::Result<()> {
     if out.len() > limit { Err(io::ErrorKind::FileTooLarge.into()) } else { Ok(()) }
 }
 
-fn zstd(bytes: &mut &[u8], out: &mut Vec<u8>, limit: usize) -> io::Result<()> {
-    while !bytes.is_empty() {
-        read(StreamingDecoder::new(&mut *bytes).map_err(io::Error::other)?, out, limit)?;
+/// Calls `decode` to consume each frame of lz4 or zstd that is not skippable.
+fn each_frame(mut rest: &[u8], mut decode: impl FnMut(&mut &[u8]) -> io::Result<()>) -> io::Result<()> {
+    for _ in 0..FRAMES_MAX {
+        match rest.split_first_chunk() {
+            Some((magic, after)) if u32::from_le_bytes(*magic) & !0xF == SKIPPABLE_MAGIC => {
+                let (len, after) = after.split_first_chunk().ok_or(io::ErrorKind::UnexpectedEof)?;
+                rest = after.get(u32::from_le_bytes(*len) as usize..).ok_or(io::ErrorKind::UnexpectedEof)?;
+            }
+            _ => decode(&mut rest)?,
+        }
+        if rest.is_empty() {
+            return Ok(());
+        }
     }
-    Ok(())
+    Err(io::Error::other(format!("it has more than {FRAMES_MAX} frames")))
+}
+
+/// A streaming decoder would fill the frame's window, up to 128 MiB, before it returns a byte. This
+/// one stops at the limit.
+fn zstd_frame(rest: &mut &[u8], out: &mut Vec<u8>, limit: usize) -> io::Result<()> {
+    let mut decoder = ruzstd::decoding::FrameDecoder::new();
+    decoder.init(&mut *rest).map_err(io::Error::other)?;
+    let beyond_limit = BlockDecodingStrategy::UptoBytes(limit - out.len() + 1);
+    if !decoder.decode_blocks(rest, beyond_limit).map_err(io::Error::other)? {
+        return Err(io::ErrorKind::FileTooLarge.into());
+    }
+    read(decoder, out, limit)
 }
 
 fn snappy(bytes: &[u8], out: &mut Vec<u8>, limit: usize) -> io::Result<()> {
@@ -83,7 +108,8 @@ mod tests {
         let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
         gzip.write_all(&plain).expect("gzip");
         let mut lz4 = lz4_flex::frame::FrameEncoder::new(Vec::new());
-        lz4.write_all(&plain).expect("lz4");
+        lz4.write_all(&plain[..50_000]).expect("lz4");
+        let (lz4, skippable) = (lz4.finish().expect("lz4"), b"\x5A\x2A\x4D\x18\x02\0\0\0ab");
         let snappy = |bytes| snap::raw::Encoder::new().compress_vec(bytes).expect("snappy");
         let half = snappy(&plain[..50_000]);
         let block = [&(half.len() as u32).to_be_bytes(), &half[..]].concat();
@@ -92,7 +118,9 @@ mod tests {
             (1, gzip.finish().expect("gzip")),
             (2, snappy(&plain)),
             (2, [XERIAL_MAGIC, &[0; 8], &block, &block].concat()),
-            (3, lz4.finish().expect("lz4")),
+            (3, lz4.repeat(2)),
+            (3, [&lz4, &skippable[..], &lz4].concat()),
+            (ZSTD, [&zstd, &skippable[..], &zstd, skippable].concat()),
             (ZSTD, zstd.repeat(2)),
         ] {
             assert!(inflate(codec, &bytes, plain.len()).is_ok_and(|out| out == plain), "codec {codec}");
@@ -100,5 +128,15 @@ mod tests {
             assert_eq!(code(&bytes, plain.len() - 1), Err(Code::MessageTooLarge), "codec {codec}");
             assert_eq!(code(&bytes[..bytes.len() / 3], plain.len()), Err(Code::CorruptMessage), "codec {codec}");
         }
+    }
+
+    #[test]
+    fn a_zstd_frame_is_decoded_only_up_to_the_limit_whatever_its_window() {
+        // A window of 128 MiB, and blocks that repeat one byte 128 Ki times.
+        let (header, block, last_block) = (b"\x28\xB5\x2F\xFD\0\x88", b"\x02\0\x10x", b"\x03\0\x10x");
+        let len = |bytes: &[u8]| inflate(ZSTD, bytes, 256 << 10).map(|out| out.len()).map_err(Code::from);
+        assert_eq!(len(&[&header[..], block, last_block].concat()), Ok(256 << 10));
+        // A decoder that went on would find the frame truncated.
+        assert_eq!(len(&[&header[..], block, block, block].concat()), Err(Code::MessageTooLarge));
     }
 }
