@@ -362,7 +362,8 @@ impl Judge<'_> {
                 }
                 StreamCommand::Topic(name, topic) => {
                     names.push(name.clone());
-                    bytes += topic.cost();
+                    let before = self.streams.latest_named(name).map_or(0, |first| first.topic_cost());
+                    bytes += topic.cost().saturating_sub(before);
                 }
                 _ => {}
             }
@@ -371,7 +372,9 @@ impl Judge<'_> {
         if names.iter().any(|name| self.changed.contains(name)) {
             return Err(busy("topics"));
         }
-        self.grow(by, count, bytes)?;
+        if bytes > 0 {
+            self.grow(by, count, bytes)?;
+        }
         self.changed.extend(names);
         entry.extend(commands);
         Ok(())
@@ -515,6 +518,7 @@ fn embedded() -> Rejection {
 #[cfg(test)]
 mod tests {
     use graven_frame::{Body, Chain, Frame, HeaderSpec, Kind};
+    use graven_protocol::topics::{ChangeTopic, Settings};
 
     use super::*;
     use crate::tables::table::LogTable as _;
@@ -534,5 +538,25 @@ mod tests {
         let refused = format!("{:?}", judge(&greedy));
         assert!(refused.contains("greedy has used up its share of 6250 streams"), "{refused}");
         assert_eq!((judge(&modest), judge(&"admin".into())), (Ok(None), Ok(None)));
+    }
+
+    #[test]
+    fn a_caller_without_room_can_replace_the_settings_of_its_topic_but_not_add_to_them() {
+        let by = Submitter::new("greedy".into(), false);
+        let settings = |value: &str| Settings::from([("retention.ms".to_owned(), value.to_owned())]);
+        let first = NewStream { name: "topic".to_owned(), owner: by.owner, ..NewStream::default() };
+        let mut streams = Streams::default();
+        let commands = topics::create(&streams, first, Topic { partitions: 1, settings: settings("900") });
+        let body = Body::from_chunks(vec![encode_commands(&commands.expect("valid")).into()]);
+        let spec = HeaderSpec { kind: Kind::Cursor, term: 1, index: 1, base_offset: 0, count: 0, timestamp_ms: 1 };
+        let crc = body.crc();
+        streams.note(&Frame::seal(spec, Chain::START, body, crc)).expect("well formed");
+        let id = streams.latest_named("topic").expect("created").info.id;
+        let is_accepted = |value| {
+            let mut judge = Judge { growth: STREAM_BYTES.limit, ..Judge::new(&streams) };
+            let change = ChangeTopic { id, settings: Some(settings(value)), ..ChangeTopic::default() };
+            judge.topic(&by, TopicCommand::Change(change), &mut Vec::new()).is_ok()
+        };
+        assert_eq!(["100", "1000"].map(is_accepted), [true, false]);
     }
 }

@@ -121,6 +121,11 @@ impl Stream {
         self.rare().topic.as_ref().map_or(&NONE, |topic| &topic.settings)
     }
 
+    /// Size of the topic's settings in a checkpoint.
+    pub(super) fn topic_cost(&self) -> usize {
+        self.rare().topic.as_deref().map_or(0, Topic::cost)
+    }
+
     pub(super) fn set_topic(&mut self, topic: &Topic) {
         self.rare.get_or_insert_default().topic = Some(Arc::new(topic.clone()));
     }
@@ -303,8 +308,7 @@ impl Stream {
         let (info, Rare { order, sources, producer_bytes, closed_by, .. }) = (&self.info, self.rare());
         let texts = info.name.len() + info.attributes.content_type.len() + order.len();
         let closer = closed_by.as_ref().map_or(0, |by| by.id.len() + PRODUCER_BYTES);
-        let topic = self.rare().topic.as_deref().map_or(0, Topic::cost);
-        ROW_BYTES + topic + texts + producer_bytes + closer + LIMIT_BYTES * sources.len()
+        ROW_BYTES + self.topic_cost() + texts + producer_bytes + closer + LIMIT_BYTES * sources.len()
     }
 
     /// Bytes that an append with the header `head` would add to this stream's size in a checkpoint.
