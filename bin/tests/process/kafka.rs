@@ -20,7 +20,7 @@ const LAST_SEQUENCE: u32 = (1 << 31) - 1;
 const OUT_OF_ORDER_SEQUENCE_NUMBER: i16 = 45;
 
 /// Writes the first record of `stream` into the log of a stopped node, as the producer's batch with
-/// the number `sequence`. A running node accepts only 0, and the wrap is 2^31 records from there.
+/// the number `sequence`. Clients begin at 0, and the wrap is 2^31 records from there.
 fn forge_first_batch(dir: &Path, stream: u64, sequence: u32) {
     let (mut wal, found) = Wal::open(RealDisk::open(dir), Options::default()).expect("whole");
     let last = wal.reader().header(found.last_index).expect("readable");

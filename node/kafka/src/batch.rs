@@ -3,6 +3,8 @@
 //! One Kafka record is one graven record: the value is its payload, and the rest is its metadata, a
 //! [`RecordMeta`]. Batches are not stored, so a fetch builds new ones, without compression.
 
+use std::ops::RangeInclusive;
+
 use bytes::BufMut as _;
 use graven_frame::{GROUP_HEADER_BYTES, Group, GroupBuilder, GroupHeaderSpec, MAX_GROUP_BYTES, MAX_RECORD_BYTES};
 use graven_protocol::record_meta::{RecordMeta, are_headers, put_bytes, put_varint, take_bytes, take_varint};
@@ -17,7 +19,7 @@ pub(crate) const HEADER_BYTES: usize = 61;
 /// Maximum size of a batch's records after decompression.
 pub(crate) const INFLATED_BYTES_MAX: usize = MAX_RECORD_BYTES;
 /// Size of an empty record in a batch.
-const RECORD_BYTES_MIN: usize = 7;
+pub(crate) const RECORD_BYTES_MIN: usize = 7;
 /// A stored record is at most this much larger than it was in its batch.
 const RECORD_GROWTH_BYTES_MAX: usize = 16;
 /// A batch's length field counts the bytes from this position on.
@@ -26,6 +28,10 @@ const LENGTH_END: usize = 12;
 const CRC_END: usize = 21;
 const MAGIC: i8 = 2;
 const CODEC_BITS: i16 = 0b111;
+/// The attribute of a batch whose records all have the time of their append.
+const APPEND_TIME_BIT: i16 = 0b1000;
+/// The timestamp of a record that has none.
+const NO_TIMESTAMP: i64 = -1;
 /// The attributes of batches within a transaction, and of its markers.
 const TRANSACTION_BITS: i16 = 0b11_0000;
 /// Name of the header that shows metadata which no Kafka client wrote.
@@ -86,7 +92,12 @@ impl<'a> Batch<'a> {
     }
 
     /// Converts the batch into one append to `stream`.
-    pub(crate) fn into_append(self, stream: &StreamInfo, max_record_bytes: usize) -> Result<Group, Error> {
+    pub(crate) fn into_append(
+        self,
+        stream: &StreamInfo,
+        max_record_bytes: usize,
+        timestamps: &RangeInclusive<i64>,
+    ) -> Result<Group, Error> {
         let records = inflate(self.codec, self.records, INFLATED_BYTES_MAX)?;
         let mut meta =
             StreamHead { name: stream.name.clone(), producer: self.producer, ..StreamHead::default() }.encode();
@@ -100,6 +111,11 @@ impl<'a> Batch<'a> {
                 let size = value.len();
                 let why = format!("a record has {size} bytes, the limit is {max_record_bytes} (max_record_bytes)");
                 return Err(Code::MessageTooLarge.because(why));
+            }
+            if own.timestamp_ms != NO_TIMESTAMP && !timestamps.contains(&own.timestamp_ms) {
+                let why =
+                    format!("a record has the timestamp {}, and the topic allows {timestamps:?}", own.timestamp_ms);
+                return Err(Code::InvalidTimestamp.because(why));
             }
             own.encode(&mut meta);
             builder.push(&meta, value).map_err(|cause| Code::MessageTooLarge.because(cause.to_string()))?;
@@ -122,26 +138,56 @@ fn take_record<'a>(from: &mut &'a [u8], base_timestamp: i64, number: i32) -> Opt
     are_headers(record).then_some((meta, value.unwrap_or_default()))
 }
 
-/// The timestamp that consumers see: the producer's, or else the time of the append.
-pub(crate) fn timestamp_of(meta: &[u8], appended_ms: u64) -> i64 {
-    RecordMeta::decode(meta).map_or(appended_ms.cast_signed(), |meta| meta.timestamp_ms)
+/// The source of the timestamps that consumers see: a topic's `message.timestamp.type`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum Clock {
+    /// The producer's timestamp. Records of other writers have the time of their append.
+    #[default]
+    Producer,
+    Append,
 }
 
-/// Builds one batch from consecutive records of a stream.
+impl Clock {
+    pub(crate) fn timestamp_of(self, meta: &[u8], appended_ms: u64) -> i64 {
+        let meta = RecordMeta::decode(meta).filter(|_| self == Clock::Producer);
+        meta.map_or(appended_ms.cast_signed(), |meta| meta.timestamp_ms)
+    }
+}
+
+/// Builds batches from consecutive records of a stream: one batch, or with [`Clock::Append`] one
+/// for each time of an append, because such a batch has a single timestamp.
 #[derive(Debug, Default)]
 pub(crate) struct BatchBuilder {
-    /// Room for the header, then the records; empty without records.
+    clock: Clock,
+    /// For each batch, room for its header and then its records.
     out: Vec<u8>,
-    count: i32,
-    base_timestamp: i64,
-    max_timestamp: i64,
+    headers: Vec<Header>,
     /// Scratch space for the fields of a record before its value.
     front: Vec<u8>,
 }
 
+#[derive(Debug)]
+struct Header {
+    /// Position in [`BatchBuilder::out`].
+    at: usize,
+    count: i32,
+    base_timestamp: i64,
+    max_timestamp: i64,
+}
+
 impl BatchBuilder {
+    pub(crate) fn new(clock: Clock) -> BatchBuilder {
+        BatchBuilder { clock, ..BatchBuilder::default() }
+    }
+
     pub(crate) fn len(&self) -> usize {
         self.out.len()
+    }
+
+    /// The size of the header that a record with this time of its append would add.
+    pub(crate) fn header_bytes(&self, appended_ms: u64) -> usize {
+        let fits = |last: &Header| self.clock == Clock::Producer || last.max_timestamp == appended_ms.cast_signed();
+        if self.headers.last().is_some_and(fits) { 0 } else { HEADER_BYTES }
     }
 
     /// Makes room for a batch of `bytes` in all, so that it is not copied as it grows.
@@ -160,42 +206,57 @@ impl BatchBuilder {
             let encoded_headers = if headers.is_empty() { &[0] } else { &headers[..] };
             RecordMeta { timestamp_ms: appended_ms.cast_signed(), is_null: false, key: None, encoded_headers }
         });
-        if self.count == 0 {
-            self.out.resize(HEADER_BYTES, 0);
-            (self.base_timestamp, self.max_timestamp) = (meta.timestamp_ms, meta.timestamp_ms);
+        let timestamp = if self.clock == Clock::Append { appended_ms.cast_signed() } else { meta.timestamp_ms };
+        if self.header_bytes(appended_ms) > 0 {
+            let at = self.out.len();
+            self.headers.push(Header { at, count: 0, base_timestamp: timestamp, max_timestamp: timestamp });
+            self.out.resize(at + HEADER_BYTES, 0);
         }
-        self.max_timestamp = self.max_timestamp.max(meta.timestamp_ms);
+        let header = self.headers.last_mut().expect("the first record adds a header");
+        header.max_timestamp = header.max_timestamp.max(timestamp);
         let front = &mut self.front;
         front.clear();
         front.push(0);
-        put_varint(meta.timestamp_ms.wrapping_sub(self.base_timestamp), front);
-        put_varint(self.count.into(), front);
+        put_varint(timestamp.wrapping_sub(header.base_timestamp), front);
+        put_varint(header.count.into(), front);
         put_bytes(meta.key, front);
         put_varint(if meta.is_null && payload.is_empty() { -1 } else { payload.len() as i64 }, front);
         put_varint((front.len() + payload.len() + meta.encoded_headers.len()) as i64, &mut self.out);
         [front, payload, meta.encoded_headers].into_iter().for_each(|bytes| self.out.extend_from_slice(bytes));
-        self.count += 1;
+        header.count += 1;
     }
 
-    /// Returns the batch, whose first record has the offset `first`; no bytes if it has no records.
-    pub(crate) fn finish(mut self, first: u64) -> Vec<u8> {
-        let len = self.out.len();
-        let Some(mut header) = self.out.get_mut(..HEADER_BYTES) else { return Vec::new() };
+    /// Returns the batches, whose first record has the offset `first`; no bytes without records.
+    pub(crate) fn finish(mut self, mut first: u64) -> Vec<u8> {
+        let attributes = if self.clock == Clock::Append { APPEND_TIME_BIT } else { 0 };
+        for (number, header) in self.headers.iter().enumerate() {
+            let end = self.headers.get(number + 1).map_or(self.out.len(), |next| next.at);
+            header.write(first, attributes, &mut self.out[header.at..end]);
+            first += header.count as u64;
+        }
+        self.out
+    }
+}
+
+impl Header {
+    /// Fills in the start of `batch`, whose first record has the offset `first`.
+    fn write(&self, first: u64, attributes: i16, batch: &mut [u8]) {
+        let (len, mut header) = (batch.len(), &mut batch[..HEADER_BYTES]);
         header.put_u64(first);
         header.put_u32((len - LENGTH_END) as u32);
-        // No leader epoch, then room for the checksum, and no attributes.
+        // No leader epoch, then room for the checksum.
         header.put_i32(-1);
         header.put_i8(MAGIC);
-        header.put_bytes(0, 6);
+        header.put_u32(0);
+        header.put_i16(attributes);
         header.put_i32(self.count - 1);
         header.put_i64(self.base_timestamp);
         header.put_i64(self.max_timestamp);
         // No producer, epoch or sequence number.
         header.put_bytes(0xFF, 14);
         header.put_i32(self.count);
-        let crc = crc32c::crc32c(&self.out[CRC_END..]);
-        self.out[CRC_END - 4..CRC_END].copy_from_slice(&crc.to_be_bytes());
-        self.out
+        let crc = crc32c::crc32c(&batch[CRC_END..]);
+        batch[CRC_END - 4..CRC_END].copy_from_slice(&crc.to_be_bytes());
     }
 }
 
@@ -228,7 +289,7 @@ fn records_of(batch: &[u8]) -> Option<Vec<(bytes::Bytes, bytes::Bytes)>> {
         source: None,
         is_dropped: false,
     };
-    let group = Batch::parse(batch).ok()?.into_append(&stream, MAX_RECORD_BYTES).ok()?;
+    let group = Batch::parse(batch).ok()?.into_append(&stream, MAX_RECORD_BYTES, &(i64::MIN..=i64::MAX)).ok()?;
     let mut records: Vec<_> = group.records().map(|record| (record.meta(), record.payload())).collect();
     records[0].0 = records[0].0.slice(StreamHead::decode(&records[0].0)?.1..);
     Some(records)

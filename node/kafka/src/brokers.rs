@@ -156,7 +156,7 @@ impl Brokers {
     }
 }
 
-fn voters(members: &Members) -> Vec<i32> {
+pub(crate) fn voters(members: &Members) -> Vec<i32> {
     members.present().filter(|member| member.role != MemberRole::Learner).map(|member| member.id as i32).collect()
 }
 

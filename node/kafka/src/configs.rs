@@ -1,14 +1,6 @@
-//! `DescribeConfigs` and `IncrementalAlterConfigs`, and what the settings of a topic mean.
-//!
-//! | setting | effect |
-//! |---|---|
-//! | `retention.ms`, `retention.bytes` | the retention of each partition's stream |
-//! | `cleanup.policy` | without `delete`, records are kept forever; nothing is compacted |
-//! | `max.message.bytes` | larger batches are refused |
-//! | any other | is stored and reported |
+//! `DescribeConfigs` and `IncrementalAlterConfigs`. The settings are in [`crate::settings`].
 
 use std::collections::HashSet;
-use std::time::Duration;
 
 use graven_net::tls::Access;
 use graven_protocol::stream_retention::{Keep, StreamChanges, StreamRetention};
@@ -17,12 +9,10 @@ use graven_replica::streams::table::Stream;
 
 use super::errors::{Code, Error};
 use super::session::Session;
+use super::settings::{
+    Limits, MESSAGE_BYTES, POLICY, RETENTION_BYTES, RETENTION_MS, TIMESTAMP_TYPE, clock, items, retention_of,
+};
 use super::wire::{Decoded, Reader, Writer};
-
-const POLICY: &str = "cleanup.policy";
-const RETENTION_MS: &str = "retention.ms";
-const RETENTION_BYTES: &str = "retention.bytes";
-const MESSAGE_BYTES: &str = "max.message.bytes";
 
 /// Types of resources.
 const TOPIC: i8 = 2;
@@ -30,37 +20,6 @@ const BROKER: i8 = 4;
 /// Sources of values.
 const SET_FOR_TOPIC: i8 = 1;
 const DEFAULT: i8 = 5;
-
-/// Whether the topic's policy lets old records go.
-pub(crate) fn deletes(settings: &Settings) -> bool {
-    settings.get(POLICY).is_none_or(|policy| items(policy).any(|item| item == "delete"))
-}
-
-pub(crate) fn max_message_bytes(settings: &Settings) -> Option<usize> {
-    settings.get(MESSAGE_BYTES)?.trim().parse().ok()
-}
-
-fn items(list: &str) -> impl Iterator<Item = &str> {
-    list.split(',').map(str::trim).filter(|item| !item.is_empty())
-}
-
-/// Validates a topic's settings, and returns the retention that they ask for.
-pub(crate) fn retention_of(settings: &Settings) -> Result<StreamRetention, Error> {
-    let number = |name: &str| {
-        let wrong = |value| Code::InvalidConfig.because(format!("{name} is {value:?}, it must be a number"));
-        settings.get(name).map(|value| value.trim().parse::<i64>().map_err(|_| wrong(value))).transpose()
-    };
-    let (ms, bytes, _) = (number(RETENTION_MS)?, number(RETENTION_BYTES)?, number(MESSAGE_BYTES)?);
-    if settings.get(POLICY).is_some_and(|policy| items(policy).any(|item| !matches!(item, "delete" | "compact"))) {
-        return Err(Code::InvalidConfig.because(format!("{POLICY} is a list of `delete` and `compact`")));
-    }
-    if !deletes(settings) {
-        return Ok(StreamRetention { keep: Keep::Forever, keep_bytes: None });
-    }
-    let limit = |number: i64| u64::try_from(number).ok().map(|number| number.max(1));
-    let keep = ms.map_or(Keep::AsLog, |ms| limit(ms).map_or(Keep::Forever, |ms| Keep::For(Duration::from_millis(ms))));
-    Ok(StreamRetention { keep, keep_bytes: bytes.and_then(limit) })
-}
 
 /// A topic's own settings. Its retention is the stream's, which other protocols may have changed.
 fn settings_of(topic: &Stream) -> Settings {
@@ -93,7 +52,7 @@ fn defaults(session: &Session, kind: i8) -> Vec<(&'static str, String)> {
         vec![
             (POLICY, "delete".to_owned()),
             (MESSAGE_BYTES, message_bytes),
-            ("message.timestamp.type", "CreateTime".to_owned()),
+            (TIMESTAMP_TYPE, "CreateTime".to_owned()),
             (RETENTION_BYTES, "-1".to_owned()),
             (RETENTION_MS, retention_ms),
         ]
@@ -159,7 +118,7 @@ pub(crate) async fn alter(session: &Session, from: &mut Reader<'_>, to: &mut Wri
             }
             session.service.may_write().map_err(Error::of_admin)?;
             let topic = lookup.find_current(name, 0, Access::Write).await?.topic;
-            let change = edited(&topic, &edits)?;
+            let change = edited(&topic, &edits, Limits::of(&session.port.node))?;
             if is_trial { Ok(()) } else { session.service.run(&change).await.map_err(Error::of_admin) }
         };
         results.push((alter.await, kind, name));
@@ -168,8 +127,9 @@ pub(crate) async fn alter(session: &Session, from: &mut Reader<'_>, to: &mut Wri
     Ok(())
 }
 
-fn edited(topic: &Stream, edits: &[Edit<'_>]) -> Result<ChangeTopic, Error> {
-    let mut settings = settings_of(topic);
+fn edited(topic: &Stream, edits: &[Edit<'_>], limits: Limits) -> Result<ChangeTopic, Error> {
+    let stored = settings_of(topic);
+    let mut settings = stored.clone();
     for &(name, operation, value) in edits {
         let before = settings.remove(name).unwrap_or_else(|| if name == POLICY { "delete" } else { "" }.to_owned());
         let others = |value| items(&before).filter(move |item| items(value).all(|given| given != *item));
@@ -185,6 +145,12 @@ fn edited(topic: &Stream, edits: &[Edit<'_>]) -> Result<ChangeTopic, Error> {
             }
         };
         settings.insert(name.to_owned(), after);
+    }
+    // Earlier versions stored any setting. Those stay until they are edited.
+    limits.check(settings.iter().filter(|(name, value)| stored.get(*name) != Some(value)))?;
+    if clock(&settings) != clock(&stored) {
+        let why = format!("{TIMESTAMP_TYPE} is set when a topic is created, because it applies to all of its records");
+        return Err(Code::InvalidConfig.because(why));
     }
     // A retention that Kafka's settings cannot express, such as `until-read`, stays unless it is
     // edited.

@@ -13,9 +13,10 @@ use graven_node::handle::{Charge, Partition, StreamFeed};
 use graven_protocol::streams::StreamStart;
 use tokio::time::{Instant, timeout_at};
 
-use super::batch::{BatchBuilder, HEADER_BYTES};
+use super::batch::{BatchBuilder, Clock, HEADER_BYTES};
 use super::errors::{Code, Error};
 use super::session::{Lookup, Session};
+use super::settings::clock;
 use super::wire::{Decoded, Reader, Writer};
 
 /// Maximum size of the records of one answer, unless its first record is larger.
@@ -39,6 +40,7 @@ pub(crate) struct Readers {
 #[derive(Debug)]
 struct PartitionReader {
     feed: StreamFeed,
+    clock: Clock,
     /// The offset of the next record to return.
     next: u64,
     /// What the feed has delivered beyond the last answer.
@@ -88,7 +90,8 @@ impl Readers {
                         PartitionReader::open(session, &mut lookup, (topic, number), offset).await.map_err(Code::from)
                     }
                 };
-                wanted.push(Wanted { topic, number, offset, max_bytes, reader, batch: BatchBuilder::default() });
+                let batch = BatchBuilder::new(reader.as_ref().map(|reader| reader.clock).unwrap_or_default());
+                wanted.push(Wanted { topic, number, offset, max_bytes, reader, batch });
             }
         }
         self.fetches += 1;
@@ -197,7 +200,8 @@ impl PartitionReader {
         let (next, feed) = open_feed(session, &partition, StreamStart::Offset(offset)).await?;
         let first_offset = service.first_offset(&partition).await.map_err(Error::of_read)?;
         let kept = port.open_partitions.try_one(&service.caller.name);
-        Ok(PartitionReader { feed, next, frames: VecDeque::new(), first_offset, used: Instant::now(), kept })
+        let clock = clock(partition.topic.settings());
+        Ok(PartitionReader { feed, clock, next, frames: VecDeque::new(), first_offset, used: Instant::now(), kept })
     }
 
     /// This reader, if it continues at `offset` of a stream that still exists.
@@ -239,8 +243,8 @@ impl PartitionReader {
                 let skipped = usize::try_from(self.next.saturating_sub(offset)).unwrap_or(usize::MAX);
                 for record in group.records().skip(skipped) {
                     let meta = record.meta();
-                    let size =
-                        batch.len().max(HEADER_BYTES) + meta.len() + record.payload_len() + RECORD_OVERHEAD_BYTES;
+                    let own = meta.len() + record.payload_len() + RECORD_OVERHEAD_BYTES;
+                    let size = batch.len() + batch.header_bytes(appended_ms) + own;
                     if size > limit && !(is_first && batch.len() == 0) {
                         return Ok(false);
                     }

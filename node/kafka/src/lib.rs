@@ -5,9 +5,9 @@
 //! |---|---|
 //! | connections | [`connection`], [`apis`], [`session`], [`sasl`] |
 //! | encodings | [`wire`], [`errors`], [`batch`], [`inflate`] |
-//! | brokers and topics | [`brokers`], [`metadata`], [`topics`], [`configs`] |
+//! | brokers and topics | [`brokers`], [`metadata`], [`topics`], [`configs`], [`settings`] |
 //! | records | [`produce`], [`fetch`], [`offsets`] |
-//! | members of groups, on the leader only | [`groups`], [`coordinator`], [`membership`] |
+//! | members of groups, on the leader | [`groups`], [`coordinator`], [`membership`] |
 //! | offsets and administration of groups | [`commits`], [`group_admin`] |
 //!
 //! The port has its own thread, and passes requests to its [`NodeHandle`].
@@ -30,6 +30,7 @@ mod offsets;
 mod produce;
 mod sasl;
 mod session;
+mod settings;
 mod topics;
 mod wire;
 

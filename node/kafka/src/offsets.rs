@@ -5,11 +5,10 @@ use graven_node::handle::Partition;
 use graven_protocol::stream_retention::TrimStream;
 use graven_protocol::streams::StreamStart;
 
-use super::batch::timestamp_of;
-use super::configs::deletes;
 use super::errors::{Code, Error};
 use super::fetch::{next_frames, open_feed};
 use super::session::Session;
+use super::settings::{clock, deletes};
 use super::wire::{Decoded, Reader, Writer};
 
 /// The "timestamps" that ask for a partition's end, and for its first offset.
@@ -56,7 +55,8 @@ async fn offset_at(session: &Session, partition: &Partition, timestamp: i64) -> 
         .map_while(Result::ok)
         .flat_map(metas)
         .nth(offset.saturating_sub(frame.header().base_offset) as usize);
-    Ok((timestamp_of(&meta.unwrap_or_default(), frame.header().timestamp_ms), offset as i64))
+    let clock = clock(partition.topic.settings());
+    Ok((clock.timestamp_of(&meta.unwrap_or_default(), frame.header().timestamp_ms), offset as i64))
 }
 
 pub(crate) async fn delete_records(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {

@@ -3,7 +3,7 @@
 
 use std::collections::HashMap;
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
@@ -11,21 +11,29 @@ use graven_net::task;
 use graven_net::task::JoinHandle;
 use graven_net::tls::Access;
 use graven_node::handle::{Again, Charge, Following, Partition, check_json, is_json_type};
+use graven_protocol::streams::Producer;
+use graven_protocol::topics::PARTITIONS_MAX;
+use graven_replica::topics::producers::OLDEST_BIT;
 use tokio::task::unconstrained;
 use tokio::time::{Instant, timeout_at};
 
 use super::apis::Request;
-use super::batch::{Batch, INFLATED_BYTES_MAX};
+use super::batch::{Batch, Clock, INFLATED_BYTES_MAX};
 use super::brokers::await_leader;
-use super::configs::max_message_bytes;
 use super::errors::{Code, Error};
 use super::inflate::ZSTD;
 use super::session::{Lookup, Session};
+use super::settings::{allowed_timestamps, clock, max_message_bytes};
 use super::wire::{Decoded, Reader, Writer};
 
-/// The partitions that a connection has produced to, by topic and number.
+/// The partitions that a connection has produced to.
 #[derive(Debug, Default)]
-pub(crate) struct Writers(HashMap<String, HashMap<i32, Target>>);
+pub(crate) struct Writers {
+    /// By topic and number.
+    open: HashMap<String, HashMap<i32, Target>>,
+    /// The progress in partitions of deleted topics, which may be created again.
+    deleted: HashMap<(String, i32), Progress>,
+}
 
 #[derive(Debug)]
 struct Target {
@@ -34,6 +42,42 @@ struct Target {
     topic: Following,
     /// `None` if the port has no room to keep this target for the next request.
     kept: Option<Charge>,
+    progress: Progress,
+}
+
+/// How far the connection's idempotent producer is in one partition. Shared with its appends.
+#[derive(Debug, Clone, Default)]
+struct Progress(Arc<Mutex<Sequences>>);
+
+#[derive(Debug, Default)]
+struct Sequences {
+    /// The start of the latest batch.
+    received: Option<Producer>,
+    /// The start of the batch after the latest stored one.
+    after_stored: Option<Producer>,
+}
+
+impl Progress {
+    fn lock(&self) -> MutexGuard<'_, Sequences> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Notes a batch, and returns whether its producer has no earlier one outstanding. That holds
+    /// after a stored batch, and when the producer has gone back, because clients resend in order.
+    fn receive(&self, batch: &Producer) -> bool {
+        let mut sequences = self.lock();
+        let previous = sequences.received.replace(batch.clone());
+        let has_gone_back = previous.is_some_and(|previous| {
+            // Sequence numbers wrap at `OLDEST_BIT`.
+            let behind = previous.sequence.wrapping_sub(batch.sequence) % OLDEST_BIT;
+            (&previous.id, previous.epoch) == (&batch.id, batch.epoch) && behind < OLDEST_BIT / 2
+        });
+        has_gone_back || sequences.after_stored.as_ref() == Some(batch)
+    }
+
+    fn on_stored(&self, batch: Producer, records: u64) {
+        self.lock().after_stored = Some(Producer { sequence: (batch.sequence + records) % OLDEST_BIT, ..batch });
+    }
 }
 
 /// A produce request whose batches are on their way.
@@ -58,6 +102,8 @@ struct Stored {
     offset: u64,
     /// The first offset of the partition.
     first_offset: u64,
+    /// The time of the append; `None` if the records keep their producer's timestamps.
+    appended_ms: Option<u64>,
 }
 
 /// Starts the appends of a produce request. When this returns, they have their places in the queue.
@@ -95,27 +141,35 @@ impl Writers {
         number: i32,
     ) -> Result<Target, Error> {
         let exists = |target: &Target| target.topic.stream.borrow().as_ref().is_some_and(|it| !it.info.is_dropped);
-        if let Some(target) = self.0.get_mut(topic).and_then(|targets| targets.remove(&number)).filter(exists) {
+        if self.open.get(topic).and_then(|targets| targets.get(&number)).is_some_and(exists)
+            && let Some(target) = self.open.get_mut(topic).and_then(|targets| targets.remove(&number))
+        {
             return Ok(target);
         }
-        self.0.retain(|_, targets| {
-            targets.retain(|_, target| exists(target));
+        self.open.retain(|topic, targets| {
+            for (number, target) in targets.extract_if(|_, target| !exists(target)) {
+                if self.deleted.len() >= DELETED_MAX {
+                    self.deleted.clear();
+                }
+                self.deleted.insert((topic.clone(), number), target.progress);
+            }
             !targets.is_empty()
         });
         let Session { port, service, .. } = session;
         service.may_write().map_err(Error::of_append)?;
         let partition = lookup.find(topic, number, Access::Write).await?;
+        let progress = self.deleted.remove(&(topic.to_owned(), number)).unwrap_or_default();
         let topic = service.follow_topic(&partition).await.map_err(Error::of_append)?;
-        Ok(Target { partition, topic, kept: port.open_partitions.try_one(&service.caller.name) })
+        Ok(Target { partition, topic, kept: port.open_partitions.try_one(&service.caller.name), progress })
     }
 
     fn keep(&mut self, topic: &str, number: i32, target: Target) {
         if target.kept.is_none() {
             return;
         }
-        match self.0.get_mut(topic) {
+        match self.open.get_mut(topic) {
             Some(targets) => drop(targets.insert(number, target)),
-            None => drop(self.0.insert(topic.to_owned(), HashMap::from([(number, target)]))),
+            None => drop(self.open.insert(topic.to_owned(), HashMap::from([(number, target)]))),
         }
     }
 }
@@ -133,14 +187,21 @@ async fn start(
         let why = format!("the batch has {} bytes, the limit is {limit} (max.message.bytes)", records.len());
         return Err(Code::MessageTooLarge.because(why));
     }
-    let batch = Batch::parse(records)?;
-    *is_idempotent |= batch.producer.is_some();
+    let mut batch = Batch::parse(records)?;
+    let producer = batch.producer.clone().map(|producer| (target.progress.clone(), producer));
+    let is_oldest = producer.as_ref().is_some_and(|(progress, producer)| progress.receive(producer));
+    *is_idempotent |= producer.is_some();
+    if is_oldest && let Some(producer) = &mut batch.producer {
+        producer.sequence |= OLDEST_BIT;
+    }
     if batch.codec == ZSTD && version < 7 {
         return Err(Code::UnsupportedCompressionType.because("zstd needs version 7 of Produce"));
     }
     let mut charge =
         port.appends.charge(&service.caller.name, batch.append_bytes().unwrap_or(INFLATED_BYTES_MAX)).await;
-    let group = batch.into_append(&stream.info, port.node.config().limits.max_record_bytes)?;
+    let (max_record_bytes, timestamps) =
+        (port.node.config().limits.max_record_bytes, allowed_timestamps(topic.settings()));
+    let group = batch.into_append(&stream.info, max_record_bytes, &timestamps)?;
     if let Some(charge) = &mut charge {
         charge.shrink_to(group.body().len());
     }
@@ -148,13 +209,28 @@ async fn start(
         check_json(&group).map_err(|failure| Code::InvalidRecord.because(failure.message))?;
     }
     let first_offset = if topic.info.id == stream.info.id { topic.first_offset() } else { stream.first_offset() };
-    let service = Arc::clone(service);
+    let (service, clock) = (Arc::clone(service), clock(topic.settings()));
+    let can_resend = target.kept.is_some() && !is_oldest;
     // The first poll queues the append, so it happens here, in the order of the requests, and must
     // not yield before. The rest runs in a task, because other connections queue behind it.
     let mut append = Box::pin(unconstrained(async move {
         let ack = service.append(&group, Again::Never).await.map_err(Error::of_append);
         drop(charge);
-        Ok(Stored { offset: ack?.first, first_offset })
+        if let (Ok(ack), Some((progress, producer))) = (&ack, producer) {
+            progress.on_stored(producer, ack.records);
+        }
+        match ack {
+            Ok(ack) => Ok(Stored {
+                offset: ack.first,
+                first_offset,
+                appended_ms: (clock == Clock::Append).then_some(ack.timestamp),
+            }),
+            // Every client resends after this code. `UNKNOWN_PRODUCER_ID` ends some of them.
+            Err(Error { code: Code::UnknownProducerId, message }) if can_resend => {
+                Err(Code::NotLeaderOrFollower.because(message))
+            }
+            Err(error) => Err(error),
+        }
     }));
     Ok(append.as_mut().now_or_never().map_or_else(|| Appending::Running(task::spawn(append)), Appending::Done))
 }
@@ -191,8 +267,8 @@ impl Produced {
             // a new epoch.
             let failed = |error: &Error| (-1, if error.code == Code::UnknownProducerId { 0 } else { -1 });
             let (offset, first) = result.as_ref().map_or_else(failed, |it| (it.offset as i64, it.first_offset as i64));
-            // The records keep their producer's timestamps, so no time of the append is reported.
-            to.i16(result.as_ref().err().map_or(0, |error| error.code as i16)).i64(offset).i64(-1);
+            let appended_ms = result.as_ref().ok().and_then(|it| it.appended_ms).map_or(-1, u64::cast_signed);
+            to.i16(result.as_ref().err().map_or(0, |error| error.code as i16)).i64(offset).i64(appended_ms);
             to.since(5, |to| to.i64(first));
             to.since(8, |to| to.i32(0).nullable_string(result.as_ref().err().map(|error| &*error.message)))
         });
@@ -244,6 +320,8 @@ pub(crate) fn init_producer(session: &Session, from: &mut Reader<'_>, to: &mut W
 /// it.
 const TIMEOUT_MS_MIN: i32 = 1000;
 const TIMEOUT_MS_MAX: i32 = 120_000;
+/// Maximum number of deleted partitions that a connection remembers; enough for the largest topic.
+const DELETED_MAX: usize = PARTITIONS_MAX as usize;
 /// How long after a failed batch a gap in the sequence numbers is attributed to it.
 const FAILOVER_LASTS: Duration = Duration::from_secs(10);
 
@@ -261,5 +339,16 @@ mod tests {
         assert_eq!(answer(Code::MessageTooLarge, 1), Code::MessageTooLarge);
         assert_eq!(answer(Code::OutOfOrderSequenceNumber, 10), Code::NotLeaderOrFollower);
         assert_eq!(answer(Code::OutOfOrderSequenceNumber, 11), Code::OutOfOrderSequenceNumber, "a lasting gap");
+    }
+
+    #[test]
+    fn a_batch_is_the_oldest_after_a_stored_one_or_when_its_producer_goes_back() {
+        let (progress, batch) = (Progress::default(), |sequence| Producer::of_kafka(7, 0, sequence));
+        let last = (1 << 31) - 1;
+        let found = [last, 1, 2, last, 1].map(|sequence| progress.receive(&batch(sequence)));
+        assert_eq!(found, [false, false, false, true, false]);
+        progress.on_stored(batch(1), 4);
+        assert_eq!([5, 6].map(|sequence| progress.receive(&batch(sequence))), [true, false]);
+        assert!(!progress.receive(&Producer::of_kafka(8, 0, 5)), "another producer");
     }
 }

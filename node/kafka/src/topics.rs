@@ -7,9 +7,9 @@ use graven_protocol::stream_retention::CreateStream;
 use graven_protocol::streams::StreamAttributes;
 use graven_protocol::topics::{ChangeTopic, CreateTopic, PARTITIONS_MAX, Settings};
 
-use super::configs::retention_of;
 use super::errors::{Code, Error};
 use super::session::{Session, is_topic_name};
+use super::settings::{Limits, retention_of};
 use super::wire::{Decoded, Reader, Writer};
 
 pub(crate) async fn create(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
@@ -33,14 +33,15 @@ pub(crate) async fn create(session: &Session, from: &mut Reader<'_>, to: &mut Wr
             let partitions = checked_partitions(partitions)?;
             let given = |(name, value): (&str, Option<&str>)| Some((name.to_owned(), value?.to_owned()));
             let settings: Settings = settings.into_iter().filter_map(given).collect();
-            if !is_trial {
+            let checked = Limits::of(&session.port.node).check(&settings);
+            if checked.is_ok() && !is_trial {
                 return create_one(session, name, partitions, settings).await;
             }
             session.service.may_write().map_err(Error::of_admin)?;
-            retention_of(&settings)?;
+            // Programs create their topics at each start, and expect that these exist already.
             match lookup.find_current(name, 0, Access::Write).await {
                 Ok(_) => Err(exists(name)),
-                Err(Error { code: Code::UnknownTopicOrPartition, .. }) => Ok(()),
+                Err(Error { code: Code::UnknownTopicOrPartition, .. }) => checked,
                 Err(error) => Err(error),
             }
         };

@@ -28,6 +28,9 @@ const DECODED_BYTES_MAX: usize = 8 * PRODUCERS_BYTES_MAX;
 const RECENT: usize = 5;
 /// Sequence numbers wrap to 0 at this value.
 const SEQUENCES: u32 = 1 << 31;
+/// Added to a sequence number if the producer has no earlier batch outstanding. A stream that does
+/// not know the producer then accepts the batch as its first. Only admission reads this bit.
+pub const OLDEST_BIT: u64 = SEQUENCES as u64;
 
 /// The ids of a stream and of a producer.
 type Key = (u64, u64);
@@ -38,6 +41,8 @@ pub(crate) struct Batch {
     key: Key,
     epoch: u64,
     span: Span,
+    /// Whether the sequence number has [`OLDEST_BIT`].
+    is_oldest: bool,
 }
 
 /// The records of a batch: the first one's sequence number and stream offset, and their number.
@@ -66,7 +71,8 @@ impl Batch {
         let producer = head.producer?;
         let sequence = (producer.sequence % u64::from(SEQUENCES)) as u32;
         let span = Span { sequence, count: group.header().count, offset: head.number };
-        Some(Batch { key: (stream, producer.kafka_id()?), epoch: producer.epoch, span })
+        let is_oldest = producer.sequence & OLDEST_BIT != 0;
+        Some(Batch { key: (stream, producer.kafka_id()?), epoch: producer.epoch, span, is_oldest })
     }
 }
 
@@ -120,7 +126,7 @@ impl ProducerJudge<'_> {
     /// | the producer has a later epoch | `fenced` | `fence` |
     /// | an earlier batch is missing | `conflict` | `limit` |
     /// | stored, but not among the last five | `conflict` | `next_offset` |
-    /// | the producer may have been evicted | `session_expired` | |
+    /// | the producer is unknown, and an earlier batch may be in flight | `session_expired` | |
     pub(crate) fn judge(&self, batch: &Batch) -> Result<Option<u64>, Failure> {
         let Span { sequence, count, .. } = batch.span;
         let known = self.changed.get(&batch.key).or_else(|| self.table.rows.get(&batch.key));
@@ -137,13 +143,19 @@ impl ProducerJudge<'_> {
         if sequence == expected {
             return Ok(None);
         }
-        if known.is_none() && self.table.evicted.contains(&batch.key.0) {
-            return Err(Failure::refused(ErrorCode::SessionExpired, "the stream no longer knows this producer"));
+        if known.is_none() {
+            // The stream may be younger than the producer, or may have evicted it.
+            let knows = if self.table.evicted.contains(&batch.key.0) { "no longer knows" } else { "does not know" };
+            let unknown = Failure::refused(ErrorCode::SessionExpired, format!("the stream {knows} this producer"));
+            return if batch.is_oldest { Ok(None) } else { Err(unknown) };
         }
-        // A producer cannot have stored more records than its stream has.
         let behind = expected.wrapping_sub(sequence) % SEQUENCES;
         let end = recent.last().map_or(0, |last| last.offset + u64::from(last.count));
-        if behind >= count && behind < SEQUENCES / 2 && u64::from(behind) <= end {
+        // A producer cannot have stored more records than its stream has, or than a row has that is
+        // not full yet.
+        let stored_max =
+            if recent.len() < RECENT { recent.iter().map(|span| u64::from(span.count)).sum() } else { end };
+        if behind >= count && behind < SEQUENCES / 2 && u64::from(behind) <= stored_max {
             return Err(Failure::refused(ErrorCode::Conflict, "the batch is stored already").with("next_offset", end));
         }
         let message = format!("the producer's next sequence number is {expected}, not {sequence}");
@@ -243,7 +255,12 @@ mod tests {
     use super::*;
 
     fn batch(epoch: u64, sequence: u32, count: u32) -> Batch {
-        Batch { key: (1, 7), epoch, span: Span { sequence, count, offset: 100 + u64::from(sequence) } }
+        Batch {
+            key: (1, 7),
+            epoch,
+            span: Span { sequence, count, offset: 100 + u64::from(sequence) },
+            is_oldest: false,
+        }
     }
 
     fn table(batches: &[Batch]) -> Producers {
@@ -273,7 +290,17 @@ mod tests {
         assert_eq!(verdict(&table, batch(3, SEQUENCES - 1000, 1)), GAP, "the stream is too short for a wrap");
         assert_eq!(verdict(&table, batch(2, 12, 1)), Err((ErrorCode::Fenced, "fence")));
         assert_eq!((verdict(&table, batch(4, 0, 1)), verdict(&table, batch(4, 12, 1))), (Ok(None), GAP));
-        assert_eq!(verdict(&Producers::default(), batch(0, 5, 1)), GAP, "an unknown producer begins at 0");
+    }
+
+    #[test]
+    fn an_unknown_producer_begins_at_0_or_with_its_oldest_batch() {
+        let (empty, oldest) = (Producers::default(), |sequence| Batch { is_oldest: true, ..batch(0, sequence, 1) });
+        assert_eq!(verdict(&empty, batch(0, 5, 1)), Err((ErrorCode::SessionExpired, "")));
+        assert_eq!((verdict(&empty, batch(0, 0, 1)), verdict(&empty, oldest(5))), (Ok(None), Ok(None)));
+        let table = table(&[oldest(5)]);
+        assert_eq!((verdict(&table, oldest(5)), verdict(&table, batch(0, 6, 1))), (Ok(Some(105)), Ok(None)));
+        assert_eq!(verdict(&table, oldest(7)), GAP, "a known producer cannot skip");
+        assert_eq!(verdict(&table, batch(0, 4, 1)), GAP, "this stream has never stored it");
     }
 
     #[test]
@@ -281,6 +308,7 @@ mod tests {
         let table = table(&[batch(0, SEQUENCES - 2, 5)]);
         assert_eq!(verdict(&table, batch(0, 3, 1)), Ok(None));
         assert_eq!(verdict(&table, batch(0, SEQUENCES - 2, 5)), Ok(Some(98 + u64::from(SEQUENCES))));
+        let table = self::table(&[SEQUENCES - 2, 3, 8, 13, 18].map(|sequence| batch(0, sequence, 5)));
         assert_eq!(verdict(&table, batch(0, SEQUENCES - 9, 7)), Err((ErrorCode::Conflict, "next_offset")));
     }
 
@@ -291,6 +319,7 @@ mod tests {
             [batch(0, 0, 1)].into_iter().chain((0..KAFKA_PRODUCERS_MAX as u64).map(other)).collect();
         let mut table = table(&batches);
         assert_eq!(verdict(&table, batch(0, 1, 1)), Err((ErrorCode::SessionExpired, "")));
+        assert_eq!(verdict(&table, Batch { is_oldest: true, ..batch(0, 1, 1) }), Ok(None));
         assert_eq!(verdict(&table, other(0)), Ok(Some(100)));
         table.apply(&ProducerEntry::Dropped(vec![1, 2]));
         assert!(table.encode().is_none() && table.by_use.is_empty());

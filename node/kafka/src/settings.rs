@@ -1,0 +1,155 @@
+//! The settings of a topic: their meaning, and the values that are accepted.
+//!
+//! A setting is obeyed, or refused, or tunes only how Kafka stores records. `docs/kafka.md` lists
+//! them. Topics from earlier versions may have any setting, so the readers here ignore bad values.
+
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use graven_node::handle::NodeHandle;
+use graven_node::range::now_ms;
+use graven_protocol::stream_retention::{Keep, StreamRetention};
+use graven_protocol::topics::Settings;
+
+use super::batch::{Clock, HEADER_BYTES, RECORD_BYTES_MIN};
+use super::brokers::voters;
+use super::errors::{Code, Error};
+
+pub(crate) const POLICY: &str = "cleanup.policy";
+pub(crate) const RETENTION_MS: &str = "retention.ms";
+pub(crate) const RETENTION_BYTES: &str = "retention.bytes";
+pub(crate) const MESSAGE_BYTES: &str = "max.message.bytes";
+pub(crate) const TIMESTAMP_TYPE: &str = "message.timestamp.type";
+const BEFORE_MS: &str = "message.timestamp.before.max.ms";
+const AFTER_MS: &str = "message.timestamp.after.max.ms";
+/// Both of the above, in Kafka before 4.0.
+const DIFFERENCE_MS: &str = "message.timestamp.difference.max.ms";
+
+/// The properties of the cluster that limit what a setting can promise.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Limits {
+    record_bytes: usize,
+    /// The number of nodes that have an acknowledged record.
+    majority: usize,
+}
+
+impl Limits {
+    pub(crate) fn of(node: &NodeHandle) -> Limits {
+        let majority = voters(&node.members().borrow()).len() / 2 + 1;
+        Limits { record_bytes: node.config().limits.max_record_bytes, majority }
+    }
+
+    /// Refuses unknown settings, invalid values, and promises that the cluster would not keep.
+    pub(crate) fn check<'a>(self, settings: impl IntoIterator<Item = (&'a String, &'a String)>) -> Result<(), Error> {
+        for (name, value) in settings {
+            let refuse = |why| Code::InvalidConfig.because(format!("{name}={value} is refused: {why}"));
+            self.check_one(name, value.trim()).map_err(refuse)?;
+        }
+        Ok(())
+    }
+
+    fn check_one(self, name: &str, value: &str) -> Result<(), String> {
+        let require = |holds: bool, why: &str| if holds { Ok(()) } else { Err(why.to_owned()) };
+        let number = |min: i64| {
+            let number = value.parse::<i64>().map_err(|_| "it must be a number".to_owned())?;
+            require(number >= min, &format!("it must be at least {min}")).map(|()| number)
+        };
+        let one_of =
+            |words: &[&str]| require(words.contains(&value), &format!("it must be one of {}", words.join(", ")));
+        match name {
+            POLICY => require(
+                items(value).all(|it| matches!(it, "delete" | "compact")),
+                "it is a list of `delete` and `compact`",
+            ),
+            RETENTION_MS => number(-1).map(drop),
+            RETENTION_BYTES => number(i64::MIN).map(drop),
+            TIMESTAMP_TYPE => one_of(&["CreateTime", "LogAppendTime"]),
+            BEFORE_MS | AFTER_MS | DIFFERENCE_MS => number(0).map(drop),
+            MESSAGE_BYTES => {
+                // The setting counts the framing too. Kafka's default is 12 bytes above graven's.
+                let (limit, framing) = (self.record_bytes, HEADER_BYTES + RECORD_BYTES_MIN);
+                let why = format!("a record has at most {limit} bytes; raise limits.max_record_bytes on all nodes");
+                require(number(0)? as usize <= limit + framing, &why)
+            }
+            "min.insync.replicas" => {
+                let why = format!("a record is acknowledged when a majority has it, which is {}", self.majority);
+                require(number(1)? as usize <= self.majority, &why)
+            }
+            "max.compaction.lag.ms" => require(number(1)? == i64::MAX, "graven does not compact topics"),
+            "remote.storage.enable" => require(value.eq_ignore_ascii_case("false"), "graven has no remote storage"),
+            // The other settings tune Kafka's storage, or allow what graven never does.
+            "compression.type" => one_of(&["producer", "uncompressed", "gzip", "snappy", "lz4", "zstd"]),
+            "compression.gzip.level" | "compression.lz4.level" | "compression.zstd.level" => number(i64::MIN).map(drop),
+            "local.retention.bytes" | "local.retention.ms" => number(-2).map(drop),
+            "delete.retention.ms"
+            | "file.delete.delay.ms"
+            | "flush.messages"
+            | "flush.ms"
+            | "index.interval.bytes"
+            | "internal.segment.bytes"
+            | "min.compaction.lag.ms"
+            | "segment.bytes"
+            | "segment.index.bytes"
+            | "segment.jitter.ms"
+            | "segment.ms" => number(0).map(drop),
+            "min.cleanable.dirty.ratio" => require(
+                value.parse::<f64>().is_ok_and(|it| (0.0..=1.0).contains(&it)),
+                "it must be a number from 0 to 1",
+            ),
+            "message.downconversion.enable"
+            | "preallocate"
+            | "remote.log.copy.disable"
+            | "remote.log.delete.on.disable"
+            | "unclean.leader.election.enable" => {
+                require(value.to_ascii_lowercase().parse::<bool>().is_ok(), "it must be true or false")
+            }
+            "follower.replication.throttled.replicas"
+            | "leader.replication.throttled.replicas"
+            | "message.format.version" => Ok(()),
+            _ => Err("a topic has no such setting".to_owned()),
+        }
+    }
+}
+
+pub(crate) fn clock(settings: &Settings) -> Clock {
+    let is_append_time = settings.get(TIMESTAMP_TYPE).is_some_and(|kind| kind.trim() == "LogAppendTime");
+    if is_append_time { Clock::Append } else { Clock::Producer }
+}
+
+/// The timestamps that a producer may give its records now.
+pub(crate) fn allowed_timestamps(settings: &Settings) -> RangeInclusive<i64> {
+    let distance = |name: &str| {
+        let value = settings.get(name).or(settings.get(DIFFERENCE_MS))?;
+        value.trim().parse::<i64>().ok().filter(|ms| *ms >= 0 && clock(settings) == Clock::Producer)
+    };
+    let first = distance(BEFORE_MS).map_or(i64::MIN, |ms| now_ms().cast_signed().saturating_sub(ms));
+    first..=distance(AFTER_MS).map_or(i64::MAX, |ms| now_ms().cast_signed().saturating_add(ms))
+}
+
+/// Whether the topic's policy lets old records go.
+pub(crate) fn deletes(settings: &Settings) -> bool {
+    settings.get(POLICY).is_none_or(|policy| items(policy).any(|item| item == "delete"))
+}
+
+pub(crate) fn max_message_bytes(settings: &Settings) -> Option<usize> {
+    settings.get(MESSAGE_BYTES)?.trim().parse().ok()
+}
+
+pub(crate) fn items(list: &str) -> impl Iterator<Item = &str> {
+    list.split(',').map(str::trim).filter(|item| !item.is_empty())
+}
+
+/// The retention that a topic's settings ask for.
+pub(crate) fn retention_of(settings: &Settings) -> Result<StreamRetention, Error> {
+    let number = |name: &str| {
+        let wrong = |value| Code::InvalidConfig.because(format!("{name} is {value:?}, it must be a number"));
+        settings.get(name).map(|value| value.trim().parse::<i64>().map_err(|_| wrong(value))).transpose()
+    };
+    let (ms, bytes) = (number(RETENTION_MS)?, number(RETENTION_BYTES)?);
+    if !deletes(settings) {
+        return Ok(StreamRetention { keep: Keep::Forever, keep_bytes: None });
+    }
+    let limit = |number: i64| u64::try_from(number).ok().map(|number| number.max(1));
+    let keep = ms.map_or(Keep::AsLog, |ms| limit(ms).map_or(Keep::Forever, |ms| Keep::For(Duration::from_millis(ms))));
+    Ok(StreamRetention { keep, keep_bytes: bytes.and_then(limit) })
+}
