@@ -7,12 +7,10 @@ use graven_net::tls::{Access, Role};
 use graven_protocol::topics::split_partition;
 use graven_replica::groups::table::{COMMIT_TEXT_BYTES_MAX, Committed, GroupChange};
 
-use super::coordinator::Use;
 use super::errors::Code;
 use super::membership::read_claim;
 use super::session::{Session, is_topic_name};
 use super::wire::{ByTopic, Decoded, Reader, Writer};
-use crate::groups::Group;
 
 /// Topics with the id of each partition's stream, or the reason why the request skips it.
 type Resolved<'a, T> = ByTopic<'a, Result<(u64, T), Code>>;
@@ -58,16 +56,32 @@ pub(crate) async fn commit(session: &Session, from: &mut Reader<'_>, to: &mut Wr
         let (offset, _leader_epoch) = (from.i64()?, from.since(6, Reader::i32)?);
         Ok(Committed { offset, cursor: 0, text: from.nullable_string()?.unwrap_or_default().to_owned() })
     })?;
-    let check = || session.with_group(name, Use::Visit, |group, now| group.check_commit(claim, now));
+    let check = || {
+        session.with_teams(name, |teams, now| {
+            teams.own(&session.service).check_commit(claim, now)?;
+            Ok(teams.rivals(name, &session.service.caller))
+        })
+    };
     let mut topics = resolve(session, name, topics, check().err()).await;
-    for (_, found) in topics.iter_mut().flat_map(|(_, partitions)| partitions) {
-        if found.as_ref().is_ok_and(|(_, committed)| committed.text.len() > COMMIT_TEXT_BYTES_MAX) {
-            *found = Err(Code::OffsetMetadataTooLarge);
+    // The generation may have ended during the lookups.
+    let rivals = check();
+    for (topic, partitions) in &mut topics {
+        let refused = match rivals.as_ref().map_or(Ok(()), |rivals| rivals.check(topic)) {
+            // As for any commit from outside a group that has members.
+            Err(Code::GroupAuthorizationFailed) if session.service.caller.scope.is_none() => {
+                Some(Code::UnknownMemberId)
+            }
+            checked => checked.err(),
+        };
+        for (_, found) in partitions {
+            let Ok((_, committed)) = found else { continue };
+            let is_too_long = committed.text.len() > COMMIT_TEXT_BYTES_MAX;
+            if let Some(code) = refused.or(is_too_long.then_some(Code::OffsetMetadataTooLarge)) {
+                *found = Err(code);
+            }
         }
     }
-    let offsets: Vec<_> = found(&topics).cloned().collect();
-    // The generation may have ended during the lookups.
-    let mut done = check();
+    let (offsets, mut done) = (found(&topics).cloned().collect::<Vec<_>>(), rivals.map(drop));
     if done.is_ok() && !offsets.is_empty() {
         done = session.service.change_group(name, GroupChange::Commit(offsets)).await.map_err(|it| Code::of_group(&it));
     }
@@ -97,9 +111,14 @@ pub(crate) async fn fetch(session: &Session, from: &mut Reader<'_>, to: &mut Wri
     let name = from.string()?;
     let asked = from.nullable_array(|from| Ok((from.string()?, from.array(|from| Ok((from.i32()?, ())))?)))?;
     // The rights to offsets are those to their topics, whoever the group's members are.
-    let mut failed =
-        session.with_group(name, Use::Visit, |_, _| Ok(())).err().filter(|it| *it != Code::GroupAuthorizationFailed);
-    let all = if asked.is_none() { partitions_of(session, name).await.unwrap_or_default().0 } else { BTreeMap::new() };
+    let mut failed = session.with_teams(name, |_, _| Ok(())).err();
+    let mut all = BTreeMap::new();
+    if asked.is_none() && failed.is_none() {
+        match partitions_of(session, name).await {
+            Ok((topics, _)) => all = topics,
+            Err(code) => failed = Some(code),
+        }
+    }
     let mut asked = asked.unwrap_or_else(|| all.iter().map(|(topic, numbers)| (&**topic, numbers.clone())).collect());
     // Repetitions would let a small request cause a huge response.
     let mut seen = HashSet::new();
@@ -131,30 +150,27 @@ pub(crate) async fn fetch(session: &Session, from: &mut Reader<'_>, to: &mut Wri
 
 pub(crate) async fn delete(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
     let (name, asked) = (from.string()?, from.topics(|_| Ok(()))?);
-    let forget = async {
-        session.service.caller.check_role(Role::Admin).map_err(|it| Code::of_group(&it))?;
-        let in_use =
-            session.with_group(name, Use::Visit, |group, _| subscriptions(group).ok_or(Code::NonEmptyGroup))?;
-        let mut topics = resolve(session, name, asked, None).await;
-        for (_, partitions) in topics.iter_mut().filter(|(topic, _)| in_use.iter().any(|used| used == topic)) {
-            partitions.iter_mut().for_each(|(_, found)| *found = found.and(Err(Code::GroupSubscribedToTopic)));
-        }
-        let change = GroupChange::Forget(found(&topics).map(|(id, ())| *id).collect());
-        session.service.change_group(name, change).await.map_err(|it| Code::of_group(&it))?;
-        Ok(topics)
-    };
-    let topics = forget.await;
+    let topics = forget(session, name, asked).await;
     to.code(&topics).throttle_since(0).topics(topics.unwrap_or_default(), |to, found| to.code(&found));
     Ok(())
 }
 
-/// The topics to which the members subscribe; `None` if they are not consumers.
-fn subscriptions(group: &Group) -> Option<Vec<String>> {
-    let mut topics = Vec::new();
-    for member in &group.members {
-        let mut from = Reader::new(&member.protocols.first().filter(|_| group.protocol_type == "consumer")?.1);
-        let _version = from.i16().ok()?;
-        topics.extend(from.array(|from| from.string().map(str::to_owned)).ok()?);
+/// Deletes the group's offsets in the `asked` partitions, except in topics that members consume.
+pub(crate) async fn forget<'a>(
+    session: &Session,
+    name: &str,
+    asked: ByTopic<'a, ()>,
+) -> Result<Resolved<'a, ()>, Code> {
+    session.service.caller.check_role(Role::Admin).map_err(|it| Code::of_group(&it))?;
+    let (own, rivals) = session.with_teams(name, |teams, _| {
+        let own = teams.own(&session.service).subscriptions().ok_or(Code::NonEmptyGroup)?;
+        Ok((own, teams.rivals(name, &session.service.caller)))
+    })?;
+    let mut topics = resolve(session, name, asked, None).await;
+    for (_, partitions) in topics.iter_mut().filter(|(topic, _)| own.contains(*topic) || rivals.check(topic).is_err()) {
+        partitions.iter_mut().for_each(|(_, found)| *found = found.and(Err(Code::GroupSubscribedToTopic)));
     }
-    Some(topics)
+    let change = GroupChange::Forget(found(&topics).map(|(id, ())| *id).collect());
+    session.service.change_group(name, change).await.map_err(|it| Code::of_group(&it))?;
+    Ok(topics)
 }

@@ -6,11 +6,10 @@
 use std::collections::VecDeque;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::Arc;
-use std::time::Duration;
+use std::sync::{Arc, PoisonError};
+use std::time::{Duration, Instant};
 
 use bytes::{Buf as _, BytesMut};
-use graven_frame::MAX_GROUP_BYTES;
 use graven_net::server::Origin;
 use graven_net::task;
 use graven_net::tls::Verified;
@@ -25,8 +24,9 @@ use tracing::{debug, info, warn};
 
 use super::apis::{self, Api, Request};
 use super::fetch::Readers;
+use super::membership::Waiting;
 use super::produce::{Failover, Produced, Writers};
-use super::sasl::{Login, Step};
+use super::sasl::{Login, Step, too_many_connections};
 use super::session::{KafkaPort, Session};
 use super::wire::{Decoded, Malformed};
 use super::{commits, configs, group_admin, membership, metadata, offsets, produce, topics};
@@ -49,13 +49,19 @@ pub(crate) async fn accept(listener: std::net::TcpListener, port: Arc<KafkaPort>
             tokio::time::sleep(ACCEPT_AGAIN).await;
             continue;
         };
+        // Makes closing the socket send a TCP reset, also if the process is killed. franz-go
+        // retries after a reset, but gives up after an orderly close before the first response.
+        let _ = stream.set_zero_linger();
         if port.node.members().borrow().feature_level < KAFKA_LEVEL {
             if !std::mem::replace(&mut is_level_told, true) {
                 info!("Kafka clients are refused until the cluster is at feature level {KAFKA_LEVEL}");
             }
             continue;
         }
-        let Ok(stranger) = Arc::clone(&strangers).try_acquire_owned() else { continue };
+        let Ok(stranger) = Arc::clone(&strangers).try_acquire_owned() else {
+            log_end(&port, address, &too_many_connections());
+            continue;
+        };
         if !port.node.config().http.plain && (acceptor.is_none() || credentials.has_changed().unwrap_or(false)) {
             acceptor = credentials.borrow_and_update().https_server().map(TlsAcceptor::from).ok().or(acceptor);
         }
@@ -63,23 +69,35 @@ pub(crate) async fn accept(listener: std::net::TcpListener, port: Arc<KafkaPort>
         task::spawn(async move {
             let _open = port.brokers.connection();
             let is_unfit = port.brokers.is_unfit();
-            // Makes closing the socket send a TCP reset, also if the process is killed. franz-go
-            // retries after a reset, but gives up after an orderly close before the first response.
-            let _ = stream.set_zero_linger();
             let ended = tokio::select! {
                 biased;
                 () = port.brokers.unfit(), if !is_unfit => return,
                 () = tokio::time::sleep(REDIRECT_TIMEOUT), if is_unfit => return,
                 ended = serve(&port, (&mut stream, address), acceptor, (stranger, is_unfit)) => ended,
             };
-            if !is_unfit {
+            let is_busy =
+                |cause: &io::Error| matches!(cause.kind(), io::ErrorKind::QuotaExceeded | io::ErrorKind::ResourceBusy);
+            if !is_unfit && !ended.as_ref().is_err_and(is_busy) {
                 // An orderly close delivers the last responses.
                 let _ = rustix::net::sockopt::set_socket_linger(&stream, None);
             }
             if let Err(cause) = ended {
-                debug!(%address, "Kafka connection ended: {cause}");
+                log_end(&port, address, &cause);
             }
         });
+    }
+}
+
+/// Logs why a connection ended. The client is not told about a limit or a bad request, so these are
+/// warnings.
+fn log_end(port: &KafkaPort, address: SocketAddr, cause: &io::Error) {
+    let mut warned = port.warned.lock().unwrap_or_else(PoisonError::into_inner);
+    let is_refused = matches!(cause.kind(), io::ErrorKind::QuotaExceeded | io::ErrorKind::Unsupported);
+    if is_refused && warned.is_none_or(|at| at.elapsed() >= WARN_EVERY) {
+        *warned = Some(Instant::now());
+        warn!(%address, "closed a Kafka connection: {cause}");
+    } else {
+        debug!(%address, "Kafka connection ended: {cause}");
     }
 }
 
@@ -182,7 +200,8 @@ impl Link<'_> {
         self.fill(4).await?;
         let len = (&self.buffer[..]).get_u32() as usize;
         if len > REQUEST_BYTES_MAX {
-            return Err(io::Error::other(format!("a request has {len} bytes, the limit is {REQUEST_BYTES_MAX}")));
+            let why = format!("a request has {len} bytes, the limit is {REQUEST_BYTES_MAX}");
+            return Err(io::Error::new(io::ErrorKind::Unsupported, why));
         }
         Ok(len)
     }
@@ -243,7 +262,7 @@ impl Connection<'_> {
                 None => Ok(()),
             };
         };
-        let (frame, _charge) = self.receive(len).await?;
+        let (frame, charge) = self.receive(len).await?;
         let mut request = Request::parse(&frame)?;
         if request.api == Api::Produce {
             produced.push_back(produce::produce(&self.session, &mut self.writers, request).await?);
@@ -252,12 +271,15 @@ impl Connection<'_> {
         while let Some(oldest) = produced.pop_front() {
             self.respond(oldest).await?;
         }
-        if len > OTHER_REQUEST_BYTES_MAX {
-            return Err(Malformed.into());
-        }
         // Boxed, so that an idle connection does not carry the state of the largest handler.
-        Box::pin(self.answer(&mut request)).await?;
-        self.link.write(&request.to.finish()).await
+        let waiting = Box::pin(self.answer(&mut request)).await?;
+        let mut to = request.to;
+        if let Some(waiting) = waiting {
+            // The other members of the group may need the budget for their own requests.
+            drop((frame, charge));
+            waiting.respond(&mut to).await;
+        }
+        self.link.write(&to.finish()).await
     }
 
     /// Reads a request of `len` bytes. A large one is charged to the caller's budget first.
@@ -282,7 +304,8 @@ impl Connection<'_> {
         }
     }
 
-    async fn answer(&mut self, Request { api, client_id, from, to }: &mut Request<'_>) -> Decoded<()> {
+    /// Writes the response, or returns a request that waits for other members of its group.
+    async fn answer(&mut self, Request { api, client_id, from, to }: &mut Request<'_>) -> Decoded<Option<Waiting>> {
         let session = &self.session;
         match api {
             Api::Versions => apis::versions(to),
@@ -297,10 +320,10 @@ impl Connection<'_> {
             Api::DeleteTopics => topics::delete(session, from, to).await?,
             Api::DescribeConfigs => configs::describe(session, from, to).await?,
             Api::IncrementalAlterConfigs => configs::alter(session, from, to).await?,
-            Api::JoinGroup => membership::join(session, client_id, from, to).await?,
-            Api::SyncGroup => membership::sync(session, from, to).await?,
+            Api::JoinGroup => return membership::join(session, client_id, from).await.map(Some),
+            Api::SyncGroup => return membership::sync(session, from).map(Some),
             Api::Heartbeat => membership::heartbeat(session, from, to)?,
-            Api::LeaveGroup => membership::leave(session, from, to)?,
+            Api::LeaveGroup => membership::leave(session, from, to).await?,
             Api::OffsetCommit => commits::commit(session, from, to).await?,
             Api::OffsetFetch => commits::fetch(session, from, to).await?,
             Api::OffsetDelete => commits::delete(session, from, to).await?,
@@ -309,20 +332,20 @@ impl Connection<'_> {
             Api::DeleteGroups => group_admin::delete(session, from, to).await?,
             Api::Produce | Api::SaslHandshake | Api::SaslAuthenticate => return Err(Malformed),
         }
-        Ok(())
+        Ok(None)
     }
 }
 
 impl From<Malformed> for io::Error {
     fn from(_: Malformed) -> io::Error {
-        io::Error::other("a request is malformed, out of place, or of an unsupported kind or version")
+        let why = "a request is malformed, out of place, or of an unsupported kind or version";
+        io::Error::new(io::ErrorKind::Unsupported, why)
     }
 }
 
-/// Maximum size of a produce request: room for the largest record.
-const REQUEST_BYTES_MAX: usize = MAX_GROUP_BYTES;
-/// Maximum size of any other request: room for the assignments of the largest group.
-const OTHER_REQUEST_BYTES_MAX: usize = 2 << 20;
+/// Maximum size of a request: Kafka's `socket.request.max.bytes`, up to which clients fill theirs.
+/// A request above a caller's share of the budget takes all of that share.
+const REQUEST_BYTES_MAX: usize = 100 << 20;
 /// A request up to this size needs no budget.
 const BUFFER_BYTES: usize = 64 << 10;
 const READ_BYTES: usize = 4 << 10;
@@ -337,3 +360,5 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 /// Lifetime of a connection that was accepted while the node lagged or had no leader.
 const REDIRECT_TIMEOUT: Duration = Duration::from_secs(5);
 const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
+/// Minimum time between two warnings about closed connections, whose clients reconnect in a loop.
+const WARN_EVERY: Duration = Duration::from_secs(10);

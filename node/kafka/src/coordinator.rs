@@ -11,23 +11,29 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use graven_net::server::{Caller, ErrorCode};
 use graven_net::tls::Role;
-use graven_net::wire;
 use graven_node::handle::NodeHandle;
 use graven_replica::groups::commands::is_group_name;
-use graven_replica::groups::table::{GroupChange, MEMBERS_BYTES_MAX};
+use graven_replica::groups::table::GroupChange;
 use tokio::sync::Notify;
+use tracing::warn;
 
 use super::errors::Code;
 use super::session::{KafkaPort, Session};
-use crate::groups::Group;
+use super::teams::{Teams, is_visible};
+use crate::groups::{Group, Room, Written, member_id};
 
-/// Memory for the members of all groups. One caller gets three quarters.
+/// Memory for the members of all groups, beyond which newcomers are refused. One caller gets three
+/// quarters.
 const BYTES_MAX: usize = 64 << 20;
-/// Memory limit for bincode, which counts each number at its size in memory.
-const DECODED_BYTES_MAX: usize = 8 * MEMBERS_BYTES_MAX;
+/// The same for one group.
+const GROUP_BYTES_MAX: usize = 16 << 20;
+/// Members may exceed these limits by this factor, for their assignments and growing subscriptions.
+const MEMBERS_FACTOR: usize = 2;
 const TICK: Duration = Duration::from_millis(100);
 /// Without groups, only a missed change of the leader needs a timer.
 const IDLE_TICK: Duration = Duration::from_secs(1);
+/// Minimum time between two warnings about refused writes.
+const WARN_EVERY_MS: u64 = 60_000;
 
 #[derive(Debug, Default)]
 pub(crate) struct Coordinator {
@@ -39,16 +45,9 @@ pub(crate) struct Coordinator {
 struct Led {
     /// The term in which the groups were loaded.
     term: Option<u64>,
-    groups: HashMap<String, Group>,
-}
-
-/// What a request does to a group.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Use {
-    /// It needs no more memory.
-    Visit,
-    /// It may add this many bytes, or make its caller a member.
-    Join(usize),
+    groups: HashMap<String, Teams>,
+    /// When a refused write was last logged.
+    warned_ms: Option<u64>,
 }
 
 impl Coordinator {
@@ -63,60 +62,66 @@ impl Coordinator {
 }
 
 impl Session {
-    /// Runs `act` on a group, which is empty if it is unknown, with the present time.
-    pub(crate) fn with_group<T>(
+    /// Runs `act` on the teams that use the group `name`, with the present time.
+    pub(crate) fn with_teams<T>(
         &self,
         name: &str,
-        how: Use,
-        act: impl FnOnce(&mut Group, u64) -> Result<T, Code>,
+        act: impl FnOnce(&mut Teams, u64) -> Result<T, Code>,
     ) -> Result<T, Code> {
-        let (KafkaPort { node, coordinator, .. }, caller) = (&*self.port, &self.service.caller);
+        let KafkaPort { node, coordinator, .. } = &*self.port;
         if !is_group_name(name) {
             return Err(Code::InvalidGroupId);
         }
         let mut led = coordinator.lead(node)?;
-        if let Use::Join(bytes) = how {
-            led.check_room(name, caller, bytes)?;
-        }
-        let group = led.groups.entry(name.to_owned()).or_default();
-        if group.members.is_empty() && (how != Use::Visit || group.is_idle()) {
-            group.owner = (caller.name.to_string(), caller.scope.is_some());
-        }
-        let result =
-            if may_use(group, caller, how) { act(group, now_ms(node)) } else { Err(Code::GroupAuthorizationFailed) };
-        if !group.is_stable() {
+        let teams = led.groups.entry(name.to_owned()).or_default();
+        let result = act(teams, now_ms(node));
+        if teams.groups().any(|group| group.is_dirty() || !group.is_stable()) {
             coordinator.changed.notify_one();
         }
+        if teams.groups().next().is_none() {
+            led.groups.remove(name);
+        }
         result
+    }
+
+    /// Runs `act` on the caller's group, which is empty if it is unknown, with the present time.
+    pub(crate) fn with_group<T>(
+        &self,
+        name: &str,
+        act: impl FnOnce(&mut Group, u64) -> Result<T, Code>,
+    ) -> Result<T, Code> {
+        self.with_teams(name, |teams, now| act(teams.own(&self.service), now))
+    }
+
+    /// The memory that the caller may add to its group `name`.
+    pub(crate) fn room(&self, name: &str) -> Room {
+        let (led, caller) = (self.port.coordinator.lock(), &self.service.caller);
+        let (mut all, mut own) = (0, 0);
+        for group in led.groups.values().flat_map(Teams::groups) {
+            let size = group.bytes();
+            (all, own) = (all + size, own + if group.owner.0 == *caller.name { size } else { 0 });
+        }
+        let size = led.groups.get(name).map_or(0, |teams| teams.own_bytes(caller));
+        let left = |factor: usize| {
+            let limits = [(BYTES_MAX, all), (BYTES_MAX / 4 * 3, own), (GROUP_BYTES_MAX, size)];
+            limits.into_iter().map(|(limit, used)| (factor * limit).saturating_sub(used)).min().unwrap_or(0)
+        };
+        Room { newcomer: left(1), member: left(MEMBERS_FACTOR) }
+    }
+
+    pub(crate) fn new_member_id(&self, prefix: &str) -> String {
+        let node = &self.port.node;
+        member_id(prefix, led_term(node).unwrap_or(0), now_ms(node))
     }
 
     /// The names and protocol types of the groups with members that the caller may see.
     pub(crate) fn active_groups(&self) -> Result<Vec<(String, String)>, Code> {
         let led = self.port.coordinator.lead(&self.port.node)?;
-        let active =
-            led.groups.iter().filter(|(_, it)| !it.members.is_empty() && may_use(it, &self.service.caller, Use::Visit));
-        Ok(active.map(|(name, group)| (name.clone(), group.protocol_type.clone())).collect())
-    }
-}
-
-/// A restricted caller shares a group with no other caller: as a member, it could keep any
-/// partition from the others.
-fn may_use(group: &Group, caller: &Caller, how: Use) -> bool {
-    let (owner, is_restricted) = &group.owner;
-    let is_exclusive = caller.scope.is_some() || (*is_restricted && how != Use::Visit);
-    group.members.is_empty() || **owner == *caller.name || !is_exclusive
-}
-
-impl Led {
-    fn check_room(&self, name: &str, caller: &Caller, bytes: usize) -> Result<(), Code> {
-        let (mut all, mut own) = (bytes, bytes);
-        for group in self.groups.values() {
-            let size = group.bytes();
-            (all, own) = (all + size, own + if group.owner.0 == *caller.name { size } else { 0 });
-        }
-        let size = bytes + self.groups.get(name).map_or(0, Group::bytes);
-        let fits = size <= 2 * MEMBERS_BYTES_MAX && all <= BYTES_MAX && own <= BYTES_MAX / 4 * 3;
-        if fits { Ok(()) } else { Err(Code::GroupMaxSizeReached) }
+        let active = |(name, teams): (&String, &Teams)| {
+            let group = teams.groups().find(|group| is_visible(group, &self.service.caller))?;
+            Some((name.clone(), group.protocol_type.clone()))
+        };
+        Ok(led.groups.iter().filter_map(active).collect())
     }
 }
 
@@ -139,18 +144,19 @@ pub(crate) async fn run(port: Arc<KafkaPort>) {
             // Dropping the groups tells their waiting members `NOT_COORDINATOR`.
             *coordinator.lock() = Led::default();
             if let Some(groups) = load(node, term).await {
-                *coordinator.lock() = Led { term, groups };
+                *coordinator.lock() = Led { term, groups, warned_ms: None };
             }
         }
         let mut writes = Vec::new();
-        for (name, group) in &mut coordinator.lock().groups {
-            group.tick(now_ms(node));
-            writes.extend(group.take_dirty().map(|generation| store(&port, name.clone(), generation, group)));
+        for (name, teams) in &mut coordinator.lock().groups {
+            teams.groups_mut().for_each(|group| group.tick(now_ms(node)));
+            let changed = teams.groups().find(|group| group.is_dirty());
+            writes.extend(changed.map(|changed| store(&port, name.clone(), teams, changed)));
         }
         join_all(writes).await;
         let is_busy = {
             let mut led = coordinator.lock();
-            led.groups.retain(|_, group| !group.is_idle());
+            led.groups.retain(|_, teams| teams.remove_idle());
             !led.groups.is_empty() || led.term != term
         };
         tokio::select! {
@@ -162,25 +168,36 @@ pub(crate) async fn run(port: Arc<KafkaPort>) {
 }
 
 /// The groups that had members under the last leader; `None` if this node does not lead.
-async fn load(node: &NodeHandle, term: Option<u64>) -> Option<HashMap<String, Group>> {
+async fn load(node: &NodeHandle, term: Option<u64>) -> Option<HashMap<String, Teams>> {
     term?;
-    let resume = |(name, members): (String, Vec<u8>)| {
-        Some((name, wire::decode::<DECODED_BYTES_MAX, Group>(&members).ok()?.resume(now_ms(node))))
-    };
+    let resume = |(name, members): (String, Vec<u8>)| Some((name, Teams::resume(&members, now_ms(node))?));
     Some(node.group_members().await.ok()?.into_iter().filter_map(resume).collect())
 }
 
-fn store<'a>(port: &'a KafkaPort, name: String, generation: i32, group: &Group) -> impl Future<Output = ()> + use<'a> {
-    let members = if group.members.is_empty() { Ok(Vec::new()) } else { wire::encode::<DECODED_BYTES_MAX>(group) };
-    let change = GroupChange::Members(group.protocol_type.clone(), members.unwrap_or_default());
-    let service = port.node.admit(Caller::new(group.owner.0.as_str(), Role::Read));
+/// Writes all teams of a name to the log, on behalf of the group that has `changed`.
+fn store<'a>(port: &'a KafkaPort, name: String, teams: &Teams, changed: &Group) -> impl Future<Output = ()> + use<'a> {
+    let change = teams.encode().map(|members| GroupChange::Members(changed.protocol_type.clone(), members));
+    let revisions: Vec<u64> = teams.groups().map(Group::revision).collect();
+    let service = port.node.admit(Caller::new(changed.owner.0.as_str(), Role::Read));
     async move {
-        // A full disk or table must not stop the consumers. Their group then rebalances after a
-        // change of the leader.
-        let is_done =
-            service.change_group(&name, change).await.err().is_none_or(|it| it.code != ErrorCode::Unavailable);
-        if let Some(group) = port.coordinator.lock().groups.get_mut(&name) {
-            group.stored(generation, is_done, now_ms(&port.node));
+        let refusal = match change {
+            None => Some("the ids of its members are too large".to_owned()),
+            Some(change) => match service.change_group(&name, change).await {
+                // The groups stay dirty, so the next tick writes them again while this node leads.
+                Err(failure) if matches!(failure.code, ErrorCode::Unavailable | ErrorCode::Timeout) => return,
+                result => result.err().map(|failure| failure.message),
+            },
+        };
+        let (mut led, now) = (port.coordinator.lock(), now_ms(&port.node));
+        if let Some(why) = &refusal
+            && led.warned_ms.is_none_or(|at| now >= at + WARN_EVERY_MS)
+        {
+            led.warned_ms = Some(now);
+            warn!(group = name, "cannot store a Kafka group, so it will rebalance if the leader changes: {why}");
+        }
+        let written = if refusal.is_some() { Written::Refused } else { Written::Stored };
+        for (group, revision) in led.groups.get_mut(&name).into_iter().flat_map(Teams::groups_mut).zip(revisions) {
+            group.on_written(revision, written, now);
         }
     }
 }

@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use graven_net::tls::Role;
 use graven_replica::groups::table::GroupChange;
 
-use super::commits::partitions_of;
-use super::coordinator::Use;
+use super::commits::{forget, partitions_of};
 use super::errors::Code;
 use super::metadata::NO_OPERATIONS;
 use super::session::Session;
+use super::teams::is_visible;
 use super::wire::{Decoded, Reader, Writer};
 use crate::groups::Group;
 
@@ -45,12 +45,13 @@ pub(crate) async fn describe(session: &Session, from: &mut Reader<'_>, to: &mut 
         stored.push(session.port.node.group_type((*name).to_owned()).await.unwrap_or_default());
     }
     to.throttle_since(1).array(names.into_iter().zip(stored), |to, (name, stored)| {
-        let written = session.with_group(name, Use::Visit, |group, _| {
-            if group.members.is_empty() {
+        let written = session.with_teams(name, |teams, _| {
+            let groups: Vec<&Group> = teams.groups().filter(|it| is_visible(it, &session.service.caller)).collect();
+            if groups.is_empty() {
                 let state = if stored.is_some() { "Empty" } else { "Dead" };
                 to.i16(0).string(name).string(state).string(&stored.unwrap_or_default()).string("").i32(0);
             } else {
-                write_group(to.i16(0).string(name), group);
+                write_groups(to.i16(0).string(name), &groups);
             }
             Ok(())
         });
@@ -62,12 +63,17 @@ pub(crate) async fn describe(session: &Session, from: &mut Reader<'_>, to: &mut 
     Ok(())
 }
 
-fn write_group(to: &mut Writer, group: &Group) {
+/// Writes the groups of one or more teams as one, in the state of the first.
+fn write_groups(to: &mut Writer, groups: &[&Group]) {
     // During a rebalance, protocol, metadata and assignments are outdated.
-    let protocol = if group.is_stable() { &*group.protocol } else { "" };
-    to.string(group.state_name()).string(&group.protocol_type).string(protocol).array(&group.members, |to, member| {
+    fn protocol(group: &Group) -> &str {
+        if group.is_stable() { &group.protocol } else { "" }
+    }
+    let members: Vec<_> = groups.iter().flat_map(|group| group.members.iter().map(move |it| (group, it))).collect();
+    to.string(groups[0].state_name()).string(&groups[0].protocol_type).string(protocol(groups[0]));
+    to.array(members, |to, (group, member)| {
         to.string(&member.id).since(4, |to| to.nullable_string(member.instance.as_deref()));
-        to.string(&member.client_id).string(&member.host).bytes(member.metadata(protocol).unwrap_or_default());
+        to.string(&member.client_id).string(&member.host).bytes(member.metadata(protocol(group)).unwrap_or_default());
         to.bytes(if group.is_stable() { &member.assignment } else { &[] })
     });
 }
@@ -75,18 +81,28 @@ fn write_group(to: &mut Writer, group: &Group) {
 pub(crate) async fn delete(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
     let mut results = Vec::new();
     for name in from.array(Reader::string)? {
-        let delete = async {
-            let (_, may_see_all) = partitions_of(session, name).await?;
-            session.with_group(name, Use::Visit, |it, _| {
-                if it.members.is_empty() { Ok(()) } else { Err(Code::NonEmptyGroup) }
-            })?;
-            if !may_see_all || session.service.caller.check_role(Role::Admin).is_err() {
-                return Err(Code::GroupAuthorizationFailed);
-            }
-            session.service.change_group(name, GroupChange::Delete).await.map_err(|it| Code::of_group(&it))
-        };
-        results.push((name, delete.await));
+        results.push((name, delete_one(session, name).await));
     }
     to.throttle_since(0).array(results, |to, (name, result)| to.string(name).code(&result));
     Ok(())
+}
+
+/// Deletes a group. If other teams use its name, a restricted caller deletes only its own offsets.
+async fn delete_one(session: &Session, name: &str) -> Result<(), Code> {
+    let (caller, (topics, may_see_all)) = (&session.service.caller, partitions_of(session, name).await?);
+    let rivals = session.with_teams(name, |teams, _| {
+        let has_members = teams.groups().any(|group| is_visible(group, caller));
+        if has_members { Err(Code::NonEmptyGroup) } else { Ok(teams.rivals(name, caller)) }
+    })?;
+    caller.check_role(Role::Admin).map_err(|it| Code::of_group(&it))?;
+    if may_see_all && rivals.is_empty() {
+        return session.service.change_group(name, GroupChange::Delete).await.map_err(|it| Code::of_group(&it));
+    }
+    if topics.is_empty() {
+        return Err(Code::GroupAuthorizationFailed);
+    }
+    topics.keys().try_for_each(|topic| rivals.check(topic)).map_err(|_| Code::NonEmptyGroup)?;
+    let own = topics.iter().map(|(topic, numbers)| (&**topic, numbers.clone())).collect();
+    let forgotten = forget(session, name, own).await?;
+    forgotten.into_iter().flat_map(|(_, partitions)| partitions).try_for_each(|(_, found)| found.map(drop))
 }

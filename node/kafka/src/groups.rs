@@ -9,14 +9,16 @@
 //! | `Stable` | members have their assignments | one joins, leaves or falls silent |
 //!
 //! Members get their assignments only after these are in the log, so the next Raft leader continues
-//! the generation. Times are milliseconds of a monotonic clock.
+//! the generation. The answers to a leaving member and to a restarted one also wait for the log.
+//! Times are milliseconds of a monotonic clock.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
 use super::errors::Code;
+use super::wire::Reader;
 
 /// How long the first rebalance of a group waits for further members; as in Kafka.
 const FIRST_DELAY_MS: u64 = 3000;
@@ -28,6 +30,10 @@ const RESUMED_MS_MIN: u64 = 4000;
 const MEMBERS_MAX: usize = 1024;
 /// Memory that is charged for a member or a group besides its strings and bytes.
 const OVERHEAD_BYTES: usize = 256;
+/// Time after which a group is written again that the disk or the table had no room for.
+const WRITE_AGAIN_MS: u64 = 5000;
+/// The protocol type of consumers, whose metadata begins with the topics that they subscribe to.
+const CONSUMER: &str = "consumer";
 
 /// The answer to a request, which may come after other requests.
 pub(crate) type Answer<T> = oneshot::Receiver<Result<T, Code>>;
@@ -45,16 +51,54 @@ pub(crate) struct Group {
     /// rebalance, so that a new Raft leader continues it.
     pub(crate) protocol: String,
     /// The first one leads.
-    #[serde(serialize_with = "serialize_established")]
     pub(crate) members: Vec<Member>,
     #[serde(skip)]
     state: State,
     /// Ids that were given to clients who have yet to join with them, and when each expires.
     #[serde(skip)]
     promised: HashMap<String, u64>,
-    /// Whether the log lacks the present members.
     #[serde(skip)]
-    is_dirty: bool,
+    writes: Writes,
+}
+
+/// Progress of storing a group in the log.
+#[derive(Debug, Default)]
+struct Writes {
+    /// Counts the changes that must be stored.
+    revision: u64,
+    /// The latest revision that was stored, or refused for lack of room.
+    ended: u64,
+    /// When to write again after a refusal.
+    retry_at: Option<u64>,
+    /// Requests, each with the revision that it waits for.
+    waiting: Vec<(u64, Waiter<()>)>,
+}
+
+/// How a write of a group has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Written {
+    Stored,
+    /// The disk or the table is full. That must not stop the consumers, so waiting requests are
+    /// answered. The group rebalances if the leader changes before a later write succeeds.
+    Refused,
+}
+
+/// How much of a group is stored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Detail {
+    Whole,
+    /// Without the members' metadata, which they send again in the next rebalance.
+    Assignments,
+    /// Also without assignments, so the next Raft leader rebalances.
+    Members,
+}
+
+/// The number of bytes that a request may add to a group. Members have more room than newcomers, so
+/// that a full group refuses only newcomers.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Room {
+    pub(crate) newcomer: usize,
+    pub(crate) member: usize,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -69,7 +113,9 @@ enum State {
     Syncing {
         deadline: u64,
     },
-    Storing,
+    Storing {
+        revision: u64,
+    },
     Stable,
 }
 
@@ -104,11 +150,6 @@ pub(crate) struct MemberSession {
     syncing: Waiter<Vec<u8>>,
 }
 
-/// New members are not stored: one that loses its connection may come back under another id.
-fn serialize_established<S: serde::Serializer>(members: &[Member], to: S) -> Result<S::Ok, S::Error> {
-    members.iter().filter(|member| !member.session.is_new).collect::<Vec<_>>().serialize(to)
-}
-
 /// How a request names its member.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Claim<'a> {
@@ -127,7 +168,46 @@ pub(crate) struct Joined {
     pub(crate) members: Vec<(String, Option<String>, Vec<u8>)>,
 }
 
+/// A new member id. Ids tell their order: by the Raft term, then by the time within it.
+pub(crate) fn member_id(prefix: &str, term: u64, now: u64) -> String {
+    format!("{prefix}-{term:08x}{now:012x}.{:032x}", rand::random::<u128>())
+}
+
+/// The part of a [`member_id`] that orders it; `None` for the ids of earlier versions.
+fn issued_at(id: &str) -> Option<&str> {
+    let (start, _) = id.rsplit_once('.').filter(|(_, random)| random.len() == 32)?;
+    Some(start.rsplit_once('-')?.1)
+}
+
+/// The topics in a member's metadata; `None` if it is not a consumer's subscription.
+pub(crate) fn subscription<'a>(protocol_type: &str, metadata: &'a [u8]) -> Option<Vec<&'a str>> {
+    let mut from = Reader::new(metadata);
+    let _version = from.i16().ok().filter(|_| protocol_type == CONSUMER)?;
+    from.array(Reader::string).ok()
+}
+
 impl Member {
+    /// The metadata for the member's best protocol.
+    pub(crate) fn first_metadata(&self) -> &[u8] {
+        self.protocols.first().map_or(&[], |(_, metadata)| metadata)
+    }
+
+    fn to_stored(&self, detail: Detail) -> Member {
+        let protocol = |(name, metadata): &(String, Vec<u8>)| {
+            (name.clone(), if detail == Detail::Whole { metadata.clone() } else { Vec::new() })
+        };
+        Member {
+            id: self.id.clone(),
+            instance: self.instance.clone(),
+            client_id: self.client_id.clone(),
+            host: self.host.clone(),
+            protocols: self.protocols.iter().map(protocol).collect(),
+            assignment: if detail == Detail::Members { Vec::new() } else { self.assignment.clone() },
+            session: MemberSession::default(),
+            ..*self
+        }
+    }
+
     pub(crate) fn metadata(&self, protocol: &str) -> Option<&[u8]> {
         self.protocols.iter().find(|(name, _)| name == protocol).map(|(_, metadata)| &metadata[..])
     }
@@ -162,6 +242,21 @@ fn wait<T>(waiter: &mut Waiter<T>) -> Answer<T> {
 }
 
 impl Group {
+    /// The copy that goes into the log. New members are left out: one that loses its connection may
+    /// come back under another id.
+    pub(crate) fn to_stored(&self, detail: Detail) -> Group {
+        let has_assignments = matches!(self.state, State::Storing { .. } | State::Stable) && detail != Detail::Members;
+        let established = self.members.iter().filter(|member| !member.session.is_new);
+        Group {
+            owner: self.owner.clone(),
+            generation: self.generation,
+            protocol_type: self.protocol_type.clone(),
+            protocol: if has_assignments { self.protocol.clone() } else { String::new() },
+            members: established.map(|member| member.to_stored(detail)).collect(),
+            ..Group::default()
+        }
+    }
+
     /// Continues a stored group. The time without a leader does not count for its members'
     /// sessions.
     pub(crate) fn resume(mut self, now: u64) -> Group {
@@ -176,10 +271,10 @@ impl Group {
         self
     }
 
-    /// Reserves `id` for a client that will join with it.
-    pub(crate) fn promise(&mut self, id: String, session_ms: u64, now: u64) -> Result<(), Code> {
-        self.check_room()?;
-        self.promised.insert(id, now + session_ms);
+    /// Reserves the id of `member`, which will join with it.
+    pub(crate) fn promise(&mut self, member: Member, room: Room, now: u64) -> Result<(), Code> {
+        self.check_newcomer(member.bytes(), room)?;
+        self.promised.insert(member.id, now + member.session_ms);
         Ok(())
     }
 
@@ -190,10 +285,11 @@ impl Group {
         mut member: Member,
         protocol_type: &str,
         is_new: bool,
+        room: Room,
         now: u64,
     ) -> Result<Answer<Joined>, Code> {
         let at = if is_new || self.promised.remove(&member.id).is_some() {
-            self.members.iter().position(|it| it.instance.is_some() && it.instance == member.instance)
+            self.instance(member.instance.as_deref())
         } else {
             Some(self.find(Claim { generation: 0, member: &member.id, instance: member.instance.as_deref() })?)
         };
@@ -203,13 +299,20 @@ impl Group {
         if protocol_type.is_empty() || !is_same_type || !member.protocols.iter().any(is_common) {
             return Err(Code::InconsistentGroupProtocol);
         }
+        match at.map(|at| &self.members[at]) {
+            None => self.check_newcomer(member.bytes() + protocol_type.len(), room)?,
+            // The member keeps its assignment, and replaces the rest.
+            Some(before) if member.bytes() + before.assignment.len() > before.bytes() + room.member => {
+                return Err(Code::GroupMaxSizeReached);
+            }
+            Some(_) => {}
+        }
         protocol_type.clone_into(&mut self.protocol_type);
         member.session.heard = now;
         let joined = wait(&mut member.session.joining);
         match at {
             Some(at) => self.rejoin(at, member, now),
             None => {
-                self.check_room()?;
                 member.session.is_new = true;
                 self.members.push(member);
                 self.rebalance(now);
@@ -226,12 +329,14 @@ impl Group {
         let is_restart = before.id != member.id;
         before.session.fail(if is_restart { Code::FencedInstanceId } else { Code::RebalanceInProgress });
         (member.assignment, member.silent_ms) = (before.assignment, before.silent_ms);
-        member.session.is_new = before.session.is_new;
+        (member.instance, member.session.is_new) = (before.instance, before.session.is_new);
+        self.writes.revision += u64::from(is_restart);
+        let member = &self.members[at];
         let needs_no_rebalance = match self.state {
-            State::Stable if is_restart => member.metadata(&self.protocol).is_some(),
+            State::Stable if is_restart => self.elect_protocol().is_some_and(|elected| elected == self.protocol),
             // A leader joins again when it wants new assignments, for example for new partitions.
             State::Stable => at > 0 && before.protocols == member.protocols,
-            State::Syncing { .. } | State::Storing => !is_restart && before.protocols == member.protocols,
+            State::Syncing { .. } | State::Storing { .. } => !is_restart && before.protocols == member.protocols,
             State::Empty | State::Joining { .. } => false,
         };
         if !needs_no_rebalance {
@@ -242,7 +347,6 @@ impl Group {
             // The new process must not assign anew, so it is told that its predecessor leads.
             (joined.leader, joined.members) = (before.id, Vec::new());
         }
-        self.is_dirty |= is_restart;
         answer(&mut self.members[at].session.joining, Ok(joined));
     }
 
@@ -264,6 +368,7 @@ impl Group {
         &mut self,
         claim: Claim<'_>,
         assignments: &HashMap<&str, &[u8]>,
+        room: Room,
         now: u64,
     ) -> Result<Answer<Vec<u8>>, Code> {
         self.heartbeat(claim, now)?;
@@ -271,10 +376,17 @@ impl Group {
         let assigned = wait(&mut self.members[at].session.syncing);
         match self.state {
             State::Syncing { .. } if at == 0 => {
-                for member in &mut self.members {
-                    member.assignment = assignments.get(&*member.id).copied().unwrap_or_default().to_vec();
+                let assignment = |member: &Member| assignments.get(&*member.id).copied().unwrap_or_default();
+                let before: usize = self.members.iter().map(|member| member.assignment.len()).sum();
+                if self.members.iter().map(|member| assignment(member).len()).sum::<usize>() > before + room.member {
+                    self.members[at].session.syncing = None;
+                    return Err(Code::GroupMaxSizeReached);
                 }
-                (self.state, self.is_dirty) = (State::Storing, true);
+                for member in &mut self.members {
+                    member.assignment = assignment(member).to_vec();
+                }
+                self.writes.revision += 1;
+                self.state = State::Storing { revision: self.writes.revision };
             }
             State::Stable => self.hand_out(now),
             _ => {}
@@ -300,7 +412,7 @@ impl Group {
             return Ok(());
         }
         self.hear(claim, now)?;
-        if matches!(self.state, State::Syncing { .. } | State::Storing) {
+        if matches!(self.state, State::Syncing { .. } | State::Storing { .. }) {
             Err(Code::RebalanceInProgress)
         } else {
             Ok(())
@@ -335,33 +447,53 @@ impl Group {
     /// Removes silent members, and completes a rebalance that is due.
     pub(crate) fn tick(&mut self, now: u64) {
         self.promised.retain(|_, expires| *expires > now);
+        if self.writes.retry_at.take_if(|at| now >= *at).is_some() {
+            self.writes.revision += 1;
+        }
         let is_late =
             matches!(self.state, State::Joining { deadline, .. } | State::Syncing { deadline } if now >= deadline);
         for Member { session, silent_ms, .. } in &mut self.members {
             let silent = session.silent_before.map_or(0, |before| before + now.saturating_sub(session.heard));
             let rounded = silent - silent % SILENCE_STEP_MS;
-            self.is_dirty |= std::mem::replace(silent_ms, rounded) != rounded;
+            self.writes.revision += u64::from(std::mem::replace(silent_ms, rounded) != rounded);
         }
-        let before = self.members.len();
-        self.members.retain(|Member { session, session_ms, .. }| {
-            let is_alive = now + session.silent_before.unwrap_or(0) < session.heard + session_ms;
-            session.joining.is_some() || session.syncing.is_some() || (!is_late && is_alive)
+        let (before, is_joining) = (self.members.len(), matches!(self.state, State::Joining { .. }));
+        let is_consumer = self.protocol_type == CONSUMER;
+        self.members.retain(|member| {
+            let session = &member.session;
+            let is_alive = now + session.silent_before.unwrap_or(0) < session.heard + member.session_ms;
+            // A static member stays until its session ends, unless its subscription was not stored.
+            let may_be_late =
+                is_joining && member.instance.is_some() && !(is_consumer && member.first_metadata().is_empty());
+            session.joining.is_some() || session.syncing.is_some() || (is_alive && (!is_late || may_be_late))
         });
         if self.members.len() < before {
             self.note_removal(now);
         }
-        let has_all = self.members.iter().all(|member| member.session.joining.is_some());
-        if matches!(self.state, State::Joining { not_before, .. } if now >= not_before || self.members.is_empty())
-            && has_all
-        {
+        self.maybe_begin_generation(now);
+    }
+
+    /// Ends `Joining` if all members have joined, or if the time is over for the absent ones.
+    fn maybe_begin_generation(&mut self, now: u64) {
+        let State::Joining { not_before, deadline } = self.state else { return };
+        let has_joined = |member: &Member| member.session.joining.is_some();
+        if self.members.is_empty() || (now >= not_before && self.members.iter().all(has_joined)) {
             self.begin_generation(now);
+        } else if now >= deadline {
+            // The group's leader must be present, because it computes the assignments.
+            if let Some(leader) = self.members.iter().position(has_joined) {
+                self.members[..=leader].rotate_right(1);
+                self.begin_generation(now);
+            } else {
+                self.state = State::Joining { not_before: 0, deadline: self.deadline(now) };
+            }
         }
     }
 
     /// Rebalances, and stores the removal at once, so that the next Raft leader does not wait for
     /// the member.
     fn note_removal(&mut self, now: u64) {
-        self.is_dirty = true;
+        self.writes.revision += 1;
         self.rebalance(now);
     }
 
@@ -376,7 +508,7 @@ impl Group {
                 not_before: now + FIRST_DELAY_MS,
                 deadline: self.deadline(now).max(now + FIRST_DELAY_MS),
             },
-            State::Syncing { .. } | State::Storing | State::Stable => {
+            State::Syncing { .. } | State::Storing { .. } | State::Stable => {
                 State::Joining { not_before: 0, deadline: self.deadline(now) }
             }
         };
@@ -394,14 +526,17 @@ impl Group {
         self.generation = self.generation.checked_add(1).unwrap_or(1);
         self.protocol = self.elect_protocol().unwrap_or_default();
         if self.members.is_empty() {
-            (self.state, self.is_dirty) = (State::Empty, true);
+            self.state = State::Empty;
+            self.writes.revision += 1;
             return;
         }
         self.state = State::Syncing { deadline: self.deadline(now) };
         for at in 0..self.members.len() {
             let (joined, session) = (self.joined(at), &mut self.members[at].session);
-            (session.heard, session.is_new) = (now, false);
-            answer(&mut session.joining, Ok(joined));
+            if session.joining.is_some() {
+                (session.heard, session.is_new) = (now, false);
+                answer(&mut session.joining, Ok(joined));
+            }
         }
     }
 
@@ -418,19 +553,50 @@ impl Group {
         common.into_iter().rev().max_by_key(|name| votes.iter().filter(|vote| *vote == name).count()).cloned()
     }
 
-    /// If the group must be written to the log now, returns its generation for [`Group::stored`].
-    pub(crate) fn take_dirty(&mut self) -> Option<i32> {
-        let is_settled = matches!(self.state, State::Empty | State::Storing | State::Stable);
-        ((is_settled || self.protocol.is_empty()) && std::mem::take(&mut self.is_dirty)).then_some(self.generation)
+    /// Whether the group has changed since its last write.
+    pub(crate) fn is_dirty(&self) -> bool {
+        self.writes.ended < self.writes.revision
     }
 
-    /// Reports the end of a write. After a failure the group is written again.
-    pub(crate) fn stored(&mut self, generation: i32, is_done: bool, now: u64) {
-        self.is_dirty |= !is_done;
-        if is_done && generation == self.generation && self.state == State::Storing {
+    /// Identifies the present content for [`Group::on_written`].
+    pub(crate) fn revision(&self) -> u64 {
+        self.writes.revision
+    }
+
+    /// Resolves when the changes so far are in the log.
+    pub(crate) fn flushed(&mut self) -> Answer<()> {
+        let mut waiter = None;
+        let flushed = wait(&mut waiter);
+        if self.is_dirty() {
+            self.writes.waiting.push((self.writes.revision, waiter));
+        } else {
+            answer(&mut waiter, Ok(()));
+        }
+        flushed
+    }
+
+    /// Reports the end of a write of `revision`.
+    pub(crate) fn on_written(&mut self, revision: u64, written: Written, now: u64) {
+        self.writes.ended = revision;
+        self.writes.retry_at = (written == Written::Refused).then_some(now + WRITE_AGAIN_MS);
+        for (_, mut waiter) in self.writes.waiting.extract_if(.., |(needed, _)| *needed <= revision) {
+            answer(&mut waiter, Ok(()));
+        }
+        if matches!(self.state, State::Storing { revision: needed } if needed <= revision) {
             self.state = State::Stable;
             self.hand_out(now);
         }
+    }
+
+    /// The topics to which the members subscribe; `None` if that is unknown.
+    pub(crate) fn subscriptions(&self) -> Option<HashSet<String>> {
+        let mut distinct: Vec<&[u8]> = self.members.iter().map(Member::first_metadata).collect();
+        distinct.dedup();
+        let mut topics = HashSet::new();
+        for metadata in distinct {
+            topics.extend(subscription(&self.protocol_type, metadata)?);
+        }
+        Some(topics.into_iter().map(str::to_owned).collect())
     }
 
     fn instance(&self, instance: Option<&str>) -> Option<usize> {
@@ -438,19 +604,30 @@ impl Group {
     }
 
     fn find(&self, claim: Claim<'_>) -> Result<usize, Code> {
-        match self.instance(claim.instance) {
-            Some(at) if self.members[at].id != claim.member => Err(Code::FencedInstanceId),
-            _ => self.members.iter().position(|member| member.id == claim.member).ok_or(Code::UnknownMemberId),
+        if claim.instance.is_none() {
+            return self.members.iter().position(|member| member.id == claim.member).ok_or(Code::UnknownMemberId);
+        }
+        let at = self.instance(claim.instance).ok_or(Code::UnknownMemberId)?;
+        let id = &self.members[at].id;
+        if id == claim.member {
+            Ok(at)
+        } else if issued_at(claim.member) > issued_at(id) {
+            // The log has missed a restart, because it was full or was restored. The later process
+            // must join again, whereas fencing would end it.
+            Err(Code::UnknownMemberId)
+        } else {
+            Err(Code::FencedInstanceId)
         }
     }
 
-    fn check_room(&self) -> Result<(), Code> {
-        if self.members.len() + self.promised.len() < MEMBERS_MAX { Ok(()) } else { Err(Code::GroupMaxSizeReached) }
+    fn check_newcomer(&self, bytes: usize, room: Room) -> Result<(), Code> {
+        let fits = self.members.len() + self.promised.len() < MEMBERS_MAX && bytes <= room.newcomer;
+        if fits { Ok(()) } else { Err(Code::GroupMaxSizeReached) }
     }
 
     /// Whether the log has all there is to know about this group.
     pub(crate) fn is_idle(&self) -> bool {
-        self.state == State::Empty && self.promised.is_empty() && !self.is_dirty
+        self.state == State::Empty && self.promised.is_empty() && !self.is_dirty() && self.writes.retry_at.is_none()
     }
 
     pub(crate) fn is_stable(&self) -> bool {
@@ -462,7 +639,7 @@ impl Group {
         match self.state {
             State::Empty => "Empty",
             State::Joining { .. } => "PreparingRebalance",
-            State::Syncing { .. } | State::Storing => "CompletingRebalance",
+            State::Syncing { .. } | State::Storing { .. } => "CompletingRebalance",
             State::Stable => "Stable",
         }
     }
@@ -475,123 +652,4 @@ impl Group {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn join(group: &mut Group, id: &str, instance: Option<&str>, now: u64) -> Answer<Joined> {
-        let (protocols, instance) = (vec![("range".to_owned(), id.as_bytes().to_vec())], instance.map(str::to_owned));
-        let member = Member {
-            id: id.to_owned(),
-            instance,
-            session_ms: 10_000,
-            rebalance_ms: 60_000,
-            protocols,
-            ..Member::default()
-        };
-        let is_new = group.members.iter().all(|member| member.id != id);
-        group.join(member, "consumer", is_new, now).expect("a valid request")
-    }
-
-    fn claim(member: &str, generation: i32) -> Claim<'_> {
-        Claim { generation, member, instance: None }
-    }
-
-    /// A group whose members `a`, which is static, and `b` got their assignments of generation 1 at
-    /// 4 s.
-    fn stable() -> Group {
-        let mut group = Group::default();
-        let (mut a, _b) = (join(&mut group, "a", Some("one"), 0), join(&mut group, "b", None, 1000));
-        group.tick(3999);
-        assert!(a.try_recv().is_err(), "a new member prolongs the first rebalance");
-        group.tick(4000);
-        assert_eq!(a.try_recv().expect("answered").map(|joined| (joined.generation, joined.members.len())), Ok((1, 2)));
-        let mut b = group.sync(claim("b", 1), &HashMap::new(), 4000).expect("a member");
-        group.sync(claim("a", 1), &HashMap::from([("a", &b"0"[..]), ("b", b"1")]), 4000).expect("a member");
-        for is_done in [false, true] {
-            assert!(b.try_recv().is_err(), "the assignments are not in the log");
-            assert_eq!(group.take_dirty(), Some(1));
-            group.stored(1, is_done, 4000);
-        }
-        assert_eq!(b.try_recv(), Ok(Ok(b"1".to_vec())));
-        group
-    }
-
-    #[test]
-    fn a_stored_group_continues_its_generation() {
-        let stored = graven_net::wire::encode::<1024>(&stable()).expect("small");
-        let expected =
-            b"\0\0\x02\x08consumer\x05range\x02\x01a\x01\x03one\0\0\xfb\x10\x27\xfb\x60\xea\x01\x05range\x01a\x010\0\
-                         \x01b\0\0\0\xfb\x10\x27\xfb\x60\xea\x01\x05range\x01b\x011\0";
-        assert_eq!(stored, expected);
-        let mut group = graven_net::wire::decode::<4096, Group>(&stored).expect("valid").resume(50_000);
-        group.tick(59_000);
-        assert_eq!(group.check_commit(claim("b", 1), 59_000), Ok(()));
-        assert_eq!(group.check_commit(claim("b", 0), 59_000), Err(Code::IllegalGeneration));
-        assert_eq!(group.check_commit(claim("", -1), 59_000), Err(Code::UnknownMemberId));
-    }
-
-    #[test]
-    fn the_next_leader_knows_that_a_member_has_left() {
-        let mut group = stable();
-        group.leave(claim("a", 1), 5000).expect("a member");
-        assert_eq!(group.take_dirty(), Some(1));
-        let stored = graven_net::wire::encode::<1024>(&group).expect("small");
-        let mut group = graven_net::wire::decode::<4096, Group>(&stored).expect("valid").resume(6000);
-        assert_eq!(group.heartbeat(claim("b", 1), 6000), Err(Code::RebalanceInProgress));
-        let joined = join(&mut group, "b", None, 6000).try_recv().expect("answered").expect("joined");
-        assert_eq!((joined.generation, joined.members.len()), (2, 1));
-    }
-
-    #[test]
-    fn dead_members_are_removed_although_no_leader_lasts_as_long_as_their_sessions() {
-        let mut group = stable();
-        for term in 0..3 {
-            let stored = graven_net::wire::encode::<1024>(&group).expect("small");
-            group = graven_net::wire::decode::<4096, Group>(&stored).expect("valid").resume(0);
-            let mut joined = join(&mut group, &format!("c{term}"), None, 0);
-            group.tick(4500);
-            let members = joined.try_recv().ok().map(|joined| joined.expect("joined").members.len());
-            assert_eq!(members, (term == 2).then_some(1));
-            assert!(term == 2 || group.take_dirty().is_some());
-        }
-    }
-
-    #[test]
-    fn a_silent_member_is_removed_and_the_last_one_leaves_an_empty_group() {
-        let mut group = stable();
-        group.heartbeat(claim("b", 1), 13_000).expect("a member");
-        group.tick(14_000);
-        assert_eq!(group.heartbeat(claim("a", 1), 14_000), Err(Code::UnknownMemberId));
-        assert_eq!(group.heartbeat(claim("b", 1), 14_000), Err(Code::RebalanceInProgress));
-        assert_eq!(group.check_commit(claim("b", 1), 14_000), Ok(()), "members commit before they join again");
-        let joined = join(&mut group, "b", None, 14_000).try_recv().expect("answered").expect("joined");
-        assert_eq!((joined.generation, &*joined.leader), (2, "b"));
-        group.leave(claim("b", 2), 15_000).expect("a member");
-        assert_eq!((group.is_idle(), group.take_dirty(), group.is_idle()), (false, Some(3), true));
-    }
-
-    #[test]
-    fn a_member_that_only_sends_heartbeats_cannot_hold_up_a_rebalance() {
-        let mut group = stable();
-        let (mut c, _a) = (join(&mut group, "c", None, 5000), join(&mut group, "a", Some("one"), 5000));
-        for now in (5000..=65_000).step_by(5000) {
-            assert!(c.try_recv().is_err());
-            assert_eq!(group.heartbeat(claim("b", 1), now), Err(Code::RebalanceInProgress));
-            group.tick(now);
-        }
-        assert_eq!((c.try_recv().expect("answered").map(|it| it.generation), group.members.len()), (Ok(2), 2));
-    }
-
-    #[test]
-    fn a_restarted_static_member_keeps_its_assignment_and_fences_its_predecessor() {
-        let mut group = stable();
-        let joined = join(&mut group, "a2", Some("one"), 5000).try_recv().expect("answered").expect("joined");
-        assert_eq!((joined.generation, &*joined.leader, joined.members.len()), (1, "a", 0));
-        let mut assigned = group.sync(claim("a2", 1), &HashMap::new(), 5000).expect("a member");
-        assert_eq!((assigned.try_recv(), group.take_dirty()), (Ok(Ok(b"0".to_vec())), Some(1)));
-        assert_eq!(
-            group.heartbeat(Claim { instance: Some("one"), ..claim("a", 1) }, 5000),
-            Err(Code::FencedInstanceId)
-        );
-    }
-}
+mod tests;

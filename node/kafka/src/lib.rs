@@ -7,7 +7,7 @@
 //! | encodings | [`wire`], [`errors`], [`batch`], [`inflate`] |
 //! | brokers and topics | [`brokers`], [`metadata`], [`topics`], [`configs`], [`settings`] |
 //! | records | [`produce`], [`fetch`], [`offsets`] |
-//! | members of groups, on the leader | [`groups`], [`coordinator`], [`membership`] |
+//! | members of groups, on the leader | [`groups`], [`teams`], [`coordinator`], [`membership`] |
 //! | offsets and administration of groups | [`commits`], [`group_admin`] |
 //!
 //! The port has its own thread, and passes requests to its [`NodeHandle`].
@@ -31,6 +31,7 @@ mod produce;
 mod sasl;
 mod session;
 mod settings;
+mod teams;
 mod topics;
 mod wire;
 

@@ -1,12 +1,14 @@
 //! `JoinGroup`, `SyncGroup`, `Heartbeat` and `LeaveGroup`; their rules are in [`crate::groups`].
 
+use std::collections::HashMap;
 use std::ops::RangeInclusive;
 
-use super::coordinator::Use;
+use super::commits::partitions_of;
 use super::errors::Code;
 use super::session::Session;
+use super::teams::{TEAMS_LEVEL, is_visible};
 use super::wire::{Decoded, Reader, Writer};
-use crate::groups::{Answer, Claim, Joined, Member};
+use crate::groups::{Answer, Claim, Joined, Member, Room, subscription};
 
 /// The allowed session timeouts; as in Kafka.
 const SESSION_MS: RangeInclusive<i32> = 6000..=1_800_000;
@@ -28,13 +30,50 @@ async fn answered<T>(answer: Result<Answer<T>, Code>) -> Result<T, Code> {
     answer?.await.unwrap_or(Err(Code::NotCoordinator))
 }
 
-pub(crate) async fn join(session: &Session, client_id: &str, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
+/// A request that waits for other members, or for the log.
+#[derive(Debug)]
+pub(crate) enum Waiting {
+    /// `id` is the member id in the response to a failed request.
+    Join {
+        id: String,
+        answers: Result<(Answer<()>, Answer<Joined>), Code>,
+    },
+    Sync(Result<Answer<Vec<u8>>, Code>),
+}
+
+impl Waiting {
+    pub(crate) async fn respond(self, to: &mut Writer) {
+        match self {
+            Waiting::Join { id, answers } => {
+                let joined = async {
+                    let (flushed, joined) = answers?;
+                    answered(Ok(flushed)).await?;
+                    answered(Ok(joined)).await
+                };
+                let joined = joined.await;
+                to.throttle_since(2).code(&joined);
+                let Joined { generation, protocol, leader, member, members } =
+                    joined.unwrap_or_else(|_| Joined { generation: -1, member: id, ..Joined::default() });
+                to.i32(generation).string(&protocol).string(&leader).string(&member);
+                to.array(members, |to, (id, instance, metadata)| {
+                    to.string(&id).since(5, |to| to.nullable_string(instance.as_deref())).bytes(&metadata)
+                });
+            }
+            Waiting::Sync(answer) => {
+                let assigned = answered(answer).await;
+                to.throttle_since(1).code(&assigned).bytes(&assigned.unwrap_or_default());
+            }
+        }
+    }
+}
+
+pub(crate) async fn join(session: &Session, client_id: &str, from: &mut Reader<'_>) -> Decoded<Waiting> {
     let (name, session_ms) = (from.string()?, from.i32()?);
     let rebalance_ms = from.since(1, Reader::i32)?.filter(|ms| *ms > 0).unwrap_or(session_ms);
     let (given, instance) = (from.string()?, from.since(5, Reader::nullable_string)?.flatten());
     let protocol_type = from.string()?;
     let prefix: String = instance.unwrap_or(client_id).chars().take(ID_PREFIX_CHARS).collect();
-    let id = if given.is_empty() { format!("{prefix}-{:032x}", rand::random::<u128>()) } else { given.to_owned() };
+    let id = if given.is_empty() { session.new_member_id(&prefix) } else { given.to_owned() };
     let member = Member {
         id: id.clone(),
         instance: instance.map(str::to_owned),
@@ -48,13 +87,10 @@ pub(crate) async fn join(session: &Session, client_id: &str, from: &mut Reader<'
     // A client that times out while it waits, and joins again without an id, would leave a ghost
     // member behind. So newer clients get their id first.
     let needs_id = given.is_empty() && instance.is_none() && from.version >= 4;
-    // Otherwise a restricted caller could occupy another application's group while that is empty.
-    let is_foreign = session.service.caller.scope.is_some()
-        && super::commits::partitions_of(session, name).await.is_ok_and(|(_, may_see_all)| !may_see_all);
-    let waiting = session.with_group(name, Use::Join(member.bytes() + protocol_type.len()), |group, now| {
-        if is_foreign {
-            return Err(Code::GroupAuthorizationFailed);
-        }
+    let allowed = check_rivals(session, name, subscription(protocol_type, member.first_metadata())).await;
+    let room = session.room(name);
+    let answers = session.with_group(name, |group, now| {
+        allowed?;
         if !SESSION_MS.contains(&session_ms) {
             return Err(Code::InvalidSessionTimeout);
         }
@@ -62,50 +98,79 @@ pub(crate) async fn join(session: &Session, client_id: &str, from: &mut Reader<'
             return Err(Code::InconsistentGroupProtocol);
         }
         if needs_id {
-            group.promise(member.id, member.session_ms, now)?;
+            group.promise(member, room, now)?;
             return Err(Code::MemberIdRequired);
         }
-        group.join(member, protocol_type, given.is_empty(), now)
+        let joined = group.join(member, protocol_type, given.is_empty(), room, now)?;
+        // The next Raft leader must know the id of a restarted static member.
+        Ok((group.flushed(), joined))
     });
-    let joined = answered(waiting).await;
-    to.throttle_since(2).code(&joined);
-    let id = |code| if code == Code::MemberIdRequired { id } else { given.to_owned() };
-    let Joined { generation, protocol, leader, member, members } =
-        joined.unwrap_or_else(|code| Joined { generation: -1, member: id(code), ..Joined::default() });
-    to.i32(generation).string(&protocol).string(&leader).string(&member).array(
-        members,
-        |to, (id, instance, metadata)| {
-            to.string(&id).since(5, |to| to.nullable_string(instance.as_deref())).bytes(&metadata)
-        },
-    );
-    Ok(())
+    let id = if matches!(answers, Err(Code::MemberIdRequired)) { id } else { given.to_owned() };
+    Ok(Waiting::Join { id, answers })
 }
 
-pub(crate) async fn sync(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
+/// Fails if the caller would share offsets with [another team](crate::teams) by consuming `topics`.
+/// The caller must join without an `await` after this.
+async fn check_rivals(session: &Session, name: &str, topics: Option<Vec<&str>>) -> Result<(), Code> {
+    let has_teams = session.port.node.members().borrow().feature_level >= TEAMS_LEVEL;
+    let (committed, may_see_all) =
+        if has_teams && topics.is_some() { Default::default() } else { partitions_of(session, name).await? };
+    let rivals = session.with_teams(name, |teams, _| Ok(teams.rivals(name, &session.service.caller)))?;
+    // With room for one team only, a restricted caller must not occupy another one's empty group.
+    let is_foreign = session.service.caller.scope.is_some() && committed.is_empty() && !may_see_all;
+    if !has_teams && (is_foreign || !rivals.is_empty()) {
+        return Err(Code::GroupAuthorizationFailed);
+    }
+    let topics = topics.unwrap_or_else(|| committed.keys().map(String::as_str).collect());
+    let mut allowed = topics.into_iter().filter(|topic| session.service.check_offsets(name, topic).is_ok());
+    allowed.try_for_each(|topic| rivals.check(topic))
+}
+
+pub(crate) fn sync(session: &Session, from: &mut Reader<'_>) -> Decoded<Waiting> {
     let (name, claim) = (from.string()?, read_claim(from, 3)?);
-    let how = Use::Join(from.rest().len());
-    let assignments = from.array(|from| Ok((from.string()?, from.bytes()?)))?.into_iter().collect();
-    let assigned = answered(session.with_group(name, how, |group, now| group.sync(claim, &assignments, now))).await;
-    to.throttle_since(1).code(&assigned).bytes(&assigned.unwrap_or_default());
-    Ok(())
+    let assignments: HashMap<_, _> = from.array(|from| Ok((from.string()?, from.bytes()?)))?.into_iter().collect();
+    let room = if assignments.is_empty() { Room { newcomer: 0, member: 0 } } else { session.room(name) };
+    Ok(Waiting::Sync(session.with_group(name, |group, now| group.sync(claim, &assignments, room, now))))
 }
 
 pub(crate) fn heartbeat(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
     let (name, claim) = (from.string()?, read_claim(from, 3)?);
-    to.throttle_since(1).code(&session.with_group(name, Use::Visit, |group, now| group.heartbeat(claim, now)));
+    to.throttle_since(1).code(&session.with_group(name, |group, now| group.heartbeat(claim, now)));
     Ok(())
 }
 
-pub(crate) fn leave(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
+pub(crate) async fn leave(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
     let name = from.string()?;
     let leaving = match from.since(3, |from| from.array(|from| Ok((from.string()?, from.nullable_string()?))))? {
         Some(members) => members,
         None => vec![(from.string()?, None)],
     };
-    let left = session.with_group(name, Use::Visit, |group, now| {
-        let leave = |&(member, instance)| group.leave(Claim { generation: 0, member, instance }, now);
-        Ok(leaving.iter().map(leave).collect::<Vec<_>>())
-    });
+    let leave = async {
+        let (left, flushes) = session.with_teams(name, |teams, now| {
+            let mut left = vec![Err(Code::UnknownMemberId); leaving.len()];
+            let mut flushes = Vec::new();
+            // A client with a promised id is in a group that may have no members yet.
+            let own = teams.own(&session.service).owner.clone();
+            let mut groups: Vec<_> =
+                teams.groups_mut().filter(|it| it.owner == own || is_visible(it, &session.service.caller)).collect();
+            // Teams may have equal instance ids. The caller's own one is meant first.
+            groups.sort_by_key(|group| group.owner != own);
+            for group in groups {
+                for (left, &(member, instance)) in left.iter_mut().zip(&leaving) {
+                    if *left == Err(Code::UnknownMemberId) {
+                        *left = group.leave(Claim { generation: 0, member, instance }, now);
+                    }
+                }
+                flushes.push(group.flushed());
+            }
+            Ok((left, flushes))
+        })?;
+        for flushed in flushes {
+            answered(Ok(flushed)).await?;
+        }
+        Ok(left)
+    };
+    let left = leave.await;
     to.throttle_since(1);
     if to.version < 3 {
         to.code(&left.and_then(|left| left.into_iter().collect::<Result<(), _>>()));

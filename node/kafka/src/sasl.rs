@@ -73,7 +73,7 @@ impl Login<'_> {
     /// Counts the connection against its caller's limit.
     pub(crate) fn count(&self) -> io::Result<Charge> {
         let counted = self.port.connections.try_one(&self.caller()?.name);
-        counted.ok_or_else(|| io::Error::other("the limit of connections is reached (limits.connections)"))
+        counted.ok_or_else(too_many_connections)
     }
 
     /// Answers a request of the login; `None` if `frame` is any other request.
@@ -123,7 +123,7 @@ impl Login<'_> {
         match self.port.tokens.caller(&self.port.node, &token, Resource::Data).await {
             Ok(caller) => (self.caller, self.token) = (Some(caller), Some(token)),
             Err(failure) if failure.code == ErrorCode::Unavailable || self.port.brokers.is_unfit() => {
-                return Err(io::Error::other(failure.message));
+                return Err(io::Error::new(io::ErrorKind::ResourceBusy, failure.message));
             }
             Err(failure) => return Ok(Err(Code::SaslAuthenticationFailed.because(failure.message))),
         }
@@ -144,4 +144,8 @@ impl Login<'_> {
             None => Origin::of_certificate(self.certificate.as_ref().map(Trusted::certificate), address),
         }
     }
+}
+
+pub(crate) fn too_many_connections() -> io::Error {
+    io::Error::new(io::ErrorKind::QuotaExceeded, "the limit of connections is reached (limits.connections)")
 }

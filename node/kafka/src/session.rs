@@ -2,7 +2,8 @@
 //! connection.
 
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
+use std::time::Instant;
 
 use graven_frame::MAX_GROUP_BYTES;
 use graven_net::tls::Access;
@@ -28,6 +29,8 @@ pub(crate) struct KafkaPort {
     /// Bytes of decoded batches that are not answered yet.
     pub(crate) appends: Budget,
     pub(crate) open_partitions: Budget,
+    /// When the end of a connection was last logged as a warning.
+    pub(crate) warned: Mutex<Option<Instant>>,
 }
 
 impl KafkaPort {
@@ -42,6 +45,7 @@ impl KafkaPort {
             requests: Budget::new(bytes),
             appends: Budget::new(bytes),
             open_partitions: Budget::new(OPEN_PARTITIONS_MAX),
+            warned: Mutex::default(),
         }
     }
 }

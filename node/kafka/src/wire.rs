@@ -2,6 +2,7 @@
 //! Numbers are big-endian; strings, bytes and arrays begin with their length, which is -1 for null.
 
 use bytes::BufMut as _;
+use graven_replica::streams::table::STREAMS_MAX;
 
 /// A request that cannot be decoded. Kafka answers it by closing the connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -12,8 +13,9 @@ pub(crate) type Decoded<T> = Result<T, Malformed>;
 /// Topics by name, each with something for some of its partitions.
 pub(crate) type ByTopic<'a, T> = Vec<(&'a str, Vec<(i32, T)>)>;
 
-/// Maximum number of elements in all arrays of a request. It bounds the size of the response.
-const ELEMENTS_MAX: usize = 65_536;
+/// Maximum number of elements in all arrays of a request. It bounds the size of the response, and
+/// lets a request name every topic and partition of the cluster.
+const ELEMENTS_MAX: usize = 2 * STREAMS_MAX;
 
 /// Decodes the fields of one request. Strings and bytes are borrowed from it.
 #[derive(Debug)]
