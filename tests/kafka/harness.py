@@ -231,7 +231,7 @@ class Test(contextlib.ExitStack):
 class Cluster:
     """Three nodes on loopback. With `relayed`, their packets to each other pass a relay that can drop them."""
 
-    def __init__(self, test, tls=False, relayed=False):
+    def __init__(self, test, tls=False, relayed=False, settings=()):
         self.test, self.dir, self.base = test, test.home / "cluster", free_ports(30)
         self.nodes, self.isolated, self.kills = {}, None, 0
         test.run(
@@ -243,6 +243,7 @@ class Cluster:
                 self.dir,
                 "--set",
                 "wal.segment_bytes=16M",
+                *(f"--set={setting}" for setting in settings),
                 *([] if tls else ["--set", "http.plain=true"]),
                 *(f"--node={node}=127.0.0.1:{self.port(node)}" for node in NODES),
             ],

@@ -14,7 +14,11 @@ DIFFERENCES = {
     # Kafka remembers five batches and calls an older one out of order; graven calls it a duplicate.
     "old repetition": ({45}, 46),
     # Accepting a first sequence other than 0 loses the batch before it, if that is still to be retried.
-    "unknown producer": ({0}, 45),
+    "unknown producer": ({0}, 6),
+    # graven refuses a setting that it would not obey.
+    "promise that is not kept": ({0}, 40),
+    # graven applies the timestamp type when it reads, so a change would affect earlier records.
+    "changed timestamp type": ({0}, 40),
     # graven stores records uncompressed, so its limits apply to the inflated size.
     "inflated record": ({0}, 10),
     # Keys and headers are the metadata of a record, which has at most 64 KiB.
@@ -83,6 +87,8 @@ class Probe:
         return answer["error"], answer["offset"]
 
     def fetch(self, offset, version=None, topic=None, index=0, limit=1 << 20, **fields):
+        # Two followers can commit a batch before the leader can read it. This request waits for that.
+        self.connection.call("ListOffsets", topics=one(topic or self.topic, index, time=-1))
         answer = only(
             self.call("Fetch", version, topics=one(topic or self.topic, index, offset=offset, limit=limit), **fields)
         )

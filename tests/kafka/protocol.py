@@ -199,11 +199,77 @@ def idempotence(p):
     p.expect(p.produce(data(0, epoch=1)), (0, 14), "a new epoch")
     p.expect(p.produce(data(14))[0], 47, "the old epoch")
     p.expect(p.values(0)[::2], [b"%d" % n for n in (*range(0, 14, 2), 0)], "the records")
-    # graven lets a producer begin only at 0, so reaching the wrap there would take 2^31 records.
-    p.differs("unknown producer", error := p.produce(data(2**31 - 1, producer=stranger))[0])
-    if error == 0:
-        after = only(p.connection.call("Produce", topics=one(p.topic, records=data(1, producer=stranger))))
-        p.expect((after["error"], after["offset"]), (0, 18), "the batch after a wrap")
+    # graven lets a producer begin elsewhere than at 0 only when it sends that batch again.
+    p.differs("unknown producer", p.produce(data(2**31 - 1, producer=stranger))[0])
+    p.expect(p.produce(data(2**31 - 1, producer=stranger)), (0, 16), "the batch that wraps")
+    p.expect(p.produce(data(1, producer=stranger)), (0, 18), "the batch after a wrap")
+
+
+def recreated_topic(p: Probe) -> None:
+    """A producer goes on although the topic has forgotten it, and loses no batch that was in flight."""
+    p.eventually("a producer id", lambda: p.error("InitProducerId", 0) == 0)
+    producer = p.call("InitProducerId")["producer"]
+
+    def send(*sequences: int) -> set[int]:
+        batches = [values(b"%d" % at, producer=producer, epoch=0, sequence=at) for at in sequences]
+        tickets = [p.connection.send("Produce", topics=one(p.topic, records=data)) for data in batches]
+        return {only(p.connection.receive(ticket))["error"] for ticket in tickets}
+
+    for sequence in (0, 1):
+        p.expect((send(sequence), p.error("DeleteTopics", topics=[p.topic])), ({0}, 0), f"topic {sequence}")
+        fresh = wire.leader(p.test, wire.create(p.test, p.topic))
+        if sequence == 1 or not p.is_graven:  # Kafka may have moved the partition.
+            p.connection = fresh
+    if p.is_graven:  # The batch 2 has failed elsewhere. Kafka would accept these two, and lose it.
+        p.expect(send(3, 4), {6}, "batches that may not be the oldest")
+    p.expect([send(2, 3, 4), send(4, 5)], [{0}, {0}], "the batches from the oldest on")
+    p.expect(p.values(0), [b"2", b"3", b"4", b"5"], "the records")
+
+
+def large_requests(p: Probe) -> None:
+    data = values(bytes(900_000))
+    partitions = [{"index": index, "records": data} for index in range(20)]
+    answers = p.connection.call("Produce", topics=[{"name": p.topic, "partitions": partitions}])
+    errors = {answer["index"]: answer["error"] for answer in answers["topics"][0]["partitions"]}
+    p.expect(errors, dict.fromkeys(range(20), 3) | {0: 0}, "18 MB, mostly for missing partitions")
+    answer = p.connection.call("Metadata", topics=["not legal" * 4] * 70_000)
+    p.expect({topic["error"] for topic in answer["topics"]}, {17}, "70,000 names in 2.6 MB")
+
+
+def topic_settings(p: Probe) -> None:
+    def create(topic: str, *pairs: str, validate: int = 0) -> int:
+        configs = [dict(zip(("name", "value"), pair.split("="))) for pair in pairs]
+        return p.error("CreateTopics", topics=[{"name": topic, "configs": configs}], validate=validate)
+
+    def alter(name: str, value: str) -> int:
+        configs = [{"name": name, "value": value}]
+        return p.error("IncrementalAlterConfigs", resources=[{"name": p.topic, "configs": configs}])
+
+    new = p.topic + "-2"
+    for pair in ("retention.hours=24", "retention.ms=-2", "segment.ms=soon", "message.timestamp.type=Log"):
+        p.expect([create(new, pair), create(new, pair, validate=1), alter(*pair.split("="))], [40] * 3, pair)
+    p.expect(create(p.topic, "retention.hours=24"), 36, "an existing topic with an unknown setting")
+    for pair in ("max.message.bytes=2000000", "min.insync.replicas=3", "max.compaction.lag.ms=1000"):
+        p.differs("promise that is not kept", create(new, pair, validate=1))
+    usual = ("max.message.bytes=1048588", "min.insync.replicas=2", "segment.bytes=52428800", "compression.type=zstd")
+    p.expect(create(new, *usual, "message.timestamp.type=LogAppendTime"), 0, "usual settings")
+    p.expect(alter("message.timestamp.before.max.ms", "3600000"), 0, "a limit for timestamps")
+    p.eventually("the limit to apply", lambda: p.produce(values(b"old"))[0] == 32)
+    p.expect(p.produce(batch([Record(b"new", time=time.time_ns() // 10**6)]))[0], 0, "a recent timestamp")
+    p.differs("changed timestamp type", alter("message.timestamp.type", "LogAppendTime"))
+
+    connection, times = wire.leader(p.test, new), []
+
+    def appends_later() -> bool:
+        answer = only(connection.call("Produce", topics=one(new, records=values(b"a", b"b"))))
+        times.extend([answer["append_time"]] * 2)
+        return times[0] < 0 or times[-1] > times[0]
+
+    p.test.wait("two times of appends", appends_later)
+    p.expect(only(connection.call("ListOffsets", topics=one(new, time=0)))["time"], times[0], "the time of an offset")
+    data = only(connection.call("Fetch", topics=one(new)))["records"]
+    p.expect([(record.offset, record.time) for record in wire.unbatch(data)], list(enumerate(times)), "LogAppendTime")
+    p.expect(data[22] & 8, 8, "the attribute of LogAppendTime")
 
 
 def commits(p):
@@ -366,6 +432,9 @@ SCENARIOS = (
     long_polls,
     fetch_limits,
     idempotence,
+    recreated_topic,
+    large_requests,
+    topic_settings,
     commits,
     groups,
     topics,

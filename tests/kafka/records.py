@@ -3,6 +3,8 @@
 import base64
 import contextlib
 import json
+import select
+import socket
 import ssl
 import urllib.request
 
@@ -130,8 +132,8 @@ def check_backlog(test):
 
 
 def check_reset(test):
-    """A killed node and a cut-off one reset their connections. After an orderly close, franz-go may give up."""
-    test.connect(needs_graven=True, relayed=True)
+    """A killed node, a full one and a cut-off one reset connections. After an orderly close, franz-go may give up."""
+    test.connect(needs_graven=True, relayed=True, settings=["limits.connections=32"])
     cluster = test.cluster
 
     def idle_connection(node):
@@ -149,6 +151,12 @@ def check_reset(test):
     cluster.restart(node)
     require_reset(connection, "a killed node")
     connection = test.wait("a connection", lambda: suppressed(lambda: idle_connection(node)))
+    with contextlib.ExitStack() as held, contextlib.suppress(ConnectionResetError):
+        address = "127.0.0.1", cluster.port(node) + 3
+        others = [held.enter_context(socket.create_connection(address)) for _ in range(32)]
+        ended = test.wait("the limit of connections", lambda: select.select(others, [], [], 0)[0])
+        require(False, f"a full node sent {ended[0].recv(1)!r} instead of a reset")
+    test.wait("a warning", lambda: "limits.connections" in cluster.nodes[node].log.read_text())
     cluster.isolated = node
     require_reset(connection, "a cut-off node")
 
@@ -206,8 +214,6 @@ def check_tls(test):
         ["bills"],
         "its list of topics",
     )
-    joining = {"group": "raw", "protocols": [{"name": "range", "data": b""}]}
-    equal(connect(billing).call("JoinGroup", **joining)["error"], 30, "its joining of another application's group")
     deleted = connect(writer).call("DeleteGroups", groups=["raw"])
     equal(deleted["groups"][0]["error"], 30, "DeleteGroups without the role admin")
     for token in (reader, billing):

@@ -18,6 +18,7 @@ sys.dont_write_bytecode = True
 import delivery
 import examples
 import fetch
+import groups
 import harness
 import programs
 import protocol
@@ -32,6 +33,7 @@ CHECKS = {
     "records": (records.check_records,),
     "backlog": (records.check_backlog,),
     "reset": (records.check_reset,),
+    "groups": (groups.check_groups,),
     "tls": (records.check_tls, fetch.kcat),
     **{client: (partial(delivery.check_client, client=client), adapter) for client, adapter in ADAPTERS.items()},
     **{
@@ -45,7 +47,9 @@ CHECKS = {
     "streams": (programs.check_streams, fetch.java, fetch.kcat),
     "suite": (programs.check_suite, fetch.franz_suite),
 }
-QUICK = "kafkajs kafka-python confluent-kafka kcat protocol pipeline records backlog reset tls shop mirror".split()
+QUICK = (
+    "kafkajs kafka-python confluent-kafka kcat protocol pipeline records backlog reset groups tls shop mirror"
+).split()
 
 
 def run(options, name):
