@@ -7,8 +7,12 @@
 //! ([`StreamCommand::Exclude`](crate::streams::table::StreamCommand::Exclude)). Because the
 //! exclusion is in the log, all nodes compute the same expiry times.
 //!
+//! A second entry ([`encode_outage`](crate::work::table::encode_outage)) does the same for consumer
+//! groups without members, for records that are kept for replays, and for the leases of workers.
+//! Time with a full disk is an outage too, because no use can be logged.
+//!
 //! An idle cluster writes no entries, so its next leader would mistake the idle time for an outage.
-//! To limit that error, the leader writes timestamp entries while any stream has a time to live.
+//! To limit that error, the leader writes timestamp entries while anything can expire.
 //! One is due when a quarter of the time from the last entry to the next expiry has passed. So each
 //! election extends a stream's life by at most that quarter.
 //!
@@ -18,6 +22,9 @@
 /// The lowest feature level at which all nodes understand the entries that exclude an outage from
 /// the time to live of streams and idempotency keys.
 pub const IDLE_TIME_LEVEL: u32 = 7;
+/// The lowest feature level at which all nodes understand the entries that exclude an outage for
+/// consumer groups, replays and the leases of workers.
+pub const OUTAGE_LEVEL: u32 = 9;
 /// An idle leader writes an entry that only records the time, after 1/`TIME_PARTS` of the wait for
 /// the next stream expiry. That makes about forty entries for a stream that lives a week.
 const TIME_PARTS: u64 = 4;
@@ -31,12 +38,25 @@ pub(crate) struct IdleTime {
     /// Start of the outage: the log's last timestamp at the election. `None` once the outage has
     /// been excluded from expiry times.
     uncounted_since: Option<u64>,
+    /// The same for the entry of [`OUTAGE_LEVEL`].
+    pub(crate) outage_since: Option<u64>,
 }
 
 impl IdleTime {
     /// Called when this node becomes leader. `last_ms` is the timestamp of the log's last entry.
     pub(crate) fn begins(&mut self, last_ms: u64) {
-        self.uncounted_since = Some(last_ms);
+        (self.uncounted_since, self.outage_since) = (Some(last_ms), Some(last_ms));
+    }
+
+    /// Called while the disk is full. Starts an outage at `time_ms`, unless one has begun.
+    pub(crate) fn pause(&mut self, time_ms: u64) {
+        self.uncounted_since.get_or_insert(time_ms);
+        self.outage_since.get_or_insert(time_ms);
+    }
+
+    /// Called when the outage is excluded for streams and idempotency keys, or concerns none.
+    pub(crate) fn counted(&mut self) {
+        self.uncounted_since = None;
     }
 
     /// Whether the outage before this leader's election still has to be excluded from expiry times.
@@ -49,7 +69,7 @@ impl IdleTime {
     /// exclude from expiry times, or 0 if the entry only records the time; `None` if none is due.
     ///
     /// `time_ms` is the cluster's clock, `last_ms` the log's last timestamp, and `next_end` the
-    /// time at which the next stream expires.
+    /// time of the next expiry.
     pub(crate) fn due(&self, time_ms: u64, last_ms: u64, next_end: Option<u64>, has_keys: bool) -> Option<u64> {
         let since = self.uncounted_since.filter(|_| next_end.is_some() || has_keys);
         let excluded = since.map_or(0, |since| time_ms.saturating_sub(since));
@@ -142,5 +162,24 @@ mod tests {
         assert!(node.replica.streams().named("chat").is_none());
         let entries = node.written.len() - before;
         assert!((10..60).contains(&entries), "{entries}");
+    }
+
+    #[test]
+    fn a_stream_outlives_a_time_in_which_the_disk_was_full() {
+        let disk = SimDisk::new(1);
+        let mut node = TestNode::start(&disk, 1, START);
+        create(&mut node, 60);
+        disk.full(Some(disk.used_bytes()));
+        while node.append() {}
+        node.pass(3_600_000);
+        disk.full(None);
+        // A trim may use the reserve. Its write finds that there is room again.
+        node.replica.trim(node.now, RequestId(2), 1);
+        node.pass(2_000);
+        assert!(node.append());
+        node.pass(2_000);
+        assert!(node.replica.streams().named("chat").is_some(), "nobody could append for an hour");
+        node.pass(60_000);
+        assert!(node.replica.streams().named("chat").is_none());
     }
 }

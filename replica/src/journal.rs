@@ -13,11 +13,13 @@ use std::sync::Arc;
 use graven_raft::Tick;
 
 use crate::cursors::table::Move;
+use crate::groups::table::{GroupBatch, GroupChange, GroupCommand};
 use crate::membership::history::MemberHistory;
 use crate::snapshots::table::SnapshotCommand;
 use crate::streams::table::Dropped;
 use crate::tables::Tables;
 use crate::tokens::table::TokenCommand;
+use crate::work::table::{CursorChange, CursorEntry};
 
 /// The rate-limit period for log messages: one minute. Automatic trims are logged once per period,
 /// so they can be dated to the minute.
@@ -70,6 +72,37 @@ impl Journal {
             if let Move::Drop(name) = wanted {
                 self.write(now, format!("the cursor {name:?} was deleted"));
             }
+        }
+        for entry in tables.stream_cursors.pending_up_to(index) {
+            self.note_stream_cursors(tables, entry, now);
+        }
+    }
+
+    /// Logs the deleted cursors of streams, and the deleted and expired consumer groups.
+    fn note_stream_cursors(&mut self, tables: &Tables, entry: &CursorEntry, now: Tick) {
+        match entry {
+            CursorEntry::Batch(batch) => {
+                for command in batch.commands.iter().filter(|command| command.change == CursorChange::Drop) {
+                    let (id, name) = &command.key;
+                    let stream = tables.streams.latest(*id).map_or("", |stream| &stream.info.name);
+                    self.write(now, format!("the cursor {name:?} of the stream {stream:?} was deleted"));
+                }
+            }
+            CursorEntry::Groups(GroupBatch { time_ms, commands }) => {
+                for GroupCommand { name, change, .. } in commands {
+                    let group = tables.stream_cursors.visible().groups().get(name);
+                    let what = match change {
+                        GroupChange::Delete if group.is_some_and(|group| group.is_expired(*time_ms)) => {
+                            "was deleted with its offsets: it has expired after seven days without members"
+                        }
+                        GroupChange::Delete => "was deleted with its offsets",
+                        GroupChange::Forget(streams) if !streams.is_empty() => "had some of its offsets deleted",
+                        _ => continue,
+                    };
+                    self.write(now, format!("the consumer group {name:?} {what}"));
+                }
+            }
+            CursorEntry::Dropped(_) => {}
         }
     }
 

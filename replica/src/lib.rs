@@ -61,7 +61,7 @@ pub use disk::found::{Kept, LostEnd, Restored, StatesKept};
 pub use effect::{
     Alarm, Answer, Chore, Compare, DiskJob, Effect, Fetch, Load, Now, Rejection, RequestId, Standing, View,
 };
-pub use idle_time::IDLE_TIME_LEVEL;
+pub use idle_time::{IDLE_TIME_LEVEL, OUTAGE_LEVEL};
 pub use replica::{RING_BYTES, Replica};
 #[doc(hidden)]
 pub use status::Footprint;

@@ -7,18 +7,25 @@ use crate::append::pending_replies::Ready;
 use crate::commands::queue::{Draft, Leader, Queue};
 use crate::context::ControlEntry;
 use crate::effect::{Now, Rejection, RequestId};
-use crate::idle_time::{IDLE_TIME_LEVEL, IdleTime};
+use crate::idle_time::{IDLE_TIME_LEVEL, OUTAGE_LEVEL};
 use crate::replica::Replica;
 use crate::streams::table::encode_excluded;
 use crate::tables::Tables;
 use crate::tables::table::LogTable as _;
 use crate::trims::retention::{cluster_time, timestamp};
+use crate::work::table::encode_outage;
 
 impl Replica {
     /// Proposes entries for queued requests, if this node leads and its last write is complete.
     /// Returns whether it proposed any.
     pub(crate) fn propose_waiting(&mut self, now: Now) -> bool {
         self.refuse_without_room(now);
+        if self.ctx.leads()
+            && self.ctx.no_room() == Some(Rejection::DiskFull)
+            && let Some(time_ms) = cluster_time(&self.ctx, &self.reports, now)
+        {
+            self.idle_time.pause(time_ms);
+        }
         let gathers = self.proposals.gathers(now.tick);
         if self.ctx.leads() && self.proposals.commands.len() > 0 && self.ctx.no_room() == Some(Rejection::DiskFull) {
             // The commands that are left free space, so they need not wait for disks that have
@@ -30,9 +37,9 @@ impl Replica {
             return false;
         }
         let Some(time_ms) = cluster_time(&self.ctx, &self.reports, now) else { return false };
-        // This must be the first proposal. It excludes the outage before the election from expiry
+        // These must be the first proposals. They exclude the outage before the election from expiry
         // times, which the requests below are checked against.
-        let counted = self.propose_time(now, time_ms);
+        let counted = self.propose_time(now, time_ms) + self.propose_outage(now, time_ms);
         // Table commands share a disk write with the appends. Otherwise each kind would have to
         // wait for the other's write.
         let moved = counted + self.propose_commands(now, time_ms, |_| true);
@@ -136,9 +143,9 @@ impl Replica {
     fn propose_time(&mut self, now: Now, time_ms: u64) -> usize {
         let last = self.ctx.log.last();
         let has_keys = !self.sessions.keys().is_empty();
-        let due = self.idle_time.due(time_ms, last.timestamp_ms, self.tables.streams.next_end(), has_keys);
+        let due = self.idle_time.due(time_ms, last.timestamp_ms, self.next_end(last.timestamp_ms), has_keys);
         let Some(excluded) = due.filter(|_| self.ctx.feature_level() >= IDLE_TIME_LEVEL) else {
-            self.idle_time = IdleTime::default();
+            self.idle_time.counted();
             return 0;
         };
         if self.ctx.no_room().is_some() {
@@ -153,7 +160,37 @@ impl Replica {
             self.sessions.truncate(index);
             return 0;
         }
-        self.idle_time = IdleTime::default();
+        self.idle_time.counted();
+        bytes
+    }
+
+    /// The time of the next expiry from which outages are excluded. `last_ms` is the log's last
+    /// timestamp.
+    fn next_end(&self, last_ms: u64) -> Option<u64> {
+        let Tables { streams, stream_cursors, .. } = &self.tables;
+        let others = [stream_cursors.latest().groups().next_end(), streams.next_replay_end(last_ms)];
+        let others = others.into_iter().flatten().filter(|_| self.ctx.feature_level() >= OUTAGE_LEVEL);
+        others.chain(streams.next_end()).min()
+    }
+
+    /// Proposes an entry that excludes the last outage for groups, replays and the leases of
+    /// workers. Returns its size; 0 if none is due.
+    fn propose_outage(&mut self, now: Now, time_ms: u64) -> usize {
+        if self.ctx.feature_level() < OUTAGE_LEVEL {
+            // Outages are not recorded yet, so all time until the level rises may have been one.
+            self.idle_time.outage_since = Some(0);
+            return 0;
+        }
+        let Some(since) = self.idle_time.outage_since.filter(|_| self.ctx.no_room().is_none()) else { return 0 };
+        let mut bytes = 0;
+        if time_ms > since && self.tables.needs_outage(since) {
+            let body = encode_outage(time_ms - since, time_ms);
+            bytes = body.len();
+            if self.propose(now, ControlEntry::new(Kind::Cursor, body)).is_err() {
+                return 0;
+            }
+        }
+        self.idle_time.outage_since = None;
         bytes
     }
 

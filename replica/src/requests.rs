@@ -27,6 +27,7 @@ use crate::tokens::table::{SCOPES_LEVEL, TOKENS_LEVEL, TOKENS_MAX, Token, TokenC
 use crate::topics::producers::Batch;
 use crate::trims::retention::trim_time;
 use crate::trims::table::encode_trim;
+use crate::work::slowest::Slowest;
 
 impl Replica {
     /// Queues an append from the embedding program; see [`Replica::append_of`].
@@ -281,9 +282,9 @@ impl Replica {
     pub fn due_streams(&mut self, now: Now, request: RequestId, most: usize) {
         let time_ms = trim_time(&self.ctx, &self.reports, now);
         let log_first = self.tables.trims.visible().first_offset;
-        let cursors = self.tables.stream_cursors.visible();
-        let streams = self.tables.streams.due((time_ms.unwrap_or(0), log_first), cursors, most);
-        let read = streams.iter().map(|stream| (stream.info.id, cursors.slowest(stream.info.id))).collect();
+        let slowest = Slowest::new(&self.tables.streams, self.tables.stream_cursors.visible());
+        let streams = self.tables.streams.due((time_ms.unwrap_or(0), log_first), &slowest, most);
+        let read = streams.iter().map(|stream| (stream.info.id, slowest.of(stream.info.id))).collect();
         self.ctx.answer(request, Ok(Answer::of(DueStreams { streams, read, time_ms, log_first })));
     }
 

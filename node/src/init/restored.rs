@@ -30,7 +30,7 @@ impl End {
     /// `replayed` is the state after the backup's entries.
     ///
     /// The entries set the new members, delete the snapshots whose ids are not in `held`, and
-    /// repeat later token revocations and fencing. One also keeps the downtime from counting
+    /// repeat later token revocations and fencing. Two also keep the downtime from counting
     /// towards idle timeouts. `now_ms` is the time in milliseconds since 1970.
     ///
     /// # Errors
@@ -45,12 +45,13 @@ impl End {
         let term = replayed.at().term + 1;
         let words = replayed.words_to_hold(held);
         let prohibitions = replayed.prohibitions().to_vec();
-        // Do not let streams expire for being idle between the backup and the restore: clients
-        // could not use them.
+        // Do not let streams and groups expire for being idle between the backup and the restore:
+        // clients could not use them.
         let excluded = replayed.excluded_until(now_ms, members.feature_level);
+        let outage = replayed.outage_until(now_ms, members.feature_level);
         let bodies = std::iter::once((Kind::Membership, members.encode_voiding_sessions()?))
             .chain(replayed.archive_entry().map(|entry| (Kind::Trim, entry.to_vec())))
-            .chain(excluded.map(|excluded| (Kind::Cursor, excluded)))
+            .chain(excluded.into_iter().chain(outage).map(|body| (Kind::Cursor, body)))
             .chain(words.into_iter().map(|word| (Kind::Snapshot, word)))
             .chain(prohibitions.into_iter().map(|prohibition| (Kind::Session, prohibition)));
         let mut entries = Vec::new();

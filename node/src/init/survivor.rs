@@ -3,12 +3,13 @@
 
 use graven_frame::Kind;
 use graven_protocol::FEATURE_LEVEL;
-use graven_replica::IDLE_TIME_LEVEL;
 use graven_replica::disk::replay::ReplayedState;
 use graven_replica::disk::restore;
 use graven_replica::disk::restore::RestoreError;
 use graven_replica::membership::{Member, MemberRole, Members};
 use graven_replica::streams::table::encode_excluded;
+use graven_replica::work::table::encode_outage;
+use graven_replica::{IDLE_TIME_LEVEL, OUTAGE_LEVEL};
 use graven_snapshot::body::{self, BodyError, BodyReader, BodyWriter, Header};
 use graven_snapshot::{Checkpoint, CheckpointError, Flaw};
 use graven_wal::repair::Marker;
@@ -242,8 +243,14 @@ fn found_cluster<D: Disk>(
     if members.feature_level >= IDLE_TIME_LEVEL {
         // Clients could not use their streams during the outage. Log an entry that excludes the
         // outage from idle time, so that streams with a time to live do not expire because of it.
-        let excluded = encode_excluded(founded.timestamp_ms - tail.timestamp_ms);
-        frames.push(next_entry(&founded, term, Kind::Cursor, excluded, now_ms));
+        let ms = founded.timestamp_ms - tail.timestamp_ms;
+        let excluded = next_entry(&founded, term, Kind::Cursor, encode_excluded(ms), now_ms);
+        // The same for consumer groups, replays and the leases of workers.
+        let (end, outage) = (LogBase::after(excluded.header()), encode_outage(ms, founded.timestamp_ms));
+        frames.push(excluded);
+        if members.feature_level >= OUTAGE_LEVEL {
+            frames.push(next_entry(&end, term, Kind::Cursor, outage, now_ms));
+        }
     }
     wal.append(&frames)?;
     wal.sync()?;

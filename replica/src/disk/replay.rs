@@ -14,11 +14,12 @@ use crate::append::sessions::Sessions;
 use crate::archive::table::{ArchiveCommand, FileList};
 use crate::disk::checkpoint::{State, StateError, encode_state};
 use crate::entry::{apply_to_sessions, members_of};
-use crate::idle_time::IDLE_TIME_LEVEL;
+use crate::idle_time::{IDLE_TIME_LEVEL, OUTAGE_LEVEL};
 use crate::membership::Members;
 use crate::snapshots::table::{SnapshotCommand, SnapshotMeta};
 use crate::streams::table::encode_excluded;
 use crate::tables::Tables;
+use crate::work::table::encode_outage;
 
 /// The replicated state after an entry. All entries are treated as committed.
 #[derive(Debug, Default)]
@@ -168,6 +169,15 @@ impl ReplayedState {
         let ends_something = self.tables.streams.next_end().is_some() || !self.sessions.keys().is_empty();
         let ms = now_ms.saturating_sub(self.at.timestamp_ms);
         (ends_something && ms > 0 && feature_level >= IDLE_TIME_LEVEL).then(|| encode_excluded(ms))
+    }
+
+    /// Like [`ReplayedState::excluded_until`], for consumer groups, replays and the leases of
+    /// workers.
+    #[must_use]
+    pub fn outage_until(&self, now_ms: u64, feature_level: u32) -> Option<Vec<u8>> {
+        let since = self.at.timestamp_ms;
+        let is_needed = now_ms > since && feature_level >= OUTAGE_LEVEL && self.tables.needs_outage(since);
+        is_needed.then(|| encode_outage(now_ms - since, now_ms))
     }
 
     /// A checkpoint of this state; `None` if there is no membership yet, or it is too large to

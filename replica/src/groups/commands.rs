@@ -11,6 +11,7 @@ use super::table::{
 };
 use crate::commands::queue::{Command, Draft, Leader, Queue, Waiting};
 use crate::effect::{Answer, Rejection, RequestId};
+use crate::idle_time::OUTAGE_LEVEL;
 use crate::shares::Submitter;
 use crate::tables::Tables;
 use crate::work::commands::Room;
@@ -107,7 +108,9 @@ impl Queue for GroupQueue {
                 Err(rejection) => draft.judged.push((request, Err(rejection))),
             }
         }
-        let may_expire = leader.ctx.no_room().is_none() && leader.ctx.knows_its_term();
+        // Below `OUTAGE_LEVEL`, a group's idle time may include an outage.
+        let may_expire =
+            leader.ctx.no_room().is_none() && leader.ctx.knows_its_term() && leader.ctx.feature_level() >= OUTAGE_LEVEL;
         if let Some(name) = latest.groups().expired(time_ms).filter(|name| may_expire && !changed.contains(*name)) {
             batch.commands.push(GroupCommand::new(name.to_owned(), GroupChange::Delete));
         }

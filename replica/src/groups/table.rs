@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use crate::shares::Owner;
+use crate::work::table::CursorKey;
 
 pub(crate) const ENTRY_VERSION: u32 = 6;
 /// Maximum length of a group's name.
@@ -20,6 +21,8 @@ pub const MEMBERS_BYTES_MAX: usize = 1 << 20;
 pub const COMMIT_TEXT_BYTES_MAX: usize = 4096;
 /// A group without members is deleted with its cursors after this long without a commit.
 const IDLE_MS_MAX: u64 = 7 * 86_400_000;
+/// In [`Committed::cursor`]: a consumer of another protocol has taken the cursor over.
+pub(crate) const CLAIMED: u64 = u64::MAX;
 /// Upper bound of the numbers and lengths of a group, or of a committed offset, in a checkpoint.
 const FIXED_BYTES: usize = 40;
 
@@ -43,7 +46,7 @@ pub struct Committed {
     /// The client's number, which may lie outside the stream.
     pub offset: i64,
     /// Where the commit put the cursor: the nearest offset within the stream. The leader fills it
-    /// in.
+    /// in. `u64::MAX` once a consumer of another protocol has taken the cursor over.
     pub cursor: u64,
     /// The text that the client committed with the offset.
     pub text: String,
@@ -87,6 +90,11 @@ impl GroupCommand {
 }
 
 impl ConsumerGroup {
+    /// Whether the group is due for deletion at `time_ms`.
+    pub(crate) fn is_expired(&self, time_ms: u64) -> bool {
+        self.members.is_empty() && self.used_ms.saturating_add(IDLE_MS_MAX) <= time_ms
+    }
+
     /// Upper bound of the size in a checkpoint of the group `name`.
     pub(crate) fn cost(&self, name: &str) -> usize {
         let offsets: usize = self.offsets.values().map(|committed| committed.cost(name)).sum();
@@ -121,14 +129,35 @@ impl ConsumerGroups {
         self.rows.iter()
     }
 
-    /// Whether the cursor `name` of a stream belongs to a group without members.
-    pub(crate) fn is_abandoned(&self, stream: u64, name: &str) -> bool {
-        self.get(name).is_some_and(|group| group.members.is_empty() && group.offsets.contains_key(&stream))
+    /// Whether a group has committed to this cursor, and no other consumer has claimed it since.
+    pub(crate) fn is_unclaimed(&self, (stream, name): &CursorKey) -> bool {
+        self.get(name).and_then(|group| group.offsets.get(stream)).is_some_and(|it| it.cursor != CLAIMED)
+    }
+
+    pub(crate) fn claim(&mut self, (stream, name): &CursorKey) {
+        if let Some(committed) = self.rows.get_mut(name).and_then(|group| group.offsets.get_mut(stream)) {
+            committed.cursor = CLAIMED;
+        }
+    }
+
+    /// Subtracts an outage of `ms` milliseconds from the idle time of the groups without members.
+    pub(crate) fn exclude_time(&mut self, ms: u64, time_ms: u64) {
+        for (used_ms, name) in std::mem::take(&mut self.idle) {
+            if let Some(group) = self.rows.get_mut(&name) {
+                group.used_ms = used_ms.saturating_add(ms).min(time_ms.max(used_ms));
+                self.idle.insert((group.used_ms, name));
+            }
+        }
+    }
+
+    /// The time at which the next group expires.
+    pub(crate) fn next_end(&self) -> Option<u64> {
+        self.idle.first().map(|(used_ms, _)| used_ms.saturating_add(IDLE_MS_MAX))
     }
 
     /// The name of a group that is due for deletion at `time_ms`.
     pub(crate) fn expired(&self, time_ms: u64) -> Option<&str> {
-        self.idle.first().filter(|(used_ms, _)| used_ms.saturating_add(IDLE_MS_MAX) <= time_ms).map(|(_, name)| &**name)
+        self.idle.first().map(|(_, name)| &**name).filter(|name| self.rows[*name].is_expired(time_ms))
     }
 
     pub(crate) fn remove(&mut self, name: &str) -> Option<ConsumerGroup> {

@@ -25,6 +25,7 @@ use crate::shares::{Submitter, Usage};
 use crate::tables::Tables;
 use crate::topics::commands as topics;
 use crate::topics::commands::TopicCommand;
+use crate::work::slowest::Slowest;
 
 /// Maximum number of commands per entry; 400 KiB with the longest names.
 const COMMANDS_MAX: usize = 512;
@@ -173,18 +174,21 @@ impl StreamQueue {
 
     /// Adds the next batch of retention trims to `commands`, skipping outdated ones. Call it first:
     /// an earlier command in the same entry could change the retention that a trim is based on.
-    fn draft_planned(&mut self, ctx: &Context, tables: &Tables, draft: &mut Draft, commands: &mut Vec<StreamCommand>) {
+    fn draft_planned(&mut self, leader: &Leader<'_>, draft: &mut Draft, commands: &mut Vec<StreamCommand>) {
         let Some((request, PlannedTrims(mut trims))) = self.planned.pop() else { return };
+        let Leader { ctx, tables, time_ms, .. } = leader;
+        let slowest = Slowest::new(&tables.streams, tables.stream_cursors.latest());
         trims.retain(|&PlannedTrim { id, retention, read, .. }| {
-            tables.streams.latest(id).is_some_and(|row| row.retention() == retention)
-                && (read == 0 || tables.stream_cursors.latest().slowest(id) >= read)
+            tables.streams.latest(id).is_some_and(|row| {
+                row.retention() == retention && (read == 0 || row.reading(slowest.of(id), *time_ms).floor >= read)
+            })
         });
         if draft.uses_reserve {
             self.on_full_disk.select(&mut trims, &tables.streams, ctx.config.checkpoint_bytes);
         }
         for PlannedTrim { id, mark, needs_sample, .. } in trims {
             commands.push(StreamCommand::Advance { id, mark });
-            let sample = || StreamCommand::Read { id, offset: tables.stream_cursors.latest().slowest(id) };
+            let sample = || StreamCommand::Read { id, offset: slowest.of(id) };
             commands.extend(needs_sample.then(sample));
         }
         if commands.is_empty() {
@@ -210,7 +214,7 @@ impl Queue for StreamQueue {
     }
 
     fn draft(&mut self, leader: &mut Leader<'_>) -> Draft {
-        let Leader { ctx, tables, time_ms, counts_idle_time, .. } = leader;
+        let Leader { ctx, tables, time_ms, counts_idle_time, .. } = &*leader;
         let streams = &tables.streams;
         let may_end = ctx.no_room().is_none() && ctx.knows_its_term() && *counts_idle_time;
         let ended = if may_end { streams.ended(*time_ms) } else { Vec::new() };
@@ -222,7 +226,7 @@ impl Queue for StreamQueue {
             return draft;
         }
         let mut commands = Vec::new();
-        self.draft_planned(ctx, tables, &mut draft, &mut commands);
+        self.draft_planned(leader, &mut draft, &mut commands);
         let mut judge = Judge::new(streams);
         ended.into_iter().for_each(|id| judge.accept(topics::expire(streams, id, *time_ms), &mut commands));
         self.last_id = streams.last_id();

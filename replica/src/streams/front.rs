@@ -101,6 +101,19 @@ impl Front {
         }
     }
 
+    /// When the oldest sample reaches the age of [`Keep::AfterRead`].
+    pub(super) fn replay_end_ms(&self) -> Option<u64> {
+        let Keep::AfterRead(age) = self.retention.keep else { return None };
+        Some(self.samples.first()?.1.saturating_add(millis(age)))
+    }
+
+    /// Subtracts an outage of `ms` milliseconds from the age of the samples.
+    pub(super) fn exclude_time(&mut self, ms: u64, now_ms: u64) {
+        for (_, at) in &mut self.samples {
+            *at = at.saturating_add(ms).min(now_ms.max(*at));
+        }
+    }
+
     pub(super) fn trim(&mut self, offset: u64, info: &StreamInfo) {
         self.first_offset = offset;
         self.samples.retain(|(read, _)| *read > offset);

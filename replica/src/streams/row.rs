@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use graven_protocol::stream_retention::{StreamChanges, StreamRetention};
+use graven_protocol::stream_retention::{Keep, StreamChanges, StreamRetention};
 use graven_protocol::streams::{Producer, StreamAttributes, StreamHead, StreamInfo, StreamSource, is_stream_name};
 use graven_protocol::topics::Settings;
 
@@ -137,6 +137,23 @@ impl Stream {
     pub(super) fn note_read(&mut self, slowest: u64, now_ms: u64) {
         if let Some(front) = &mut self.front {
             front.note_read(slowest, now_ms);
+        }
+    }
+
+    /// Whether the stream's cursors decide how far it is trimmed.
+    pub(crate) fn is_kept_until_read(&self) -> bool {
+        matches!(self.retention().keep, Keep::UntilRead | Keep::AfterRead(_))
+    }
+
+    /// When the next records that are kept for replays may be trimmed.
+    pub(super) fn replay_end_ms(&self) -> Option<u64> {
+        self.front.as_ref()?.replay_end_ms()
+    }
+
+    /// Keeps read records for replays `ms` milliseconds longer, because of an outage.
+    pub(super) fn extend_replays(&mut self, ms: u64, now_ms: u64) {
+        if let Some(front) = &mut self.front {
+            front.exclude_time(ms, now_ms);
         }
     }
 

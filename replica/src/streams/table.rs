@@ -17,7 +17,6 @@ use std::ops::{Bound, Range};
 use std::sync::Arc;
 
 use graven_frame::{Frame, FrameError, GROUP_HEADER_BYTES, Group, Kind, RECORD_HEADER_BYTES};
-use graven_protocol::stream_retention::Keep;
 use graven_protocol::streams::{
     STREAM_BIT, STREAM_TEXT_BYTES_MAX, STREAMS_LEVEL, StreamHead, StreamHeadRef, is_of_stream,
 };
@@ -35,7 +34,8 @@ use crate::locks::table::Locks;
 use crate::membership::{Members, voids_sessions};
 use crate::shares::{Capacity, Usage};
 use crate::tables::table::LogTable;
-use crate::work::table::StreamCursors;
+use crate::work::slowest::Slowest;
+use crate::work::table::outage_ms;
 
 const SECTION: u32 = 7;
 /// Maximum number of streams, including dropped ones with forks.
@@ -113,6 +113,8 @@ pub(crate) struct Summary {
     pins: BTreeSet<(u64, u64)>,
     /// First offset and id of the streams that keep records until their cursors have passed them.
     until_read: BTreeSet<(u64, u64)>,
+    /// [`Stream::replay_end_ms`] and id of the streams that keep read records for replays.
+    replays: BTreeSet<(u64, u64)>,
 }
 
 impl Summary {
@@ -139,9 +141,8 @@ impl Summary {
         reorder(&mut self.ending, Stream::end_ms);
         reorder(&mut self.due, Stream::due_ms);
         reorder(&mut self.pins, Stream::pin);
-        reorder(&mut self.until_read, |row| {
-            matches!(row.retention().keep, Keep::UntilRead | Keep::AfterRead(_)).then(|| row.first_offset())
-        });
+        reorder(&mut self.until_read, |row| row.is_kept_until_read().then(|| row.first_offset()));
+        reorder(&mut self.replays, Stream::replay_end_ms);
     }
 }
 
@@ -264,15 +265,10 @@ impl Streams {
 
     /// Up to `most` streams to [check for trimming](super::trim), those with the oldest
     /// records first. `time_ms` is the current time, and `log_first` the log's first offset.
-    pub(crate) fn due(
-        &self,
-        (time_ms, log_first): (u64, u64),
-        cursors: &StreamCursors,
-        most: usize,
-    ) -> Vec<Arc<Stream>> {
+    pub(crate) fn due(&self, (time_ms, log_first): (u64, u64), slowest: &Slowest<'_>, most: usize) -> Vec<Arc<Stream>> {
         let Summary { due, pins, until_read, .. } = &self.summary;
         let read = until_read.iter().filter(|(first, id)| {
-            let reading = self.latest(*id).map(|row| row.reading(cursors.slowest(*id), time_ms)).unwrap_or_default();
+            let reading = self.latest(*id).map(|row| row.reading(slowest.of(*id), time_ms)).unwrap_or_default();
             reading.floor > *first || reading.needs_sample
         });
         let ids = due.range(..=(time_ms, u64::MAX)).chain(pins.range(..=(log_first, u64::MAX))).chain(read);
@@ -322,6 +318,17 @@ impl Streams {
     /// The earliest expiry time of any stream, including uncommitted changes.
     pub(crate) fn next_end(&self) -> Option<u64> {
         self.summary.ending.first().map(|(end, _)| *end)
+    }
+
+    /// The first time after `after_ms` at which records that are kept for replays may be trimmed.
+    pub(crate) fn next_replay_end(&self, after_ms: u64) -> Option<u64> {
+        self.summary.replays.range((after_ms.saturating_add(1), 0)..).next().map(|(end, _)| *end)
+    }
+
+    /// The streams with ids above `id` whose creation is not committed, with repetitions.
+    pub(crate) fn uncommitted_after(&self, id: u64) -> impl Iterator<Item = &Arc<Stream>> {
+        let last_id = id.max(self.visible.last_id);
+        self.pending.iter().filter(move |(_, id, _)| *id > last_id).filter_map(|(_, id, _)| self.latest(*id))
     }
 
     /// Ids of the streams with changes committed since the last call; `None` if any stream may have
@@ -520,6 +527,11 @@ impl LogTable for Streams {
         if let Some(commands) = commands_of(frame)? {
             commands.iter().for_each(|command| self.run(index, command, now_ms));
         }
+        if let Some(ms) = outage_ms(frame) {
+            for (_, id) in self.summary.replays.clone() {
+                self.update(index, id, |row| row.extend_replays(ms, now_ms));
+            }
+        }
         if header.kind == Kind::Membership {
             let body = frame.body().concat();
             let has_streams = Members::decode(&body).is_ok_and(|members| members.feature_level >= STREAMS_LEVEL);
@@ -630,7 +642,7 @@ impl LogTable for Streams {
 #[cfg(test)]
 mod tests {
     use graven_frame::{Body, Chain, GroupBuilder, GroupHeaderSpec, HeaderSpec};
-    use graven_protocol::stream_retention::StreamRetention;
+    use graven_protocol::stream_retention::{Keep, StreamRetention};
     use graven_protocol::streams::{Producer, StreamAttributes, StreamSource};
 
     use super::*;

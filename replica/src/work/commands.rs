@@ -3,14 +3,16 @@
 //! The leader runs each command on a copy of its cursor, which gives the answer. Only the commands
 //! on cursors that have changed are logged, so idle workers cause no entries.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use graven_protocol::ErrorCode;
 use graven_protocol::work::{Report, TAKE_MAX, Terms, WORK_LEVEL, WORK_TEXT_BYTES_MAX};
 
-use super::queue::{Clock, DELIVERY_BYTES, WorkQueue};
+use super::queue::{Clock, DELIVERY_BYTES, UNFINISHED_MAX, WorkQueue};
+use super::slowest::inherited_cursors;
 use super::table::{
-    Applied, Batch, CURSOR_BYTES, CursorChange, CursorCommand, CursorKey, STREAM_CURSORS_BYTES_MAX, StreamCursors,
+    Applied, Batch, CURSOR_BYTES, CursorChange, CursorCommand, CursorKey, ISOLATION_LEVEL, STREAM_CURSORS_BYTES_MAX,
+    StreamCursors,
 };
 use crate::commands::queue::{Command, Draft, Leader, Queue, Waiting};
 use crate::cursors::commands::check_name;
@@ -21,12 +23,17 @@ use crate::tables::Tables;
 const CAPACITY: Capacity = Capacity { limit: STREAM_CURSORS_BYTES_MAX, of: "bytes of cursors and unfinished records" };
 /// Maximum number of cursor commands per log entry, which keeps an entry under about 2 MB.
 const COMMANDS_MAX: usize = 256;
+/// Maximum number of cursors that new partitions inherit at once, which adds up to 1.5 MB to an
+/// entry.
+const INHERITED_MAX: usize = 16_384;
 const HOUR_MS: u64 = 3_600_000;
 
 /// Commands for the cursors of streams that are not in the log yet.
 #[derive(Debug, Default)]
 pub struct StreamCursorQueue {
     waiting: Waiting<(Submitter, CursorCommand)>,
+    /// The highest stream id that this leader has checked for [`inherited_cursors`].
+    known_id: u64,
 }
 
 impl Command for CursorCommand {
@@ -69,7 +76,30 @@ fn check(change: &mut CursorChange) -> Result<(), &'static str> {
             error.truncate((0..=WORK_TEXT_BYTES_MAX).rfind(|at| error.is_char_boundary(*at)).unwrap_or(0));
             Ok(())
         }
+        CursorChange::TakeIsolating { .. } | CursorChange::Claim | CursorChange::Outage(_) => {
+            Err("only the leader proposes this change")
+        }
         _ => Ok(()),
+    }
+}
+
+impl StreamCursorQueue {
+    /// The commands that create the cursors of partitions added since the last call, as far as
+    /// there is room. The partitions' entry shares a disk write with them.
+    fn inherit(&mut self, judge: &mut Judge<'_>) -> Vec<CursorCommand> {
+        let (streams, latest) = (&judge.tables.streams, judge.tables.stream_cursors.latest());
+        let known_id = std::mem::replace(&mut self.known_id, streams.last_id());
+        let mut commands = Vec::new();
+        if known_id == self.known_id {
+            return commands;
+        }
+        for command in inherited_cursors(streams, latest, known_id).take(INHERITED_MAX) {
+            let by = Submitter { name: "".into(), owner: command.owner };
+            if judge.grow(&by, None, CURSOR_BYTES).is_ok() {
+                commands.push(command);
+            }
+        }
+        commands
     }
 }
 
@@ -82,10 +112,22 @@ impl Queue for StreamCursorQueue {
         self.waiting.drain()
     }
 
+    fn deposed(&mut self) -> Vec<RequestId> {
+        // The ids of uncommitted streams may be given out again.
+        self.known_id = 0;
+        Vec::new()
+    }
+
     fn draft(&mut self, leader: &mut Leader<'_>) -> Draft {
         let (mut draft, latest) = (Draft::default(), leader.tables.stream_cursors.latest());
-        let mut judge = Judge { tables: leader.tables, room: Room::new(latest) };
+        let isolates = leader.ctx.feature_level() >= ISOLATION_LEVEL;
+        let mut judge = Judge { tables: leader.tables, room: Room::new(latest), isolates };
         let (mut touched, mut counter) = (BTreeMap::<CursorKey, Option<WorkQueue>>::new(), latest.counter);
+        let mut batch = Batch { time_ms: leader.time_ms, commands: self.inherit(&mut judge) };
+        for command in &batch.commands {
+            let row = touched.entry(command.key.clone()).or_insert_with(|| latest.get(&command.key).cloned());
+            command.run(row, &mut Clock { now_ms: leader.time_ms, counter: &mut counter });
+        }
         let mut ran: Vec<(RequestId, CursorCommand, Applied)> = Vec::new();
         for (request, (by, mut command)) in std::iter::from_fn(|| self.waiting.pop()).take(COMMANDS_MAX) {
             let row = touched.entry(command.key.clone()).or_insert_with(|| latest.get(&command.key).cloned());
@@ -102,8 +144,11 @@ impl Queue for StreamCursorQueue {
         // unchanged. Otherwise followers would assign different ids.
         let is_changed = |key: &CursorKey| counter != latest.counter || touched[key].as_ref() != latest.get(key);
         let changed: BTreeMap<&CursorKey, bool> = touched.keys().map(|key| (key, is_changed(key))).collect();
-        let mut batch = Batch { time_ms: leader.time_ms, commands: Vec::new() };
+        let mut claimed = BTreeSet::new();
         for (request, command, applied) in ran {
+            if isolates && is_by_consumer(&command.change) && latest.groups().is_unclaimed(&command.key) {
+                claimed.insert(command.key.clone());
+            }
             if changed[&command.key] {
                 draft.replies.push((request, Answer::of(applied)));
                 batch.commands.push(command);
@@ -111,8 +156,25 @@ impl Queue for StreamCursorQueue {
                 draft.judged.push((request, Ok(Answer::of(applied))));
             }
         }
+        batch.commands.extend(claimed.into_iter().map(|(id, name)| CursorCommand::new(id, name, CursorChange::Claim)));
         draft.body = (!batch.commands.is_empty()).then(|| batch.encode().expect("the commands are bounded"));
         draft
+    }
+}
+
+/// Whether `change` shows that a consumer uses the cursor. An operator's `Set` does not.
+fn is_by_consumer(change: &CursorChange) -> bool {
+    matches!(change, CursorChange::Create(_) | CursorChange::Advance { .. } | CursorChange::TakeIsolating { .. })
+}
+
+impl StreamCursors {
+    /// Whether `queue` gives out no new records until some are finished: it has too many unfinished
+    /// ones, or its owner has no room in this table.
+    #[must_use]
+    pub fn is_full(&self, queue: &WorkQueue) -> bool {
+        let by = Submitter { name: "".into(), owner: queue.owner };
+        queue.unfinished.len() >= UNFINISHED_MAX
+            || !queue.unfinished.is_empty() && Room::new(self).take(&by, queue.owner, DELIVERY_BYTES).is_err()
     }
 }
 
@@ -121,6 +183,8 @@ impl Queue for StreamCursorQueue {
 struct Judge<'a> {
     tables: &'a Tables,
     room: Room<'a>,
+    /// Whether the feature level allows [`CursorChange::TakeIsolating`].
+    isolates: bool,
 }
 
 impl Judge<'_> {
@@ -143,6 +207,10 @@ impl Judge<'_> {
                 match self.grow(by, row, new * DELIVERY_BYTES) {
                     Err(_) if row.is_some_and(|row| !row.unfinished.is_empty()) => (*first, *end) = (0, 0),
                     grown => grown?,
+                }
+                if self.isolates {
+                    command.change =
+                        CursorChange::TakeIsolating { terms: std::mem::take(terms), first: *first, end: *end };
                 }
             }
             CursorChange::Advance { by_admin: false, .. } if row.is_some_and(|row| row.has_workers) => {

@@ -2,4 +2,7 @@
 
 pub mod commands;
 pub mod queue;
+pub(crate) mod slowest;
 pub mod table;
+#[cfg(test)]
+mod tests;

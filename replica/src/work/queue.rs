@@ -4,6 +4,10 @@
 //! leases records to a worker, and a *hold* is the id of that lease. There are no timers: the next
 //! take notices an expired lease. Times come from the logged commands, so every node computes the
 //! same state, and a change of leader affects no lease.
+//!
+//! A record that kills its worker also ends the leases of the worker's other records, and the queue
+//! cannot tell which holds share a process. So a last attempt that ends this way beside other holds
+//! is *excused*: it does not count, and is repeated while the queue gives out nothing else.
 
 use std::collections::BTreeMap;
 
@@ -21,6 +25,15 @@ const DELAY_MS_MAX: u64 = 3_600_000;
 pub(crate) const DELIVERY_BYTES: usize = 96 + 2 * WORK_TEXT_BYTES_MAX;
 /// The error text for a record that was trimmed from its stream before a worker acknowledged it.
 pub const TRIMMED: &str = "trimmed before it was handled";
+/// The error text for a record whose worker neither reported on it nor extended its lease.
+const LEASE_ENDED: &str = "the lease ended";
+/// The error text that marks a waiting record whose last attempt was excused.
+const WAITS_TO_RUN_ALONE: &str = "the lease ended; the next attempt runs alone";
+/// The error text that marks a held record whose last attempt is being repeated.
+const RUNS_ALONE: &str = "the lease ended; this attempt runs alone";
+/// The longest wait for other holds to end before a record runs alone, and the longest time for
+/// which it then runs alone. One slow job must not stop a queue for hours.
+const PAUSE_MS_MAX: u64 = 600_000;
 
 /// A cursor of a stream. Its fields and those of [`Delivery`] are part of the checkpoint format.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -57,7 +70,7 @@ pub struct Delivery {
     attempts: u32,
     retry_ms: u64,
     /// Whether the record was leased together with others. A failure of such a batch does not count
-    /// against the record's attempts.
+    /// against the record's attempts. See also [`Delivery::is_excused`].
     is_in_batch: bool,
     /// Whether the record, or a batch with it, has failed. It is then always redelivered alone.
     is_suspect: bool,
@@ -82,6 +95,23 @@ pub enum State {
         /// Number of records covered: 1, unless this stands for a whole range of trimmed records.
         records: u64,
     },
+}
+
+/// How a take treats a last attempt whose lease has ended beside other holds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Blame {
+    /// The record becomes a dead letter. Only below feature level 9.
+    Shared,
+    /// The attempt is repeated alone.
+    Isolated,
+}
+
+/// Which records a queue may give out.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Turn {
+    Any,
+    Only(u64),
+    Paused,
 }
 
 /// The time of the command being applied, and the counter that assigns ids to leases and dead
@@ -125,11 +155,39 @@ impl Delivery {
     /// up.
     fn fail(&mut self, error: &str, at_ms: u64, clock: &mut Clock<'_>) {
         (self.state, self.until_ms) = (State::Waiting, at_ms.saturating_add(self.delay_ms(self.failures)));
+        let counts = !self.is_in_batch || self.is_excused();
         (self.is_suspect, self.error) = (true, error.to_owned());
-        self.failures += u32::from(!self.is_in_batch);
-        if !self.is_in_batch && self.failures >= self.attempts {
+        self.failures += u32::from(counts);
+        if counts && self.failures >= self.attempts {
             self.give_up(error, 1, clock);
         }
+    }
+
+    /// Handles the end of the lease: a failure, unless it is excused.
+    fn end_lease(&mut self, clock: &mut Clock<'_>) {
+        if self.is_excused() {
+            let error = if self.is_last_attempt() { WAITS_TO_RUN_ALONE } else { LEASE_ENDED };
+            (self.state, self.until_ms, self.error) = (State::Waiting, clock.now_ms, error.to_owned());
+        } else {
+            self.fail(LEASE_ENDED, self.until_ms, clock);
+        }
+    }
+
+    /// Keeps the end of the present lease from counting as a failure. That of a batch never counts.
+    fn excuse(&mut self) {
+        if !self.is_in_batch {
+            (self.is_in_batch, self.is_suspect) = (true, true);
+        }
+    }
+
+    /// Whether the end of the present lease counts no attempt. The checkpoint format has no flag
+    /// for this. No take puts a suspect into a batch, so those two flags together stand for it.
+    fn is_excused(&self) -> bool {
+        self.is_in_batch && self.is_suspect
+    }
+
+    fn is_last_attempt(&self) -> bool {
+        self.failures.saturating_add(1) >= self.attempts
     }
 
     fn give_up(&mut self, error: &str, records: u64, clock: &mut Clock<'_>) {
@@ -152,8 +210,28 @@ impl WorkQueue {
     /// `end` is the stream's next offset.
     #[must_use]
     pub fn has_work(&self, end: u64, now_ms: u64) -> bool {
-        self.next < end && self.unfinished.len() < UNFINISHED_MAX
-            || self.unfinished.values().any(|delivery| delivery.is_due(now_ms))
+        let has_new = self.next < end && self.unfinished.len() < UNFINISHED_MAX;
+        (has_new || self.unfinished.values().any(|it| it.is_due(now_ms))) && self.turn(now_ms) != Turn::Paused
+    }
+
+    fn turn(&self, now_ms: u64) -> Turn {
+        let leased = || self.unfinished.values().filter(|it| it.state == State::Held && it.until_ms > now_ms);
+        let is_recent = |at_ms: u64| now_ms < at_ms.saturating_add(PAUSE_MS_MAX);
+        if leased().any(|it| it.error == RUNS_ALONE && is_recent(it.since_ms)) {
+            return Turn::Paused;
+        }
+        match self.unfinished.iter().find(|(_, it)| it.error == WAITS_TO_RUN_ALONE && it.is_due(now_ms)) {
+            None => Turn::Any,
+            Some((_, it)) if is_recent(it.until_ms) && leased().next().is_some() => Turn::Paused,
+            Some((offset, _)) => Turn::Only(*offset),
+        }
+    }
+
+    /// Excuses the leases that were running at `since_ms`, when an outage of the cluster began.
+    pub(crate) fn excuse_outage(&mut self, since_ms: u64) {
+        for delivery in self.unfinished.values_mut().filter(|it| it.state == State::Held && it.until_ms > since_ms) {
+            delivery.excuse();
+        }
     }
 
     pub(crate) fn has_dead_letters(&self) -> bool {
@@ -185,6 +263,7 @@ impl WorkQueue {
         &mut self,
         terms: &Terms,
         (first, end): (u64, u64),
+        blame: Blame,
         clock: &mut Clock<'_>,
     ) -> (u64, Vec<(u64, u32)>) {
         let (now_ms, until_ms) = (clock.now_ms, clock.now_ms.saturating_add(terms.lease_ms));
@@ -194,15 +273,16 @@ impl WorkQueue {
             self.report(hold, &[], &Report::Extend(terms.lease_ms), clock);
             return (hold, self.held_by(hold).map(|(offset, it)| (offset, it.failures + 1)).collect());
         }
-        self.notice_losses(first, clock);
-        let mut due = self.unfinished.iter().filter(|(_, it)| it.is_due(now_ms)).peekable();
-        let mut offsets: Vec<u64> = Vec::from_iter(due.next_if(|(_, it)| it.is_suspect).map(|(offset, _)| *offset));
-        if offsets.is_empty() {
-            offsets.extend(due.filter(|(_, it)| !it.is_suspect).map(|(offset, _)| *offset).take(terms.max as usize));
-            let room = (terms.max as usize - offsets.len()).min(UNFINISHED_MAX.saturating_sub(self.unfinished.len()));
-            let next = end.min(self.next + room as u64).max(self.next);
-            offsets.extend(std::mem::replace(&mut self.next, next)..next);
+        if blame == Blame::Isolated {
+            self.excuse_shared_ends(now_ms);
         }
+        self.notice_losses(first, clock);
+        let turn = if blame == Blame::Isolated { self.turn(now_ms) } else { Turn::Any };
+        let offsets = match turn {
+            Turn::Any => self.choose(terms.max as usize, end, now_ms),
+            Turn::Only(offset) => vec![offset],
+            Turn::Paused => Vec::new(),
+        };
         let (hold, is_in_batch) = (if offsets.is_empty() { 0 } else { clock.number() }, offsets.len() > 1);
         self.has_workers |= !offsets.is_empty();
         let give = |offset| {
@@ -211,9 +291,45 @@ impl WorkQueue {
                 (State::Held, hold, is_in_batch, now_ms, until_ms);
             (it.take, it.attempts, it.retry_ms) = (terms.take, terms.attempts, terms.retry_ms);
             it.holder.clone_from(&terms.worker);
+            if turn != Turn::Any {
+                RUNS_ALONE.clone_into(&mut it.error);
+            } else if blame == Blame::Isolated && it.error == RUNS_ALONE {
+                // The worker has released the record, so that it has lost its turn.
+                LEASE_ENDED.clone_into(&mut it.error);
+            }
             (offset, it.failures + 1)
         };
         (hold, offsets.into_iter().map(give).collect())
+    }
+
+    /// Picks the offsets for a take: one suspect, or up to `max` records, due ones before new ones.
+    fn choose(&mut self, max: usize, end: u64, now_ms: u64) -> Vec<u64> {
+        let mut due = self.unfinished.iter().filter(|(_, it)| it.is_due(now_ms)).peekable();
+        if let Some((offset, _)) = due.next_if(|(_, it)| it.is_suspect) {
+            return vec![*offset];
+        }
+        let mut offsets: Vec<u64> = due.filter(|(_, it)| !it.is_suspect).map(|(offset, _)| *offset).take(max).collect();
+        let room = (max - offsets.len()).min(UNFINISHED_MAX.saturating_sub(self.unfinished.len()));
+        let next = end.min(self.next + room as u64).max(self.next);
+        offsets.extend(std::mem::replace(&mut self.next, next)..next);
+        offsets
+    }
+
+    /// Excuses the last attempts among the expired leases and those that overlap them, if there are
+    /// several. The overlapping ones may have lost the same worker, and expire later.
+    fn excuse_shared_ends(&mut self, now_ms: u64) {
+        let expired = self.unfinished.values().filter(|it| it.state == State::Held && it.is_due(now_ms));
+        let span = expired.map(|it| (it.since_ms, it.until_ms)).reduce(|a, b| (a.0.min(b.0), a.1.max(b.1)));
+        let Some((since_ms, until_ms)) = span else { return };
+        let overlaps = |it: &Delivery| it.state == State::Held && it.since_ms < until_ms && it.until_ms > since_ms;
+        if self.unfinished.values().filter(|it| overlaps(it)).count() < 2 {
+            return;
+        }
+        for delivery in self.unfinished.values_mut().filter(|it| overlaps(it)) {
+            if delivery.is_last_attempt() && delivery.error != RUNS_ALONE {
+                delivery.excuse();
+            }
+        }
     }
 
     /// Counts expired leases as failures. Gives up on the records before `first`, the stream's
@@ -224,7 +340,7 @@ impl WorkQueue {
             if *offset < first {
                 delivery.give_up(TRIMMED, 1, clock);
             } else if delivery.state == State::Held {
-                delivery.fail("the lease ended", delivery.until_ms, clock);
+                delivery.end_lease(clock);
             }
         }
         if self.next < first && self.unfinished.len() < UNFINISHED_MAX {
@@ -315,7 +431,7 @@ mod tests {
     }
 
     fn take(queue: &mut WorkQueue, max: u32, now_ms: u64) -> (u64, Vec<(u64, u32)>) {
-        at(now_ms, |clock| queue.take(&Terms { max, ..Terms::default() }, (0, 3), clock))
+        at(now_ms, |clock| queue.take(&Terms { max, ..Terms::default() }, (0, 3), Blame::Isolated, clock))
     }
 
     #[test]
@@ -347,8 +463,65 @@ mod tests {
     fn a_repeated_take_returns_the_same_records_and_trimmed_ones_are_reported() {
         let mut queue = WorkQueue::default();
         let terms = Terms { worker: "w".to_owned(), take: 1, ..Terms::default() };
-        let first = at(1, |clock| queue.take(&terms, (5, 9), clock));
-        assert_eq!((&first.1, &first), (&vec![(5, 1)], &at(2, |clock| queue.take(&terms, (5, 9), clock))));
+        let first = at(1, |clock| queue.take(&terms, (5, 9), Blame::Isolated, clock));
+        assert_eq!(
+            (&first.1, &first),
+            (&vec![(5, 1)], &at(2, |clock| queue.take(&terms, (5, 9), Blame::Isolated, clock)))
+        );
         assert!(matches!(queue.unfinished[&0].state, State::Failed { records: 5, .. }));
+    }
+
+    /// Runs a worker that holds up to four takes at once, and that dies of every seventh record.
+    /// Returns the dead letters.
+    fn dead_letters_of_poison(terms: &Terms, blame: Blame) -> Vec<u64> {
+        let (mut queue, mut counter, mut held) = (WorkQueue::default(), 0, Vec::new());
+        for now_ms in (1..3000).map(|step| step * 300) {
+            let clock = &mut Clock { now_ms, counter: &mut counter };
+            let (hold, taken) = queue.take(terms, (0, 30), blame, clock);
+            if taken.iter().any(|(offset, _)| offset % 7 == 3) {
+                held.clear();
+                continue;
+            }
+            held.push(hold);
+            if held.len() == 4 {
+                queue.report(held.remove(0), &[], &Report::Ack, clock);
+            }
+        }
+        assert!(queue.next == 30 && queue.unfinished.values().all(Delivery::is_failed), "{queue:?}");
+        queue.unfinished.into_keys().collect()
+    }
+
+    #[test]
+    fn only_the_records_that_kill_their_worker_become_dead_letters() {
+        for (max, attempts, retry_ms) in [(1, 1, 0), (1, 2, 1000), (1, 3, 200), (1, 5, 0), (3, 1, 0), (3, 3, 200)] {
+            let terms = Terms { max, attempts, retry_ms, lease_ms: 2000, ..Terms::default() };
+            assert_eq!(dead_letters_of_poison(&terms, Blame::Isolated), [3, 10, 17, 24], "{terms:?}");
+        }
+        let terms = Terms { attempts: 1, lease_ms: 2000, ..Terms::default() };
+        assert!(dead_letters_of_poison(&terms, Blame::Shared).contains(&2), "old entries keep their effect");
+    }
+
+    #[test]
+    fn a_slow_job_delays_a_record_that_must_run_alone_for_a_bounded_time() {
+        let (mut queue, terms) = (WorkQueue::default(), Terms { attempts: 1, retry_ms: 0, ..Terms::default() });
+        let mut take = |lease_ms, now_ms| {
+            let has_work = queue.has_work(9, now_ms);
+            let terms = Terms { lease_ms, ..terms.clone() };
+            (has_work, at(now_ms, |clock| queue.take(&terms, (0, 9), Blame::Isolated, clock)).1)
+        };
+        assert_eq!((take(3_600_000, 1).1, take(1000, 2).1), (vec![(0, 1)], vec![(1, 1)]));
+        assert_eq!((take(1000, 2000).1, take(1000, 3000)), (vec![], (false, vec![])));
+        assert_eq!(take(3_600_000, 2000 + PAUSE_MS_MAX), (true, vec![(1, 1)]));
+        assert_eq!(take(1000, 3000 + PAUSE_MS_MAX), (false, vec![]));
+        assert_eq!(take(1000, 2000 + 2 * PAUSE_MS_MAX), (true, vec![(2, 1)]));
+    }
+
+    #[test]
+    fn an_outage_excuses_the_end_of_a_lease_but_no_reported_failure() {
+        let mut queue = WorkQueue::default();
+        let (_, (failing, _)) = (take(&mut queue, 1, 1), take(&mut queue, 1, 2));
+        queue.excuse_outage(10);
+        at(90_000, |clock| queue.report(failing, &[], &Report::Fail("bad".to_owned()), clock));
+        assert_eq!((take(&mut queue, 1, 99_000).1, take(&mut queue, 1, 99_001).1), (vec![(0, 1)], vec![(1, 2)]));
     }
 }

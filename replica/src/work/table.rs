@@ -12,15 +12,20 @@ use graven_protocol::wire;
 use graven_protocol::work::{Finished, Report, Terms};
 use serde::{Deserialize, Serialize};
 
-use super::queue::{Clock, WorkQueue};
+use super::queue::{Blame, Clock, WorkQueue};
 use crate::codec::Fields;
 use crate::groups::table as consumer_groups;
-use crate::groups::table::{ConsumerGroup, ConsumerGroups, GroupBatch, GroupChange, GroupCommand};
+use crate::groups::table::{CLAIMED, ConsumerGroup, ConsumerGroups, GroupBatch, GroupChange, GroupCommand};
 use crate::shares::{Owner, Usage};
 use crate::streams::entry::{changes_streams, dropped_by};
 use crate::tables::table::Table;
 
 const ENTRY_VERSION: u32 = 5;
+/// The lowest feature level at which all nodes understand [`CursorChange::TakeIsolating`] and
+/// [`CursorChange::Claim`].
+pub(crate) const ISOLATION_LEVEL: u32 = 9;
+/// Upper bound of the size of an entry from [`encode_outage`].
+const OUTAGE_BYTES_MAX: usize = 32;
 /// Maximum size of all cursors in a checkpoint.
 pub const STREAM_CURSORS_BYTES_MAX: usize = 32 << 20;
 /// Upper bound of the size of a cursor in a checkpoint, without its unfinished records.
@@ -66,6 +71,19 @@ pub enum CursorChange {
     },
     Retry(Vec<u64>),
     Moved(u64),
+    /// Like `Take`, but a record that may have lost its worker through another record's fault runs
+    /// alone before it becomes a dead letter. The leader logs it in place of `Take`.
+    TakeIsolating {
+        terms: Terms,
+        first: u64,
+        end: u64,
+    },
+    /// Takes the cursor over from the consumer group of its name, until the group's next commit.
+    /// Only leaders propose it.
+    Claim,
+    /// The cluster was unavailable for this many milliseconds; see [`encode_outage`]. Concerns no
+    /// single cursor. Only leaders propose it.
+    Outage(u64),
 }
 
 /// A command for the cursor `key`; see [`Replica::submit`](crate::Replica::submit). Its answer is
@@ -129,7 +147,7 @@ impl CursorCommand {
         let queue = row.as_mut()?;
         let before = queue.offset();
         match &self.change {
-            CursorChange::Create(_) => {}
+            CursorChange::Create(_) | CursorChange::Claim | CursorChange::Outage(_) => {}
             CursorChange::Advance { expected: Some(expected), .. } if *expected != before => {}
             CursorChange::Advance { offset, .. } => queue.advance(*offset),
             CursorChange::Set(offset) => queue.set(*offset),
@@ -138,7 +156,10 @@ impl CursorCommand {
                 return Some(Applied { offset: before, ..applied });
             }
             CursorChange::Take { terms, first, end } => {
-                (applied.hold, applied.taken) = queue.take(terms, (*first, *end), clock)
+                (applied.hold, applied.taken) = queue.take(terms, (*first, *end), Blame::Shared, clock)
+            }
+            CursorChange::TakeIsolating { terms, first, end } => {
+                (applied.hold, applied.taken) = queue.take(terms, (*first, *end), Blame::Isolated, clock)
             }
             CursorChange::Report { hold, offsets, report } => {
                 applied.finished = queue.report(*hold, offsets, report, clock)
@@ -174,6 +195,27 @@ impl GroupBatch {
         let version = consumer_groups::ENTRY_VERSION.to_le_bytes();
         Some([&version[..], &wire::encode::<DECODED_BYTES_MAX>(self).ok()?].concat())
     }
+}
+
+/// Encodes a log entry that keeps the `ms` milliseconds before `time_ms` from counting against
+/// idle consumer groups, the leases of workers, and records that are kept for replays. Needs
+/// [`OUTAGE_LEVEL`](crate::OUTAGE_LEVEL).
+///
+/// # Panics
+/// Never: the entry has a few bytes.
+#[must_use]
+pub fn encode_outage(ms: u64, time_ms: u64) -> Vec<u8> {
+    let commands = vec![CursorCommand::new(0, String::new(), CursorChange::Outage(ms))];
+    Batch { time_ms, commands }.encode().expect("small")
+}
+
+/// The length of the outage in an entry from [`encode_outage`]; `None` for any other entry.
+pub(crate) fn outage_ms(frame: &Frame) -> Option<u64> {
+    if frame.header().kind != Kind::Cursor || frame.body().len() > OUTAGE_BYTES_MAX {
+        return None;
+    }
+    let CursorEntry::Batch(batch) = StreamCursors::command(frame)? else { return None };
+    if let [CursorCommand { change: CursorChange::Outage(ms), .. }] = batch.commands[..] { Some(ms) } else { None }
 }
 
 pub(crate) fn changes_stream_cursors(body: &[u8]) -> bool {
@@ -224,10 +266,33 @@ impl StreamCursors {
     }
 
     /// The offset of the slowest cursor of a stream; 0 if the stream has no cursors. Those of
-    /// consumer groups without members do not count.
-    pub(crate) fn slowest(&self, stream: u64) -> u64 {
-        let cursors = self.of_stream(stream, "").filter(|(name, _)| !self.groups.is_abandoned(stream, name));
-        cursors.map(|(_, row)| row.offset()).min().unwrap_or(0)
+    /// consumer groups without members do not count. Retention uses [`super::slowest::Slowest`].
+    pub(super) fn slowest(&self, stream: u64) -> u64 {
+        let counts = |name, row| self.group_of(stream, name, row).is_none_or(|group| !group.members.is_empty());
+        self.of_stream(stream, "")
+            .filter(|(name, row)| counts(name, row))
+            .map(|(_, row)| row.offset())
+            .min()
+            .unwrap_or(0)
+    }
+
+    /// The consumer group that the cursor `row` belongs to. `None` if another protocol has used or
+    /// moved the cursor since the group's last commit.
+    pub(super) fn group_of(&self, stream: u64, name: &str, row: &WorkQueue) -> Option<&ConsumerGroup> {
+        let group = self.groups.get(name)?;
+        (group.offsets.get(&stream)?.cursor == row.offset() && !row.has_workers).then_some(group)
+    }
+
+    /// Whether an outage could count against a group or a lease.
+    pub(crate) fn has_timeouts(&self) -> bool {
+        self.groups.next_end().is_some() || self.rows.values().any(|row| !row.unfinished.is_empty())
+    }
+
+    fn exclude_outage(&mut self, ms: u64, time_ms: u64) {
+        self.groups.exclude_time(ms, time_ms);
+        for row in self.rows.values_mut() {
+            row.excuse_outage(time_ms.saturating_sub(ms));
+        }
     }
 
     fn change_group(&mut self, GroupCommand { name, change, owner }: &GroupCommand, time_ms: u64) {
@@ -253,9 +318,10 @@ impl StreamCursors {
             GroupChange::Delete => forgotten.extend(group.offsets.keys()),
         }
         for stream in forgotten {
-            // A cursor that a work queue has taken over stays.
+            // A cursor that a work queue or another consumer has taken over stays.
             let key = (stream, name.clone());
-            if group.offsets.remove(&stream).is_some() && self.get(&key).is_some_and(|row| !row.has_workers) {
+            let is_own = group.offsets.remove(&stream).is_some_and(|committed| committed.cursor != CLAIMED);
+            if is_own && self.get(&key).is_some_and(|row| !row.has_workers) {
                 self.remove(&key);
             }
         }
@@ -364,6 +430,11 @@ impl Table for StreamCursors {
                 // Reinserting per command would scan its unfinished records each time.
                 let mut touched = BTreeMap::new();
                 for command in commands {
+                    match command.change {
+                        CursorChange::Claim => self.groups.claim(&command.key),
+                        CursorChange::Outage(ms) => self.exclude_outage(ms, *time_ms),
+                        _ => {}
+                    }
                     let row = touched.entry(&command.key).or_insert_with(|| self.remove(&command.key));
                     command.run(row, &mut Clock { now_ms: *time_ms, counter: &mut self.counter });
                 }

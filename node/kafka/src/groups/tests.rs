@@ -172,3 +172,15 @@ fn a_full_group_refuses_only_newcomers() {
     let mut sync = |share| group.sync(claim("x", 2), &HashMap::from([("b", share)]), FULL, 5000).map(drop);
     assert_eq!((sync(&b"012"[..]), sync(b"01")), (Err(Code::GroupMaxSizeReached), Ok(())));
 }
+
+#[test]
+fn retention_finds_the_subscriptions_in_a_stored_group() {
+    let mut group = stable();
+    group.members[1].protocols[0].1 = b"\0\x01\0\0\0\x01\0\x06orders\xff\xff\xff\xff".to_vec();
+    let (alone, second) = (graven_net::wire::encode::<1024>(&group), (stable(), vec![group]));
+    for members in [alone, graven_net::wire::encode::<1024>(&second)] {
+        let mut stored = graven_replica::groups::table::ConsumerGroup::default();
+        stored.members = members.expect("small");
+        assert_eq!(stored.subscriptions(), ["orders"]);
+    }
+}

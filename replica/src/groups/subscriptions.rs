@@ -1,0 +1,42 @@
+//! The topics to which the members of a consumer group subscribe.
+//!
+//! The coordinator in the Kafka port encodes the members; see `snapshot/FORMAT.md`, tag 8.
+
+use graven_protocol::wire;
+
+use super::table::{ConsumerGroup, MEMBERS_BYTES_MAX};
+
+/// Memory limit for bincode, which counts each number at its size in memory.
+const DECODED_BYTES_MAX: usize = 8 * MEMBERS_BYTES_MAX;
+
+/// Owner and whether it is restricted, generation, protocol type, protocol, members.
+type Members = ((String, bool), i32, String, String, Vec<Member>);
+/// Id, instance, client id, host, two timeouts, protocols with their metadata, assignment, silence.
+type Member = (String, Option<String>, String, String, u64, u64, Vec<(String, Vec<u8>)>, Vec<u8>, u64);
+
+impl ConsumerGroup {
+    /// The topics that the members subscribe to, with repetitions. Omits the members of
+    /// restricted callers, who can name topics that they may not read.
+    #[must_use]
+    pub fn subscriptions(&self) -> Vec<String> {
+        let alone = wire::decode::<DECODED_BYTES_MAX, Members>(&self.members).map(|first| (first, Vec::new()));
+        let all = alone.or_else(|_| wire::decode::<DECODED_BYTES_MAX, _>(&self.members));
+        let teams = all.into_iter().flat_map(|(first, others)| std::iter::once(first).chain(others));
+        let consumers = teams.filter(|((_, is_restricted), _, kind, ..)| !is_restricted && kind == "consumer");
+        let members = consumers.flat_map(|(.., members)| members);
+        members.filter_map(|member| topics_in(&member.6.first()?.1)).flatten().collect()
+    }
+}
+
+/// Reads the start of Kafka's `ConsumerProtocolSubscription`: a version, and an array of topics.
+fn topics_in(metadata: &[u8]) -> Option<Vec<String>> {
+    let (count, mut rest) = metadata.get(2..)?.split_first_chunk::<4>()?;
+    let mut topics = Vec::new();
+    for _ in 0..i32::from_be_bytes(*count) {
+        let (len, after_len) = rest.split_first_chunk::<2>()?;
+        let (name, after_name) = after_len.split_at_checked(u16::from_be_bytes(*len).into())?;
+        topics.push(String::from_utf8_lossy(name).into_owned());
+        rest = after_name;
+    }
+    Some(topics)
+}

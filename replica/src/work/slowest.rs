@@ -1,0 +1,112 @@
+//! How far all consumers have read a stream that keeps its records until they are read.
+//!
+//! A consumer can depend on a stream before it has a cursor there:
+//!
+//! | consumer | stream | kept by |
+//! |---|---|---|
+//! | a group with members | each partition of its topics | [`Slowest::of`] |
+//! | a cursor name in all partitions of a topic | a new partition | [`inherited_cursors`] |
+//! | a work queue with dead letters | `STREAM/failed` | [`Slowest::of`] |
+
+use std::cell::OnceCell;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+
+use graven_protocol::topics::{partition_name, split_partition};
+
+use super::table::{CursorChange, CursorCommand, StreamCursors};
+use crate::streams::table::{Stream, Streams};
+
+/// Finds the slowest consumers of streams, in one state of the tables.
+pub(crate) struct Slowest<'a> {
+    streams: &'a Streams,
+    cursors: &'a StreamCursors,
+    /// The names of the groups with members, by topic. Built lazily.
+    groups: OnceCell<HashMap<String, BTreeSet<&'a str>>>,
+}
+
+impl<'a> Slowest<'a> {
+    pub(crate) fn new(streams: &'a Streams, cursors: &'a StreamCursors) -> Slowest<'a> {
+        Slowest { streams, cursors, groups: OnceCell::new() }
+    }
+
+    /// The offset that all consumers of stream `id` have reached; 0 if it has none.
+    pub(crate) fn of(&self, id: u64) -> u64 {
+        let offset = self.cursors.slowest(id);
+        let stream =
+            self.streams.latest(id).filter(|stream| stream.is_kept_until_read() && offset > stream.first_offset());
+        if stream.is_some_and(|stream| self.awaits_group(stream) || self.awaits_redrive(stream)) { 0 } else { offset }
+    }
+
+    fn has_cursor(&self, stream: &Stream, name: &str) -> bool {
+        self.cursors.get(&(stream.info.id, name.to_owned())).is_some()
+    }
+
+    /// Whether a group with members reads the stream's topic, and has not committed in the stream.
+    fn awaits_group(&self, stream: &Stream) -> bool {
+        let groups = self.groups.get_or_init(|| self.groups_by_topic()).get(topic_of(self.streams, stream));
+        groups.is_some_and(|groups| groups.iter().any(|group| !self.has_cursor(stream, group)))
+    }
+
+    fn groups_by_topic(&self) -> HashMap<String, BTreeSet<&'a str>> {
+        let mut by_topic = HashMap::<_, BTreeSet<_>>::new();
+        for (name, group) in self.cursors.groups().iter().filter(|(_, group)| !group.members.is_empty()) {
+            let committed = group.offsets.keys().filter_map(|id| self.streams.latest(*id));
+            let committed = committed.map(|stream| topic_of(self.streams, stream).to_owned());
+            for topic in committed.chain(group.subscriptions()) {
+                by_topic.entry(topic).or_default().insert(name.as_str());
+            }
+        }
+        by_topic
+    }
+
+    /// Whether `letters` holds the dead letters of several queues, of which only some have begun to
+    /// handle theirs. The cursor of such a run passes the letters of the other queues too.
+    fn awaits_redrive(&self, letters: &Stream) -> bool {
+        let source = letters.info.name.strip_suffix("/failed").and_then(|name| self.streams.latest_named(name));
+        let queues = || source.into_iter().flat_map(|source| self.cursors.of_stream(source.info.id, ""));
+        queues().any(|(name, _)| self.has_cursor(letters, name))
+            && queues().any(|(name, it)| (it.failed > 0 || it.has_dead_letters()) && !self.has_cursor(letters, name))
+    }
+}
+
+/// The name of the topic that `stream` is a partition of; its own name if there is none.
+fn topic_of<'a>(streams: &Streams, stream: &'a Stream) -> &'a str {
+    let (topic, partition) = split_partition(&stream.info.name);
+    if streams.latest_named(topic).is_some_and(|first| partition < first.partitions()) {
+        topic
+    } else {
+        &stream.info.name
+    }
+}
+
+/// The commands that create cursors in the new partitions of topics that keep records until they
+/// are read: one for each name that has a cursor in all older partitions and belongs to no group.
+/// New are the uncommitted streams with ids above `known_id`.
+pub(super) fn inherited_cursors<'a>(
+    streams: &'a Streams,
+    cursors: &'a StreamCursors,
+    known_id: u64,
+) -> impl Iterator<Item = CursorCommand> + 'a {
+    let mut grown = BTreeMap::<&str, BTreeSet<u64>>::new();
+    for stream in streams.uncommitted_after(known_id).filter(|stream| stream.is_kept_until_read()) {
+        grown.entry(topic_of(streams, stream)).or_default().insert(stream.info.id);
+    }
+    grown.into_iter().flat_map(move |(topic, new)| {
+        let partitions = 0..streams.latest_named(topic).map_or(0, |first| first.partitions());
+        let ids = partitions.filter_map(|at| Some(streams.latest_named(&partition_name(topic, at))?.info.id));
+        let old: Vec<u64> = ids.filter(|id| !new.contains(id)).collect();
+        let first = old.first().copied().unwrap_or(0);
+        let of_all = cursors.of_stream(first, "").filter(move |(name, row)| {
+            cursors.group_of(first, name, row).is_none()
+                && old.iter().all(|id| cursors.get(&(*id, (*name).to_owned())).is_some())
+        });
+        of_all.flat_map(move |(name, row)| {
+            let create = move |id| CursorCommand {
+                key: (id, name.to_owned()),
+                change: CursorChange::Create(0),
+                owner: row.owner,
+            };
+            new.clone().into_iter().map(create)
+        })
+    })
+}

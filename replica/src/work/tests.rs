@@ -1,0 +1,226 @@
+//! Cursors, groups and retention together, on a replica.
+
+use std::time::Duration;
+
+use graven_frame::{GroupBuilder, GroupHeaderSpec};
+use graven_protocol::stream_retention::{Keep, StreamRetention};
+use graven_protocol::streams::{STREAM_BIT, StreamHead};
+use graven_protocol::topics::{ChangeTopic, Settings};
+use graven_protocol::wire;
+use graven_protocol::work::Terms;
+use graven_wal::sim::SimDisk;
+
+use super::table::{Applied, CursorChange, CursorCommand};
+use crate::groups::table::{Committed, GroupChange, GroupCommand};
+use crate::streams::table::NewStream;
+use crate::streams::trim::{DueStreams, PlannedTrim, PlannedTrims};
+use crate::testing::{START, TestNode};
+use crate::topics::commands::TopicCommand;
+use crate::{Answer, Command, Now, RequestId};
+
+const DAY_MS: u64 = 86_400_000;
+
+/// A cluster of one node.
+struct Cluster {
+    disk: SimDisk,
+    node: TestNode,
+}
+
+impl Cluster {
+    /// Starts with the stream `orders`, which has the id 1 and five records.
+    fn new(keep: Keep) -> Cluster {
+        let disk = SimDisk::new(1);
+        let mut cluster = Cluster { node: TestNode::start(&disk, 1, START), disk };
+        cluster.create("orders", keep);
+        cluster
+    }
+
+    fn submit(&mut self, command: impl Command) -> Answer {
+        self.node.replica.submit(self.node.now, RequestId(1), "", command);
+        self.node.settle();
+        self.node.answers.pop().expect("answered").expect("accepted")
+    }
+
+    fn create(&mut self, name: &str, keep: Keep) {
+        let retention = StreamRetention { keep, keep_bytes: None };
+        let new = NewStream { name: name.to_owned(), retention, ..NewStream::default() };
+        self.submit(TopicCommand::Create(new, 1, Settings::new()));
+        self.fill(name);
+    }
+
+    fn fill(&mut self, name: &str) {
+        let id = self.node.replica.streams().named(name).expect("a stream").info.id;
+        for _ in 0..5 {
+            let mut group = GroupBuilder::new();
+            group.push(&StreamHead { name: name.to_owned(), ..StreamHead::default() }.encode(), b"x").expect("small");
+            let group = group.finish(GroupHeaderSpec { fence: Some(id | STREAM_BIT), ..GroupHeaderSpec::default() });
+            self.node.replica.append(RequestId(1), group);
+            self.node.replica.flush(self.node.now);
+            self.node.settle();
+        }
+    }
+
+    fn grow(&mut self, partitions: u32) {
+        self.submit(TopicCommand::Change(ChangeTopic {
+            id: 1,
+            partitions: Some(partitions),
+            ..ChangeTopic::default()
+        }));
+        self.fill(&format!("orders/{}", partitions - 1));
+    }
+
+    fn cursor(&mut self, stream: u64, name: &str, change: CursorChange) -> Applied {
+        self.submit(CursorCommand::new(stream, name.to_owned(), change)).typed().expect("a cursor's answer")
+    }
+
+    fn take(&mut self, name: &str) -> Applied {
+        self.cursor(1, name, CursorChange::Take { terms: Terms::default(), first: 0, end: 0 })
+    }
+
+    fn commit(&mut self, stream: u64, group: &str, offset: i64) {
+        let offsets = vec![(stream, Committed { offset, ..Committed::default() })];
+        self.submit(GroupCommand::new(group.to_owned(), GroupChange::Commit(offsets)));
+    }
+
+    /// Gives `group` a member that subscribes to `orders`.
+    fn join(&mut self, group: &str, is_restricted: bool) {
+        let protocols = vec![("range", b"\0\0\0\0\0\x01\0\x06orders".to_vec())];
+        let member = ("id", None::<String>, "", "", 1_u64, 1_u64, protocols, Vec::<u8>::new(), 0_u64);
+        let members = wire::encode::<1024>(&(("app", is_restricted), 1, "consumer", "range", vec![member]));
+        self.submit(GroupCommand::new(
+            group.to_owned(),
+            GroupChange::Members("consumer".into(), members.expect("small")),
+        ));
+    }
+
+    /// The offset up to which retention would trim a stream now.
+    fn floor(&mut self, id: u64) -> u64 {
+        self.node.replica.due_streams(self.node.now, RequestId(1), 100);
+        self.node.settle();
+        let due: DueStreams = self.node.answers.pop().expect("answered").expect("accepted").typed().expect("streams");
+        let stream = due.streams.iter().find(|stream| stream.info.id == id);
+        stream.map_or(0, |stream| stream.reading(due.read[&id], self.node.now.wall_ms).floor)
+    }
+
+    fn has_cursor(&self, stream: u64, name: &str) -> bool {
+        self.node.replica.stream_cursors().get(&(stream, name.to_owned())).is_some()
+    }
+
+    fn pass_days(&mut self, days: u64) {
+        (0..days * 24).for_each(|_| self.node.pass(DAY_MS / 24));
+    }
+
+    fn stop_for(self, ms: u64) -> Cluster {
+        let Cluster { disk, node } = self;
+        let now = Now { wall_ms: node.now.wall_ms + ms, ..node.now };
+        node.stop();
+        Cluster { node: TestNode::open(&disk, now), disk }
+    }
+}
+
+#[test]
+fn a_cursor_that_is_taken_over_from_a_group_holds_records_back_and_outlives_the_group() {
+    let take = CursorChange::Take { terms: Terms::default(), first: 0, end: 0 };
+    let advance = CursorChange::Advance { offset: 2, expected: None, by_admin: false };
+    for change in [take, advance, CursorChange::Create(0)] {
+        let mut cluster = Cluster::new(Keep::UntilRead);
+        cluster.cursor(1, "audit", CursorChange::Create(5));
+        cluster.commit(1, "billing", 2);
+        assert_eq!(cluster.floor(1), 5, "a group without members does not count");
+        cluster.cursor(1, "billing", change.clone());
+        assert_eq!(cluster.floor(1), 2, "{change:?}");
+        cluster.pass_days(8);
+        assert!(cluster.node.replica.stream_cursors().groups().get("billing").is_none());
+        assert_eq!(cluster.floor(1), 2, "{change:?}");
+    }
+}
+
+#[test]
+fn a_cursor_that_an_operator_has_set_back_counts_until_its_group_commits() {
+    let mut cluster = Cluster::new(Keep::UntilRead);
+    cluster.cursor(1, "audit", CursorChange::Create(5));
+    cluster.commit(1, "billing", 4);
+    cluster.cursor(1, "billing", CursorChange::Set(1));
+    assert_eq!(cluster.floor(1), 1);
+    cluster.commit(1, "billing", 2);
+    assert_eq!(cluster.floor(1), 5);
+}
+
+#[test]
+fn a_group_with_members_holds_back_the_partitions_in_which_it_has_not_committed() {
+    for (is_restricted, has_committed, floor) in [(false, false, 0), (true, true, 0), (true, false, 5)] {
+        let mut cluster = Cluster::new(Keep::UntilRead);
+        cluster.join("usual", is_restricted);
+        if has_committed {
+            cluster.commit(1, "usual", 5);
+        }
+        cluster.grow(2);
+        cluster.cursor(2, "quick", CursorChange::Create(5));
+        assert_eq!(cluster.floor(2), floor, "{is_restricted} {has_committed}");
+        cluster.commit(2, "usual", 3);
+        assert_eq!(cluster.floor(2), 3);
+    }
+}
+
+#[test]
+fn a_new_partition_inherits_the_cursors_that_all_older_ones_have() {
+    let mut cluster = Cluster::new(Keep::UntilRead);
+    cluster.cursor(1, "billing", CursorChange::Create(5));
+    cluster.commit(1, "group", 5);
+    cluster.grow(2);
+    cluster.cursor(1, "partial", CursorChange::Create(5));
+    cluster.grow(3);
+    assert_eq!(["billing", "group", "partial"].map(|name| cluster.has_cursor(3, name)), [true, false, false]);
+    cluster.cursor(3, "quick", CursorChange::Create(5));
+    assert_eq!(cluster.floor(3), 0);
+}
+
+#[test]
+fn dead_letters_are_kept_for_a_queue_that_has_not_begun_to_handle_its_own() {
+    let mut cluster = Cluster::new(Keep::Forever);
+    cluster.create("orders/failed", Keep::UntilRead);
+    for name in ["billing", "shipping"] {
+        cluster.cursor(1, name, CursorChange::Create(0));
+        cluster.cursor(1, name, CursorChange::Skip { offsets: vec![0], error: String::new(), end: 0 });
+    }
+    cluster.cursor(2, "billing", CursorChange::Create(5));
+    assert_eq!(cluster.floor(2), 0);
+    cluster.cursor(2, "shipping", CursorChange::Create(4));
+    assert_eq!(cluster.floor(2), 4);
+}
+
+#[test]
+fn a_group_expires_by_the_time_in_which_the_cluster_ran_and_is_named_in_the_log() {
+    let mut cluster = Cluster::new(Keep::Forever);
+    cluster.commit(1, "billing", 3);
+    cluster.pass_days(4);
+    let mut cluster = cluster.stop_for(30 * DAY_MS);
+    cluster.pass_days(2);
+    assert!(cluster.has_cursor(1, "billing"));
+    cluster.pass_days(3);
+    assert!(!cluster.has_cursor(1, "billing"));
+    let lines = cluster.node.replica.take_journal();
+    assert!(lines.iter().any(|line| line.contains("\"billing\"") && line.contains("expired")), "{lines:?}");
+}
+
+#[test]
+fn a_stop_counts_neither_against_the_time_for_replays_nor_against_a_lease() {
+    let mut cluster = Cluster::new(Keep::AfterRead(Duration::from_millis(DAY_MS)));
+    cluster.cursor(1, "billing", CursorChange::Create(3));
+    let stream = cluster.node.replica.streams().get(1).expect("a stream").clone();
+    let (retention, mark) = (stream.retention(), stream.mark());
+    cluster.submit(PlannedTrims(vec![PlannedTrim { id: 1, retention, read: 0, mark, needs_sample: true }]));
+    cluster.take("billing");
+    let mut cluster = cluster.stop_for(8 * DAY_MS);
+    assert_eq!((cluster.floor(1), cluster.take("billing").taken), (0, vec![(3, 1)]));
+    cluster.pass_days(2);
+    assert_eq!(cluster.floor(1), 3);
+}
+
+#[test]
+fn a_dropped_cursor_is_named_in_the_log() {
+    let mut cluster = Cluster::new(Keep::Forever);
+    cluster.cursor(1, "billing", CursorChange::Create(0));
+    cluster.cursor(1, "billing", CursorChange::Drop);
+    assert_eq!(cluster.node.replica.take_journal(), [r#"the cursor "billing" of the stream "orders" was deleted"#]);
+}
