@@ -4,7 +4,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::operation::{Operation, Semantics};
-use super::streams::StreamStart;
+use super::streams::{STREAM_NAME_BYTES_MAX, StreamStart};
 use crate::access::Role;
 
 /// The lowest feature level at which streams have cursors.
@@ -13,6 +13,23 @@ pub const WORK_LEVEL: u32 = 7;
 pub const TAKE_MAX: usize = 1000;
 /// Errors and the names of workers are cut to this many bytes.
 pub const WORK_TEXT_BYTES_MAX: usize = 200;
+
+/// The name of the stream for the dead letters of `stream`: `STREAM/failed`. If that is too long,
+/// the end of `STREAM` is replaced by `~` and a hash of it.
+#[must_use]
+pub fn dead_letter_stream(stream: &str) -> String {
+    let name = format!("{stream}/failed");
+    if name.len() <= STREAM_NAME_BYTES_MAX {
+        return name;
+    }
+    // FNV-1a.
+    let hash = stream
+        .bytes()
+        .fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3));
+    let end = format!("~{hash:016x}/failed");
+    let kept = (0..=STREAM_NAME_BYTES_MAX - end.len()).rfind(|at| stream.is_char_boundary(*at)).unwrap_or(0);
+    format!("{}{end}", &stream[..kept])
+}
 
 /// Identifies a cursor: its stream's name, and its own.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -101,7 +118,7 @@ pub struct CursorInfo {
     pub workers: u64,
     /// The number of records that were moved to the dead letters.
     pub failed: u64,
-    /// Whether so many records are unfinished that no new ones are given out.
+    /// Whether no new records are given out: too many are unfinished, or the budget is used up.
     pub full: bool,
     /// Empty in lists.
     pub unfinished: Vec<Unfinished>,

@@ -20,11 +20,12 @@ mod members;
 mod relay;
 mod signals;
 mod watch;
+mod work;
 
 use std::ffi::{OsStr, OsString};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{ExitCode, Stdio};
 use std::time::Duration;
 
@@ -34,6 +35,7 @@ use members::{Members, Scope};
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::process::{Child, Command};
 pub(crate) use watch::Guard;
+pub(crate) use work::{GuardedCommands, WorkGuard, end_groups};
 
 use super::Global;
 use super::context::Signals;
@@ -83,6 +85,11 @@ pub(crate) async fn run(
     outcome(&reports, command)
 }
 
+fn own_program() -> std::io::Result<PathBuf> {
+    // /proc/self/exe refers to the running program, even if its file has been replaced since.
+    if cfg!(target_os = "linux") { Ok("/proc/self/exe".into()) } else { std::env::current_exe() }
+}
+
 fn start_guard(
     global: &Global,
     session: u64,
@@ -91,9 +98,7 @@ fn start_guard(
     command: &[OsString],
     socket: UnixStream,
 ) -> std::io::Result<Child> {
-    // /proc/self/exe refers to the running program, even if its file has been replaced since.
-    let program = if cfg!(target_os = "linux") { "/proc/self/exe".into() } else { std::env::current_exe()? };
-    let mut guard = Command::new(program);
+    let mut guard = Command::new(own_program()?);
     guard.arg0("graven").args(["guard", "--ttl-ms", &ttl.as_millis().to_string(), "--session", &session.to_string()]);
     if let Some(file) = &global.client {
         guard.arg("--client").arg(file);

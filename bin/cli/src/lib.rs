@@ -112,6 +112,7 @@ subcommands! {
         Completions(completions::Completions),
         Man(man::Man),
         Guard(guard::Guard),
+        WorkGuard(guard::WorkGuard),
     }
 }
 

@@ -6,20 +6,24 @@ use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use futures_util::future::try_join_all;
-use graven_net::client::{Client, RequestError, Task, Work as Worker, WorkOptions, WorkRecord};
+use futures_util::future::{join, join_all, try_join_all};
+use graven_net::client::{
+    Client, NamedStream, RequestError, StreamCursor, Task, Work as Worker, WorkOptions, WorkRecord,
+};
 use graven_net::task;
 use graven_node::config::parse_duration;
-use graven_node::range::{From, parse_from};
+use graven_node::range::{From, now_ms, parse_from};
 use graven_node::render;
-use rustix::process::{Pid, Signal, kill_process_group};
+use graven_protocol::work::dead_letter_stream;
+use rustix::process::Pid;
 use serde::Deserialize;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::process::{ChildStderr, Command};
+use tokio::process::{Child, ChildStderr, Command};
 use tokio::sync::watch;
 
 use super::context::{self, Signals};
 use super::error::{CliResult, ErrorCode, Failure};
+use super::guard::{GuardedCommands, end_groups};
 use super::out::note;
 use super::{Global, guard};
 use crate::cursors::start_of;
@@ -84,6 +88,25 @@ const SIGNAL_DELAY: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 /// Time between SIGTERM and SIGKILL for a command beyond `--limit`.
 const GRACE: Duration = Duration::from_secs(5);
+/// How often a worker checks whether its queue is full.
+const FULL_CHECK_EVERY: Duration = Duration::from_secs(10);
+
+/// What the concurrent commands of this process share.
+struct Shared<'a> {
+    global: &'a Global,
+    /// Whether the process is to end after its running commands.
+    stop: watch::Sender<bool>,
+    guard: GuardedCommands,
+}
+
+/// How a command has ended.
+enum End {
+    Exited(ExitStatus),
+    /// It ran longer than `--limit`.
+    Late,
+    /// Its lease was lost.
+    Lost,
+}
 
 enum Outcome {
     Done,
@@ -101,10 +124,11 @@ impl Work {
         guard::check_program(&self.command)?;
         context::with_client(global, async |client| {
             let mut signals = Signals::install()?;
-            let stop = watch::Sender::new(false);
+            let shared = Shared { global, stop: watch::Sender::new(false), guard: GuardedCommands::start(self.lease)? };
+            let stop = &shared.stop;
             let run = async {
                 if self.failed {
-                    return self.redrive(&client, &stop, global).await;
+                    return self.redrive(&client, &shared).await;
                 }
                 let stream = client.stream(&self.stream);
                 if let (offset, true) = stream.cursor(&self.cursor).create(start_of(self.from)).await? {
@@ -115,9 +139,12 @@ impl Work {
                 // If one worker fails, tell the others to stop once their current command has
                 // finished.
                 let work = async |worker| {
-                    self.work(worker, &stop, global).await.inspect_err(|_| stop.send_modify(|stop| *stop = true))
+                    self.work(worker, &shared).await.inspect_err(|_| stop.send_modify(|stop| *stop = true))
                 };
-                futures_util::future::join_all(workers.into_iter().map(work)).await.into_iter().collect()
+                tokio::select! {
+                    results = join_all(workers.into_iter().map(work)) => results.into_iter().collect(),
+                    never = report_full(stream.cursor(&self.cursor), global) => never,
+                }
             };
             let stopping = async {
                 signals.recv().await;
@@ -127,6 +154,7 @@ impl Work {
             tokio::select! {
                 result = run => result,
                 never = stopping => never,
+                never = shared.guard.send_heartbeats() => never,
             }
         })
     }
@@ -135,7 +163,7 @@ impl Work {
         let WorkRecord { offset, attempt, .. } = &**task;
         match task.records().len() {
             1 if *attempt >= self.attempts => {
-                format!("record {offset} failed for good and moves to {}/failed", self.stream)
+                format!("record {offset} failed for good and moves to {}", dead_letter_stream(&self.stream))
             }
             1 => format!("record {offset} failed in attempt {attempt}"),
             count => format!("a batch of {count} records from offset {offset} failed, and they will come singly"),
@@ -153,8 +181,8 @@ impl Work {
 
     /// Takes records from the queue and runs the command on them, until `stop` is set or the stream
     /// is closed and drained.
-    async fn work(&self, mut worker: Worker, stop: &watch::Sender<bool>, global: &Global) -> CliResult {
-        let mut pause = FIRST_PAUSE;
+    async fn work(&self, mut worker: Worker, shared: &Shared<'_>) -> CliResult {
+        let (Shared { global, stop, .. }, mut pause) = (shared, FIRST_PAUSE);
         while !*stop.borrow() {
             // Do not cancel this request on a signal: records that it had already leased would be
             // blocked until the lease expires.
@@ -168,8 +196,11 @@ impl Work {
                     continue;
                 }
             };
-            let outcome =
-                if *stop.borrow() { Ok(Outcome::Interrupted) } else { self.execute(task.records(), &task, stop).await };
+            let outcome = if *stop.borrow() {
+                Ok(Outcome::Interrupted)
+            } else {
+                self.execute(task.records(), &task, shared).await
+            };
             let reported = match &outcome {
                 Ok(Outcome::Done) => task.ack().await,
                 Ok(Outcome::Failed(error)) => {
@@ -196,8 +227,8 @@ impl Work {
 
     /// Implements `--failed`: runs the command again on the records that this cursor moved to
     /// `STREAM/failed`. Progress is stored in a cursor of the same name on that stream.
-    async fn redrive(&self, client: &Client, stop: &watch::Sender<bool>, global: &Global) -> CliResult {
-        let letters = client.stream(&format!("{}/failed", self.stream));
+    async fn redrive(&self, client: &Client, shared: &Shared<'_>) -> CliResult {
+        let (Shared { global, stop, .. }, letters) = (shared, client.stream(&dead_letter_stream(&self.stream)));
         if client.stream(&self.stream).cursor(&self.cursor).get().await?.is_none() {
             return Err(crate::cursors::unknown(&self.cursor));
         }
@@ -205,7 +236,7 @@ impl Work {
             return Ok(());
         }
         let mut options = self.options();
-        options.attempts = u32::MAX;
+        (options.attempts, options.retry) = (u32::MAX, Duration::ZERO);
         let mut worker = letters.work_with(&self.cursor, &options).await?;
         // Keep the lease on records that fail again, so that this run does not receive them twice.
         let mut failed = Vec::new();
@@ -214,7 +245,7 @@ impl Work {
         {
             match original(&task, &self.cursor) {
                 Some(record)
-                    if !matches!(self.execute(std::slice::from_ref(&record), &task, stop).await?, Outcome::Done) =>
+                    if !matches!(self.execute(std::slice::from_ref(&record), &task, shared).await?, Outcome::Done) =>
                 {
                     note(global, format_args!("record {} failed again", record.offset));
                     failed.push(task);
@@ -227,10 +258,24 @@ impl Work {
             task.release(Duration::ZERO).await.or_else(|error| passing(error, global))?;
         }
         if count == 0 {
-            return Ok(());
+            return self.check_none_left(&letters).await;
         }
         let message = format!("the command failed again for {count} of the records, which stay in {}", letters.name());
         Err(Failure::new(ErrorCode::Conflict, message).with("failed", count))
+    }
+
+    /// Fails if dead letters could not be taken, because another run has them.
+    async fn check_none_left(&self, letters: &NamedStream) -> CliResult {
+        let unfinished = letters.cursor(&self.cursor).info().await?.map(|info| info.unfinished).unwrap_or_default();
+        let Some(last) = unfinished.iter().max_by_key(|letter| letter.until) else { return Ok(()) };
+        let (count, seconds) = (unfinished.len(), last.until.saturating_sub(now_ms()).div_ceil(1000));
+        let message = format!(
+            "{count} of the records in {} are not handled, because another run has taken them ({}); if that was \
+             killed, run this again in {seconds} s",
+            letters.name(),
+            last.holder
+        );
+        Err(Failure::new(ErrorCode::Conflict, message).with("held", count))
     }
 
     fn input(&self, records: &[WorkRecord]) -> Vec<u8> {
@@ -248,8 +293,8 @@ impl Work {
 
     /// Runs the command with `records`, which must not be empty, on stdin. Kills the command if the
     /// lease of `task` is lost.
-    async fn execute(&self, records: &[WorkRecord], task: &Task, stop: &watch::Sender<bool>) -> CliResult<Outcome> {
-        let (first, input) = (&records[0], self.input(records));
+    async fn execute(&self, records: &[WorkRecord], task: &Task, shared: &Shared<'_>) -> CliResult<Outcome> {
+        let (Shared { stop, guard, .. }, first, input) = (shared, &records[0], self.input(records));
         let mut command = Command::new(&self.command[0]);
         command.args(&self.command[1..]).stdin(Stdio::piped()).stderr(Stdio::piped());
         command.env("GRAVEN_STREAM", &self.stream).env("GRAVEN_OFFSET", first.offset.to_string());
@@ -259,35 +304,21 @@ impl Work {
         let cannot = |cause| Failure::usage(format!("cannot run {}: {cause}", self.command[0].display()));
         let mut child = command.process_group(0).spawn().map_err(cannot)?;
         let group = child.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?));
-        let signal = |signal| group.map(|group| kill_process_group(group, signal));
+        let group = group.ok_or_else(|| Failure::internal("a new process has no id"))?;
+        guard.add(group);
         // Write stdin from a separate task and ignore errors, because the command may never read
         // it.
         let feeder = child.stdin.take().map(|mut stdin| task::spawn(async move { stdin.write_all(&input).await }));
         let (last_line, seen) = watch::channel(Vec::new());
         let copier = child.stderr.take().map(|stderr| task::spawn(copy_stderr(stderr, last_line)));
-        let mut is_late = false;
-        let overdue = async {
-            tokio::time::sleep(self.limit).await;
-            is_late = true;
-            signal(Signal::TERM);
-            tokio::time::sleep(GRACE).await;
-        };
-        let status = tokio::select! {
-            biased;
-            status = child.wait() => status.ok(),
-            () = task.lost() => None,
-            () = overdue => None,
-        };
-        if status.is_none() {
-            signal(Signal::KILL);
-            let _ = child.wait().await;
-        }
+        let end = self.supervise(&mut child, group, task).await;
+        guard.remove(group);
         feeder.inspect(|feeder| feeder.abort());
-        let status = match status {
-            _ if is_late => return Ok(Outcome::Failed(format!("the command ran longer than {:?}", self.limit))),
-            None => return Ok(Outcome::Lost),
-            Some(status) if status.success() => return Ok(Outcome::Done),
-            Some(status) => status,
+        let status = match end {
+            End::Late => return Ok(Outcome::Failed(format!("the command ran longer than {:?}", self.limit))),
+            End::Lost => return Ok(Outcome::Lost),
+            End::Exited(status) if status.success() => return Ok(Outcome::Done),
+            End::Exited(status) => status,
         };
         if let Some(copier) = copier {
             // Wait only briefly for the rest of stderr: a child of the command may keep it open.
@@ -298,6 +329,48 @@ impl Work {
             sleep(SIGNAL_DELAY, stop).await;
         }
         Ok(failure_of(status, String::from_utf8_lossy(&seen.borrow()).trim(), *stop.borrow()))
+    }
+
+    /// Waits for the command. Ends its process `group` at `--limit`, or when the lease is lost.
+    async fn supervise(&self, child: &mut Child, group: Pid, task: &Task) -> End {
+        let end = tokio::select! {
+            biased;
+            Ok(status) = child.wait() => return End::Exited(status),
+            () = task.lost() => End::Lost,
+            () = tokio::time::sleep(self.limit) => End::Late,
+        };
+        let is_ended = match end {
+            // The command's children may outlive it, so its exit does not end the wait.
+            End::Late => tokio::select! {
+                _ = join(end_groups([group], GRACE), child.wait()) => true,
+                () = task.lost() => false,
+            },
+            End::Lost | End::Exited(_) => false,
+        };
+        if !is_ended {
+            end_groups([group], Duration::ZERO).await;
+            let _ = child.wait().await;
+        }
+        end
+    }
+}
+
+/// Prints a note whenever the queue has become full, which its workers see only as a lack of
+/// records. Never returns.
+async fn report_full(cursor: StreamCursor, global: &Global) -> CliResult {
+    let mut was_full = false;
+    loop {
+        if let Ok(Some(info)) = cursor.info().await {
+            if info.full && !was_full {
+                let count = info.unfinished.len();
+                note(
+                    global,
+                    format_args!("the queue is full: {count} records are unfinished; see `graven cursor info`"),
+                );
+            }
+            was_full = info.full;
+        }
+        tokio::time::sleep(FULL_CHECK_EVERY).await;
     }
 }
 
@@ -331,8 +404,8 @@ async fn copy_stderr(mut from: ChildStderr, last_line: watch::Sender<Vec<u8>>) {
 /// Prints a transient error and returns `Ok`, so that the worker continues. Returns any other
 /// error.
 fn passing(error: RequestError, global: &Global) -> CliResult {
-    if !matches!(error.code(), ErrorCode::Unavailable | ErrorCode::Timeout | ErrorCode::DiskFull | ErrorCode::Conflict)
-    {
+    use ErrorCode::{Conflict, Damaged, DiskFull, Timeout, Unavailable};
+    if !matches!(error.code(), Unavailable | Timeout | DiskFull | Conflict | Damaged) {
         return Err(error.into());
     }
     note(global, error);

@@ -204,6 +204,32 @@ fn two_copies_that_are_damaged_in_different_places_repair_each_other() {
 }
 
 #[test]
+fn records_that_the_leader_cannot_read_go_back_to_their_queue() {
+    if !has_curl() {
+        return;
+    }
+    let mut dev = Dev::start(1, &[TINY_SEGMENTS]);
+    mix(&|args, input| dev.run_with(args, input), "traces", 6);
+    dev.run(&["stream", "close", "orders"]).expect(0);
+    archived(&dev, "traces", &["n1"]);
+    dev.kill("n1");
+    let aside = |path: &PathBuf| dev.dir.join(path.file_name().expect("a name"));
+    let files: Vec<_> = archive_files(&data(&dev, "n1")).into_iter().map(|path| (aside(&path), path)).collect();
+    files.iter().for_each(|(aside, path)| std::fs::rename(path, aside).expect("is moved"));
+    dev.start_node("n1");
+    dev.run(&["cursor", "advance", "billing", "0", "--stream", "orders"]).expect(0);
+    let take = format!("localhost:{}/v1/work/billing?stream=orders&lease=1h", dev.base_port + 2);
+    let answer = finish(isolated("curl").args(["-s", "-X", "POST", &take]), b"").text();
+    assert!(answer.contains(r#""outcome":"unknown""#), "{answer}");
+
+    dev.kill("n1");
+    files.iter().for_each(|(aside, path)| std::fs::rename(aside, path).expect("is moved"));
+    dev.start_node("n1");
+    let done = dev.run(&["work", "orders", "--cursor", "billing", "--batch", "1000", "--", "cat"]).expect(0);
+    assert_eq!(done.text().lines().count(), 120);
+}
+
+#[test]
 fn the_archive_survives_the_replacement_of_all_nodes_and_a_recovery() {
     let mut dev = Dev::start(3, &[TINY_SEGMENTS]);
     mix(&|args, input| dev.run_with(args, input), "traces", 6);

@@ -9,7 +9,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::backup::restored;
-use crate::common::{Dev, PATIENCE, connect, signal, wait_for, wait_for_exit};
+use crate::common::{Dev, PATIENCE, connect, is_running, now_ms, run, signal, wait_for, wait_for_exit};
 
 /// A process that is killed when the test ends.
 pub(crate) struct Running(pub(crate) Child);
@@ -129,6 +129,66 @@ fn a_lease_survives_a_restore() {
     let told = bare.run(&["cursor", "info", "billing", "--stream", "orders", "--json"], b"").expect(0);
     let first = &serde_json::from_slice::<Value>(&told.stdout).expect("JSON")["unfinished"][0];
     assert_eq!((&first["offset"], &first["state"]), (&json!(0), &json!("held")), "{first}");
+}
+
+#[test]
+fn a_lease_that_ends_before_a_restore_or_a_recovery_counts_no_attempt() {
+    let (mut dev, dir) = (cluster(2, 1), tempfile::tempdir().expect("a directory"));
+    dev.run(&["stream", "close", "orders"]).expect(0);
+    let holder = worker(&dev, dir.path(), &["--lease", "2s", "--retry", "1ms"], "echo $$ > pid; exec sleep 600");
+    command_pid(dir.path());
+    let backup = dir.path().join("backup");
+    dev.run(&["backup", backup.to_str().expect("UTF-8")]).expect(0);
+    ["n1", "n2"].iter().for_each(|node| dev.kill(node));
+    drop(holder);
+    let end_ms = now_ms() + 2000;
+    wait_for("the lease to end", || (now_ms() > end_ms).then_some(()));
+
+    let attempt = work(&[], "echo $GRAVEN_ATTEMPT");
+    assert_eq!(restored(&backup, 1).0.run(&attempt, b"").expect(0).text(), "1\n");
+    run(["recover", "--config", dev.config("n1").to_str().expect("UTF-8"), "--accept-data-loss"]).expect(0);
+    dev.start_node("n1");
+    dev.client = dev.dir.join("n1/recovered-1/client.toml");
+    assert_eq!(dev.run(&attempt).expect(0).text(), "1\n");
+}
+
+/// Waits for a command to write a process id to the file `pid`, and deletes the file.
+fn command_pid(dir: &Path) -> i32 {
+    let pid = wait_for("a command", || std::fs::read_to_string(dir.join("pid")).ok()?.trim().parse().ok());
+    std::fs::remove_file(dir.join("pid")).expect("is deleted");
+    pid
+}
+
+#[test]
+fn no_process_of_a_command_outlives_its_limit_or_its_worker() {
+    let (dev, dir) = (cluster(1, 3), tempfile::tempdir().expect("a directory"));
+    // The shell ends at SIGTERM, and its child does not.
+    let script = "read line; (trap '' TERM; exec sh -c 'echo $$ > pid; exec sleep 600') & wait";
+    for (option, fault) in [("--lease", Some(Signal::KILL)), ("--lease", Some(Signal::STOP)), ("--limit", None)] {
+        let running = worker(&dev, dir.path(), &[option, "2s", "--retry", "1h"], script);
+        let pid = command_pid(dir.path());
+        fault.inspect(|fault| running.signal(*fault));
+        wait_for("the end of the command's child", || (!is_running(pid)).then_some(()));
+    }
+}
+
+#[test]
+fn dead_letters_are_stored_under_a_long_name_and_a_killed_run_leaves_them_unhandled() {
+    let (dev, dir) = (Dev::start(1, &[]), tempfile::tempdir().expect("a directory"));
+    let stream = "é".repeat(255);
+    dev.run_with(&["append", "--stream", &stream], b"bad\n").expect(0);
+    dev.run(&["cursor", "advance", "billing", "0", "--stream", &stream]).expect(0);
+    dev.run(&["cursor", "skip", "billing", "0", "--stream", &stream]).expect(0);
+    wait_for("the move", || {
+        (dev.run(&["cursor", "get", "billing", "--stream", &stream]).text() == "1\n").then_some(())
+    });
+    let redrive =
+        |script| ["work", &stream, "--cursor", "billing", "--failed", "--lease", "1h", "--", "sh", "-c", script];
+    let mut first = dev.command(&redrive("read line; echo $$ > pid; exec sleep 600"));
+    let first = Running(first.current_dir(dir.path()).stdin(Stdio::null()).spawn().expect("it starts"));
+    command_pid(dir.path());
+    drop(first);
+    assert!(dev.run(&redrive("cat")).expect(4).stderr.contains("another run has taken them"));
 }
 
 #[test]

@@ -167,7 +167,7 @@ async fn route(
 }
 
 /// Response headers that pages of listed origins (`http.origins`) may read.
-const EXPOSED_HEADERS: &str = "graven-revision, etag, location, stream-next-offset, stream-cursor, \
+const EXPOSED_HEADERS: &str = "graven-revision, graven-queue, etag, location, stream-next-offset, stream-cursor, \
                                stream-up-to-date, stream-closed, stream-ttl, stream-expires-at, \
                                stream-sse-data-encoding, producer-epoch, producer-seq, \
                                producer-expected-seq, producer-received-seq";

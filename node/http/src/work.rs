@@ -12,6 +12,7 @@ use graven_protocol::work::{
     CursorName, DescribeCursors, FinishWork, Finished, ManageCursor, Management, MoveCursor, Report, TakeWork, Terms,
 };
 use hyper::body::Incoming;
+use hyper::header::{HeaderName, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{Method, Response, StatusCode};
 use serde_json::json;
@@ -23,6 +24,8 @@ use super::errors::HttpError;
 use super::query::{Query, path_name};
 
 const BODY_LIMIT: BodyLimit = BodyLimit { bytes: 64 << 10, of: "a list of offsets may have" };
+/// Has the value `full` if a take is empty because the queue has too many unfinished records.
+const QUEUE: HeaderName = HeaderName::from_static("graven-queue");
 const WAIT_MAX: Duration = Duration::from_secs(60);
 /// The pause after a take found nothing although this node saw records, for example because another
 /// worker was faster, or because its clock is ahead.
@@ -182,7 +185,11 @@ async fn take(
             () = port.live.stopped() => false,
         };
         if !has_work {
-            return Ok(empty(StatusCode::NO_CONTENT));
+            let mut response = empty(StatusCode::NO_CONTENT);
+            if by.is_queue_full(&cursor).await.unwrap_or(false) {
+                response.headers_mut().insert(QUEUE, HeaderValue::from_static("full"));
+            }
+            return Ok(response);
         }
         taken = by.run(&request).await?;
         if taken.records.is_empty() {

@@ -146,6 +146,15 @@ impl Admitted {
         })
     }
 
+    /// Whether the work queue `cursor` gives out no new records until some are finished, as far as
+    /// this node knows.
+    pub fn is_queue_full<'a>(&'a self, cursor: &'a CursorName) -> BoxFuture<'a, Result<bool, Failure>> {
+        Box::pin(async move {
+            let stream = work::stream_of(&self.node.context, &self.caller, cursor).await?;
+            work::is_full(&self.node.context, (stream.info.id, cursor.name.clone())).await
+        })
+    }
+
     /// Waits until the work queue `cursor` has records to give out, as far as this node knows.
     /// Returns `false` at the deadline `until`. Does not count against the caller's concurrent
     /// requests.

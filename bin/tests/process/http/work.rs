@@ -61,6 +61,34 @@ fn workers_take_extend_and_acknowledge_at_any_node() {
 }
 
 #[test]
+fn a_full_queue_says_so_and_a_foreign_producer_costs_no_dead_letter() {
+    if !has_curl() {
+        return;
+    }
+    let dev = Dev::start(1, &[]);
+    dev.run_with(&["append", "--stream", "orders"], "order\n".repeat(4100).as_bytes()).expect(0);
+    let take = || curl(&[&dev.url(1, "/v1/work/billing?stream=orders&max=1000&lease=1h"), "-d", ""]);
+    (0..5).for_each(|_| drop(take().expect(200)));
+    assert!(take().expect(204).head.contains("graven-queue: full"));
+
+    let letters = dev.url(1, "/v1/stream/orders/failed");
+    curl(&[&letters, "-X", "PUT", "-H", "content-type: text/plain"]).expect(201);
+    let headers = [
+        "content-type: text/plain",
+        "producer-id: cursor billing",
+        "producer-epoch: 9000000000000000",
+        "producer-seq: 0",
+    ];
+    let headers = headers.into_iter().flat_map(|header| ["-H", header]);
+    curl(&Vec::from_iter(headers.chain([&letters, "-d", "foreign"]))).expect(200);
+    dev.run(&["cursor", "skip", "billing", "0", "1", "--stream", "orders"]).expect(0);
+    wait_for("the move", || {
+        (dev.run(&["cursor", "get", "billing", "--stream", "orders"]).text() == "2\n").then_some(())
+    });
+    assert_eq!(dev.run(&["read", "--stream", "orders/failed"]).expect(0).text(), "foreign\norder\norder\n");
+}
+
+#[test]
 fn the_example_workers_survive_the_death_of_their_node() {
     for (program, file) in [("python3", "worker.py"), ("node", "worker.mjs")] {
         if !has(program) {

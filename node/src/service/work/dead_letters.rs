@@ -3,7 +3,8 @@
 //!
 //! The leader appends each dead letter there, and then acknowledges it in the queue. It appends as
 //! an idempotent producer, with the letter's serial number as the epoch. An append that is repeated
-//! after a crash is therefore refused, and each dead letter is stored exactly once.
+//! after a crash is therefore refused, and each dead letter is stored exactly once. If another
+//! writer has fenced that producer, the leader continues under another producer id.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -13,7 +14,7 @@ use graven_net::server::{Caller, ErrorCode, Failure};
 use graven_net::tls::Role;
 use graven_protocol::stream_retention::{Keep, StreamRetention};
 use graven_protocol::streams::{Producer, STREAM_BIT, StreamHead};
-use graven_protocol::work::WorkRecord;
+use graven_protocol::work::{WorkRecord, dead_letter_stream};
 use graven_replica::streams::table::{NewStream, Stream, StreamCommand};
 use graven_replica::work::queue::{Delivery, State};
 use graven_replica::work::table::{CursorChange, CursorKey};
@@ -31,6 +32,8 @@ const PAUSE: Duration = Duration::from_millis(500);
 /// A failed record's metadata is copied into its dead letter only up to this size. The copy is
 /// JSON, and must fit the limit on metadata even if every byte is escaped.
 const META_BYTES_MAX: usize = 8 << 10;
+/// Number of producer ids that the leader tries for a cursor's dead letters.
+const PRODUCER_IDS: usize = 4;
 
 /// Background task that moves failed records to `STREAM/failed` whenever this node is the leader.
 /// Ends when the node shuts down.
@@ -71,34 +74,52 @@ pub(super) async fn move_all(context: &NodeContext, key: &CursorKey) -> Result<O
     };
     let Some((stream, mut letters)) = look(context, find).await? else { return Ok(None) };
     letters.sort_unstable_by_key(|(number, ..)| *number);
-    let Some(last) = letters.last().map(|(number, ..)| *number) else { return Ok(None) };
+    if letters.is_empty() {
+        return Ok(None);
+    }
     let node = Caller::new(context.config.name.as_str(), Role::Admin);
     let target = open_target(context, &node, &stream).await?;
+    let (mut last, mut stored) = (None, Ok(()));
     for (number, offset, records, delivery) in letters {
-        let record = read(context, (Arc::clone(&stream), None), vec![(offset, 0)], 0)
-            .await?
-            .found
-            .pop()
-            .filter(|_| records == 1);
-        let mut meta =
-            json!({"offset": offset, "cursor": key.1, "attempts": delivery.failures, "error": delivery.error});
-        match &record {
-            Some(WorkRecord { timestamp, meta: own, .. }) => {
-                meta["timestamp"] = json!(timestamp);
-                meta["meta"] = json!(JsonMeta::of(own).filter(|_| own.len() <= META_BYTES_MAX));
-            }
-            None => meta["trimmed"] = json!({"from": offset, "to": offset + records}),
+        let store = async {
+            let (meta, payload) = letter(context, (&stream, &key.1), (offset, records), &delivery).await?;
+            append_once(context, &node, &target, (key, number), (meta.as_bytes(), &payload)).await
+        };
+        stored = store.await;
+        if stored.is_err() {
+            break;
         }
-        let producer = Producer { id: format!("cursor {}", key.1), epoch: number, sequence: 0 };
-        let payload = record.map(|record| record.payload).unwrap_or_default();
-        append(context, &node, &target, producer, (meta.to_string().as_bytes(), &payload)).await?;
+        last = Some(number);
     }
-    Ok(Some(change(context, &node, (&stream, &key.1), CursorChange::Moved(last)).await?.offset))
+    // The letters before one that cannot be stored are finished all the same.
+    let Some(last) = last else { return stored.map(|()| None) };
+    let offset = change(context, &node, (&stream, &key.1), CursorChange::Moved(last)).await?.offset;
+    stored.map(|()| Some(offset))
+}
+
+/// The metadata and the payload of the dead letter for `records` records from `offset` on.
+async fn letter(
+    context: &NodeContext,
+    (stream, cursor): (&Arc<Stream>, &str),
+    (offset, records): (u64, u64),
+    delivery: &Delivery,
+) -> Result<(String, Vec<u8>), Failure> {
+    let record =
+        read(context, (Arc::clone(stream), None), vec![(offset, 0)], 0).await?.found.pop().filter(|_| records == 1);
+    let mut meta = json!({"offset": offset, "cursor": cursor, "attempts": delivery.failures, "error": delivery.error});
+    match &record {
+        Some(WorkRecord { timestamp, meta: own, .. }) => {
+            meta["timestamp"] = json!(timestamp);
+            meta["meta"] = json!(JsonMeta::of(own).filter(|_| own.len() <= META_BYTES_MAX));
+        }
+        None => meta["trimmed"] = json!({"from": offset, "to": offset + records}),
+    }
+    Ok((meta.to_string(), record.map(|record| record.payload).unwrap_or_default()))
 }
 
 /// Creates the stream for the dead letters of `source`, unless it exists. Returns its id and name.
 async fn open_target(context: &NodeContext, node: &Caller, source: &Stream) -> Result<(u64, String), Failure> {
-    let name = format!("{}/failed", source.info.name);
+    let name = dead_letter_stream(&source.info.name);
     // A source stream with its own retention is exempt from the log's retention. Exempt its dead
     // letters too, by keeping them forever.
     let keep = if source.retention() == StreamRetention::default() { Keep::AsLog } else { Keep::Forever };
@@ -110,8 +131,40 @@ async fn open_target(context: &NodeContext, node: &Caller, source: &Stream) -> R
     }
 }
 
-/// Appends a dead letter to the stream `id`. Succeeds without a duplicate if an earlier attempt
-/// already stored it.
+/// Appends the dead letter `number` of the cursor `key`. Succeeds without a duplicate if an earlier
+/// attempt already stored it.
+async fn append_once(
+    context: &NodeContext,
+    node: &Caller,
+    target: &(u64, String),
+    (key, number): (&CursorKey, u64),
+    letter: (&[u8], &[u8]),
+) -> Result<(), Failure> {
+    for spare in 0..PRODUCER_IDS {
+        let id = if spare == 0 { format!("cursor {}", key.1) } else { format!("cursor {} {spare}", key.1) };
+        let epoch = match append(context, node, target, Producer { id, epoch: number, sequence: 0 }, letter).await {
+            Err(failure) if failure.code == ErrorCode::Fenced => failure.number("fence"),
+            // The producer's last append is this letter.
+            Err(failure) if failure.code == ErrorCode::Conflict && failure.number("limit") == Some(0) => return Ok(()),
+            appended => return appended,
+        };
+        // Letters are stored in order. So this one is stored if the epoch is the number of a later
+        // letter, or if a concurrent move has finished it. Any other epoch is another writer's.
+        let key = key.clone();
+        let is_stored = move |replica: &Replica| {
+            let unfinished = || replica.stream_cursors().get(&key).into_iter().flat_map(|it| it.unfinished.values());
+            let has =
+                |wanted| unfinished().any(|it| matches!(it.state, State::Failed { number, .. } if number == wanted));
+            epoch.is_some_and(has) || !has(number)
+        };
+        if look(context, is_stored).await? {
+            return Ok(());
+        }
+    }
+    let message = format!("other writers of {:?} use the producer ids that begin with \"cursor {}\"", target.1, key.1);
+    Err(Failure::refused(ErrorCode::Fenced, message))
+}
+
 async fn append(
     context: &NodeContext,
     node: &Caller,
@@ -124,10 +177,5 @@ async fn append(
     let pushed = group.push(&[&head.encode(), meta].concat(), payload);
     pushed.map_err(|cause| Failure::refused(ErrorCode::TooLarge, cause.to_string()))?;
     let group = group.finish(GroupHeaderSpec { fence: Some(id | STREAM_BIT), ..GroupHeaderSpec::default() });
-    match context.forwarded_clients.append(node, &group).await.map_err(forward::failure) {
-        // Both errors come from deduplication: an earlier attempt already stored this dead letter.
-        Err(failure) if failure.code == ErrorCode::Fenced => Ok(()),
-        Err(failure) if failure.code == ErrorCode::Conflict && failure.number("limit") == Some(0) => Ok(()),
-        appended => appended.map(drop),
-    }
+    context.forwarded_clients.append(node, &group).await.map(drop).map_err(forward::failure)
 }

@@ -9,7 +9,7 @@ use graven_net::tls::{Access, Scope};
 use graven_protocol::work::{CursorInfo, DescribeCursors, Unfinished};
 use graven_replica::Replica;
 use graven_replica::streams::table::Stream;
-use graven_replica::work::queue::{Delivery, State, UNFINISHED_MAX, WorkQueue};
+use graven_replica::work::queue::{Delivery, State, WorkQueue};
 
 use super::reads::read;
 use super::{allows, named, stream_of};
@@ -36,7 +36,7 @@ impl Execute for DescribeCursors {
                 let key = (stream_of(context, caller, &cursor).await?.info.id, cursor.name);
                 let find = move |replica: &Replica| {
                     let (stream, queue) = (replica.streams().get(key.0)?, replica.stream_cursors().get(&key)?);
-                    let (stream, info) = describe(stream, &key.1, queue);
+                    let (stream, info) = describe(replica, stream, &key.1, queue);
                     Some((stream, CursorInfo { unfinished: queue.unfinished.iter().map(unfinished).collect(), ..info }))
                 };
                 Vec::from_iter(look_linearizable(context, find).await?)
@@ -68,7 +68,7 @@ fn list(replica: &Replica, scope: Option<&Scope>, only: Option<&str>, after: &(S
         replica.stream_cursors().of_stream(stream.info.id, after).map(move |(name, queue)| (stream, name, queue))
     });
     let allowed = cursors.filter(|(stream, name, _)| scope.is_none_or(|scope| allows(scope, &stream.info.name, name)));
-    allowed.take(PAGE + 1).map(|(stream, name, queue)| describe(stream, name, queue)).collect()
+    allowed.take(PAGE + 1).map(|(stream, name, queue)| describe(replica, stream, name, queue)).collect()
 }
 
 /// A page of the cursors with the largest lag, as this node knows them.
@@ -84,12 +84,12 @@ pub(crate) async fn lagging(context: &NodeContext, scope: Option<Arc<Scope>>) ->
         all.sort_by_cached_key(|(stream, _, queue)| {
             std::cmp::Reverse(stream.info.next_offset.saturating_sub(queue.offset()))
         });
-        all.into_iter().take(PAGE).map(|(stream, name, queue)| describe(stream, name, queue)).collect()
+        all.into_iter().take(PAGE).map(|(stream, name, queue)| describe(replica, stream, name, queue)).collect()
     };
     with_ages(context, look(context, find).await?).await
 }
 
-fn describe(stream: &Arc<Stream>, name: &str, queue: &WorkQueue) -> (Arc<Stream>, CursorInfo) {
+fn describe(replica: &Replica, stream: &Arc<Stream>, name: &str, queue: &WorkQueue) -> (Arc<Stream>, CursorInfo) {
     let now_ms = now_ms();
     let held = queue.unfinished.values().filter(|it| it.state == State::Held && it.until_ms > now_ms);
     let info = CursorInfo {
@@ -100,7 +100,7 @@ fn describe(stream: &Arc<Stream>, name: &str, queue: &WorkQueue) -> (Arc<Stream>
         still_ms: now_ms.saturating_sub(queue.moved_ms),
         workers: held.map(|it| &it.holder).collect::<HashSet<_>>().len() as u64,
         failed: queue.failed,
-        full: queue.unfinished.len() >= UNFINISHED_MAX,
+        full: replica.stream_cursors().is_full(queue),
         ..CursorInfo::default()
     };
     (Arc::clone(stream), info)

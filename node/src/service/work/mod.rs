@@ -7,17 +7,18 @@ mod reads;
 use std::sync::Arc;
 use std::time::Duration;
 
-use graven_net::server::{Caller, ErrorCode, Failure};
+use graven_net::server::{Caller, ErrorCode, Failure, Outcome};
+use graven_net::task;
 use graven_net::tls::{Access, Role, Scope};
 use graven_protocol::streams::StreamStart;
 use graven_protocol::work::{
-    CursorName, FinishWork, Finished, ManageCursor, Management, MoveCursor, Report, TakeWork, Taken, Terms,
+    CursorName, FinishWork, Finished, ManageCursor, Management, MoveCursor, Report, TakeWork, Taken, Terms, WorkRecord,
 };
 use graven_replica::Replica;
 use graven_replica::streams::reader::StreamCursor;
 use graven_replica::streams::table::Stream;
 use graven_replica::work::queue::TRIMMED;
-use graven_replica::work::table::{Applied, CursorChange, CursorCommand};
+use graven_replica::work::table::{Applied, CursorChange, CursorCommand, CursorKey};
 use tokio::time::{Instant, timeout_at};
 
 use self::reads::{Records, read, size};
@@ -36,6 +37,9 @@ const TAKE_WAIT: Duration = Duration::from_secs(1);
 /// How often a waiting worker's request polls for records that are due for redelivery. New appends
 /// wake it at once.
 const CHECK_EVERY: Duration = Duration::from_millis(100);
+/// The delay for records that were leased but could not be handed to their worker. Takes get later
+/// records meanwhile, which may be readable.
+const UNDELIVERED_DELAY_MS: u64 = 2000;
 const EMPTY_PAUSE: Duration = Duration::from_millis(10);
 
 /// Whether `scope` permits using a cursor. Write access to a stream covers all its cursors. Read
@@ -221,9 +225,18 @@ pub(super) async fn wait(
     Ok(false)
 }
 
+/// Whether the work queue gives out no new records until some are finished, as far as this node
+/// knows.
+pub(super) async fn is_full(context: &NodeContext, key: CursorKey) -> Result<bool, Failure> {
+    look(context, move |replica| {
+        replica.stream_cursors().get(&key).is_some_and(|it| replica.stream_cursors().is_full(it))
+    })
+    .await
+}
+
 /// Leases the next records of the work queue to a worker, and reads them from the log.
 async fn take(
-    context: &NodeContext,
+    context: &Arc<NodeContext>,
     caller: &Caller,
     (stream, cursor): (&Stream, &CursorName),
     terms: &Terms,
@@ -236,36 +249,69 @@ async fn take(
             let is_drained = stream.info.is_closed && offset == stream.info.next_offset;
             return Ok(Taken { is_drained, ..Taken::default() });
         }
-        // The records are leased now, so a later error must not claim that the request had no
-        // effect.
-        let unknown = |failure| Failure { outcome: graven_net::server::Outcome::Unknown, ..failure };
-        let stream = look(context, move |replica| replica.streams().get(id).cloned()).await.map_err(unknown)?;
-        let stream = stream.ok_or_else(super::streams::feed::gone)?;
-        let Records { mut found, trimmed, mut left } =
-            read(context, (Arc::clone(&stream), Some(&cursor.name)), taken, TAKE_BYTES_MAX).await.map_err(unknown)?;
-        let mut skipped = (trimmed, TRIMMED);
-        if found.first().is_some_and(|record| size(record) > TAKE_BYTES_MAX) {
-            left.append(&mut skipped.0);
-            skipped = (found.drain(..).map(|record| record.offset).collect(), "too large for a work queue");
-        }
-        if !left.is_empty() {
-            change(context, caller, at, CursorChange::Report { hold, offsets: left, report: Report::Release(0) })
-                .await?;
-        }
-        if let (offsets @ [_, ..], error) = (&skipped.0[..], skipped.1) {
-            change(
-                context,
-                caller,
-                at,
-                CursorChange::Skip { offsets: offsets.to_vec(), error: error.to_owned(), end: 0 },
-            )
-            .await?;
-        }
-        if !found.is_empty() {
-            return Ok(Taken { hold, records: found, is_drained: false });
+        let report = CursorChange::Report { hold, offsets: Vec::new(), report: Report::Release(UNDELIVERED_DELAY_MS) };
+        let release = CursorCommand::new(id, cursor.name.clone(), report);
+        // A worker repeats a numbered take that it has abandoned, and may already have the records.
+        let mut abandoned = Undelivered { context, caller, release: (terms.take == 0).then(|| release.clone()) };
+        let loaded = load(context, caller, at, (hold, taken)).await;
+        abandoned.release = None;
+        match loaded {
+            Ok(records) if !records.is_empty() => return Ok(Taken { hold, records, is_drained: false }),
+            Ok(_) => {}
+            Err(failure) => {
+                // No worker has seen the records, so the end of their lease must count no attempt.
+                // If the release fails too, the cluster has an outage, which excuses the lease.
+                let _ = submit(context, caller, release).await;
+                // The records were leased, so the error must not claim that nothing has happened.
+                return Err(Failure { outcome: Outcome::Unknown, ..failure }.into());
+            }
         }
         // No leased record was usable. A trim of the whole log may have removed them unknown to the
         // queue, so retry from the stream's real first offset.
-        first = first_offset(context, stream).await?;
+        first = first_offset(context, current(context, id).await?).await?;
     }
+}
+
+/// Releases the records of a take whose request is cancelled while they are being read.
+struct Undelivered<'a> {
+    context: &'a Arc<NodeContext>,
+    caller: &'a Caller,
+    release: Option<CursorCommand>,
+}
+
+impl Drop for Undelivered<'_> {
+    fn drop(&mut self) {
+        if let (Some(release), Ok(_)) = (self.release.take(), tokio::runtime::Handle::try_current()) {
+            let (context, caller) = (Arc::clone(self.context), self.caller.clone());
+            task::spawn(async move { submit(&context, &caller, release).await.is_ok() });
+        }
+    }
+}
+
+async fn current(context: &NodeContext, id: u64) -> Result<Arc<Stream>, Failure> {
+    look(context, move |replica| replica.streams().get(id).cloned()).await?.ok_or_else(super::streams::feed::gone)
+}
+
+/// Reads the records that `hold` has `taken`. Releases those that do not fit into the reply, and
+/// gives up on those that can never be delivered.
+async fn load(
+    context: &NodeContext,
+    caller: &Caller,
+    at: (&Stream, &str),
+    (hold, taken): (u64, Vec<(u64, u32)>),
+) -> Result<Vec<WorkRecord>, Failure> {
+    let stream = current(context, at.0.info.id).await?;
+    let Records { mut found, trimmed, mut left } = read(context, (stream, Some(at.1)), taken, TAKE_BYTES_MAX).await?;
+    let (mut skipped, mut error) = (trimmed, TRIMMED);
+    if found.first().is_some_and(|record| size(record) > TAKE_BYTES_MAX) {
+        left.append(&mut skipped);
+        (skipped, error) = (found.drain(..).map(|record| record.offset).collect(), "too large for a work queue");
+    }
+    if !left.is_empty() {
+        change(context, caller, at, CursorChange::Report { hold, offsets: left, report: Report::Release(0) }).await?;
+    }
+    if !skipped.is_empty() {
+        change(context, caller, at, CursorChange::Skip { offsets: skipped, error: error.to_owned(), end: 0 }).await?;
+    }
+    Ok(found)
 }

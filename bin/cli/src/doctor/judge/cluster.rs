@@ -53,6 +53,11 @@ pub(super) fn judge(cluster: &ClusterFacts, now_ms: u64, found: &mut Found) {
         .iter()
         .filter(|it| it.still_ms.min(it.lag_ms) >= STALLED_MS)
         .for_each(|it| cursor_stalled(it, found));
+    for graven_net::client::CursorInfo { name, stream, .. } in cluster.cursors.iter().filter(|it| it.full) {
+        let what = format!("the work queue {name} of {stream:?} gives out no new records: too many are unfinished");
+        let advice = "`graven cursor info NAME --stream STREAM` shows their errors; fix the cause, then use `graven cursor retry` or `skip`";
+        found.add(Level::Warning, "queue_full", None, what, advice);
+    }
 }
 
 /// A cursor is stalled if it has not moved for this long although records have been waiting.

@@ -288,6 +288,12 @@ fn certificates_are_told_of_before_they_end() {
 }
 
 #[test]
+fn a_full_work_queue_is_reported_at_once() {
+    let full = graven_net::client::CursorInfo { full: true, ..Default::default() };
+    assert_eq!(one(&found(|cluster| cluster.cursors = vec![full])), (Level::Warning, "queue_full", None));
+}
+
+#[test]
 fn disks_are_judged_by_kind_room_and_speed() {
     assert_eq!(disk(|place| place.filesystem = "tmpfs".into()), (Level::Error, "memory_disk"));
     assert_eq!(disk(|place| place.filesystem = "nfs".into()), (Level::Warning, "network_disk"));

@@ -1,0 +1,134 @@
+//! `graven work-guard`: the process that ends the commands of a `graven work` that was killed or
+//! stopped, before their records go to another worker.
+//!
+//! One guard serves all commands of a worker. Its stdin is a pipe that carries numbers (`i32`,
+//! little-endian): the id of a command's process group when it starts, the negated id when it has
+//! ended, and 0 as a heartbeat.
+
+use std::collections::HashSet;
+use std::io::{PipeWriter, Write as _};
+use std::os::fd::AsFd as _;
+use std::process::Stdio;
+use std::time::Duration;
+
+use clap::Args;
+use rustix::process::{Pid, Signal, kill_process_group, test_kill_process_group};
+use tokio::io::AsyncReadExt as _;
+use tokio::net::unix::pipe::Receiver;
+use tokio::process::Command;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::members::{Members, Scope};
+use super::own_program;
+use super::signals::CaughtSignals;
+use super::watch::POLL_INTERVAL;
+use crate::Global;
+use crate::context::block_on_this_thread;
+use crate::error::{CliResult, Failure};
+
+/// A worker sends this many heartbeats within a lease.
+const HEARTBEATS: u32 = 20;
+/// The longest time between SIGTERM and SIGKILL for the commands of a dead worker.
+const GRACE_MAX: Duration = Duration::from_secs(5);
+
+/// End the commands of a worker that has died (started by `graven work`)
+#[derive(Debug, Args)]
+#[command(hide = true)]
+pub(crate) struct WorkGuard {
+    /// The lease of the worker's records
+    #[arg(long, value_name = "MILLISECONDS")]
+    lease_ms: u64,
+}
+
+impl WorkGuard {
+    pub(crate) fn run(&self, global: &Global) -> CliResult {
+        block_on_this_thread(global, async {
+            // A service manager signals all processes, and the worker then waits for its commands.
+            let _signals = CaughtSignals::install()?;
+            let pipe = std::io::stdin().as_fd().try_clone_to_owned().and_then(Receiver::from_owned_fd);
+            let mut pipe =
+                pipe.map_err(|cause| Failure::internal(format!("stdin is not the pipe of graven: {cause}")))?;
+            let (lease, mut groups) = (Duration::from_millis(self.lease_ms), HashSet::new());
+            // A worker renews its leases after each third, so two thirds are left when it falls
+            // silent.
+            loop {
+                // Each number is written at once, so a timeout never interrupts the read of one.
+                match timeout(lease / 5 * 3, pipe.read_i32_le()).await {
+                    Ok(Ok(0)) => {}
+                    Ok(Ok(id @ 1..)) => drop(groups.insert(id)),
+                    Ok(Ok(id)) => drop(groups.remove(&id.wrapping_neg())),
+                    Ok(Err(_)) => break,
+                    Err(_) => end_groups(groups.drain().filter_map(Pid::from_raw), Duration::ZERO).await,
+                }
+            }
+            end_groups(groups.into_iter().filter_map(Pid::from_raw), GRACE_MAX.min(lease / 4)).await;
+            Ok(())
+        })
+    }
+}
+
+/// Sends SIGTERM to the process groups of commands and to their descendants, and SIGKILL to those
+/// that are left after `grace`.
+pub(crate) async fn end_groups(groups: impl IntoIterator<Item = Pid>, grace: Duration) {
+    let deadline = Instant::now() + grace;
+    let mut left: Vec<_> = groups.into_iter().map(|group| (group, Members::of(group))).collect();
+    for (group, members) in &mut left {
+        members.signal_outside(Signal::TERM);
+        let _ = kill_process_group(*group, Signal::TERM);
+    }
+    while !left.is_empty() {
+        // An empty group is forgotten at once, because its id may be used again.
+        let is_late = Instant::now() >= deadline;
+        let ended = left.extract_if(.., |(group, _)| is_late || test_kill_process_group(*group).is_err());
+        for (group, mut members) in ended {
+            members.kill(Scope::All);
+            let _ = kill_process_group(group, Signal::KILL);
+        }
+        if !left.is_empty() {
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+}
+
+/// The worker's end of the pipe to its guard. The guard ends when this is dropped.
+#[derive(Debug)]
+pub(crate) struct GuardedCommands {
+    pipe: PipeWriter,
+    lease: Duration,
+}
+
+impl GuardedCommands {
+    /// Starts the guard. The worker must then run [`GuardedCommands::send_heartbeats`].
+    pub(crate) fn start(lease: Duration) -> CliResult<GuardedCommands> {
+        let start = || {
+            let ((for_guard, pipe), mut guard) = (std::io::pipe()?, Command::new(own_program()?));
+            let lease_ms = u64::try_from(lease.as_millis()).unwrap_or(u64::MAX);
+            guard.arg0("graven").args(["work-guard", "--lease-ms", &lease_ms.to_string()]);
+            // In a group of its own, the guard survives signals to the worker's group.
+            guard.stdin(for_guard).stdout(Stdio::null()).stderr(Stdio::null()).process_group(0).spawn()?;
+            Ok(GuardedCommands { pipe, lease })
+        };
+        start().map_err(|cause: std::io::Error| Failure::internal(format!("cannot start a process: {cause}")))
+    }
+
+    /// Tells the guard that this process runs. Never returns.
+    pub(crate) async fn send_heartbeats<T>(&self) -> T {
+        loop {
+            sleep(self.lease / HEARTBEATS).await;
+            self.send(0);
+        }
+    }
+
+    pub(crate) fn add(&self, group: Pid) {
+        self.send(group.as_raw_nonzero().get());
+    }
+
+    pub(crate) fn remove(&self, group: Pid) {
+        self.send(-group.as_raw_nonzero().get());
+    }
+
+    fn send(&self, number: i32) {
+        // Best effort: the worker continues if its guard was killed.
+        let _ = (&self.pipe).write_all(&number.to_le_bytes());
+    }
+}
