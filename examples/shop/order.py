@@ -1,11 +1,11 @@
-"""Places an order exactly once: python3 order.py NUMBER CUSTOMER CENTS"""
+"""Places an order: python3 order.py NUMBER CUSTOMER CENTS"""
 import http.client, itertools, json, sys, time, urllib.request
 
 NODES = ["http://localhost:5472", "http://localhost:5482", "http://localhost:5492"]
 
 
 def append(stream, record, key):
-    """Appends at any node that answers. The cluster stores a repetition with the same key only once."""
+    """Appends at any node that answers. A repetition with the same key within five minutes is not stored again."""
     headers = {"Content-Type": "application/json", "Idempotency-Key": key}
     for node in itertools.islice(itertools.cycle(NODES), 100):
         try:
