@@ -157,9 +157,9 @@ fn survive(seed: u64, before: Profile) -> Checked {
     node.join_cluster(CLUSTER);
     let has_now = held(&node.disk, options)?;
     let same = had.frames.iter().zip(&has_now.frames).take_while(|(one, other)| one == other).count();
-    // The entry that excludes the outage from idle time may be lost in a power failure.
+    // The entries that exclude the outage from idle time may be lost in a power failure.
     let added: Vec<_> = has_now.frames[same..].iter().map(|frame| frame.header().kind).collect();
-    let is_founded = matches!(added[..], [Kind::Membership] | [Kind::Membership, Kind::Cursor]);
+    let is_founded = [Kind::Membership, Kind::Cursor, Kind::Cursor].starts_with(&added) && !added.is_empty();
     if has_now.base != had.base || same != had.frames.len() || !is_founded {
         let detail = format!("node {survivor} had {} entries and has {same} of them, then {added:?}", had.frames.len());
         return Err(violated("P1", detail));
