@@ -37,7 +37,7 @@ impl Replica {
             return false;
         }
         let Some(time_ms) = cluster_time(&self.ctx, &self.reports, now) else { return false };
-        // These must be the first proposals. They exclude the outage before the election from expiry
+        // These proposals come first. They exclude the outage before the election from expiry
         // times, which the requests below are checked against.
         let counted = self.propose_time(now, time_ms) + self.propose_outage(now, time_ms);
         // Table commands share a disk write with the appends. Otherwise each kind would have to
