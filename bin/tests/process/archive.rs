@@ -218,7 +218,7 @@ fn records_that_the_leader_cannot_read_go_back_to_their_queue() {
     files.iter().for_each(|(aside, path)| std::fs::rename(path, aside).expect("is moved"));
     dev.start_node("n1");
     dev.run(&["cursor", "advance", "billing", "0", "--stream", "orders"]).expect(0);
-    let take = format!("localhost:{}/v1/work/billing?stream=orders&lease=1h", dev.base_port + 2);
+    let take = format!("localhost:{}/v1/work/billing?stream=orders&max=1000&lease=1h", dev.base_port + 2);
     let answer = finish(isolated("curl").args(["-s", "-X", "POST", &take]), b"").text();
     assert!(answer.contains(r#""outcome":"unknown""#), "{answer}");
 

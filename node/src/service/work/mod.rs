@@ -249,19 +249,27 @@ async fn take(
             let is_drained = stream.info.is_closed && offset == stream.info.next_offset;
             return Ok(Taken { is_drained, ..Taken::default() });
         }
-        let report = CursorChange::Report { hold, offsets: Vec::new(), report: Report::Release(UNDELIVERED_DELAY_MS) };
-        let release = CursorCommand::new(id, cursor.name.clone(), report);
+        let release = |delay_ms| {
+            let report = CursorChange::Report { hold, offsets: Vec::new(), report: Report::Release(delay_ms) };
+            CursorCommand::new(id, cursor.name.clone(), report)
+        };
         // A worker repeats a numbered take that it has abandoned, and may already have the records.
-        let mut abandoned = Undelivered { context, caller, release: (terms.take == 0).then(|| release.clone()) };
+        let mut abandoned = Undelivered { context, caller, release: (terms.take == 0).then(|| release(0)) };
         let loaded = load(context, caller, at, (hold, taken)).await;
         abandoned.release = None;
         match loaded {
             Ok(records) if !records.is_empty() => return Ok(Taken { hold, records, is_drained: false }),
             Ok(_) => {}
             Err(failure) => {
+                // Without other work there is no delay, or takes would report an empty queue.
+                let (key, end) = ((id, cursor.name.clone()), stream.info.next_offset);
+                let has_more = move |replica: &Replica| {
+                    replica.stream_cursors().get(&key).is_some_and(|it| it.has_work(end, now_ms()))
+                };
+                let delay_ms = if look(context, has_more).await.unwrap_or(false) { UNDELIVERED_DELAY_MS } else { 0 };
                 // No worker has seen the records, so the end of their lease must count no attempt.
                 // If the release fails too, the cluster has an outage, which excuses the lease.
-                let _ = submit(context, caller, release).await;
+                let _ = submit(context, caller, release(delay_ms)).await;
                 // The records were leased, so the error must not claim that nothing has happened.
                 return Err(Failure { outcome: Outcome::Unknown, ..failure }.into());
             }
