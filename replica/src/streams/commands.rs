@@ -22,7 +22,6 @@ use crate::commands::queue::{Command, Draft, Leader, Queue, Waiting, busy};
 use crate::context::Context;
 use crate::effect::{Answer, Rejection, RequestId};
 use crate::shares::{Submitter, Usage};
-use crate::tables::Tables;
 use crate::topics::commands as topics;
 use crate::topics::commands::TopicCommand;
 use crate::work::slowest::Slowest;

@@ -12,7 +12,7 @@ use graven_protocol::topics::Settings;
 use super::entry::{Topic, put_text, read_text};
 use super::front::{Front, Mark, Reading};
 use crate::codec::{Fields, put_varint};
-use crate::shares::Owner;
+use crate::shares::{Owner, Submitter};
 
 /// Maximum number of producers of a stream. New ones are then refused; none is evicted.
 pub const PRODUCERS_MAX: usize = 1024;
@@ -178,6 +178,12 @@ impl Stream {
     #[must_use]
     pub fn kept_bytes(&self) -> u64 {
         self.info.bytes.saturating_sub(self.mark().bytes_before)
+    }
+
+    /// The caller that created this stream, for commands that the leader submits on its behalf.
+    #[must_use]
+    pub fn creator(&self) -> Submitter {
+        Submitter { name: format!("the creator of stream {}", self.name).into(), owner: self.owner }
     }
 
     /// Number of appends to this stream, including trimmed ones.

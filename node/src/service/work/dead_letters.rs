@@ -23,7 +23,7 @@ use serde_json::json;
 
 use super::change;
 use super::reads::read;
-use crate::ask::{look, submit};
+use crate::ask::{ask, look};
 use crate::context::NodeContext;
 use crate::render::JsonMeta;
 use crate::service::forward;
@@ -78,7 +78,7 @@ pub(super) async fn move_all(context: &NodeContext, key: &CursorKey) -> Result<O
         return Ok(None);
     }
     let node = Caller::new(context.config.name.as_str(), Role::Admin);
-    let target = open_target(context, &node, &stream).await?;
+    let target = open_target(context, &stream).await?;
     let (mut last, mut stored) = (None, Ok(()));
     for (number, offset, records, delivery) in letters {
         let store = async {
@@ -118,14 +118,18 @@ async fn letter(
 }
 
 /// Creates the stream for the dead letters of `source`, unless it exists. Returns its id and name.
-async fn open_target(context: &NodeContext, node: &Caller, source: &Stream) -> Result<(u64, String), Failure> {
+async fn open_target(context: &NodeContext, source: &Stream) -> Result<(u64, String), Failure> {
     let name = dead_letter_stream(&source.info.name);
     // A source stream with its own retention is exempt from the log's retention. Exempt its dead
     // letters too, by keeping them forever.
     let keep = if source.retention() == StreamRetention::default() { Keep::AsLog } else { Keep::Forever };
     let new =
         NewStream { name: name.clone(), retention: StreamRetention { keep, keep_bytes: None }, ..NewStream::default() };
-    match submit(context, node, StreamCommand::Create(new)).await? {
+    // The stream outlives its source, so it counts against the same share.
+    let by = source.creator();
+    match ask(context, move |replica, now, request| replica.submit(now, request, by, StreamCommand::Create(new)))
+        .await?
+    {
         Answer::StreamOpened { id, .. } => Ok((id, name)),
         other => Err(Failure::unexpected(&other)),
     }
