@@ -61,7 +61,11 @@ spec:
   replicas: 3
   # With OrderedReady the first pod would wait for a quorum, and the others for the first pod.
   podManagementPolicy: Parallel
-  updateStrategy: {type: RollingUpdate}
+  # A change restarts only graven-2; ./rollout restarts the others. With Parallel, Kubernetes up to
+  # 1.33 would restart them without a pause.
+  updateStrategy:
+    type: RollingUpdate
+    rollingUpdate: {partition: 2}
   # The pause between two restarts. It outlasts a pod's old address in a DNS cache of 30 seconds.
   minReadySeconds: 40
   selector:
