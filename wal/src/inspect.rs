@@ -6,11 +6,11 @@
 
 use std::sync::atomic::Ordering;
 
-use graven_frame::Header;
+use graven_frame::{Frame, Header};
 
 use crate::disk::{Disk, DiskFile};
 use crate::error::{Damage, OpenError, SegmentId};
-use crate::format::{FORMAT_VERSION, OPENING_BYTES, Opening, segment_name, segment_of};
+use crate::format::{FORMAT_VERSION, OPENING_BYTES, Opening, PREFIX_BYTES, segment_name, segment_of};
 use crate::open::{
     Surveyed, begun, check_successor, check_unlocked, identify, io_at, judge, list_segments, refuse, survey,
 };
@@ -244,6 +244,18 @@ pub fn entries<D: Disk>(disk: &D) -> Result<Entries<D>, OpenError> {
     let surveyed = survey(&disk, &list_segments(&disk)?)?;
     let openings = surveyed.iter().filter_map(Surveyed::good).copied().collect::<Vec<_>>();
     Ok(Entries { disk, openings: openings.into_iter(), batch: Vec::new().into_iter() })
+}
+
+/// Reads an entry that [`entries`] has listed.
+///
+/// # Errors
+/// The file cannot be read, or no longer has that entry intact.
+pub fn frame<D: Disk>(disk: &D, entry: &EntryInfo) -> std::io::Result<Frame> {
+    let mut bytes = vec![0; entry.header.frame_len()];
+    disk.open(&segment_name(entry.segment.0), None)?.read_exact_at(entry.at + PREFIX_BYTES as u64, &mut bytes)?;
+    let (frame, _) = Frame::parse(bytes.into()).map_err(std::io::Error::other)?;
+    frame.verify(None).map_err(std::io::Error::other)?;
+    Ok(frame)
 }
 
 /// Iterator over the entries in the files. Keeps the headers of one segment in memory.

@@ -1,14 +1,17 @@
 //! Finds damage in the data directory of a stopped node, for `graven wal verify` and `graven
 //! doctor`. Covers every file that a node reads at startup.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
+use graven_frame::Kind;
 use graven_replica::archive::file::is_intact;
 use graven_replica::archive::table::FileId;
+use graven_replica::disk::replay::ReplayedState;
 use graven_replica::disk::restore::origin;
 use graven_snapshot::body::{self, BodyError, BodyFlaw, Info};
 use graven_snapshot::{Checkpoint, CheckpointError, Flaw as CheckpointFlaw};
-use graven_wal::inspect::{self, Inspection};
+use graven_wal::inspect::{self, EntryInfo, Inspection};
 use graven_wal::repair::{Hole, Marker, MarkerError, find_holes};
 use graven_wal::{Disk, LogBase, OpenError, SegmentId};
 
@@ -73,6 +76,8 @@ pub(crate) enum Flaw {
     Snapshot { file: String, chunk: Option<Chunk>, flaw: BodyFlaw },
     /// A damaged file of the archive.
     Archive { file: String },
+    /// A file of the archive is missing, and the node has its records nowhere else.
+    MissingArchive { file: String },
 }
 
 /// Why an undamaged checkpoint does not belong to the log.
@@ -122,6 +127,7 @@ impl std::fmt::Display for Flaw {
             }
             Flaw::Snapshot { file, chunk: None, flaw } => write!(f, "{file}: {flaw}"),
             Flaw::Archive { file } => write!(f, "{file} does not match its checksum"),
+            Flaw::MissingArchive { file } => write!(f, "{file} is missing"),
         }
     }
 }
@@ -134,7 +140,8 @@ impl Flaw {
             Flaw::Checkpoint { file, .. }
             | Flaw::Misplaced { file, .. }
             | Flaw::Snapshot { file, .. }
-            | Flaw::Archive { file } => Some(file),
+            | Flaw::Archive { file }
+            | Flaw::MissingArchive { file } => Some(file),
             Flaw::Released { .. } => Some("released"),
             Flaw::Marker => Some("recovering"),
         }
@@ -162,8 +169,8 @@ impl Flaw {
             Flaw::Snapshot { .. } => {
                 "when the program that embeds this node starts, it sets the damaged state aside and uses the one before it or that of another node".to_owned()
             }
-            Flaw::Archive { .. } => {
-                "the running node fetches the damaged parts from the other nodes; a single node gets the file of that name from a backup".to_owned()
+            Flaw::Archive { .. } | Flaw::MissingArchive { .. } => {
+                "the running node fetches what it lacks from the other nodes; a single node gets the file of that name from a backup".to_owned()
             }
             _ => next_step(dir),
         }
@@ -277,9 +284,14 @@ impl Checked {
         if matches!(Marker::read(disk), Err(MarkerError::Damaged)) {
             self.flaws.push(Flaw::Marker);
         }
-        let names = disk.list().unwrap_or_default().into_iter();
-        let damaged = names.filter(|name| FileId::of_name(name).is_some_and(|id| !is_intact(disk, id)));
-        self.flaws.extend(damaged.map(|file| Flaw::Archive { file }));
+        let stored: BTreeSet<FileId> =
+            disk.list().unwrap_or_default().iter().filter_map(|name| FileId::of_name(name)).collect();
+        let damaged = stored.iter().filter(|id| !is_intact(disk, **id));
+        self.flaws.extend(damaged.map(|id| Flaw::Archive { file: id.name() }));
+        if let Some(log) = self.log.as_ref().filter(|log| is_whole && log.base.next_offset > 0) {
+            let missing = missing_archive(disk, log, &stored).into_iter().flatten();
+            self.flaws.extend(missing.map(|id| Flaw::MissingArchive { file: id.name() }));
+        }
         self.snapshots(disk)
     }
 
@@ -307,6 +319,38 @@ impl Checked {
         }
         Ok(())
     }
+}
+
+/// The files of the archive that are not among `stored`. A node keeps replaced files until it has
+/// fetched the new ones, so none is missing if it has all files of an earlier list that reaches its
+/// log. `None` if the log cannot be replayed.
+fn missing_archive<D: Disk>(disk: &D, log: &Inspection, stored: &BTreeSet<FileId>) -> Option<Vec<FileId>> {
+    let mut usable = graven_snapshot::stored(disk).ok()?.into_iter().filter(|index| *index >= log.base.index);
+    let oldest = usable.find_map(|index| graven_snapshot::load(disk, index).ok())?;
+    let mut state = ReplayedState::new(Some(&oldest)).ok()?;
+    let missing = |state: &ReplayedState| -> Vec<FileId> {
+        state.archive().files.iter().map(|file| file.id).filter(|id| !stored.contains(id)).collect()
+    };
+    let suffices = |state: &ReplayedState| {
+        log.base.next_offset <= state.first_offset().max(state.archive().front) && missing(state).is_empty()
+    };
+    if suffices(&state) {
+        return Some(Vec::new());
+    }
+    let mut entries: Vec<EntryInfo> = Vec::new();
+    // Ignores errors, which recycled segments cause: the replay notices a missing entry.
+    for entry in inspect::entries(disk).ok()?.flatten() {
+        // An entry supersedes those from its index on.
+        entries.truncate(entries.partition_point(|earlier| earlier.header.index < entry.header.index));
+        entries.push(entry);
+    }
+    for entry in entries.iter().filter(|entry| (oldest.base.index + 1..=log.tail.index).contains(&entry.header.index)) {
+        state.push(&inspect::frame(disk, entry).ok()?).ok()?;
+        if entry.header.kind == Kind::Trim && suffices(&state) {
+            break;
+        }
+    }
+    Some(missing(&state))
 }
 
 fn chunk_of(info: &Info, flaw: &BodyFlaw) -> Option<Chunk> {

@@ -186,6 +186,10 @@ fn two_copies_that_are_damaged_in_different_places_repair_each_other() {
             None
         })
     });
+    let verify = |node: &str| run(["wal", "verify", text(&data(&dev, node))]);
+    wait_for("the lock to be free", || (verify("n3").code() == 0).then_some(()));
+    archive_files(&data(&dev, "n3")).iter().for_each(|path| std::fs::remove_file(path).expect("removed"));
+    assert!(verify("n3").expect(6).stderr.contains("is missing"));
     for (node, at) in [("n1", 100), ("n2", 2_000)] {
         for path in archive_files(&data(&dev, node)) {
             let file = std::fs::File::options().write(true).open(path).expect("opens");
@@ -194,7 +198,6 @@ fn two_copies_that_are_damaged_in_different_places_repair_each_other() {
             }
         }
     }
-    let verify = |node: &str| run(["wal", "verify", text(&data(&dev, node))]);
     let damaged = wait_for("the lock to be free", || Some(verify("n1")).filter(|done| done.code() == 6));
     assert!((damaged.text() + &damaged.stderr).contains("archive-"), "{damaged:?}");
     ["n1", "n2"].iter().for_each(|node| dev.start_node(node));
