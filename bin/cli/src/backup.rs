@@ -2,12 +2,15 @@
 //! verifies backups.
 
 use std::cell::Cell;
+use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
+use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
 use graven_net::client::{BackupStream, Client, SnapshotInfo, SnapshotReader};
+use graven_net::task;
 use graven_node::backup;
 use graven_node::backup::{BackupError, BodyFile, FILE_BYTES, Manifest, SnapshotFile, Writer};
 use graven_protocol::archive::ArchiveRange;
@@ -126,16 +129,50 @@ async fn copy(client: &Client, args: &Backup, global: &Global) -> CliResult<Mani
     let stream = client.backup(args.node.as_deref()).await?;
     let create = |dir: &Path| Writer::create(dir, stream.head().cluster, stream.checkpoint(), FILE_BYTES);
     let writer = if args.is_for_stdout() {
-        let dir = std::env::temp_dir().join(format!("graven-backup-{:016x}", rand::random::<u64>()));
+        let dir = std::env::temp_dir().join(format!("{STAGING}{:016x}", rand::random::<u64>()));
         let mut writer = create(&dir).map_err(failure)?;
-        let mut archive = tar::Builder::new(std::io::stdout());
-        writer.pass_to(move |name, path| archive.append_path_with_name(path, name)).map_err(failure)?;
+        writer.pass_to(tar_to_stdout(client.clone(), args.node.clone())).map_err(failure)?;
         writer
     } else {
         create(&args.dir).map_err(failure)?
     };
     complete(client, args, stream, writer, global).await
 }
+
+/// The beginning of the name of the temporary directory in which `backup -` completes each file.
+const STAGING: &str = "graven-backup-";
+
+/// Writes each file that it is given into a tar archive on stdout, which ends with the manifest.
+fn tar_to_stdout(client: Client, node: Option<String>) -> impl FnMut(&str, &Path) -> io::Result<()> {
+    let mut archive = tar::Builder::new(io::stdout());
+    move |name, path| {
+        let holding = task::spawn(hold_log(client.clone(), node.clone()));
+        let written = archive.append_path_with_name(path, name);
+        holding.abort();
+        written?;
+        if name == backup::MANIFEST {
+            archive.finish()?;
+        }
+        archive.get_mut().flush()
+    }
+}
+
+/// Keeps `node`, or all nodes, from deleting what the backup still needs while a slow reader blocks
+/// it. A node keeps its files for some seconds after each request for a part of its archive.
+async fn hold_log(client: Client, node: Option<String>) {
+    let (nodes, nothing) =
+        (node.map_or_else(|| client.nodes(), |node| vec![node]), ArchiveRange { serial: 0, crc: 0, from: 0, to: 0 });
+    for _ in 0..HOLD_RENEWALS {
+        tokio::time::sleep(HOLD_EVERY).await;
+        // Best effort: a node may be down, or too old to have an archive.
+        let _ =
+            tokio::time::timeout(HOLD_EVERY, join_all(nodes.iter().map(|node| client.run_at(node, &nothing)))).await;
+    }
+}
+
+const HOLD_EVERY: Duration = Duration::from_secs(1);
+/// A reader that takes more than about half an hour for one file no longer holds the nodes' disks.
+const HOLD_RENEWALS: u32 = 1800;
 
 async fn update(
     client: &Client,
@@ -419,14 +456,18 @@ pub(crate) fn failure(error: BackupError) -> Failure {
             .with("from", damage.from)
             .with("to", damage.to),
         BackupError::Source(_) => Failure::new(ErrorCode::Damaged, sentence),
+        BackupError::Output(cause) => Failure::io("write the backup to stdout", &cause),
         BackupError::Io { ref path, .. } if error.is_full() => {
-            let next = "the unfinished backup was removed; choose a directory with more space";
+            let is_staged = path.iter().any(|part| part.to_str().is_some_and(|part| part.starts_with(STAGING)));
+            let next = if is_staged && path.starts_with(std::env::temp_dir()) {
+                "each file is completed there before it goes to stdout; set TMPDIR to a directory with more space"
+            } else {
+                "what this run wrote was removed; choose a directory with more space"
+            };
             let message = format!("the disk under {} is full; {next}", path.display());
             Failure::new(ErrorCode::DiskFull, message)
         }
-        BackupError::Io { cause, .. } if cause.kind() != std::io::ErrorKind::NotADirectory => {
-            Failure::internal(sentence)
-        }
+        BackupError::Io { cause, .. } if cause.kind() != io::ErrorKind::NotADirectory => Failure::internal(sentence),
         _ => Failure::usage(sentence),
     }
 }

@@ -428,6 +428,12 @@ fn a_backup_on_stdout_is_an_archive_of_its_files() {
     };
     assert_eq!(sorted(&dir), sorted(&backup));
     run(["backup", "--verify", text(&dir)]).expect(0);
+    if Path::new("/dev/full").exists() {
+        let mut to_full = isolated("sh");
+        to_full.args(["-c", r#""$0" --client "$1" backup - >/dev/full"#, env!("CARGO_BIN_EXE_graven")]);
+        let said = finish(to_full.arg(&dev.client), b"").expect(4).stderr;
+        assert!(said.contains("stdout") && !said.contains("graven-backup-"), "{said}");
+    }
 }
 
 #[test]

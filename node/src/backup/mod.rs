@@ -96,6 +96,9 @@ pub enum BackupError {
     /// missing.
     #[error("the data from the cluster are not a valid log: {0}")]
     Source(String),
+    /// The receiver of a streamed backup has failed; see [`Writer::pass_to`].
+    #[error("cannot pass the backup on: {0}")]
+    Output(#[source] io::Error),
     #[error("cannot {what} {}: {cause}", path.display())]
     Io {
         what: &'static str,

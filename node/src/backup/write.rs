@@ -239,8 +239,8 @@ impl Writer {
     /// directory. The manifest comes last.
     ///
     /// # Errors
-    /// [`BackupError::Io`]: `take` failed. The writer's other methods report its later failures the
-    /// same way.
+    /// [`BackupError::Output`]: `take` failed. The writer's other methods report its later failures
+    /// the same way.
     pub fn pass_to(
         &mut self,
         take: impl FnMut(&str, &Path) -> io::Result<()> + Send + 'static,
@@ -476,7 +476,7 @@ impl Writer {
     fn pass(&mut self, name: &str) -> Result<(), BackupError> {
         let Some(Sink(take)) = &mut self.sink else { return Ok(()) };
         let path = self.dir.join(name);
-        take(name, &path).map_err(BackupError::io("pass on", &path))?;
+        take(name, &path).map_err(BackupError::Output)?;
         self.remove_written(name)
     }
 
