@@ -240,6 +240,7 @@ impl NodeThreads {
         task::spawn(snapshot_files::scrub(Arc::downgrade(&context)));
         task::spawn(dead_letters::keep_moving(Arc::downgrade(&context)));
         task::spawn(retention::keep_trimmed(Arc::downgrade(&context)));
+        task::spawn(service::audit::record_authorities(Arc::downgrade(&context), context.tls.watch()));
         if state_machine {
             // Only an embedded node needs this task. The daemon reloads certificates itself, also
             // on SIGHUP.

@@ -15,7 +15,8 @@ pub struct AuditEvent {
     pub time_ms: u64,
     /// The log entry that holds this event. The change itself is in an earlier one.
     pub index: u64,
-    /// The kind of change: `trim`, `drop`, `retention`, `token`, `revoke`, `fence` or `members`.
+    /// The kind of change: `trim`, `drop`, `retention`, `token`, `revoke`, `fence`, `members` or
+    /// `authority`.
     pub what: String,
     /// What was changed, such as `stream orders before 5`.
     pub target: String,

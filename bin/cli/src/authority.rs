@@ -32,7 +32,7 @@ const PROBE_PAUSE: Duration = Duration::from_millis(500);
 #[derive(Debug, Args)]
 #[command(
     group = ArgGroup::new("step").args(["renew", "switch", "retire", "cancel"]).required(true),
-    after_help = "Example: graven certs authority --renew --dir cluster\n\nEach step prints which files to copy where. Nodes and running clients load them without a restart."
+    after_help = "Example: graven certs authority --renew --dir cluster\n\nEach step prints which files to copy where. Nodes and graven's own clients load them while they run; most HTTP and Kafka clients need a restart."
 )]
 pub(crate) struct Replace {
     /// Create a second authority that is trusted beside the first, which goes on signing
@@ -106,7 +106,8 @@ impl Replace {
         let (ca, dir) = (self.publish()?, quoted(&self.dir));
         let next = format!(
             "1. Copy {ca} over the ca.crt of every node and of every client, also those of HTTP and Kafka.\n\
-             2. graven certs authority --switch --dir {dir}\n"
+             2. Restart the HTTP and Kafka clients: most read ca.crt only at their start.\n\
+             3. graven certs authority --switch --dir {dir}\n"
         );
         report(
             global,
@@ -138,7 +139,8 @@ impl Replace {
         };
         let next = format!(
             "1. Renew ONE node's certificate, and copy its node.key and node.crt to its host. `graven status --json` then\n   \
-             shows clients that refuse it, under {OLD_AUTHORITY_CLIENTS}. When no new ones appear, go on with the others.\n{}\
+             shows clients that refuse it, under {OLD_AUTHORITY_CLIENTS}. Give those the new ca.crt and restart them.\n   \
+             When no new ones appear, go on with the others.\n{}\
              2. For each client, move its directory client-NAME away and run `graven certs client NAME --dir {dir}` with the\n   \
              same role and restrictions as before. This directory's own client.crt and client.key are renewed: replace any copies.\n\
              3. graven certs authority --retire --dir {dir}\n",
@@ -169,7 +171,7 @@ impl Replace {
         if !users.is_empty() {
             let message = format!(
                 "the first authority is in use: {}; give each node and client a new certificate, and each address the new \
-                 ca.crt. A client stays listed for a day and an address for an hour: if all times are from before \
+                 ca.crt and a restart. A client stays listed for a day and an address for an hour: if all times are from before \
                  your changes, add --force",
                 users.join("; ")
             );
@@ -215,7 +217,8 @@ impl Replace {
         self.remove_second()?;
         let list = |items: &[String]| if items.is_empty() { "none".to_owned() } else { items.join(", ") };
         let next = format!(
-            "1. Copy {published} over the ca.crt of every node and client. A node then closes all connections that rest on the first.\n\
+            "1. Copy {published} over the ca.crt of every node and client. A node then closes all connections that rest on the first.\n   \
+             HTTP and Kafka clients trust the first until their next restart.\n\
              2. Whoever had its key could add members and tokens, and these stay. Review them, and `graven audit`.\n   \
              members: {}\n   tokens: {}\n",
             list(members),

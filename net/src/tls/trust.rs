@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use rustls::pki_types::CertificateDer;
@@ -15,6 +15,7 @@ use tokio::sync::watch;
 use super::identity::{dates, issuer_of};
 use super::{Credentials, Identity, TlsIdentity, UnixTime};
 use crate::lock::lock;
+use crate::rate_limit::LogLimiter;
 
 /// Maximum number of clients, and of addresses, that a node remembers.
 const USERS_MAX: usize = 4096;
@@ -49,6 +50,8 @@ pub(super) struct Users {
     clients: BTreeMap<(String, Vec<u8>), (usize, UnixTime)>,
     /// When a caller at each address last refused this node's certificate.
     refusals: BTreeMap<IpAddr, UnixTime>,
+    /// Limits the log's lines about failed handshakes.
+    lines: LogLimiter,
 }
 
 impl TlsIdentity {
@@ -91,12 +94,43 @@ impl TlsIdentity {
         }
     }
 
+    /// Logs why TLS has ended the handshake of a caller of the port for `protocol`. A connection
+    /// that was merely closed, as by a health check, is not logged.
+    pub fn log_failed_handshake(&self, protocol: &str, address: SocketAddr, cause: &std::io::Error) {
+        let why = match cause.get_ref().and_then(|cause| cause.downcast_ref()) {
+            None => return,
+            Some(error @ rustls::Error::PeerIncompatible(_)) => format!("the port needs TLS 1.3 ({error})"),
+            Some(rustls::Error::InvalidMessage(_)) => "it does not speak TLS".to_owned(),
+            Some(rustls::Error::AlertReceived(_) | rustls::Error::DecryptError) => {
+                "it broke off the handshake; does it have the current ca.crt, and the node's host name?".to_owned()
+            }
+            Some(error) => super::verifier::reason(error),
+        };
+        let Some(suppressed) = lock(self.users()).lines.allow() else { return };
+        let more = if suppressed > 0 { format!(" ({suppressed} more lines were suppressed)") } else { String::new() };
+        tracing::info!(%address, "{protocol} client refused: {why}{more}");
+    }
+
+    /// Resolves when this side's certificate is replaced by one of another authority.
+    ///
+    /// The ports for HTTP and Kafka then close their connections. Their clients may have read
+    /// `ca.crt` only at their start, which must show now, while the replacement can be cancelled.
+    pub fn authority_changed(&self) -> impl Future<Output = ()> + use<> {
+        let mut changes = self.watch();
+        let issuer = issuer_of(changes.borrow().certificate());
+        async move {
+            if changes.wait_for(|now| issuer_of(now.certificate()) != issuer).await.is_err() {
+                std::future::pending::<()>().await;
+            }
+        }
+    }
+
     /// While two authorities are trusted: a phrase for each client that still depends on the first.
     #[must_use]
     pub fn users_of_first_authority(&self) -> Vec<String> {
         let (current, now) = (self.current(), UnixTime::now());
         let Some(first) = current.first_of_two() else { return Vec::new() };
-        let Users { clients, refusals } = &*lock(self.users());
+        let Users { clients, refusals, .. } = &*lock(self.users());
         let clients =
             clients.iter().filter(|((_, issuer), _)| issuer == first).filter_map(|((name, _), used)| match used {
                 (1.., _) => Some(format!("{name} (connected)")),

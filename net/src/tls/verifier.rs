@@ -158,6 +158,22 @@ struct Servers {
 }
 
 impl Servers {
+    /// The error for a node of this cluster whose authority is not trusted here. A node starts only
+    /// with a certificate that its own `ca.crt` vouches for, so this side's is likely outdated.
+    fn unknown_authority(&self, cause: &Error, der: &CertificateDer<'_>) -> Option<Error> {
+        let identity = Identity::of_certificate(der).ok().filter(|identity| identity.cluster() == self.cluster)?;
+        let is_unknown = matches!(
+            cause,
+            Error::InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::BadSignature)
+        );
+        is_unknown.then(|| {
+            refused(format!(
+                "the ca.crt of the connecting side lacks the authority of {identity}; if the authority was replaced, \
+                 copy the current ca.crt over it"
+            ))
+        })
+    }
+
     /// If the handshake failed because a different node of this cluster answered, stores that
     /// node's identity in `answered`. rustls checks the name last, so the certificate has passed
     /// all other checks.
@@ -191,7 +207,7 @@ impl ServerCertVerifier for Servers {
             .verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now)
             .map_err(|cause| {
                 self.note_other_node(&cause, end_entity);
-                explain(cause, end_entity, self.cluster)
+                self.unknown_authority(&cause, end_entity).unwrap_or_else(|| explain(cause, end_entity, self.cluster))
             })?;
         check_cluster(end_entity, self.cluster)?;
         Ok(verified)
@@ -255,7 +271,8 @@ fn explain(cause: Error, der: &CertificateDer<'_>, cluster: u128) -> Error {
         )),
         _ if identity.cluster() != cluster => refused(of_another(&identity, cluster)),
         (CertificateError::UnknownIssuer | CertificateError::BadSignature, _) => refused(format!(
-            "certificate of {identity} was not signed by this cluster's authority; use one that its ca.key signed"
+            "certificate of {identity} was not signed by this cluster's authority; use one that its ca.key signed, or \
+             update an outdated ca.crt"
         )),
         (CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. }, _) => refused(format!(
             "certificate of {identity} is not valid for this purpose: a client's certificate cannot identify a node"
@@ -317,6 +334,19 @@ mod tests {
         let name = ServerName::try_from(server_name("n1")).unwrap();
         of_clients(&roots, 7).unwrap().verify_client_cert(&node, &[], in_15_years).unwrap();
         of_servers(&roots, 7, Arc::default()).unwrap().verify_server_cert(&node, &[], &name, &[], in_15_years).unwrap();
+    }
+
+    #[test]
+    fn an_outdated_ca_file_is_named_as_the_cause() {
+        let first = Authority::create(7).unwrap();
+        let node = first.successor().unwrap().issue_node("n1", 1, ["h"]).unwrap();
+        let node = CertificateDer::from_pem_slice(node.certificate_pem.as_bytes()).unwrap();
+        let mut roots = RootCertStore::empty();
+        roots.add(CertificateDer::from_pem_slice(first.certificate_pem().as_bytes()).unwrap()).unwrap();
+        let name = ServerName::try_from(server_name("n1")).unwrap();
+        let verifier = of_servers(&Arc::new(roots), 7, Arc::default()).unwrap();
+        let said = reason(&verifier.verify_server_cert(&node, &[], &name, &[], UnixTime::now()).unwrap_err());
+        assert!(said.starts_with("the ca.crt of the connecting side lacks"), "{said}");
     }
 
     #[test]

@@ -109,8 +109,11 @@ impl Acceptor {
         let stream = match timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
             Ok(Ok(stream)) => stream,
             Ok(Err(cause)) => {
-                if let (Some(tls), Some(origin), true) = (port.tls(), peer.origin, is_refusal(&cause)) {
-                    tls.note_refusal(origin.address.0);
+                if let (Some(tls), Some(origin)) = (port.tls(), peer.origin) {
+                    tls.log_failed_handshake("HTTP", origin.address.into(), &cause);
+                    if is_refusal(&cause) {
+                        tls.note_refusal(origin.address.0);
+                    }
                 }
                 return debug!("TLS handshake failed: {cause}");
             }
@@ -191,8 +194,10 @@ where
         .keep_alive_timeout(HANDSHAKE_TIMEOUT);
     let connection = builder.serve_connection(TokioIo::new(stream), service);
     tokio::pin!(connection);
+    let authority_changed = async { port.node.wait().await.tls().authority_changed().await };
     let over = async {
         tokio::select! {
+            () = authority_changed, if !port.config.plain => {}
             _ = stop.wait_for(|stop| *stop) => {}
             () = requests.idle() => {}
         }

@@ -117,7 +117,10 @@ async fn serve(
             None if port.node.config().http.plain => (Box::new(stream), None),
             None => return Err(io::Error::other("the node's certificate cannot be used")),
             Some(acceptor) => {
-                let note = |cause: &io::Error| is_refusal(cause).then(|| port.node.tls().note_refusal(address.ip()));
+                let note = |cause: &io::Error| {
+                    port.node.tls().log_failed_handshake("Kafka", address, cause);
+                    is_refusal(cause).then(|| port.node.tls().note_refusal(address.ip()))
+                };
                 let stream = acceptor.accept(stream).await.inspect_err(|cause| _ = note(cause))?;
                 let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
                 let certificate =
@@ -154,6 +157,7 @@ async fn serve(
     let ended = tokio::select! {
         ended = Origin::scope(Some(login.origin(address)), connection.run()) => ended,
         () = login.ended() => Ok(()),
+        () = port.node.tls().authority_changed(), if !port.node.config().http.plain => Ok(()),
     };
     drop(counted);
     ended

@@ -12,13 +12,15 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use graven_net::server::{Caller, Credential, ErrorCode, Failure, MemberChange, Origin, Request, operation_at};
 use graven_net::task;
-use graven_net::tls::{Role, Scope};
+use graven_net::tls::{Credentials, Role, Scope};
 use graven_protocol::TokenInfo;
 use graven_protocol::audit::{AUDIT_LEVEL, AuditEvent, ReadAudit, RecordEvent, Removed};
 use graven_protocol::operation::seal;
 use graven_protocol::stream_retention::{Keep, StreamChanges};
 use graven_replica::Replica;
 use graven_replica::audit::table::AuditCommand;
+use ring::digest::{SHA256, digest};
+use tokio::sync::watch;
 use tracing::{info, warn};
 
 use super::execute::{Change, Execute, Target};
@@ -233,6 +235,34 @@ pub(crate) async fn record_retention(context: &NodeContext, seen: u64, has_trimm
     };
     let Ok(event) = event_of(context, AUTOMATIC, ("trim", target)).await else { return false };
     record(context, &event).await.is_ok()
+}
+
+/// Records each change of the authorities that this node trusts, until the node stops. The change
+/// comes from a file, so it has no caller.
+pub(crate) async fn record_authorities(context: Weak<NodeContext>, mut credentials: watch::Receiver<Arc<Credentials>>) {
+    let fingerprints = |credentials: &Credentials| {
+        credentials.authorities().map(|der| hex(&digest(&SHA256, der).as_ref()[..8])).collect::<Vec<_>>().join(" and ")
+    };
+    let mut known = fingerprints(&credentials.borrow_and_update());
+    while credentials.changed().await.is_ok() {
+        let trusted = fingerprints(&credentials.borrow_and_update());
+        if trusted == known {
+            continue;
+        }
+        let Some(node) = context.upgrade() else { return };
+        let target = Target::Other(format!("{} trusts {trusted} instead of {known}", node.config.name));
+        let Ok(event) = event_of(&node, NODE, ("authority", target)).await else { return };
+        drop(node);
+        known = trusted;
+        for _ in 0..RETRIES {
+            let Some(node) = context.upgrade() else { return };
+            if record(&node, &event).await.is_ok() {
+                break;
+            }
+            drop(node);
+            tokio::time::sleep(RETRY_PAUSE).await;
+        }
+    }
 }
 
 impl Execute for RecordEvent {

@@ -2,10 +2,11 @@
 
 use std::path::{Path, PathBuf};
 
+use rustix::process::Signal;
 use tempfile::TempDir;
 
 use super::{Follower, Reply, curl, has_curl, wait_for_status};
-use crate::common::{Dev, client_command, finish, free_base_port, run, wait_for};
+use crate::common::{Dev, client_command, finish, free_base_port, run, signal, wait_for};
 
 #[test]
 fn a_page_of_another_site_can_neither_read_nor_write() {
@@ -158,6 +159,43 @@ fn a_session_is_for_the_caller_that_began_it() {
     call(&owner, "PUT", &session).expect(200);
     call(&owner, "DELETE", &session).expect(200);
     call(&other, "GET", "locks/job").expect(404);
+}
+
+#[test]
+fn failed_handshakes_are_logged_and_a_new_authority_ends_open_connections() {
+    if !has_curl() {
+        return;
+    }
+    let cluster = Secured::start();
+    let dir = cluster.path("").display().to_string();
+    let certs = |args: &[&str]| run([&["certs"], args, &["--dir", &dir]].concat()).expect(0).text();
+    let [ca, certificate, key] = ["ca.crt", "client.crt", "client.key"].map(|name| cluster.path(name));
+    let reload = |node: usize| signal(cluster.dev[node].id().try_into().expect("a process id"), Signal::HUP);
+    cluster.graven_with(&["append"], b"x\n").expect(0);
+    let files = [&ca, &certificate, &key].map(|path| path.display().to_string());
+    let credentials = ["--cacert", &files[0], "--cert", &files[1], "--key", &files[2]];
+    let live = format!("https://127.0.0.1:{}/v1/log?live=sse", cluster.base_port + 2);
+    let follower = Follower::start(&[&[&*live], &credentials[..]].concat());
+    assert!(follower.event().is_some());
+
+    for (port, protocol) in [(2, "HTTP"), (3, "Kafka")] {
+        let url = format!("https://127.0.0.1:{}/", cluster.base_port + port);
+        let line = format!("{protocol} client refused: the port needs TLS 1.3");
+        wait_for(&line, || {
+            curl(&[&url, "--cacert", &files[0], "--tls-max", "1.2"]).expect(0);
+            std::fs::read_to_string(cluster.path("n1/log")).ok().filter(|log| log.contains(&line))
+        });
+    }
+
+    assert!(certs(&["authority", "--renew"]).contains("Restart the HTTP and Kafka clients"));
+    for node in 0..3 {
+        std::fs::copy(&ca, cluster.path(&format!("n{}/ca.crt", node + 1))).expect("copied");
+        reload(node);
+    }
+    certs(&["authority", "--switch"]);
+    certs(&["node", "n1", "--address", "127.0.0.1"]);
+    reload(0);
+    while follower.event().is_some() {}
 }
 
 fn wait_for_status_of(cluster: &Secured, node: u16, status: u16, args: &[&str]) {
