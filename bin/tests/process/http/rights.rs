@@ -1,13 +1,17 @@
 //! Tokens and certificates that are restricted to some names, and the ways around them.
 
 use graven::ErrorCode;
+use graven_frame::{GroupBuilder, GroupHeaderSpec};
+use graven_net::protocol::append::encode_prefix;
 use graven_net::protocol::operation::Operation;
 use graven_net::protocol::stream_retention::{CreateStream, StreamRetention, TrimStream};
 use graven_net::protocol::streams::{StreamAttributes, StreamSource};
+use graven_net::protocol::{ALPN, StreamKind};
 
 use super::access::Secured;
 use super::{Reply, curl, has_curl};
-use crate::common::{client_command, connect, finish, wait_for};
+use crate::attacker::{Attacker, crypto, host};
+use crate::common::{Dev, client_command, connect, finish, wait_for};
 
 const RESTRICTION: [&str; 6] = ["--role", "admin", "--only", "chat/", "--read", "prices"];
 
@@ -143,6 +147,35 @@ fn a_restricted_certificate_reaches_only_its_names_also_by_id() {
         };
         assert_eq!(code(&client, fork).await, Some(ErrorCode::Forbidden));
     });
+}
+
+/// The leader trusts the session of a numbered append, which only nodes may send.
+#[test]
+fn a_follower_relays_no_numbered_append_of_a_restricted_client() {
+    let dev = Dev::start(3, &[]);
+    let dir = dev.dir.display().to_string();
+    dev.run(&[&["certs", "client", "chat", "--dir", &dir], &RESTRICTION[..]].concat()).expect(0);
+    let [certificate, key] = ["client.crt", "client.key"]
+        .map(|name| std::fs::read_to_string(dev.dir.join("client-chat").join(name)).expect("written"));
+    let mut records = GroupBuilder::new();
+    records.push(b"", b"x").expect("small");
+    let group = records.finish(GroupHeaderSpec { session: Some(1), sequence: Some(1), ..GroupHeaderSpec::default() });
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+    // The leader's answer, a refusal, to an append that a follower was asked to relay.
+    let answer = |kind: StreamKind| {
+        let follower = u16::from(dev.leader() == "n1");
+        let prefix = encode_prefix(group.body().len(), group.crc());
+        let bytes = [&[StreamKind::Forward as u8, kind as u8][..], &prefix, &group.body().concat()].concat();
+        runtime.block_on(async {
+            let client = Attacker::new(host(1), crypto(ALPN, Some((&certificate, &key))));
+            let connection = client.client(([127, 0, 0, 1], dev.base_port + 10 * follower + 1).into()).await.ok()?;
+            let (mut send, mut recv) = connection.open_bi().await.ok()?;
+            send.write_all(&bytes).await.ok()?;
+            recv.read(&mut [0]).await.ok()?
+        })
+    };
+    wait_for("a relayed answer", || answer(StreamKind::Append));
+    assert_eq!(answer(StreamKind::NumberedAppend), None);
 }
 
 #[test]
