@@ -28,6 +28,25 @@ pub fn decode(bytes: Vec<u8>) -> Result<String, (usize, String)> {
 
 const BYTE_ORDER_MARK: char = '\u{feff}';
 
+/// `bytes` without a leading UTF-8 byte order mark.
+#[must_use]
+pub fn without_mark(bytes: &[u8]) -> &[u8] {
+    bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(bytes)
+}
+
+/// The JSON in a line of a JSON Lines file; `None` for a blank line. Any line may begin with a byte
+/// order mark, because files get concatenated.
+#[must_use]
+pub fn json_line(line: &[u8]) -> Option<&[u8]> {
+    Some(without_mark(line)).filter(|json| !json.trim_ascii().is_empty())
+}
+
+/// Advice for text that could not be parsed, if its encoding is the cause.
+#[must_use]
+pub fn encoding_problem(bytes: &[u8]) -> Option<String> {
+    wide_encoding(bytes).map(|encoding| format!("it looks like {encoding}; save it as UTF-8"))
+}
+
 /// The name of the encoding if `bytes` are UTF-16 or UTF-32, which some Windows editors and shells
 /// write. A file without a byte order mark is recognised by its first character, which is mostly
 /// ASCII.

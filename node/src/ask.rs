@@ -105,7 +105,14 @@ pub(crate) fn read_index(context: &NodeContext) -> BoxFuture<'_, Result<u64, Fai
     Box::pin(async move {
         let reached = async {
             // The replica replies when this node has applied everything below the read index.
-            let answer = ask(context, |replica, now, request| replica.read_index(now, request)).await?;
+            let answer = match ask(context, |replica, now, request| replica.read_index(now, request)).await {
+                Err(Refused::Rejected(Rejection::ReadFailed | Rejection::NotLeader { leader: None }))
+                    if context.exclusion().is_some() =>
+                {
+                    return Err(Failure::refused(ErrorCode::Unavailable, context.no_leader()));
+                }
+                answer => answer?,
+            };
             let Answer::ReadIndex { next_offset } = answer else { return Err(Failure::unexpected(&answer)) };
             // Waits until the shared `view` also shows that offset, because the protocol thread may
             // reply before it publishes the view.

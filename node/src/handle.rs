@@ -91,6 +91,16 @@ impl NodeHandle {
         &self.context.leader
     }
 
+    /// Why this node has no leader, if it knows more than that too few nodes answer.
+    pub fn exclusion(&self) -> Option<String> {
+        self.context.exclusion()
+    }
+
+    /// The message of a node that knows no leader, with the likeliest cause.
+    pub fn no_leader(&self) -> String {
+        self.context.no_leader()
+    }
+
     /// The cluster's members and its feature level.
     pub fn members(&self) -> &watch::Receiver<Members> {
         &self.context.members
@@ -167,6 +177,14 @@ impl NodeHandle {
     pub fn retentions(&self, ids: Vec<u64>) -> BoxFuture<'_, Result<Vec<Option<Kept>>, Failure>> {
         Box::pin(ask::look(&self.context, move |replica| {
             ids.into_iter().map(|id| replica.streams().get(id).map(|it| (it.kept_bytes(), it.retention()))).collect()
+        }))
+    }
+
+    /// Whether the two streams with these ids exist, and have the same records before `offset`.
+    pub fn share_records(&self, ids: [u64; 2], offset: u64) -> BoxFuture<'_, Result<bool, Failure>> {
+        Box::pin(ask::look(&self.context, move |replica| {
+            let [one, other] = ids.map(|id| replica.streams().get(id).map(|stream| stream.origin(offset)));
+            one.is_some() && one == other
         }))
     }
 

@@ -113,12 +113,13 @@ pub(crate) fn roster_of(members: &Members) -> Roster {
 /// The nodes listed in `peers.toml`; none if the file is missing or invalid.
 pub(crate) fn read(config: &NodeConfig) -> Vec<Peer> {
     let path = path(config);
-    let text = match std::fs::read_to_string(&path) {
-        Ok(text) if text.len() <= FILE_BYTES_MAX => text,
+    let text = match std::fs::read(&path) {
+        Ok(bytes) if bytes.len() <= FILE_BYTES_MAX => graven_net::text_file::decode(bytes).map_err(|(_, why)| why),
         _ => return Vec::new(),
     };
-    let file: File = toml::from_str(&text).unwrap_or_else(|cause| {
-        warn!("ignoring {}: {}", path.display(), cause.message());
+    let parsed = text.and_then(|text| toml::from_str(&text).map_err(|cause| cause.message().to_owned()));
+    let file: File = parsed.unwrap_or_else(|why| {
+        warn!("ignoring {}: {why}", path.display());
         File::default()
     });
     file.node.into_iter().take(PEERS_MAX).collect()

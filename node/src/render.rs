@@ -6,6 +6,7 @@ use std::path::Path;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use graven_net::client::{Change, KeyChange, LockHolder};
+use graven_net::text_file;
 use graven_net::tls::UnixTime;
 use graven_protocol::record_meta::RecordMeta;
 use graven_protocol::stream_retention::{Keep, StreamRetention};
@@ -239,16 +240,17 @@ pub const CHANGES_BYTES_MAX: usize = 4 << 20;
 /// # Errors
 /// A message with the line number of the first invalid line, and what is wrong with it.
 pub fn parse_changes(lines: &[u8]) -> Result<Vec<Change>, String> {
-    let lines = lines.strip_prefix("\u{feff}".as_bytes()).unwrap_or(lines).split(|byte| *byte == b'\n');
-    let numbered = (1..).zip(lines).filter(|(_, line)| !line.trim_ascii().is_empty());
+    let lines = lines.split(|byte| *byte == b'\n');
+    let numbered = (1..).zip(lines).filter_map(|(at, line)| Some((at, text_file::json_line(line)?)));
     numbered
         .map(|(at, line)| parse_change(line).map_err(|why| format!("line {at} {why}; nothing was changed")))
         .collect()
 }
 
 fn parse_change(line: &[u8]) -> Result<Change, String> {
-    let mut fields: Map<String, Value> =
-        serde_json::from_slice(line).map_err(|cause| format!("is not a JSON object ({cause})"))?;
+    let mut fields: Map<String, Value> = serde_json::from_slice(line).map_err(|cause| {
+        format!("is not a JSON object ({})", text_file::encoding_problem(line).unwrap_or_else(|| cause.to_string()))
+    })?;
     let Some(Value::String(key)) = fields.remove("key") else { return Err("has no string \"key\"".to_owned()) };
     let change = match (fields.remove("value"), fields.remove("base64")) {
         (Some(Value::String(text)), None) => Change::put(key, text),

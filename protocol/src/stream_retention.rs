@@ -134,6 +134,18 @@ impl Operation for DescribeStream {
     type Reply = Option<StreamDetails>;
 }
 
+/// Looks up the stream with this name in one node's committed state, which may be outdated. Needs
+/// no leader.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DescribeLocalStream(pub String);
+
+impl Operation for DescribeLocalStream {
+    const NAME: &'static str = "streams.describe_local";
+    const ROLE: Role = Role::Read;
+    const SEMANTICS: Semantics = Semantics::Read;
+    type Reply = Option<StreamDetails>;
+}
+
 /// Asks the leader what keeps it from trimming the front of the log. The reply is `None` unless
 /// streams have been dropped or trimmed, and the first record that is still needed is known.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

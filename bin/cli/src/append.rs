@@ -14,6 +14,7 @@ use clap::Args;
 use graven_net::client::{Ack, AckStream, AppendError, AppendOptions, AppendSender, Client};
 use graven_net::task;
 use graven_net::task::JoinHandle;
+use graven_node::handle::is_json_type;
 use graven_protocol::audit::AUDIT_LEVEL;
 use graven_protocol::receipts::{IssueReceipt, RECEIPT_RECORDS_MAX};
 use serde::Serialize;
@@ -106,6 +107,8 @@ impl Append {
             })
         };
         let appender = signals.interrupt(appender).await.map_err(nothing)?;
+        let takes_json = signals.interrupt(self.takes_json(&client)).await.map_err(nothing)?;
+        let cut = if takes_json { cut.for_json() } else { cut };
         let (sender, acks) = appender.split();
         let under_lock = async {
             match self.lock {
@@ -140,6 +143,12 @@ impl Append {
             Err(Failure::StdoutClosed) => Err(Failure::StdoutClosed),
             Err(failure) => Err(acknowledged.add_to(failure)),
         }
+    }
+
+    /// Whether the records go to a stream that takes only JSON values.
+    async fn takes_json(&self, client: &Client) -> CliResult<bool> {
+        let Some(name) = &self.stream else { return Ok(false) };
+        Ok(client.stream(name).info().await?.is_some_and(|info| is_json_type(&info.attributes.content_type)))
     }
 }
 

@@ -10,6 +10,7 @@ use std::os::unix::fs::FileTypeExt as _;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use graven_net::client::NamedStream;
 use tokio::sync::oneshot;
 
 use super::error::{CliResult, ErrorCode, Failure};
@@ -93,10 +94,31 @@ impl Delivered {
     }
 }
 
+/// The cursor of a read, and the stream that it had when the read began.
+pub(crate) struct ReadCursor {
+    pub(crate) cursor: AnyCursor,
+    /// The stream and its id; `None` for the whole log.
+    pub(crate) stream: Option<(NamedStream, u64)>,
+}
+
+impl ReadCursor {
+    /// Commits, unless the stream was dropped. Cursors are addressed by name, so the commit would
+    /// move the cursor of a new stream past records that nobody has read.
+    async fn commit(&self, expected: u64, offset: u64) -> CliResult {
+        if let Some((stream, id)) = &self.stream
+            && stream.info().await?.is_none_or(|info| info.id != *id)
+        {
+            let message = format!("the stream {:?} was dropped during the read, with its cursors", stream.name());
+            return Err(Failure::new(ErrorCode::NotFound, message));
+        }
+        self.cursor.commit(expected, offset).await
+    }
+}
+
 /// Advances `cursor` past the records that stdout's reader has consumed: four times a second, and
 /// once more when `end` resolves. `committed` is the cursor's offset at the start.
 pub(crate) async fn keep_committed(
-    cursor: AnyCursor,
+    cursor: ReadCursor,
     mut committed: u64,
     delivered: Arc<Delivered>,
     mut end: oneshot::Receiver<()>,

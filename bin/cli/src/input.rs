@@ -13,6 +13,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use graven_net::client::Batch;
+use graven_net::text_file;
 use rustix::io::Errno;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::sync::Notify;
@@ -27,6 +28,21 @@ pub(crate) enum Split {
     Chunks(usize),
     /// The whole input is one record.
     Whole,
+    /// As `Lines`, without blank lines and byte order marks.
+    JsonLines,
+    /// As `Whole`, without a byte order mark.
+    JsonWhole,
+}
+
+impl Split {
+    /// The split for a stream that takes only JSON values.
+    pub(crate) fn for_json(self) -> Split {
+        match self {
+            Split::Lines => Split::JsonLines,
+            Split::Whole => Split::JsonWhole,
+            other => other,
+        }
+    }
 }
 
 pub(crate) struct Source {
@@ -333,7 +349,7 @@ impl Splitter {
         self.filled += read;
         let mut start = 0;
         match self.split {
-            Split::Lines => {
+            Split::Lines | Split::JsonLines => {
                 while let Some(at) = memchr::memchr(b'\n', &self.buffer[self.searched..self.filled]) {
                     let end = self.searched + at;
                     self.emit(start, end, &mut each)?;
@@ -347,7 +363,7 @@ impl Splitter {
                     start += size;
                 }
             }
-            Split::Whole => {}
+            Split::Whole | Split::JsonWhole => {}
         }
         self.buffer.copy_within(start..self.filled, 0);
         self.filled -= start;
@@ -358,7 +374,7 @@ impl Splitter {
     /// Passes the rest of the input to `each` as the last record. With [`Split::Whole`] it may be
     /// empty.
     fn finish(&mut self, mut each: impl FnMut(&[u8]) -> Result<(), TooLarge>) -> Result<(), TooLarge> {
-        if self.filled > 0 || self.split == Split::Whole {
+        if self.filled > 0 || matches!(self.split, Split::Whole | Split::JsonWhole) {
             self.emit(0, self.filled, &mut each)?;
         }
         self.filled = 0;
@@ -375,7 +391,12 @@ impl Splitter {
         if end - start > self.limit {
             return Err(TooLarge { size: end - start });
         }
-        each(&self.buffer[start..end])
+        let record = &self.buffer[start..end];
+        match self.split {
+            Split::JsonLines => text_file::json_line(record).map_or(Ok(()), each),
+            Split::JsonWhole => each(text_file::without_mark(record)),
+            _ => each(record),
+        }
     }
 }
 

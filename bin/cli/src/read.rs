@@ -9,19 +9,18 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, ValueEnum};
 use futures_util::FutureExt;
-use graven_net::client::{
-    Bounds, Client, Consistency, Item, NamedStream, Records, Start, SubscribeOptions, Subscription,
-};
+use graven_net::client::{Client, Consistency, Item, NamedStream, Records, Start, SubscribeOptions, Subscription};
 use graven_net::task;
 use graven_net::task::JoinHandle;
 use graven_node::range::{From, Until, now_ms, parse_from, parse_until};
 use graven_node::render;
 use graven_node::render::RecordId;
+use graven_protocol::stream_retention::DescribeLocalStream;
 use tokio::sync::oneshot;
 
 use super::Global;
 use super::context::{self, Signals};
-use super::delivered::{Delivered, keep_committed};
+use super::delivered::{Delivered, ReadCursor, keep_committed};
 use super::error::{CliResult, ErrorCode, Failure};
 use super::out::{self, ClosedWatch, Out, note};
 use crate::cursors::AnyCursor;
@@ -106,18 +105,8 @@ async fn read(args: &Read, global: &Global) -> CliResult {
     };
     let left = args.count.unwrap_or(u64::MAX);
     let until_time = args.until_time().unwrap_or(u64::MAX);
-    let mut printer = Printer {
-        out,
-        format,
-        ending,
-        json: global.json,
-        printed: 0,
-        left,
-        next: 0,
-        from_time: 0,
-        until_time,
-        after: None,
-    };
+    let mut printer =
+        Printer { out, format, ending, json: global.json, printed: 0, left, next: 0, from_time: 0, until_time };
     if left == 0 {
         return printer.finish();
     }
@@ -125,13 +114,14 @@ async fn read(args: &Read, global: &Global) -> CliResult {
     let run = async {
         let (client, mut args) = (context::connect(global).await?, args.clone());
         if let Some(id) = args.after {
-            (args.from, printer.after) = (From::Offset(id.offset), Some(id));
+            args.from = From::Offset(id.offset.saturating_add(1));
         }
         let Some(name) = args.cursor.clone() else {
             return follow(&client, &args, global, &mut printer, watch.as_ref()).await;
         };
-        let cursor = AnyCursor::new(&client, args.stream.as_deref(), &name);
-        let (offset, _) = cursor.create(args.from).await?;
+        let stream = if args.stream.is_some() { Source::confirmed(&client, &args).await?.stream } else { None };
+        let cursor = ReadCursor { cursor: AnyCursor::new(&client, args.stream.as_deref(), &name), stream };
+        let (offset, _) = cursor.cursor.create(args.from).await?;
         args.from = From::Offset(offset);
         let Committer { task, delivered, .. } =
             committer.insert(Committer::start(cursor, offset, printer.out.track(offset)));
@@ -176,7 +166,7 @@ struct Committer {
 }
 
 impl Committer {
-    fn start(cursor: AnyCursor, offset: u64, delivered: Arc<Delivered>) -> Committer {
+    fn start(cursor: ReadCursor, offset: u64, delivered: Arc<Delivered>) -> Committer {
         let (end, ended) = oneshot::channel();
         Committer {
             task: Some(task::spawn(keep_committed(cursor, offset, Arc::clone(&delivered), ended))),
@@ -243,12 +233,11 @@ async fn follow(
             return Err(context::unknown_node(name, &known));
         }
     }
-    let named = args.stream.as_deref().map(|name| client.stream(name));
-    let (known, pin) = bounds(client, named.as_ref(), args, global).await?;
-    if let Some(id) = args.after.filter(|id| id.offset >= known.end) {
-        id.check(None)?;
+    let source = Source::find(client, args, global).await?;
+    if let Some(id) = args.after {
+        source.check_id(id, global).await?;
     }
-    let Some(plan) = plan(args, known)? else { return Ok(()) };
+    let Some(plan) = plan(args, source.offsets.clone())? else { return Ok(()) };
     if let Some(trimmed) = plan.trimmed {
         printer.trimmed(trimmed.start, trimmed.end, global)?;
     }
@@ -257,22 +246,12 @@ async fn follow(
     }
     let mut options = SubscribeOptions::new(plan.start);
     options.until = plan.until;
-    options.node = pin;
     options.skip_trimmed = args.skip_trimmed;
     options.skip_gaps = args.from == From::Start;
-    let mut subscription = match &named {
-        Some(stream) => {
-            // This command does not know how much of the stream is trimmed, so let the node resolve
-            // relative start positions.
-            match args.from {
-                From::Start => options.start = Start::Beginning,
-                From::Last(count) => options.start = Start::Last(count),
-                _ => {}
-            }
-            stream.subscribe_with(options).await?
-        }
-        None => subscribe(client, options, global.timeout).await?,
-    };
+    if let (From::Last(count), false) = (args.from, source.knows_first) {
+        options.start = Start::Last(count);
+    }
+    let mut subscription = source.subscribe(options, global).await?;
     printer.next = subscription.from();
     if !args.follow {
         return stream(&mut subscription, printer, plan.until, Some(global.timeout), watch, global).await;
@@ -284,8 +263,8 @@ async fn follow(
     }
     // The `--until` time has passed. Records from before it may still be on their way, so read on
     // to the current end of the log.
-    let (known, _) = bounds(client, named.as_ref(), args, global).await?;
-    stream(&mut subscription, printer, Some(known.end), Some(global.timeout), watch, global).await
+    let end = Source::find(client, args, global).await?.offsets.end;
+    stream(&mut subscription, printer, Some(end), Some(global.timeout), watch, global).await
 }
 
 /// Resolves when the clock passes `time`. Never resolves for `None`.
@@ -318,44 +297,90 @@ pub(crate) async fn subscribe(
 /// Pause before retrying a subscription on a lagging follower: about one heartbeat interval.
 const BEHIND_FOR: Duration = Duration::from_millis(20);
 
-/// Returns the offset range of the log or stream. Also returns a node's name if the records must be
-/// read from that node: because of `--node`, or because there is no leader.
-async fn bounds(
-    client: &Client,
-    stream: Option<&NamedStream>,
-    args: &Read,
-    global: &Global,
-) -> CliResult<(Range<u64>, Option<String>)> {
-    let pinned = args.node.as_deref();
-    if let Some(stream) = stream {
-        let info = stream.info().await?.ok_or_else(|| crate::streams::unknown(stream.name()))?;
-        return Ok((0..info.next_offset, args.node.clone()));
-    }
-    if args.linearizable {
-        let bounds = client.bounds(Consistency::Linearizable, pinned).await?;
-        return Ok((range_of(&bounds), args.node.clone()));
-    }
-    let patience = LEADER_PATIENCE.min(global.timeout);
-    match tokio::time::timeout(patience, client.bounds(Consistency::Linearizable, pinned)).await {
-        Ok(Ok(bounds)) => return Ok((range_of(&bounds), args.node.clone())),
-        Ok(Err(error)) if !matches!(error.code(), ErrorCode::Unavailable | ErrorCode::Timeout) => {
-            return Err(error.into());
-        }
-        Ok(Err(_)) | Err(_) => {}
-    }
-    let bounds = client.bounds(Consistency::Local, pinned).await?;
-    let node = bounds.node.clone();
-    note(
-        global,
-        format_args!("no leader answers; reading the records that {node} knows to be committed, there may be more"),
-    );
-    // Read from this same node: without a leader, the others may never learn that its records are
-    // committed.
-    Ok((range_of(&bounds), Some(node)))
+/// The log or stream to read, as it was when the command began.
+struct Source<'a> {
+    client: &'a Client,
+    /// The stream and its id; `None` for the whole log.
+    stream: Option<(NamedStream, u64)>,
+    offsets: Range<u64>,
+    /// Whether `offsets` excludes the trimmed records.
+    knows_first: bool,
+    /// The only node to read from: because of `--node`, or because there is no leader.
+    node: Option<String>,
 }
 
-fn range_of(bounds: &Bounds) -> Range<u64> {
-    bounds.first_offset..bounds.next_offset
+impl<'a> Source<'a> {
+    async fn find(client: &'a Client, args: &Read, global: &Global) -> CliResult<Source<'a>> {
+        let confirmed = Source::confirmed(client, args);
+        if args.linearizable {
+            return confirmed.await;
+        }
+        match tokio::time::timeout(LEADER_PATIENCE.min(global.timeout), confirmed).await {
+            Ok(Err(Failure::Error(error))) if matches!(error.code, ErrorCode::Unavailable | ErrorCode::Timeout) => {}
+            Ok(found) => return found,
+            Err(_) => {}
+        }
+        let bounds = client.bounds(Consistency::Local, args.node.as_deref()).await?;
+        let (node, mut offsets, mut stream) = (bounds.node, bounds.first_offset..bounds.next_offset, None);
+        if let Some(name) = &args.stream {
+            let unknown =
+                |why: &str| Failure::new(ErrorCode::Unavailable, format!("no leader answers, and {node} {why}"));
+            let details = match client.run_at(&node, &DescribeLocalStream(name.clone())).await {
+                Err(error) if error.code() == ErrorCode::Usage => {
+                    return Err(unknown("is of a version that needs one to find a stream"));
+                }
+                found => found?.ok_or_else(|| unknown(&format!("knows no stream {name:?}")))?,
+            };
+            offsets = details.first_offset..details.info.next_offset;
+            stream = Some((client.stream(name), details.info.id));
+        }
+        note(
+            global,
+            format_args!("no leader answers; reading the records that {node} knows to be committed, there may be more"),
+        );
+        // Read from this same node: without a leader, the others may never learn that its records
+        // are committed.
+        Ok(Source { client, stream, offsets, knows_first: true, node: Some(node) })
+    }
+
+    /// Looks up the offsets linearizably, which needs a leader.
+    async fn confirmed(client: &'a Client, args: &Read) -> CliResult<Source<'a>> {
+        let node = args.node.clone();
+        let Some(name) = &args.stream else {
+            let bounds = client.bounds(Consistency::Linearizable, node.as_deref()).await?;
+            let offsets = bounds.first_offset..bounds.next_offset;
+            return Ok(Source { client, stream: None, offsets, knows_first: true, node });
+        };
+        let stream = client.stream(name);
+        let info = stream.info().await?.ok_or_else(|| crate::streams::unknown(name))?;
+        Ok(Source { client, stream: Some((stream, info.id)), offsets: 0..info.next_offset, knows_first: false, node })
+    }
+
+    async fn subscribe(&self, mut options: SubscribeOptions, global: &Global) -> CliResult<Subscription> {
+        options.node.clone_from(&self.node);
+        let Some((stream, id)) = &self.stream else { return subscribe(self.client, options, global.timeout).await };
+        options.stream_id = Some(*id);
+        Ok(stream.subscribe_with(options).await?)
+    }
+
+    /// Checks that no other record has the offset of `id`. The record may be trimmed, which is no
+    /// loss for a reader that has it already.
+    async fn check_id(&self, id: RecordId, global: &Global) -> CliResult {
+        if id.offset >= self.offsets.end {
+            return Ok(id.check(None)?);
+        }
+        let mut options = SubscribeOptions::new(Start::Offset(id.offset));
+        (options.until, options.skip_trimmed) = (Some(id.offset + 1), true);
+        let mut subscription = self.subscribe(options, global).await?;
+        loop {
+            match wait(subscription.next(), Some(global.timeout), None).await?.transpose()? {
+                Some(Item::Records(records)) => return Ok(id.check(records.iter().next().map(|it| it.timestamp))?),
+                Some(Item::Trimmed { .. }) => return Ok(()),
+                Some(_) => {}
+                None => return Ok(id.check(None)?),
+            }
+        }
+    }
 }
 
 /// How long to wait for a leader before reading one node's local records instead. An election takes
@@ -493,8 +518,6 @@ struct Printer {
     from_time: u64,
     /// Ends the output at the first record with at least this timestamp.
     until_time: u64,
-    /// For `--after`: the id that the first received record must have. That record is not printed.
-    after: Option<RecordId>,
 }
 
 impl Printer {
@@ -504,10 +527,6 @@ impl Printer {
         while let Some(record) = records.next() {
             if record.offset >= until || self.left == 0 {
                 break;
-            }
-            if let Some(id) = self.after.take().filter(|id| id.offset == record.offset) {
-                id.check(Some(record.timestamp))?;
-                continue;
             }
             if record.timestamp < self.from_time {
                 continue;

@@ -5,6 +5,7 @@ use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use graven_net::text_file;
 use graven_net::tls::{authorities_in, check_authority, check_signature};
 use graven_node::receipts::{LogCopy, Statement};
 use graven_protocol::receipts::{Evidence, FindEvidence, Finding, Receipt};
@@ -65,14 +66,18 @@ impl Verify {
     }
 
     fn read(&self) -> CliResult<Vec<Receipt>> {
-        let mut text = String::new();
+        let mut bytes = Vec::new();
         let read = match &*self.receipt {
-            json if json.trim_start().starts_with('{') => json.as_bytes().read_to_string(&mut text),
-            "-" => std::io::stdin().read_to_string(&mut text),
-            file => std::fs::File::open(file).and_then(|mut file| file.read_to_string(&mut text)),
+            json if json.trim_start().starts_with('{') => json.as_bytes().read_to_end(&mut bytes),
+            "-" => std::io::stdin().read_to_end(&mut bytes),
+            file => std::fs::File::open(file).and_then(|mut file| file.read_to_end(&mut bytes)),
         };
-        read.map_err(|cause| Failure::usage(format!("cannot read {}: {cause}", self.receipt)))?;
-        let receipts = serde_json::Deserializer::from_str(&text).into_iter().collect::<Result<Vec<Receipt>, _>>();
+        let unreadable = |cause: String| Failure::usage(format!("cannot read {}: {cause}", self.receipt));
+        read.map_err(|cause| unreadable(cause.to_string()))?;
+        let text = text_file::decode(bytes).map_err(|(_, cause)| unreadable(cause))?;
+        let lines: Vec<&[u8]> = text.split_inclusive('\n').map(|it| text_file::without_mark(it.as_bytes())).collect();
+        let receipts =
+            serde_json::Deserializer::from_slice(&lines.concat()).into_iter().collect::<Result<Vec<Receipt>, _>>();
         match receipts {
             Ok(receipts) if !receipts.is_empty() => Ok(receipts),
             Ok(_) => Err(Failure::usage("the input has no receipt; `graven append --receipt` prints them")),

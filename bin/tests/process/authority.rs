@@ -68,6 +68,11 @@ fn the_authority_is_replaced_while_one_node_is_down_and_another_joins() {
         (as_client(&new, &["read", "--node", "n3", "--linearizable"]).code() == 0).then_some(())
     });
     as_client(&new, &["verify", &receipt]).expect(0);
+    // With a byte order mark, as editors save it.
+    finish(&mut client_command(&new, &["verify", "-"]), format!("\u{feff}{receipt}\r\n").as_bytes()).expect(0);
+    wait_for("events for both changes of n1's ca.crt", || {
+        (as_client(&new, &["audit"]).text().matches("n1 trusts").count() == 2).then_some(())
+    });
 }
 
 #[test]

@@ -189,13 +189,25 @@ fn killing_all_nodes_at_once_loses_no_acknowledged_record() {
 #[test]
 fn without_a_majority_reads_go_on_and_appends_wait_for_it() {
     let dev = Dev::start(3, &[]);
-    dev.run_with(&["append"], b"before\n").expect(0);
+    dev.run_with(&["append", "--stream", "orders"], b"before\n").expect(0);
     wait_for_equal_offsets(&dev);
     let stopped: Vec<i32> = ["n1", "n2"].iter().map(|name| dev.node_pid(name).expect("runs")).collect();
     stopped.iter().for_each(|pid| signal(*pid, Signal::STOP));
     let read = dev.run(&["read", "--node", "n3"]).expect(0);
     assert_eq!(read.stdout, b"before\n");
     assert!(!read.stderr.is_empty(), "without a leader a note says so");
+    let of_stream = || dev.run(&["read", "--stream", "orders", "--from", "-1"]).expect(0).stdout;
+    let by_library = async {
+        let mut options = graven::SubscribeOptions::new(graven::Start::Beginning);
+        options.node = Some("n3".to_owned());
+        let stream = common::connect(&dev.client).await.stream("orders");
+        stream.subscribe_with(options).await.expect("no leader is needed").next().await
+    };
+    std::thread::scope(|scope| {
+        scope.spawn(|| assert_eq!(of_stream(), b"before\n"));
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+        assert!(matches!(runtime.block_on(by_library), Some(Ok(graven::Item::Records(_)))));
+    });
     dev.run(&["read", "--node", "n3", "--linearizable", "--timeout", "2s"]).expect(3);
     let refused = dev.run_with(&["append", "--timeout", "2s", "--json"], b"lost or not\n").expect(3);
     assert!(["refused", "unknown"].contains(&refused.error()["outcome"].as_str().expect("an outcome")));

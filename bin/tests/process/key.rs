@@ -201,3 +201,28 @@ fn a_watch_that_comes_too_late_is_told_and_all_keys_together_have_a_bound() {
         client.put("large/31", value, If::Any).await.expect("there is room again");
     });
 }
+
+/// A silent node is given up after five seconds in any case, so the watch must be faster than that.
+/// A busy machine can make any one attempt slow.
+#[test]
+fn a_watch_leaves_a_killed_leader_as_soon_as_another_leads() {
+    let mut dev = Dev::start(3, &[]);
+    wait_for("a watch that is prompt", || {
+        let leader = dev.leader();
+        let silence = with_client(&dev, async |client| {
+            // Connects to all nodes, so that the watch chooses the leader.
+            client.status().await;
+            let revision = client.put("a", "0", If::Any).await.ok()?;
+            let mut watch = client.watch("a", revision).await.ok()?;
+            client.put("a", "1", If::Any).await.ok()?;
+            watch.next().await?.ok()?;
+            let killed = std::time::Instant::now();
+            dev.kill(&leader);
+            while client.put("a", "2", If::Any).await.is_err() {}
+            watch.next().await?.ok()?;
+            Some(killed.elapsed())
+        })?;
+        dev.start_node(&leader);
+        (silence.as_secs() < 4).then_some(())
+    });
+}

@@ -48,8 +48,10 @@ fn a_stream_of_json_takes_nothing_else_whichever_way_it_comes() {
     let message = refuses("{\"id\":0}\nnot json\n");
     assert!(message.contains("record 1 ") && message.contains("\"not json\""), "{message}");
     assert!(message.contains("application/json"), "{message}");
-    append("orders", "{\"id\":1}\n[2]\n").expect(0);
-    ["\n", "1 2\n", "{\n"].into_iter().for_each(|input| drop(refuses(input)));
+    // As editors save it.
+    append("orders", "\u{feff}{\"id\":1}\n \r\n[2]\n\n").expect(0);
+    assert!(refuses("{\0}\0").contains("UTF-16"));
+    ["1 2\n", "{\n"].into_iter().for_each(|input| drop(refuses(input)));
     refuses(&format!("\"{}\"\n{{\n", "x".repeat(100_000)));
     append("notes", "not json\n").expect(0);
 

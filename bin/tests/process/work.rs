@@ -281,6 +281,22 @@ fn read_commits_only_what_has_left_the_pipe() {
 }
 
 #[test]
+fn a_slow_read_does_not_move_the_cursor_of_a_new_stream_of_the_same_name() {
+    let dev = cluster(1, 3);
+    let mut reader = dev.command(&["read", "--stream", "orders", "--cursor", "slow"]);
+    let mut reader = Running(reader.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().expect("it starts"));
+    let mut pipe = reader.0.stdout.take().expect("piped");
+    // Takes less than a record, so that nothing is committed yet.
+    pipe.read_exact(&mut [0]).expect("the read has begun");
+    dev.run(&["stream", "drop", "orders"]).expect(0);
+    dev.run_with(&["append", "--stream", "orders"], b"a\nb\nc\nd\n").expect(0);
+    dev.run(&["cursor", "advance", "slow", "0", "--stream", "orders"]).expect(0);
+    pipe.read_to_end(&mut Vec::new()).expect("the rest");
+    assert_eq!(reader.0.wait().expect("it ends").code(), Some(4));
+    assert_eq!(dev.run(&["cursor", "get", "slow", "--stream", "orders"]).expect(0).text(), "0\n");
+}
+
+#[test]
 fn a_read_continues_behind_an_id_only_if_that_record_is_still_there() {
     let dev = cluster(1, 3);
     let first = dev.run(&["read", "--stream", "orders", "--count", "1", "--format", "json"]).expect(0).stdout;

@@ -172,7 +172,9 @@ impl BackupStream {
                     Err(failure) => return Some(Err(self.end(failure))),
                 }
             };
-            match frame(reader, self.next, self.prev).await {
+            let (link, next) = (reader.link.clone(), frame(reader, self.next, self.prev));
+            let next = self.inner.pool.unless_left_behind(&link, self.node.as_deref(), next).await;
+            match next.unwrap_or_else(|cause| Err(End::Lost(cause))) {
                 Ok(frame) => {
                     self.progress = Instant::now();
                     self.next += 1;
@@ -243,11 +245,12 @@ impl BackupStream {
         })?;
         self.avoid = Some(link.name.clone());
         let opened = async {
-            let link = pool.link_for_transfer(link).await;
+            let link = pool.link_for_transfer(link.clone()).await;
             let mut reader = Reader::begin(link, StreamKind::Backup, &request).await?;
             let head = reply(&mut reader).await?;
             Ok((reader, head))
         };
+        let opened = async { pool.unless_left_behind(&link, self.node.as_deref(), opened).await.map_err(End::Lost)? };
         let opened = tokio::time::timeout(ACCEPT_TIMEOUT.max(pool.timeout), opened).await;
         let (mut reader, head) =
             opened.unwrap_or_else(|_| Err(End::Lost("the request was not answered".to_owned())))?;

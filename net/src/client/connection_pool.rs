@@ -449,9 +449,27 @@ impl ConnectionPool {
         self.superseded(link).await;
     }
 
+    /// Awaits `answer` from the node of `link`. Gives up if that node misses a leader change,
+    /// unless the user has `chosen` it. Every wait for an arbitrary node needs this, because a dead
+    /// node's connection looks open for seconds.
+    pub(super) async fn unless_left_behind<T>(
+        &self,
+        link: &Link,
+        chosen: Option<&str>,
+        answer: impl Future<Output = T>,
+    ) -> Result<T, String> {
+        tokio::select! {
+            biased;
+            answer = answer => Ok(answer),
+            () = self.missed_leader_change(link), if chosen.is_none() => {
+                Err("silent while another node leads".to_owned())
+            }
+        }
+    }
+
     /// Resolves when the node of `link` has stayed in an older term than the known leader's for a
     /// while. Such a node is dead or partitioned.
-    pub(super) async fn missed_leader_change(&self, link: &Link) {
+    async fn missed_leader_change(&self, link: &Link) {
         let mut views = self.view();
         let is_behind = |view: &LeaderView| view.leader.is_some() && view.term > link.view.borrow().term;
         loop {

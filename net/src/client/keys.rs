@@ -16,6 +16,7 @@ use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout, timeout_at};
 
+use super::connection_pool::ConnectionPool;
 use super::dial::Link;
 use super::reader::SILENCE_TIMEOUT;
 use super::send_once::{Reply, send_once};
@@ -201,7 +202,7 @@ impl Inner {
             loop {
                 let read = async {
                     let link = self.pool.any_link(avoid.as_deref()).await?;
-                    let list = read_all(&link, range.clone()).await;
+                    let list = read_all(&self.pool, &link, range.clone()).await;
                     avoid = Some(link.name.clone());
                     list
                 };
@@ -269,11 +270,11 @@ async fn begin_read(link: &Link, range: KeyRange) -> Result<quinn::RecvStream, F
     sent.await.map_err(|cause| unavailable(link.lost(&cause)))
 }
 
-async fn read_all(link: &Link, range: KeyRange) -> Result<KeyList, Failure> {
+async fn read_all(pool: &ConnectionPool, link: &Link, range: KeyRange) -> Result<KeyList, Failure> {
     let mut recv = begin_read(link, range).await?;
     let (mut keys, mut first) = (Vec::new(), None);
     loop {
-        match next_reply(link, &mut recv).await? {
+        match next_reply(pool, link, &mut recv).await? {
             Received::Item(change) => keys.push(change),
             Received::Other(KeyReply::UpTo { revision, more }) => {
                 // Keeps the first page's revision, because only that holds for all pages. A watch
@@ -289,8 +290,9 @@ async fn read_all(link: &Link, range: KeyRange) -> Result<KeyList, Failure> {
 }
 
 /// Reads the node's next reply. A [`KeyReply::Failed`], a lost stream and a silent node are errors.
-async fn next_reply(link: &Link, recv: &mut quinn::RecvStream) -> Result<Received, Failure> {
-    match timeout(SILENCE_TIMEOUT, read_reply(recv)).await {
+async fn next_reply(pool: &ConnectionPool, link: &Link, recv: &mut quinn::RecvStream) -> Result<Received, Failure> {
+    let reply = async { pool.unless_left_behind(link, None, read_reply(recv)).await? };
+    match timeout(SILENCE_TIMEOUT, reply).await {
         Ok(Ok(Received::Other(KeyReply::Failed(failure)))) => Err(failure),
         Ok(Ok(received)) => Ok(received),
         Ok(Err(cause)) => Err(unavailable(link.lost(&cause))),
@@ -371,7 +373,7 @@ impl Position {
         changes: mpsc::Sender<Result<KeyChange, RequestError>>,
     ) {
         loop {
-            let failure = match next_reply(&link, &mut recv).await {
+            let failure = match next_reply(&inner.pool, &link, &mut recv).await {
                 Ok(Received::Item(change)) => {
                     self.after = change.revision;
                     if changes.send(Ok(change)).await.is_err() {

@@ -398,9 +398,10 @@ impl Inner {
                     // timeout is short if another node can be asked instead.
                     let timeout = if node.is_some() { pool.timeout } else { ANSWER_TIMEOUT };
                     let answer = tokio::select! {
-                        answer = link.unary(request) => answer,
+                        answer = pool.unless_left_behind(&link, node, link.unary(request)) => {
+                            answer.unwrap_or_else(|cause| Err(link.lost(&cause)))
+                        }
                         () = tokio::time::sleep(timeout) => Err(link.lost("no answer")),
-                        () = pool.missed_leader_change(&link), if node.is_none() => Err(link.lost("silent while another node leads")),
                     };
                     answer.map_err(|sentence| {
                         avoid = Some(link.name.clone());

@@ -523,7 +523,10 @@ impl Download {
                 }
             };
             let silent = incoming.link.lost("it stopped sending the snapshot");
-            let block = tokio::time::timeout(SILENCE_TIMEOUT, incoming.next()).await.unwrap_or(Err(silent));
+            let link = incoming.link.clone();
+            let block = self.inner.pool.unless_left_behind(&link, self.node.as_deref(), incoming.next());
+            let block = tokio::time::timeout(SILENCE_TIMEOUT, block).await.ok().and_then(Result::ok);
+            let block = block.unwrap_or(Err(silent));
             let lost = match block {
                 Ok((BlockHead::Chunk { .. }, bytes)) => {
                     self.digest.update(&bytes);

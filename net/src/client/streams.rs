@@ -1,12 +1,14 @@
 //! Named streams: subsequences of the log, with offsets of their own.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use graven_protocol::append::Ack;
 use graven_protocol::feed::Start;
 use graven_protocol::locks::LOCK_BIT;
 use graven_protocol::stream_retention::{
-    CreateStream, DescribeStream, SetStream, StreamChanges, StreamDetails, StreamRetention, TrimStream,
+    CreateStream, DescribeLocalStream, DescribeStream, SetStream, StreamChanges, StreamDetails, StreamRetention,
+    TrimStream,
 };
 use graven_protocol::streams::{STREAM_BIT, StreamAttributes, StreamHead, StreamInfo, StreamStart};
 use graven_protocol::topics::{CreateTopic, Settings};
@@ -17,8 +19,8 @@ use tokio::sync::OnceCell;
 use super::batch::{Batch, IntoBatch};
 use super::call::if_supported;
 use super::{
-    AppendError, AppendOptions, Appender, Client, Inner, RequestError, StreamCursor, SubscribeError, SubscribeOptions,
-    Subscription, Work, WorkOptions, subscription, unexpected,
+    AppendError, AppendOptions, Appender, Client, Consistency, Inner, RequestError, StreamCursor, SubscribeError,
+    SubscribeOptions, Subscription, Work, WorkOptions, subscription, unexpected,
 };
 
 /// A handle to a named stream. Its records are numbered from 0, and its readers see no other
@@ -340,7 +342,7 @@ impl NamedStream {
 
     /// Subscribes to the stream from `start` on, like [`Client::subscribe`]. It delivers only this
     /// stream's records, with the stream's offsets. If the stream is closed, it ends after the last
-    /// record.
+    /// record. If no leader answers within 3 seconds, the name is looked up in one node's state.
     ///
     /// # Errors
     /// As [`Client::subscribe`]; `not_found`.
@@ -361,11 +363,31 @@ impl NamedStream {
             )
             .into());
         }
-        let id = self.existing().await.map_err(RequestError::into_failure)?.id;
+        let id = match options.stream_id {
+            Some(id) => id,
+            None => self.id_to_read(options.node.as_deref()).await.map_err(RequestError::into_failure)?,
+        };
         options.stream = Some((self.shared.name.clone(), id));
         Ok(subscription::open(self.inner.clone(), options).await?)
     }
+
+    /// The stream's id: confirmed by a leader, or else as `node` or any node knows it.
+    async fn id_to_read(&self, node: Option<&str>) -> Result<u64, RequestError> {
+        let local = async {
+            tokio::time::sleep(LEADER_PATIENCE.min(self.inner.pool.timeout / 2)).await;
+            let client = Client { inner: self.inner.clone() };
+            let node = client.bounds(Consistency::Local, node).await.ok()?.node;
+            client.run_at(&node, &DescribeLocalStream(self.shared.name.clone())).await.ok()?
+        };
+        tokio::select! {
+            info = self.existing() => Ok(info?.id),
+            Some(details) = local => Ok(details.info.id),
+        }
+    }
 }
+
+/// How long a subscription waits for a leader to confirm its stream: several elections.
+const LEADER_PATIENCE: Duration = Duration::from_secs(3);
 
 /// Converts `start` into the equivalent start within a named stream, given as (name, id).
 pub(super) fn start_in(stream: &(String, u64), start: &Start) -> Start {

@@ -212,6 +212,9 @@ pub struct SubscribeOptions {
     pub skip_gaps: bool,
     /// Maximum bytes that the subscription buffers until the user reads them. Default: 4 MiB.
     pub window_bytes: usize,
+    /// For a named stream: its id, from [`Subscription::stream_id`] or its info. If that stream was
+    /// dropped, the subscription fails with `not_found`, even if another one has the name by now.
+    pub stream_id: Option<u64>,
     /// Set to subscribe to a named stream instead of the log: the stream's name and id.
     pub(super) stream: Option<(String, u64)>,
 }
@@ -227,6 +230,7 @@ impl SubscribeOptions {
             skip_trimmed: false,
             skip_gaps: false,
             window_bytes: 4 << 20,
+            stream_id: None,
             stream: None,
         }
     }
@@ -240,6 +244,7 @@ pub struct Subscription {
     items: mpsc::Receiver<(Delivery, Charge)>,
     notices: Option<mpsc::Receiver<String>>,
     from: u64,
+    stream_id: Option<u64>,
     task: AbortHandle,
     /// Keeps the client's connections open.
     _inner: Arc<Inner>,
@@ -267,6 +272,13 @@ impl Subscription {
     #[must_use]
     pub fn from(&self) -> u64 {
         self.from
+    }
+
+    /// The id of the named stream; `None` for the log. Store it with an offset, and resume with
+    /// [`SubscribeOptions::stream_id`].
+    #[must_use]
+    pub fn stream_id(&self) -> Option<u64> {
+        self.stream_id
     }
 
     /// Takes the messages for the user since the last call: which nodes were lost, and where the
@@ -302,6 +314,10 @@ impl Drop for Subscription {
 /// Opens a subscription. Returns when a node has accepted it.
 pub(super) fn open(inner: Arc<Inner>, options: SubscribeOptions) -> BoxFuture<'static, Result<Subscription, Failure>> {
     Box::pin(async move {
+        let stream_id = options.stream.as_ref().map(|(_, id)| *id);
+        if options.stream_id.is_some() && stream_id.is_none() {
+            return Err(Failure::refused(ErrorCode::Usage, "a subscription to the whole log takes no stream id"));
+        }
         let mut task_state = SubscriptionTask::new(inner.clone(), options);
         let snapshot = task_state.snapshot().await?;
         let reader = task_state.connect().await?;
@@ -317,7 +333,7 @@ pub(super) fn open(inner: Arc<Inner>, options: SubscribeOptions) -> BoxFuture<'s
         // The task holds a reference to the client, which keeps its connections open. Dropping the
         // subscription aborts the task.
         let task = task::spawn(task_state.run(snapshot, reader, out)).abort_handle();
-        Ok(Subscription { items: received, notices: Some(noticed), from, task, _inner: inner })
+        Ok(Subscription { items: received, notices: Some(noticed), from, stream_id, task, _inner: inner })
     })
 }
 
@@ -512,7 +528,8 @@ impl SubscriptionTask {
         })?;
         let request = self.request();
         self.avoid = Some(link.name.clone());
-        let opened = tokio::time::timeout(ACCEPT_TIMEOUT, Reader::open(link, &request)).await;
+        let opening = self.unless_left_behind(&link, Reader::open(link.clone(), &request));
+        let opened = tokio::time::timeout(ACCEPT_TIMEOUT, opening).await;
         let (reader, from) =
             opened.unwrap_or_else(|_| Err(End::Lost("the subscription was not answered".to_owned())))?;
         self.position.begin(from);
@@ -614,22 +631,22 @@ impl SubscriptionTask {
     /// Waits for the header of the next item. Gives up on a silent node after [`SILENCE_TIMEOUT`],
     /// or sooner if the node has missed a leader change and so is dead or partitioned.
     async fn head(&self, reader: &mut Reader) -> Result<ItemHead, End> {
-        let pool = &self.inner.pool;
         let link = reader.link.clone();
-        // `Reader::head` is cancel-safe, so no bytes are lost if another branch wins.
         tokio::select! {
             biased;
-            head = reader.head() => head,
-            () = pool.missed_leader_change(&link), if self.options.node.is_none() => {
-                Err(End::Lost("silent while another node leads".to_owned()))
-            }
+            head = self.unless_left_behind(&link, reader.head()) => head,
             () = tokio::time::sleep(SILENCE_TIMEOUT) => Err(End::Lost(format!("silent for {} s", SILENCE_TIMEOUT.as_secs()))),
         }
     }
 
+    async fn unless_left_behind<T>(&self, link: &Link, read: impl Future<Output = Result<T, End>>) -> Result<T, End> {
+        self.inner.pool.unless_left_behind(link, self.options.node.as_deref(), read).await.map_err(End::Lost)?
+    }
+
     /// Reads and verifies a frame; `None` if it contains no requested record.
     async fn frame(&mut self, reader: &mut Reader, len: usize) -> Result<Option<Item>, End> {
-        let (head, body) = reader.frame(len).await?;
+        let link = reader.link.clone();
+        let (head, body) = self.unless_left_behind(&link, reader.frame(len)).await?;
         let next = self.position.next.unwrap_or_default();
         let damage = |what: &str| End::Failed(reader.damage(next, what));
         let header = graven_frame::decode_header(&head).map_err(|cause| damage(&cause.to_string()))?;

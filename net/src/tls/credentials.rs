@@ -27,7 +27,7 @@ use super::{
     verifier,
 };
 use crate::lock::lock;
-use crate::text_file::wide_encoding;
+use crate::text_file::{wide_encoding, without_mark};
 
 /// The files that a node or client needs for TLS.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -529,7 +529,7 @@ pub(super) fn read_small(file: &Path) -> Result<Vec<u8>, TlsError> {
     }
     // Strip a UTF-8 byte order mark: the PEM parser would not recognise a `-----BEGIN` line that
     // follows it.
-    Ok(bytes.strip_prefix(b"\xef\xbb\xbf").map(<[u8]>::to_vec).unwrap_or(bytes))
+    Ok(without_mark(&bytes).to_vec())
 }
 
 /// Whether `pem` holds a private key that needs a passphrase, in either form that openssl writes.

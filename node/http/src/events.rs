@@ -21,6 +21,7 @@ use hyper::{Method, Response, StatusCode};
 use super::body::{Body, BodyError};
 use super::errors::HttpError;
 use super::keys;
+use super::positions::Position;
 use super::query::Query;
 
 pub(crate) const EVENTS: &str = "text/event-stream";
@@ -36,13 +37,18 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// A server-sent event with only an id, which gives the client a point to resume from. The id is
 /// `next - 1`, or -1 if `next` is 0.
 pub(crate) fn position(next: u64) -> Bytes {
-    next.checked_sub(1).map_or_else(|| "id: -1\n\n".to_owned(), |last| format!("id: {last}\n\n")).into()
+    Position { next, stream: 0 }.event().into()
 }
 
-/// The offset at which to resume, given the `Last-Event-ID` of a reconnecting client.
-pub(crate) fn offset_after(id: &str) -> Option<u64> {
-    if id == "-1" { Some(0) } else { id.parse::<u64>().ok()?.checked_add(1) }
+/// The id of the last event that a reconnecting client has received. Browsers send it as the header
+/// `Last-Event-ID`, polyfills of `EventSource` as the parameter `lastEventId`. The header takes
+/// precedence, because a browser repeats its first URL.
+pub(crate) fn last_id(parts: &Parts, query: &mut Query) -> Option<String> {
+    let header = parts.headers.get("last-event-id").map(|id| String::from_utf8_lossy(id.as_bytes()).into_owned());
+    [header, query.take(LAST_ID)].into_iter().flatten().find(|id| !id.is_empty())
 }
+
+pub(crate) const LAST_ID: &str = "lastEventId";
 
 /// Turns an error into a response. A temporary error on a request for server-sent events becomes a
 /// short event stream with status 200, because `EventSource` does not reconnect after an error
@@ -157,13 +163,15 @@ mod tests {
     }
 
     #[test]
-    fn a_position_survives_a_round_trip() {
-        for next in [0, 1, 42] {
-            let text = String::from_utf8(position(next).to_vec()).expect("text");
-            let id =
-                text.strip_prefix("id: ").and_then(|id| id.strip_suffix("\n\n")).expect("an event with only an id");
-            assert_eq!(offset_after(id), Some(next));
-        }
-        assert_eq!((offset_after("x"), offset_after("-2"), offset_after(&u64::MAX.to_string())), (None, None, None));
+    fn the_last_id_is_taken_from_the_header_or_else_from_the_url() {
+        let last = |parameter: &str, header: &str| {
+            let request = Request::get(format!("/v1/log?lastEventId={parameter}")).header("last-event-id", header);
+            let parts = request.body(()).expect("a request").into_parts().0;
+            let mut query = Query::of(&parts).expect("good");
+            let id = last_id(&parts, &mut query);
+            query.finish().expect("the parameter was consumed");
+            id
+        };
+        assert_eq!([last("1", "2"), last("1%407", ""), last("", "")], [Some("2".into()), Some("1@7".into()), None]);
     }
 }

@@ -80,10 +80,8 @@ fn checks(node: &NodeHandle) -> Vec<Check> {
     } else {
         Ok(())
     };
-    let leader = match node.leader().borrow().leader {
-        Some(_) => Ok(()),
-        None => Err("no leader is known; is a majority of the nodes up?".to_owned()),
-    };
+    let has_leader = node.leader().borrow().leader.is_some();
+    let leader = if has_leader { Ok(()) } else { Err(node.no_leader()) };
     let ends = node.tls().current().not_after();
     let certificate = if ends > UnixTime::now() {
         Ok(())

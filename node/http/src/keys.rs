@@ -32,7 +32,7 @@ use tokio::time::Instant;
 use super::HttpPort;
 use super::body::{Body, BodyError, BodyLimit, LINES, full, json_response, typed};
 use super::errors::HttpError;
-use super::events::EVENTS;
+use super::events::{self, EVENTS};
 use super::live::{BEGIN, COMMENT, KEEP_ALIVE, LiveEvents};
 use super::query::{Query, Selection, path_name};
 use super::request_headers::{Preconditions, check_storable, entity_tag};
@@ -56,7 +56,8 @@ pub(crate) async fn answer(
     match parts.method {
         Method::GET | Method::HEAD => {
             let (lists, watch) = (query.take("list").is_some(), query.number("watch")?);
-            let after = last_event(parts)?.or(watch);
+            let resumes = watch.is_some() || parts.headers.contains_key("last-event-id");
+            let after = if resumes { last_revision(parts, &mut query)?.or(watch) } else { None };
             if after.is_none() && !lists && !name.is_empty() {
                 query.finish()?;
                 return get(by, name, &conditions).await;
@@ -208,11 +209,10 @@ async fn list(by: &Admitted, path: String, mut query: Query) -> Result<Response<
     Ok(response)
 }
 
-/// The revision in `Last-Event-ID`, which a browser sends when it reconnects.
-fn last_event(parts: &Parts) -> Result<Option<u64>, HttpError> {
-    let Some(last) = parts.headers.get("last-event-id").filter(|last| !last.is_empty()) else { return Ok(None) };
-    let revision = last.to_str().ok().and_then(|last| last.parse().ok());
-    revision.map(Some).ok_or_else(|| HttpError::usage("Last-Event-ID is not a revision"))
+/// The revision of the last event that a reconnecting client has received.
+fn last_revision(parts: &Parts, query: &mut Query) -> Result<Option<u64>, HttpError> {
+    let revision = events::last_id(parts, query).map(|last| last.parse()).transpose();
+    revision.map_err(|_| HttpError::usage("Last-Event-ID is not a revision"))
 }
 
 struct Watch {

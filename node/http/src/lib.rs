@@ -36,6 +36,7 @@ mod keys;
 mod live;
 mod locks;
 mod metrics;
+mod positions;
 mod query;
 mod read;
 mod request_headers;

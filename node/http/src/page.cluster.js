@@ -87,9 +87,10 @@ function missesLivingPeer(node, nodes) {
   return nodes.some((peer) => peer.reachable && `; ${node.unreachable_peers}`.includes(`; ${peer.name} at `));
 }
 
-function alarmsOf({ leader, nodes }) {
+function alarmsOf({ leader, nodes, excluded }) {
   const alarms = NODE_ALARMS.flatMap((check) => nodes.map((node) => check(node, nodes)).filter(Boolean));
   if (leader) return alarms;
+  if (excluded) return [["This node finds no leader. The pages of the others may say more.", excluded], ...alarms];
   const answering = nodes.filter((node) => node.reachable).length;
   const next = answering * 2 > nodes.length
     ? ["An election takes less than a second. If this stays, find the cause:", "graven doctor"]

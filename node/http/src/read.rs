@@ -22,6 +22,7 @@ use super::body::{Body, BodyError, LINES, empty, full, typed};
 use super::errors::HttpError;
 use super::events::{self, EVENTS};
 use super::live::{BEGIN, COMMENT, Follower, KEEP_ALIVE};
+use super::positions::Position;
 use super::query::Query;
 use super::streams::existing;
 
@@ -36,8 +37,8 @@ struct Range {
     count: Option<u64>,
     preview: Preview,
     is_live: bool,
-    /// Whether `from` comes from a `Last-Event-ID`.
-    resumes: bool,
+    /// The position of a reconnecting client, from which `from` is taken.
+    resumed: Option<Position>,
     /// Restricts the read to the stream with this name. Offsets then count the stream's records,
     /// not the log's.
     stream: Option<String>,
@@ -57,25 +58,16 @@ impl Range {
             _ => Err(format!("{text:?} is not sse")),
         })?;
         let (stream, preview) = (query.take("stream"), query.preview()?);
-        query.finish()?;
         let is_live = is_live.unwrap_or(false);
-        // A browser sends this header when it reconnects, with the offset of the last record that
-        // it received.
-        let last = parts.headers.get("last-event-id").filter(|last| is_live && !last.is_empty());
+        let last = if is_live { events::last_id(parts, &mut query) } else { None };
+        query.finish()?;
+        let mut resumed = None;
         if let Some(last) = last {
-            let offset = last.to_str().ok().and_then(events::offset_after);
-            from = From::Offset(offset.ok_or_else(|| HttpError::usage("Last-Event-ID is not an offset"))?);
+            let position = Position::after_event(&last).filter(|it| it.stream == 0 || stream.is_some());
+            let position = position.ok_or_else(|| HttpError::usage("Last-Event-ID is not an offset"))?;
+            (from, resumed) = (From::Offset(position.next), Some(position));
         }
-        Ok(Range {
-            from,
-            after: after.filter(|_| last.is_none()),
-            until,
-            count,
-            preview,
-            is_live,
-            resumes: last.is_some(),
-            stream,
-        })
+        Ok(Range { from, after: after.filter(|_| resumed.is_none()), until, count, preview, is_live, resumed, stream })
     }
 }
 
@@ -90,6 +82,10 @@ pub(crate) async fn answer(port: &HttpPort, by: &Admitted, parts: &Parts) -> Res
         }
         None => (None, by.read_log().await?),
     };
+    if let (Some(position), Some(stream)) = (range.resumed, &stream) {
+        position.check(by, stream).await?;
+        check_not_beyond(position.next, next)?;
+    }
     if let Some(id) = range.after {
         let stream = stream.as_ref().map(|stream| stream.id);
         if id.offset < next { check_id(by, stream, id).await? } else { id.check(None)? }
@@ -121,21 +117,23 @@ pub(crate) async fn answer(port: &HttpPort, by: &Admitted, parts: &Parts) -> Res
     let (kind, body) = if is_done {
         (LINES, full(""))
     } else if !range.is_live {
-        (LINES, body(node, feed, from, limits, Format::Lines(range.preview)))
+        (LINES, body(node, feed, Position { next: from, stream: 0 }, limits, Format::Lines(range.preview)))
     } else if limits.is_endless() && stream.is_none() && range.preview == Preview::WHOLE {
         // The events that followers share contain whole records.
         (EVENTS, Follower::new(&port.live, node, from).telling_gaps(tells_gaps).into_body())
     } else {
-        (EVENTS, body(node, feed, from, limits, Format::Events(range.preview)))
+        let position = Position::new(node, stream.map_or(0, |stream| stream.id), from);
+        (EVENTS, body(node, feed, position, limits, Format::Events(range.preview)))
     };
     Ok(typed(kind, body))
 }
 
-/// Checks that the record with this id is still at its offset, in a stream or in the whole log.
+/// Checks that no other record has the offset of this id, in a stream or in the whole log. The
+/// record may be trimmed, which is no loss for a reader that has it already.
 async fn check_id(by: &Admitted, stream: Option<u64>, id: RecordId) -> Result<(), Failure> {
     let offset = id.offset;
     let request =
-        SubscribeRequest { start: Start::Beginning, until: Some(offset + 1), skip_trimmed: false, resume: false };
+        SubscribeRequest { start: Start::Beginning, until: Some(offset + 1), skip_trimmed: true, resume: false };
     let mut feed = match stream {
         Some(id) => {
             ClientFeed::Stream(Box::new(by.read_stream((id, StreamStart::Offset(offset)), &request).await?.feed))
@@ -149,12 +147,7 @@ async fn check_id(by: &Admitted, stream: Option<u64>, id: RecordId) -> Result<()
                     return id.check(Some(frame.header().timestamp_ms));
                 }
             }
-            // Its stream has trimmed it, which is no loss for a reader that has it already.
-            FeedItem::Trimmed { from, .. } if feed.is_gap(from) => return Ok(()),
-            FeedItem::Trimmed { to, .. } => {
-                let message = format!("offset {offset} was trimmed; the first record is at {to}");
-                return Err(Failure::refused(ErrorCode::Trimmed, message).with("first_offset", to));
-            }
+            FeedItem::Trimmed { .. } => return Ok(()),
             FeedItem::End(failure) => return Err(failure),
             FeedItem::Done => return id.check(None),
             _ => {}
@@ -166,7 +159,8 @@ async fn check_id(by: &Admitted, stream: Option<u64>, id: RecordId) -> Result<()
 /// records.
 async fn stream_feed(by: &Admitted, range: &Range, id: u64, until: Option<u64>) -> Result<(u64, ClientFeed), Failure> {
     let start = range.from.in_stream();
-    let request = SubscribeRequest { start: Start::Beginning, until, skip_trimmed: false, resume: range.resumes };
+    let resume = range.resumed.is_some();
+    let request = SubscribeRequest { start: Start::Beginning, until, skip_trimmed: false, resume };
     let Opened { from, feed } = by.read_stream((id, start), &request).await?;
     Ok((from, ClientFeed::Stream(Box::new(feed))))
 }
@@ -179,18 +173,23 @@ async fn first_offset(node: &NodeHandle, range: &Range, next: u64) -> Result<u64
         From::End => Ok(next),
         From::Last(count) => Ok(next.saturating_sub(count).max(first)),
         From::Time(ms) => node.offset_at(ms).await,
-        From::Offset(offset) if offset > next => {
-            let message = format!("offset {offset} is beyond the end; the next record gets offset {next}");
-            Err(Failure::refused(ErrorCode::OutOfRange, message).with("next_offset", next))
-        }
         // A trimmed offset is an error, except for a reconnecting browser, which would give up
         // after an error. It gets an event about the trimmed range instead.
-        From::Offset(offset) if offset < first && !range.resumes => {
+        From::Offset(offset) if offset < first && range.resumed.is_none() => {
             let message = format!("offset {offset} was trimmed; the first record is at {first}");
             Err(Failure::refused(ErrorCode::Trimmed, message).with("first_offset", first))
         }
-        From::Offset(offset) => Ok(offset),
+        From::Offset(offset) => check_not_beyond(offset, next).map(|()| offset),
     }
+}
+
+/// Fails if a read would start after `next`, the end of the log or stream.
+fn check_not_beyond(offset: u64, next: u64) -> Result<(), Failure> {
+    if offset <= next {
+        return Ok(());
+    }
+    let message = format!("offset {offset} is beyond the end; the next record gets offset {next}");
+    Err(Failure::refused(ErrorCode::OutOfRange, message).with("next_offset", next))
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -308,7 +307,7 @@ fn trimmed(from: u64, to: u64) -> String {
 struct RangeBody {
     node: NodeHandle,
     feed: ClientFeed,
-    from: u64,
+    position: Position,
     limits: Limits,
     format: Format,
     /// When the last data or keep-alive was sent.
@@ -317,10 +316,10 @@ struct RangeBody {
     has_id: bool,
 }
 
-fn body(node: &NodeHandle, feed: ClientFeed, from: u64, limits: Limits, format: Format) -> Body {
+fn body(node: &NodeHandle, feed: ClientFeed, position: Position, limits: Limits, format: Format) -> Body {
     let node = node.clone();
     let begin = matches!(format, Format::Events(_)).then(|| Ok(BodyFrame::data(Bytes::from_static(BEGIN))));
-    let records = RangeBody { node, feed, from, limits, format, sent: Instant::now(), has_id: false };
+    let records = RangeBody { node, feed, position, limits, format, sent: Instant::now(), has_id: false };
     let records = futures_util::stream::unfold(Some(records), |records| async move {
         let mut records = records?;
         let next = records.next().await?;
@@ -340,14 +339,14 @@ impl RangeBody {
             match self.feed.next(READ_BYTES).await {
                 FeedItem::Frames(frames) => {
                     let (limits, format) = (&mut self.limits, self.format);
-                    let written = each_record(frames, self.from, |record| {
+                    let written = each_record(frames, self.position.next, |record| {
                         if limits.take(record.offset, record.timestamp) {
                             format.write(record, &mut out);
+                            self.position.next = record.offset + 1;
                         }
                     });
-                    match written {
-                        Ok(next) => self.from = next,
-                        Err(cause) => return Some(Err(cause)),
+                    if let Err(cause) = written {
+                        return Some(Err(cause));
                     }
                     // Previews of large records do not fill the socket's buffer, so without this
                     // the read would not let other requests run.
@@ -355,20 +354,24 @@ impl RangeBody {
                         tokio::task::yield_now().await;
                     }
                 }
-                FeedItem::Trimmed { from, to } if !self.limits.tells_gaps && self.feed.is_gap(from) => self.from = to,
+                FeedItem::Trimmed { from, to } if !self.limits.tells_gaps && self.feed.is_gap(from) => {
+                    self.position.next = to
+                }
                 FeedItem::Trimmed { from, to } => {
                     out = self.format.trimmed(from, to);
-                    self.from = to;
+                    self.position.next = to;
                 }
                 FeedItem::Progress { .. } | FeedItem::CaughtUp { .. }
                     if matches!(self.format, Format::Events(_)) && !self.has_id =>
                 {
-                    out.extend_from_slice(&events::position(self.from));
+                    (self.sent, self.has_id) = (Instant::now(), true);
+                    return Some(Ok(self.position.event().into()));
                 }
                 FeedItem::Progress { .. } if matches!(self.format, Format::Events(_)) => {
                     self.node.check_up_to_date().await.ok()?;
                     if self.sent.elapsed() > KEEP_ALIVE {
-                        out.extend_from_slice(COMMENT);
+                        self.sent = Instant::now();
+                        return Some(Ok(Bytes::from_static(COMMENT)));
                     }
                 }
                 FeedItem::Progress { .. } | FeedItem::CaughtUp { .. } => {}
@@ -377,6 +380,10 @@ impl RangeBody {
                 // The error truncates the body, so that it does not look complete.
                 FeedItem::End(failure) => return Some(Err(BodyError(failure.message))),
             }
+        }
+        // The id of a record's event is a bare offset. This event adds the stream's id to it.
+        if self.position.stream != 0 {
+            out.extend_from_slice(self.position.event().as_bytes());
         }
         (self.sent, self.has_id) = (Instant::now(), true);
         Some(Ok(out.into()))

@@ -25,6 +25,9 @@ const FRESH: Duration = Duration::from_millis(250);
 struct Answered<'a> {
     /// The node that collected the status.
     node: &'a str,
+    /// Why that node finds no leader, if it knows a cause.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    excluded: Option<String>,
     #[serde(flatten)]
     status: ClusterStatus,
 }
@@ -32,7 +35,9 @@ struct Answered<'a> {
 pub(crate) async fn answer(port: &HttpPort, by: &Admitted) -> Response<Body> {
     let node = &by.node;
     let ask = async {
-        let status = Answered { node: &node.config().name, status: node.cluster_status().await };
+        let status = node.cluster_status().await;
+        let excluded = node.exclusion().filter(|_| status.leader.is_none());
+        let status = Answered { node: &node.config().name, excluded, status };
         Arc::<str>::from(serde_json::to_string(&status).unwrap_or_default())
     };
     let text = port.last_status.get((), FRESH, ask).await;

@@ -25,7 +25,6 @@ use super::body::{Body, BodyError};
 use super::live::{COMMENT, KEEP_ALIVE, LiveEvents};
 use super::read::READ_BYTES;
 use super::stream_reads::{Kind, Messages, Reader, next_cursor, trimmed};
-use super::streams::offset_text;
 
 /// An event stream is ended after this long and the client reconnects. Bounded responses can be
 /// shared by HTTP caches.
@@ -244,13 +243,13 @@ impl Events {
         };
         self.after_cr = messages.last() == Some(&b'\r');
         self.next = next;
-        id_line(next, out);
+        id_line(&self.reader.position(next).offset_text(), out);
         data_event(self.encoding, text, out);
     }
 
     fn control_event(&self, Position { next, is_at_end, is_closed }: Position, out: &mut Vec<u8>) {
-        let offset = offset_text(next);
-        let mut control = json!({"streamNextOffset": offset.to_str().unwrap_or_default()});
+        let offset = self.reader.position(next).offset_text();
+        let mut control = json!({"streamNextOffset": offset});
         if is_closed {
             control["streamClosed"] = true.into();
         } else {
@@ -259,16 +258,16 @@ impl Events {
         if is_at_end {
             control["upToDate"] = true.into();
         }
-        id_line(next, out);
+        id_line(&offset, out);
         out.extend(format!("event: control\ndata:{control}\n\n").into_bytes());
     }
 }
 
 /// Writes an event's `id:` line. The id is the next offset, so that a reconnecting `EventSource`
 /// resumes there.
-fn id_line(next: u64, out: &mut Vec<u8>) {
+fn id_line(offset: &str, out: &mut Vec<u8>) {
     out.extend_from_slice(b"id: ");
-    out.extend_from_slice(offset_text(next).as_bytes());
+    out.extend_from_slice(offset.as_bytes());
     out.push(b'\n');
 }
 

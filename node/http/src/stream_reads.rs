@@ -23,12 +23,13 @@ use tokio::time::{Instant, timeout_at};
 use super::HttpPort;
 use super::body::{Body, BodyError, empty, full};
 use super::errors::HttpError;
-use super::events::EVENTS;
+use super::events::{self, EVENTS};
 use super::live::LiveEvents;
+use super::positions::Position;
 use super::query::Query;
 use super::read::{READ_BYTES, each_record};
 use super::stream_events::{Encoding, Events, REST_WAIT, WAITING_BYTES_MAX, is_split};
-use super::streams::{CLOSED, NEXT_OFFSET, describe, essence, existing, offset_text};
+use super::streams::{CLOSED, NEXT_OFFSET, describe, essence, existing};
 
 const UP_TO_DATE: HeaderName = HeaderName::from_static("stream-up-to-date");
 const CURSOR: HeaderName = HeaderName::from_static("stream-cursor");
@@ -109,6 +110,8 @@ enum Live {
 /// The query parameters of `GET /v1/stream/NAME`.
 struct ReadParameters {
     start: StreamStart,
+    /// The position from which `start` is taken, unless that is an end of the stream.
+    position: Option<Position>,
     live: Live,
     /// Whether `start` comes from a `Last-Event-ID`.
     resumes: bool,
@@ -129,34 +132,28 @@ impl ReadParameters {
             Some("sse") => Live::Events,
             Some(other) => return Err(HttpError::usage(format!("live={other:?} is neither long-poll nor sse"))),
         };
-        let at = |text: &str| match parse_offset(text) {
-            Some(offset) => Ok(StreamStart::Offset(offset)),
+        let at = |text: &str| match Position::parse_offset(text) {
+            Some(position) => Ok((StreamStart::Offset(position.next), Some(position))),
             None => Err(HttpError::usage(format!("{text:?} is not an offset of a stream"))),
         };
-        // An `EventSource` sends this header when it reconnects.
-        let last = parts.headers.get("last-event-id").filter(|last| live == Live::Events && !last.is_empty());
-        let start = match offset.as_deref() {
+        let last = if live == Live::Events { events::last_id(parts, &mut query) } else { None };
+        if query.take(events::LAST_ID).is_some() {
+            return Err(HttpError::usage("the parameter lastEventId needs live=sse, and may occur once"));
+        }
+        let (start, position) = match offset.as_deref() {
             None if live != Live::No => {
                 return Err(HttpError::usage("a live read needs an offset: -1, now, or one from an earlier response"));
             }
-            _ if let Some(last) = last => at(last.to_str().unwrap_or_default())?,
-            None | Some("-1") => StreamStart::Beginning,
-            Some("now") => StreamStart::End,
+            _ if let Some(last) = &last => at(last)?,
+            None | Some("-1") => (StreamStart::Beginning, None),
+            Some("now") => (StreamStart::End, None),
             Some(text) => at(text)?,
         };
         // Unknown parameters and malformed cursors are ignored, because they only serve to make
         // URLs distinct for HTTP caches.
         let cursor = query.take("cursor").and_then(|cursor| cursor.parse().ok());
-        Ok(ReadParameters { start, live, resumes: last.is_some(), cursor })
+        Ok(ReadParameters { start, position, live, resumes: last.is_some(), cursor })
     }
-}
-
-/// Parses an offset in the format of [`offset_text`].
-pub(crate) fn parse_offset(text: &str) -> Option<u64> {
-    let (message, byte) = text.split_once('_')?;
-    let is_whole =
-        [message, byte].iter().all(|part| part.len() == 16 && part.bytes().all(|byte| byte.is_ascii_digit()));
-    message.parse().ok().filter(|_| is_whole && byte.bytes().all(|byte| byte == b'0'))
 }
 
 pub(crate) async fn answer(
@@ -168,10 +165,13 @@ pub(crate) async fn answer(
     let info = existing(by, &name).await?;
     if parts.method == Method::HEAD {
         let mut response = Response::new(full(""));
-        describe(&info, response.headers_mut());
+        describe(&by.node, &info, response.headers_mut());
         return Ok(response);
     }
     let parameters = ReadParameters::of(parts)?;
+    if let Some(position) = parameters.position {
+        position.check(by, &info).await?;
+    }
     let mut reader = Reader {
         by: by.clone(),
         live: Arc::clone(&port.live),
@@ -221,8 +221,8 @@ fn is_known(parts: &Parts, tag: &str) -> bool {
 
 /// Adds the response headers that tell the client where to continue, whether it has reached the
 /// stream's end, and whether the stream is closed.
-fn place(headers: &mut hyper::HeaderMap, next: u64, is_at_end: bool, is_closed: bool) {
-    headers.insert(NEXT_OFFSET, offset_text(next));
+fn place(headers: &mut hyper::HeaderMap, next: Position, is_at_end: bool, is_closed: bool) {
+    headers.insert(NEXT_OFFSET, next.header());
     if is_at_end {
         headers.insert(UP_TO_DATE, HeaderValue::from_static("true"));
     }
@@ -242,6 +242,10 @@ pub(crate) struct Reader {
 }
 
 impl Reader {
+    pub(crate) fn position(&self, next: u64) -> Position {
+        Position::new(&self.by.node, self.id, next)
+    }
+
     /// Restarts the stream's idle timeout (TTL), if it has one. Sends at most one request per tenth
     /// of the TTL.
     pub(crate) async fn touch(&mut self) {
@@ -293,8 +297,8 @@ impl Reader {
             *response.status_mut() = StatusCode::NOT_MODIFIED;
         }
         let headers = response.headers_mut();
-        describe(info, headers);
-        place(headers, info.next_offset, true, info.is_closed);
+        describe(&self.by.node, info, headers);
+        place(headers, self.position(info.next_offset), true, info.is_closed);
         if is_cacheable {
             headers.extend(HeaderValue::try_from(tag).ok().map(|tag| (ETAG, tag)));
             headers.insert(CACHE_CONTROL, HeaderValue::from_static("private, no-cache"));
@@ -383,12 +387,12 @@ impl Reader {
             empty(StatusCode::NO_CONTENT)
         } else {
             let mut response = Response::new(full(messages.finish()));
-            describe(info, response.headers_mut());
+            describe(&self.by.node, info, response.headers_mut());
             response.headers_mut().remove(CLOSED);
             response
         };
         let headers = response.headers_mut();
-        place(headers, next, next >= end, is_closed && next >= end);
+        place(headers, self.position(next), next >= end, is_closed && next >= end);
         headers.insert(CURSOR, next_cursor(cursor).into());
         Ok(response)
     }
@@ -452,15 +456,6 @@ const CURSOR_EPOCH: u64 = 1_728_432_000;
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn only_offsets_in_our_format_are_accepted() {
-        let text = offset_text(42);
-        assert_eq!(text.to_str().ok().and_then(parse_offset), Some(42));
-        for wrong in ["", "42", "_", "42_0", "0000000000000042_0000000000000001", "000000000000004a_0000000000000000"] {
-            assert_eq!(parse_offset(wrong), None, "{wrong}");
-        }
-    }
 
     #[test]
     fn a_known_cursor_is_followed_by_a_later_one() {

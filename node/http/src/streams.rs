@@ -10,8 +10,9 @@
 use bytes::Bytes;
 use graven_frame::{GroupHeaderSpec, MAX_GROUP_BYTES};
 use graven_net::server::{Ack, ErrorCode, Failure, Request, Response as Answer};
+use graven_net::text_file;
 use graven_net::tls::{Access, UnixTime};
-use graven_node::handle::{Admitted, client_error};
+use graven_node::handle::{Admitted, NodeHandle, client_error};
 use graven_node::range::parse_time;
 use graven_node::render::{JsonRetention, JsonStream, json_listed_cursor, parse_keep, parse_keep_bytes};
 use graven_protocol::stream_retention::{CreateStream, DescribeStream, SetStream, StreamChanges, StreamRetention};
@@ -35,9 +36,10 @@ use super::append::{
 };
 use super::body::{Body, LINES, Received, empty, full, json_response, typed};
 use super::errors::HttpError;
+use super::positions::Position;
 use super::query::{Query, Selection, path_name};
 use super::request_headers::{charset, is_utf8};
-use super::stream_reads::{self, parse_offset};
+use super::stream_reads;
 
 pub(crate) const PATH: &str = "/v1/stream/";
 
@@ -207,6 +209,10 @@ impl StreamRequest<'_> {
         existing(self.by, &self.name).await
     }
 
+    fn end_of(&self, info: &StreamInfo) -> Position {
+        Position::new(&self.by.node, info.id, info.next_offset)
+    }
+
     fn closes(&self) -> bool {
         self.header(&CLOSED).is_some_and(|value| value.eq_ignore_ascii_case("true"))
     }
@@ -246,7 +252,7 @@ impl StreamRequest<'_> {
         }
         let mut response = empty(if is_new { StatusCode::CREATED } else { StatusCode::OK });
         let headers = response.headers_mut();
-        describe(&info, headers);
+        describe(&self.by.node, &info, headers);
         let scheme = if self.port.config.plain { "http" } else { "https" };
         let host = self.parts.uri.authority().map(|authority| authority.as_str()).or_else(|| self.header(&HOST));
         let location = format!("{scheme}://{}{}", host.unwrap_or_default(), self.parts.uri.path());
@@ -303,7 +309,12 @@ impl StreamRequest<'_> {
         let wrong = |what: &str| HttpError::usage(format!("{what} is not a position in the source"));
         let offset = match self.header(&FORK_OFFSET) {
             None => parent.next_offset,
-            Some(text) => parse_offset(text).filter(|it| *it <= parent.next_offset).ok_or_else(|| wrong(text))?,
+            Some(text) => {
+                let position = Position::parse_offset(text).filter(|it| it.next <= parent.next_offset);
+                let position = position.ok_or_else(|| wrong(text))?;
+                position.check(self.by, &parent).await?;
+                position.next
+            }
         };
         let further = match further {
             None => 0,
@@ -406,7 +417,7 @@ impl StreamRequest<'_> {
             return match self.by.request(&close).await {
                 Ok(answer) => {
                     changed(&answer)?;
-                    self.appended(self.existing().await?.next_offset, producer.as_ref(), true, false)
+                    self.appended(self.end_of(&self.existing().await?), producer.as_ref(), true, false)
                 }
                 Err(failure) => self.repeated(failure, producer.as_ref()).await,
             };
@@ -433,14 +444,15 @@ impl StreamRequest<'_> {
         if let Some(key) = key {
             set_idempotency_key(&mut spec, &self.by.caller, key, Some(info.id), &received.bytes, false);
         }
+        let after = |ack: &Ack| Position::new(&self.by.node, info.id, ack.last + 1);
         match self.send(info.id, &head, messages, spec).await {
             Ok(ack) if self.has_receipt => {
                 let mut response = receipt(self.by, Some(&self.name), &ack).await?;
-                let usual = self.appended(ack.last + 1, None, closes, true)?;
+                let usual = self.appended(after(&ack), None, closes, true)?;
                 response.headers_mut().extend(usual.into_parts().0.headers);
                 Ok(response)
             }
-            Ok(ack) => self.appended(ack.last + 1, head.producer.as_ref(), closes, true),
+            Ok(ack) => self.appended(after(&ack), head.producer.as_ref(), closes, true),
             Err(error) => match error.into_failure() {
                 Ok(failure) => self.repeated(failure, head.producer.as_ref()).await,
                 Err(error) => Err(error),
@@ -516,7 +528,7 @@ impl StreamRequest<'_> {
 
     fn appended(
         &self,
-        next_offset: u64,
+        next: Position,
         producer: Option<&Producer>,
         is_closed: bool,
         is_new: bool,
@@ -525,7 +537,7 @@ impl StreamRequest<'_> {
         let is_new = is_new && producer.is_some();
         let mut response = empty(if is_new { StatusCode::OK } else { StatusCode::NO_CONTENT });
         let headers = response.headers_mut();
-        headers.insert(NEXT_OFFSET, offset_text(next_offset));
+        headers.insert(NEXT_OFFSET, next.header());
         if is_closed {
             headers.insert(CLOSED, HeaderValue::from_static("true"));
         }
@@ -544,7 +556,7 @@ impl StreamRequest<'_> {
             (Some(producer), Some(last)) if last >= producer.sequence => {
                 let info = self.existing().await?;
                 self.appended(
-                    info.next_offset,
+                    self.end_of(&info),
                     Some(&Producer { sequence: last, ..producer.clone() }),
                     info.is_closed,
                     false,
@@ -560,7 +572,7 @@ impl StreamRequest<'_> {
         let error = HttpError::from(failure);
         match (code, producer) {
             (ErrorCode::Closed, _) => {
-                let next = self.existing().await.map(|info| (NEXT_OFFSET, offset_text(info.next_offset)));
+                let next = self.existing().await.map(|info| (NEXT_OFFSET, self.end_of(&info).header()));
                 error.with_headers([(CLOSED, HeaderValue::from_static("true"))]).with_headers(next.ok())
             }
             (ErrorCode::Fenced, Some(_)) => {
@@ -594,23 +606,17 @@ fn missing(name: &str) -> Failure {
     Failure::refused(ErrorCode::NotFound, format!("there is no stream {name:?}"))
 }
 
-pub(crate) fn describe(info: &StreamInfo, headers: &mut HeaderMap) {
+pub(crate) fn describe(node: &NodeHandle, info: &StreamInfo, headers: &mut HeaderMap) {
     let StreamAttributes { content_type, ttl_seconds, expires_ms } = &info.attributes;
     let content_type = if content_type.is_empty() { DEFAULT_TYPE } else { content_type };
     headers.extend(HeaderValue::try_from(content_type).ok().map(|content_type| (CONTENT_TYPE, content_type)));
-    headers.insert(NEXT_OFFSET, offset_text(info.next_offset));
+    headers.insert(NEXT_OFFSET, Position::new(node, info.id, info.next_offset).header());
     headers.extend(ttl_seconds.map(|ttl| (TTL, HeaderValue::from(ttl))));
     let expires = expires_ms.map(|ms| UnixTime(i64::try_from(ms / 1000).unwrap_or(i64::MAX)).to_string());
     headers.extend(expires.and_then(|at| Some((EXPIRES_AT, HeaderValue::try_from(at).ok()?))));
     if info.is_closed {
         headers.insert(CLOSED, HeaderValue::from_static("true"));
     }
-}
-
-/// Formats an offset for the Durable Streams protocol as `MESSAGE_BYTE`, with the byte part always
-/// 0. Both parts are zero-padded, because clients compare offsets as text.
-pub(crate) fn offset_text(offset: u64) -> HeaderValue {
-    HeaderValue::try_from(format!("{offset:016}_{:016}", 0)).unwrap_or_else(|_| HeaderValue::from_static(""))
 }
 
 /// Whether two media types are equal. Of their parameters only `charset` counts.
@@ -633,12 +639,16 @@ fn messages(content_type: &str, body: &Bytes) -> Result<Vec<Bytes>, HttpError> {
     if !essence(content_type).eq_ignore_ascii_case("application/json") {
         return Ok(vec![body.clone()]);
     }
-    let wrong = |why: serde_json::Error| HttpError::usage(format!("the body is not JSON: {why}"));
-    let is_array = body.iter().find(|byte| !byte.is_ascii_whitespace()) == Some(&b'[');
+    let wrong = |why: serde_json::Error| {
+        let why = text_file::encoding_problem(body).unwrap_or_else(|| why.to_string());
+        HttpError::usage(format!("the body is not JSON: {why}"))
+    };
+    let json = text_file::without_mark(body);
+    let is_array = json.trim_ascii_start().starts_with(b"[");
     let values: Vec<&RawValue> = if is_array {
-        serde_json::from_slice(body).map_err(wrong)?
+        serde_json::from_slice(json).map_err(wrong)?
     } else {
-        vec![serde_json::from_slice(body).map_err(wrong)?]
+        vec![serde_json::from_slice(json).map_err(wrong)?]
     };
     Ok(values.into_iter().map(|value| body.slice_ref(value.get().as_bytes())).collect())
 }
@@ -670,6 +680,7 @@ mod tests {
         };
         assert_eq!(texts(" [1.50, [2], {\"b\":1,\"a\":2}] "), ["1.50", "[2]", "{\"b\":1,\"a\":2}"]);
         assert_eq!((texts("{\"a\":1}"), texts("[]"), texts("")), (vec!["{\"a\":1}".to_owned()], vec![], vec![]));
+        assert_eq!(texts("\u{feff}[1, 2]\r\n"), ["1", "2"], "as an editor saves it");
         assert!(of("[1").is_err() && of("x").is_err());
         assert_eq!(messages("text/plain", &Bytes::from("[1]")).expect("any"), ["[1]"]);
     }

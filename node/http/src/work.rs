@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use graven_net::server::{ErrorCode, Failure};
+use graven_net::text_file::without_mark;
 use graven_node::config::parse_duration;
 use graven_node::handle::Admitted;
 use graven_node::range::{From, parse_from};
@@ -79,7 +80,8 @@ pub(crate) async fn cursor(
         }
         Method::PUT => {
             let received = port.bodies.receive(by, parts, body, BODY_LIMIT).await?;
-            let offset = match parse_from(String::from_utf8_lossy(&received.bytes).trim()).map_err(HttpError::usage)? {
+            let text = String::from_utf8_lossy(without_mark(&received.bytes));
+            let offset = match parse_from(text.trim()).map_err(HttpError::usage)? {
                 start if sets => by.run(&ManageCursor(cursor.clone(), Management::Set(start.in_stream()))).await?,
                 From::Offset(offset) => {
                     by.run(&MoveCursor::Advance { cursor: cursor.clone(), offset, expected: None }).await?.0
@@ -125,8 +127,11 @@ pub(crate) async fn answer(
     query.finish()?;
     let received = port.bodies.receive(by, parts, body, BODY_LIMIT).await?;
     let wrong = |why| HttpError::usage(format!("the body is not a JSON array of offsets: {why}"));
-    let offsets: Vec<u64> =
-        if received.bytes.is_empty() { Vec::new() } else { serde_json::from_slice(&received.bytes).map_err(wrong)? };
+    let offsets: Vec<u64> = if received.bytes.is_empty() {
+        Vec::new()
+    } else {
+        serde_json::from_slice(without_mark(&received.bytes)).map_err(wrong)?
+    };
     // An empty array names no record, but a missing body stands for all of the hold.
     let finished = if offsets.is_empty() && !received.bytes.is_empty() && action != "extend" {
         Finished::default()

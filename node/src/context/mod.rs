@@ -115,6 +115,22 @@ impl NodeContext {
         self.members.borrow().feature_level >= graven_protocol::audit::AUDIT_LEVEL
     }
 
+    /// Why this node has no leader, if it knows more than that too few nodes answer.
+    pub(crate) fn exclusion(&self) -> Option<String> {
+        let (refusals, is_recovering) = (self.peer_status.read().refusals, self.view.borrow().recovering);
+        let members = self.members.borrow();
+        if members.by_id(self.identity.node).is_none() && !is_recovering {
+            let advice = "if it was removed, stop it; else add it with `graven member add`";
+            return Some(format!("{} is not a member of the cluster; {advice}", self.config.name));
+        }
+        refusals.into_iter().find(|(node, _)| members.by_id(*node).is_some()).map(|(_, cause)| cause)
+    }
+
+    /// The message of a node that knows no leader, with the likeliest cause.
+    pub(crate) fn no_leader(&self) -> String {
+        format!("no leader is known; {}", self.exclusion().as_deref().unwrap_or("is a majority of the nodes up?"))
+    }
+
     /// Identity that this node presents when it fetches entries, checkpoints or snapshots.
     pub(crate) fn bulk_identity(&self) -> BulkIdentity {
         bulk_identity(self.identity)

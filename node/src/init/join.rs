@@ -74,7 +74,7 @@ impl JoiningNode {
     fn take_id(&self, ca: &Path) -> Result<u64, InitError> {
         let file = ca.join(NEWEST_FILE);
         let written = match fs::read_to_string(&file) {
-            Ok(text) => text.trim().parse::<u64>().map_err(|_| {
+            Ok(text) => text.trim_start_matches('\u{feff}').trim().parse::<u64>().map_err(|_| {
                 InitError::Request(format!(
                     "{} does not hold a number; write the highest id of `graven member list` into it",
                     file.display()

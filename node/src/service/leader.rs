@@ -55,7 +55,7 @@ fn leader_of(node: &NodeContext) -> Result<Leader<'_>, Failure> {
     if view.role == Role::Leader {
         return Ok(Leader::Here);
     }
-    let leader = view.leader.ok_or_else(|| refused("no leader is known; is a majority of the nodes up?"))?;
+    let leader = view.leader.ok_or_else(|| refused(&node.no_leader()))?;
     Ok(Leader::There(node.peer_streams.get().ok_or_else(|| refused("the node is starting"))?, leader))
 }
 

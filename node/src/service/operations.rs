@@ -28,6 +28,7 @@ static OPERATIONS: &[Entry] = &[
     entry::<receipts::StoreAuthorities>(),
     entry::<stream_retention::CreateStream>(),
     entry::<stream_retention::DescribeFront>(),
+    entry::<stream_retention::DescribeLocalStream>(),
     entry::<stream_retention::DescribeStream>(),
     entry::<stream_retention::SetStream>(),
     entry::<stream_retention::TrimStream>(),

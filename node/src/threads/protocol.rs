@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{SyncSender, TrySendError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use graven_net::peer::{Held, PeerEvent, PeerPlane, RefusedBy};
+use graven_net::peer::{Held, PeerEvent, PeerPlane, Refusal, RefusedBy};
 use graven_net::server::{
     Ack, DeferredWake, ForwardedClients, LeaderView, PeerHealth, Rejection as Rejected, SocketHealth,
 };
@@ -356,6 +356,7 @@ impl Protocol {
                 debug!(node = node.0, "peer connected");
                 self.peer_status.update(|seen| {
                     seen.trouble = None;
+                    seen.refusals.remove(&node.0);
                     seen.stopped.remove(&node.0);
                     seen.unreachable.remove(&node.0);
                 });
@@ -378,6 +379,11 @@ impl Protocol {
                     self.peer_status.update(|seen| seen.trouble = Some(refusal.to_string()));
                 }
                 let peer = node.map_or_else(|| "another node".to_owned(), |node| self.name_of(node));
+                if let Some(node) = node.filter(|_| by == RefusedBy::Them || matches!(refusal, Refusal::Certificate(_)))
+                {
+                    let cause = format!("the connection with {peer} is refused: {refusal}");
+                    self.peer_status.update(|seen| drop(seen.refusals.insert(node.0, cause)));
+                }
                 match by {
                     RefusedBy::Us => warn!("the connection of {peer} from {address} was refused: {refusal}"),
                     RefusedBy::Them => warn!("{peer} at {address} refused the connection of this node: {refusal}"),

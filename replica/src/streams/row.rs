@@ -108,6 +108,13 @@ impl Stream {
         &self.rare().sources
     }
 
+    /// The id of the stream that was given the last record before `offset`: this one, or one that
+    /// it was forked from. Streams with the same origin have the same records before `offset`.
+    #[must_use]
+    pub fn origin(&self, offset: u64) -> u64 {
+        self.sources().iter().rfind(|limit| offset <= limit.end.0).map_or(self.info.id, |limit| limit.id)
+    }
+
     /// The number of partitions of the topic that this stream is partition 0 of; at least 1.
     #[must_use]
     pub fn partitions(&self) -> u32 {

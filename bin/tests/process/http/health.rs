@@ -127,3 +127,22 @@ fn a_malformed_request_closes_only_its_own_connection() {
     }
     dev.run_with(&["append"], b"one\n").expect(0);
 }
+
+#[test]
+fn a_removed_node_says_why_it_has_no_leader() {
+    if !has_curl() {
+        return;
+    }
+    let dev = Dev::start(3, &[]);
+    dev.run(&["member", "remove", "n3"]).expect(0);
+    for path in ["/readyz", "/v1/status"] {
+        wait_for(path, || curl(&[&dev.url(3, path)]).body.contains("not a member").then_some(()));
+    }
+    // Both wait some seconds for a leader.
+    let log = dev.url(3, "/v1/log");
+    std::thread::scope(|scope| {
+        for args in [vec![&*log], vec![&log, "-d", "x"]] {
+            scope.spawn(move || assert!(curl(&args).expect(503).body.contains("not a member"), "{args:?}"));
+        }
+    });
+}

@@ -8,7 +8,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
 use super::{Follower, Reply, curl, has_curl};
-use crate::common::{Dev, PATIENCE, signal};
+use crate::common::{Dev, PATIENCE, connect, signal};
 
 impl Follower {
     /// Id and data of the next event of a type.
@@ -189,4 +189,91 @@ fn a_read_during_appends_ends_at_the_next_offset_that_it_names() {
             assert!(reply.head.contains(&format!("stream-next-offset: {:016}_", reply.body.len())), "{}", reply.head);
         }
     });
+}
+
+impl Reply {
+    fn next_offset(&self) -> &str {
+        self.head.lines().find_map(|line| line.strip_prefix("stream-next-offset: ")).expect("a position")
+    }
+}
+
+#[test]
+fn a_position_of_a_dropped_stream_is_refused_by_its_successor() {
+    if !has_curl() {
+        return;
+    }
+    let dev = Dev::start(1, &[]);
+    let append = |lines: &str| dev.run_with(&["append", "--stream", "chat"], lines.as_bytes()).expect(0);
+    let url = dev.url(1, "/v1/stream/chat");
+    let fork = |name: &str, at: &str| {
+        let (url, at) = (dev.url(1, &format!("/v1/stream/{name}")), format!("stream-fork-offset: {at}"));
+        curl(&["-X", "PUT", &url, "-H", "stream-forked-from: /v1/stream/chat", "-H", &at])
+    };
+    let events = |more: &str| curl(&[&dev.url(1, &format!("/v1/log?stream=chat&live=sse&until=end{more}"))]);
+    append("a\nb\n");
+    let at = curl(&[&url]).expect(200).next_offset().to_owned();
+    let sent = events("").expect(200).body;
+    assert!(sent.contains("id: 1\ndata: "), "the id of a record is its offset: {sent}");
+    let id = sent.lines().filter_map(|line| line.strip_prefix("id: ")).next_back().expect("an id");
+    append("c\n");
+    assert_eq!(curl(&[&format!("{url}?offset={at}")]).expect(200).body, "c");
+    assert_eq!(events(&format!("&lastEventId={id}")).expect(200).body.matches("data: ").count(), 1);
+
+    // A fork takes the positions of its source up to the fork point.
+    fork("copy", &at).expect(201);
+    dev.run_with(&["append", "--stream", "copy"], b"own\n").expect(0);
+    let in_fork = |at: &str| curl(&[&dev.url(1, &format!("/v1/stream/copy?offset={at}"))]);
+    assert_eq!(in_fork(&at).expect(200).body, "own");
+    in_fork(curl(&[&url]).next_offset()).expect(410);
+
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+    let subscribe = |stream_id| {
+        let mut options = graven::SubscribeOptions::new(graven::Start::Offset(2));
+        options.stream_id = stream_id;
+        let opened = async { connect(&dev.client).await.stream("chat").subscribe_with(options).await };
+        runtime.block_on(opened).map(|it| it.stream_id()).map_err(|error| error.code())
+    };
+    let stream_id = subscribe(None).expect("the stream exists");
+
+    ["copy", "chat"].into_iter().for_each(|name| drop(dev.run(&["stream", "drop", name]).expect(0)));
+    append("w\nx\ny\n");
+    for query in ["offset=", "live=long-poll&offset=", "live=sse&offset=", "live=sse&offset=-1&lastEventId="] {
+        assert_eq!(curl(&[&format!("{url}?{query}{at}")]).expect(410).code(), "not_found", "{query}");
+    }
+    events(&format!("&lastEventId={id}")).expect(410);
+    fork("late", &at).expect(410);
+    assert_eq!(subscribe(stream_id), Err(graven::ErrorCode::NotFound));
+    // Positions of earlier versions name no stream.
+    assert_eq!(curl(&[&format!("{url}?offset={:016}_{:016}", 2, 0)]).expect(200).body, "y");
+    assert_eq!(events("&lastEventId=1").expect(200).body.matches("data: ").count(), 1);
+    events("&lastEventId=7").expect(400);
+
+    let revision = |value| curl(&["-X", "PUT", &dev.url(1, "/v1/keys/k"), "-d", value]).json()["revision"].as_u64();
+    let (first, second) = (revision("1").expect("a revision"), revision("2"));
+    let watch = Follower::start(&[&dev.url(1, &format!("/v1/keys/k?watch=0&lastEventId={first}"))]);
+    assert_eq!(watch.event().map(|(id, _)| id), second);
+}
+
+#[test]
+fn a_reader_that_has_missed_nothing_resumes_after_a_trimmed_record() {
+    if !has_curl() {
+        return;
+    }
+    let dev = Dev::start(1, &[]);
+    dev.run_with(&["append", "--stream", "chat"], b"a\nb\nc\n").expect(0);
+    let lines = dev.run(&["read", "--format", "json"]).expect(0).text();
+    let ids: Vec<serde_json::Value> = lines.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();
+    let [first, second] = [0, 1].map(|at| ids[at]["id"].as_str().expect("an id"));
+    let check = |flags: &[&str], query: &str| {
+        let read = |id| dev.run(&[&["read", "--after", id], flags].concat());
+        let get = |id| curl(&[&dev.url(1, &format!("/v1/log?after={id}{query}"))]);
+        assert_eq!(read(second).expect(0).text(), "c\n");
+        assert_eq!(get(second).expect(200).json()["text"], "c");
+        read(first).expect(4);
+        get(first).expect(410);
+    };
+    dev.run(&["stream", "trim", "chat", "--before", "2"]).expect(0);
+    check(&["--stream", "chat"], "&stream=chat");
+    dev.run(&["trim", "--before", "2"]).expect(0);
+    check(&[], "");
 }

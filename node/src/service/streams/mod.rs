@@ -10,8 +10,8 @@ use std::time::Duration;
 use graven_net::server::{Caller, ErrorCode, Failure, Response};
 use graven_net::tls::Access;
 use graven_protocol::stream_retention::{
-    CreateStream, DescribeFront, DescribeStream, Keep, LogFront, SetStream, StreamChanges, StreamDetails,
-    StreamRetention, TrimStream,
+    CreateStream, DescribeFront, DescribeLocalStream, DescribeStream, Keep, LogFront, SetStream, StreamChanges,
+    StreamDetails, StreamRetention, TrimStream,
 };
 use graven_protocol::streams::{STREAMS_LEVEL, StreamAttributes, StreamInfo};
 use graven_replica::streams::table::{NewStream, StreamCommand};
@@ -109,7 +109,17 @@ impl Execute for DescribeStream {
 
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<Option<StreamDetails>, Refused> {
         caller.check_stream(&self.0, Access::Read)?;
-        let found = look_linearizable(context, move |replica| replica.streams().named(&self.0).cloned()).await?;
+        read_index(context).await?;
+        DescribeLocalStream(self.0).execute(context, caller).await
+    }
+}
+
+impl Execute for DescribeLocalStream {
+    const CHECKS_SCOPE: bool = true;
+
+    async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<Option<StreamDetails>, Refused> {
+        caller.check_stream(&self.0, Access::Read)?;
+        let found = look(context, move |replica| replica.streams().named(&self.0).cloned()).await?;
         let Some(stream) = found.filter(|stream| !stream.info.is_dropped) else { return Ok(None) };
         let first = first_offset(context, Arc::clone(&stream)).await?;
         Ok(Some(StreamDetails::new(stream.info.clone(), first, stream.retention())))

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use graven_frame::Group;
 use graven_net::server::{ErrorCode, Failure, Rejection};
+use graven_net::text_file;
 use graven_replica::streams::table::{STREAMS_MAX, stream_of};
 use serde_json::value::RawValue;
 use tokio::sync::Semaphore;
@@ -91,9 +92,10 @@ pub fn check_json(group: &Group) -> Result<(), Failure> {
         if !is_json(&payload) {
             let text = String::from_utf8_lossy(&payload[..payload.len().min(QUOTED_BYTES)]);
             let more = if payload.len() > QUOTED_BYTES { " and so on" } else { "" };
+            let advice = text_file::encoding_problem(&payload).map(|advice| format!("; {advice}")).unwrap_or_default();
             let message = format!(
                 "record {number} of the append, {text:?}{more}, is not one JSON value, and the stream is of type application/json; \
-                 none of its records was stored"
+                 none of its records was stored{advice}"
             );
             return Err(Failure::refused(ErrorCode::Conflict, message));
         }
