@@ -70,7 +70,7 @@ pub const OLDEST_VERSION: u16 = 1;
 /// | 6 | locks, streams, calls of embedded programs |
 /// | 7 | [operations](operation); stream retention and cursors; scopes; shares; idle time |
 /// | 8 | Kafka topics and groups, the audit log, receipts, the archive |
-/// | 9 | further rules for retention, shares, work queues and Kafka producers |
+/// | 9 | outages and isolation in queues; positions with stream ids; fair audit events |
 pub const FEATURE_LEVEL: u32 = 9;
 /// Maximum size of a control message. Most have a few hundred bytes; a report on a cluster of seven
 /// has less than 4 KiB.
