@@ -1,0 +1,115 @@
+"""Three real nodes, each on a small tmpfs. The process must have its own network and mount namespaces."""
+
+import contextlib
+import os
+import re
+import shutil
+import subprocess
+from pathlib import Path
+
+from rules import PATIENCE_S, Rule, Violation, require
+
+NODES = ("n1", "n2", "n3")
+DISK_BYTES = 28 << 20
+# An empty node takes this much, mostly for preallocated segments.
+EMPTY_BYTES = 18 << 20
+SEGMENT_BYTES = 128 << 10
+HOST = "127.0.0.1"
+HTTP, KAFKA = 2, 3
+
+
+def port_of(node: str, protocol: int = 0) -> int:
+    return 5470 + 10 * NODES.index(node) + protocol
+
+
+class Cluster:
+    def __init__(self, program: Path, home: Path, retention_bytes: int | None) -> None:
+        self.program, self.home, self.retention_bytes = program, home, retention_bytes
+        self.dir = home / "cluster"
+        self.running: dict[str, subprocess.Popen[bytes]] = {}
+        # Counts starts and kills. Connections from an earlier epoch may be dead.
+        self.epoch = 0
+        for node in NODES:
+            self.disk(node).mkdir()
+            subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={DISK_BYTES}", "tmpfs", self.disk(node)], check=True)
+
+    def close(self) -> None:
+        self.kill(*NODES)
+        for node in NODES:
+            subprocess.run(["umount", self.disk(node)], check=True)
+
+    def save_data(self) -> None:
+        """Copies the nodes' files from their disks, which end with this process."""
+        self.kill(*NODES)
+        for node in NODES:
+            if self.data(node).exists():
+                shutil.copytree(self.data(node), self.home / f"{node}.data")
+
+    def create(self, *command: str | Path) -> None:
+        """Replaces the cluster by the one that `init` or `restore BACKUP` makes, and starts it."""
+        self.kill(*NODES)
+        shutil.rmtree(self.dir, ignore_errors=True)
+        settings = [f"wal.segment_bytes={SEGMENT_BYTES}", "raft.election_ms=500", "raft.heartbeat_ms=100"]
+        if self.retention_bytes:
+            settings.append(f"retention.bytes={self.retention_bytes}")
+        nodes = [f"--node={node}={HOST}:{port_of(node)}" for node in NODES]
+        self.offline(*command, "--dir", self.dir, *nodes, *(f"--set={setting}" for setting in settings))
+        for node in NODES:
+            shutil.rmtree(self.data(node), ignore_errors=True)
+            shutil.move(self.dir / node / "data", self.data(node))
+            config = self.dir / node / "graven.toml"
+            config.write_text(re.sub(r"(?m)^data_dir = .*", f'data_dir = "{self.data(node)}"', config.read_text()))
+        self.start_all()
+
+    def offline(self, *arguments: str | Path) -> None:
+        """Runs a command that needs no cluster."""
+        done = subprocess.run([self.program, *arguments], capture_output=True, timeout=PATIENCE_S, check=False)
+        require(done.returncode == 0, Rule.ACCEPTED, f"graven {arguments[0]}: {done.stderr.decode()}")
+
+    def start_all(self) -> None:
+        for node in sorted(set(NODES) - set(self.running)):
+            self.epoch += 1
+            # With `setpriv`, the node ends even if this process is killed.
+            command = ["setpriv", "--pdeathsig", "KILL", str(self.program), "start", "--config"]
+            with (self.home / f"{node}.log").open("ab") as log:
+                self.running[node] = subprocess.Popen(
+                    [*command, self.dir / node / "graven.toml"], stdin=subprocess.DEVNULL, stdout=log, stderr=log
+                )
+
+    def kill(self, *nodes: str) -> None:
+        self.epoch += 1
+        victims = [self.running.pop(node) for node in nodes if node in self.running]
+        for victim in victims:
+            victim.kill()
+        for victim in victims:
+            victim.wait()
+
+    def require_running(self) -> None:
+        for node, process in list(self.running.items()):
+            if process.poll() is not None and node in self.running:
+                last = (self.home / f"{node}.log").read_text(errors="replace").splitlines()[-3:]
+                raise Violation(Rule.LIVE, f"{node} ended with {process.returncode}: {last}")
+
+    def disk(self, node: str) -> Path:
+        return self.home / f"disk-{node}"
+
+    def data(self, node: str) -> Path:
+        return self.disk(node) / "data"
+
+    def free_bytes(self, node: str) -> int:
+        disk = os.statvfs(self.disk(node))
+        return disk.f_bavail * disk.f_frsize
+
+    def archive_files(self, node: str) -> list[Path]:
+        return sorted(self.data(node).glob("archive-*"))
+
+    def fill_disks(self) -> None:
+        """Takes all free space, as another program on the hosts might."""
+        for node in NODES:
+            with (self.disk(node) / "filler").open("ab", buffering=0) as filler, contextlib.suppress(OSError):
+                while True:
+                    filler.write(bytes(1 << 16))
+
+    def remove_fillers(self) -> None:
+        for node in NODES:
+            (self.disk(node) / "filler").unlink(missing_ok=True)

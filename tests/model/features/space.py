@@ -1,0 +1,153 @@
+"""Disk space: dead records that make the archive run, full disks and their remedies, and shares."""
+
+import contextlib
+import time
+from collections.abc import Iterator
+
+from checks import check_stream
+from cluster import DISK_BYTES, EMPTY_BYTES, NODES, SEGMENT_BYTES
+from features import appends, streams
+from model import ADMIN, SHOP, TOPICS, Caller, Retention, Stream, Topic
+from ports import Port
+from rules import Rule, Violation, patiently, require
+from world import World, event
+
+# A node needs about twice its live records plus ten segments. The ordinary topics stay below a megabyte.
+IDLE_BYTES = (2 << 20) + 10 * SEGMENT_BYTES
+# The disk share is checked once a second.
+SHARE_DELAY_S = 1.1
+
+
+def create_bulk(world: World, caller: Caller, keep: str | int) -> Stream | None:
+    """Creates a stream that the ordinary requests do not use."""
+    serial = next(world.serials)
+    topic = Topic(f"shop/bulk{serial}", serial, Retention(keep))
+    return topic.partitions[0] if streams.create(world, Port.HTTP, caller, topic) else None
+
+
+def append_bulk(world: World, caller: Caller, stream: Stream, size: int) -> bool:
+    is_stored = appends.append_http(world, caller, stream, world.new_records(1, size)[0])
+    world.measure_log()
+    return is_stored
+
+
+def await_shrinking(world: World, nodes: int, most_bytes: int) -> None:
+    """Waits until log and archive have at most `most_bytes` on that many nodes."""
+    for _ in patiently(Rule.SPACE, f"{nodes} nodes to shrink from {world.log_bytes()} to {most_bytes} bytes"):
+        if world.log_bytes()[nodes - 1] <= most_bytes:
+            return
+
+
+def drop_bulk(world: World) -> None:
+    for topic in [topic for topic in world.model.topics.values() if topic.name not in TOPICS]:
+        streams.drop(world, world.pick_port(), ADMIN, topic)
+
+
+@event(4)
+def leave_dead_records(world: World) -> None:
+    """Appends and drops some segments. The archive then runs beside the following requests."""
+    if world.log_bytes()[-1] < IDLE_BYTES and (stream := create_bulk(world, ADMIN, "log")):
+        for _ in range(world.random.randint(20, 30)):
+            append_bulk(world, ADMIN, stream, 60_000)
+        drop_bulk(world)
+
+
+@contextlib.contextmanager
+def scarcity(world: World) -> Iterator[None]:
+    """An episode in which the disks may be full. Afterwards all its space must come back."""
+    world.restart()
+    await_shrinking(world, len(NODES), IDLE_BYTES)
+    yield
+    world.cluster.remove_fillers()
+    world.restart()
+    drop_bulk(world)
+    await_shrinking(world, len(NODES), IDLE_BYTES)
+    for _ in patiently(Rule.SPACE, "the nodes to delete their files"):
+        if min(map(world.cluster.free_bytes, NODES)) >= DISK_BYTES - EMPTY_BYTES - IDLE_BYTES:
+            break
+    world.is_tight = world.ports.prefers_leader = False
+    world.await_service()
+
+
+@event(1)
+def run_out_of_space(world: World) -> None:
+    with scarcity(world):
+        if world.random.random() < 0.25:
+            exceed_share(world)
+        else:
+            recover(world, fill(world))
+
+
+def fill(world: World) -> Stream:
+    """Fills the disks, mostly with one stream, which it returns."""
+    random, cluster = world.random, world.cluster
+    large, small, junk = (create_bulk(world, ADMIN, random.choice(("forever", 3600))) for _ in range(3))
+    assert large and small and junk
+    # Junk between the records makes the archive take them, before another program fills the rest.
+    is_archived = random.random() < 0.3
+    world.is_tight = world.ports.prefers_leader = True
+    for _ in range(30):
+        append_bulk(world, ADMIN, large, 80_000)
+        append_bulk(world, ADMIN, small, 8000)
+        if is_archived:
+            append_bulk(world, ADMIN, junk, 100_000)
+    streams.drop(world, Port.HTTP, ADMIN, junk.topic)
+    if is_archived:
+        time.sleep(6)
+    if is_archived or random.random() < 0.3:
+        world.log("another program fills the disks")
+        cluster.fill_disks()
+    size = random.choice((SEGMENT_BYTES // 3, SEGMENT_BYTES * 3 // 4, SEGMENT_BYTES * 5))
+    while append_bulk(world, ADMIN, large, size):
+        pass
+    return large
+
+
+def recover(world: World, large: Stream) -> None:
+    """Makes some requests on the full disks, removes most of `large`, and waits for its space."""
+    random, used = world.random, world.log_bytes()[1]
+    world.counts["full disks"] += 1
+    if random.random() < 0.3:
+        world.restart(random.choice(NODES))
+    for _ in range(random.randint(0, 8)):
+        world.perform()
+    size = sum(record.size for record in large.records)
+    remedy = random.choice(("drop", "drop", "trim", "set", "trim the log"))
+    if remedy == "drop":
+        streams.drop(world, world.pick_port(), ADMIN, large.topic)
+    elif remedy == "trim":
+        streams.trim(world, Port.CLI, ADMIN, large, large.end - 1)
+    elif remedy == "set":
+        streams.set_retention(world, Port.CLI, ADMIN, large.topic, Retention(large.topic.retention.keep, 50_000))
+    else:
+        last = [line for line in world.get("/v1/log?from=-1&preview=1").lines() if "offset" in line][-1]
+        appends.trim_log(world, ADMIN, last["offset"] + 1, next(world.serials))
+    world.log(f"wait for the space of {large.name}, after: {remedy}")
+    await_shrinking(world, 2, used - size // 4)
+    # Writes must succeed again.
+    world.is_tight = False
+    appends.append_plain(world, ADMIN)
+    world.is_tight = True
+    for stream in world.model.streams():
+        check_stream(world, Port.HTTP, stream)
+
+
+def exceed_share(world: World) -> None:
+    """A restricted application keeps ever more records, in new streams and forks. Its share must stop it."""
+    world.is_tight = world.ports.prefers_leader = True
+    fork_chance, stream = world.random.choice((0, 0.3, 1)), create_bulk(world, SHOP, "forever")
+    while stream:
+        free = world.cluster.free_bytes(world.ports.leader())
+        if free < DISK_BYTES / 8:
+            time.sleep(SHARE_DELAY_S)
+        free = max(free, world.cluster.free_bytes(world.ports.leader()))
+        if not append_bulk(world, SHOP, stream, 400_000):
+            return
+        if free < DISK_BYTES / 24:
+            raise Violation(Rule.SHARE, f"{SHOP.name} holds most of the disk, and appended with {free} bytes free")
+        if world.random.random() < fork_chance:
+            if fork := streams.fork(world, SHOP, stream, f"shop/fork{next(world.serials)}"):
+                streams.set_retention(world, Port.CLI, SHOP, fork.topic, Retention("forever"))
+                streams.drop(world, Port.HTTP, SHOP, stream.topic)
+            stream = create_bulk(world, SHOP, "forever")
+    require(world.log_bytes()[-1] > IDLE_BYTES, Rule.ACCEPTED, f"{SHOP.name} cannot create a stream")

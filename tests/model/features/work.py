@@ -1,0 +1,126 @@
+"""Work queues and their dead letters."""
+
+import json
+from collections import Counter
+
+from checks import check_record, seen_in
+from features.cursors import offset_of
+from model import ADMIN, ATTEMPTS, CURSORS, TOPICS, Caller, Cursor, Stream, serial_of
+from ports import Outcome, Reply
+from rules import Rule, patiently, require
+from world import Expect, World, audit, request
+
+# A worker either reports on its records, or dies and leaves them to a short lease.
+LONG_LEASE, SHORT_LEASE = "1h", "1s"
+
+
+def take(world: World, caller: Caller, stream: Stream, name: str, lease: str, most: int) -> int | None:
+    """Takes records and checks them. Returns the hold, if there are any."""
+    terms = f"max={most}&lease={lease}&attempts={ATTEMPTS}&retry=0&worker=w{next(world.serials)}&take=1"
+    replies: list[Reply] = []
+
+    def send() -> Reply:
+        replies.append(world.http(caller, f"POST /v1/work/{name}?stream={stream.name}&{terms}"))
+        return replies[-1]
+
+    is_allowed = caller.role != "read" and caller.may_use_cursor(stream.name, name)
+    may_refuse = ["closed"] if stream.topic.is_closed else []
+    reply = world.write(send, lambda: False, Expect(is_allowed, may_refuse=may_refuse, is_idempotent=True))
+    # A take that fails may still have created the cursor.
+    if not is_allowed or (not reply and offset_of(world, stream, name) is None):
+        return None
+    cursor = stream.cursors.setdefault(name, Cursor(stream.first))
+    cursor.was_taken_from = True
+    stream.awaited.discard(name)
+    if not reply and any(it.outcome is Outcome.UNKNOWN for it in replies):
+        cursor.has_lost_take = True
+        world.model.failures.update((stream.name, name, record.serial) for record in stream.records)
+    if not reply or not (lines := reply.lines()):
+        return None
+    cursor.has_workers = True
+    offsets = [check_delivery(stream, name, line) for line in lines]
+    if lease == LONG_LEASE:
+        cursor.holds[lines[0]["hold"]] = offsets
+    elif len(offsets) == 1:
+        world.model.failures[stream.name, name, stream.records[offsets[0]].serial] += 1
+    return int(lines[0]["hold"])
+
+
+def check_delivery(stream: Stream, name: str, line: object) -> int:
+    cursor, seen = stream.cursors[name], seen_in(line)
+    check_record(stream, seen)
+    what = f"the queue {name} delivered record {seen.offset} of {stream.name}"
+    require(seen.offset >= cursor.offset and seen.offset not in cursor.acked, Rule.DELIVERY, f"{what} after its ack")
+    require(all(seen.offset not in held for held in cursor.holds.values()), Rule.DELIVERY, f"{what} during its lease")
+    return seen.offset
+
+
+def report(world: World, caller: Caller, stream: Stream, name: str, hold: int, verdict: str) -> None:
+    cursor = stream.cursors[name]
+    offsets = cursor.holds.pop(hold)
+    if verdict == "ack":
+        cursor.maybe_acked.update(offsets)
+    elif verdict == "fail" and len(offsets) == 1:
+        # A failed batch counts no attempt.
+        world.model.failures[stream.name, name, stream.records[offsets[0]].serial] += 1
+    path = f"POST /v1/work/{name}/{verdict}?stream={stream.name}&hold={hold}"
+    # A repeated failure finds that its record has become a dead letter.
+    expect = Expect(is_idempotent=True, may_refuse=["conflict"] if verdict == "fail" else [], rule=Rule.DELIVERY)
+    if not world.write(lambda: world.http(caller, path, json.dumps(offsets).encode()), lambda: False, expect):
+        cursor.has_lost_take = True
+    elif verdict == "ack":
+        cursor.acked.update(offsets)
+
+
+@request(8)
+def work(world: World) -> None:
+    if not (stream := world.pick_stream()):
+        return
+    # Queues prefer one of the names, so that the other is mostly a group or a plain cursor.
+    name = CURSORS[0] if world.random.random() < 0.9 else world.random.choice(CURSORS)
+    caller = world.pick_caller(lambda it: it.may_write(stream.name))
+    verdict = world.random.choice(("ack", "ack", "ack", "fail", "fail", "release", "keep", "die"))
+    lease = SHORT_LEASE if verdict == "die" else LONG_LEASE
+    hold = take(world, caller, stream, name, lease, world.random.choice((1, 1, 5)))
+    if hold and verdict not in ("keep", "die"):
+        report(world, caller, stream, name, hold, verdict)
+
+
+@request(0.7)
+def drain_queue(world: World) -> None:
+    """A healthy worker brings a queue to its end. Each record was then acknowledged, or is a dead letter."""
+    name = CURSORS[0]
+    if not (stream := world.pick_stream()) or not (cursor := stream.cursors.get(name)) or world.is_tight:
+        return
+    if not cursor.has_workers or cursor.has_lost_take:
+        return
+    for _ in patiently(Rule.DELIVERY, f"the queue {name} to reach the end of {stream.name}"):
+        while cursor.holds or take(world, ADMIN, stream, name, LONG_LEASE, 1000):
+            report(world, ADMIN, stream, name, next(iter(cursor.holds)), "ack")
+        if offset_of(world, stream, name) == stream.end:
+            break
+    letters = check_dead_letters(world, stream.name)
+    for offset in range(max(cursor.offset, stream.removable), stream.end):
+        serial = stream.records[offset].serial
+        is_handled = offset in cursor.maybe_acked or letters[name, serial] or serial < world.model.log_removable
+        require(is_handled, Rule.DELIVERY, f"the queue {name} has lost record {offset} of {stream.name}")
+
+
+def check_dead_letters(world: World, stream: str) -> Counter[tuple[str, int]]:
+    """Returns the number of dead letters by cursor and serial number. They outlive a drop of their source."""
+    letters: Counter[tuple[str, int]] = Counter()
+    for line in world.get(f"/v1/log?stream={stream}/failed", ["not_found", "trimmed"]).lines():
+        if "meta" in line and "trimmed" not in (meta := json.loads(line["meta"])):
+            letters[meta["cursor"], serial_of(seen_in(line).payload)] += 1
+    for (name, serial), count in letters.items():
+        failures = world.model.failures[stream, name, serial]
+        problem = f"r{serial} of {stream} is {count} dead letters of {name}, after {failures} failures"
+        require(count * ATTEMPTS <= failures, Rule.DEAD_LETTER, problem)
+    return letters
+
+
+@audit
+def dead_letters_have_failed(world: World) -> None:
+    for stream in world.model.streams():
+        if stream.topic.name in TOPICS:
+            check_dead_letters(world, stream.name)

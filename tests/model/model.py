@@ -1,0 +1,250 @@
+"""What the cluster should hold, by the rules in docs/. No I/O.
+
+The nodes trim and retire records in the background, so the model has bounds where it cannot have values: a
+stream's first offset lies between `Stream.first` and `Stream.removable`.
+"""
+
+import base64
+import math
+from collections import Counter
+from dataclasses import dataclass, field
+from random import Random
+
+# Failures after which a record becomes a dead letter.
+ATTEMPTS = 2
+# Upper bound of the metadata of a record from the Kafka port.
+KAFKA_META_BYTES = 80
+
+
+@dataclass(frozen=True)
+class Caller:
+    name: str
+    role: str
+    only: tuple[str, ...] = ()
+    read: tuple[str, ...] = ()
+    cursors: tuple[str, ...] = ()
+
+    def may_write(self, name: str) -> bool:
+        return self.role == "admin" or (self.role == "append" and covers(self.only, name))
+
+    def may_read(self, name: str) -> bool:
+        return self.role == "admin" or covers(self.only + self.read, name)
+
+    def may_use_cursor(self, name: str, cursor: str) -> bool:
+        return self.may_write(name) or (self.may_read(name) and cursor in self.cursors)
+
+
+def covers(prefixes: tuple[str, ...], name: str) -> bool:
+    """Whether a restriction includes `name`. The only names below a topic's are its partitions."""
+    return any(f"{name}/".startswith(prefix.rstrip("/") + "/") for prefix in prefixes)
+
+
+ADMIN = Caller("admin", "admin")
+SHOP = Caller("shop", "append", only=("orders", "shop/"), read=("prices",), cursors=("audit",))
+MAIL = Caller("mail", "append", only=("letters", "mail/"))
+VIEWER = Caller("viewer", "read", read=("orders",), cursors=("audit",))
+CALLERS = (ADMIN, SHOP, MAIL, VIEWER)
+
+# There are few names, so that they are reused and features meet. Cursors and groups share theirs.
+TOPICS = ("orders", "letters", "prices", "shop/copy")
+CURSORS = ("billing", "audit")
+
+
+@dataclass(frozen=True)
+class Record:
+    # Numbers all records in the order of their requests, which is their order in the log.
+    serial: int
+    size: int
+    sent_at: float
+    key: bytes | None = None
+
+    @property
+    def payload(self) -> bytes:
+        """One line that begins with the serial number. Every seventh is not UTF-8."""
+        head = b"r%d %s" % (self.serial, b"" if self.serial % 7 else b"\xff")
+        return head + base64.b64encode(Random(self.serial).randbytes(self.size * 3 // 4))
+
+    @property
+    def stored_bytes(self) -> int:
+        """Upper bound of the size that counts for `--keep-bytes`."""
+        return self.size + 16 + (KAFKA_META_BYTES if self.key else 0)
+
+
+def serial_of(payload: bytes) -> int:
+    return int(payload[1:].split(b" ")[0])
+
+
+@dataclass(frozen=True)
+class Retention:
+    # `log`, `forever`, `until-read`, or an age in seconds.
+    keep: str | int = "log"
+    keep_bytes: int | None = None
+
+
+@dataclass
+class Cursor:
+    # Where the cursor was last put. Only a take lets it move on from there.
+    offset: int
+    was_taken_from: bool = False
+    has_workers: bool = False
+    is_committed: bool = False
+    # Whether a take of unknown outcome may have leased records to nobody.
+    has_lost_take: bool = False
+    acked: set[int] = field(default_factory=set)
+    maybe_acked: set[int] = field(default_factory=set)
+    # The offsets of each hold whose lease outlasts the run.
+    holds: dict[int, list[int]] = field(default_factory=dict)
+
+    def move(self, offset: int) -> None:
+        self.offset, self.acked, self.maybe_acked, self.holds = offset, set(), set(), {}
+
+
+@dataclass(eq=False)
+class Stream:
+    """A partition of a topic, or a stream without partitions."""
+
+    topic: "Topic"
+    index: int = 0
+    records: list[Record] = field(default_factory=list)
+    # The records before `first` must be gone, those before `removable` may be.
+    first: int = 0
+    removable: int = 0
+    # The number of records that a fork has from its source.
+    inherited: int = 0
+    cursors: dict[str, Cursor] = field(default_factory=dict)
+    # The groups that consumed the topic when this partition was added, and have not committed here yet.
+    awaited: set[str] = field(default_factory=set)
+
+    @property
+    def name(self) -> str:
+        return f"{self.topic.name}/{self.index}" if self.index else self.topic.name
+
+    @property
+    def end(self) -> int:
+        return len(self.records)
+
+    def trim(self, before: int) -> None:
+        self.first, self.removable = max(self.first, before), max(self.removable, before)
+
+    def count_before(self, serial: int) -> int:
+        return sum(record.serial < serial for record in self.records)
+
+
+@dataclass(eq=False)
+class Topic:
+    name: str
+    # Tells the topic from earlier ones with its name.
+    serial: int
+    retention: Retention = Retention()
+    is_closed: bool = False
+    partitions: list[Stream] = field(default_factory=list)
+    # The topics from which this one descends by forks. Their names cannot be reused.
+    sources: frozenset[str] = frozenset()
+    # The groups that have ever committed in a partition.
+    groups: set[str] = field(default_factory=set)
+
+    def grow(self, count: int) -> list[Stream]:
+        added = [Stream(self, index) for index in range(len(self.partitions), count)]
+        self.partitions += added
+        return added
+
+
+@dataclass(frozen=True)
+class Member:
+    caller: Caller
+    id: str
+    generation: int
+    topic: str
+
+
+@dataclass
+class Group:
+    member: Member | None = None
+    # The restricted caller that made the group's first commit, as long as that offset exists.
+    founder: Caller | None = None
+    # All who have joined or committed.
+    users: set[Caller] = field(default_factory=set)
+
+
+@dataclass
+class Model:
+    topics: dict[str, Topic] = field(default_factory=dict)
+    groups: dict[str, Group] = field(default_factory=lambda: {name: Group() for name in CURSORS})
+    # Value and revision. The revision is unknown after a lost answer.
+    keys: dict[str, tuple[str, int | None]] = field(default_factory=dict)
+    revision: int = 0
+    # The records outside of streams, by their offset in the log.
+    plain: dict[int, Record] = field(default_factory=dict)
+    # The serial numbers of all records that were ever stored.
+    stored: set[int] = field(default_factory=set)
+    # Serial numbers: a trim of the log has removed all earlier records, or the log's retention may have.
+    log_trimmed: int = 0
+    log_removable: int = 0
+    # Upper bound of the failed attempts, by stream, cursor and serial number.
+    failures: Counter[tuple[str, str, int]] = field(default_factory=Counter)
+
+    def streams(self) -> list[Stream]:
+        return [stream for topic in self.topics.values() for stream in topic.partitions]
+
+    def create(self, topic: Topic, partitions: int = 1) -> Topic:
+        self.topics[topic.name] = topic
+        topic.grow(partitions)
+        return topic
+
+    def drop(self, topic: Topic) -> None:
+        del self.topics[topic.name]
+        for name in topic.groups:
+            self.groups[name].founder = None
+
+    def is_reserved(self, name: str) -> bool:
+        return any(name in topic.sources for topic in self.topics.values())
+
+    def trim_log(self, serial: int) -> None:
+        self.log_trimmed, self.log_removable = max(self.log_trimmed, serial), max(self.log_removable, serial)
+        for stream in self.streams():
+            stream.trim(stream.count_before(serial))
+
+    def allow_removals(self, now: float, is_log_large: bool) -> None:
+        """Raises `removable` to what retention may trim at present. Must run before and after each change."""
+        if is_log_large:
+            self.log_removable = max(self.stored, default=0) + 1
+        for stream in self.streams():
+            stream.removable = max(stream.removable, self.expired(stream, now), surplus(stream))
+            if is_log_large and stream.topic.retention == Retention():
+                stream.removable = stream.end
+
+    def expired(self, stream: Stream, now: float) -> int:
+        keep = stream.topic.retention.keep
+        if isinstance(keep, int):
+            return sum(record.sent_at + keep <= now for record in stream.records)
+        if keep != "until-read":
+            return 0
+        if any(self.groups[name].member for name in stream.awaited):
+            return 0
+        holding = [self.furthest(stream, name) for name in stream.cursors if self.holds_back(stream, name)]
+        return min(holding, default=stream.end if stream.topic.groups else 0)
+
+    def holds_back(self, stream: Stream, name: str) -> bool:
+        """Whether `until-read` must respect a cursor. That of a group without members does not count."""
+        return stream.cursors[name].has_workers or name not in stream.topic.groups or bool(self.groups[name].member)
+
+    def furthest(self, stream: Stream, name: str) -> int:
+        """Upper bound of a cursor's offset: the first record that is not acknowledged, given up or trimmed."""
+        cursor = stream.cursors[name]
+        if not cursor.was_taken_from:
+            return cursor.offset
+        for offset in range(max(cursor.offset, stream.removable), stream.end):
+            failures = self.failures[stream.name, name, stream.records[offset].serial]
+            if offset not in cursor.maybe_acked and failures < ATTEMPTS:
+                return offset
+        return stream.end
+
+
+def surplus(stream: Stream) -> int:
+    """The number of records that `--keep-bytes` does not need. A fork counts only its own."""
+    missing = stream.topic.retention.keep_bytes or math.inf
+    for offset in reversed(range(stream.inherited, stream.end)):
+        missing -= stream.records[offset].stored_bytes
+        if missing <= 0:
+            return offset
+    return 0

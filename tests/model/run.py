@@ -1,0 +1,163 @@
+#!/usr/bin/env python3
+"""The model test: seeded random requests to real nodes under faults, compared with a model. See tests/README.md."""
+
+import argparse
+import importlib
+import itertools
+import os
+import pkgutil
+import random
+import re
+import shlex
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+import traceback
+from collections import Counter, defaultdict
+from pathlib import Path
+from typing import NoReturn
+
+import features
+from cluster import NODES, Cluster
+from rules import Violation
+from world import EVENTS, Action, World
+
+# Requests in a round, which has each event as often as it asks for. A round takes about a minute.
+ROUND_REQUESTS = 900
+# The pause between requests. It saves processor time, and lets retention and the archive run in between.
+PAUSE_S = 0.015
+RETENTION_BYTES = 6 << 20
+UNSHARE = ("unshare", "--net", "--mount", "--propagation", "private")
+
+
+def parse_options() -> argparse.Namespace:
+    seconds = 3600 if os.environ.get("GRAVEN_LONG") == "1" else 60
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("program", type=Path, help="the graven program")
+    parser.add_argument("--seed", type=int, default=random.randrange(1 << 32), help="the seed of the first cluster")
+    parser.add_argument("--seconds", type=float, default=seconds, help="no step begins after this time")
+    parser.add_argument("--seeds", type=int, help="the most clusters to run, with successive seeds")
+    parser.add_argument("--keep-going", action="store_true", help="continue with the next seed after a failure")
+    parser.add_argument("--in-namespaces", action="store_true", help=argparse.SUPPRESS)
+    return parser.parse_args()
+
+
+def obstacle() -> str | None:
+    """Why the test cannot run on this machine."""
+    if sys.platform != "linux" or os.geteuid() != 0:
+        return "needs root on Linux, to mount small disks"
+    if missing := [name for name in ("unshare", "setpriv", "mount", "ip") if not shutil.which(name)]:
+        return f"needs {', '.join(missing)}"
+    probe = subprocess.run([*UNSHARE, "true"], capture_output=True, text=True, check=False)
+    return f"needs namespaces: {probe.stderr.strip()}" if probe.returncode else None
+
+
+def schedule(seed: int) -> list[Action | None]:
+    """The steps of a seed; `None` is a random request. Some seeds have several rounds, so that state ages."""
+    generator = random.Random(f"{seed} schedule")
+    steps: list[Action | None] = [None] * 40
+    for _ in range(generator.choice((1, 1, 1, 3))):
+        mixed: list[Action | None] = [action for action, times in EVENTS.items() for _ in range(times)]
+        mixed += [None] * ROUND_REQUESTS
+        generator.shuffle(mixed)
+        steps += mixed
+    return steps
+
+
+def play(world: World, deadline: float) -> None:
+    world.create_cluster("init")
+    archived: set[str] = set()
+    for action in schedule(world.seed):
+        if time.monotonic() > deadline:
+            break
+        world.perform(action)
+        archived.update(file.name for file in world.cluster.archive_files(NODES[0]))
+        time.sleep(PAUSE_S)
+    world.counts["archive files"] += len(archived)
+    world.restart()
+    world.audit()
+
+
+def report(world: World, error: Exception, program: Path) -> str:
+    """Prints a failure with the requests that led to it, and returns the name of the rule."""
+    if isinstance(error, Violation):
+        name, rule = error.rule.name, error.rule.value
+    else:
+        name, rule = "ERROR", "answers have the documented form, and the test itself has no bug"
+        traceback.print_exception(error, file=sys.stdout)
+    log = world.cluster.home / "requests.log"
+    log.write_text("\n".join(world.history) + "\n")
+    # Repeated attempts of one request are shown once.
+    lines = [list(same)[-1] for _, same in itertools.groupby(world.history, lambda line: line.split(": ", 1)[1])]
+    subject = next((name for name in world.model.topics if name in str(error)), world.focus)
+    is_read = re.compile(r": (GET|Fetch|ListOffsets|OffsetFetch|DescribeGroups|graven read) ").search
+    earlier = [line for line in lines[:-15] if (subject in line or ": == " in line) and not is_read(line)]
+    print(f"FAILED seed {world.seed}, step {world.step}, after {time.monotonic() - world.began:.0f} s")
+    print(f"rule {name}: {rule}\n    {error}")
+    print(f"earlier faults, and writes to {subject}:", *earlier[-40:], sep="\n    ")
+    print("last requests:", *lines[-15:], sep="\n    ")
+    print(f"all requests, and the nodes' logs and files: {log.parent}")
+    command = ["python3", sys.argv[0], str(program), f"--seed={world.seed}", "--seeds=1", "--seconds=3600"]
+    print(f"repeat: {shlex.join(command)}")
+    return name
+
+
+def run_seed(program: Path, seed: int, deadline: float, counts: Counter[str]) -> str | None:
+    """Runs one cluster. Returns the rule that it violated, and keeps its directory in that case."""
+    home, violated = Path(tempfile.mkdtemp(prefix=f"graven-model-{seed}-")), None
+    cluster = Cluster(program.resolve(), home, RETENTION_BYTES if seed % 4 == 0 else None)
+    world = World(seed, cluster, counts)
+    try:
+        play(world, deadline)
+    except Exception as error:
+        violated = report(world, error, program)
+        cluster.save_data()
+    finally:
+        cluster.close()
+        if not violated:
+            shutil.rmtree(home)
+    return violated
+
+
+def run(options: argparse.Namespace) -> int:
+    subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
+    for module in ["checks", "faults", *(f"features.{it.name}" for it in pkgutil.iter_modules(features.__path__))]:
+        importlib.import_module(module)
+    deadline = time.monotonic() + options.seconds
+    counts: Counter[str] = Counter()
+    failures: defaultdict[str, list[int]] = defaultdict(list)
+    for seed in itertools.islice(itertools.count(options.seed), options.seeds):
+        print(f"seed {seed}")
+        counts["clusters"] += 1
+        if rule := run_seed(options.program, seed, deadline, counts):
+            failures[rule].append(seed)
+        if time.monotonic() > deadline or (failures and not options.keep_going):
+            break
+    print(", ".join(f"{name}: {count}" for name, count in sorted(counts.items())))
+    for rule, seeds in sorted(failures.items()):
+        print(f"violated {rule}: seeds {seeds}")
+    print("FAILED" if failures else "ok")
+    return 1 if failures else 0
+
+
+def main() -> NoReturn:
+    options = parse_options()
+    if options.in_namespaces:
+        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+            signal.signal(number, lambda number, _: sys.exit(128 + number))
+        # An ignored SIGCHLD would hide the exit codes of commands.
+        signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+        for name in ("GRAVEN_CLIENT", "GRAVEN_STDERR_FILE", "NOTIFY_SOCKET", "JOURNAL_STREAM"):
+            os.environ.pop(name, None)
+        sys.exit(run(options))
+    if reason := obstacle():
+        print(f"SKIPPED: the model test {reason}")
+        sys.exit(int(os.environ.get("GRAVEN_NO_SKIP") == "1"))
+    os.execvp(UNSHARE[0], [*UNSHARE, sys.executable, "-Bu", *sys.argv, "--in-namespaces"])
+
+
+if __name__ == "__main__":
+    main()
