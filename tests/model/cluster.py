@@ -5,6 +5,7 @@ import os
 import re
 import shutil
 import subprocess
+from collections.abc import Iterator
 from pathlib import Path
 
 from rules import PATIENCE_S, Rule, Violation, require
@@ -102,6 +103,20 @@ class Cluster:
 
     def archive_files(self, node: str) -> list[Path]:
         return sorted(self.data(node).glob("archive-*"))
+
+    @contextlib.contextmanager
+    def without_archive(self) -> Iterator[None]:
+        """Restarts all nodes without their archive files, and at the end with them."""
+        self.kill(*NODES)
+        hidden = {file: file.read_bytes() for node in NODES for file in self.archive_files(node)}
+        for file in hidden:
+            file.unlink()
+        self.start_all()
+        yield
+        self.kill(*NODES)
+        for file, content in hidden.items():
+            file.write_bytes(content)
+        self.start_all()
 
     def fill_disks(self) -> None:
         """Takes all free space, as another program on the hosts might."""

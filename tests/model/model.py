@@ -87,7 +87,9 @@ class Cursor:
     offset: int
     was_taken_from: bool = False
     has_workers: bool = False
+    # Whether a group has ever committed it, and whether another consumer has moved it since.
     is_committed: bool = False
+    is_ordinary: bool = False
     # Whether a take of unknown outcome may have leased records to nobody.
     has_lost_take: bool = False
     acked: set[int] = field(default_factory=set)
@@ -196,6 +198,19 @@ class Model:
         for name in topic.groups:
             self.groups[name].founder = None
 
+    def add_partition(self, topic: Topic) -> None:
+        """Adds a partition, in which `until-read` protects the consumers of all older ones."""
+        older = list(topic.partitions)
+        [added] = topic.grow(len(older) + 1)
+        for name, group in self.groups.items():
+            cursors = [stream.cursors[name] for stream in older if name in stream.cursors]
+            if len(cursors) < len(older):
+                continue
+            if group.member and group.member.topic == topic.name and all(it.is_committed for it in cursors):
+                added.awaited.add(name)
+            elif topic.retention.keep == "until-read" and name not in topic.groups:
+                added.cursors[name] = Cursor(0)
+
     def is_reserved(self, name: str) -> bool:
         return any(name in topic.sources for topic in self.topics.values())
 
@@ -226,7 +241,9 @@ class Model:
 
     def holds_back(self, stream: Stream, name: str) -> bool:
         """Whether `until-read` must respect a cursor. That of a group without members does not count."""
-        return stream.cursors[name].has_workers or name not in stream.topic.groups or bool(self.groups[name].member)
+        cursor, member = stream.cursors[name], self.groups[name].member
+        is_consumed = member is not None and member.topic == stream.topic.name
+        return cursor.has_workers or cursor.is_ordinary or name not in stream.topic.groups or is_consumed
 
     def furthest(self, stream: Stream, name: str) -> int:
         """Upper bound of a cursor's offset: the first record that is not acknowledged, given up or trimmed."""

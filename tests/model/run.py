@@ -26,7 +26,7 @@ from rules import Violation
 from world import EVENTS, Action, World
 
 # Requests in a round, which has each event as often as it asks for. A round takes about a minute.
-ROUND_REQUESTS = 900
+ROUND_REQUESTS = 700
 # The pause between requests. It saves processor time, and lets retention and the archive run in between.
 PAUSE_S = 0.015
 RETENTION_BYTES = 6 << 20

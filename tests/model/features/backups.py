@@ -9,6 +9,9 @@ from model import ADMIN, CURSORS, Model
 from rules import Rule, patiently, require
 from world import World, event
 
+# An updated backup keeps trimmed records, and could outgrow the disks. A larger one is made anew.
+UPDATED_BYTES_MAX = 5 << 20
+
 
 @dataclass
 class Backup:
@@ -25,9 +28,9 @@ def back_up(world: World) -> None:
         if not is_update:
             shutil.rmtree(path, ignore_errors=True)
         reply = world.cli(ADMIN, "backup", *(["--update"] if is_update else []), path)
-        if reply.is_done:
+        require(reply.is_done or reply.is_transient or reply.code == "trimmed", Rule.ACCEPTED, f"backup: {reply}")
+        if reply.is_done and (not is_update or reply.json()["bytes"] <= UPDATED_BYTES_MAX):
             break
-        require(reply.is_transient or reply.code == "trimmed", Rule.ACCEPTED, f"the backup was {reply}")
         is_update &= reply.is_transient
     world.allow_removals()
     backup.model, backup.restores = copy.deepcopy(world.model), world.restores
@@ -46,4 +49,5 @@ def restore(world: World) -> None:
     for name in CURSORS:
         forget_member(world, name)
     world.create_cluster("restore", str(world.cluster.home / "backup"), *(["--keep-tokens"] if keeps_tokens else []))
+    world.restored_bytes = world.log_bytes()[-1]
     world.audit()

@@ -1,7 +1,10 @@
 """Kafka's consumer groups, each with at most one member. Their offsets are cursors."""
 
+import time
+from dataclasses import dataclass
+
 from features.cursors import offset_of, pick_offset
-from model import ADMIN, CURSORS, Caller, Cursor, Member, Stream
+from model import ADMIN, CALLERS, CURSORS, Caller, Cursor, Member, Stream
 from ports import wire
 from rules import Rule, equal, patiently, require
 from world import Expect, World, audit, request
@@ -9,6 +12,13 @@ from world import Expect, World, audit, request
 # The longest session that a node accepts, so that members need no heartbeats.
 SESSION_MS = 1_800_000
 UNKNOWN_MEMBER_ID, REBALANCE_IN_PROGRESS = "kafka-25", "kafka-27"
+# A leave is answered before it is stored. Within this time, a change of leader may bring the member back.
+LEAVE_S = 20
+
+
+@dataclass
+class Leaves:
+    latest: float = 0
 
 
 def check_members(world: World, name: str) -> None:
@@ -21,13 +31,18 @@ def check_members(world: World, name: str) -> None:
             equal(present, [member.id], Rule.GROUP, f"the members of {name}")
         if member or not present:
             return
-        world.kafka(ADMIN, "LeaveGroup", 2, group=name, member=present[0])
+        for caller in CALLERS:
+            if world.kafka(caller, "LeaveGroup", 2, group=name, member=present[0]).is_done:
+                break
+        world.state(Leaves).latest = time.monotonic()
 
 
-def may_be_excluded(world: World, caller: Caller, name: str) -> bool:
-    """Whether a restricted caller may be refused because others use the group."""
+def refusals(world: World, caller: Caller, name: str) -> list[str]:
+    """The refusals that other users of a group may cause. Its founder is safe from other applications."""
     group = world.model.groups[name]
-    return caller is not ADMIN and group.founder is not caller and bool(group.users - {caller})
+    if not group.member and time.monotonic() < world.state(Leaves).latest + LEAVE_S:
+        return ["forbidden", UNKNOWN_MEMBER_ID, REBALANCE_IN_PROGRESS]
+    return ["forbidden"] if caller is not ADMIN and group.founder is not caller and group.users - {caller} else []
 
 
 # Rare, because the first member of a group waits three seconds for others.
@@ -47,7 +62,7 @@ def join_group(world: World) -> None:
     joined = world.kafka(
         caller, "JoinGroup", 3, group=name, protocols=[{"name": "range", "data": subscription}], **terms
     )
-    if joined.code == "forbidden" and may_be_excluded(world, caller, name):
+    if joined.code in refusals(world, caller, name):
         return
     require(joined.is_done or joined.is_transient, Rule.GROUP, f"{caller.name} cannot join {name}: {joined}")
     group.users.add(caller)
@@ -98,15 +113,13 @@ def commit_offset(world: World) -> None:
     offset = pick_offset(world, stream)
     topics = wire.one(stream.topic.name, stream.index, offset=offset)
     expect = Expect(caller.may_use_cursor(stream.name, name), "it is a work queue" if cursor.has_workers else "")
-    expect.may_refuse = ["forbidden"] if may_be_excluded(world, caller, name) else []
-    # A change of leader can bring back a member that has left.
-    expect.may_refuse = [*expect.may_refuse, *([] if member else [UNKNOWN_MEMBER_ID, REBALANCE_IN_PROGRESS])]
+    expect.may_refuse = refusals(world, caller, name)
 
     def happened() -> bool:
         # The commit may have made the cursor the group's without moving it.
         stream.topic.groups.add(name)
         group.users.add(caller)
-        group.founder = None
+        group.founder, cursor.is_ordinary = None, False
         return offset != cursor.offset and offset_of(world, stream, name) == offset
 
     if world.write(
@@ -126,7 +139,7 @@ def record_commit(world: World, caller: Caller, stream: Stream, name: str, offse
     stream.awaited.discard(name)
     cursor = stream.cursors.setdefault(name, Cursor(offset))
     cursor.move(offset)
-    cursor.is_committed = True
+    cursor.is_committed, cursor.is_ordinary = True, False
 
 
 def check_offset(world: World, stream: Stream, name: str) -> None:

@@ -1,8 +1,6 @@
 """Disk space: dead records that make the archive run, full disks and their remedies, and shares."""
 
-import contextlib
 import time
-from collections.abc import Iterator
 
 from checks import check_stream
 from cluster import DISK_BYTES, EMPTY_BYTES, NODES, SEGMENT_BYTES
@@ -14,6 +12,7 @@ from world import World, event
 
 # A node needs about twice its live records plus ten segments. The ordinary topics stay below a megabyte.
 IDLE_BYTES = (2 << 20) + 10 * SEGMENT_BYTES
+ROOM_BYTES = DISK_BYTES - EMPTY_BYTES
 # The disk share is checked once a second.
 SHARE_DELAY_S = 1.1
 
@@ -46,36 +45,37 @@ def drop_bulk(world: World) -> None:
 @event(4)
 def leave_dead_records(world: World) -> None:
     """Appends and drops some segments. The archive then runs beside the following requests."""
-    if world.log_bytes()[-1] < IDLE_BYTES and (stream := create_bulk(world, ADMIN, "log")):
+    if world.log_bytes()[-1] < ROOM_BYTES // 2 and (stream := create_bulk(world, ADMIN, "log")):
         for _ in range(world.random.randint(20, 30)):
             append_bulk(world, ADMIN, stream, 60_000)
         drop_bulk(world)
 
 
-@contextlib.contextmanager
-def scarcity(world: World) -> Iterator[None]:
-    """An episode in which the disks may be full. Afterwards all its space must come back."""
-    world.restart()
-    await_shrinking(world, len(NODES), IDLE_BYTES)
-    yield
-    world.cluster.remove_fillers()
-    world.restart()
-    drop_bulk(world)
-    await_shrinking(world, len(NODES), IDLE_BYTES)
+def await_idle_size(world: World) -> None:
+    """Waits until dead records are freed. A restored log has no checkpoints inside, so it may stay whole."""
+    most_bytes = IDLE_BYTES + world.restored_bytes
+    await_shrinking(world, len(NODES), most_bytes)
     for _ in patiently(Rule.SPACE, "the nodes to delete their files"):
-        if min(map(world.cluster.free_bytes, NODES)) >= DISK_BYTES - EMPTY_BYTES - IDLE_BYTES:
-            break
-    world.is_tight = world.ports.prefers_leader = False
-    world.await_service()
+        if min(map(world.cluster.free_bytes, NODES)) >= ROOM_BYTES - most_bytes:
+            return
 
 
 @event(1)
 def run_out_of_space(world: World) -> None:
-    with scarcity(world):
-        if world.random.random() < 0.25:
-            exceed_share(world)
-        else:
-            recover(world, fill(world))
+    world.restart()
+    await_idle_size(world)
+    if world.log_bytes()[-1] > IDLE_BYTES:
+        return
+    if world.random.random() < 0.25:
+        exceed_share(world)
+    else:
+        recover(world, fill(world))
+    world.cluster.remove_fillers()
+    world.restart()
+    drop_bulk(world)
+    await_idle_size(world)
+    world.is_tight = world.ports.prefers_leader = False
+    world.await_service()
 
 
 def fill(world: World) -> Stream:

@@ -53,7 +53,6 @@ def create(world: World, port: Port, caller: Caller, topic: Topic, partitions: i
         configs = [{"name": key, "value": str(value)} for key, value in kafka_settings(retention).items() if value]
         return world.kafka(caller, "CreateTopics", topics=[{"name": name, "count": partitions, "configs": configs}])
 
-    # Creation is repeated inside the cluster after a change of leader, and then finds its own stream.
     may_refuse = ["conflict"] if world.model.is_reserved(name) else []
     if world.write(send, lambda: bool(describe(world, name)), Expect(caller.may_write(name), may_refuse=may_refuse)):
         world.model.create(topic, partitions)
@@ -94,7 +93,7 @@ def fork_stream(world: World) -> None:
 
 @request(1)
 def add_partition(world: World) -> None:
-    topic, model = world.pick_topic(), world.model
+    topic = world.pick_topic()
     if not topic or "/" in topic.name or len(topic.partitions) >= 3:
         return
     caller, count = world.pick_caller(lambda it: it.may_write(topic.name)), len(topic.partitions) + 1
@@ -103,13 +102,7 @@ def add_partition(world: World) -> None:
         lambda: bool(describe(world, f"{topic.name}/{count - 1}")),
         Expect(caller.may_write(topic.name)),
     ):
-        consumers = {
-            name
-            for name, group in model.groups.items()
-            if group.member and group.member.topic == topic.name
-            if all(name in stream.cursors and stream.cursors[name].is_committed for stream in topic.partitions)
-        }
-        topic.grow(count)[0].awaited = consumers
+        world.model.add_partition(topic)
 
 
 def set_retention(world: World, port: Port, caller: Caller, topic: Topic, retention: Retention) -> None:

@@ -1,17 +1,20 @@
 """Work queues and their dead letters."""
 
 import json
+import time
 from collections import Counter
 
 from checks import check_record, seen_in
+from cluster import NODES
 from features.cursors import offset_of
 from model import ADMIN, ATTEMPTS, CURSORS, TOPICS, Caller, Cursor, Stream, serial_of
 from ports import Outcome, Reply
 from rules import Rule, patiently, require
-from world import Expect, World, audit, request
+from world import Expect, World, audit, event, request
 
 # A worker either reports on its records, or dies and leaves them to a short lease.
-LONG_LEASE, SHORT_LEASE = "1h", "1s"
+SHORT_LEASE_S = 1
+LONG_LEASE, SHORT_LEASE = "1h", f"{SHORT_LEASE_S}s"
 
 
 def take(world: World, caller: Caller, stream: Stream, name: str, lease: str, most: int) -> int | None:
@@ -104,6 +107,38 @@ def drain_queue(world: World) -> None:
         serial = stream.records[offset].serial
         is_handled = offset in cursor.maybe_acked or letters[name, serial] or serial < world.model.log_removable
         require(is_handled, Rule.DELIVERY, f"the queue {name} has lost record {offset} of {stream.name}")
+
+
+@event(1)
+def work_without_archive(world: World) -> None:
+    """A worker asks for the oldest records while no node can read them. That is not the records' failure."""
+    world.restart()
+    # The model does not know this queue, so it must not decide what `until-read` trims.
+    streams = [it for it in world.model.streams() if it.removable < it.end and it.topic.retention.keep != "until-read"]
+    if not streams or not all(world.cluster.archive_files(node) for node in NODES):
+        return
+    stream = min(streams, key=lambda it: it.records[it.removable].serial)
+    name = f"outage{next(world.serials)}"
+    path = f"POST /v1/work/{name}?stream={stream.name}&lease={SHORT_LEASE}&attempts={ATTEMPTS}&retry=0"
+    with world.cluster.without_archive():
+        world.log("restart all without their archive files")
+        world.await_service()
+        for _ in range(ATTEMPTS + 1):
+            reply = world.http(ADMIN, path)
+            delivered = [stream.records[line["offset"]] for line in reply.lines()]
+            for record in stream.records if reply.outcome is Outcome.UNKNOWN else delivered:
+                world.model.failures[stream.name, name, record.serial] += 1
+            time.sleep(SHORT_LEASE_S + 0.1)
+    world.log("restart all with their archive files")
+    world.await_service()
+    cursor = f"/v1/cursors/{name}?stream={stream.name}"
+    for _ in patiently(Rule.DEAD_LETTER, f"the dead letters of {name} to be moved"):
+        reply = world.get(cursor, ["not_found"])
+        if not reply.is_done or all(it["state"] != "failed" for it in reply.json()["unfinished"]):
+            break
+    check_dead_letters(world, stream.name)
+    expect = Expect(may_refuse=["not_found"], is_idempotent=True)
+    world.write(lambda: world.http(ADMIN, f"DELETE {cursor}"), lambda: False, expect)
 
 
 def check_dead_letters(world: World, stream: str) -> Counter[tuple[str, int]]:
