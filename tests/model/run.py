@@ -26,7 +26,7 @@ from rules import Violation
 from world import EVENTS, Action, World
 
 # Requests in a round, which has each event as often as it asks for. A round takes about a minute.
-ROUND_REQUESTS = 700
+ROUND_REQUESTS = 400
 # The pause between requests. It saves processor time, and lets retention and the archive run in between.
 PAUSE_S = 0.015
 RETENTION_BYTES = 6 << 20
@@ -56,10 +56,10 @@ def obstacle() -> str | None:
 
 
 def schedule(seed: int) -> list[Action | None]:
-    """The steps of a seed; `None` is a random request. Some seeds have several rounds, so that state ages."""
+    """The steps of a seed; `None` is a random request. Most seeds have several rounds, so that state ages."""
     generator = random.Random(f"{seed} schedule")
     steps: list[Action | None] = [None] * 40
-    for _ in range(generator.choice((1, 1, 1, 3))):
+    for _ in range(generator.choice((1, 2, 2, 4))):
         mixed: list[Action | None] = [action for action, times in EVENTS.items() for _ in range(times)]
         mixed += [None] * ROUND_REQUESTS
         generator.shuffle(mixed)

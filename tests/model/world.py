@@ -145,7 +145,7 @@ class World:
 
     def await_service(self) -> None:
         """Waits until the running nodes serve linearizable reads. A full follower need not."""
-        for node in [None] if self.is_tight else sorted(self.cluster.running):
+        for node in [None] if self.ports.prefers_leader else sorted(self.cluster.running):
             for _ in patiently(Rule.LIVE, f"{node or 'the leader'} to serve a read"):
                 self.cluster.require_running()
                 if self.ports.exchange(ADMIN, node or self.ports.leader(), "GET /v1/streams?count=1", b"", {}).is_done:
@@ -231,7 +231,8 @@ class World:
             reply = send()
         finally:
             killer.join()
-        if self.is_tight:
+        if self.ports.prefers_leader:
+            # A follower may be full, and then the others need each other.
             self.cluster.start_all()
         self.await_service()
         return reply

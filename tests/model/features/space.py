@@ -10,8 +10,8 @@ from ports import Port
 from rules import Rule, Violation, patiently, require
 from world import World, event
 
-# A node needs about twice its live records plus ten segments. The ordinary topics stay below a megabyte.
-IDLE_BYTES = (2 << 20) + 10 * SEGMENT_BYTES
+# A node needs about twice its live records plus ten segments. The rest is for headers and dead letters.
+IDLE_BYTES = 10 * SEGMENT_BYTES + (2 << 20)
 ROOM_BYTES = DISK_BYTES - EMPTY_BYTES
 # The disk share is checked once a second.
 SHARE_DELAY_S = 1.1
@@ -53,7 +53,8 @@ def leave_dead_records(world: World) -> None:
 
 def await_idle_size(world: World) -> None:
     """Waits until dead records are freed. A restored log has no checkpoints inside, so it may stay whole."""
-    most_bytes = IDLE_BYTES + world.restored_bytes
+    live_bytes = sum(record.stored_bytes for it in world.model.streams() for record in it.records[it.first :])
+    most_bytes = IDLE_BYTES + 2 * live_bytes + world.restored_bytes
     await_shrinking(world, len(NODES), most_bytes)
     for _ in patiently(Rule.SPACE, "the nodes to delete their files"):
         if min(map(world.cluster.free_bytes, NODES)) >= ROOM_BYTES - most_bytes:
@@ -76,6 +77,7 @@ def run_out_of_space(world: World) -> None:
     await_idle_size(world)
     world.is_tight = world.ports.prefers_leader = False
     world.await_service()
+    appends.append_plain(world, ADMIN)
 
 
 def fill(world: World) -> Stream:
