@@ -168,8 +168,8 @@ impl Servers {
         );
         is_unknown.then(|| {
             refused(format!(
-                "the ca.crt of the connecting side lacks the authority of {identity}; if the authority was replaced, \
-                 copy the current ca.crt over it"
+                "the ca.crt of the connecting side lacks the authority of {identity}: that certificate is not signed \
+                 by one in the file; if the authority was replaced, copy the current ca.crt over it"
             ))
         })
     }
