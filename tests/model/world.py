@@ -82,8 +82,6 @@ class World:
     # The node to kill during the next write.
     victim: str | None = None
     restores: int = 0
-    # The size of the log after the latest restore.
-    restored_bytes: int = 0
 
     def __post_init__(self) -> None:
         self.began, self.step = time.monotonic(), 0

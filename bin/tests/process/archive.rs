@@ -356,6 +356,23 @@ fn a_lost_file_affects_only_its_streams_and_goes_with_them() {
 }
 
 #[test]
+fn a_restored_log_frees_the_space_before_its_last_record() {
+    let (dev, temp) = (Dev::start(1, &[]), tempfile::tempdir().expect("a temporary directory"));
+    let (backup, dir) = (temp.path().join("backup"), temp.path().join("restored"));
+    (0..8).for_each(|_| drop(dev.run_with(&["append", "--stream", "traces"], &junk_lines(1000)).expect(0)));
+    dev.run_with(&["append", "--stream", "orders"], b"last\n").expect(0);
+    dev.run(&["backup", text(&backup)]).expect(0);
+    finish(restore_command(&backup, &dir, 1).args(["--set", TINY_SEGMENTS]), b"").expect(0);
+    let mut bare = Bare::over(dir, 1, temp);
+    bare.start_all();
+    bare.run(&["stream", "drop", "traces"], b"").expect(0);
+    wait_for("the segments to be deleted", || bare.says(1, "bytes").as_u64().filter(|bytes| *bytes <= SMALL));
+    bare.kill(1);
+    bare.start_all();
+    assert_eq!(bare.run(&["read", "--stream", "orders"], b"").expect(0).text(), "last\n");
+}
+
+#[test]
 fn a_backup_follows_the_archive_and_restores_only_true_states() {
     let dev = Dev::start(1, &[TINY_SEGMENTS]);
     let here = |args: &[&str], input: &[u8]| dev.run_with(args, input);

@@ -15,6 +15,8 @@ use crate::backup::BackupError;
 const BATCH_BYTES: usize = 1 << 20;
 /// Bytes of restored entries between two syncs, so that the final sync is short.
 const SYNC_BYTES: u64 = 64 << 20;
+/// The entries between two checkpoints are at least this many times as large as the first of them.
+const CHECKPOINT_SPACING: u64 = 16;
 
 /// The control entries that a restore appends after the backup's entries, the same on every node.
 #[derive(Debug)]
@@ -71,6 +73,7 @@ impl End {
 pub struct RestoredLog<D: Disk> {
     name: String,
     wal: Wal<D>,
+    segment_bytes: u64,
 }
 
 impl<D: Disk> RestoredLog<D> {
@@ -79,9 +82,9 @@ impl<D: Disk> RestoredLog<D> {
     /// # Errors
     /// [`RestoreError::Open`].
     pub fn open(name: &str, disk: D, options: Options) -> Result<RestoredLog<D>, RestoreError> {
-        let name = name.to_owned();
+        let (name, segment_bytes) = (name.to_owned(), options.segment_bytes);
         match Wal::open(disk, options) {
-            Ok((wal, _)) => Ok(RestoredLog { name, wal }),
+            Ok((wal, _)) => Ok(RestoredLog { name, wal, segment_bytes }),
             Err(cause) => Err(RestoreError::Open { name, cause }),
         }
     }
@@ -103,22 +106,34 @@ impl<D: Disk> RestoredLog<D> {
             self.begin_behind(base)?;
         }
         let (mut batch, mut bytes, mut unsynced) = (Vec::new(), 0, 0);
+        let source = |cause: &dyn std::error::Error| BackupError::Source(cause.to_string());
+        let mut state = ReplayedState::new(base).map_err(|cause| source(&cause))?;
+        let mut until_checkpoint = self.segment_bytes;
         // The iterator verifies each entry as it reads it from the backup, so no damaged bytes get
         // into the log.
         for frame in frames {
             let frame = frame?;
+            state.push(&frame).map_err(|cause| source(&cause))?;
             bytes += frame.encoded_len();
+            until_checkpoint = until_checkpoint.saturating_sub(frame.encoded_len() as u64);
             batch.push(frame);
-            if bytes >= BATCH_BYTES {
+            if bytes >= BATCH_BYTES || until_checkpoint == 0 {
                 self.append(&batch)?;
                 unsynced += bytes as u64;
                 wrote(bytes as u64);
                 batch.clear();
                 bytes = 0;
             }
-            if unsynced >= SYNC_BYTES {
+            if unsynced >= SYNC_BYTES || until_checkpoint == 0 {
                 unsynced = 0;
                 self.log(|wal| wal.sync())?;
+            }
+            // A node deletes segments only up to a checkpoint, so a restored log needs them too.
+            if until_checkpoint == 0
+                && let Some(checkpoint) = state.checkpoint(end.checkpoint.cluster)
+            {
+                self.checkpoint(|disk| graven_snapshot::save(disk, &checkpoint))?;
+                until_checkpoint = self.segment_bytes.max(CHECKPOINT_SPACING * checkpoint.state.len() as u64);
             }
         }
         self.append(&batch)?;
@@ -130,7 +145,7 @@ impl<D: Disk> RestoredLog<D> {
         self.log(|wal| wal.sync())?;
         self.wal.note_commit(end.checkpoint.base.index);
         self.checkpoint(|disk| graven_snapshot::save(disk, &end.checkpoint))?;
-        let RestoredLog { name, wal } = self;
+        let RestoredLog { name, wal, .. } = self;
         wal.close().map_err(|cause| RestoreError::Append { name, cause })
     }
 

@@ -49,5 +49,4 @@ def restore(world: World) -> None:
     for name in CURSORS:
         forget_member(world, name)
     world.create_cluster("restore", str(world.cluster.home / "backup"), *(["--keep-tokens"] if keeps_tokens else []))
-    world.restored_bytes = world.log_bytes()[-1]
     world.audit()

@@ -52,9 +52,9 @@ def leave_dead_records(world: World) -> None:
 
 
 def await_idle_size(world: World) -> None:
-    """Waits until dead records are freed. A restored log has no checkpoints inside, so it may stay whole."""
+    """Waits until dead records are freed."""
     live_bytes = sum(record.stored_bytes for it in world.model.streams() for record in it.records[it.first :])
-    most_bytes = IDLE_BYTES + 2 * live_bytes + world.restored_bytes
+    most_bytes = IDLE_BYTES + 2 * live_bytes
     await_shrinking(world, len(NODES), most_bytes)
     for _ in patiently(Rule.SPACE, "the nodes to delete their files"):
         if min(map(world.cluster.free_bytes, NODES)) >= ROOM_BYTES - most_bytes:
