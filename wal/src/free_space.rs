@@ -13,6 +13,8 @@ use crate::segment_fill::least_capacity;
 pub struct FreeSpace {
     /// `None` while new segments can be allocated, so that there is no limit.
     left: Option<Left>,
+    /// Size of the largest segment that can be allocated without deleting spare ones, if known.
+    largest_segment: Option<u64>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -35,7 +37,7 @@ impl FreeSpace {
     /// Space in which every frame fits: the state while new segments can be allocated.
     #[must_use]
     pub fn unlimited() -> FreeSpace {
-        FreeSpace { left: None }
+        FreeSpace { left: None, largest_segment: None }
     }
 
     /// Limited space: `active` bytes in the active segment, plus `segments` spare segments. An
@@ -45,6 +47,7 @@ impl FreeSpace {
         let full = active.max(segments.saturating_mul(segment_bytes)) < margin.max(segment_bytes / 8);
         FreeSpace {
             left: Some(Left { active: active.saturating_sub(footer_bytes(active)), segments, segment_bytes, full }),
+            largest_segment: None,
         }
     }
 
@@ -61,10 +64,18 @@ impl FreeSpace {
         self.left.is_some_and(|left| left.full)
     }
 
-    /// Whether [`FreeSpace::reserve`] would succeed for a frame of `frame_len` bytes.
+    /// Notes that no segment larger than `bytes` can be allocated; see [`FreeSpace::admits`].
     #[must_use]
-    pub fn fits(mut self, frame_len: usize) -> bool {
-        self.reserve(frame_len)
+    pub fn with_largest_segment(self, bytes: u64) -> FreeSpace {
+        FreeSpace { largest_segment: Some(bytes), ..self }
+    }
+
+    /// Whether a leader should accept a new frame of `frame_len` bytes. Unlike
+    /// [`FreeSpace::reserve`], it does not count on deleting spare segments, which are the margin
+    /// for entries in flight.
+    #[must_use]
+    pub fn admits(mut self, frame_len: usize) -> bool {
+        self.largest_segment.is_none_or(|largest| least_capacity(frame_len) <= largest) && self.reserve(frame_len)
     }
 
     /// Reserves space for a frame of `frame_len` bytes, after all frames reserved before. Returns

@@ -356,6 +356,12 @@ impl<D: Disk> Wal<D> {
         self.pool.len() > 0
     }
 
+    /// The size of a new segment, unless its first entry needs more.
+    #[must_use]
+    pub fn segment_bytes(&self) -> u64 {
+        self.options.segment_bytes
+    }
+
     /// The log's data directory, in which callers also keep files such as checkpoints.
     #[must_use]
     pub fn disk(&self) -> &D {

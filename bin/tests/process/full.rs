@@ -241,16 +241,15 @@ fn a_disk_that_changes_of_a_key_have_filled_takes_a_revocation_and_gets_room_aga
 fn a_large_last_append_does_not_block_the_log() {
     let Some(bare) = cluster_with(&[SMALL], &[SMALL_SEGMENTS, "limits.max_record_bytes=8M"]) else { return };
     bare.run(&["append"], b"first\n").expect(0);
-    wait_for("the spare segments", || bare.path(1, "data/0000000000000012.seg").exists().then_some(()));
+    wait_for("the spare segments", || bare.path(1, "data/0000000000000013.seg").exists().then_some(()));
     bare.fill_more(1, "rest");
     let large = [vec![b'x'; 6 << 20], vec![b'\n']].concat();
-    let stored = bare.run(&["append", "--json"], &large);
-    if stored.code() == 0 {
-        assert!(bare.run(&["read", "--from", "1"], b"").expect(0).stdout == large);
-    } else {
-        refused_as_full(stored);
-    }
+    // After this write, the node knows that nothing is free.
+    bare.run(&["append"], b"second\n").expect(0);
+    refused_as_full(bare.run(&["append", "--json"], &large));
     bare.run(&["trim", "--before", "1"], b"").expect(0);
+    std::fs::remove_file(bare.path(1, "rest")).expect("is removed");
+    wait_for("room for the append", || (bare.run(&["append"], &large).code() == 0).then_some(()));
 }
 
 #[test]

@@ -13,7 +13,7 @@ use graven_protocol::Stage;
 use graven_replica::disk::jobs;
 use graven_replica::disk::jobs::{DiskError, DiskReport};
 use graven_replica::{DiskJob, Stages};
-use graven_wal::{PrepareState, RealDisk, Wal};
+use graven_wal::{Disk as _, FreeSpace, PrepareState, RealDisk, Wal};
 use tokio::sync::mpsc::Sender;
 use tracing::warn;
 
@@ -83,6 +83,8 @@ const PREPARE_PAUSE: Duration = Duration::from_millis(64);
 /// Write batches of at least this size go into segment space that was not zeroed beforehand. That
 /// makes their syncs slower, but costs less than writing the zeroes (docs/decisions/write-path.md).
 const BULK_BYTES: usize = 64 << 10;
+/// A segment of this size holds any entry.
+const LARGE_SEGMENT_BYTES: u64 = 17 << 20;
 /// How often the log thread checks whether a full disk has room again.
 const FULL_RETRY: Duration = Duration::from_millis(200);
 /// A log write that takes this long causes a warning. By default, a leader whose disk stalls this
@@ -135,6 +137,7 @@ pub fn run(wal: Wal<RealDisk>, jobs: &Receiver<LogInput>, reports: &Sender<LogRe
         handed: Vec::new(),
         done: 0,
         full: false,
+        is_tight: false,
         preparing: true,
         behind_bytes: 0,
         released: None,
@@ -157,6 +160,8 @@ struct LogThread {
     handed: Vec<(Instant, u64)>,
     done: u64,
     full: bool,
+    /// Whether the last report had a limit for large entries, which must be kept up to date.
+    is_tight: bool,
     preparing: bool,
     /// Appended bytes for which no replacement space has been preallocated yet.
     behind_bytes: u64,
@@ -191,7 +196,7 @@ impl LogThread {
             }
             // Runs even with an empty queue if the disk is full, so that the protocol thread is
             // told.
-            if !self.queue.is_empty() || self.full || self.wal.disk_full() {
+            if !self.queue.is_empty() || self.full || self.wal.disk_full() || self.is_tight {
                 let appended: usize = self.queue.iter().map(bytes_of).sum();
                 let began = Instant::now();
                 let records = self.begins(began, measures);
@@ -216,12 +221,8 @@ impl LogThread {
                 while self.wal.lacks_margin() {
                     self.prepare()?;
                 }
-                let report = DiskReport {
-                    sequence: self.done,
-                    room: self.wal.free_space(),
-                    waits: ran.disk_full,
-                    saved: ran.saved,
-                };
+                let report =
+                    DiskReport { sequence: self.done, room: self.room(), waits: ran.disk_full, saved: ran.saved };
                 self.note_room(report.waits || report.room.is_full());
                 self.count(measures);
                 if reports.blocking_send(LogReport::Done(report, synced)).is_err() {
@@ -237,6 +238,15 @@ impl LogThread {
                 self.prepare()?;
             }
         }
+    }
+
+    /// The space for further entries. One that is larger than a segment needs free disk space too.
+    fn room(&mut self) -> FreeSpace {
+        let segment_bytes = self.wal.segment_bytes();
+        let free = (segment_bytes < LARGE_SEGMENT_BYTES).then(|| self.wal.disk().free_bytes().ok()).flatten();
+        let largest = free.map(|free| free.saturating_add(segment_bytes)).filter(|it| *it < LARGE_SEGMENT_BYTES);
+        self.is_tight = largest.is_some();
+        largest.map_or(self.wal.free_space(), |largest| self.wal.free_space().with_largest_segment(largest))
     }
 
     /// Deletes at most one trimmed segment: each deletion costs a directory sync, and one trim may

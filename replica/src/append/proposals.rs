@@ -271,7 +271,7 @@ impl Draft {
                 continue;
             }
             let answer = match sessions.judge_at(group.header(), first, timestamp_ms) {
-                Verdict::Accept if !room.fits(HEADER_BYTES + self.bytes + group.body().len()) => {
+                Verdict::Accept if !room.admits(HEADER_BYTES + self.bytes + group.body().len()) => {
                     Err(Rejection::DiskFull)
                 }
                 Verdict::Accept if !is_held(group.header(), locks) => Err(Rejection::LockLost),
