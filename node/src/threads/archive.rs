@@ -37,6 +37,9 @@ const SETTLING: Duration = Duration::from_secs(3);
 const SURVEY_REST: u32 = 50;
 /// Pause between two passes of verifying all files. Readers notice damage too.
 const SCRUB_EVERY: Duration = Duration::from_secs(15 * 60);
+/// With segments up to this size, the reserve always exists. It costs little, and a disk that suits
+/// such segments can fill up between two rounds.
+const SMALL_SEGMENT_BYTES: u64 = 1 << 20;
 /// Minimum interval between two warnings.
 const TOLD_EVERY: Duration = Duration::from_secs(60);
 /// A problem is logged when it has lasted this long. A node that catches up briefly asks for files
@@ -68,6 +71,9 @@ pub(crate) fn run(context: &NodeContext, stopped: watch::Receiver<bool>) {
         next_scrub: (0, now),
         next_warning: None,
     };
+    if context.config.wal.segment_bytes <= SMALL_SEGMENT_BYTES && !context.is_embedded {
+        thread.keeper.reserve_permanently();
+    }
     // A new node waits until its addition is committed. Earlier entries may have a front that a
     // restore moved back, and a node deletes the log before its front.
     let me = context.identity.node;

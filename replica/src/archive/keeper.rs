@@ -66,6 +66,7 @@ pub struct ArchiveKeeper<D> {
     reserve: Vec<&'static str>,
     /// Number of reserve files that were deleted to make room, and not created again.
     spent: usize,
+    has_permanent_reserve: bool,
     /// The offset before which this node needs no log.
     front: u64,
     rounds: usize,
@@ -86,11 +87,17 @@ impl<D: Disk> ArchiveKeeper<D> {
             unsound: BTreeSet::new(),
             reserve: Vec::new(),
             spent: 0,
+            has_permanent_reserve: false,
             front: 0,
             rounds: 0,
             next_surveyed: 0,
             surveyed: Default::default(),
         }
+    }
+
+    /// Keeps the reserve for a full disk from the first round on, however short the log is.
+    pub fn reserve_permanently(&mut self) {
+        self.has_permanent_reserve = true;
     }
 
     /// Does a bounded part of what `task` requires.
@@ -321,14 +328,17 @@ impl<D: Disk> ArchiveKeeper<D> {
 
     fn keep_reserve(&mut self, task: &ArchiveTask) -> io::Result<()> {
         let (segments, bytes) = (self.records.log().stats().segments, self.reserve_bytes());
-        let has_archive = task.archive.list().bytes() >= bytes;
-        if segments < RESERVE_SEGMENTS / 2 && !has_archive {
+        let is_permanent = self.has_permanent_reserve || task.archive.list().bytes() >= bytes;
+        if segments < RESERVE_SEGMENTS / 2 && !is_permanent {
             self.spent = 0;
             return self.shrink_reserve();
         }
-        let is_wanted = task.has_streams && (segments >= RESERVE_SEGMENTS || has_archive);
-        if is_wanted && self.reserve.len() < RESERVE.len() && self.disk.free_bytes()? > 2 * bytes {
-            self.grow_reserve()?;
+        if is_permanent || (task.has_streams && segments >= RESERVE_SEGMENTS) {
+            for _ in self.reserve.len()..RESERVE.len() {
+                if self.disk.free_bytes()? > 2 * bytes {
+                    self.grow_reserve()?;
+                }
+            }
         }
         Ok(())
     }
@@ -366,4 +376,31 @@ impl<D: Disk> ArchiveKeeper<D> {
 
 fn is_full(cause: &io::Error) -> bool {
     matches!(cause.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+}
+
+#[cfg(test)]
+mod tests {
+    use graven_wal::sim::SimDisk;
+
+    use super::*;
+    use crate::archive::table::{Archive, ArchiveCommand, Change, FileList};
+    use crate::tables::table::Table as _;
+    use crate::testing::{START, TestNode};
+
+    #[test]
+    fn a_short_log_has_a_reserve_beside_an_archive_of_one_segment() {
+        let reserved = |bytes: u64| {
+            let disk = SimDisk::new(1);
+            let records = RecordReader::without_archive(TestNode::start(&disk, 1, START).wal.reader());
+            let id = FileId { serial: 1, crc: 0 };
+            let file = ArchiveFile { id, first_offset: 0, next_offset: 1, last_ms: 0, bytes, checksums: Vec::new() };
+            let mut archive = Archive::default();
+            archive.apply(&Change::Command(ArchiveCommand::Set(FileList { files: vec![file], ..FileList::default() })));
+            let task = ArchiveTask { archive, is_backed_up: false, is_full: false, has_streams: true, survey: None };
+            let mut keeper = ArchiveKeeper::new(disk, records, 4096);
+            keeper.keep_reserve(&task).expect("no fault");
+            keeper.reserve.len()
+        };
+        assert_eq!([4095, 4096].map(reserved), [0, RESERVE.len()]);
+    }
 }

@@ -39,8 +39,8 @@ pub fn kept_by<'a>(streams: &Streams, own: impl Iterator<Item = &'a Arc<Stream>>
     inherited.into_iter().filter_map(of_source).fold(bytes, u64::saturating_add)
 }
 
-/// The size of the records in `offsets` that were appended to `stream` itself. `payload` gives their
-/// size without headers from their number.
+/// The size of the records in `offsets` that were appended to `stream` itself. `payload` gives
+/// their size without headers from their number.
 fn with_headers(stream: &Stream, offsets: Range<u64>, payload: impl Fn(u64) -> u64) -> u64 {
     let own_first = stream.info.source.map_or(0, |source| source.next_offset());
     let records = offsets.end.saturating_sub(offsets.start.max(own_first));
