@@ -16,6 +16,7 @@ use crate::archive::holders::{self, ArchiveReport, Holders};
 use crate::commands::queue::Command;
 use crate::context::ControlEntry;
 use crate::effect::{Answer, Effect, Now, Rejection, RequestId};
+use crate::idle_time::OUTAGE_LEVEL;
 use crate::membership::Members;
 use crate::membership::change::MemberChange;
 use crate::replica::Replica;
@@ -285,7 +286,9 @@ impl Replica {
         let slowest = Slowest::new(&self.tables.streams, self.tables.stream_cursors.visible());
         let streams = self.tables.streams.due((time_ms.unwrap_or(0), log_first), &slowest, most);
         let read = streams.iter().map(|stream| (stream.info.id, slowest.of(stream.info.id))).collect();
-        self.ctx.answer(request, Ok(Answer::of(DueStreams { streams, read, time_ms, log_first })));
+        let outage_since = self.idle_time.outage_since.filter(|_| self.ctx.feature_level() >= OUTAGE_LEVEL);
+        let replay_ms = time_ms.unwrap_or(0).min(outage_since.unwrap_or(u64::MAX));
+        self.ctx.answer(request, Ok(Answer::of(DueStreams { streams, read, time_ms, replay_ms, log_first })));
     }
 
     /// Handles the result of [`ArchiveKeeper::round`](crate::archive::ArchiveKeeper::round).

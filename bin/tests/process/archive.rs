@@ -327,20 +327,24 @@ fn a_disk_that_is_full_of_archive_files_gets_room_again() {
 #[test]
 fn a_lost_file_affects_only_its_streams_and_goes_with_them() {
     let mut dev = Dev::start(1, &[TINY_SEGMENTS]);
+    // The fifth append begins a second file. The sixth will link to the fourth, across that file.
+    for (first, count) in [(0, 50), (50, 50), (100, 50), (150, 50), (200, 200)] {
+        dev.run_with(&["append", "--stream", "trimmed", "--batch", "200"], &lines(first, count)).expect(0);
+    }
+    dev.run_with(&["append", "--stream", "dropped"], &lines(0, 10)).expect(0);
     for stream in ["dropped", "trimmed"] {
-        dev.run_with(&["append", "--stream", stream], &lines(0, 10)).expect(0);
         dev.run(&["cursor", "advance", "billing", "1", "--stream", stream]).expect(0);
     }
     dev.run_with(&["append", "--stream", "traces", "--batch", "50"], &junk_lines(6000)).expect(0);
     dev.run(&["stream", "drop", "traces"]).expect(0);
     wait_for_space(&|args, input| dev.run_with(args, input), "n1", SMALL);
-    dev.run_with(&["append", "--stream", "trimmed"], &lines(10, 10)).expect(0);
+    dev.run_with(&["append", "--stream", "trimmed"], &lines(400, 10)).expect(0);
     dev.kill("n1");
-    archive_files(&data(&dev, "n1")).iter().for_each(|file| std::fs::remove_file(file).expect("is removed"));
+    std::fs::remove_file(archive_files(&data(&dev, "n1")).last().expect("a file")).expect("is removed");
     dev.start_node("n1");
 
-    let later = ["read", "--stream", "trimmed", "--from", "10"];
-    assert!(dev.run(&later).expect(0).stdout == lines(10, 10));
+    let later = ["read", "--stream", "trimmed", "--from", "400"];
+    assert!(dev.run(&later).expect(0).stdout == lines(400, 10));
     assert_eq!(dev.run(&["cursor", "list", "--all"]).expect(0).text().matches("billing").count(), 2);
     dev.run(&["stream", "drop", "dropped"]).expect(0);
     // The node has found out which stream still needs the file.
@@ -348,11 +352,14 @@ fn a_lost_file_affects_only_its_streams_and_goes_with_them() {
     wait_for("the stream to be named", || {
         std::fs::read_to_string(&log).ok()?.contains("the stream \"trimmed\" needs archive-").then_some(())
     });
-    dev.run(&["stream", "trim", "trimmed", "--before", "10"]).expect(0);
+    dev.run(&["stream", "trim", "trimmed", "--before", "400"]).expect(0);
     wait_for("the file to be forgotten", || (dev.status()["nodes"][0]["archive_missing_files"] == 0).then_some(()));
     let temp = tempfile::tempdir().expect("a temporary directory");
     dev.run(&["backup", text(&temp.path().join("backup"))]).expect(0);
-    assert!(dev.run(&later).expect(0).stdout == lines(10, 10));
+    assert!(dev.run(&later).expect(0).stdout == lines(400, 10));
+    dev.run(&["stream", "set", "trimmed", "--keep-bytes", "199"]).expect(0);
+    let is_trimmed = || dev.run(&["read", "--stream", "trimmed"]).stdout == lines(409, 1);
+    wait_for("the retention to go on", || is_trimmed().then_some(()));
 }
 
 #[test]

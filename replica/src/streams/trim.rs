@@ -35,6 +35,8 @@ pub struct DueStreams {
     /// The current time, for computing the age of records. `None` while the nodes' clocks are
     /// unknown; nothing is then trimmed by age.
     pub time_ms: Option<u64>,
+    /// The time for records that are kept for replays. It stands still during an outage.
+    pub(crate) replay_ms: u64,
     /// The oldest offset that the whole log still has.
     pub log_first: u64,
 }
@@ -103,20 +105,37 @@ impl DueStreams {
     }
 
     fn reading(&self, stream: &Stream) -> Reading {
-        stream.reading(self.read.get(&stream.info.id).copied().unwrap_or(0), self.time_ms.unwrap_or(0))
+        stream.reading(self.read.get(&stream.info.id).copied().unwrap_or(0), self.replay_ms)
     }
 
     fn first_kept(&self, reader: &RecordReader, stream: &Stream, budget: &mut u64) -> Result<Mark, RecordReadError> {
+        let old = stream.mark();
+        let mut mark = self.first_kept_from(reader, stream, old.offset, budget)?;
+        if mark.is_none() && old.offset < stream.first_offset() {
+            // Records that a client has trimmed may have been in an archive file that was lost.
+            mark = self.first_kept_from(reader, stream, stream.first_offset(), budget)?;
+        }
+        Ok(mark.unwrap_or(old))
+    }
+
+    /// Reads the stream from the offset `from` on. `None` if records were missing on the way.
+    fn first_kept_from(
+        &self,
+        reader: &RecordReader,
+        stream: &Stream,
+        from: u64,
+        budget: &mut u64,
+    ) -> Result<Option<Mark>, RecordReadError> {
         let (old, retention, end) = (stream.mark(), stream.retention(), stream.info.next_offset);
         let open = |offset| StreamCursor::open_from(reader, stream, (self.log_first, offset), StreamStart::Beginning);
-        let (cursor, begins) = open(old.offset)?;
+        let (cursor, begins) = open(from)?;
         // A fork's size does not include the records of its source.
         let own = stream.info.source.map_or(0, |source| source.next_offset());
         let counted = |record: &Record| if record.offset < own { 0 } else { record.bytes };
         let (mut bytes_before, mut is_whole) = (old.bytes_before, true);
         if begins > old.offset.max(own) {
-            // A trim of the whole log removed some of this stream's records, and their size is
-            // unknown. Compute it as the stream's total size minus that of the remaining records.
+            // Some of this stream's records are gone, as by a trim of the whole log, and their size
+            // is unknown. It is the stream's total size minus that of the remaining records.
             bytes_before = stream.info.bytes;
             is_whole = self.walk(reader, stream, cursor.clone(), |record| {
                 bytes_before = bytes_before.saturating_sub(counted(&record));
@@ -141,7 +160,7 @@ impl DueStreams {
             ControlFlow::Continue(())
         })?;
         let place = open(mark.offset)?.0.next_place().unwrap_or(stream.newest());
-        Ok(if is_whole { Mark { bytes_before, place: place.max(self.log_first + 1), ..mark } } else { old })
+        Ok(is_whole.then_some(Mark { bytes_before, place: place.max(self.log_first + 1), ..mark }))
     }
 
     /// Calls `visit` for each record from `cursor` onwards, until it breaks. Returns `false` if a

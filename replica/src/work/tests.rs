@@ -7,7 +7,7 @@ use graven_protocol::stream_retention::{Keep, StreamRetention};
 use graven_protocol::streams::{STREAM_BIT, StreamHead};
 use graven_protocol::topics::{ChangeTopic, Settings};
 use graven_protocol::wire;
-use graven_protocol::work::Terms;
+use graven_protocol::work::{Terms, dead_letter_stream};
 use graven_wal::sim::SimDisk;
 
 use super::table::{Applied, CursorChange, CursorCommand};
@@ -99,7 +99,7 @@ impl Cluster {
         self.node.settle();
         let due: DueStreams = self.node.answers.pop().expect("answered").expect("accepted").typed().expect("streams");
         let stream = due.streams.iter().find(|stream| stream.info.id == id);
-        stream.map_or(0, |stream| stream.reading(due.read[&id], self.node.now.wall_ms).floor)
+        stream.map_or(0, |stream| stream.reading(due.read[&id], due.replay_ms).floor)
     }
 
     fn has_cursor(&self, stream: u64, name: &str) -> bool {
@@ -177,16 +177,19 @@ fn a_new_partition_inherits_the_cursors_that_all_older_ones_have() {
 
 #[test]
 fn dead_letters_are_kept_for_a_queue_that_has_not_begun_to_handle_its_own() {
-    let mut cluster = Cluster::new(Keep::Forever);
-    cluster.create("orders/failed", Keep::UntilRead);
-    for name in ["billing", "shipping"] {
-        cluster.cursor(1, name, CursorChange::Create(0));
-        cluster.cursor(1, name, CursorChange::Skip { offsets: vec![0], error: String::new(), end: 0 });
+    for source in ["jobs".to_owned(), "x".repeat(510)] {
+        let mut cluster = Cluster::new(Keep::Forever);
+        cluster.create(&source, Keep::Forever);
+        cluster.create(&dead_letter_stream(&source), Keep::UntilRead);
+        for name in ["billing", "shipping"] {
+            cluster.cursor(2, name, CursorChange::Create(0));
+            cluster.cursor(2, name, CursorChange::Skip { offsets: vec![0], error: String::new(), end: 0 });
+        }
+        cluster.cursor(3, "billing", CursorChange::Create(5));
+        assert_eq!(cluster.floor(3), 0);
+        cluster.cursor(3, "shipping", CursorChange::Create(4));
+        assert_eq!(cluster.floor(3), 4);
     }
-    cluster.cursor(2, "billing", CursorChange::Create(5));
-    assert_eq!(cluster.floor(2), 0);
-    cluster.cursor(2, "shipping", CursorChange::Create(4));
-    assert_eq!(cluster.floor(2), 4);
 }
 
 #[test]
@@ -215,6 +218,19 @@ fn a_stop_counts_neither_against_the_time_for_replays_nor_against_a_lease() {
     assert_eq!((cluster.floor(1), cluster.take("billing").taken), (0, vec![(3, 1)]));
     cluster.pass_days(2);
     assert_eq!(cluster.floor(1), 3);
+}
+
+#[test]
+fn records_for_replays_stay_while_the_disk_is_full() {
+    let mut cluster = Cluster::new(Keep::AfterRead(Duration::from_millis(DAY_MS)));
+    cluster.cursor(1, "billing", CursorChange::Create(3));
+    let stream = cluster.node.replica.streams().get(1).expect("a stream").clone();
+    let (retention, mark) = (stream.retention(), stream.mark());
+    cluster.submit(PlannedTrims(vec![PlannedTrim { id: 1, retention, read: 0, mark, needs_sample: true }]));
+    cluster.disk.full(Some(cluster.disk.used_bytes()));
+    while cluster.node.append() {}
+    cluster.pass_days(2);
+    assert_eq!(cluster.floor(1), 0);
 }
 
 #[test]
