@@ -224,6 +224,11 @@ def recreated_topic(p: Probe) -> None:
         p.expect(send(3, 4), {6}, "batches that may not be the oldest")
     p.expect([send(2, 3, 4), send(4, 5)], [{0}, {0}], "the batches from the oldest on")
     p.expect(p.values(0), [b"2", b"3", b"4", b"5"], "the records")
+    if p.is_graven:  # Kafka tells these topics apart by ids, which these versions lack.
+        p.expect(p.error("DeleteTopics", topics=[p.topic]), 0, "the topic of a running consumer")
+        wire.create(p.test, p.topic)
+        p.expect(send(6, 7, 8, 9, 10), {0}, "more records than the consumer had read")
+        p.expect(p.fetch(4)["error"], 1, "the consumer's offset in the earlier topic")
 
 
 def large_requests(p: Probe) -> None:

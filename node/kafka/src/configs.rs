@@ -24,11 +24,13 @@ const DEFAULT: i8 = 5;
 /// A topic's own settings. Its retention is the stream's, which other protocols may have changed.
 fn settings_of(topic: &Stream) -> Settings {
     let (mut settings, retention) = (topic.settings().clone(), topic.retention());
-    if retention_of(&settings).is_ok_and(|stored| stored == retention) {
+    let is_sized_only = retention.keep == Keep::AsLog && retention.keep_bytes.is_some();
+    if !is_sized_only && retention_of(&settings).is_ok_and(|stored| stored == retention) {
         return settings;
     }
     let ms = match retention.keep {
-        Keep::AsLog => None,
+        // A limit of its own exempts a stream from the log's retention.
+        Keep::AsLog if retention.keep_bytes.is_none() => None,
         Keep::For(age) => Some(age.as_millis().to_string()),
         _ => Some("-1".to_owned()),
     };
@@ -155,7 +157,8 @@ fn edited(topic: &Stream, edits: &[Edit<'_>], limits: Limits) -> Result<ChangeTo
     // A retention that Kafka's settings cannot express, such as `until-read`, stays unless it is
     // edited.
     let StreamRetention { keep, keep_bytes } = retention_of(&settings)?;
-    let is_edited = |setting| edits.iter().any(|(name, ..)| [POLICY, setting].contains(name));
+    let policy = |settings: &Settings| settings.get(POLICY).map_or("delete", String::as_str).to_owned();
+    let is_edited = |setting| policy(&settings) != policy(&stored) || edits.iter().any(|(name, ..)| *name == setting);
     let changes = StreamChanges {
         keep: is_edited(RETENTION_MS).then_some(keep),
         keep_bytes: is_edited(RETENTION_BYTES).then_some(keep_bytes),

@@ -15,6 +15,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::batch::{BatchBuilder, Clock, HEADER_BYTES};
 use super::errors::{Code, Error};
+use super::produce::DELETED_MAX;
 use super::session::{Lookup, Session};
 use super::settings::clock;
 use super::wire::{Decoded, Reader, Writer};
@@ -35,6 +36,8 @@ pub(crate) struct Readers {
     open: HashMap<(String, i32), PartitionReader>,
     /// Number of fetches so far. Each begins with another partition, so that none starves.
     fetches: usize,
+    /// The consumer's offsets in partitions of deleted topics, which may be created again.
+    deleted: HashMap<(String, i32), u64>,
 }
 
 #[derive(Debug)]
@@ -84,12 +87,7 @@ impl Readers {
         let (mut wanted, mut lookup) = (Vec::new(), session.lookup());
         for (topic, partitions) in &topics {
             for &(number, (offset, max_bytes)) in partitions {
-                let reader = match self.open.remove(&((*topic).to_owned(), number)).and_then(|it| it.at(offset)) {
-                    Some(reader) => Ok(reader),
-                    None => {
-                        PartitionReader::open(session, &mut lookup, (topic, number), offset).await.map_err(Code::from)
-                    }
-                };
+                let reader = self.reader(session, &mut lookup, (topic, number), offset).await;
                 let batch = BatchBuilder::new(reader.as_ref().map(|reader| reader.clock).unwrap_or_default());
                 wanted.push(Wanted { topic, number, offset, max_bytes, reader, batch });
             }
@@ -105,12 +103,46 @@ impl Readers {
             // Without transactions, the last stable offset is the end, and nothing is aborted.
             to.code(&reader).i64(end).i64(end).since(5, |to| to.i64(first)).i32(if is_read_committed { 0 } else { -1 });
             to.since(11, |to| to.i32(-1)).bytes(&if reader.is_ok() { batch.finish(offset) } else { Vec::new() });
+            if matches!(reader, Err(Code::UnknownTopicOrPartition)) {
+                self.note_deleted((topic.to_owned(), number), offset);
+            }
             if let Some(reader) = reader.ok().filter(|reader| reader.kept.is_some()) {
                 self.open.insert((topic.to_owned(), number), PartitionReader { used: Instant::now(), ..reader });
             }
             to
         });
         Ok(())
+    }
+
+    /// The open reader of a partition if it continues at `offset`, or else a new one. An offset
+    /// that the consumer has reached in an earlier topic of this name is out of range, once.
+    async fn reader(
+        &mut self,
+        session: &Session,
+        lookup: &mut Lookup<'_>,
+        (topic, number): (&str, i32),
+        offset: u64,
+    ) -> Result<PartitionReader, Code> {
+        let key = (topic.to_owned(), number);
+        if let Some(mut reader) = self.open.remove(&key) {
+            if reader.feed.stream().is_none() {
+                self.note_deleted(key.clone(), reader.next);
+            } else if reader.next == offset {
+                return Ok(reader);
+            }
+        }
+        let reader = PartitionReader::open(session, lookup, (topic, number), offset).await?;
+        if self.deleted.remove(&key) == Some(offset) && offset > reader.first_offset {
+            return Err(Code::OffsetOutOfRange);
+        }
+        Ok(reader)
+    }
+
+    fn note_deleted(&mut self, key: (String, i32), offset: u64) {
+        if self.deleted.len() >= DELETED_MAX && !self.deleted.contains_key(&key) {
+            self.deleted.clear();
+        }
+        self.deleted.insert(key, offset);
     }
 
     /// Reads ahead for a consumer that is catching up, while it processes this answer. To bound the
@@ -202,11 +234,6 @@ impl PartitionReader {
         let kept = port.open_partitions.try_one(&service.caller.name);
         let clock = clock(partition.topic.settings());
         Ok(PartitionReader { feed, clock, next, frames: VecDeque::new(), first_offset, used: Instant::now(), kept })
-    }
-
-    /// This reader, if it continues at `offset` of a stream that still exists.
-    fn at(mut self, offset: u64) -> Option<PartitionReader> {
-        (self.next == offset && self.feed.stream().is_some()).then_some(self)
     }
 
     fn held_bytes(&self) -> usize {

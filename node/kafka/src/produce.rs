@@ -321,7 +321,7 @@ pub(crate) fn init_producer(session: &Session, from: &mut Reader<'_>, to: &mut W
 const TIMEOUT_MS_MIN: i32 = 1000;
 const TIMEOUT_MS_MAX: i32 = 120_000;
 /// Maximum number of deleted partitions that a connection remembers; enough for the largest topic.
-const DELETED_MAX: usize = PARTITIONS_MAX as usize;
+pub(crate) const DELETED_MAX: usize = PARTITIONS_MAX as usize;
 /// How long after a failed batch a gap in the sequence numbers is attributed to it.
 const FAILOVER_LASTS: Duration = Duration::from_secs(10);
 
