@@ -168,7 +168,8 @@ pub fn client_error(rejection: Rejection) -> Failure {
         Rejection::DiskFull => Failure::refused(
             ErrorCode::DiskFull,
             "a majority of the nodes has no disk space for records; free space there, or delete old records with \
-            `graven trim --before OFFSET`, and appends continue by themselves",
+            `graven stream trim`, `stream drop` or `graven trim --before OFFSET`, and \
+            appends continue by themselves",
         ),
         Rejection::MembersChanging => Failure::refused(
             ErrorCode::Unavailable,

@@ -23,6 +23,7 @@ use crate::replica::Replica;
 use crate::shares::{Owner, SHARES_LEVEL, Submitter};
 use crate::snapshots::files::needed_by_snapshot;
 use crate::snapshots::table::{SnapshotCommand, SnapshotMeta, is_name};
+use crate::streams::full_disk::largest_expired;
 use crate::streams::trim::DueStreams;
 use crate::tokens::table::{SCOPES_LEVEL, TOKENS_LEVEL, TOKENS_MAX, Token, TokenCommand};
 use crate::topics::producers::Batch;
@@ -288,7 +289,9 @@ impl Replica {
         let read = streams.iter().map(|stream| (stream.info.id, slowest.of(stream.info.id))).collect();
         let outage_since = self.idle_time.outage_since.filter(|_| self.ctx.feature_level() >= OUTAGE_LEVEL);
         let replay_ms = time_ms.unwrap_or(0).min(outage_since.unwrap_or(u64::MAX));
-        self.ctx.answer(request, Ok(Answer::of(DueStreams { streams, read, time_ms, replay_ms, log_first })));
+        let full_ms = time_ms.filter(|_| self.ctx.no_room() == Some(Rejection::DiskFull));
+        let expired = full_ms.map(|time_ms| largest_expired(&self.tables.streams, time_ms)).unwrap_or_default();
+        self.ctx.answer(request, Ok(Answer::of(DueStreams { streams, read, time_ms, replay_ms, log_first, expired })));
     }
 
     /// Handles the result of [`ArchiveKeeper::round`](crate::archive::ArchiveKeeper::round).

@@ -12,7 +12,9 @@ use graven_frame::Frame;
 use graven_net::server::{ErrorCode, Failure, Feed as _, FeedItem, Request, Start, SubscribeRequest};
 use graven_node::handle::{Admitted, StreamFeed, json_element};
 use graven_node::range::now_ms;
+use graven_protocol::access::Access;
 use graven_protocol::streams::{StreamInfo, StreamStart};
+use graven_protocol::topics::split_partition;
 use http_body_util::{BodyExt as _, StreamBody};
 use hyper::body::Frame as BodyFrame;
 use hyper::header::{CACHE_CONTROL, CONTENT_TYPE, ETAG, HeaderName, HeaderValue, IF_NONE_MATCH};
@@ -156,6 +158,16 @@ impl ReadParameters {
     }
 }
 
+/// The time to live of a stream, or of the topic that it is a partition of.
+async fn time_to_live(by: &Admitted, info: &StreamInfo) -> Option<u32> {
+    match split_partition(&info.name) {
+        (topic, number @ 1..) if info.attributes.ttl_seconds.is_none() => {
+            by.cached_partition(topic, number, Access::Read).await.ok()?.topic.info.attributes.ttl_seconds
+        }
+        _ => info.attributes.ttl_seconds,
+    }
+}
+
 pub(crate) async fn answer(
     port: &HttpPort,
     by: &Admitted,
@@ -176,7 +188,7 @@ pub(crate) async fn answer(
         by: by.clone(),
         live: Arc::clone(&port.live),
         id: info.id,
-        ttl: info.attributes.ttl_seconds,
+        ttl: time_to_live(by, &info).await,
         used_ms: info.used_ms,
     };
     reader.touch().await;

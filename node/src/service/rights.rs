@@ -13,7 +13,7 @@ use graven_protocol::locks::{LockKind, LockName};
 use graven_replica::Replica;
 use graven_replica::shares::Capacity;
 use graven_replica::streams::table::Stream;
-use graven_replica::streams::usage::kept_by;
+use graven_replica::streams::usage::{dead_letters_beside, kept_by};
 
 use super::streams::feed::gone;
 use crate::ask::{look, look_linearizable};
@@ -129,14 +129,28 @@ impl DiskShares {
     }
 }
 
-async fn check_disk(context: &NodeContext, caller: &Caller) -> Result<(), Failure> {
-    let size = |bytes: u64| usize::try_from(bytes).unwrap_or(usize::MAX);
+fn size(bytes: u64) -> usize {
+    usize::try_from(bytes).unwrap_or(usize::MAX)
+}
+
+/// This node's disk and the bytes in use, if so much is in use that shares apply.
+fn scarce_disk(context: &NodeContext) -> Option<(Capacity, usize)> {
     let used = size(context.reader.stats().bytes + context.archive.bytes());
-    let Some(free) = free_bytes(&context.config.data_dir) else { return Ok(()) };
-    let disk = Capacity { limit: used.saturating_add(size(free)), of: "bytes of disk" };
-    if !disk.is_scarce(used) {
-        return Ok(());
-    }
+    let free = size(free_bytes(&context.config.data_dir)?);
+    let disk = Capacity { limit: used.saturating_add(free), of: "bytes of disk" };
+    disk.is_scarce(used).then_some((disk, used))
+}
+
+/// Fails if the dead letters of the caller that created `source` have used up a share of the disk.
+/// They have a share of their own, because the leader appends them.
+pub(super) async fn check_dead_letters(context: &NodeContext, source: &Arc<Stream>) -> Result<(), Failure> {
+    let Some((disk, used)) = scarce_disk(context) else { return Ok(()) };
+    let (name, source) = (format!("the creator of stream {}", source.info.name), Arc::clone(source));
+    disk.check(&name, used, size(look(context, move |replica| dead_letters_beside(replica.streams(), &source)).await?))
+}
+
+async fn check_disk(context: &NodeContext, caller: &Caller) -> Result<(), Failure> {
+    let Some((disk, used)) = scarce_disk(context) else { return Ok(()) };
     let (scope, record_bytes_max) = (caller.scope.clone(), context.config.limits.max_record_bytes as u64);
     let held = move |replica: &Replica| {
         kept_by(replica.streams(), streams_of(replica, (scope.as_deref(), Access::Write), "", ""), record_bytes_max)

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use graven_protocol::{ErrorCode, Failure};
 
-use super::table::{StreamCommand, Streams};
+use super::table::{Stream, StreamCommand, Streams};
 use super::trim::{PlannedTrim, STREAMS_AT_ONCE};
 use crate::shares::{Capacity, Submitter};
 
@@ -23,6 +23,8 @@ const PARTITIONS_PER_COMMAND: usize = 8;
 const SMALL_TRIMS_MAX: usize = 64;
 /// The budget of the other trims has one for this many bytes of a segment. A trim takes about 50.
 const SEGMENT_BYTES_PER_TRIM: u64 = 256;
+/// Number of expired streams that one round of retention drops.
+const EXPIRED_AT_ONCE: usize = 16;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 enum Budget {
@@ -96,6 +98,14 @@ impl FullDiskBudgets {
             trims.push(trim);
         }
     }
+}
+
+/// The ids of the largest streams whose fixed expiry time is over at `time_ms`.
+pub(crate) fn largest_expired(streams: &Streams, time_ms: u64) -> Vec<u64> {
+    let is_expired = |stream: &&Arc<Stream>| stream.info.attributes.expires_ms.is_some_and(|end| end <= time_ms);
+    let mut expired = Vec::from_iter(streams.ending_by(time_ms).filter(is_expired));
+    expired.sort_by_key(|stream| std::cmp::Reverse(stream.kept_bytes()));
+    expired.iter().take(EXPIRED_AT_ONCE).map(|stream| stream.info.id).collect()
 }
 
 fn count(number: u64) -> usize {

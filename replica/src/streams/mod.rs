@@ -3,7 +3,7 @@
 pub mod commands;
 pub(crate) mod entry;
 pub(crate) mod front;
-mod full_disk;
+pub(crate) mod full_disk;
 pub mod reader;
 pub(crate) mod row;
 pub mod table;

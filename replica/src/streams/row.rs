@@ -208,6 +208,11 @@ impl Stream {
         self.front.as_ref()?.pin(&self.info)
     }
 
+    /// Subtracts an outage of `ms` milliseconds from the time since the last use.
+    pub(super) fn exclude_idle_time(&mut self, ms: u64, now_ms: u64) {
+        self.info.used_ms = self.info.used_ms.saturating_add(ms).min(now_ms.max(self.info.used_ms));
+    }
+
     pub(super) fn set_retention(&mut self, retention: StreamRetention) {
         if retention != self.retention() {
             self.front.get_or_insert_default().set_retention(retention);
@@ -304,6 +309,11 @@ impl Stream {
     #[must_use]
     pub fn producer(&self, id: &str) -> Option<(u64, u64)> {
         self.rare().producers.as_ref()?.get(id).copied()
+    }
+
+    /// The ids of the producers that have appended.
+    pub(crate) fn producer_ids(&self) -> impl Iterator<Item = &str> {
+        self.rare().producers.iter().flat_map(|producers| producers.keys().map(String::as_str))
     }
 
     /// Stores the producer's latest epoch and sequence number, and closes the stream if `closes`.

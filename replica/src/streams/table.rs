@@ -34,6 +34,7 @@ use crate::locks::table::Locks;
 use crate::membership::{Members, voids_sessions};
 use crate::shares::{Capacity, Usage};
 use crate::tables::table::LogTable;
+use crate::topics::commands as topics;
 use crate::work::slowest::Slowest;
 use crate::work::table::outage_ms;
 
@@ -311,8 +312,12 @@ impl Streams {
 
     /// Ids of the streams that have expired by `now_ms`, at most [`ENDED_AT_ONCE`].
     pub(crate) fn ended(&self, now_ms: u64) -> Vec<u64> {
-        let ended = self.summary.ending.iter().take_while(|(end, _)| *end <= now_ms);
-        ended.take(ENDED_AT_ONCE).map(|(_, id)| *id).collect()
+        self.ending_by(now_ms).take(ENDED_AT_ONCE).map(|stream| stream.info.id).collect()
+    }
+
+    /// The streams that expire by `now_ms`, soonest first, including uncommitted changes.
+    pub(crate) fn ending_by(&self, now_ms: u64) -> impl Iterator<Item = &Arc<Stream>> {
+        self.summary.ending.iter().take_while(move |(end, _)| *end <= now_ms).filter_map(|(_, id)| self.latest(*id))
     }
 
     /// The earliest expiry time of any stream, including uncommitted changes.
@@ -393,6 +398,9 @@ impl Streams {
             return Err(Rejection::LockLost);
         }
         stream.judge(&head).map_err(Rejection::Stream)?;
+        if head.closes {
+            topics::check_single(self, stream)?;
+        }
         let growth = stream.growth(&head);
         if growth > 0 && !self.has_room(growth) {
             return Err(streams_full());
@@ -454,7 +462,7 @@ impl Streams {
                         continue;
                     };
                     let mut row = Stream::clone(row);
-                    row.info.used_ms = row.info.used_ms.saturating_add(*ms).min(now_ms.max(row.info.used_ms));
+                    row.exclude_idle_time(*ms, now_ms);
                     self.set(index, id, Some(Arc::new(row)));
                 }
             }
@@ -530,6 +538,10 @@ impl LogTable for Streams {
         if let Some(ms) = outage_ms(frame) {
             for (_, id) in self.summary.replays.clone() {
                 self.update(index, id, |row| row.extend_replays(ms, now_ms));
+            }
+            // `Exclude` does this for partition 0, whose last use is compared with theirs.
+            for id in Vec::from_iter(topics::expiring_partitions(self)) {
+                self.update(index, id, |row| row.exclude_idle_time(ms, now_ms));
             }
         }
         if header.kind == Kind::Membership {

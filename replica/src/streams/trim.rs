@@ -39,6 +39,7 @@ pub struct DueStreams {
     pub(crate) replay_ms: u64,
     /// The oldest offset that the whole log still has.
     pub log_first: u64,
+    pub(crate) expired: Vec<u64>,
 }
 
 /// A command that trims streams; see [`Replica::submit`](crate::Replica::submit).
@@ -79,6 +80,13 @@ impl PlannedTrims {
 }
 
 impl DueStreams {
+    /// On a full disk: the ids of the largest streams whose fixed expiry time is over. The caller
+    /// drops them, because the leader logs no expiries of its own then.
+    #[must_use]
+    pub fn expired(&self) -> &[u64] {
+        &self.expired
+    }
+
     /// Computes how far to trim each stream, by reading its oldest records. Skips streams that
     /// cannot be read, and returns the last such error.
     #[must_use]

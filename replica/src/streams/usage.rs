@@ -39,6 +39,14 @@ pub fn kept_by<'a>(streams: &Streams, own: impl Iterator<Item = &'a Arc<Stream>>
     inherited.into_iter().filter_map(of_source).fold(bytes, u64::saturating_add)
 }
 
+/// The bytes of all dead letters that count against the creator of `source`; 0 for an admin.
+#[must_use]
+pub fn dead_letters_beside(streams: &Streams, source: &Stream) -> u64 {
+    let is_charged = |stream: &&Arc<Stream>| source.owner.is_some() && stream.owner == source.owner;
+    let letters = streams.all().filter(is_charged).filter(|stream| stream.info.name.ends_with("/failed"));
+    letters.map(|it| with_headers(it, it.first_offset()..it.info.next_offset, |_| it.kept_bytes())).sum()
+}
+
 /// The size of the records in `offsets` that were appended to `stream` itself. `payload` gives
 /// their size without headers from their number.
 fn with_headers(stream: &Stream, offsets: Range<u64>, payload: impl Fn(u64) -> u64) -> u64 {

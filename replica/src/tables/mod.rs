@@ -50,10 +50,12 @@ pub(crate) struct Tables {
 }
 
 impl Tables {
-    /// Whether an outage that began at `since_ms` would count against a group, a replay or the
-    /// lease of a worker; see [`crate::idle_time`].
+    /// Whether an outage that began at `since_ms` would count against a topic, a group, a replay or
+    /// the lease of a worker; see [`crate::idle_time`].
     pub(crate) fn needs_outage(&self, since_ms: u64) -> bool {
-        self.streams.next_replay_end(since_ms).is_some() || self.stream_cursors.latest().has_timeouts()
+        crate::topics::commands::expiring_partitions(&self.streams).next().is_some()
+            || self.streams.next_replay_end(since_ms).is_some()
+            || self.stream_cursors.latest().has_timeouts()
     }
 
     /// All tables, in the order of their sections in a checkpoint.

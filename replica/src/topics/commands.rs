@@ -97,6 +97,21 @@ pub(crate) fn check_whole(streams: &Streams, stream: &Stream) -> Result<(), Reje
     Ok(())
 }
 
+/// Fails if `stream` is one of several partitions. An append can close only its own stream.
+pub(crate) fn check_single(streams: &Streams, stream: &Stream) -> Result<(), Rejection> {
+    if stream.partitions() > 1 {
+        let message = "an append cannot close a stream with several partitions; close it with a request of its own";
+        return Err(Rejection::refused(ErrorCode::Conflict, message));
+    }
+    check_whole(streams, stream)
+}
+
+/// The ids of the partitions 1 and up of all topics with a time to live.
+pub(crate) fn expiring_partitions(streams: &Streams) -> impl Iterator<Item = u64> {
+    let topics = streams.ending_by(u64::MAX).filter(|first| first.info.attributes.ttl_seconds.is_some());
+    topics.flat_map(|first| others(streams, first.info.id)).map(|partition| partition.info.id)
+}
+
 /// The commands that do to the other partitions of a topic what `command` does to partition 0.
 pub(crate) fn for_partitions(streams: &Streams, command: &StreamCommand) -> Vec<StreamCommand> {
     let others = |id| others(streams, id).map(|partition| partition.info.id);

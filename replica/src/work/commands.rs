@@ -17,6 +17,7 @@ use super::table::{
 use crate::commands::queue::{Command, Draft, Leader, Queue, Waiting};
 use crate::cursors::commands::check_name;
 use crate::effect::{Answer, Rejection, RequestId};
+use crate::groups::commands::is_group_name;
 use crate::shares::{Capacity, Owner, Submitter, Usage};
 use crate::tables::Tables;
 
@@ -44,7 +45,10 @@ impl Command for CursorCommand {
     }
 
     fn enqueue(mut self, queue: &mut StreamCursorQueue, request: RequestId, by: Submitter) -> Result<(), Rejection> {
-        check_name(&self.key.1)?;
+        // A consumer group's cursors have its name. `Judge` refuses to create such a cursor.
+        if !(matches!(self.change, CursorChange::Set(_) | CursorChange::Drop) && is_group_name(&self.key.1)) {
+            check_name(&self.key.1)?;
+        }
         check(&mut self.change).map_err(|why| Rejection::refused(ErrorCode::Usage, why))?;
         self.owner = by.owner;
         queue.waiting.push(request, (by, self), "cursors")
@@ -197,6 +201,9 @@ impl Judge<'_> {
         // log instead, because a reader on another node may be ahead of this node.
         let readable = streams.get(command.key.0).map_or(0, |it| it.info.next_offset);
         let (named, creates) = (command.creates_at(), row.is_none());
+        if creates && named.is_some() {
+            check_name(&command.key.1)?;
+        }
         match &mut command.change {
             CursorChange::Take { terms, first, end } => {
                 (*first, *end) = (latest.first_offset().max(*first).min(readable), readable);

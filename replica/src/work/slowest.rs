@@ -12,7 +12,6 @@ use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use graven_protocol::topics::{partition_name, split_partition};
-use graven_protocol::work::dead_letter_stream;
 
 use super::table::{CursorChange, CursorCommand, StreamCursors};
 use crate::streams::table::{Stream, Streams};
@@ -60,25 +59,14 @@ impl<'a> Slowest<'a> {
         by_topic
     }
 
-    /// The stream whose dead letters are in the stream `letters`.
-    fn source_of(&self, letters: &str) -> Option<&'a Stream> {
-        let name = letters.strip_suffix("/failed")?;
-        // A very long name was shortened to a prefix, `~` and a hash.
-        let shortened = || {
-            let mut found = self.streams.list(name.rsplit_once('~')?.0, "");
-            let source = found.find(|stream| dead_letter_stream(&stream.info.name) == letters)?;
-            self.streams.latest(source.info.id)
-        };
-        self.streams.latest_named(name).or_else(shortened).map(|stream| &**stream)
-    }
-
     /// Whether `letters` holds the dead letters of several queues, of which only some have begun to
     /// handle theirs. The cursor of such a run passes the letters of the other queues too.
     fn awaits_redrive(&self, letters: &Stream) -> bool {
-        let source = self.source_of(&letters.info.name);
-        let queues = || source.into_iter().flat_map(|source| self.cursors.of_stream(source.info.id, ""));
-        queues().any(|(name, _)| self.has_cursor(letters, name))
-            && queues().any(|(name, it)| (it.failed > 0 || it.has_dead_letters()) && !self.has_cursor(letters, name))
+        // A queue's letters have the producer `cursor NAME`, or a spare one, `cursor NAME N`.
+        let queues = || letters.producer_ids().filter_map(|id| id.strip_prefix("cursor ")?.split(' ').next());
+        letters.info.name.ends_with("/failed")
+            && queues().any(|name| self.has_cursor(letters, name))
+            && queues().any(|name| !self.has_cursor(letters, name))
     }
 }
 

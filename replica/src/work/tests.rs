@@ -3,20 +3,20 @@
 use std::time::Duration;
 
 use graven_frame::{GroupBuilder, GroupHeaderSpec};
-use graven_protocol::stream_retention::{Keep, StreamRetention};
-use graven_protocol::streams::{STREAM_BIT, StreamHead};
+use graven_protocol::stream_retention::{Keep, StreamChanges, StreamRetention};
+use graven_protocol::streams::{Producer, STREAM_BIT, StreamHead};
 use graven_protocol::topics::{ChangeTopic, Settings};
 use graven_protocol::wire;
-use graven_protocol::work::{Terms, dead_letter_stream};
+use graven_protocol::work::Terms;
 use graven_wal::sim::SimDisk;
 
 use super::table::{Applied, CursorChange, CursorCommand};
 use crate::groups::table::{Committed, GroupChange, GroupCommand};
-use crate::streams::table::NewStream;
+use crate::streams::table::{NewStream, StreamCommand};
 use crate::streams::trim::{DueStreams, PlannedTrim, PlannedTrims};
 use crate::testing::{START, TestNode};
 use crate::topics::commands::TopicCommand;
-use crate::{Answer, Command, Now, RequestId};
+use crate::{Answer, Command, Now, Rejection, RequestId};
 
 const DAY_MS: u64 = 86_400_000;
 
@@ -49,15 +49,26 @@ impl Cluster {
     }
 
     fn fill(&mut self, name: &str) {
-        let id = self.node.replica.streams().named(name).expect("a stream").info.id;
         for _ in 0..5 {
-            let mut group = GroupBuilder::new();
-            group.push(&StreamHead { name: name.to_owned(), ..StreamHead::default() }.encode(), b"x").expect("small");
-            let group = group.finish(GroupHeaderSpec { fence: Some(id | STREAM_BIT), ..GroupHeaderSpec::default() });
-            self.node.replica.append(RequestId(1), group);
-            self.node.replica.flush(self.node.now);
-            self.node.settle();
+            self.append(StreamHead { name: name.to_owned(), ..StreamHead::default() }).expect("accepted");
         }
+    }
+
+    fn append(&mut self, head: StreamHead) -> Result<Answer, Rejection> {
+        let id = self.node.replica.streams().named(&head.name).expect("a stream").info.id;
+        let mut group = GroupBuilder::new();
+        group.push(&head.encode(), b"x").expect("small");
+        let group = group.finish(GroupHeaderSpec { fence: Some(id | STREAM_BIT), ..GroupHeaderSpec::default() });
+        self.node.replica.append(RequestId(1), group);
+        self.node.replica.flush(self.node.now);
+        self.node.settle();
+        self.node.answers.pop().expect("answered")
+    }
+
+    fn due(&mut self) -> DueStreams {
+        self.node.replica.due_streams(self.node.now, RequestId(1), 100);
+        self.node.settle();
+        self.node.answers.pop().expect("answered").expect("accepted").typed().expect("streams")
     }
 
     fn grow(&mut self, partitions: u32) {
@@ -95,9 +106,7 @@ impl Cluster {
 
     /// The offset up to which retention would trim a stream now.
     fn floor(&mut self, id: u64) -> u64 {
-        self.node.replica.due_streams(self.node.now, RequestId(1), 100);
-        self.node.settle();
-        let due: DueStreams = self.node.answers.pop().expect("answered").expect("accepted").typed().expect("streams");
+        let due = self.due();
         let stream = due.streams.iter().find(|stream| stream.info.id == id);
         stream.map_or(0, |stream| stream.reading(due.read[&id], due.replay_ms).floor)
     }
@@ -177,19 +186,69 @@ fn a_new_partition_inherits_the_cursors_that_all_older_ones_have() {
 
 #[test]
 fn dead_letters_are_kept_for_a_queue_that_has_not_begun_to_handle_its_own() {
-    for source in ["jobs".to_owned(), "x".repeat(510)] {
-        let mut cluster = Cluster::new(Keep::Forever);
-        cluster.create(&source, Keep::Forever);
-        cluster.create(&dead_letter_stream(&source), Keep::UntilRead);
-        for name in ["billing", "shipping"] {
-            cluster.cursor(2, name, CursorChange::Create(0));
-            cluster.cursor(2, name, CursorChange::Skip { offsets: vec![0], error: String::new(), end: 0 });
-        }
-        cluster.cursor(3, "billing", CursorChange::Create(5));
-        assert_eq!(cluster.floor(3), 0);
-        cluster.cursor(3, "shipping", CursorChange::Create(4));
-        assert_eq!(cluster.floor(3), 4);
+    let mut cluster = Cluster::new(Keep::Forever);
+    // The source of these letters does not exist any more.
+    cluster.create("jobs/failed", Keep::UntilRead);
+    for id in ["cursor billing", "cursor shipping 1"] {
+        let producer = Some(Producer { id: id.to_owned(), epoch: 1, sequence: 0 });
+        cluster
+            .append(StreamHead { name: "jobs/failed".to_owned(), producer, ..StreamHead::default() })
+            .expect("accepted");
     }
+    cluster.cursor(2, "billing", CursorChange::Create(7));
+    assert_eq!(cluster.floor(2), 0);
+    cluster.cursor(2, "shipping", CursorChange::Create(4));
+    assert_eq!(cluster.floor(2), 4);
+}
+
+#[test]
+fn the_use_of_another_partition_keeps_a_topic_across_a_stop() {
+    let mut cluster = Cluster::new(Keep::Forever);
+    cluster.grow(2);
+    let changes = StreamChanges { ttl_seconds: Some(Some(100)), ..StreamChanges::default() };
+    cluster.submit(StreamCommand::Set { id: 1, changes });
+    cluster.node.pass(80_000);
+    cluster.fill("orders/1");
+    let mut cluster = cluster.stop_for(DAY_MS);
+    (0..60).for_each(|_| cluster.node.pass(1000));
+    assert!(cluster.node.replica.streams().named("orders").is_some());
+    (0..200).for_each(|_| cluster.node.pass(1000));
+    assert!(cluster.node.replica.streams().named("orders").is_none());
+}
+
+#[test]
+fn an_append_cannot_close_one_of_several_partitions() {
+    let mut cluster = Cluster::new(Keep::Forever);
+    cluster.grow(2);
+    for name in ["orders", "orders/1"] {
+        let closing = StreamHead { name: name.to_owned(), closes: true, ..StreamHead::default() };
+        cluster.append(closing).expect_err(name);
+    }
+}
+
+#[test]
+fn a_full_disk_lists_the_streams_whose_time_is_over() {
+    let mut cluster = Cluster::new(Keep::Forever);
+    let mut new = NewStream { name: "sale".to_owned(), ..NewStream::default() };
+    new.attributes.expires_ms = Some(cluster.node.now.wall_ms + DAY_MS);
+    cluster.submit(StreamCommand::Create(new));
+    cluster.disk.full(Some(cluster.disk.used_bytes()));
+    while cluster.node.append() {}
+    assert_eq!(cluster.due().expired(), [0; 0]);
+    cluster.pass_days(2);
+    assert_eq!(cluster.due().expired(), [2]);
+}
+
+#[test]
+fn an_operator_can_set_and_drop_the_cursor_of_a_group_with_any_name() {
+    let mut cluster = Cluster::new(Keep::Forever);
+    cluster.commit(1, "billing:v2", 3);
+    assert_eq!(cluster.cursor(1, "billing:v2", CursorChange::Set(1)).offset, 1);
+    cluster.cursor(1, "billing:v2", CursorChange::Drop);
+    let again = CursorCommand::new(1, "billing:v2".to_owned(), CursorChange::Set(1));
+    cluster.node.replica.submit(cluster.node.now, RequestId(1), "", again);
+    cluster.node.settle();
+    assert!(!cluster.has_cursor(1, "billing:v2"), "only a group creates such a cursor");
 }
 
 #[test]

@@ -14,7 +14,7 @@ use graven_net::server::{ErrorCode, Failure, Feed as _, FeedItem};
 use graven_protocol::stream_retention::{LogFront, STREAM_RETENTION_LEVEL};
 use graven_protocol::streams::StreamHead;
 use graven_raft::Role;
-use graven_replica::streams::table::stream_of;
+use graven_replica::streams::table::{StreamCommand, stream_of};
 use graven_replica::streams::trim::{DueStreams, STREAMS_AT_ONCE};
 use graven_replica::{Replica, View};
 use tracing::debug;
@@ -66,6 +66,13 @@ async fn trim_streams(context: &NodeContext, has_trimmed: &mut bool) -> Result<(
     }
     let due = ask(context, |replica, now, request| replica.due_streams(now, request, STREAMS_AT_ONCE)).await?;
     let (due, reader) = (due.typed::<DueStreams>()?, context.records.clone());
+    for &id in due.expired() {
+        let ended =
+            ask(context, move |replica, now, request| replica.submit(now, request, "", StreamCommand::Drop(id)));
+        if let Err(failure) = ended.await.map_err(Failure::from) {
+            debug!("cannot drop an expired stream now: {failure}");
+        }
+    }
     if due.streams.is_empty() {
         return Ok(());
     }

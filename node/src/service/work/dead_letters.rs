@@ -27,6 +27,7 @@ use crate::ask::{ask, look};
 use crate::context::NodeContext;
 use crate::render::JsonMeta;
 use crate::service::forward;
+use crate::service::rights::check_dead_letters;
 
 const PAUSE: Duration = Duration::from_millis(500);
 /// A failed record's metadata is copied into its dead letter only up to this size. The copy is
@@ -82,6 +83,7 @@ pub(super) async fn move_all(context: &NodeContext, key: &CursorKey) -> Result<O
     let (mut last, mut stored) = (None, Ok(()));
     for (number, offset, records, delivery) in letters {
         let store = async {
+            check_dead_letters(context, &stream).await?;
             let (meta, payload) = letter(context, (&stream, &key.1), (offset, records), &delivery).await?;
             append_once(context, &node, &target, (key, number), (meta.as_bytes(), &payload)).await
         };
