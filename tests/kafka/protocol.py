@@ -262,6 +262,11 @@ def topic_settings(p: Probe) -> None:
     p.eventually("the limit to apply", lambda: p.produce(values(b"old"))[0] == 32)
     p.expect(p.produce(batch([Record(b"new", time=time.time_ns() // 10**6)]))[0], 0, "a recent timestamp")
     p.differs("changed timestamp type", alter("message.timestamp.type", "LogAppendTime"))
+    if p.is_graven:
+        p.test.cluster.graven("stream", "set", p.topic, "--keep", "until-read")
+        p.expect(alter("cleanup.policy", "delete"), 0, "the present policy")
+        info = "".join(p.test.cluster.graven("stream", "info", p.topic, "--json"))
+        p.expect('"keep":"until-read"' in info, True, "a retention that was not edited")
 
     connection, times = wire.leader(p.test, new), []
 

@@ -65,32 +65,50 @@ mod tests {
     use graven_protocol::streams::{STREAM_BIT, StreamHead, StreamSource};
 
     use super::*;
+    use crate::shares::Owner;
     use crate::streams::table::{NewStream, StreamCommand, encode_commands};
     use crate::tables::table::LogTable as _;
+
+    fn run(streams: &mut Streams, index: u64, commands: &[StreamCommand]) {
+        let body = Body::from_chunks(vec![encode_commands(commands).into()]);
+        let spec = HeaderSpec { kind: Kind::Cursor, term: 1, index, base_offset: 0, count: 0, timestamp_ms: 1 };
+        let crc = body.crc();
+        streams.note(&Frame::seal(spec, Chain::START, body, crc)).expect("well formed");
+    }
+
+    /// Appends ten records of `size` bytes, in entry 2.
+    fn fill(streams: &mut Streams, (id, name): (u64, &str), size: usize) {
+        let (head, mut builder) = (StreamHead { name: name.to_owned(), ..StreamHead::default() }, GroupBuilder::new());
+        builder.push(&head.encode(), &vec![0; size]).expect("small");
+        let group = builder.finish(GroupHeaderSpec { fence: Some(STREAM_BIT | id), ..GroupHeaderSpec::default() });
+        (0..10).for_each(|at| streams.append(2, &group, &head, at, 1));
+    }
 
     /// The bytes that the stream `name` keeps, after ten records of `size` bytes were appended to
     /// `source`, it was forked as `fork` after five of them, and `commands` ran.
     fn kept(name: &str, size: usize, commands: &[StreamCommand]) -> u64 {
         let mut streams = Streams::default();
-        let run = |streams: &mut Streams, index, commands: &[StreamCommand]| {
-            let body = Body::from_chunks(vec![encode_commands(commands).into()]);
-            let spec = HeaderSpec { kind: Kind::Cursor, term: 1, index, base_offset: 0, count: 0, timestamp_ms: 1 };
-            let crc = body.crc();
-            streams.note(&Frame::seal(spec, Chain::START, body, crc)).expect("well formed");
-        };
         let create = |name: &str, source| {
             StreamCommand::Create(NewStream { name: name.to_owned(), source, ..NewStream::default() })
         };
         run(&mut streams, 1, &[create("source", None)]);
-        let (head, mut builder) =
-            (StreamHead { name: "source".to_owned(), ..StreamHead::default() }, GroupBuilder::new());
-        builder.push(&head.encode(), &vec![0; size]).expect("small");
-        let group = builder.finish(GroupHeaderSpec { fence: Some(STREAM_BIT | 1), ..GroupHeaderSpec::default() });
-        (0..10).for_each(|at| streams.append(2, &group, &head, at, 1));
+        fill(&mut streams, (1, "source"), size);
         let fork = create("fork", Some(StreamSource { id: 1, offset: 5, bytes: 0, place: 5 }));
         run(&mut streams, 3, &[&[fork], commands].concat());
         streams.pass(3);
         kept_by(&streams, streams.named(name).into_iter(), 1000)
+    }
+
+    #[test]
+    fn dead_letters_count_against_the_creator_of_their_source() {
+        let (mut streams, app) = (Streams::default(), Owner::of("app"));
+        let named = [("jobs", app), ("old/failed", app), ("own", Owner::default()), ("own/failed", Owner::default())];
+        let create = |(name, owner): (&str, _)| NewStream { name: name.to_owned(), owner, ..NewStream::default() };
+        run(&mut streams, 1, &named.map(create).map(StreamCommand::Create));
+        (1..).zip(named).for_each(|(id, (name, _))| fill(&mut streams, (id, name), 1000));
+        streams.pass(2);
+        let beside = |name| dead_letters_beside(&streams, streams.named(name).expect("created")) / 10_000;
+        assert_eq!(["jobs", "own"].map(beside), [1, 0]);
     }
 
     #[test]
