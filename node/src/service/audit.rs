@@ -101,7 +101,7 @@ pub(super) async fn audited<T: Send + 'static>(
     change: Change,
     work: BoxFuture<'static, Result<T, Refused>>,
 ) -> Result<T, Refused> {
-    if is_trimmed_already(context, &change.1).await? {
+    if is_repeated_trim(context, &change.1).await? {
         return work.await;
     }
     let pending = admit(context, caller, &change)?;
@@ -135,11 +135,18 @@ pub(super) async fn audited<T: Send + 'static>(
     task.await.map_err(|_| Failure::unknown(ErrorCode::Unavailable, "the node is stopping"))?
 }
 
-/// Whether `target` is a trim of a stream that cannot change anything. Applications repeat such
-/// trims after each batch that they have handled.
-async fn is_trimmed_already(context: &NodeContext, target: &Target) -> Result<bool, Failure> {
+/// Whether `target` is a trim of a stream that cannot change anything, and whose event is recorded
+/// or may be pending. Applications repeat such trims after each batch that they have handled.
+async fn is_repeated_trim(context: &NodeContext, target: &Target) -> Result<bool, Failure> {
     let Target::Stream(id, Some(before), _) = *target else { return Ok(false) };
-    look(context, move |replica| replica.streams().get(id).is_some_and(|stream| before <= stream.first_offset())).await
+    let may_be_pending = !context.pending_events.is_empty();
+    let is_repeated = move |replica: &Replica| {
+        replica.streams().get(id).filter(|stream| before <= stream.first_offset()).is_some_and(|stream| {
+            let removed = Some(Removed::new(Some(&stream.info.name), before));
+            may_be_pending || replica.audit().after(0).rev().any(|event| event.removed == removed)
+        })
+    };
+    look(context, is_repeated).await
 }
 
 /// Counts the event of `change` as pending. An admin's change that frees space is never refused,
