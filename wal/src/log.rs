@@ -356,7 +356,7 @@ impl<D: Disk> Wal<D> {
         self.pool.len() > 0
     }
 
-    /// The size of a new segment, unless its first entry needs more.
+    /// The configured segment size. An entry that exceeds it gets a larger segment.
     #[must_use]
     pub fn segment_bytes(&self) -> u64 {
         self.options.segment_bytes

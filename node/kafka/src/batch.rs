@@ -30,7 +30,7 @@ const MAGIC: i8 = 2;
 const CODEC_BITS: i16 = 0b111;
 /// The attribute of a batch whose records all have the time of their append.
 const APPEND_TIME_BIT: i16 = 0b1000;
-/// The timestamp of a record that has none.
+/// Kafka's marker for a missing timestamp.
 const NO_TIMESTAMP: i64 = -1;
 /// The attributes of batches within a transaction, and of its markers.
 const TRANSACTION_BITS: i16 = 0b11_0000;

@@ -51,9 +51,9 @@ struct Progress(Arc<Mutex<Sequences>>);
 
 #[derive(Debug, Default)]
 struct Sequences {
-    /// The start of the latest batch.
+    /// The first sequence number of the last received batch, with its producer and epoch.
     received: Option<Producer>,
-    /// The start of the batch after the latest stored one.
+    /// The sequence number that follows the last stored batch, with its producer and epoch.
     after_stored: Option<Producer>,
 }
 

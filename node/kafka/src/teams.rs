@@ -139,7 +139,7 @@ impl Rivals<'_> {
             return Ok(());
         }
         self.others.iter().filter(subscribes).try_for_each(|other| match &other.caller {
-            // The team's next heartbeat tells its rights.
+            // The team's rights are unknown until its next heartbeat, so the client retries.
             None if other.is_restricted => Err(Code::CoordinatorLoadInProgress),
             Some(caller) if caller.check_offsets(self.name, topic).is_err() => Ok(()),
             _ => Err(Code::GroupAuthorizationFailed),

@@ -15,7 +15,7 @@ use crate::backup::BackupError;
 const BATCH_BYTES: usize = 1 << 20;
 /// Bytes of restored entries between two syncs, so that the final sync is short.
 const SYNC_BYTES: u64 = 64 << 20;
-/// The entries between two checkpoints are at least this many times as large as the first of them.
+/// Minimum log growth between two checkpoints, as a multiple of the earlier checkpoint's size.
 const CHECKPOINT_SPACING: u64 = 16;
 
 /// The control entries that a restore appends after the backup's entries, the same on every node.
