@@ -1,10 +1,10 @@
 //! Decompresses the records of a batch, up to a limit.
 
 use std::borrow::Cow;
+use std::cell::RefCell;
 use std::io::{self, Read};
 
 use flate2::bufread::MultiGzDecoder;
-use ruzstd::decoding::BlockDecodingStrategy;
 
 use super::errors::{Code, Error};
 
@@ -17,6 +17,13 @@ const XERIAL_MAGIC: &[u8] = b"\x82SNAPPY\0";
 const SKIPPABLE_MAGIC: u32 = 0x184D_2A50;
 /// Maximum number of frames in a batch. Clients write one; each may need megabytes of buffers.
 const FRAMES_MAX: usize = 1024;
+/// The result for `ZSTD_error_dstSize_tooSmall`, whose number zstd keeps stable.
+const ZSTD_NO_ROOM: usize = 70usize.wrapping_neg();
+
+thread_local! {
+    /// About 100 KB, which would take longer to set up than a small batch takes to decode.
+    static ZSTD_CONTEXT: RefCell<zstd_safe::DCtx<'static>> = RefCell::default();
+}
 
 /// Returns the bytes that `codec` has compressed into `bytes`. Fails if they exceed `limit`.
 pub(crate) fn inflate(codec: i16, bytes: &[u8], limit: usize) -> Result<Cow<'_, [u8]>, Error> {
@@ -60,16 +67,24 @@ fn each_frame(mut rest: &[u8], mut decode: impl FnMut(&mut &[u8]) -> io::Result<
     Err(io::Error::other(format!("it has more than {FRAMES_MAX} frames")))
 }
 
-/// A streaming decoder would fill the frame's window, up to 128 MiB, before it returns a byte. This
-/// one stops at the limit.
+/// Decodes straight into `out`, and stops at the limit. A streaming decoder would fill the frame's
+/// window, up to 128 MiB, before it returns a byte.
 fn zstd_frame(rest: &mut &[u8], out: &mut Vec<u8>, limit: usize) -> io::Result<()> {
-    let mut decoder = ruzstd::decoding::FrameDecoder::new();
-    decoder.init(&mut *rest).map_err(io::Error::other)?;
-    let beyond_limit = BlockDecodingStrategy::UptoBytes(limit - out.len() + 1);
-    if !decoder.decode_blocks(rest, beyond_limit).map_err(io::Error::other)? {
-        return Err(io::ErrorKind::FileTooLarge.into());
+    let failed = |code| io::Error::other(zstd_safe::get_error_name(code));
+    let len = zstd_safe::find_frame_compressed_size(rest).map_err(failed)?;
+    let (frame, after) = rest.split_at_checked(len).ok_or(io::ErrorKind::UnexpectedEof)?;
+    *rest = after;
+    let start = out.len();
+    let declared = zstd_safe::get_frame_content_size(frame).ok().flatten();
+    let room = declared.map_or(Ok(limit - start), usize::try_from).ok().filter(|room| *room <= limit - start);
+    out.reserve(room.ok_or(io::ErrorKind::FileTooLarge)?);
+    let mut target = io::Cursor::new(&mut *out);
+    target.set_position(start as u64);
+    match ZSTD_CONTEXT.with_borrow_mut(|context| context.decompress(&mut target, frame)) {
+        Ok(written) if start + written <= limit => Ok(()),
+        Err(code) if declared.is_some() || code != ZSTD_NO_ROOM => Err(failed(code)),
+        _ => Err(io::ErrorKind::FileTooLarge.into()),
     }
-    read(decoder, out, limit)
 }
 
 fn snappy(bytes: &[u8], out: &mut Vec<u8>, limit: usize) -> io::Result<()> {
@@ -113,7 +128,8 @@ mod tests {
         let snappy = |bytes| snap::raw::Encoder::new().compress_vec(bytes).expect("snappy");
         let half = snappy(&plain[..50_000]);
         let block = [&(half.len() as u32).to_be_bytes(), &half[..]].concat();
-        let zstd = ruzstd::encoding::compress_to_vec(&plain[..50_000], ruzstd::encoding::CompressionLevel::Fastest);
+        let mut zstd = Vec::with_capacity(1000);
+        zstd_safe::compress(&mut zstd, &plain[..50_000], 1).expect("zstd");
         for (codec, bytes) in [
             (1, gzip.finish().expect("gzip")),
             (2, snappy(&plain)),
@@ -136,7 +152,7 @@ mod tests {
         let (header, block, last_block) = (b"\x28\xB5\x2F\xFD\0\x88", b"\x02\0\x10x", b"\x03\0\x10x");
         let len = |bytes: &[u8]| inflate(ZSTD, bytes, 256 << 10).map(|out| out.len()).map_err(Code::from);
         assert_eq!(len(&[&header[..], block, last_block].concat()), Ok(256 << 10));
-        // A decoder that went on would find the frame truncated.
-        assert_eq!(len(&[&header[..], block, block, block].concat()), Err(Code::MessageTooLarge));
+        // A decoder that went on would find the last block malformed.
+        assert_eq!(len(&[&header[..], block, block, block, b"\x0D\0\0\xFF"].concat()), Err(Code::MessageTooLarge));
     }
 }
