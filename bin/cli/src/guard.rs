@@ -56,8 +56,13 @@ pub(crate) async fn run(
     let failed = |cause: std::io::Error| Failure::internal(format!("cannot start a process: {cause}"));
     let mut hangup = signals::hangup()?;
     let (socket, for_guard) = UnixStream::pair().map_err(failed)?;
+    // The command may leave the guard's process group before the guard has reported it. If the guard
+    // is killed just then, this process finds the command by becoming its parent.
+    let mut adopts = true;
+    members::adopt_orphans(true);
     let mut guard = start_guard(global, session.id(), ttl, fence, command, for_guard).map_err(failed)?;
     let group = guard.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?));
+    let guard_started = group.and_then(|pid| members::identity(pid.as_raw_nonzero().get())).map_or(0, |it| it.started);
     let mut deadline = session.deadline();
     let mut link = Master::begin(socket, *deadline.borrow_and_update()).map_err(failed)?;
     loop {
@@ -70,17 +75,23 @@ pub(crate) async fn run(
                 let _ = link.send(Notice::Until(until));
                 continue;
             }
+            () = tokio::time::sleep(watch::POLL_INTERVAL), if adopts => {
+                adopts = link.reports().is_empty();
+                members::adopt_orphans(adopts);
+                continue;
+            }
             signal = signals.next() => signal,
             () = signals::next_hangup(&mut hangup) => Signal::HUP,
         };
         let is_key = [Signal::INT, Signal::HUP].contains(&signal) && signals::is_in_foreground();
         let _ = link.send(Notice::Got(signal, if is_key { Sent::ByTerminal } else { Sent::Unknown }));
     }
+    members::adopt_orphans(false);
     let reports = link.reports();
     let is_complete =
         matches!(reports.last(), Some(Report::Ended(_) | Report::NotStarted(_))) || reports == [Report::Lost];
     if let Some(group) = group.filter(|_| !is_complete) {
-        end_unguarded(group, &reports).await;
+        end_unguarded((group, guard_started), &reports).await;
     }
     outcome(&reports, command)
 }
@@ -111,8 +122,11 @@ fn start_guard(
 
 /// Kills the user's command and its descendants after the guard process was killed. The caller
 /// keeps the session, and thus the lock, alive until they are gone.
-async fn end_unguarded(group: Pid, reports: &[Report]) {
+async fn end_unguarded((group, guard_started): (Pid, u64), reports: &[Report]) {
     let mut members = Members::of(group);
+    if reports.is_empty() {
+        members.add_adopted(guard_started);
+    }
     for report in reports {
         if let Report::Started(process) = report {
             members.add(*process);

@@ -109,7 +109,10 @@ impl Report {
 
 /// The end of the socket that `graven lock` uses to talk to its guard process.
 #[derive(Debug)]
-pub(super) struct Master(UnixStream);
+pub(super) struct Master {
+    socket: UnixStream,
+    received: Vec<u8>,
+}
 
 impl Master {
     /// Sends the guard its first deadline, and this process's stdin for the command.
@@ -121,20 +124,19 @@ impl Master {
         message.push(SendAncillaryMessage::ScmRights(&fds));
         sendmsg(&socket, &[IoSlice::new(&Notice::Until(until).encode())], &mut message, SendFlags::empty())?;
         socket.set_nonblocking(true)?;
-        Ok(Master(socket))
+        Ok(Master { socket, received: Vec::new() })
     }
 
     /// Sends a notice without blocking. Fails if the guard has exited, or has been suspended for so
     /// long that the socket's buffer is full.
     pub(super) fn send(&mut self, notice: Notice) -> std::io::Result<()> {
-        self.0.write_all(&notice.encode())
+        self.socket.write_all(&notice.encode())
     }
 
-    /// Reads everything that the guard has reported. Call it after the guard has exited.
+    /// Everything that the guard has reported so far. Never blocks.
     pub(super) fn reports(&mut self) -> Vec<Report> {
-        let mut bytes = Vec::new();
-        let _ = self.0.read_to_end(&mut bytes);
-        bytes.chunks_exact(REPORT_BYTES).filter_map(Report::decode).collect()
+        let _ = self.socket.read_to_end(&mut self.received);
+        self.received.chunks_exact(REPORT_BYTES).filter_map(Report::decode).collect()
     }
 }
 

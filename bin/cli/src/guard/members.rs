@@ -53,6 +53,14 @@ impl Members {
         self.found.insert(process);
     }
 
+    /// Tracks the children of the calling process that have started at `since` or later; see
+    /// [`adopt_orphans`].
+    pub(super) fn add_adopted(&mut self, since: u64) {
+        let own = getpid().as_raw_nonzero().get();
+        let children = processes().unwrap_or_default().into_iter().filter(|it| it.parent == own);
+        self.found.extend(children.map(|it| it.id).filter(|id| id.started >= since));
+    }
+
     /// The command's live processes, excluding the guard and the calling process. `None` if there
     /// is no `/proc`.
     pub(super) fn alive(&mut self, scope: Scope) -> Option<Vec<Process>> {
@@ -124,6 +132,15 @@ impl Process {
         let tested = Pid::from_raw(self.id.pid).map(rustix::process::test_kill_process);
         tested == Some(Err(rustix::io::Errno::PERM))
     }
+}
+
+/// Sets whether the calling process becomes the parent of descendants whose own parent ends. Best
+/// effort, and only on Linux.
+pub(super) fn adopt_orphans(adopts: bool) {
+    #[cfg(target_os = "linux")]
+    let _ = rustix::process::set_child_subreaper(adopts.then(getpid));
+    #[cfg(not(target_os = "linux"))]
+    let _ = adopts;
 }
 
 pub(super) fn identity(pid: i32) -> Option<Identity> {
