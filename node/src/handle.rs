@@ -32,6 +32,7 @@ pub use super::open::load_tls;
 pub use super::refused::client_error;
 pub use super::service::status_fields::KAFKA_ADDRESS;
 pub use super::service::streams::feed::{ClientFeed, StreamFeed};
+pub use super::service::streams::reads::{Reading, StreamReads};
 pub use super::service::streams::types::{check_json, is_json_type, json_element};
 pub use super::service::subscriptions::NodeFeed;
 pub use super::service::token_cache::{Digest, Resource, TokenCache};
@@ -59,6 +60,11 @@ impl NodeHandle {
     /// Lets an authenticated caller make requests.
     pub fn admit(&self, caller: Caller) -> Admitted {
         Admitted { node: self.clone(), caller }
+    }
+
+    /// Access to the records of streams, for a reader with cursors of its own.
+    pub fn stream_reads(&self) -> StreamReads {
+        StreamReads::new(&self.context)
     }
 
     /// The configuration that the node started with.

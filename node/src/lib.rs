@@ -47,6 +47,8 @@ mod refused;
 pub mod render;
 mod replica_requests;
 mod service;
+#[doc(hidden)]
+pub mod set_records;
 pub mod start;
 mod threads;
 mod transfer;

@@ -15,10 +15,13 @@ use graven_replica::Replica;
 use tokio::sync::{mpsc, oneshot, watch};
 use tracing::{error, warn};
 
+use super::budget::Budget;
 use super::context::archive_state::ArchiveState;
 use super::context::snapshot_readers::SnapshotReaders;
+use super::context::stream_changes::StreamChanges;
 use super::context::stream_followers::StreamFollowers;
 use super::service::streams::retention;
+use super::service::streams::set_feed::SET_STREAMS_MAX;
 use super::service::work::dead_letters;
 use crate::config::NodeConfig;
 use crate::context::pending_events::PendingEvents;
@@ -147,6 +150,7 @@ impl NodeThreads {
         let (keys_revision, keys_revision_end) = watch::channel(replica.keys().revision());
         let (lock_changes, lock_changes_end) = watch::channel(replica.locks().counter());
         let stream_followers = Arc::new(StreamFollowers::default());
+        let stream_changes = Arc::new(StreamChanges::default());
         let (snapshot_files, snapshot_files_end) = mpsc::channel(TASKS_MAX);
         let (comparisons, comparisons_end) = mpsc::channel(COMPARISONS_MAX);
         let (fatal_sender, fatal) = mpsc::channel(FATALS_MAX);
@@ -182,6 +186,7 @@ impl NodeThreads {
             keys_revision,
             lock_changes,
             stream_followers: Arc::clone(&stream_followers),
+            stream_changes: Arc::clone(&stream_changes),
             fatal: fatal_sender.clone(),
             reached,
             data_dir: config.data_dir.clone(),
@@ -206,6 +211,8 @@ impl NodeThreads {
             keys_revision: keys_revision_end,
             lock_changes: lock_changes_end,
             stream_followers,
+            stream_changes,
+            set_streams: Budget::new(SET_STREAMS_MAX),
             key_changes: LastAnswer::default(),
             up_to_date: LastAnswer::default(),
             log_front: std::sync::Mutex::default(),

@@ -9,7 +9,8 @@ use graven_frame::{HEADER_BYTES, MAX_BODY_BYTES};
 use serde::{Deserialize, Serialize};
 
 use super::MAX_MESSAGE_BYTES;
-use super::streams::StreamStart;
+use super::stream_sets::StreamSet;
+use super::streams::{STREAM_NAME_BYTES_MAX, StreamStart};
 
 /// Size of the header that precedes each item (frame, heartbeat, ...) on a subscribe stream.
 pub const ITEM_BYTES: usize = 24;
@@ -42,6 +43,13 @@ pub enum Start {
         /// The stream's id, which distinguishes it from earlier streams with the same name.
         id: u64,
         /// Where to start. Offsets count the stream's records, not the log's.
+        start: StreamStart,
+    },
+    /// A position in a set of streams. Use `Client::subscribe_topic` or `Client::subscribe_prefix`
+    /// instead of this variant.
+    Set {
+        set: StreamSet,
+        /// Where to start. Offsets are those of the log.
         start: StreamStart,
     },
 }
@@ -91,6 +99,9 @@ pub enum ItemHead {
     /// The subscription has failed. An encoded [`Failure`](super::Failure) of `len` bytes follows,
     /// and ends the stream.
     Failed { len: usize },
+    /// One stream of a set has lost unread records before its offset `to`. Its name follows, in
+    /// `len` bytes.
+    StreamTrimmed { len: usize, to: u64 },
 }
 
 impl ItemHead {
@@ -106,6 +117,7 @@ impl ItemHead {
             ItemHead::CaughtUp { next_offset } => (5, 0, next_offset, 0),
             ItemHead::Done => (6, 0, 0, 0),
             ItemHead::Failed { len } => (7, len, 0, 0),
+            ItemHead::StreamTrimmed { len, to } => (8, len, to, 0),
         };
         let mut bytes = BytesMut::with_capacity(ITEM_BYTES);
         bytes.put_u8(tag);
@@ -139,6 +151,7 @@ impl ItemHead {
             6 => Ok(ItemHead::Done),
             7 if len <= MAX_MESSAGE_BYTES => Ok(ItemHead::Failed { len }),
             7 => Err("a failure is too long"),
+            8 if (1..=STREAM_NAME_BYTES_MAX).contains(&len) => Ok(ItemHead::StreamTrimmed { len, to: a }),
             _ => Err("an item has an unknown tag"),
         }
     }
@@ -159,6 +172,7 @@ mod tests {
             ItemHead::CaughtUp { next_offset: u64::MAX },
             ItemHead::Done,
             ItemHead::Failed { len: 9 },
+            ItemHead::StreamTrimmed { len: 3, to: 4 },
         ];
         for head in heads {
             let bytes: [u8; ITEM_BYTES] = head.encode()[..].try_into().expect("a header has a fixed size");
@@ -168,7 +182,7 @@ mod tests {
 
     #[test]
     fn impossible_heads_are_refused() {
-        for (tag, len) in [(0, 0), (8, 0), (2, 0), (2, u32::MAX), (3, 0), (7, u32::MAX)] {
+        for (tag, len) in [(0, 0), (8, 0), (9, 1), (2, 0), (2, u32::MAX), (3, 0), (7, u32::MAX)] {
             let mut bytes = [0; ITEM_BYTES];
             bytes[0] = tag;
             bytes[4..8].copy_from_slice(&u32::to_le_bytes(len));

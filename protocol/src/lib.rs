@@ -32,6 +32,7 @@ pub mod snapshots;
 mod stages;
 mod status;
 pub mod stream_retention;
+pub mod stream_sets;
 pub mod streams;
 pub mod tokens;
 pub mod topics;

@@ -34,6 +34,7 @@ pub mod rng;
 mod rot;
 mod scrub;
 mod snapshots;
+mod stream_sets;
 mod streams;
 pub mod trace;
 pub mod transcript;

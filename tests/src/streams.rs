@@ -197,6 +197,9 @@ impl Cluster {
         let stream = self.replica(node).and_then(|replica| replica.streams().named(name));
         // The archive lacks the records of a dropped stream that its forks do not have.
         let stream = stream.filter(|stream| !(self.profile.archive && stream.info.is_dropped));
+        if further % 4 == 0 {
+            self.read_set(node, further / 4)?;
+        }
         stream.map_or(Ok(()), |stream| self.read_stream(node, stream, further % (stream.info.next_offset + 1)))
     }
 

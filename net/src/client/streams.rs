@@ -356,7 +356,7 @@ impl NamedStream {
     /// # Errors
     /// As [`NamedStream::subscribe`].
     pub async fn subscribe_with(&self, mut options: SubscribeOptions) -> Result<Subscription, SubscribeError> {
-        if matches!(options.start, Start::Snapshot(_) | Start::Stream { .. }) {
+        if matches!(options.start, Start::Snapshot(_) | Start::Stream { .. } | Start::Set { .. }) {
             return Err(Failure::refused(
                 ErrorCode::Usage,
                 "a subscription to a stream must start at an offset or a time",
@@ -372,7 +372,7 @@ impl NamedStream {
     }
 
     /// The stream's id: confirmed by a leader, or else as `node` or any node knows it.
-    async fn id_to_read(&self, node: Option<&str>) -> Result<u64, RequestError> {
+    pub(super) async fn id_to_read(&self, node: Option<&str>) -> Result<u64, RequestError> {
         let local = async {
             tokio::time::sleep(LEADER_PATIENCE.min(self.inner.pool.timeout / 2)).await;
             let client = Client { inner: self.inner.clone() };

@@ -20,18 +20,20 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_core::Stream;
 use futures_core::future::BoxFuture;
-use graven_frame::{Body, Frame, Kind};
+use graven_frame::{Body, Frame};
 use graven_protocol::feed::{ItemHead, Start, SubscribeRequest};
-use graven_protocol::streams::{StreamHead, is_of_stream};
+use graven_protocol::stream_sets::{STREAM_SETS_LEVEL, StreamSet};
+use graven_protocol::streams::{StreamHeadRef, is_of_stream};
 use graven_protocol::{ErrorCode, Failure};
 use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
 use super::dial::Link;
+use super::position::Position;
 use super::reader::{End, Reader, SILENCE_TIMEOUT};
 use super::snapshots::{Download, SnapshotItem};
-use super::streams::start_in;
+use super::streams::{start_in, stream_start};
 use super::{Inner, StreamError};
 use crate::byte_budget::{ByteBudget, Charge};
 use crate::task;
@@ -42,7 +44,8 @@ use crate::transport::CATCH_UP_BYTES;
 #[non_exhaustive]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub enum Item {
-    /// Records with consecutive offsets, directly after those of the previous item.
+    /// Records with consecutive offsets, directly after those of the previous item. In a
+    /// subscription to a topic or a prefix, the log may have other records between two items.
     Records(Records),
     /// The records `from..to` were trimmed, from the log or from their streams. The next record has
     /// the offset `to`.
@@ -56,6 +59,9 @@ pub enum Item {
     /// The subscription has caught up: it has delivered every record that its node knew to be
     /// committed.
     CaughtUp { next_offset: u64 },
+    /// In a subscription to a topic or a prefix: records of `stream` before its offset `to` were
+    /// trimmed or dropped before they were delivered. May be repeated after a change of the node.
+    StreamTrimmed { stream: String, to: u64 },
 }
 
 /// Consecutive records from one log entry. Clones share the bytes.
@@ -83,6 +89,7 @@ impl Records {
         RecordsIter {
             records: self.frame.records(),
             stream: None,
+            stream_offset: None,
             timestamp: self.frame.header().timestamp_ms,
             from: self.from,
             to: self.to,
@@ -131,6 +138,7 @@ pub struct RecordsIter<'a> {
     records: graven_frame::Records<'a>,
     /// Name of the stream that the last returned record belongs to, if any.
     stream: Option<String>,
+    stream_offset: Option<u64>,
     timestamp: u64,
     from: u64,
     to: u64,
@@ -144,20 +152,29 @@ impl RecordsIter<'_> {
         self.stream.as_deref()
     }
 
+    /// The offset of the last returned record within its [stream](RecordsIter::stream).
+    #[must_use]
+    pub fn stream_offset(&self) -> Option<u64> {
+        self.stream_offset
+    }
+
     /// Returns the user's part of a record's metadata. The first record of an append to a named
     /// stream starts with a stream header, which is stripped and sets `self.stream`.
     fn own_meta(&mut self, meta: Bytes) -> Bytes {
         match self.records.fence() {
             (Some(fence), true) if is_of_stream(fence) => {
-                let head = StreamHead::decode(&meta);
-                self.stream = head.as_ref().map(|(head, _)| head.name.clone());
-                head.map_or(meta.clone(), |(_, len)| meta.slice(len..))
+                let head = StreamHeadRef::decode(&meta);
+                (self.stream, self.stream_offset) = head.map(|head| (head.name.to_owned(), head.number)).unzip();
+                meta.slice(head.map_or(0, |head| head.len)..)
             }
             (_, true) => {
-                self.stream = None;
+                (self.stream, self.stream_offset) = (None, None);
                 meta
             }
-            _ => meta,
+            _ => {
+                self.stream_offset = self.stream_offset.map(|offset| offset.wrapping_add(1));
+                meta
+            }
         }
     }
 }
@@ -217,6 +234,8 @@ pub struct SubscribeOptions {
     pub stream_id: Option<u64>,
     /// Set to subscribe to a named stream instead of the log: the stream's name and id.
     pub(super) stream: Option<(String, u64)>,
+    /// Set to subscribe to a set of streams instead of the log.
+    pub(super) set: Option<StreamSet>,
 }
 
 impl SubscribeOptions {
@@ -232,6 +251,7 @@ impl SubscribeOptions {
             window_bytes: 4 << 20,
             stream_id: None,
             stream: None,
+            set: None,
         }
     }
 }
@@ -314,7 +334,10 @@ impl Drop for Subscription {
 /// Opens a subscription. Returns when a node has accepted it.
 pub(super) fn open(inner: Arc<Inner>, options: SubscribeOptions) -> BoxFuture<'static, Result<Subscription, Failure>> {
     Box::pin(async move {
-        let stream_id = options.stream.as_ref().map(|(_, id)| *id);
+        let stream_id = match &options.set {
+            Some(StreamSet::Topic { id, .. }) => Some(*id),
+            _ => options.stream.as_ref().map(|(_, id)| *id),
+        };
         if options.stream_id.is_some() && stream_id.is_none() {
             return Err(Failure::refused(ErrorCode::Usage, "a subscription to the whole log takes no stream id"));
         }
@@ -322,7 +345,7 @@ pub(super) fn open(inner: Arc<Inner>, options: SubscribeOptions) -> BoxFuture<'s
         let snapshot = task_state.snapshot().await?;
         let reader = task_state.connect().await?;
         let from = task_state.position.next.unwrap_or_default();
-        let is_beginning = matches!(task_state.options.start, Start::Beginning);
+        let is_beginning = matches!(task_state.options.start, Start::Beginning) && task_state.options.set.is_none();
         let trimmed = (is_beginning && from > 0).then_some(Item::Trimmed { from: 0, to: from });
         let (items, received) = mpsc::channel(ITEMS);
         let (notices, noticed) = mpsc::channel(NOTICES);
@@ -375,7 +398,7 @@ impl SubscriptionTask {
             Start::Offset(offset) => Some(offset),
             _ => None,
         };
-        let position = Position { next, until: options.until, stream: None };
+        let position = Position { next, until: options.until, stream: None, has_gaps: options.set.is_some() };
         SubscriptionTask {
             inner,
             options,
@@ -528,6 +551,9 @@ impl SubscriptionTask {
         })?;
         let request = self.request();
         self.avoid = Some(link.name.clone());
+        if self.options.set.is_some() && link.feature_level < STREAM_SETS_LEVEL {
+            return Err(End::Lost(format!("node {} cannot read topics and prefixes; upgrade it first", link.name)));
+        }
         let opening = self.unless_left_behind(&link, Reader::open(link.clone(), &request));
         let opened = tokio::time::timeout(ACCEPT_TIMEOUT, opening).await;
         let (reader, from) =
@@ -541,7 +567,11 @@ impl SubscriptionTask {
     fn request(&self) -> SubscribeRequest {
         let start = self.position.next.map_or_else(|| self.options.start.clone(), Start::Offset);
         SubscribeRequest {
-            start: self.options.stream.as_ref().map_or(start.clone(), |stream| start_in(stream, &start)),
+            start: match (&self.options.stream, &self.options.set) {
+                (Some(stream), _) => start_in(stream, &start),
+                (None, Some(set)) => Start::Set { set: set.clone(), start: stream_start(&start) },
+                (None, None) => start,
+            },
             until: self.options.until,
             skip_trimmed: self.options.skip_trimmed,
             resume: self.begun,
@@ -587,13 +617,19 @@ impl SubscriptionTask {
                     Some((from, to)) => (Item::Trimmed { from, to }, 0),
                     None => continue,
                 },
-                ItemHead::Progress { .. } => {
+                ItemHead::StreamTrimmed { len, to } => match reader.bytes(len).await {
+                    Ok(name) => (Item::StreamTrimmed { stream: String::from_utf8_lossy(&name).into_owned(), to }, len),
+                    Err(end) => return end,
+                },
+                ItemHead::Progress { next_offset } => {
+                    self.position.maybe_pass(next_offset);
                     if self.has_missed_leader_change(&reader.link) {
                         return End::Lost("it is disconnected from the leader".to_owned());
                     }
                     (Item::Progress { next_offset: self.position.next.unwrap_or_default() }, 0)
                 }
                 ItemHead::CaughtUp { next_offset } => {
+                    self.position.maybe_pass(next_offset);
                     if self.position.next.is_some_and(|next| next < next_offset) {
                         return End::Failed(reader.damage(
                             self.position.next.unwrap_or_default(),
@@ -671,67 +707,6 @@ impl SubscriptionTask {
     fn has_missed_leader_change(&self, link: &Link) -> bool {
         let known = self.inner.pool.view().borrow().clone();
         self.options.node.is_none() && known.leader.is_some() && link.view.borrow().term < known.term
-    }
-}
-
-#[derive(Debug)]
-struct Position {
-    /// The offset of the next record; `None` until a node has resolved the start.
-    next: Option<u64>,
-    until: Option<u64>,
-    /// The offset at which the next frame must start: the end of the previous one. `None` after a
-    /// reconnect or a trimmed range.
-    stream: Option<u64>,
-}
-
-impl Position {
-    /// Called when a node accepts the subscription at the offset `from`. Only the first call sets
-    /// the position: if a later `from` is higher, the node must report the gap as trimmed.
-    fn begin(&mut self, from: u64) {
-        self.stream = None;
-        self.next.get_or_insert(from);
-    }
-
-    fn is_done(&self) -> bool {
-        matches!((self.next, self.until), (Some(next), Some(until)) if next >= until)
-    }
-
-    /// Checks that `frame` follows the previous one without a gap, and advances the position.
-    /// Returns the range of offsets to deliver, or `None` if the frame has no wanted record.
-    fn frame(&mut self, frame: &Frame) -> Result<Option<(u64, u64)>, String> {
-        let header = frame.header();
-        let (base, end) = (header.base_offset, header.next_offset());
-        if let Some(expected) = self.stream.replace(end)
-            && expected != base
-        {
-            return Err(format!("a frame starts at offset {base}, the one before it ended at {expected}"));
-        }
-        let next = self.next.unwrap_or(base);
-        if base > next {
-            return Err(format!("offsets {next} to {} are missing", base - 1));
-        }
-        if header.kind != Kind::Records {
-            return Ok(None);
-        }
-        let to = end.min(self.until.unwrap_or(u64::MAX));
-        if to <= next {
-            return Ok(None);
-        }
-        self.next = Some(to);
-        Ok(Some((next, to)))
-    }
-
-    /// Advances the position past a trimmed range. Returns the part that was not delivered before.
-    fn trimmed(&mut self, from: u64, to: u64) -> Option<(u64, u64)> {
-        self.stream = None;
-        let next = self.next.unwrap_or(from);
-        if to <= next {
-            return None;
-        }
-        // The reported range starts at `next` even if `from` is higher, so that no offset is
-        // skipped silently.
-        self.next = Some(to);
-        Some((next, to))
     }
 }
 

@@ -12,6 +12,7 @@ use graven_protocol::feed::{Start, SubscribeRequest};
 use graven_protocol::keys::{KeyRange, KeyReply, KeyRequest};
 use graven_protocol::locks::{LockClaim, LockHolder, LockKind, LockName};
 use graven_protocol::snapshots::{BodyDigest, GetRequest, PutRequest, chunk_head, end_block, message_block};
+use graven_protocol::stream_sets::StreamSet;
 use graven_protocol::streams::{Producer, StreamAttributes, StreamInfo, StreamSource, StreamStart};
 use graven_protocol::{
     Bounds, DamagedRange, ErrorCode, Failure, FollowerLag, Hello, LatencyHistogram, LeaderView, MemberChange,
@@ -245,7 +246,11 @@ fn subscriptions() -> Vec<SubscribeRequest> {
             Start::Last(_) => Start::Time(1_700_000_000_000),
             Start::Time(_) => Start::Snapshot("orders".to_owned()),
             Start::Snapshot(_) => Start::Stream { name: "orders".to_owned(), id: 300, start: StreamStart::Last(5) },
-            Start::Stream { .. } => return None,
+            Start::Stream { start, .. } => {
+                let set = StreamSet::Topic { name: "orders".to_owned(), id: 300, offsets: vec![0, 7] };
+                Start::Set { set, start: *start }
+            }
+            Start::Set { .. } => return None,
             _ => unreachable!("every variant has an arm"),
         })
     };

@@ -287,6 +287,12 @@ pub trait Feed: Send + 'static {
     fn is_gap(&self, _from: u64) -> bool {
         false
     }
+
+    /// For a set of streams: the stream that the last [`FeedItem::Trimmed`] is about, whose `to` then
+    /// counts in that stream. `None` if the log was trimmed.
+    fn trimmed_stream(&self) -> Option<&str> {
+        None
+    }
 }
 
 /// What a [`Feed`] yields: log entries, or news about the state of the subscription.

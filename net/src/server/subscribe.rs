@@ -39,7 +39,14 @@ pub(super) async fn serve<S: Service>(
                 continue;
             }
             FeedItem::Trimmed { from, to } if feed.is_gap(from) => ItemHead::Gap { from, to },
-            FeedItem::Trimmed { from, to } => ItemHead::Trimmed { from, to },
+            FeedItem::Trimmed { from, to } => match feed.trimmed_stream() {
+                Some(name) => {
+                    let item = [&ItemHead::StreamTrimmed { len: name.len(), to }.encode(), name.as_bytes()].concat();
+                    send.write_chunk(item.into()).await?;
+                    continue;
+                }
+                None => ItemHead::Trimmed { from, to },
+            },
             FeedItem::Progress { next_offset } => ItemHead::Progress { next_offset },
             FeedItem::CaughtUp { next_offset } => ItemHead::CaughtUp { next_offset },
             FeedItem::Done => ItemHead::Done,

@@ -39,6 +39,7 @@ mod metrics;
 mod positions;
 mod query;
 mod read;
+mod read_source;
 mod request_headers;
 mod routes;
 mod stall_guard;

@@ -9,7 +9,9 @@ use graven_net::client::Records;
 use graven_net::server::{ErrorCode, Failure, Feed as _, FeedItem, Opened, Start, SubscribeRequest};
 use graven_node::handle::{Admitted, ClientFeed, NodeHandle};
 use graven_node::range::{From, Until, parse_from, parse_until};
-use graven_node::render::{Preview, RecordId, json_preview};
+use graven_node::render::{Preview, RecordId};
+use graven_node::set_records::{Place, Selection};
+use graven_protocol::stream_sets::StreamSet;
 use graven_protocol::streams::StreamStart;
 use http_body_util::{BodyExt as _, StreamBody};
 use hyper::body::Frame as BodyFrame;
@@ -24,7 +26,7 @@ use super::events::{self, EVENTS};
 use super::live::{BEGIN, COMMENT, Follower, KEEP_ALIVE};
 use super::positions::Position;
 use super::query::Query;
-use super::streams::existing;
+use super::read_source::{Found, Source};
 
 pub(crate) const READ_BYTES: usize = 64 << 10;
 
@@ -39,9 +41,7 @@ struct Range {
     is_live: bool,
     /// The position of a reconnecting client, from which `from` is taken.
     resumed: Option<Position>,
-    /// Restricts the read to the stream with this name. Offsets then count the stream's records,
-    /// not the log's.
-    stream: Option<String>,
+    source: Source,
 }
 
 impl Range {
@@ -57,31 +57,29 @@ impl Range {
             "sse" => Ok(true),
             _ => Err(format!("{text:?} is not sse")),
         })?;
-        let (stream, preview) = (query.take("stream"), query.preview()?);
+        let (source, preview) = (Source::of(&mut query)?, query.preview()?);
+        if after.is_some() && source.selection().is_set() {
+            return Err(HttpError::usage(
+                "the parameter after needs one stream or partition; use from with a log_offset",
+            ));
+        }
         let is_live = is_live.unwrap_or(false);
         let last = if is_live { events::last_id(parts, &mut query) } else { None };
         query.finish()?;
         let mut resumed = None;
         if let Some(last) = last {
-            let position = Position::after_event(&last).filter(|it| it.stream == 0 || stream.is_some());
+            let position = Position::after_event(&last).filter(|it| it.stream == 0 || source.is_stream());
             let position = position.ok_or_else(|| HttpError::usage("Last-Event-ID is not an offset"))?;
             (from, resumed) = (From::Offset(position.next), Some(position));
         }
-        Ok(Range { from, after: after.filter(|_| resumed.is_none()), until, count, preview, is_live, resumed, stream })
+        Ok(Range { from, after: after.filter(|_| resumed.is_none()), until, count, preview, is_live, resumed, source })
     }
 }
 
 pub(crate) async fn answer(port: &HttpPort, by: &Admitted, parts: &Parts) -> Result<Response<Body>, HttpError> {
     let node = &by.node;
     let range = Range::of(parts)?;
-    let (stream, next) = match &range.stream {
-        Some(name) => {
-            let stream = existing(by, name).await?;
-            let next = stream.next_offset;
-            (Some(stream), next)
-        }
-        None => (None, by.read_log().await?),
-    };
+    let Found { stream, set, next } = range.source.find(by).await?;
     if let (Some(position), Some(stream)) = (range.resumed, &stream) {
         position.check(by, stream).await?;
         check_not_beyond(position.next, next)?;
@@ -101,9 +99,10 @@ pub(crate) async fn answer(port: &HttpPort, by: &Admitted, parts: &Parts) -> Res
         Some(Until::End) => limits.until = Some(next),
         None => limits.until = (!range.is_live).then_some(next),
     }
-    let (from, feed) = match &stream {
-        Some(stream) => stream_feed(by, &range, stream.id, limits.until).await?,
-        None => {
+    let (from, feed) = match (&stream, set) {
+        (Some(stream), _) => stream_feed(by, &range, stream.id, limits.until).await?,
+        (None, Some(set)) => set_feed(by, &range, set, (limits.until, next)).await?,
+        (None, None) => {
             let from = first_offset(node, &range, next).await?;
             (from, ClientFeed::Log(Box::new(node.log_feed(from, limits.until))))
         }
@@ -114,16 +113,17 @@ pub(crate) async fn answer(port: &HttpPort, by: &Admitted, parts: &Parts) -> Res
         // A browser reconnects after a 200, but not after a 204.
         return Ok(empty(StatusCode::NO_CONTENT));
     }
+    let selection = range.source.selection();
     let (kind, body) = if is_done {
         (LINES, full(""))
     } else if !range.is_live {
-        (LINES, body(node, feed, Position { next: from, stream: 0 }, limits, Format::Lines(range.preview)))
-    } else if limits.is_endless() && stream.is_none() && range.preview == Preview::WHOLE {
+        (LINES, body(node, feed, Position { next: from, stream: 0 }, limits, (Format::Lines(range.preview), selection)))
+    } else if limits.is_endless() && range.source == Source::Log && range.preview == Preview::WHOLE {
         // The events that followers share contain whole records.
         (EVENTS, Follower::new(&port.live, node, from).telling_gaps(tells_gaps).into_body())
     } else {
         let position = Position::new(node, stream.map_or(0, |stream| stream.id), from);
-        (EVENTS, body(node, feed, position, limits, Format::Events(range.preview)))
+        (EVENTS, body(node, feed, position, limits, (Format::Events(range.preview), selection)))
     };
     Ok(typed(kind, body))
 }
@@ -163,6 +163,22 @@ async fn stream_feed(by: &Admitted, range: &Range, id: u64, until: Option<u64>) 
     let request = SubscribeRequest { start: Start::Beginning, until, skip_trimmed: false, resume };
     let Opened { from, feed } = by.read_stream((id, start), &request).await?;
     Ok((from, ClientFeed::Stream(Box::new(feed))))
+}
+
+/// Like [`stream_feed`], for a set of streams. `next` is the end of the log.
+async fn set_feed(
+    by: &Admitted,
+    range: &Range,
+    set: StreamSet,
+    (until, next): (Option<u64>, u64),
+) -> Result<(u64, ClientFeed), Failure> {
+    if let Some(position) = range.resumed {
+        check_not_beyond(position.next, next)?;
+    }
+    let request =
+        SubscribeRequest { start: Start::Beginning, until, skip_trimmed: false, resume: range.resumed.is_some() };
+    let Opened { from, feed } = by.read_set((set, range.from.in_stream()), &request).await?;
+    Ok((from, ClientFeed::Set(Box::new(feed))))
 }
 
 /// The offset at which a read of the log starts. `next` is the end of the log.
@@ -233,10 +249,10 @@ impl Format {
         preview
     }
 
-    fn write(self, record: &RecordRef<'_>, out: &mut Vec<u8>) {
+    fn write(self, record: &RecordRef<'_>, selection: &Selection, out: &mut Vec<u8>) {
         match self {
-            Format::Lines(preview) => record.write(preview, out),
-            Format::Events(preview) => event(record, preview, out),
+            Format::Lines(preview) => record.write(selection, preview, out),
+            Format::Events(preview) => event_of(record, selection, preview, out),
         }
     }
 
@@ -253,24 +269,29 @@ impl Format {
 pub(crate) struct RecordRef<'a> {
     pub(crate) offset: u64,
     timestamp: u64,
-    stream: Option<&'a str>,
+    stream: Option<(&'a str, u64)>,
     meta: &'a [u8],
     pub(crate) payload: &'a [u8],
 }
 
 impl RecordRef<'_> {
-    fn write(&self, preview: Preview, out: &mut Vec<u8>) {
-        json_preview(out, (self.offset, self.timestamp, self.stream), self.meta, self.payload, preview);
+    fn write(&self, selection: &Selection, preview: Preview, out: &mut Vec<u8>) {
+        let place = Place { offset: self.offset, timestamp: self.timestamp, stream: self.stream };
+        selection.json(out, place, (self.meta, self.payload), preview);
     }
 }
 
 /// Appends a record to `out` as a server-sent event. The offset is the event's id. The data is one
 /// line of JSON, which escapes newlines, so a record cannot terminate the event.
 pub(crate) fn event(record: &RecordRef<'_>, preview: Preview, out: &mut Vec<u8>) {
+    event_of(record, &Selection::Plain, preview, out);
+}
+
+fn event_of(record: &RecordRef<'_>, selection: &Selection, preview: Preview, out: &mut Vec<u8>) {
     out.extend_from_slice(b"id: ");
     out.extend_from_slice(record.offset.to_string().as_bytes());
     out.extend_from_slice(b"\ndata: ");
-    record.write(preview, out);
+    record.write(selection, preview, out);
     out.push(b'\n');
 }
 
@@ -286,7 +307,8 @@ pub(crate) fn each_record(
         let Some(mut records) = records.as_ref().map(Records::iter) else { continue };
         while let Some(record) = records.next() {
             from = record.offset + 1;
-            let (stream, meta, payload) = (records.stream(), &record.meta[..], &record.payload[..]);
+            let (stream, meta, payload) =
+                (records.stream().zip(records.stream_offset()), &record.meta[..], &record.payload[..]);
             write(&RecordRef { offset: record.offset, timestamp: record.timestamp, stream, meta, payload });
         }
     }
@@ -310,16 +332,23 @@ struct RangeBody {
     position: Position,
     limits: Limits,
     format: Format,
+    selection: Selection,
     /// When the last data or keep-alive was sent.
     sent: Instant,
     /// Whether the reader has received an event id, from which it can resume.
     has_id: bool,
 }
 
-fn body(node: &NodeHandle, feed: ClientFeed, position: Position, limits: Limits, format: Format) -> Body {
+fn body(
+    node: &NodeHandle,
+    feed: ClientFeed,
+    position: Position,
+    limits: Limits,
+    (format, selection): (Format, Selection),
+) -> Body {
     let node = node.clone();
     let begin = matches!(format, Format::Events(_)).then(|| Ok(BodyFrame::data(Bytes::from_static(BEGIN))));
-    let records = RangeBody { node, feed, position, limits, format, sent: Instant::now(), has_id: false };
+    let records = RangeBody { node, feed, position, limits, format, selection, sent: Instant::now(), has_id: false };
     let records = futures_util::stream::unfold(Some(records), |records| async move {
         let mut records = records?;
         let next = records.next().await?;
@@ -336,12 +365,22 @@ impl RangeBody {
             if self.limits.left == 0 {
                 return None;
             }
-            match self.feed.next(READ_BYTES).await {
+            let item = self.feed.next(READ_BYTES).await;
+            if let FeedItem::Progress { next_offset } | FeedItem::CaughtUp { next_offset } = item
+                && self.selection.is_set()
+                && next_offset > self.position.next
+            {
+                // The records of other streams were passed. A heartbeat tells the reader, so that it
+                // does not resume at an offset that the log has trimmed.
+                self.position.next = next_offset;
+                self.has_id &= matches!(item, FeedItem::CaughtUp { .. });
+            }
+            match item {
                 FeedItem::Frames(frames) => {
                     let (limits, format) = (&mut self.limits, self.format);
                     let written = each_record(frames, self.position.next, |record| {
                         if limits.take(record.offset, record.timestamp) {
-                            format.write(record, &mut out);
+                            format.write(record, &self.selection, &mut out);
                             self.position.next = record.offset + 1;
                         }
                     });
@@ -357,10 +396,13 @@ impl RangeBody {
                 FeedItem::Trimmed { from, to } if !self.limits.tells_gaps && self.feed.is_gap(from) => {
                     self.position.next = to
                 }
-                FeedItem::Trimmed { from, to } => {
-                    out = self.format.trimmed(from, to);
-                    self.position.next = to;
-                }
+                FeedItem::Trimmed { from, to } => match (self.feed.trimmed_stream(), self.format) {
+                    (None, format) => (out, self.position.next) = (format.trimmed(from, to), to),
+                    (Some(name), Format::Lines(_)) => out = (self.selection.json_trimmed(name, to) + "\n").into(),
+                    (Some(name), Format::Events(_)) => {
+                        out = format!("data: {}\n\n", self.selection.json_trimmed(name, to)).into();
+                    }
+                },
                 FeedItem::Progress { .. } | FeedItem::CaughtUp { .. }
                     if matches!(self.format, Format::Events(_)) && !self.has_id =>
                 {

@@ -162,6 +162,8 @@ pub(crate) struct BatchBuilder {
     /// For each batch, room for its header and then its records.
     out: Vec<u8>,
     headers: Vec<Header>,
+    /// The length of `out` when the headers were last written.
+    sealed: usize,
     /// Scratch space for the fields of a record before its value.
     front: Vec<u8>,
 }
@@ -226,15 +228,27 @@ impl BatchBuilder {
         header.count += 1;
     }
 
-    /// Returns the batches, whose first record has the offset `first`; no bytes without records.
-    pub(crate) fn finish(mut self, mut first: u64) -> Vec<u8> {
+    /// Completes the headers and checksums, unless that is done. The first record has the offset
+    /// `first`.
+    pub(crate) fn seal(&mut self, mut first: u64) {
+        if std::mem::replace(&mut self.sealed, self.out.len()) == self.out.len() {
+            return;
+        }
         let attributes = if self.clock == Clock::Append { APPEND_TIME_BIT } else { 0 };
         for (number, header) in self.headers.iter().enumerate() {
             let end = self.headers.get(number + 1).map_or(self.out.len(), |next| next.at);
             header.write(first, attributes, &mut self.out[header.at..end]);
             first += header.count as u64;
         }
-        self.out
+    }
+
+    /// Removes and returns the batches, whose first record has the offset `first`; no bytes without
+    /// records.
+    pub(crate) fn take(&mut self, first: u64) -> Vec<u8> {
+        self.seal(first);
+        self.headers.clear();
+        (self.sealed, self.front) = (0, Vec::new());
+        std::mem::take(&mut self.out)
     }
 }
 
@@ -272,7 +286,7 @@ pub fn fuzz(bytes: &[u8]) {
     let Some(records) = records_of(&bytes) else { return };
     let mut fetched = BatchBuilder::default();
     records.iter().for_each(|(meta, payload)| fetched.push(meta, payload, 0));
-    let fetched = fetched.finish(0);
+    let fetched = fetched.take(0);
     assert!(fetched.len() > INFLATED_BYTES_MAX || records_of(&fetched) == Some(records));
 }
 
@@ -304,7 +318,7 @@ mod tests {
         let mut builder = BatchBuilder::default();
         builder.push(b"", b"plain", 77);
         builder.push(b"own", b"", 76);
-        let records = records_of(&builder.finish(5)).expect("a valid batch");
+        let records = records_of(&builder.take(5)).expect("a valid batch");
         let [plain, own] = [0, 1].map(|at| RecordMeta::decode(&records[at].0).expect("metadata"));
         assert_eq!(
             (plain.timestamp_ms, plain.key, plain.headers().count(), &records[0].1[..]),
@@ -318,7 +332,7 @@ mod tests {
     fn any_changed_byte_is_refused_or_gives_records_that_survive() {
         let mut builder = BatchBuilder::default();
         (0..3).for_each(|number| builder.push(b"meta", b"value", number));
-        let valid = builder.finish(0);
+        let valid = builder.take(0);
         for (at, byte) in (0..valid.len()).flat_map(|at| (0..=255).map(move |byte| (at, byte))) {
             let mut changed = valid.clone();
             changed[at] = byte;

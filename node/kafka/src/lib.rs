@@ -21,6 +21,7 @@ mod connection;
 mod coordinator;
 mod errors;
 mod fetch;
+mod fill;
 mod group_admin;
 mod groups;
 mod inflate;

@@ -1,12 +1,13 @@
 //! `ListOffsets` and `DeleteRecords`: the two ends of a partition, and offsets by time.
 
+use graven_frame::Frame;
+use graven_net::server::{Feed as _, FeedItem, Start, SubscribeRequest};
 use graven_net::tls::Access;
-use graven_node::handle::Partition;
+use graven_node::handle::{Partition, StreamFeed};
 use graven_protocol::stream_retention::TrimStream;
 use graven_protocol::streams::StreamStart;
 
 use super::errors::{Code, Error};
-use super::fetch::{next_frames, open_feed};
 use super::session::Session;
 use super::settings::{clock, deletes};
 use super::wire::{Decoded, Reader, Writer};
@@ -57,6 +58,24 @@ async fn offset_at(session: &Session, partition: &Partition, timestamp: i64) -> 
         .nth(offset.saturating_sub(frame.header().base_offset) as usize);
     let clock = clock(partition.topic.settings());
     Ok((clock.timestamp_of(&meta.unwrap_or_default(), frame.header().timestamp_ms), offset as i64))
+}
+
+/// Opens a feed of a partition. Returns it with the offset of its first record.
+async fn open_feed(session: &Session, partition: &Partition, start: StreamStart) -> Result<(u64, StreamFeed), Error> {
+    let request = SubscribeRequest { start: Start::Beginning, until: None, skip_trimmed: false, resume: false };
+    let opened =
+        session.service.read_stream((partition.stream.info.id, start), &request).await.map_err(Error::of_read)?;
+    Ok((opened.from, opened.feed))
+}
+
+/// The next records of a feed that is not at its stream's end; none if the disk is slow.
+async fn next_frames(feed: &mut StreamFeed, max_bytes: usize) -> Result<Vec<Frame>, Code> {
+    match feed.next(max_bytes).await {
+        FeedItem::Frames(frames) => Ok(frames),
+        FeedItem::Trimmed { .. } => Err(Code::OffsetOutOfRange),
+        FeedItem::End(failure) => Err(Error::of_read(failure).code),
+        FeedItem::Progress { .. } | FeedItem::CaughtUp { .. } | FeedItem::Done => Ok(Vec::new()),
+    }
 }
 
 pub(crate) async fn delete_records(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {

@@ -8,6 +8,7 @@ use std::time::Instant;
 use graven_frame::MAX_GROUP_BYTES;
 use graven_net::tls::Access;
 use graven_node::handle::{Admitted, Budget, NodeHandle, Partition, TokenCache};
+use graven_replica::streams::table::Stream;
 
 use super::brokers::Brokers;
 use super::coordinator::Coordinator;
@@ -15,6 +16,8 @@ use super::errors::{Code, Error};
 
 /// Maximum number of partitions that all connections keep open between their requests.
 const OPEN_PARTITIONS_MAX: usize = 65_536;
+/// After this many lookups in one topic, a request looks up all its partitions at once.
+const SINGLE_LOOKUPS: usize = 4;
 
 #[derive(Debug)]
 pub(crate) struct KafkaPort {
@@ -63,12 +66,21 @@ pub(crate) struct Session {
 pub(crate) struct Lookup<'a> {
     service: &'a Admitted,
     caught_up: Option<Result<(), Error>>,
+    /// The topic and the access of the last lookups, and how many there were in a row.
+    repeated: Option<(String, Access, usize)>,
+    /// All partitions of that topic, after [`SINGLE_LOOKUPS`].
+    partitions: Vec<Arc<Stream>>,
 }
 
 impl Session {
     pub(crate) fn lookup(&self) -> Lookup<'_> {
         let unfit = || Err(Code::NotLeaderOrFollower.because("this node lags or has no leader"));
-        Lookup { service: &self.service, caught_up: self.port.brokers.is_unfit().then(unfit) }
+        Lookup {
+            service: &self.service,
+            caught_up: self.port.brokers.is_unfit().then(unfit),
+            repeated: None,
+            partitions: Vec::new(),
+        }
     }
 }
 
@@ -83,6 +95,9 @@ impl Lookup<'_> {
         let Some(number) = u32::try_from(number).ok().filter(|_| is_topic_name(topic)) else {
             return Err(Code::UnknownTopicOrPartition.because("no topic can have that name or partition"));
         };
+        if let Some(partition) = self.find_among_many(topic, number, access).await {
+            return Ok(partition);
+        }
         let mut found = self.service.cached_partition(topic, number, access).await.map_err(Error::of_read);
         if found.as_ref().is_err_and(|error| error.code == Code::UnknownTopicOrPartition) {
             self.catch_up().await?;
@@ -91,8 +106,24 @@ impl Lookup<'_> {
         found
     }
 
+    /// Finds a partition without a turn of the protocol thread, once a request has named many
+    /// partitions of its topic.
+    async fn find_among_many(&mut self, topic: &str, number: u32, access: Access) -> Option<Partition> {
+        let Some((_, _, count)) = self.repeated.as_mut().filter(|last| (&*last.0, last.1) == (topic, access)) else {
+            (self.repeated, self.partitions) = (Some((topic.to_owned(), access, 1)), Vec::new());
+            return None;
+        };
+        *count += 1;
+        if *count == SINGLE_LOOKUPS {
+            self.partitions = self.service.all_partitions(topic, access).await.unwrap_or_default();
+        }
+        let (topic, stream) = (self.partitions.first()?, self.partitions.get(number as usize)?);
+        Some(Partition { topic: Arc::clone(topic), stream: Arc::clone(stream) })
+    }
+
     pub(crate) async fn catch_up(&mut self) -> Result<(), Error> {
         if self.caught_up.is_none() {
+            (self.repeated, self.partitions) = (None, Vec::new());
             self.caught_up = Some(self.service.catch_up().await.map_err(Error::of_read));
         }
         self.caught_up.clone().unwrap_or(Ok(()))

@@ -126,6 +126,10 @@ impl Writer {
         self.out
     }
 
+    pub(crate) fn reserve(&mut self, bytes: usize) {
+        self.out.reserve(bytes);
+    }
+
     pub(crate) fn i8(&mut self, number: i8) -> &mut Writer {
         self.out.put_i8(number);
         self

@@ -8,6 +8,7 @@ pub(crate) mod log_front;
 pub(crate) mod peer_status;
 pub(crate) mod pending_events;
 pub(crate) mod snapshot_readers;
+pub(crate) mod stream_changes;
 pub(crate) mod stream_followers;
 pub(crate) mod work_positions;
 pub(crate) mod write_times;
@@ -36,10 +37,12 @@ use self::log_front::Front;
 use self::peer_status::PeerStatus;
 use self::pending_events::PendingEvents;
 use self::snapshot_readers::SnapshotReaders;
+use self::stream_changes::StreamChanges;
 use self::stream_followers::StreamFollowers;
 use self::work_positions::WorkPositions;
 use self::write_times::WriteTimes;
 use super::background_io::LogActivity;
+use super::budget::Budget;
 use super::damage::{DamageReports, LogHealth};
 use super::disk_calls::DiskReads;
 use super::input::Input;
@@ -78,6 +81,9 @@ pub(crate) struct NodeContext {
     pub(crate) lock_changes: watch::Receiver<u64>,
     /// Wakes the readers that wait for a change of one particular stream.
     pub(crate) stream_followers: Arc<StreamFollowers>,
+    pub(crate) stream_changes: Arc<StreamChanges>,
+    /// Limits the streams in which readers of topics and prefixes have unread records.
+    pub(crate) set_streams: Budget,
     /// The most recently read page of key changes, cached by the revision that it starts after.
     /// Most watchers ask for the same page.
     pub(crate) key_changes: LastAnswer<u64, Result<Arc<KeyPage>, Failure>>,

@@ -13,12 +13,14 @@ use graven_net::server::{
 };
 use graven_net::tls::Access;
 use graven_protocol::operation::{OPERATIONS_LEVEL, Operation, Semantics};
+use graven_protocol::stream_sets::StreamSet;
 use graven_protocol::streams::{StreamInfo, StreamStart};
 use graven_protocol::work::CursorName;
 use graven_protocol::{Action, operation, role_needed};
 
 use super::leader::{Again, LEADER_WAIT, Leader, at_leader};
 use super::streams::feed::StreamFeed;
+use super::streams::set_feed::SetFeed;
 use super::{forward, keys, operations, requests, streams, work};
 use crate::ask::{check_level, read_index, until_led};
 use crate::handle::NodeHandle;
@@ -185,6 +187,15 @@ impl Admitted {
         request: &'a SubscribeRequest,
     ) -> BoxFuture<'a, Result<Opened<StreamFeed>, Failure>> {
         Box::pin(async move { streams::feed::open(&self.node.context, &self.caller, from, request).await })
+    }
+
+    /// Opens a feed of a set of streams, at a position in the log.
+    pub fn read_set<'a>(
+        &'a self,
+        from: (StreamSet, StreamStart),
+        request: &'a SubscribeRequest,
+    ) -> BoxFuture<'a, Result<Opened<SetFeed>, Failure>> {
+        streams::set_feed::open(&self.node.context, &self.caller, from, request)
     }
 
     /// Runs a linearizable read on this node, within the caller's limit on concurrent requests.

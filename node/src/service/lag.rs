@@ -194,6 +194,10 @@ impl<F: Feed> Feed for GuardedFeed<F> {
         self.feed.is_gap(from)
     }
 
+    fn trimmed_stream(&self) -> Option<&str> {
+        self.feed.trimmed_stream()
+    }
+
     async fn next(&mut self, max_bytes: usize) -> FeedItem {
         tokio::select! {
             biased;

@@ -165,6 +165,9 @@ impl Service for NodeService {
         let (from, feed) = if let Start::Stream { id, start, .. } = request.start {
             let Opened { from, feed } = streams::feed::open(&self.context, &caller, (id, start), &request).await?;
             (from, ClientFeed::Stream(Box::new(feed)))
+        } else if let Start::Set { set, start } = request.start.clone() {
+            let Opened { from, feed } = streams::set_feed::open(&self.context, &caller, (set, start), &request).await?;
+            (from, ClientFeed::Set(Box::new(feed)))
         } else {
             caller.check_unrestricted("read the whole log")?;
             let Opened { from, feed } = subscriptions::open(&self.context, request).await?;

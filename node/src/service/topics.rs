@@ -98,6 +98,39 @@ impl Admitted {
         look(&self.node.context, find).await?.ok_or_else(missing)
     }
 
+    /// All partitions of a topic in this node's state, which may be outdated; none without a topic.
+    pub fn all_partitions<'a>(
+        &'a self,
+        topic: &'a str,
+        access: Access,
+    ) -> BoxFuture<'a, Result<Vec<Arc<Stream>>, Failure>> {
+        Box::pin(async move {
+            self.caller.check_stream(topic, access)?;
+            let name = topic.to_owned();
+            let find = move |replica: &Replica| {
+                let Some(topic) = replica.streams().named(&name) else { return Vec::new() };
+                (0..).map_while(|number| replica.streams().partition(topic, number).cloned()).collect()
+            };
+            look(&self.node.context, find).await
+        })
+    }
+
+    /// Follows the rows of partitions that the caller has looked up, for reading their records.
+    pub fn follow_partitions(&self, streams: Vec<Arc<Stream>>) -> BoxFuture<'_, Result<Vec<Following>, Failure>> {
+        Box::pin(async move {
+            let mut all = Vec::new();
+            for page in streams.chunks(PAGE_STREAMS) {
+                let ids: Vec<u64> = page.iter().map(|stream| stream.info.id).collect();
+                let followers = Arc::clone(&self.node.context.stream_followers);
+                let follow = move |replica: &Replica| -> Vec<Following> {
+                    ids.into_iter().map(|id| followers.follow(id, replica.streams().get(id).cloned())).collect()
+                };
+                all.extend(look(&self.node.context, follow).await?);
+            }
+            Ok(all)
+        })
+    }
+
     /// Follows the state of a topic's partition 0, which changes with the topic's settings.
     pub fn follow_topic<'a>(&'a self, partition: &'a Partition) -> BoxFuture<'a, Result<Following, Failure>> {
         Box::pin(async move { follow(&self.node.context, partition.topic.info.id).await })

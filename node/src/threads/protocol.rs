@@ -31,6 +31,7 @@ use super::turn;
 use super::turn::TURN_INPUTS;
 use crate::context::NodeContext;
 use crate::context::peer_status::PeerStatus;
+use crate::context::stream_changes::StreamChanges;
 use crate::context::stream_followers::StreamFollowers;
 use crate::errors::Fatal;
 use crate::input::{Input, PendingAppend, ReplyTo};
@@ -117,6 +118,7 @@ pub(crate) struct Channels {
     pub(crate) keys_revision: watch::Sender<u64>,
     pub(crate) lock_changes: watch::Sender<u64>,
     pub(crate) stream_followers: Arc<StreamFollowers>,
+    pub(crate) stream_changes: Arc<StreamChanges>,
     pub(crate) fatal: mpsc::Sender<Fatal>,
     /// Reports the id and new address of a member that answered at an address other than the one in
     /// the log.
@@ -494,6 +496,7 @@ impl Protocol {
                 channel.send_if_modified(|published| std::mem::replace(published, number) != number);
             }
             let (changed, streams) = (self.replica.take_changed_streams(), self.replica.streams());
+            self.channels.stream_changes.publish(changed.as_ref(), streams, self.replica.view().next_offset);
             self.channels.stream_followers.publish(changed, |id| streams.get(id).cloned());
             while let Some(effect) = self.replica.poll() {
                 self.carry_out(effect, &mut undone);

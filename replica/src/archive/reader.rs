@@ -9,6 +9,7 @@ use graven_wal::{Disk, LogReader, ReadError};
 
 use super::file::{MappedFile, Point};
 use super::table::{ArchiveFile, FileId, FileList};
+use crate::streams::directory::Directories;
 
 /// Maximum number of mapped files. The index of each takes up to 200 KB of memory.
 const MAPPED_MAX: usize = 128;
@@ -49,6 +50,7 @@ struct Shared {
     /// The log's first offset, which the replica raises before it deletes any segment.
     first_offset: Arc<AtomicU64>,
     shelf: Mutex<Shelf>,
+    directories: Directories,
 }
 
 type Open = dyn Fn(&ArchiveFile) -> Option<MappedFile> + Send + Sync;
@@ -78,7 +80,10 @@ impl RecordReader {
     pub(crate) fn new<D: Disk>(log: LogReader, disk: D, first_offset: Arc<AtomicU64>, list: Arc<FileList>) -> Self {
         let open = Box::new(move |file: &ArchiveFile| MappedFile::open(&disk, file));
         let shelf = Mutex::new(Shelf { list, ..Shelf::default() });
-        RecordReader { log, shared: Arc::new(Shared { open, first_offset, shelf }) }
+        RecordReader {
+            log,
+            shared: Arc::new(Shared { open, first_offset, shelf, directories: Directories::default() }),
+        }
     }
 
     /// A reader for which all records before `log` are trimmed.
@@ -87,7 +92,12 @@ impl RecordReader {
         let first_offset = Arc::new(AtomicU64::new(u64::MAX));
         RecordReader {
             log,
-            shared: Arc::new(Shared { open: Box::new(|_| None), first_offset, shelf: Mutex::default() }),
+            shared: Arc::new(Shared {
+                open: Box::new(|_| None),
+                first_offset,
+                shelf: Mutex::default(),
+                directories: Directories::default(),
+            }),
         }
     }
 
@@ -95,6 +105,10 @@ impl RecordReader {
     #[must_use]
     pub fn log(&self) -> &LogReader {
         &self.log
+    }
+
+    pub(crate) fn directories(&self) -> &Directories {
+        &self.shared.directories
     }
 
     /// Offset of the oldest record that no trim of the log has removed. Never blocks.

@@ -1,11 +1,15 @@
 //! Streams: named, independently numbered sequences of records within the log.
 
 pub mod commands;
+pub mod directory;
 pub(crate) mod entry;
 pub(crate) mod front;
 pub(crate) mod full_disk;
+pub mod merge;
+pub mod part;
 pub mod reader;
 pub(crate) mod row;
+pub mod set;
 pub mod table;
 pub mod trim;
 pub mod usage;

@@ -8,13 +8,14 @@
 //! A *place* is the log offset of an append's first record plus one; 0 means none.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 
-use graven_frame::{Body, Chain, Frame, Group, GroupBuilder, GroupHeaderSpec, Header, HeaderSpec, Kind};
-use graven_protocol::streams::{StreamHeadRef, StreamStart};
+use graven_frame::Frame;
+use graven_protocol::streams::StreamStart;
 use graven_wal::Age;
 
-use super::table::{Limit, Stream, stream_of};
+use super::directory::Entries;
+use super::part::{Append, Part, frame_of};
+use super::table::{Limit, Stream};
 use crate::archive::{RecordReadError, RecordReader};
 
 /// A reader's position in a stream. It finds the stream's records in the log by following the links
@@ -26,32 +27,15 @@ pub struct StreamCursor {
     limits: Vec<Limit>,
     /// The stream offset of the next record to return.
     next: u64,
-    /// Log position (offset plus one) of the last append that was returned or skipped; 0 if none.
+    /// The place of the last append that was returned or skipped; 0 if none.
     passed: u64,
-    /// Stack of the log positions of appends still to be read. The next one is on top.
+    /// Stack of the places of appends still to be read. The next one is on top.
     ahead: Vec<u64>,
-    /// Cache of the stream's records from the log entries read last. A search usually needs them
-    /// again.
+    /// The place of the next part, if [`StreamCursor::peek`] has found it; else 0.
+    pub(super) found: u64,
+    /// The parts that were read last from the archive, whose entries the node does not cache. A
+    /// search usually needs them again.
     recent: VecDeque<Part>,
-}
-
-/// One stream's records within one log entry.
-#[derive(Debug, Clone)]
-struct Part {
-    /// The records, repackaged as a log entry that is numbered with stream offsets instead of log
-    /// offsets.
-    frame: Frame,
-    /// The stream offset of the first record that is not trimmed.
-    begins: u64,
-    /// Log position (offset plus one) of the stream's first append in the entry.
-    first: u64,
-    last: u64,
-    /// The stream offset and the place of each of the appends.
-    appends: Arc<[(u64, u64)]>,
-    /// Log position (offset plus one) of the stream's last append before this entry. `jump` is a
-    /// skip-list link to one further back.
-    previous: u64,
-    jump: u64,
 }
 
 /// The result of [`StreamCursor::read`].
@@ -68,10 +52,24 @@ pub enum StreamStep {
     },
 }
 
-/// Number of log entries whose records a cursor caches.
+/// The result of [`StreamCursor::peek`].
+pub(super) enum Peeked {
+    Part(Part),
+    /// The records before this offset were trimmed.
+    Trimmed(u64),
+    End,
+}
+
+/// Number of archived parts that a cursor caches.
 const RECENT: usize = 8;
 
 impl StreamCursor {
+    fn new(stream: &Stream, next: u64) -> StreamCursor {
+        let own = Limit { id: stream.info.id, end: (u64::MAX, 0) };
+        let limits = std::iter::once(own).chain(stream.sources().iter().copied()).collect();
+        StreamCursor { limits, next, passed: 0, ahead: Vec::new(), found: 0, recent: VecDeque::new() }
+    }
+
     /// Opens a cursor on `stream` at `start`. Also returns the stream offset of the first untrimmed
     /// record at or after `start`. `first_offset` is the oldest offset that the whole log still
     /// has.
@@ -84,15 +82,27 @@ impl StreamCursor {
         first_offset: u64,
         start: StreamStart,
     ) -> Result<(StreamCursor, u64), RecordReadError> {
-        StreamCursor::open_from(reader, stream, (first_offset, stream.first_offset()), start)
+        StreamCursor::open_in(&mut Entries::new(reader, first_offset), stream, start)
     }
 
-    /// Like [`StreamCursor::open`], but treats the stream as trimmed up to the stream offset
+    /// [`StreamCursor::open`] as part of a read of several streams.
+    ///
+    /// # Errors
+    /// The log cannot be read.
+    pub fn open_in(
+        entries: &mut Entries<'_>,
+        stream: &Stream,
+        start: StreamStart,
+    ) -> Result<(StreamCursor, u64), RecordReadError> {
+        StreamCursor::open_from(entries, stream, stream.first_offset(), start)
+    }
+
+    /// Like [`StreamCursor::open_in`], but treats the stream as trimmed up to the stream offset
     /// `floor`, whatever its real first offset is.
     pub(crate) fn open_from(
-        reader: &RecordReader,
+        entries: &mut Entries<'_>,
         stream: &Stream,
-        (first_offset, floor): (u64, u64),
+        floor: u64,
         start: StreamStart,
     ) -> Result<(StreamCursor, u64), RecordReadError> {
         let end = stream.info.next_offset;
@@ -104,21 +114,53 @@ impl StreamCursor {
             StreamStart::Time(ms) => (0, ms),
         };
         let (next, from) = (from, from.max(floor));
-        let passed = if from < end { 0 } else { stream.newest() };
-        let mut cursor =
-            StreamCursor { limits: limits_of(stream), next, passed, ahead: Vec::new(), recent: VecDeque::new() };
-        let is_wanted = |part: &Part| part.frame.next_offset() > from && part.frame.header().timestamp_ms >= since;
-        let begins = match cursor.seek(reader, first_offset, stream.newest(), from, is_wanted)? {
-            Some(part) if from < end => {
+        let mut cursor = StreamCursor::new(stream, next);
+        let is_wanted = |part: &Part| part.offsets.end > from && part.header().timestamp_ms >= since;
+        let begins = match cursor.seek(entries, stream, (from, 0), is_wanted)? {
+            Some(part) => {
                 cursor.ahead.push(part.place_of(from));
                 part.begins.max(from)
             }
-            _ => end.max(from),
+            None => end.max(from),
         };
         if !matches!(start, StreamStart::Offset(_)) {
             cursor.next = begins;
         }
         Ok((cursor, begins))
+    }
+
+    /// Opens a cursor at the first record that has at least the stream offset `from` and the log
+    /// offset `log_offset`. Reads no entry that ends before the log offset `entry_begins`. Also
+    /// returns the part with that record.
+    pub(super) fn open_at(
+        entries: &mut Entries<'_>,
+        stream: &Stream,
+        from: u64,
+        (log_offset, entry_begins): (u64, u64),
+    ) -> Result<(StreamCursor, Option<Part>), RecordReadError> {
+        let mut cursor = StreamCursor::new(stream, stream.info.next_offset.max(from));
+        let is_wanted = |part: &Part| part.offsets.end > from && part.offset_at(log_offset) < part.offsets.end;
+        let part = cursor.seek(entries, stream, (from, entry_begins), is_wanted)?;
+        if let Some(part) = &part {
+            cursor.next = part.offset_at(log_offset).max(part.begins).max(from);
+            cursor.ahead.push(part.place_of(cursor.next));
+        }
+        Ok((cursor, part))
+    }
+
+    /// The stream offset of the first untrimmed record whose log offset is at least `log_offset`;
+    /// the stream's end if there is none.
+    ///
+    /// # Errors
+    /// The log cannot be read.
+    pub fn offset_at(
+        reader: &RecordReader,
+        stream: &Stream,
+        first_offset: u64,
+        log_offset: u64,
+    ) -> Result<u64, RecordReadError> {
+        let entries = &mut Entries::new(reader, first_offset);
+        Ok(StreamCursor::open_at(entries, stream, stream.first_offset(), (log_offset.max(first_offset), 0))?.0.next)
     }
 
     /// The place of the append that has the next record, if there is one. Valid only before the
@@ -134,6 +176,12 @@ impl StreamCursor {
         self.next
     }
 
+    /// A log offset before which this cursor reads no entry.
+    #[must_use]
+    pub fn reads_from(&self) -> u64 {
+        self.passed.max(self.found).saturating_sub(1)
+    }
+
     /// Whether all unread records are in the log's newest segment, so that they can be read from
     /// memory.
     #[must_use]
@@ -143,30 +191,31 @@ impl StreamCursor {
 
     /// Searches the stream backwards for the earliest log entry whose records satisfy `is_wanted`.
     /// The predicate must also hold for all later entries. Stores the places of the later entries
-    /// that it passes in `ahead`. No record before the stream offset `from` is wanted.
+    /// that it passes in `ahead`. No record before the stream offset `from` is wanted, and none at a
+    /// place up to `after`.
     fn seek(
         &mut self,
-        reader: &RecordReader,
-        first_offset: u64,
-        newest: u64,
-        from: u64,
+        entries: &mut Entries<'_>,
+        stream: &Stream,
+        (from, after): (u64, u64),
         is_wanted: impl Fn(&Part) -> bool,
     ) -> Result<Option<Part>, RecordReadError> {
-        if self.passed > 0 || newest == 0 {
+        let mut wanted_at = |cursor: &mut StreamCursor, place: u64| {
+            if place > after { Ok(cursor.part(entries, place)?.filter(&is_wanted)) } else { Ok(None) }
+        };
+        self.passed = stream.newest();
+        if from >= stream.info.next_offset {
             return Ok(None);
         }
-        let Some(mut at) = self.part(reader, first_offset, newest)?.filter(&is_wanted) else {
-            self.passed = newest;
-            return Ok(None);
-        };
-        while at.frame.header().base_offset > from {
-            let further = match self.part(reader, first_offset, at.jump) {
+        let Some(mut at) = wanted_at(self, stream.newest())? else { return Ok(None) };
+        while at.offsets.start > from {
+            let further = match wanted_at(self, at.jump) {
                 // The jump may lead past the wanted records into a lost archive file.
                 Err(RecordReadError::Missing { .. }) => None,
-                further => further?.filter(&is_wanted),
+                further => further?,
             };
             let earlier = match further {
-                None => self.part(reader, first_offset, at.previous)?.filter(&is_wanted),
+                None => wanted_at(self, at.previous)?,
                 further => further,
             };
             let Some(earlier) = earlier else { break };
@@ -187,181 +236,146 @@ impl StreamCursor {
         first_offset: u64,
         max_bytes: usize,
     ) -> Result<StreamStep, RecordReadError> {
-        if self.next < stream.first_offset() {
-            let from = self.next;
-            (*self, _) = StreamCursor::open(reader, stream, first_offset, StreamStart::Beginning)?;
-            return Ok(StreamStep::Trimmed { from, to: self.next });
+        let entries = &mut Entries::new(reader, first_offset);
+        match self.skip_trimmed(entries, stream)? {
+            Some((from, to)) => Ok(StreamStep::Trimmed { from, to }),
+            None => self.read_on(entries, stream, max_bytes),
         }
-        self.read_on(reader, stream, first_offset, max_bytes)
+    }
+
+    /// Moves past the unread records that the stream has trimmed, if any. Returns their range.
+    pub(super) fn skip_trimmed(
+        &mut self,
+        entries: &mut Entries<'_>,
+        stream: &Stream,
+    ) -> Result<Option<(u64, u64)>, RecordReadError> {
+        let from = self.next;
+        if from >= stream.first_offset() {
+            return Ok(None);
+        }
+        (*self, _) = StreamCursor::open_in(entries, stream, StreamStart::Beginning)?;
+        Ok(Some((from, self.next)))
     }
 
     /// Like [`StreamCursor::read`], but also returns records that the stream has trimmed, as long
     /// as the log still has them.
     pub(crate) fn read_on(
         &mut self,
-        reader: &RecordReader,
+        entries: &mut Entries<'_>,
         stream: &Stream,
-        first_offset: u64,
         max_bytes: usize,
     ) -> Result<StreamStep, RecordReadError> {
-        let (mut frames, mut bytes) = (Vec::new(), 0);
+        let (mut frames, mut appends, mut bytes) = (Vec::new(), Vec::new(), 0);
         while bytes < max_bytes {
+            match self.peek(entries, stream)? {
+                Peeked::Part(part) => {
+                    self.take(entries, stream, &part, &mut appends)?;
+                    if let Some(frame) = frame_of(&appends) {
+                        bytes += frame.encoded_len();
+                        frames.push(frame);
+                    }
+                    appends.clear();
+                }
+                Peeked::Trimmed(to) if frames.is_empty() => {
+                    return Ok(StreamStep::Trimmed { from: self.skip_to(to), to });
+                }
+                Peeked::Trimmed(_) | Peeked::End => break,
+            }
+        }
+        Ok(StreamStep::Frames(frames))
+    }
+
+    /// Finds the part with the next record, without reading any record.
+    pub(super) fn peek(&mut self, entries: &mut Entries<'_>, stream: &Stream) -> Result<Peeked, RecordReadError> {
+        self.found = 0;
+        loop {
             while self.ahead.last().is_some_and(|place| *place <= self.passed) {
                 self.ahead.pop();
             }
             if self.ahead.is_empty() && stream.newest() > self.passed {
                 self.ahead.push(stream.newest());
             }
-            let Some(place) = self.ahead.last().copied() else { break };
-            let Some(part) = self.part(reader, first_offset, place)? else {
-                // The log was trimmed past this append after the cursor noted its position. Skip
-                // it.
+            let Some(place) = self.ahead.last().copied() else {
+                self.recent.clear();
+                let end = stream.info.next_offset;
+                return Ok(if self.next < end { Peeked::Trimmed(end) } else { Peeked::End });
+            };
+            let Some(part) = self.part(entries, place)? else {
+                // The log was trimmed past this append after the cursor noted its position.
                 self.passed = place;
                 continue;
             };
-            if let Some(earlier) = self.before(reader, first_offset, &part)? {
+            if let Some(earlier) = self.before(entries, &part)? {
                 self.ahead.push(earlier);
-                continue;
-            }
-            if part.begins > self.next && !frames.is_empty() {
-                break;
-            }
-            if part.begins > self.next {
-                let from = std::mem::replace(&mut self.next, part.begins);
-                return Ok(StreamStep::Trimmed { from, to: self.next });
-            }
-            self.passed = part.last;
-            if part.frame.next_offset() > self.next {
-                self.next = part.frame.next_offset();
-                bytes += part.frame.encoded_len();
-                frames.push(part.frame);
+            } else if part.begins > self.next {
+                return Ok(Peeked::Trimmed(part.begins));
+            } else if part.offsets.end <= self.next {
+                self.passed = part.last;
+            } else {
+                self.found = part.first;
+                return Ok(Peeked::Part(part));
             }
         }
-        let end = stream.info.next_offset;
-        if frames.is_empty() && self.next < end && self.passed >= stream.newest() {
-            let from = std::mem::replace(&mut self.next, end);
-            return Ok(StreamStep::Trimmed { from, to: end });
-        }
-        if self.passed >= stream.newest() {
-            // Frees the cached frames: a waiting reader must not keep the files of removed segments
-            // open.
-            self.recent.clear();
-        }
-        Ok(StreamStep::Frames(frames))
     }
 
-    /// Follows the back links of `part`. Returns the log position of an earlier append that still
-    /// has to be read, if there is one.
-    fn before(
+    /// Moves past trimmed records to the offset `to`. Returns the first offset that was skipped.
+    pub(super) fn skip_to(&mut self, to: u64) -> u64 {
+        std::mem::replace(&mut self.next, to)
+    }
+
+    /// Adds the verified appends of the part that [`StreamCursor::peek`] has returned to `out`, and
+    /// moves past them. Does neither if their segment was deleted since.
+    pub(super) fn take(
         &mut self,
-        reader: &RecordReader,
-        first_offset: u64,
+        entries: &mut Entries<'_>,
+        stream: &Stream,
         part: &Part,
-    ) -> Result<Option<u64>, RecordReadError> {
+        out: &mut Vec<Append>,
+    ) -> Result<(), RecordReadError> {
+        self.found = 0;
+        if part.read(entries, out)? {
+            (self.passed, self.next) = (part.last, part.offsets.end);
+        }
+        if self.passed >= stream.newest() {
+            // A waiting reader must not keep archive files open.
+            self.recent.clear();
+        }
+        Ok(())
+    }
+
+    /// Follows the back links of `part`. Returns the place of an earlier append that still has to be
+    /// read, if there is one.
+    fn before(&mut self, entries: &mut Entries<'_>, part: &Part) -> Result<Option<u64>, RecordReadError> {
         for place in [part.jump, part.previous] {
-            if place > self.passed && self.part(reader, first_offset, place)?.is_some() {
+            if place > self.passed && self.part(entries, place)?.is_some() {
                 return Ok(Some(place));
             }
         }
         Ok(None)
     }
 
-    /// Reads the stream's records from the log entry at `place`, a log offset plus one. `None` if
-    /// the entry is trimmed or `place` is 0.
-    fn part(&mut self, reader: &RecordReader, first_offset: u64, place: u64) -> Result<Option<Part>, RecordReadError> {
+    /// The stream's appends in the log entry at `place`. `None` if the entry is trimmed or `place`
+    /// is 0.
+    pub(super) fn part(&mut self, entries: &mut Entries<'_>, place: u64) -> Result<Option<Part>, RecordReadError> {
         let Some(offset) = place.checked_sub(1) else { return Ok(None) };
         let known = self.recent.iter().find(|part| (part.first..=part.last).contains(&place));
-        if let Some(part) = known.filter(|_| offset >= first_offset) {
+        if let Some(part) = known.filter(|_| offset >= entries.first_offset) {
             return Ok(Some(part.clone()));
         }
-        let Some(frame) = reader.frame_at(offset)? else { return Ok(None) };
-        let part = Part::of(&frame, place, &self.limits, first_offset);
-        self.recent.extend(part.clone());
-        if self.recent.len() > RECENT {
-            self.recent.pop_front();
+        let Some(directory) = entries.directory(offset)? else { return Ok(None) };
+        let is_archived = directory.is_archived();
+        let part = Part::of(directory, place, &self.limits, entries.first_offset);
+        if is_archived {
+            self.recent.extend(part.clone());
+            self.recent.drain(..self.recent.len().saturating_sub(RECENT));
         }
         Ok(part)
     }
 }
 
-fn limits_of(stream: &Stream) -> Vec<Limit> {
-    let own = Limit { id: stream.info.id, end: (u64::MAX, 0) };
-    std::iter::once(own).chain(stream.sources().iter().copied()).collect()
-}
-
-impl Part {
-    /// Extracts one stream's records from the log entry `frame`. The stream is that of the append
-    /// at `place`, a log offset plus one. Records beyond a fork point in `limits` are left out.
-    fn of(frame: &Frame, place: u64, limits: &[Limit], first_offset: u64) -> Option<Part> {
-        let placed = |at: &mut u64, group: Group| {
-            let place = *at + 1;
-            *at += u64::from(group.header().count);
-            Some((place, group))
-        };
-        let groups = || frame.groups().map_while(Result::ok).scan(frame.header().base_offset, placed);
-        let named = groups().find(|(at, _)| *at == place).and_then(|(_, group)| stream_of(group.header().fence))?;
-        let limit = limits.iter().find(|limit| limit.id == named)?;
-        let (mut count, mut chunks) = (0, Vec::new());
-        // The links of the first matching append, and the number of its trimmed records.
-        let mut found: Option<(u64, u64, u64)> = None;
-        let (mut appends, mut follows_trim) = (Vec::new(), false);
-        for (place, group) in groups().filter(|(_, group)| stream_of(group.header().fence) == Some(named)) {
-            if place - 1 + u64::from(group.header().count) <= first_offset {
-                follows_trim = true;
-                continue;
-            }
-            let meta = group.records().next()?.meta();
-            let head = StreamHeadRef::decode(&meta)?;
-            let group = group.with_first_meta(&meta[head.len..], None);
-            let Some(group) = up_to(group, head.number, limit.end) else { break };
-            appends.push((head.number, place));
-            found.get_or_insert((head.previous, head.jump, first_offset.saturating_sub(place - 1)));
-            count += group.header().count;
-            chunks.extend_from_slice(group.body().chunks());
-        }
-        let ((previous, jump, trimmed), &(number, first), &(_, last)) = (found?, appends.first()?, appends.last()?);
-        // The append at `place` may be trimmed: an old fork reaches later appends only through it.
-        if place > last {
-            return None;
-        }
-        // Links to trimmed appends could lead back to this part.
-        let (previous, jump) = if follows_trim { (0, 0) } else { (previous, jump) };
-        let Header { term, index, timestamp_ms, .. } = *frame.header();
-        let spec = HeaderSpec { kind: Kind::Records, term, index, base_offset: number, count, timestamp_ms };
-        let body = Body::from_chunks(chunks);
-        let crc = body.crc();
-        let frame = Frame::seal(spec, Chain::START, body, crc);
-        let begins = number + trimmed;
-        Some(Part { frame, begins, first, last, appends: appends.into(), previous, jump })
-    }
-
-    /// The place of the append that has the record at the stream offset `offset`, or of the first
-    /// one if that record is earlier.
-    fn place_of(&self, offset: u64) -> u64 {
-        self.appends.iter().rfind(|(number, _)| *number <= offset).map_or(self.first, |(_, place)| *place)
-    }
-}
-
-/// Cuts a batch of records off at a fork point: after `bytes` bytes of the record at `offset`.
-/// `number` is the stream offset of the batch's first record. `None` if nothing is left.
-fn up_to(group: Group, number: u64, (offset, bytes): (u64, u32)) -> Option<Group> {
-    if number + u64::from(group.header().count) <= offset {
-        return Some(group);
-    }
-    let mut builder = GroupBuilder::new();
-    for (at, record) in (number..).zip(group.records()).take_while(|(at, _)| *at <= offset) {
-        let payload = record.payload();
-        let kept = if at < offset { payload.len() } else { (bytes as usize).min(payload.len()) };
-        if at < offset || kept > 0 {
-            // Cannot fail: the result is smaller than the original group.
-            let _ = builder.push(&record.meta(), &payload[..kept]);
-        }
-    }
-    (builder.count() > 0).then(|| builder.finish(GroupHeaderSpec::default()))
-}
-
 #[cfg(test)]
 mod tests {
+    use graven_frame::{GroupBuilder, GroupHeaderSpec};
     use graven_protocol::streams::{STREAM_BIT, StreamHead, StreamSource};
     use graven_wal::sim::SimDisk;
 

@@ -99,6 +99,12 @@ impl Stream {
         Stream { name: name.into(), info, groups: 0, places: Vec::new(), owner, forks: 0, rare: None, front: None }
     }
 
+    /// The stream's name, without a copy.
+    #[must_use]
+    pub fn name(&self) -> Arc<str> {
+        Arc::clone(&self.name)
+    }
+
     fn rare(&self) -> &Rare {
         self.rare.as_deref().unwrap_or(&UNUSED)
     }

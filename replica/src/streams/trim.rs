@@ -11,6 +11,7 @@ use std::sync::Arc;
 use graven_protocol::stream_retention::StreamRetention;
 use graven_protocol::streams::StreamStart;
 
+use super::directory::Entries;
 use super::front::{Mark, Reading, age_ms};
 use super::reader::{StreamCursor, StreamStep};
 use super::table::Stream;
@@ -135,7 +136,9 @@ impl DueStreams {
         budget: &mut u64,
     ) -> Result<Option<Mark>, RecordReadError> {
         let (old, retention, end) = (stream.mark(), stream.retention(), stream.info.next_offset);
-        let open = |offset| StreamCursor::open_from(reader, stream, (self.log_first, offset), StreamStart::Beginning);
+        let open = |offset| {
+            StreamCursor::open_from(&mut Entries::new(reader, self.log_first), stream, offset, StreamStart::Beginning)
+        };
         let (cursor, begins) = open(from)?;
         // A fork's size does not include the records of its source.
         let own = stream.info.source.map_or(0, |source| source.next_offset());
@@ -183,7 +186,7 @@ impl DueStreams {
         let mut most = 1;
         while cursor.next_offset() < stream.info.next_offset {
             let from = cursor.next_offset();
-            let frames = match cursor.read_on(reader, stream, self.log_first, most)? {
+            let frames = match cursor.read_on(&mut Entries::new(reader, self.log_first), stream, most)? {
                 StreamStep::Frames(frames) => frames,
                 // The log was trimmed during the walk, so the caller's byte counts would be wrong.
                 StreamStep::Trimmed { .. } => return Ok(false),

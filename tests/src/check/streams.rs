@@ -359,6 +359,11 @@ impl Streams {
         Ok(())
     }
 
+    /// The log offset and the payload of each record of the stream `id`.
+    pub fn records(&self, id: u64) -> impl Iterator<Item = (u64, &Bytes)> {
+        self.streams.get(&id).into_iter().flat_map(|known| &known.records).map(|it| (it.offset, &it.payload))
+    }
+
     /// Checks a step of a reader of stream `id` that needs the record `next`. On the node, the log
     /// begins at `first_offset` and the stream at `floor`. Returns the reader's next record.
     ///

@@ -15,6 +15,7 @@ use graven_replica::streams::reader::{StreamCursor, StreamStep};
 use graven_replica::streams::table::Stream;
 use tokio::sync::watch;
 
+use super::set_feed::SetFeed;
 use crate::ask::{look, read_index};
 use crate::context::NodeContext;
 use crate::context::stream_followers::Following;
@@ -32,6 +33,8 @@ pub enum ClientFeed {
     Log(Box<NodeFeed>),
     /// Reads one stream.
     Stream(Box<StreamFeed>),
+    /// Reads a topic, or the streams with a prefix.
+    Set(Box<SetFeed>),
 }
 
 impl Feed for ClientFeed {
@@ -39,11 +42,16 @@ impl Feed for ClientFeed {
         match self {
             ClientFeed::Log(feed) => feed.next(max_bytes).await,
             ClientFeed::Stream(feed) => feed.next(max_bytes).await,
+            ClientFeed::Set(feed) => Box::pin(feed.next(max_bytes)).await,
         }
     }
 
     fn is_gap(&self, from: u64) -> bool {
         matches!(self, ClientFeed::Log(feed) if feed.is_gap(from))
+    }
+
+    fn trimmed_stream(&self) -> Option<&str> {
+        if let ClientFeed::Set(feed) = self { feed.trimmed_stream() } else { None }
     }
 }
 
@@ -60,8 +68,6 @@ pub struct StreamFeed {
     /// The offset at which the subscriber was last told `CaughtUp`, so that it is told only once.
     told: Option<u64>,
     reading: Option<Reading>,
-    /// If `reading` is a read ahead: the first offsets of the log and of the stream when it began.
-    ahead_at: Option<(u64, u64)>,
 }
 
 /// A stream read that is in progress on the blocking pool.
@@ -99,7 +105,7 @@ pub(crate) async fn open(
         return Err(Failure::refused(ErrorCode::Trimmed, message).with("first_offset", begins));
     }
     let (context, view, until) = (Arc::clone(context), context.view.clone(), request.until);
-    let feed = StreamFeed { context, view, followed, cursor, until, told: None, reading: None, ahead_at: None };
+    let feed = StreamFeed { context, view, followed, cursor, until, told: None, reading: None };
     Ok(Opened { from, feed })
 }
 
@@ -214,19 +220,6 @@ impl StreamFeed {
         let _ = self.followed.stream.changed().await;
     }
 
-    /// Whether a read on the blocking pool is running, or its result has not been taken yet.
-    pub fn is_reading(&self) -> bool {
-        self.reading.is_some()
-    }
-
-    /// Starts reading the records that [`Feed::next`] will return, if there are any.
-    pub fn read_ahead(&mut self, max_bytes: usize) {
-        if let Some(stream) = self.stream().filter(|stream| self.cursor.next_offset() < stream.info.next_offset) {
-            self.ahead_at.get_or_insert((self.view.borrow().first_offset, stream.first_offset()));
-            self.begin_read(stream, max_bytes);
-        }
-    }
-
     /// Starts a read on the blocking pool, unless there is one.
     fn begin_read(&mut self, stream: Arc<Stream>, max_bytes: usize) -> &mut Reading {
         self.reading.get_or_insert_with(|| {
@@ -246,11 +239,6 @@ impl StreamFeed {
     /// blocking pool.
     async fn read(&mut self, stream: Arc<Stream>, max_bytes: usize) -> Result<StreamStep, Failure> {
         let first_offset = self.view.borrow().first_offset;
-        // Discards records that were read ahead before a trim.
-        let is_stale = self.ahead_at.take().is_some_and(|then| then != (first_offset, stream.first_offset()));
-        if is_stale && let Some(reading) = self.reading.take() {
-            reading.abort();
-        }
         if self.reading.is_none() && self.cursor.is_near_end(&self.context.records) {
             let step = self.cursor.read(&self.context.records, &stream, first_offset, max_bytes);
             return step.map_err(|error| unread(&self.context, &error));

@@ -1,7 +1,9 @@
 //! Requests about streams; their table is [`graven_replica::streams::table`].
 
 pub(crate) mod feed;
+pub(crate) mod reads;
 pub(crate) mod retention;
+pub(crate) mod set_feed;
 pub(crate) mod types;
 
 use std::sync::Arc;

@@ -1,0 +1,74 @@
+//! A subscription's position, which checks that no record is skipped or delivered twice.
+
+use graven_frame::{Frame, Kind};
+
+#[derive(Debug)]
+pub(super) struct Position {
+    /// The offset of the next record; `None` until a node has resolved the start.
+    pub(super) next: Option<u64>,
+    pub(super) until: Option<u64>,
+    /// The offset at which the next frame must start: the end of the previous one. `None` after a
+    /// reconnect or a trimmed range.
+    pub(super) stream: Option<u64>,
+    /// Whether the node leaves out records, as for a set of streams.
+    pub(super) has_gaps: bool,
+}
+
+impl Position {
+    /// Called when a node accepts the subscription at the offset `from`. Only the first call sets
+    /// the position: if a later `from` is higher, the node must report the gap as trimmed.
+    pub(super) fn begin(&mut self, from: u64) {
+        self.stream = None;
+        self.next.get_or_insert(from);
+    }
+
+    pub(super) fn is_done(&self) -> bool {
+        matches!((self.next, self.until), (Some(next), Some(until)) if next >= until)
+    }
+
+    /// Checks that `frame` follows the previous one without a gap, and advances the position.
+    /// Returns the range of offsets to deliver, or `None` if the frame has no wanted record.
+    pub(super) fn frame(&mut self, frame: &Frame) -> Result<Option<(u64, u64)>, String> {
+        let header = frame.header();
+        let (base, end) = (header.base_offset, header.next_offset());
+        if let Some(expected) = self.stream.replace(end)
+            && (base < expected || base > expected && !self.has_gaps)
+        {
+            return Err(format!("a frame starts at offset {base}, the one before it ended at {expected}"));
+        }
+        self.maybe_pass(base);
+        let next = self.next.unwrap_or(base);
+        if base > next {
+            return Err(format!("offsets {next} to {} are missing", base - 1));
+        }
+        if header.kind != Kind::Records {
+            return Ok(None);
+        }
+        let to = end.min(self.until.unwrap_or(u64::MAX));
+        if to <= next {
+            return Ok(None);
+        }
+        self.next = Some(to);
+        Ok(Some((next, to)))
+    }
+
+    /// Moves past the records before `offset`, if the subscription leaves out records.
+    pub(super) fn maybe_pass(&mut self, offset: u64) {
+        if self.has_gaps {
+            self.next = self.next.max(Some(offset));
+        }
+    }
+
+    /// Advances the position past a trimmed range. Returns the part that was not delivered before.
+    pub(super) fn trimmed(&mut self, from: u64, to: u64) -> Option<(u64, u64)> {
+        self.stream = None;
+        let next = self.next.unwrap_or(from);
+        if to <= next {
+            return None;
+        }
+        // The reported range starts at `next` even if `from` is higher, so that no offset is
+        // skipped silently.
+        self.next = Some(to);
+        Some((next, to))
+    }
+}

@@ -1,0 +1,87 @@
+//! The parameters of `GET /v1/log` that select streams.
+
+use graven_net::server::{ErrorCode, Failure};
+use graven_net::tls::Access;
+use graven_node::handle::Admitted;
+use graven_node::set_records::Selection;
+use graven_protocol::stream_sets::StreamSet;
+use graven_protocol::streams::StreamInfo;
+
+use super::errors::HttpError;
+use super::query::Query;
+use super::streams::existing;
+
+/// The records that a read asks for.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Source {
+    Log,
+    Stream(String),
+    Partition(String, u32),
+    Topic(String),
+    Prefix(String),
+}
+
+/// A [`Source`] as the cluster has it. Without `stream` and `set`, it is the whole log.
+pub(crate) struct Found {
+    /// The only stream that is read. Offsets then count its records, not the log's.
+    pub(crate) stream: Option<StreamInfo>,
+    pub(crate) set: Option<StreamSet>,
+    /// The offset after everything that was acknowledged before the request.
+    pub(crate) next: u64,
+}
+
+impl Source {
+    pub(crate) fn of(query: &mut Query) -> Result<Source, HttpError> {
+        let partition =
+            query.parsed("partition", |text| text.parse().map_err(|_| format!("{text:?} is not a number")))?;
+        match (query.take("stream"), query.take("topic"), partition, query.take("prefix")) {
+            (None, None, None, None) => Ok(Source::Log),
+            (Some(name), None, None, None) => Ok(Source::Stream(name)),
+            (None, Some(topic), Some(number), None) => Ok(Source::Partition(topic, number)),
+            (None, Some(topic), None, None) => Ok(Source::Topic(topic)),
+            (None, None, None, Some(prefix)) => Ok(Source::Prefix(prefix)),
+            (_, None, Some(_), _) => Err(HttpError::usage("the parameter partition needs the parameter topic")),
+            _ => Err(HttpError::usage("the parameters stream, topic and prefix exclude each other")),
+        }
+    }
+
+    pub(crate) fn is_stream(&self) -> bool {
+        matches!(self, Source::Stream(_) | Source::Partition(..))
+    }
+
+    pub(crate) fn selection(&self) -> Selection {
+        match self {
+            Source::Log | Source::Stream(_) => Selection::Plain,
+            Source::Partition(_, number) => Selection::Partition(*number),
+            Source::Topic(name) => Selection::Topic(name.clone()),
+            Source::Prefix(_) => Selection::Prefix,
+        }
+    }
+
+    /// Checks the caller's rights, and looks the source up linearizably.
+    pub(crate) async fn find(&self, by: &Admitted) -> Result<Found, HttpError> {
+        let one = |stream: StreamInfo| Found { next: stream.next_offset, stream: Some(stream), set: None };
+        let set = match self {
+            Source::Log => return Ok(Found { stream: None, set: None, next: by.read_log().await? }),
+            Source::Stream(name) => return Ok(one(existing(by, name).await?)),
+            Source::Partition(topic, number) => {
+                existing(by, topic).await?;
+                let partitions = by.all_partitions(topic, Access::Read).await?;
+                let Some(stream) = partitions.get(*number as usize) else {
+                    let message = format!("the topic {topic:?} has no partition {number}; it has {}", partitions.len());
+                    return Err(Failure::refused(ErrorCode::NotFound, message).into());
+                };
+                return Ok(one(stream.info.clone()));
+            }
+            Source::Topic(name) => {
+                StreamSet::Topic { name: name.clone(), id: existing(by, name).await?.id, offsets: Vec::new() }
+            }
+            Source::Prefix(prefix) => {
+                by.catch_up().await?;
+                StreamSet::Prefix(prefix.clone())
+            }
+        };
+        let next = by.node.view().borrow().next_offset;
+        Ok(Found { stream: None, set: Some(set), next })
+    }
+}

@@ -1,0 +1,344 @@
+//! Fills the answer to a fetch with the records of its partitions, in the order of the log. An entry
+//! with appends to many partitions is then located once for all of them.
+//!
+//! That order alone would let a partition with a long backlog starve the others. So partitions are
+//! served in rounds, which may span several fetches: one that has got its share waits until all
+//! others have got theirs, or are at their end.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use graven_node::handle::{Charge, Following, StreamReads};
+use graven_protocol::streams::StreamStart;
+use graven_replica::archive::RecordReadError;
+use graven_replica::streams::directory::Entries;
+use graven_replica::streams::merge::{Merge, Merged};
+use graven_replica::streams::part::Append;
+use graven_replica::streams::reader::StreamCursor;
+use graven_replica::streams::table::Stream;
+use tokio::time::Instant;
+
+use super::batch::{BatchBuilder, Clock};
+use super::errors::{Code, Error};
+
+/// A partition's share of a round, unless a whole answer is smaller.
+const ROUND_BYTES: usize = 256 << 10;
+/// Upper bound of the bytes that Kafka's format adds to a record's payload and metadata.
+const RECORD_OVERHEAD_BYTES: usize = 48;
+
+/// The partitions of a fetch in the order of its request, and the records that they have so far.
+#[derive(Debug, Default)]
+pub(crate) struct Answer {
+    pub(crate) readers: Vec<Result<Box<PartitionReader>, Code>>,
+    /// The size of the batches that will be sent.
+    pub(crate) bytes: usize,
+    pub(crate) max_bytes: usize,
+    /// Whether the first record may exceed all limits, because the consumer could not go on otherwise.
+    needs_one: bool,
+}
+
+/// The result of [`Answer::fill`].
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Outcome {
+    /// Waiting would not help: a limit is reached, or a partition has failed.
+    Ready,
+    /// All partitions are at their end.
+    AtEnd,
+}
+
+/// Which limit, if any, has kept a record out of a batch.
+#[derive(Debug, PartialEq, Eq)]
+enum Full {
+    No,
+    Partition,
+    Answer,
+}
+
+impl Answer {
+    /// Begins an answer with the batches that were prepared for it, as far as they fit.
+    pub(crate) fn new(mut readers: Vec<Result<Box<PartitionReader>, Code>>, max_bytes: usize) -> Answer {
+        let mut bytes = 0;
+        for reader in readers.iter_mut().flatten() {
+            reader.is_deferred = bytes > 0 && reader.batch.len() > 0 && bytes + reader.batch.len() > max_bytes;
+            bytes += if reader.is_deferred { 0 } else { reader.batch.len() };
+        }
+        Answer { readers, bytes, max_bytes, needs_one: true }
+    }
+
+    /// Updates the partitions' rows after a wait.
+    pub(crate) fn refresh(&mut self) {
+        for slot in &mut self.readers {
+            let Ok(reader) = slot else { continue };
+            if !reader.refresh() {
+                *slot = Err(Code::UnknownTopicOrPartition);
+            } else if reader.offset < reader.stream.first_offset() {
+                *slot = Err(Code::OffsetOutOfRange);
+            }
+        }
+    }
+
+    /// A log offset before which [`Answer::fill`] reads nothing; `None` if there is nothing to read.
+    pub(crate) fn reads_from(&self) -> Option<u64> {
+        self.readers.iter().flatten().filter_map(|reader| reader.reads_from()).min()
+    }
+
+    /// Like [`Answer::fill`] for a request that has not arrived yet.
+    pub(crate) fn fill_ahead(&mut self, reads: &StreamReads) {
+        self.needs_one = false;
+        self.fill(reads);
+        self.readers.iter_mut().flatten().for_each(|reader| reader.batch.seal(reader.offset));
+    }
+
+    /// Adds the available records that fit.
+    pub(crate) fn fill(&mut self, reads: &StreamReads) -> Outcome {
+        let (entries, mut outcome) = (&mut reads.entries(), Outcome::AtEnd);
+        for slot in &mut self.readers {
+            if let Ok(reader) = slot
+                && let Err(code) = reader.maybe_open(reads, entries)
+            {
+                *slot = Err(code);
+            }
+            match slot {
+                Ok(reader) => reader.is_full = reader.is_deferred || reader.is_broken,
+                Err(_) => outcome = Outcome::Ready,
+            }
+        }
+        while self.fill_round(reads, entries, &mut outcome) == Full::No {
+            let mut is_waiting = false;
+            for reader in self.readers.iter_mut().flatten() {
+                is_waiting |= reader.has_more() && !reader.is_full;
+                reader.round_bytes = 0;
+            }
+            if !is_waiting {
+                return outcome;
+            }
+        }
+        Outcome::Ready
+    }
+
+    /// Reads until the answer is full, or the round is over.
+    fn fill_round(&mut self, reads: &StreamReads, entries: &mut Entries<'_>, outcome: &mut Outcome) -> Full {
+        let (mut merge, mut appends, share) =
+            (Merge::default(), Vec::new(), ROUND_BYTES.min(self.max_bytes / 2).max(1));
+        for number in 0..self.readers.len() {
+            if self.serve(number, share, &mut merge, outcome) == Full::Answer {
+                return Full::Answer;
+            }
+        }
+        while let Some((number, turn)) = merge.pop() {
+            let Ok(reader) = &mut self.readers[number] else { continue };
+            let Some(cursor) = &mut reader.cursor else { continue };
+            let failed = match merge.step(entries, turn, (cursor, &reader.stream), &mut appends) {
+                Ok(Merged::Nothing) => continue,
+                Ok(Merged::Read { .. }) => {
+                    reader.rest.extend(appends.drain(..));
+                    if self.serve(number, share, &mut merge, outcome) == Full::Answer {
+                        return Full::Answer;
+                    }
+                    continue;
+                }
+                Ok(Merged::Trimmed { .. }) => Code::OffsetOutOfRange,
+                Err(error) => code_of(reads, &error),
+            };
+            appends.clear();
+            *outcome = Outcome::Ready;
+            if reader.batch.len() == 0 {
+                self.readers[number] = Err(failed);
+            } else {
+                // The records so far are sent. A new reader then meets the error again.
+                (reader.is_full, reader.is_broken) = (true, true);
+            }
+        }
+        Full::No
+    }
+
+    /// Moves the records that a partition has read into its batch. Adds it to `merge` if it wants more.
+    fn serve(&mut self, number: usize, share: usize, merge: &mut Merge, outcome: &mut Outcome) -> Full {
+        let Ok(reader) = &mut self.readers[number] else { return Full::No };
+        if reader.is_full || reader.round_bytes >= share {
+            return Full::No;
+        }
+        let before = reader.batch.len();
+        let full = reader.convert(self.max_bytes.saturating_sub(self.bytes), self.needs_one && self.bytes == 0);
+        self.bytes += reader.batch.len() - before;
+        reader.round_bytes += reader.batch.len() - before;
+        match (&full, &reader.cursor) {
+            (Full::No, Some(cursor)) if reader.round_bytes < share => merge.add(number, cursor, &reader.stream),
+            // A record above the partition's limit must be the first of an answer to a request.
+            (Full::Partition, _) if !self.needs_one && reader.batch.len() == 0 => return Full::Answer,
+            (Full::Partition, _) => (reader.is_full, *outcome) = (true, Outcome::Ready),
+            _ => {}
+        }
+        full
+    }
+}
+
+fn code_of(reads: &StreamReads, error: &RecordReadError) -> Code {
+    Error::of_read(reads.failure(error)).code
+}
+
+/// A consumer's position in one partition.
+#[derive(Debug)]
+pub(crate) struct PartitionReader {
+    /// The topic and the partition's number.
+    pub(crate) key: (Arc<str>, i32),
+    followed: Following,
+    stream: Arc<Stream>,
+    /// Opened by the first read.
+    cursor: Option<StreamCursor>,
+    /// The offset of the first record in `batch`, at which the consumer continues.
+    pub(crate) offset: u64,
+    /// The offset after the last record in `batch`.
+    next: u64,
+    batch: BatchBuilder,
+    /// The appends that the cursor has passed, and that are not completely in a batch yet.
+    rest: VecDeque<Append>,
+    /// The log's first offset when the cursor was opened, and the partition's, which depends on it.
+    first_offsets: (u64, u64),
+    pub(crate) max_bytes: usize,
+    /// The bytes that the partition has got in this round.
+    round_bytes: usize,
+    /// Whether this answer takes no further record of the partition.
+    is_full: bool,
+    /// Whether `batch` waits for the next answer, because this one has no room for it.
+    is_deferred: bool,
+    /// Whether a read has failed after the records in `batch`.
+    is_broken: bool,
+    /// Whether the consumer has reached `offset` in an earlier topic of this name. It is then out of
+    /// range, once.
+    pub(crate) is_of_deleted_topic: bool,
+    pub(crate) used: Instant,
+    /// `None` if the port has no room to keep this reader for the next fetch.
+    pub(crate) kept: Option<Charge>,
+}
+
+impl PartitionReader {
+    pub(crate) fn new(
+        key: (Arc<str>, i32),
+        (stream, followed): (Arc<Stream>, Following),
+        offset: u64,
+        clock: Clock,
+    ) -> Self {
+        PartitionReader {
+            key,
+            followed,
+            stream,
+            cursor: None,
+            offset,
+            next: offset,
+            batch: BatchBuilder::new(clock),
+            rest: VecDeque::new(),
+            first_offsets: (0, 0),
+            max_bytes: 0,
+            round_bytes: 0,
+            is_full: false,
+            is_deferred: false,
+            is_broken: false,
+            is_of_deleted_topic: false,
+            used: Instant::now(),
+            kept: None,
+        }
+    }
+
+    /// Takes the partition's current row. Returns whether the partition still exists.
+    pub(crate) fn refresh(&mut self) -> bool {
+        match self.followed.stream.borrow_and_update().as_ref().filter(|stream| !stream.info.is_dropped) {
+            Some(stream) if Arc::ptr_eq(stream, &self.stream) => {}
+            Some(stream) => self.stream = Arc::clone(stream),
+            None => return false,
+        }
+        true
+    }
+
+    /// Waits until the row differs from the last one that was taken.
+    pub(crate) async fn changed(&mut self) {
+        // The sender lives as long as `followed`.
+        let _ = self.followed.stream.changed().await;
+    }
+
+    /// Whether this reader can serve a fetch of up to `max_bytes` at `offset`. `log_first` is the
+    /// log's first offset now.
+    pub(crate) fn continues(&self, offset: u64, max_bytes: usize, log_first: u64) -> bool {
+        let may_be_trimmed =
+            offset < self.stream.first_offset() || log_first != self.first_offsets.0 && self.holds_records();
+        offset == self.offset
+            && self.batch.len() <= max_bytes
+            && !may_be_trimmed
+            && !(self.is_broken && self.batch.len() == 0)
+    }
+
+    fn holds_records(&self) -> bool {
+        self.batch.len() > 0 || !self.rest.is_empty()
+    }
+
+    pub(crate) fn held_bytes(&self) -> usize {
+        self.batch.len() + self.rest.iter().map(Append::encoded_len).sum::<usize>()
+    }
+
+    pub(crate) fn is_open(&self) -> bool {
+        self.cursor.is_some()
+    }
+
+    fn has_more(&self) -> bool {
+        self.next < self.stream.info.next_offset
+    }
+
+    fn reads_from(&self) -> Option<u64> {
+        self.cursor.as_ref().map_or(Some(0), |cursor| self.has_more().then(|| cursor.reads_from()))
+    }
+
+    /// The partition's first offset and its end.
+    pub(crate) fn bounds(&self) -> (i64, i64) {
+        (self.stream.first_offset().max(self.first_offsets.1) as i64, self.stream.info.next_offset as i64)
+    }
+
+    fn maybe_open(&mut self, reads: &StreamReads, entries: &mut Entries<'_>) -> Result<(), Code> {
+        if self.cursor.is_some() {
+            if !self.holds_records() {
+                self.first_offsets.0 = entries.first_offset();
+            }
+            return Ok(());
+        }
+        if self.offset > self.stream.info.next_offset {
+            return Err(Code::OffsetOutOfRange);
+        }
+        let log_first = entries.first_offset();
+        let mut open = |start| StreamCursor::open_in(entries, &self.stream, start).map_err(|it| code_of(reads, &it));
+        let (cursor, begins) = open(StreamStart::Offset(self.offset))?;
+        let first = if log_first == 0 { self.stream.first_offset() } else { open(StreamStart::Beginning)?.1 };
+        if self.offset < begins || self.is_of_deleted_topic && self.offset > first {
+            return Err(Code::OffsetOutOfRange);
+        }
+        (self.cursor, self.first_offsets) = (Some(cursor), (log_first, first));
+        Ok(())
+    }
+
+    /// Moves records from `rest` into the batch, which may grow by `room`. With `needs_one`, the first
+    /// record may have any size.
+    fn convert(&mut self, room: usize, needs_one: bool) -> Full {
+        let limit = self.batch.len() + room;
+        while let Some(append) = self.rest.front() {
+            self.batch.reserve(limit.min(self.max_bytes).min(self.batch.len() + append.encoded_len()));
+            for (meta, payload) in append.records_from(self.next) {
+                let own = meta.len() + payload.len() + RECORD_OVERHEAD_BYTES;
+                let size = self.batch.len() + self.batch.header_bytes(append.timestamp_ms) + own;
+                if size > limit.min(self.max_bytes) && !(needs_one && self.batch.len() == 0) {
+                    return if size > limit { Full::Answer } else { Full::Partition };
+                }
+                self.batch.push(&meta, &payload, append.timestamp_ms);
+                self.next += 1;
+            }
+            self.rest.pop_front();
+        }
+        Full::No
+    }
+
+    /// The records for this answer, as Kafka's batches.
+    pub(crate) fn take_batch(&mut self, now: Instant) -> Vec<u8> {
+        self.used = now;
+        if self.is_deferred {
+            return Vec::new();
+        }
+        self.batch.take(std::mem::replace(&mut self.offset, self.next))
+    }
+}

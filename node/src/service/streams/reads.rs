@@ -1,0 +1,91 @@
+//! Reads of several streams at once, for readers that keep their own cursors.
+
+use std::sync::Arc;
+
+use graven_net::server::{ErrorCode, Failure};
+use graven_net::task;
+use graven_net::task::JoinHandle;
+use graven_replica::View;
+use graven_replica::archive::RecordReadError;
+use graven_replica::streams::directory::Entries;
+use graven_wal::Age;
+use tokio::sync::watch;
+
+use super::feed::unread;
+use crate::context::NodeContext;
+use crate::disk_calls::{DiskReads, ended, with_permit};
+
+/// Access to the records of streams. It checks no rights: a read needs a stream's row, and those are
+/// given out only to callers that may read it.
+#[derive(Debug, Clone)]
+pub struct StreamReads {
+    context: Arc<NodeContext>,
+    /// Holding it marks this node as having readers, so that the leader sends commits without delay.
+    pub(super) view: watch::Receiver<View>,
+}
+
+/// A read on the blocking pool. Dropping it cancels the read, unless that has started.
+#[derive(Debug)]
+pub struct Reading<T>(JoinHandle<Result<T, Failure>>);
+
+impl StreamReads {
+    pub(crate) fn new(context: &Arc<NodeContext>) -> StreamReads {
+        StreamReads { context: Arc::clone(context), view: context.view.clone() }
+    }
+
+    /// The oldest offset that the whole log still has.
+    ///
+    /// # Errors
+    /// This node's log has diverged, so nothing may be read from it.
+    pub fn first_offset(&self) -> Result<u64, Failure> {
+        let view = self.view.borrow();
+        if view.diverged {
+            let message = "this node's log differs from the others'; read from another node";
+            return Err(Failure::refused(ErrorCode::Damaged, message));
+        }
+        Ok(view.first_offset)
+    }
+
+    /// Whether the log from `log_offset` on can be read without waiting for the disk.
+    pub fn is_in_memory(&self, log_offset: u64) -> bool {
+        self.context.reader.age_at(log_offset) == Age::Current
+    }
+
+    /// Begins a read on this thread; see [`StreamReads::is_in_memory`].
+    pub fn entries(&self) -> Entries<'_> {
+        Entries::new(&self.context.records, self.view.borrow().first_offset)
+    }
+
+    /// Runs `read` on the blocking pool. It reads nothing before `log_offset`.
+    pub fn spawn<T: Send + 'static>(
+        &self,
+        log_offset: u64,
+        read: impl FnOnce(&StreamReads) -> T + Send + 'static,
+    ) -> Reading<T> {
+        let DiskReads { recent, old } = &self.context.disk_reads;
+        let permits = Arc::clone(if self.context.reader.age_at(log_offset) == Age::Old { old } else { recent });
+        let reads = self.clone();
+        Reading(task::spawn(async move { with_permit(&permits, move || read(&reads)).await }))
+    }
+
+    /// The client's error for a failed read. Reports damage to the scrubber.
+    pub fn failure(&self, error: &RecordReadError) -> Failure {
+        unread(&self.context, error)
+    }
+}
+
+impl<T: 'static> Reading<T> {
+    /// Waits for the result. Cancel safe, but must not be called again after it has returned.
+    ///
+    /// # Errors
+    /// The node is stopping.
+    pub async fn result(&mut self) -> Result<T, Failure> {
+        (&mut self.0).await.map_err(ended)?
+    }
+}
+
+impl<T> Drop for Reading<T> {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}

@@ -1,0 +1,401 @@
+//! Subscriptions to a set of streams: a topic, or all streams with a prefix. The records come in the
+//! order of the log, with its offsets; see [`SetCursor`].
+
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
+use graven_frame::Frame;
+use graven_net::server::{Caller, ErrorCode, Failure, Feed, FeedItem, Opened, Start, SubscribeRequest};
+use graven_net::tls::Access;
+use graven_protocol::stream_sets::StreamSet;
+use graven_protocol::streams::StreamStart;
+use graven_protocol::topics::split_partition;
+use graven_replica::Replica;
+use graven_replica::streams::set::{Joined, Loss, Misses, SetCursor, log_offset_of_last};
+use graven_replica::streams::table::Stream;
+use tokio::time::{Instant, timeout_at};
+
+use super::reads::{Reading, StreamReads};
+use crate::ask::{look, read_index};
+use crate::budget::Charge;
+use crate::context::NodeContext;
+use crate::context::stream_changes::{Change, ChangeReader};
+use crate::disk_calls::stopping;
+use crate::service::rights::streams_of;
+use crate::service::subscriptions::start_offset;
+
+/// Interval between progress messages to an idle subscriber.
+const PROGRESS_EVERY: Duration = Duration::from_secs(1);
+/// Number of streams that a listing reads in one turn of the protocol thread.
+const PAGE_STREAMS: usize = 2048;
+/// Maximum number of streams in which all of a node's subscriptions together have unread records.
+/// Each takes about 400 bytes. One caller's share covers all streams of a cluster.
+pub(crate) const SET_STREAMS_MAX: usize = 256 << 10;
+/// A subscription with unread records in up to this many streams needs no budget.
+const FREE_STREAMS: usize = 16;
+
+/// Delivers the committed records of a set of streams to a subscriber.
+#[derive(Debug)]
+pub struct SetFeed {
+    context: Arc<NodeContext>,
+    members: Arc<Members>,
+    reads: StreamReads,
+    changes: ChangeReader,
+    /// The log offset before which `cursor` knows every append of the set.
+    horizon: u64,
+    /// Empty while `reading` has it.
+    cursor: SetCursor,
+    reading: Option<Reading<Read>>,
+    /// Frames that wait until the subscriber has been told all losses.
+    frames: Vec<Frame>,
+    /// The log offset before which the subscriber has all records.
+    delivered: u64,
+    until: u64,
+    /// Whether the subscriber was told `CaughtUp` since its last record.
+    is_told: bool,
+    /// The stream of the last [`FeedItem::Trimmed`]; `None` if that was a trim of the log.
+    trimmed: Option<String>,
+    charge: Option<Charge>,
+}
+
+type Read = (SetCursor, Result<Vec<Frame>, Failure>);
+
+/// The streams of a set that a caller may read.
+#[derive(Debug)]
+struct Members {
+    set: StreamSet,
+    caller: Caller,
+}
+
+impl Members {
+    /// Whether a stream of this name may be a member.
+    fn may_have(&self, name: &str) -> bool {
+        match &self.set {
+            StreamSet::Topic { name: topic, .. } => name == topic || split_partition(name).0 == topic,
+            StreamSet::Prefix(prefix) => name.starts_with(prefix) && self.may_read(name),
+        }
+    }
+
+    fn may_read(&self, name: &str) -> bool {
+        self.caller.scope.as_ref().is_none_or(|scope| scope.allows_stream(name, Access::Read))
+    }
+
+    /// The member that `stream` is, if any. Fails if the topic is gone, or forbidden in part.
+    fn join(&self, replica: &Replica, stream: &Arc<Stream>, misses: Misses) -> Result<Option<Joined>, Failure> {
+        let floor = match &self.set {
+            StreamSet::Prefix(_) => stream.info.source.map_or(0, |source| source.next_offset()),
+            StreamSet::Topic { id, offsets, .. } => {
+                let number = if stream.info.id == *id { 0 } else { split_partition(&stream.info.name).1 };
+                if number >= self.topic(replica)?.partitions() {
+                    return Ok(None);
+                }
+                self.caller.check_stream(&stream.info.name, Access::Read)?;
+                offsets.get(number as usize).copied().unwrap_or(0)
+            }
+        };
+        Ok(Some(Joined { stream: Arc::clone(stream), floor, misses }))
+    }
+
+    fn topic<'a>(&self, replica: &'a Replica) -> Result<&'a Arc<Stream>, Failure> {
+        let StreamSet::Topic { name, id, .. } = &self.set else { return Err(topic_gone()) };
+        let topic = replica.streams().named(name).filter(|topic| topic.info.id == *id && !topic.info.is_dropped);
+        topic.ok_or_else(topic_gone)
+    }
+
+    /// The members whose names sort after `after`, or all partitions. Also returns whether there may
+    /// be more.
+    fn page(&self, replica: &Replica, after: &str, misses: Misses) -> Result<(Vec<Joined>, bool), Failure> {
+        let streams: Vec<_> = match &self.set {
+            StreamSet::Prefix(prefix) => {
+                let scope = (self.caller.scope.as_deref(), Access::Read);
+                streams_of(replica, scope, prefix, after).take(PAGE_STREAMS).collect()
+            }
+            StreamSet::Topic { .. } => {
+                let topic = self.topic(replica)?;
+                (0..topic.partitions()).filter_map(|number| replica.streams().partition(topic, number)).collect()
+            }
+        };
+        let joined = streams.iter().filter_map(|stream| self.join(replica, stream, misses).transpose());
+        Ok((joined.collect::<Result<_, _>>()?, streams.len() == PAGE_STREAMS))
+    }
+
+    async fn list(self: &Arc<Members>, context: &NodeContext, misses: Misses) -> Result<Vec<Joined>, Failure> {
+        let mut all: Vec<Joined> = Vec::new();
+        loop {
+            let after = all.last().map(|last| last.stream.info.name.clone()).unwrap_or_default();
+            let members = Arc::clone(self);
+            let (page, is_more) = look(context, move |replica| members.page(replica, &after, misses)).await??;
+            all.extend(page);
+            if !is_more {
+                return Ok(all);
+            }
+        }
+    }
+}
+
+fn topic_gone() -> Failure {
+    Failure::refused(ErrorCode::NotFound, "the topic no longer exists")
+}
+
+/// Opens a feed of `set` at `start`, which counts in offsets of the log.
+pub(crate) fn open<'a>(
+    context: &'a Arc<NodeContext>,
+    caller: &'a Caller,
+    (set, start): (StreamSet, StreamStart),
+    request: &'a SubscribeRequest,
+) -> BoxFuture<'a, Result<Opened<SetFeed>, Failure>> {
+    Box::pin(async move {
+        let misses = match (&set, start) {
+            (_, StreamStart::Offset(_) | StreamStart::End) => Misses::FromPosition,
+            (StreamSet::Topic { offsets, .. }, StreamStart::Beginning) if !offsets.is_empty() => Misses::FromFloor,
+            _ => Misses::Nothing,
+        };
+        if let StreamSet::Topic { name, .. } = &set {
+            caller.check_stream(name, Access::Read)?;
+        }
+        let members = Arc::new(Members { set, caller: caller.clone() });
+        let is_strict = !request.skip_trimmed && !request.resume;
+        let mut from = resolve(context, start, request).await?;
+        let mut changes = context.stream_changes.reader();
+        let (horizon, _) = changes.read(|_| false);
+        let streams = match members.list(context, misses).await {
+            // This node may not know the topic yet.
+            Err(failure) if failure.code == ErrorCode::NotFound => {
+                read_index(context).await?;
+                members.list(context, misses).await?
+            }
+            listed => listed?,
+        };
+        let reads = StreamReads::new(context);
+        if let StreamStart::Last(count) = start {
+            let streams = streams.clone();
+            let find = move |reads: &StreamReads| {
+                log_offset_of_last(&mut reads.entries(), &streams, (count, horizon)).map_err(|it| reads.failure(&it))
+            };
+            from = reads.spawn(0, find).result().await??;
+        }
+        let mut feed = SetFeed {
+            context: Arc::clone(context),
+            members,
+            reads,
+            changes,
+            horizon,
+            cursor: SetCursor::new(from),
+            reading: None,
+            frames: Vec::new(),
+            delivered: from,
+            until: request.until.unwrap_or(u64::MAX),
+            is_told: false,
+            trimmed: None,
+            charge: None,
+        };
+        feed.cursor.update(streams, horizon);
+        feed.charge()?;
+        if is_strict && misses != Misses::Nothing {
+            feed.refuse_losses().await?;
+        }
+        Ok(Opened { from, feed })
+    })
+}
+
+/// The log offset of `start`, or the end of the log for a number of records before the end.
+async fn resolve(context: &NodeContext, start: StreamStart, request: &SubscribeRequest) -> Result<u64, Failure> {
+    let start = match start {
+        StreamStart::Beginning => Start::Beginning,
+        StreamStart::End | StreamStart::Last(_) => Start::End,
+        StreamStart::Offset(offset) => Start::Offset(offset),
+        StreamStart::Time(ms) => Start::Time(ms),
+    };
+    let from = start_offset(context, &start, request.skip_trimmed || request.resume).await?;
+    if from > context.view.borrow().next_offset && !request.resume {
+        let next_offset = read_index(context).await?;
+        if from > next_offset {
+            let message = format!("offset {from} is beyond the end; the next record gets offset {next_offset}");
+            return Err(Failure::refused(ErrorCode::OutOfRange, message).with("next_offset", next_offset));
+        }
+    }
+    Ok(from)
+}
+
+impl SetFeed {
+    /// Fails if a stream has trimmed records that the subscriber has asked for.
+    async fn refuse_losses(&mut self) -> Result<(), Failure> {
+        self.begin_read(None);
+        self.end_read().await?;
+        let Some(Loss { stream, to }) = self.cursor.take_loss() else { return Ok(()) };
+        let message =
+            format!("some of the requested records were trimmed: the stream {stream:?} begins at offset {to}");
+        Err(Failure::refused(ErrorCode::Trimmed, message).with("stream", stream.as_str()).with("first_offset", to))
+    }
+
+    /// Counts the streams with unread records against the node's limit.
+    fn charge(&mut self) -> Result<(), Failure> {
+        let (streams, caller) = (self.cursor.pending(), &self.members.caller.name);
+        self.charge = None;
+        if streams > FREE_STREAMS {
+            self.charge = self.context.set_streams.charge(caller, streams).now_or_never().flatten();
+            let message = "the readers of topics and prefixes on this node are behind in too many streams; try again";
+            self.charge.as_ref().ok_or_else(|| Failure::refused(ErrorCode::Unavailable, message))?;
+        }
+        Ok(())
+    }
+
+    /// Passes the changes of the set's streams to the cursor, and moves the horizon.
+    async fn refresh(&mut self) -> Result<(), Failure> {
+        let (horizon, changes) = self.changes.read(|name| self.members.may_have(name));
+        match changes {
+            Some(changes) if changes.is_empty() => {}
+            Some(changes) => self.apply(changes).await?,
+            None => self.list_again().await?,
+        }
+        self.horizon = horizon;
+        self.charge()
+    }
+
+    async fn list_again(&mut self) -> Result<(), Failure> {
+        let streams = self.members.list(&self.context, Misses::FromPosition).await?;
+        let listed: HashSet<u64> = streams.iter().map(|joined| joined.stream.info.id).collect();
+        self.cursor.remove(|id| !listed.contains(&id));
+        self.cursor.update(streams, self.horizon);
+        Ok(())
+    }
+
+    async fn apply(&mut self, changes: Vec<Change>) -> Result<(), Failure> {
+        let (mut changed, mut dropped) = (HashMap::new(), HashSet::new());
+        for Change { id, state } in changes {
+            match state {
+                Some(state) => drop(changed.insert(id, state)),
+                None => drop(dropped.insert(id)),
+            }
+        }
+        if matches!(&self.members.set, StreamSet::Topic { id, .. } if dropped.contains(id)) {
+            return Err(topic_gone());
+        }
+        self.cursor.remove(|id| dropped.contains(&id));
+        if changed.is_empty() {
+            return Ok(());
+        }
+        let (members, ids) = (Arc::clone(&self.members), changed.keys().copied().collect::<Vec<_>>());
+        let find = move |replica: &Replica| -> Result<Vec<Joined>, Failure> {
+            let is_prefix = matches!(members.set, StreamSet::Prefix(_));
+            if !is_prefix {
+                members.topic(replica)?;
+            }
+            let rows = ids.iter().filter_map(|id| replica.streams().get(*id)).filter(|it| !it.info.is_dropped);
+            rows.filter_map(|stream| members.join(replica, stream, Misses::FromPosition).transpose()).collect()
+        };
+        let streams = look(&self.context, find).await??;
+        if matches!(self.members.set, StreamSet::Prefix(_)) {
+            // The other streams were dropped after their change.
+            streams.iter().for_each(|joined| drop(changed.remove(&joined.stream.info.id)));
+            self.cursor.remove(|id| changed.contains_key(&id));
+            let next = self.cursor.next_offset();
+            for state in changed.into_values().filter(|state| state.newest > next) {
+                self.cursor.add_loss(Loss { stream: state.name.to_string(), to: state.next_offset });
+            }
+        }
+        self.cursor.update(streams, self.horizon);
+        Ok(())
+    }
+
+    /// Reads about `max_bytes`, or with `None` only finds each stream's next record. The read runs at
+    /// once if its entries are in memory, otherwise on the blocking pool.
+    fn begin_read(&mut self, max_bytes: Option<usize>) -> Option<Read> {
+        let (next, horizon) = (self.cursor.next_offset(), self.horizon);
+        let mut cursor = std::mem::replace(&mut self.cursor, SetCursor::new(next));
+        let is_inline = max_bytes.is_some() && (cursor.pending() == 0 || self.reads.is_in_memory(next));
+        let read = move |reads: &StreamReads| {
+            let frames = match max_bytes {
+                Some(max_bytes) => cursor.read(&mut reads.entries(), horizon, max_bytes),
+                None => cursor.open(&mut reads.entries(), horizon).map(|()| Vec::new()),
+            };
+            (cursor, frames.map_err(|error| reads.failure(&error)))
+        };
+        if is_inline {
+            return Some(read(&self.reads));
+        }
+        self.reading = Some(self.reads.spawn(next, read));
+        None
+    }
+
+    /// Waits for the read on the blocking pool, if there is one. Cancel safe.
+    async fn end_read(&mut self) -> Result<(), Failure> {
+        let Some(reading) = &mut self.reading else { return Ok(()) };
+        let read = reading.result().await;
+        self.reading = None;
+        self.take(read?)
+    }
+
+    fn take(&mut self, (cursor, frames): Read) -> Result<(), Failure> {
+        (self.cursor, self.frames) = (cursor, frames?);
+        self.charge()
+    }
+
+    /// The next item that needs no read and no wait.
+    fn ready(&mut self) -> Option<FeedItem> {
+        if let Some(Loss { stream, to }) = self.cursor.take_loss() {
+            self.trimmed = Some(stream);
+            return Some(FeedItem::Trimmed { from: 0, to });
+        }
+        let (before, next_offset) = (self.delivered, self.cursor.next_offset());
+        self.delivered = next_offset;
+        if !self.frames.is_empty() {
+            self.is_told = false;
+            return Some(FeedItem::Frames(std::mem::take(&mut self.frames)));
+        }
+        if next_offset < self.until {
+            return None;
+        }
+        // The subscriber learns its position first, because the last records may be of other streams.
+        let is_new = !std::mem::replace(&mut self.is_told, true) || before < next_offset;
+        Some(if is_new { FeedItem::Progress { next_offset } } else { FeedItem::Done })
+    }
+
+    async fn next_item(&mut self, max_bytes: usize) -> Result<FeedItem, Failure> {
+        let deadline = Instant::now() + PROGRESS_EVERY;
+        loop {
+            let Ok(read) = timeout_at(deadline, self.end_read()).await else {
+                return Ok(FeedItem::Progress { next_offset: self.delivered });
+            };
+            read?;
+            if let Some(item) = self.ready() {
+                return Ok(item);
+            }
+            if Instant::now() >= deadline {
+                return Ok(FeedItem::Progress { next_offset: self.delivered });
+            }
+            self.reads.view.mark_unchanged();
+            let (from, first_offset) = (self.delivered, self.reads.first_offset()?);
+            if from < first_offset {
+                (self.cursor, self.delivered, self.trimmed) = (SetCursor::new(first_offset), first_offset, None);
+                self.list_again().await?;
+                return Ok(FeedItem::Trimmed { from, to: first_offset });
+            }
+            self.refresh().await?;
+            if from < self.horizon {
+                if let Some(read) = self.begin_read(Some(max_bytes)) {
+                    self.take(read)?;
+                }
+            } else if self.cursor.has_losses() {
+                continue;
+            } else if !std::mem::replace(&mut self.is_told, true) {
+                return Ok(FeedItem::CaughtUp { next_offset: from });
+            } else if let Ok(changed) = timeout_at(deadline, self.reads.view.changed()).await {
+                changed.map_err(|_| stopping())?;
+            }
+        }
+    }
+}
+
+impl Feed for SetFeed {
+    async fn next(&mut self, max_bytes: usize) -> FeedItem {
+        self.next_item(max_bytes).await.unwrap_or_else(FeedItem::End)
+    }
+
+    fn trimmed_stream(&self) -> Option<&str> {
+        self.trimmed.as_deref()
+    }
+}

@@ -1,0 +1,72 @@
+//! Records of topics and prefixes as JSON, for commands and HTTP.
+
+use std::io::Write as _;
+
+use graven_protocol::stream_sets::partition_of;
+use serde_json::json;
+
+use crate::render::{Preview, json_preview};
+
+/// What a read returns, which decides how a record names its place.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub enum Selection {
+    /// The whole log, or one stream.
+    #[default]
+    Plain,
+    /// One partition, with its own offsets.
+    Partition(u32),
+    /// All partitions of the topic with this name.
+    Topic(String),
+    /// The streams with a prefix.
+    Prefix,
+}
+
+/// Where a record is, as its reader has found it.
+#[derive(Debug, Clone, Copy)]
+pub struct Place<'a> {
+    /// The offset in the log, or in the only stream that is read.
+    pub offset: u64,
+    /// The time of the append, in milliseconds since 1970.
+    pub timestamp: u64,
+    /// The record's stream and its offset there, unless only that stream is read.
+    pub stream: Option<(&'a str, u64)>,
+}
+
+impl Selection {
+    /// Whether several streams are read, with the offsets of the log.
+    pub fn is_set(&self) -> bool {
+        matches!(self, Selection::Topic(_) | Selection::Prefix)
+    }
+
+    /// Appends a record to `out` as a line of JSON.
+    pub fn json(&self, out: &mut Vec<u8>, place: Place<'_>, (meta, payload): (&[u8], &[u8]), preview: Preview) {
+        let (name, own) = place.stream.unzip();
+        let (offset, stream, partition) = match self {
+            Selection::Plain => {
+                return json_preview(out, (place.offset, place.timestamp, name), meta, payload, preview);
+            }
+            Selection::Partition(number) => (None, None, Some(*number)),
+            Selection::Topic(topic) => (own, None, name.map(|name| partition_of(topic, name))),
+            Selection::Prefix => (own, name, None),
+        };
+        json_preview(out, (offset.unwrap_or(place.offset), place.timestamp, stream), meta, payload, preview);
+        out.truncate(out.len() - "}\n".len());
+        // Writing into memory cannot fail.
+        if let Some(partition) = partition {
+            let _ = write!(out, ",\"partition\":{partition}");
+        }
+        if self.is_set() {
+            let _ = write!(out, ",\"log_offset\":{}", place.offset);
+        }
+        out.extend_from_slice(b"}\n");
+    }
+
+    /// The JSON for unread records of one stream in a set, which were trimmed before its offset `to`.
+    pub fn json_trimmed(&self, stream: &str, to: u64) -> String {
+        match self {
+            Selection::Topic(topic) => json!({"trimmed": {"partition": partition_of(topic, stream), "to": to}}),
+            _ => json!({"trimmed": {"stream": stream, "to": to}}),
+        }
+        .to_string()
+    }
+}

@@ -1,0 +1,228 @@
+//! Directories of log entries, which all readers of streams share.
+//!
+//! An entry may hold appends to hundreds of streams. The first reader verifies it and lists these
+//! appends, each with its links, its byte range and its own CRC. Later readers follow links without
+//! touching the entry, and verify only the appends that they deliver. They must verify those,
+//! because a page may have been read from the disk again.
+//!
+//! Only committed entries are listed, and those never change. The cache holds no mapped bytes, so it
+//! keeps no deleted segment open. Entries of the archive are not cached, because the archive
+//! rewrites its files.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
+use std::sync::{Arc, PoisonError, RwLock};
+
+use crc32fast::Hasher;
+use graven_frame::{Frame, Group, Header};
+use graven_protocol::streams::StreamHeadRef;
+use graven_wal::ReadError;
+
+use super::table::stream_of;
+use crate::archive::{RecordReadError, RecordReader};
+
+/// Maximum size of the cached directories: about 300,000 appends.
+const CACHE_BYTES: usize = 16 << 20;
+/// Size of a cached directory without its appends, including the cache's bookkeeping.
+const DIRECTORY_BYTES: usize = size_of::<Directory>() + 96;
+
+/// The appends to streams in one verified entry.
+#[derive(Debug)]
+pub(super) struct Directory {
+    pub(super) header: Header,
+    /// Sorted by stream, then by place.
+    pub(super) appends: Box<[Listed]>,
+    /// The entry itself, if it is from the archive.
+    archived: Option<Frame>,
+}
+
+/// One append in a [`Directory`].
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Listed {
+    pub(super) stream: u64,
+    /// The log offset of the first record, plus one.
+    pub(super) place: u64,
+    /// The stream offset of the first record.
+    pub(super) number: u64,
+    pub(super) previous: u64,
+    pub(super) jump: u64,
+    pub(super) count: u32,
+    /// The position in the entry's body.
+    at: u32,
+    len: u32,
+    crc: u32,
+}
+
+impl Listed {
+    /// The log offsets of the records.
+    pub(super) fn log_offsets(&self) -> Range<u64> {
+        self.place - 1..self.place - 1 + u64::from(self.count)
+    }
+}
+
+impl Directory {
+    /// Verifies `frame` and lists its appends; `None` if it is damaged.
+    fn of(frame: &Frame) -> Option<Directory> {
+        let header = *frame.header();
+        let (mut appends, mut whole, mut place, mut at) = (Vec::new(), Hasher::new(), header.base_offset + 1, 0);
+        for group in frame.groups() {
+            let group = group.ok()?;
+            let (len, count, crc) = (group.header().len, group.header().count, group.crc());
+            whole.combine(&Hasher::new_with_initial_len(crc, len.into()));
+            if let Some(stream) = stream_of(group.header().fence)
+                && let Some(StreamHeadRef { number, previous, jump, .. }) =
+                    StreamHeadRef::decode(&group.records().next()?.meta())
+            {
+                appends.push(Listed { stream, place, number, previous, jump, count, at, len, crc });
+            }
+            place += u64::from(count);
+            at += len;
+        }
+        appends.sort_unstable_by_key(|append| (append.stream, append.place));
+        (whole.finalize() == header.body_crc).then(|| Directory { header, appends: appends.into(), archived: None })
+    }
+
+    /// The positions in `appends` of one stream's appends.
+    pub(super) fn of_stream(&self, id: u64) -> Range<usize> {
+        let start = self.appends.partition_point(|append| append.stream < id);
+        start..start + self.appends[start..].partition_point(|append| append.stream == id)
+    }
+
+    pub(super) fn is_archived(&self) -> bool {
+        self.archived.is_some()
+    }
+
+    fn has(&self, offset: u64) -> bool {
+        (self.header.base_offset..self.header.next_offset()).contains(&offset)
+    }
+
+    fn bytes(&self) -> usize {
+        DIRECTORY_BYTES + size_of_val(&*self.appends)
+    }
+}
+
+/// A node's cache of directories. When it is full, those that were added first are evicted.
+#[derive(Debug, Default)]
+pub(crate) struct Directories(RwLock<Cached>);
+
+#[derive(Debug, Default)]
+struct Cached {
+    by_offset: BTreeMap<u64, Arc<Directory>>,
+    /// The keys of `by_offset`, oldest first.
+    added: VecDeque<u64>,
+    bytes: usize,
+}
+
+impl Directories {
+    fn find(&self, offset: u64) -> Option<Arc<Directory>> {
+        let cached = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        let (_, directory) = cached.by_offset.range(..=offset).next_back()?;
+        directory.has(offset).then(|| Arc::clone(directory))
+    }
+
+    fn add(&self, directory: &Arc<Directory>) {
+        let mut cached = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        if cached.by_offset.insert(directory.header.base_offset, Arc::clone(directory)).is_some() {
+            return;
+        }
+        cached.added.push_back(directory.header.base_offset);
+        cached.bytes += directory.bytes();
+        while cached.bytes > CACHE_BYTES
+            && let Some(oldest) = cached.added.pop_front()
+        {
+            cached.bytes -= cached.by_offset.remove(&oldest).map_or(0, |evicted| evicted.bytes());
+        }
+    }
+}
+
+/// Access to entries during one read, of one stream or of many. It remembers the last entry, so that
+/// appends which are read in the order of the log are located once for each entry.
+#[derive(Debug)]
+pub struct Entries<'a> {
+    reader: &'a RecordReader,
+    /// The oldest offset that the whole log still has.
+    pub(super) first_offset: u64,
+    /// The offset at which the segments begin. Earlier records are in the archive, or gone.
+    segments_begin: u64,
+    directory: Option<Arc<Directory>>,
+    /// An entry of the segments. It is not verified.
+    frame: Option<Frame>,
+    /// The number of entries that this read has verified as a whole.
+    pub(super) verified: usize,
+}
+
+impl<'a> Entries<'a> {
+    /// Begins a read. Records before `first_offset` count as trimmed.
+    #[must_use]
+    pub fn new(reader: &'a RecordReader, first_offset: u64) -> Entries<'a> {
+        let segments_begin = reader.log().base().next_offset;
+        Entries { reader, first_offset, segments_begin, directory: None, frame: None, verified: 0 }
+    }
+
+    /// The oldest offset that the whole log has for this read.
+    #[must_use]
+    pub fn first_offset(&self) -> u64 {
+        self.first_offset
+    }
+
+    /// The directory of the entry with the committed record at `offset`; `None` if that record is
+    /// deleted.
+    pub(super) fn directory(&mut self, offset: u64) -> Result<Option<Arc<Directory>>, RecordReadError> {
+        if let Some(last) = self.directory.as_ref().filter(|last| last.has(offset)) {
+            return Ok(Some(Arc::clone(last)));
+        }
+        if offset >= self.segments_begin {
+            if let Some(cached) = self.reader.directories().find(offset) {
+                return Ok(Some(cached));
+            }
+            let log = self.reader.log();
+            match log.index_of_offset(offset).and_then(|index| index.map(|index| log.frame(index)).transpose()) {
+                Ok(None) => return Ok(None),
+                Ok(Some(frame)) => {
+                    let directory = Arc::new(self.verify(&frame)?);
+                    self.reader.directories().add(&directory);
+                    self.frame = Some(frame);
+                    return Ok(Some(directory));
+                }
+                Err(ReadError::Trimmed { .. }) => {}
+                Err(cause) => return Err(cause.into()),
+            }
+        }
+        let Some(frame) = self.reader.frame_at(offset)? else { return Ok(None) };
+        let directory = self.verify(&frame)?;
+        Ok(Some(Arc::new(Directory { archived: Some(frame), ..directory })))
+    }
+
+    fn verify(&mut self, frame: &Frame) -> Result<Directory, RecordReadError> {
+        self.verified += 1;
+        Directory::of(frame).ok_or(RecordReadError::Damaged { index: frame.header().index })
+    }
+
+    /// Loads the entry of `directory`. `None` if its segment was deleted meanwhile: the caller must
+    /// look it up again, and then finds it in the archive or not at all.
+    pub(super) fn load<'b>(&'b mut self, directory: &'b Arc<Directory>) -> Result<Option<&'b Frame>, RecordReadError> {
+        if self.directory.as_ref().is_none_or(|last| !Arc::ptr_eq(last, directory)) {
+            self.directory = Some(Arc::clone(directory));
+        }
+        let index = directory.header.index;
+        if directory.archived.is_none() && self.frame.as_ref().is_none_or(|frame| frame.header().index != index) {
+            match self.reader.log().frame(index) {
+                Ok(frame) if *frame.header() == directory.header => self.frame = Some(frame),
+                Ok(_) => return Err(RecordReadError::Damaged { index }),
+                Err(ReadError::Trimmed { .. }) => {
+                    self.segments_begin = self.segments_begin.max(directory.header.next_offset());
+                    self.directory = None;
+                    return Ok(None);
+                }
+                Err(cause) => return Err(cause.into()),
+            }
+        }
+        Ok(directory.archived.as_ref().or(self.frame.as_ref()))
+    }
+}
+
+/// The verified bytes of an append in the entry `frame`.
+pub(super) fn group_of(frame: &Frame, append: &Listed) -> Result<Group, RecordReadError> {
+    let body = frame.body().share(append.at as usize..(append.at + append.len) as usize);
+    Group::parse_checked(body, append.crc).map_err(|_| RecordReadError::Damaged { index: frame.header().index })
+}

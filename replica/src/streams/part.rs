@@ -1,0 +1,192 @@
+//! One stream's appends within one log entry, and their conversion to frames for readers.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use crc32fast::Hasher;
+use graven_frame::{Body, Chain, Frame, Group, GroupBuilder, GroupHeaderSpec, Header, HeaderSpec, Kind, RecordRef};
+use graven_protocol::streams::StreamHeadRef;
+
+use super::directory::{Directory, Entries, Listed, group_of};
+use super::table::Limit;
+use crate::archive::RecordReadError;
+
+/// One stream's appends within one log entry. It holds no records.
+#[derive(Debug, Clone)]
+pub(super) struct Part {
+    directory: Arc<Directory>,
+    /// The positions of the appends in the directory; at least one.
+    appends: Range<usize>,
+    /// The fork point, at which the last append may be cut off; see [`Limit::end`].
+    cut: (u64, u32),
+    /// The stream offsets of the records.
+    pub(super) offsets: Range<u64>,
+    /// The stream offset of the first record that no trim of the log has removed.
+    pub(super) begins: u64,
+    /// The places of the first and of the last append.
+    pub(super) first: u64,
+    pub(super) last: u64,
+    /// The place of the stream's last append before this entry. `jump` is a skip-list link to one
+    /// further back.
+    pub(super) previous: u64,
+    pub(super) jump: u64,
+}
+
+impl Part {
+    /// Selects the appends of the stream that has an append at `place`. Records beyond a fork point
+    /// in `limits` are left out, and so are appends that end before the log's `first_offset`.
+    pub(super) fn of(directory: Arc<Directory>, place: u64, limits: &[Limit], first_offset: u64) -> Option<Part> {
+        let (all, limit) = limits.iter().find_map(|limit| {
+            let all = directory.of_stream(limit.id);
+            directory.appends[all.clone()].binary_search_by_key(&place, |it| it.place).is_ok().then_some((all, limit))
+        })?;
+        let end = limit.end.0.saturating_add(u64::from(limit.end.1 > 0));
+        let listed = &directory.appends[all.clone()];
+        let trimmed = listed.partition_point(|append| append.log_offsets().end <= first_offset);
+        let kept = listed.get(trimmed..listed.partition_point(|append| append.number < end))?;
+        let (&Listed { place: first, number, previous, jump, .. }, last) = (kept.first()?, kept.last()?);
+        let (offsets, last) = (number..end.min(last.number + u64::from(last.count)), last.place);
+        // The append at `place` may be trimmed: an old fork reaches later appends only through it.
+        if place > last {
+            return None;
+        }
+        // Links to trimmed appends could lead back to this part.
+        let (previous, jump) = if trimmed > 0 { (0, 0) } else { (previous, jump) };
+        let begins = number + first_offset.saturating_sub(first - 1);
+        let appends = all.start + trimmed..all.start + trimmed + kept.len();
+        Some(Part { directory, appends, cut: limit.end, offsets, begins, first, last, previous, jump })
+    }
+
+    pub(super) fn header(&self) -> &Header {
+        &self.directory.header
+    }
+
+    fn listed(&self) -> &[Listed] {
+        &self.directory.appends[self.appends.clone()]
+    }
+
+    /// The append that has the record at the stream offset `offset`, or the first one if that record
+    /// is earlier.
+    fn append_of(&self, offset: u64) -> &Listed {
+        &self.listed()[self.listed().partition_point(|append| append.number <= offset).saturating_sub(1)]
+    }
+
+    /// The place of [the append](Part::append_of) with the record at `offset`.
+    pub(super) fn place_of(&self, offset: u64) -> u64 {
+        self.append_of(offset).place
+    }
+
+    /// The stream offset after the append at `place`.
+    pub(super) fn end_of(&self, place: u64) -> u64 {
+        let later = self.listed().iter().find(|append| append.place > place);
+        later.map_or(self.offsets.end, |append| append.number)
+    }
+
+    /// The log offset of the part's record at the stream offset `offset`.
+    pub(super) fn log_offset_of(&self, offset: u64) -> u64 {
+        let append = self.append_of(offset);
+        append.place - 1 + offset.saturating_sub(append.number)
+    }
+
+    /// The stream offset of the first record at or after `log_offset`; the part's end if there is
+    /// none.
+    pub(super) fn offset_at(&self, log_offset: u64) -> u64 {
+        let append = self.listed().get(self.listed().partition_point(|append| append.log_offsets().end <= log_offset));
+        let offset = append.map(|append| append.number + log_offset.saturating_sub(append.place - 1));
+        offset.unwrap_or(u64::MAX).min(self.offsets.end)
+    }
+
+    /// Verifies the appends and adds them to `out`. Returns `false` if their segment was deleted.
+    pub(super) fn read(&self, entries: &mut Entries<'_>, out: &mut Vec<Append>) -> Result<bool, RecordReadError> {
+        let Some(frame) = entries.load(&self.directory)? else { return Ok(false) };
+        let Header { term, index, timestamp_ms, .. } = *frame.header();
+        for listed in self.listed() {
+            let group = up_to(group_of(frame, listed)?, listed.number, self.cut);
+            out.push(Append { log_offset: listed.place - 1, offset: listed.number, timestamp_ms, term, index, group });
+        }
+        Ok(true)
+    }
+}
+
+/// Cuts an append off at a fork point: after `bytes` bytes of the record at `offset`. `number` is the
+/// stream offset of the append's first record, which must be before that point.
+fn up_to(group: Group, number: u64, (offset, bytes): (u64, u32)) -> Group {
+    if number + u64::from(group.header().count) <= offset {
+        return group;
+    }
+    let mut builder = GroupBuilder::new();
+    for (at, record) in (number..offset + u64::from(bytes > 0)).zip(group.records()) {
+        let payload = record.payload();
+        let kept = if at < offset { payload.len() } else { (bytes as usize).min(payload.len()) };
+        // Cannot fail: the result is smaller than the original group.
+        let _ = builder.push(&record.meta(), &payload[..kept]);
+    }
+    builder.finish(GroupHeaderSpec::default())
+}
+
+/// The verified records of one append to a stream.
+#[derive(Debug, Clone)]
+pub struct Append {
+    /// The log offset of the first record.
+    pub log_offset: u64,
+    /// The stream offset of the first record.
+    pub offset: u64,
+    /// The time of the log entry.
+    pub timestamp_ms: u64,
+    term: u64,
+    index: u64,
+    /// The first record's metadata begins with the stream header.
+    pub(super) group: Group,
+}
+
+impl Append {
+    /// The stream offset after the last record.
+    #[must_use]
+    pub fn end(&self) -> u64 {
+        self.offset + u64::from(self.group.header().count)
+    }
+
+    /// The size of the records as they are stored.
+    #[must_use]
+    pub fn encoded_len(&self) -> usize {
+        self.group.body().len()
+    }
+
+    /// The user's metadata and the payload of each record from the stream offset `from` on.
+    pub fn records_from(&self, from: u64) -> impl Iterator<Item = (Bytes, Bytes)> + '_ {
+        let skipped = usize::try_from(from.saturating_sub(self.offset)).unwrap_or(usize::MAX);
+        let records = self.group.records().enumerate().skip(skipped);
+        records.map(|(nth, record)| (if nth == 0 { own_meta(record) } else { record.meta() }, record.payload()))
+    }
+
+    pub(super) fn shares_entry(&self, other: &Append) -> bool {
+        self.index == other.index
+    }
+
+    /// Seals `groups` as a frame of this append's entry, whose first record has `base_offset`.
+    pub(super) fn seal(&self, base_offset: u64, groups: impl Iterator<Item = Group>) -> Frame {
+        let (mut count, mut chunks, mut crc) = (0, Vec::new(), Hasher::new());
+        for group in groups {
+            count += group.header().count;
+            crc.combine(&Hasher::new_with_initial_len(group.crc(), group.body().len() as u64));
+            chunks.extend_from_slice(group.body().chunks());
+        }
+        let Append { term, index, timestamp_ms, .. } = *self;
+        let spec = HeaderSpec { kind: Kind::Records, term, index, base_offset, count, timestamp_ms };
+        Frame::seal(spec, Chain::START, Body::from_chunks(chunks), crc.finalize())
+    }
+}
+
+/// The metadata of an append's first record, without the stream header.
+fn own_meta(first: RecordRef<'_>) -> Bytes {
+    let meta = first.meta();
+    meta.slice(StreamHeadRef::decode(&meta).map_or(0, |head| head.len)..)
+}
+
+/// Repackages the appends of a part as a log entry that is numbered with stream offsets, and has no
+/// stream headers. `None` without appends.
+pub(super) fn frame_of(appends: &[Append]) -> Option<Frame> {
+    let plain = |append: &Append| Some(append.group.with_first_meta(&own_meta(append.group.records().next()?), None));
+    appends.first().map(|first| first.seal(first.offset, appends.iter().filter_map(plain)))
+}

@@ -1,0 +1,326 @@
+//! A reader's position in a set of streams, such as a topic: one offset of the log.
+//!
+//! The reader gets the set's appends in the order of the log, as frames with log offsets and stream
+//! headers. A stream has a cursor only while it has unread records, so idle streams cost nothing.
+//!
+//! The owner passes in the streams that have changed, and a *horizon*: a log offset before which it
+//! has passed in every append. Rows may be newer than the horizon, but nothing is read beyond it, or
+//! an append to another stream of the set could be skipped.
+
+use std::collections::{BinaryHeap, VecDeque};
+use std::sync::Arc;
+
+use graven_frame::{Frame, Group, GroupBuilder, GroupHeaderSpec};
+use graven_protocol::streams::{STREAM_BIT, StreamHead, StreamStart};
+
+use super::directory::Entries;
+use super::merge::{Merge, Merged};
+use super::part::{Append, Part};
+use super::reader::StreamCursor;
+use super::table::Stream;
+use crate::archive::RecordReadError;
+
+/// A read returns at least this much for each stream with unread records, because it visits all.
+const BYTES_A_STREAM: usize = 64;
+
+/// A reader's position in a set of streams.
+#[derive(Debug)]
+pub struct SetCursor {
+    /// The log offset before which all records were returned.
+    next: u64,
+    /// The streams that may have unread records.
+    members: Vec<Member>,
+    /// Losses that the reader has not been told yet.
+    losses: VecDeque<Loss>,
+}
+
+/// A stream of a set.
+#[derive(Debug, Clone)]
+pub struct Joined {
+    /// The stream's current row.
+    pub stream: Arc<Stream>,
+    /// The first stream offset that the reader wants.
+    pub floor: u64,
+    /// Which trimmed records the reader is told of when the stream joins.
+    pub misses: Misses,
+}
+
+/// The trimmed records of a stream that count as lost for a reader.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Misses {
+    /// None: the reader starts at whatever is left.
+    Nothing,
+    /// Those from the set's position in the log on.
+    FromPosition,
+    /// Those from [`Joined::floor`] on.
+    FromFloor,
+}
+
+#[derive(Debug)]
+struct Member {
+    joined: Joined,
+    /// Opened by the next read.
+    cursor: Option<StreamCursor>,
+}
+
+impl Member {
+    fn has_more(&self) -> bool {
+        self.cursor.as_ref().is_none_or(|cursor| cursor.next_offset() < self.joined.stream.info.next_offset)
+    }
+}
+
+/// Records of one stream that were trimmed or dropped before the reader got them.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Loss {
+    /// The stream's name.
+    pub stream: String,
+    /// The stream offset after the lost records.
+    pub to: u64,
+}
+
+impl SetCursor {
+    /// A cursor at the log offset `next`, without streams.
+    #[must_use]
+    pub fn new(next: u64) -> SetCursor {
+        SetCursor { next, members: Vec::new(), losses: VecDeque::new() }
+    }
+
+    /// The log offset before which all records were returned.
+    #[must_use]
+    pub fn next_offset(&self) -> u64 {
+        self.next
+    }
+
+    /// The number of streams that may have unread records.
+    #[must_use]
+    pub fn pending(&self) -> usize {
+        self.members.len()
+    }
+
+    /// Adds streams, or replaces their rows. `horizon` may be an earlier one.
+    pub fn update(&mut self, streams: Vec<Joined>, horizon: u64) {
+        let known = self.members.len();
+        self.members.sort_unstable_by_key(|member| member.joined.stream.info.id);
+        for joined in streams {
+            match self.members[..known].binary_search_by_key(&joined.stream.info.id, |it| it.joined.stream.info.id) {
+                Ok(at) => self.members[at].joined.stream = joined.stream,
+                Err(_) if joined.floor >= joined.stream.info.next_offset => {}
+                // Before the horizon, the position may be inside the stream's newest append.
+                Err(_)
+                    if self.next == horizon
+                        && joined.stream.newest() <= horizon
+                        && joined.misses != Misses::FromFloor => {}
+                Err(_) => self.members.push(Member { joined, cursor: None }),
+            }
+        }
+    }
+
+    /// Removes the streams that `is_dropped`, by their ids. Their unread records are lost.
+    pub fn remove(&mut self, is_dropped: impl Fn(u64) -> bool) {
+        for member in self.members.extract_if(.., |member| is_dropped(member.joined.stream.info.id)) {
+            let stream = &member.joined.stream;
+            if member.cursor.is_some() || stream.newest() > self.next {
+                self.losses.push_back(Loss { stream: stream.info.name.clone(), to: stream.info.next_offset });
+            }
+        }
+    }
+
+    /// Notes records of a dropped stream that the reader has missed, unless that is known.
+    pub fn add_loss(&mut self, loss: Loss) {
+        self.losses.retain(|known| known.stream != loss.stream);
+        self.losses.push_back(loss);
+    }
+
+    /// Whether [`SetCursor::take_loss`] would return one.
+    #[must_use]
+    pub fn has_losses(&self) -> bool {
+        !self.losses.is_empty()
+    }
+
+    /// The oldest loss that the reader has not been told.
+    pub fn take_loss(&mut self) -> Option<Loss> {
+        self.losses.pop_front()
+    }
+
+    /// Finds the next record of each stream that has joined since the last read.
+    ///
+    /// # Errors
+    /// The log cannot be read.
+    pub fn open(&mut self, entries: &mut Entries<'_>, horizon: u64) -> Result<(), RecordReadError> {
+        if self.next > horizon || self.members.iter().all(|member| member.cursor.is_some()) {
+            return Ok(());
+        }
+        let position = Position::of(entries, self.next, horizon)?;
+        for Member { joined, cursor } in self.members.iter_mut().filter(|member| member.cursor.is_none()) {
+            let Joined { stream, floor, misses } = joined;
+            let from = stream.first_offset().max(*floor);
+            let (opened, part) = StreamCursor::open_at(entries, stream, from, (self.next, position.entry_begins))?;
+            let to = opened.next_offset();
+            let is_lost = match misses {
+                Misses::Nothing => false,
+                Misses::FromPosition => to <= stream.first_offset() && position.misses(stream, to, part.as_ref()),
+                Misses::FromFloor => true,
+            };
+            if is_lost && to > *floor {
+                self.losses.push_back(Loss { stream: stream.info.name.clone(), to });
+            }
+            *cursor = Some(opened);
+        }
+        self.members.retain(Member::has_more);
+        Ok(())
+    }
+
+    /// Reads about `max_bytes` of whole entries before `horizon`. Reads nothing while the reader has
+    /// not been told all losses.
+    ///
+    /// # Errors
+    /// The log cannot be read. The cursor must not be used again.
+    pub fn read(
+        &mut self,
+        entries: &mut Entries<'_>,
+        horizon: u64,
+        max_bytes: usize,
+    ) -> Result<Vec<Frame>, RecordReadError> {
+        self.open(entries, horizon)?;
+        if self.next >= horizon || !self.losses.is_empty() {
+            return Ok(Vec::new());
+        }
+        let mut merge = Merge::default();
+        for (number, member) in self.members.iter().enumerate() {
+            member.cursor.iter().for_each(|cursor| merge.add(number, cursor, &member.joined.stream));
+        }
+        let max_bytes = max_bytes.max(self.members.len() * BYTES_A_STREAM);
+        // `end` is the log offset after the last record that was read. Appends of other streams may
+        // lie before it, and must be returned too.
+        let (mut read, mut found, mut bytes, mut end) = (Vec::new(), Vec::new(), 0, 0);
+        while merge.next_log_offset().is_some_and(|next| next < horizon && (next < end || bytes < max_bytes))
+            && let Some((number, turn)) = merge.pop()
+            && let Member { joined: Joined { stream, .. }, cursor: Some(cursor) } = &mut self.members[number]
+        {
+            match merge.step(entries, turn, (cursor, stream), &mut read)? {
+                Merged::Read { from } => {
+                    for append in read.drain(..).filter_map(|append| labelled(append, stream, from)) {
+                        (bytes, end) = (bytes + append.encoded_len(), end.max(log_end(&append)));
+                        found.push(append);
+                    }
+                }
+                Merged::Trimmed { to, .. } => self.losses.push_back(Loss { stream: stream.info.name.clone(), to }),
+                Merged::Nothing => continue,
+            }
+            merge.add(number, cursor, stream);
+        }
+        self.next = merge.next_log_offset().unwrap_or(horizon).min(horizon).max(self.next);
+        self.members.retain(Member::has_more);
+        found.sort_unstable_by_key(|append| append.log_offset);
+        let runs = found.chunk_by(|one, next| log_end(one) == next.log_offset && one.shares_entry(next));
+        Ok(runs.map(|run| run[0].seal(run[0].log_offset, run.iter().map(|append| append.group.clone()))).collect())
+    }
+}
+
+fn log_end(append: &Append) -> u64 {
+    append.log_offset + (append.end() - append.offset)
+}
+
+/// The records of `append` from the stream offset `from` on, with a header that names `stream`, also
+/// if a fork has inherited them. `None` if there are no such records.
+fn labelled(mut append: Append, stream: &Stream, from: u64) -> Option<Append> {
+    let fence = Some(STREAM_BIT | stream.info.id);
+    if from <= append.offset && append.group.header().fence == fence {
+        return Some(append);
+    }
+    let number = from.max(append.offset);
+    let build = |name: &str| -> Option<Group> {
+        let (mut builder, mut records) = (GroupBuilder::new(), append.records_from(number));
+        let (meta, payload) = records.next()?;
+        let head = StreamHead { name: name.to_owned(), number, ..StreamHead::default() };
+        builder.push(&[&head.encode(), &meta[..]].concat(), &payload).ok()?;
+        records.try_for_each(|(meta, payload)| builder.push(&meta, &payload)).ok()?;
+        Some(builder.finish(GroupHeaderSpec { fence, ..GroupHeaderSpec::default() }))
+    };
+    // A fork's name may be longer than its source's, and not fit into an append of the largest size.
+    append.group = build(&stream.info.name).or_else(|| build(""))?;
+    append.log_offset += number - append.offset;
+    append.offset = number;
+    Some(append)
+}
+
+/// What the log has at the position of a set.
+struct Position {
+    log_offset: u64,
+    /// The log offset at which the entry with that record begins.
+    entry_begins: u64,
+    /// The place of the append to a stream that has the record.
+    append: Option<u64>,
+    /// Whether the archive has neither the record nor the one before it, so that the position may be
+    /// inside any earlier append.
+    is_in_gap: bool,
+}
+
+impl Position {
+    fn of(entries: &mut Entries<'_>, log_offset: u64, horizon: u64) -> Result<Position, RecordReadError> {
+        let mut position = Position { log_offset, entry_begins: log_offset, append: None, is_in_gap: false };
+        if log_offset >= horizon {
+            return Ok(position);
+        }
+        match entries.directory(log_offset)? {
+            Some(directory) => {
+                let append = directory.appends.iter().find(|append| append.log_offsets().contains(&log_offset));
+                (position.entry_begins, position.append) = (directory.header.base_offset, append.map(|it| it.place));
+            }
+            None if log_offset > entries.first_offset => {
+                position.is_in_gap = entries.directory(log_offset - 1)?.is_none();
+            }
+            None => {}
+        }
+        Ok(position)
+    }
+
+    /// Whether the stream's record before the offset `next` may be at or after this position. `part`
+    /// has the record at `next`, unless that is the stream's end.
+    fn misses(&self, stream: &Stream, next: u64, part: Option<&Part>) -> bool {
+        match part {
+            Some(part) if next > part.offsets.start => part.log_offset_of(next - 1) >= self.log_offset,
+            _ => {
+                let previous = part.map_or(stream.newest(), |part| part.previous);
+                previous > self.log_offset || Some(previous) == self.append || (previous > 0 && self.is_in_gap)
+            }
+        }
+    }
+}
+
+/// The log offset at which the last `count` records of these streams before `horizon` begin.
+///
+/// # Errors
+/// The log cannot be read.
+pub fn log_offset_of_last(
+    entries: &mut Entries<'_>,
+    streams: &[Joined],
+    (mut count, horizon): (u64, u64),
+) -> Result<u64, RecordReadError> {
+    let mut cursors = Vec::with_capacity(streams.len());
+    for Joined { stream, .. } in streams {
+        cursors.push(StreamCursor::open_in(entries, stream, StreamStart::End)?.0);
+    }
+    // The place of each stream's newest append that is not counted yet.
+    let mut newest: BinaryHeap<_> = streams.iter().enumerate().map(|(at, it)| (it.stream.newest(), at)).collect();
+    let mut found = horizon;
+    while count > 0
+        && let Some((place, at)) = newest.pop()
+    {
+        let Joined { stream, floor, .. } = &streams[at];
+        let Some(part) = cursors[at].part(entries, place)? else { continue };
+        let (begins, end) = (part.offset_at(place - 1), part.end_of(place));
+        let from = begins.max(part.begins).max(stream.first_offset()).max(*floor);
+        if place <= horizon && from < end {
+            let counted = count.min(end - from);
+            (found, count) = (part.log_offset_of(end - counted), count - counted);
+        }
+        if from == begins && begins > stream.first_offset().max(*floor) {
+            newest.push((if place > part.first { part.place_of(begins - 1) } else { part.previous }, at));
+        }
+    }
+    Ok(found)
+}
+
+#[cfg(test)]
+mod tests;
