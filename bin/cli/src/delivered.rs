@@ -15,6 +15,7 @@ use tokio::sync::oneshot;
 
 use super::error::{CliResult, ErrorCode, Failure};
 use crate::cursors::AnyCursor;
+use crate::read::topic_cursors::TopicCursors;
 
 const COMMIT_EVERY: Duration = Duration::from_millis(250);
 /// The largest write to a pipe that POSIX guarantees to be atomic.
@@ -74,7 +75,7 @@ impl Delivered {
 
     /// The offset after the last record that stdout's reader has consumed. The cursor may advance
     /// to it.
-    fn offset(&self) -> u64 {
+    pub(crate) fn offset(&self) -> u64 {
         let mut progress = self.progress();
         // Bytes consumed are bytes written minus bytes still in the pipe. A concurrent write can
         // only make that too low, which is safe.
@@ -96,9 +97,14 @@ impl Delivered {
 
 /// The cursor of a read, and the stream that it had when the read began.
 pub(crate) struct ReadCursor {
-    pub(crate) cursor: AnyCursor,
+    pub(crate) cursor: Target,
     /// The stream and its id; `None` for the whole log.
     pub(crate) stream: Option<(NamedStream, u64)>,
+}
+
+pub(crate) enum Target {
+    One(AnyCursor),
+    Topic(Arc<TopicCursors>),
 }
 
 impl ReadCursor {
@@ -111,7 +117,10 @@ impl ReadCursor {
             let message = format!("the stream {:?} was dropped during the read, with its cursors", stream.name());
             return Err(Failure::new(ErrorCode::NotFound, message));
         }
-        self.cursor.commit(expected, offset).await
+        match &self.cursor {
+            Target::One(cursor) => cursor.commit(expected, offset).await,
+            Target::Topic(cursors) => cursors.commit().await,
+        }
     }
 }
 
@@ -130,7 +139,9 @@ pub(crate) async fn keep_committed(
     loop {
         is_last = is_last || tokio::time::timeout(COMMIT_EVERY, &mut end).await.is_ok();
         let offset = unsure.unwrap_or_else(|| delivered.offset());
-        match if offset > committed { cursor.commit(committed, offset).await } else { Ok(()) } {
+        // A topic's cursors also move past trimmed records, which have no log offset.
+        let is_due = offset > committed || is_last && matches!(cursor.cursor, Target::Topic(_));
+        match if is_due { cursor.commit(committed, offset).await } else { Ok(()) } {
             Ok(()) => (committed, unsure) = (offset, None),
             Err(Failure::Error(error))
                 if !is_last && matches!(error.code, ErrorCode::Unavailable | ErrorCode::Timeout) =>

@@ -3,32 +3,38 @@
 //! The command first queries the bounds of the log: `end` is the leader's commit at that time. Then
 //! one subscription delivers the records. The output buffer is flushed before each wait for more.
 
+mod printer;
+mod source;
+pub(crate) mod topic_cursors;
+
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use clap::{Args, ValueEnum};
 use futures_util::FutureExt;
-use graven_net::client::{Client, Consistency, Item, NamedStream, Records, Start, SubscribeOptions, Subscription};
+use graven_net::client::{Client, Item, Start, SubscribeOptions, Subscription};
 use graven_net::task;
 use graven_net::task::JoinHandle;
 use graven_node::range::{From, Until, now_ms, parse_from, parse_until};
-use graven_node::render;
 use graven_node::render::RecordId;
-use graven_protocol::stream_retention::DescribeLocalStream;
+use graven_node::set_records::Selection;
 use tokio::sync::oneshot;
 
+use self::printer::Printer;
+use self::source::{Source, partition};
+use self::topic_cursors::TopicCursors;
 use super::Global;
 use super::context::{self, Signals};
-use super::delivered::{Delivered, ReadCursor, keep_committed};
+use super::delivered::{Delivered, ReadCursor, Target, keep_committed};
 use super::error::{CliResult, ErrorCode, Failure};
 use super::out::{self, ClosedWatch, Out, note};
-use crate::cursors::AnyCursor;
+use crate::cursors::{AnyCursor, start_of};
 
 /// Read records, and follow new ones
 #[derive(Debug, Clone, Args)]
 #[command(
-    after_help = "Examples:\n  graven read --from -3\n  graven read --from @-1h --until @-5m\n  graven read --follow --from end --format json\n\nTIME is as in 2026-01-31T12:00:00Z (RFC 3339), or a time ago: -30s, -5m, -1h, -7d."
+    after_help = "Examples:\n  graven read --from -3\n  graven read --from @-1h --until @-5m\n  graven read --follow --from end --format json\n  graven read --topic orders --cursor report\n\nTIME is as in 2026-01-31T12:00:00Z (RFC 3339), or a time ago: -30s, -5m, -1h, -7d."
 )]
 pub(crate) struct Read {
     /// First record: start, end, OFFSET, -N (the last N) or @TIME
@@ -59,6 +65,15 @@ pub(crate) struct Read {
     /// Read this stream only, with its own offsets
     #[arg(long, value_name = "NAME")]
     stream: Option<String>,
+    /// Read all partitions of this topic, in the order and with the offsets of the log
+    #[arg(long, value_name = "NAME", conflicts_with = "stream")]
+    topic: Option<String>,
+    /// Read only this partition of the topic, with its own offsets
+    #[arg(long, value_name = "N", requires = "topic", conflicts_with_all = ["stream", "prefix"])]
+    partition: Option<u32>,
+    /// Read all streams whose names begin with this, in the order and with the offsets of the log
+    #[arg(long, value_name = "TEXT", conflicts_with_all = ["stream", "topic", "cursor", "after"])]
+    prefix: Option<String>,
     /// Skip records that were trimmed, instead of failing
     #[arg(long)]
     skip_trimmed: bool,
@@ -88,6 +103,25 @@ impl Read {
         context::block_on(global, read(self, global))
     }
 
+    fn selection(&self) -> CliResult<Selection> {
+        Ok(match (&self.topic, self.partition, &self.prefix) {
+            (_, Some(number), _) => Selection::Partition(number),
+            (Some(_), ..) if self.after.is_some() => {
+                return Err(Failure::usage(
+                    "--after needs --partition; a whole topic resumes with --from and a log_offset",
+                ));
+            }
+            (Some(topic), ..) => Selection::Topic(topic.clone()),
+            (.., Some(_)) => Selection::Prefix,
+            _ => Selection::Plain,
+        })
+    }
+
+    /// Whether several streams are read. A partition must have been resolved to its stream.
+    fn is_set(&self) -> bool {
+        self.topic.is_some() || self.prefix.is_some()
+    }
+
     fn until_time(&self) -> Option<u64> {
         if let Some(Until::Time(time)) = self.until { Some(time) } else { None }
     }
@@ -97,17 +131,8 @@ async fn read(args: &Read, global: &Global) -> CliResult {
     let stopped = stop_by_signal(args.follow)?;
     let out = Out::stdout()?;
     let watch = out.watch();
-    let format = args.format.unwrap_or(if global.json { Format::Json } else { Format::Raw });
-    let ending = match format {
-        _ if args.no_newline => None,
-        _ if args.nul => Some(0),
-        _ => Some(b'\n'),
-    };
-    let left = args.count.unwrap_or(u64::MAX);
-    let until_time = args.until_time().unwrap_or(u64::MAX);
-    let mut printer =
-        Printer { out, format, ending, json: global.json, printed: 0, left, next: 0, from_time: 0, until_time };
-    if left == 0 {
+    let mut printer = Printer::new(out, args, global)?;
+    if printer.left == 0 {
         return printer.finish();
     }
     let mut committer = None;
@@ -116,15 +141,14 @@ async fn read(args: &Read, global: &Global) -> CliResult {
         if let Some(id) = args.after {
             args.from = From::Offset(id.offset.saturating_add(1));
         }
+        if let Some((topic, number)) = args.topic.take_if(|_| args.partition.is_some()).zip(args.partition) {
+            args.stream = Some(partition(&client, &topic, number, global).await?);
+        }
         let Some(name) = args.cursor.clone() else {
             return follow(&client, &args, global, &mut printer, watch.as_ref()).await;
         };
-        let stream = if args.stream.is_some() { Source::confirmed(&client, &args).await?.stream } else { None };
-        let cursor = ReadCursor { cursor: AnyCursor::new(&client, args.stream.as_deref(), &name), stream };
-        let (offset, _) = cursor.cursor.create(args.from).await?;
-        args.from = From::Offset(offset);
-        let Committer { task, delivered, .. } =
-            committer.insert(Committer::start(cursor, offset, printer.out.track(offset)));
+        let (cursor, offset, delivered) = open_cursor(&client, &name, &mut args, &mut printer).await?;
+        let Committer { task, delivered, .. } = committer.insert(Committer::start(cursor, offset, delivered));
         let deliver = async {
             follow(&client, &args, global, &mut printer, watch.as_ref()).await?;
             printer.out.flush()?;
@@ -152,6 +176,29 @@ async fn read(args: &Read, global: &Global) -> CliResult {
         Some(committer) => result.and(committer.finish().await),
         None => result,
     }
+}
+
+/// Creates the cursor `name` if needed, and makes the read start there. Also returns the offset from
+/// which the delivery of records is tracked.
+async fn open_cursor(
+    client: &Client,
+    name: &str,
+    args: &mut Read,
+    printer: &mut Printer,
+) -> CliResult<(ReadCursor, u64, Arc<Delivered>)> {
+    let is_named = args.stream.is_some() || args.topic.is_some();
+    let stream = if is_named { Source::confirmed(client, args).await?.stream } else { None };
+    if let Some(topic) = &args.topic {
+        let (offsets, _) = client.topic_cursor(topic, name).create(start_of(args.from)).await?;
+        let delivered = printer.out.track(0);
+        let cursors = Arc::new(TopicCursors::new(client, (topic, name), offsets, Arc::clone(&delivered)));
+        (args.from, printer.cursors) = (From::Start, Some(Arc::clone(&cursors)));
+        return Ok((ReadCursor { cursor: Target::Topic(cursors), stream }, 0, delivered));
+    }
+    let cursor = AnyCursor::new(client, args.stream.as_deref(), name);
+    let (offset, _) = cursor.create(args.from).await?;
+    args.from = From::Offset(offset);
+    Ok((ReadCursor { cursor: Target::One(cursor), stream }, offset, printer.out.track(offset)))
 }
 
 /// Before `read --cursor` exits, it polls at this interval until the stdout pipe is empty.
@@ -234,6 +281,9 @@ async fn follow(
         }
     }
     let source = Source::find(client, args, global).await?;
+    if printer.selection == Selection::Plain {
+        source.note_partitions(global).await;
+    }
     if let Some(id) = args.after {
         source.check_id(id, global).await?;
     }
@@ -251,7 +301,8 @@ async fn follow(
     if let (From::Last(count), false) = (args.from, source.knows_first) {
         options.start = Start::Last(count);
     }
-    let mut subscription = source.subscribe(options, global).await?;
+    let offsets = printer.cursors.as_ref().map(|cursors| cursors.offsets()).unwrap_or_default();
+    let mut subscription = source.subscribe(options, offsets, global).await?;
     printer.next = subscription.from();
     if !args.follow {
         return stream(&mut subscription, printer, plan.until, Some(global.timeout), watch, global).await;
@@ -297,96 +348,6 @@ pub(crate) async fn subscribe(
 /// Pause before retrying a subscription on a lagging follower: about one heartbeat interval.
 const BEHIND_FOR: Duration = Duration::from_millis(20);
 
-/// The log or stream to read, as it was when the command began.
-struct Source<'a> {
-    client: &'a Client,
-    /// The stream and its id; `None` for the whole log.
-    stream: Option<(NamedStream, u64)>,
-    offsets: Range<u64>,
-    /// Whether `offsets` excludes the trimmed records.
-    knows_first: bool,
-    /// The only node to read from: because of `--node`, or because there is no leader.
-    node: Option<String>,
-}
-
-impl<'a> Source<'a> {
-    async fn find(client: &'a Client, args: &Read, global: &Global) -> CliResult<Source<'a>> {
-        let confirmed = Source::confirmed(client, args);
-        if args.linearizable {
-            return confirmed.await;
-        }
-        match tokio::time::timeout(LEADER_PATIENCE.min(global.timeout), confirmed).await {
-            Ok(Err(Failure::Error(error))) if matches!(error.code, ErrorCode::Unavailable | ErrorCode::Timeout) => {}
-            Ok(found) => return found,
-            Err(_) => {}
-        }
-        let bounds = client.bounds(Consistency::Local, args.node.as_deref()).await?;
-        let (node, mut offsets, mut stream) = (bounds.node, bounds.first_offset..bounds.next_offset, None);
-        if let Some(name) = &args.stream {
-            let unknown =
-                |why: &str| Failure::new(ErrorCode::Unavailable, format!("no leader answers, and {node} {why}"));
-            let details = match client.run_at(&node, &DescribeLocalStream(name.clone())).await {
-                Err(error) if error.code() == ErrorCode::Usage => {
-                    return Err(unknown("is of a version that needs one to find a stream"));
-                }
-                found => found?.ok_or_else(|| unknown(&format!("knows no stream {name:?}")))?,
-            };
-            offsets = details.first_offset..details.info.next_offset;
-            stream = Some((client.stream(name), details.info.id));
-        }
-        note(
-            global,
-            format_args!("no leader answers; reading the records that {node} knows to be committed, there may be more"),
-        );
-        // Read from this same node: without a leader, the others may never learn that its records
-        // are committed.
-        Ok(Source { client, stream, offsets, knows_first: true, node: Some(node) })
-    }
-
-    /// Looks up the offsets linearizably, which needs a leader.
-    async fn confirmed(client: &'a Client, args: &Read) -> CliResult<Source<'a>> {
-        let node = args.node.clone();
-        let Some(name) = &args.stream else {
-            let bounds = client.bounds(Consistency::Linearizable, node.as_deref()).await?;
-            let offsets = bounds.first_offset..bounds.next_offset;
-            return Ok(Source { client, stream: None, offsets, knows_first: true, node });
-        };
-        let stream = client.stream(name);
-        let info = stream.info().await?.ok_or_else(|| crate::streams::unknown(name))?;
-        Ok(Source { client, stream: Some((stream, info.id)), offsets: 0..info.next_offset, knows_first: false, node })
-    }
-
-    async fn subscribe(&self, mut options: SubscribeOptions, global: &Global) -> CliResult<Subscription> {
-        options.node.clone_from(&self.node);
-        let Some((stream, id)) = &self.stream else { return subscribe(self.client, options, global.timeout).await };
-        options.stream_id = Some(*id);
-        Ok(stream.subscribe_with(options).await?)
-    }
-
-    /// Checks that no other record has the offset of `id`. The record may be trimmed, which is no
-    /// loss for a reader that has it already.
-    async fn check_id(&self, id: RecordId, global: &Global) -> CliResult {
-        if id.offset >= self.offsets.end {
-            return Ok(id.check(None)?);
-        }
-        let mut options = SubscribeOptions::new(Start::Offset(id.offset));
-        (options.until, options.skip_trimmed) = (Some(id.offset + 1), true);
-        let mut subscription = self.subscribe(options, global).await?;
-        loop {
-            match wait(subscription.next(), Some(global.timeout), None).await?.transpose()? {
-                Some(Item::Records(records)) => return Ok(id.check(records.iter().next().map(|it| it.timestamp))?),
-                Some(Item::Trimmed { .. }) => return Ok(()),
-                Some(_) => {}
-                None => return Ok(id.check(None)?),
-            }
-        }
-    }
-}
-
-/// How long to wait for a leader before reading one node's local records instead. An election takes
-/// under a second, so after this long a majority is probably down.
-const LEADER_PATIENCE: Duration = Duration::from_secs(3);
-
 #[derive(Debug, PartialEq, Eq)]
 struct Plan {
     start: Start,
@@ -402,6 +363,7 @@ fn plan(args: &Read, known: Range<u64>) -> CliResult<Option<Plan>> {
     let offset = match args.from {
         From::Start => first,
         From::End => next,
+        From::Last(1..) if args.is_set() => first,
         From::Last(count) => next.saturating_sub(count).max(first),
         From::Offset(offset) if offset > next => {
             let message = format!(
@@ -473,6 +435,7 @@ async fn stream(
                 printer.trimmed(from, to, global)?;
                 printer.next = to;
             }
+            Some(Ok(Item::StreamTrimmed { stream, to })) => printer.stream_trimmed(&stream, to, global)?,
             Some(Ok(Item::Progress { next_offset } | Item::CaughtUp { next_offset })) => {
                 // Never move back: after a failover, the new node may report a lower offset.
                 printer.next = printer.next.max(next_offset);
@@ -502,78 +465,5 @@ async fn wait<T>(
         biased;
         item = timed => item,
         () = out::closed(watch) => Err(Failure::StdoutClosed),
-    }
-}
-
-struct Printer {
-    out: Out,
-    format: Format,
-    ending: Option<u8>,
-    json: bool,
-    printed: u64,
-    left: u64,
-    /// The offset after the last received record.
-    next: u64,
-    /// Skips records until the first one with at least this timestamp.
-    from_time: u64,
-    /// Ends the output at the first record with at least this timestamp.
-    until_time: u64,
-}
-
-impl Printer {
-    fn records(&mut self, records: &Records, until: Option<u64>) -> CliResult {
-        let until = until.unwrap_or(u64::MAX);
-        let mut records = records.iter();
-        while let Some(record) = records.next() {
-            if record.offset >= until || self.left == 0 {
-                break;
-            }
-            if record.timestamp < self.from_time {
-                continue;
-            }
-            if record.timestamp >= self.until_time {
-                self.left = 0;
-                break;
-            }
-            self.from_time = 0;
-            self.left -= 1;
-            self.printed += 1;
-            let buffer = self.out.buffer();
-            match self.format {
-                Format::None => {}
-                Format::Raw => buffer.extend_from_slice(&record.payload),
-                Format::Hex => render::hex(buffer, &record.payload),
-                Format::Json => {
-                    let place = (record.offset, record.timestamp, records.stream());
-                    render::json_record(buffer, place, &record.meta, &record.payload)
-                }
-            }
-            if matches!(self.format, Format::Raw | Format::Hex) {
-                self.out.buffer().extend(self.ending);
-            }
-            self.out.reached(record.offset + 1);
-            self.out.maybe_flush()?;
-        }
-        Ok(())
-    }
-
-    fn trimmed(&mut self, from: u64, to: u64, global: &Global) -> CliResult {
-        self.out.reached(to);
-        if self.format == Format::Json {
-            let line = serde_json::json!({"trimmed": {"from": from, "to": to}});
-            self.out.line(&line.to_string())
-        } else {
-            note(global, format_args!("records {from} to {} were trimmed; continuing at {to}", to.saturating_sub(1)));
-            Ok(())
-        }
-    }
-
-    fn finish(&mut self) -> CliResult {
-        if self.format == Format::None {
-            let count = self.printed;
-            let line = if self.json { serde_json::json!({"records": count}).to_string() } else { count.to_string() };
-            return self.out.line(&line);
-        }
-        self.out.flush()
     }
 }

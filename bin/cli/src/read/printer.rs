@@ -1,0 +1,121 @@
+//! Prints the records of `graven read`.
+
+use std::sync::Arc;
+
+use graven_net::client::Records;
+use graven_node::render::{self, Preview};
+use graven_node::set_records::{Place, Selection};
+
+use super::topic_cursors::TopicCursors;
+use super::{Format, Read};
+use crate::Global;
+use crate::error::CliResult;
+use crate::out::{Out, note};
+
+pub(super) struct Printer {
+    pub(super) out: Out,
+    format: Format,
+    pub(super) selection: Selection,
+    /// The cursors of `--topic --cursor`.
+    pub(super) cursors: Option<Arc<TopicCursors>>,
+    ending: Option<u8>,
+    json: bool,
+    printed: u64,
+    pub(super) left: u64,
+    /// The offset after the last received record.
+    pub(super) next: u64,
+    /// Skips records until the first one with at least this timestamp.
+    pub(super) from_time: u64,
+    /// Ends the output at the first record with at least this timestamp.
+    until_time: u64,
+}
+
+impl Printer {
+    pub(super) fn new(out: Out, args: &Read, global: &Global) -> CliResult<Printer> {
+        let ending = if args.nul { 0 } else { b'\n' };
+        Ok(Printer {
+            out,
+            format: args.format.unwrap_or(if global.json { Format::Json } else { Format::Raw }),
+            selection: args.selection()?,
+            cursors: None,
+            ending: (!args.no_newline).then_some(ending),
+            json: global.json,
+            printed: 0,
+            left: args.count.unwrap_or(u64::MAX),
+            next: 0,
+            from_time: 0,
+            until_time: args.until_time().unwrap_or(u64::MAX),
+        })
+    }
+
+    pub(super) fn records(&mut self, records: &Records, until: Option<u64>) -> CliResult {
+        let until = until.unwrap_or(u64::MAX);
+        let mut records = records.iter();
+        while let Some(record) = records.next() {
+            if record.offset >= until || self.left == 0 {
+                break;
+            }
+            if record.timestamp < self.from_time {
+                continue;
+            }
+            if record.timestamp >= self.until_time {
+                self.left = 0;
+                break;
+            }
+            self.from_time = 0;
+            self.left -= 1;
+            self.printed += 1;
+            let (buffer, stream) = (self.out.buffer(), records.stream().zip(records.stream_offset()));
+            match self.format {
+                Format::None => {}
+                Format::Raw => buffer.extend_from_slice(&record.payload),
+                Format::Hex => render::hex(buffer, &record.payload),
+                Format::Json => {
+                    let place = Place { offset: record.offset, timestamp: record.timestamp, stream };
+                    self.selection.json(buffer, place, (&record.meta, &record.payload), Preview::WHOLE);
+                }
+            }
+            if matches!(self.format, Format::Raw | Format::Hex) {
+                self.out.buffer().extend(self.ending);
+            }
+            if let Some((cursors, (name, offset))) = self.cursors.as_ref().zip(stream) {
+                cursors.note(record.offset + 1, name, offset + 1);
+            }
+            self.out.reached(record.offset + 1);
+            self.out.maybe_flush()?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn trimmed(&mut self, from: u64, to: u64, global: &Global) -> CliResult {
+        self.out.reached(to);
+        if self.format == Format::Json {
+            let line = serde_json::json!({"trimmed": {"from": from, "to": to}});
+            self.out.line(&line.to_string())
+        } else {
+            note(global, format_args!("records {from} to {} were trimmed; continuing at {to}", to.saturating_sub(1)));
+            Ok(())
+        }
+    }
+
+    /// Reports that one stream of a set has lost unread records before its offset `to`.
+    pub(super) fn stream_trimmed(&mut self, stream: &str, to: u64, global: &Global) -> CliResult {
+        if let Some(cursors) = &self.cursors {
+            cursors.note(0, stream, to);
+        }
+        if self.format == Format::Json {
+            return self.out.line(&self.selection.json_trimmed(stream, to));
+        }
+        note(global, format_args!("unread records of {stream:?} before its offset {to} were trimmed or dropped"));
+        Ok(())
+    }
+
+    pub(super) fn finish(&mut self) -> CliResult {
+        if self.format == Format::None {
+            let count = self.printed;
+            let line = if self.json { serde_json::json!({"records": count}).to_string() } else { count.to_string() };
+            return self.out.line(&line);
+        }
+        self.out.flush()
+    }
+}

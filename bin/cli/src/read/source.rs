@@ -1,0 +1,145 @@
+//! Finds the records that `graven read` was asked for, with or without a leader.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use graven_net::client::{Client, Consistency, Item, NamedStream, Start, SubscribeOptions, Subscription};
+use graven_node::render::RecordId;
+use graven_protocol::stream_retention::DescribeLocalStream;
+use graven_protocol::topic_work::{CountPartitions, checked_partition};
+use graven_protocol::topics::partition_name;
+
+use super::{Read, subscribe, wait};
+use crate::Global;
+use crate::error::{CliResult, ErrorCode, Failure};
+use crate::out::note;
+
+/// The log, stream or set of streams to read, as it was when the command began.
+pub(super) struct Source<'a> {
+    client: &'a Client,
+    args: &'a Read,
+    /// The stream or topic, and its id; `None` for the whole log or a prefix.
+    pub(super) stream: Option<(NamedStream, u64)>,
+    pub(super) offsets: Range<u64>,
+    /// Whether `offsets` excludes the trimmed records.
+    pub(super) knows_first: bool,
+    /// The only node to read from: because of `--node`, or because there is no leader.
+    node: Option<String>,
+}
+
+impl<'a> Source<'a> {
+    pub(super) async fn find(client: &'a Client, args: &'a Read, global: &Global) -> CliResult<Source<'a>> {
+        let confirmed = Source::confirmed(client, args);
+        if args.linearizable {
+            return confirmed.await;
+        }
+        match tokio::time::timeout(LEADER_PATIENCE.min(global.timeout), confirmed).await {
+            Ok(Err(Failure::Error(error))) if matches!(error.code, ErrorCode::Unavailable | ErrorCode::Timeout) => {}
+            Ok(found) => return found,
+            Err(_) => {}
+        }
+        let bounds = client.bounds(Consistency::Local, args.node.as_deref()).await?;
+        let (node, mut offsets, mut stream) = (bounds.node, bounds.first_offset..bounds.next_offset, None);
+        if let Some(name) = args.stream.as_ref().or(args.topic.as_ref()) {
+            let unknown =
+                |why: &str| Failure::new(ErrorCode::Unavailable, format!("no leader answers, and {node} {why}"));
+            let details = match client.run_at(&node, &DescribeLocalStream(name.clone())).await {
+                Err(error) if error.code() == ErrorCode::Usage => {
+                    return Err(unknown("is of a version that needs one to find a stream"));
+                }
+                found => found?.ok_or_else(|| unknown(&format!("knows no stream {name:?}")))?,
+            };
+            if !args.is_set() {
+                offsets = details.first_offset..details.info.next_offset;
+            }
+            stream = Some((client.stream(name), details.info.id));
+        }
+        note(
+            global,
+            format_args!("no leader answers; reading the records that {node} knows to be committed, there may be more"),
+        );
+        // Read from this same node: without a leader, the others may never learn that its records
+        // are committed.
+        Ok(Source { client, args, stream, offsets, knows_first: !args.is_set(), node: Some(node) })
+    }
+
+    /// Looks up the offsets linearizably, which needs a leader.
+    pub(super) async fn confirmed(client: &'a Client, args: &'a Read) -> CliResult<Source<'a>> {
+        let node = args.node.clone();
+        let mut source = Source { client, args, stream: None, offsets: 0..0, knows_first: false, node };
+        if let Some(name) = args.stream.as_ref().or(args.topic.as_ref()) {
+            let stream = client.stream(name);
+            let info = stream.info().await?.ok_or_else(|| crate::streams::unknown(name))?;
+            (source.stream, source.offsets) = (Some((stream, info.id)), 0..info.next_offset);
+        }
+        if args.stream.is_none() {
+            let bounds = client.bounds(Consistency::Linearizable, source.node.as_deref()).await?;
+            (source.offsets, source.knows_first) = (bounds.first_offset..bounds.next_offset, !args.is_set());
+        }
+        Ok(source)
+    }
+
+    /// Warns if the stream is only partition 0 of a topic. Best effort, and only with a leader.
+    pub(super) async fn note_partitions(&self, global: &Global) {
+        let Some((stream, _)) = self.stream.as_ref().filter(|_| !self.knows_first) else { return };
+        let count = CountPartitions(stream.name().to_owned());
+        if let Ok(Ok(partitions @ 2..)) = tokio::time::timeout(LEADER_PATIENCE, self.client.run(&count)).await {
+            note(
+                global,
+                format_args!("this is only partition 0 of {partitions}; --topic {} reads all of them", count.0),
+            );
+        }
+    }
+
+    /// Subscribes. For a topic, `offsets` may have the first wanted offset of each partition.
+    pub(super) async fn subscribe(
+        &self,
+        mut options: SubscribeOptions,
+        offsets: Vec<u64>,
+        global: &Global,
+    ) -> CliResult<Subscription> {
+        options.node.clone_from(&self.node);
+        options.stream_id = self.stream.as_ref().map(|(_, id)| *id);
+        Ok(match (&self.stream, &self.args.prefix) {
+            (Some((topic, _)), _) if self.args.is_set() => {
+                self.client.subscribe_partitions(topic.name(), offsets, options).await?
+            }
+            (Some((stream, _)), _) => stream.subscribe_with(options).await?,
+            (None, Some(prefix)) => self.client.subscribe_prefix(prefix, options).await?,
+            (None, None) => subscribe(self.client, options, global.timeout).await?,
+        })
+    }
+
+    /// Checks that no other record has the offset of `id`. The record may be trimmed, which is no
+    /// loss for a reader that has it already.
+    pub(super) async fn check_id(&self, id: RecordId, global: &Global) -> CliResult {
+        if id.offset >= self.offsets.end {
+            return Ok(id.check(None)?);
+        }
+        let mut options = SubscribeOptions::new(Start::Offset(id.offset));
+        (options.until, options.skip_trimmed) = (Some(id.offset + 1), true);
+        let mut subscription = self.subscribe(options, Vec::new(), global).await?;
+        loop {
+            match wait(subscription.next(), Some(global.timeout), None).await?.transpose()? {
+                Some(Item::Records(records)) => return Ok(id.check(records.iter().next().map(|it| it.timestamp))?),
+                Some(Item::Trimmed { .. }) => return Ok(()),
+                Some(_) => {}
+                None => return Ok(id.check(None)?),
+            }
+        }
+    }
+}
+
+/// The name of the stream of a partition. Without a leader, the number is not checked.
+pub(super) async fn partition(client: &Client, topic: &str, number: u32, global: &Global) -> CliResult<String> {
+    let count = CountPartitions(topic.to_owned());
+    match tokio::time::timeout(LEADER_PATIENCE.min(global.timeout), client.run(&count)).await {
+        Ok(Ok(partitions)) => Ok(checked_partition(topic, number, partitions)?),
+        Ok(Err(error)) if !matches!(error.code(), ErrorCode::Unavailable | ErrorCode::Timeout) => Err(error.into()),
+        _ => Ok(partition_name(topic, number)),
+    }
+}
+
+/// How long to wait for a leader before reading one node's local records instead. An election takes
+/// under a second, so after this long a majority is probably down.
+const LEADER_PATIENCE: Duration = Duration::from_secs(3);

@@ -1,0 +1,121 @@
+//! The cursors of `graven read --topic --cursor`: one in each partition, as for a Kafka group.
+//!
+//! Delivery is tracked by log offset, as for any read. This module translates that offset to those
+//! of the partitions.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use futures_util::StreamExt as _;
+use graven_net::client::{Client, Start};
+use graven_protocol::stream_sets::partition_of;
+use graven_protocol::topics::partition_name;
+
+use crate::delivered::Delivered;
+use crate::error::CliResult;
+
+/// Number of cursors that are moved at the same time. Their commands share log entries.
+const COMMITS_AT_ONCE: usize = 32;
+/// After this many printed records, the delivered ones are forgotten without waiting for a commit.
+const PRINTED_BETWEEN_CHECKS: usize = 4096;
+
+#[derive(Debug)]
+pub(crate) struct TopicCursors {
+    client: Client,
+    topic: String,
+    name: String,
+    delivered: Arc<Delivered>,
+    state: Mutex<State>,
+}
+
+#[derive(Debug)]
+struct State {
+    /// For each printed record that may not be delivered yet: the log offset after it, its partition,
+    /// and the offset after it there.
+    printed: VecDeque<(u64, u32, u64)>,
+    partitions: BTreeMap<u32, Partition>,
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+struct Partition {
+    /// The cursor's offset in the cluster; `None` for a partition that was added during the read.
+    committed: Option<u64>,
+    /// The target of a move with an unknown outcome, which must be repeated before any other.
+    unsure: Option<u64>,
+    delivered: u64,
+}
+
+impl TopicCursors {
+    pub(super) fn new(
+        client: &Client,
+        (topic, name): (&str, &str),
+        offsets: Vec<Option<u64>>,
+        delivered: Arc<Delivered>,
+    ) -> Self {
+        let partitions =
+            (0..).zip(offsets).map(|(number, committed)| (number, Partition { committed, ..Partition::default() }));
+        let state = Mutex::new(State { printed: VecDeque::new(), partitions: partitions.collect() });
+        TopicCursors { client: client.clone(), topic: topic.to_owned(), name: name.to_owned(), delivered, state }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The cursors' offsets before anything is delivered.
+    pub(super) fn offsets(&self) -> Vec<u64> {
+        self.state().partitions.values().map(|partition| partition.committed.unwrap_or(0)).collect()
+    }
+
+    /// Notes that the cursor in `stream` may move to `offset`, once everything that was noted before,
+    /// and the log up to `log_offset`, is delivered.
+    pub(super) fn note(&self, log_offset: u64, stream: &str, offset: u64) {
+        let mut state = self.state();
+        state.printed.push_back((log_offset, partition_of(&self.topic, stream), offset));
+        if state.printed.len().is_multiple_of(PRINTED_BETWEEN_CHECKS) {
+            state.deliver(self.delivered.offset());
+        }
+    }
+
+    /// Moves the cursors past the records that are delivered.
+    pub(crate) async fn commit(&self) -> CliResult {
+        self.state().deliver(self.delivered.offset());
+        let is_due = |partition: &Partition| partition.delivered > partition.committed.unwrap_or(0);
+        let due: Vec<u32> = self.state().partitions.iter().filter(|it| is_due(it.1)).map(|it| *it.0).collect();
+        let commits = futures_util::stream::iter(due).map(|number| self.commit_partition(number));
+        commits.buffer_unordered(COMMITS_AT_ONCE).collect::<Vec<_>>().await.into_iter().collect()
+    }
+
+    async fn commit_partition(&self, number: u32) -> CliResult {
+        let cursor = self.client.stream(&partition_name(&self.topic, number)).cursor(&self.name);
+        let Partition { committed, unsure, delivered } = self.state().partitions[&number];
+        let mut committed = match committed {
+            Some(committed) => committed,
+            None => cursor.create(Start::Offset(0)).await?.0,
+        };
+        let note = |committed, unsure| {
+            let mut state = self.state();
+            let partition = state.partitions.entry(number).or_default();
+            (partition.committed, partition.unsure) = (Some(committed), unsure);
+        };
+        for target in unsure.into_iter().chain([delivered]) {
+            if target > committed {
+                note(committed, Some(target));
+                cursor.advance_from(committed, target).await?;
+                committed = target;
+            }
+        }
+        note(committed, None);
+        Ok(())
+    }
+}
+
+impl State {
+    fn deliver(&mut self, log_offset: u64) {
+        while let Some((_, number, offset)) = self.printed.front().copied().filter(|printed| printed.0 <= log_offset) {
+            self.printed.pop_front();
+            let partition = self.partitions.entry(number).or_default();
+            partition.delivered = partition.delivered.max(offset);
+        }
+    }
+}
