@@ -179,6 +179,31 @@ def fetch_limits(p):
     p.expect({part["index"]: part["error"] for part in answers}, {0: 0, 1: 3}, "an idle partition beside a missing one")
 
 
+def backlogs(p: Probe) -> None:
+    """Answers that were prepared ahead meet other limits, offsets and partitions than they were made for."""
+    topic = wire.create(p.test, f"{p.topic}-3", 3)
+    written = [[b"%20000d" % n for n in range(150)], [b"small", b"l" * 400_000, b"last"], [b"late"]]
+    for index, items in enumerate(written):
+        connection = wire.leader(p.test, topic, index)
+        for at in range(0, len(items), 30):
+            connection.call("Produce", topics=one(topic, index, records=values(*items[at : at + 30])))
+    if not p.is_graven:  # Kafka spreads the partitions over its brokers.
+        return
+    read: list[list[bytes]] = [[], [], []]
+    for turn in range(60):
+        if turn == 8:
+            p.expect(read[1:], written[1:], "newer partitions beside a long backlog")
+            del read[0][5:]
+        limit, indexes = 300_000 if turn % 7 < 6 else 50_000, (0, 1, 2) if turn % 5 < 4 else (1, 2)
+        partitions = [{"index": index, "offset": len(read[index]), "limit": limit} for index in indexes]
+        answer = p.connection.call("Fetch", topics=[{"name": topic, "partitions": partitions}], max_bytes=500_000)
+        for part in answer["topics"][0]["partitions"]:
+            records = wire.unbatch(part["records"])
+            p.expect(len(part["records"]) <= limit or len(records) == 1, True, "whether the limit holds")
+            read[part["index"]] += [record.value for record in records]
+    p.expect(read == written, True, "whether all records came once and in order")
+
+
 def idempotence(p):
     p.eventually("a producer id", lambda: p.error("InitProducerId", 0) == 0)
     producer, stranger = (p.call("InitProducerId")["producer"] for _ in range(2))
@@ -441,6 +466,7 @@ SCENARIOS = (
     acks,
     long_polls,
     fetch_limits,
+    backlogs,
     idempotence,
     recreated_topic,
     large_requests,

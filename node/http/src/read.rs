@@ -400,7 +400,8 @@ impl RangeBody {
                     (None, format) => (out, self.position.next) = (format.trimmed(from, to), to),
                     (Some(name), Format::Lines(_)) => out = (self.selection.json_trimmed(name, to) + "\n").into(),
                     (Some(name), Format::Events(_)) => {
-                        out = format!("data: {}\n\n", self.selection.json_trimmed(name, to)).into();
+                        let (id, data) = (i128::from(self.position.next) - 1, self.selection.json_trimmed(name, to));
+                        out = format!("id: {id}\ndata: {data}\n\n").into();
                     }
                 },
                 FeedItem::Progress { .. } | FeedItem::CaughtUp { .. }
