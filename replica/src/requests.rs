@@ -25,7 +25,7 @@ use crate::snapshots::files::needed_by_snapshot;
 use crate::snapshots::table::{SnapshotCommand, SnapshotMeta, is_name};
 use crate::streams::full_disk::largest_expired;
 use crate::streams::trim::DueStreams;
-use crate::tokens::table::{SCOPES_LEVEL, TOKENS_LEVEL, TOKENS_MAX, Token, TokenCommand};
+use crate::tokens::table::{SCOPES_LEVEL, TOKENS_MAX, Token, TokenCommand};
 use crate::topics::producers::Batch;
 use crate::trims::retention::trim_time;
 use crate::trims::table::encode_trim;
@@ -228,12 +228,10 @@ impl Replica {
     }
 
     fn change_tokens(&mut self, now: Now, request: RequestId, rejection: Option<Rejection>, command: &TokenCommand) {
-        let is_restricted = matches!(command, TokenCommand::Add(_, Token { scope: Some(_), .. }));
-        let level = if is_restricted { SCOPES_LEVEL } else { TOKENS_LEVEL };
         // A leaked token may be what fills the disk. The reserve has room for all revocations.
         let is_revocation = matches!(command, TokenCommand::Revoke(_));
         let refusal = self.ctx.refusal().filter(|why| *why != Rejection::DiskFull || !is_revocation);
-        if let Some(refusal) = refusal.or_else(|| self.ctx.below_level(level)) {
+        if let Some(refusal) = refusal.or_else(|| self.ctx.below_level(command.level())) {
             self.ctx.answer(request, Err(refusal));
         } else if let Some(rejection) = rejection {
             self.ctx.hold_one(now, request, Err(rejection));

@@ -55,8 +55,8 @@ def check_groups(test: Test) -> None:
         cluster.graven("certs", "token", *arguments.split())[0]
         for arguments in (
             "operator --role admin",
-            "shop --role append --only shop",
-            "mail --role admin --only mail",
+            "shop --role append --only sh*",
+            "mail --role admin --only m*",
             "rival --role append --only shop",
         )
     )
@@ -72,6 +72,8 @@ def check_groups(test: Test) -> None:
     def delete(token: str) -> int:
         return connect(test, token).call("DeleteGroups", groups=["app"])["groups"][0]["error"]
 
+    listed = connect(test, shop).call("Metadata", topics=None)["topics"]
+    equal([topic["name"] for topic in listed], ["shop"], "the topics under a wildcard")
     equal([commit(shop, "shop"), commit(mail, "mail")], [0, 0], "commits of two teams under one name")
     mailer = Member(test, mail, "app", "pod", ["mail", "shop"])
     test.wait("the first team", lambda: members(mail))

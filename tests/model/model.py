@@ -31,17 +31,18 @@ class Caller:
         return self.role == "admin" or covers(self.only + self.read, name)
 
     def may_use_cursor(self, name: str, cursor: str) -> bool:
-        return self.may_write(name) or (self.may_read(name) and cursor in self.cursors)
+        return self.may_write(name) or (self.may_read(name) and covers(self.cursors, cursor))
 
 
 def covers(prefixes: tuple[str, ...], name: str) -> bool:
     """Whether a restriction includes `name`. The only names below a topic's are its partitions."""
-    return any(f"{name}/".startswith(prefix.rstrip("/") + "/") for prefix in prefixes)
+    starts = (prefix[:-1] if prefix.endswith("*") else prefix.rstrip("/") + "/" for prefix in prefixes)
+    return any(f"{name}/".startswith(start) for start in starts)
 
 
 ADMIN = Caller("admin", "admin")
-SHOP = Caller("shop", "append", only=("orders", "shop/"), read=("prices",), cursors=("audit",))
-MAIL = Caller("mail", "append", only=("letters", "mail/"))
+SHOP = Caller("shop", "append", only=("orders", "shop/"), read=("pri*",), cursors=("aud*",))
+MAIL = Caller("mail", "append", only=("let*", "mail/"))
 VIEWER = Caller("viewer", "read", read=("orders",), cursors=("audit",))
 CALLERS = (ADMIN, SHOP, MAIL, VIEWER)
 

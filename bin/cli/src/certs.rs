@@ -96,14 +96,14 @@ enum TokenAction {
 /// The names to which a client is restricted.
 #[derive(Debug, Args)]
 struct Restriction {
-    /// Allow only these streams, keys, locks and elections: a name, or a prefix that ends with /.
-    /// May be repeated
+    /// Allow only these streams, keys, locks and elections: a name, or a prefix that ends with /
+    /// or *, such as 'shop.*'. May be repeated
     #[arg(long, value_name = "PREFIX")]
     only: Vec<String>,
     /// Like --only, for reading. May be repeated
     #[arg(long, value_name = "PREFIX")]
     read: Vec<String>,
-    /// Allow this cursor in the streams of --read. May be repeated
+    /// Allow this cursor in the streams of --read; a final * stands for any rest. May be repeated
     #[arg(long, value_name = "NAME", requires = "read")]
     cursor: Vec<String>,
 }

@@ -6,15 +6,17 @@ use serde::{Deserialize, Serialize};
 
 /// The names that a restricted caller may use, for streams, keys, locks and elections alike.
 ///
-/// A prefix that ends with `/` covers all names that begin with it; any other one is a single name.
-/// A scope only takes rights away: the caller's role still applies.
+/// A prefix that ends with `/` covers all names that begin with it, and a final `*` stands for any
+/// rest of a name. Any other prefix is a single name. A scope only takes rights away: the caller's
+/// role still applies.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Scope {
     /// Prefixes that the caller may read and change.
     pub only: Vec<String>,
     /// Prefixes that the caller may read.
     pub read: Vec<String>,
-    /// Names of the cursors that the caller may use in the streams of `read`.
+    /// Names of the cursors that the caller may use in the streams of `read`. They may end with
+    /// `*`.
     pub cursors: Vec<String>,
 }
 
@@ -39,9 +41,6 @@ impl Scope {
         if let Some(wrong) = items().find(|text| text.is_empty() || text.chars().any(char::is_control)) {
             return Err(format!("the prefix {wrong:?} is empty or has control characters"));
         }
-        if let Some(pattern) = items().find(|text| text.ends_with('*')) {
-            return Err(format!("{pattern:?} is not a pattern; a prefix that ends with / covers all names below it"));
-        }
         if items().count() > ITEMS_MAX || items().map(str::len).sum::<usize>() > BYTES_MAX {
             return Err(format!(
                 "a restriction has at most {ITEMS_MAX} prefixes and cursors, with {BYTES_MAX} bytes in all"
@@ -50,10 +49,18 @@ impl Scope {
         Ok(())
     }
 
+    /// Whether a prefix or cursor ends with `*`. Versions below feature level 9 neither issue nor
+    /// accept such a scope, so no earlier credential has a final `*` with a literal meaning.
+    #[must_use]
+    pub fn has_wildcard(&self) -> bool {
+        self.items().any(|(_, text)| text.ends_with('*'))
+    }
+
     /// Whether the scope covers a key, lock or election.
     #[must_use]
     pub fn allows(&self, name: &str, access: Access) -> bool {
-        let covers = |prefix: &String| if prefix.ends_with('/') { name.starts_with(prefix) } else { name == prefix };
+        let covers =
+            |prefix: &String| if prefix.ends_with('/') { name.starts_with(prefix) } else { matches(prefix, name) };
         self.only.iter().any(covers) || (access == Access::Read && self.read.iter().any(covers))
     }
 
@@ -67,12 +74,19 @@ impl Scope {
         [name, source, topic].into_iter().any(|name| self.allows(name, access))
     }
 
+    /// The access to a stream that the caller needs to use its cursor `name`.
+    #[must_use]
+    pub fn access_for_cursor(&self, name: &str) -> Access {
+        if self.cursors.iter().any(|given| matches(given, name)) { Access::Read } else { Access::Write }
+    }
+
     /// Prefixes in ascending order, none of which begins with another, that contain all readable
     /// names beginning with `prefix`. A list searches these instead of the whole table.
     #[must_use]
     pub fn ranges<'a>(&'a self, prefix: &'a str) -> Vec<&'a str> {
         let narrower = |own: &'a String| {
-            if own.starts_with(prefix) { Some(own.as_str()) } else { prefix.starts_with(own).then_some(prefix) }
+            let own = own.strip_suffix('*').unwrap_or(own);
+            if own.starts_with(prefix) { Some(own) } else { prefix.starts_with(own).then_some(prefix) }
         };
         let mut ranges: Vec<&str> = self.only.iter().chain(&self.read).filter_map(narrower).collect();
         ranges.sort_unstable();
@@ -127,6 +141,11 @@ impl Scope {
     }
 }
 
+/// Whether `name` is `pattern`, in which a final `*` stands for any rest.
+fn matches(pattern: &str, name: &str) -> bool {
+    pattern.strip_suffix('*').map_or(name == pattern, |start| name.starts_with(start))
+}
+
 /// The options of `graven certs` that make this scope.
 impl fmt::Display for Scope {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -161,6 +180,22 @@ mod tests {
             assert!(!scope.allows_stream(name, Access::Write), "{name}");
         }
         assert!(scope.allows("prices", Access::Read) && !scope.allows("orders/1", Access::Read));
+    }
+
+    #[test]
+    fn only_a_final_star_stands_for_any_rest() {
+        let scope = Scope { cursors: vec!["shop-*".into(), "a/".into()], ..scope(&["shop.*", "a*b", "c*/"], &["p*"]) };
+        for name in ["shop.", "shop.orders", "shop.orders/3/failed", "a*b", "c*/d"] {
+            assert!(scope.allows_stream(name, Access::Write), "{name}");
+        }
+        for name in ["shop", "shop/1", "shopping", "axb", "cx/d", "prices"] {
+            assert!(!scope.allows_stream(name, Access::Write), "{name}");
+        }
+        assert!(scope.allows("prices", Access::Read));
+        let needed = ["shop-eu", "shop", "a/b"].map(|cursor| scope.access_for_cursor(cursor));
+        assert_eq!(needed, [Access::Read, Access::Write, Access::Write]);
+        assert_eq!((scope.ranges("s"), scope.ranges("shop.o")), (vec!["shop."], vec!["shop.o"]));
+        assert_eq!(Scope::from_query(&scope.to_query()), Some(scope));
     }
 
     #[test]

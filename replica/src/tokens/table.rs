@@ -26,6 +26,8 @@ pub(crate) const TOKENS_LEVEL: u32 = 5;
 /// The lowest feature level at which all nodes enforce that a token or session is restricted to
 /// certain names.
 pub(crate) const SCOPES_LEVEL: u32 = 7;
+/// The lowest feature level at which all nodes can decode a scope with a final `*`.
+pub(crate) const WILDCARDS_LEVEL: u32 = 9;
 /// Maximum number of tokens; a list of them must fit into a message.
 pub const TOKENS_MAX: usize = 512;
 
@@ -73,6 +75,15 @@ fn decode_token(from: &mut Fields<'_>) -> Option<Token> {
 }
 
 impl TokenCommand {
+    /// The lowest feature level at which all nodes understand the command.
+    pub(crate) fn level(&self) -> u32 {
+        match self {
+            TokenCommand::Add(_, Token { scope: Some(scope), .. }) if scope.has_wildcard() => WILDCARDS_LEVEL,
+            TokenCommand::Add(_, Token { scope: Some(_), .. }) => SCOPES_LEVEL,
+            TokenCommand::Add(..) | TokenCommand::Revoke(_) | TokenCommand::Nothing => TOKENS_LEVEL,
+        }
+    }
+
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut out = SessionEntry::TOKENS_VERSION.to_le_bytes().to_vec();
         match self {
@@ -202,6 +213,15 @@ mod tests {
             wrong[4] = 3;
             assert_eq!(TokenCommand::decode(&wrong), None);
         }
+    }
+
+    #[test]
+    fn a_wildcard_waits_for_the_level_at_which_all_nodes_can_decode_it() {
+        let level = |cursor: &str| {
+            let scope = Scope { read: vec!["a*b".into()], cursors: vec![cursor.into()], ..Scope::default() };
+            TokenCommand::Add("ci".into(), Token { scope: Some(Arc::new(scope)), ..token(Role::Read, 1) }).level()
+        };
+        assert_eq!((level("shop"), level("shop*")), (7, 9));
     }
 
     #[test]
