@@ -90,6 +90,11 @@ impl GroupCommand {
 }
 
 impl ConsumerGroup {
+    /// Whether the group has committed in this stream, and no other consumer has claimed the cursor.
+    pub(crate) fn is_unclaimed(&self, stream: u64) -> bool {
+        self.offsets.get(&stream).is_some_and(|it| it.cursor != CLAIMED)
+    }
+
     /// Whether the group is due for deletion at `time_ms`.
     pub(crate) fn is_expired(&self, time_ms: u64) -> bool {
         self.members.is_empty() && self.used_ms.saturating_add(IDLE_MS_MAX) <= time_ms
@@ -131,7 +136,7 @@ impl ConsumerGroups {
 
     /// Whether a group has committed to this cursor, and no other consumer has claimed it since.
     pub(crate) fn is_unclaimed(&self, (stream, name): &CursorKey) -> bool {
-        self.get(name).and_then(|group| group.offsets.get(stream)).is_some_and(|it| it.cursor != CLAIMED)
+        self.get(name).is_some_and(|group| group.is_unclaimed(*stream))
     }
 
     pub(crate) fn claim(&mut self, (stream, name): &CursorKey) {

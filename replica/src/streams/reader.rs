@@ -121,6 +121,30 @@ impl StreamCursor {
         Ok((cursor, begins))
     }
 
+    /// The stream offset of the first untrimmed record whose log offset is at least `log_offset`;
+    /// the stream's end if there is none.
+    ///
+    /// # Errors
+    /// The log cannot be read.
+    pub fn offset_at(
+        reader: &RecordReader,
+        stream: &Stream,
+        first_offset: u64,
+        log_offset: u64,
+    ) -> Result<u64, RecordReadError> {
+        let (floor, place) = (stream.first_offset(), log_offset.max(first_offset).saturating_add(1));
+        let find = |part: &Part| {
+            let ends = part.appends.iter().skip(1).map(|(number, _)| *number).chain([part.frame.next_offset()]);
+            let offsets =
+                part.appends.iter().map(|(number, at)| floor.max(number.saturating_add(place.saturating_sub(*at))));
+            offsets.zip(ends).find(|(offset, end)| offset < end).map(|(offset, _)| offset)
+        };
+        let mut cursor =
+            StreamCursor { limits: limits_of(stream), next: 0, passed: 0, ahead: Vec::new(), recent: VecDeque::new() };
+        let part = cursor.seek(reader, first_offset, stream.newest(), floor, |part| find(part).is_some())?;
+        Ok(part.as_ref().and_then(find).unwrap_or(stream.info.next_offset))
+    }
+
     /// The place of the append that has the next record, if there is one. Valid only before the
     /// first read.
     #[must_use]

@@ -4,6 +4,7 @@
 //! on cursors that have changed are logged, so idle workers cause no entries.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use graven_protocol::ErrorCode;
 use graven_protocol::work::{Report, TAKE_MAX, Terms, WORK_LEVEL, WORK_TEXT_BYTES_MAX};
@@ -14,6 +15,7 @@ use super::table::{
     Applied, Batch, CURSOR_BYTES, CursorChange, CursorCommand, CursorKey, ISOLATION_LEVEL, STREAM_CURSORS_BYTES_MAX,
     StreamCursors,
 };
+use super::topic::{Rotation, Surveys, TopicCursorCommand};
 use crate::commands::queue::{Command, Draft, Leader, Queue, Waiting};
 use crate::cursors::commands::check_name;
 use crate::effect::{Answer, Rejection, RequestId};
@@ -22,7 +24,8 @@ use crate::shares::{Capacity, Owner, Submitter, Usage};
 use crate::tables::Tables;
 
 const CAPACITY: Capacity = Capacity { limit: STREAM_CURSORS_BYTES_MAX, of: "bytes of cursors and unfinished records" };
-/// Maximum number of cursor commands per log entry, which keeps an entry under about 2 MB.
+/// An entry takes no further request once it has this many commands. That keeps it under about
+/// 3 MB, even if the last request has some commands for each partition of a topic.
 const COMMANDS_MAX: usize = 256;
 /// Maximum number of cursors that new partitions inherit at once, which adds up to 1.5 MB to an
 /// entry.
@@ -32,9 +35,16 @@ const HOUR_MS: u64 = 3_600_000;
 /// Commands for the cursors of streams that are not in the log yet.
 #[derive(Debug, Default)]
 pub struct StreamCursorQueue {
-    waiting: Waiting<(Submitter, CursorCommand)>,
+    pub(super) waiting: Waiting<(Submitter, Queued)>,
+    rotation: Rotation,
     /// The highest stream id that this leader has checked for [`inherited_cursors`].
     known_id: u64,
+}
+
+#[derive(Debug)]
+pub(super) enum Queued {
+    Stream(CursorCommand),
+    Topic(TopicCursorCommand),
 }
 
 impl Command for CursorCommand {
@@ -45,14 +55,19 @@ impl Command for CursorCommand {
     }
 
     fn enqueue(mut self, queue: &mut StreamCursorQueue, request: RequestId, by: Submitter) -> Result<(), Rejection> {
-        // A consumer group's cursors have its name. `Judge` refuses to create such a cursor.
-        if !(matches!(self.change, CursorChange::Set(_) | CursorChange::Drop) && is_group_name(&self.key.1)) {
-            check_name(&self.key.1)?;
-        }
-        check(&mut self.change).map_err(|why| Rejection::refused(ErrorCode::Usage, why))?;
+        validate(&self.key.1, &mut self.change)?;
         self.owner = by.owner;
-        queue.waiting.push(request, (by, self), "cursors")
+        queue.waiting.push(request, (by, Queued::Stream(self)), "cursors")
     }
+}
+
+/// Validates a change of the cursor `name`, as far as that needs no table.
+pub(super) fn validate(name: &str, change: &mut CursorChange) -> Result<(), Rejection> {
+    // A consumer group's cursors have its name. `Judge` refuses to create such a cursor.
+    if !(matches!(change, CursorChange::Set(_) | CursorChange::Drop) && is_group_name(name)) {
+        check_name(name)?;
+    }
+    check(change).map_err(|why| Rejection::refused(ErrorCode::Usage, why))
 }
 
 /// Validates the numbers and lengths in a cursor change. Truncates an error text that is too long.
@@ -80,9 +95,10 @@ fn check(change: &mut CursorChange) -> Result<(), &'static str> {
             error.truncate((0..=WORK_TEXT_BYTES_MAX).rfind(|at| error.is_char_boundary(*at)).unwrap_or(0));
             Ok(())
         }
-        CursorChange::TakeIsolating { .. } | CursorChange::Claim | CursorChange::Outage(_) => {
-            Err("only the leader proposes this change")
-        }
+        CursorChange::TakeIsolating { .. }
+        | CursorChange::Claim
+        | CursorChange::Outage(_)
+        | CursorChange::EndLeases { .. } => Err("only the leader proposes this change"),
         _ => Ok(()),
     }
 }
@@ -123,44 +139,100 @@ impl Queue for StreamCursorQueue {
     }
 
     fn draft(&mut self, leader: &mut Leader<'_>) -> Draft {
-        let (mut draft, latest) = (Draft::default(), leader.tables.stream_cursors.latest());
-        let isolates = leader.ctx.feature_level() >= ISOLATION_LEVEL;
-        let mut judge = Judge { tables: leader.tables, room: Room::new(latest), isolates };
-        let (mut touched, mut counter) = (BTreeMap::<CursorKey, Option<WorkQueue>>::new(), latest.counter);
-        let mut batch = Batch { time_ms: leader.time_ms, commands: self.inherit(&mut judge) };
-        for command in &batch.commands {
-            let row = touched.entry(command.key.clone()).or_insert_with(|| latest.get(&command.key).cloned());
-            command.run(row, &mut Clock { now_ms: leader.time_ms, counter: &mut counter });
+        let (mut trial, mut surveys, mut answers) = (Trial::new(leader), Surveys::default(), Vec::new());
+        for command in self.inherit(&mut trial.judge) {
+            // Cannot fail: the command creates its cursor.
+            let _ = trial.run(command);
         }
-        let mut ran: Vec<(RequestId, CursorCommand, Applied)> = Vec::new();
-        for (request, (by, mut command)) in std::iter::from_fn(|| self.waiting.pop()).take(COMMANDS_MAX) {
-            let row = touched.entry(command.key.clone()).or_insert_with(|| latest.get(&command.key).cloned());
-            let applied = judge.admit(&by, &mut command, row.as_ref()).and_then(|()| {
-                let applied = command.run(row, &mut Clock { now_ms: leader.time_ms, counter: &mut counter });
-                applied.ok_or_else(|| missing(&command.key.1))
-            });
-            match applied {
-                Ok(applied) => ran.push((request, command, applied)),
-                Err(rejection) => draft.judged.push((request, Err(rejection))),
-            }
+        let commands_max = trial.commands.len() + COMMANDS_MAX;
+        while answers.len() < COMMANDS_MAX
+            && trial.commands.len() < commands_max
+            && let Some((request, (by, queued))) = self.waiting.pop()
+        {
+            let first = trial.commands.len();
+            let answer = match queued {
+                Queued::Stream(mut command) => {
+                    if !matches!(command.change, CursorChange::Report { .. }) {
+                        surveys.clear();
+                    }
+                    trial.admit(&by, &mut command).and_then(|()| trial.run(command)).map(Answer::of)
+                }
+                Queued::Topic(command) => command.run(&mut trial, &by, &mut surveys, &mut self.rotation),
+            };
+            answers.push((request, first..trial.commands.len(), answer));
         }
+        trial.into_draft(answers)
+    }
+}
+
+/// The commands of one entry, run on copies of their cursors.
+pub(super) struct Trial<'a> {
+    pub(super) judge: Judge<'a>,
+    pub(super) time_ms: u64,
+    touched: BTreeMap<CursorKey, Option<WorkQueue>>,
+    counter: u64,
+    commands: Vec<CursorCommand>,
+}
+
+/// A request, the positions of its commands in a [`Trial`], and its answer.
+type Answered = (RequestId, Range<usize>, Result<Answer, Rejection>);
+
+impl<'a> Trial<'a> {
+    fn new(leader: &Leader<'a>) -> Trial<'a> {
+        let (tables, isolates) = (leader.tables, leader.ctx.feature_level() >= ISOLATION_LEVEL);
+        let latest = tables.stream_cursors.latest();
+        Trial {
+            judge: Judge { tables, room: Room::new(latest), isolates },
+            time_ms: leader.time_ms,
+            touched: BTreeMap::new(),
+            counter: latest.counter,
+            commands: Vec::new(),
+        }
+    }
+
+    /// A cursor after the commands so far.
+    pub(super) fn row(&self, key: &CursorKey) -> Option<&WorkQueue> {
+        self.touched.get(key).map_or_else(|| self.judge.room.latest.get(key), Option::as_ref)
+    }
+
+    /// Validates a command against its cursor after the commands so far; see [`Judge::admit`].
+    pub(super) fn admit(&mut self, by: &Submitter, command: &mut CursorCommand) -> Result<(), Rejection> {
+        let latest = self.judge.room.latest;
+        let row = self.touched.get(&command.key).map_or_else(|| latest.get(&command.key), Option::as_ref);
+        self.judge.admit(by, command, row)
+    }
+
+    /// Runs an admitted command. Fails if it needs a cursor that does not exist.
+    pub(super) fn run(&mut self, command: CursorCommand) -> Result<Applied, Rejection> {
+        let latest = self.judge.room.latest;
+        let row = self.touched.entry(command.key.clone()).or_insert_with(|| latest.get(&command.key).cloned());
+        let applied = command.run(row, &mut Clock { now_ms: self.time_ms, counter: &mut self.counter });
+        let applied = applied.ok_or_else(|| missing(&command.key.1))?;
+        self.commands.push(command);
+        Ok(applied)
+    }
+
+    fn into_draft(self, answers: Vec<Answered>) -> Draft {
+        let Trial { judge, time_ms, touched, counter, commands } = self;
+        let (mut draft, latest) = (Draft::default(), judge.room.latest);
         // If any command drew an id from `counter`, log them all, even for cursors that end up
         // unchanged. Otherwise followers would assign different ids.
         let is_changed = |key: &CursorKey| counter != latest.counter || touched[key].as_ref() != latest.get(key);
-        let changed: BTreeMap<&CursorKey, bool> = touched.keys().map(|key| (key, is_changed(key))).collect();
-        let mut claimed = BTreeSet::new();
-        for (request, command, applied) in ran {
-            if isolates && is_by_consumer(&command.change) && latest.groups().is_unclaimed(&command.key) {
-                claimed.insert(command.key.clone());
-            }
-            if changed[&command.key] {
-                draft.replies.push((request, Answer::of(applied)));
-                batch.commands.push(command);
-            } else {
-                draft.judged.push((request, Ok(Answer::of(applied))));
+        let changed: BTreeSet<&CursorKey> = touched.keys().filter(|key| is_changed(key)).collect();
+        for (request, own, answer) in answers {
+            match answer {
+                Ok(answer) if commands[own].iter().any(|it| changed.contains(&it.key)) => {
+                    draft.replies.push((request, answer));
+                }
+                answer => draft.judged.push((request, answer)),
             }
         }
-        batch.commands.extend(claimed.into_iter().map(|(id, name)| CursorCommand::new(id, name, CursorChange::Claim)));
+        let claims = |it: &&CursorCommand| is_by_consumer(&it.change) && latest.groups().is_unclaimed(&it.key);
+        let claimed: BTreeSet<_> =
+            commands.iter().filter(|it| judge.isolates && claims(it)).map(|it| it.key.clone()).collect();
+        let claims = claimed.into_iter().map(|(id, name)| CursorCommand::new(id, name, CursorChange::Claim));
+        let commands = commands.into_iter().filter(|it| changed.contains(&it.key)).chain(claims).collect();
+        let batch = Batch { time_ms, commands };
         draft.body = (!batch.commands.is_empty()).then(|| batch.encode().expect("the commands are bounded"));
         draft
     }
@@ -184,11 +256,11 @@ impl StreamCursors {
 
 /// Validates the cursor commands of one log entry against their streams and the size limit of the
 /// cursor table.
-struct Judge<'a> {
-    tables: &'a Tables,
+pub(super) struct Judge<'a> {
+    pub(super) tables: &'a Tables,
     room: Room<'a>,
     /// Whether the feature level allows [`CursorChange::TakeIsolating`].
-    isolates: bool,
+    pub(super) isolates: bool,
 }
 
 impl Judge<'_> {
@@ -278,7 +350,7 @@ impl Room<'_> {
     }
 }
 
-fn missing(name: &str) -> Rejection {
+pub(super) fn missing(name: &str) -> Rejection {
     let message = format!("the stream has no cursor {name:?}; `graven cursor list --all` shows all cursors");
     Rejection::refused(ErrorCode::NotFound, message)
 }

@@ -6,3 +6,4 @@ pub(crate) mod slowest;
 pub mod table;
 #[cfg(test)]
 mod tests;
+pub mod topic;

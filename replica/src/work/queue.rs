@@ -106,12 +106,36 @@ pub(crate) enum Blame {
     Isolated,
 }
 
-/// Which records a queue may give out.
+/// Which records a queue may give out. `K` locates a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Turn {
+pub(super) enum Turn<K> {
     Any,
-    Only(u64),
+    Only(K),
     Paused,
+}
+
+impl<K> Turn<K> {
+    /// The turn among the unfinished records of one queue, or of all partitions of a topic.
+    pub(super) fn among<'a>(mut records: impl Iterator<Item = (K, &'a Delivery)> + Clone, now_ms: u64) -> Turn<K> {
+        let mut leased = records.clone().map(|(_, it)| it).filter(|it| it.state == State::Held && it.until_ms > now_ms);
+        let is_recent = |at_ms: u64| now_ms < at_ms.saturating_add(PAUSE_MS_MAX);
+        if leased.clone().any(|it| it.error == RUNS_ALONE && is_recent(it.since_ms)) {
+            return Turn::Paused;
+        }
+        match records.find(|(_, it)| it.error == WAITS_TO_RUN_ALONE && it.is_due(now_ms)) {
+            None => Turn::Any,
+            Some((_, it)) if is_recent(it.until_ms) && leased.next().is_some() => Turn::Paused,
+            Some((record, _)) => Turn::Only(record),
+        }
+    }
+}
+
+/// The time that the expired leases among `records` cover, if several leases overlap it. Those may
+/// have lost the same worker, even if they expire later.
+pub(super) fn shared_span<'a>(records: impl Iterator<Item = &'a Delivery> + Clone, now_ms: u64) -> Option<(u64, u64)> {
+    let expired = records.clone().filter(|it| it.has_expired(now_ms));
+    let span = expired.map(|it| (it.since_ms, it.until_ms)).reduce(|a, b| (a.0.min(b.0), a.1.max(b.1)))?;
+    records.filter(|it| it.overlaps(span)).nth(1).map(|_| span)
 }
 
 /// The time of the command being applied, and the counter that assigns ids to leases and dead
@@ -141,8 +165,23 @@ impl Delivery {
         }
     }
 
-    fn is_due(&self, now_ms: u64) -> bool {
+    pub(super) fn is_due(&self, now_ms: u64) -> bool {
         self.due_ms().is_some_and(|due| due <= now_ms)
+    }
+
+    /// Whether the lease and the retry delay are over, and no take has noticed that yet.
+    pub(super) fn has_expired(&self, now_ms: u64) -> bool {
+        self.state == State::Held && self.is_due(now_ms)
+    }
+
+    /// Whether the record is leased for a part of this time.
+    pub(super) fn overlaps(&self, (since_ms, until_ms): (u64, u64)) -> bool {
+        self.state == State::Held && self.since_ms < until_ms && self.until_ms > since_ms
+    }
+
+    /// Whether an earlier attempt of the numbered take `terms` has leased the record.
+    pub(super) fn is_taken_by(&self, terms: &Terms) -> bool {
+        terms.take > 0 && self.state == State::Held && (self.take, &self.holder) == (terms.take, &terms.worker)
     }
 
     /// Exponential backoff: the delay before redelivering a record that had failed `failures` times
@@ -214,17 +253,8 @@ impl WorkQueue {
         (has_new || self.unfinished.values().any(|it| it.is_due(now_ms))) && self.turn(now_ms) != Turn::Paused
     }
 
-    fn turn(&self, now_ms: u64) -> Turn {
-        let leased = || self.unfinished.values().filter(|it| it.state == State::Held && it.until_ms > now_ms);
-        let is_recent = |at_ms: u64| now_ms < at_ms.saturating_add(PAUSE_MS_MAX);
-        if leased().any(|it| it.error == RUNS_ALONE && is_recent(it.since_ms)) {
-            return Turn::Paused;
-        }
-        match self.unfinished.iter().find(|(_, it)| it.error == WAITS_TO_RUN_ALONE && it.is_due(now_ms)) {
-            None => Turn::Any,
-            Some((_, it)) if is_recent(it.until_ms) && leased().next().is_some() => Turn::Paused,
-            Some((offset, _)) => Turn::Only(*offset),
-        }
+    fn turn(&self, now_ms: u64) -> Turn<u64> {
+        Turn::among(self.unfinished.iter().map(|(offset, it)| (*offset, it)), now_ms)
     }
 
     /// Excuses the leases that were running at `since_ms`, when an outage of the cluster began.
@@ -267,14 +297,14 @@ impl WorkQueue {
         clock: &mut Clock<'_>,
     ) -> (u64, Vec<(u64, u32)>) {
         let (now_ms, until_ms) = (clock.now_ms, clock.now_ms.saturating_add(terms.lease_ms));
-        let is_repeated =
-            |it: &Delivery| it.state == State::Held && (it.take, &it.holder) == (terms.take, &terms.worker);
-        if let Some(hold) = self.unfinished.values().find(|it| terms.take > 0 && is_repeated(it)).map(|it| it.hold) {
+        if let Some(hold) = self.unfinished.values().find(|it| it.is_taken_by(terms)).map(|it| it.hold) {
             self.report(hold, &[], &Report::Extend(terms.lease_ms), clock);
             return (hold, self.held_by(hold).map(|(offset, it)| (offset, it.failures + 1)).collect());
         }
-        if blame == Blame::Isolated {
-            self.excuse_shared_ends(now_ms);
+        if blame == Blame::Isolated
+            && let Some(span) = shared_span(self.unfinished.values(), now_ms)
+        {
+            self.excuse_last_attempts(span);
         }
         self.notice_losses(first, clock);
         let turn = if blame == Blame::Isolated { self.turn(now_ms) } else { Turn::Any };
@@ -315,21 +345,20 @@ impl WorkQueue {
         offsets
     }
 
-    /// Excuses the last attempts among the expired leases and those that overlap them, if there are
-    /// several. The overlapping ones may have lost the same worker, and expire later.
-    fn excuse_shared_ends(&mut self, now_ms: u64) {
-        let expired = self.unfinished.values().filter(|it| it.state == State::Held && it.is_due(now_ms));
-        let span = expired.map(|it| (it.since_ms, it.until_ms)).reduce(|a, b| (a.0.min(b.0), a.1.max(b.1)));
-        let Some((since_ms, until_ms)) = span else { return };
-        let overlaps = |it: &Delivery| it.state == State::Held && it.since_ms < until_ms && it.until_ms > since_ms;
-        if self.unfinished.values().filter(|it| overlaps(it)).count() < 2 {
-            return;
-        }
-        for delivery in self.unfinished.values_mut().filter(|it| overlaps(it)) {
+    /// Excuses the last attempts whose leases overlap a [`shared_span`].
+    fn excuse_last_attempts(&mut self, span: (u64, u64)) {
+        for delivery in self.unfinished.values_mut().filter(|it| it.overlaps(span)) {
             if delivery.is_last_attempt() && delivery.error != RUNS_ALONE {
                 delivery.excuse();
             }
         }
+    }
+
+    /// Ends the expired leases like a take. `span` is the [`shared_span`] of all partitions of a
+    /// topic, or empty.
+    pub(crate) fn end_leases(&mut self, span: (u64, u64), clock: &mut Clock<'_>) {
+        self.excuse_last_attempts(span);
+        self.notice_losses(0, clock);
     }
 
     /// Counts expired leases as failures. Gives up on the records before `first`, the stream's

@@ -21,8 +21,8 @@ use crate::streams::entry::{changes_streams, dropped_by};
 use crate::tables::table::Table;
 
 const ENTRY_VERSION: u32 = 5;
-/// The lowest feature level at which all nodes understand [`CursorChange::TakeIsolating`] and
-/// [`CursorChange::Claim`].
+/// The lowest feature level at which all nodes understand [`CursorChange::TakeIsolating`],
+/// [`CursorChange::Claim`] and [`CursorChange::EndLeases`].
 pub(crate) const ISOLATION_LEVEL: u32 = 9;
 /// Upper bound of the size of an entry from [`encode_outage`].
 const OUTAGE_BYTES_MAX: usize = 32;
@@ -84,6 +84,13 @@ pub enum CursorChange {
     /// The cluster was unavailable for this many milliseconds; see [`encode_outage`]. Concerns no
     /// single cursor. Only leaders propose it.
     Outage(u64),
+    /// Ends the expired leases. First excuses the last attempts whose leases overlap the time from
+    /// `since_ms` to `until_ms`, which they share with leases in other partitions of the topic.
+    /// Only leaders propose it.
+    EndLeases {
+        since_ms: u64,
+        until_ms: u64,
+    },
 }
 
 /// A command for the cursor `key`; see [`Replica::submit`](crate::Replica::submit). Its answer is
@@ -167,6 +174,7 @@ impl CursorCommand {
             CursorChange::Skip { offsets, error, end } => queue.skip(offsets, error, *end, clock),
             CursorChange::Retry(offsets) => queue.retry(offsets, clock.now_ms),
             CursorChange::Moved(last) => queue.moved(*last),
+            CursorChange::EndLeases { since_ms, until_ms } => queue.end_leases((*since_ms, *until_ms), clock),
         }
         if queue.offset() != before {
             queue.moved_ms = clock.now_ms;

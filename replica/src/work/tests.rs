@@ -1,5 +1,7 @@
 //! Cursors, groups and retention together, on a replica.
 
+mod topics;
+
 use std::time::Duration;
 
 use graven_frame::{GroupBuilder, GroupHeaderSpec};
@@ -54,10 +56,21 @@ impl Cluster {
         }
     }
 
+    fn append_many(&mut self, name: &str, records: usize) {
+        self.append_batch(StreamHead { name: name.to_owned(), ..StreamHead::default() }, records).expect("accepted");
+    }
+
     fn append(&mut self, head: StreamHead) -> Result<Answer, Rejection> {
+        self.append_batch(head, 1)
+    }
+
+    fn append_batch(&mut self, head: StreamHead, records: usize) -> Result<Answer, Rejection> {
         let id = self.node.replica.streams().named(&head.name).expect("a stream").info.id;
         let mut group = GroupBuilder::new();
         group.push(&head.encode(), b"x").expect("small");
+        for _ in 1..records {
+            group.push(b"", b"x").expect("small");
+        }
         let group = group.finish(GroupHeaderSpec { fence: Some(id | STREAM_BIT), ..GroupHeaderSpec::default() });
         self.node.replica.append(RequestId(1), group);
         self.node.replica.flush(self.node.now);

@@ -1,0 +1,413 @@
+//! Requests for a cursor name in all partitions of a topic.
+//!
+//! The table knows only the cursors of single streams. The leader translates a request into
+//! commands for the partitions, all in one entry. Together, the cursors behave as one queue:
+//!
+//! - The cursor exists if any partition has it. A partition that lacks it gets it at offset 0 when
+//!   a worker joins or takes, so that no record of a later partition is skipped.
+//! - A take leases records of one partition. The partitions with available records take turns.
+//! - [`UNFINISHED_MAX`], and a last attempt that [runs alone](super::queue), hold for the topic.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use graven_protocol::ErrorCode;
+use graven_protocol::topics::{partition_name, split_partition};
+use graven_protocol::work::{Terms, WORK_LEVEL};
+
+use super::commands::{Queued, StreamCursorQueue, Trial, missing, validate};
+use super::queue::{Delivery, Turn, UNFINISHED_MAX, WorkQueue, shared_span};
+use super::table::{Applied, CursorChange, CursorCommand, CursorKey, StreamCursors};
+use crate::commands::queue::Command;
+use crate::effect::{Answer, Rejection, RequestId};
+use crate::shares::Submitter;
+use crate::streams::table::{Stream, Streams};
+
+/// Maximum number of queues for which the leader remembers whose turn it is.
+const ROTATIONS_MAX: usize = 4096;
+
+/// A request for a cursor in all partitions; see [`Replica::submit`](crate::Replica::submit). The
+/// answer is a [`TakenFrom`] for a take, otherwise [`Offsets`].
+#[derive(Debug, Clone)]
+pub struct TopicCursorCommand {
+    /// The id of partition 0, and the cursor's name.
+    pub key: CursorKey,
+    /// The request is refused if the topic has more partitions than this: the caller's rights do
+    /// not cover further ones.
+    pub partitions_max: u32,
+    /// What the request does.
+    pub change: TopicChange,
+}
+
+/// A change of a topic's cursor. Lists of offsets are by partition; later partitions get 0.
+#[derive(Debug, Clone)]
+pub enum TopicChange {
+    /// Creates the cursor in the partitions that lack it. Fails if none has it.
+    Join,
+    /// Like `Join`, but if no partition has the cursor, creates it at these offsets.
+    Create(Vec<u64>),
+    /// Moves or creates the cursor in all partitions, or in none.
+    Set(Vec<u64>),
+    /// Deletes the cursor wherever it exists.
+    Drop,
+    /// Ends the delay of all records that wait for redelivery.
+    Retry,
+    /// Joins, and leases records of one partition.
+    Take {
+        /// The worker's terms.
+        terms: Terms,
+        /// A partition and its real first offset, if an earlier take got only records that a trim
+        /// of the log had removed. That partition goes first.
+        trimmed: Option<(u32, u64)>,
+    },
+}
+
+/// The result of a [`TopicChange`] other than a take.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Offsets {
+    /// The cursor's offset in each partition that has it. For a drop, the offset just before it.
+    pub by_partition: Vec<Option<u64>>,
+    /// Whether no partition had the cursor before.
+    pub is_new: bool,
+}
+
+/// The result of [`TopicChange::Take`].
+#[derive(Debug, Clone, Default)]
+pub struct TakenFrom {
+    /// The partition whose records were leased, with its stream, and the lease.
+    pub leased: Option<(u32, Arc<Stream>, Applied)>,
+    /// Whether all partitions are closed, and all of their records acknowledged.
+    pub is_drained: bool,
+    /// Whether no new records are given out until some are finished.
+    pub is_full: bool,
+}
+
+impl Command for TopicCursorCommand {
+    type Queue = StreamCursorQueue;
+
+    fn level(&self) -> u32 {
+        WORK_LEVEL
+    }
+
+    fn enqueue(self, queue: &mut StreamCursorQueue, request: RequestId, by: Submitter) -> Result<(), Rejection> {
+        validate(&self.key.1, &mut self.change.in_partition(0))?;
+        queue.waiting.push(request, (by, Queued::Topic(self)), "cursors")
+    }
+}
+
+impl TopicChange {
+    fn in_partition(&self, number: u32) -> CursorChange {
+        let at = |offsets: &[u64]| offsets.get(number as usize).copied().unwrap_or(0);
+        match self {
+            TopicChange::Join => CursorChange::Create(0),
+            TopicChange::Create(offsets) => CursorChange::Create(at(offsets)),
+            TopicChange::Set(offsets) => CursorChange::Set(at(offsets)),
+            TopicChange::Drop => CursorChange::Drop,
+            TopicChange::Retry => CursorChange::Retry(Vec::new()),
+            TopicChange::Take { terms, trimmed } => {
+                let first = trimmed.filter(|(partition, _)| *partition == number).map_or(0, |(_, first)| first);
+                CursorChange::Take { terms: terms.clone(), first, end: 0 }
+            }
+        }
+    }
+}
+
+impl TopicCursorCommand {
+    /// Runs the commands for the partitions in `trial`.
+    pub(super) fn run(
+        &self,
+        trial: &mut Trial<'_>,
+        by: &Submitter,
+        surveys: &mut Surveys,
+        rotation: &mut Rotation,
+    ) -> Result<Answer, Rejection> {
+        let streams = &trial.judge.tables.streams;
+        let topic = streams.latest(self.key.0).filter(|it| !it.info.is_dropped).ok_or(Rejection::StreamGone)?;
+        if topic.partitions() > self.partitions_max {
+            let message = "the caller's rights do not cover all partitions of this topic";
+            return Err(Rejection::refused(ErrorCode::Forbidden, message));
+        }
+        let all = || partitions(topic, |id| streams.latest(id), |name| streams.latest_named(name));
+        let mut request = Request { trial, by, name: &self.key.1 };
+        let TopicChange::Take { terms, trimmed } = &self.change else {
+            surveys.clear();
+            return request.change(&all(), &self.change).map(Answer::of);
+        };
+        if !surveys.contains_key(&self.key) {
+            surveys.insert(self.key.clone(), request.survey(&all())?);
+        }
+        let first = trimmed.map_or_else(|| rotation.next(&self.key, topic.partitions()), |(partition, _)| partition);
+        let taken = request.take(&surveys[&self.key], &self.change, terms, first)?;
+        if let Some((partition, ..)) = taken.leased {
+            rotation.served(&self.key, partition);
+        }
+        Ok(Answer::of(taken))
+    }
+}
+
+/// The surveys that the takes of one entry share. Takes and reports leave them valid, because they
+/// give an idle partition no work.
+pub(super) type Surveys = HashMap<CursorKey, Survey>;
+
+/// The partitions that a take must look at.
+#[derive(Debug)]
+pub(super) struct Survey {
+    /// Those with records that are not acknowledged, in ascending order.
+    busy: Vec<Busy>,
+    is_closed: bool,
+    /// Why some partitions could not get the cursor.
+    incomplete: Option<Rejection>,
+}
+
+#[derive(Debug)]
+struct Busy {
+    number: u32,
+    stream: Arc<Stream>,
+    key: CursorKey,
+    /// The end of the committed records.
+    readable: u64,
+}
+
+/// One request in a trial.
+struct Request<'a, 'b> {
+    trial: &'a mut Trial<'b>,
+    by: &'a Submitter,
+    name: &'a str,
+}
+
+impl Request<'_, '_> {
+    fn command(&self, stream: &Stream, change: CursorChange) -> CursorCommand {
+        CursorCommand { key: (stream.info.id, self.name.to_owned()), change, owner: self.by.owner }
+    }
+
+    fn offsets(&self, partitions: &[&Arc<Stream>]) -> Vec<Option<u64>> {
+        let mut key = (0, self.name.to_owned());
+        let offset = |stream: &&Arc<Stream>| {
+            key.0 = stream.info.id;
+            self.trial.row(&key).map(WorkQueue::offset)
+        };
+        partitions.iter().map(offset).collect()
+    }
+
+    /// Runs all of `commands`, or none.
+    fn run_all(&mut self, mut commands: Vec<CursorCommand>) -> Result<(), Rejection> {
+        for command in &mut commands {
+            self.trial.admit(self.by, command)?;
+        }
+        commands.into_iter().try_for_each(|command| self.trial.run(command).map(drop))
+    }
+
+    fn change(&mut self, partitions: &[&Arc<Stream>], change: &TopicChange) -> Result<Offsets, Rejection> {
+        let before = self.offsets(partitions);
+        let is_new = before.iter().all(Option::is_none);
+        let creates = matches!(change, TopicChange::Create(_) | TopicChange::Set(_));
+        if is_new && !creates {
+            return Err(missing(self.name));
+        }
+        if !is_new && matches!(change, TopicChange::Join | TopicChange::Create(_)) {
+            self.join(partitions, &before)?;
+        } else {
+            let concerned = (0..).zip(partitions).filter(|(number, _)| creates || before[*number as usize].is_some());
+            self.run_all(
+                concerned.map(|(number, stream)| self.command(stream, change.in_partition(number))).collect(),
+            )?;
+        }
+        let by_partition = if matches!(change, TopicChange::Drop) { before } else { self.offsets(partitions) };
+        Ok(Offsets { by_partition, is_new })
+    }
+
+    /// Creates the cursors that `offsets` lacks. Also claims those of a consumer group, which would
+    /// otherwise expire with it while their partitions are idle.
+    fn join(&mut self, partitions: &[&Arc<Stream>], offsets: &[Option<u64>]) -> Result<(), Rejection> {
+        let groups = self.trial.judge.tables.stream_cursors.latest().groups();
+        let group = groups.get(self.name).filter(|_| self.trial.judge.isolates);
+        let is_unclaimed = |stream: &Stream| group.is_some_and(|group| group.is_unclaimed(stream.info.id));
+        let wanted = partitions.iter().zip(offsets).filter(|(stream, offset)| offset.is_none() || is_unclaimed(stream));
+        self.run_all(wanted.map(|(stream, _)| self.command(stream, CursorChange::Create(0))).collect())
+    }
+
+    fn survey(&mut self, partitions: &[&Arc<Stream>]) -> Result<Survey, Rejection> {
+        let offsets = self.offsets(partitions);
+        if offsets.iter().all(Option::is_none) {
+            return Err(missing(self.name));
+        }
+        // Without room for new cursors the old ones go on, because finishing records frees space.
+        let incomplete = self.join(partitions, &offsets).err();
+        let mut busy = Vec::new();
+        for ((number, stream), offset) in (0..).zip(partitions).zip(offsets) {
+            if offset.unwrap_or(0) < stream.info.next_offset {
+                let id = stream.info.id;
+                let readable = self.trial.judge.tables.streams.get(id).map_or(0, |it| it.info.next_offset);
+                busy.push(Busy { number, stream: Arc::clone(stream), key: (id, self.name.to_owned()), readable });
+            }
+        }
+        Ok(Survey { busy, is_closed: partitions.iter().all(|stream| stream.info.is_closed), incomplete })
+    }
+
+    /// Leases records of the first partition that has any to give out, counting from `first`.
+    fn take(
+        &mut self,
+        survey: &Survey,
+        change: &TopicChange,
+        terms: &Terms,
+        first: u32,
+    ) -> Result<TakenFrom, Rejection> {
+        self.end_leases(survey)?;
+        let (now_ms, queues) = (self.trial.time_ms, self.queues(survey));
+        let unfinished = deliveries(&queues).count();
+        let mut is_full = unfinished >= UNFINISHED_MAX;
+        let mut refusal = survey.incomplete.clone();
+        for (busy, is_urgent) in candidates(&queues, terms, first, now_ms) {
+            if is_full && !is_urgent {
+                continue;
+            }
+            let mut command = self.command(&busy.stream, change.in_partition(busy.number));
+            if let Err(rejection) = self.trial.admit(self.by, &mut command) {
+                // A worker whose records use the room sees a full queue, not an error.
+                (is_full, refusal) = (true, refusal.or((unfinished == 0).then_some(rejection)));
+                continue;
+            }
+            if let CursorChange::Take { first, end, .. } | CursorChange::TakeIsolating { first, end, .. } =
+                &mut command.change
+            {
+                // The judge admits no new records if the table is full.
+                is_full |= *end < busy.readable;
+                if is_full {
+                    (*first, *end) = (0, 0);
+                }
+            }
+            let applied = self.trial.run(command)?;
+            if !applied.taken.is_empty() {
+                let leased = Some((busy.number, Arc::clone(&busy.stream), applied));
+                return Ok(TakenFrom { leased, is_drained: false, is_full });
+            }
+        }
+        let is_done =
+            |busy: &Busy| self.trial.row(&busy.key).is_some_and(|it| it.offset() >= busy.stream.info.next_offset);
+        let is_drained = survey.is_closed && survey.busy.iter().all(is_done);
+        refusal.map_or(Ok(TakenFrom { leased: None, is_drained, is_full }), Err)
+    }
+
+    fn queues<'s>(&self, survey: &'s Survey) -> Vec<(&'s Busy, &WorkQueue)> {
+        survey.busy.iter().filter_map(|busy| Some((busy, self.trial.row(&busy.key)?))).collect()
+    }
+
+    /// Ends the expired leases of all partitions before one is chosen, so that a record that kills
+    /// its worker makes no dead letter in another partition.
+    fn end_leases(&mut self, survey: &Survey) -> Result<(), Rejection> {
+        if !self.trial.judge.isolates {
+            return Ok(());
+        }
+        let (now_ms, queues) = (self.trial.time_ms, self.queues(survey));
+        let span @ (since_ms, until_ms) =
+            shared_span(deliveries(&queues).map(|(_, it)| it), now_ms).unwrap_or_default();
+        let is_concerned = |it: &Delivery| it.has_expired(now_ms) || it.overlaps(span);
+        let concerned = queues.iter().filter(|(_, queue)| queue.unfinished.values().any(is_concerned));
+        let end = CursorChange::EndLeases { since_ms, until_ms };
+        self.run_all(concerned.map(|(busy, _)| self.command(&busy.stream, end.clone())).collect())
+    }
+}
+
+/// The unfinished records of several queues, each with its queue's label.
+fn deliveries<'a, K: Copy>(queues: &'a [(K, &'a WorkQueue)]) -> impl Iterator<Item = (K, &'a Delivery)> + Clone {
+    queues.iter().flat_map(|(label, queue)| queue.unfinished.values().map(move |it| (*label, it)))
+}
+
+/// The partitions that a take tries, in order. The flag marks those with unfinished records to give
+/// out, which even a full queue does.
+fn candidates<'s>(queues: &[(&'s Busy, &WorkQueue)], terms: &Terms, first: u32, now_ms: u64) -> Vec<(&'s Busy, bool)> {
+    if let Some((busy, _)) = deliveries(queues).find(|(_, it)| it.is_taken_by(terms)) {
+        return vec![(busy, true)];
+    }
+    match Turn::among(deliveries(queues), now_ms) {
+        Turn::Paused => Vec::new(),
+        Turn::Only(busy) => vec![(busy, true)],
+        Turn::Any => {
+            let (before, from) = queues.split_at(queues.partition_point(|(busy, _)| busy.number < first));
+            let ready = from.iter().chain(before).filter_map(|(busy, queue)| {
+                let has_due = queue.unfinished.values().any(|it| it.is_due(now_ms));
+                (has_due || queue.next < busy.readable).then_some((*busy, has_due))
+            });
+            ready.collect()
+        }
+    }
+}
+
+/// For each queue, the partition that its next take tries first. Only the leader has it.
+#[derive(Debug, Default)]
+pub(super) struct Rotation {
+    next: HashMap<CursorKey, u32>,
+    /// How often `next` was cleared. Forgotten queues start there, so that no partition starves.
+    clears: u32,
+}
+
+impl Rotation {
+    fn next(&self, key: &CursorKey, partitions: u32) -> u32 {
+        self.next.get(key).copied().unwrap_or(self.clears) % partitions.max(1)
+    }
+
+    fn served(&mut self, key: &CursorKey, partition: u32) {
+        if self.next.len() >= ROTATIONS_MAX && !self.next.contains_key(key) {
+            self.next.clear();
+            self.clears = self.clears.wrapping_add(1);
+        }
+        self.next.insert(key.clone(), partition + 1);
+    }
+}
+
+/// The streams of a topic's partitions, in order. Partitions that were created together have
+/// consecutive ids, which spares most lookups by name.
+fn partitions<'a>(
+    topic: &'a Arc<Stream>,
+    by_id: impl Fn(u64) -> Option<&'a Arc<Stream>>,
+    by_name: impl Fn(&str) -> Option<&'a Arc<Stream>>,
+) -> Vec<&'a Arc<Stream>> {
+    let (mut all, name) = (vec![topic], topic.info.name.as_str());
+    for number in 1..topic.partitions() {
+        let next = by_id(all[all.len() - 1].info.id + 1).filter(|it| split_partition(&it.info.name) == (name, number));
+        let Some(stream) = next.or_else(|| by_name(&partition_name(name, number))) else { break };
+        all.push(stream);
+    }
+    all
+}
+
+/// The committed streams of the topic whose partition 0 has this id; none if it is dropped.
+#[must_use]
+pub fn partitions_of(streams: &Streams, id: u64) -> Vec<&Arc<Stream>> {
+    let topic = streams.get(id).filter(|topic| !topic.info.is_dropped);
+    topic.map_or_else(Vec::new, |topic| partitions(topic, |id| streams.get(id), |name| streams.named(name)))
+}
+
+impl StreamCursors {
+    /// The cursor `name` of each of these streams.
+    #[must_use]
+    pub fn in_each(&self, streams: &[&Arc<Stream>], name: &str) -> Vec<Option<&WorkQueue>> {
+        let mut key = (0, name.to_owned());
+        let queue = |stream: &&Arc<Stream>| {
+            key.0 = stream.info.id;
+            self.get(&key)
+        };
+        streams.iter().map(queue).collect()
+    }
+
+    /// About how many records takes would get from the cursor `name` of these partitions at
+    /// `now_ms`. `None` if no partition has the cursor.
+    #[must_use]
+    pub fn available(&self, partitions: &[&Arc<Stream>], name: &str, now_ms: u64) -> Option<u64> {
+        let all = self.in_each(partitions, name);
+        let queues: Vec<_> = all.iter().flatten().map(|queue| ((), *queue)).collect();
+        if queues.is_empty() {
+            return None;
+        }
+        let ahead = |(stream, queue): (&&Arc<Stream>, &Option<&WorkQueue>)| {
+            stream.info.next_offset.saturating_sub(queue.map_or(0, |queue| queue.next))
+        };
+        let room = UNFINISHED_MAX.saturating_sub(deliveries(&queues).count()) as u64;
+        let new = partitions.iter().zip(&all).map(ahead).sum::<u64>().min(room);
+        Some(match Turn::among(deliveries(&queues), now_ms) {
+            Turn::Paused => 0,
+            Turn::Only(()) => 1,
+            Turn::Any => new + deliveries(&queues).filter(|(_, it)| it.is_due(now_ms)).count() as u64,
+        })
+    }
+}
