@@ -35,6 +35,7 @@ pub use super::service::streams::feed::{ClientFeed, StreamFeed};
 pub use super::service::streams::types::{check_json, is_json_type, json_element};
 pub use super::service::subscriptions::NodeFeed;
 pub use super::service::token_cache::{Digest, Resource, TokenCache};
+pub use super::service::work::topic::WorkTurn;
 pub use super::service::{Admitted, Again, LEADER_WAIT, Partition, process_usage};
 use super::service::{ForwardedCallers, cluster_status, keys, locks, stalled_ms, streams, subscriptions, work};
 use crate::config::NodeConfig;

@@ -45,6 +45,8 @@ pub mod receipts;
 mod refused;
 #[doc(hidden)]
 pub mod render;
+#[doc(hidden)]
+pub mod render_topic_work;
 mod replica_requests;
 mod service;
 pub mod start;

@@ -22,6 +22,7 @@ use super::service::streams::retention;
 use super::service::work::dead_letters;
 use crate::config::NodeConfig;
 use crate::context::pending_events::PendingEvents;
+use crate::context::topic_waiters::TopicWaiters;
 use crate::context::work_positions::WorkPositions;
 use crate::context::{NodeContext, bulk_identity};
 use crate::damage::{DamageReports, LogHealth};
@@ -213,6 +214,7 @@ impl NodeThreads {
             damage_reports: damage_reports.clone(),
             snapshot_readers: SnapshotReaders::default(),
             work_positions: WorkPositions::default(),
+            topic_waiters: TopicWaiters::default(),
             pending_events: PendingEvents::default(),
             disk_reads: DiskReads::default(),
             inputs: inputs.clone(),

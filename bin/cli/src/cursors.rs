@@ -7,7 +7,7 @@ use graven_node::range::{From, now_ms, parse_from};
 use serde_json::{Value, json};
 
 use super::error::{CliResult, ErrorCode, Failure};
-use super::{Global, context, out};
+use super::{Global, context, out, topic_cursors};
 
 /// Show and set cursors, the named read positions of consumers
 #[derive(Debug, Args)]
@@ -20,14 +20,20 @@ pub(crate) struct Cursor {
     /// The stream whose cursor is meant; without it, the whole log
     #[arg(long, value_name = "NAME", global = true)]
     stream: Option<String>,
+    /// The topic whose cursor is meant, in all partitions
+    #[arg(long, value_name = "NAME", global = true, conflicts_with = "stream")]
+    topic: Option<String>,
+    /// Only this partition of the topic
+    #[arg(long, value_name = "N", global = true)]
+    partition: Option<u32>,
 }
 
 #[derive(Debug, Subcommand)]
-enum Action {
+pub(crate) enum Action {
     /// List the cursors with their offsets
     List {
         /// List the cursors of the log and of all streams
-        #[arg(long, conflicts_with = "stream")]
+        #[arg(long, conflicts_with_all = ["stream", "topic"])]
         all: bool,
     },
     /// Show the lag of a cursor, and the records that workers have not finished
@@ -65,7 +71,8 @@ enum Action {
     Set {
         /// The cursor
         name: String,
-        /// The next record to read: start, end, OFFSET or @TIME
+        /// The next record to read: start, end, OFFSET or @TIME. For a whole topic, OFFSET is one
+        /// of the log
         #[arg(value_name = "OFFSET", value_parser = parse_position)]
         offset: From,
     },
@@ -97,13 +104,25 @@ enum Action {
 
 impl Cursor {
     pub(crate) fn run(&self, global: &Global) -> CliResult {
-        let stream = self.stream.as_deref();
+        // Checked here, because clap does not relate options before and after the subcommand.
+        if self.topic.is_some() && (self.stream.is_some() || matches!(self.action, Action::List { all: true })) {
+            return Err(Failure::usage("--topic cannot be used with --stream or --all"));
+        }
+        if self.topic.is_none() && self.partition.is_some() {
+            return Err(Failure::usage("--partition needs --topic"));
+        }
         context::with_client(global, async |client| {
+            let stream = match (&self.topic, self.partition) {
+                (Some(topic), None) => return topic_cursors::run(&client, topic, &self.action, global).await,
+                (Some(topic), Some(partition)) => Some(topic_cursors::stream_of(&client, topic, partition).await?),
+                (None, _) => self.stream.clone(),
+            };
+            let stream = stream.as_deref();
             let at = |name: &str, offset| {
                 out::print_done(global, &to_json(name, offset), format_args!("cursor {name} is at {offset}"))
             };
             let of_stream = |name: &str| {
-                let missing = || Failure::usage("work queues belong to streams; name one with --stream");
+                let missing = || Failure::usage("work queues belong to streams; name one with --stream or --topic");
                 stream.map(|stream| client.stream(stream).cursor(name)).ok_or_else(missing)
             };
             let any = |name| AnyCursor::new(&client, stream, name);
@@ -139,7 +158,11 @@ impl Cursor {
                     let done = format_args!("cursor {name} is deleted; it was at {offset}");
                     out::print_done(global, &to_json(name, offset), done)
                 }
+            }?;
+            if let Some(stream) = &self.stream {
+                topic_cursors::note_other_partitions(&client, stream, global).await;
             }
+            Ok(())
         })
     }
 }
@@ -265,10 +288,17 @@ pub(crate) fn table(cursors: &[CursorInfo]) -> String {
 }
 
 fn describe(info: &CursorInfo) -> String {
+    let unfinished: Vec<_> = info.unfinished.iter().map(|record| (None, record)).collect();
+    table(std::slice::from_ref(info)) + &describe_unfinished(&unfinished, info.full)
+}
+
+/// The first unfinished records of a queue, with their partitions if it is that of a topic.
+pub(crate) fn describe_unfinished(records: &[(Option<u32>, &Unfinished)], is_full: bool) -> String {
     const SHOWN: usize = 20;
     let time = |ms: u64| UnixTime(i64::try_from(ms / 1000).unwrap_or(i64::MAX)).to_string();
-    let row = |Unfinished { offset, state, attempt, holder, since, until, error }: &Unfinished| {
-        [
+    let row = |(partition, record): &(Option<u32>, &Unfinished)| {
+        let Unfinished { offset, state, attempt, holder, since, until, error } = record;
+        let cells = [
             offset.to_string(),
             state.clone(),
             attempt.to_string(),
@@ -276,17 +306,19 @@ fn describe(info: &CursorInfo) -> String {
             time(*since),
             time(*until),
             out::column(error),
-        ]
+        ];
+        partition.iter().map(u32::to_string).chain(cells).collect::<Vec<_>>()
     };
-    let mut text = table(std::slice::from_ref(info));
-    if !info.unfinished.is_empty() {
-        let headings = ["offset", "state", "attempt", "holder", "since", "until", "error"];
-        text += &format!("\n{}", out::table(&headings, 0..0, info.unfinished.iter().take(SHOWN).map(row)));
+    let mut text = String::new();
+    if let Some((partition, _)) = records.first() {
+        let headings = ["partition", "offset", "state", "attempt", "holder", "since", "until", "error"];
+        let headings = &headings[usize::from(partition.is_none())..];
+        text += &format!("\n{}", out::table(headings, 0..0, records.iter().take(SHOWN).map(row)));
     }
-    if info.unfinished.len() > SHOWN {
-        text += &format!("and {} more; --json shows all\n", info.unfinished.len() - SHOWN);
+    if records.len() > SHOWN {
+        text += &format!("and {} more; --json shows them\n", records.len() - SHOWN);
     }
-    if info.full {
+    if is_full {
         text += "no new records are given out until some of these are finished\n";
     }
     text

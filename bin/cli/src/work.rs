@@ -1,19 +1,22 @@
 //! `graven work`: runs a command for each record of a work queue.
 
+use std::cell::Cell;
 use std::ffi::OsString;
 use std::os::unix::process::ExitStatusExt as _;
 use std::process::{ExitStatus, Stdio};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use clap::{Args, ValueEnum};
-use futures_util::future::{join, join_all, try_join_all};
+use futures_util::FutureExt as _;
+use futures_util::future::{join, join_all, try_join, try_join_all};
 use graven_net::client::{
     Client, NamedStream, RequestError, StreamCursor, Task, Work as Worker, WorkOptions, WorkRecord,
 };
 use graven_net::task;
 use graven_node::config::parse_duration;
 use graven_node::range::{From, now_ms, parse_from};
-use graven_node::render;
+use graven_node::{render, render_topic_work};
+use graven_protocol::topics::partition_name;
 use graven_protocol::work::dead_letter_stream;
 use rustix::process::Pid;
 use serde::Deserialize;
@@ -25,21 +28,29 @@ use super::context::{self, Signals};
 use super::error::{CliResult, ErrorCode, Failure};
 use super::guard::{GuardedCommands, end_groups};
 use super::out::note;
-use super::{Global, guard};
+use super::{Global, guard, topic_cursors};
 use crate::cursors::start_of;
 
-/// Run a command for each record of a stream, shared among all who run this
+/// Run a command for each record of a stream or topic, shared among all who run this
 #[derive(Debug, Args)]
 #[command(
-    after_help = "COMMAND gets its records on stdin, and GRAVEN_STREAM, GRAVEN_OFFSET, GRAVEN_ID and GRAVEN_ATTEMPT of the first. Exit 0 acknowledges them. Exit 75 returns them without counting an attempt, and makes this process pause. Anything else is a failure: they are given out again later, and in the end moved to STREAM/failed. A record may be handled more than once.\n\nExample: graven work orders --cursor billing -- ./bill"
+    after_help = "COMMAND gets its records on stdin, and GRAVEN_STREAM, GRAVEN_OFFSET, GRAVEN_ID and GRAVEN_ATTEMPT of the first; with --topic also GRAVEN_TOPIC and GRAVEN_PARTITION. Exit 0 acknowledges them. Exit 75 returns them without counting an attempt, and makes this process pause. Anything else is a failure: they are given out again later, and in the end moved to STREAM/failed. A record may be handled more than once.\n\nExample: graven work orders --cursor billing -- ./bill"
 )]
 pub(crate) struct Work {
-    /// The stream
-    stream: String,
+    /// The stream; of a topic, only partition 0
+    #[arg(required_unless_present = "topic", conflicts_with_all = ["topic", "partition"])]
+    stream: Option<String>,
+    /// Work on all partitions of this topic, also on those that are added later
+    #[arg(long, value_name = "NAME")]
+    topic: Option<String>,
+    /// Work only on this partition of the topic
+    #[arg(long, value_name = "N", requires = "topic")]
+    partition: Option<u32>,
     /// The queue: all processes with this cursor share the records
     #[arg(long, value_name = "NAME")]
     cursor: String,
-    /// Where a new cursor starts: start, end, OFFSET, -N (the last N) or @TIME
+    /// Where a new cursor starts: start, end, OFFSET, -N (the last N) or @TIME. For a whole topic,
+    /// OFFSET is one of the log
     #[arg(long, value_name = "WHERE", default_value = "start", allow_hyphen_values = true, value_parser = parse_from)]
     from: From,
     /// Run up to N commands at the same time
@@ -88,7 +99,9 @@ const SIGNAL_DELAY: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 /// Time between SIGTERM and SIGKILL for a command beyond `--limit`.
 const GRACE: Duration = Duration::from_secs(5);
-/// How often a worker checks whether its queue is full.
+/// The least time between two notes that a topic's queue is full.
+const FULL_NOTE_EVERY: Duration = Duration::from_secs(60);
+/// How often a worker checks whether a stream's queue is full.
 const FULL_CHECK_EVERY: Duration = Duration::from_secs(10);
 
 /// What the concurrent commands of this process share.
@@ -97,6 +110,8 @@ struct Shared<'a> {
     /// Whether the process is to end after its running commands.
     stop: watch::Sender<bool>,
     guard: GuardedCommands,
+    /// When a note last said that the topic's queue is full.
+    noted_full: Cell<Option<Instant>>,
 }
 
 /// How a command has ended.
@@ -124,27 +139,25 @@ impl Work {
         guard::check_program(&self.command)?;
         context::with_client(global, async |client| {
             let mut signals = Signals::install()?;
-            let shared = Shared { global, stop: watch::Sender::new(false), guard: GuardedCommands::start(self.lease)? };
+            let (stop, guard) = (watch::Sender::new(false), GuardedCommands::start(self.lease)?);
+            let shared = Shared { global, stop, guard, noted_full: Cell::new(None) };
             let stop = &shared.stop;
             let run = async {
-                if self.failed {
-                    return self.redrive(&client, &shared).await;
+                if let (Some(topic), Some(partition)) = (&self.topic, self.partition) {
+                    topic_cursors::stream_of(&client, topic, partition).await?;
                 }
-                let stream = client.stream(&self.stream);
-                if let (offset, true) = stream.cursor(&self.cursor).create(start_of(self.from)).await? {
-                    note(global, format_args!("created the cursor {} at offset {offset}", self.cursor));
-                }
-                let options = self.options();
-                let workers = try_join_all((0..self.at_once).map(|_| stream.work_with(&self.cursor, &options))).await?;
-                // If one worker fails, tell the others to stop once their current command has
-                // finished.
-                let work = async |worker| {
-                    self.work(worker, &shared).await.inspect_err(|_| stop.send_modify(|stop| *stop = true))
+                let run = if self.failed {
+                    self.redrive(&client, &shared).boxed_local()
+                } else {
+                    self.serve(&client, &shared).boxed_local()
                 };
-                tokio::select! {
-                    results = join_all(workers.into_iter().map(work)) => results.into_iter().collect(),
-                    never = report_full(stream.cursor(&self.cursor), global) => never,
-                }
+                let note = async {
+                    if let Some(stream) = &self.stream {
+                        topic_cursors::note_other_partitions(&client, stream, global).await;
+                    }
+                    Ok(())
+                };
+                try_join(note, run).await.map(drop)
             };
             let stopping = async {
                 signals.recv().await;
@@ -159,14 +172,57 @@ impl Work {
         })
     }
 
-    fn describe_failure(&self, task: &Task) -> String {
-        let WorkRecord { offset, attempt, .. } = &**task;
-        match task.records().len() {
-            1 if *attempt >= self.attempts => {
-                format!("record {offset} failed for good and moves to {}", dead_letter_stream(&self.stream))
+    /// The topic, unless only one stream is meant.
+    fn whole_topic(&self) -> Option<&str> {
+        self.topic.as_deref().filter(|_| self.partition.is_none())
+    }
+
+    /// The name of the stream of a partition. Without `--topic`, there is only partition 0.
+    fn stream_of(&self, partition: u32) -> String {
+        partition_name(self.topic.as_ref().or(self.stream.as_ref()).map_or("", String::as_str), partition)
+    }
+
+    /// Names a record in a note.
+    fn label(&self, partition: u32, offset: u64) -> String {
+        if self.topic.is_some() { format!("{offset} of partition {partition}") } else { offset.to_string() }
+    }
+
+    /// Creates the cursor if needed, and runs `--at-once` workers until they end.
+    async fn serve(&self, client: &Client, shared: &Shared<'_>) -> CliResult {
+        let (Shared { global, stop, .. }, options) = (shared, self.options());
+        // If one worker fails, tell the others to stop once their current command has finished.
+        let work =
+            async |worker| self.work(worker, shared).await.inspect_err(|_| stop.send_modify(|stop| *stop = true));
+        if let Some(topic) = self.whole_topic() {
+            let cursor = client.topic_cursor(topic, &self.cursor);
+            if cursor.create(start_of(self.from)).await?.1 {
+                note(global, format_args!("created the cursor {} in all partitions", self.cursor));
             }
-            1 => format!("record {offset} failed in attempt {attempt}"),
-            count => format!("a batch of {count} records from offset {offset} failed, and they will come singly"),
+            let workers = try_join_all((0..self.at_once).map(|_| cursor.work_with(&options))).await?;
+            return join_all(workers.into_iter().map(work)).await.into_iter().collect();
+        }
+        let stream = client.stream(&self.stream_of(self.partition.unwrap_or(0)));
+        if let (offset, true) = stream.cursor(&self.cursor).create(start_of(self.from)).await? {
+            note(global, format_args!("created the cursor {} at offset {offset}", self.cursor));
+        }
+        let workers = try_join_all((0..self.at_once).map(|_| stream.work_with(&self.cursor, &options))).await?;
+        tokio::select! {
+            results = join_all(workers.into_iter().map(work)) => results.into_iter().collect(),
+            never = report_full(stream.cursor(&self.cursor), global) => never,
+        }
+    }
+
+    fn describe_failure(&self, partition: u32, task: &Task) -> String {
+        let (record, attempt) = (self.label(partition, task.offset), task.attempt);
+        match task.records().len() {
+            1 if attempt >= self.attempts => {
+                format!(
+                    "record {record} failed for good and moves to {}",
+                    dead_letter_stream(&self.stream_of(partition))
+                )
+            }
+            1 => format!("record {record} failed in attempt {attempt}"),
+            count => format!("a batch of {count} records from offset {record} failed, and they will come singly"),
         }
     }
 
@@ -189,26 +245,35 @@ impl Work {
             let task = match worker.take(true).await {
                 Ok((Some(task), _)) => task,
                 Ok((None, true)) => break,
-                Ok((None, false)) => continue,
+                Ok((None, false)) => {
+                    if worker.is_topic_full() && shared.noted_full.get().is_none_or(|at| at.elapsed() > FULL_NOTE_EVERY)
+                    {
+                        shared.noted_full.set(Some(Instant::now()));
+                        note(global, "the queue is full: too many records are unfinished; see `graven cursor info`");
+                    }
+                    continue;
+                }
                 Err(error) => {
                     passing(error, global)?;
                     sleep(FIRST_PAUSE, stop).await;
                     continue;
                 }
             };
+            let partition = self.partition.unwrap_or(task.partition());
             let outcome = if *stop.borrow() {
                 Ok(Outcome::Interrupted)
             } else {
-                self.execute(task.records(), &task, shared).await
+                self.execute((partition, task.records()), &task, shared).await
             };
             let reported = match &outcome {
                 Ok(Outcome::Done) => task.ack().await,
                 Ok(Outcome::Failed(error)) => {
-                    note(global, format_args!("{}: {error}", self.describe_failure(&task)));
+                    note(global, format_args!("{}: {error}", self.describe_failure(partition, &task)));
                     task.fail(error).await
                 }
                 Ok(Outcome::Lost) => {
-                    note(global, format_args!("ended the command for record {}: its lease is lost", task.offset));
+                    let record = self.label(partition, task.offset);
+                    note(global, format_args!("ended the command for record {record}: its lease is lost"));
                     task.release(Duration::ZERO).await.or(Ok(()))
                 }
                 Ok(Outcome::Postponed | Outcome::Interrupted) | Err(_) => task.release(Duration::ZERO).await,
@@ -228,13 +293,37 @@ impl Work {
     /// Implements `--failed`: runs the command again on the records that this cursor moved to
     /// `STREAM/failed`. Progress is stored in a cursor of the same name on that stream.
     async fn redrive(&self, client: &Client, shared: &Shared<'_>) -> CliResult {
-        let (Shared { global, stop, .. }, letters) = (shared, client.stream(&dead_letter_stream(&self.stream)));
-        if client.stream(&self.stream).cursor(&self.cursor).get().await?.is_none() {
-            return Err(crate::cursors::unknown(&self.cursor));
+        let only = self.partition.unwrap_or(0);
+        let partitions = match self.whole_topic() {
+            Some(topic) => {
+                client.topic_cursor(topic, &self.cursor).info().await?.map(|it| 0..it.partitions.len() as u32)
+            }
+            None => client.stream(&self.stream_of(only)).cursor(&self.cursor).get().await?.map(|_| only..only + 1),
+        };
+        let (mut count, mut kept, mut held) = (0, Vec::new(), Ok(()));
+        for partition in partitions.ok_or_else(|| crate::cursors::unknown(&self.cursor))? {
+            let letters = client.stream(&dead_letter_stream(&self.stream_of(partition)));
+            if *shared.stop.borrow() || letters.info().await?.is_none() {
+                continue;
+            }
+            let failed = self.redrive_partition(partition, &letters, shared).await?;
+            if failed == 0 {
+                held = held.and(self.check_none_left(&letters).await);
+            } else {
+                count += failed;
+                kept.push(letters.name().to_owned());
+            }
         }
-        if letters.info().await?.is_none() {
-            return Ok(());
+        if count == 0 {
+            return held;
         }
+        let message = format!("the command failed again for {count} of the records, which stay in {}", kept.join(", "));
+        Err(Failure::new(ErrorCode::Conflict, message).with("failed", count))
+    }
+
+    /// Runs the command on the dead letters of one partition. Returns how many have failed again.
+    async fn redrive_partition(&self, partition: u32, letters: &NamedStream, shared: &Shared<'_>) -> CliResult<usize> {
+        let Shared { global, stop, .. } = shared;
         let mut options = self.options();
         (options.attempts, options.retry) = (u32::MAX, Duration::ZERO);
         let mut worker = letters.work_with(&self.cursor, &options).await?;
@@ -245,9 +334,12 @@ impl Work {
         {
             match original(&task, &self.cursor) {
                 Some(record)
-                    if !matches!(self.execute(std::slice::from_ref(&record), &task, shared).await?, Outcome::Done) =>
+                    if !matches!(
+                        self.execute((partition, std::slice::from_ref(&record)), &task, shared).await?,
+                        Outcome::Done
+                    ) =>
                 {
-                    note(global, format_args!("record {} failed again", record.offset));
+                    note(global, format_args!("record {} failed again", self.label(partition, record.offset)));
                     failed.push(task);
                 }
                 _ => task.ack().await?,
@@ -257,11 +349,7 @@ impl Work {
         for task in failed {
             task.release(Duration::ZERO).await.or_else(|error| passing(error, global))?;
         }
-        if count == 0 {
-            return self.check_none_left(&letters).await;
-        }
-        let message = format!("the command failed again for {count} of the records, which stay in {}", letters.name());
-        Err(Failure::new(ErrorCode::Conflict, message).with("failed", count))
+        Ok(count)
     }
 
     /// Fails if dead letters could not be taken, because another run has them.
@@ -278,11 +366,14 @@ impl Work {
         Err(Failure::new(ErrorCode::Conflict, message).with("held", count))
     }
 
-    fn input(&self, records: &[WorkRecord]) -> Vec<u8> {
+    fn input(&self, partition: u32, records: &[WorkRecord]) -> Vec<u8> {
         let mut input = Vec::new();
         for WorkRecord { offset, timestamp, meta, payload, .. } in records {
             if self.format == Format::Json {
                 render::json_record(&mut input, (*offset, *timestamp, None), meta, payload);
+                if self.topic.is_some() {
+                    render_topic_work::add_partition(&mut input, partition);
+                }
             } else {
                 input.extend_from_slice(payload);
                 input.push(if self.nul { 0 } else { b'\n' });
@@ -293,12 +384,20 @@ impl Work {
 
     /// Runs the command with `records`, which must not be empty, on stdin. Kills the command if the
     /// lease of `task` is lost.
-    async fn execute(&self, records: &[WorkRecord], task: &Task, shared: &Shared<'_>) -> CliResult<Outcome> {
-        let (Shared { stop, guard, .. }, first, input) = (shared, &records[0], self.input(records));
+    async fn execute(
+        &self,
+        (partition, records): (u32, &[WorkRecord]),
+        task: &Task,
+        shared: &Shared<'_>,
+    ) -> CliResult<Outcome> {
+        let (Shared { stop, guard, .. }, first, input) = (shared, &records[0], self.input(partition, records));
         let mut command = Command::new(&self.command[0]);
         command.args(&self.command[1..]).stdin(Stdio::piped()).stderr(Stdio::piped());
-        command.env("GRAVEN_STREAM", &self.stream).env("GRAVEN_OFFSET", first.offset.to_string());
+        command.env("GRAVEN_STREAM", self.stream_of(partition)).env("GRAVEN_OFFSET", first.offset.to_string());
         command.env("GRAVEN_ID", first.id()).env("GRAVEN_ATTEMPT", first.attempt.to_string());
+        if let Some(topic) = &self.topic {
+            command.env("GRAVEN_TOPIC", topic).env("GRAVEN_PARTITION", partition.to_string());
+        }
         // Start the command in its own process group. It can then be killed together with its
         // children, and Ctrl-C in the terminal does not reach it.
         let cannot = |cause| Failure::usage(format!("cannot run {}: {cause}", self.command[0].display()));

@@ -49,6 +49,7 @@ pub use graven_protocol::locks::{LockHolder, LockKind};
 pub use graven_protocol::receipts::Receipt;
 pub use graven_protocol::stream_retention::{Keep, StreamChanges, StreamDetails, StreamRetention};
 pub use graven_protocol::streams::{StreamAttributes, StreamInfo};
+pub use graven_protocol::topic_work::{PartitionCursor, TopicCursorInfo};
 pub use graven_protocol::work::{CursorInfo, Unfinished, WorkRecord};
 #[allow(deprecated, reason = "former names stay")]
 pub use graven_protocol::{
@@ -79,6 +80,7 @@ pub use self::locks::{Held, Leader, Leaders, Session};
 pub use self::snapshots::{SnapshotItem, SnapshotReader};
 pub use self::streams::NamedStream;
 pub use self::subscription::{Item, Record, Records, RecordsIter, SubscribeOptions, Subscription};
+pub use self::topic_cursor::TopicCursor;
 pub use self::work::{Task, Work, WorkOptions};
 pub use self::work_cursor::StreamCursor;
 use crate::task;
@@ -109,6 +111,7 @@ mod status;
 mod streams;
 mod subscription;
 mod tokens;
+mod topic_cursor;
 mod work;
 mod work_cursor;
 

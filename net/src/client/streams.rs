@@ -239,7 +239,7 @@ impl NamedStream {
     pub async fn work_with(&self, cursor: impl Into<String>, options: &WorkOptions) -> Result<Work, RequestError> {
         let cursor = self.cursor(cursor);
         cursor.create(options.start.clone()).await?;
-        Ok(Work::new(cursor, options))
+        Ok(Work::new(cursor, super::work::Source::Stream, options))
     }
 
     async fn open(&self, attributes: StreamAttributes) -> Result<(u64, bool), Failure> {

@@ -4,6 +4,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_core::future::BoxFuture;
+use graven_protocol::topic_work::{TakeFromTopic, TakenFromTopic};
+use graven_protocol::topics::partition_name;
 use graven_protocol::work::{FinishWork, Finished, Report, TakeWork, Terms, WorkRecord};
 use graven_protocol::{ErrorCode, Failure};
 use tokio::sync::watch;
@@ -57,11 +59,20 @@ impl Default for WorkOptions {
 #[derive(Debug)]
 pub struct Work {
     cursor: StreamCursor,
+    source: Source,
     terms: Terms,
+    is_full: bool,
+}
+
+/// What the stream's name in a worker's cursor stands for.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Source {
+    Stream,
+    Topic,
 }
 
 impl Work {
-    pub(super) fn new(cursor: StreamCursor, options: &WorkOptions) -> Work {
+    pub(super) fn new(cursor: StreamCursor, source: Source, options: &WorkOptions) -> Work {
         static WORKERS: AtomicU64 = AtomicU64::new(0);
         let WorkOptions { batch, lease, attempts, retry, name, .. } = options;
         let worker = format!("{name}-{}-{:08x}", WORKERS.fetch_add(1, Ordering::Relaxed), rand::random::<u32>());
@@ -73,7 +84,14 @@ impl Work {
             worker,
             take: 1,
         };
-        Work { cursor, terms }
+        Work { cursor, source, terms, is_full: false }
+    }
+
+    /// Whether the last take from a topic found that its queue gives out no new records until some
+    /// are finished. For a single stream, see [`StreamCursor::info`].
+    #[must_use]
+    pub fn is_topic_full(&self) -> bool {
+        self.is_full
     }
 
     /// Waits for the next task. Returns `None` when the stream is closed and all its records are
@@ -99,23 +117,37 @@ impl Work {
     /// As [`Work::next`].
     pub async fn take(&mut self, waits: bool) -> Result<(Option<Task>, bool), RequestError> {
         let (mut asked, lease) = (Instant::now(), Duration::from_millis(self.terms.lease_ms));
-        let request = TakeWork { cursor: self.cursor.name.clone(), terms: self.terms.clone(), waits };
-        let mut taken = self.cursor.inner.run(&request).await?;
+        let mut reply = self.ask(waits).await?;
         // This worker counts the lease from its request. If the request has waited for much of that
         // time, repeating it renews the lease.
-        if !taken.records.is_empty() && asked.elapsed() > lease / 4 {
+        if !reply.taken.records.is_empty() && asked.elapsed() > lease / 4 {
             asked = Instant::now();
-            taken = self.cursor.inner.run(&TakeWork { waits: false, ..request }).await?;
+            reply = self.ask(false).await?;
         }
+        let TakenFromTopic { partition, taken, is_full } = reply;
+        self.is_full = is_full;
         if taken.records.is_empty() {
             return Ok((None, taken.is_drained));
         }
         self.terms.take += 1;
         let offsets = taken.records.iter().map(|record| record.offset).collect();
-        let hold = Hold { cursor: self.cursor.clone(), number: taken.hold, offsets };
+        let mut cursor = self.cursor.clone();
+        cursor.name.stream = partition_name(&cursor.name.stream, partition);
+        let hold = Hold { cursor, number: taken.hold, offsets };
         let (tell, lost) = watch::channel(());
         let extender = task::spawn(hold.clone().extend(asked, lease, tell));
-        Ok((Some(Task { records: taken.records, hold: Some(hold), extender, lost }), false))
+        Ok((Some(Task { records: taken.records, partition, hold: Some(hold), extender, lost }), false))
+    }
+
+    fn ask(&self, waits: bool) -> BoxFuture<'_, Result<TakenFromTopic, Failure>> {
+        Box::pin(async move {
+            let StreamCursor { inner, name } = &self.cursor;
+            let request = TakeWork { cursor: name.clone(), terms: self.terms.clone(), waits };
+            match self.source {
+                Source::Stream => Ok(TakenFromTopic { taken: inner.run(&request).await?, ..TakenFromTopic::default() }),
+                Source::Topic => inner.run(&TakeFromTopic(request)).await,
+            }
+        })
     }
 }
 
@@ -166,6 +198,7 @@ impl Hold {
 #[derive(Debug)]
 pub struct Task {
     records: Vec<WorkRecord>,
+    partition: u32,
     /// `None` once the outcome is reported.
     hold: Option<Hold>,
     extender: JoinHandle<()>,
@@ -185,6 +218,13 @@ impl Task {
     #[must_use]
     pub fn records(&self) -> &[WorkRecord] {
         &self.records
+    }
+
+    /// The partition of the records; 0 unless the worker is from a
+    /// [`TopicCursor`](super::TopicCursor). Offsets and ids are unique only within a partition.
+    #[must_use]
+    pub fn partition(&self) -> u32 {
+        self.partition
     }
 
     /// Resolves when the lease cannot be extended. Another worker may get the records soon, so work

@@ -48,6 +48,7 @@ mod stream_reads;
 mod streams;
 mod tokens;
 mod work;
+mod work_target;
 
 use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;

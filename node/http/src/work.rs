@@ -1,4 +1,4 @@
-//! `/v1/cursors` and `/v1/work/NAME`: cursors of streams, and work queues.
+//! `/v1/cursors` and `/v1/work/NAME`: cursors of streams and topics, and work queues.
 
 use std::time::Duration;
 
@@ -8,9 +8,11 @@ use graven_node::config::parse_duration;
 use graven_node::handle::Admitted;
 use graven_node::range::{From, parse_from};
 use graven_node::render::{json_listed_cursor, json_task};
+use graven_node::render_topic_work::{add_partition, json_info, json_listed, json_offsets};
 use graven_protocol::streams::StreamStart;
+use graven_protocol::topic_work::{DescribeTopicCursor, ManageTopicCursor, TakenFromTopic, TopicManagement};
 use graven_protocol::work::{
-    CursorName, DescribeCursors, FinishWork, Finished, ManageCursor, Management, MoveCursor, Report, TakeWork, Terms,
+    CursorName, DescribeCursors, FinishWork, Finished, ManageCursor, Management, MoveCursor, Report, Terms,
 };
 use hyper::body::Incoming;
 use hyper::header::{HeaderName, HeaderValue};
@@ -22,7 +24,8 @@ use tokio::time::Instant;
 use super::HttpPort;
 use super::body::{Body, BodyLimit, LINES, empty, full, json_response, typed};
 use super::errors::HttpError;
-use super::query::{Query, path_name};
+use super::query::Query;
+use super::work_target::{Extent, Target, streams_of};
 
 const BODY_LIMIT: BodyLimit = BodyLimit { bytes: 64 << 10, of: "a list of offsets may have" };
 /// Has the value `full` if a take is empty because the queue has too many unfinished records.
@@ -32,21 +35,23 @@ const WAIT_MAX: Duration = Duration::from_secs(60);
 /// worker was faster, or because its clock is ahead.
 const PAUSE: Duration = Duration::from_millis(10);
 
-fn cursor_of(name: &str, query: &mut Query) -> Result<CursorName, HttpError> {
-    let stream = query.take("stream").ok_or_else(|| HttpError::usage("name the cursor's stream: ?stream=NAME"))?;
-    Ok(CursorName { stream, name: path_name(name)? })
-}
-
 fn milliseconds(query: &mut Query, name: &str) -> Result<Option<u64>, HttpError> {
     let parse = |text: &str| if text == "0" { Ok(Duration::ZERO) } else { parse_duration(text) };
     Ok(query.parsed(name, parse)?.map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX)))
 }
 
-/// `GET /v1/cursors`: lists the cursors of one stream or of all, one line of JSON each.
+/// `GET /v1/cursors`: lists the cursors of a stream, a topic or all streams, one line of JSON each.
 pub(crate) async fn list(by: &Admitted, parts: &Parts) -> Result<Response<Body>, HttpError> {
     let mut query = Query::of(parts)?;
-    let (stream, is_lagging) = (query.take("stream"), query.take("lagging").is_some());
+    let (streams, is_lagging) = (streams_of(by, &mut query).await?, query.take("lagging").is_some());
     query.finish()?;
+    let stream = match streams {
+        Some((_, Extent::Topic | Extent::Partition(_))) if is_lagging => {
+            return Err(HttpError::usage("the parameter lagging is for all streams, not for a topic"));
+        }
+        Some((topic, Extent::Topic)) => return list_of_topic(by, topic).await,
+        streams => streams.map(|(stream, _)| stream),
+    };
     let (mut lines, mut after) = (String::new(), None);
     loop {
         let request =
@@ -60,6 +65,15 @@ pub(crate) async fn list(by: &Admitted, parts: &Parts) -> Result<Response<Body>,
     }
 }
 
+async fn list_of_topic(by: &Admitted, topic: String) -> Result<Response<Body>, HttpError> {
+    let (mut lines, mut after) = (String::new(), CursorName { stream: topic, name: String::new() });
+    while let Some(info) = by.run(&DescribeTopicCursor::After(after.clone())).await? {
+        lines += &format!("{}\n", json_listed(&info));
+        after.name = info.name;
+    }
+    Ok(typed(LINES, full(lines)))
+}
+
 /// `/v1/cursors/NAME`: shows, moves or deletes a cursor.
 pub(crate) async fn cursor(
     port: &HttpPort,
@@ -69,19 +83,30 @@ pub(crate) async fn cursor(
     name: &str,
 ) -> Result<Response<Body>, HttpError> {
     let mut query = Query::of(parts)?;
-    let cursor = cursor_of(name, &mut query)?;
+    let Target { cursor, extent } = Target::of(by, name, &mut query).await?;
     let flag = |text: &str| text.parse::<bool>().map_err(|_| format!("{text:?} is neither true nor false"));
     let sets = parts.method == Method::PUT && query.parsed("set", flag)?.unwrap_or(false);
     query.finish()?;
     match parts.method {
+        Method::GET | Method::HEAD if extent == Extent::Topic => {
+            let missing = Failure::refused(ErrorCode::NotFound, format!("the topic has no cursor {:?}", cursor.name));
+            Ok(json_response(&json_info(&by.run(&DescribeTopicCursor::Named(cursor)).await?.ok_or(missing)?)))
+        }
         Method::GET | Method::HEAD => {
             let missing = Failure::refused(ErrorCode::NotFound, format!("the stream has no cursor {:?}", cursor.name));
             Ok(json_response(&json!(by.run(&DescribeCursors::One(cursor)).await?.0.pop().ok_or(missing)?)))
+        }
+        Method::PUT if extent == Extent::Topic && !sets => {
+            Err(HttpError::usage("each partition has its own offsets; add &partition=NUMBER, or &set=true"))
         }
         Method::PUT => {
             let received = port.bodies.receive(by, parts, body, BODY_LIMIT).await?;
             let text = String::from_utf8_lossy(without_mark(&received.bytes));
             let offset = match parse_from(text.trim()).map_err(HttpError::usage)? {
+                start if extent == Extent::Topic => {
+                    let set = ManageTopicCursor(cursor.clone(), TopicManagement::Set(start.in_stream()));
+                    return Ok(json_response(&json_offsets(&cursor.name, &cursor.stream, &by.run(&set).await?)));
+                }
                 start if sets => by.run(&ManageCursor(cursor.clone(), Management::Set(start.in_stream()))).await?,
                 From::Offset(offset) => {
                     by.run(&MoveCursor::Advance { cursor: cursor.clone(), offset, expected: None }).await?.0
@@ -89,6 +114,10 @@ pub(crate) async fn cursor(
                 _ => return Err(HttpError::usage("the body must be an offset, unless the URL has &set=true")),
             };
             Ok(json_response(&json!({"name": cursor.name, "stream": cursor.stream, "offset": offset})))
+        }
+        Method::DELETE if extent == Extent::Topic => {
+            by.run(&ManageTopicCursor(cursor, TopicManagement::Drop)).await?;
+            Ok(empty(StatusCode::NO_CONTENT))
         }
         Method::DELETE => {
             by.run(&ManageCursor(cursor, Management::Drop)).await?;
@@ -113,9 +142,9 @@ pub(crate) async fn answer(
     let mut query = Query::of(parts)?;
     let Some((name, action)) = path.split_once('/') else {
         query.add_form(port, by, parts, body).await?;
-        return take(port, by, cursor_of(path, &mut query)?, query).await;
+        return take(port, by, Target::of(by, path, &mut query).await?, query).await;
     };
-    let cursor = cursor_of(name, &mut query)?;
+    let Target { cursor, extent } = Target::of(by, name, &mut query).await?;
     let report = match action {
         "ack" => Report::Ack,
         "extend" => Report::Extend(milliseconds(&mut query, "lease")?.unwrap_or(Terms::default().lease_ms)),
@@ -133,10 +162,18 @@ pub(crate) async fn answer(
         serde_json::from_slice(without_mark(&received.bytes)).map_err(wrong)?
     };
     // An empty array names no record, but a missing body stands for all of the hold.
-    let finished = if offsets.is_empty() && !received.bytes.is_empty() && action != "extend" {
-        Finished::default()
+    let stream = if offsets.is_empty() && !received.bytes.is_empty() && action != "extend" {
+        None
+    } else if extent == Extent::Topic {
+        by.stream_of_hold(&cursor, hold, &offsets).await?
     } else {
-        by.run(&FinishWork { cursor, hold, offsets, report }).await?
+        Some(cursor.stream)
+    };
+    let finished = match stream {
+        Some(stream) => {
+            by.run(&FinishWork { cursor: CursorName { stream, name: cursor.name }, hold, offsets, report }).await?
+        }
+        None => Finished::default(),
     };
     Ok(match finished {
         Finished { foreign, .. } if !foreign.is_empty() => {
@@ -152,12 +189,7 @@ pub(crate) async fn answer(
     })
 }
 
-async fn take(
-    port: &HttpPort,
-    by: &Admitted,
-    cursor: CursorName,
-    mut query: Query,
-) -> Result<Response<Body>, HttpError> {
+async fn take(port: &HttpPort, by: &Admitted, target: Target, mut query: Query) -> Result<Response<Body>, HttpError> {
     let (default, small) = (Terms::default(), |number: u64| u32::try_from(number).unwrap_or(u32::MAX));
     let terms = Terms {
         max: query.number("max")?.map_or(default.max, small),
@@ -176,32 +208,37 @@ async fn take(
     if terms.take > 0 && terms.worker.is_empty() {
         return Err(HttpError::usage("the parameter take needs the parameter worker"));
     }
-    let (until, request) = (Instant::now() + wait, TakeWork { cursor: cursor.clone(), terms, waits: false });
-    let mut taken = match by.run(&request).await {
+    let until = Instant::now() + wait;
+    let mut reply = match target.take(by, &terms).await {
         Err(failure) if failure.code == ErrorCode::NotFound => {
-            by.run(&MoveCursor::Create { cursor: cursor.clone(), start }).await?;
-            by.run(&request).await?
+            target.create(by, start).await?;
+            target.take(by, &terms).await?
         }
-        taken => taken?,
+        reply => reply?,
     };
-    while taken.records.is_empty() {
-        let has_work = tokio::select! {
-            has_work = by.wait_for_work(&cursor, until) => has_work?,
-            () = port.live.stopped() => false,
+    while reply.taken.records.is_empty() {
+        let turn = tokio::select! {
+            turn = target.wait(by, until) => turn?,
+            () = port.live.stopped() => None,
         };
-        if !has_work {
+        let Some(_turn) = turn else {
             let mut response = empty(StatusCode::NO_CONTENT);
-            if by.is_queue_full(&cursor).await.unwrap_or(false) {
+            if reply.is_full || by.is_queue_full(&target.cursor).await.unwrap_or(false) {
                 response.headers_mut().insert(QUEUE, HeaderValue::from_static("full"));
             }
             return Ok(response);
-        }
-        taken = by.run(&request).await?;
-        if taken.records.is_empty() {
+        };
+        reply = target.take(by, &terms).await?;
+        if reply.taken.records.is_empty() {
             tokio::time::sleep(PAUSE).await;
         }
     }
-    let mut lines = Vec::new();
-    taken.records.iter().for_each(|record| json_task(&mut lines, record, taken.hold));
+    let (TakenFromTopic { partition, taken, .. }, mut lines) = (reply, Vec::new());
+    for record in &taken.records {
+        json_task(&mut lines, record, taken.hold);
+        if target.extent != Extent::Stream {
+            add_partition(&mut lines, partition);
+        }
+    }
     Ok(typed(LINES, full(lines)))
 }

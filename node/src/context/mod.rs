@@ -9,6 +9,7 @@ pub(crate) mod peer_status;
 pub(crate) mod pending_events;
 pub(crate) mod snapshot_readers;
 pub(crate) mod stream_followers;
+pub(crate) mod topic_waiters;
 pub(crate) mod work_positions;
 pub(crate) mod write_times;
 
@@ -37,6 +38,7 @@ use self::peer_status::PeerStatus;
 use self::pending_events::PendingEvents;
 use self::snapshot_readers::SnapshotReaders;
 use self::stream_followers::StreamFollowers;
+use self::topic_waiters::TopicWaiters;
 use self::work_positions::WorkPositions;
 use self::write_times::WriteTimes;
 use super::background_io::LogActivity;
@@ -89,6 +91,7 @@ pub(crate) struct NodeContext {
     pub(crate) damage_reports: DamageReports,
     pub(crate) snapshot_readers: SnapshotReaders,
     pub(crate) work_positions: WorkPositions,
+    pub(crate) topic_waiters: TopicWaiters,
     pub(crate) pending_events: PendingEvents,
     pub(crate) disk_reads: DiskReads,
     pub(crate) inputs: mpsc::Sender<Input>,

@@ -3,6 +3,7 @@
 import json
 import time
 from collections import Counter
+from typing import Any
 
 from checks import check_record, seen_in
 from cluster import NODES
@@ -36,10 +37,20 @@ def take(world: World, caller: Caller, stream: Stream, name: str, lease: str, mo
     cursor.was_taken_from = True
     stream.awaited.discard(name)
     if not reply and any(it.outcome is Outcome.UNKNOWN for it in replies):
-        cursor.has_lost_take = True
-        world.model.failures.update((stream.name, name, record.serial) for record in stream.records)
+        note_lost_take(world, stream, name)
     if not reply or not (lines := reply.lines()):
         return None
+    return note_hold(world, stream, name, lease, lines)
+
+
+def note_lost_take(world: World, stream: Stream, name: str) -> None:
+    stream.cursors[name].has_lost_take = True
+    world.model.failures.update((stream.name, name, record.serial) for record in stream.records)
+
+
+def note_hold(world: World, stream: Stream, name: str, lease: str, lines: list[Any]) -> int:
+    """Checks the records of a take, and returns their hold."""
+    cursor = stream.cursors[name]
     cursor.has_workers = True
     offsets = [check_delivery(stream, name, line) for line in lines]
     if lease == LONG_LEASE:
@@ -58,15 +69,15 @@ def check_delivery(stream: Stream, name: str, line: object) -> int:
     return seen.offset
 
 
-def report(world: World, caller: Caller, stream: Stream, name: str, hold: int, verdict: str) -> None:
-    cursor = stream.cursors[name]
+def report(world: World, caller: Caller, stream: Stream, name: str, hold: int, verdict: str, place: str = "") -> None:
+    cursor, place = stream.cursors[name], place or f"stream={stream.name}"
     offsets = cursor.holds.pop(hold)
     if verdict == "ack":
         cursor.maybe_acked.update(offsets)
     elif verdict == "fail" and len(offsets) == 1:
         # A failed batch counts no attempt.
         world.model.failures[stream.name, name, stream.records[offsets[0]].serial] += 1
-    path = f"POST /v1/work/{name}/{verdict}?stream={stream.name}&hold={hold}"
+    path = f"POST /v1/work/{name}/{verdict}?{place}&hold={hold}"
     # A repeated failure finds that its record has become a dead letter.
     expect = Expect(is_idempotent=True, may_refuse=["conflict"] if verdict == "fail" else [], rule=Rule.DELIVERY)
     if not world.write(lambda: world.http(caller, path, json.dumps(offsets).encode()), lambda: False, expect):

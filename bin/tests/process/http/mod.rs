@@ -14,6 +14,7 @@ mod requests;
 mod rights;
 mod shares;
 mod stream_reads;
+mod topic_work;
 mod work;
 
 use std::io::{BufRead, BufReader};

@@ -44,6 +44,7 @@ pub(crate) async fn keep_moving(context: Weak<NodeContext>) {
         tokio::time::sleep(PAUSE).await;
         let Some(context) = context.upgrade() else { return };
         context.work_positions.clear();
+        context.topic_waiters.remove_idle();
         if context.view.borrow().role != graven_raft::Role::Leader {
             continue;
         }

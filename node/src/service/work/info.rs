@@ -24,7 +24,7 @@ use crate::service::rights::streams_of;
 /// find the age of its oldest record.
 const PAGE: usize = 256;
 
-type Found = Vec<(Arc<Stream>, CursorInfo)>;
+pub(super) type Found = Vec<(Arc<Stream>, CursorInfo)>;
 
 impl Execute for DescribeCursors {
     const CHECKS_SCOPE: bool = true;
@@ -89,16 +89,19 @@ pub(crate) async fn lagging(context: &NodeContext, scope: Option<Arc<Scope>>) ->
     with_ages(context, look(context, find).await?).await
 }
 
-fn describe(replica: &Replica, stream: &Arc<Stream>, name: &str, queue: &WorkQueue) -> (Arc<Stream>, CursorInfo) {
-    let now_ms = now_ms();
-    let held = queue.unfinished.values().filter(|it| it.state == State::Held && it.until_ms > now_ms);
+pub(super) fn describe(
+    replica: &Replica,
+    stream: &Arc<Stream>,
+    name: &str,
+    queue: &WorkQueue,
+) -> (Arc<Stream>, CursorInfo) {
     let info = CursorInfo {
         name: name.to_owned(),
         stream: stream.info.name.clone(),
         offset: queue.offset(),
         lag: stream.info.next_offset.saturating_sub(queue.next) + queue.unfinished.len() as u64,
-        still_ms: now_ms.saturating_sub(queue.moved_ms),
-        workers: held.map(|it| &it.holder).collect::<HashSet<_>>().len() as u64,
+        still_ms: now_ms().saturating_sub(queue.moved_ms),
+        workers: holders(queue).collect::<HashSet<_>>().len() as u64,
         failed: queue.failed,
         full: replica.stream_cursors().is_full(queue),
         ..CursorInfo::default()
@@ -106,7 +109,13 @@ fn describe(replica: &Replica, stream: &Arc<Stream>, name: &str, queue: &WorkQue
     (Arc::clone(stream), info)
 }
 
-fn unfinished((offset, it): (&u64, &Delivery)) -> Unfinished {
+/// The worker of each record whose lease is running.
+pub(super) fn holders(queue: &WorkQueue) -> impl Iterator<Item = &str> {
+    let now_ms = now_ms();
+    queue.unfinished.values().filter(move |it| it.state == State::Held && it.until_ms > now_ms).map(|it| &*it.holder)
+}
+
+pub(super) fn unfinished((offset, it): (&u64, &Delivery)) -> Unfinished {
     let state = match it.state {
         State::Held if it.until_ms > now_ms() => "held",
         State::Held | State::Waiting => "waiting",
@@ -125,7 +134,7 @@ fn unfinished((offset, it): (&u64, &Delivery)) -> Unfinished {
 }
 
 /// Fills in the age of each cursor's oldest unacknowledged record.
-async fn with_ages(context: &NodeContext, found: Found) -> Result<Vec<CursorInfo>, Failure> {
+pub(super) async fn with_ages(context: &NodeContext, found: Found) -> Result<Vec<CursorInfo>, Failure> {
     // Cursors that are at the same record share one read.
     let (mut infos, mut timestamps) = (Vec::new(), HashMap::new());
     for (stream, mut info) in found {

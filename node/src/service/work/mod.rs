@@ -3,13 +3,17 @@
 pub(crate) mod dead_letters;
 pub(crate) mod info;
 mod reads;
+pub(crate) mod topic;
+mod topic_info;
+mod topic_start;
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use graven_net::server::{Caller, ErrorCode, Failure, Outcome};
 use graven_net::task;
-use graven_net::tls::{Access, Role, Scope};
+use graven_net::tls::{Role, Scope};
 use graven_protocol::streams::StreamStart;
 use graven_protocol::work::{
     CursorName, FinishWork, Finished, ManageCursor, Management, MoveCursor, Report, TakeWork, Taken, Terms, WorkRecord,
@@ -45,8 +49,7 @@ const EMPTY_PAUSE: Duration = Duration::from_millis(10);
 /// Whether `scope` permits using a cursor. Write access to a stream covers all its cursors. Read
 /// access covers only the cursors that the scope names.
 pub(super) fn allows(scope: &Scope, stream: &str, cursor: &str) -> bool {
-    let is_given = scope.cursors.iter().any(|given| given == cursor);
-    scope.allows_stream(stream, if is_given { Access::Read } else { Access::Write })
+    scope.allows_stream(stream, scope.access_for_cursor(cursor))
 }
 
 /// Checks the caller's right to a cursor, and looks up its stream.
@@ -184,10 +187,8 @@ impl Execute for TakeWork {
     const CHECKS_SCOPE: bool = true;
 
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<Taken, Refused> {
-        let TakeWork { cursor, mut terms, waits } = self;
-        terms.worker =
-            if terms.worker.is_empty() { caller.name.to_string() } else { format!("{}/{}", caller.name, terms.worker) };
-        let stream = stream_of(context, caller, &cursor).await?;
+        let TakeWork { cursor, terms, waits } = self;
+        let (stream, terms) = (stream_of(context, caller, &cursor).await?, of_caller(terms, caller));
         let taken = take(context, caller, (&stream, &cursor), &terms).await?;
         let is_done = !waits || taken.is_drained || !taken.records.is_empty();
         if is_done || !wait(context, (&stream, &cursor.name), Instant::now() + TAKE_WAIT).await? {
@@ -201,6 +202,13 @@ impl Execute for TakeWork {
         }
         Ok(taken)
     }
+}
+
+/// Puts the caller's name before the worker's, so that no other caller can repeat its takes.
+fn of_caller(terms: Terms, caller: &Caller) -> Terms {
+    let worker =
+        if terms.worker.is_empty() { caller.name.to_string() } else { format!("{}/{}", caller.name, terms.worker) };
+    Terms { worker, ..terms }
 }
 
 /// Waits until the work queue has records to give out, as far as this node knows. Returns `false`
@@ -241,43 +249,56 @@ async fn take(
     (stream, cursor): (&Stream, &CursorName),
     terms: &Terms,
 ) -> Result<Taken, Refused> {
-    let (at, id, mut first) = ((stream, cursor.name.as_str()), stream.info.id, 0);
+    let (at, mut first) = ((stream, cursor.name.as_str()), 0);
     loop {
-        let Applied { hold, taken, offset, .. } =
-            change(context, caller, at, CursorChange::Take { terms: terms.clone(), first, end: 0 }).await?;
-        if taken.is_empty() {
-            let is_drained = stream.info.is_closed && offset == stream.info.next_offset;
+        let applied = change(context, caller, at, CursorChange::Take { terms: terms.clone(), first, end: 0 }).await?;
+        if applied.taken.is_empty() {
+            let is_drained = stream.info.is_closed && applied.offset == stream.info.next_offset;
             return Ok(Taken { is_drained, ..Taken::default() });
         }
-        let release = |delay_ms| {
-            let report = CursorChange::Report { hold, offsets: Vec::new(), report: Report::Release(delay_ms) };
-            CursorCommand::new(id, cursor.name.clone(), report)
-        };
-        // A worker repeats a numbered take that it has abandoned, and may already have the records.
-        let mut abandoned = Undelivered { context, caller, release: (terms.take == 0).then(|| release(0)) };
-        let loaded = load(context, caller, at, (hold, taken)).await;
-        abandoned.release = None;
-        match loaded {
-            Ok(records) if !records.is_empty() => return Ok(Taken { hold, records, is_drained: false }),
-            Ok(_) => {}
-            Err(failure) => {
-                // Without other work there is no delay, or takes would report an empty queue.
-                let (key, end) = ((id, cursor.name.clone()), stream.info.next_offset);
-                let has_more = move |replica: &Replica| {
-                    replica.stream_cursors().get(&key).is_some_and(|it| it.has_work(end, now_ms()))
-                };
-                let delay_ms = if look(context, has_more).await.unwrap_or(false) { UNDELIVERED_DELAY_MS } else { 0 };
-                // No worker has seen the records, so the end of their lease must count no attempt.
-                // If the release fails too, the cluster has an outage, which excuses the lease.
-                let _ = submit(context, caller, release(delay_ms)).await;
-                // The records were leased, so the error must not claim that nothing has happened.
-                return Err(Failure { outcome: Outcome::Unknown, ..failure }.into());
-            }
+        let taken = deliver(context, caller, at, terms, applied).await?;
+        if !taken.records.is_empty() {
+            return Ok(taken);
         }
         // No leased record was usable. A trim of the whole log may have removed them unknown to the
         // queue, so retry from the stream's real first offset.
-        first = first_offset(context, current(context, id).await?).await?;
+        first = first_offset(context, current(context, stream.info.id).await?).await?;
     }
+}
+
+/// Reads the records that a take has leased, and releases them if that fails. The result has no
+/// records if none of them can ever be delivered.
+fn deliver<'a>(
+    context: &'a Arc<NodeContext>,
+    caller: &'a Caller,
+    (stream, name): (&'a Stream, &'a str),
+    terms: &'a Terms,
+    Applied { hold, taken, .. }: Applied,
+) -> BoxFuture<'a, Result<Taken, Failure>> {
+    Box::pin(async move {
+        let release = |delay_ms| {
+            let report = CursorChange::Report { hold, offsets: Vec::new(), report: Report::Release(delay_ms) };
+            CursorCommand::new(stream.info.id, name.to_owned(), report)
+        };
+        // A worker repeats a numbered take that it has abandoned, and may already have the records.
+        let mut abandoned = Undelivered { context, caller, release: (terms.take == 0).then(|| release(0)) };
+        let loaded = load(context, caller, (stream, name), (hold, taken)).await;
+        abandoned.release = None;
+        let failure = match loaded {
+            Ok(records) => return Ok(Taken { hold, records, is_drained: false }),
+            Err(failure) => failure,
+        };
+        // Without other work there is no delay, or takes would report an empty queue.
+        let (key, end) = ((stream.info.id, name.to_owned()), stream.info.next_offset);
+        let has_more =
+            move |replica: &Replica| replica.stream_cursors().get(&key).is_some_and(|it| it.has_work(end, now_ms()));
+        let delay_ms = if look(context, has_more).await.unwrap_or(false) { UNDELIVERED_DELAY_MS } else { 0 };
+        // No worker has seen the records, so the end of their lease must count no attempt. If the
+        // release fails too, the cluster has an outage, which excuses the lease.
+        let _ = submit(context, caller, release(delay_ms)).await;
+        // The records were leased, so the error must not claim that nothing has happened.
+        Err(Failure { outcome: Outcome::Unknown, ..failure })
+    })
 }
 
 /// Releases the records of a take whose request is cancelled while they are being read.

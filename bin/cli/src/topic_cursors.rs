@@ -1,0 +1,79 @@
+//! `graven cursor --topic`: a cursor in all partitions of a topic.
+
+use graven_net::client::{Client, TopicCursorInfo};
+use graven_node::render_topic_work::{dead_letter_streams, json_info, json_listed, json_offsets};
+use graven_protocol::topic_work::{CountPartitions, checked_partition};
+use serde_json::{Value, json};
+
+use super::error::{CliResult, Failure};
+use super::out::note;
+use super::{Global, out};
+use crate::cursors::{Action, describe_unfinished, start_of, unknown};
+
+/// The name of the stream of a partition. Fails if the topic does not have it.
+pub(crate) async fn stream_of(client: &Client, topic: &str, partition: u32) -> CliResult<String> {
+    Ok(checked_partition(topic, partition, client.run(&CountPartitions(topic.to_owned())).await?)?)
+}
+
+/// Prints a note if `stream` is only the first of several partitions. Best effort, because older
+/// nodes cannot tell.
+pub(crate) async fn note_other_partitions(client: &Client, stream: &str, global: &Global) {
+    if !global.quiet
+        && let Ok(count @ 2..) = client.run(&CountPartitions(stream.to_owned())).await
+    {
+        note(global, format_args!("this is only partition 0 of {count}; use --topic {stream} for all of them"));
+    }
+}
+
+pub(crate) async fn run(client: &Client, topic: &str, action: &Action, global: &Global) -> CliResult {
+    let cursor = |name: &String| client.topic_cursor(topic, name);
+    let done = |name: &str, offsets: Vec<Option<u64>>, what: &str| {
+        let count = offsets.iter().flatten().count();
+        let text = format_args!("cursor {name} {what} in {count} of the {} partitions of {topic}", offsets.len());
+        out::print_done(global, &json_offsets(name, topic, &offsets), text)
+    };
+    match action {
+        Action::List { .. } => {
+            let all = client.topic_cursors(topic).await?;
+            out::print_result(global, &json!({"cursors": all.iter().map(json_listed).collect::<Value>()}), || {
+                table(&all)
+            })
+        }
+        Action::Info { name } => {
+            let info = cursor(name).info().await?.ok_or_else(|| unknown(name))?;
+            out::print_result(global, &json_info(&info), || describe(&info))
+        }
+        Action::Set { name, offset } => done(name, cursor(name).set(start_of(*offset)).await?, "is set"),
+        Action::Drop { name } => done(name, cursor(name).remove().await?, "is deleted"),
+        Action::Retry { name, offsets } if offsets.is_empty() => {
+            done(name, cursor(name).retry().await?, "gives out its waiting records")
+        }
+        Action::Get { .. } | Action::Advance { .. } | Action::Skip { .. } | Action::Retry { .. } => {
+            Err(Failure::usage("each partition has its own offsets; name one with --partition"))
+        }
+    }
+}
+
+fn table(cursors: &[TopicCursorInfo]) -> String {
+    let row = |it: &TopicCursorInfo| {
+        let numbers = [it.partitions.len() as u64, it.lag, it.lag_ms / 1000, it.workers, it.failed];
+        [&[out::column(&it.name), out::column(&it.topic)][..], &numbers.map(|number| number.to_string())].concat()
+    };
+    let headings = ["cursor", "topic", "partitions", "lag", "lag_seconds", "workers", "failed"];
+    out::table(&headings, 2.., cursors.iter().map(row))
+}
+
+fn describe(info: &TopicCursorInfo) -> String {
+    let rows = info.partitions.iter().map(|it| {
+        let offset = it.offset.map_or_else(|| "-".to_owned(), |offset| offset.to_string());
+        [it.partition.to_string(), offset, it.lag.to_string(), (it.lag_ms / 1000).to_string(), it.failed.to_string()]
+    });
+    let partitions = out::table(&["partition", "offset", "lag", "lag_seconds", "failed"], .., rows);
+    let unfinished: Vec<_> = info.unfinished.iter().map(|(partition, record)| (Some(*partition), record)).collect();
+    let mut text =
+        format!("{}\n{partitions}{}", table(std::slice::from_ref(info)), describe_unfinished(&unfinished, info.full));
+    if info.failed > 0 {
+        text += &format!("\ndead letters are in {}\n", dead_letter_streams(info).join(", "));
+    }
+    text
+}

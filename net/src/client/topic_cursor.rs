@@ -1,0 +1,116 @@
+//! A cursor in all partitions of a topic.
+
+use std::sync::Arc;
+
+use futures_core::future::BoxFuture;
+use graven_protocol::topic_work::{
+    CountPartitions, CreateTopicCursor, DescribeTopicCursor, ManageTopicCursor, TopicCursorInfo, TopicManagement,
+    checked_partition,
+};
+use graven_protocol::work::CursorName;
+
+use super::streams::stream_start;
+use super::work::Source;
+use super::{Client, Inner, RequestError, Start, StreamCursor, Work, WorkOptions};
+
+/// The [cursors](StreamCursor) of one name in all partitions of a topic, including later ones. They
+/// are also the offsets of the Kafka group of that name. See [`Client::topic_cursor`].
+///
+/// In a [`Start`], an offset is one of the log, and the last records are those of all partitions
+/// together. Lists of offsets are by partition, with `None` where the cursor does not exist.
+///
+/// ```no_run
+/// # use graven_net::client::Client;
+/// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
+/// let mut work = client.topic_cursor("orders", "billing").work().await?;
+/// while let Some(task) = work.next().await {
+///     let task = task?;
+///     println!("{} {}: {:?}", task.partition(), task.id(), task.payload);
+///     task.ack().await?;
+/// }
+/// # Ok(())
+/// # }
+/// ```
+///
+/// # Errors
+/// As for a [`StreamCursor`]; `usage` if the leader runs a version without cursors of topics.
+#[derive(Debug, Clone)]
+pub struct TopicCursor {
+    inner: Arc<Inner>,
+    name: CursorName,
+}
+
+#[allow(clippy::missing_errors_doc, reason = "the type lists the errors of all methods")]
+impl TopicCursor {
+    /// The cursor's lag and unfinished records; `None` if no partition has it. Linearizable.
+    pub async fn info(&self) -> Result<Option<TopicCursorInfo>, RequestError> {
+        Ok(self.inner.run(&DescribeTopicCursor::Named(self.name.clone())).await?)
+    }
+
+    /// The cursor of one partition. Fails with `not_found` if the topic has no such partition.
+    pub async fn partition(&self, partition: u32) -> Result<StreamCursor, RequestError> {
+        let CursorName { stream: topic, name } = self.name.clone();
+        let stream = checked_partition(&topic, partition, self.inner.run(&CountPartitions(topic.clone())).await?)?;
+        Ok(StreamCursor { inner: Arc::clone(&self.inner), name: CursorName { stream, name } })
+    }
+
+    /// Creates the cursor in the partitions that lack it: at `start` if no partition has it,
+    /// otherwise at offset 0. Returns its offsets, and whether no partition had it.
+    pub async fn create(&self, start: Start) -> Result<(Vec<Option<u64>>, bool), RequestError> {
+        Ok(self.inner.run(&CreateTopicCursor { cursor: self.name.clone(), start: stream_start(&start) }).await?)
+    }
+
+    /// Joins the work queue of all partitions, and creates the cursor at the beginning if needed.
+    /// The records of a task are from one [partition](super::Task::partition).
+    pub async fn work(&self) -> Result<Work, RequestError> {
+        self.work_with(&WorkOptions::default()).await
+    }
+
+    /// [`TopicCursor::work`] with other settings than the default ones.
+    pub async fn work_with(&self, options: &WorkOptions) -> Result<Work, RequestError> {
+        self.create(options.start.clone()).await?;
+        Ok(Work::new(StreamCursor { inner: Arc::clone(&self.inner), name: self.name.clone() }, Source::Topic, options))
+    }
+
+    /// Moves or creates the cursor in all partitions at once. Returns its offsets. Needs the role
+    /// admin, as do all following methods.
+    pub async fn set(&self, start: Start) -> Result<Vec<Option<u64>>, RequestError> {
+        self.manage(TopicManagement::Set(stream_start(&start))).await
+    }
+
+    /// Deletes the cursor in all partitions, which ends its workers. Returns its last offsets.
+    pub async fn remove(&self) -> Result<Vec<Option<u64>>, RequestError> {
+        self.manage(TopicManagement::Drop).await
+    }
+
+    /// Gives out now all records that wait for redelivery. Returns the cursor's offsets.
+    pub async fn retry(&self) -> Result<Vec<Option<u64>>, RequestError> {
+        self.manage(TopicManagement::Retry).await
+    }
+
+    fn manage(&self, management: TopicManagement) -> BoxFuture<'_, Result<Vec<Option<u64>>, RequestError>> {
+        Box::pin(async move { Ok(self.inner.run(&ManageTopicCursor(self.name.clone(), management)).await?) })
+    }
+}
+
+impl Client {
+    /// The cursor `name` in all partitions of `topic`. It need not exist yet. Sends no request.
+    #[must_use]
+    pub fn topic_cursor(&self, topic: &str, name: impl Into<String>) -> TopicCursor {
+        TopicCursor { inner: Arc::clone(&self.inner), name: CursorName { stream: topic.to_owned(), name: name.into() } }
+    }
+
+    /// The cursors that any partition of `topic` has, sorted by name.
+    ///
+    /// # Errors
+    /// As for a [`TopicCursor`].
+    pub async fn topic_cursors(&self, topic: &str) -> Result<Vec<TopicCursorInfo>, RequestError> {
+        let mut all: Vec<TopicCursorInfo> = Vec::new();
+        loop {
+            let name = all.last().map(|last| last.name.clone()).unwrap_or_default();
+            let request = DescribeTopicCursor::After(CursorName { stream: topic.to_owned(), name });
+            let Some(next) = self.inner.run(&request).await? else { return Ok(all) };
+            all.push(next);
+        }
+    }
+}

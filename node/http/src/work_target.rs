@@ -1,0 +1,83 @@
+//! The cursor that a request names with `stream=`, or with `topic=` and `partition=`.
+
+use graven_net::server::Failure;
+use graven_net::tls::Access;
+use graven_node::handle::{Admitted, WorkTurn};
+use graven_protocol::streams::StreamStart;
+use graven_protocol::topic_work::{
+    CountPartitions, CreateTopicCursor, TakeFromTopic, TakenFromTopic, checked_partition,
+};
+use graven_protocol::work::{CursorName, MoveCursor, TakeWork, Terms};
+use tokio::time::Instant;
+
+use super::errors::HttpError;
+use super::query::{Query, path_name};
+
+/// The streams that a request names.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Extent {
+    Stream,
+    Partition(u32),
+    Topic,
+}
+
+/// Removes `stream`, `topic` and `partition` from the query. Returns the name of the stream, which
+/// for a whole topic is the topic's; `None` without these parameters.
+pub(crate) async fn streams_of(by: &Admitted, query: &mut Query) -> Result<Option<(String, Extent)>, HttpError> {
+    let partition = query.parsed("partition", |text| text.parse().map_err(|_| format!("{text:?} is not a number")))?;
+    match (query.take("stream"), query.take("topic"), partition) {
+        (Some(_), Some(_), _) => Err(HttpError::usage("name either a stream or a topic")),
+        (_, None, Some(_)) => Err(HttpError::usage("the parameter partition needs the parameter topic")),
+        (stream, None, None) => Ok(stream.map(|stream| (stream, Extent::Stream))),
+        (None, Some(topic), None) => Ok(Some((topic, Extent::Topic))),
+        (None, Some(topic), Some(number)) => {
+            let stream = match by.cached_partition(&topic, number, Access::Read).await {
+                Ok(partition) => partition.stream.info.name.clone(),
+                Err(_) => checked_partition(&topic, number, by.run(&CountPartitions(topic.clone())).await?)?,
+            };
+            Ok(Some((stream, Extent::Partition(number))))
+        }
+    }
+}
+
+/// A cursor of one stream, or of all partitions of a topic.
+#[derive(Debug)]
+pub(crate) struct Target {
+    pub(crate) cursor: CursorName,
+    pub(crate) extent: Extent,
+}
+
+impl Target {
+    pub(crate) async fn of(by: &Admitted, name: &str, query: &mut Query) -> Result<Target, HttpError> {
+        let missing = || HttpError::usage("name the cursor's stream or topic: ?stream=NAME or ?topic=NAME");
+        let (stream, extent) = streams_of(by, query).await?.ok_or_else(missing)?;
+        Ok(Target { cursor: CursorName { stream, name: path_name(name)? }, extent })
+    }
+
+    pub(crate) async fn create(&self, by: &Admitted, start: StreamStart) -> Result<(), Failure> {
+        let cursor = self.cursor.clone();
+        match self.extent {
+            Extent::Topic => by.run(&CreateTopicCursor { cursor, start }).await.map(drop),
+            Extent::Stream | Extent::Partition(_) => by.run(&MoveCursor::Create { cursor, start }).await.map(drop),
+        }
+    }
+
+    /// Takes records without waiting.
+    pub(crate) async fn take(&self, by: &Admitted, terms: &Terms) -> Result<TakenFromTopic, Failure> {
+        let request = TakeWork { cursor: self.cursor.clone(), terms: terms.clone(), waits: false };
+        let partition = match self.extent {
+            Extent::Topic => return by.run(&TakeFromTopic(request)).await,
+            Extent::Partition(number) => number,
+            Extent::Stream => 0,
+        };
+        Ok(TakenFromTopic { partition, taken: by.run(&request).await?, is_full: false })
+    }
+
+    /// Waits until there are records to take. Returns `None` at the deadline `until`.
+    pub(crate) async fn wait(&self, by: &Admitted, until: Instant) -> Result<Option<WorkTurn>, Failure> {
+        if self.extent == Extent::Topic {
+            return by.wait_for_topic(&self.cursor, until).await;
+        }
+        Ok(by.wait_for_work(&self.cursor, until).await?.then(WorkTurn::default))
+    }
+}

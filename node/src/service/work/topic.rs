@@ -1,0 +1,263 @@
+//! Cursors and work queues of whole topics; their rules are in [`graven_replica::work::topic`].
+
+use std::sync::Arc;
+
+use futures_util::FutureExt as _;
+use futures_util::future::{BoxFuture, select_all};
+use graven_net::server::{Caller, ErrorCode, Failure};
+use graven_net::tls::{Access, Scope};
+use graven_protocol::streams::StreamStart;
+use graven_protocol::topic_work::{
+    CountPartitions, CreateTopicCursor, ManageTopicCursor, TakeFromTopic, TakenFromTopic, TopicManagement,
+};
+use graven_protocol::work::{CursorName, TakeWork, Taken, Terms};
+use graven_replica::streams::table::Stream;
+use graven_replica::work::queue::WorkQueue;
+use graven_replica::work::table::CursorKey;
+use graven_replica::work::topic::{Offsets, TakenFrom, TopicChange, TopicCursorCommand, partitions_of};
+use graven_replica::{Answer, Rejection, Replica};
+use tokio::sync::OwnedMutexGuard;
+use tokio::time::{Instant, timeout, timeout_at};
+
+use super::topic_start::resolve;
+use super::{CHECK_EVERY, EMPTY_PAUSE, TAKE_WAIT, current, deliver, named, of_caller, stream_of};
+use crate::ask::{look, look_linearizable, read_index, submit};
+use crate::context::NodeContext;
+use crate::context::topic_waiters::Line;
+use crate::range::now_ms;
+use crate::refused::Refused;
+use crate::service::Admitted;
+use crate::service::execute::{Change, Execute, Target};
+use crate::service::streams::feed::first_offset;
+
+/// The most partitions of `topic` in which `scope` permits the cursor `name`, if it does so in
+/// partition 0. The right to `T` includes the streams `T/1` and `T/failed`, but not their
+/// partitions.
+pub(super) fn partitions_max(scope: Option<&Scope>, topic: &str, name: &str) -> u32 {
+    if scope.is_none_or(|scope| scope.allows(topic, scope.access_for_cursor(name))) { u32::MAX } else { 1 }
+}
+
+/// A cursor of a topic that the caller may use.
+pub(super) struct TopicCursor<'a> {
+    context: &'a Arc<NodeContext>,
+    caller: &'a Caller,
+    pub(super) key: CursorKey,
+    pub(super) partitions_max: u32,
+}
+
+impl<'a> TopicCursor<'a> {
+    pub(super) async fn open(
+        context: &'a Arc<NodeContext>,
+        caller: &'a Caller,
+        cursor: &CursorName,
+    ) -> Result<TopicCursor<'a>, Failure> {
+        let (topic, CursorName { stream, name }) = (stream_of(context, caller, cursor).await?, cursor);
+        let partitions_max = partitions_max(caller.scope.as_deref(), stream, name);
+        let what = || format!("use the cursor {name:?} in all partitions of {stream:?}");
+        caller.check_scope(|_| topic.partitions() <= partitions_max, what)?;
+        Ok(TopicCursor { context, caller, key: (topic.info.id, name.clone()), partitions_max })
+    }
+
+    fn submit(&self, change: TopicChange) -> BoxFuture<'_, Result<Answer, Refused>> {
+        let command = TopicCursorCommand { key: self.key.clone(), partitions_max: self.partitions_max, change };
+        Box::pin(submit(self.context, self.caller, command))
+    }
+
+    async fn change(&self, change: TopicChange) -> Result<Offsets, Refused> {
+        Ok(self.submit(change).await?.typed()?)
+    }
+
+    /// Leases records of the partition whose turn it is, and reads them from the log.
+    fn take<'b>(&'b self, terms: &'b Terms) -> BoxFuture<'b, Result<TakenFromTopic, Refused>> {
+        Box::pin(async move {
+            let (TopicCursor { context, caller, key, .. }, mut trimmed) = (self, None);
+            loop {
+                let take = TopicChange::Take { terms: terms.clone(), trimmed };
+                let TakenFrom { leased, is_drained, is_full } = self.submit(take).await?.typed()?;
+                let Some((partition, stream, applied)) = leased else {
+                    return Ok(TakenFromTopic {
+                        partition: 0,
+                        taken: Taken { is_drained, ..Taken::default() },
+                        is_full,
+                    });
+                };
+                let taken = deliver(context, caller, (&stream, &key.1), terms, applied).await?;
+                if !taken.records.is_empty() {
+                    return Ok(TakenFromTopic { partition, taken, is_full });
+                }
+                trimmed = Some((partition, first_offset(context, current(context, stream.info.id).await?).await?));
+            }
+        })
+    }
+
+    /// Waits until some partition has records to give out, as far as this node knows. Returns
+    /// `None` at the deadline `until`.
+    async fn wait(&self, until: Instant) -> Result<Option<WorkTurn>, Failure> {
+        if Instant::now() >= until {
+            return Ok(None);
+        }
+        let line = self.context.topic_waiters.line(&self.key);
+        let wait = async {
+            let mut first = Arc::clone(&line).lock_owned().await;
+            if first.passes == 0 {
+                let records = usize::try_from(self.available(&mut first).await?).unwrap_or(usize::MAX);
+                // The map and the guard have a reference each; the others are workers.
+                first.passes = records.min(Arc::strong_count(&line).saturating_sub(2));
+            }
+            first.passes = first.passes.saturating_sub(1);
+            Ok(WorkTurn { _line: (first.passes == 0).then_some(first) })
+        };
+        timeout_at(until, wait).await.ok().transpose()
+    }
+
+    /// Waits for records in any partition, and returns their number.
+    async fn available(&self, line: &mut Line) -> Result<u64, Failure> {
+        loop {
+            line.followed.iter_mut().for_each(|partition| partition.stream.mark_unchanged());
+            let ((id, name), known) = (self.key.clone(), line.followed.len());
+            let followers = Arc::clone(&self.context.stream_followers);
+            let search = move |replica: &Replica| {
+                let partitions = partitions_of(replica.streams(), id);
+                let added = partitions.iter().skip(known).map(|it| followers.follow(it.info.id, Some(Arc::clone(it))));
+                (added.collect::<Vec<_>>(), replica.stream_cursors().available(&partitions, &name, now_ms()))
+            };
+            let (added, records) = look(self.context, search).await?;
+            line.followed.extend(added);
+            match records {
+                Some(0) => {}
+                // A deleted cursor ends the wait too, so that the next take gets the error.
+                records => return Ok(records.unwrap_or(1)),
+            }
+            let changes = line.followed.iter_mut().map(|partition| partition.stream.changed().boxed());
+            // Without `unconstrained`, Tokio would yield before it has polled all partitions.
+            let _ = timeout(CHECK_EVERY, tokio::task::unconstrained(select_all(changes))).await;
+        }
+    }
+}
+
+/// The end of a worker's wait for records. Keep it until the take has returned: the other waiting
+/// workers of a topic would otherwise ask for the same records.
+#[derive(Debug, Default)]
+pub struct WorkTurn {
+    _line: Option<OwnedMutexGuard<Line>>,
+}
+
+impl Execute for TakeFromTopic {
+    const CHECKS_SCOPE: bool = true;
+
+    async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<TakenFromTopic, Refused> {
+        let TakeFromTopic(TakeWork { cursor, terms, waits }) = self;
+        let (cursor, terms) = (TopicCursor::open(context, caller, &cursor).await?, of_caller(terms, caller));
+        let reply = cursor.take(&terms).await?;
+        if !waits || reply.taken.is_drained || !reply.taken.records.is_empty() {
+            return Ok(reply);
+        }
+        let Some(_turn) = cursor.wait(Instant::now() + TAKE_WAIT).await? else { return Ok(reply) };
+        let reply = cursor.take(&terms).await?;
+        if reply.taken.records.is_empty() {
+            // As for a single stream, records may look available for a long time.
+            tokio::time::sleep(EMPTY_PAUSE).await;
+        }
+        Ok(reply)
+    }
+}
+
+impl Execute for CountPartitions {
+    const CHECKS_SCOPE: bool = true;
+
+    async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<u32, Refused> {
+        caller.check_stream(&self.0, Access::Read)?;
+        read_index(context).await?;
+        Ok(named(context, &self.0).await?.partitions())
+    }
+}
+
+impl Execute for CreateTopicCursor {
+    const CHECKS_SCOPE: bool = true;
+
+    async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<Self::Reply, Refused> {
+        let cursor = TopicCursor::open(context, caller, &self.cursor).await?;
+        // Most workers join an existing queue, and need no search for the start in each partition.
+        let Offsets { by_partition, is_new } = match cursor.change(TopicChange::Join).await {
+            Err(Refused::Rejected(Rejection::Failed(failure))) if failure.code == ErrorCode::NotFound => {
+                cursor.change(TopicChange::Create(cursor.resolve(self.start).await?)).await?
+            }
+            joined => joined?,
+        };
+        Ok((by_partition, is_new))
+    }
+}
+
+impl TopicCursor<'_> {
+    async fn resolve(&self, start: StreamStart) -> Result<Vec<u64>, Failure> {
+        let id = self.key.0;
+        let list = move |replica: &Replica| partitions_of(replica.streams(), id).into_iter().cloned().collect();
+        let partitions: Vec<Arc<Stream>> = look_linearizable(self.context, list).await?;
+        resolve(self.context, &partitions, start).await
+    }
+}
+
+impl Execute for ManageTopicCursor {
+    const CHECKS_SCOPE: bool = true;
+
+    fn change(&self) -> Option<Change> {
+        let ManageTopicCursor(CursorName { stream, name }, management) = self;
+        (*management == TopicManagement::Drop)
+            .then(|| ("drop", Target::Other(format!("cursor {name} of topic {stream}"))))
+    }
+
+    async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<Self::Reply, Refused> {
+        let cursor = TopicCursor::open(context, caller, &self.0).await?;
+        let change = match self.1 {
+            TopicManagement::Set(start) => TopicChange::Set(cursor.resolve(start).await?),
+            TopicManagement::Drop => TopicChange::Drop,
+            TopicManagement::Retry => TopicChange::Retry,
+        };
+        Ok(cursor.change(change).await?.by_partition)
+    }
+}
+
+impl Admitted {
+    /// Like [`Admitted::wait_for_work`], for all partitions of a topic. `None` at the deadline.
+    pub fn wait_for_topic<'a>(
+        &'a self,
+        cursor: &'a CursorName,
+        until: Instant,
+    ) -> BoxFuture<'a, Result<Option<WorkTurn>, Failure>> {
+        Box::pin(async move { TopicCursor::open(&self.node.context, &self.caller, cursor).await?.wait(until).await })
+    }
+
+    /// The stream to which a report about `offsets` of `hold` belongs, among the partitions of a
+    /// topic. If the hold has no records left, that is a partition which has given out one of these
+    /// offsets again after a failure, or none. Linearizable.
+    pub fn stream_of_hold<'a>(
+        &'a self,
+        cursor: &'a CursorName,
+        hold: u64,
+        offsets: &'a [u64],
+    ) -> BoxFuture<'a, Result<Option<String>, Failure>> {
+        Box::pin(self.read_here(move || async move {
+            let context = &self.node.context;
+            let TopicCursor { key: (id, name), partitions_max, .. } =
+                TopicCursor::open(context, &self.caller, cursor).await?;
+            let offsets = offsets.to_vec();
+            let find = move |replica: &Replica| {
+                let partitions = partitions_of(replica.streams(), id);
+                let queues = replica.stream_cursors().in_each(&partitions, &name);
+                if queues.iter().all(Option::is_none) {
+                    return Err(Failure::refused(ErrorCode::NotFound, format!("the topic has no cursor {name:?}")));
+                }
+                let first = |test: &dyn Fn(&WorkQueue) -> bool| {
+                    queues.iter().take(partitions_max as usize).position(|queue| queue.is_some_and(test))
+                };
+                let has_hold = |queue: &WorkQueue| queue.unfinished.values().any(|it| it.hold == hold);
+                let has_retaken = |queue: &WorkQueue| {
+                    let mut named = offsets.iter().filter_map(|offset| queue.unfinished.get(offset));
+                    named.any(|it| it.hold > hold && !it.error.is_empty())
+                };
+                Ok(first(&has_hold).or_else(|| first(&has_retaken)).map(|at| partitions[at].info.name.clone()))
+            };
+            look_linearizable(context, find).await?
+        }))
+    }
+}

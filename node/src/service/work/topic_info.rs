@@ -1,0 +1,107 @@
+//! Describes a cursor in all partitions of a topic.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+
+use graven_net::server::{Caller, Failure};
+use graven_net::tls::{Access, Scope};
+use graven_protocol::topic_work::{DescribeTopicCursor, PartitionCursor, TopicCursorInfo};
+use graven_protocol::work::{CursorInfo, CursorName};
+use graven_replica::Replica;
+use graven_replica::streams::table::Stream;
+use graven_replica::work::queue::{UNFINISHED_MAX, WorkQueue};
+use graven_replica::work::topic::partitions_of;
+
+use super::info::{Found, describe, holders, unfinished, with_ages};
+use super::topic::{TopicCursor, partitions_max};
+use super::{allows, named};
+use crate::ask::{look, read_index};
+use crate::context::NodeContext;
+use crate::refused::Refused;
+use crate::service::execute::Execute;
+use crate::service::streams::feed::first_offset;
+
+impl Execute for DescribeTopicCursor {
+    const CHECKS_SCOPE: bool = true;
+
+    async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<Self::Reply, Refused> {
+        read_index(context).await?;
+        let found = match self {
+            DescribeTopicCursor::Named(cursor) => {
+                let (id, name) = TopicCursor::open(context, caller, &cursor).await?.key;
+                look(context, move |replica| summary(replica, id, name, UNFINISHED_MAX)).await?
+            }
+            DescribeTopicCursor::After(CursorName { stream, name }) => {
+                caller.check_stream(&stream, Access::Read)?;
+                let (id, scope) = (named(context, &stream).await?.info.id, caller.scope.clone());
+                let next =
+                    move |replica: &Replica| summary(replica, id, after(replica, scope.as_deref(), id, &name)?, 0);
+                look(context, next).await?
+            }
+        };
+        let Some((info, partitions)) = found else { return Ok(None) };
+        Ok(Some(with_lag(context, info, partitions).await?))
+    }
+}
+
+/// The first name after `name` of a cursor in the topic `id` that `scope` permits.
+fn after(replica: &Replica, scope: Option<&Scope>, id: u64, name: &str) -> Option<String> {
+    let partitions = partitions_of(replica.streams(), id);
+    let topic = partitions.first()?;
+    let is_allowed = |name: &&str| {
+        scope.is_none_or(|scope| allows(scope, &topic.info.name, name))
+            && topic.partitions() <= partitions_max(scope, &topic.info.name, name)
+    };
+    let next = |stream: &&Arc<Stream>| {
+        replica.stream_cursors().of_stream(stream.info.id, name).map(|(name, _)| name).find(is_allowed)
+    };
+    partitions.iter().filter_map(next).min().map(str::to_owned)
+}
+
+/// The cursor as far as the tables describe it, with up to `listed` unfinished records, and its
+/// state in each partition. `None` if no partition has it.
+fn summary(replica: &Replica, id: u64, name: String, listed: usize) -> Option<(TopicCursorInfo, Found)> {
+    let partitions = partitions_of(replica.streams(), id);
+    let queues = replica.stream_cursors().in_each(&partitions, &name);
+    let numbered = || (0..).zip(&queues).filter_map(|(number, queue)| Some((number, (*queue)?)));
+    let records = || numbered().flat_map(|(number, queue)| queue.unfinished.iter().map(move |it| (number, it)));
+    let describe = |(stream, queue): (&&Arc<Stream>, &Option<&WorkQueue>)| match queue {
+        Some(queue) => describe(replica, stream, &name, queue),
+        None => (Arc::clone(stream), CursorInfo::default()),
+    };
+    let found: Found = partitions.iter().zip(&queues).map(describe).collect();
+    let row = |(partition, queue): (u32, &Option<&WorkQueue>)| {
+        let CursorInfo { offset, failed, .. } = found[partition as usize].1;
+        PartitionCursor { partition, offset: queue.map(|_| offset), failed, ..PartitionCursor::default() }
+    };
+    let info = TopicCursorInfo {
+        still_ms: numbered().map(|(number, _): (u32, _)| found[number as usize].1.still_ms).min()?,
+        topic: partitions[0].info.name.clone(),
+        workers: numbered().flat_map(|(_, queue)| holders(queue)).collect::<HashSet<_>>().len() as u64,
+        failed: found.iter().map(|(_, info)| info.failed).sum(),
+        full: records().count() >= UNFINISHED_MAX || found.iter().any(|(_, info)| info.full),
+        partitions: (0..).zip(&queues).map(row).collect(),
+        unfinished: records().take(listed).map(|(number, record)| (number, unfinished(record))).collect(),
+        name,
+        ..TopicCursorInfo::default()
+    };
+    Some((info, found))
+}
+
+/// Fills in the lag. A partition without the cursor lags by all of its records.
+async fn with_lag(
+    context: &NodeContext,
+    mut info: TopicCursorInfo,
+    mut found: Found,
+) -> Result<TopicCursorInfo, Failure> {
+    for ((stream, cursor), _) in found.iter_mut().zip(&info.partitions).filter(|(_, row)| row.offset.is_none()) {
+        // One unreadable partition must not hide the others.
+        cursor.offset = first_offset(context, Arc::clone(stream)).await.unwrap_or(stream.first_offset());
+        cursor.lag = stream.info.next_offset.saturating_sub(cursor.offset);
+    }
+    for (row, cursor) in info.partitions.iter_mut().zip(with_ages(context, found).await?) {
+        (row.lag, row.lag_ms) = (cursor.lag, cursor.lag_ms);
+        (info.lag, info.lag_ms) = (info.lag + cursor.lag, info.lag_ms.max(cursor.lag_ms));
+    }
+    Ok(info)
+}

@@ -1,0 +1,77 @@
+//! Converts a position in a topic to an offset in each partition.
+
+use std::sync::Arc;
+
+use futures_util::future::BoxFuture;
+use graven_net::server::{ErrorCode, Failure};
+use graven_protocol::streams::StreamStart;
+use graven_replica::streams::reader::StreamCursor;
+use graven_replica::streams::table::Stream;
+
+use crate::context::NodeContext;
+use crate::disk_calls::with_permit;
+use crate::service::streams::feed::unread;
+
+/// The offset of `start` in each of the `partitions`. An offset in `start` is one of the log, and
+/// the last records are those of all partitions in the order of the log.
+pub(super) fn resolve<'a>(
+    context: &'a NodeContext,
+    partitions: &'a [Arc<Stream>],
+    start: StreamStart,
+) -> BoxFuture<'a, Result<Vec<u64>, Failure>> {
+    Box::pin(async move {
+        let log_end = context.view.borrow().next_offset;
+        match start {
+            StreamStart::Offset(offset) if offset > log_end => {
+                let message = format!("for a topic, a number is an offset of the log, which ends at {log_end}");
+                Err(Failure::refused(ErrorCode::OutOfRange, message).with("next_offset", log_end))
+            }
+            StreamStart::End | StreamStart::Last(0) => Ok(ends(partitions)),
+            StreamStart::Last(count) => last(context, partitions, count).await,
+            start => {
+                let mut offsets = Vec::new();
+                for stream in partitions {
+                    offsets.push(search(context, stream, start).await?);
+                }
+                Ok(offsets)
+            }
+        }
+    })
+}
+
+fn ends(partitions: &[Arc<Stream>]) -> Vec<u64> {
+    partitions.iter().map(|stream| stream.info.next_offset).collect()
+}
+
+/// Bisects the log for the offset from which the partitions have `count` records.
+async fn last(context: &NodeContext, partitions: &[Arc<Stream>], count: u64) -> Result<Vec<u64>, Failure> {
+    let (mut low, mut high) = (0, context.view.borrow().next_offset);
+    let (mut at_low, mut at_high) = (resolve(context, partitions, StreamStart::Beginning).await?, ends(partitions));
+    while high - low > 1 {
+        let (middle, mut at_middle) = (low.midpoint(high), at_low.clone());
+        for ((stream, offset), upper) in partitions.iter().zip(&mut at_middle).zip(&at_high) {
+            if *offset < *upper {
+                *offset = search(context, stream, StreamStart::Offset(middle)).await?;
+            }
+        }
+        let records: u64 = partitions.iter().zip(&at_middle).map(|(stream, at)| stream.info.next_offset - at).sum();
+        if records >= count {
+            (low, at_low) = (middle, at_middle);
+        } else {
+            (high, at_high) = (middle, at_middle);
+        }
+    }
+    Ok(at_low)
+}
+
+async fn search(context: &NodeContext, stream: &Arc<Stream>, start: StreamStart) -> Result<u64, Failure> {
+    if stream.first_offset() == stream.info.next_offset {
+        return Ok(stream.info.next_offset);
+    }
+    let (stream, reader, first) = (Arc::clone(stream), context.records.clone(), context.view.borrow().first_offset);
+    let search = move || match start {
+        StreamStart::Offset(offset) => StreamCursor::offset_at(&reader, &stream, first, offset),
+        start => Ok(StreamCursor::open(&reader, &stream, first, start)?.1),
+    };
+    with_permit(&context.disk_reads.old, search).await?.map_err(|error| unread(context, &error))
+}
