@@ -35,6 +35,7 @@ pub mod stream_retention;
 pub mod stream_sets;
 pub mod streams;
 pub mod tokens;
+pub mod topic_work;
 pub mod topics;
 mod values;
 pub mod wire;

@@ -15,6 +15,7 @@ mod rights;
 mod shares;
 mod stream_reads;
 mod stream_sets;
+mod topic_work;
 mod work;
 
 use std::io::{BufRead, BufReader};
