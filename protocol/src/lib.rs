@@ -56,8 +56,8 @@ pub use self::{health::PlaceHealth, stages::Spread, status::Behind};
 
 /// ALPN name of the client protocol in the TLS handshake.
 pub const ALPN: &[u8] = b"graven-client/1";
-/// The newest supported protocol version.
-pub const VERSION: u16 = 1;
+/// The newest supported protocol version. A client of version 2 reads metadata above 64 KiB.
+pub const VERSION: u16 = 2;
 /// The oldest supported protocol version.
 pub const OLDEST_VERSION: u16 = 1;
 /// The highest cluster feature level that this software supports.
@@ -72,6 +72,7 @@ pub const OLDEST_VERSION: u16 = 1;
 /// | 7 | [operations](operation); stream retention and cursors; scopes; shares; idle time |
 /// | 8 | Kafka topics and groups, the audit log, receipts, the archive |
 /// | 9 | outages and isolation in queues; positions with stream ids; fair audit events |
+/// | | metadata above 64 KiB |
 pub const FEATURE_LEVEL: u32 = 9;
 /// Maximum size of a control message. Most have a few hundred bytes; a report on a cluster of seven
 /// has less than 4 KiB.

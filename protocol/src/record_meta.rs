@@ -1,4 +1,36 @@
-//! Keys, headers and timestamps of records, in Kafka's encoding.
+//! Keys, headers and timestamps of records, in Kafka's encoding, and the limits of metadata.
+
+use graven_frame::MAX_META_BYTES;
+
+use crate::{ErrorCode, Failure};
+
+/// The lowest feature level at which a record's metadata may exceed [`MAX_META_BYTES`].
+pub const LARGE_META_LEVEL: u32 = 9;
+/// The lowest version of the client protocol whose clients read such records.
+pub const LARGE_META_VERSION: u16 = 2;
+
+/// The size of a record that `max_record_bytes` limits: its payload, plus its metadata if that
+/// exceeds [`MAX_META_BYTES`]. A stream's head does not count as metadata.
+#[inline]
+#[must_use]
+pub fn limited_bytes(meta_bytes: usize, payload_bytes: usize) -> usize {
+    if meta_bytes > MAX_META_BYTES { meta_bytes + payload_bytes } else { payload_bytes }
+}
+
+/// Checks that a cluster at this feature level accepts metadata above [`MAX_META_BYTES`].
+///
+/// # Errors
+/// `too_large`, as from earlier versions, so that no client retries.
+pub fn check_large_meta(feature_level: u32) -> Result<(), Failure> {
+    if feature_level >= LARGE_META_LEVEL {
+        return Ok(());
+    }
+    let message = format!(
+        "a record has more than {MAX_META_BYTES} bytes of key, headers and other metadata, which needs feature level \
+         {LARGE_META_LEVEL}; upgrade all nodes, then `graven member finish-upgrade`"
+    );
+    Err(Failure::refused(ErrorCode::TooLarge, message).with("limit", MAX_META_BYTES as u64))
+}
 
 /// The metadata of a record that has a key or headers, or that a Kafka client wrote. The record's
 /// payload is its value.

@@ -6,6 +6,7 @@
 
 use graven_frame::{Group, GroupHeader, Kind};
 use graven_protocol::ErrorCode;
+use graven_protocol::record_meta::check_large_meta;
 use graven_protocol::topics::KAFKA_LEVEL;
 use graven_raft::NodeId;
 
@@ -56,6 +57,11 @@ impl Replica {
         }
         if self.ctx.feature_level() < KAFKA_LEVEL && Batch::of(&group).is_some() {
             return self.ctx.answer(request, Err(Rejection::Level { needed: KAFKA_LEVEL }));
+        }
+        if group.has_large_meta()
+            && let Err(failure) = check_large_meta(self.ctx.feature_level())
+        {
+            return self.ctx.answer(request, Err(failure.into()));
         }
         self.proposals.push(client, Proposal::Append(request, group));
     }

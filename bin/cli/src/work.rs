@@ -1,6 +1,7 @@
 //! `graven work`: runs a command for each record of a work queue.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::process::ExitStatusExt as _;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
@@ -14,6 +15,7 @@ use graven_net::task;
 use graven_node::config::parse_duration;
 use graven_node::range::{From, now_ms, parse_from};
 use graven_node::render;
+use graven_protocol::record_fields::RecordFields;
 use graven_protocol::work::dead_letter_stream;
 use rustix::process::Pid;
 use serde::Deserialize;
@@ -28,10 +30,13 @@ use super::out::note;
 use super::{Global, guard};
 use crate::cursors::start_of;
 
+/// Maximum size of `GRAVEN_KEY`. Linux refuses a variable above 128 KiB.
+const KEY_BYTES_MAX: usize = 64 << 10;
+
 /// Run a command for each record of a stream, shared among all who run this
 #[derive(Debug, Args)]
 #[command(
-    after_help = "COMMAND gets its records on stdin, and GRAVEN_STREAM, GRAVEN_OFFSET, GRAVEN_ID and GRAVEN_ATTEMPT of the first. Exit 0 acknowledges them. Exit 75 returns them without counting an attempt, and makes this process pause. Anything else is a failure: they are given out again later, and in the end moved to STREAM/failed. A record may be handled more than once.\n\nExample: graven work orders --cursor billing -- ./bill"
+    after_help = "COMMAND gets its records on stdin, and GRAVEN_STREAM, GRAVEN_OFFSET, GRAVEN_ID, GRAVEN_KEY and GRAVEN_ATTEMPT of the first. Exit 0 acknowledges them. Exit 75 returns them without counting an attempt, and makes this process pause. Anything else is a failure: they are given out again later, and in the end moved to STREAM/failed. A record may be handled more than once.\n\nExample: graven work orders --cursor billing -- ./bill"
 )]
 pub(crate) struct Work {
     /// The stream
@@ -299,6 +304,11 @@ impl Work {
         command.args(&self.command[1..]).stdin(Stdio::piped()).stderr(Stdio::piped());
         command.env("GRAVEN_STREAM", &self.stream).env("GRAVEN_OFFSET", first.offset.to_string());
         command.env("GRAVEN_ID", first.id()).env("GRAVEN_ATTEMPT", first.attempt.to_string());
+        // A key that no variable can hold would keep the command from starting.
+        match first.key().filter(|key| key.len() <= KEY_BYTES_MAX && !key.contains(&0)) {
+            Some(key) => command.env("GRAVEN_KEY", OsStr::from_bytes(&key)),
+            None => command.env_remove("GRAVEN_KEY"),
+        };
         // Start the command in its own process group. It can then be killed together with its
         // children, and Ctrl-C in the terminal does not reach it.
         let cannot = |cause| Failure::usage(format!("cannot run {}: {cause}", self.command[0].display()));
@@ -428,8 +438,11 @@ fn original(letter: &WorkRecord, own_cursor: &str) -> Option<WorkRecord> {
         meta: serde_json::Value,
     }
     let Letter { offset, timestamp, cursor, attempts, meta } = serde_json::from_slice(&letter.meta).ok()?;
+    let fields = RecordFields::of(&letter.meta);
     let meta = match meta["base64"].as_str() {
         Some(encoded) => base64::Engine::decode(&base64::engine::general_purpose::STANDARD, encoded).ok()?,
+        // Large metadata is left out, but its key and headers are not.
+        None if meta.is_null() && !fields.is_empty() => fields.encode(timestamp.cast_signed()),
         None => meta.as_str().unwrap_or_default().into(),
     };
     let (attempt, payload) = (attempts.saturating_add(letter.attempt), letter.payload.clone());

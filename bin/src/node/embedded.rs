@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use graven_http::HttpServer;
-use graven_net::client::{Client, ClientConfig, ConfigError, ConnectError, Consistency, Start};
+use graven_net::client::{Client, ClientConfig, ConfigError, ConnectError, Consistency, IntoRecord, Start};
 use graven_net::server::{Caller, Failure, LeaderView, Server};
 use graven_net::task;
 use graven_node::config::NodeConfig;
@@ -110,8 +110,9 @@ impl<M: StateMachine> Node<M> {
     /// # Errors
     /// [`NodeError::Busy`], [`NodeError::RecordTooLarge`] and [`NodeError::Stopped`]; all other
     /// errors come from the proposal.
-    pub fn propose(&self, record: impl Into<Bytes>) -> Result<Proposal<M::Response>, NodeError> {
-        self.0.machine.propose(record.into())
+    pub fn propose(&self, record: impl IntoRecord) -> Result<Proposal<M::Response>, NodeError> {
+        let (meta, payload) = record.into_record();
+        self.0.machine.propose(&meta, &payload)
     }
 
     /// Runs `look` on the state machine. With [`Consistency::Linearizable`], the machine first

@@ -1,8 +1,10 @@
 //! [`Client::append`] and its variants. All clones of a client share their append sessions.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use graven_protocol::append::Ack;
+use graven_protocol::record_meta::{LARGE_META_LEVEL, check_large_meta};
 use graven_protocol::{ErrorCode, Failure, Outcome, Request, Response};
 use tokio::sync::{Mutex as AsyncMutex, oneshot};
 use tokio::time::Instant;
@@ -91,6 +93,22 @@ impl Inner {
         }
     }
 
+    /// Refuses metadata above 64 KiB unless the cluster takes it. An older node would close the
+    /// connection instead, and leave the outcome unknown.
+    pub(super) async fn check_meta(&self, batch: &Batch, conditions: Conditions<'_>) -> Result<(), Failure> {
+        let is_large = batch.has_large_meta(|| conditions.head_bytes());
+        if !is_large || self.feature_level.load(Ordering::Relaxed) >= LARGE_META_LEVEL {
+            return Ok(());
+        }
+        let level = match self.pool.ask_leader(&Request::NodeStatus).await {
+            Ok(Response::NodeStatus(report)) => report.status.feature_level.unwrap_or(0),
+            Ok(other) => return Err(unexpected(&other)),
+            Err(failure) => return Err(Failure { outcome: Outcome::Refused, ..failure }),
+        };
+        self.feature_level.store(level, Ordering::Relaxed);
+        check_large_meta(level)
+    }
+
     /// Returns the session in `shared`, and replaces it first if it is missing or has failed.
     /// `called` is when the caller started to wait: a failure to open a session since then is
     /// returned as is.
@@ -127,6 +145,7 @@ impl Inner {
         let called = Instant::now();
         let answer = {
             let mut shared = shared.lock().await;
+            self.check_meta(&batch, conditions).await?;
             let (mut waiter, answer) = waiter();
             loop {
                 let session = self.shared_session(&mut shared, called).await?;
@@ -171,6 +190,7 @@ impl Inner {
     async fn append_alone(&self, mut batch: Batch, conditions: Conditions<'_>) -> Result<Ack, Failure> {
         let called = Instant::now();
         let mut shared = self.conditional.lock().await;
+        self.check_meta(&batch, conditions).await?;
         let session = self.shared_session(&mut shared, called).await?;
         let (mut waiter, answer) = waiter();
         let sequence = session.next_sequence();

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use graven_protocol::append::Ack;
 
-use super::batch::IntoBatch;
+use super::batch::{Batch, IntoBatch};
 use super::session::{Conditions, Session, Unread};
 use super::streams::StreamMark;
 use super::{AppendError, AppendOptions, Inner};
@@ -42,11 +42,21 @@ impl Drop for Sending {
 
 impl Sending {
     async fn send(&self, batch: impl IntoBatch, options: AppendOptions) -> Result<(), AppendError> {
-        let mut batch = batch.into_batch().check(self.inner.max_record_bytes())?;
-        if let Some(stream) = &self.stream {
+        self.send_to(self.stream.as_ref(), batch.into_batch(), options).await
+    }
+
+    async fn send_to(
+        &self,
+        stream: Option<&StreamMark>,
+        batch: Batch,
+        options: AppendOptions,
+    ) -> Result<(), AppendError> {
+        let mut batch = batch.check(self.inner.max_record_bytes())?;
+        if let Some(stream) = stream {
             stream.check(&batch, options)?;
         }
-        let conditions = Conditions::of(options, self.stream.as_ref());
+        let conditions = Conditions::of(options, stream);
+        self.inner.check_meta(&batch, conditions).await?;
         if self.session.push(&mut batch, conditions, &mut None).await? {
             self.inner.sessions.announce(&self.session);
         }

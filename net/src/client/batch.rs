@@ -3,6 +3,7 @@
 use std::fmt;
 
 use graven_frame::{Group, GroupBuilder, GroupHeaderSpec, MAX_GROUP_BYTES, MAX_META_BYTES, RecordError};
+use graven_protocol::record_meta::limited_bytes;
 use graven_protocol::{ErrorCode, Failure};
 
 use super::{AsRecord, NewRecord};
@@ -11,9 +12,11 @@ use super::{AsRecord, NewRecord};
 #[derive(Default)]
 pub struct Batch {
     builder: GroupBuilder,
+    /// The size of the largest record, as `max_record_bytes` counts it.
     largest: usize,
+    largest_meta: usize,
     /// Metadata size of the first record. An append to a named stream adds a header to that
-    /// metadata, which must still fit.
+    /// metadata.
     first_meta: usize,
     /// Index and error of the first record that did not fit. Collecting records into a batch cannot
     /// fail, so the append reports the error later.
@@ -30,7 +33,14 @@ impl Batch {
     /// Whether `bytes` can be added to the first record's metadata, for the header of a named
     /// stream.
     pub(super) fn has_room(&self, bytes: usize) -> bool {
-        self.len_bytes() + bytes <= MAX_GROUP_BYTES && self.first_meta + bytes <= MAX_META_BYTES
+        self.len_bytes() + bytes <= MAX_GROUP_BYTES
+    }
+
+    /// Whether a record's metadata exceeds 64 KiB once the first one has a stream's header.
+    pub(super) fn has_large_meta(&self, head_bytes: impl FnOnce() -> usize) -> bool {
+        // The header is measured only if it can matter: it has at most about a kilobyte.
+        self.largest_meta > MAX_META_BYTES
+            || self.first_meta > MAX_META_BYTES / 2 && self.first_meta + head_bytes() > MAX_META_BYTES
     }
 
     pub(super) fn copy(&self) -> Batch {
@@ -46,16 +56,19 @@ impl Batch {
         self.push_with_meta(meta, payload)
     }
 
-    /// Adds a record with `meta`: up to 64 KiB of metadata, which is stored and not interpreted.
+    /// Adds a record with `meta`, such as that of a record which was read. Metadata above 64 KiB
+    /// counts towards the record's size limit, and needs feature level 9.
     ///
     /// # Errors
     /// As [`Batch::push`].
     pub fn push_with_meta(&mut self, meta: impl AsRef<[u8]>, payload: impl AsRef<[u8]>) -> Result<(), RecordError> {
-        self.builder.push(meta.as_ref(), payload.as_ref())?;
+        let (meta, payload) = (meta.as_ref(), payload.as_ref());
+        self.builder.push(meta, payload)?;
         if self.builder.count() == 1 {
-            self.first_meta = meta.as_ref().len();
+            self.first_meta = meta.len();
         }
-        self.largest = self.largest.max(payload.as_ref().len());
+        self.largest = self.largest.max(limited_bytes(meta.len(), payload.len()));
+        self.largest_meta = self.largest_meta.max(meta.len());
         Ok(())
     }
 
@@ -88,7 +101,7 @@ impl Batch {
         }
         if self.largest > max_record_bytes {
             let group = self.builder.finish(GroupHeaderSpec::default());
-            let sizes = group.records().map(|record| record.payload_len());
+            let sizes = group.records().map(|record| limited_bytes(record.meta_len(), record.payload_len()));
             let (position, size) = sizes.enumerate().find(|(_, size)| *size > max_record_bytes).unwrap_or_default();
             let message = format!(
                 "record {position} of the batch has {size} bytes, the limit is {max_record_bytes} (max_record_bytes)"

@@ -38,6 +38,7 @@
 //! | `tokens`, `status` | access tokens, status reports |
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicU32;
 use std::time::Duration;
 
 use futures_core::future::BoxFuture;
@@ -76,7 +77,7 @@ pub use self::keys::*;
 use self::lease::LeaseJob;
 pub use self::lease::since_boot;
 pub use self::locks::{Held, Leader, Leaders, Session};
-pub use self::record::{AsRecord, NewRecord};
+pub use self::record::{AsRecord, IntoRecord, NewRecord};
 pub use self::snapshots::{SnapshotItem, SnapshotReader};
 pub use self::streams::NamedStream;
 pub use self::subscription::{Item, Record, Records, RecordsIter, SubscribeOptions, Subscription};
@@ -136,6 +137,8 @@ struct Inner {
     sessions: Arc<Sessions>,
     max_record_bytes: usize,
     window_bytes: usize,
+    /// The cluster's feature level when it was last asked for; 0 before that.
+    feature_level: AtomicU32,
     /// The append session shared by all unconditional appends to the log.
     plain: AsyncMutex<SharedSession>,
     /// The append session shared by all unconditional appends to named streams.
@@ -197,6 +200,7 @@ impl Client {
             sessions,
             max_record_bytes: config.max_record_bytes.min(graven_frame::MAX_RECORD_BYTES),
             window_bytes: config.window_bytes,
+            feature_level: AtomicU32::new(0),
             plain: AsyncMutex::default(),
             of_streams: AsyncMutex::default(),
             conditional: AsyncMutex::default(),

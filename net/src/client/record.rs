@@ -84,6 +84,24 @@ impl AsRecord for &NewRecord {
     }
 }
 
+/// A record that an embedded node proposes: owned bytes, or a [`NewRecord`].
+pub trait IntoRecord {
+    /// The record's metadata and its payload.
+    fn into_record(self) -> (Bytes, Bytes);
+}
+
+impl<T: Into<Bytes>> IntoRecord for T {
+    fn into_record(self) -> (Bytes, Bytes) {
+        (Bytes::new(), self.into())
+    }
+}
+
+impl IntoRecord for NewRecord {
+    fn into_record(self) -> (Bytes, Bytes) {
+        (self.as_record().0.into_owned().into(), self.payload.into())
+    }
+}
+
 impl Record {
     /// The record's key, which may be empty; `None` if it has none.
     #[must_use]

@@ -102,6 +102,11 @@ impl<'a> Conditions<'a> {
         Conditions { expect: options.expect, fence: options.fence, stream }
     }
 
+    /// The size of the stream header that [`Conditions::mark`] adds.
+    pub(super) fn head_bytes(&self) -> usize {
+        self.stream.map_or(0, |stream| stream.seal(None).1.len())
+    }
+
     /// For an append to a named stream, sets the stream's id and prepends the stream header to the
     /// first record's metadata. Other appends are returned unchanged.
     fn mark(&self, group: Group) -> Group {

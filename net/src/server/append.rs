@@ -11,7 +11,8 @@ use bytes::Bytes;
 use graven_frame::{Group, GroupBuilder, GroupHeaderSpec};
 use graven_protocol::Action;
 use graven_protocol::append::{GROUP_PREFIX_BYTES, decode_prefix};
-use graven_protocol::streams::is_of_stream;
+use graven_protocol::record_meta::limited_bytes;
+use graven_protocol::streams::{StreamHeadRef, is_of_stream};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 
@@ -299,12 +300,17 @@ pub(crate) fn parse(parts: Vec<Bytes>, crc: u32) -> Result<Group, String> {
     Group::parse_checked(body_for(parts, count as usize), crc).map_err(|cause| cause.to_string())
 }
 
-/// The payload size of the first record that exceeds `limit`; `None` if all records fit.
+/// The size of the first record that exceeds `limit`; `None` if all records fit.
 pub(crate) fn too_large(group: &Group, limit: usize) -> Option<usize> {
     if group.body().len() <= limit {
         return None;
     }
-    group.records().map(|record| record.payload_len()).find(|size| *size > limit)
+    let first =
+        group.records().next().filter(|_| group.has_large_meta() && group.header().fence.is_some_and(is_of_stream));
+    let mut head_bytes = first.and_then(|first| Some(StreamHeadRef::decode(&first.meta())?.len)).unwrap_or(0);
+    let mut sizes =
+        group.records().map(|it| limited_bytes(it.meta_len() - std::mem::take(&mut head_bytes), it.payload_len()));
+    sizes.find(|size| *size > limit)
 }
 
 /// Reads more bytes from the stream into `chunks`. Returns the number of chunks read; 0 if the

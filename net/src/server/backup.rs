@@ -9,6 +9,7 @@ use graven_protocol::feed::ItemHead;
 use graven_protocol::{ErrorCode, MAX_MESSAGE_BYTES};
 use tokio::sync::mpsc;
 
+use super::large_meta::ClientVersion;
 use super::subscribe::{fail as fail_item, frame_items};
 use super::{BackupRequest, Caller, Failure, Outcome, Service};
 use crate::chunk_writer::{ChunkWriteError, write_all};
@@ -29,7 +30,7 @@ pub struct OpenedBackup {
 /// Sends a backup until the client has received all of it or has disconnected.
 pub(super) async fn serve<S: Service>(
     service: &S,
-    caller: Caller,
+    (caller, version): (Caller, ClientVersion),
     request: BackupRequest,
     send: &mut quinn::SendStream,
 ) -> Result<(), ChunkWriteError> {
@@ -42,15 +43,19 @@ pub(super) async fn serve<S: Service>(
     write(send, reply(&BackupReply::Accepted(head))).await?;
     write(send, checkpoint).await?;
     while let Some(batch) = frames.recv().await {
-        let batch = match batch {
+        let mut batch = match batch {
             Ok(batch) => batch,
             Err(failure) => return Ok(fail_item(failure, send).await?),
         };
+        let unreadable = version.cut_entries(&mut batch);
         sent = batch.last().map_or(sent, |frame| frame.header().index);
         let chunks = frame_items(&batch);
         drop(batch);
         for chunk in chunks {
             write(send, chunk).await?;
+        }
+        if let Some(failure) = unreadable {
+            return Ok(fail_item(failure, send).await?);
         }
     }
     if sent < last {

@@ -13,6 +13,7 @@ use tokio::task::JoinSet;
 use super::append::AppendContext;
 use super::context::{ServerContext, Violation};
 use super::flow_control::{RECEIVE_WINDOW_MIN, ReceiveWindow, SendWindow, WindowBudget};
+use super::large_meta::ClientVersion;
 use super::origin::Origin;
 use super::streams::{self, StreamContext};
 use super::{Caller, ErrorCode, Failure, LeaderView, Service};
@@ -55,8 +56,8 @@ pub(super) async fn serve<S: Service>(context: Arc<ServerContext<S>>, connection
             return;
         }
     };
-    match greeted {
-        Ok(Ok(())) => {}
+    let version = match greeted {
+        Ok(Ok(version)) => version,
         Ok(Err(sentence)) => {
             // A connection closed before the hello is normal, and logged only for debugging: a
             // client dials several nodes and keeps the first that answers.
@@ -72,12 +73,12 @@ pub(super) async fn serve<S: Service>(context: Arc<ServerContext<S>>, connection
             connection.close(CLOSE_PROTOCOL.into(), b"no hello in time");
             return;
         }
-    }
+    };
     tracing::debug!(client = %caller.name, role = %caller.role, address = %connection.remote_address(), "client connected");
     let origin = Origin::of_certificate(trusted.as_ref().map(|it| it.certificate()), connection.remote_address());
     tokio::select! {
         () = push_leader(context.service.leader(), &connection) => {}
-        violation = accept_streams(&context, (&caller, origin), &connection) => {
+        violation = accept_streams(&context, (&caller, origin, version), &connection) => {
             // If the connection is already lost, a truncated stream is not the client's fault.
             if let Some(violation) = violation.filter(|_| connection.close_reason().is_none()) {
                 let Violation { sentence, is_deliberate } = violation;
@@ -130,7 +131,10 @@ pub(super) fn caller_of(verified: Verified, welcome: &Welcome) -> Result<Caller,
 }
 
 /// Receives the client's hello on the first stream, and answers it.
-async fn exchange_hellos<S: Service>(context: &ServerContext<S>, connection: &quinn::Connection) -> Result<(), String> {
+async fn exchange_hellos<S: Service>(
+    context: &ServerContext<S>,
+    connection: &quinn::Connection,
+) -> Result<ClientVersion, String> {
     let (mut send, mut recv) = connection.accept_bi().await.map_err(|cause| cause.to_string())?;
     if streams::read_kind(&mut recv).await != Some(StreamKind::Hello as u8) {
         return Err("the first stream does not start with a hello".to_owned());
@@ -150,7 +154,11 @@ async fn exchange_hellos<S: Service>(context: &ServerContext<S>, connection: &qu
         ))
     };
     streams::write_message(&mut send, &reply).await;
-    if has_common_version { Ok(()) } else { Err("no common protocol version".to_owned()) }
+    if has_common_version {
+        Ok(ClientVersion(hello.newest.min(VERSION)))
+    } else {
+        Err("no common protocol version".to_owned())
+    }
 }
 
 /// Tells the client who the leader is, at first and after every leader change.
@@ -174,7 +182,7 @@ async fn push_leader(mut views: watch::Receiver<LeaderView>, connection: &quinn:
 /// violated the protocol, and the caller must close the connection.
 async fn accept_streams<S: Service>(
     context: &Arc<ServerContext<S>>,
-    (caller, origin): (&Caller, Origin),
+    (caller, origin, version): (&Caller, Origin, ClientVersion),
     connection: &quinn::Connection,
 ) -> Option<Violation> {
     let limits = &context.client_limits;
@@ -185,7 +193,7 @@ async fn accept_streams<S: Service>(
     let window = ReceiveWindow::new(connection.clone(), budget.clone(), largest);
     let appends = AppendContext::new(context, caller, window);
     let sending = SendWindow::new(connection.clone(), budget, context.transfer_bytes);
-    let shared = Arc::new(StreamContext { appends, reading: Semaphore::new(REQUESTS_READ_AT_ONCE), sending });
+    let shared = Arc::new(StreamContext { appends, reading: Semaphore::new(REQUESTS_READ_AT_ONCE), sending, version });
     let mut draining = context.draining.clone();
     // Dropping the set cancels its tasks. QUIC's limit on streams bounds their number.
     let mut tasks = JoinSet::new();

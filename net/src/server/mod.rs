@@ -51,6 +51,7 @@ mod context;
 mod flow_control;
 mod forward;
 mod keys;
+mod large_meta;
 mod listener;
 mod local;
 mod origin;

@@ -11,6 +11,7 @@ use super::append::{self, AppendContext};
 use super::client_limits::Reservation;
 use super::context::{ServerContext, Violation, check_role};
 use super::flow_control::{LongPathWindow, SendWindow};
+use super::large_meta::ClientVersion;
 use super::{
     BackupRequest, Caller, ErrorCode, Failure, GetRequest, Request, Response, Service, SubscribeRequest, backup, call,
     forward, keys, snapshots, subscribe,
@@ -24,6 +25,7 @@ pub(super) struct StreamContext {
     /// Limits how many of the connection's requests are being received at the same time.
     pub(super) reading: Semaphore,
     pub(super) sending: SendWindow,
+    pub(super) version: ClientVersion,
 }
 
 /// Reads the kind of a stream that the client has opened, and runs the handler for that kind.
@@ -34,7 +36,7 @@ pub(super) async fn serve<S: Service>(
     send: quinn::SendStream,
     mut recv: quinn::RecvStream,
 ) -> Result<(), Violation> {
-    let StreamContext { appends, reading, sending } = shared;
+    let StreamContext { appends, reading, sending, .. } = shared;
     // A stream that ends or is reset before its first byte is ignored.
     let Ok(Some(kind)) = tokio::time::timeout(context.handshake_timeout, read_kind(&mut recv)).await else {
         return Ok(());
@@ -45,7 +47,7 @@ pub(super) async fn serve<S: Service>(
         Some(StreamKind::Forward) => forward::relay(context, &caller, send, recv).await,
         Some(StreamKind::Subscribe) => {
             if let Some(bytes) = read_request(context, reading, recv).await? {
-                serve_subscription(context, caller, sending, decode(&bytes)?, send).await;
+                serve_subscription(context, caller, shared, decode(&bytes)?, send).await;
             }
         }
         Some(StreamKind::PutSnapshot) => snapshots::put(context, caller, &appends.window, send, recv).await?,
@@ -56,7 +58,7 @@ pub(super) async fn serve<S: Service>(
         }
         Some(StreamKind::Backup) => {
             if let Some(bytes) = read_request(context, reading, recv).await? {
-                serve_backup(context, caller, sending, decode(&bytes)?, send).await;
+                serve_backup(context, caller, shared, decode(&bytes)?, send).await;
             }
         }
         Some(StreamKind::Keys) => return keys::serve(context, caller, appends, send, recv).await,
@@ -147,7 +149,7 @@ pub(super) fn reserve<S>(
 async fn serve_subscription<S: Service>(
     context: &ServerContext<S>,
     caller: Caller,
-    sending: &SendWindow,
+    StreamContext { sending, version, .. }: &StreamContext,
     request: SubscribeRequest,
     mut send: quinn::SendStream,
 ) {
@@ -160,7 +162,7 @@ async fn serve_subscription<S: Service>(
         let reserved = reserve(context, &caller, Action::Subscribe).map(|counted| (counted, sending.add_transfer()));
         let mut long_path = LongPathWindow::new(sending);
         let served = match &reserved {
-            Ok(_) => subscribe::serve(&context.service, caller, request, &mut send, &mut long_path).await,
+            Ok(_) => subscribe::serve(&context.service, (caller, *version), request, &mut send, &mut long_path).await,
             Err(failure) => subscribe::fail(failure.clone(), &mut send).await,
         };
         if served.is_ok() {
@@ -203,7 +205,7 @@ async fn until_stopped<T>(stopped: impl Future<Output = T>, serve: impl Future<O
 async fn serve_backup<S: Service>(
     context: &ServerContext<S>,
     caller: Caller,
-    sending: &SendWindow,
+    StreamContext { sending, version, .. }: &StreamContext,
     request: BackupRequest,
     mut send: quinn::SendStream,
 ) {
@@ -213,7 +215,7 @@ async fn serve_backup<S: Service>(
         let reserved = reserved.map(|counted| (counted, sending.add_transfer(), sending.add_long_path()));
         let name = caller.name.clone();
         let served = match &reserved {
-            Ok(_) => backup::serve(&context.service, caller, request, &mut send).await,
+            Ok(_) => backup::serve(&context.service, (caller, *version), request, &mut send).await,
             Err(failure) => backup::refuse(failure.clone(), &mut send).await,
         };
         match served {

@@ -7,6 +7,7 @@ use graven_protocol::feed::ItemHead;
 use graven_protocol::{MAX_MESSAGE_BYTES, Outcome};
 
 use super::flow_control::LongPathWindow;
+use super::large_meta::ClientVersion;
 use super::{Caller, Failure, Feed, FeedItem, Opened, Service, SubscribeRequest};
 use crate::chunk_writer::ChunkBuffer;
 use crate::wire;
@@ -17,12 +18,12 @@ use crate::wire;
 /// client has acknowledged everything.
 pub(super) async fn serve<S: Service>(
     service: &S,
-    caller: Caller,
+    (caller, version): (Caller, ClientVersion),
     request: SubscribeRequest,
     send: &mut quinn::SendStream,
     long_path: &mut LongPathWindow<'_>,
 ) -> Result<(), quinn::WriteError> {
-    let Opened { from, mut feed } = match service.subscribe(caller, request).await {
+    let Opened { mut from, mut feed } = match service.subscribe(caller, request).await {
         Ok(opened) => opened,
         Err(failure) => return fail(failure, send).await,
     };
@@ -31,12 +32,14 @@ pub(super) async fn serve<S: Service>(
         // Backpressure: the next batch is requested only after quinn has accepted the previous one.
         // A slow client therefore costs two batches of memory, counting the feed's read-ahead.
         let head = match feed.next(BATCH_BYTES).await {
-            FeedItem::Frames(frames) => {
+            FeedItem::Frames(mut frames) => {
+                let unreadable = version.cut_records(&mut frames, from);
                 let mut chunks = frame_items(&frames);
                 drop(frames);
                 long_path.add_sent(chunks.iter().map(Bytes::len).sum());
                 send.write_all_chunks(&mut chunks).await?;
-                continue;
+                let Some(failure) = unreadable else { continue };
+                return fail(failure, send).await;
             }
             FeedItem::Trimmed { from, to } if feed.is_gap(from) => ItemHead::Gap { from, to },
             FeedItem::Trimmed { from, to } => ItemHead::Trimmed { from, to },
@@ -45,6 +48,9 @@ pub(super) async fn serve<S: Service>(
             FeedItem::Done => ItemHead::Done,
             FeedItem::End(failure) => return fail(failure, send).await,
         };
+        if let ItemHead::Trimmed { to, .. } | ItemHead::Gap { to, .. } = head {
+            from = to;
+        }
         let is_at_end = matches!(head, ItemHead::CaughtUp { .. } | ItemHead::Progress { .. });
         if is_at_end {
             long_path.close();

@@ -7,7 +7,10 @@ use std::ops::RangeInclusive;
 
 use bytes::BufMut as _;
 use graven_frame::{GROUP_HEADER_BYTES, Group, GroupBuilder, GroupHeaderSpec, MAX_GROUP_BYTES, MAX_RECORD_BYTES};
-use graven_protocol::record_meta::{RecordMeta, are_headers, put_bytes, put_varint, take_bytes, take_varint};
+use graven_protocol::record_fields::RecordFields;
+use graven_protocol::record_meta::{
+    RecordMeta, are_headers, limited_bytes, put_bytes, put_varint, take_bytes, take_varint,
+};
 use graven_protocol::streams::{Producer, STREAM_BIT, StreamHead, StreamInfo};
 
 use super::errors::{Code, Error};
@@ -34,7 +37,7 @@ const APPEND_TIME_BIT: i16 = 0b1000;
 const NO_TIMESTAMP: i64 = -1;
 /// The attributes of batches within a transaction, and of its markers.
 const TRANSACTION_BITS: i16 = 0b11_0000;
-/// Name of the header that shows metadata which no Kafka client wrote.
+/// Name of the header that shows metadata in another format than Kafka's.
 const META_HEADER: &[u8] = b"graven.meta";
 
 /// A producer's batch with a valid header and checksum.
@@ -107,8 +110,10 @@ impl<'a> Batch<'a> {
         let malformed = || Code::InvalidRecord.because("a record of the batch is malformed");
         for number in 0..self.count {
             let (own, value) = take_record(&mut rest, self.base_timestamp, number).ok_or_else(malformed)?;
-            if value.len() > max_record_bytes {
-                let size = value.len();
+            let head_bytes = meta.len();
+            own.encode(&mut meta);
+            let size = limited_bytes(meta.len() - head_bytes, value.len());
+            if size > max_record_bytes {
                 let why = format!("a record has {size} bytes, the limit is {max_record_bytes} (max_record_bytes)");
                 return Err(Code::MessageTooLarge.because(why));
             }
@@ -117,7 +122,6 @@ impl<'a> Batch<'a> {
                     format!("a record has the timestamp {}, and the topic allows {timestamps:?}", own.timestamp_ms);
                 return Err(Code::InvalidTimestamp.because(why));
             }
-            own.encode(&mut meta);
             builder.push(&meta, value).map_err(|cause| Code::MessageTooLarge.because(cause.to_string()))?;
             meta.clear();
         }
@@ -197,15 +201,17 @@ impl BatchBuilder {
 
     /// Adds a record that was appended at `appended_ms`.
     pub(crate) fn push(&mut self, meta: &[u8], payload: &[u8], appended_ms: u64) {
-        let mut headers = Vec::new();
-        let meta = RecordMeta::decode(meta).unwrap_or_else(|| {
+        let mut converted = Vec::new();
+        let meta = RecordMeta::decode(meta).or_else(|| {
             if !meta.is_empty() {
-                put_varint(1, &mut headers);
-                [META_HEADER, meta].into_iter().for_each(|bytes| put_bytes(Some(bytes), &mut headers));
+                let mut fields = RecordFields::of(meta);
+                fields.headers.push(META_HEADER, Some(meta));
+                converted = fields.encode(appended_ms.cast_signed());
             }
-            let encoded_headers = if headers.is_empty() { &[0] } else { &headers[..] };
-            RecordMeta { timestamp_ms: appended_ms.cast_signed(), is_null: false, key: None, encoded_headers }
+            RecordMeta::decode(&converted)
         });
+        let timestamp_ms = appended_ms.cast_signed();
+        let meta = meta.unwrap_or(RecordMeta { timestamp_ms, is_null: false, key: None, encoded_headers: &[0] });
         let timestamp = if self.clock == Clock::Append { appended_ms.cast_signed() } else { meta.timestamp_ms };
         if self.header_bytes(appended_ms) > 0 {
             let at = self.out.len();
@@ -312,6 +318,17 @@ mod tests {
         );
         assert_eq!((own.timestamp_ms, own.is_null), (76, false));
         assert_eq!(own.headers().collect::<Vec<_>>(), [(META_HEADER, Some(&b"own"[..]))]);
+    }
+
+    #[test]
+    fn a_dead_letter_has_the_key_and_the_headers_of_its_record() {
+        let letter = br#"{"attempts":1,"cursor":"c","offset":0,"key":"k","headers":[["a",null]]}"#;
+        let mut builder = BatchBuilder::default();
+        builder.push(letter, b"", 7);
+        let records = records_of(&builder.finish(0)).expect("a valid batch");
+        let meta = RecordMeta::decode(&records[0].0).expect("metadata");
+        assert_eq!(meta.key, Some(&b"k"[..]));
+        assert_eq!(meta.headers().collect::<Vec<_>>(), [(&b"a"[..], None), (META_HEADER, Some(&letter[..]))]);
     }
 
     #[test]

@@ -12,11 +12,11 @@ use std::task::{Context, Poll};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use graven_frame::{GroupBuilder, GroupHeaderSpec};
 use graven_net::client::{Consistency, Item, Records, Start};
 use graven_net::server::{ErrorCode, Failure, Feed as Source, FeedItem};
+use graven_protocol::record_meta::limited_bytes;
 use graven_replica::Rejection;
 use graven_replica::append::sessions::Placed;
 use tokio::sync::{mpsc, oneshot};
@@ -60,13 +60,14 @@ impl<M: StateMachine> Machine<M> {
     }
 
     /// Proposes a record without waiting.
-    pub fn propose(&self, record: Bytes) -> Result<Proposal<M::Response>, NodeError> {
+    pub fn propose(&self, meta: &[u8], payload: &[u8]) -> Result<Proposal<M::Response>, NodeError> {
         let limit = self.context.config.limits.max_record_bytes;
-        if record.len() > limit {
-            return Err(NodeError::RecordTooLarge { size: record.len(), limit });
+        let size = limited_bytes(meta.len(), payload.len());
+        if size > limit {
+            return Err(NodeError::RecordTooLarge { size, limit });
         }
         let mut builder = GroupBuilder::new();
-        builder.push(&[], &record).map_err(|_| NodeError::RecordTooLarge { size: record.len(), limit })?;
+        builder.push(meta, payload).map_err(|_| NodeError::RecordTooLarge { size, limit })?;
         let group = builder.finish(GroupHeaderSpec::default());
         let charge = self.context.budget.try_charge(group.body().len()).ok_or(NodeError::Busy)?;
         let offset = Arc::new(OnceLock::new());

@@ -12,6 +12,7 @@ use futures_util::future::BoxFuture;
 use graven_frame::Group;
 use graven_net::server::{Ack, Caller, ErrorCode, Failure, ForwardedAppends, GroupSender, Rejection};
 use graven_net::task;
+use graven_protocol::record_meta::check_large_meta;
 use graven_raft::NodeId;
 use tokio::sync::{Notify, mpsc, oneshot};
 
@@ -57,6 +58,10 @@ impl ForwardedCallers {
                 let message =
                     "the cluster is being upgraded, and followers cannot forward appends yet; send it to the leader";
                 return Err(Failure::refused(ErrorCode::Unavailable, message));
+            }
+            if group.has_large_meta() {
+                // An older leader would end the stream without an answer.
+                check_large_meta(node.members.borrow().feature_level)?;
             }
             let (reply, answered) = oneshot::channel();
             let stream = self.stream(node, leader, caller);

@@ -5,7 +5,7 @@
 //! concurrent ones share a sync. [`super::group_commit`] decides whether appends wait longer to
 //! share an entry, and [`super::append_window`] limits the bytes in flight.
 
-use graven_frame::{Body, Frame, Group, GroupHeader, HEADER_BYTES, HeaderSpec, Kind, combine_crc};
+use graven_frame::{Body, FEATURE_LARGE_META, Frame, Group, GroupHeader, HEADER_BYTES, HeaderSpec, Kind, combine_crc};
 use graven_protocol::locks::LOCK_BIT;
 use graven_raft::Tick;
 use graven_wal::FreeSpace;
@@ -176,6 +176,7 @@ impl ProposalQueue {
             chunks: Vec::new(),
             bytes: 0,
             crc: 0,
+            features: 0,
             replies: Vec::new(),
             judged: Vec::new(),
         };
@@ -217,6 +218,8 @@ pub(crate) struct Draft {
     chunks: Vec<bytes::Bytes>,
     bytes: usize,
     crc: u32,
+    /// The feature bits that the entry's groups require.
+    features: u32,
     /// Answers to send when the entry is committed.
     pub(crate) replies: Vec<(RequestId, Answer)>,
     /// Answers to requests that were checked but add nothing to the entry: duplicates and
@@ -227,13 +230,17 @@ pub(crate) struct Draft {
 impl Draft {
     /// Builds the entry's frame. `chain` is the log's running hash after the previous entry.
     pub(crate) fn seal(&mut self, chain: graven_frame::Chain) -> Frame {
-        Frame::seal(self.spec, chain, Body::from_chunks(std::mem::take(&mut self.chunks)), self.crc)
+        let body = Body::from_chunks(std::mem::take(&mut self.chunks));
+        Frame::seal_requiring(self.features, self.spec, chain, body, self.crc)
     }
 
     fn take(&mut self, group: &Group) {
         self.crc = if self.bytes == 0 { group.crc() } else { combine_crc(self.crc, group.crc(), group.body().len()) };
         self.bytes += group.body().len();
         self.spec.count += group.header().count;
+        if group.has_large_meta() {
+            self.features |= FEATURE_LARGE_META;
+        }
         self.chunks.extend(group.body().chunks().iter().cloned());
     }
 

@@ -4,7 +4,10 @@ use bytes::Bytes;
 
 use crate::body::Place;
 use crate::group::{RecordCursor, decode_group_header};
-use crate::{Body, Chain, FrameError, Group, HEADER_BYTES, Header, HeaderSpec, Kind, RecordRef, decode_header};
+use crate::{
+    Body, Chain, FEATURE_LARGE_META, FrameError, Group, HEADER_BYTES, Header, HeaderSpec, Kind, MAX_META_BYTES,
+    RecordRef, decode_header,
+};
 
 /// One log entry: its encoded header and its body. The body stays in the buffers in which it
 /// arrived, and clones share them.
@@ -26,9 +29,20 @@ impl Frame {
     /// replicated.
     #[must_use]
     pub fn seal(spec: HeaderSpec, prev: Chain, body: Body, body_crc: u32) -> Frame {
+        let is_large = spec.kind == Kind::Records && has_large_meta(&body).unwrap_or(false);
+        Frame::seal_requiring(if is_large { FEATURE_LARGE_META } else { 0 }, spec, prev, body, body_crc)
+    }
+
+    /// Like [`Frame::seal`], for a caller that knows which feature bits the body requires. It spares
+    /// a pass over the records.
+    ///
+    /// # Panics
+    /// As [`Frame::seal`].
+    #[must_use]
+    pub fn seal_requiring(required_features: u32, spec: HeaderSpec, prev: Chain, body: Body, body_crc: u32) -> Frame {
         let mut header = Header {
             kind: spec.kind,
-            required_features: 0,
+            required_features,
             optional_features: 0,
             body_len: u32::try_from(body.len()).unwrap_or(u32::MAX),
             count: spec.count,
@@ -109,7 +123,11 @@ impl Frame {
         let (mut count, mut at, mut place) = (0, 0, Place::default());
         while at < self.body.len() {
             let group = decode_group_header(&self.body, &mut place, at)?;
-            place = RecordCursor::new(place, at, &group).finish(&self.body)?;
+            let end = RecordCursor::new(place, at, &group).finish(&self.body)?;
+            if end.has_large_meta && self.header.required_features & FEATURE_LARGE_META == 0 {
+                return Err(FrameError::Malformed { what: "large metadata without its feature bit", at });
+            }
+            place = end.place();
             at += group.len as usize;
             count += u64::from(group.count);
         }
@@ -172,6 +190,19 @@ impl Frame {
     fn first_group_at(&self) -> usize {
         if self.header.kind == Kind::Records { 0 } else { self.body.len() }
     }
+}
+
+/// Whether the metadata of a record in `body` exceeds [`MAX_META_BYTES`].
+fn has_large_meta(body: &Body) -> Result<bool, FrameError> {
+    let (mut at, mut place) = (0, Place::default());
+    while body.len() - at > MAX_META_BYTES {
+        let group = decode_group_header(body, &mut place, at)?;
+        if group.len as usize > MAX_META_BYTES && RecordCursor::new(place, at, &group).finish(body)?.has_large_meta {
+            return Ok(true);
+        }
+        at += group.len as usize;
+    }
+    Ok(false)
 }
 
 /// Iterator over the append calls that are batched in one log entry; see [`Frame::groups`].

@@ -9,7 +9,8 @@ use bytes::{BufMut, Bytes, BytesMut};
 use crate::body::{Place, combine_crc};
 use crate::header::{read_u32, read_u64};
 use crate::{
-    Body, FrameError, GROUP_HEADER_BYTES, MAX_GROUP_BYTES, MAX_META_BYTES, MAX_RECORD_BYTES, RECORD_HEADER_BYTES,
+    Body, FrameError, GROUP_HEADER_BYTES, MAX_GROUP_BYTES, MAX_LARGE_META_BYTES, MAX_META_BYTES, MAX_RECORD_BYTES,
+    RECORD_HEADER_BYTES,
 };
 
 /// Up to this size, copying records costs less than keeping them in a buffer of their own.
@@ -22,6 +23,7 @@ pub struct Group {
     body: Body,
     /// The CRC of `body`, computed lazily: readers of an already verified log entry do not need it.
     crc: OnceLock<u32>,
+    has_large_meta: bool,
 }
 
 /// The header that precedes the records of one append call: their size and the call's options.
@@ -85,6 +87,13 @@ impl RecordRef<'_> {
         self.body.slice_at(self.at.place, self.at.payload..self.at.end)
     }
 
+    /// Length of the metadata; cheaper than `meta().len()`.
+    #[inline]
+    #[must_use]
+    pub fn meta_len(&self) -> usize {
+        self.at.payload - self.at.meta
+    }
+
     /// Length of the payload; cheaper than `payload().len()`.
     #[inline]
     #[must_use]
@@ -113,8 +122,8 @@ impl Group {
         if header.len as usize != body.len() {
             return Err(FrameError::Malformed { what: "group length differs from its bytes", at: 0 });
         }
-        RecordCursor::new(place, 0, &header).finish(&body)?;
-        Ok(Group { header, body, crc: OnceLock::new() })
+        let has_large_meta = RecordCursor::new(place, 0, &header).finish(&body)?.has_large_meta;
+        Ok(Group { header, body, crc: OnceLock::new(), has_large_meta })
     }
 
     /// Like [`Group::parse`], but also verifies the CRC.
@@ -147,6 +156,13 @@ impl Group {
         *self.crc.get_or_init(|| self.body.crc())
     }
 
+    /// Whether a record's metadata exceeds [`MAX_META_BYTES`], so that a frame with this group needs
+    /// [`crate::FEATURE_LARGE_META`].
+    #[must_use]
+    pub fn has_large_meta(&self) -> bool {
+        self.has_large_meta
+    }
+
     /// Returns these records with the first record's metadata and the fencing token replaced. The
     /// payloads are shared, unless they are so small that a copy is cheaper.
     ///
@@ -176,7 +192,9 @@ impl Group {
         } else {
             Body::from_chunks(std::iter::once(Bytes::from(changed)).chain(rest.chunks().iter().cloned()).collect())
         };
-        Group { header, body, crc }
+        let has_large_meta = meta.len() > MAX_META_BYTES
+            || self.has_large_meta && self.records().skip(1).any(|record| record.meta_len() > MAX_META_BYTES);
+        Group { header, body, crc, has_large_meta }
     }
 
     /// Iterates over the records without copying. Cannot fail, because their lengths are already
@@ -258,6 +276,8 @@ pub(crate) struct RecordCursor {
     left: u32,
     /// The buffer of the body in which the next read starts its search.
     place: Place,
+    /// Whether the metadata of a record so far has exceeded [`MAX_META_BYTES`].
+    pub(crate) has_large_meta: bool,
 }
 
 /// The byte offsets of a record's metadata, payload and end within a body.
@@ -274,14 +294,13 @@ impl RecordCursor {
     /// records must lie within the body.
     pub(crate) fn new(place: Place, start: usize, header: &GroupHeader) -> RecordCursor {
         let (at, end) = (start + GROUP_HEADER_BYTES, start + header.len as usize);
-        RecordCursor { at, end, left: header.count, place }
+        RecordCursor { at, end, left: header.count, place, has_large_meta: false }
     }
 
-    /// Checks the lengths of all remaining records. Returns the position in the body's buffers from
-    /// which to read on.
-    pub(crate) fn finish(mut self, body: &Body) -> Result<Place, FrameError> {
+    /// Checks the lengths of all remaining records. Returns the cursor after the last one.
+    pub(crate) fn finish(mut self, body: &Body) -> Result<RecordCursor, FrameError> {
         while self.next_in(body)?.is_some() {}
-        Ok(self.place)
+        Ok(self)
     }
 
     pub(crate) fn place(&self) -> Place {
@@ -313,11 +332,11 @@ impl RecordCursor {
             });
         }
         if meta_len > MAX_META_BYTES {
-            return Err(FrameError::TooLarge {
-                what: "record meta",
-                size: meta_len as u64,
-                limit: MAX_META_BYTES as u64,
-            });
+            if meta_len > MAX_LARGE_META_BYTES {
+                let (size, limit) = (meta_len as u64, MAX_LARGE_META_BYTES as u64);
+                return Err(FrameError::TooLarge { what: "record meta", size, limit });
+            }
+            self.has_large_meta = true;
         }
         let meta = self.at + RECORD_HEADER_BYTES;
         let at = RecordAt { place: self.place, meta, payload: meta + meta_len, end: meta + meta_len + payload_len };
@@ -335,6 +354,7 @@ impl RecordCursor {
 pub struct GroupBuilder {
     buffer: BytesMut,
     count: u32,
+    has_large_meta: bool,
 }
 
 impl GroupBuilder {
@@ -347,7 +367,7 @@ impl GroupBuilder {
     /// An empty builder with room for an encoded group of `bytes`.
     #[must_use]
     pub fn with_capacity(bytes: usize) -> GroupBuilder {
-        GroupBuilder { buffer: BytesMut::with_capacity(bytes), count: 0 }
+        GroupBuilder { buffer: BytesMut::with_capacity(bytes), count: 0, has_large_meta: false }
     }
 
     /// Adds a record. After an error the group is unchanged.
@@ -358,8 +378,8 @@ impl GroupBuilder {
         if payload.len() > MAX_RECORD_BYTES {
             return Err(RecordError::PayloadTooLarge { size: payload.len(), limit: MAX_RECORD_BYTES });
         }
-        if meta.len() > MAX_META_BYTES {
-            return Err(RecordError::MetaTooLarge { size: meta.len(), limit: MAX_META_BYTES });
+        if meta.len() > MAX_LARGE_META_BYTES {
+            return Err(RecordError::MetaTooLarge { size: meta.len(), limit: MAX_LARGE_META_BYTES });
         }
         let size = self.len_bytes() + RECORD_HEADER_BYTES + meta.len() + payload.len();
         if size > MAX_GROUP_BYTES {
@@ -374,6 +394,7 @@ impl GroupBuilder {
         self.buffer.put_slice(meta);
         self.buffer.put_slice(payload);
         self.count += 1;
+        self.has_large_meta |= meta.len() > MAX_META_BYTES;
         Ok(())
     }
 
@@ -417,7 +438,8 @@ impl GroupBuilder {
         for (slot, number) in buffer[8..40].chunks_exact_mut(8).zip(numbers) {
             slot.copy_from_slice(&number.unwrap_or(0).to_le_bytes());
         }
-        Group { header, body: Body::from(buffer.freeze()), crc: OnceLock::new() }
+        let has_large_meta = std::mem::take(&mut self.has_large_meta);
+        Group { header, body: Body::from(buffer.freeze()), crc: OnceLock::new(), has_large_meta }
     }
 }
 
@@ -433,12 +455,12 @@ pub enum RecordError {
         /// The limit in bytes: always [`MAX_RECORD_BYTES`].
         limit: usize,
     },
-    /// The meta data is larger than [`MAX_META_BYTES`].
+    /// The meta data is larger than [`MAX_LARGE_META_BYTES`].
     #[error("record meta of {size} bytes is larger than the limit of {limit}")]
     MetaTooLarge {
         /// Size of the refused metadata in bytes, without the record's payload.
         size: usize,
-        /// The limit in bytes: always [`MAX_META_BYTES`].
+        /// The limit in bytes: always [`MAX_LARGE_META_BYTES`].
         limit: usize,
     },
     /// The record would make this append call too large. It fits into a new one.

@@ -49,8 +49,11 @@ pub const GROUP_HEADER_BYTES: usize = 64;
 pub const RECORD_HEADER_BYTES: usize = 8;
 /// Maximum payload of one record: 16 MiB, not counting its metadata.
 pub const MAX_RECORD_BYTES: usize = 16 << 20;
-/// Maximum metadata of one record: 64 KiB, in addition to its payload.
+/// Maximum metadata of one record in a frame without [`FEATURE_LARGE_META`]: 64 KiB, in addition to
+/// its payload.
 pub const MAX_META_BYTES: usize = 64 << 10;
+/// Maximum metadata of one record in any frame: as much as a payload, and room for a stream's head.
+pub const MAX_LARGE_META_BYTES: usize = MAX_RECORD_BYTES + MAX_META_BYTES;
 /// Maximum encoded size of the records of one append call. A record of maximum size fits, with its
 /// metadata and all headers.
 pub const MAX_GROUP_BYTES: usize = (16 << 20) + (128 << 10);
@@ -61,8 +64,10 @@ pub const MAX_BODY_BYTES: usize = MAX_GROUP_BYTES;
 pub const MAX_INDEX: u64 = u64::MAX >> 1;
 /// The frame format version that this code writes, and the newest that it reads.
 pub const FORMAT_VERSION: u8 = 1;
-/// The required feature bits that this code supports: none so far.
-pub const KNOWN_FEATURES: u32 = 0;
+/// The required feature bit of a frame in which metadata may exceed [`MAX_META_BYTES`].
+pub const FEATURE_LARGE_META: u32 = 1;
+/// The required feature bits that this code supports.
+pub const KNOWN_FEATURES: u32 = FEATURE_LARGE_META;
 
 /// Why bytes are not a valid frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

@@ -2,9 +2,9 @@
 
 use bytes::Bytes;
 use graven_frame::{
-    Body, Chain, FORMAT_VERSION, Frame, FrameError, GROUP_HEADER_BYTES, Group, GroupBuilder, GroupHeaderSpec,
-    HEADER_BYTES, HeaderSpec, Kind, MAX_BODY_BYTES, MAX_GROUP_BYTES, MAX_META_BYTES, MAX_RECORD_BYTES, RecordError,
-    combine_crc, decode_header,
+    Body, Chain, FEATURE_LARGE_META, FORMAT_VERSION, Frame, FrameError, GROUP_HEADER_BYTES, Group, GroupBuilder,
+    GroupHeaderSpec, HEADER_BYTES, HeaderSpec, Kind, MAX_BODY_BYTES, MAX_GROUP_BYTES, MAX_LARGE_META_BYTES,
+    MAX_META_BYTES, MAX_RECORD_BYTES, RecordError, combine_crc, decode_header,
 };
 use proptest::prelude::*;
 
@@ -160,7 +160,10 @@ fn claims_of_a_group_are_bounded() {
     assert!(matches!(change(GROUP_HEADER_BYTES, MAX_RECORD_BYTES as u32 + 1), Err(FrameError::TooLarge { .. })));
     assert!(matches!(change(GROUP_HEADER_BYTES, 8), Err(FrameError::Truncated { .. })));
     assert!(matches!(change(GROUP_HEADER_BYTES, 6), Err(FrameError::Malformed { .. })));
-    assert!(matches!(change(GROUP_HEADER_BYTES + 4, MAX_META_BYTES as u32 + 1), Err(FrameError::TooLarge { .. })));
+    assert!(matches!(
+        change(GROUP_HEADER_BYTES + 4, MAX_LARGE_META_BYTES as u32 + 1),
+        Err(FrameError::TooLarge { .. })
+    ));
 }
 
 #[test]
@@ -175,6 +178,28 @@ fn header_that_counts_other_records_than_its_groups_is_noticed() {
 }
 
 #[test]
+fn exactly_the_frames_with_large_metadata_require_its_feature_bit() {
+    let spec = HeaderSpec { kind: Kind::Records, term: 1, index: 1, base_offset: 0, count: 3, timestamp_ms: 0 };
+    for (size, is_large) in [(MAX_META_BYTES, false), (MAX_META_BYTES + 1, true)] {
+        let small = group(&[(vec![], b"a".to_vec())], GroupHeaderSpec::default());
+        let built = group(&[(vec![], vec![]), (vec![1; size], vec![])], GroupHeaderSpec::default());
+        let parsed = Group::parse(built.body().clone()).expect("encoded by this crate");
+        let marked = small.with_first_meta(&vec![1; size], None);
+        for group in [&built, &parsed, &parsed.with_first_meta(b"head", None), &marked] {
+            assert_eq!(group.has_large_meta(), is_large);
+        }
+        assert!(!marked.with_first_meta(b"", None).has_large_meta());
+
+        let body = Body::from_chunks(vec![small.body().concat(), built.body().concat()]);
+        let frame = Frame::seal(spec, Chain::START, body.clone(), body.crc());
+        assert_eq!(frame.header().required_features, if is_large { FEATURE_LARGE_META } else { 0 });
+        frame.check_groups().expect("well formed");
+        let unmarked = Frame::seal_requiring(0, spec, Chain::START, body.clone(), body.crc());
+        assert_eq!(unmarked.check_groups().is_err(), is_large);
+    }
+}
+
+#[test]
 fn largest_record_fits_and_a_larger_one_is_refused() {
     let mut builder = GroupBuilder::new();
     let (meta, payload) = (vec![1; MAX_META_BYTES], vec![2; MAX_RECORD_BYTES + 1]);
@@ -182,7 +207,7 @@ fn largest_record_fits_and_a_larger_one_is_refused() {
         builder.push(&[], &payload),
         Err(RecordError::PayloadTooLarge { size: payload.len(), limit: MAX_RECORD_BYTES })
     );
-    assert!(matches!(builder.push(&vec![0; MAX_META_BYTES + 1], b""), Err(RecordError::MetaTooLarge { .. })));
+    assert!(matches!(builder.push(&vec![0; MAX_LARGE_META_BYTES + 1], b""), Err(RecordError::MetaTooLarge { .. })));
     assert_eq!(builder.count(), 0);
     builder.push(&meta, &payload[1..]).expect("the largest record with the largest meta");
     assert!(matches!(builder.push(&meta, b""), Err(RecordError::GroupFull { .. })));

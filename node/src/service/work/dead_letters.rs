@@ -9,9 +9,11 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use graven_frame::{GroupBuilder, GroupHeaderSpec};
+use graven_frame::{GroupBuilder, GroupHeaderSpec, MAX_META_BYTES, MAX_RECORD_BYTES};
 use graven_net::server::{Caller, ErrorCode, Failure};
 use graven_net::tls::Role;
+use graven_protocol::record_fields::{Headers, RecordFields};
+use graven_protocol::record_meta::LARGE_META_LEVEL;
 use graven_protocol::stream_retention::{Keep, StreamRetention};
 use graven_protocol::streams::{Producer, STREAM_BIT, StreamHead};
 use graven_protocol::work::{WorkRecord, dead_letter_stream};
@@ -19,13 +21,14 @@ use graven_replica::streams::table::{NewStream, Stream, StreamCommand};
 use graven_replica::work::queue::{Delivery, State};
 use graven_replica::work::table::{CursorChange, CursorKey};
 use graven_replica::{Answer, Replica};
-use serde_json::json;
+use serde::Serialize;
+use serde_json::{Value, json};
 
 use super::change;
 use super::reads::read;
 use crate::ask::{ask, look};
 use crate::context::NodeContext;
-use crate::render::JsonMeta;
+use crate::render::{Form, JsonFields, JsonMeta};
 use crate::service::forward;
 use crate::service::rights::check_dead_letters;
 
@@ -33,6 +36,8 @@ const PAUSE: Duration = Duration::from_millis(500);
 /// A failed record's metadata is copied into its dead letter only up to this size. The copy is
 /// JSON, and must fit the limit on metadata even if every byte is escaped.
 const META_BYTES_MAX: usize = 8 << 10;
+/// Upper bound of a dead letter's [`StreamHead`], which has two names.
+const HEAD_BYTES_MAX: usize = 1 << 10;
 /// Number of producer ids that the leader tries for a cursor's dead letters.
 const PRODUCER_IDS: usize = 4;
 
@@ -116,7 +121,34 @@ async fn letter(
         }
         None => meta["trimmed"] = json!({"from": offset, "to": offset + records}),
     }
-    Ok((meta.to_string(), record.map(|record| record.payload).unwrap_or_default()))
+    let (own, payload) = record.map(|record| (record.meta, record.payload)).unwrap_or_default();
+    let takes_large = context.members.borrow().feature_level >= LARGE_META_LEVEL;
+    let large_room = if takes_large { MAX_RECORD_BYTES - payload.len() } else { 0 };
+    Ok((with_fields(meta, &own, large_room.max(MAX_META_BYTES - HEAD_BYTES_MAX)), payload))
+}
+
+/// Adds the key and the headers of the metadata `own` to a dead letter's JSON. If that takes more
+/// than `room` bytes, leaves out the headers and then the key, and sets `cut`.
+fn with_fields(mut letter: Value, own: &[u8], room: usize) -> String {
+    #[derive(Serialize)]
+    struct Joined<'a> {
+        #[serde(flatten)]
+        letter: &'a Value,
+        #[serde(flatten)]
+        fields: JsonFields<'a>,
+    }
+    let mut fields = RecordFields::of(own);
+    loop {
+        let joined = Joined { letter: &letter, fields: JsonFields::new(&fields, Form::Compact) };
+        let json = serde_json::to_string(&joined).unwrap_or_default();
+        if json.len() <= room || (fields.key.is_none() && fields.headers.is_empty()) {
+            return json;
+        }
+        if fields.headers.is_empty() {
+            fields.key = None;
+        }
+        (fields.headers, letter["cut"]) = (Headers::default(), true.into());
+    }
 }
 
 /// Creates the stream for the dead letters of `source`, unless it exists. Returns its id and name.
@@ -184,4 +216,23 @@ async fn append(
     pushed.map_err(|cause| Failure::refused(ErrorCode::TooLarge, cause.to_string()))?;
     let group = group.finish(GroupHeaderSpec { fence: Some(id | STREAM_BIT), ..GroupHeaderSpec::default() });
     context.forwarded_clients.append(node, &group).await.map(drop).map_err(forward::failure)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_letter_keeps_as_much_of_key_and_headers_as_fits() {
+        let mut fields = RecordFields { key: Some(vec![b'k'; 1000].into()), is_null: true, ..RecordFields::default() };
+        fields.headers.push(b"zeros", Some(&[0; 3000]));
+        let base = json!({"offset": 0, "cursor": "c", "attempts": 1, "error": ""});
+        let letter = |room| with_fields(base.clone(), &fields.encode(0), room);
+        let (whole, with_key, bare) = (letter(5200), letter(5000), letter(1000));
+        assert_eq!(RecordFields::of(whole.as_bytes()), fields, "the zeros are in base64");
+        let key_only = RecordFields { headers: Headers::default(), ..fields.clone() };
+        assert_eq!(RecordFields::of(with_key.as_bytes()), key_only);
+        assert_eq!(RecordFields::of(bare.as_bytes()), RecordFields { key: None, ..key_only });
+        assert_eq!([whole, with_key, bare].map(|json| json.contains("\"cut\":true")), [false, true, true]);
+    }
 }

@@ -1,0 +1,129 @@
+//! Keeps metadata above 64 KiB from clients of protocol version 1.
+//!
+//! Such a client would report a frame with [`FEATURE_LARGE_META`] as damage. It gets the records
+//! before the large one, and then `too_large`.
+
+use graven_frame::{
+    Body, Chain, FEATURE_LARGE_META, Frame, GroupBuilder, GroupHeader, GroupHeaderSpec, Header, HeaderSpec,
+    MAX_META_BYTES,
+};
+use graven_protocol::record_meta::LARGE_META_VERSION;
+
+use super::{ErrorCode, Failure};
+
+/// The version of the client protocol that a connection has negotiated.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ClientVersion(pub(super) u16);
+
+impl ClientVersion {
+    fn reads(self, frame: &Frame) -> bool {
+        self.0 >= LARGE_META_VERSION || frame.header().required_features & FEATURE_LARGE_META == 0
+    }
+
+    /// Cuts a subscription's frames before the first record from the offset `from` on that the
+    /// client cannot read. Returns the failure that must follow them, if there is such a record.
+    pub(super) fn cut_records(self, frames: &mut Vec<Frame>, from: u64) -> Option<Failure> {
+        for at in 0..frames.len() {
+            if self.reads(&frames[at]) {
+                continue;
+            }
+            let is_large = |record: &graven_frame::RecordRef<'_>| record.meta_len() > MAX_META_BYTES;
+            let large = frames[at].records().flatten().find(|(offset, record)| *offset >= from && is_large(record));
+            let large = large.map(|(offset, _)| offset);
+            match (readable_part(&frames[at], large.unwrap_or(u64::MAX)), large) {
+                (Some(part), None) => frames[at] = part,
+                (part, offset) => {
+                    let offset = offset.unwrap_or(frames[at].header().base_offset);
+                    frames.truncate(at);
+                    frames.extend(part);
+                    return Some(too_large(&format!("the record at offset {offset}"), offset));
+                }
+            }
+        }
+        None
+    }
+
+    /// Like [`ClientVersion::cut_records`] for a backup, whose frames must stay unchanged.
+    pub(super) fn cut_entries(self, frames: &mut Vec<Frame>) -> Option<Failure> {
+        let at = frames.iter().position(|frame| !self.reads(frame))?;
+        let Header { index, base_offset, .. } = *frames[at].header();
+        frames.truncate(at);
+        Some(too_large(&format!("a record of entry {index}"), base_offset))
+    }
+}
+
+fn too_large(what: &str, offset: u64) -> Failure {
+    let message = format!(
+        "{what} has more than {MAX_META_BYTES} bytes of key, headers and other metadata, which this client cannot \
+         read; upgrade it"
+    );
+    Failure::refused(ErrorCode::TooLarge, message).with("offset", offset).with("limit", MAX_META_BYTES as u64)
+}
+
+/// The records of `frame` before the offset `until`; `None` if there are none. Large metadata among
+/// them belongs to records that the client skips, and is shortened.
+fn readable_part(frame: &Frame, until: u64) -> Option<Frame> {
+    let Header { kind, term, index, base_offset, timestamp_ms, .. } = *frame.header();
+    let (mut offsets, mut chunks, mut count) = (base_offset..until, Vec::new(), 0);
+    for group in frame.groups().map_while(Result::ok) {
+        let mut builder = GroupBuilder::new();
+        for (record, _) in group.records().zip(&mut offsets) {
+            let meta = record.meta();
+            // Cannot fail: the result is no larger than the original group.
+            let _ = builder.push(&meta[..meta.len().min(MAX_META_BYTES)], &record.payload());
+        }
+        if builder.count() == 0 {
+            break;
+        }
+        count += builder.count();
+        let GroupHeader { session, sequence, expected_offset, fence, .. } = *group.header();
+        let part = builder.finish(GroupHeaderSpec { session, sequence, expected_offset, fence });
+        chunks.extend_from_slice(part.body().chunks());
+    }
+    let (spec, body) = (HeaderSpec { kind, term, index, base_offset, count, timestamp_ms }, Body::from_chunks(chunks));
+    let crc = body.crc();
+    (count > 0).then(|| Frame::seal(spec, Chain::START, body, crc))
+}
+
+#[cfg(test)]
+mod tests {
+    use graven_frame::Kind;
+
+    use super::*;
+
+    /// A frame with a group for each list of metadata sizes.
+    fn frame(base_offset: u64, groups: &[&[usize]]) -> Frame {
+        let group = |sizes: &&[usize]| {
+            let mut builder = GroupBuilder::new();
+            sizes.iter().for_each(|size| builder.push(&vec![1; *size], b"payload").expect("small"));
+            builder.finish(GroupHeaderSpec::default()).body().concat()
+        };
+        let (body, count) = (Body::from_chunks(groups.iter().map(group).collect()), groups.concat().len() as u32);
+        let spec = HeaderSpec { kind: Kind::Records, term: 1, index: 1, base_offset, count, timestamp_ms: 0 };
+        Frame::seal(spec, Chain::START, body.clone(), body.crc())
+    }
+
+    #[test]
+    fn an_old_client_gets_the_records_before_a_large_one_and_can_resume_after_it() {
+        const LARGE: usize = MAX_META_BYTES + 1;
+        let log = vec![frame(0, &[&[MAX_META_BYTES]]), frame(1, &[&[0], &[0, LARGE, 0]]), frame(5, &[&[LARGE]])];
+        let sent = |version, frames: &[Frame], from| {
+            let mut frames = frames.to_vec();
+            let failure = ClientVersion(version).cut_records(&mut frames, from);
+            for frame in &frames {
+                frame.verify(None).and_then(|()| frame.check_groups()).expect("intact");
+                assert!(version > 1 || frame.header().required_features == 0);
+            }
+            (frames.last().map(Frame::next_offset), failure.and_then(|failure| failure.number("offset")))
+        };
+        assert_eq!(sent(2, &log, 0), (Some(6), None));
+        assert_eq!(sent(1, &log, 0), (Some(3), Some(3)));
+        assert_eq!(sent(1, &log[1..], 4), (Some(5), Some(5)));
+        assert_eq!(sent(1, &log[2..], 5), (None, Some(5)));
+
+        let mut backup = log.clone();
+        assert_eq!(ClientVersion(2).cut_entries(&mut backup), None);
+        assert_eq!(ClientVersion(1).cut_entries(&mut backup).map(|it| it.code), Some(ErrorCode::TooLarge));
+        assert_eq!(backup, log[..1]);
+    }
+}
