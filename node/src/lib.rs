@@ -45,6 +45,7 @@ pub mod receipts;
 mod refused;
 #[doc(hidden)]
 pub mod render;
+pub mod render_topics;
 mod replica_requests;
 mod service;
 pub mod start;

@@ -34,6 +34,7 @@ mod status;
 pub mod stream_retention;
 pub mod streams;
 pub mod tokens;
+pub mod topic_info;
 pub mod topics;
 mod values;
 pub mod wire;

@@ -1,6 +1,8 @@
 """Consumer groups where they meet restricted callers, size limits and a change of the leader."""
 
+import json
 import ssl
+import urllib.request
 from typing import Any
 
 import wire
@@ -23,6 +25,15 @@ def connect(test: Test, token: str) -> wire.Connection:
 
     port = test.cluster.port(test.cluster.leader()) + 3
     return test.wait("the coordinator", lambda: suppressed(attempt))
+
+
+def described_groups(test: Test, token: str, topic: str) -> dict[str, tuple[str, int]]:
+    """The state and the number of members of a topic's groups, by name."""
+    url = f"https://127.0.0.1:{test.cluster.port('n1') + 2}/v1/streams/{topic}"
+    tls = ssl.create_default_context(cafile=test.cluster.dir / "ca.crt")
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=tls))
+    with opener.open(urllib.request.Request(url, headers={"authorization": f"Bearer {token}"})) as response:
+        return {it["name"]: (it["state"], it["members"]) for it in json.load(response)["groups"]}
 
 
 class Member:
@@ -83,6 +94,9 @@ def check_groups(test: Test) -> None:
     wide.send_join()
     wide.settle()
     equal([members(token) for token in (shop, mail, rival, admin)], [1, 1, 0, 2], "the members that each caller sees")
+    described = [described_groups(test, token, "shop") for token in (shop, rival, admin)]
+    equal([it["app"] for it in described], [("Stable", 1), ("Empty", 0), ("Stable", 1)], "the group in a description")
+    equal(described[2].get("left"), ("Stable", 1), "a group without a commit in a description")
     for token in (rival, admin):
         equal(Member(test, token, "app", "new", ["shop"]).joined(), FORBIDDEN, "a second team in one topic")
     equal([commit(rival, "shop"), commit(admin, "shop")], [FORBIDDEN, UNKNOWN_MEMBER], "commits in a consumed topic")

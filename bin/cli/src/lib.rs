@@ -72,6 +72,7 @@ mod snapshots;
 mod start;
 mod status;
 mod streams;
+mod topic_info;
 mod transfer;
 mod trial;
 mod trim;

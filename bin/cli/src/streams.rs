@@ -7,11 +7,13 @@ use graven_net::client::{Client, CursorInfo, Keep, StreamAttributes, StreamChang
 use graven_node::config::parse_duration;
 use graven_node::range::parse_time;
 use graven_node::render::{JsonRetention, JsonStream, KeepBytes, exact_age, parse_keep, parse_keep_bytes};
-use graven_protocol::topics::PARTITIONS_MAX;
+use graven_node::render_topics::JsonWhole;
+use graven_protocol::topics::{PARTITIONS_MAX, split_partition};
 use serde::Serialize;
 use serde_json::json;
 
 use super::error::{CliResult, ErrorCode, Failure};
+use super::topic_info::{Whole, if_known, print_topics, topics};
 use super::{Global, context, out};
 
 /// List, create, change and drop streams: parts of the log with offsets of their own
@@ -31,6 +33,9 @@ enum Action {
         /// The prefix; without it all streams are listed
         #[arg(default_value = "")]
         prefix: String,
+        /// Show each topic as one row, with the sums of its partitions
+        #[arg(long)]
+        topics: bool,
     },
     /// Create a stream with a type, a retention or a time to live; the first append creates one too
     #[command(
@@ -77,7 +82,7 @@ enum Action {
         #[arg(long, value_name = "OFFSET")]
         before: u64,
     },
-    /// Show a stream
+    /// Show a stream, with the partitions and the groups of its topic
     Info {
         /// The name
         name: String,
@@ -136,12 +141,15 @@ struct JsonDetails<'a> {
     #[serde(flatten)]
     retention: JsonRetention,
     cursors: &'a [CursorInfo],
+    /// `None` if the node is too old to describe topics.
+    #[serde(flatten)]
+    whole: Option<JsonWhole<'a>>,
 }
 
 impl JsonDetails<'_> {
-    fn of<'a>(details: &'a StreamDetails, cursors: &'a [CursorInfo]) -> JsonDetails<'a> {
+    fn of<'a>(details: &'a StreamDetails, cursors: &'a [CursorInfo], whole: Option<&'a Whole>) -> JsonDetails<'a> {
         let (stream, retention) = (JsonStream::of(&details.info), JsonRetention::of(details.retention));
-        JsonDetails { stream, first_offset: details.first_offset, retention, cursors }
+        JsonDetails { stream, first_offset: details.first_offset, retention, cursors, whole: whole.map(Whole::json) }
     }
 
     fn table(&self) -> String {
@@ -176,13 +184,8 @@ impl Stream {
 impl Action {
     async fn run(&self, client: &Client, global: &Global) -> CliResult {
         match self {
-            Action::List { prefix } => {
-                let streams = client.streams(prefix).await?;
-                let values: Vec<_> = streams.iter().map(JsonStream::of).collect();
-                out::print_result(global, &json!({"streams": values}), || {
-                    out::table(&HEADINGS, 1..3, values.iter().map(row))
-                })
-            }
+            Action::List { prefix, topics: true } => print_topics(client, prefix, global).await,
+            Action::List { prefix, topics: false } => print_streams(client, prefix, global).await,
             Action::Create { name, content_type, ttl, expires, partitions, retention } => {
                 let attributes =
                     StreamAttributes { content_type: content_type.clone(), ttl_seconds: *ttl, expires_ms: *expires };
@@ -211,8 +214,11 @@ impl Action {
             Action::Info { name } => {
                 let details = client.stream(name).details().await?.ok_or_else(|| unknown(name))?;
                 let cursors = client.stream_cursors(Some(name)).await?;
-                let details = JsonDetails::of(&details, &cursors);
-                out::print_result(global, &details, || details.table())
+                let whole = Whole::of(client, name).await?;
+                let details = JsonDetails::of(&details, &cursors, whole.as_ref());
+                out::print_result(global, &details, || {
+                    details.table() + &whole.as_ref().map(Whole::tables).unwrap_or_default()
+                })
             }
             Action::Close { name } => {
                 client.stream(name).close().await?;
@@ -224,6 +230,51 @@ impl Action {
             }
         }
     }
+}
+
+/// A stream in a list.
+#[derive(Serialize)]
+struct JsonListed<'a> {
+    #[serde(flatten)]
+    stream: JsonStream<'a>,
+    #[serde(flatten)]
+    place: Option<Place<'a>>,
+}
+
+/// The place of a stream in a topic with several partitions.
+#[derive(Serialize)]
+struct Place<'a> {
+    topic: &'a str,
+    partition: u32,
+    partitions: u32,
+}
+
+async fn print_streams(client: &Client, prefix: &str, global: &Global) -> CliResult {
+    let streams = client.streams(prefix).await?;
+    let has_numbers = streams.iter().any(|stream| split_partition(&stream.name).1 > 0);
+    let topics = if has_numbers { if_known(topics(client, prefix).await)?.unwrap_or_default() } else { Vec::new() };
+    let place = |name: &str| {
+        let count = |name: &str| {
+            let at = topics.binary_search_by(|topic| topic.first.name.as_str().cmp(name)).ok()?;
+            Some((topics[at].first.name.as_str(), topics[at].partitions))
+        };
+        let (topic, partition) = if count(name).is_some() { (name, 0) } else { split_partition(name) };
+        let (topic, partitions) = count(topic).filter(|(_, partitions)| *partitions > 1)?;
+        Some(Place { topic, partition, partitions })
+    };
+    let listed: Vec<_> =
+        streams.iter().map(|it| JsonListed { stream: JsonStream::of(it), place: place(&it.name) }).collect();
+    out::print_result(global, &json!({"streams": listed}), || {
+        if listed.iter().all(|it| it.place.is_none()) {
+            return out::table(&HEADINGS, 1..3, listed.iter().map(|it| row(&it.stream)));
+        }
+        let row = |JsonListed { stream, place }: &JsonListed<'_>| {
+            let place =
+                place.as_ref().map_or_else(|| "-".to_owned(), |it| format!("{} of {}", it.partition, it.partitions));
+            [&row(stream)[..], &[place]].concat()
+        };
+        out::table(&[&HEADINGS[..], &["partition"]].concat(), 1..3, listed.iter().map(row))
+    })
 }
 
 pub(crate) fn unknown(name: &str) -> Failure {

@@ -47,6 +47,7 @@ mod stream_events;
 mod stream_reads;
 mod streams;
 mod tokens;
+mod topics;
 mod work;
 
 use std::sync::{Arc, OnceLock};

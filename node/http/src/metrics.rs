@@ -6,8 +6,11 @@
 use std::fmt;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use futures_util::future::BoxFuture;
+use graven_net::server::Failure;
 use graven_net::task;
 use graven_node::handle::{NodeHandle, open_files, process_usage};
+use graven_protocol::topic_info::{GroupInfo, TopicInfo};
 use graven_protocol::work::CursorInfo;
 use graven_protocol::{LatencyHistogram, NodeState, NodeValue, Stage, bucket_of};
 use graven_raft::Role;
@@ -33,10 +36,12 @@ pub(crate) async fn answer(port: &HttpPort) -> Result<Response<Body>, HttpError>
         DiskSpace { total_bytes: place.total_bytes, free_bytes: place.free_bytes }
     });
     let disk = tokio::time::timeout(DISK_TIMEOUT, disk).await.ok().and_then(Result::ok);
-    // Only the leader reports cursors, so that each has one time series.
-    let leads = node.view().borrow().role == Role::Leader;
-    let cursors = if leads { tokio::time::timeout(DISK_TIMEOUT, node.lagging_cursors()).await.ok() } else { None };
-    let cursors = cursors.and_then(Result::ok).unwrap_or_default();
+    // Only the leader reports cursors, groups and topics, so that each has one time series.
+    let (cursors, groups, topics) = if node.view().borrow().role == Role::Leader {
+        tokio::join!(in_time(node.lagging_cursors()), in_time(node.lagging_groups()), in_time(node.largest_topics()))
+    } else {
+        Default::default()
+    };
     let mut of_node = Registry::with_prefix("graven");
     of_node.register_collector(Box::new(NodeMetrics {
         node: node.clone(),
@@ -44,6 +49,8 @@ pub(crate) async fn answer(port: &HttpPort) -> Result<Response<Body>, HttpError>
         followers: port.live.followers(),
         requests: port.requests.read(),
         cursors,
+        groups,
+        topics,
     }));
     let mut of_process = Registry::with_prefix("process");
     of_process.register_collector(Box::new(ProcessMetrics { started: port.started }));
@@ -59,6 +66,11 @@ pub(crate) async fn answer(port: &HttpPort) -> Result<Response<Body>, HttpError>
 /// How long `/metrics` waits for the disk's free space before it leaves that metric out.
 const DISK_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// The items of a list; none if they are late, because the other metrics must still be served.
+async fn in_time<T>(list: BoxFuture<'_, Result<Vec<T>, Failure>>) -> Vec<T> {
+    tokio::time::timeout(DISK_TIMEOUT, list).await.ok().and_then(Result::ok).unwrap_or_default()
+}
+
 struct NodeMetrics {
     node: NodeHandle,
     /// `None` if the disk did not answer in time.
@@ -66,6 +78,8 @@ struct NodeMetrics {
     followers: usize,
     requests: Vec<(&'static str, u64)>,
     cursors: Vec<CursorInfo>,
+    groups: Vec<GroupInfo>,
+    topics: Vec<TopicInfo>,
 }
 
 struct DiskSpace {
@@ -95,6 +109,7 @@ impl Collector for NodeMetrics {
         out.of_cursors("cursor_still_seconds", "Time since the cursor last moved.", cursors, |it| {
             it.still_ms as f64 / 1e3
         })?;
+        self.topics(&mut out)?;
         for stat in self.node.stats() {
             match stat.value {
                 NodeValue::Number(number) => out.counter(stat.name, stat.help, number as f64)?,
@@ -144,6 +159,32 @@ impl NodeMetrics {
         out.gauge("archive_missing_files", "Files of the archive that are missing or damaged here.", missing)?;
         out.gauge("http_streams", "Callers that follow the log over HTTP.", self.followers as u64)?;
         out.counters("http_requests_total", "HTTP requests by status class.", "code", &self.requests)
+    }
+
+    /// Writes the metrics of whole topics and of their groups.
+    fn topics(&self, out: &mut Out<'_>) -> fmt::Result {
+        let mut of_topics = |name, help, kind, value: fn(&TopicInfo) -> u64| {
+            let labelled = |it: &TopicInfo| (vec![("topic", escaped(&it.first.name))], value(it) as f64);
+            out.series(name, help, kind, self.topics.iter().map(labelled).collect())
+        };
+        of_topics("topic_partitions", "Partitions of the topic.", MetricType::Gauge, |it| it.partitions.into())?;
+        of_topics("topic_appended_records", "Records appended to all partitions.", MetricType::Counter, |it| {
+            it.appended
+        })?;
+        of_topics("topic_kept_bytes", "Bytes that the partitions have not trimmed.", MetricType::Gauge, |it| {
+            it.kept_bytes
+        })?;
+        let mut of_groups = |name, help, value: fn(&GroupInfo) -> f64| {
+            let labelled =
+                |it: &GroupInfo| (vec![("topic", escaped(&it.topic)), ("group", escaped(&it.name))], value(it));
+            out.series(name, help, MetricType::Gauge, self.groups.iter().map(labelled).collect())
+        };
+        of_groups("group_members", "Kafka's members, or workers that hold records.", |it| it.members as f64)?;
+        of_groups("group_lag_records", "Records of all partitions that are not acknowledged.", |it| it.lag as f64)?;
+        of_groups("group_lag_seconds", "Age of the oldest of those records.", |it| it.lag_ms as f64 / 1e3)?;
+        of_groups("group_stalled_seconds", "Longest wait of records at a cursor that does not move.", |it| {
+            it.stalled_ms as f64 / 1e3
+        })
     }
 
     /// Writes the health metrics of the log, the disk and the certificate.
@@ -261,16 +302,23 @@ impl Out<'_> {
         cursors: &[CursorInfo],
         value: fn(&CursorInfo) -> f64,
     ) -> fmt::Result {
-        if cursors.is_empty() {
+        let labelled =
+            |it: &CursorInfo| (vec![("stream", escaped(&it.stream)), ("cursor", escaped(&it.name))], value(it));
+        self.series(name, help, MetricType::Gauge, cursors.iter().map(labelled).collect())
+    }
+
+    /// Writes a gauge or a counter with one sample for each set of labels; nothing without any.
+    fn series(&mut self, name: &str, help: &str, kind: MetricType, samples: Vec<(Labels, f64)>) -> fmt::Result {
+        if samples.is_empty() {
             return Ok(());
         }
-        let mut metric = self.describe(name, help, MetricType::Gauge)?;
-        for cursor in cursors {
-            // The encoder does not escape labels. Names have no control characters.
-            let stream = cursor.stream.replace('\\', "\\\\").replace('"', "\\\"");
-            metric
-                .encode_family(&[("stream", stream.as_str()), ("cursor", &cursor.name)])?
-                .encode_gauge(&value(cursor))?;
+        let mut metric = self.describe(name, help, kind)?;
+        for (labels, value) in samples {
+            let mut sample = metric.encode_family(&labels)?;
+            match kind {
+                MetricType::Counter => sample.encode_counter::<NoLabelSet, _, f64>(&value, None)?,
+                _ => sample.encode_gauge(&value)?,
+            }
         }
         Ok(())
     }
@@ -290,6 +338,13 @@ impl Out<'_> {
     ) -> Result<MetricEncoder<'a>, fmt::Error> {
         self.0.encode_descriptor(name, help.trim_end_matches('.'), None, kind)
     }
+}
+
+type Labels = Vec<(&'static str, String)>;
+
+/// Escapes the value of a label, which the encoder does not do.
+fn escaped(name: &str) -> String {
+    name.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n")
 }
 
 type Exemplars = std::collections::HashMap<usize, Exemplar<NoLabelSet, f64>>;

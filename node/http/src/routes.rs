@@ -16,7 +16,7 @@ use super::connections::Peer;
 use super::errors::HttpError;
 use super::locks::{self, LockPath};
 use super::tokens::{Resource, digest_of};
-use super::{HttpPort, append, events, health, keys, metrics, read, request_headers, status, streams, work};
+use super::{HttpPort, append, events, health, keys, metrics, read, request_headers, status, streams, topics, work};
 
 /// Entry point for every HTTP request: checks host and origin, routes the request, and adds the
 /// common response headers.
@@ -145,6 +145,16 @@ async fn route(
         _ if let Some(name) = path.strip_prefix("/v1/streams/") => {
             if reads {
                 streams::info(&by()?, parts, name).await
+            } else {
+                Err(HttpError::method("GET, HEAD"))
+            }
+        }
+        "/v1/topics" if reads => topics::list(&by()?, parts).await,
+        "/v1/groups" if reads => topics::groups(&by()?, parts).await,
+        "/v1/topics" | "/v1/groups" => Err(HttpError::method("GET, HEAD")),
+        _ if let Some(name) = path.strip_prefix("/v1/groups/") => {
+            if reads {
+                topics::group(&by()?, parts, name).await
             } else {
                 Err(HttpError::method("GET, HEAD"))
             }

@@ -143,18 +143,19 @@ pub(crate) async fn list(by: &Admitted, parts: &Parts) -> Result<Response<Body>,
     }
 }
 
-/// `GET /v1/streams/NAME`: one stream with its first offset and the first page of its cursors.
-/// `name` is still percent-encoded.
+/// `GET /v1/streams/NAME`: one stream with its first offset, its partitions, and the first page of
+/// its cursors and groups. `name` is still percent-encoded.
 pub(crate) async fn info(by: &Admitted, parts: &Parts, name: &str) -> Result<Response<Body>, HttpError> {
     Query::of(parts)?.finish()?;
     let name = path_name(name)?;
     let details = by.run(&DescribeStream(name.clone())).await?.ok_or_else(|| missing(&name))?;
     let stream = with_retention(by, std::slice::from_ref(&details.info)).await?.pop().ok_or_else(|| missing(&name))?;
-    let (cursors, more) = by.run(&DescribeCursors::List { stream: Some(name), after: None }).await?;
+    let (cursors, more) = by.run(&DescribeCursors::List { stream: Some(name.clone()), after: None }).await?;
     let mut json = json!(stream);
     json["first_offset"] = details.first_offset.into();
     json["cursors"] = cursors.iter().map(json_listed_cursor).collect();
     json["more_cursors"] = more.into();
+    super::topics::add_whole(by, &name, &mut json).await?;
     Ok(json_response(&json))
 }
 

@@ -45,6 +45,9 @@ fn milliseconds(query: &mut Query, name: &str) -> Result<Option<u64>, HttpError>
 /// `GET /v1/cursors`: lists the cursors of one stream or of all, one line of JSON each.
 pub(crate) async fn list(by: &Admitted, parts: &Parts) -> Result<Response<Body>, HttpError> {
     let mut query = Query::of(parts)?;
+    if let Some(topic) = query.take("topic") {
+        return super::topics::cursors(by, topic, query).await;
+    }
     let (stream, is_lagging) = (query.take("stream"), query.take("lagging").is_some());
     query.finish()?;
     let (mut lines, mut after) = (String::new(), None);

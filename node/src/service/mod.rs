@@ -35,6 +35,7 @@ pub(crate) mod streams;
 pub(crate) mod subscriptions;
 pub(crate) mod token_cache;
 mod tokens;
+mod topic_info;
 mod topics;
 pub(crate) mod work;
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use graven_net::server::{Caller, ErrorCode, Failure, Role};
-use graven_protocol::{archive, audit, keys, operation, receipts, stream_retention, tokens, topics, work};
+use graven_protocol::{archive, audit, keys, operation, receipts, stream_retention, tokens, topic_info, topics, work};
 
 use super::audit::audited;
 use super::execute::{Change, Execute};
@@ -34,6 +34,9 @@ static OPERATIONS: &[Entry] = &[
     entry::<stream_retention::TrimStream>(),
     entry::<tokens::AddRestrictedToken>(),
     entry::<tokens::TokenScopes>(),
+    entry::<topic_info::DescribeGroups>(),
+    entry::<topic_info::DescribePartitions>(),
+    entry::<topic_info::ListTopics>(),
     entry::<work::DescribeCursors>(),
     entry::<work::FinishWork>(),
     entry::<work::ManageCursor>(),

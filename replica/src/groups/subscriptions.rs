@@ -19,17 +19,22 @@ impl ConsumerGroup {
     /// restricted callers, who can name topics that they may not read.
     #[must_use]
     pub fn subscriptions(&self) -> Vec<String> {
-        let alone = wire::decode::<DECODED_BYTES_MAX, Members>(&self.members).map(|first| (first, Vec::new()));
-        let all = alone.or_else(|_| wire::decode::<DECODED_BYTES_MAX, _>(&self.members));
-        let teams = all.into_iter().flat_map(|(first, others)| std::iter::once(first).chain(others));
+        let teams = teams_in(&self.members);
         let consumers = teams.filter(|((_, is_restricted), _, kind, ..)| !is_restricted && kind == "consumer");
         let members = consumers.flat_map(|(.., members)| members);
         members.filter_map(|member| topics_in(&member.6.first()?.1)).flatten().collect()
     }
 }
 
+/// Decodes the stored members of each team; none if the bytes are invalid.
+pub(super) fn teams_in(stored: &[u8]) -> impl Iterator<Item = Members> {
+    let alone = wire::decode::<DECODED_BYTES_MAX, Members>(stored).map(|first| (first, Vec::new()));
+    let all = alone.or_else(|_| wire::decode::<DECODED_BYTES_MAX, _>(stored));
+    all.into_iter().flat_map(|(first, others)| std::iter::once(first).chain(others))
+}
+
 /// Reads the start of Kafka's `ConsumerProtocolSubscription`: a version, and an array of topics.
-fn topics_in(metadata: &[u8]) -> Option<Vec<String>> {
+pub(super) fn topics_in(metadata: &[u8]) -> Option<Vec<String>> {
     let (count, mut rest) = metadata.get(2..)?.split_first_chunk::<4>()?;
     let mut topics = Vec::new();
     for _ in 0..i32::from_be_bytes(*count) {

@@ -46,7 +46,7 @@ pub struct WorkQueue {
     /// Number of records that were moved to the dead letters.
     pub failed: u64,
     /// Whether a worker has ever taken records. Only admins may then move the cursor.
-    pub(crate) has_workers: bool,
+    pub has_workers: bool,
     /// When [`WorkQueue::offset`] last changed, in milliseconds since 1970.
     pub moved_ms: u64,
 }

@@ -278,7 +278,8 @@ impl StreamCursors {
 
     /// The consumer group that the cursor `row` belongs to. `None` if another protocol has used or
     /// moved the cursor since the group's last commit.
-    pub(super) fn group_of(&self, stream: u64, name: &str, row: &WorkQueue) -> Option<&ConsumerGroup> {
+    #[must_use]
+    pub fn group_of(&self, stream: u64, name: &str, row: &WorkQueue) -> Option<&ConsumerGroup> {
         let group = self.groups.get(name)?;
         (group.offsets.get(&stream)?.cursor == row.offset() && !row.has_workers).then_some(group)
     }

@@ -31,6 +31,8 @@ pub(super) struct ClusterFacts {
     pub(super) front: Option<LogFront>,
     /// The cursors of streams that lag most.
     pub(super) cursors: Vec<graven_net::client::CursorInfo>,
+    /// The groups that lag most; `None` if the node did not describe them.
+    pub(super) groups: Option<Vec<graven_protocol::topic_info::GroupInfo>>,
     /// The expiry dates and key permissions of this client's own credentials.
     pub(super) client: Credentials,
     /// The error message if connecting failed because a certificate was refused, by either side.

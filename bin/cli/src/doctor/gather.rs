@@ -12,6 +12,7 @@ use graven_node::internals::check_may_start;
 use graven_node::{StartError, certificate, health};
 use graven_protocol::SyncHealth;
 use graven_protocol::stream_retention::DescribeFront;
+use graven_protocol::topic_info::DescribeGroups;
 use graven_wal::{OpenError, RealDisk};
 use tokio::task::JoinSet;
 
@@ -47,6 +48,7 @@ async fn cluster_facts(config: &ClientConfig, global: &Global) -> CliResult<Clus
                 members: None,
                 front: None,
                 cursors: Vec::new(),
+                groups: None,
                 client: credentials,
                 refused: Some(error.message),
                 refusals: [].into(),
@@ -72,6 +74,7 @@ async fn cluster_facts(config: &ClientConfig, global: &Global) -> CliResult<Clus
         members: None,
         front: None,
         cursors: Vec::new(),
+        groups: None,
         client: credentials,
         refused: None,
         refusals: [].into(),
@@ -81,6 +84,7 @@ async fn cluster_facts(config: &ClientConfig, global: &Global) -> CliResult<Clus
         facts.members = client.members().await.ok();
         facts.front = client.run(&DescribeFront).await.ok().flatten();
         facts.cursors = crate::status::lagging_cursors(&client).await;
+        facts.groups = client.run(&DescribeGroups::Lagging).await.ok().map(|(groups, _)| groups);
     }
     let mut asked = JoinSet::new();
     for node in facts.status.nodes.iter().filter(|node| node.reachable) {

@@ -14,6 +14,7 @@ mod requests;
 mod rights;
 mod shares;
 mod stream_reads;
+mod topics;
 mod work;
 
 use std::io::{BufRead, BufReader};

@@ -106,7 +106,7 @@ fn describe(replica: &Replica, stream: &Arc<Stream>, name: &str, queue: &WorkQue
     (Arc::clone(stream), info)
 }
 
-fn unfinished((offset, it): (&u64, &Delivery)) -> Unfinished {
+pub(crate) fn unfinished((offset, it): (&u64, &Delivery)) -> Unfinished {
     let state = match it.state {
         State::Held if it.until_ms > now_ms() => "held",
         State::Held | State::Waiting => "waiting",
@@ -124,6 +124,11 @@ fn unfinished((offset, it): (&u64, &Delivery)) -> Unfinished {
     }
 }
 
+/// When a record was appended; `None` if it is trimmed or unreadable.
+pub(crate) async fn timestamp_at(context: &NodeContext, stream: Arc<Stream>, offset: u64) -> Option<u64> {
+    Some(read(context, (stream, None), vec![(offset, 0)], 0).await.ok()?.found.pop()?.timestamp)
+}
+
 /// Fills in the age of each cursor's oldest unacknowledged record.
 async fn with_ages(context: &NodeContext, found: Found) -> Result<Vec<CursorInfo>, Failure> {
     // Cursors that are at the same record share one read.
@@ -132,11 +137,7 @@ async fn with_ages(context: &NodeContext, found: Found) -> Result<Vec<CursorInfo
         if info.offset < stream.info.next_offset {
             let timestamp = match timestamps.entry((stream.info.id, info.offset)) {
                 Entry::Occupied(known) => *known.get(),
-                Entry::Vacant(new) => {
-                    let read = read(context, (stream, None), vec![(info.offset, 0)], 0).await;
-                    let oldest = read.ok().and_then(|mut read| read.found.pop());
-                    *new.insert(oldest.map(|record| record.timestamp))
-                }
+                Entry::Vacant(new) => *new.insert(timestamp_at(context, stream, info.offset).await),
             };
             // If the record is trimmed or unreadable, its timestamp is unknown. Use the time since
             // the cursor last moved instead.

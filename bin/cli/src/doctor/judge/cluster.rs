@@ -48,11 +48,12 @@ pub(super) fn judge(cluster: &ClusterFacts, now_ms: u64, found: &mut Found) {
     if let Some(front) = &cluster.front {
         log_front(front, found);
     }
-    cluster
-        .cursors
-        .iter()
-        .filter(|it| it.still_ms.min(it.lag_ms) >= STALLED_MS)
-        .for_each(|it| cursor_stalled(it, found));
+    if let Some(groups) = &cluster.groups {
+        groups.iter().filter(|it| it.stalled_ms >= STALLED_MS).for_each(|it| group_stalled(it, found));
+    } else {
+        let stalled = cluster.cursors.iter().filter(|it| it.still_ms.min(it.lag_ms) >= STALLED_MS);
+        stalled.for_each(|it| cursor_stalled(it, found));
+    }
     for graven_net::client::CursorInfo { name, stream, .. } in cluster.cursors.iter().filter(|it| it.full) {
         let what = format!("the work queue {name} of {stream:?} gives out no new records: too many are unfinished");
         let advice = "`graven cursor info NAME --stream STREAM` shows their errors; fix the cause, then use `graven cursor retry` or `skip`";
@@ -62,6 +63,17 @@ pub(super) fn judge(cluster: &ClusterFacts, now_ms: u64, found: &mut Found) {
 
 /// A cursor is stalled if it has not moved for this long although records have been waiting.
 const STALLED_MS: u64 = 600_000;
+
+fn group_stalled(group: &graven_protocol::topic_info::GroupInfo, found: &mut Found) {
+    let graven_protocol::topic_info::GroupInfo { name, topic, lag, stalled_ms, uncommitted, .. } = group;
+    let mut what =
+        format!("the cursor {name} of {topic:?} has not moved for {} min, and {lag} records wait", stalled_ms / 60_000);
+    if *uncommitted > 0 {
+        what += &format!("; it has no commit in {uncommitted} of the partitions");
+    }
+    let advice = "`graven cursor info NAME --topic TOPIC` shows where it stands; start its consumer for all partitions, or use `graven cursor skip`, `set` or `drop`";
+    found.add(Level::Warning, "cursor_stalled", None, what, advice);
+}
 
 fn cursor_stalled(cursor: &graven_net::client::CursorInfo, found: &mut Found) {
     let graven_net::client::CursorInfo { name, stream, offset, lag, still_ms, .. } = cursor;

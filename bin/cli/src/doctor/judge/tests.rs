@@ -78,6 +78,7 @@ fn well() -> ClusterFacts {
         client: Credentials { certificate_expires: far.clone(), ca_expires: far, readable_keys: Vec::new() },
         front: None,
         cursors: Vec::new(),
+        groups: None,
         refused: None,
         refusals: [].into(),
     }
@@ -285,6 +286,19 @@ fn certificates_are_told_of_before_they_end() {
     assert_eq!((one(&one_node), exit_code(&one_node)), ((Level::Error, "certificate_refused", Some("n2")), 5));
     let refused = found(|cluster| cluster.refused = Some("it is of another cluster".into()));
     assert_eq!((one(&refused), exit_code(&refused)), ((Level::Error, "certificate_refused", None), 5));
+}
+
+#[test]
+fn a_stalled_group_is_reported_once_for_all_its_partitions() {
+    let cursor = graven_net::client::CursorInfo { still_ms: 600_000, lag_ms: 600_000, ..Default::default() };
+    let stalled = |groups| {
+        found(|cluster| {
+            (cluster.cursors, cluster.groups) = (vec![cursor.clone(); 3], groups);
+        })
+    };
+    let group = graven_protocol::topic_info::GroupInfo { stalled_ms: 600_000, uncommitted: 2, ..Default::default() };
+    assert_eq!(one(&stalled(Some(vec![group]))), (Level::Warning, "cursor_stalled", None));
+    assert_eq!(stalled(None).len(), 3, "an older node describes only cursors");
 }
 
 #[test]

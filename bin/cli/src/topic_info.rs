@@ -1,0 +1,93 @@
+//! What `stream list`, `stream info` and `doctor` show of whole topics and their groups.
+
+use graven_net::client::{Client, RequestError};
+use graven_node::render_topics::{JsonWhole, json_topic};
+use graven_protocol::ErrorCode;
+use graven_protocol::topic_info::{
+    DescribeGroups, DescribePartitions, GroupInfo, ListTopics, PartitionInfo, TopicInfo,
+};
+use serde_json::json;
+
+use super::error::CliResult;
+use super::{Global, out};
+
+/// The partitions and groups of a topic.
+pub(crate) struct Whole {
+    partitions: Vec<PartitionInfo>,
+    groups: Vec<GroupInfo>,
+}
+
+impl Whole {
+    /// `None` if the node is too old to describe topics.
+    pub(crate) async fn of(client: &Client, topic: &str) -> CliResult<Option<Whole>> {
+        let Some(partitions) = if_known(client.run(&DescribePartitions(topic.to_owned())).await)? else {
+            return Ok(None);
+        };
+        let mut groups: Vec<GroupInfo> = Vec::new();
+        loop {
+            let after = groups.last().map(|last| last.name.clone()).unwrap_or_default();
+            let (page, more) = client.run(&DescribeGroups::List { topic: topic.to_owned(), after }).await?;
+            groups.extend(page);
+            if !more {
+                return Ok(Some(Whole { partitions, groups }));
+            }
+        }
+    }
+
+    pub(crate) fn json(&self) -> JsonWhole<'_> {
+        JsonWhole::of(&self.partitions, &self.groups)
+    }
+
+    /// The tables of partitions and groups, each after an empty line.
+    pub(crate) fn tables(&self) -> String {
+        let row = |it: &PartitionInfo| {
+            [it.partition.into(), it.first_offset, it.next_offset, it.records(), it.bytes].map(|it| it.to_string())
+        };
+        let (records, bytes) = (self.json().records, self.partitions.iter().map(|it| it.bytes).sum::<u64>());
+        let all = ["all".to_owned(), "-".to_owned(), "-".to_owned(), records.to_string(), bytes.to_string()];
+        let rows = self.partitions.iter().map(row).chain((self.partitions.len() > 1).then_some(all));
+        let partitions = out::table(&["partition", "first_offset", "next_offset", "records", "bytes"], 0.., rows);
+        if self.groups.is_empty() {
+            return format!("\n{partitions}");
+        }
+        let row = |it: &GroupInfo| {
+            let numbers = [it.members, it.lag, it.lag_ms / 1000, it.uncommitted.into()].map(|it| it.to_string());
+            [&[out::column(&it.name), it.kind.clone(), it.state.clone()][..], &numbers].concat()
+        };
+        let headings = ["group", "kind", "state", "members", "lag", "lag_seconds", "uncommitted"];
+        format!("\n{partitions}\n{}", out::table(&headings, 3.., self.groups.iter().map(row)))
+    }
+}
+
+/// The reply to an operation; `None` if the node is too old to know it.
+pub(crate) fn if_known<T>(reply: Result<T, RequestError>) -> Result<Option<T>, RequestError> {
+    match reply {
+        Err(error) if error.code() == ErrorCode::Usage => Ok(None),
+        reply => reply.map(Some),
+    }
+}
+
+/// The topics whose names begin with `prefix`, in order of name.
+pub(crate) async fn topics(client: &Client, prefix: &str) -> Result<Vec<TopicInfo>, RequestError> {
+    let mut all: Vec<TopicInfo> = Vec::new();
+    loop {
+        let after = all.last().map(|last| last.first.name.clone()).unwrap_or_default();
+        let (page, more) = client.run(&ListTopics { prefix: prefix.to_owned(), after }).await?;
+        all.extend(page);
+        if !more {
+            return Ok(all);
+        }
+    }
+}
+
+/// `graven stream list --topics`.
+pub(crate) async fn print_topics(client: &Client, prefix: &str, global: &Global) -> CliResult {
+    let topics = topics(client, prefix).await?;
+    let row = |it: &TopicInfo| {
+        let numbers = [it.partitions.into(), it.appended, it.kept_records, it.kept_bytes].map(|it| it.to_string());
+        [&[out::column(&it.first.name)][..], &numbers].concat()
+    };
+    out::print_result(global, &json!({"topics": topics.iter().map(json_topic).collect::<Vec<_>>()}), || {
+        out::table(&["name", "partitions", "appended", "kept_records", "kept_bytes"], 1.., topics.iter().map(row))
+    })
+}

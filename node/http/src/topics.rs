@@ -1,0 +1,104 @@
+//! `/v1/topics` and `/v1/groups`: topics and their consumers, with all partitions together.
+
+use graven_net::server::{ErrorCode, Failure};
+use graven_node::handle::Admitted;
+use graven_node::render::json_listed_cursor;
+use graven_node::render_topics::{JsonWhole, json_group, json_topic};
+use graven_protocol::topic_info::{DescribeGroups, DescribePartitions, ListTopics};
+use graven_protocol::topics::partition_name;
+use graven_protocol::work::{CursorName, DescribeCursors};
+use hyper::Response;
+use hyper::http::request::Parts;
+use serde_json::{Value, json};
+
+use super::body::{Body, LINES, full, json_response, typed};
+use super::errors::HttpError;
+use super::query::{Query, Selection, path_name};
+
+/// `GET /v1/topics`: lists topics, one line of JSON each.
+pub(crate) async fn list(by: &Admitted, parts: &Parts) -> Result<Response<Body>, HttpError> {
+    let mut query = Query::of(parts)?;
+    let Selection { prefix, mut after, count: mut left } = query.selection()?;
+    query.finish()?;
+    let mut lines = String::new();
+    loop {
+        let (mut topics, more) = by.run(&ListTopics { prefix: prefix.clone(), after }).await?;
+        topics.truncate(left);
+        left -= topics.len();
+        lines.extend(topics.iter().map(|topic| format!("{}\n", json_topic(topic))));
+        after = topics.pop().map(|last| last.first.name).unwrap_or_default();
+        if !more || left == 0 {
+            return Ok(typed(LINES, full(lines)));
+        }
+    }
+}
+
+/// Adds the partitions and the first page of the groups to the description of the stream `topic`.
+pub(crate) async fn add_whole(by: &Admitted, topic: &str, stream: &mut Value) -> Result<(), Failure> {
+    let partitions = by.run(&DescribePartitions(topic.to_owned())).await?;
+    let (groups, more) = by.run(&DescribeGroups::List { topic: topic.to_owned(), after: String::new() }).await?;
+    if let (Some(fields), Value::Object(whole)) = (stream.as_object_mut(), json!(JsonWhole::of(&partitions, &groups))) {
+        fields.extend(whole);
+        fields.insert("more_groups".to_owned(), more.into());
+    }
+    Ok(())
+}
+
+/// `GET /v1/groups`: lists all groups of one topic, or the groups that lag most.
+pub(crate) async fn groups(by: &Admitted, parts: &Parts) -> Result<Response<Body>, HttpError> {
+    let mut query = Query::of(parts)?;
+    let (topic, is_lagging) = (query.take("topic"), query.take("lagging").is_some());
+    query.finish()?;
+    if topic.is_some() == is_lagging {
+        return Err(HttpError::usage("ask for the groups of a topic with ?topic=NAME, or else for ?lagging"));
+    }
+    let (mut lines, mut after) = (String::new(), String::new());
+    loop {
+        let request = topic.clone().map_or(DescribeGroups::Lagging, |topic| DescribeGroups::List { topic, after });
+        let (mut page, more) = by.run(&request).await?;
+        lines.extend(page.iter().map(|group| format!("{}\n", json_group(group))));
+        after = page.pop().map(|last| last.name).unwrap_or_default();
+        if !more {
+            return Ok(typed(LINES, full(lines)));
+        }
+    }
+}
+
+/// `GET /v1/groups/NAME`: one group with its partitions and members.
+pub(crate) async fn group(by: &Admitted, parts: &Parts, name: &str) -> Result<Response<Body>, HttpError> {
+    let (mut query, name) = (Query::of(parts)?, path_name(name)?);
+    let topic = query.take("topic").ok_or_else(|| HttpError::usage("name the group's topic: ?topic=NAME"))?;
+    query.finish()?;
+    let missing = Failure::refused(ErrorCode::NotFound, format!("the topic {topic:?} has no group {name:?}"));
+    Ok(json_response(&json_group(&by.run(&DescribeGroups::One { topic, name }).await?.0.pop().ok_or(missing)?)))
+}
+
+/// `GET /v1/cursors?topic=T`: lists the cursors of all partitions, or of the one in `partition`.
+pub(crate) async fn cursors(by: &Admitted, topic: String, mut query: Query) -> Result<Response<Body>, HttpError> {
+    let only = query.number("partition")?;
+    if query.take("stream").or(query.take("lagging")).is_some() {
+        return Err(HttpError::usage("the parameter topic excludes stream and lagging"));
+    }
+    query.finish()?;
+    let mut partitions = by.run(&DescribePartitions(topic.clone())).await?;
+    partitions.retain(|it| only.is_none_or(|only| only == u64::from(it.partition)));
+    if let (Some(only), true) = (only, partitions.is_empty()) {
+        return Err(
+            Failure::refused(ErrorCode::NotFound, format!("the topic {topic:?} has no partition {only}")).into()
+        );
+    }
+    let mut lines = String::new();
+    for partition in partitions.into_iter().map(|it| it.partition) {
+        let (stream, mut after, mut more) = (Some(partition_name(&topic, partition)), None, true);
+        while more {
+            let mut page;
+            (page, more) = by.run(&DescribeCursors::List { stream: stream.clone(), after }).await?;
+            for mut cursor in page.iter().map(json_listed_cursor) {
+                cursor["partition"] = partition.into();
+                lines += &format!("{cursor}\n");
+            }
+            after = page.pop().map(|last| CursorName { stream: last.stream, name: last.name });
+        }
+    }
+    Ok(typed(LINES, full(lines)))
+}

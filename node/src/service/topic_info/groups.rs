@@ -1,0 +1,314 @@
+//! Describes the groups of topics: their members, and their lag in all partitions.
+//!
+//! Everything comes from the replicated state, so every node answers. Kafka's members are those
+//! that the coordinator has stored: it stores each generation and each removal, but not a join.
+//!
+//! A request takes three steps, of which only the second needs much of the protocol thread:
+//! [`Members::load`] decodes the members, [`Tally`] collects the cursors, and [`describe`] reads the
+//! log for first offsets and ages.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::sync::Arc;
+
+use graven_net::server::{Caller, Failure};
+use graven_net::tls::{Access, Scope};
+use graven_protocol::topic_info::{Assignment, DescribeGroups, GroupDetails, GroupInfo, GroupPartition};
+use graven_protocol::topics::split_partition;
+use graven_protocol::work::dead_letter_stream;
+use graven_replica::Replica;
+use graven_replica::groups::members::{Consumers, consumers};
+use graven_replica::streams::table::Stream;
+use graven_replica::work::queue::{State, WorkQueue};
+
+use super::{PAGE, first_readable, partitions_named, partitions_of, topic_of};
+use crate::ask::{look, read_index};
+use crate::context::NodeContext;
+use crate::range::now_ms;
+use crate::refused::Refused;
+use crate::service::execute::Execute;
+use crate::service::work::allows;
+use crate::service::work::info::{timestamp_at, unfinished};
+
+/// The reads of the log for ages in one request, shared equally among its groups. A list of all
+/// topics' groups may make as many again for first offsets.
+const READS_MAX: usize = 256;
+/// The unfinished records in the details of a group, shared equally among its partitions.
+const UNFINISHED_SHOWN: usize = 256;
+
+impl Execute for DescribeGroups {
+    const CHECKS_SCOPE: bool = true;
+
+    async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<(Vec<GroupInfo>, bool), Refused> {
+        let (topic, names) = match self {
+            DescribeGroups::Lagging => return Ok((lagging(context, Some(caller)).await?, false)),
+            DescribeGroups::List { topic, after } => (topic, Names::After(after)),
+            DescribeGroups::One { topic, name } => {
+                let what = || format!("use the cursor {name:?} of {topic:?}");
+                caller.check_scope(|scope| allows(scope, &topic, &name), what)?;
+                (topic, Names::Only(name))
+            }
+        };
+        caller.check_stream(&topic, Access::Read)?;
+        read_index(context).await?;
+        let members = Members::load(context, Some(caller), Some(&topic)).await?;
+        let scope = caller.scope.clone();
+        let find = move |replica: &Replica| of_topic(replica, scope.as_deref(), &members, (&topic, &names));
+        let mut found = look(context, find).await??;
+        let more = found.len() > PAGE;
+        found.truncate(PAGE);
+        Ok((describe(context, found, usize::MAX).await, more))
+    }
+}
+
+/// A page of the groups with the largest lag, as this node knows them.
+pub(super) async fn lagging(context: &NodeContext, caller: Option<&Caller>) -> Result<Vec<GroupInfo>, Failure> {
+    let members = Members::load(context, caller, None).await?;
+    let scope = caller.and_then(|caller| caller.scope.clone());
+    let found = look(context, move |replica| of_all_topics(replica, scope.as_deref(), &members)).await?;
+    let mut groups = describe(context, found, READS_MAX).await;
+    groups.sort_by_key(|group| Reverse(group.lag));
+    Ok(groups)
+}
+
+/// The members of Kafka's groups that a caller may see, by the name of the group.
+struct Members {
+    groups: BTreeMap<String, Vec<Consumers>>,
+    /// Whether the caller is restricted, so that all these members are its own.
+    are_own: bool,
+}
+
+impl Members {
+    async fn load(context: &NodeContext, caller: Option<&Caller>, topic: Option<&str>) -> Result<Members, Failure> {
+        let copy = |replica: &Replica| -> Vec<(String, Vec<u8>)> {
+            let active = replica.stream_cursors().groups().iter().filter(|(_, group)| !group.members.is_empty());
+            active.map(|(name, group)| (name.clone(), group.members.clone())).collect()
+        };
+        let own = caller.filter(|caller| caller.scope.is_some()).map(|caller| &*caller.name);
+        let (mut groups, split) = (BTreeMap::new(), topic.map(split_partition));
+        for (name, stored) in look(context, copy).await? {
+            let mut teams = consumers(&stored, &|name| split.is_none_or(|(topic, _)| topic == name));
+            teams.retain(|team| own.is_none() || team.restricted.as_deref() == own);
+            // A later partition that is described by itself has only the member that reads it.
+            if let Some((_, partition @ 1..)) = split {
+                teams.retain_mut(|team| {
+                    team.topic = topic.map(str::to_owned);
+                    team.members.retain(|(_, partitions)| partitions.contains(&partition));
+                    !team.members.is_empty()
+                });
+            }
+            groups.insert(name, teams);
+            tokio::task::yield_now().await;
+        }
+        Ok(Members { groups, are_own: own.is_some() })
+    }
+
+    /// The topics and names of the groups that exist even without a cursor. Other callers' teams
+    /// are left out if they are restricted, because they can name topics that they may not read.
+    fn subscriptions(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.groups.iter().flat_map(|(name, teams)| {
+            let trusted = teams.iter().filter(|team| self.are_own || team.restricted.is_none());
+            trusted.filter_map(|team| Some((team.topic.as_deref()?, name.as_str())))
+        })
+    }
+
+    fn of(&self, topic: &str, name: &str) -> impl Iterator<Item = &Consumers> {
+        let teams = self.groups.get(name).into_iter().flatten();
+        teams.filter(move |team| team.topic.as_deref().is_none_or(|own| own == topic))
+    }
+}
+
+enum Names {
+    Only(String),
+    After(String),
+}
+
+/// A group's cursors in one topic, each with its partition.
+#[derive(Default)]
+struct Tally<'a>(Vec<(u32, &'a WorkQueue)>);
+
+/// A group as the replicated state has it. The lag is still missing.
+struct Found {
+    info: GroupInfo,
+    streams: Arc<[Arc<Stream>]>,
+    /// The partitions that have a cursor.
+    cursors: HashMap<u32, GroupPartition>,
+}
+
+/// The groups of one topic, in order of name: one more than a page, if there are as many.
+fn of_topic(
+    replica: &Replica,
+    scope: Option<&Scope>,
+    members: &Members,
+    (topic, names): (&str, &Names),
+) -> Result<Vec<Found>, Failure> {
+    let streams: Arc<[_]> = partitions_named(replica, scope, topic)?.into();
+    let is_wanted = |name: &str| {
+        let is_named = match names {
+            Names::Only(only) => name == only,
+            Names::After(after) => name > after.as_str(),
+        };
+        is_named && scope.is_none_or(|scope| allows(scope, topic, name))
+    };
+    let (table, mut tallies) = (replica.stream_cursors(), BTreeMap::<&str, Tally<'_>>::new());
+    for (partition, stream) in (0..).zip(streams.iter()) {
+        let cursors: Vec<(&str, &WorkQueue)> = match names {
+            Names::Only(name) => Vec::from_iter(table.get(&(stream.info.id, name.clone())).map(|it| (&**name, it))),
+            Names::After(after) => {
+                table.of_stream(stream.info.id, after).filter(|(name, _)| is_wanted(name)).take(PAGE + 1).collect()
+            }
+        };
+        for (name, queue) in cursors {
+            tallies.entry(name).or_default().0.push((partition, queue));
+        }
+    }
+    for (_, name) in members.subscriptions().filter(|(_, name)| is_wanted(name)) {
+        tallies.entry(name).or_default();
+    }
+    let has_details = matches!(names, Names::Only(_));
+    let found = tallies.iter().take(PAGE + 1).map(|(name, tally)| {
+        let mut found = tally.to_found(replica, members, &streams, name);
+        if has_details {
+            tally.add_details(members, &mut found);
+        }
+        found
+    });
+    Ok(found.collect())
+}
+
+/// The groups with the largest lag, as far as that is known without reading the log.
+fn of_all_topics(replica: &Replica, scope: Option<&Scope>, members: &Members) -> Vec<Found> {
+    let is_allowed = |first: &Stream, name| scope.is_none_or(|scope| allows(scope, &first.info.name, name));
+    let mut tallies = BTreeMap::<(u64, &str), Tally<'_>>::new();
+    for ((id, name), queue) in replica.stream_cursors().iter() {
+        let Some(stream) = replica.streams().get(*id) else { continue };
+        let (first, partition) = topic_of(replica, scope, stream);
+        if is_allowed(first, name) && is_allowed(stream, name) {
+            tallies.entry((first.info.id, name)).or_default().0.push((partition, queue));
+        }
+    }
+    for (topic, name) in members.subscriptions() {
+        if let Some(first) = replica.streams().named(topic).filter(|first| is_allowed(first, name)) {
+            tallies.entry((first.info.id, name)).or_default();
+        }
+    }
+    let kept = |stream: &Stream| stream.info.next_offset.saturating_sub(stream.first_offset());
+    let (mut topics, mut ranked) = (HashMap::new(), Vec::new());
+    for ((id, name), tally) in &tallies {
+        let (streams, all_kept) = topics.entry(*id).or_insert_with(|| {
+            let streams = replica.streams().get(*id).map(|first| partitions_of(replica, scope, first));
+            let streams: Arc<[_]> = streams.unwrap_or_default().into();
+            let all_kept: u64 = streams.iter().map(|stream| kept(stream)).sum();
+            (streams, all_kept)
+        });
+        let committed =
+            tally.0.iter().filter_map(|(partition, queue)| Some((streams.get(*partition as usize)?, queue)));
+        let lag = committed.fold(*all_kept, |lag, (stream, queue)| lag - kept(stream) + lag_of(stream, queue));
+        if !streams.is_empty() {
+            ranked.push((lag, Arc::clone(streams), *name, tally));
+        }
+    }
+    ranked.sort_by_key(|(lag, ..)| Reverse(*lag));
+    let page = ranked.into_iter().take(PAGE);
+    page.map(|(_, streams, name, tally)| tally.to_found(replica, members, &streams, name)).collect()
+}
+
+fn lag_of(stream: &Stream, queue: &WorkQueue) -> u64 {
+    stream.info.next_offset.saturating_sub(queue.next) + queue.unfinished.len() as u64
+}
+
+impl Tally<'_> {
+    fn to_found(&self, replica: &Replica, members: &Members, streams: &Arc<[Arc<Stream>]>, name: &str) -> Found {
+        let (table, topic, now_ms) = (replica.stream_cursors(), &streams[0].info.name, now_ms());
+        let mut info = GroupInfo { name: name.to_owned(), topic: topic.clone(), ..GroupInfo::default() };
+        let (mut cursors, mut workers) = (HashMap::new(), HashSet::new());
+        let (mut is_queue, mut is_kafka) = (false, self.0.is_empty());
+        for &(partition, queue) in &self.0 {
+            let Some(stream) = streams.get(partition as usize) else { continue };
+            is_queue |= queue.has_workers;
+            is_kafka |= table.group_of(stream.info.id, name, queue).is_some();
+            let held = queue.unfinished.values().filter(|it| it.state == State::Held && it.until_ms > now_ms);
+            workers.extend(held.map(|it| &it.holder));
+            info.unfinished += queue.unfinished.len() as u64;
+            info.failed += queue.failed;
+            info.full |= table.is_full(queue);
+            let (offset, still_ms) = (Some(queue.offset()), Some(now_ms.saturating_sub(queue.moved_ms)));
+            let lag = lag_of(stream, queue);
+            cursors.insert(partition, GroupPartition { offset, lag, still_ms, ..GroupPartition::default() });
+        }
+        let consumers: usize = members.of(topic, name).map(|team| team.members.len()).sum();
+        info.members = (consumers + workers.len()) as u64;
+        info.uncommitted = (streams.len() - cursors.len()) as u32;
+        let kind = match (is_queue, is_kafka || consumers > 0) {
+            (true, _) => "queue",
+            (false, true) => "kafka",
+            (false, false) => "cursor",
+        };
+        let state = match (info.members, members.of(topic, name).any(|team| team.is_rebalancing)) {
+            (0, _) => "Empty",
+            (_, true) => "PreparingRebalance",
+            (_, false) => "Stable",
+        };
+        (info.kind, info.state) = (kind.to_owned(), state.to_owned());
+        Found { info, streams: Arc::clone(streams), cursors }
+    }
+
+    fn add_details(&self, members: &Members, Found { info, streams, cursors }: &mut Found) {
+        let busy = self.0.iter().filter(|(_, queue)| !queue.unfinished.is_empty()).count();
+        for (partition, queue) in &self.0 {
+            let Some(cursor) = cursors.get_mut(partition) else { continue };
+            let oldest = queue.unfinished.iter().take(UNFINISHED_SHOWN.div_ceil(busy.max(1)));
+            cursor.unfinished = oldest.map(unfinished).collect();
+            cursor.dead_letters =
+                (queue.failed > 0).then(|| dead_letter_stream(&streams[*partition as usize].info.name));
+        }
+        let assignments = members.of(&info.topic, &info.name).flat_map(|team| &team.members);
+        let assignments =
+            assignments.map(|(member, own)| Assignment { partitions: own.clone(), ..(**member).clone() }).collect();
+        info.details = Some(GroupDetails { partitions: Vec::new(), assignments });
+    }
+}
+
+/// Fills in the lag. A partition without a cursor lags by all of its records. After `seeks_max` of
+/// these partitions, records that a trim of the whole log has removed are counted too.
+async fn describe(context: &NodeContext, found: Vec<Found>, seeks_max: usize) -> Vec<GroupInfo> {
+    let reads = (READS_MAX / found.len().max(1)).max(1);
+    let (mut groups, mut firsts, mut timestamps) = (Vec::new(), HashMap::new(), HashMap::new());
+    for Found { mut info, streams, mut cursors } in found {
+        let mut partitions = Vec::new();
+        for (partition, stream) in (0..).zip(streams.iter()) {
+            let (id, next_offset) = (stream.info.id, stream.info.next_offset);
+            let mut position = cursors.remove(&partition).unwrap_or_default();
+            if position.offset.is_none() && stream.first_offset() < next_offset {
+                if firsts.len() < seeks_max && !firsts.contains_key(&id) {
+                    firsts.insert(id, first_readable(context, stream).await);
+                }
+                position.lag = next_offset.saturating_sub(firsts.get(&id).copied().unwrap_or(stream.first_offset()));
+            }
+            info.lag += position.lag;
+            partitions.push(GroupPartition { partition, next_offset, ..position });
+        }
+        // The cursors that have not moved for longest are the likeliest to have the oldest record.
+        let mut lagging: Vec<_> = partitions.iter().filter(|it| it.lag > 0).collect();
+        lagging.sort_by_key(|it| Reverse(it.still_ms.unwrap_or(u64::MAX)));
+        for position in lagging.into_iter().take(reads) {
+            let stream = &streams[position.partition as usize];
+            let oldest = (stream.info.id, position.offset.unwrap_or(position.next_offset - position.lag));
+            let timestamp = match timestamps.get(&oldest) {
+                Some(known) => *known,
+                None => timestamp_at(context, Arc::clone(stream), oldest.1).await,
+            };
+            timestamps.insert(oldest, timestamp);
+            let age_ms = timestamp.map(|timestamp| now_ms().saturating_sub(timestamp));
+            // If the record is trimmed or unreadable, the time since the cursor moved stands in.
+            let age_ms = age_ms.or(position.still_ms).unwrap_or(0);
+            info.lag_ms = info.lag_ms.max(age_ms);
+            info.stalled_ms = info.stalled_ms.max(age_ms.min(position.still_ms.unwrap_or(u64::MAX)));
+        }
+        if let Some(details) = &mut info.details {
+            details.partitions = partitions;
+        }
+        groups.push(info);
+    }
+    groups
+}

@@ -1,0 +1,130 @@
+//! Describes whole topics: their partitions here, their consumers in [`groups`].
+
+mod groups;
+
+use std::sync::Arc;
+
+use futures_util::future::BoxFuture;
+use graven_net::server::{Caller, ErrorCode, Failure};
+use graven_net::tls::{Access, Scope};
+use graven_protocol::topic_info::{DescribePartitions, GroupInfo, ListTopics, PartitionInfo, TopicInfo};
+use graven_protocol::topics::{PARTITIONS_MAX, split_partition};
+use graven_replica::Replica;
+use graven_replica::streams::table::Stream;
+
+use super::execute::Execute;
+use super::rights::streams_of;
+use super::streams::feed::first_offset;
+use crate::ask::{look, look_linearizable, page_of};
+use crate::context::NodeContext;
+use crate::handle::NodeHandle;
+use crate::refused::Refused;
+
+/// The number of topics or groups in a page of a list, and in the metrics.
+const PAGE: usize = 256;
+
+fn may_read(scope: Option<&Scope>, stream: &Stream) -> bool {
+    scope.is_none_or(|scope| scope.allows_stream(&stream.info.name, Access::Read))
+}
+
+/// Partition 0 of the topic that `stream` belongs to, and the stream's number in that topic. To a
+/// caller who may not read the topic, a partition is a topic of its own.
+fn topic_of<'a>(replica: &'a Replica, scope: Option<&Scope>, stream: &'a Arc<Stream>) -> (&'a Arc<Stream>, u32) {
+    let (name, partition) = split_partition(&stream.info.name);
+    let is_topic = |first: &&Arc<Stream>| !first.info.is_dropped && partition < first.partitions();
+    let first = replica.streams().named(name).filter(is_topic).filter(|first| may_read(scope, first));
+    first.map_or((stream, 0), |first| (first, partition))
+}
+
+/// The partitions of a topic, in order. The right to a topic covers all of them or only the first.
+fn partitions_of(replica: &Replica, scope: Option<&Scope>, first: &Stream) -> Vec<Arc<Stream>> {
+    let all = (0..first.partitions()).map_while(|partition| replica.streams().partition(first, partition));
+    all.take_while(|stream| may_read(scope, stream)).cloned().collect()
+}
+
+/// The partitions of the topic `name`; there is at least one.
+fn partitions_named(replica: &Replica, scope: Option<&Scope>, name: &str) -> Result<Vec<Arc<Stream>>, Failure> {
+    let partitions = replica.streams().named(name).map(|first| partitions_of(replica, scope, first));
+    partitions
+        .filter(|partitions| !partitions.is_empty())
+        .ok_or_else(|| Failure::refused(ErrorCode::NotFound, format!("there is no stream {name:?}")))
+}
+
+/// The first offset that can be read. If the log is unreadable there, the partition's own trims
+/// give a lower bound: one damaged partition must not hide the others.
+async fn first_readable(context: &NodeContext, stream: &Arc<Stream>) -> u64 {
+    first_offset(context, Arc::clone(stream)).await.unwrap_or_else(|_| stream.first_offset())
+}
+
+impl Execute for DescribePartitions {
+    const CHECKS_SCOPE: bool = true;
+
+    async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<Vec<PartitionInfo>, Refused> {
+        caller.check_stream(&self.0, Access::Read)?;
+        let scope = caller.scope.clone();
+        let find = move |replica: &Replica| partitions_named(replica, scope.as_deref(), &self.0);
+        let mut partitions = Vec::new();
+        for (partition, stream) in (0..).zip(look_linearizable(context, find).await??) {
+            partitions.push(PartitionInfo {
+                partition,
+                first_offset: first_readable(context, &stream).await,
+                next_offset: stream.info.next_offset,
+                bytes: stream.info.bytes,
+                kept_bytes: stream.kept_bytes(),
+            });
+        }
+        Ok(partitions)
+    }
+}
+
+impl Execute for ListTopics {
+    const CHECKS_SCOPE: bool = true;
+
+    async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<(Vec<TopicInfo>, bool), Refused> {
+        let scope = caller.scope.clone();
+        Ok(look_linearizable(context, move |replica| list(replica, scope.as_deref(), &self)).await?)
+    }
+}
+
+fn list(replica: &Replica, scope: Option<&Scope>, ListTopics { prefix, after }: &ListTopics) -> (Vec<TopicInfo>, bool) {
+    let streams = streams_of(replica, (scope, Access::Read), prefix, after);
+    let topics = streams.filter(|stream| topic_of(replica, scope, stream).1 == 0).map(|first| {
+        let partitions = partitions_of(replica, scope, first);
+        let sum = |of: fn(&Stream) -> u64| partitions.iter().map(|stream| of(stream)).sum();
+        TopicInfo {
+            first: first.info.clone(),
+            retention: first.retention(),
+            partitions: partitions.len() as u32,
+            appended: sum(|stream| stream.info.next_offset),
+            kept_records: sum(|stream| stream.info.next_offset.saturating_sub(stream.first_offset())),
+            kept_bytes: sum(Stream::kept_bytes),
+        }
+    });
+    // Partitions are counted, because they are the work of the protocol thread.
+    page_of(topics, PARTITIONS_MAX as usize, |topic| topic.partitions as usize)
+}
+
+impl NodeHandle {
+    /// A page of the topics that keep the most bytes, as this node knows them.
+    pub fn largest_topics(&self) -> BoxFuture<'_, Result<Vec<TopicInfo>, Failure>> {
+        Box::pin(async move {
+            let (mut largest, mut after) = (Vec::new(), String::new());
+            loop {
+                let request = ListTopics { prefix: String::new(), after };
+                let (page, more) = look(&self.context, move |replica| list(replica, None, &request)).await?;
+                after = page.last().map(|last| last.first.name.clone()).unwrap_or_default();
+                largest.extend(page);
+                largest.sort_by_key(|topic| std::cmp::Reverse(topic.kept_bytes));
+                largest.truncate(PAGE);
+                if !more {
+                    return Ok(largest);
+                }
+            }
+        })
+    }
+
+    /// A page of the groups with the largest lag, as this node knows them.
+    pub fn lagging_groups(&self) -> BoxFuture<'_, Result<Vec<GroupInfo>, Failure>> {
+        Box::pin(groups::lagging(&self.context, None))
+    }
+}

@@ -1,0 +1,164 @@
+//! Descriptions of whole topics, and of the groups that consume them.
+//!
+//! A stream without partitions is a topic with one. A *group* is all cursors of one name in a
+//! topic's partitions, whether Kafka's clients, workers or readers move them.
+
+use serde::{Deserialize, Serialize};
+
+use super::operation::{Operation, Semantics};
+use super::stream_retention::StreamRetention;
+use super::streams::StreamInfo;
+use super::work::Unfinished;
+use crate::access::Role;
+
+/// Describes the partitions of the topic with this name, at one moment.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DescribePartitions(pub String);
+
+impl Operation for DescribePartitions {
+    const NAME: &'static str = "topics.partitions";
+    const ROLE: Role = Role::Read;
+    const SEMANTICS: Semantics = Semantics::Read;
+    type Reply = Vec<PartitionInfo>;
+}
+
+/// The extent of one partition.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the fields are named after their content")]
+pub struct PartitionInfo {
+    pub partition: u32,
+    pub first_offset: u64,
+    pub next_offset: u64,
+    /// The size of all records that were ever appended.
+    pub bytes: u64,
+    /// The size of the records that the partition has not trimmed itself.
+    pub kept_bytes: u64,
+}
+
+impl PartitionInfo {
+    /// The number of records that can be read.
+    #[must_use]
+    pub fn records(&self) -> u64 {
+        self.next_offset.saturating_sub(self.first_offset)
+    }
+}
+
+/// Lists the topics whose names start with `prefix` and sort after `after`, one page at a time. The
+/// reply also says whether another page follows.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the fields are named after their content")]
+pub struct ListTopics {
+    pub prefix: String,
+    pub after: String,
+}
+
+impl Operation for ListTopics {
+    const NAME: &'static str = "topics.list";
+    const ROLE: Role = Role::Read;
+    const SEMANTICS: Semantics = Semantics::Read;
+    type Reply = (Vec<TopicInfo>, bool);
+}
+
+/// A topic in a list. Its numbers are sums over all partitions.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the fields are named after their content")]
+pub struct TopicInfo {
+    /// Partition 0.
+    pub first: StreamInfo,
+    pub retention: StreamRetention,
+    pub partitions: u32,
+    /// The number of records that were ever appended.
+    pub appended: u64,
+    /// The records that no partition has trimmed itself. A trim of the whole log does not lower it.
+    pub kept_records: u64,
+    /// The size of the kept records.
+    pub kept_bytes: u64,
+}
+
+/// Describes groups, one page at a time. The reply also says whether another page follows.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the fields are named after their content")]
+pub enum DescribeGroups {
+    /// One group with its [`GroupDetails`]; an empty page if it does not consume the topic.
+    One { topic: String, name: String },
+    /// The groups of a topic whose names sort after `after`, in order of name.
+    List { topic: String, after: String },
+    /// The 256 groups whose lag is most records, the largest first. Not linearizable.
+    Lagging,
+}
+
+impl Operation for DescribeGroups {
+    const NAME: &'static str = "groups.describe";
+    const ROLE: Role = Role::Read;
+    const SEMANTICS: Semantics = Semantics::Read;
+    type Reply = (Vec<GroupInfo>, bool);
+}
+
+/// The state of a group in one topic.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the fields are named after their content")]
+pub struct GroupInfo {
+    pub name: String,
+    pub topic: String,
+    /// `kafka`, `queue` or `cursor`.
+    pub kind: String,
+    /// As in Kafka: `Stable`, `PreparingRebalance`, or `Empty` without members.
+    pub state: String,
+    /// Kafka's members that consume the topic, or the workers that hold records.
+    pub members: u64,
+    /// The records that are not acknowledged, including all of a partition without a commit.
+    pub lag: u64,
+    /// The age of the oldest of those records.
+    pub lag_ms: u64,
+    /// The longest time for which records have waited in a partition whose cursor did not move.
+    pub stalled_ms: u64,
+    /// The number of partitions in which the group has no cursor.
+    pub uncommitted: u32,
+    /// The number of records that were given to workers and are not acknowledged.
+    pub unfinished: u64,
+    /// The number of records that were moved to the dead letters.
+    pub failed: u64,
+    /// Whether the queue of some partition gives out no new records.
+    pub full: bool,
+    /// `None` in lists.
+    pub details: Option<GroupDetails>,
+}
+
+/// The parts of a group.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the fields are named after their content")]
+pub struct GroupDetails {
+    pub partitions: Vec<GroupPartition>,
+    /// Kafka's members.
+    pub assignments: Vec<Assignment>,
+}
+
+/// A group's position in one partition.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the fields are named after their content")]
+pub struct GroupPartition {
+    pub partition: u32,
+    /// The first record that is not acknowledged; `None` without a commit.
+    pub offset: Option<u64>,
+    pub next_offset: u64,
+    pub lag: u64,
+    /// How long `offset` has not changed.
+    pub still_ms: Option<u64>,
+    /// The stream that holds the dead letters, if there were any.
+    pub dead_letters: Option<String>,
+    /// The oldest unfinished records: an equal share of 256 for each partition that has some.
+    pub unfinished: Vec<Unfinished>,
+}
+
+/// A member of one of Kafka's groups, and its partitions of the topic.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the fields are named after their content")]
+pub struct Assignment {
+    pub member: String,
+    /// The `group.instance.id` of a static member.
+    pub instance: Option<String>,
+    pub client_id: String,
+    pub host: String,
+    /// Empty during a rebalance.
+    pub partitions: Vec<u32>,
+}

@@ -1,0 +1,97 @@
+//! The stored members of a consumer group, decoded for operators.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use graven_protocol::topic_info::Assignment;
+use graven_protocol::topics::PARTITIONS_MAX;
+
+use super::subscriptions::{teams_in, topics_in};
+
+/// The most topics that are decoded of one team. Bounds the memory that invented names can cost.
+const TOPICS_MAX: usize = 1024;
+
+/// The members of one team that consume one topic.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Consumers {
+    /// `None` if the stored members do not tell their topics.
+    pub topic: Option<String>,
+    /// The name of the team's caller, if that is restricted.
+    pub restricted: Option<String>,
+    /// Whether the members have yet to get their assignments.
+    pub is_rebalancing: bool,
+    /// The members, which all their topics share, each with its partitions of this topic.
+    pub members: Vec<(Arc<Assignment>, Vec<u32>)>,
+}
+
+/// Decodes [`ConsumerGroup::members`](super::table::ConsumerGroup::members). Omits the topics that
+/// fail `is_wanted`.
+pub fn consumers(stored: &[u8], is_wanted: &dyn Fn(&str) -> bool) -> Vec<Consumers> {
+    let mut all = Vec::new();
+    for ((owner, is_restricted), _, kind, protocol, members) in teams_in(stored) {
+        let is_rebalancing = protocol.is_empty();
+        let mut by_topic = BTreeMap::<Option<String>, Vec<_>>::new();
+        for (member, instance, client_id, host, _, _, protocols, assignment, _) in members {
+            let mut topics = BTreeMap::<Option<String>, Vec<u32>>::new();
+            if kind == "consumer" {
+                let subscribed = protocols.first().and_then(|(_, metadata)| topics_in(metadata)).unwrap_or_default();
+                topics.extend(subscribed.into_iter().map(|topic| (Some(topic), Vec::new())));
+                for (topic, partitions) in assigned_in(&assignment).unwrap_or_default() {
+                    topics.insert(Some(topic), if is_rebalancing { Vec::new() } else { partitions });
+                }
+            }
+            if topics.is_empty() {
+                topics.insert(None, Vec::new());
+            }
+            let member = Arc::new(Assignment { member, instance, client_id, host, partitions: Vec::new() });
+            for (topic, partitions) in topics.into_iter().filter(|(topic, _)| topic.as_deref().is_none_or(is_wanted)) {
+                if by_topic.len() < TOPICS_MAX || by_topic.contains_key(&topic) {
+                    by_topic.entry(topic).or_default().push((Arc::clone(&member), partitions));
+                }
+            }
+        }
+        let restricted = is_restricted.then_some(owner);
+        all.extend(by_topic.into_iter().map(|(topic, members)| Consumers {
+            topic,
+            restricted: restricted.clone(),
+            is_rebalancing,
+            members,
+        }));
+    }
+    all
+}
+
+/// Reads the start of Kafka's `ConsumerProtocolAssignment`: a version, and an array of topics, each
+/// with an array of partitions.
+fn assigned_in(assignment: &[u8]) -> Option<Vec<(String, Vec<u32>)>> {
+    let (count, mut rest) = assignment.get(2..)?.split_first_chunk::<4>()?;
+    let mut topics = Vec::new();
+    for _ in 0..i32::from_be_bytes(*count) {
+        let (len, after_len) = rest.split_first_chunk::<2>()?;
+        let (name, after_name) = after_len.split_at_checked(u16::from_be_bytes(*len).into())?;
+        let (count, after_count) = after_name.split_first_chunk::<4>()?;
+        let bytes = usize::try_from(i32::from_be_bytes(*count)).ok()?.checked_mul(4)?;
+        let (numbers, after_numbers) = after_count.split_at_checked(bytes)?;
+        let numbers = numbers.as_chunks::<4>().0.iter().map(|number| u32::from_be_bytes(*number));
+        let mut partitions: Vec<u32> = numbers.filter(|number| *number < PARTITIONS_MAX).collect();
+        partitions.sort_unstable();
+        partitions.dedup();
+        topics.push((String::from_utf8_lossy(name).into_owned(), partitions));
+        rest = after_numbers;
+    }
+    Some(topics)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_assignment_is_read_whole_or_not_at_all() {
+        let assignment = b"\0\x01\0\0\0\x01\0\x01t\0\0\0\x03\0\0\0\x02\xff\xff\xff\xff\0\0\0\0";
+        assert_eq!(assigned_in(assignment), Some(vec![("t".to_owned(), vec![0, 2])]));
+        for end in 0..assignment.len() {
+            assert_eq!(assigned_in(&assignment[..end]), None);
+        }
+    }
+}
