@@ -174,12 +174,12 @@ groups:
             raise raft.election_ms on all nodes: "Hanging disk" in docs/operations.md.
 
       - alert: GravenCursorStalled
-        expr: max by (job, stream, cursor) (graven_cursor_still_seconds > 600 and graven_cursor_lag_seconds > 600)
+        expr: max by (job, topic, group) (graven_group_stalled_seconds) > 600
         for: 2m
         labels:
           severity: warning
         annotations:
-          summary: "The cursor {{ $labels.cursor }} of {{ $labels.stream }} stands still"
+          summary: "The cursor {{ $labels.group }} of {{ $labels.topic }} stands still"
           description: >-
-            Records of {{ $labels.stream }} have been waiting for more than 10 minutes, and the cursor has not moved.
-            `graven cursor info {{ $labels.cursor }} --stream {{ $labels.stream }}` shows who holds the first one: docs/work.md.
+            Records of {{ $labels.topic }} have waited for more than 10 minutes in a partition where the cursor has not moved, or has no commit.
+            `graven cursor info {{ $labels.group }} --topic {{ $labels.topic }}` shows where it stands: docs/work.md.

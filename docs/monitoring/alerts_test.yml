@@ -210,10 +210,8 @@ tests:
   - name: one cursor stands still, another has nothing to do
     interval: 1m
     input_series:
-      - { series: 'graven_cursor_still_seconds{job="graven",instance="n1",stream="orders",cursor="billing"}', values: "0+60x30" }
-      - { series: 'graven_cursor_lag_seconds{job="graven",instance="n1",stream="orders",cursor="billing"}', values: "0+60x30" }
-      - { series: 'graven_cursor_still_seconds{job="graven",instance="n1",stream="orders",cursor="idle"}', values: "0+60x30" }
-      - { series: 'graven_cursor_lag_seconds{job="graven",instance="n1",stream="orders",cursor="idle"}', values: "0x30" }
+      - { series: 'graven_group_stalled_seconds{job="graven",instance="n1",topic="orders",group="billing"}', values: "0+60x30" }
+      - { series: 'graven_group_stalled_seconds{job="graven",instance="n1",topic="orders",group="idle"}', values: "0x30" }
     promql_expr_test:
       - { expr: *alerts, eval_time: 9m, exp_samples: [] }
       - expr: *alerts

@@ -26,6 +26,8 @@ const counted = (number, noun) => `${count(number)} ${noun}${number === 1 ? "" :
 const rateText = (rate) => (rate > 0 && rate < 9.95 ? rate.toFixed(1) : count(rate));
 const known = (value, show = String) => (value == null ? "" : show(value));
 
+const sum = (items, numberOf) => items.reduce((total, item) => total + numberOf(item), 0);
+
 const padded = (number, digits = 2) => String(number).padStart(digits, "0");
 const time = (date) => [date.getHours(), date.getMinutes(), date.getSeconds()].map((it) => padded(it)).join(":");
 const day = (date) => `${date.getFullYear()}-${padded(date.getMonth() + 1)}-${padded(date.getDate())}`;
@@ -163,7 +165,7 @@ class Table {
     this.table.hidden = items.length === 0;
     setNotice(this.empty, items.length ? "" : emptyText);
     const createCell = ([, heading], at) =>
-      at === 0 ? create("th", { role: "rowheader" }) : create("td", { role: "cell", "data-heading": heading });
+      create(at === 0 ? "th" : "td", { role: at === 0 ? "rowheader" : "cell", "data-heading": heading });
     const createRow = () => create("tr", { role: "row" }, ...this.columns.map(createCell));
     reconcile(this.body, items, this.keyOf, createRow).forEach((row, at) => {
       this.columns.forEach(([style, , cellOf], column) => showCell(row.cells[column], style, cellOf(items[at])));
@@ -178,6 +180,15 @@ function showCell(cell, style, content) {
   if (Boolean(href) !== Boolean(cell.firstElementChild)) cell.replaceChildren(...(href ? [create("a")] : []));
   if (href) setAttribute(cell.firstChild, "href", href);
   setText(href ? cell.firstChild : cell, visible(text));
+}
+
+/// A bar that is filled by `share`, from 0 to 1.
+function shareChart(share) {
+  const draw = (parent) => {
+    const bar = parent.querySelector(".share") ?? parent.appendChild(create("span", { class: "share" }));
+    bar.style.setProperty("--share", `${100 * share}%`);
+  };
+  return { draw };
 }
 
 // ---- Rates ----
@@ -244,7 +255,9 @@ const hexOf = (bytes) => Array.from(bytes, (byte) => byte.charCodeAt(0).toString
 
 /// Content in one line. Content that is not UTF-8 is shown in hexadecimal.
 function lineOf({ text, base64, cut }) {
-  const line = text == null ? hexOf(atob(base64).slice(0, 64)) : visible(text).replaceAll("\n", "↵");
+  const begin = text?.slice(0, PREVIEW_BYTES);
+  const line = text == null ? hexOf(atob(base64).slice(0, 64)) : visible(begin).replaceAll("\n", "↵");
+  cut ||= text?.length > PREVIEW_BYTES;
   return create("span", { class: text ? "content" : "content quiet" }, line ? line + (cut ? "…" : "") : "empty");
 }
 

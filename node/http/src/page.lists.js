@@ -1,57 +1,11 @@
-// The overview, and the lists of streams, cursors, keys, locks and elections. The node filters and
+// The overview, and the lists of topics, groups, keys, locks and elections. The node filters and
 // limits each list, so a page costs the same with ten names as with 100,000.
 
 const LIST_EVERY_MS = 2000;
-/// Longer, because the node reads its log to find the age of each cursor's oldest record.
-const CURSORS_EVERY_MS = 5000;
 const PAGE_ROWS = 50;
 const OVERVIEW_ROWS = 8;
-/// The most cursors that a node returns when asked for those that lag.
-const LAGGING_MAX = 256;
-/// The threshold of the alert `GravenCursorStalled`.
-const STALLED_MS = 600_000;
 
-const streamLink = (name, from) => withQuery("#stream", { name, from });
-
-// ---- Cursors ----
-
-function stateOf(cursor) {
-  if (cursor.lag === 0) return { text: "caught up", tone: "good" };
-  if (Math.min(cursor.lag_ms, cursor.still_ms) > STALLED_MS) return { text: "stalled", tone: "bad" };
-  if (cursor.full) return { text: "full", tone: "bad" };
-  return { text: "behind", tone: cursor.lag_ms > 60_000 ? "warn" : "quiet" };
-}
-
-const CURSOR_COLUMNS = [
-  ["", "Cursor", (cursor) => cursor.name],
-  ["name", "Stream", (cursor) => ({ text: cursor.stream, href: streamLink(cursor.stream) })],
-  ["word state", "State", stateOf],
-  ["", "Lag, records", (cursor) => count(cursor.lag)],
-  ["", "Lag, time", (cursor) => (cursor.lag ? duration(cursor.lag_ms) : "")],
-  ["", "Offset", (cursor) => ({
-    text: String(cursor.offset),
-    href: cursor.lag ? streamLink(cursor.stream, cursor.offset) : null,
-  })],
-  ["", "Last moved", (cursor) => `${duration(cursor.still_ms)} ago`],
-  ["", "Workers", (cursor) => (cursor.workers ? count(cursor.workers) : "")],
-  ["", "Failed", (cursor) =>
-    cursor.failed ? { text: count(cursor.failed), href: streamLink(`${cursor.stream}/failed`) } : ""],
-];
-
-const cursorKey = (cursor) => `${cursor.stream}\n${cursor.name}`;
-
-/// The cursors with the largest lag, the largest first, and when they were received.
-let lagging = { cursors: [], at: -Infinity };
-
-async function laggingCursors(signal) {
-  if (performance.now() - lagging.at >= CURSORS_EVERY_MS) {
-    const cursors = await getLines("/v1/cursors", { lagging: true }, signal);
-    lagging = { cursors: cursors.sort((one, other) => other.lag - one.lag), at: performance.now() };
-  }
-  return lagging.cursors;
-}
-
-// ---- Streams ----
+// ---- Topics ----
 
 function retentionOf({ keep, keep_bytes }) {
   const age = { log: "as the log", "until-read": "until read" }[keep] ?? keep;
@@ -59,11 +13,11 @@ function retentionOf({ keep, keep_bytes }) {
   return keep === "forever" ? size(keep_bytes) : `${age} or ${size(keep_bytes)}`;
 }
 
-/// The size of a stream. It is an upper bound once the whole log was trimmed, because the node does
-/// not subtract that trim from each stream.
-function sizeOf(stream) {
-  const isBound = stream.kept_bytes > 0 && last?.status.nodes.some((node) => node.first_offset > 0);
-  return (isBound ? "≤ " : "") + size(stream.kept_bytes);
+/// Formats what a topic keeps. That is an upper bound once the whole log was trimmed, because the
+/// node does not subtract that trim from each stream.
+function kept(number, show) {
+  const isBound = number > 0 && last?.status.nodes.some((node) => node.first_offset > 0);
+  return (isBound ? "≤ " : "") + show(number);
 }
 
 function traitsOf({ closed, ttl, expires }) {
@@ -71,39 +25,41 @@ function traitsOf({ closed, ttl, expires }) {
   return traits.filter(Boolean);
 }
 
-function lagOf({ cursors: [worst, ...others] }) {
+function lagOf({ groups: [worst, ...others] }) {
   if (!worst) return "";
   const more = others.length ? ` (+${others.length})` : "";
-  return { text: `${worst.name} by ${count(worst.lag)}, ${duration(worst.lag_ms)}${more}`, tone: stateOf(worst).tone };
+  const text = `${worst.name} by ${count(worst.lag)}, ${duration(worst.lag_ms)}${more}`;
+  return { text, tone: progressOf(worst).tone };
 }
 
-const STREAM_COLUMNS = [
-  ["", "Stream", (stream) => ({ text: stream.name, href: streamLink(stream.name) })],
-  ["", "Next offset", (stream) => count(stream.next_offset)],
-  ["", "Size", sizeOf],
+const TOPIC_COLUMNS = [
+  ["", "Topic", (topic) => ({ text: topic.name, href: streamLink(topic.name) })],
+  ["", "Partitions", (topic) => ({ text: count(topic.partitions), tone: topic.partitions > 1 ? "" : "quiet" })],
+  ["", "Records", (topic) => kept(topic.kept_records, count)],
+  ["", "Size", (topic) => kept(topic.kept_bytes, size)],
   ["", "Records/s", ({ meter }) => ({ text: known(meter.rate, rateText), tone: meter.rate ? "" : "quiet" })],
   ["trend", "Trend", ({ meter }) => ({ chart: meter })],
-  ["word prose", "Retention", (stream) => [retentionOf(stream), ...traitsOf(stream)].join(", ")],
-  ["word prose double", "Lagging cursors", lagOf],
+  ["word prose", "Retention", (topic) => [retentionOf(topic), ...traitsOf(topic)].join(", ")],
+  ["word prose double", "Lagging groups", lagOf],
 ];
 
-/// The meters of the streams on display, by id.
-let streamMeters = new Map();
+/// The meters of the topics on display, by id.
+let topicMeters = new Map();
 
-/// Samples the offsets of these streams, and forgets all other streams.
-function withMeters(streams) {
-  streamMeters = new Map(streams.map(({ id }) => [id, streamMeters.get(id) ?? new Meter(60_000)]));
-  for (const { id, next_offset } of streams) streamMeters.get(id).add(next_offset);
-  return streams.map((stream) => ({ ...stream, meter: streamMeters.get(stream.id) }));
+/// Samples the appended records of these topics, and forgets all other topics.
+function withMeters(topics) {
+  topicMeters = new Map(topics.map(({ id }) => [id, topicMeters.get(id) ?? new Meter(60_000)]));
+  for (const { id, appended } of topics) topicMeters.get(id).add(appended);
+  return topics.map((topic) => ({ ...topic, meter: topicMeters.get(topic.id) }));
 }
 
-async function getStreams(selection, signal) {
-  const [streams, cursors] = await Promise.all([
-    getLines("/v1/streams", { ...selection, details: true }, signal).then(withMeters),
-    laggingCursors(signal),
+async function getTopics(selection, signal) {
+  const [topics, groups] = await Promise.all([
+    getLines("/v1/topics", selection, signal).then(withMeters),
+    laggingGroups(signal),
   ]);
-  const cursorsOf = (stream) => cursors.filter((cursor) => cursor.stream === stream.name && cursor.lag > 0);
-  return streams.map((stream) => ({ ...stream, cursors: cursorsOf(stream) }));
+  const groupsOf = (topic) => groups.filter((group) => group.topic === topic.name && group.lag > 0);
+  return topics.map((topic) => ({ ...topic, groups: groupsOf(topic) }));
 }
 
 // ---- Keys ----
@@ -159,22 +115,22 @@ const byName = (item) => item.name;
 
 /// For each list: its display, the name of an item, the source of items, and the text without any.
 const LISTS = {
-  streams: {
-    title: "Streams",
-    display: (parent) => new Table(parent, "Streams", STREAM_COLUMNS, byName),
+  topics: {
+    title: "Topics",
+    display: (parent) => new Table(parent, "Topics", TOPIC_COLUMNS, byName),
     nameOf: byName,
-    get: getStreams,
-    none: "No streams. “graven append --stream NAME” creates one.",
+    get: getTopics,
+    none: "No topics or streams. “graven append --stream NAME” creates one.",
   },
-  cursors: {
-    title: "Cursors",
-    display: (parent) => new Table(parent, "Cursors", CURSOR_COLUMNS, cursorKey),
+  groups: {
+    title: "Groups",
+    display: (parent) => new Table(parent, "Groups", GROUP_COLUMNS, groupKey),
     get: async ({ prefix }, signal) =>
-      (await laggingCursors(signal)).filter((it) => it.stream.startsWith(prefix) || it.name.startsWith(prefix)),
-    note: () => lagging.cursors.length < LAGGING_MAX
+      (await laggingGroups(signal)).filter((it) => it.topic.startsWith(prefix) || it.name.startsWith(prefix)),
+    note: () => lagging.groups.length < LAGGING_MAX
       ? "The largest lag first."
-      : `Only the ${LAGGING_MAX} cursors with the largest lag are searched. Open a stream to see its own.`,
-    none: "No cursors. “graven work STREAM --cursor NAME” creates one.",
+      : `Only the ${LAGGING_MAX} groups with the largest lag are searched. Open a topic to see its own.`,
+    none: "No groups. A Kafka consumer or “graven work STREAM --cursor NAME” creates one.",
   },
   keys: {
     title: "Keys",
@@ -230,12 +186,12 @@ function openList(kind, parameters, signal) {
 }
 
 function openOverview(signal) {
-  const cursorTable = new Table(byId("top-cursors"), "Cursors that lag", CURSOR_COLUMNS, cursorKey);
-  const streamTable = LISTS.streams.display(byId("top-streams"));
+  const groupTable = LISTS.groups.display(byId("top-groups"));
+  const topicTable = LISTS.topics.display(byId("top-topics"));
   const refresh = async () => {
-    const streams = await getStreams({ count: OVERVIEW_ROWS }, signal);
-    cursorTable.show(lagging.cursors.filter((cursor) => cursor.lag > 0).slice(0, 5), "No cursor lags.");
-    streamTable.show(streams, LISTS.streams.none);
+    const topics = await getTopics({ count: OVERVIEW_ROWS }, signal);
+    groupTable.show(lagging.groups.filter((group) => group.lag > 0).slice(0, 5), "No group lags.");
+    topicTable.show(topics, LISTS.topics.none);
   };
   return { section: "overview", everyMs: LIST_EVERY_MS, refresh };
 }

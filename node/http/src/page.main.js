@@ -4,19 +4,23 @@
 /// How long the filter waits for further keystrokes.
 const TYPING_MS = 200;
 
+/// Other names of views, which bookmarks may have.
+const ALIASES = new Map([["streams", "topics"], ["cursors", "groups"], ["topic", "stream"]]);
+
 /// Aborts the requests and listeners of the current view.
 let closing = new AbortController();
 
 function route() {
   const [, kind, query] = /^#?([^?]*)\??(.*)$/.exec(location.hash);
-  return { kind, parameters: new URLSearchParams(query) };
+  return { kind: ALIASES.get(kind) ?? kind, parameters: new URLSearchParams(query) };
 }
 
 /// Opens a view, and returns it with the name of its tab. A view has the id of its `section`, and a
 /// function `refresh` that runs every `everyMs`.
 function openView({ kind, parameters }, signal) {
-  const name = parameters.get("name");
-  if (kind === "stream" && name) return ["streams", new Reader(name, parameters, signal)];
+  const [name, topic] = [parameters.get("name"), parameters.get("topic")];
+  if (kind === "stream" && name) return ["topics", new Reader(name, parameters, signal)];
+  if (kind === "group" && name && topic) return ["groups", new GroupView(name, topic, signal)];
   if (kind === "log") return ["log", new Reader(null, parameters, signal)];
   if (Object.hasOwn(LISTS, kind)) return [kind === "elections" ? "locks" : kind, openList(kind, parameters, signal)];
   return ["overview", openOverview(signal)];
@@ -58,7 +62,7 @@ byId("prefix").addEventListener("input", () => {
     if (route().kind === kind) location.replace(withQuery(`#${kind}`, { prefix: byId("prefix").value }));
   }, TYPING_MS);
 });
-byId("jump").addEventListener("submit", (event) => event.preventDefault());
+for (const form of document.forms) form.addEventListener("submit", (event) => event.preventDefault());
 addEventListener("hashchange", () => {
   scrollTo(0, 0);
   navigate();

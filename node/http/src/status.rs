@@ -75,7 +75,9 @@ const STYLE: &str = include_str!("page.css");
 const SCRIPT: &str = concat!(
     include_str!("page.base.js"),
     include_str!("page.cluster.js"),
+    include_str!("page.groups.js"),
     include_str!("page.lists.js"),
+    include_str!("page.search.js"),
     include_str!("page.records.js"),
     include_str!("page.main.js"),
 );

@@ -2,6 +2,8 @@
 
 use std::path::Path;
 
+use serde_json::json;
+
 use super::access::Secured;
 use super::browser::{Browser, options};
 use super::{curl, has_curl};
@@ -65,12 +67,12 @@ fn a_click_on_a_stream_follows_its_newest_records_and_jumps_to_older_ones() {
     append_orders(&dev, 0..300);
     dev.run(&["cursor", "set", "billing", "100", "--stream", "orders"]).expect(0);
     let mut page = Browser::open(&dev.url(1, "/"));
-    page.wait_for_text("#top-cursors", &["billing", "orders", "behind", "200"]);
-    page.wait_for_text("#top-streams", &["orders", "300", "KiB", "7d", "billing by 200"]);
+    page.wait_for_text("#top-groups", &["billing", "orders", "behind", "200"]);
+    page.wait_for_text("#top-topics", &["orders", "300", "KiB", "7d", "billing by 200"]);
 
-    page.click("#top-streams a");
+    page.click("#top-topics a");
     page.wait_for_text("#shown", &["Live: 200 records", "100 earlier records left out."]);
-    page.wait_for_text("#source-cursors", &["billing", "200"]);
+    page.wait_for_text("#source-groups", &["billing", "200"]);
     append_orders(&dev, 300..10_300);
     page.wait_for_text(FIRST_RECORD, &["record 10299"]);
     page.wait_for_text("#shown", &["Live: 200 records", "10,100 earlier records left out", "skipped to keep up"]);
@@ -105,6 +107,52 @@ fn a_click_on_a_stream_follows_its_newest_records_and_jumps_to_older_ones() {
     page.wait_for_text("#shown", &["Live: 1 record,"]);
     page.go("#log");
     page.wait_for_text(FIRST_RECORD, &["10301", "orders", "record 0"]);
+}
+
+#[test]
+fn the_page_shows_a_topic_whole_with_keys_groups_and_dead_letters() {
+    if !has("chromium") || !has_curl() {
+        return;
+    }
+    let dev = Dev::start(1, &[]);
+    dev.run(&["stream", "create", "shop", "--partitions", "3"]).expect(0);
+    let older: String = (0..250).map(|number| format!("order {number}\n")).collect();
+    dev.run_with(&["append", "--stream", "shop/2"], older.as_bytes()).expect(0);
+    dev.run_with(&["append", "--stream", "other"], older.as_bytes()).expect(0);
+    let keyed = [
+        json!({"text": "paid", "key": MARKUP, "headers": [["trace", MARKUP], ["none", null]]}),
+        json!({"text": "", "key": "alice", "null": true}),
+    ];
+    let keyed = format!("{}\n{}\n", keyed[0], keyed[1]);
+    dev.run_with(&["append", "--stream", "shop/1", "--format", "json"], keyed.as_bytes()).expect(0);
+    let post =
+        |path: &str, query: &str| curl(&["-XPOST", &dev.url(1, &format!("/v1/work/{path}?stream=shop/1&{query}"))]);
+    for (attempts, error) in [(1, "declined"), (9, "busy")] {
+        let task = post("billing", &format!("attempts={attempts}&retry=1h")).expect(200).json();
+        post("billing/fail", &format!("hold={}&error={error}", task["hold"])).expect(204);
+    }
+    let mut page = Browser::open(&dev.url(1, "/#topics?prefix=shop"));
+    page.wait_for_text("#items tbody tr", &["shop", "252", "billing by 251"]);
+    page.click("#items a");
+    page.wait_for_text("#shown", &["Live: 200 records of all partitions", "52 earlier records left out."]);
+    page.wait_for_text(FIRST_RECORD, &["alice", "tombstone"]);
+    page.click("#records details:nth-child(2) summary");
+    page.wait_for_text("#records .headers", &["trace", MARKUP, "null"]);
+    page.wait_for_count("img", 0);
+    page.click("#earlier");
+    page.wait_for_text("#shown", &["52 records of all partitions from log offset 0,"]);
+    page.go("#stream?name=shop&find=ORDER+24");
+    page.wait_for_text("#shown", &["11 matches in all 252 records"]);
+    page.go("#stream?name=shop&find=alice&by=key");
+    page.wait_for_text("#shown", &["1 match in all 252 records"]);
+    page.go("#stream?name=shop&partition=2&find=order");
+    page.wait_for_text("#shown", &["200 matches in 200 of 250 records", "to 199"]);
+    page.click("#later");
+    page.wait_for_text("#shown", &["50 matches in 50 of 250 records", "to the end"]);
+    page.click("#source-groups a");
+    page.wait_for_text("#unfinished", &["waiting", "retry in", "busy"]);
+    page.wait_for_text("#letters", &["paid", "declined", "shop/1/failed"]);
+    page.wait_for_text("#positions", &["none", "250"]);
 }
 
 const FIRST_RECORD: &str = "#records summary";
@@ -154,7 +202,7 @@ fn the_page_lists_many_names_in_pages_and_by_prefix() {
         curl(&["-X", method, &dev.url(1, &format!("/v1/{path}/device/[100-169]{ttl}"))]);
     }
     let mut page = Browser::open(&dev.url(1, "/"));
-    for kind in ["streams", "keys", "locks"] {
+    for kind in ["topics", "keys", "locks"] {
         page.go(&format!("#{kind}"));
         page.wait_for_text("#list", &["device/149", &format!("50 {kind}, and more follow")]);
         page.click("#next-page");
@@ -179,7 +227,7 @@ fn the_page_shows_a_restricted_caller_only_its_names() {
     let mut page = Browser::open(&format!("https://anybody:{}@127.0.0.1:{}/", token.trim(), cluster.base_port + 2));
     page.wait_for_text("body", &["chat sees only chat/", "role read", "leader", "chat/1", "reader by 1"]);
     page.wait_until("!document.querySelector('[data-tab=log]').checkVisibility()");
-    for (view, count) in [("#streams", "1 stream."), ("#cursors", "1 cursor."), ("#keys", "1 key.")] {
+    for (view, count) in [("#streams", "1 topic."), ("#cursors", "1 group."), ("#keys", "1 key.")] {
         page.go(view);
         page.wait_for_text("#list", &["chat/1", count]);
         assert_eq!(page.evaluate("document.querySelector('main').textContent.includes('secret')"), false, "{view}");
