@@ -8,6 +8,7 @@ use base64::engine::general_purpose::STANDARD;
 use graven_net::client::{Change, KeyChange, LockHolder};
 use graven_net::text_file;
 use graven_net::tls::UnixTime;
+use graven_protocol::record_fields::{Headers, RecordFields};
 use graven_protocol::record_meta::RecordMeta;
 use graven_protocol::stream_retention::{Keep, StreamRetention};
 use graven_protocol::streams::{StreamAttributes, StreamInfo};
@@ -31,6 +32,8 @@ struct Line<'a> {
     text: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     base64: Option<String>,
+    #[serde(flatten)]
+    fields: JsonFields<'a>,
     #[serde(skip_serializing_if = "Option::is_none")]
     meta: Option<JsonMeta<'a>>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -39,7 +42,73 @@ struct Line<'a> {
     cut: Option<Cut>,
 }
 
-/// The decoded metadata of a record that a Kafka client wrote.
+/// A record's key, headers and null flag. Each is left out if the record lacks it.
+#[derive(Serialize)]
+pub(crate) struct JsonFields<'a> {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key_base64: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    headers: Option<JsonHeaders<'a>>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    null: bool,
+}
+
+impl<'a> JsonFields<'a> {
+    pub(crate) fn new(fields: &'a RecordFields<'a>, form: Form) -> JsonFields<'a> {
+        let (key, key_base64) = match fields.key.as_deref().map(|key| form.encode(key)) {
+            Some(JsonMeta::Text(text)) => (Some(text), None),
+            Some(JsonMeta::Bytes { base64 }) => (None, Some(base64)),
+            None => (None, None),
+        };
+        let headers = (!fields.headers.is_empty()).then_some(JsonHeaders(&fields.headers, form));
+        JsonFields { key, key_base64, headers, null: fields.is_null }
+    }
+}
+
+struct JsonHeaders<'a>(&'a Headers<'a>, Form);
+
+impl Serialize for JsonHeaders<'_> {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let JsonHeaders(headers, form) = *self;
+        let count = if matches!(form, Form::Cut(_)) { PREVIEW_HEADERS } else { usize::MAX };
+        let pairs = headers.iter().take(count);
+        serializer.collect_seq(pairs.map(|(name, value)| (form.encode(name), value.map(|value| form.encode(value)))))
+    }
+}
+
+/// Maximum number of headers in the preview of a record whose metadata is shortened.
+const PREVIEW_HEADERS: usize = 32;
+
+/// How the bytes of keys and headers become JSON.
+#[derive(Clone, Copy)]
+pub(crate) enum Form {
+    Whole,
+    /// Each key, name and value is shortened, and so is the list of headers.
+    Cut(Preview),
+    /// Text is in base64 too, if its escapes would take more room.
+    Compact,
+}
+
+impl Form {
+    fn encode(self, bytes: &[u8]) -> JsonMeta<'_> {
+        let escape_bytes = |byte: &u8| match byte {
+            b'"' | b'\\' | b'\n' | b'\r' | b'\t' => 1,
+            ..b' ' => 5,
+            _ => 0,
+        };
+        match self {
+            Form::Compact if bytes.iter().map(escape_bytes).sum::<usize>() > bytes.len() / 3 + 64 => {
+                JsonMeta::Bytes { base64: STANDARD.encode(bytes) }
+            }
+            Form::Whole | Form::Compact => JsonMeta::new(bytes, Preview::WHOLE),
+            Form::Cut(preview) => JsonMeta::new(bytes, preview),
+        }
+    }
+}
+
+/// The decoded metadata of a record in Kafka's encoding.
 #[derive(Serialize)]
 struct JsonKafka<'a> {
     key: Option<JsonMeta<'a>>,
@@ -173,7 +242,10 @@ pub fn json_preview(
     preview: Preview,
 ) {
     let cut = preview.mark(payload, meta);
-    let kafka = JsonKafka::of(meta).filter(|_| meta.len() <= preview.0);
+    let is_whole = meta.len() <= preview.0;
+    let kafka = if is_whole { JsonKafka::of(meta) } else { None };
+    let fields = RecordFields::of(meta);
+    let fields = JsonFields::new(&fields, if is_whole { Form::Whole } else { Form::Cut(preview) });
     let meta = JsonMeta::shortened(meta, preview);
     let (text, base64) = match preview.encode(payload) {
         Ok(text) => (Some(text), None),
@@ -190,6 +262,7 @@ pub fn json_preview(
             size: payload.len(),
             text,
             base64,
+            fields,
             meta,
             kafka,
             cut,
@@ -430,6 +503,20 @@ mod tests {
     fn meta_is_shown_when_there_is_one() {
         assert_eq!(rendered(b"trace=1", b"x")["meta"], "trace=1");
         assert_eq!(rendered(&[0xff], b"x")["meta"]["base64"], "/w==");
+    }
+
+    #[test]
+    fn a_preview_shortens_the_key_and_the_headers() {
+        let mut fields = RecordFields { key: Some(b"alice"[..].into()), ..RecordFields::default() };
+        (0..100).for_each(|_| fields.headers.push(b"trace", Some(b"\xff\xff\xff\xff")));
+        let mut out = Vec::new();
+        json_preview(&mut out, (0, 0, None), &fields.encode(0), b"", Preview(3));
+        let value: Value = serde_json::from_slice(&out).expect("valid JSON");
+        assert_eq!((&value["key"], &value["cut"]), (&"ali".into(), &true.into()));
+        assert_eq!(
+            value["headers"],
+            Value::from(vec![serde_json::json!(["tra", {"base64": "////"}]); PREVIEW_HEADERS])
+        );
     }
 
     #[test]

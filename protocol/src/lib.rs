@@ -27,6 +27,7 @@ pub mod locks;
 mod members;
 pub mod operation;
 pub mod receipts;
+pub mod record_fields;
 pub mod record_meta;
 pub mod snapshots;
 mod stages;

@@ -1,6 +1,7 @@
 //! Keys, headers and timestamps of records, in Kafka's encoding.
 
-/// The metadata of a record that a Kafka client wrote. The record's payload is its value.
+/// The metadata of a record that has a key or headers, or that a Kafka client wrote. The record's
+/// payload is its value.
 ///
 /// Encoded: [`RecordMeta::MAGIC`], a byte that is 1 for a null value, the timestamp (`i64`,
 /// little-endian), then the key and the headers as in a record of Kafka's format 2.
@@ -57,7 +58,7 @@ pub fn are_headers(mut bytes: &[u8]) -> bool {
     (0..count).all(|_| take_header(&mut bytes).is_some()) && bytes.is_empty()
 }
 
-fn take_header<'a>(from: &mut &'a [u8]) -> Option<Header<'a>> {
+pub(crate) fn take_header<'a>(from: &mut &'a [u8]) -> Option<Header<'a>> {
     Some((take_bytes(from)??, take_bytes(from)?))
 }
 

@@ -5,6 +5,8 @@ use std::fmt;
 use graven_frame::{Group, GroupBuilder, GroupHeaderSpec, MAX_GROUP_BYTES, MAX_META_BYTES, RecordError};
 use graven_protocol::{ErrorCode, Failure};
 
+use super::{AsRecord, NewRecord};
+
 /// Records to append atomically, with consecutive offsets. Each record is encoded when it is added.
 #[derive(Default)]
 pub struct Batch {
@@ -35,12 +37,13 @@ impl Batch {
         Batch { builder: self.builder.clone(), overflow: None, ..*self }
     }
 
-    /// Adds a record without metadata. The payload is copied, and may be empty.
+    /// Adds a copy of a record: a payload, which may be empty, or a [`NewRecord`].
     ///
     /// # Errors
     /// The record is too large, or the batch is full. The batch is unchanged.
-    pub fn push(&mut self, payload: impl AsRef<[u8]>) -> Result<(), RecordError> {
-        self.push_with_meta(b"", payload)
+    pub fn push(&mut self, record: impl AsRecord) -> Result<(), RecordError> {
+        let (meta, payload) = record.as_record();
+        self.push_with_meta(meta, payload)
     }
 
     /// Adds a record with `meta`: up to 64 KiB of metadata, which is stored and not interpreted.
@@ -110,6 +113,12 @@ impl Batch {
         })
     }
 
+    fn of_slice<T: AsRecord>(records: &[T]) -> Batch {
+        let mut batch = Batch::new();
+        records.iter().map(T::as_record).for_each(|(meta, payload)| batch.note(meta, payload));
+        batch
+    }
+
     fn note(&mut self, meta: impl AsRef<[u8]>, payload: impl AsRef<[u8]>) {
         if self.overflow.is_none()
             && let Err(cause) = self.push_with_meta(meta, payload)
@@ -125,10 +134,10 @@ impl fmt::Debug for Batch {
     }
 }
 
-/// Conversion into a [`Batch`], from a batch or from a collection of byte strings. The conversion
-/// never fails: a record that is too large is reported by the append.
+/// Conversion into a [`Batch`], from a collection of byte strings or of [`NewRecord`]s. The
+/// conversion never fails: a record that is too large is reported by the append.
 pub trait IntoBatch {
-    /// Makes a batch with one record for each byte string, in order.
+    /// Makes a batch with these records, in order.
     fn into_batch(self) -> Batch;
 }
 
@@ -138,40 +147,49 @@ impl IntoBatch for Batch {
     }
 }
 
-impl<T: AsRef<[u8]>> IntoBatch for &[T] {
+impl IntoBatch for NewRecord {
     fn into_batch(self) -> Batch {
-        self.iter().collect()
+        Batch::of_slice(&[self])
     }
 }
 
-impl<T: AsRef<[u8]>> IntoBatch for &Vec<T> {
+impl<T: AsRecord> IntoBatch for &[T] {
     fn into_batch(self) -> Batch {
-        self.iter().collect()
+        Batch::of_slice(self)
     }
 }
 
-impl<T: AsRef<[u8]>> IntoBatch for Vec<T> {
+impl<T: AsRecord> IntoBatch for &Vec<T> {
     fn into_batch(self) -> Batch {
-        self.iter().collect()
+        Batch::of_slice(&self[..])
     }
 }
 
-impl<T: AsRef<[u8]>, const N: usize> IntoBatch for [T; N] {
+impl<T: AsRecord> IntoBatch for Vec<T> {
     fn into_batch(self) -> Batch {
-        self.iter().collect()
+        Batch::of_slice(&self[..])
     }
 }
 
-impl<T: AsRef<[u8]>, const N: usize> IntoBatch for &[T; N] {
+impl<T: AsRecord, const N: usize> IntoBatch for [T; N] {
     fn into_batch(self) -> Batch {
-        self.iter().collect()
+        Batch::of_slice(&self[..])
     }
 }
 
-impl<T: AsRef<[u8]>> FromIterator<T> for Batch {
+impl<T: AsRecord, const N: usize> IntoBatch for &[T; N] {
+    fn into_batch(self) -> Batch {
+        Batch::of_slice(&self[..])
+    }
+}
+
+impl<T: AsRecord> FromIterator<T> for Batch {
     fn from_iter<I: IntoIterator<Item = T>>(records: I) -> Batch {
         let mut batch = Batch::new();
-        records.into_iter().for_each(|record| batch.note(b"", record));
+        for record in records {
+            let (meta, payload) = record.as_record();
+            batch.note(meta, payload);
+        }
         batch
     }
 }
