@@ -385,7 +385,8 @@ class Reader {
     if (!records.length) return { summary: `${state}: no records.` };
     const leftOut = source.records - records.length - arrived;
     const older = leftOut > 0 ? ` ${counted(leftOut, "earlier record")} left out.` : "";
-    const summary = `${state}: ${shown}, the newest first.${older}${arrived ? ` ${count(arrived)} arrived since.` : ""}`;
+    const newer = arrived > 0 ? ` ${count(arrived)} arrived since.` : "";
+    const summary = `${state}: ${shown}, the newest first.${older}${newer}`;
     return { earlier, later: arrived > 0 && { from: placeOf(records.at(-1)) + 1 }, summary };
   }
 
