@@ -47,6 +47,7 @@ mod refused;
 pub mod render;
 #[doc(hidden)]
 pub mod render_topic_work;
+pub mod render_topics;
 mod replica_requests;
 mod service;
 #[doc(hidden)]

@@ -37,6 +37,7 @@ pub mod stream_sets;
 pub mod streams;
 pub mod tokens;
 pub mod topic_work;
+pub mod topic_info;
 pub mod topics;
 mod values;
 pub mod wire;

@@ -73,6 +73,7 @@ mod start;
 mod status;
 mod streams;
 mod topic_cursors;
+mod topic_info;
 mod transfer;
 mod trial;
 mod trim;

@@ -48,6 +48,7 @@ mod stream_events;
 mod stream_reads;
 mod streams;
 mod tokens;
+mod topics;
 mod work;
 mod work_target;
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use graven_net::server::{Caller, ErrorCode, Failure, Role};
-use graven_protocol::{archive, audit, keys, operation, receipts, stream_retention, tokens, topic_work, topics, work};
+use graven_protocol::{archive, audit, keys, operation, receipts, stream_retention, tokens, topic_info, topic_work, topics, work};
 
 use super::audit::audited;
 use super::execute::{Change, Execute};
@@ -39,6 +39,9 @@ static OPERATIONS: &[Entry] = &[
     entry::<topic_work::DescribeTopicCursor>(),
     entry::<topic_work::ManageTopicCursor>(),
     entry::<topic_work::TakeFromTopic>(),
+    entry::<topic_info::DescribeGroups>(),
+    entry::<topic_info::DescribePartitions>(),
+    entry::<topic_info::ListTopics>(),
     entry::<work::DescribeCursors>(),
     entry::<work::FinishWork>(),
     entry::<work::ManageCursor>(),

@@ -16,6 +16,7 @@ mod shares;
 mod stream_reads;
 mod stream_sets;
 mod topic_work;
+mod topics;
 mod work;
 
 use std::io::{BufRead, BufReader};
