@@ -129,6 +129,9 @@ pub struct Limits {
     pub queue_bytes: usize,
     /// Maximum number of open client connections, from 1 to 65,536. The default is 2048.
     pub connections: usize,
+    /// Number of threads of the HTTP port, and of the Kafka port, from 1 to 256. The default
+    /// depends on the number of processors.
+    pub port_threads: usize,
 }
 
 /// `[snapshot]`: when an embedded state machine is saved, and how fast snapshots are transferred. A
@@ -253,6 +256,7 @@ impl NodeConfig {
                 max_record_bytes: clamp_usize(raw.limits.max_record_bytes.0),
                 queue_bytes: clamp_usize(raw.limits.queue_bytes.0),
                 connections: raw.limits.connections,
+                port_threads: raw.limits.port_threads.unwrap_or_else(crate::threads::port::default_threads),
             },
             retention: raw.retention.checked().map_err(|why| fail("retention.share", why))?,
             snapshot: SnapshotSection {
@@ -311,6 +315,7 @@ impl NodeConfig {
             ));
         }
         range("limits.connections", self.limits.connections as u64, 1, 65_536, plain)?;
+        range("limits.port_threads", self.limits.port_threads as u64, 1, 256, plain)?;
         range("snapshot.bytes", self.snapshot.bytes, 64 << 10, u64::MAX >> 1, show_size)?;
         if let Some(entries) = self.snapshot.entries {
             range("snapshot.entries", entries, 1, u64::MAX, plain)?;
@@ -502,11 +507,17 @@ struct RawLimits {
     max_record_bytes: Size,
     queue_bytes: Size,
     connections: usize,
+    port_threads: Option<usize>,
 }
 
 impl Default for RawLimits {
     fn default() -> RawLimits {
-        RawLimits { max_record_bytes: Size(1 << 20), queue_bytes: Size(64 << 20), connections: 2048 }
+        RawLimits {
+            max_record_bytes: Size(1 << 20),
+            queue_bytes: Size(64 << 20),
+            connections: 2048,
+            port_threads: None,
+        }
     }
 }
 

@@ -7,6 +7,7 @@
 //! | load | reads old entries for followers ([`self::load`]) |
 //! | scrub | verifies sealed segments and repairs damage ([`self::scrub`]) |
 //! | archive | writes, fetches and deletes archive files ([`self::archive`]) |
+//! | http, kafka | the ports' connections ([`self::port`]) |
 //!
 //! The clients' endpoint ([`crate::service`]) runs beside them on its own runtime.
 
@@ -14,6 +15,7 @@ pub(crate) mod archive;
 mod freeing;
 pub(crate) mod load;
 pub(crate) mod log;
+pub(crate) mod port;
 pub(crate) mod protocol;
 pub(crate) mod scrub;
 mod turn;
