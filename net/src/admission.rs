@@ -145,6 +145,11 @@ impl Admission {
         Decision::Accept(HandshakeSlot { admission: self.clone(), number, evicted })
     }
 
+    /// The number of handshakes admitted so far.
+    pub(crate) fn admitted(&self) -> u64 {
+        lock(&self.state).next
+    }
+
     #[cfg(test)]
     fn pending(&self) -> usize {
         lock(&self.state).pending.len()
@@ -188,6 +193,8 @@ impl HandshakeSlot {
     /// When the future is dropped, the next handshake in the queue moves up.
     pub(crate) async fn wait_in_queue(&self) {
         let mut last = self.admission.queue.lock().await;
+        // Handshakes that have begun go first, so that a thread that falls behind begins fewer.
+        tokio::task::yield_now().await;
         // tokio's timers have a resolution of one millisecond: a handshake that needs no delay must
         // not wait for one.
         let due = last.map(|last| last + INTERVAL).filter(|due| due.elapsed() <= TIMER_SLACK);
@@ -218,8 +225,8 @@ impl Drop for HandshakeSlot {
     }
 }
 
-/// Mean time between the starts of two handshakes. A handshake occupies the thread that serves all
-/// connections for 0.5 ms, so the gap leaves time for established connections.
+/// Mean time between the starts of two handshakes. A handshake takes 0.5 ms and locks its QUIC
+/// endpoint for part of that, so the gap leaves time for established connections.
 const INTERVAL: Duration = Duration::from_millis(1);
 /// Lateness of the timer that the following handshakes may make up for.
 const TIMER_SLACK: Duration = Duration::from_millis(8);

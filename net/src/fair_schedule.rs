@@ -4,9 +4,13 @@
 //! answer one append, a task must run several times, each time after all other ready tasks. Without
 //! this module, an append took 30 ms next to fifty connections that read the log at full speed.
 //!
-//! So a task whose last run was long needs a permit for its next run. There is one permit. It is
-//! released after all other ready tasks have run and the socket was polled. A short task then waits
-//! for at most one long run, however many connections are busy. Total throughput stays the same.
+//! So a task whose runs are long needs a permit for its next run. A schedule has one permit, and an
+//! endpoint one schedule for each thread. The permit is released after all other ready tasks have
+//! run and the socket was polled. A short task then waits for at most one long run, however many
+//! connections are busy. Total throughput stays the same.
+//!
+//! A single long run needs no permit: on a busy host any run may be preempted, and its connection
+//! would then queue behind all long-running ones.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -82,13 +86,14 @@ impl Wake for FairSchedule {
     }
 }
 
-/// Wraps a task. After a poll that took longer than [`LONG`], the task must acquire the permit of
-/// its [`FairSchedule`] before it is polled again.
+/// Wraps a task. After a poll that took longer than [`LONG`], like one of the three before it, the
+/// task must acquire the permit of its [`FairSchedule`] before it is polled again.
 pub(crate) struct FairTask {
     task: Pin<Box<dyn Future<Output = ()> + Send>>,
     schedule: Arc<FairSchedule>,
     number: u64,
-    was_long: bool,
+    /// One bit for each recent poll, set if it was long. The lowest bit is the last poll.
+    long_polls: u8,
 }
 
 impl FairTask {
@@ -97,7 +102,7 @@ impl FairTask {
         state.last_number += 1;
         let number = state.last_number;
         drop(state);
-        FairTask { task, schedule, number, was_long: false }
+        FairTask { task, schedule, number, long_polls: 0 }
     }
 }
 
@@ -105,7 +110,7 @@ impl Future for FairTask {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
-        let in_turn = self.was_long;
+        let in_turn = self.long_polls & 1 != 0 && self.long_polls & 0b1110 != 0;
         if in_turn && !self.schedule.acquire(self.number, context.waker()) {
             return Poll::Pending;
         }
@@ -118,7 +123,7 @@ impl Future for FairTask {
         }
         let begun = Instant::now();
         let polled = self.task.as_mut().poll(context);
-        self.was_long = begun.elapsed() > LONG;
+        self.long_polls = (self.long_polls << 1) | u8::from(begun.elapsed() > LONG);
         polled
     }
 }
@@ -163,8 +168,10 @@ mod tests {
             tasks.spawn(FairTask::new(schedule.clone(), Box::pin(work(10, done.clone()))));
         }
         let mut most = 0;
-        // A task counts as long-running only after its first run.
-        tokio::task::yield_now().await;
+        // A task counts as long-running only after its second run.
+        while done.load(Ordering::Relaxed) < 100 {
+            tokio::task::yield_now().await;
+        }
         for _ in 0..20 {
             let before = done.load(Ordering::Relaxed);
             tokio::task::yield_now().await;
@@ -182,7 +189,7 @@ mod tests {
         let panics = {
             let done = done.clone();
             async move {
-                work(2, done).await;
+                work(3, done).await;
                 panic!("on purpose");
             }
         };
@@ -193,7 +200,7 @@ mod tests {
             .await
             .expect("the other task is blocked")
             .expect("the other task panicked");
-        assert_eq!(done.load(Ordering::Relaxed), 22);
+        assert_eq!(done.load(Ordering::Relaxed), 23);
     }
 
     #[tokio::test]

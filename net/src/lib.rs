@@ -38,6 +38,8 @@ mod congestion;
 mod fair_schedule;
 #[cfg(feature = "peer")]
 pub mod fuzzing;
+#[cfg(feature = "peer")]
+mod handshake_threads;
 mod lock;
 #[cfg(feature = "peer")]
 pub mod peer;

@@ -6,6 +6,8 @@
 //! later. So without an explicit shutdown, a node that restarts in the same process would find its
 //! port still in use.
 
+#[cfg(feature = "peer")]
+use std::collections::VecDeque;
 use std::future::Future;
 use std::io;
 use std::pin::Pin;
@@ -15,11 +17,15 @@ use std::time::Duration;
 use std::time::Instant;
 
 use quinn::{AsyncTimer, AsyncUdpSocket, Runtime, TokioRuntime};
+#[cfg(feature = "peer")]
+use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 #[cfg(feature = "peer")]
 use crate::fair_schedule::{FairSchedule, FairTask};
+#[cfg(feature = "peer")]
+use crate::handshake_threads;
 use crate::lock::lock;
 use crate::socket::QuicSocket;
 
@@ -30,10 +36,10 @@ pub(crate) struct EndpointRuntime {
     tasks: Mutex<JoinSet<()>>,
     /// A channel that closes when the UDP socket is closed, because the socket owns its sender.
     socket: Mutex<Option<watch::Receiver<()>>>,
-    /// If set, the connections' tasks are scheduled fairly, so that a busy connection does not
-    /// delay the others.
+    /// One schedule for each thread, used in turn, so that a busy connection does not delay the
+    /// others. Empty if the connections' tasks are not scheduled fairly.
     #[cfg(feature = "peer")]
-    schedule: Option<Arc<FairSchedule>>,
+    schedules: Mutex<VecDeque<Arc<FairSchedule>>>,
 }
 
 impl EndpointRuntime {
@@ -41,7 +47,34 @@ impl EndpointRuntime {
     /// [`crate::fair_schedule`].
     #[cfg(feature = "peer")]
     pub(crate) fn fair() -> EndpointRuntime {
-        EndpointRuntime { schedule: Some(Arc::default()), ..EndpointRuntime::default() }
+        let threads = Handle::current().metrics().num_workers();
+        let schedules = Mutex::new((0..threads).map(|_| Arc::default()).collect());
+        EndpointRuntime { schedules, ..EndpointRuntime::default() }
+    }
+
+    #[cfg(feature = "peer")]
+    fn next_schedule(&self) -> Option<Arc<FairSchedule>> {
+        let mut schedules = lock(&self.schedules);
+        let next = schedules.pop_front()?;
+        schedules.push_back(next.clone());
+        Some(next)
+    }
+
+    /// Spawns a task of quinn on the current tokio runtime.
+    pub(crate) fn spawn_here(&self, future: Pin<Box<dyn Future<Output = ()> + Send>>) {
+        let mut tasks = self.tasks();
+        // Reaps finished tasks: each connection has one.
+        while tasks.try_join_next().is_some() {}
+        // quinn first spawns the endpoint's own task. That task reads packets for all connections,
+        // so it is exempt from fair scheduling.
+        #[cfg(feature = "peer")]
+        if !tasks.is_empty()
+            && let Some(schedule) = self.next_schedule()
+        {
+            tasks.spawn(FairTask::new(schedule, future));
+            return;
+        }
+        tasks.spawn(future);
     }
 
     /// Ends every task, and waits until the socket is closed and its port is free.
@@ -72,23 +105,17 @@ impl EndpointRuntime {
 
 impl Runtime for EndpointRuntime {
     fn new_timer(&self, at: Instant) -> Pin<Box<dyn AsyncTimer>> {
+        #[cfg(feature = "peer")]
+        if let Some(timer) = handshake_threads::movable_timer(at) {
+            return timer;
+        }
         TokioRuntime.new_timer(at)
     }
 
     fn spawn(&self, future: Pin<Box<dyn Future<Output = ()> + Send>>) {
-        let mut tasks = self.tasks();
-        // Reaps finished tasks: each connection has one.
-        while tasks.try_join_next().is_some() {}
         #[cfg(feature = "peer")]
-        if let Some(schedule) = &self.schedule
-            // quinn first spawns the endpoint's own task. That task reads packets for all
-            // connections, so it is exempt from fair scheduling.
-            && !tasks.is_empty()
-        {
-            tasks.spawn(FairTask::new(schedule.clone(), future));
-            return;
-        }
-        tasks.spawn(future);
+        let Some(future) = handshake_threads::intercept(future) else { return };
+        self.spawn_here(future);
     }
 
     fn wrap_udp_socket(&self, socket: std::net::UdpSocket) -> io::Result<Arc<dyn AsyncUdpSocket>> {

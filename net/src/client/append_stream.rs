@@ -18,6 +18,7 @@ use tokio::time::Instant;
 use super::connection_pool::{ConnectionPool, SILENT_LEADER_TIMEOUT};
 use super::dial::Link;
 use super::session::{Session, Verdict};
+use super::standby;
 use super::unexpected;
 use crate::append_io::{StreamReader, StreamWriter, TcpReader, TcpWriter};
 use crate::chunk_writer::ChunkBuffer;
@@ -99,6 +100,11 @@ impl Sessions {
         self.all().into_iter().for_each(|session| session.abort(failure.clone()));
     }
 
+    /// Whether an append was written to the current stream and is not answered yet.
+    fn has_sent(&self) -> bool {
+        lock(&self.by_id).values().any(|session| session.has_sent())
+    }
+
     fn has_work(&self) -> bool {
         !lock(&self.unsent).is_empty()
     }
@@ -165,11 +171,13 @@ async fn send_to_leader(pool: &Arc<ConnectionPool>, sessions: &Sessions) {
             }
             continue;
         };
+        let mut has_lost_tcp = false;
         let end = match over_tcp.take().filter(|(of, _)| Arc::ptr_eq(of, &link)) {
             Some((_, (send, recv))) => {
                 let began = Instant::now();
-                let end = serve(pool, sessions, &link, (send, recv), std::future::pending()).await;
-                if matches!(end, End::Lost) {
+                let end = serve(pool, sessions, &link, (send, recv), Transport::Tcp).await;
+                has_lost_tcp = matches!(end, End::Lost);
+                if has_lost_tcp {
                     let earlier =
                         if began.elapsed() > TCP_DELAY_MAX { 0 } else { link.tcp_losses.load(Ordering::Relaxed) };
                     link.tcp_losses.store(earlier.saturating_add(1), Ordering::Relaxed);
@@ -177,13 +185,18 @@ async fn send_to_leader(pool: &Arc<ConnectionPool>, sessions: &Sessions) {
                 end
             }
             None => match link.open(StreamKind::Append).await {
-                Ok(stream) => serve(pool, sessions, &link, stream, connect_tcp(pool, &link)).await,
+                Ok(stream) => serve(pool, sessions, &link, stream, Transport::Quic).await,
                 Err(_) => End::Lost,
             },
         };
         match end {
             End::SwitchToTcp(stream) => over_tcp = Some((link, *stream)),
             End::Superseded => {}
+            // The node's process may have ended, which its QUIC connection shows only much later.
+            End::Lost if has_lost_tcp => tokio::select! {
+                () = pool.pause() => {}
+                () = pool.watch_after(Duration::ZERO, &link) => {}
+            },
             End::Lost => pool.pause().await,
             End::NotLeader(view) => {
                 pool.merge_view(&view);
@@ -212,14 +225,22 @@ enum End {
     Refused(Failure),
 }
 
-/// Connects to the leader over TCP, and retries until that succeeds. Never resolves
-/// if `link` goes through a follower.
-async fn connect_tcp(pool: &ConnectionPool, link: &Link) -> (TcpWriter, TcpReader) {
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Transport {
+    Quic,
+    Tcp,
+}
+
+/// Waits for sustained appends, then connects to the leader over TCP, and retries until that
+/// succeeds. Never resolves if `link` goes through a follower.
+async fn connect_tcp(pool: &ConnectionPool, link: &Link, progress: &Progress) -> (TcpWriter, TcpReader) {
     if link.is_forwarded {
         // The link goes through a follower, so a direct TCP connection to the leader is unlikely to
         // work.
         return std::future::pending().await;
     }
+    progress.sustained().await;
+    tokio::time::sleep(TCP_SPREAD.mul_f64(rand::random_range(0.0..1.0))).await;
     let mut wait = tcp_delay(link.tcp_losses.load(Ordering::Relaxed));
     loop {
         if !wait.is_zero() {
@@ -242,28 +263,28 @@ fn tcp_delay(losses: u32) -> Duration {
     TCP_DELAY.saturating_mul(4_u32.saturating_pow(losses)).min(TCP_DELAY_MAX)
 }
 
-/// Sends appends and reads answers on one stream until it ends. When `other` yields a TCP
-/// connection, waits for the outstanding answers and then hands over to it.
+/// Sends appends and reads answers on one stream until it ends. Over QUIC, once a TCP connection is
+/// ready, waits for the outstanding answers and then hands over to it.
 async fn serve(
     pool: &ConnectionPool,
     sessions: &Sessions,
     link: &Link,
     (mut send, recv): (impl StreamWriter, impl StreamReader),
-    other: impl Future<Output = (TcpWriter, TcpReader)>,
+    transport: Transport,
 ) -> End {
-    let last_answer = LastAnswer::new();
+    let progress = Progress::new();
     let is_leaving = AtomicBool::new(false);
     let switch = async {
-        let stream = other.await;
+        let stream = connect_tcp(pool, link, &progress).await;
         let answered = async || {
-            while sessions.all().iter().any(|session| session.has_sent()) {
-                last_answer.arrived.notified().await;
+            while sessions.has_sent() {
+                progress.arrived.notified().await;
             }
         };
         let mut wait = TCP_DELAY;
         loop {
             is_leaving.store(true, Ordering::Relaxed);
-            if tokio::time::timeout(SWITCH_TIMEOUT, answered()).await.is_ok() {
+            if tokio::time::timeout(SWITCH_TIMEOUT + link.slack(), answered()).await.is_ok() {
                 return End::SwitchToTcp(Box::new(stream));
             }
             // The outstanding answers are late: the disks are slow, or there is no majority.
@@ -275,10 +296,11 @@ async fn serve(
         }
     };
     let end = tokio::select! {
-        () = write(sessions, &mut send, &is_leaving) => End::Lost,
-        end = read(sessions, &last_answer, recv) => end,
-        end = switch => end,
-        () = superseded(pool, &last_answer, link) => End::Superseded,
+        () = write(sessions, &progress, &mut send, &is_leaving) => End::Lost,
+        end = read(sessions, &progress, recv) => end,
+        end = switch, if transport == Transport::Quic => end,
+        () = superseded(pool, &progress, link) => End::Superseded,
+        () = watch_answers(pool, sessions, &progress, link) => End::Lost,
         () = pool.leader_reachable(link) => End::Superseded,
         () = link.closed_here() => End::Superseded,
     };
@@ -287,7 +309,7 @@ async fn serve(
     end
 }
 
-async fn write(sessions: &Sessions, send: &mut impl StreamWriter, is_leaving: &AtomicBool) {
+async fn write(sessions: &Sessions, progress: &Progress, send: &mut impl StreamWriter, is_leaving: &AtomicBool) {
     let mut out = ChunkBuffer::default();
     loop {
         if !is_leaving.load(Ordering::Relaxed) {
@@ -298,13 +320,14 @@ async fn write(sessions: &Sessions, send: &mut impl StreamWriter, is_leaving: &A
             sessions.work.notified().await;
             continue;
         }
+        progress.sent.notify_one();
         if !send.write(&mut chunks).await {
             return;
         }
     }
 }
 
-async fn read(sessions: &Sessions, last_answer: &LastAnswer, mut recv: impl StreamReader) -> End {
+async fn read(sessions: &Sessions, progress: &Progress, mut recv: impl StreamReader) -> End {
     let mut bytes = BytesMut::new();
     let mut parts = [const { Bytes::new() }; CHUNKS_PER_READ];
     let mut answers = Vec::new();
@@ -322,10 +345,11 @@ async fn read(sessions: &Sessions, last_answer: &LastAnswer, mut recv: impl Stre
                 Err(sentence) => return End::Refused(Failure::refused(ErrorCode::Internal, sentence)),
             }
         }
+        let count = answers.len();
         if let Some(end) = deliver(sessions, &mut answers) {
             return end;
         }
-        last_answer.answered();
+        progress.answered(count);
     }
 }
 
@@ -355,36 +379,96 @@ fn deliver(sessions: &Sessions, answers: &mut Vec<Answer>) -> Option<End> {
 }
 
 /// Resolves when another node leads, and the node of `link` has stopped answering appends.
-async fn superseded(pool: &ConnectionPool, last_answer: &LastAnswer, link: &Link) {
-    pool.superseded(link).await;
-    while let Some(left) = SILENT_LEADER_TIMEOUT.checked_sub(last_answer.elapsed()).filter(|left| !left.is_zero()) {
+async fn superseded(pool: &ConnectionPool, progress: &Progress, link: &Link) {
+    pool.other_leader(link).await;
+    let left = || SILENT_LEADER_TIMEOUT.checked_sub(progress.answers().last_at.elapsed());
+    while let Some(left) = left().filter(|left| !left.is_zero()) {
         tokio::time::sleep(left).await;
     }
 }
 
-/// When the last answer arrived on an append stream. The client keeps using a former leader's
-/// stream while answers still arrive, which saves resending those appends.
-#[derive(Debug)]
-struct LastAnswer {
-    at: Mutex<Instant>,
-    arrived: Notify,
+/// Checks the node of `link` whenever its answers are overdue, so that the client hears of its
+/// successor. Never resolves.
+async fn watch_answers(pool: &ConnectionPool, sessions: &Sessions, progress: &Progress, link: &Link) {
+    let (mut since, mut doubts_left) = (Instant::now(), standby::doubts_allowed());
+    loop {
+        if !sessions.has_sent() {
+            progress.sent.notified().await;
+            since = Instant::now();
+        }
+        tokio::time::sleep_until(since + SILENT_LEADER_TIMEOUT + link.slack()).await;
+        let answered_at = progress.answers().last_at;
+        if answered_at > since {
+            (since, doubts_left) = (answered_at, standby::doubts_allowed());
+            continue;
+        }
+        // Doubts count only within one silence: a leader that is slow but answers is not replaced.
+        if sessions.has_sent() && pool.is_in_doubt(link).await {
+            doubts_left = doubts_left.saturating_sub(1);
+            if doubts_left == 0 {
+                pool.want_standby();
+            }
+        }
+        since = Instant::now();
+    }
 }
 
-impl LastAnswer {
-    fn new() -> LastAnswer {
-        LastAnswer { at: Mutex::new(Instant::now()), arrived: Notify::new() }
+/// What has happened on an append stream so far.
+#[derive(Debug)]
+struct Progress {
+    answers: Mutex<Answers>,
+    /// Notified when answers have arrived. It has a single waiter: the switch to TCP.
+    arrived: Notify,
+    /// Notified when appends are written.
+    sent: Notify,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Answers {
+    count: usize,
+    /// The client keeps using a former leader's stream while answers still arrive, which saves
+    /// resending those appends.
+    last_at: Instant,
+}
+
+impl Progress {
+    fn new() -> Progress {
+        let answers = Mutex::new(Answers { count: 0, last_at: Instant::now() });
+        Progress { answers, arrived: Notify::new(), sent: Notify::new() }
     }
 
-    fn answered(&self) {
-        *lock(&self.at) = Instant::now();
+    fn answered(&self, count: usize) {
+        let mut answers = lock(&self.answers);
+        *answers = Answers { count: answers.count.wrapping_add(count), last_at: Instant::now() };
+        drop(answers);
         self.arrived.notify_one();
     }
 
-    fn elapsed(&self) -> Duration {
-        lock(&self.at).elapsed()
+    fn answers(&self) -> Answers {
+        *lock(&self.answers)
+    }
+
+    /// Resolves when [`SUSTAINED_APPENDS`] were answered within [`SUSTAINED_WITHIN`].
+    async fn sustained(&self) {
+        let mut first = self.answers();
+        loop {
+            self.arrived.notified().await;
+            let newest = self.answers();
+            if newest.last_at - first.last_at > SUSTAINED_WITHIN {
+                first = newest;
+            } else if newest.count.wrapping_sub(first.count) >= SUSTAINED_APPENDS {
+                return;
+            }
+        }
     }
 }
 
+/// A client that has made this many appends in [`SUSTAINED_WITHIN`] is likely to make enough more
+/// to pay for a handshake over TCP, which costs as much as TCP saves on forty appends.
+const SUSTAINED_APPENDS: usize = 16;
+const SUSTAINED_WITHIN: Duration = Duration::from_secs(4);
+/// Maximum random delay of the first TCP dial, so that clients do not dial at the same moment.
+const TCP_SPREAD: Duration = Duration::from_millis(400);
 /// Bytes of appends per write to the stream: small enough to be fair between sessions, and large
 /// enough to fill the flow-control window in a few writes.
 const WRITE_BYTES: usize = 256 << 10;

@@ -4,8 +4,8 @@
 //! the old one fails. The client discovers nodes from its configuration, from leader announcements
 //! and from status reports.
 //!
-//! A handshake costs a node as much as fifty appends, so the client dials one node at a time, and
-//! opens the second connection only after a while or at the first retry.
+//! A handshake costs a node as much as fifty appends, so the client dials one node at a time
+//! ([`super::search`]), and opens the second connection late ([`super::standby`]).
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
@@ -16,12 +16,12 @@ use graven_protocol::{
     ErrorCode, Failure, LeaderView, MAX_MESSAGE_BYTES, NodeReport, Outcome, Request, Response, StreamKind,
 };
 use tokio::sync::{Notify, watch};
-use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+use super::ClientConfig;
 use super::dial::{CONNECTION_WINDOW_BYTES, Link, dial, dial_tcp, tls_failure};
 use super::known_nodes::{KnownNodes, Node};
-use super::{ClientConfig, probe};
+use super::standby::Standby;
 use crate::append_io::{TcpReader, TcpWriter};
 use crate::lock::lock;
 use crate::runtime::EndpointRuntime;
@@ -34,13 +34,12 @@ pub(super) struct ConnectionPool {
     tls: TlsIdentity,
     mtu: Mtu,
     pub(super) timeout: Duration,
-    nodes: Mutex<KnownNodes>,
+    pub(super) nodes: Mutex<KnownNodes>,
     /// The leader in the highest known term.
     view: watch::Sender<LeaderView>,
     /// Notified when a connection is made or lost, or a node is discovered.
-    changed: Notify,
-    /// Whether the client connects to a second node although it is connected to the leader.
-    wants_standby: AtomicBool,
+    pub(super) changed: Notify,
+    pub(super) standby: Standby,
     closed: AtomicBool,
     /// The cluster's limit for the size of a record, as announced by the last connected node.
     record_limit: AtomicU32,
@@ -63,7 +62,7 @@ impl ConnectionPool {
             nodes: Mutex::new(nodes),
             view: watch::Sender::new(LeaderView::default()),
             changed: Notify::new(),
-            wants_standby: AtomicBool::new(false),
+            standby: Standby::default(),
             closed: AtomicBool::new(false),
             record_limit: AtomicU32::new(DEFAULT_RECORD_LIMIT),
         };
@@ -127,6 +126,14 @@ impl ConnectionPool {
 
     /// Resolves when the known leader is another node than the one that `link` leads to.
     pub(super) async fn superseded(&self, link: &Link) {
+        tokio::select! {
+            () = self.other_leader(link) => {}
+            () = self.watch_after(SILENT_LEADER_TIMEOUT, link) => {}
+        }
+    }
+
+    /// [`ConnectionPool::superseded`] for a caller that checks the node's liveness itself.
+    pub(super) async fn other_leader(&self, link: &Link) {
         let mut views = self.view();
         // The wait fails only if the pool is dropped, which cannot happen while `self` is borrowed.
         let _ = views.wait_for(|view| view.leader.as_ref().is_some_and(|leader| *leader != link.name)).await;
@@ -155,22 +162,26 @@ impl ConnectionPool {
                 match (node.live(), &node.failure) {
                     (Some(link), _) => return Ok(link),
                     (None, Some(failure)) if Instant::now() < node.next_try => return Err(failure.clone()),
-                    _ => node.next_address(),
+                    _ => node.begin_dial(),
                 }
             };
             // Lets a long-running client use renewed certificates. If the new files are unusable,
             // the old certificate stays in use.
             self.reload_certificate();
+            let begun = Instant::now();
             let dialled = dial(&self.endpoint, &self.tls, self.mtu, (name, &address), CONNECTION_WINDOW_BYTES).await;
             let mut nodes = lock(&self.nodes);
             // The lock was released during the dial, so the node may have been evicted meanwhile.
             let Some(node) = nodes.get_mut(name) else { return Err(unknown(&nodes)) };
+            node.is_silent = false;
             match dialled {
                 Ok(link) => {
                     self.record_limit.store(link.max_record_bytes, Ordering::Relaxed);
                     let link = Arc::new(link);
                     (node.link, node.failure, node.failures, node.refused) = (Some(link.clone()), None, 0, None);
-                    (node.attempts, node.linked_at) = (0, Instant::now());
+                    // A node that was slow to connect is also slow to announce the leader.
+                    let wait = ANNOUNCEMENT_TIMEOUT + begun.elapsed().min(ANNOUNCEMENT_DELAY_MAX);
+                    (node.attempts, node.announcement_due) = (0, Instant::now() + wait);
                     drop(nodes);
                     task::spawn(follow(Arc::downgrade(self), link.clone()));
                     self.changed.notify_one();
@@ -229,9 +240,10 @@ impl ConnectionPool {
             let mut views = self.view();
             loop {
                 let Some(leader) = views.borrow_and_update().leader.clone() else {
-                    // Makes sure that some node is connected, so that the client hears of the next
-                    // leader.
-                    self.any_link(None).await?;
+                    // `maintain` dials nodes until one announces a leader.
+                    if tokio::time::timeout(LEADER_WAIT, views.changed()).await.is_ok() {
+                        continue;
+                    }
                     return Err(Failure::refused(ErrorCode::Unavailable, "no leader is known"));
                 };
                 let link = async {
@@ -304,33 +316,6 @@ impl ConnectionPool {
         self.link_to_first(names).await
     }
 
-    /// Dials the named nodes in order, and returns the first connection. The next dial begins when
-    /// the previous one has failed, or its node seems dead.
-    fn link_to_first(self: &Arc<Self>, names: Vec<String>) -> BoxFuture<'_, Result<Arc<Link>, Failure>> {
-        Box::pin(async move {
-            let (mut names, mut attempts) = (names.into_iter(), JoinSet::new());
-            let mut failure = Failure::refused(ErrorCode::Unavailable, "no node is known");
-            loop {
-                let mut address = None;
-                if let Some(name) = names.next() {
-                    address = self.address(&name).filter(|_| names.len() > 0);
-                    let pool = self.clone();
-                    attempts.spawn(async move { pool.link_to(&name).await });
-                }
-                tokio::select! {
-                    biased;
-                    attempt = attempts.join_next() => match attempt {
-                        None => return Err(failure),
-                        Some(Ok(Ok(link))) => return Ok(link),
-                        Some(Ok(Err(cause))) if failure.code != ErrorCode::Unauthenticated => failure = cause,
-                        Some(_) => {}
-                    },
-                    () = seems_dead(address) => {}
-                }
-            }
-        })
-    }
-
     /// Returns a failure if retrying is useless. That is so if the client was closed, or if
     /// dialling failed for every node and at least once over a certificate.
     pub(super) fn fatal_failure(&self) -> Option<Failure> {
@@ -379,6 +364,9 @@ impl ConnectionPool {
     pub(super) fn connection_errors(&self) -> String {
         let nodes = lock(&self.nodes);
         let told = nodes.iter().filter_map(|(name, node)| match node.live() {
+            None if node.failure.is_none() && node.is_silent => {
+                Some(format!("node {name} at {} cannot be reached: no answer", node.address))
+            }
             None => Some(node.failure.as_ref()?.message.clone()),
             Some(link) => Some(match &link.view.borrow().leader {
                 None => format!("node {name} at {} answers and knows no leader", link.address),
@@ -446,7 +434,10 @@ impl ConnectionPool {
     /// race it against the answer, to give up on a former leader.
     pub(super) async fn superseded_while_silent(&self, link: &Link) {
         tokio::time::sleep(SILENT_LEADER_TIMEOUT).await;
-        self.superseded(link).await;
+        tokio::select! {
+            () = self.other_leader(link) => {}
+            () = self.watch_after(Duration::ZERO, link) => {}
+        }
     }
 
     /// Awaits `answer` from the node of `link`. Gives up if that node misses a leader change,
@@ -475,7 +466,10 @@ impl ConnectionPool {
         loop {
             // The wait fails only if the pool is dropped, which cannot happen while `self` is
             // borrowed.
-            let _ = views.wait_for(is_behind).await;
+            tokio::select! {
+                _ = views.wait_for(is_behind) => {}
+                () = self.watch_after(SILENT_LEADER_TIMEOUT, link) => {}
+            }
             tokio::time::sleep(SILENT_LEADER_TIMEOUT).await;
             if is_behind(&views.borrow()) {
                 return;
@@ -485,18 +479,13 @@ impl ConnectionPool {
 
     /// The delay between retries: 20 to 50 ms, cut short if the leader changes.
     pub(super) async fn pause(&self) {
-        if self.view.borrow().leader.is_some() {
-            self.want_standby();
+        let leader = self.view.borrow().leader.clone();
+        if leader.is_some_and(|leader| self.announces_itself(&leader)) {
+            self.count_doubt();
         }
         let mut views = self.view();
         views.borrow_and_update();
         let _ = tokio::time::timeout(Duration::from_millis(rand::random_range(20..50)), views.changed()).await;
-    }
-
-    fn want_standby(&self) {
-        if !self.wants_standby.swap(true, Ordering::Relaxed) {
-            self.changed.notify_one();
-        }
     }
 
     /// Sleeps before a retry. Fails instead if retrying is useless, or with `too_late()` if
@@ -539,17 +528,13 @@ impl ConnectionPool {
 
     /// Maintains connections to the leader and to a second node, until the client is dropped.
     pub(super) async fn maintain(self: Arc<Self>) {
-        let standby = async {
-            tokio::time::sleep(STANDBY_DELAY.mul_f32(rand::random_range(0.5..1.5))).await;
-            self.want_standby();
-        };
         let renewals = async {
             loop {
                 tokio::time::sleep(RELOAD_INTERVAL).await;
                 self.reload_certificate();
             }
         };
-        tokio::join!(standby, renewals, self.keep_connected());
+        tokio::join!(renewals, self.keep_connected());
     }
 
     /// Loads changed certificate files. Existing connections then get no new requests, and are
@@ -578,7 +563,8 @@ impl ConnectionPool {
         loop {
             views.borrow_and_update();
             let satisfied = self.connect_enough().await;
-            let again = if satisfied { Duration::MAX } else { Duration::from_millis(rand::random_range(100..300)) };
+            let retry = Duration::from_millis(rand::random_range(100..300));
+            let again = if satisfied { self.standby.time_left() } else { retry };
             tokio::select! {
                 _ = views.changed() => {}
                 () = self.changed.notified() => {}
@@ -587,36 +573,39 @@ impl ConnectionPool {
         }
     }
 
+    /// Dials at most one more node. Returns whether the client already had all that it needs.
     async fn connect_enough(self: &Arc<Self>) -> bool {
-        let leader = self.view.borrow().leader.clone();
-        let (live, mut dead): (Vec<_>, Vec<_>) = {
-            let nodes = lock(&self.nodes);
-            nodes.iter().map(|(name, node)| (name.clone(), node.live().is_some())).partition(|(_, live)| *live)
-        };
-        let has_leader = leader.as_ref().is_none_or(|leader| live.iter().any(|(name, _)| name == leader));
-        // Two connections suffice only if the leader itself confirms that it leads. Otherwise all
-        // nodes are dialled, because the connected ones may be outdated, partitioned, or not
-        // members.
+        let LeaderView { leader, term, .. } = self.view.borrow().clone();
+        let (current, mut dead) = (self.links_in_term(term), self.disconnected());
+        // A connection to the leader suffices only if the leader itself confirms that it leads.
+        // Otherwise all nodes are dialled, because the connected ones may be outdated, partitioned,
+        // or not members.
         let is_sure = leader.as_ref().is_some_and(|leader| self.announces_itself(leader));
-        let all = live.len() + dead.len();
-        let enough = if self.wants_standby.load(Ordering::Relaxed) { CONNECTIONS } else { 1 };
-        let wanted = if is_sure { enough.min(all) } else { all };
-        if (has_leader && live.len() >= wanted) || self.awaits_announcement() {
-            return is_sure && live.len() >= wanted;
+        let needs_standby = self.standby.update(current);
+        let is_enough = dead.is_empty() || (is_sure && !needs_standby);
+        if is_enough || self.awaits_announcement() {
+            return is_sure && is_enough;
         }
-        dead.sort_by_key(|(name, _)| leader.as_ref() != Some(name));
-        if live.len() >= wanted {
-            dead.truncate(1);
-        }
+        dead.sort_by_key(|name| leader.as_ref() != Some(name));
         // One new connection is enough for now: the caller tries again if more are needed.
-        let _ = self.link_to_first(dead.into_iter().map(|(name, _)| name).collect()).await;
+        let _ = self.link_to_first(dead).await;
         false
+    }
+
+    /// The number of connected nodes that have announced `term` or a later one.
+    pub(super) fn links_in_term(&self, term: u64) -> usize {
+        lock(&self.nodes).values().filter_map(Node::live).filter(|link| link.view.borrow().term >= term).count()
+    }
+
+    /// The names of the nodes without a connection.
+    pub(super) fn disconnected(&self) -> Vec<String> {
+        lock(&self.nodes).iter().filter(|(_, node)| node.live().is_none()).map(|(name, _)| name.clone()).collect()
     }
 
     /// Whether a node was connected a moment ago, and has not yet said who leads.
     fn awaits_announcement(&self) -> bool {
         let is_silent = |link: Arc<Link>| link.view.borrow().leader.is_none();
-        let is_new = |node: &&Node| node.linked_at.elapsed() < ANNOUNCEMENT_TIMEOUT;
+        let is_new = |node: &&Node| Instant::now() < node.announcement_due;
         lock(&self.nodes).values().filter(is_new).filter_map(Node::live).any(is_silent)
     }
 
@@ -634,16 +623,6 @@ impl ConnectionPool {
     /// Waits up to [`CLOSE_DELIVERY`] for the QUIC close frames to reach the nodes.
     pub(super) async fn closed(&self) {
         let _ = tokio::time::timeout(CLOSE_DELIVERY, self.endpoint.wait_idle()).await;
-    }
-}
-
-/// Resolves when the node at `address`, which is being dialled, does not answer a probe. Never
-/// resolves for `None`.
-async fn seems_dead(address: Option<String>) {
-    let Some(address) = address else { return std::future::pending().await };
-    tokio::time::sleep(PROBE_DELAY).await;
-    while probe::is_alive(&address).await {
-        tokio::time::sleep(PROBE_INTERVAL).await;
     }
 }
 
@@ -714,17 +693,13 @@ fn backoff(failures: u32) -> Duration {
     base.mul_f32(rand::random_range(0.5..1.5))
 }
 
-/// Number of nodes to which a client stays connected: the leader, and one to announce its
-/// successor.
-const CONNECTIONS: usize = 2;
-/// Mean time until a client opens its second connection. Short-lived clients never do.
-const STANDBY_DELAY: Duration = Duration::from_secs(2);
-/// A nearby node that is idle completes a dial within this time, and needs no probe.
-const PROBE_DELAY: Duration = Duration::from_millis(20);
-const PROBE_INTERVAL: Duration = Duration::from_millis(500);
-/// How long a client waits for a new connection's first leader announcement before it dials more
-/// nodes.
-const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_millis(200);
+/// How long a client waits for a new connection to announce a leader, before it dials more nodes.
+/// An election usually ends in this time.
+const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_millis(300);
+/// The most by which a slow dial prolongs [`ANNOUNCEMENT_TIMEOUT`].
+const ANNOUNCEMENT_DELAY_MAX: Duration = Duration::from_secs(1);
+/// How long a request waits for the first leader, before it checks whether waiting is useless.
+const LEADER_WAIT: Duration = Duration::from_millis(100);
 /// How often the certificate files are checked for changes; as on nodes.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
 /// The default size limit for a record, assumed until a node has announced the actual one.

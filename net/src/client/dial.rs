@@ -51,6 +51,19 @@ impl Link {
         self.connection.close_reason().is_none()
     }
 
+    /// The node's socket address. An IPv4-mapped IPv6 address, as the dual-stack QUIC socket
+    /// reports it, is converted back to IPv4: another socket may not reach the mapped form.
+    pub(super) fn remote(&self) -> SocketAddr {
+        let remote = self.connection.remote_address();
+        SocketAddr::new(remote.ip().to_canonical(), remote.port())
+    }
+
+    /// Twice the smoothed round trip, which includes the queues of a busy node. It is added to
+    /// timeouts, so that they grow with distance and load.
+    pub(super) fn slack(&self) -> Duration {
+        2 * self.connection.rtt()
+    }
+
     /// Resolves when this client has closed the connection. An append stream over TCP must end with
     /// it.
     pub(super) async fn closed_here(&self) {
@@ -122,11 +135,7 @@ impl Link {
 pub(super) async fn dial_tcp(tls: &TlsIdentity, link: &Link) -> Result<(TcpWriter, TcpReader), String> {
     let connect = async {
         let config = tls.current().tcp_client(ALPN_APPEND).map_err(|cause| cause.to_string())?;
-        // Converts an IPv4-mapped IPv6 address, as the dual-stack QUIC socket reports it, back to
-        // IPv4. A TCP socket for IPv6 may not reach the mapped form.
-        let remote = link.connection.remote_address();
-        let remote = SocketAddr::new(remote.ip().to_canonical(), remote.port());
-        let stream = TcpStream::connect(remote).await.map_err(|cause| cause.to_string())?;
+        let stream = TcpStream::connect(link.remote()).await.map_err(|cause| cause.to_string())?;
         append_io::prepare(&stream).map_err(|cause| cause.to_string())?;
         let name = ServerName::try_from(server_name(&link.name)).map_err(|cause| cause.to_string())?;
         let stream = TlsConnector::from(config).connect(name, stream).await.map_err(|cause| cause.to_string())?;
@@ -264,12 +273,18 @@ async fn greet(
         }
     };
     let patience = async {
-        tokio::time::sleep(DIAL_TIMEOUT).await;
-        if !probe::is_alive(&address.to_string()).await {
-            return DIAL_TIMEOUT;
+        tokio::time::sleep(DIAL_TIMEOUT - PROBE_TIME).await;
+        let address = address.to_string();
+        // Two probes in a row: the node may start, or lose a datagram, meanwhile.
+        for _ in 0..2 {
+            let until = tokio::time::Instant::now() + PROBE_TIME / 2;
+            if tokio::time::timeout_at(until, probe::answers(&address)).await == Ok(true) {
+                tokio::time::sleep(BUSY_DIAL_TIMEOUT).await;
+                return BUSY_DIAL_TIMEOUT;
+            }
+            tokio::time::sleep_until(until).await;
         }
-        tokio::time::sleep(BUSY_DIAL_TIMEOUT - DIAL_TIMEOUT).await;
-        BUSY_DIAL_TIMEOUT
+        DIAL_TIMEOUT
     };
     tokio::select! {
         greeted = greet => greeted,
@@ -323,11 +338,13 @@ impl Drop for ResetOnDrop {
 
 /// Timeout of one dial: long enough for the TLS handshake and the hello with a distant node.
 const DIAL_TIMEOUT: Duration = Duration::from_millis(1500);
-/// Timeout of a dial to a node that is alive, but has other handshakes queued. Dialling again would
-/// only lengthen its queue.
-const BUSY_DIAL_TIMEOUT: Duration = Duration::from_secs(4);
+/// The last part of [`DIAL_TIMEOUT`], in which the node is probed.
+const PROBE_TIME: Duration = Duration::from_millis(800);
+/// Timeout of a dial to a node that is alive, but has other handshakes queued. It equals the time
+/// after which a node discards a queued handshake, so no node works for a client that has left.
+const BUSY_DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of addresses tried for one host name.
-const ADDRESSES_MAX: usize = 8;
+pub(super) const ADDRESSES_MAX: usize = 8;
 /// Default receive window of each stream, enough for a nearby node. A larger one would slow down
 /// quinn, whose work per packet grows with the number of packets in flight.
 pub(super) const CONNECTION_WINDOW_BYTES: u64 = 1 << 20;

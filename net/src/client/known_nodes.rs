@@ -26,8 +26,10 @@ pub(super) struct Node {
     /// A second address that other nodes reported for this node. Dials alternate between the two.
     pub(super) alternative: Option<String>,
     pub(super) link: Option<Arc<Link>>,
-    /// When `link` was established.
-    pub(super) linked_at: Instant,
+    /// Until when the client waits for `link` to announce a leader, before it dials more nodes.
+    pub(super) announcement_due: Instant,
+    /// Whether the node has failed to answer a probe since its last dial ended.
+    pub(super) is_silent: bool,
     /// Held while the node is dialled, so that concurrent callers wait for that dial instead of
     /// starting their own.
     pub(super) dialling: Arc<AsyncMutex<()>>,
@@ -105,7 +107,8 @@ impl Node {
             address: address.to_owned(),
             alternative: None,
             link: None,
-            linked_at: Instant::now(),
+            announcement_due: Instant::now(),
+            is_silent: false,
             dialling: Arc::default(),
             failures: 0,
             attempts: 0,
@@ -116,10 +119,17 @@ impl Node {
         }
     }
 
-    pub(super) fn next_address(&mut self) -> String {
+    /// The address that the next dial will use.
+    pub(super) fn next_address(&self) -> String {
         let alternative = self.alternative.as_ref().filter(|_| self.attempts % 2 == 1);
-        self.attempts = self.attempts.wrapping_add(1);
         alternative.unwrap_or(&self.address).clone()
+    }
+
+    /// Counts a dial, and returns its address.
+    pub(super) fn begin_dial(&mut self) -> String {
+        let address = self.next_address();
+        self.attempts = self.attempts.wrapping_add(1);
+        address
     }
 
     pub(super) fn live(&self) -> Option<Arc<Link>> {

@@ -28,6 +28,7 @@
 //! | file | content |
 //! |---|---|
 //! | `connection_pool`, `known_nodes`, `dial` | connections, node discovery, the current leader |
+//! | `search`, `standby`, `probe` | which node is dialled, and when |
 //! | `append`, `appender`, `session`, `append_stream` | appends, their sessions, and their stream |
 //! | `subscription`, `reader`, `backup` | reading the log |
 //! | `keys` | the key-value store |
@@ -102,9 +103,11 @@ mod lease;
 mod locks;
 mod probe;
 mod reader;
+mod search;
 mod send_once;
 mod session;
 mod snapshots;
+mod standby;
 mod status;
 mod streams;
 mod subscription;

@@ -2,21 +2,91 @@
 //!
 //! A QUIC endpoint answers a packet of an unknown version at once, with a list of its versions (RFC
 //! 9000, 6.1). That takes no cryptography and does not queue behind handshakes. The answer is not
-//! authenticated, so it only decides how long a client waits for a handshake.
+//! authenticated, so it only decides which node a client dials, and how long it waits.
 
+use std::future::{pending, poll_fn};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::task::Poll;
 use std::time::Duration;
 
+use futures_core::future::BoxFuture;
 use tokio::net::UdpSocket;
+use tokio::time::{Instant, sleep, timeout};
 
-/// Whether a QUIC endpoint at `address`, a host and port, answers within [`TIMEOUT`].
-pub(super) async fn is_alive(address: &str) -> bool {
-    let probe = async {
-        let remote = tokio::net::lookup_host(address).await?.next().ok_or(io::ErrorKind::NotFound)?;
-        exchange(remote).await
+use super::dial::ADDRESSES_MAX;
+use crate::task::boxed;
+
+/// The result of [`survey`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Finding {
+    /// The node has answered.
+    Alive,
+    /// The node has not answered, but the alternative with this index has.
+    Alternative(usize),
+    /// The node's port is closed, and no alternative has answered.
+    Closed,
+    /// Nothing has answered. The network may drop probes.
+    Silent,
+}
+
+/// Probes the node at `address`. If its port is closed, or it is silent for `patience`, also probes
+/// the `alternatives`. Addresses are a host and a port.
+pub(super) async fn survey(address: &str, patience: Duration, alternatives: &[String]) -> Finding {
+    let mut first = boxed(answers(address));
+    let is_closed = match timeout(patience, &mut first).await {
+        Ok(true) => return Finding::Alive,
+        Ok(false) => true,
+        Err(_) => false,
     };
-    matches!(tokio::time::timeout(TIMEOUT, probe).await, Ok(Ok(())))
+    let late = async {
+        // The second probe covers the loss of the first.
+        if is_closed || first_true(vec![first, boxed(answers(address))]).await.is_none() {
+            pending::<()>().await;
+        }
+    };
+    let alternative = async {
+        let begun = Instant::now();
+        let probes = alternatives.iter().map(|address| boxed(answers(address))).collect();
+        let Ok(Some(at)) = timeout(ALTERNATIVES_TIMEOUT, first_true(probes)).await else {
+            return if is_closed { Finding::Closed } else { Finding::Silent };
+        };
+        // A late answer means a long path or a busy host, which delay the first node as well.
+        if !is_closed {
+            sleep(2 * begun.elapsed()).await;
+        }
+        Finding::Alternative(at)
+    };
+    tokio::select! {
+        biased;
+        () = late => Finding::Alive,
+        finding = alternative => finding,
+    }
+}
+
+/// Whether a QUIC endpoint answers at one of the IP addresses of `address`. Resolves to `false` if
+/// all ports are closed, and never if a probe is lost.
+pub(super) async fn answers(address: &str) -> bool {
+    let Ok(remotes) = tokio::net::lookup_host(address).await else { return false };
+    let probes = remotes.take(ADDRESSES_MAX).map(|remote| boxed(async move { exchange(remote).await.is_ok() }));
+    first_true(probes.collect()).await.is_some()
+}
+
+/// The index of the first probe that succeeds. The probes are not spawned: in a busy process, a
+/// spawned probe might be sent only after its timeout.
+async fn first_true(probes: Vec<BoxFuture<'_, bool>>) -> Option<usize> {
+    let mut probes: Vec<_> = probes.into_iter().map(Some).collect();
+    poll_fn(|context| {
+        for (at, slot) in probes.iter_mut().enumerate() {
+            match slot.as_mut().map(|probe| probe.as_mut().poll(context)) {
+                Some(Poll::Ready(true)) => return Poll::Ready(Some(at)),
+                Some(Poll::Ready(false)) => *slot = None,
+                Some(Poll::Pending) | None => {}
+            }
+        }
+        if probes.iter().all(Option::is_none) { Poll::Ready(None) } else { Poll::Pending }
+    })
+    .await
 }
 
 async fn exchange(remote: SocketAddr) -> io::Result<()> {
@@ -35,8 +105,10 @@ async fn exchange(remote: SocketAddr) -> io::Result<()> {
 const HEADER: [u8; 6] = [0xC0, 0x1A, 0x2A, 0x3A, 0x4A, 8];
 /// Endpoints may ignore a smaller first packet.
 const PACKET_BYTES: usize = 1200;
-/// A more distant node counts as dead, which only makes the client dial other nodes as well.
-const TIMEOUT: Duration = Duration::from_millis(80);
+/// A nearby node answers within this time even if it is busy.
+pub(super) const PATIENCE: Duration = Duration::from_millis(80);
+/// Longer than a round trip to another continent.
+const ALTERNATIVES_TIMEOUT: Duration = Duration::from_millis(400);
 
 #[cfg(all(test, feature = "peer"))]
 mod tests {
@@ -61,10 +133,11 @@ mod tests {
         let crypto = quinn::crypto::rustls::QuicServerConfig::try_from(tls.with_cert_resolver(Arc::new(Nothing)));
         let config = quinn::ServerConfig::with_crypto(Arc::new(crypto.expect("suitable for QUIC")));
         let busy = quinn::Endpoint::server(config, (Ipv4Addr::LOCALHOST, 0).into()).expect("a free port");
-        let answered = tokio::time::timeout(Duration::from_secs(60), exchange(busy.local_addr().expect("bound")));
+        let answered = timeout(Duration::from_secs(60), exchange(busy.local_addr().expect("bound")));
         answered.await.expect("an answer").expect("no error");
 
         let silent = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("a free port");
-        assert!(!is_alive(&silent.local_addr().expect("bound").to_string()).await);
+        let silent = silent.local_addr().expect("bound").to_string();
+        assert_eq!(survey(&silent, PATIENCE, &[]).await, Finding::Silent);
     }
 }

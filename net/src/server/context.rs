@@ -11,6 +11,7 @@ use super::client_limits::ClientLimits;
 use super::tcp_executor::TcpExecutor;
 use super::{Caller, Failure};
 use crate::byte_budget::ByteBudget;
+use crate::handshake_threads::HandshakeThreads;
 use crate::rate_limit::LogLimiter;
 
 pub(super) struct ServerContext<S> {
@@ -37,6 +38,7 @@ pub(super) struct ServerContext<S> {
     /// Rate limit for log lines about refused clients and protocol violations.
     pub(super) lines: LogLimiter,
     pub(super) tcp_executor: Arc<OnceLock<TcpExecutor>>,
+    pub(super) handshake_threads: HandshakeThreads,
 }
 
 impl<S> ServerContext<S> {

@@ -20,6 +20,7 @@ use crate::admission::{Admission, Decision, HandshakeLimits, HandshakeSlot};
 use crate::bulk::server::Bulk;
 use crate::bulk::{self, BulkSource};
 use crate::byte_budget::ByteBudget;
+use crate::handshake_threads::HandshakeThreads;
 use crate::rate_limit::LogLimiter;
 use crate::runtime::EndpointRuntime;
 use crate::task;
@@ -115,12 +116,15 @@ pub struct Server {
     accepting: task::JoinHandle<()>,
     forwarded: Weak<dyn forward::Serve>,
     tcp_executor: Arc<OnceLock<TcpExecutor>>,
+    /// For QUIC and for TCP.
+    admissions: [Arc<Admission>; 2],
 }
 
 hide_connections!(Server);
 
 impl Server {
-    /// Binds the socket and accepts connections, on the current tokio runtime.
+    /// Binds the socket and accepts connections, on the current tokio runtime. TLS handshakes run
+    /// on a thread of their own.
     ///
     /// # Errors
     /// The certificate is not a node's, or the address cannot be bound.
@@ -204,6 +208,7 @@ impl Server {
             transfer_bytes: profile.stream_bytes(),
             lines: LogLimiter::default(),
             tcp_executor: tcp_executor.clone(),
+            handshake_threads: HandshakeThreads::start(runtime.clone()).map_err(StartError::Thread)?,
         });
         let forwarded: Weak<dyn forward::Serve> = Arc::downgrade(&context) as _;
         let bulk = source.map(|source| Arc::new(Bulk::new(source, config.handshake_timeout, drains)));
@@ -212,13 +217,25 @@ impl Server {
             per_second: config.handshakes_per_second,
             burst: u32::try_from(config.max_connections).unwrap_or(u32::MAX),
         };
-        let over_tcp =
-            tcp_append::accept((over_tcp, address), renewals.clone(), context.clone(), Admission::new(handshakes));
-        let over_quic = accept(endpoint.clone(), config, renewals, context, bulk, Admission::new(handshakes));
+        let admissions = [Admission::new(handshakes), Admission::new(handshakes)];
+        let [of_quic, of_tcp] = admissions.clone();
+        let over_tcp = tcp_append::accept((over_tcp, address), renewals.clone(), context.clone(), of_tcp);
+        let over_quic = accept(endpoint.clone(), config, renewals, context, bulk, of_quic);
         let accepting = task::spawn(async {
             tokio::join!(over_quic, over_tcp);
         });
-        Ok(Server { endpoint, runtime, address, draining, client_limits, appends, accepting, forwarded, tcp_executor })
+        Ok(Server {
+            endpoint,
+            runtime,
+            address,
+            draining,
+            client_limits,
+            appends,
+            accepting,
+            forwarded,
+            tcp_executor,
+            admissions,
+        })
     }
 
     /// The bound address. If the configured port was 0, it has the port that the system chose.
@@ -249,6 +266,12 @@ impl Server {
             unanswered_bytes: self.appends.used(),
             window_bytes: self.client_limits.window_bytes(),
         }
+    }
+
+    /// The number of handshakes admitted so far, over QUIC and TCP, whether they succeeded or not.
+    #[must_use]
+    pub fn handshakes(&self) -> u64 {
+        self.admissions.iter().map(|admission| admission.admitted()).sum()
     }
 
     /// Shuts down gracefully. Stops accepting connections, streams and appends, and waits a few
@@ -308,6 +331,8 @@ pub enum StartError {
         #[source]
         cause: io::Error,
     },
+    #[error("cannot start the thread for clients' handshakes: {0}")]
+    Thread(#[source] io::Error),
 }
 
 /// QUIC's settings for connections from `remote`. With `bulk`, they also accept other nodes that
@@ -393,7 +418,8 @@ async fn accept<S: Service>(
         let quic = on_loopback.clone().filter(|_| gets_large_datagrams);
         let (context, bulk) = (context.clone(), bulk.clone());
         tasks.spawn(boxed(async move {
-            let Some(connection) = shake_hands(&context, incoming, quic, slot).await else { return };
+            let handshake = boxed(shake_hands(context.clone(), incoming, quic, slot));
+            let Some(connection) = context.handshake_threads.run(handshake).await else { return };
             match bulk.filter(|_| tls::agreed_alpn(&connection).is_some_and(|name| name == ALPN_BULK)) {
                 // Another node fetches log entries or snapshots. It is exempt from the client
                 // limits, so that clients cannot keep it from repairing its log.
@@ -416,7 +442,7 @@ async fn accept<S: Service>(
 /// Completes a TLS handshake; `None` if it fails, or is evicted to make room for another one. If
 /// `quic` is set, it overrides the endpoint's settings.
 async fn shake_hands<S>(
-    context: &ServerContext<S>,
+    context: Arc<ServerContext<S>>,
     incoming: quinn::Incoming,
     quic: Option<Arc<quinn::ServerConfig>>,
     slot: HandshakeSlot,
@@ -425,12 +451,8 @@ async fn shake_hands<S>(
     let mut draining = context.draining.clone();
     let handshake = async {
         slot.wait_in_queue().await;
-        let connecting = match quic {
-            Some(quic) => incoming.accept_with(quic),
-            None => incoming.accept(),
-        };
-        let connecting = connecting.ok()?;
-        Some(tokio::time::timeout(context.handshake_timeout, connecting).await)
+        let connecting = context.handshake_threads.accept(incoming, quic);
+        tokio::time::timeout(context.handshake_timeout, connecting).await.transpose()
     };
     let ended = tokio::select! {
         ended = handshake => ended?,

@@ -106,12 +106,13 @@ pub(super) async fn accept<S: Service>(
     while tasks.join_next().await.is_some() {}
 }
 
-async fn serve<S: Service>(
+/// Completes a TLS handshake; `None` if it fails, or is evicted to make room for another one.
+async fn shake_hands<S>(
     context: Arc<ServerContext<S>>,
     acceptor: TlsAcceptor,
     stream: TcpStream,
     slot: HandshakeSlot,
-) {
+) -> Option<(tokio_rustls::server::TlsStream<TcpStream>, Caller, Option<Trusted>)> {
     let handshake = async {
         slot.wait_in_queue().await;
         append_io::prepare(&stream).map_err(|cause| cause.to_string())?;
@@ -119,20 +120,25 @@ async fn serve<S: Service>(
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
         let verified = Verified::of_chain(chain).map_err(|cause| cause.to_string())?;
         let trusted = chain.first().map(|leaf| context.tls.trust(leaf.clone()));
-        Ok::<_, String>((stream, (caller_of(verified, &context.welcome)?, trusted)))
+        Ok::<_, String>((stream, caller_of(verified, &context.welcome)?, trusted))
     };
     let mut draining = context.draining.clone();
     let greeted = tokio::select! {
         greeted = tokio::time::timeout(context.handshake_timeout, handshake) => greeted,
-        () = slot.evicted() => return,
-        _ = draining.wait_for(|draining| *draining) => return,
+        () = slot.evicted() => return None,
+        _ = draining.wait_for(|draining| *draining) => return None,
     };
-    let (mut stream, (caller, trusted)) = match greeted {
-        Ok(Ok(greeted)) => greeted,
-        Ok(Err(cause)) => return tracing::debug!("handshake over TCP failed: {cause}"),
-        Err(_) => return,
-    };
-    drop(slot);
+    greeted.ok()?.inspect_err(|cause| tracing::debug!("handshake over TCP failed: {cause}")).ok()
+}
+
+async fn serve<S: Service>(
+    context: Arc<ServerContext<S>>,
+    acceptor: TlsAcceptor,
+    stream: TcpStream,
+    slot: HandshakeSlot,
+) {
+    let handshake = boxed(shake_hands(context.clone(), acceptor, stream, slot));
+    let Some((mut stream, caller, trusted)) = context.handshake_threads.run(handshake).await else { return };
     // Drops the connection of a client that is throttled for protocol violations. The client keeps
     // appending over QUIC.
     if context.client_limits.admit(&caller.name).is_err() {

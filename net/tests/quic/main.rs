@@ -22,6 +22,8 @@ mod client;
 #[cfg(feature = "peer")]
 mod datagrams;
 #[cfg(feature = "peer")]
+mod dialling;
+#[cfg(feature = "peer")]
 mod duplicate_processes;
 #[cfg(feature = "peer")]
 mod hostile;

@@ -1,0 +1,115 @@
+//! Finds a node to connect to, with as few handshakes as possible.
+//!
+//! The first node is dialled at once. Another one is dialled only if that dial fails, or if the
+//! other node answers a [probe](super::probe) and the first does not. So a node that is slow to
+//! shake hands causes no further dial, and neither does an outage of all nodes.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_core::future::BoxFuture;
+use graven_protocol::{ErrorCode, Failure};
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use super::connection_pool::ConnectionPool;
+use super::dial::Link;
+use super::known_nodes::Node;
+use super::probe::{self, Finding};
+use crate::lock::lock;
+
+impl ConnectionPool {
+    /// Returns a connection to one of the named nodes, preferring the first.
+    pub(super) fn link_to_first(self: &Arc<Self>, mut names: Vec<String>) -> BoxFuture<'_, Result<Arc<Link>, Failure>> {
+        Box::pin(async move {
+            let mut failure = Failure::refused(ErrorCode::Unavailable, "no node is known");
+            let (mut attempts, mut next) = (JoinSet::new(), Some(0));
+            let (mut newest, mut address) = (String::new(), String::new());
+            loop {
+                if let Some(at) = next.take().filter(|at| *at < names.len()) {
+                    newest = names.remove(at);
+                    address = self.next_address(&newest);
+                    let (pool, name) = (self.clone(), newest.clone());
+                    attempts.spawn(async move { (pool.link_to(&name).await, name) });
+                }
+                let attempt = tokio::select! {
+                    biased;
+                    attempt = attempts.join_next() => attempt,
+                    at = self.better_node((&newest, &address), &names), if !names.is_empty() => {
+                        next = Some(at);
+                        continue;
+                    }
+                };
+                match attempt {
+                    None => return Err(failure),
+                    Some(Ok((Ok(link), _))) => {
+                        // An earlier dial keeps its place in its node's queue: that node may lead.
+                        // The dial's own timeout ends it.
+                        attempts.detach_all();
+                        return Ok(link);
+                    }
+                    Some(Ok((Err(cause), name))) => {
+                        if failure.code != ErrorCode::Unauthenticated {
+                            failure = cause;
+                        }
+                        next = (name == newest).then_some(0);
+                    }
+                    Some(Err(_)) => next = Some(0),
+                }
+            }
+        })
+    }
+
+    /// Resolves to the index of one of `others` that answers a probe, while the node that is being
+    /// dialled does not.
+    async fn better_node(&self, (name, address): (&str, &str), others: &[String]) -> usize {
+        sleep(PROBE_DELAY).await;
+        let mut patience = if self.is_announced(name) { LONG_PATIENCE } else { probe::PATIENCE };
+        let mut backoff = BACKOFF_MIN;
+        loop {
+            let addresses: Vec<String> = others.iter().map(|name| self.next_address(name)).collect();
+            match probe::survey(address, patience, &addresses).await {
+                Finding::Alive => {
+                    patience = LONG_PATIENCE;
+                    sleep(LONG_PATIENCE).await;
+                }
+                Finding::Alternative(at) => {
+                    self.mark_silent(name);
+                    return at;
+                }
+                Finding::Closed | Finding::Silent => {
+                    self.mark_silent(name);
+                    others.iter().for_each(|name| self.mark_silent(name));
+                    sleep(backoff.mul_f32(rand::random_range(0.5..1.5))).await;
+                    backoff = (2 * backoff).min(BACKOFF_MAX);
+                }
+            }
+        }
+    }
+
+    /// The address at which the named node would be dialled; empty for an unknown node.
+    pub(super) fn next_address(&self, name: &str) -> String {
+        lock(&self.nodes).get(name).map(Node::next_address).unwrap_or_default()
+    }
+
+    /// Whether a connected node says that the named node leads.
+    fn is_announced(&self, name: &str) -> bool {
+        let announces = |link: Arc<Link>| link.view.borrow().leader.as_deref() == Some(name);
+        lock(&self.nodes).values().filter_map(Node::live).any(announces)
+    }
+
+    fn mark_silent(&self, name: &str) {
+        if let Some(node) = lock(&self.nodes).get_mut(name) {
+            node.is_silent = true;
+        }
+    }
+}
+
+/// A nearby node that is idle completes a dial within this time, and needs no probe.
+const PROBE_DELAY: Duration = Duration::from_millis(20);
+/// How long a probe may take if its node is known to be alive: it has answered one, or another node
+/// follows it. Also the interval between such probes.
+const LONG_PATIENCE: Duration = Duration::from_secs(1);
+/// Bounds of the delay between probes while no node answers.
+const BACKOFF_MIN: Duration = Duration::from_millis(50);
+const BACKOFF_MAX: Duration = Duration::from_millis(300);

@@ -1,0 +1,152 @@
+//! Decides when a client opens its standby connection: one to a second node, which announces the
+//! next leader if the connected one fails.
+//!
+//! Until then, a client that waits for its only node probes it, which costs a fiftieth of a
+//! handshake.
+//!
+//! | observation | the standby is dialled |
+//! |---|---|
+//! | none | after about [`DELAY`] |
+//! | the node does not answer a probe, and another node does | at once |
+//! | a *doubt*: the client waits or retries in vain, but the node is not known to be dead | after [`doubts_allowed`] |
+//! | the node's port is closed, and no other node answers | not earlier |
+//!
+//! Doubts cover a leader that hangs behind a responsive port, and end the probes of a reader that
+//! has nothing to read.
+
+use std::sync::Mutex;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+use super::connection_pool::{ConnectionPool, SILENT_LEADER_TIMEOUT};
+use super::dial::Link;
+use super::probe::{self, Finding};
+use crate::lock::lock;
+
+#[derive(Debug, Default)]
+pub(super) struct Standby(Mutex<State>);
+
+#[derive(Debug, Default)]
+struct State {
+    /// When the standby is dialled. `None` unless exactly one node is connected.
+    due: Option<Instant>,
+    doubts_left: u32,
+    /// When the last probe was sent. Concurrent waits share their probes.
+    probed_at: Option<Instant>,
+}
+
+impl Standby {
+    /// Takes in the number of connected nodes, and returns whether the standby is due. The delay
+    /// starts anew after the loss of the standby or of all nodes, which many clients see together.
+    pub(super) fn update(&self, links: usize) -> bool {
+        let (mut state, now) = (lock(&self.0), Instant::now());
+        if links != 1 {
+            state.due = None;
+        } else if state.due.is_none() {
+            state.due = Some(now + DELAY.mul_f32(rand::random_range(0.5..1.5)));
+            state.doubts_left = doubts_allowed();
+        }
+        state.due.is_some_and(|due| due <= now)
+    }
+
+    /// The time until the standby becomes due; unlimited if it is not scheduled for the future.
+    pub(super) fn time_left(&self) -> Duration {
+        lock(&self.0).due.and_then(|due| due.checked_duration_since(Instant::now())).unwrap_or(Duration::MAX)
+    }
+
+    /// Whether the standby is scheduled for later, and no probe was sent a moment ago.
+    fn begin_probe(&self) -> bool {
+        let (mut state, now) = (lock(&self.0), Instant::now());
+        let is_recent = state.probed_at.is_some_and(|at| now - at < SILENT_LEADER_TIMEOUT);
+        if is_recent || state.due.is_none_or(|due| due <= now) {
+            return false;
+        }
+        state.probed_at = Some(now);
+        true
+    }
+}
+
+impl ConnectionPool {
+    /// After `delay`, keeps checking the node of `link`, for which the caller waits. Never
+    /// resolves.
+    pub(super) async fn watch_after(&self, delay: Duration, link: &Link) {
+        if !delay.is_zero() {
+            sleep(delay).await;
+        }
+        loop {
+            sleep(link.slack()).await;
+            if self.is_in_doubt(link).await {
+                self.count_doubt();
+            }
+            // An idle client with a standby needs no frequent timer.
+            let is_scheduled = self.standby.time_left() < Duration::MAX;
+            sleep(if is_scheduled { SILENT_LEADER_TIMEOUT } else { IDLE_INTERVAL }).await;
+        }
+    }
+
+    /// Probes the node of `link` if it is the only connected one, and dials the standby if the node
+    /// is dead. Returns `true` if the probe has not explained the node's silence.
+    pub(super) async fn is_in_doubt(&self, link: &Link) -> bool {
+        if link.is_forwarded || !self.standby.begin_probe() {
+            return false;
+        }
+        let others: Vec<String> = self.disconnected().iter().map(|name| self.next_address(name)).collect();
+        if others.is_empty() {
+            return false;
+        }
+        let patience = probe::PATIENCE + 2 * link.slack();
+        match Box::pin(probe::survey(&link.remote().to_string(), patience, &others)).await {
+            Finding::Alive | Finding::Silent => true,
+            Finding::Closed => false,
+            Finding::Alternative(_) => {
+                self.want_standby();
+                false
+            }
+        }
+    }
+
+    pub(super) fn count_doubt(&self) {
+        let mut state = lock(&self.standby.0);
+        let was_last = state.doubts_left == 1;
+        state.doubts_left = state.doubts_left.saturating_sub(1);
+        drop(state);
+        if was_last {
+            self.want_standby();
+        }
+    }
+
+    pub(super) fn want_standby(&self) {
+        lock(&self.standby.0).due = Some(Instant::now());
+        self.changed.notify_one();
+    }
+}
+
+/// The number of doubts after which the standby is dialled: 1 to 3 s of waiting for an idle, nearby
+/// node, and more for a busy one. Random, because all clients of a node doubt it together.
+pub(super) fn doubts_allowed() -> u32 {
+    rand::random_range(10..30)
+}
+
+/// Mean time until a client opens its standby connection. Short-lived clients never do.
+const DELAY: Duration = Duration::from_secs(40);
+/// How often a long wait checks whether the standby was lost.
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_delay_starts_anew_whenever_one_node_remains() {
+        let standby = Standby::default();
+        for between in [0, 2] {
+            assert!(!standby.update(1));
+            assert!((DELAY / 4..2 * DELAY).contains(&standby.time_left()));
+            lock(&standby.0).due = Some(Instant::now());
+            assert!(standby.update(1));
+            assert!(!standby.update(between));
+        }
+        assert!(!standby.update(1));
+    }
+}
