@@ -60,7 +60,7 @@ pub fn run(config: NodeConfig, options: Options) -> Result<(), DaemonError> {
     });
     let signals = signals.map_err(DaemonError::System)?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(1)
+        .worker_threads(config.limits.port_threads)
         .thread_name("graven-clients")
         .enable_all()
         .build()

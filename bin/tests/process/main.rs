@@ -49,6 +49,7 @@ mod stream;
 mod stream_retention;
 mod surroundings;
 mod terminal;
+mod threads;
 mod trim;
 mod upgrade;
 mod wal;

@@ -103,7 +103,8 @@ pub(crate) async fn start_server(context: &Arc<NodeContext>) -> Result<Server, S
     let server = Server::start_with_bulk(config, context.tls.clone(), service, bulk).await?;
     server.serve_forwarded(&context.forwarded_clients);
     let processors = std::thread::available_parallelism().map_or(1, usize::from);
-    if let Some(executor) = context.tcp_executor.get().filter(|_| processors <= ONE_THREAD_PROCESSORS_MAX) {
+    let is_small = processors <= ONE_THREAD_PROCESSORS_MAX && context.config.limits.port_threads == 1;
+    if let Some(executor) = context.tcp_executor.get().filter(|_| is_small) {
         server.serve_tcp_appends_on(executor.clone());
     }
     Ok(server)
