@@ -4,7 +4,7 @@
 //! ```sh
 //! cargo install --locked --path bin
 //! # By default, 5 rounds of 8 seconds for each load:
-//! cargo run --release -p graven-benches --bin beside-nats -- [ROUNDS] [SECONDS] [CALLERS|work]..
+//! cargo run --release -p graven-benches --bin beside-nats -- [--untold] [ROUNDS] [SECONDS] [LOAD]..
 //! ```
 //!
 //! It needs `graven` and `nats-server` on the PATH. Both run three nodes on this machine, sync each
@@ -12,19 +12,18 @@
 //! connection and one append of 256 bytes in flight. The clock starts before the first connection,
 //! and a caller's first latency includes its connecting. `graven bench append` loads graven; NATS
 //! is loaded by the minimal client in [`nats`], which does less per request than a real one.
-//! The last load is a [`work`] queue.
+//! A load is a number of callers, or `work` for a [`work`] queue.
+//!
+//! The callers of both systems dial the leader first. With `--untold` they dial a follower: NATS
+//! then relays their requests, and graven's callers connect to the leader as well.
 
 mod nats;
 mod work;
 
-use std::error::Error;
-use std::process::Command;
 use std::time::Instant;
 
-use serde_json::Value;
+use graven_benches::dev::{Dev, Result, figures_of, median, number};
 use tokio::task::JoinHandle;
-
-type Result<T> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
 
 /// Results of one round with a number of callers.
 #[derive(Debug, Clone, Copy)]
@@ -72,6 +71,19 @@ impl Load {
     }
 }
 
+/// The node that callers dial first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum First {
+    Leader,
+    Follower,
+}
+
+impl First {
+    fn start_graven(self) -> Result<Dev> {
+        Dev::start(if self == First::Leader { "n1" } else { "n2" })
+    }
+}
+
 /// Processor time of these processes so far, in seconds.
 fn cpu_seconds(pids: &[u32]) -> Result<f64> {
     let mut ticks = 0.0;
@@ -85,7 +97,8 @@ fn cpu_seconds(pids: &[u32]) -> Result<f64> {
 }
 
 fn main() -> Result<()> {
-    let mut args = std::env::args().skip(1);
+    let mut args = std::env::args().skip(1).peekable();
+    let first = if args.next_if_eq("--untold").is_some() { First::Follower } else { First::Leader };
     let rounds: u64 = args.next().map_or(Ok(5), |text| text.parse())?;
     let seconds: u64 = args.next().map_or(Ok(8), |text| text.parse())?;
     let parse = |text: String| if text == "work" { Ok(Load::Work) } else { text.parse().map(Load::Appends) };
@@ -99,9 +112,9 @@ fn main() -> Result<()> {
             // Alternate the order, because the machine may be busier for the second system.
             for system in if round % 2 == 0 { [0, 1] } else { [1, 0] } {
                 let figures = match (system, load) {
-                    (0, Load::Appends(callers)) => graven(callers, seconds)?,
-                    (0, Load::Work) => work::graven(seconds)?,
-                    _ => nats::measure(load, seconds)?,
+                    (0, Load::Appends(callers)) => graven(&first.start_graven()?, callers, seconds)?,
+                    (0, Load::Work) => work::graven(&first.start_graven()?, seconds)?,
+                    _ => nats::measure(load, first, seconds)?,
                 };
                 eprintln!("{}, {load:?}: {figures:?}", ["graven", "NATS"][system]);
                 found[system].push(figures);
@@ -111,7 +124,7 @@ fn main() -> Result<()> {
     println!("| load | | graven | NATS | ratio |\n|---|---|---|---|---|");
     for (load, [graven, nats]) in loads.iter().zip(&found) {
         let row = |what: &str, figure: fn(&Figures) -> f64| {
-            let [graven, nats] = [median(graven, figure), median(nats, figure)];
+            let [graven, nats] = [graven, nats].map(|all| median(all.iter().map(figure)));
             println!("| {load:?} | {what} | {graven:.1} | {nats:.1} | {:.2} |", graven / nats);
         };
         row("records/s", |figures| figures.records_per_second);
@@ -122,31 +135,14 @@ fn main() -> Result<()> {
     Ok(())
 }
 
-fn median(all: &[Figures], figure: fn(&Figures) -> f64) -> f64 {
-    let mut all: Vec<f64> = all.iter().map(figure).collect();
-    all.sort_by(f64::total_cmp);
-    all[all.len() / 2]
-}
-
-fn graven(callers: usize, seconds: u64) -> Result<Figures> {
-    let mut command = Command::new("graven");
-    command.args(["bench", "append", "--dev", "--cold", "--json", "--in-flight", "1", "--batch", "1", "--size", "256"]);
-    for option in ["--clients", "--connections"] {
-        command.args([option, &callers.to_string()]);
-    }
-    let done =
-        command.args(["--seconds", &seconds.to_string()]).output().map_err(|error| format!("graven: {error}"))?;
-    if !done.status.success() {
-        return Err(String::from_utf8_lossy(&done.stderr).into());
-    }
-    let told: Value = serde_json::from_slice(&done.stdout)?;
-    let number = |value: &Value| value.as_f64().ok_or("graven bench printed no number");
-    let nodes = told["nodes"].as_array().ok_or("graven bench printed no nodes")?;
-    let cpu_seconds = nodes.iter().map(|node| number(&node["cpu_seconds"])).sum::<std::result::Result<f64, _>>()?;
+fn graven(dev: &Dev, callers: usize, seconds: u64) -> Result<Figures> {
+    let pids = dev.pids()?;
+    let cpu_before = cpu_seconds(&pids)?;
+    let told = figures_of(&mut dev.cold_appends(callers, seconds))?;
     Ok(Figures {
-        records_per_second: number(&told["records_per_second"])?,
-        p99_ms: number(&told["p99_us"])? / 1e3,
-        p999_ms: number(&told["p999_us"])? / 1e3,
-        node_us: cpu_seconds * 1e6 / number(&told["records"])?,
+        records_per_second: number(&told, "records_per_second")?,
+        p99_ms: number(&told, "p99_us")? / 1e3,
+        p999_ms: number(&told, "p999_us")? / 1e3,
+        node_us: (cpu_seconds(&pids)? - cpu_before) * 1e6 / number(&told, "records")?,
     })
 }

@@ -21,7 +21,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use super::{Figures, Load, Result, cpu_seconds, work};
+use super::{Figures, First, Load, Result, cpu_seconds, work};
 
 const NODES: usize = 3;
 const STREAM: &str =
@@ -31,10 +31,10 @@ const CONSUMER: &str = r#"{"stream_name":"LOG","config":{"durable_name":"W","ack
 const START_WITHIN: Duration = Duration::from_secs(30);
 
 /// Measures a new cluster.
-pub(super) fn measure(kind: Load, seconds: u64) -> Result<Figures> {
+pub(super) fn measure(kind: Load, first: First, seconds: u64) -> Result<Figures> {
     let cluster = Cluster::start()?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
-    runtime.block_on(load(&cluster, kind, Duration::from_secs(seconds)))
+    runtime.block_on(load(&cluster, kind, first, Duration::from_secs(seconds)))
 }
 
 struct Cluster {
@@ -184,17 +184,18 @@ async fn create(cluster: &Cluster, subject: &str, config: &str) -> Result<usize>
     }
 }
 
-async fn load(cluster: &Cluster, kind: Load, time: Duration) -> Result<Figures> {
+async fn load(cluster: &Cluster, kind: Load, first: First, time: Duration) -> Result<Figures> {
     let is_work = matches!(kind, Load::Work);
     let stream = if is_work { STREAM.replace("limits", "workqueue") } else { STREAM.to_owned() };
     let leader = create(cluster, "$JS.API.STREAM.CREATE.LOG", &stream).await?;
     if is_work {
         create(cluster, "$JS.API.CONSUMER.DURABLE.CREATE.LOG.W", CONSUMER).await?;
     }
+    let dialled = if first == First::Leader { leader } else { (leader + 1) % NODES };
     let pids: Vec<u32> = cluster.servers.iter().map(Child::id).collect();
     let (begun, cpu_before) = (Instant::now(), cpu_seconds(&pids)?);
     let tasks = (0..kind.callers()).map(|_| {
-        let (connector, port) = (cluster.connector.clone(), cluster.ports[leader]);
+        let (connector, port) = (cluster.connector.clone(), cluster.ports[dialled]);
         tokio::spawn(async move {
             // A busy server closes connections whose handshake takes too long; real clients retry.
             let mut caller = loop {
