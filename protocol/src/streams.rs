@@ -47,6 +47,14 @@ pub struct Producer {
     pub sequence: u64,
 }
 
+impl Producer {
+    /// The same producer with a borrowed id.
+    #[must_use]
+    pub fn borrowed(&self) -> ProducerRef<'_> {
+        ProducerRef { id: &self.id, epoch: self.epoch, sequence: self.sequence }
+    }
+}
+
 /// Header of an append to a stream, in the metadata of its first record.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
@@ -95,22 +103,17 @@ impl StreamHead {
     /// Never: the limits of its texts keep the header below 64 KiB.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let flags = if self.closes { CLOSES } else { 0 } | if self.producer.is_some() { HAS_PRODUCER } else { 0 };
         let mut out = Vec::with_capacity(self.encoded_len());
-        out.extend([VERSION, flags, 0, 0]);
-        for number in [self.number, self.previous, self.jump, self.lock] {
-            out.extend(number.to_le_bytes());
-        }
-        put_text(&self.name, &mut out);
-        put_text(&self.order, &mut out);
-        if let Some(Producer { id, epoch, sequence }) = &self.producer {
-            out.extend(epoch.to_le_bytes());
-            out.extend(sequence.to_le_bytes());
-            put_text(id, &mut out);
-        }
-        let len = out.len() as u16;
-        out[2..4].copy_from_slice(&len.to_le_bytes());
+        self.borrowed().encode(&mut out);
         out
+    }
+
+    /// The same header with borrowed texts.
+    #[must_use]
+    pub fn borrowed(&self) -> StreamHeadRef<'_> {
+        let StreamHead { ref name, closes, number, previous, jump, lock, ref producer, ref order } = *self;
+        let producer = producer.as_ref().map(Producer::borrowed);
+        StreamHeadRef { name, closes, number, previous, jump, lock, producer, order, len: self.encoded_len() }
     }
 
     /// The length of the result of [`StreamHead::encode`].
@@ -157,7 +160,32 @@ pub struct ProducerRef<'a> {
     pub sequence: u64,
 }
 
-impl StreamHeadRef<'_> {
+impl<'a> StreamHeadRef<'a> {
+    /// See [`StreamHead::named_producer`].
+    #[must_use]
+    pub fn named_producer(&self) -> Option<ProducerRef<'a>> {
+        self.producer.filter(|producer| producer.kafka_id().is_none())
+    }
+
+    /// Appends the encoded header to `out`. Ignores the field `len`.
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        let flags = if self.closes { CLOSES } else { 0 } | if self.producer.is_some() { HAS_PRODUCER } else { 0 };
+        let start = out.len();
+        out.extend([VERSION, flags, 0, 0]);
+        for number in [self.number, self.previous, self.jump, self.lock] {
+            out.extend(number.to_le_bytes());
+        }
+        put_text(self.name, out);
+        put_text(self.order, out);
+        if let Some(ProducerRef { id, epoch, sequence }) = self.producer {
+            out.extend(epoch.to_le_bytes());
+            out.extend(sequence.to_le_bytes());
+            put_text(id, out);
+        }
+        let len = (out.len() - start) as u16;
+        out[start + 2..start + 4].copy_from_slice(&len.to_le_bytes());
+    }
+
     /// Decodes the header at the start of a record's metadata; `None` if there is no header.
     #[must_use]
     pub fn decode(meta: &[u8]) -> Option<StreamHeadRef<'_>> {

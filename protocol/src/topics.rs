@@ -81,7 +81,7 @@ impl Producer {
     /// The id that was passed to [`Producer::of_kafka`]; `None` for any other producer.
     #[must_use]
     pub fn kafka_id(&self) -> Option<u64> {
-        ProducerRef { id: &self.id, epoch: self.epoch, sequence: self.sequence }.kafka_id()
+        self.borrowed().kafka_id()
     }
 }
 

@@ -1,6 +1,6 @@
 //! Extracts from a log entry what the Raft core and the session table need.
 
-use graven_frame::{Frame, FrameError, Group, GroupHeader, Kind};
+use graven_frame::{Frame, FrameError, GroupHeader, Kind, RecordRef};
 use graven_protocol::streams::StreamHeadRef;
 use graven_raft::{Entry, EntryKind, EntryMeta, Index, LogId, Membership, Term};
 
@@ -14,7 +14,10 @@ use crate::tables::Tables;
 pub(crate) fn entry_of(frame: &Frame) -> Result<Entry, FrameError> {
     let header = frame.header();
     frame.check_groups()?;
-    Tables::check(frame)?;
+    // The tables refuse no records.
+    if header.kind != Kind::Records {
+        Tables::check(frame)?;
+    }
     let id = LogId { term: Term(header.term), index: Index(header.index) };
     Ok(Entry {
         id,
@@ -60,11 +63,11 @@ pub(crate) fn apply_to_sessions(sessions: &mut Sessions, frame: &Frame) -> Resul
         Kind::Membership if voids_sessions(&frame.body().concat()) => sessions.void(header.index),
         Kind::Records => {
             let mut first = header.base_offset;
-            for group in frame.groups() {
-                let group = group?;
-                let own = own_number(&group).unwrap_or(first);
-                let group = group.header();
-                sessions.append(group, placed(group, header.index, own, header.term, header.timestamp_ms));
+            for start in frame.group_starts() {
+                let (group, record) = start?;
+                // Only a session or an idempotency key keeps the offset.
+                let own = group.session.and_then(|_| own_number(&group, &record)).unwrap_or(first);
+                sessions.append(&group, placed(&group, header.index, own, header.term, header.timestamp_ms));
                 first += u64::from(group.count);
             }
         }
@@ -75,10 +78,9 @@ pub(crate) fn apply_to_sessions(sessions: &mut Sessions, frame: &Frame) -> Resul
 
 /// The offset of an append's first record within its stream; `None` if the append does not go to a
 /// stream.
-fn own_number(group: &Group) -> Option<u64> {
-    stream_of(group.header().fence)?;
-    let meta = group.records().next()?.meta();
-    StreamHeadRef::decode(&meta).map(|head| head.number)
+fn own_number(group: &GroupHeader, first: &RecordRef<'_>) -> Option<u64> {
+    stream_of(group.fence)?;
+    StreamHeadRef::decode(&first.borrowed_meta()).map(|head| head.number)
 }
 
 pub(crate) fn placed(group: &GroupHeader, index: u64, first: u64, term: u64, timestamp_ms: u64) -> Placed {

@@ -54,7 +54,7 @@ impl Replica {
         if has_key(header) && self.ctx.feature_level() < KEYS_LEVEL {
             return self.ctx.answer(request, Err(Rejection::Level { needed: KEYS_LEVEL }));
         }
-        if self.ctx.feature_level() < KAFKA_LEVEL && Batch::of(&group).is_some() {
+        if self.ctx.feature_level() < KAFKA_LEVEL && Batch::of_record(header, &group.first_record()).is_some() {
             return self.ctx.answer(request, Err(Rejection::Level { needed: KAFKA_LEVEL }));
         }
         self.proposals.push(client, Proposal::Append(request, group));

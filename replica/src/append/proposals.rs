@@ -22,7 +22,7 @@ use crate::context::Context;
 use crate::effect::{Answer, Rejection, RequestId};
 use crate::entry::placed;
 use crate::locks::table::Locks;
-use crate::streams::table::{Streams, stream_of};
+use crate::streams::table::{StreamAppend, Streams, stream_of};
 use crate::topics::producers::{Batch, ProducerJudge, Producers};
 
 /// Size limit of an entry that batches several appends. It is a quarter of the bytes that may be in
@@ -258,13 +258,14 @@ impl Draft {
             // Appends to a stream use the stream's offsets, both for the expected offset and in the
             // answer.
             let stream = stream_of(group.header().fence);
-            let first = stream.and_then(|id| streams.latest(id)).map_or(at, |stream| stream.info.next_offset);
+            let (row, record) = (stream.and_then(|id| streams.latest(id)), group.first_record());
+            let first = row.map_or(at, |row| row.info.next_offset);
+            let meta = record.borrowed_meta();
+            let append = StreamAppend::decode(group.header(), &record, &meta);
+            let is_misnamed = row.is_some_and(|row| append.is_none_or(|append| append.head.name != row.info.name));
             // A group with the name of another stream must not reveal that stream's producers.
-            let batch = Batch::of(&group).filter(|_| {
-                stream.is_some_and(|id| {
-                    !streams.is_misnamed(id, &group) && streams.latest(id).is_some_and(|it| !it.info.is_dropped)
-                })
-            });
+            let has_producers = !is_misnamed && row.is_some_and(|row| !row.info.is_dropped);
+            let batch = append.as_ref().filter(|_| has_producers).and_then(Batch::of);
             if let Some(verdict) = batch.and_then(|batch| producers.judge(&batch).transpose()) {
                 let stored = |first| Answer::Appended(placed(group.header(), index, first, term, timestamp_ms));
                 self.judged.push((request, verdict.map(stored).map_err(Rejection::from)));
@@ -283,24 +284,25 @@ impl Draft {
                     Err(failure.into())
                 }
                 Verdict::Accept => {
-                    let group = match stream.map(|id| streams.admit(id, &group, locks)) {
-                        None => group,
-                        Some(Ok((head, group))) => {
-                            streams.append(index, &group, &head, at, timestamp_ms);
-                            group
-                        }
-                        Some(Err(rejection)) => {
+                    let admit = |_| streams.admit(append.as_ref().ok_or(Rejection::Malformed)?, &group, locks);
+                    let admitted = match stream.map(admit).transpose() {
+                        Ok(admitted) => admitted,
+                        Err(rejection) => {
                             self.judged.push((request, Err(rejection)));
                             continue;
                         }
                     };
+                    if let Some(append) = &append {
+                        streams.append(index, append, at, timestamp_ms);
+                    }
+                    let group = admitted.as_ref().unwrap_or(&group);
                     let placed = placed(group.header(), index, first, term, timestamp_ms);
                     sessions.append(group.header(), placed);
                     batch.into_iter().for_each(|batch| producers.accept(batch, first));
                     if has_key(group.header()) {
                         key_shares.add(client, timestamp_ms);
                     }
-                    self.take(&group);
+                    self.take(group);
                     self.replies.push((request, Answer::Appended(placed)));
                     continue;
                 }
@@ -308,9 +310,7 @@ impl Draft {
                 Verdict::Expired => Err(Rejection::SessionExpired),
                 Verdict::Gap { expected } => Err(Rejection::Gap { expected }),
                 // A group with the id of a foreign stream must not reveal that stream's length.
-                Verdict::Conflict { .. } if stream.is_some_and(|id| streams.is_misnamed(id, &group)) => {
-                    Err(Rejection::Malformed)
-                }
+                Verdict::Conflict { .. } if is_misnamed => Err(Rejection::Malformed),
                 Verdict::Conflict { next_offset } => Err(Rejection::Conflict { next_offset }),
                 Verdict::Fenced { fence } => Err(Rejection::Fenced { fence }),
                 Verdict::KeyReused => Err(Rejection::KeyReused),

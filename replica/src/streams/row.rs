@@ -6,7 +6,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use graven_protocol::stream_retention::{Keep, StreamChanges, StreamRetention};
-use graven_protocol::streams::{Producer, StreamAttributes, StreamHead, StreamInfo, StreamSource, is_stream_name};
+use graven_protocol::streams::{
+    Producer, ProducerRef, StreamAttributes, StreamHead, StreamHeadRef, StreamInfo, StreamSource, is_stream_name,
+};
 use graven_protocol::topics::Settings;
 
 use super::entry::{Topic, put_text, read_text};
@@ -281,28 +283,38 @@ impl Stream {
         by_use.into_iter().chain(*expires_ms).min()
     }
 
-    /// Applies an append that starts at the log offset `at`. `sizes` has its number of records,
-    /// their total bytes, and the bytes of the first record.
-    pub(super) fn append(&mut self, head: &StreamHead, sizes: (u32, usize, usize), at: u64, now_ms: u64) {
+    /// The stream after an append that starts at the log offset `at`. `sizes` has its number of
+    /// records, their total bytes, and the bytes of the first record.
+    pub(super) fn appended(
+        &self,
+        head: &StreamHeadRef<'_>,
+        sizes: (u32, usize, usize),
+        at: u64,
+        now_ms: u64,
+    ) -> Stream {
         let (count, bytes, first_bytes) = sizes;
-        if let Some(front) = self.front.as_mut().filter(|front| front.mark.offset == self.info.next_offset) {
+        let groups = self.groups + 1;
+        let linkable = self.places.partition_point(|(number, _)| *number <= groups & (groups - 1));
+        let mut row = Stream {
+            name: Arc::clone(&self.name),
+            info: self.info.clone(),
+            groups,
+            places: [&self.places[..linkable], &[(groups, at + 1)]].concat(),
+            rare: self.rare.clone(),
+            front: self.front.clone(),
+            ..*self
+        };
+        if let Some(front) = row.front.as_mut().filter(|front| front.mark.offset == self.info.next_offset) {
             front.mark = Mark { place: at + 1, timestamp_ms: now_ms, record_bytes: first_bytes as u64, ..front.mark };
         }
-        self.groups += 1;
-        let further = self.groups & (self.groups - 1);
-        while self.places.last().is_some_and(|(number, _)| *number > further) {
-            self.places.pop();
-        }
-        // Avoids spare capacity, because most streams have few appends.
-        self.places.reserve_exact(1);
-        self.places.push((self.groups, at + 1));
-        self.info.next_offset += u64::from(count);
-        self.info.bytes += bytes as u64;
-        self.info.used_ms = now_ms;
-        self.take(head.named_producer(), head.closes);
+        row.info.next_offset += u64::from(count);
+        row.info.bytes += bytes as u64;
+        row.info.used_ms = now_ms;
+        row.take(head.named_producer(), head.closes);
         if !head.order.is_empty() {
-            self.rare.get_or_insert_default().order.clone_from(&head.order);
+            head.order.clone_into(&mut row.rare.get_or_insert_default().order);
         }
+        row
     }
 
     /// The last epoch and sequence number of a producer.
@@ -317,18 +329,19 @@ impl Stream {
     }
 
     /// Stores the producer's latest epoch and sequence number, and closes the stream if `closes`.
-    pub(super) fn take(&mut self, producer: Option<&Producer>, closes: bool) {
+    pub(super) fn take(&mut self, producer: Option<ProducerRef<'_>>, closes: bool) {
         if let Some(producer) = producer {
             let rare = self.rare.get_or_insert_default();
             let producers = Arc::make_mut(rare.producers.get_or_insert_default());
-            if producers.insert(producer.id.clone(), (producer.epoch, producer.sequence)).is_none() {
+            if producers.insert(producer.id.to_owned(), (producer.epoch, producer.sequence)).is_none() {
                 rare.producer_bytes += producer.id.len() + PRODUCER_BYTES;
             }
         }
         if closes && !self.info.is_closed {
             self.info.is_closed = true;
             if let Some(rare) = &mut self.rare {
-                rare.closed_by = producer.cloned();
+                rare.closed_by =
+                    producer.map(|ProducerRef { id, epoch, sequence }| Producer { id: id.into(), epoch, sequence });
             }
         }
     }
@@ -352,9 +365,9 @@ impl Stream {
     }
 
     /// Bytes that an append with the header `head` would add to this stream's size in a checkpoint.
-    pub(super) fn growth(&self, head: &StreamHead) -> usize {
-        let producer = |producer: &Producer| {
-            let is_new = self.producer(&producer.id).is_none();
+    pub(super) fn growth(&self, head: &StreamHeadRef<'_>) -> usize {
+        let producer = |producer: ProducerRef<'_>| {
+            let is_new = self.producer(producer.id).is_none();
             (producer.id.len() + PRODUCER_BYTES) * (usize::from(is_new) + usize::from(head.closes))
         };
         head.order.len().saturating_sub(self.rare().order.len()) + head.named_producer().map_or(0, producer)
@@ -471,13 +484,18 @@ impl Stream {
     /// # Errors
     /// The stream is closed, or the append has the wrong producer sequence or order.
     pub fn judge(&self, head: &StreamHead) -> Result<(), StreamRefusal> {
+        self.judge_borrowed(&head.borrowed())
+    }
+
+    pub(super) fn judge_borrowed(&self, head: &StreamHeadRef<'_>) -> Result<(), StreamRefusal> {
         if self.info.is_closed {
-            let last = |producer: &Producer| self.producer(&producer.id).filter(|(epoch, _)| *epoch == producer.epoch);
+            let last =
+                |producer: ProducerRef<'_>| self.producer(producer.id).filter(|(epoch, _)| *epoch == producer.epoch);
             let repeated = head.named_producer().and_then(|it| last(it).filter(|(_, last)| it.sequence <= *last));
             return Err(repeated.map_or(StreamRefusal::Closed, |(_, sequence)| StreamRefusal::Repeated { sequence }));
         }
         if let Some(producer) = head.named_producer() {
-            let known = self.producer(&producer.id);
+            let known = self.producer(producer.id);
             match known {
                 Some((epoch, _)) if producer.epoch < epoch => return Err(StreamRefusal::OldEpoch { epoch }),
                 Some((epoch, last)) if producer.epoch == epoch && producer.sequence <= last => {
@@ -496,7 +514,7 @@ impl Stream {
                 _ => {}
             }
         }
-        if !head.order.is_empty() && head.order <= self.rare().order {
+        if !head.order.is_empty() && head.order <= self.rare().order.as_str() {
             return Err(StreamRefusal::Order);
         }
         Ok(())
@@ -542,7 +560,9 @@ mod tests {
             let producer = Some(Producer { id: "p".to_owned(), epoch, sequence });
             StreamHead { producer, ..StreamHead::default() }
         };
-        let take = |row: &mut Stream, head: StreamHead| row.judge(&head).map(|()| row.append(&head, (1, 1, 1), 0, 0));
+        let take = |row: &mut Stream, head: StreamHead| {
+            row.judge(&head).map(|()| *row = row.appended(&head.borrowed(), (1, 1, 1), 0, 0))
+        };
         assert_eq!(take(&mut row, head(3, 1)), Err(StreamRefusal::Gap { expected: 0 }));
         assert_eq!(take(&mut row, head(3, 0)), Ok(()));
         assert_eq!(take(&mut row, head(3, 0)), Err(StreamRefusal::Repeated { sequence: 0 }));

@@ -12,25 +12,26 @@
 //!
 //! Commands: [`super::entry`]. Checkpoint format: `snapshot/FORMAT.md`.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
+mod append;
+
+use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
 use std::ops::{Bound, Range};
 use std::sync::Arc;
 
-use graven_frame::{Frame, FrameError, GROUP_HEADER_BYTES, Group, Kind, RECORD_HEADER_BYTES};
-use graven_protocol::streams::{
-    STREAM_BIT, STREAM_TEXT_BYTES_MAX, STREAMS_LEVEL, StreamHead, StreamHeadRef, is_of_stream,
-};
+use graven_frame::{Frame, FrameError, Kind};
+use graven_protocol::streams::{Producer, STREAM_BIT, STREAMS_LEVEL, is_of_stream};
 use graven_protocol::topics::partition_name;
 use graven_protocol::{ErrorCode, Failure};
 
+pub(crate) use self::append::{StreamAppend, each_append};
 use super::entry::commands_of;
 pub use super::entry::{NewStream, StreamCommand, Topic, encode_excluded};
 pub(crate) use super::entry::{changes_streams, encode_commands, excluded_ms};
 pub use super::row::{Limit, PRODUCERS_MAX, SOURCES_MAX, Stream, StreamRefusal};
 use crate::codec::Fields;
 use crate::effect::Rejection;
+use crate::id_map::IdMap;
 use crate::keys::table::lifted_revision;
-use crate::locks::table::Locks;
 use crate::membership::{Members, voids_sessions};
 use crate::shares::{Capacity, Usage};
 use crate::tables::table::LogTable;
@@ -67,7 +68,7 @@ pub(crate) fn streams_full() -> Rejection {
 /// Streams by id and by name, as of one log entry.
 #[derive(Debug, Clone, Default)]
 struct Rows {
-    by_id: HashMap<u64, Arc<Stream>>,
+    by_id: IdMap<Arc<Stream>>,
     by_name: BTreeMap<Arc<str>, u64>,
     last_id: u64,
     forks: BTreeSet<u64>,
@@ -82,10 +83,13 @@ impl Rows {
         }
         let before = match row {
             Some(row) => {
-                if !self.by_id.contains_key(&id) {
-                    self.by_name.insert(Arc::clone(&row.name), id);
+                match self.by_id.get_mut(&id) {
+                    Some(before) => *before = row,
+                    None => {
+                        self.by_name.insert(Arc::clone(&row.name), id);
+                        self.by_id.insert(id, row);
+                    }
                 }
-                self.by_id.insert(id, row);
                 return;
             }
             None => self.by_id.remove(&id),
@@ -122,15 +126,16 @@ impl Summary {
     /// Updates the totals and indexes when stream `id` changes from `before` to `after`. `None`
     /// means that the stream does not exist.
     fn replace(&mut self, id: u64, before: Option<&Stream>, after: Option<&Stream>) {
-        if let Some(row) = after {
-            self.bytes += row.cost();
-            self.bytes_by_owner.add(row.owner, row.cost());
-            self.count_by_owner.add(row.owner, 1);
+        let [old, new] = [before, after].map(|row| row.map(|row| (row.owner, row.cost())));
+        if let Some((owner, cost)) = new.filter(|_| old != new) {
+            self.bytes += cost;
+            self.bytes_by_owner.add(owner, cost);
+            self.count_by_owner.add(owner, 1);
         }
-        if let Some(row) = before {
-            self.bytes -= row.cost();
-            self.bytes_by_owner.remove(row.owner, row.cost());
-            self.count_by_owner.remove(row.owner, 1);
+        if let Some((owner, cost)) = old.filter(|_| old != new) {
+            self.bytes -= cost;
+            self.bytes_by_owner.remove(owner, cost);
+            self.count_by_owner.remove(owner, 1);
         }
         let reorder = |order: &mut BTreeSet<(u64, u64)>, key: fn(&Stream) -> Option<u64>| {
             let (old, new) = (before.and_then(key), after.and_then(key));
@@ -348,10 +353,10 @@ impl Streams {
     }
 
     fn note_dropped(&mut self, id: u64, row: Option<&Stream>) {
-        let Some(before) = self.visible.by_id.get(&id).filter(|before| !before.info.is_dropped) else { return };
         if row.is_some_and(|row| !row.info.is_dropped) {
             return;
         }
+        let Some(before) = self.visible.by_id.get(&id).filter(|before| !before.info.is_dropped) else { return };
         if self.dropped.streams.len() < DROPPED_MAX {
             self.dropped.streams.push((Arc::clone(&before.name), before.end_ms()));
         } else {
@@ -371,68 +376,6 @@ impl Streams {
 
     pub(crate) fn has_room(&self, bytes: usize) -> bool {
         self.summary.bytes + bytes <= STREAMS_BYTES_MAX
-    }
-
-    /// Whether the stream name inside the append `group` is missing, or differs from the name of
-    /// stream `id`.
-    pub(crate) fn is_misnamed(&self, id: u64, group: &Group) -> bool {
-        let meta = group.records().next().map(|first| first.meta()).unwrap_or_default();
-        self.latest(id).is_some_and(|row| StreamHeadRef::decode(&meta).is_none_or(|head| head.name != row.info.name))
-    }
-
-    /// Validates an append to stream `id`, and fills in its stream offset and its links to earlier
-    /// appends. Returns the completed stream header, and the records to log with that header.
-    ///
-    /// # Errors
-    /// Why the append is refused.
-    pub(crate) fn admit(&self, id: u64, group: &Group, locks: &Locks) -> Result<(StreamHead, Group), Rejection> {
-        let meta = group.records().next().map(|first| first.meta()).unwrap_or_default();
-        let (mut head, len) = StreamHead::decode(&meta).ok_or(Rejection::Malformed)?;
-        let stream = self.latest(id).filter(|stream| !stream.info.is_dropped).ok_or(Rejection::StreamGone)?;
-        let is_long = |text: &str| text.len() > STREAM_TEXT_BYTES_MAX;
-        let has_long = is_long(&head.order) || head.producer.as_ref().is_some_and(|producer| is_long(&producer.id));
-        if stream.info.name != head.name || has_long {
-            return Err(Rejection::Malformed);
-        }
-        if head.lock > 0 && !locks.is_held(head.lock) {
-            return Err(Rejection::LockLost);
-        }
-        stream.judge(&head).map_err(Rejection::Stream)?;
-        if head.closes {
-            topics::check_single(self, stream)?;
-        }
-        let growth = stream.growth(&head);
-        if growth > 0 && !self.has_room(growth) {
-            return Err(streams_full());
-        }
-        if growth > 0 && stream.owner.is_some() {
-            let (used, own) = (self.summary.bytes, self.summary.bytes_by_owner.of(stream.owner));
-            STREAM_BYTES.check(&format!("the creator of stream {}", head.name), used + growth, own + growth)?;
-        }
-        head.number = stream.info.next_offset;
-        (head.previous, head.jump) = stream.next_places();
-        let meta = [&head.encode()[..], &meta[len..]].concat();
-        let placed = group.with_first_meta(&meta, group.header().fence);
-        Ok((head, placed))
-    }
-
-    /// Applies an append to its stream. `index` is its log entry, and `at` the log offset of its
-    /// first record.
-    pub(crate) fn append(&mut self, index: u64, group: &Group, head: &StreamHead, at: u64, now_ms: u64) {
-        self.noted = self.noted.max(index);
-        let Some(row) = stream_of(group.header().fence).and_then(|id| self.latest(id)) else { return };
-        let (mut row, count) = (Stream::clone(row), group.header().count);
-        let head_bytes = head.encoded_len();
-        let headers = GROUP_HEADER_BYTES + count as usize * RECORD_HEADER_BYTES + head_bytes;
-        let first = group.records().next().map_or(0, |first| first.meta().len() + first.payload_len());
-        let sizes = (count, group.body().len().saturating_sub(headers), first.saturating_sub(head_bytes));
-        row.append(head, sizes, at, now_ms);
-        let id = row.info.id;
-        // Readers see whole entries, so only the state after an entry's last append is needed.
-        if self.pending.back().is_some_and(|(at, of, _)| (*at, *of) == (index, id)) {
-            self.pending.pop_back();
-        }
-        self.set(index, id, Some(Arc::new(row)));
     }
 
     fn run(&mut self, index: u64, command: &StreamCommand, now_ms: u64) {
@@ -467,7 +410,7 @@ impl Streams {
                 }
             }
             StreamCommand::Close { id, producer } => self.update(index, *id, |row| {
-                row.take(producer.as_ref(), true);
+                row.take(producer.as_ref().map(Producer::borrowed), true);
                 row.info.used_ms = now_ms;
             }),
             StreamCommand::Touch(id) => self.update(index, *id, |row| row.info.used_ms = now_ms),
@@ -554,18 +497,7 @@ impl LogTable for Streams {
         if header.kind != Kind::Records || self.latest.by_id.is_empty() {
             return Ok(());
         }
-        let mut at = header.base_offset;
-        for group in frame.groups() {
-            let group = group?;
-            if stream_of(group.header().fence).is_some() {
-                let meta = group.records().next().map(|first| first.meta()).unwrap_or_default();
-                if let Some((head, _)) = StreamHead::decode(&meta) {
-                    self.append(index, &group, &head, at, now_ms);
-                }
-            }
-            at += u64::from(group.header().count);
-        }
-        Ok(())
+        each_append(frame, &mut |at, append| self.append(index, append, at, now_ms))
     }
 
     fn truncate(&mut self, index: u64) {
@@ -653,9 +585,9 @@ impl LogTable for Streams {
 
 #[cfg(test)]
 mod tests {
-    use graven_frame::{Body, Chain, GroupBuilder, GroupHeaderSpec, HeaderSpec};
+    use graven_frame::{Body, Chain, Group, GroupBuilder, GroupHeaderSpec, HeaderSpec};
     use graven_protocol::stream_retention::{Keep, StreamRetention};
-    use graven_protocol::streams::{Producer, StreamAttributes, StreamSource};
+    use graven_protocol::streams::{StreamAttributes, StreamHead, StreamSource};
 
     use super::*;
     use crate::shares::Owner;
@@ -700,12 +632,12 @@ mod tests {
         let mut places = vec![0];
         for number in 1..=20u64 {
             let (index, at) = (number + 1, number * 10);
-            let (head, placed) = leader.admit(1, &group(1, &named("a")), &Locks::default()).expect("open");
+            let placed = leader.lead_append(index, &group(1, &named("a")), at);
+            let (head, _) = StreamHead::decode(&placed.first_record().meta()).expect("a header");
             assert_eq!(head.number, 2 * (number - 1));
             assert_eq!(head.previous, places[number as usize - 1]);
             assert_eq!(head.jump, places[(number & (number - 1)) as usize]);
             assert_eq!(placed.crc(), placed.body().crc());
-            leader.append(index, &placed, &head, at, index);
             let frame = entry(index, at, &[placed]);
             leader.note(&frame).expect("noted before");
             follower.note(&frame).expect("good");
@@ -725,8 +657,7 @@ mod tests {
         streams.note(&control(1, &[create("a")])).expect("good");
         streams.pass(1);
         let before = streams.section();
-        let (head, placed) = streams.admit(1, &group(1, &named("a")), &Locks::default()).expect("open");
-        streams.append(2, &placed, &head, 0, 2);
+        let placed = streams.lead_append(2, &group(1, &named("a")), 0);
         streams.note(&control(3, &[StreamCommand::Close { id: 1, producer: None }, create("b")])).expect("good");
         streams.note(&control(4, &[StreamCommand::Drop(1)])).expect("good");
         assert_eq!(streams.latest_named("a"), None);
@@ -754,8 +685,7 @@ mod tests {
         streams.note(&control(1, &[create("a"), short])).expect("good");
         let producer = Some(Producer { id: "p".to_owned(), epoch: 1, sequence: 0 });
         let head = StreamHead { producer, closes: true, order: "x".to_owned(), ..named("a") };
-        let (head, placed) = streams.admit(1, &group(1, &head), &Locks::default()).expect("open");
-        streams.append(2, &placed, &head, 0, 2);
+        streams.lead_append(2, &group(1, &head), 0);
         streams.pass(2);
         let (tag, bytes) = streams.section().expect("there is one");
         let mut again = Streams::default();
@@ -775,8 +705,7 @@ mod tests {
             StreamCommand::Create(NewStream { name: name.to_owned(), source, ..NewStream::default() })
         };
         streams.note(&control(1, &[create("a")])).expect("good");
-        let (head, placed) = streams.admit(1, &group(1, &named("a")), &Locks::default()).expect("open");
-        streams.append(2, &placed, &head, 0, 2);
+        streams.lead_append(2, &group(1, &named("a")), 0);
         streams.note(&control(3, &[fork("b", 1), fork("c", 2), fork("d", 7)])).expect("good");
         assert_eq!(streams.latest_named("d"), None, "there is no stream 7");
         let forked = streams.latest_named("c").map(|row| (row.info.next_offset, row.newest(), row.sources().len()));

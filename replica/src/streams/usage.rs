@@ -81,7 +81,7 @@ mod tests {
         let (head, mut builder) = (StreamHead { name: name.to_owned(), ..StreamHead::default() }, GroupBuilder::new());
         builder.push(&head.encode(), &vec![0; size]).expect("small");
         let group = builder.finish(GroupHeaderSpec { fence: Some(STREAM_BIT | id), ..GroupHeaderSpec::default() });
-        (0..10).for_each(|at| streams.append(2, &group, &head, at, 1));
+        (0..10).for_each(|at| drop(streams.lead_append(2, &group, at)));
     }
 
     /// The bytes that the stream `name` keeps, after ten records of `size` bytes were appended to

@@ -7,14 +7,14 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use graven_frame::{Frame, Group, Kind};
-use graven_protocol::streams::{StreamHead, StreamHeadRef};
+use graven_frame::{Frame, GroupHeader, Kind, RecordRef};
+use graven_protocol::streams::StreamHead;
 use graven_protocol::{ErrorCode, Failure, wire};
 use serde::{Deserialize, Serialize};
 
 use crate::codec::Fields;
 use crate::streams::entry::{changes_streams, dropped_by};
-use crate::streams::table::{STREAMS_MAX, stream_of};
+use crate::streams::table::{STREAMS_MAX, StreamAppend, each_append};
 use crate::tables::table::Table;
 
 /// Maximum number of pairs of a producer and a stream. The least recently used one is evicted.
@@ -46,60 +46,120 @@ pub(crate) struct Batch {
 }
 
 /// The records of a batch: the first one's sequence number and stream offset, and their number.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 struct Span {
     sequence: u32,
     count: u32,
     offset: u64,
 }
 
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 struct Row {
     epoch: u64,
     /// Log offset of the last batch.
     used_at: u64,
-    /// Oldest first.
-    recent: Vec<Span>,
+    recent: Recent,
+}
+
+/// The last batches, oldest first. An array, so that a batch causes no allocation.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+#[serde(into = "Vec<Span>", try_from = "Vec<Span>")]
+struct Recent {
+    len: usize,
+    spans: [Span; RECENT],
+}
+
+impl Recent {
+    fn spans(&self) -> &[Span] {
+        &self.spans[..self.len]
+    }
+
+    fn push(&mut self, span: Span) {
+        if self.len == RECENT {
+            self.spans.copy_within(1.., 0);
+        } else {
+            self.len += 1;
+        }
+        self.spans[self.len - 1] = span;
+    }
+}
+
+impl From<Recent> for Vec<Span> {
+    fn from(recent: Recent) -> Vec<Span> {
+        recent.spans().to_vec()
+    }
+}
+
+impl TryFrom<Vec<Span>> for Recent {
+    type Error = &'static str;
+
+    fn try_from(spans: Vec<Span>) -> Result<Recent, &'static str> {
+        if !(1..=RECENT).contains(&spans.len()) {
+            return Err("a producer has one to five batches");
+        }
+        let mut recent = Recent { len: spans.len(), ..Recent::default() };
+        recent.spans[..spans.len()].copy_from_slice(&spans);
+        Ok(recent)
+    }
 }
 
 impl Batch {
-    /// `None` unless `group` is an append of one of Kafka's idempotent producers.
-    pub(crate) fn of(group: &Group) -> Option<Batch> {
-        let stream = stream_of(group.header().fence)?;
-        let meta = Some(group.records().next()?.meta()).filter(|meta| StreamHead::has_producer(meta))?;
-        let head = StreamHeadRef::decode(&meta)?;
-        let producer = head.producer?;
+    /// `None` unless `append` is from one of Kafka's idempotent producers.
+    pub(crate) fn of(append: &StreamAppend<'_>) -> Option<Batch> {
+        let producer = append.head.producer?;
         let sequence = (producer.sequence % u64::from(SEQUENCES)) as u32;
-        let span = Span { sequence, count: group.header().count, offset: head.number };
+        let span = Span { sequence, count: append.count, offset: append.head.number };
         let is_oldest = producer.sequence & OLDEST_BIT != 0;
-        Some(Batch { key: (stream, producer.kafka_id()?), epoch: producer.epoch, span, is_oldest })
+        Some(Batch { key: (append.id, producer.kafka_id()?), epoch: producer.epoch, span, is_oldest })
+    }
+
+    /// Like [`Batch::of`], for the append with this header and first record.
+    pub(crate) fn of_record(header: &GroupHeader, first: &RecordRef<'_>) -> Option<Batch> {
+        let meta = Some(first.borrowed_meta()).filter(|meta| StreamHead::has_producer(meta))?;
+        Batch::of(&StreamAppend::decode(header, first, &meta)?)
     }
 }
 
 impl Row {
     fn add(&mut self, batch: &Batch) {
         if batch.epoch != self.epoch {
-            self.recent.clear();
-        }
-        if self.recent.len() >= RECENT {
-            self.recent.remove(0);
+            self.recent.len = 0;
         }
         self.epoch = batch.epoch;
         self.recent.push(batch.span);
     }
 
     fn next_sequence(&self) -> u32 {
-        self.recent.last().map_or(0, |last| last.sequence.wrapping_add(last.count) % SEQUENCES)
+        self.recent.spans().last().map_or(0, |last| last.sequence.wrapping_add(last.count) % SEQUENCES)
     }
 }
 
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Producers {
-    rows: BTreeMap<Key, Row>,
-    /// The keys of `rows` by [`Row::used_at`].
-    by_use: BTreeMap<u64, Key>,
+    rows: HashMap<Key, Row>,
+    /// Candidates for eviction with their [`Row::used_at`], the oldest last. Built lazily, so that
+    /// a batch need not update an order. A row that was used since is younger than all candidates.
+    oldest: Vec<(u64, Key)>,
     /// The ids of the streams that have lost a producer by eviction.
     evicted: BTreeSet<u64>,
+}
+
+impl Producers {
+    /// Removes the least recently used row. The table must not be empty.
+    fn evict(&mut self) {
+        loop {
+            let Some((used_at, key)) = self.oldest.pop() else {
+                self.oldest.extend(self.rows.iter().map(|(key, row)| (row.used_at, *key)));
+                self.oldest.sort_unstable_by(|a, b| b.cmp(a));
+                continue;
+            };
+            if self.rows.get(&key).is_some_and(|row| row.used_at == used_at) {
+                self.rows.remove(&key);
+                self.evicted.insert(key.0);
+                return;
+            }
+        }
+    }
 }
 
 /// Validates the batches of one log entry against the table before that entry, and against each
@@ -135,7 +195,7 @@ impl ProducerJudge<'_> {
             return Err(Failure::refused(ErrorCode::Fenced, message).with("fence", row.epoch));
         }
         let row = known.filter(|row| row.epoch == batch.epoch);
-        let recent = row.map_or(&[][..], |row| &row.recent);
+        let recent = row.map_or(&[][..], |row| row.recent.spans());
         if let Some(stored) = recent.iter().find(|span| (span.sequence, span.count) == (sequence, count)) {
             return Ok(Some(stored.offset));
         }
@@ -165,7 +225,7 @@ impl ProducerJudge<'_> {
     /// Notes that `batch` has joined the entry, at the stream offset `offset`.
     pub(crate) fn accept(&mut self, mut batch: Batch, offset: u64) {
         batch.span.offset = offset;
-        let before = || self.table.rows.get(&batch.key).cloned().unwrap_or_default();
+        let before = || self.table.rows.get(&batch.key).copied().unwrap_or_default();
         self.changed.entry(batch.key).or_insert_with(before).add(&batch);
     }
 }
@@ -186,7 +246,10 @@ impl Table for Producers {
 
     fn concerns(frame: &Frame) -> bool {
         match frame.header().kind {
-            Kind::Records => frame.groups().map_while(Result::ok).any(|group| Batch::of(&group).is_some()),
+            Kind::Records => frame
+                .group_starts()
+                .map_while(Result::ok)
+                .any(|(header, first)| Batch::of_record(&header, &first).is_some()),
             Kind::Cursor | Kind::Trim => changes_streams(&frame.body().concat()),
             _ => false,
         }
@@ -196,12 +259,8 @@ impl Table for Producers {
         if frame.header().kind != Kind::Records {
             return dropped_by(frame).map(ProducerEntry::Dropped);
         }
-        let (mut batches, mut at) = (Vec::new(), frame.header().base_offset);
-        for group in frame.groups() {
-            let group = group.ok()?;
-            batches.extend(Batch::of(&group).map(|batch| (at, batch)));
-            at += u64::from(group.header().count);
-        }
+        let mut batches = Vec::new();
+        each_append(frame, &mut |at, append| batches.extend(Batch::of(append).map(|batch| (at, batch)))).ok()?;
         Some(ProducerEntry::Appended(batches))
     }
 
@@ -210,43 +269,35 @@ impl Table for Producers {
             ProducerEntry::Appended(batches) => {
                 for (at, batch) in batches {
                     let row = self.rows.entry(batch.key).or_default();
-                    if !row.recent.is_empty() {
-                        self.by_use.remove(&row.used_at);
-                    }
                     row.add(batch);
                     row.used_at = *at;
-                    self.by_use.insert(*at, batch.key);
                 }
-                while self.rows.len() > KAFKA_PRODUCERS_MAX
-                    && let Some((_, key)) = self.by_use.pop_first()
-                {
-                    self.rows.remove(&key);
-                    self.evicted.insert(key.0);
+                while self.rows.len() > KAFKA_PRODUCERS_MAX {
+                    self.evict();
                 }
             }
+            ProducerEntry::Dropped(streams) if streams.is_empty() => {}
             ProducerEntry::Dropped(streams) => {
-                for id in streams {
+                let streams: BTreeSet<u64> = streams.iter().copied().collect();
+                self.rows.retain(|(stream, _), _| !streams.contains(stream));
+                for id in &streams {
                     self.evicted.remove(id);
-                    while let Some((&key, row)) = self.rows.range((*id, 0)..=(*id, u64::MAX)).next() {
-                        self.by_use.remove(&row.used_at);
-                        self.rows.remove(&key);
-                    }
                 }
             }
         }
     }
 
     fn encode(&self) -> Option<Vec<u8>> {
-        let is_used = !self.rows.is_empty() || !self.evicted.is_empty();
-        is_used.then(|| wire::encode::<DECODED_BYTES_MAX>(&(&self.rows, &self.evicted)).expect("the table is bounded"))
+        let rows: BTreeMap<&Key, &Row> = self.rows.iter().collect();
+        let is_used = !rows.is_empty() || !self.evicted.is_empty();
+        is_used.then(|| wire::encode::<DECODED_BYTES_MAX>(&(rows, &self.evicted)).expect("the table is bounded"))
     }
 
     fn decode(from: &mut Fields<'_>) -> Option<Producers> {
         let bytes = from.bytes(from.rest().len())?;
-        let (rows, evicted) = wire::decode::<DECODED_BYTES_MAX, (BTreeMap<Key, Row>, _)>(bytes).ok()?;
-        let by_use: BTreeMap<u64, Key> = rows.iter().map(|(key, row)| (row.used_at, *key)).collect();
-        let is_valid = by_use.len() == rows.len() && rows.values().all(|row| (1..=RECENT).contains(&row.recent.len()));
-        is_valid.then_some(Producers { rows, by_use, evicted })
+        let (rows, evicted) = wire::decode::<DECODED_BYTES_MAX, (HashMap<Key, Row>, _)>(bytes).ok()?;
+        let uses: BTreeSet<u64> = rows.values().map(|row| row.used_at).collect();
+        (uses.len() == rows.len()).then_some(Producers { rows, oldest: Vec::new(), evicted })
     }
 }
 
@@ -321,7 +372,20 @@ mod tests {
         assert_eq!(verdict(&table, batch(0, 1, 1)), Err((ErrorCode::SessionExpired, "")));
         assert_eq!(verdict(&table, Batch { is_oldest: true, ..batch(0, 1, 1) }), Ok(None));
         assert_eq!(verdict(&table, other(0)), Ok(Some(100)));
+        for (at, id) in [(1 << 20, 1 << 20), (2 << 20, 1), (3 << 20, 2 << 20)] {
+            table.apply(&ProducerEntry::Appended(vec![(at, other(id))]));
+        }
+        let is_known = [0, 1, 2, 3].map(|id| table.rows.contains_key(&(2, id)));
+        assert_eq!(is_known, [false, true, false, true], "producer 1 was used while it was a candidate");
         table.apply(&ProducerEntry::Dropped(vec![1, 2]));
-        assert!(table.encode().is_none() && table.by_use.is_empty());
+        assert!(table.encode().is_none());
+    }
+
+    #[test]
+    fn a_checkpoint_has_the_rows_in_the_order_of_their_keys() {
+        let batches = [9, 8, 7, 7].map(|id| Batch { key: (1, id), ..batch(3, 2, 1) });
+        let (head, span) = (|id, used_at, len| [1, id, 3, used_at, len], [2, 1, 102]);
+        let expected = [&[3][..], &head(7, 3, 2), &span, &span, &head(8, 1, 1), &span, &head(9, 0, 1), &span, &[0]];
+        assert_eq!(table(&batches).encode(), Some(expected.concat()));
     }
 }

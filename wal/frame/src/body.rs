@@ -1,5 +1,6 @@
 //! The body of a log entry: a byte string that may be split over several buffers.
 
+use std::borrow::Cow;
 use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
@@ -92,6 +93,16 @@ impl Body {
                 chunk.slice(range.start - place.start..range.end - place.start)
             }
             _ => self.join(place, range),
+        }
+    }
+
+    /// Like [`Body::slice_at`], but borrows the bytes if they lie in the chunk `place`.
+    #[inline]
+    pub(crate) fn borrow_at(&self, place: Place, range: Range<usize>) -> Cow<'_, [u8]> {
+        let within = range.start - place.start..range.end - place.start;
+        match self.chunks().get(place.chunk).and_then(|chunk| chunk.get(within)) {
+            Some(bytes) => Cow::Borrowed(bytes),
+            None => Cow::Owned(self.join(place, range).into()),
         }
     }
 

@@ -4,7 +4,9 @@ use bytes::Bytes;
 
 use crate::body::Place;
 use crate::group::{RecordCursor, decode_group_header};
-use crate::{Body, Chain, FrameError, Group, HEADER_BYTES, Header, HeaderSpec, Kind, RecordRef, decode_header};
+use crate::{
+    Body, Chain, FrameError, Group, GroupHeader, HEADER_BYTES, Header, HeaderSpec, Kind, RecordRef, decode_header,
+};
 
 /// One log entry: its encoded header and its body. The body stays in the buffers in which it
 /// arrived, and clones share them.
@@ -157,6 +159,24 @@ impl Frame {
     #[must_use]
     pub fn groups(&self) -> Groups<'_> {
         Groups { frame: self, at: self.first_group_at(), place: Place::default() }
+    }
+
+    /// Iterates over the header and the first record of each append call. Cheaper than
+    /// [`Frame::groups`], because it skips the other records without checking their lengths. Empty
+    /// for a control entry. Ends after the first error.
+    pub fn group_starts(&self) -> impl Iterator<Item = Result<(GroupHeader, RecordRef<'_>), FrameError>> {
+        let (mut at, mut place) = (self.first_group_at(), Place::default());
+        std::iter::from_fn(move || {
+            let start = (at < self.body.len()).then(|| self.group_start(&mut place, at))?;
+            at = start.as_ref().map_or(self.body.len(), |(header, _)| at + header.len as usize);
+            Some(start)
+        })
+    }
+
+    fn group_start(&self, place: &mut Place, at: usize) -> Result<(GroupHeader, RecordRef<'_>), FrameError> {
+        let header = decode_group_header(&self.body, place, at)?;
+        let first = RecordCursor::new(*place, at, &header).next_in(&self.body)?;
+        Ok((header, first.ok_or(FrameError::Malformed { what: "group without a record", at })?))
     }
 
     /// Iterates over this entry's records with their log offsets. Empty for a control entry. Ends

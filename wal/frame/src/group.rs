@@ -1,6 +1,7 @@
 //! Append groups: the records of one append call. The client encodes them, and all nodes store the
 //! same bytes.
 
+use std::borrow::Cow;
 use std::fmt;
 use std::sync::OnceLock;
 
@@ -67,7 +68,14 @@ pub struct RecordRef<'a> {
     at: RecordAt,
 }
 
-impl RecordRef<'_> {
+impl<'a> RecordRef<'a> {
+    /// Like [`RecordRef::meta`], but without the cost of counting a reference.
+    #[inline]
+    #[must_use]
+    pub fn borrowed_meta(&self) -> Cow<'a, [u8]> {
+        self.body.borrow_at(self.at.place, self.at.meta..self.at.payload)
+    }
+
     /// The record's meta data, usually empty.
     #[inline]
     #[must_use]
@@ -177,6 +185,15 @@ impl Group {
             Body::from_chunks(std::iter::once(Bytes::from(changed)).chain(rest.chunks().iter().cloned()).collect())
         };
         Group { header, body, crc }
+    }
+
+    /// The first record.
+    ///
+    /// # Panics
+    /// Never: a group has at least one record.
+    #[must_use]
+    pub fn first_record(&self) -> RecordRef<'_> {
+        self.records().next().expect("a group has at least one record")
     }
 
     /// Iterates over the records without copying. Cannot fail, because their lengths are already

@@ -275,6 +275,8 @@ proptest! {
             prop_assert_eq!(read.header(), written.header());
             prop_assert_eq!(read.crc(), written.crc());
         }
+        let starts = frame.group_starts().map(Result::unwrap).map(|(header, first)| (header, first.borrowed_meta().to_vec()));
+        prop_assert!(starts.eq(groups.iter().map(|group| (*group.header(), group.first_record().meta().to_vec()))));
         let read: Vec<_> = frame.records().map(Result::unwrap).collect();
         let written: Vec<_> = batches.iter().flat_map(|batch| &batch.0).collect();
         prop_assert_eq!(read.len(), written.len());
@@ -308,7 +310,7 @@ proptest! {
         let crc = crc32fast::hash(&bytes);
         if bytes.len() >= GROUP_HEADER_BYTES + 8 {
             let frame = Frame::seal(HeaderSpec { kind: Kind::Records, term: 1, index: 1, base_offset: 0, count: 1, timestamp_ms: 0 }, Chain::START, Body::from(Bytes::from(bytes)), crc);
-            let _ = frame.records().count() + frame.groups().count();
+            let _ = frame.records().count() + frame.groups().count() + frame.group_starts().count();
         }
     }
 }

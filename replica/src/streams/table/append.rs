@@ -1,0 +1,117 @@
+//! Validation of appends to streams, and their effect on the table.
+//!
+//! Every node does this for each append, so the append's header is decoded once and borrowed.
+
+use std::sync::Arc;
+
+use graven_frame::{Frame, FrameError, GROUP_HEADER_BYTES, Group, GroupHeader, RECORD_HEADER_BYTES, RecordRef};
+use graven_protocol::streams::{STREAM_TEXT_BYTES_MAX, StreamHeadRef};
+
+use super::{STREAM_BYTES, Streams, stream_of, streams_full};
+use crate::effect::Rejection;
+use crate::locks::table::Locks;
+use crate::topics::commands as topics;
+
+/// A decoded append to a stream, without its records.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct StreamAppend<'a> {
+    pub(crate) id: u64,
+    pub(crate) head: StreamHeadRef<'a>,
+    pub(crate) count: u32,
+    /// Bytes of all records, and of the first one: payloads and metadata, without `head`.
+    bytes: usize,
+    first_bytes: usize,
+    /// The first record's metadata after `head`.
+    meta: &'a [u8],
+}
+
+impl<'a> StreamAppend<'a> {
+    /// Decodes the append whose first record is `first`, with the metadata `meta`. `None` if it
+    /// does not go to a stream, or lacks a header.
+    pub(crate) fn decode(header: &GroupHeader, first: &RecordRef<'_>, meta: &'a [u8]) -> Option<StreamAppend<'a>> {
+        let (id, head) = (stream_of(header.fence)?, StreamHeadRef::decode(meta)?);
+        let headers = GROUP_HEADER_BYTES + header.count as usize * RECORD_HEADER_BYTES + head.len;
+        let (bytes, meta) = ((header.len as usize).saturating_sub(headers), &meta[head.len..]);
+        Some(StreamAppend { id, head, count: header.count, bytes, first_bytes: meta.len() + first.payload_len(), meta })
+    }
+}
+
+/// Calls `visit` for each append to a stream in an entry, with the log offset of its first record.
+pub(crate) fn each_append(frame: &Frame, visit: &mut dyn FnMut(u64, &StreamAppend<'_>)) -> Result<(), FrameError> {
+    let mut at = frame.header().base_offset;
+    for start in frame.group_starts() {
+        let (header, first) = start?;
+        if stream_of(header.fence).is_some()
+            && let Some(append) = StreamAppend::decode(&header, &first, &first.borrowed_meta())
+        {
+            visit(at, &append);
+        }
+        at += u64::from(header.count);
+    }
+    Ok(())
+}
+
+impl Streams {
+    /// Validates `append`, which was decoded from `group`. Returns the group to log, with its
+    /// stream offset and its links to earlier appends filled in.
+    ///
+    /// # Errors
+    /// Why the append is refused.
+    pub(crate) fn admit(&self, append: &StreamAppend<'_>, group: &Group, locks: &Locks) -> Result<Group, Rejection> {
+        let mut head = append.head;
+        let stream = self.latest(append.id).filter(|stream| !stream.info.is_dropped).ok_or(Rejection::StreamGone)?;
+        let is_long = |text: &str| text.len() > STREAM_TEXT_BYTES_MAX;
+        let has_long = is_long(head.order) || head.producer.is_some_and(|producer| is_long(producer.id));
+        if stream.info.name != head.name || has_long {
+            return Err(Rejection::Malformed);
+        }
+        if head.lock > 0 && !locks.is_held(head.lock) {
+            return Err(Rejection::LockLost);
+        }
+        stream.judge_borrowed(&head).map_err(Rejection::Stream)?;
+        if head.closes {
+            topics::check_single(self, stream)?;
+        }
+        let growth = stream.growth(&head);
+        if growth > 0 && !self.has_room(growth) {
+            return Err(streams_full());
+        }
+        if growth > 0 && stream.owner.is_some() {
+            let (used, own) = (self.summary.bytes, self.summary.bytes_by_owner.of(stream.owner));
+            STREAM_BYTES.check(&format!("the creator of stream {}", head.name), used + growth, own + growth)?;
+        }
+        head.number = stream.info.next_offset;
+        (head.previous, head.jump) = stream.next_places();
+        let mut meta = Vec::with_capacity(head.len + append.meta.len());
+        head.encode(&mut meta);
+        meta.extend_from_slice(append.meta);
+        Ok(group.with_first_meta(&meta, group.header().fence))
+    }
+
+    /// Applies an append to its stream. `index` is its log entry, and `at` the log offset of its
+    /// first record.
+    pub(crate) fn append(&mut self, index: u64, append: &StreamAppend<'_>, at: u64, now_ms: u64) {
+        self.noted = self.noted.max(index);
+        let StreamAppend { id, count, bytes, first_bytes, .. } = *append;
+        let Some(row) = self.latest.by_id.get_mut(&id) else { return };
+        let after = Arc::new(row.appended(&append.head, (count, bytes, first_bytes), at, now_ms));
+        self.summary.replace(id, Some(row), Some(&after));
+        *row = Arc::clone(&after);
+        // Readers see whole entries, so only the state after an entry's last append is needed.
+        if self.pending.back().is_some_and(|(at, of, _)| (*at, *of) == (index, id)) {
+            self.pending.pop_back();
+        }
+        self.pending.push_back((index, id, Some(after)));
+    }
+
+    /// Admits and applies an append as a leader does, at the time `index`. Returns what it logs.
+    #[cfg(test)]
+    pub(crate) fn lead_append(&mut self, index: u64, group: &Group, at: u64) -> Group {
+        let first = group.first_record();
+        let meta = first.borrowed_meta();
+        let append = StreamAppend::decode(group.header(), &first, &meta).expect("an append to a stream");
+        let placed = self.admit(&append, group, &Locks::default()).expect("valid");
+        self.append(index, &append, at, index);
+        placed
+    }
+}
