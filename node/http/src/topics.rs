@@ -72,4 +72,3 @@ pub(crate) async fn group(by: &Admitted, parts: &Parts, name: &str) -> Result<Re
     let missing = Failure::refused(ErrorCode::NotFound, format!("the topic {topic:?} has no group {name:?}"));
     Ok(json_response(&json_group(&by.run(&DescribeGroups::One { topic, name }).await?.0.pop().ok_or(missing)?)))
 }
-

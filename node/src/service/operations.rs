@@ -8,7 +8,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use graven_net::server::{Caller, ErrorCode, Failure, Role};
-use graven_protocol::{archive, audit, keys, operation, receipts, stream_retention, tokens, topic_info, topic_work, topics, work};
+use graven_protocol::{
+    archive, audit, keys, operation, receipts, stream_retention, tokens, topic_info, topic_work, topics, work,
+};
 
 use super::audit::audited;
 use super::execute::{Change, Execute};

@@ -1,6 +1,7 @@
 //! Append groups: the records of one append call. The client encodes them, and all nodes store the
 //! same bytes.
 
+use std::borrow::Cow;
 use std::fmt;
 use std::sync::OnceLock;
 
@@ -69,7 +70,14 @@ pub struct RecordRef<'a> {
     at: RecordAt,
 }
 
-impl RecordRef<'_> {
+impl<'a> RecordRef<'a> {
+    /// Like [`RecordRef::meta`], but without the cost of counting a reference.
+    #[inline]
+    #[must_use]
+    pub fn borrowed_meta(&self) -> Cow<'a, [u8]> {
+        self.body.borrow_at(self.at.place, self.at.meta..self.at.payload)
+    }
+
     /// The record's meta data, usually empty.
     #[inline]
     #[must_use]
@@ -195,6 +203,15 @@ impl Group {
         let has_large_meta = meta.len() > MAX_META_BYTES
             || self.has_large_meta && self.records().skip(1).any(|record| record.meta_len() > MAX_META_BYTES);
         Group { header, body, crc, has_large_meta }
+    }
+
+    /// The first record.
+    ///
+    /// # Panics
+    /// Never: a group has at least one record.
+    #[must_use]
+    pub fn first_record(&self) -> RecordRef<'_> {
+        self.records().next().expect("a group has at least one record")
     }
 
     /// Iterates over the records without copying. Cannot fail, because their lengths are already

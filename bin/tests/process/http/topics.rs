@@ -46,10 +46,7 @@ fn a_topic_and_the_lag_of_its_groups_are_described_whole() {
     assert_eq!(columns(&billing["partitions"], &["offset", "lag"]), json!([[null, 2], [0, 3], [null, 3]]));
     assert_eq!(billing["partitions"][1]["unfinished"][0]["state"], "held");
     assert_eq!(columns(&lines("/v1/groups?lagging"), &["name", "lag"]), json!([["billing", 8], ["audit", 6]]));
-    assert_eq!(
-        columns(&lines("/v1/cursors?topic=shop"), &["name", "partition"]),
-        json!([["audit", 1], ["billing", 1]])
-    );
+    assert_eq!(columns(&lines("/v1/cursors?topic=shop"), &["name", "lag"]), json!([["audit", 6], ["billing", 8]]));
     assert_eq!(lines("/v1/cursors?topic=shop&partition=2"), json!([]));
     for path in ["cursors?topic=shop&partition=3", "groups/other?topic=shop", "groups?topic=other"] {
         get(&format!("/v1/{path}")).expect(404);
