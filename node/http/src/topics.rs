@@ -2,11 +2,8 @@
 
 use graven_net::server::{ErrorCode, Failure};
 use graven_node::handle::Admitted;
-use graven_node::render::json_listed_cursor;
 use graven_node::render_topics::{JsonWhole, json_group, json_topic};
 use graven_protocol::topic_info::{DescribeGroups, DescribePartitions, ListTopics};
-use graven_protocol::topics::partition_name;
-use graven_protocol::work::{CursorName, DescribeCursors};
 use hyper::Response;
 use hyper::http::request::Parts;
 use serde_json::{Value, json};

@@ -339,7 +339,7 @@ mod tests {
         let letter = br#"{"attempts":1,"cursor":"c","offset":0,"key":"k","headers":[["a",null]]}"#;
         let mut builder = BatchBuilder::default();
         builder.push(letter, b"", 7);
-        let records = records_of(&builder.finish(0)).expect("a valid batch");
+        let records = records_of(&builder.take(0)).expect("a valid batch");
         let meta = RecordMeta::decode(&records[0].0).expect("metadata");
         assert_eq!(meta.key, Some(&b"k"[..]));
         assert_eq!(meta.headers().collect::<Vec<_>>(), [(&b"a"[..], None), (META_HEADER, Some(&letter[..]))]);
