@@ -183,6 +183,7 @@ impl ConnectionPool {
                     let wait = ANNOUNCEMENT_TIMEOUT + begun.elapsed().min(ANNOUNCEMENT_DELAY_MAX);
                     (node.attempts, node.announcement_due) = (0, Instant::now() + wait);
                     drop(nodes);
+                    self.standby.reset();
                     task::spawn(follow(Arc::downgrade(self), link.clone()));
                     self.changed.notify_one();
                     Ok(link)
@@ -239,8 +240,10 @@ impl ConnectionPool {
         Box::pin(async move {
             let mut views = self.view();
             loop {
-                let Some(leader) = views.borrow_and_update().leader.clone() else {
-                    // `maintain` dials nodes until one announces a leader.
+                let leader = views.borrow_and_update().leader.clone();
+                // An unreachable leader that no connected node follows has probably been replaced.
+                let Some(leader) = leader.filter(|name| !self.is_failing(name) || self.is_announced(name)) else {
+                    // `maintain` dials one node after the other, until one announces a leader.
                     if tokio::time::timeout(LEADER_WAIT, views.changed()).await.is_ok() {
                         continue;
                     }
@@ -698,7 +701,7 @@ fn backoff(failures: u32) -> Duration {
 const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_millis(300);
 /// The most by which a slow dial prolongs [`ANNOUNCEMENT_TIMEOUT`].
 const ANNOUNCEMENT_DELAY_MAX: Duration = Duration::from_secs(1);
-/// How long a request waits for the first leader, before it checks whether waiting is useless.
+/// How long a request waits for a leader, before it checks whether waiting is useless.
 const LEADER_WAIT: Duration = Duration::from_millis(100);
 /// How often the certificate files are checked for changes; as on nodes.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(5);

@@ -93,7 +93,7 @@ impl ConnectionPool {
     }
 
     /// Whether a connected node says that the named node leads.
-    fn is_announced(&self, name: &str) -> bool {
+    pub(super) fn is_announced(&self, name: &str) -> bool {
         let announces = |link: Arc<Link>| link.view.borrow().leader.as_deref() == Some(name);
         lock(&self.nodes).values().filter_map(Node::live).any(announces)
     }

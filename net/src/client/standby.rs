@@ -50,6 +50,12 @@ impl Standby {
         state.due.is_some_and(|due| due <= now)
     }
 
+    /// Restarts the delay after a successful dial. The new connection may be to the next leader,
+    /// whose standby is not urgent.
+    pub(super) fn reset(&self) {
+        lock(&self.0).due = None;
+    }
+
     /// The time until the standby becomes due; unlimited if it is not scheduled for the future.
     pub(super) fn time_left(&self) -> Duration {
         lock(&self.0).due.and_then(|due| due.checked_duration_since(Instant::now())).unwrap_or(Duration::MAX)

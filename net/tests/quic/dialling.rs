@@ -23,14 +23,14 @@ const ATTEMPTS: usize = 8;
 /// Longer than a client waits before it dials TCP, or dials past a silent node.
 const SETTLE: Duration = Duration::from_millis(500);
 
-/// Repeats `attempt` until it returns the `expected` handshakes of each node.
-async fn expect_handshakes(expected: [u64; 3], attempt: impl AsyncFn(&mut Cluster) -> Option<Client>) {
+/// Repeats `attempt` until it succeeds with one of the `expected` counts of each node's handshakes.
+async fn expect_handshakes(expected: &[[u64; 3]], attempt: impl AsyncFn(&mut Cluster) -> Option<Client>) {
     let mut seen = Vec::new();
     for _ in 0..ATTEMPTS {
         let mut cluster = Cluster::start(3).await;
         let client = attempt(&mut cluster).await;
         let counts = client.as_ref().map(|_| ["n1", "n2", "n3"].map(|name| cluster.server(name).handshakes()));
-        if counts == Some(expected) {
+        if counts.is_some_and(|counts| expected.contains(&counts)) {
             return;
         }
         seen.push(counts);
@@ -96,7 +96,7 @@ async fn pass(here: Arc<UdpSocket>, node: SocketAddr, passes: watch::Receiver<Pa
 #[tokio::test]
 async fn a_few_appends_take_one_handshake_or_two_by_way_of_a_follower() {
     for (leader, expected) in [("n1", [1, 0, 0]), ("n3", [1, 0, 1])] {
-        expect_handshakes(expected, async |cluster| {
+        expect_handshakes(&[expected], async |cluster| {
             cluster.elect(Some(leader));
             let client = cluster.client().await;
             for _ in 0..8 {
@@ -111,7 +111,7 @@ async fn a_few_appends_take_one_handshake_or_two_by_way_of_a_follower() {
 
 #[tokio::test]
 async fn a_node_that_is_slow_to_shake_hands_or_to_answer_causes_no_other_dial() {
-    expect_handshakes([1, 0, 0], async |cluster| {
+    expect_handshakes(&[[1, 0, 0]], async |cluster| {
         let (gate, client) = Gate::with_client(cluster, Passes::Probes, crate::common::PATIENCE).await;
         let faults = cluster.faults("n1");
         faults.busy.store(true, Ordering::SeqCst);
@@ -131,7 +131,7 @@ async fn a_node_that_is_slow_to_shake_hands_or_to_answer_causes_no_other_dial() 
 
 #[tokio::test]
 async fn a_silent_first_node_is_left_before_its_dial_times_out() {
-    expect_handshakes([0, 1, 0], async |cluster| {
+    expect_handshakes(&[[0, 1, 0]], async |cluster| {
         cluster.elect(Some("n2"));
         let (_gate, client) = Gate::with_client(cluster, Passes::Nothing, Duration::from_millis(1200)).await;
         client.append(["record"]).await.ok()?;
@@ -144,7 +144,7 @@ async fn a_silent_first_node_is_left_before_its_dial_times_out() {
 #[tokio::test]
 async fn an_appender_a_request_and_a_reader_each_leave_a_leader_that_falls_silent() {
     for kind in ["appender", "request", "reader"] {
-        expect_handshakes([1, 1 + u64::from(kind == "reader"), 0], async |cluster| {
+        expect_handshakes(&[[1, 1 + u64::from(kind == "reader"), 0]], async |cluster| {
             let patience = Duration::from_millis(900);
             let (gate, client) = Gate::with_client(cluster, Passes::All, patience).await;
             client.append(["first"]).await.ok()?;
@@ -169,14 +169,15 @@ async fn an_appender_a_request_and_a_reader_each_leave_a_leader_that_falls_silen
 }
 
 #[tokio::test]
-async fn a_restart_of_all_nodes_takes_one_handshake_if_the_leader_stays() {
-    expect_handshakes([1, 0, 0], async |cluster| {
+async fn a_restart_of_all_nodes_takes_at_most_two_handshakes() {
+    expect_handshakes(&[[0, 0, 1], [1, 0, 1], [0, 1, 1]], async |cluster| {
         let client = cluster.client().await;
         client.append(["before"]).await.unwrap();
         let names = ["n1", "n2", "n3"];
         for name in names {
             cluster.kill(name);
         }
+        cluster.elect(Some("n3"));
         let restart = async {
             sleep(SETTLE).await;
             for name in names {
