@@ -89,6 +89,16 @@ pub struct Charge {
     bytes: usize,
 }
 
+impl Charge {
+    /// Moves `bytes` of this charge, or all that is left, into a charge of their own.
+    #[must_use]
+    pub fn split(&mut self, bytes: usize) -> Charge {
+        let bytes = bytes.min(self.bytes);
+        self.bytes -= bytes;
+        Charge { budget: Arc::clone(&self.budget), bytes }
+    }
+}
+
 impl Drop for Charge {
     fn drop(&mut self) {
         self.budget.used.fetch_sub(self.bytes, SeqCst);

@@ -47,7 +47,14 @@ impl Budget {
 
     /// Takes one unit if it is free.
     pub fn try_one(&self, caller: &Arc<str>) -> Option<Charge> {
-        Some(Charge([self.share_of(caller).try_acquire_owned().ok()?, Arc::clone(&self.all).try_acquire_owned().ok()?]))
+        self.try_charge(caller, 1)
+    }
+
+    /// Takes `amount` if it is free.
+    pub fn try_charge(&self, caller: &Arc<str>, amount: usize) -> Option<Charge> {
+        let amount = u32::try_from(amount).ok()?;
+        let own = self.share_of(caller).try_acquire_many_owned(amount).ok()?;
+        Some(Charge([own, Arc::clone(&self.all).try_acquire_many_owned(amount).ok()?]))
     }
 }
 

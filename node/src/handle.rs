@@ -35,8 +35,9 @@ pub use super::service::streams::feed::{ClientFeed, StreamFeed};
 pub use super::service::streams::types::{check_json, is_json_type, json_element};
 pub use super::service::subscriptions::NodeFeed;
 pub use super::service::token_cache::{Digest, Resource, TokenCache};
-pub use super::service::{Admitted, Again, LEADER_WAIT, Partition, process_usage};
+pub use super::service::{Admitted, Again, AppendResults, Appending, LEADER_WAIT, Partition, process_usage};
 use super::service::{ForwardedCallers, cluster_status, keys, locks, stalled_ms, streams, subscriptions, work};
+pub use super::threads::port::PortThreads;
 use crate::config::NodeConfig;
 use crate::health;
 pub use crate::health::open_files;
@@ -47,7 +48,7 @@ pub use crate::health::open_files;
 #[derive(Debug, Clone)]
 pub struct NodeHandle {
     pub(crate) context: Arc<NodeContext>,
-    /// The port's append streams to the leader, whose tasks run on the port's thread.
+    /// The port's append streams to the leader, whose tasks run on the port's threads.
     pub(crate) forwarded: Arc<ForwardedCallers>,
 }
 

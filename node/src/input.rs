@@ -20,6 +20,8 @@ pub(crate) const INPUTS_MAX: usize = 16_384;
 
 pub(crate) enum Input {
     Append(Group, PendingAppend),
+    /// Appends that arrive together, and so can share an entry.
+    Appends(Vec<(Group, PendingAppend)>),
     /// A client's request, answered by the replica at once or when an entry is committed.
     Request(ReplicaRequest),
     /// Runs a closure with read access to the replica. The closure itself sends any result back.

@@ -49,7 +49,7 @@ class Member:
 
 
 def check_groups(test: Test) -> None:
-    test.connect(needs_graven=True, tls=True)
+    test.connect(needs_graven=True, tls=True, settings=["limits.port_threads=3"])
     cluster = test.cluster
     admin, shop, mail, rival = (
         cluster.graven("certs", "token", *arguments.split())[0]

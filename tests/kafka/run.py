@@ -23,6 +23,7 @@ import harness
 import programs
 import protocol
 import records
+import units
 from delivery import ADAPTERS
 
 # Each check with the downloads that it needs.
@@ -30,6 +31,7 @@ CHECKS = {
     "protocol": (protocol.check_protocol,),
     "mutations": (protocol.check_mutations,),
     "pipeline": (delivery.check_pipeline,),
+    "units": (units.check_units,),
     "records": (records.check_records,),
     "backlog": (records.check_backlog,),
     "reset": (records.check_reset,),
@@ -48,7 +50,7 @@ CHECKS = {
     "suite": (programs.check_suite, fetch.franz_suite),
 }
 QUICK = (
-    "kafkajs kafka-python confluent-kafka kcat protocol pipeline records backlog reset groups tls shop mirror"
+    "kafkajs kafka-python confluent-kafka kcat protocol pipeline units records backlog reset groups tls shop mirror"
 ).split()
 
 

@@ -104,7 +104,10 @@ pub struct DeferredWake(Arc<Answers>);
 
 impl Drop for DeferredWake {
     fn drop(&mut self) {
-        self.0.ready.notify_one();
+        match &self.0.collector {
+            Some(collector) => collector.deliver(&self.0),
+            None => self.0.ready.notify_one(),
+        }
     }
 }
 
@@ -116,6 +119,27 @@ pub(super) struct Answers {
     /// Wakes [`Answers::room`] when another append may be readable: answers were sent, or an append
     /// was accepted.
     room_changed: Notify,
+    /// If set, no task sends the answers: they are delivered together after the last one.
+    collector: Option<Collector>,
+}
+
+/// Receives all encoded answers, and the number of appends refused through the client's fault.
+pub(super) type Deliver = Box<dyn FnOnce(BytesMut, u32) + Send>;
+
+struct Collector(Mutex<Option<Deliver>>);
+
+impl Collector {
+    fn deliver(&self, answers: &Answers) {
+        let Some(deliver) = lock(&self.0).take() else { return };
+        let buffer = std::mem::take(&mut lock(&answers.state).buffer);
+        deliver(buffer, answers.take_refused());
+    }
+}
+
+impl std::fmt::Debug for Collector {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Collector")
+    }
 }
 
 #[derive(Debug, Default)]
@@ -147,6 +171,13 @@ impl State {
 const UNREAD_BYTES_MAX: usize = 1 << 20;
 
 impl Answers {
+    /// Collects the answers to `count` appends for `deliver`, which runs on the thread that gives
+    /// the last one. All replies must be created before the first is answered.
+    pub(super) fn collecting(count: usize, deliver: Deliver) -> Answers {
+        let state = Mutex::new(State { buffer: BytesMut::with_capacity(count * ANSWER_BYTES), ..State::default() });
+        Answers { state, collector: Some(Collector(Mutex::new(Some(deliver)))), ..Answers::default() }
+    }
+
     /// Counts one more unanswered append, and returns the handle that answers it.
     pub(super) fn reply(
         self: &Arc<Self>,
@@ -237,7 +268,7 @@ impl Answers {
         if state.closed {
             return false;
         }
-        let must_wake = state.buffer.is_empty();
+        let must_wake = if self.collector.is_some() { state.unanswered == 0 } else { state.buffer.is_empty() };
         encode_answer(answer, &mut state.buffer);
         must_wake
     }

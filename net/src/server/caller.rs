@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use graven_frame::Group;
-use graven_protocol::streams::{StreamHead, is_of_stream};
+use graven_protocol::streams::{StreamHeadRef, is_of_stream};
 use graven_protocol::{ErrorCode, Failure, SESSION_TAG_SHIFT};
 
 use crate::tls::{Access, Role, Scope};
@@ -97,9 +97,9 @@ impl Caller {
         if self.scope.is_none() {
             return Ok(());
         }
-        let first = group.records().next().filter(|_| group.header().fence.is_some_and(is_of_stream));
-        match first.and_then(|record| StreamHead::decode(&record.meta())) {
-            Some((head, _)) => self.check_stream(&head.name, Access::Write),
+        let meta = group.first_record().borrowed_meta();
+        match StreamHeadRef::decode(&meta).filter(|_| group.header().fence.is_some_and(is_of_stream)) {
+            Some(head) => self.check_stream(head.name, Access::Write),
             None => self.check_unrestricted("append to the log outside of a stream"),
         }
     }

@@ -31,8 +31,8 @@ use super::client_limits::ClientLimits;
 use super::context::{ServerContext, Violation};
 use super::flow_control::{ReceiveWindow, WindowBudget};
 use super::{
-    Ack, Caller, ErrorCode, Failure, KeyReply, Origin, Rejection, Request, Response, Service, call, keys, local,
-    snapshots, streams,
+    Ack, AppendsDone, Caller, ErrorCode, Failure, KeyReply, Origin, Rejection, Request, Response, Service, call, keys,
+    local, snapshots, streams,
 };
 use crate::chunk_writer::{ChunkBuffer, finish};
 use crate::peer::{ForwardedStream, PeerStreams};
@@ -112,7 +112,7 @@ impl ForwardedClients {
 pub(super) trait Serve: Send + Sync {
     fn limits(&self) -> &ClientLimits;
     fn serve(self: Arc<Self>, stream: ForwardedStream) -> Answering<()>;
-    fn append(self: Arc<Self>, caller: Caller, group: Group) -> Answering<Result<Ack, Rejection>>;
+    fn append_all(self: Arc<Self>, caller: Caller, groups: Vec<Group>, done: AppendsDone) -> Answering<()>;
     fn ask(self: Arc<Self>, caller: Caller, request: Request) -> Answering<Response>;
     fn change_key(self: Arc<Self>, caller: Caller, write: KeyWrite) -> Answering<KeyReply>;
 }
@@ -124,8 +124,8 @@ impl<S: Service> Serve for ServerContext<S> {
         &self.client_limits
     }
 
-    fn append(self: Arc<Self>, caller: Caller, group: Group) -> Answering<Result<Ack, Rejection>> {
-        Box::pin(async move { local::append(&self, &caller, group).await })
+    fn append_all(self: Arc<Self>, caller: Caller, groups: Vec<Group>, done: AppendsDone) -> Answering<()> {
+        Box::pin(async move { local::append_all(&self, &caller, groups, done).await })
     }
 
     fn ask(self: Arc<Self>, caller: Caller, request: Request) -> Answering<Response> {

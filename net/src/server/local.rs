@@ -5,17 +5,21 @@
 
 use std::sync::Arc;
 
+use futures_core::future::BoxFuture;
 use graven_frame::Group;
 use graven_protocol::Action;
 use graven_protocol::append::decode_answer;
-use tokio::sync::OwnedSemaphorePermit;
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use super::answers::Answers;
 use super::append::{GROUP_OVERHEAD_BYTES, check_quota, never_stored};
 use super::client_limits::LocalAppends;
 use super::context::{ServerContext, check_role};
 use super::forward::{ForwardedClients, Serve};
-use super::{Ack, Busy, Caller, ErrorCode, Failure, KeyReply, KeyWrite, Rejection, Request, Response, Service};
+use super::{Ack, Caller, ErrorCode, Failure, KeyReply, KeyWrite, Rejection, Request, Response, Service};
+
+/// Receives the result of each append of [`ForwardedClients::append_all`], in order.
+pub type AppendsDone = Box<dyn FnOnce(Vec<Result<Ack, Rejection>>) + Send>;
 
 impl ForwardedClients {
     /// Appends a batch of records on behalf of an HTTP client. It needs no session. The records
@@ -27,8 +31,22 @@ impl ForwardedClients {
     /// # Cancel safety
     /// Dropping the future stops the waiting, not an append that the service has accepted.
     pub async fn append(&self, caller: &Caller, group: &Group) -> Result<Ack, Rejection> {
-        let server = self.server().map_err(Rejection::Failed)?;
-        server.append(caller.clone(), group.clone()).await
+        let (reply, answered) = oneshot::channel();
+        self.append_all(caller, vec![group.clone()], Box::new(|results| drop(reply.send(results)))).await;
+        answered.await.ok().and_then(|mut results| results.pop()).unwrap_or(Err(Rejection::Unsure))
+    }
+
+    /// Hands several appends to the service at once, each as in [`ForwardedClients::append`]. The
+    /// future ends when the service has accepted them. A caller's appends reach the service in the
+    /// order in which their futures were first polled.
+    ///
+    /// `done` gets the results when all are known. It may run on the service's thread, so it must
+    /// not block. It is dropped without a call only if the service has seen none of the appends.
+    pub fn append_all(&self, caller: &Caller, groups: Vec<Group>, done: AppendsDone) -> BoxFuture<'static, ()> {
+        match self.server() {
+            Ok(server) => server.append_all(caller.clone(), groups, done),
+            Err(failure) => Box::pin(async move { done(vec![Err(Rejection::Failed(failure)); groups.len()]) }),
+        }
     }
 
     /// Answers an HTTP client's request, with the same role check and limits as for a QUIC client.
@@ -64,41 +82,59 @@ impl ForwardedClients {
     }
 }
 
-pub(super) async fn append<S: Service>(
+pub(super) async fn append_all<S: Service>(
     context: &ServerContext<S>,
     caller: &Caller,
-    group: Group,
-) -> Result<Ack, Rejection> {
-    check_role(caller, Action::Append).map_err(Rejection::Failed)?;
-    caller.check_append(&group).map_err(Rejection::Failed)?;
+    groups: Vec<Group>,
+    done: AppendsDone,
+) {
+    let check = |group| check_role(caller, Action::Append).and_then(|()| caller.check_append(group));
+    // An append that passes the checks has an unknown outcome until it is answered.
+    let mut results: Vec<_> =
+        groups.iter().map(|group| Err(check(group).map_or_else(Rejection::Failed, |()| Rejection::Unsure))).collect();
+    let cost = |group: &Group| group.body().len() + GROUP_OVERHEAD_BYTES;
+    let allowed: Vec<(u64, Group)> =
+        (1..).zip(groups).filter(|(place, _)| matches!(results[*place as usize - 1], Err(Rejection::Unsure))).collect();
+    if allowed.is_empty() {
+        return done(results);
+    }
     let limits = &context.client_limits;
-    let answers = Arc::new(Answers::default());
     let (number, client) = limits.appends(&caller.name);
     let LocalAppends { turn, bytes } = limits.local_appends(&caller.name);
     // Fails only when the semaphore is closed, which never happens.
-    let turn = turn.acquire_owned().await;
+    let _turn = turn.acquire().await;
     let wait = limits.delay_after_refusals(&caller.name, 0);
     if !wait.is_zero() {
         tokio::time::sleep(wait).await;
     }
-    let len = group.body().len() + GROUP_OVERHEAD_BYTES;
-    let charges = [bytes.charge(len).await, client.charge(len).await, context.appends.charge(len).await];
-    let mut offer = (group, answers.reply(number, (0, 1), charges));
-    if let Err(failure) = check_quota(&context.service, caller).await {
-        offer = never_stored(&offer.0, offer.1, failure);
-    }
-    while let Err(Busy(back)) = context.service.append(offer.0, offer.1) {
-        offer = *back;
-        context.service.ready().await;
-    }
-    drop(turn);
-    let answer = answers.next().await;
-    limits.add_refusals(&caller.name, answers.take_refused());
-    match answer.map(|mut bytes| decode_answer(&mut bytes)) {
-        Some(Ok(Some(answer))) => answer.result,
-        other => {
-            debug_assert!(false, "the service answered {other:?}");
-            Err(Rejection::Unsure)
+    // One charge for all, because a wait for more while a part is held might never end.
+    let len = allowed.iter().map(|(_, group)| cost(group)).sum();
+    let mut charges = [bytes.charge(len).await, client.charge(len).await, context.appends.charge(len).await];
+    let quota = check_quota(&context.service, caller).await;
+    let (limits, name) = (Arc::clone(limits), Arc::clone(&caller.name));
+    let deliver = move |mut bytes, refused| {
+        if refused > 0 {
+            limits.add_refusals(&name, refused);
         }
+        while let Ok(Some(answer)) = decode_answer(&mut bytes) {
+            results[answer.sequence as usize - 1] = answer.result;
+        }
+        done(results);
+    };
+    let answers = Arc::new(Answers::collecting(allowed.len(), Box::new(deliver)));
+    let offer = |(place, group): (u64, Group)| {
+        let reply = answers.reply(number, (0, place), charges.each_mut().map(|charge| charge.split(cost(&group))));
+        match &quota {
+            Ok(()) => (group, reply),
+            Err(failure) => never_stored(&group, reply, failure.clone()),
+        }
+    };
+    let mut offers = allowed.into_iter().map(offer).collect();
+    loop {
+        context.service.append_all(&mut offers);
+        if offers.is_empty() {
+            return;
+        }
+        context.service.ready().await;
     }
 }

@@ -33,6 +33,7 @@ pub use graven_protocol::{
     Request, Response, SocketHealth, StorageHealth, SyncHealth, Usage,
 };
 pub use listener::{Server, ServerConfig, ServerStats, StartError};
+pub use local::AppendsDone;
 pub use origin::{Credential, Origin};
 pub use tcp_executor::TcpExecutor;
 use tokio::sync::watch;
@@ -76,6 +77,15 @@ pub trait Service: Send + Sync + 'static {
     /// [`Busy`] returns both arguments when the service's queue is full. The listener then stops
     /// reading the stream, and offers the same batch again when [`Service::ready`] resolves.
     fn append(&self, group: Group, reply: AppendReply) -> Result<(), Busy>;
+
+    /// Accepts several appends in order, like [`Service::append`], and removes them from `appends`.
+    /// The listener offers the remaining ones again when [`Service::ready`] resolves.
+    fn append_all(&self, appends: &mut Vec<(Group, AppendReply)>) {
+        let mut rest = std::mem::take(appends).into_iter();
+        if let Some(Busy(back)) = rest.find_map(|(group, reply)| self.append(group, reply).err()) {
+            appends.extend(std::iter::once(*back).chain(rest));
+        }
+    }
 
     /// Validates the records of an append to a named stream, before [`Service::append`]. May wait.
     /// The default accepts all.

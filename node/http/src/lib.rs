@@ -21,7 +21,7 @@
 //! | `GET /metrics` | read | metrics for Prometheus: [`metrics`] |
 //! | `GET /v1/status`, `GET /` | read | the state of all nodes, as JSON and as a page: [`status`] |
 //!
-//! The port has its own thread and passes requests to its [`NodeHandle`]. So a slow
+//! The port has its own threads and passes requests to its [`NodeHandle`]. So a slow
 //! HTTP caller cannot delay the log. [`connections`] bounds
 //! connections and their idle time, [`body`] the memory and the duration of uploads.
 
@@ -56,7 +56,7 @@ use std::time::{Duration, SystemTime};
 use graven_net::tls::TlsIdentity;
 use graven_net::{task, transport};
 use graven_node::config::{HttpSection, NodeConfig};
-use graven_node::handle::{LEADER_WAIT, LastAnswer, NodeHandle, StartError, load_tls};
+use graven_node::handle::{LEADER_WAIT, LastAnswer, NodeHandle, PortThreads, StartError, load_tls};
 use tokio::sync::{SetOnce, watch};
 
 use self::body::BodyBudget;
@@ -117,18 +117,9 @@ impl HttpServer {
             requests: RequestCounts::default(),
             started: *STARTED.get_or_init(SystemTime::now),
         });
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(StartError::Thread)?;
-        let for_thread = Arc::clone(&port);
-        let run = move || {
-            // On Linux, `nice` affects only the calling thread.
-            #[cfg(target_os = "linux")]
-            let _ = rustix::process::nice(NICE);
-            runtime.block_on(connections::accept(listener, for_thread, stopped));
-            // Does not wait for disk reads in flight on blocking threads.
-            runtime.shutdown_background();
-        };
-        let thread =
-            std::thread::Builder::new().name("graven-http".to_owned()).spawn(run).map_err(StartError::Thread)?;
+        let threads = PortThreads::new("graven-http", config.limits.port_threads, NICE);
+        let accept = Box::pin(connections::accept(listener, Arc::clone(&port), stopped));
+        let thread = threads.start(accept, Box::new(())).map_err(StartError::Thread)?;
         Ok(Some(HttpServer { port, stop, thread: Some(thread) }))
     }
 
@@ -176,11 +167,10 @@ impl HttpPort {
     }
 }
 
-/// Niceness of the HTTP thread, so that the log's threads win when CPUs are scarce.
+/// Niceness of the HTTP threads, so that the log's threads win when CPUs are scarce.
 ///
 /// Measured on two busy cores: 5,000 HTTP subscribers raise the p99 latency of native clients
 /// 1.6-fold with this setting, and 2.5-fold without. HTTP appends lose under a tenth of their rate.
-#[cfg(target_os = "linux")]
 const NICE: i32 = 10;
 /// How long [`HttpServer::close`] waits for the HTTP thread to end. Generous, because a node that
 /// is restarted in the same process needs the port to be free.

@@ -39,6 +39,13 @@ pub(crate) enum Api {
     OffsetDelete = 47,
 }
 
+impl Api {
+    /// Whether the request may use the members of groups. The others run on any thread at once.
+    pub(crate) fn may_use_groups(self) -> bool {
+        !matches!(self, Api::Produce | Api::Fetch | Api::ListOffsets | Api::Metadata | Api::Versions)
+    }
+}
+
 const VERSIONS: [(Api, RangeInclusive<i16>); 25] = [
     (Api::Produce, 3..=8),
     (Api::Fetch, 4..=11),

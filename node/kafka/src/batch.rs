@@ -8,7 +8,7 @@ use std::ops::RangeInclusive;
 use bytes::BufMut as _;
 use graven_frame::{GROUP_HEADER_BYTES, Group, GroupBuilder, GroupHeaderSpec, MAX_GROUP_BYTES, MAX_RECORD_BYTES};
 use graven_protocol::record_meta::{RecordMeta, are_headers, put_bytes, put_varint, take_bytes, take_varint};
-use graven_protocol::streams::{Producer, STREAM_BIT, StreamHead, StreamInfo};
+use graven_protocol::streams::{Producer, STREAM_BIT, StreamHead, StreamHeadRef, StreamInfo};
 
 use super::errors::{Code, Error};
 use super::inflate::inflate;
@@ -99,8 +99,9 @@ impl<'a> Batch<'a> {
         timestamps: &RangeInclusive<i64>,
     ) -> Result<Group, Error> {
         let records = inflate(self.codec, self.records, INFLATED_BYTES_MAX)?;
-        let mut meta =
-            StreamHead { name: stream.name.clone(), producer: self.producer, ..StreamHead::default() }.encode();
+        let (head, mut meta) =
+            (StreamHead { producer: self.producer, ..StreamHead::default() }, Vec::with_capacity(256));
+        StreamHeadRef { name: &stream.name, ..head.borrowed() }.encode(&mut meta);
         let count_max = (self.count as usize).min(records.len() / RECORD_BYTES_MIN);
         let bytes_max = GROUP_HEADER_BYTES + meta.len() + records.len() + count_max * RECORD_GROWTH_BYTES_MAX;
         let (mut rest, mut builder) = (&records[..], GroupBuilder::with_capacity(bytes_max.min(MAX_GROUP_BYTES)));

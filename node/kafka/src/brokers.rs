@@ -94,8 +94,9 @@ impl Brokers {
 
     /// Counts a connection until the result is dropped. Without connections, nothing is checked.
     pub(crate) fn connection(&self) -> Arc<()> {
+        let counted = Arc::clone(&self.connections);
         self.wanted.notify_one();
-        Arc::clone(&self.connections)
+        counted
     }
 
     /// Waits until the port has a connection.

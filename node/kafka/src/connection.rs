@@ -10,6 +10,7 @@ use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::{Buf as _, BytesMut};
+use futures_util::FutureExt as _;
 use graven_net::server::Origin;
 use graven_net::task;
 use graven_net::tls::Verified;
@@ -25,10 +26,11 @@ use tracing::{debug, info, warn};
 use super::apis::{self, Api, Request};
 use super::fetch::Readers;
 use super::membership::Waiting;
-use super::produce::{Failover, Produced, Writers};
+use super::produce::{Failover, Produced};
 use super::sasl::{Login, Step, too_many_connections};
 use super::session::{KafkaPort, Session};
 use super::wire::{Decoded, Malformed};
+use super::writers::Writers;
 use super::{commits, configs, group_admin, membership, metadata, offsets, produce, topics};
 
 /// Accepts connections until the port's runtime ends.
@@ -242,8 +244,8 @@ impl Connection<'_> {
                 Err(ended) => ended,
             };
             // A client may close its side and still read; one without acknowledgements just leaves.
-            while let Some(oldest) = produced.pop_front() {
-                self.respond(oldest).await?;
+            while !produced.is_empty() {
+                self.respond(&mut produced).await?;
             }
             return Err(ended);
         }
@@ -260,23 +262,23 @@ impl Connection<'_> {
                 len = self.link.next_len(), if has_room => Some(len?),
             },
         };
-        let Some(len) = len else {
-            return match produced.pop_front() {
-                Some(oldest) => self.respond(oldest).await,
-                None => Ok(()),
-            };
-        };
+        let Some(len) = len else { return self.respond(produced).await };
         let (frame, charge) = self.receive(len).await?;
         let mut request = Request::parse(&frame)?;
         if request.api == Api::Produce {
             produced.push_back(produce::produce(&self.session, &mut self.writers, request).await?);
             return Ok(());
         }
-        while let Some(oldest) = produced.pop_front() {
-            self.respond(oldest).await?;
+        while !produced.is_empty() {
+            self.respond(produced).await?;
         }
+        let port = request.api.may_use_groups().then(|| Arc::clone(&self.session.port));
         // Boxed, so that an idle connection does not carry the state of the largest handler.
-        let waiting = Box::pin(self.answer(&mut request)).await?;
+        let answer = Box::pin(self.answer(&mut request));
+        let waiting = match port {
+            Some(port) => port.coordinator.serially(answer).await?,
+            None => answer.await?,
+        };
         let mut to = request.to;
         if let Some(waiting) = waiting {
             // The other members of the group may need the budget for their own requests.
@@ -301,11 +303,28 @@ impl Connection<'_> {
         Ok((frame, charge))
     }
 
-    async fn respond(&mut self, produced: Produced) -> io::Result<()> {
-        match produced.response(&mut self.failover).await? {
-            Some(response) => self.link.write(&response).await,
-            None => Ok(()),
+    /// Waits for the oldest produce request, and answers it. Later ones that have ended share its
+    /// write.
+    async fn respond(&mut self, produced: &mut VecDeque<Produced>) -> io::Result<()> {
+        if let Some(oldest) = produced.front_mut() {
+            oldest.finished().await;
         }
+        let (mut responses, mut ended) = (Vec::new(), Ok(()));
+        while let Some(oldest) = produced.pop_front() {
+            match oldest.response(&mut self.failover) {
+                Ok(Some(response)) if responses.is_empty() => responses = response,
+                Ok(response) => responses.extend(response.unwrap_or_default()),
+                Err(cause) => ended = Err(cause),
+            }
+            let has_room = ended.is_ok() && responses.len() < BUFFER_BYTES;
+            if !has_room || produced.front_mut().is_none_or(|next| next.finished().now_or_never().is_none()) {
+                break;
+            }
+        }
+        if !responses.is_empty() {
+            self.link.write(&responses).await?;
+        }
+        ended
     }
 
     /// Writes the response, or returns a request that waits for other members of its group.

@@ -5,10 +5,11 @@
 //! keep their member ids and look for the leader.
 
 use std::collections::HashMap;
+use std::future::poll_fn;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 use graven_net::server::{Caller, ErrorCode};
 use graven_net::tls::Role;
 use graven_node::handle::NodeHandle;
@@ -39,6 +40,8 @@ const WARN_EVERY_MS: u64 = 60_000;
 pub(crate) struct Coordinator {
     led: Mutex<Led>,
     changed: Notify,
+    /// See [`Coordinator::serially`].
+    polling: Mutex<()>,
 }
 
 #[derive(Debug, Default)]
@@ -51,6 +54,16 @@ struct Led {
 }
 
 impl Coordinator {
+    /// Runs `work` as if all work on groups shared one thread. A check of the groups then holds
+    /// until the next `await`, however many threads the port has.
+    pub(crate) async fn serially<T>(&self, mut work: BoxFuture<'_, T>) -> T {
+        poll_fn(|cx| {
+            let _alone = self.polling.lock().unwrap_or_else(PoisonError::into_inner);
+            work.as_mut().poll(cx)
+        })
+        .await
+    }
+
     fn lock(&self) -> MutexGuard<'_, Led> {
         self.led.lock().unwrap_or_else(PoisonError::into_inner)
     }

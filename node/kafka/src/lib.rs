@@ -6,11 +6,11 @@
 //! | connections | [`connection`], [`apis`], [`session`], [`sasl`] |
 //! | encodings | [`wire`], [`errors`], [`batch`], [`inflate`] |
 //! | brokers and topics | [`brokers`], [`metadata`], [`topics`], [`configs`], [`settings`] |
-//! | records | [`produce`], [`fetch`], [`offsets`] |
+//! | records | [`produce`], [`writers`], [`fetch`], [`offsets`] |
 //! | members of groups, on the leader | [`groups`], [`teams`], [`coordinator`], [`membership`] |
 //! | offsets and administration of groups | [`commits`], [`group_admin`] |
 //!
-//! The port has its own thread, and passes requests to its [`NodeHandle`].
+//! The port has its own threads, and passes requests to its [`NodeHandle`].
 
 mod apis;
 mod batch;
@@ -34,13 +34,13 @@ mod settings;
 mod teams;
 mod topics;
 mod wire;
+mod writers;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use graven_net::task::boxed;
-use graven_net::transport;
-use graven_node::handle::{NodeHandle, StartError};
+use graven_net::{task, transport};
+use graven_node::handle::{NodeHandle, PortThreads, StartError};
 use tokio::sync::oneshot;
 
 #[doc(hidden)]
@@ -51,7 +51,7 @@ use self::session::KafkaPort;
 #[derive(Debug)]
 pub struct KafkaServer {
     stop: oneshot::Sender<()>,
-    /// Closed when the port's thread holds nothing of the node any more.
+    /// Closed when the port's threads hold nothing of the node any more.
     stopped: oneshot::Receiver<()>,
 }
 
@@ -63,19 +63,16 @@ impl KafkaServer {
     pub fn start(node: &NodeHandle) -> Result<Option<KafkaServer>, StartError> {
         let Some(address) = node.config().kafka.listen else { return Ok(None) };
         let listener = transport::listen(address).map_err(|cause| StartError::Kafka { address, cause })?;
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(StartError::Thread)?;
         let ((stop, stopping), (running, stopped)) = (oneshot::channel(), oneshot::channel());
         let port = Arc::new(KafkaPort::new(node));
-        let run = move || {
-            runtime.spawn(boxed(brokers::keep_current(Arc::clone(&port))));
-            runtime.spawn(boxed(coordinator::run(Arc::clone(&port))));
-            runtime.spawn(boxed(connection::accept(listener, port)));
-            let _ = runtime.block_on(stopping);
-            // Does not wait for disk reads in flight on blocking threads.
-            runtime.shutdown_background();
-            drop(running);
+        let serve = async move {
+            task::spawn(brokers::keep_current(Arc::clone(&port)));
+            task::spawn(connection::accept(listener, Arc::clone(&port)));
+            task::spawn(async move { port.coordinator.serially(Box::pin(coordinator::run(Arc::clone(&port)))).await });
+            let _ = stopping.await;
         };
-        std::thread::Builder::new().name("graven-kafka".to_owned()).spawn(run).map_err(StartError::Thread)?;
+        let threads = PortThreads::new("graven-kafka", node.config().limits.port_threads, 0);
+        threads.start(Box::pin(serve), Box::new(running)).map_err(StartError::Thread)?;
         Ok(Some(KafkaServer { stop, stopped }))
     }
 

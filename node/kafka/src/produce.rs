@@ -1,20 +1,19 @@
 //! `Produce` and `InitProducerId`. A batch is one append: all of its records are stored, or none.
 //! Whatever `acks` asks for, an answer means that a majority has synced them.
+//!
+//! The batches of a request go to the log as one unit, and each keeps its own result.
 
-use std::collections::HashMap;
+use std::collections::VecDeque;
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::FutureExt as _;
-use graven_net::task;
-use graven_net::task::JoinHandle;
-use graven_net::tls::Access;
-use graven_node::handle::{Again, Charge, Following, Partition, check_json, is_json_type};
-use graven_protocol::streams::Producer;
+use graven_frame::Group;
+use graven_net::server::{Ack, Failure};
+use graven_node::handle::{Appending, Charge, check_json, is_json_type};
 use graven_protocol::topics::PARTITIONS_MAX;
+use graven_replica::streams::table::Stream;
 use graven_replica::topics::producers::OLDEST_BIT;
-use tokio::task::unconstrained;
 use tokio::time::{Instant, timeout_at};
 
 use super::apis::Request;
@@ -22,79 +21,25 @@ use super::batch::{Batch, Clock, INFLATED_BYTES_MAX};
 use super::brokers::await_leader;
 use super::errors::{Code, Error};
 use super::inflate::ZSTD;
-use super::session::{Lookup, Session};
+use super::session::Session;
 use super::settings::{allowed_timestamps, clock, max_message_bytes};
 use super::wire::{Decoded, Reader, Writer};
-
-/// The partitions that a connection has produced to.
-#[derive(Debug, Default)]
-pub(crate) struct Writers {
-    /// By topic and number.
-    open: HashMap<String, HashMap<i32, Target>>,
-    /// The progress in partitions of deleted topics, which may be created again.
-    deleted: HashMap<(String, i32), Progress>,
-}
-
-#[derive(Debug)]
-struct Target {
-    partition: Partition,
-    /// The current state of partition 0, which tells whether the topic still exists.
-    topic: Following,
-    /// `None` if the port has no room to keep this target for the next request.
-    kept: Option<Charge>,
-    progress: Progress,
-}
-
-/// How far the connection's idempotent producer is in one partition. Shared with its appends.
-#[derive(Debug, Clone, Default)]
-struct Progress(Arc<Mutex<Sequences>>);
-
-#[derive(Debug, Default)]
-struct Sequences {
-    /// The first sequence number of the last received batch, with its producer and epoch.
-    received: Option<Producer>,
-    /// The sequence number that follows the last stored batch, with its producer and epoch.
-    after_stored: Option<Producer>,
-}
-
-impl Progress {
-    fn lock(&self) -> MutexGuard<'_, Sequences> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Notes a batch, and returns whether its producer has no earlier one outstanding. That holds
-    /// after a stored batch, and when the producer has gone back, because clients resend in order.
-    fn receive(&self, batch: &Producer) -> bool {
-        let mut sequences = self.lock();
-        let previous = sequences.received.replace(batch.clone());
-        let has_gone_back = previous.is_some_and(|previous| {
-            // Sequence numbers wrap at `OLDEST_BIT`.
-            let behind = previous.sequence.wrapping_sub(batch.sequence) % OLDEST_BIT;
-            (&previous.id, previous.epoch) == (&batch.id, batch.epoch) && behind < OLDEST_BIT / 2
-        });
-        has_gone_back || sequences.after_stored.as_ref() == Some(batch)
-    }
-
-    fn on_stored(&self, batch: Producer, records: u64) {
-        self.lock().after_stored = Some(Producer { sequence: (batch.sequence + records) % OLDEST_BIT, ..batch });
-    }
-}
+use super::writers::{Progress, Sequence, Target, Writers};
 
 /// A produce request whose batches are on their way.
 #[derive(Debug)]
 pub(crate) struct Produced {
-    topics: Vec<(String, Vec<(i32, Appending)>)>,
+    /// Each partition has the position of its result.
+    topics: Vec<(String, Vec<(i32, usize)>)>,
+    /// `None` until the batch is answered.
+    results: Vec<Option<Result<Stored, Error>>>,
+    /// The unanswered units, with their batches.
+    units: VecDeque<(Appending, Vec<Sent>)>,
     /// `None` with `acks=0`.
     to: Option<Writer>,
     deadline: Instant,
     /// Whether the batches are from an idempotent producer.
     is_idempotent: bool,
-}
-
-#[derive(Debug)]
-enum Appending {
-    Running(JoinHandle<Result<Stored, Error>>),
-    Done(Result<Stored, Error>),
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -106,151 +51,187 @@ struct Stored {
     appended_ms: Option<u64>,
 }
 
+/// A batch with a valid header, whose records are not decoded yet.
+#[derive(Debug)]
+struct Checked<'a> {
+    batch: Batch<'a>,
+    stream: Arc<Stream>,
+    topic: Arc<Stream>,
+    sent: Sent,
+}
+
+/// What is needed to answer a batch.
+#[derive(Debug)]
+struct Sent {
+    /// Position in [`Produced::results`].
+    at: usize,
+    first_offset: u64,
+    clock: Clock,
+    producer: Option<(Progress, Sequence)>,
+    can_resend: bool,
+}
+
+/// Decoded batches that go to the log together.
+#[derive(Debug, Default)]
+struct Unit {
+    groups: Vec<Group>,
+    sent: Vec<Sent>,
+    bytes: usize,
+    /// Covers `bytes`, and may have room for more.
+    charge: Option<Charge>,
+}
+
 /// Starts the appends of a produce request. When this returns, they have their places in the queue.
 pub(crate) async fn produce(session: &Session, writers: &mut Writers, request: Request<'_>) -> Decoded<Produced> {
     let Request { mut from, to, .. } = request;
     let (_transaction, acks, timeout_ms) = (from.nullable_string()?, from.i16()?, from.i32()?);
     let deadline = Instant::now() + Duration::from_millis(timeout_ms.clamp(TIMEOUT_MS_MIN, TIMEOUT_MS_MAX) as u64);
-    let (mut topics, mut lookup, mut is_idempotent) = (Vec::new(), session.lookup(), false);
+    let (topics, results, units) = Default::default();
+    let mut produced =
+        Produced { topics, results, units, to: (acks != 0).then_some(to), deadline, is_idempotent: false };
+    let (mut lookup, mut checked) = (session.lookup(), Vec::new());
     await_leader(&session.port.node).await;
+    // All lookups come first, so that none waits while the request holds memory of the budget.
     for (name, partitions) in from.topics(Reader::bytes)? {
-        let mut appends = Vec::with_capacity(partitions.len());
+        let targets = if (-1..=1).contains(&acks) {
+            Ok(writers.targets((session, &mut lookup), name, partitions.iter().map(number_of)).await)
+        } else {
+            Err(Code::InvalidRequiredAcks.because("acks is -1, 0 or 1"))
+        };
+        let mut places = Vec::with_capacity(partitions.len());
         for (number, records) in partitions {
-            let started = async {
-                if !(-1..=1).contains(&acks) {
-                    return Err(Code::InvalidRequiredAcks.because("acks is -1, 0 or 1"));
-                }
-                let target = writers.target(session, &mut lookup, name, number).await?;
-                let started = start(session, &target, records, from.version, &mut is_idempotent).await;
-                writers.keep(name, number, target);
-                started
-            };
-            appends.push((number, started.await.unwrap_or_else(|error| Appending::Done(Err(error)))));
+            places.push((number, produced.results.len()));
+            let target = targets.as_ref().map_err(Error::clone).and_then(|targets| targets.get(name, number));
+            let batch = target.and_then(|target| produced.check(target, records, from.version));
+            produced.results.push(batch.map(|batch| checked.push(batch)).err().map(Err));
         }
-        topics.push((name.to_owned(), appends));
+        produced.topics.push((name.to_owned(), places));
     }
-    Ok(Produced { topics, to: (acks != 0).then_some(to), deadline, is_idempotent })
+    produced.start(session, checked).await;
+    Ok(produced)
 }
 
-impl Writers {
-    async fn target(
-        &mut self,
-        session: &Session,
-        lookup: &mut Lookup<'_>,
-        topic: &str,
-        number: i32,
-    ) -> Result<Target, Error> {
-        let exists = |target: &Target| target.topic.stream.borrow().as_ref().is_some_and(|it| !it.info.is_dropped);
-        if self.open.get(topic).and_then(|targets| targets.get(&number)).is_some_and(exists)
-            && let Some(target) = self.open.get_mut(topic).and_then(|targets| targets.remove(&number))
-        {
-            return Ok(target);
-        }
-        self.open.retain(|topic, targets| {
-            for (number, target) in targets.extract_if(|_, target| !exists(target)) {
-                if self.deleted.len() >= DELETED_MAX {
-                    self.deleted.clear();
-                }
-                self.deleted.insert((topic.clone(), number), target.progress);
-            }
-            !targets.is_empty()
-        });
-        let Session { port, service, .. } = session;
-        service.may_write().map_err(Error::of_append)?;
-        let partition = lookup.find(topic, number, Access::Write).await?;
-        let progress = self.deleted.remove(&(topic.to_owned(), number)).unwrap_or_default();
-        let topic = service.follow_topic(&partition).await.map_err(Error::of_append)?;
-        Ok(Target { partition, topic, kept: port.open_partitions.try_one(&service.caller.name), progress })
-    }
+fn number_of(partition: &(i32, &[u8])) -> i32 {
+    partition.0
+}
 
-    fn keep(&mut self, topic: &str, number: i32, target: Target) {
-        if target.kept.is_none() {
-            return;
-        }
-        match self.open.get_mut(topic) {
-            Some(targets) => drop(targets.insert(number, target)),
-            None => drop(self.open.insert(topic.to_owned(), HashMap::from([(number, target)]))),
-        }
+impl Unit {
+    /// Makes the charge cover `bytes` more, if that needs no wait.
+    fn try_reserve(&mut self, Session { port, service, .. }: &Session, bytes: usize) -> bool {
+        let Some(charge) = &mut self.charge else { return false };
+        let missing = (self.bytes + bytes).saturating_sub(charge.amount());
+        missing == 0 || port.appends.try_charge(&service.caller.name, missing).map(|more| charge.merge(more)).is_some()
     }
 }
 
-async fn start(
-    session: &Session,
-    target: &Target,
-    records: &[u8],
-    version: i16,
-    is_idempotent: &mut bool,
-) -> Result<Appending, Error> {
-    let (Session { port, service, .. }, stream) = (session, &target.partition.stream);
-    let topic = target.topic.stream.borrow().clone().unwrap_or_else(|| Arc::clone(&target.partition.topic));
-    if let Some(limit) = max_message_bytes(topic.settings()).filter(|limit| records.len() > *limit) {
-        let why = format!("the batch has {} bytes, the limit is {limit} (max.message.bytes)", records.len());
-        return Err(Code::MessageTooLarge.because(why));
-    }
-    let mut batch = Batch::parse(records)?;
-    let producer = batch.producer.clone().map(|producer| (target.progress.clone(), producer));
-    let is_oldest = producer.as_ref().is_some_and(|(progress, producer)| progress.receive(producer));
-    *is_idempotent |= producer.is_some();
-    if is_oldest && let Some(producer) = &mut batch.producer {
-        producer.sequence |= OLDEST_BIT;
-    }
-    if batch.codec == ZSTD && version < 7 {
-        return Err(Code::UnsupportedCompressionType.because("zstd needs version 7 of Produce"));
-    }
-    let mut charge =
-        port.appends.charge(&service.caller.name, batch.append_bytes().unwrap_or(INFLATED_BYTES_MAX)).await;
-    let (max_record_bytes, timestamps) =
-        (port.node.config().limits.max_record_bytes, allowed_timestamps(topic.settings()));
-    let group = batch.into_append(&stream.info, max_record_bytes, &timestamps)?;
-    if let Some(charge) = &mut charge {
-        charge.shrink_to(group.body().len());
-    }
+/// Decodes a batch into an append.
+fn decode(session: &Session, batch: Batch<'_>, stream: &Stream, topic: &Stream) -> Result<Group, Error> {
+    let max_record_bytes = session.port.node.config().limits.max_record_bytes;
+    let group = batch.into_append(&stream.info, max_record_bytes, &allowed_timestamps(topic.settings()))?;
     if is_json_type(&stream.info.attributes.content_type) {
         check_json(&group).map_err(|failure| Code::InvalidRecord.because(failure.message))?;
     }
-    let first_offset = if topic.info.id == stream.info.id { topic.first_offset() } else { stream.first_offset() };
-    let (service, clock) = (Arc::clone(service), clock(topic.settings()));
-    let can_resend = target.kept.is_some() && !is_oldest;
-    // The first poll queues the append, so it happens here, in the order of the requests, and must
-    // not yield before. The rest runs in a task, because other connections queue behind it.
-    let mut append = Box::pin(unconstrained(async move {
-        let ack = service.append(&group, Again::Never).await.map_err(Error::of_append);
-        drop(charge);
-        if let (Ok(ack), Some((progress, producer))) = (&ack, producer) {
-            progress.on_stored(producer, ack.records);
-        }
-        match ack {
-            Ok(ack) => Ok(Stored {
-                offset: ack.first,
-                first_offset,
-                appended_ms: (clock == Clock::Append).then_some(ack.timestamp),
-            }),
+    if group.body().len() >= EARLY_CRC_BYTES {
+        // The group caches its CRC, so the protocol thread need not read the records for it.
+        let _ = group.crc();
+    }
+    Ok(group)
+}
+
+impl Sent {
+    fn on_answer(self, answer: Result<Ack, Failure>) -> Result<Stored, Error> {
+        let ack = answer.map_err(Error::of_append).map_err(|error| match error.code {
             // Every client resends after this code. `UNKNOWN_PRODUCER_ID` ends some of them.
-            Err(Error { code: Code::UnknownProducerId, message }) if can_resend => {
-                Err(Code::NotLeaderOrFollower.because(message))
-            }
-            Err(error) => Err(error),
+            Code::UnknownProducerId if self.can_resend => Code::NotLeaderOrFollower.because(error.message),
+            _ => error,
+        })?;
+        if let Some((progress, sequence)) = self.producer {
+            progress.on_stored(sequence, ack.records);
         }
-    }));
-    Ok(append.as_mut().now_or_never().map_or_else(|| Appending::Running(task::spawn(append)), Appending::Done))
+        let appended_ms = (self.clock == Clock::Append).then_some(ack.timestamp);
+        Ok(Stored { offset: ack.first, first_offset: self.first_offset, appended_ms })
+    }
 }
 
 impl Produced {
+    /// Checks the header of the batch whose result comes next.
+    fn check<'a>(&mut self, target: &Target, records: &'a [u8], version: i16) -> Result<Checked<'a>, Error> {
+        let stream = Arc::clone(&target.partition.stream);
+        let topic = target.topic.stream.borrow().clone().unwrap_or_else(|| Arc::clone(&target.partition.topic));
+        if let Some(limit) = max_message_bytes(topic.settings()).filter(|limit| records.len() > *limit) {
+            let why = format!("the batch has {} bytes, the limit is {limit} (max.message.bytes)", records.len());
+            return Err(Code::MessageTooLarge.because(why));
+        }
+        let mut batch = Batch::parse(records)?;
+        let sequence = batch.producer.as_ref().and_then(Sequence::of);
+        let is_oldest = sequence.is_some_and(|sequence| target.progress.receive(sequence));
+        self.is_idempotent |= sequence.is_some();
+        if is_oldest && let Some(producer) = &mut batch.producer {
+            producer.sequence |= OLDEST_BIT;
+        }
+        if batch.codec == ZSTD && version < 7 {
+            return Err(Code::UnsupportedCompressionType.because("zstd needs version 7 of Produce"));
+        }
+        let sent = Sent {
+            at: self.results.len(),
+            first_offset: if topic.info.id == stream.info.id { topic.first_offset() } else { stream.first_offset() },
+            clock: clock(topic.settings()),
+            producer: sequence.map(|sequence| (target.progress.clone(), sequence)),
+            can_resend: target.kept.is_some() && !is_oldest,
+        };
+        Ok(Checked { batch, stream, topic, sent })
+    }
+
+    /// Decodes the batches and queues them, as one unit unless they are large or memory is short.
+    async fn start(&mut self, session: &Session, checked: Vec<Checked<'_>>) {
+        let mut unit = Unit::default();
+        for Checked { batch, stream, topic, sent } in checked {
+            let bytes = batch.append_bytes().unwrap_or(INFLATED_BYTES_MAX) + APPEND_BYTES;
+            if unit.bytes >= UNIT_BYTES || !unit.try_reserve(session, bytes) {
+                // The unit must leave first: the wait may be for the memory that it holds.
+                self.queue(session, std::mem::take(&mut unit));
+                unit.charge = session.port.appends.charge(&session.service.caller.name, bytes).await;
+            }
+            match decode(session, batch, &stream, &topic) {
+                Ok(group) => {
+                    unit.bytes += group.body().len() + APPEND_BYTES;
+                    unit.groups.push(group);
+                    unit.sent.push(sent);
+                }
+                Err(error) => self.results[sent.at] = Some(Err(error)),
+            }
+            // A request may take long to decode, and must not hold up its thread's connections.
+            tokio::task::consume_budget().await;
+        }
+        self.queue(session, unit);
+    }
+
+    fn queue(&mut self, session: &Session, Unit { groups, sent, bytes, mut charge }: Unit) {
+        if groups.is_empty() {
+            return;
+        }
+        if let Some(charge) = &mut charge {
+            charge.shrink_to(bytes);
+        }
+        self.units.push_back((session.service.start_appends(groups, charge), sent));
+    }
+
     /// Waits until all appends have ended, or the request's time is over. Cancel safe.
     pub(crate) async fn finished(&mut self) {
-        for (_, appending) in self.topics.iter_mut().flat_map(|(_, partitions)| partitions) {
-            if let Appending::Running(task) = appending {
-                let ended = timeout_at(self.deadline, task).await.ok().and_then(Result::ok);
-                *appending = Appending::Done(ended.unwrap_or_else(|| Err(late())));
+        while let Some((appending, sent)) = self.units.front_mut() {
+            let answers = timeout_at(self.deadline, appending).await.unwrap_or_default();
+            for (sent, answer) in sent.drain(..).zip(answers) {
+                let at = sent.at;
+                self.results[at] = Some(sent.on_answer(answer));
             }
+            self.units.pop_front();
         }
     }
 
-    /// The response, unless the client wants none. Such a client learns of an error when its
-    /// connection is closed.
-    pub(crate) async fn response(mut self, failover: &mut Failover) -> io::Result<Option<Vec<u8>>> {
-        self.finished().await;
-        let mut result = |appending| match if let Appending::Done(result) = appending { result } else { Err(late()) } {
+    /// The response after [`Produced::finished`], unless the client wants none. Such a client
+    /// learns of an error when its connection is closed.
+    pub(crate) fn response(mut self, failover: &mut Failover) -> io::Result<Option<Vec<u8>>> {
+        let mut result = |at: usize| match self.results[at].take().unwrap_or_else(|| Err(late())) {
             Err(error) if self.is_idempotent => Err(failover.translate(error, Instant::now())),
             result => result,
         };
@@ -261,8 +242,8 @@ impl Produced {
                 .map(|()| None)
                 .map_err(|error| io::Error::other(error.message));
         };
-        to.topics(self.topics, |to, appending| {
-            let result = result(appending);
+        to.topics(self.topics, |to, at| {
+            let result = result(at);
             // With a first offset of -1, Java's producer would repeat the batch instead of starting
             // a new epoch.
             let failed = |error: &Error| (-1, if error.code == Code::UnknownProducerId { 0 } else { -1 });
@@ -322,6 +303,13 @@ const TIMEOUT_MS_MIN: i32 = 1000;
 const TIMEOUT_MS_MAX: i32 = 120_000;
 /// Maximum number of deleted partitions that a connection remembers; enough for the largest topic.
 pub(crate) const DELETED_MAX: usize = PARTITIONS_MAX as usize;
+/// A unit ends at this size, which fills one write of the log, and is a quarter of what a caller
+/// may have in flight.
+const UNIT_BYTES: usize = 1 << 20;
+/// Memory of an append besides its records.
+const APPEND_BYTES: usize = 512;
+/// Below this size, updating a known CRC for the leader's header costs more than computing it.
+const EARLY_CRC_BYTES: usize = 8 << 10;
 /// How long after a failed batch a gap in the sequence numbers is attributed to it.
 const FAILOVER_LASTS: Duration = Duration::from_secs(10);
 
@@ -339,16 +327,5 @@ mod tests {
         assert_eq!(answer(Code::MessageTooLarge, 1), Code::MessageTooLarge);
         assert_eq!(answer(Code::OutOfOrderSequenceNumber, 10), Code::NotLeaderOrFollower);
         assert_eq!(answer(Code::OutOfOrderSequenceNumber, 11), Code::OutOfOrderSequenceNumber, "a lasting gap");
-    }
-
-    #[test]
-    fn a_batch_is_the_oldest_after_a_stored_one_or_when_its_producer_goes_back() {
-        let (progress, batch) = (Progress::default(), |sequence| Producer::of_kafka(7, 0, sequence));
-        let last = (1 << 31) - 1;
-        let found = [last, 1, 2, last, 1].map(|sequence| progress.receive(&batch(sequence)));
-        assert_eq!(found, [false, false, false, true, false]);
-        progress.on_stored(batch(1), 4);
-        assert_eq!([5, 6].map(|sequence| progress.receive(&batch(sequence))), [true, false]);
-        assert!(!progress.receive(&Producer::of_kafka(8, 0, 5)), "another producer");
     }
 }

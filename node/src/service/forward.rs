@@ -4,7 +4,7 @@
 //! ends when it is idle, when the leader changes, or when the connection breaks. Appends that were
 //! sent but not answered then have an unknown outcome.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -13,14 +13,15 @@ use graven_frame::Group;
 use graven_net::server::{Ack, Caller, ErrorCode, Failure, ForwardedAppends, GroupSender, Rejection};
 use graven_net::task;
 use graven_raft::NodeId;
-use tokio::sync::{Notify, mpsc, oneshot};
+use tokio::sync::{Notify, mpsc};
 
+use super::appends::UnitReply;
 use crate::context::NodeContext;
 
 /// The lowest cluster feature level at which every node accepts appends forwarded by another node.
 const FORWARD_LEVEL: u32 = 5;
-/// Maximum number of one caller's appends that wait to be forwarded to the leader. Their bytes are
-/// bounded by the memory limit for HTTP request bodies.
+/// Maximum number of one caller's units of appends that wait to be forwarded to the leader. Their
+/// bytes are bounded by the memory limit of their port.
 const QUEUE_MAX: usize = 1024;
 const BATCH_MAX: usize = 64;
 /// A network stream that forwards appends to the leader is closed after this long without appends.
@@ -34,13 +35,20 @@ pub(crate) struct ForwardedCallers(Mutex<HashMap<Arc<str>, Stream>>);
 struct Stream {
     leader: NodeId,
     caller: Caller,
-    appends: mpsc::Sender<Forwarded>,
+    queue: Arc<Queue>,
+}
+
+#[derive(Debug)]
+struct Queue {
+    units: mpsc::Sender<Forwarded>,
+    /// Held while a unit waits for room. The channel alone could let a later unit pass it.
+    turn: tokio::sync::Mutex<()>,
 }
 
 #[derive(Debug)]
 struct Forwarded {
-    group: Group,
-    reply: Waiter,
+    groups: Vec<Group>,
+    reply: UnitReply,
 }
 
 impl ForwardedCallers {
@@ -53,32 +61,48 @@ impl ForwardedCallers {
         group: &'a Group,
     ) -> BoxFuture<'a, Result<Ack, Failure>> {
         Box::pin(async move {
-            if node.members.borrow().feature_level < FORWARD_LEVEL {
-                let message =
-                    "the cluster is being upgraded, and followers cannot forward appends yet; send it to the leader";
-                return Err(Failure::refused(ErrorCode::Unavailable, message));
-            }
-            let (reply, answered) = oneshot::channel();
-            let stream = self.stream(node, leader, caller);
-            let lost = || Failure::refused(ErrorCode::Unavailable, "the connection to the leader is lost");
-            stream.send(Forwarded { group: group.clone(), reply }).await.map_err(|_| lost())?;
-            // A dropped sender means that the append was never sent, so it is reported as refused.
-            // An append that was sent always gets an answer, at the latest from `Sent::drop`.
-            answered.await.unwrap_or_else(|_| Err(lost()))
+            let (reply, appending) = UnitReply::new(1, None);
+            self.queue(node, leader, caller, vec![group.clone()], reply).await;
+            appending.await.pop().unwrap_or_else(|| Err(lost()))
         })
     }
 
-    fn stream(&self, node: &Arc<NodeContext>, leader: NodeId, caller: &Caller) -> mpsc::Sender<Forwarded> {
+    /// Queues a unit of appends for `leader`, in the order in which the futures are first polled.
+    pub(super) fn queue(
+        &self,
+        node: &Arc<NodeContext>,
+        leader: NodeId,
+        caller: &Caller,
+        groups: Vec<Group>,
+        reply: UnitReply,
+    ) -> BoxFuture<'static, ()> {
+        if node.members.borrow().feature_level < FORWARD_LEVEL {
+            let message =
+                "the cluster is being upgraded, and followers cannot forward appends yet; send it to the leader";
+            reply.fail(&Failure::refused(ErrorCode::Unavailable, message));
+            return Box::pin(async {});
+        }
+        let queue = self.stream(node, leader, caller);
+        Box::pin(async move {
+            let _turn = queue.turn.lock().await;
+            // A unit that is never sent drops its reply, which reports it as refused. One that was
+            // sent always gets an answer, at the latest from `Sent::drop`.
+            let _ = queue.units.send(Forwarded { groups, reply }).await;
+        })
+    }
+
+    fn stream(&self, node: &Arc<NodeContext>, leader: NodeId, caller: &Caller) -> Arc<Queue> {
         let mut streams = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        streams.retain(|_, stream| !stream.appends.is_closed());
+        streams.retain(|_, stream| !stream.queue.units.is_closed());
         match streams.get(&caller.name) {
-            Some(stream) if stream.leader == leader && stream.caller == *caller => stream.appends.clone(),
+            Some(stream) if stream.leader == leader && stream.caller == *caller => Arc::clone(&stream.queue),
             _ => {
-                let (appends, queue) = mpsc::channel(QUEUE_MAX);
-                task::spawn(serve(Arc::clone(node), leader, caller.clone(), queue));
-                let stream = Stream { leader, caller: caller.clone(), appends: appends.clone() };
+                let (units, queued) = mpsc::channel(QUEUE_MAX);
+                task::spawn(serve(Arc::clone(node), leader, caller.clone(), queued));
+                let queue = Arc::new(Queue { units, turn: tokio::sync::Mutex::default() });
+                let stream = Stream { leader, caller: caller.clone(), queue: Arc::clone(&queue) };
                 streams.insert(Arc::clone(&caller.name), stream);
-                appends
+                queue
             }
         }
     }
@@ -125,14 +149,12 @@ async fn write(groups: &mut GroupSender, queue: &mut mpsc::Receiver<Forwarded>, 
             }
             Err(_) => continue,
         }
-        let batch: Vec<Group> = next.drain(..).map(|forwarded| sent.add(forwarded)).collect();
+        let batch: Vec<Group> = next.drain(..).flat_map(|forwarded| sent.add(forwarded)).collect();
         if groups.send(&batch).await.is_err() {
             return;
         }
     }
 }
-
-type Waiter = oneshot::Sender<Result<Ack, Failure>>;
 
 /// The appends that were forwarded to the leader and are not answered yet.
 #[derive(Default)]
@@ -147,15 +169,34 @@ struct InFlight {
     /// Sequence number of the most recently forwarded append; the leader's answers refer to these
     /// numbers.
     last: u64,
-    /// Callers that wait for an answer, by the numbers of their appends.
-    waiters: HashMap<u64, Waiter>,
+    /// The units that wait for an answer, by the number of their first append.
+    waiters: BTreeMap<u64, Waiter>,
+}
+
+struct Waiter {
+    results: Vec<Option<Result<Ack, Failure>>>,
+    unanswered: usize,
+    reply: UnitReply,
+}
+
+impl Waiter {
+    /// Sends the results. Unanswered appends fail with `otherwise`.
+    fn finish(self, otherwise: &dyn Fn() -> Failure) {
+        self.reply.send(self.results.into_iter().map(|result| result.unwrap_or_else(|| Err(otherwise()))).collect());
+    }
 }
 
 impl InFlight {
     fn fail_all(&mut self, failure: &Failure) {
-        for (_, reply) in self.waiters.drain() {
-            let _ = reply.send(Err(failure.clone()));
+        for waiter in std::mem::take(&mut self.waiters).into_values() {
+            waiter.finish(&|| failure.clone());
         }
+    }
+
+    /// The unit of the unanswered append `number`: the number of its first append, and its waiter.
+    fn unit_of(&mut self, number: u64) -> Option<(u64, &mut Waiter)> {
+        let (first, waiter) = self.waiters.range_mut(..=number).next_back()?;
+        waiter.results.get(usize::try_from(number - first).ok()?)?.is_none().then_some((*first, waiter))
     }
 }
 
@@ -164,12 +205,15 @@ impl Sent {
         self.in_flight.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn add(&self, Forwarded { group, reply }: Forwarded) -> Group {
+    fn add(&self, Forwarded { groups, reply }: Forwarded) -> Vec<Group> {
+        if groups.is_empty() {
+            return groups;
+        }
         let mut in_flight = self.in_flight();
-        in_flight.last += 1;
-        let number = in_flight.last;
-        in_flight.waiters.insert(number, reply);
-        group
+        let first = in_flight.last + 1;
+        in_flight.last += groups.len() as u64;
+        in_flight.waiters.insert(first, Waiter { results: vec![None; groups.len()], unanswered: groups.len(), reply });
+        groups
     }
 
     fn is_empty(&self) -> bool {
@@ -187,14 +231,19 @@ impl Sent {
     fn answer(&self, number: u64, result: Result<Ack, Rejection>) -> bool {
         let mut in_flight = self.in_flight();
         let result = result.map_err(failure);
-        let Some(reply) = in_flight.waiters.remove(&number) else {
+        let Some((first, waiter)) = in_flight.unit_of(number) else {
             // An answer that matches no pending append means that the leader rejects the whole
             // stream.
             in_flight.fail_all(&result.err().unwrap_or_else(lost));
             return false;
         };
-        // Fails only if the caller has disconnected.
-        let _ = reply.send(result);
+        waiter.results[(number - first) as usize] = Some(result);
+        waiter.unanswered -= 1;
+        if waiter.unanswered == 0
+            && let Some(waiter) = in_flight.waiters.remove(&first)
+        {
+            waiter.finish(&lost);
+        }
         if in_flight.waiters.is_empty() {
             self.all_answered.notify_one();
         }
@@ -220,5 +269,36 @@ pub(super) fn failure(rejection: Rejection) -> Failure {
         Rejection::Unsure => lost(),
         Rejection::NotLeader(_) | Rejection::Again => Failure::leader_changed(),
         other => Failure::unexpected(&other),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+    use graven_frame::{GroupBuilder, GroupHeaderSpec};
+    use graven_net::server::Outcome;
+
+    use super::*;
+
+    #[test]
+    fn each_append_of_a_unit_keeps_its_answer_when_the_stream_is_lost() {
+        let (sent, mut builder) = (Sent::default(), GroupBuilder::new());
+        builder.push(b"", b"").expect("small");
+        let group = builder.finish(GroupHeaderSpec::default());
+        let [mut whole, cut] = [2, 3].map(|count| {
+            let (reply, appending) = UnitReply::new(count, None);
+            sent.add(Forwarded { groups: vec![group.clone(); count], reply });
+            appending
+        });
+        let ack = |first| Ack { first, last: first, records: 1, term: 1, timestamp: 1 };
+        let outcomes = |results: Vec<Result<Ack, Failure>>| {
+            Vec::from_iter(results.into_iter().map(|it| it.map(|ack| ack.first).map_err(|failure| failure.outcome)))
+        };
+        assert!(sent.answer(5, Err(Rejection::Again)) && sent.answer(2, Ok(ack(20))));
+        assert!((&mut whole).now_or_never().is_none());
+        assert!(sent.answer(1, Ok(ack(10))) && sent.answer(3, Ok(ack(30))));
+        assert_eq!(whole.now_or_never().map(outcomes), Some(vec![Ok(10), Ok(20)]));
+        drop(sent);
+        assert_eq!(cut.now_or_never().map(outcomes), Some(vec![Ok(30), Err(Outcome::Unknown), Err(Outcome::Refused)]));
     }
 }

@@ -49,7 +49,7 @@ pub(super) async fn at_leader<'a, T, F: Future<Output = Result<T, Failure>>>(
     until_answered(node.leader.clone(), again, move || async move { attempt(leader_of(node)?).await }).await
 }
 
-fn leader_of(node: &NodeContext) -> Result<Leader<'_>, Failure> {
+pub(super) fn leader_of(node: &NodeContext) -> Result<Leader<'_>, Failure> {
     let refused = |message: &str| Failure::refused(ErrorCode::Unavailable, message);
     let view = *node.view.borrow();
     if view.role == Role::Leader {

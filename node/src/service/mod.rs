@@ -12,6 +12,7 @@
 //! A new request is an operation: see [`operations`].
 
 mod admitted;
+mod appends;
 pub(crate) mod audit;
 mod backup;
 pub(crate) mod cluster_status;
@@ -41,6 +42,7 @@ pub(crate) mod work;
 use std::sync::Arc;
 
 pub use admitted::Admitted;
+pub use appends::{AppendResults, Appending};
 use bytes::Bytes;
 pub(crate) use forward::ForwardedCallers;
 use graven_frame::Group;
@@ -129,6 +131,22 @@ impl Service for NodeService {
             // reports an unknown outcome to the client.
             _ => Ok(()),
         }
+    }
+
+    fn append_all(&self, appends: &mut Vec<(Group, AppendReply)>) {
+        let place = match self.context.inputs.try_reserve() {
+            Ok(place) => place,
+            Err(mpsc::error::TrySendError::Full(())) => return,
+            // Dropping the replies reports an unknown outcome.
+            Err(mpsc::error::TrySendError::Closed(())) => return appends.clear(),
+        };
+        let bytes = appends.iter().map(|(group, _)| group.body().len()).sum();
+        let Some(mut charge) = self.context.budget.try_charge(bytes) else { return };
+        let pending = |(group, reply): (Group, AppendReply)| {
+            let pending = PendingAppend::new(ReplyTo::Client(reply), charge.split(group.body().len()));
+            (group, pending)
+        };
+        place.send(Input::Appends(appends.drain(..).map(pending).collect()));
     }
 
     async fn check(&self, group: &Group) -> Result<(), Rejection> {

@@ -98,6 +98,29 @@ impl Admitted {
         look(&self.node.context, find).await?.ok_or_else(missing)
     }
 
+    /// Looks up several partitions at once, like [`Admitted::cached_partition`]. Returns those that
+    /// exist, with their numbers.
+    pub fn cached_partitions<'a>(
+        &'a self,
+        topic: &'a str,
+        numbers: Vec<u32>,
+        access: Access,
+    ) -> BoxFuture<'a, Result<Vec<(u32, Partition)>, Failure>> {
+        let name = topic.to_owned();
+        let find = move |replica: &Replica| {
+            let Some(topic) = replica.streams().named(&name) else { return Vec::new() };
+            let partition = |number| {
+                let stream = Arc::clone(replica.streams().partition(topic, number)?);
+                Some((number, Partition { stream, topic: Arc::clone(topic) }))
+            };
+            numbers.into_iter().filter(|number| *number < topic.partitions()).filter_map(partition).collect()
+        };
+        Box::pin(async move {
+            self.caller.check_stream(topic, access)?;
+            look(&self.node.context, find).await
+        })
+    }
+
     /// Follows the state of a topic's partition 0, which changes with the topic's settings.
     pub fn follow_topic<'a>(&'a self, partition: &'a Partition) -> BoxFuture<'a, Result<Following, Failure>> {
         Box::pin(async move { follow(&self.node.context, partition.topic.info.id).await })

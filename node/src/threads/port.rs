@@ -1,11 +1,20 @@
 //! The threads of the HTTP port and of the Kafka port.
 
+use std::io;
 use std::num::NonZero;
+use std::sync::mpsc;
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use tokio::runtime::{Builder, Runtime};
 
 /// Processors that are left to the protocol thread and the log thread.
 const SERIAL_THREADS: usize = 2;
 /// More threads than this would only queue in front of the protocol thread.
 const DEFAULT_THREADS_MAX: usize = 8;
+/// How long a stopping port waits for its threads to drop their tasks. A disk read may take longer.
+const STOP_MAX: Duration = Duration::from_secs(1);
 
 /// The default of `limits.port_threads` on this machine.
 pub(crate) fn default_threads() -> usize {
@@ -14,4 +23,80 @@ pub(crate) fn default_threads() -> usize {
 
 fn threads_for(processors: usize) -> usize {
     processors.saturating_sub(SERIAL_THREADS).clamp(1, DEFAULT_THREADS_MAX)
+}
+
+/// The threads that serve one port's connections.
+#[derive(Debug, Clone, Copy)]
+pub struct PortThreads {
+    name: &'static str,
+    count: usize,
+    #[cfg_attr(not(target_os = "linux"), allow(dead_code, reason = "only Linux has it for each thread"))]
+    nice: i32,
+}
+
+impl PortThreads {
+    /// `count` threads, all called `name`. On Linux, `nice` is added to their niceness.
+    #[must_use]
+    pub fn new(name: &'static str, count: usize, nice: i32) -> PortThreads {
+        PortThreads { name, count, nice }
+    }
+
+    /// Runs `serve` on a new thread, which ends the spawned tasks when `serve` returns, and then
+    /// drops `running`.
+    ///
+    /// # Errors
+    /// The thread or its runtime cannot be started.
+    pub fn start(self, serve: BoxFuture<'static, ()>, running: Box<dyn Send>) -> io::Result<JoinHandle<()>> {
+        let (tell, started) = mpsc::sync_channel(1);
+        let run = move || {
+            // On Linux, `nice` affects only the calling thread and those that it starts.
+            #[cfg(target_os = "linux")]
+            let _ = rustix::process::nice(self.nice);
+            let runtime = match self.runtime() {
+                Ok(runtime) => runtime,
+                Err(cause) => return drop(tell.send(Err(cause))),
+            };
+            let _ = tell.send(Ok(()));
+            runtime.block_on(serve);
+            // A single thread drops the tasks itself, so it waits for nothing.
+            runtime.shutdown_timeout(if self.count > 1 { STOP_MAX } else { Duration::ZERO });
+            drop(running);
+        };
+        let thread = std::thread::Builder::new().name(self.name.to_owned()).spawn(run)?;
+        started.recv().map_err(io::Error::other)?.map(|()| thread)
+    }
+
+    fn runtime(self) -> io::Result<Runtime> {
+        if self.count > 1 {
+            Builder::new_multi_thread().worker_threads(self.count).thread_name(self.name).enable_all().build()
+        } else {
+            Builder::new_current_thread().enable_all().build()
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::{Arc, Barrier};
+
+    use graven_net::task;
+
+    use super::*;
+
+    #[test]
+    fn small_machines_have_one_thread_for_each_port() {
+        assert_eq!([1, 2, 3, 4, 8, 64].map(threads_for), [1, 1, 1, 2, 6, 8]);
+    }
+
+    #[test]
+    fn the_tasks_of_a_port_run_at_the_same_time() {
+        let serve = async {
+            let all = Arc::new(Barrier::new(3));
+            let tasks = [(); 3].map(|()| Arc::clone(&all)).map(|all| task::spawn(async move { all.wait() }));
+            futures_util::future::join_all(tasks).await;
+        };
+        let (running, ended) = mpsc::channel::<()>();
+        PortThreads { name: "port", count: 3, nice: 0 }.start(Box::pin(serve), Box::new(running)).expect("started");
+        assert_eq!(ended.recv_timeout(Duration::from_secs(60)), Err(mpsc::RecvTimeoutError::Disconnected));
+    }
 }

@@ -4,12 +4,13 @@
 //! the resulting effects and publishes the new state. The thread never waits for the disk, not even
 //! through a page fault: entries for followers are in memory, or are loaded by another thread.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::mpsc::{SyncSender, TrySendError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use graven_frame::Group;
 use graven_net::peer::{Held, PeerEvent, PeerPlane, Refusal, RefusedBy};
 use graven_net::server::{
     Ack, DeferredWake, ForwardedClients, LeaderView, PeerHealth, Rejection as Rejected, SocketHealth,
@@ -18,6 +19,7 @@ use graven_net::task;
 use graven_net::task::boxed;
 use graven_protocol::{FollowerLag, Stage};
 use graven_raft::{NodeId, Role, Tick};
+use graven_replica::id_map::IdMap;
 use graven_replica::membership::Members;
 use graven_replica::replicate::follower_lag::Lag;
 use graven_replica::snapshots::table::SnapshotCatalogue;
@@ -136,7 +138,7 @@ pub(crate) struct Protocol {
     forwarded_clients: ForwardedClients,
     forwarding: ForwardingThread,
     started: Instant,
-    pending: HashMap<RequestId, Pending>,
+    pending: IdMap<Pending>,
     next_request: u64,
     members_version: u64,
     names_version: u64,
@@ -237,7 +239,7 @@ impl Protocol {
             forwarded_clients: context.forwarded_clients.clone(),
             forwarding: ForwardingThread::default(),
             started: context.started,
-            pending: HashMap::new(),
+            pending: IdMap::default(),
             next_request: 0,
             members_version: 0,
             names_version: 0,
@@ -409,11 +411,8 @@ impl Protocol {
         let now = self.now();
         for input in inputs.drain(..) {
             match input {
-                Input::Append(group, pending) => {
-                    let client = pending.reply_to.client();
-                    let request = self.register(Pending::Append(pending));
-                    self.replica.append_of(client, request, group);
-                }
+                Input::Append(group, pending) => self.append(group, pending),
+                Input::Appends(appends) => appends.into_iter().for_each(|(group, pending)| self.append(group, pending)),
                 Input::Request(request) => self.start(now, request),
                 Input::Look(look) => look(&self.replica),
                 Input::SnapshotFetched(id, fetched) => self.replica.snapshot_fetched(now, id, fetched),
@@ -433,6 +432,12 @@ impl Protocol {
         Go::On
     }
 
+    fn append(&mut self, group: Group, pending: PendingAppend) {
+        let client = pending.reply_to.client();
+        let request = self.register(Pending::Append(pending));
+        self.replica.append_of(client, request, group);
+    }
+
     fn start(&mut self, now: Now, request: ReplicaRequest) {
         let ReplicaRequest { start, reply } = request;
         let request = self.register(Pending::Other(reply));
@@ -442,7 +447,7 @@ impl Protocol {
     fn register(&mut self, pending: Pending) -> RequestId {
         self.next_request += 1;
         let request = RequestId(self.next_request);
-        self.pending.insert(request, pending);
+        self.pending.insert(request.0, pending);
         request
     }
 
@@ -627,7 +632,7 @@ impl Protocol {
     }
 
     fn answer(&mut self, request: RequestId, answer: Result<Answer, Rejection>) {
-        match self.pending.remove(&request) {
+        match self.pending.remove(&request.0) {
             // The receiver is gone if the client has disconnected.
             Some(Pending::Other(reply)) => drop(reply.send(answer)),
             Some(Pending::Append(pending)) => self.answer_append(pending, answer),

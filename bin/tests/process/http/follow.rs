@@ -8,7 +8,7 @@ fn a_follower_continues_at_another_node_after_a_failure() {
     if !has_curl() {
         return;
     }
-    let dev = Dev::start(3, &["raft.election_ms=300"]);
+    let dev = Dev::start(3, &["raft.election_ms=300", "limits.port_threads=3"]);
     let leader = dev.leader();
     let of = |name: &str| name[1..].parse::<u16>().expect("a number");
     let alive = (1..=3).find(|node| *node != of(&leader)).expect("two followers");
@@ -133,7 +133,7 @@ fn followers_reconnect_while_there_is_no_leader() {
     if !has_curl() {
         return;
     }
-    let dev = Dev::start(3, &["raft.election_ms=300"]);
+    let dev = Dev::start(3, &["raft.election_ms=300", "limits.port_threads=3"]);
     let stream = dev.url(1, "/v1/stream/s");
     curl(&["-X", "PUT", &stream]).expect(201);
     dev.kill("n2");

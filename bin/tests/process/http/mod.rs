@@ -124,7 +124,7 @@ fn the_first_examples_of_the_manual_work() {
     if !has_curl() {
         return;
     }
-    let dev = Dev::start(3, &[]);
+    let dev = Dev::start(3, &["limits.port_threads=3"]);
     // Each node accepts appends and reads, whichever leads.
     for (node, offset) in (1..=3).zip(0..) {
         let reply = curl(&[&dev.url(node, "/v1/log"), "-d", "hello"]).expect(200);
@@ -215,7 +215,7 @@ fn a_node_without_an_http_address_opens_no_port() {
     if !has_curl() {
         return;
     }
-    let mut dev = Dev::start(1, &[]);
+    let mut dev = Dev::start(1, &["limits.port_threads=3"]);
     assert!(dev.stop().success());
     let config = std::fs::read_to_string(dev.config("n1")).expect("read");
     let without = config.lines().filter(|line| !line.starts_with("http = ")).collect::<Vec<_>>().join("\n");

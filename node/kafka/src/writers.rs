@@ -1,0 +1,188 @@
+//! The partitions that a connection produces to, and its idempotent producer's progress in them.
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use graven_net::tls::Access;
+use graven_node::handle::{Charge, Following, Partition};
+use graven_protocol::streams::Producer;
+use graven_replica::topics::producers::OLDEST_BIT;
+
+use super::errors::{Code, Error};
+use super::produce::DELETED_MAX;
+use super::session::{Lookup, Session, is_topic_name};
+
+/// The partitions that a connection has produced to.
+#[derive(Debug, Default)]
+pub(crate) struct Writers {
+    /// By topic and number.
+    open: HashMap<String, HashMap<i32, Target>>,
+    /// The progress in partitions of deleted topics, which may be created again.
+    deleted: HashMap<(String, i32), Progress>,
+}
+
+#[derive(Debug)]
+pub(crate) struct Target {
+    pub(crate) partition: Partition,
+    /// The current state of partition 0, which tells whether the topic still exists.
+    pub(crate) topic: Arc<Following>,
+    /// `None` if the port has no room to keep this target for the next request.
+    pub(crate) kept: Option<Charge>,
+    pub(crate) progress: Progress,
+}
+
+impl Target {
+    fn exists(&self) -> bool {
+        self.topic.stream.borrow().as_ref().is_some_and(|it| !it.info.is_dropped)
+    }
+}
+
+/// The targets of one topic, for one request.
+#[derive(Debug)]
+pub(crate) struct Targets<'a> {
+    kept: Option<&'a HashMap<i32, Target>>,
+    passing: HashMap<i32, Target>,
+    /// Why the other partitions have no target, unless they do not exist.
+    error: Option<Error>,
+}
+
+impl Targets<'_> {
+    pub(crate) fn get(&self, topic: &str, number: i32) -> Result<&Target, Error> {
+        let missing =
+            || Code::UnknownTopicOrPartition.because(format!("there is no partition {number} of a topic {topic:?}"));
+        let found = self.kept.and_then(|kept| kept.get(&number)).or_else(|| self.passing.get(&number));
+        found.ok_or_else(|| self.error.clone().unwrap_or_else(missing))
+    }
+}
+
+impl Writers {
+    /// Opens those of the partitions `numbers` that are not open yet. They share their lookups.
+    pub(crate) async fn targets(
+        &mut self,
+        (session, lookup): (&Session, &mut Lookup<'_>),
+        topic: &str,
+        numbers: impl Iterator<Item = i32> + Clone,
+    ) -> Targets<'_> {
+        let (mut passing, mut error, open) = (HashMap::new(), None, self.open.get(topic));
+        if !numbers.clone().all(|number| open.and_then(|open| open.get(&number)).is_some_and(Target::exists)) {
+            self.close_deleted();
+            let open = self.open.get(topic);
+            let missing = numbers.filter(|number| open.is_none_or(|open| !open.contains_key(number))).collect();
+            error = Box::pin(self.open((session, lookup), topic, missing, &mut passing)).await.err();
+        }
+        Targets { kept: self.open.get(topic), passing, error }
+    }
+
+    fn close_deleted(&mut self) {
+        self.open.retain(|topic, targets| {
+            for (number, target) in targets.extract_if(|_, target| !target.exists()) {
+                if self.deleted.len() >= DELETED_MAX {
+                    self.deleted.clear();
+                }
+                self.deleted.insert((topic.clone(), number), target.progress);
+            }
+            !targets.is_empty()
+        });
+    }
+
+    /// Opens the `missing` partitions. Those that cannot be kept go to `passing`.
+    async fn open(
+        &mut self,
+        (Session { port, service, .. }, lookup): (&Session, &mut Lookup<'_>),
+        name: &str,
+        mut missing: BTreeSet<i32>,
+        passing: &mut HashMap<i32, Target>,
+    ) -> Result<(), Error> {
+        service.may_write().map_err(Error::of_append)?;
+        if !is_topic_name(name) {
+            return Err(Code::UnknownTopicOrPartition.because("no topic can have that name or partition"));
+        }
+        // This node may lag, so a partition is missing only if it is after catching up.
+        for is_retry in [false, true] {
+            if missing.is_empty() {
+                break;
+            }
+            if is_retry {
+                lookup.catch_up().await?;
+            }
+            let numbers = missing.iter().filter_map(|number| u32::try_from(*number).ok()).collect();
+            let found = service.cached_partitions(name, numbers, Access::Write).await.map_err(Error::of_read)?;
+            let Some((_, any)) = found.first() else { continue };
+            let topic = Arc::new(service.follow_topic(any).await.map_err(Error::of_append)?);
+            for (number, partition) in found {
+                let number = number.cast_signed();
+                missing.remove(&number);
+                let progress = self.deleted.remove(&(name.to_owned(), number)).unwrap_or_default();
+                let kept = port.open_partitions.try_one(&service.caller.name);
+                let targets =
+                    if kept.is_some() { self.open.entry(name.to_owned()).or_default() } else { &mut *passing };
+                targets.insert(number, Target { partition, topic: Arc::clone(&topic), kept, progress });
+            }
+        }
+        Ok(())
+    }
+}
+
+/// A sequence number of a producer in one of its epochs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Sequence {
+    producer: u64,
+    epoch: u64,
+    number: u64,
+}
+
+impl Sequence {
+    pub(crate) fn of(batch: &Producer) -> Option<Sequence> {
+        Some(Sequence { producer: batch.kafka_id()?, epoch: batch.epoch, number: batch.sequence })
+    }
+}
+
+/// How far the connection's idempotent producer is in one partition. Shared with its appends.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Progress(Arc<Mutex<Sequences>>);
+
+#[derive(Debug, Default)]
+struct Sequences {
+    /// The first sequence number of the last received batch.
+    received: Option<Sequence>,
+    /// The sequence number that follows the last stored batch.
+    after_stored: Option<Sequence>,
+}
+
+impl Progress {
+    fn lock(&self) -> MutexGuard<'_, Sequences> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Notes a batch, and returns whether its producer has no earlier one outstanding. That holds
+    /// after a stored batch, and when the producer has gone back, because clients resend in order.
+    pub(crate) fn receive(&self, batch: Sequence) -> bool {
+        let mut sequences = self.lock();
+        let has_gone_back = sequences.received.replace(batch).is_some_and(|previous| {
+            // Sequence numbers wrap at `OLDEST_BIT`.
+            let behind = previous.number.wrapping_sub(batch.number) % OLDEST_BIT;
+            (previous.producer, previous.epoch) == (batch.producer, batch.epoch) && behind < OLDEST_BIT / 2
+        });
+        has_gone_back || sequences.after_stored == Some(batch)
+    }
+
+    pub(crate) fn on_stored(&self, batch: Sequence, records: u64) {
+        self.lock().after_stored = Some(Sequence { number: (batch.number + records) % OLDEST_BIT, ..batch });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_batch_is_the_oldest_after_a_stored_one_or_when_its_producer_goes_back() {
+        let (progress, batch) = (Progress::default(), |number| Sequence { producer: 7, epoch: 0, number });
+        let last = (1 << 31) - 1;
+        let found = [last, 1, 2, last, 1].map(|number| progress.receive(batch(number)));
+        assert_eq!(found, [false, false, false, true, false]);
+        progress.on_stored(batch(1), 4);
+        assert_eq!([5, 6].map(|number| progress.receive(batch(number))), [true, false]);
+        assert!(!progress.receive(Sequence { producer: 8, ..batch(5) }), "another producer");
+    }
+}

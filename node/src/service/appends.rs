@@ -1,0 +1,94 @@
+//! Several appends of a port's caller, handed to the leader as one unit.
+//!
+//! A unit costs one message to the protocol thread, or to the stream that forwards it, and one
+//! reply. Each of its appends is validated and answered by itself.
+
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
+use graven_frame::Group;
+use graven_net::server::{Ack, ErrorCode, Failure};
+use graven_net::task;
+use tokio::sync::oneshot;
+use tokio::task::unconstrained;
+
+use super::leader::{Leader, leader_of};
+use super::{Admitted, forward};
+use crate::budget::Charge;
+
+/// The result of each append of a unit, in order.
+pub type AppendResults = Vec<Result<Ack, Failure>>;
+
+impl Admitted {
+    /// Starts appends through the leader, without a client session and without retries. They keep
+    /// their order, also with those of later calls. `charge` is released when all are answered.
+    ///
+    /// The unit is admitted to the caller's limits as a whole, so it should not be much larger than
+    /// a megabyte.
+    pub fn start_appends(&self, groups: Vec<Group>, charge: Option<Charge>) -> Appending {
+        let (node, (reply, appending)) = (&self.node.context, UnitReply::new(groups.len(), charge));
+        match leader_of(node) {
+            Ok(Leader::Here) => {
+                let done = move |results: Vec<Result<_, _>>| {
+                    reply.send(results.into_iter().map(|result| result.map_err(forward::failure)).collect());
+                };
+                start(node.forwarded_clients.append_all(&self.caller, groups, Box::new(done)));
+            }
+            Ok(Leader::There(_, leader)) => start(self.node.forwarded.queue(node, leader, &self.caller, groups, reply)),
+            Err(failure) => reply.fail(&failure),
+        }
+        appending
+    }
+}
+
+/// Runs a future that queues a unit. Its first poll takes the unit's place in the order, so it must
+/// not yield before. If it has to wait, a task continues, because later units wait behind it.
+fn start(mut queueing: BoxFuture<'static, ()>) {
+    if unconstrained(&mut queueing).now_or_never().is_none() {
+        task::spawn(queueing);
+    }
+}
+
+/// The handle that answers a unit. Dropping it reports that no append has reached the leader.
+#[derive(Debug)]
+pub(super) struct UnitReply {
+    to: oneshot::Sender<AppendResults>,
+    count: usize,
+    charge: Option<Charge>,
+}
+
+impl UnitReply {
+    pub(super) fn new(count: usize, charge: Option<Charge>) -> (UnitReply, Appending) {
+        let (to, answered) = oneshot::channel();
+        (UnitReply { to, count, charge }, Appending { answered, count })
+    }
+
+    pub(super) fn send(self, results: AppendResults) {
+        drop(self.charge);
+        // Fails only if the caller has disconnected.
+        let _ = self.to.send(results);
+    }
+
+    pub(super) fn fail(self, failure: &Failure) {
+        let results = vec![Err(failure.clone()); self.count];
+        self.send(results);
+    }
+}
+
+/// The results of [`Admitted::start_appends`]. Dropping it does not cancel the appends.
+#[derive(Debug)]
+pub struct Appending {
+    answered: oneshot::Receiver<AppendResults>,
+    count: usize,
+}
+
+impl Future for Appending {
+    type Output = AppendResults;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<AppendResults> {
+        let lost = || Failure::refused(ErrorCode::Unavailable, "the connection to the leader is lost");
+        self.answered.poll_unpin(cx).map(|results| results.unwrap_or_else(|_| vec![Err(lost()); self.count]))
+    }
+}
