@@ -1,0 +1,109 @@
+//! The measured processes, and the processor time of their threads.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io::{BufRead as _, BufReader};
+use std::process::{Child, Command, Stdio};
+use std::time::Instant;
+
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+use crate::{Result, rounded};
+
+/// The threads of which a node has one, however many processors there are.
+const SERIAL_THREADS: [&str; 2] = ["graven-protocol", "graven-log"];
+
+/// Three nodes of `graven dev`, stopped on drop.
+#[derive(Debug)]
+pub(crate) struct Dev {
+    pub(crate) broker: String,
+    pub(crate) pids: Vec<u32>,
+    process: Child,
+    _dir: TempDir,
+}
+
+impl Dev {
+    pub(crate) fn start(program: &str, base_port: u16) -> Result<Dev> {
+        let (dir, mut command) = (TempDir::new()?, Command::new(program));
+        command.args(["dev", "-q", "--set", "http.plain=true", "--base-port", &base_port.to_string(), "--dir"]);
+        let process = command.arg(dir.path().join("cluster")).stdout(Stdio::piped()).spawn()?;
+        let mut dev = Dev { broker: format!("127.0.0.1:{}", base_port + 3), pids: Vec::new(), process, _dir: dir };
+        let mut line = String::new();
+        BufReader::new(dev.process.stdout.as_mut().ok_or("no output")?).read_line(&mut line)?;
+        if !line.starts_with("ready") {
+            return Err("`graven dev` did not start".into());
+        }
+        let parent = format!("PPid:\t{}\n", dev.process.id());
+        let is_node =
+            |pid: &u32| fs::read_to_string(format!("/proc/{pid}/status")).is_ok_and(|it| it.contains(&parent));
+        dev.pids = numbers_in("/proc").filter(is_node).collect();
+        Ok(dev)
+    }
+}
+
+impl Drop for Dev {
+    fn drop(&mut self) {
+        // SIGTERM, so that it stops its nodes.
+        let _ = Command::new("kill").arg(self.process.id().to_string()).status();
+        let _ = self.process.wait();
+    }
+}
+
+fn numbers_in(dir: &str) -> impl Iterator<Item = u32> + use<> {
+    fs::read_dir(dir).into_iter().flatten().filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok())
+}
+
+/// The processor time of threads up to one moment.
+#[derive(Debug)]
+pub(crate) struct Times {
+    at: Instant,
+    /// Name and nanoseconds, by the ids of process and thread.
+    threads: BTreeMap<(u32, u32), (String, u64)>,
+    /// The benchmark's own time. It includes ended threads, and so has a resolution of 10 ms.
+    client_ns: u64,
+}
+
+impl Times {
+    pub(crate) fn now(pids: &[u32]) -> Times {
+        let thread = |(pid, tid): (u32, u32)| {
+            let read = |file| fs::read_to_string(format!("/proc/{pid}/task/{tid}/{file}")).ok();
+            let ns = read("schedstat")?.split(' ').next()?.parse().ok()?;
+            Some(((pid, tid), (read("comm")?.trim().to_owned(), ns)))
+        };
+        let ids = pids.iter().flat_map(|pid| numbers_in(&format!("/proc/{pid}/task")).map(|tid| (*pid, tid)));
+        // User and system time are the 12th and 13th field after the name.
+        let stat = fs::read_to_string("/proc/self/stat").unwrap_or_default();
+        let ticks = stat.rsplit(") ").take(1).flat_map(|fields| fields.split(' ').skip(11).take(2));
+        let client_ns = ticks.flat_map(str::parse::<u64>).sum::<u64>() * 10_000_000;
+        Times { at: Instant::now(), threads: ids.filter_map(thread).collect(), client_ns }
+    }
+
+    /// The figures of a phase that began at `before`. Times are in microseconds for each record.
+    pub(crate) fn since(&self, before: &Times, records: u64) -> Value {
+        let each = |ns: u64| ns as f64 / 1e3 / records as f64;
+        let mut nodes = BTreeMap::<u32, BTreeMap<&str, f64>>::new();
+        for (id, (name, ns)) in &self.threads {
+            let ns = ns.saturating_sub(before.threads.get(id).map_or(0, |(_, ns)| *ns));
+            *nodes.entry(id.0).or_default().entry(name).or_default() += each(ns);
+        }
+        let total = |threads: &BTreeMap<&str, f64>| threads.values().sum::<f64>();
+        let mut nodes = Vec::from_iter(nodes.into_values());
+        nodes.sort_by(|a, b| total(b).total_cmp(&total(a)));
+        let mut figures = json!({
+            "records_per_second": (records as f64 / (self.at - before.at).as_secs_f64()) as u64,
+            "nodes_us": (!nodes.is_empty()).then(|| rounded(nodes.iter().map(total).sum())),
+            "client_us": rounded(each(self.client_ns - before.client_ns)),
+        });
+        let serial = nodes.iter().flat_map(|threads| SERIAL_THREADS.iter().filter_map(|name| threads.get(name)));
+        if let Some(slowest) = serial.copied().reduce(f64::max) {
+            let busy = |threads: &BTreeMap<&str, f64>| {
+                Value::from_iter(threads.iter().filter(|(_, us)| **us >= 0.01).map(|(name, us)| (*name, rounded(*us))))
+            };
+            // The busiest node comes first. The ceiling is the rate that saturates a serial thread.
+            figures["threads_us"] = nodes.iter().map(busy).collect();
+            figures["ceiling_per_second"] = json!((1e6 / slowest) as u64);
+        }
+        figures
+    }
+}
