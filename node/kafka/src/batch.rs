@@ -11,7 +11,7 @@ use graven_protocol::record_fields::RecordFields;
 use graven_protocol::record_meta::{
     RecordMeta, are_headers, limited_bytes, put_bytes, put_varint, take_bytes, take_varint,
 };
-use graven_protocol::streams::{Producer, STREAM_BIT, StreamHead, StreamInfo};
+use graven_protocol::streams::{Producer, STREAM_BIT, StreamHead, StreamHeadRef, StreamInfo};
 
 use super::errors::{Code, Error};
 use super::inflate::inflate;
@@ -102,8 +102,9 @@ impl<'a> Batch<'a> {
         timestamps: &RangeInclusive<i64>,
     ) -> Result<Group, Error> {
         let records = inflate(self.codec, self.records, INFLATED_BYTES_MAX)?;
-        let mut meta =
-            StreamHead { name: stream.name.clone(), producer: self.producer, ..StreamHead::default() }.encode();
+        let (head, mut meta) =
+            (StreamHead { producer: self.producer, ..StreamHead::default() }, Vec::with_capacity(256));
+        StreamHeadRef { name: &stream.name, ..head.borrowed() }.encode(&mut meta);
         let count_max = (self.count as usize).min(records.len() / RECORD_BYTES_MIN);
         let bytes_max = GROUP_HEADER_BYTES + meta.len() + records.len() + count_max * RECORD_GROWTH_BYTES_MAX;
         let (mut rest, mut builder) = (&records[..], GroupBuilder::with_capacity(bytes_max.min(MAX_GROUP_BYTES)));
