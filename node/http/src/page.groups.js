@@ -6,6 +6,8 @@ const GROUPS_EVERY_MS = 5000;
 const LAGGING_MAX = 256;
 /// The threshold of the alert `GravenCursorStalled`.
 const STALLED_MS = 600_000;
+/// Kafka's clients commit every five seconds, so a healthy group nearly always has some lag.
+const KEEPS_UP_MS = 10_000;
 /// The newest dead letters are read in at most this many partitions, and this many in each.
 const LETTER_STREAMS_MAX = 8;
 const LETTERS_MAX = 25;
@@ -21,6 +23,7 @@ function progressOf(group) {
   if (group.lag === 0) return { text: "caught up", tone: "good" };
   if (group.stalled_ms > STALLED_MS) return { text: "stalled", tone: "bad" };
   if (group.full) return { text: "full", tone: "bad" };
+  if (group.members && group.lag_ms < KEEPS_UP_MS) return { text: "keeps up", tone: "good" };
   return { text: "behind", tone: group.lag_ms > 60_000 ? "warn" : "quiet" };
 }
 
@@ -70,8 +73,8 @@ const memberName = (member) => member.instance ?? (member.client_id || member.me
 
 const MEMBER_COLUMNS = [
   ["", "Member", memberName],
-  ["name double", "Host", (member) => member.host],
-  ["name whole", "Id", (member) => ({ text: member.member, tone: "quiet" })],
+  ["name double", "Host", (member) => member.host.replace(/^\//, "")],
+  ["name minor", "Id", (member) => ({ text: member.member, tone: "quiet" })],
   ["word prose", "Partitions", (member) => ranges(member.partitions)],
   ["", "Lag, records", (member) => (member.partitions.length ? count(member.lag) : "")],
 ];
@@ -80,7 +83,7 @@ const recordLink = ({ topic, partition }, from) => streamLink(topic, { partition
 
 const POSITION_COLUMNS = [
   ["labelled", "Partition", (it) => ({ text: String(it.partition), href: recordLink(it) })],
-  ["name double", "Member", (it) => known(it.member, memberName)],
+  ["name", "Member", (it) => known(it.member, memberName)],
   ["", "Committed", (it) => it.offset == null
     ? { text: "none", tone: it.lag ? "warn" : "quiet" }
     : { text: String(it.offset), href: it.lag ? recordLink(it, it.offset) : null }],
@@ -171,20 +174,22 @@ class GroupView {
 
   /// Shows the newest dead letters. All queues of a partition share one stream for them.
   async showLetters(group) {
-    const all = group.partitions.map((it) => it.dead_letters).filter(Boolean);
-    const read = async (stream) => {
+    const all = group.partitions.filter((it) => it.dead_letters);
+    const read = async ({ dead_letters: stream, partition }) => {
       const range = { stream, from: -LETTERS_MAX, count: LETTERS_MAX, preview: LETTER_PREVIEW_BYTES };
       // The stream may be dropped, or beyond the caller's rights.
       const isAbsent = (error) => error.status === 403 || error.status === 404;
       const lines = await getLines("/v1/log", range, this.signal)
         .catch((error) => isAbsent(error) ? [] : Promise.reject(error));
-      return lines.map((record) => ({ ...record, stream })).filter((record) => letterOf(record)?.cursor === this.name);
+      const source = { stream, partition: group.partitions.length > 1 ? partition : null };
+      return lines.map((record) => ({ ...record, ...source })).filter((record) => letterOf(record)?.cursor === this.name);
     };
     const letters = [];
     for (const stream of all.slice(0, LETTER_STREAMS_MAX)) letters.push(...(await read(stream)));
     letters.sort((one, other) => other.timestamp - one.timestamp);
     reconcile(byId("letter-list"), letters, (it) => `${it.stream} ${it.id}`, (it) => createRecord(it.stream, it));
-    const links = all.map((name) => create("a", { href: streamLink(name) }, visible(name)));
+    alignRecords(byId("letter-list"), letters);
+    const links = all.map(({ dead_letters: name }) => create("a", { href: streamLink(name) }, visible(name)));
     byId("letter-streams").replaceChildren(create("span", {}, "All are in"), ...links);
     setText(byId("letters-note"), letters.length < group.failed ? `${letters.length} of ${count(group.failed)}` : "");
     byId("letters").hidden = group.failed === 0;

@@ -103,11 +103,21 @@ function createRecord(stream, record) {
     const [found] = record.cut ? await getLines("/v1/log", { ...range, preview: OPENED_BYTES }) : [record];
     if (found?.id !== record.id) throw new Error("the record no longer exists");
     const link = create("a", { href: withQuery("/v1/log", range), download: `${found.id}.json` }, "Download as JSON");
-    const place = partition == null ? [] : [`Partition ${partition}`, `Log offset ${record.log_offset}`];
+    const place = record.log_offset == null ? [] : [`Partition ${partition}`, `Log offset ${record.log_offset}`];
     const facts = [`Id ${found.id}`, ...place, new Date(found.timestamp).toISOString()];
     if (found.cut && found.bytes <= OPENED_BYTES) facts.unshift("Key, headers and metadata are shortened");
     return [...partsOf(found), captionOf(facts, found, link)];
   });
+}
+
+/// Gives the rows of these records columns of equal width.
+function alignRecords(list, records) {
+  const keys = records.map(keyOf).filter((key) => key != null);
+  const width = (least, texts) => `${Math.max(least, ...texts.map((text) => String(text).length))}ch`;
+  list.classList.toggle("keyed", keys.length > 0);
+  list.style.setProperty("--offset", width(4, records.map((record) => record.offset)));
+  list.style.setProperty("--partition", width(1, records.map((record) => `p${record.partition ?? ""}`)));
+  list.style.setProperty("--key", width(8, keys.map((key) => key.base64?.repeat(2) ?? key)));
 }
 
 /// The key, the headers, the value and the metadata of an opened record.
@@ -340,9 +350,7 @@ class Reader {
     const ordered = this.isPage ? records : [...records].reverse();
     const createRow = (record) => createRecord(this.streamOf(record), record);
     reconcile(byId("records"), ordered, (record) => `${record.partition} ${record.id}`, createRow);
-    byId("records").classList.toggle("keyed", records.some((record) => keyOf(record) != null));
-    const digits = Math.max(4, ...records.map((record) => String(record.offset).length));
-    byId("records").style.setProperty("--digits", `${digits}ch`);
+    alignRecords(byId("records"), records);
     this.showControls();
   }
 
