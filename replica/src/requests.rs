@@ -6,6 +6,7 @@
 
 use graven_frame::{Group, GroupHeader, Kind};
 use graven_protocol::ErrorCode;
+use graven_protocol::record_meta::check_large_meta;
 use graven_protocol::topics::KAFKA_LEVEL;
 use graven_raft::NodeId;
 
@@ -25,7 +26,7 @@ use crate::snapshots::files::needed_by_snapshot;
 use crate::snapshots::table::{SnapshotCommand, SnapshotMeta, is_name};
 use crate::streams::full_disk::largest_expired;
 use crate::streams::trim::DueStreams;
-use crate::tokens::table::{SCOPES_LEVEL, TOKENS_LEVEL, TOKENS_MAX, Token, TokenCommand};
+use crate::tokens::table::{SCOPES_LEVEL, TOKENS_MAX, Token, TokenCommand};
 use crate::topics::producers::Batch;
 use crate::trims::retention::trim_time;
 use crate::trims::table::encode_trim;
@@ -54,8 +55,13 @@ impl Replica {
         if has_key(header) && self.ctx.feature_level() < KEYS_LEVEL {
             return self.ctx.answer(request, Err(Rejection::Level { needed: KEYS_LEVEL }));
         }
-        if self.ctx.feature_level() < KAFKA_LEVEL && Batch::of(&group).is_some() {
+        if self.ctx.feature_level() < KAFKA_LEVEL && Batch::of_record(header, &group.first_record()).is_some() {
             return self.ctx.answer(request, Err(Rejection::Level { needed: KAFKA_LEVEL }));
+        }
+        if group.has_large_meta()
+            && let Err(failure) = check_large_meta(self.ctx.feature_level())
+        {
+            return self.ctx.answer(request, Err(failure.into()));
         }
         self.proposals.push(client, Proposal::Append(request, group));
     }
@@ -228,12 +234,10 @@ impl Replica {
     }
 
     fn change_tokens(&mut self, now: Now, request: RequestId, rejection: Option<Rejection>, command: &TokenCommand) {
-        let is_restricted = matches!(command, TokenCommand::Add(_, Token { scope: Some(_), .. }));
-        let level = if is_restricted { SCOPES_LEVEL } else { TOKENS_LEVEL };
         // A leaked token may be what fills the disk. The reserve has room for all revocations.
         let is_revocation = matches!(command, TokenCommand::Revoke(_));
         let refusal = self.ctx.refusal().filter(|why| *why != Rejection::DiskFull || !is_revocation);
-        if let Some(refusal) = refusal.or_else(|| self.ctx.below_level(level)) {
+        if let Some(refusal) = refusal.or_else(|| self.ctx.below_level(command.level())) {
             self.ctx.answer(request, Err(refusal));
         } else if let Some(rejection) = rejection {
             self.ctx.hold_one(now, request, Err(rejection));

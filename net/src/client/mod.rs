@@ -28,6 +28,7 @@
 //! | file | content |
 //! |---|---|
 //! | `connection_pool`, `known_nodes`, `dial` | connections, node discovery, the current leader |
+//! | `search`, `standby`, `probe` | which node is dialled, and when |
 //! | `append`, `appender`, `session`, `append_stream` | appends, their sessions, and their stream |
 //! | `subscription`, `reader`, `backup` | reading the log |
 //! | `keys` | the key-value store |
@@ -38,6 +39,7 @@
 //! | `tokens`, `status` | access tokens, status reports |
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicU32;
 use std::time::Duration;
 
 use futures_core::future::BoxFuture;
@@ -49,6 +51,7 @@ pub use graven_protocol::locks::{LockHolder, LockKind};
 pub use graven_protocol::receipts::Receipt;
 pub use graven_protocol::stream_retention::{Keep, StreamChanges, StreamDetails, StreamRetention};
 pub use graven_protocol::streams::{StreamAttributes, StreamInfo};
+pub use graven_protocol::topic_work::{PartitionCursor, TopicCursorInfo};
 pub use graven_protocol::work::{CursorInfo, Unfinished, WorkRecord};
 #[allow(deprecated, reason = "former names stay")]
 pub use graven_protocol::{
@@ -76,10 +79,11 @@ pub use self::keys::*;
 use self::lease::LeaseJob;
 pub use self::lease::since_boot;
 pub use self::locks::{Held, Leader, Leaders, Session};
-pub use self::record::{AsRecord, NewRecord};
+pub use self::record::{AsRecord, IntoRecord, NewRecord};
 pub use self::snapshots::{SnapshotItem, SnapshotReader};
 pub use self::streams::NamedStream;
 pub use self::subscription::{Item, Record, Records, RecordsIter, SubscribeOptions, Subscription};
+pub use self::topic_cursor::TopicCursor;
 pub use self::work::{Task, Work, WorkOptions};
 pub use self::work_cursor::StreamCursor;
 use crate::task;
@@ -101,16 +105,21 @@ mod keys;
 mod known_nodes;
 mod lease;
 mod locks;
+mod position;
 mod probe;
 mod reader;
 mod record;
+mod search;
 mod send_once;
 mod session;
 mod snapshots;
+mod standby;
 mod status;
+mod stream_sets;
 mod streams;
 mod subscription;
 mod tokens;
+mod topic_cursor;
 mod work;
 mod work_cursor;
 
@@ -136,6 +145,8 @@ struct Inner {
     sessions: Arc<Sessions>,
     max_record_bytes: usize,
     window_bytes: usize,
+    /// The cluster's feature level when it was last asked for; 0 before that.
+    feature_level: AtomicU32,
     /// The append session shared by all unconditional appends to the log.
     plain: AsyncMutex<SharedSession>,
     /// The append session shared by all unconditional appends to named streams.
@@ -197,6 +208,7 @@ impl Client {
             sessions,
             max_record_bytes: config.max_record_bytes.min(graven_frame::MAX_RECORD_BYTES),
             window_bytes: config.window_bytes,
+            feature_level: AtomicU32::new(0),
             plain: AsyncMutex::default(),
             of_streams: AsyncMutex::default(),
             conditional: AsyncMutex::default(),

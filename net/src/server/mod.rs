@@ -51,6 +51,7 @@ mod context;
 mod flow_control;
 mod forward;
 mod keys;
+mod large_meta;
 mod listener;
 mod local;
 mod origin;
@@ -286,6 +287,12 @@ pub trait Feed: Send + 'static {
     /// the log, and not a trim of the log or of the stream that is read.
     fn is_gap(&self, _from: u64) -> bool {
         false
+    }
+
+    /// For a set of streams: the stream that the last [`FeedItem::Trimmed`] is about, whose `to` then
+    /// counts in that stream. `None` if the log was trimmed.
+    fn trimmed_stream(&self) -> Option<&str> {
+        None
     }
 }
 

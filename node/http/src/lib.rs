@@ -39,6 +39,7 @@ mod metrics;
 mod positions;
 mod query;
 mod read;
+mod read_source;
 mod request_headers;
 mod routes;
 mod stall_guard;
@@ -49,6 +50,7 @@ mod streams;
 mod tokens;
 mod topics;
 mod work;
+mod work_target;
 
 use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;

@@ -72,33 +72,3 @@ pub(crate) async fn group(by: &Admitted, parts: &Parts, name: &str) -> Result<Re
     let missing = Failure::refused(ErrorCode::NotFound, format!("the topic {topic:?} has no group {name:?}"));
     Ok(json_response(&json_group(&by.run(&DescribeGroups::One { topic, name }).await?.0.pop().ok_or(missing)?)))
 }
-
-/// `GET /v1/cursors?topic=T`: lists the cursors of all partitions, or of the one in `partition`.
-pub(crate) async fn cursors(by: &Admitted, topic: String, mut query: Query) -> Result<Response<Body>, HttpError> {
-    let only = query.number("partition")?;
-    if query.take("stream").or(query.take("lagging")).is_some() {
-        return Err(HttpError::usage("the parameter topic excludes stream and lagging"));
-    }
-    query.finish()?;
-    let mut partitions = by.run(&DescribePartitions(topic.clone())).await?;
-    partitions.retain(|it| only.is_none_or(|only| only == u64::from(it.partition)));
-    if let (Some(only), true) = (only, partitions.is_empty()) {
-        return Err(
-            Failure::refused(ErrorCode::NotFound, format!("the topic {topic:?} has no partition {only}")).into()
-        );
-    }
-    let mut lines = String::new();
-    for partition in partitions.into_iter().map(|it| it.partition) {
-        let (stream, mut after, mut more) = (Some(partition_name(&topic, partition)), None, true);
-        while more {
-            let mut page;
-            (page, more) = by.run(&DescribeCursors::List { stream: stream.clone(), after }).await?;
-            for mut cursor in page.iter().map(json_listed_cursor) {
-                cursor["partition"] = partition.into();
-                lines += &format!("{cursor}\n");
-            }
-            after = page.pop().map(|last| CursorName { stream: last.stream, name: last.name });
-        }
-    }
-    Ok(typed(LINES, full(lines)))
-}

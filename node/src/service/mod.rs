@@ -104,7 +104,8 @@ pub(crate) async fn start_server(context: &Arc<NodeContext>) -> Result<Server, S
     let server = Server::start_with_bulk(config, context.tls.clone(), service, bulk).await?;
     server.serve_forwarded(&context.forwarded_clients);
     let processors = std::thread::available_parallelism().map_or(1, usize::from);
-    if let Some(executor) = context.tcp_executor.get().filter(|_| processors <= ONE_THREAD_PROCESSORS_MAX) {
+    let is_small = processors <= ONE_THREAD_PROCESSORS_MAX && context.config.limits.port_threads == 1;
+    if let Some(executor) = context.tcp_executor.get().filter(|_| is_small) {
         server.serve_tcp_appends_on(executor.clone());
     }
     Ok(server)
@@ -166,6 +167,9 @@ impl Service for NodeService {
         let (from, feed) = if let Start::Stream { id, start, .. } = request.start {
             let Opened { from, feed } = streams::feed::open(&self.context, &caller, (id, start), &request).await?;
             (from, ClientFeed::Stream(Box::new(feed)))
+        } else if let Start::Set { set, start } = request.start.clone() {
+            let Opened { from, feed } = streams::set_feed::open(&self.context, &caller, (set, start), &request).await?;
+            (from, ClientFeed::Set(Box::new(feed)))
         } else {
             caller.check_unrestricted("read the whole log")?;
             let Opened { from, feed } = subscriptions::open(&self.context, request).await?;

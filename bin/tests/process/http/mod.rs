@@ -14,6 +14,8 @@ mod requests;
 mod rights;
 mod shares;
 mod stream_reads;
+mod stream_sets;
+mod topic_work;
 mod topics;
 mod work;
 
