@@ -26,6 +26,7 @@ pub mod keys;
 pub mod locks;
 mod members;
 pub mod operation;
+pub mod partitioner;
 pub mod receipts;
 pub mod record_fields;
 pub mod record_meta;

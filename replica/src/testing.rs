@@ -32,6 +32,11 @@ pub(crate) struct TestNode {
 impl TestNode {
     /// Creates a cluster of `nodes` and starts its leader.
     pub(crate) fn start(disk: &SimDisk, nodes: u64, now: Now) -> TestNode {
+        TestNode::start_at_level(disk, nodes, now, NEWEST_LEVEL)
+    }
+
+    /// [`TestNode::start`] with software that supports only `feature_level`.
+    pub(crate) fn start_at_level(disk: &SimDisk, nodes: u64, now: Now, feature_level: u32) -> TestNode {
         let member = |id| Member {
             id,
             name: format!("n{id}"),
@@ -40,7 +45,7 @@ impl TestNode {
             incarnation: [1; 16],
             role: MemberRole::Voter,
         };
-        let members = Members { nodes: (1..=nodes).map(member).collect(), feature_level: NEWEST_LEVEL };
+        let members = Members { nodes: (1..=nodes).map(member).collect(), feature_level };
         let body = Body::from_chunks(vec![members.encode().expect("small").into()]);
         let spec = HeaderSpec { kind: Kind::Membership, term: 1, index: 1, base_offset: 0, count: 0, timestamp_ms: 0 };
         let crc = body.crc();
@@ -67,7 +72,8 @@ impl TestNode {
         let reader = wal.reader();
         let frames = (restored.next_index()..=recovered.last_index)
             .map(|index| Ok::<_, Box<dyn std::error::Error>>(reader.frame(index)?));
-        let replica = Replica::new(config, &restored, frames, now).expect("a whole log");
+        let mut replica = Replica::new(config, &restored, frames, now).expect("a whole log");
+        replica.knows_level(replica.feature_level());
         let (jobs, answers, written) = (VecDeque::new(), Vec::new(), Vec::new());
         let mut node = TestNode { replica, wal, now, jobs, answers, written };
         while !node.replica.leads() {

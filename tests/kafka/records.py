@@ -9,6 +9,7 @@ import ssl
 import urllib.request
 
 import fetch
+import keys
 import wire
 from harness import NODES, equal, require
 from wire import Record, batch, one, only
@@ -85,6 +86,7 @@ def check_records(test):
 
     listed = wire.leader(test, topic).call("Metadata", topics=None)["topics"]
     equal([(entry["name"], len(entry["partitions"])) for entry in listed], [(topic, 2)], "the listed topics")
+    keys.compare_copies(test, records)
     cluster.graven("stream", "create", "json", "--type", "application/json")
     equal(
         [produce("json", [Record(value)])[0] for value in (b"{}", b"{", None)],

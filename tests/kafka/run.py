@@ -20,6 +20,7 @@ import examples
 import fetch
 import groups
 import harness
+import keys
 import programs
 import protocol
 import records
@@ -31,6 +32,7 @@ CHECKS = {
     "mutations": (protocol.check_mutations,),
     "pipeline": (delivery.check_pipeline,),
     "records": (records.check_records,),
+    "partitioner": (keys.check_partitioner, fetch.java),
     "backlog": (records.check_backlog,),
     "reset": (records.check_reset,),
     "groups": (groups.check_groups,),

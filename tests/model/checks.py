@@ -4,12 +4,10 @@ import base64
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from model import ADMIN, Caller, Stream, serial_of
+from model import ADMIN, Caller, Stream, headers_of, serial_of
 from ports import Port, Reply, wire
 from rules import Rule, equal, patiently, require
 from world import World, audit, request
-
-HEADERS = ((b"origin", b"model"),)
 
 
 class Seen(NamedTuple):
@@ -21,8 +19,11 @@ class Seen(NamedTuple):
 def seen_in(line: Any) -> Seen:
     """Decodes a record in the JSON of the command line and of HTTP."""
     payload = line["text"].encode() if "text" in line else base64.b64decode(line["base64"])
-    key = line.get("kafka", {}).get("key")
-    return Seen(line["offset"], payload, key.encode() if key else None)
+    key = line["key"].encode() if "key" in line else None
+    headers = tuple((name.encode(), value.encode()) for name, value in line.get("headers", ()))
+    if "cut" not in line:
+        equal(headers, headers_of(key), Rule.SAME, f"the headers at offset {line['offset']}")
+    return Seen(line["offset"], payload, key)
 
 
 def describe(world: World, name: str) -> Any:
@@ -94,7 +95,7 @@ def read_kafka(world: World, caller: Caller, stream: Stream, start: int | None) 
         if reply.code == "out_of_range":
             return None
         for record in wire.unbatch(reply.fields["records"]) if reply.is_done else ():
-            equal(record.headers, HEADERS if record.key else (), Rule.SAME, f"headers in {stream.name}")
+            equal(record.headers, headers_of(record.key), Rule.SAME, f"headers in {stream.name}")
             records.append(Seen(record.offset, record.value, record.key))
     return records
 

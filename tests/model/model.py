@@ -12,8 +12,15 @@ from random import Random
 
 # Failures after which a record becomes a dead letter.
 ATTEMPTS = 2
-# Upper bound of the metadata of a record from the Kafka port.
+# Upper bound of the metadata of a record with a key, apart from its header's value.
 KAFKA_META_BYTES = 80
+# Records with this key have headers above 64 KiB.
+LARGE_KEY, LARGE_HEADER = b"key1", b"x" * 66_000
+
+
+def headers_of(key: bytes | None) -> tuple[tuple[bytes, bytes], ...]:
+    """The headers of a record, which follow from its key."""
+    return ((b"origin", LARGE_HEADER if key == LARGE_KEY else b"model"),) if key else ()
 
 
 @dataclass(frozen=True)
@@ -67,7 +74,7 @@ class Record:
     @property
     def stored_bytes(self) -> int:
         """Upper bound of the size that counts for `--keep-bytes`."""
-        return self.size + 16 + (KAFKA_META_BYTES if self.key else 0)
+        return self.size + 16 + sum(KAFKA_META_BYTES + len(value) for _, value in headers_of(self.key))
 
 
 def serial_of(payload: bytes) -> int:

@@ -2,25 +2,34 @@
 //!
 //! A reading thread fills a [`Queue`] with batches of records, a task sends them, and [`Run`]
 //! receives the acknowledgements in input order. However the command ends, the log contains a
-//! prefix of the input, and the command reports which records were acknowledged.
+//! prefix of the input, or each partition of a topic a prefix of its records. The command reports
+//! which records were acknowledged.
 
+use std::ffi::OsString;
 use std::io::IsTerminal;
+use std::os::unix::ffi::OsStrExt as _;
 use std::path::PathBuf;
 use std::pin::pin;
-use std::sync::Arc;
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use clap::Args;
-use graven_net::client::{Ack, AckStream, AppendError, AppendOptions, AppendSender, Client};
+use clap::{Args, ValueEnum};
+use graven_net::client::{
+    Ack, AckStream, AppendError, AppendOptions, AppendSender, Appender, Batch, Client, TopicWriter,
+};
 use graven_net::task;
 use graven_net::task::JoinHandle;
 use graven_node::handle::is_json_type;
+use graven_node::render::input::{InputFormat, JsonPointer};
 use graven_protocol::audit::AUDIT_LEVEL;
+use graven_protocol::partitioner::FindPartitions;
 use graven_protocol::receipts::{IssueReceipt, RECEIPT_RECORDS_MAX};
-use serde::Serialize;
-use serde_json::{Value, json};
+use graven_protocol::record_fields::{Headers, RecordFields};
+use graven_protocol::topics::partition_name;
+use serde_json::Value;
 
 use super::Global;
+use super::acknowledged::{Acknowledged, Destination};
 use super::context::{self, Signals};
 use super::error::{CliResult, ErrorCode, Failure, Outcome};
 use super::input::{self, Grouping, Queue, Split};
@@ -29,7 +38,9 @@ use super::progress::{BYTES, Progress};
 
 /// Append records: the lines of files or of stdin
 #[derive(Debug, Args)]
-#[command(after_help = "Examples:\n  graven append /etc/services\n  tail -f app.log | graven append --acks")]
+#[command(
+    after_help = "Examples:\n  graven append /etc/services\n  tail -f app.log | graven append --acks\n  graven append --topic orders --key-from /customer orders.jsonl"
+)]
 pub(crate) struct Append {
     /// The files to read; stdin if omitted or `-`
     #[arg(value_name = "FILE")]
@@ -55,9 +66,33 @@ pub(crate) struct Append {
     /// Append to this stream, which is created if it does not exist; the offsets are its own
     #[arg(long, value_name = "NAME")]
     stream: Option<String>,
+    /// Append to this topic, each record to the partition of its key; atomic for each partition
+    #[arg(long, value_name = "NAME", conflicts_with = "stream")]
+    topic: Option<String>,
+    /// Append to this partition of the topic, whatever the keys are
+    #[arg(long, value_name = "N", requires = "topic", conflicts_with = "stream")]
+    partition: Option<u32>,
+    /// Give each record this key
+    #[arg(long, allow_negative_numbers = true)]
+    key: Option<OsString>,
+    /// Take each record's key from its JSON, for example /customer/id
+    #[arg(long, value_name = "POINTER", value_parser = JsonPointer::parse, conflicts_with_all = ["key", "chunk"])]
+    key_from: Option<JsonPointer>,
+    /// Give each record this header; may be repeated
+    #[arg(long = "header", value_name = "NAME=VALUE")]
+    headers: Vec<OsString>,
+    /// raw (the input is the payloads) or json (lines as `graven read --format json` prints them)
+    #[arg(long, value_enum, default_value = "raw", hide_possible_values = true)]
+    format: Format,
     /// Append only while the lock with this fence is held: $GRAVEN_FENCE under `graven lock`
     #[arg(long, value_name = "FENCE", value_parser = parse_fence)]
     lock: Option<u64>,
+}
+
+#[derive(Debug, Clone, Copy, ValueEnum)]
+enum Format {
+    Raw,
+    Json,
 }
 
 fn parse_fence(text: &str) -> Result<u64, String> {
@@ -74,16 +109,20 @@ fn parse_chunk(text: &str) -> Result<usize, String> {
 
 impl Append {
     pub(crate) fn run(&self, global: &Global) -> CliResult {
+        let format = self.input_format()?;
+        if self.destination() == Destination::Topic && (self.expect.is_some() || self.receipt) {
+            return Err(Failure::usage("with --topic, --expect and --receipt need --partition"));
+        }
         // Opens all files before connecting, so that a mistyped file name fails before any record
         // is sent.
         let sources = input::open_all(&self.files)?;
         if (self.files.is_empty() || self.files == [PathBuf::from("-")]) && std::io::stdin().is_terminal() {
             out::note(global, "each line typed is a record; Ctrl-D ends");
         }
-        context::block_on(global, self.append(global, sources))
+        context::block_on(global, self.append(global, sources, format))
     }
 
-    async fn append(&self, global: &Global, sources: Vec<input::Source>) -> CliResult {
+    async fn append(&self, global: &Global, sources: Vec<input::Source>, format: InputFormat) -> CliResult {
         let nothing = |failure: Failure| failure.with("acknowledged", Value::Null);
         let mut signals = Signals::install()?;
         let client = signals.interrupt(context::connect(global)).await.map_err(nothing)?;
@@ -100,15 +139,9 @@ impl Append {
         if self.receipt {
             signals.interrupt(check_receipts(&client)).await.map_err(nothing)?;
         }
-        let appender = async {
-            Ok(match &self.stream {
-                Some(name) => client.stream(name).appender().await?,
-                None => client.appender().await?,
-            })
-        };
-        let appender = signals.interrupt(appender).await.map_err(nothing)?;
-        let takes_json = signals.interrupt(self.takes_json(&client)).await.map_err(nothing)?;
-        let cut = if takes_json { cut.for_json() } else { cut };
+        let (appender, route) = signals.interrupt(self.open(&client)).await.map_err(nothing)?;
+        let takes_json = signals.interrupt(self.inspect(&client, global)).await.map_err(nothing)?;
+        let cut = if takes_json || !matches!(format, InputFormat::Raw(_)) { cut.for_json() } else { cut };
         let (sender, acks) = appender.split();
         let under_lock = async {
             match self.lock {
@@ -118,14 +151,18 @@ impl Append {
         };
         let options = signals.interrupt(under_lock).await.map_err(nothing)?;
         let size = sources.iter().map(|source| source.size).sum::<Option<u64>>();
-        let queue = Queue::start(sources, cut, Grouping { records: self.batch, max_record_bytes: limit })?;
-        let sending = task::spawn(send(Arc::clone(&queue), sender, AppendOptions { expect: self.expect, ..options }));
+        let queue = Queue::start(sources, cut, format, Grouping { records: self.batch, max_record_bytes: limit })?;
+        let (partitions, sent) = mpsc::channel();
+        let sender = Sender { queue: Arc::clone(&queue), sender, route, partitions };
+        let sending = task::spawn(sender.run(AppendOptions { expect: self.expect, ..options }));
         let mut run = Run {
             out: Out::stdout()?,
-            acknowledged: Acknowledged::default(),
+            acknowledged: Acknowledged::new(self.destination()),
+            destination: self.destination(),
+            sent,
             progress: Progress::new(global, size, BYTES),
             acks: self.acks,
-            receipts: self.receipt.then(|| (client.clone(), self.stream.clone())),
+            receipts: self.receipt.then(|| (client.clone(), self.only_stream())),
             json: global.json,
         };
         let result = run.follow(acks, sending, &queue, &mut signals, global.timeout).await;
@@ -145,10 +182,71 @@ impl Append {
         }
     }
 
-    /// Whether the records go to a stream that takes only JSON values.
-    async fn takes_json(&self, client: &Client) -> CliResult<bool> {
-        let Some(name) = &self.stream else { return Ok(false) };
-        Ok(client.stream(name).info().await?.is_some_and(|info| is_json_type(&info.attributes.content_type)))
+    /// Opens the appender, and creates the stream or topic if necessary.
+    async fn open(&self, client: &Client) -> CliResult<(Appender, Route)> {
+        Ok(match (&self.stream, &self.topic, self.partition) {
+            (Some(name), ..) => (client.stream(name).appender().await?, Route::Fixed(0)),
+            (_, Some(name), Some(number)) => {
+                (client.topic_writer(name).partition(number).await?.appender().await?, Route::Fixed(number))
+            }
+            (_, Some(name), None) => {
+                let topic = client.topic_writer(name);
+                (topic.partition(0).await?.appender().await?, Route::ByKey(topic))
+            }
+            (None, None, _) => (client.appender().await?, Route::Fixed(0)),
+        })
+    }
+
+    /// Whether the records go to a stream that takes only JSON values. Also tells the user if
+    /// `--stream` names a part of a topic.
+    async fn inspect(&self, client: &Client, global: &Global) -> CliResult<bool> {
+        let Some(name) = self.stream.as_ref().or(self.topic.as_ref()) else { return Ok(false) };
+        let found = match client.run(&FindPartitions { topic: name.clone(), skip: u32::MAX }).await {
+            // An older leader does not know the request.
+            Err(error) if error.code() == ErrorCode::Usage => {
+                client.stream(name).info().await?.map(|info| (info.attributes.content_type, 1))
+            }
+            found => found?.map(|found| (found.content_type, found.count)),
+        };
+        let (content_type, count) = found.unwrap_or_default();
+        if count > 1 && self.stream.is_some() {
+            let advice = "--stream appends only to partition 0, --topic to the partition of each key";
+            out::note(global, format_args!("{name} has {count} partitions; {advice}"));
+        }
+        Ok(is_json_type(&content_type))
+    }
+
+    fn input_format(&self) -> CliResult<InputFormat> {
+        let mut headers = Headers::default();
+        for header in self.headers.iter().map(|header| header.as_bytes()) {
+            let wrong = || Failure::usage(format!("--header {:?} is not NAME=VALUE", String::from_utf8_lossy(header)));
+            let at = memchr::memchr(b'=', header).ok_or_else(wrong)?;
+            headers.push(&header[..at], Some(&header[at + 1..]));
+        }
+        let key = self.key.as_ref().map(|key| key.as_bytes().to_vec().into());
+        let has_others = key.is_some() || !headers.is_empty() || self.whole || self.chunk.is_some();
+        match (self.format, &self.key_from) {
+            (Format::Raw, None) => Ok(InputFormat::Raw(RecordFields { key, headers, is_null: false })),
+            (Format::Raw, Some(pointer)) => Ok(InputFormat::KeyFrom(pointer.clone(), headers)),
+            (Format::Json, None) if !has_others => Ok(InputFormat::Json),
+            (Format::Json, _) => Err(Failure::usage(
+                "with --format json each line is a record with its own key and headers; leave out --key, --key-from, \
+                 --header, --whole and --chunk",
+            )),
+        }
+    }
+
+    fn destination(&self) -> Destination {
+        match (&self.topic, self.partition) {
+            (None, _) => Destination::LogOrStream,
+            (Some(_), Some(_)) => Destination::Partition,
+            (Some(_), None) => Destination::Topic,
+        }
+    }
+
+    /// The stream of all records, if they share one.
+    fn only_stream(&self) -> Option<String> {
+        self.stream.clone().or_else(|| Some(partition_name(self.topic.as_ref()?, self.partition?)))
     }
 }
 
@@ -162,16 +260,53 @@ async fn check_receipts(client: &Client) -> CliResult {
     Err(Failure::new(ErrorCode::Unavailable, message))
 }
 
-async fn send(queue: Arc<Queue>, mut sender: AppendSender, mut options: AppendOptions) -> Result<(), Halted> {
-    while let Some(batch) = queue.take().await.map_err(Halted::Input)? {
-        let sent = sender.send_with(batch, options).await;
-        options.expect = None;
-        if let Err(error) = sent {
-            queue.stop();
-            return Err(Halted::Sending(error));
+/// Where the records go.
+enum Route {
+    /// To the log or the stream that the appender was opened for, which is this partition.
+    Fixed(u32),
+    /// To the partitions of their keys.
+    ByKey(TopicWriter),
+}
+
+/// The task that sends the queued batches.
+struct Sender {
+    queue: Arc<Queue>,
+    sender: AppendSender,
+    route: Route,
+    /// The partition of each batch, in the order of their acknowledgements. The appender's limits
+    /// on batches in flight and on unread acknowledgements bound it.
+    partitions: mpsc::Sender<u32>,
+}
+
+impl Sender {
+    async fn run(mut self, mut options: AppendOptions) -> Result<(), Halted> {
+        while let Some(batch) = self.queue.take().await.map_err(Halted::Input)? {
+            let sent = self.send(batch, options).await;
+            options.expect = None;
+            if let Err(error) = sent {
+                self.queue.stop();
+                return Err(Halted::Sending(error));
+            }
+        }
+        Ok(())
+    }
+
+    async fn send(&mut self, batch: Batch, options: AppendOptions) -> Result<(), AppendError> {
+        // Nobody receives the partitions once the command is ending.
+        match &self.route {
+            Route::Fixed(partition) => {
+                let _ = self.partitions.send(*partition);
+                self.sender.send_with(batch, options).await
+            }
+            Route::ByKey(topic) => {
+                for (partition, stream, batch) in topic.split(batch).await? {
+                    let _ = self.partitions.send(partition);
+                    self.sender.send_to(&stream, batch, options).await?;
+                }
+                Ok(())
+            }
         }
     }
-    Ok(())
 }
 
 enum Halted {
@@ -182,6 +317,9 @@ enum Halted {
 struct Run {
     out: Out,
     acknowledged: Acknowledged,
+    destination: Destination,
+    /// The partitions of the batches that are not acknowledged yet.
+    sent: mpsc::Receiver<u32>,
     progress: Progress,
     acks: bool,
     /// With `--receipt`: the client, and the stream if there is one.
@@ -243,7 +381,8 @@ impl Run {
     }
 
     async fn on_ack(&mut self, ack: &Ack, queue: &Queue) -> CliResult {
-        self.acknowledged.add(ack);
+        let partition = self.sent.try_recv().map_err(|_| Failure::internal("an acknowledgement has no batch"))?;
+        self.acknowledged.add(partition, ack);
         let records = self.acknowledged.records;
         self.progress.show(queue.bytes_read(), format_args!("{records} records acknowledged"));
         if let Some((client, stream)) = &self.receipts {
@@ -258,53 +397,8 @@ impl Run {
         if !self.acks {
             return Ok(());
         }
-        let mut call = Acknowledged::default();
-        call.add(ack);
+        let mut call = Acknowledged::new(self.destination);
+        call.add(partition, ack);
         call.print(&mut self.out, self.json)
-    }
-}
-
-/// The offsets and number of acknowledged records, of one batch or of the whole input so far.
-#[derive(Default, Serialize)]
-struct Acknowledged {
-    first: Option<u64>,
-    last: Option<u64>,
-    records: u64,
-    term: Option<u64>,
-}
-
-impl Acknowledged {
-    fn add(&mut self, ack: &Ack) {
-        self.first.get_or_insert(ack.first);
-        self.last = Some(ack.last);
-        self.records += ack.records;
-        self.term = Some(ack.term);
-    }
-
-    /// Prints the acknowledged offsets as `FIRST..LAST` or as JSON. The text form prints nothing if
-    /// no record was acknowledged.
-    fn print(&self, out: &mut Out, json: bool) -> CliResult {
-        match (self.first, self.last) {
-            _ if json => out.json(self),
-            (Some(first), Some(last)) => out.line(&format!("{first}..{last}")),
-            _ => Ok(()),
-        }
-    }
-
-    /// Adds the acknowledged offsets to the error that ended the command, so that the user knows
-    /// which records are stored.
-    fn add_to(&self, failure: Failure) -> Failure {
-        let (value, text) = match (self.first, self.last) {
-            (Some(first), Some(last)) => (
-                json!({"first": first, "last": last, "records": self.records}),
-                format!("acknowledged before that: {first}..{last} ({} records)", self.records),
-            ),
-            _ => (Value::Null, "nothing was acknowledged".to_owned()),
-        };
-        let mut failure = failure.with("acknowledged", value);
-        if let Failure::Error(error) = &mut failure {
-            error.message = format!("{}; {text}", error.message);
-        }
-        failure
     }
 }

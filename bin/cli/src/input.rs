@@ -12,8 +12,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use graven_frame::MAX_META_BYTES;
 use graven_net::client::Batch;
 use graven_net::text_file;
+use graven_node::render::input::InputFormat;
+use graven_protocol::record_meta::limited_bytes;
 use rustix::io::Errno;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::sync::Notify;
@@ -35,7 +38,7 @@ pub(crate) enum Split {
 }
 
 impl Split {
-    /// The split for a stream that takes only JSON values.
+    /// The split for input that must be JSON.
     pub(crate) fn for_json(self) -> Split {
         match self {
             Split::Lines => Split::JsonLines,
@@ -124,6 +127,7 @@ pub(crate) struct Queue {
     arrived: Notify,
     bytes_read: AtomicU64,
     grouping: Grouping,
+    format: InputFormat,
 }
 
 #[derive(Default)]
@@ -151,19 +155,28 @@ const LARGE_CALL_BYTES: usize = 16 << 20;
 /// next input is read.
 const WAITING_BYTES: usize = 4 << 20;
 const RECORD_OVERHEAD: usize = graven_frame::RECORD_HEADER_BYTES;
+/// A line of `read --format json` is at most this many times as large as its record: it has the
+/// headers three times, and the JSON of a tiny one is ten times its size.
+const JSON_GROWTH_MAX: usize = 24;
 /// With `--batch`: how long a batch that is not full waits for more records. The documentation
 /// promises at most 20 ms.
 const LINGER: Duration = Duration::from_millis(10);
 
 impl Queue {
     /// Starts the reading thread.
-    pub(crate) fn start(sources: Vec<Source>, split: Split, grouping: Grouping) -> CliResult<Arc<Queue>> {
+    pub(crate) fn start(
+        sources: Vec<Source>,
+        split: Split,
+        format: InputFormat,
+        grouping: Grouping,
+    ) -> CliResult<Arc<Queue>> {
         let queue = Arc::new(Queue {
             state: Mutex::default(),
             room: Condvar::new(),
             arrived: Notify::new(),
             bytes_read: AtomicU64::new(0),
             grouping,
+            format,
         });
         let feeding = Arc::clone(&queue);
         std::thread::Builder::new()
@@ -241,7 +254,9 @@ impl Queue {
 
     fn feed(&self, mut source: Source, split: Split) -> Result<(), Halt> {
         let limit = self.grouping.max_record_bytes;
-        let mut splitter = Splitter::new(split, limit);
+        let is_json = matches!(self.format, InputFormat::Json);
+        let mut splitter =
+            Splitter::new(split, if is_json { JSON_GROWTH_MAX * (limit + MAX_META_BYTES) } else { limit });
         loop {
             let room = splitter.room();
             let read = match source.reader.read(room) {
@@ -253,15 +268,24 @@ impl Queue {
                 }
             };
             self.bytes_read.fetch_add(read as u64, Ordering::Relaxed);
-            let mut state = self.wait_for_room()?;
-            let result = if read == 0 {
-                splitter.finish(|record| self.push(&mut state, record))
-            } else {
-                splitter.advance(read, |record| self.push(&mut state, record))
+            let mut state = Some(self.wait_for_room()?);
+            let push = |input: &[u8]| {
+                // With large headers on each record, one read may yield any number of bytes.
+                if state.take_if(|state| state.bytes >= WAITING_BYTES + LARGE_CALL_BYTES).is_some() {
+                    self.arrived.notify_one();
+                    state = self.wait_for_room().ok();
+                }
+                state.as_mut().map_or(Ok(()), |state| self.push(state, input))
             };
+            let result = if read == 0 { splitter.finish(push) } else { splitter.advance(read, push) };
             drop(state);
             self.arrived.notify_one();
-            result.map_err(|TooLarge { size }| Halt::Failed(too_large(&source.name, size, limit)))?;
+            result.map_err(|unfit| {
+                Halt::Failed(match unfit {
+                    Unfit::TooLarge { size } => too_large(&source.name, size, limit),
+                    Unfit::Invalid(why) => invalid(&source.name, splitter.pieces, &why),
+                })
+            })?;
             if read == 0 {
                 return Ok(());
             }
@@ -276,8 +300,13 @@ impl Queue {
         if state.stopped { Err(Halt::Stopped) } else { Ok(state) }
     }
 
-    fn push(&self, state: &mut State, record: &[u8]) -> Result<(), TooLarge> {
-        let cost = record.len() + RECORD_OVERHEAD;
+    fn push(&self, state: &mut State, input: &[u8]) -> Result<(), Unfit> {
+        let Some((meta, payload)) = self.format.record(input).map_err(Unfit::Invalid)? else { return Ok(()) };
+        let size = limited_bytes(meta.len(), payload.len());
+        if size > self.grouping.max_record_bytes {
+            return Err(Unfit::TooLarge { size });
+        }
+        let cost = meta.len() + payload.len() + RECORD_OVERHEAD;
         let (most_records, most_bytes) = match self.grouping.records {
             Some(records) => (records, LARGE_CALL_BYTES),
             None => (u32::MAX, CALL_BYTES),
@@ -288,7 +317,7 @@ impl Queue {
             state.batches.push_back(Open { batch: Batch::new(), records: 0, bytes: 0, since: Instant::now() });
         }
         if let Some(open) = state.batches.back_mut() {
-            open.batch.push(record).map_err(|_| TooLarge { size: record.len() })?;
+            open.batch.push_with_meta(meta, payload).map_err(|_| Unfit::TooLarge { size })?;
             open.records += 1;
             open.bytes += cost;
             state.bytes += cost;
@@ -309,10 +338,15 @@ fn too_large(name: &str, size: usize, limit: usize) -> Failure {
     Failure::new(ErrorCode::TooLarge, message).with("limit", limit).with("size_at_least", size)
 }
 
-/// The error for a record above the size limit. All earlier records have been passed on.
+fn invalid(name: &str, line: u64, why: &str) -> Failure {
+    Failure::usage(format!("line {line} of {name} {why}; it and all later records were not sent")).with("line", line)
+}
+
+/// Why a piece of input is no record. All earlier records have been passed on.
 #[derive(Debug, PartialEq, Eq)]
-struct TooLarge {
-    size: usize,
+enum Unfit {
+    TooLarge { size: usize },
+    Invalid(String),
 }
 
 /// Splits a stream of bytes into records, in a buffer that grows up to the largest record.
@@ -323,6 +357,8 @@ struct Splitter {
     filled: usize,
     /// Index of the first byte in `buffer` that has not been searched for a newline yet.
     searched: usize,
+    /// The number of complete pieces so far, including blank lines.
+    pieces: u64,
 }
 
 /// Initial size of the read buffer. A file fills it in one read, and a pipe returns at most 64 KiB.
@@ -330,7 +366,7 @@ const READ_BYTES: usize = 256 << 10;
 
 impl Splitter {
     fn new(split: Split, limit: usize) -> Splitter {
-        Splitter { split, limit, buffer: vec![0; READ_BYTES], filled: 0, searched: 0 }
+        Splitter { split, limit, buffer: vec![0; READ_BYTES], filled: 0, searched: 0, pieces: 0 }
     }
 
     /// The free part of the buffer, to read into. Never empty.
@@ -345,7 +381,7 @@ impl Splitter {
 
     /// Accounts for `read` new bytes in the buffer, and calls `each` for every record that is now
     /// complete.
-    fn advance(&mut self, read: usize, mut each: impl FnMut(&[u8]) -> Result<(), TooLarge>) -> Result<(), TooLarge> {
+    fn advance(&mut self, read: usize, mut each: impl FnMut(&[u8]) -> Result<(), Unfit>) -> Result<(), Unfit> {
         self.filled += read;
         let mut start = 0;
         match self.split {
@@ -368,12 +404,12 @@ impl Splitter {
         self.buffer.copy_within(start..self.filled, 0);
         self.filled -= start;
         self.searched = self.filled;
-        if self.filled > self.limit { Err(TooLarge { size: self.filled }) } else { Ok(()) }
+        if self.filled > self.limit { Err(Unfit::TooLarge { size: self.filled }) } else { Ok(()) }
     }
 
     /// Passes the rest of the input to `each` as the last record. With [`Split::Whole`] it may be
     /// empty.
-    fn finish(&mut self, mut each: impl FnMut(&[u8]) -> Result<(), TooLarge>) -> Result<(), TooLarge> {
+    fn finish(&mut self, mut each: impl FnMut(&[u8]) -> Result<(), Unfit>) -> Result<(), Unfit> {
         if self.filled > 0 || matches!(self.split, Split::Whole | Split::JsonWhole) {
             self.emit(0, self.filled, &mut each)?;
         }
@@ -383,13 +419,14 @@ impl Splitter {
     }
 
     fn emit(
-        &self,
+        &mut self,
         start: usize,
         end: usize,
-        each: &mut impl FnMut(&[u8]) -> Result<(), TooLarge>,
-    ) -> Result<(), TooLarge> {
+        each: &mut impl FnMut(&[u8]) -> Result<(), Unfit>,
+    ) -> Result<(), Unfit> {
+        self.pieces += 1;
         if end - start > self.limit {
-            return Err(TooLarge { size: end - start });
+            return Err(Unfit::TooLarge { size: end - start });
         }
         let record = &self.buffer[start..end];
         match self.split {
@@ -406,7 +443,7 @@ mod tests {
 
     /// Runs a splitter over `input`, fed in pieces of `step` bytes. Returns the records and the
     /// result.
-    fn split(how: Split, limit: usize, input: &[u8], step: usize) -> (Vec<Vec<u8>>, Result<(), TooLarge>) {
+    fn split(how: Split, limit: usize, input: &[u8], step: usize) -> (Vec<Vec<u8>>, Result<(), Unfit>) {
         let mut splitter = Splitter::new(how, limit);
         let mut found = Vec::new();
         let mut rest = input;

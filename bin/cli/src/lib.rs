@@ -37,6 +37,7 @@ macro_rules! subcommands {
     };
 }
 
+mod acknowledged;
 mod append;
 mod arguments;
 mod audit;

@@ -7,7 +7,7 @@ use graven_protocol::append::Ack;
 use super::batch::{Batch, IntoBatch};
 use super::session::{Conditions, Session, Unread};
 use super::streams::StreamMark;
-use super::{AppendError, AppendOptions, Inner};
+use super::{AppendError, AppendOptions, Inner, NamedStream};
 
 /// Appends batches without waiting for each acknowledgement. Made by
 /// [`Client::appender`](super::Client::appender).
@@ -147,6 +147,20 @@ impl AppendSender {
     /// As [`Appender::send`].
     pub async fn send_with(&mut self, batch: impl IntoBatch, options: AppendOptions) -> Result<(), AppendError> {
         self.sending.send(batch, options).await
+    }
+
+    /// Sends a batch to `stream` instead of the appender's own destination. The batches of all
+    /// streams share one order, and one failure closes the appender for all.
+    ///
+    /// # Errors
+    /// As [`Appender::send`].
+    pub async fn send_to(
+        &mut self,
+        stream: &NamedStream,
+        batch: Batch,
+        options: AppendOptions,
+    ) -> Result<(), AppendError> {
+        self.sending.send_to(Some(&stream.mark().await?), batch, options).await
     }
 
     /// The number of batches that were passed to `send` and are not acknowledged yet; at most 256.

@@ -132,7 +132,8 @@ impl Batch {
         batch
     }
 
-    fn note(&mut self, meta: impl AsRef<[u8]>, payload: impl AsRef<[u8]>) {
+    /// Adds a record. If it does not fit, the append reports that.
+    pub(super) fn note(&mut self, meta: impl AsRef<[u8]>, payload: impl AsRef<[u8]>) {
         if self.overflow.is_none()
             && let Err(cause) = self.push_with_meta(meta, payload)
         {

@@ -33,7 +33,7 @@
 //! | `keys` | the key-value store |
 //! | `locks`, `lease` | locks, elections, and their sessions |
 //! | `call`, `send_once` | operations, calls to embedded programs; non-idempotent requests |
-//! | `streams` | named streams |
+//! | `streams`, `topic_writer`, `record` | named streams, appends to topics, keys and headers |
 //! | `snapshot`, `cursor` | named snapshots and cursors |
 //! | `tokens`, `status` | access tokens, status reports |
 
@@ -81,6 +81,7 @@ pub use self::record::{AsRecord, IntoRecord, NewRecord};
 pub use self::snapshots::{SnapshotItem, SnapshotReader};
 pub use self::streams::NamedStream;
 pub use self::subscription::{Item, Record, Records, RecordsIter, SubscribeOptions, Subscription};
+pub use self::topic_writer::TopicWriter;
 pub use self::work::{Task, Work, WorkOptions};
 pub use self::work_cursor::StreamCursor;
 use crate::task;
@@ -112,6 +113,7 @@ mod status;
 mod streams;
 mod subscription;
 mod tokens;
+mod topic_writer;
 mod work;
 mod work_cursor;
 

@@ -294,7 +294,13 @@ impl NamedStream {
         }
     }
 
-    async fn mark(&self) -> Result<StreamMark, Failure> {
+    /// Binds a new handle to the stream with this id, so that no append creates a stream.
+    pub(super) fn with_id(self, id: u64) -> NamedStream {
+        let _ = self.shared.id.set(id);
+        self
+    }
+
+    pub(super) async fn mark(&self) -> Result<StreamMark, Failure> {
         let open = async || Ok::<u64, Failure>(self.open(StreamAttributes::default()).await?.0);
         // Reported as refused, even if the stream may have been created: no records were sent.
         let refused = |failure| Failure { outcome: graven_protocol::Outcome::Refused, ..failure };

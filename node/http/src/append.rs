@@ -1,27 +1,32 @@
-//! `POST /v1/log`: appends the records of one body atomically.
+//! `POST /v1/log`: appends the records of one body atomically, to the log or to a [`Target`].
 //!
 //! An append whose outcome is unknown is retried only with an `Idempotency-Key`, by which the
 //! leader detects duplicates.
 
-use graven_frame::{Group, GroupBuilder, GroupHeaderSpec, MAX_GROUP_BYTES, RecordError};
+use graven_frame::{Group, GroupBuilder, GroupHeaderSpec, MAX_GROUP_BYTES, RECORD_HEADER_BYTES, RecordError};
 use graven_net::server::{Ack, Caller, ErrorCode, Failure};
+use graven_net::text_file;
 use graven_node::handle::{Admitted, Again, client_error};
+use graven_node::render::input::InputFormat;
 use graven_protocol::audit::AUDIT_LEVEL;
+use graven_protocol::partitioner::partition_for_key;
 use graven_protocol::receipts::{IssueReceipt, RECEIPT_RECORDS_MAX};
+use graven_protocol::record_fields::RecordFields;
+use graven_protocol::record_meta::limited_bytes;
 use graven_replica::Rejection;
 use graven_replica::append::idempotency_keys::{KEY_BIT, has_key};
 use hyper::Response;
 use hyper::body::Incoming;
 use hyper::header::CONTENT_LENGTH;
 use hyper::http::request::Parts;
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use ring::digest::{Context, SHA256};
 
+use super::HttpPort;
+use super::append_target::Target;
 use super::body::{Body, BodyLimit, LINES, json_response};
 use super::errors::HttpError;
 use super::query::Query;
 use super::request_headers::{check_storable, media_type};
-use super::{HttpPort, streams};
 
 pub(crate) async fn answer(
     port: &HttpPort,
@@ -30,47 +35,112 @@ pub(crate) async fn answer(
     body: &mut Option<Incoming>,
 ) -> Result<Response<Body>, HttpError> {
     by.may_write()?;
-    let node = &by.node;
-    let mut query = Query::of(parts)?;
-    let expected_offset = query.number("expect")?;
-    let lock = query.number("lock")?;
-    let wants_receipt = wants_receipt(by, &mut query)?;
-    if let Some(stream) = query.take("stream") {
-        let path = utf8_percent_encode(&stream, PATH_ESCAPES);
-        return Err(HttpError::usage(format!("POST to {}{path} to append to the stream {stream:?}", streams::PATH)));
-    }
+    let (mut query, key) = Query::with_bytes(parts, "key")?;
+    let (target, request) = (Target::of(&mut query)?, LogAppend::of(by, parts, &mut query, key)?);
     query.finish()?;
+    if let Some(target) = &target {
+        target.check(by, &request)?;
+    }
     check_storable(parts)?;
-    let record_bytes = node.config().limits.max_record_bytes;
-    let is_lines = media_type(parts) == LINES;
     let is_empty = body.as_ref().is_none_or(hyper::body::Body::is_end_stream);
     if is_empty && !parts.headers.contains_key(CONTENT_LENGTH) {
         return Err(HttpError::usage("the request has no body, so there is no record to append"));
     }
-    let key = idempotency_key(parts)?;
-    let limit = if is_lines { REQUEST_LIMIT } else { BodyLimit { bytes: record_bytes, of: RECORD_LIMIT_OF } };
+    let one_record = BodyLimit { bytes: request.record_bytes, of: RECORD_LIMIT_OF };
+    let limit = if request.is_lines { REQUEST_LIMIT } else { one_record };
     let received = port.bodies.receive(by, parts, body, limit).await?;
-    let fence = match lock {
-        Some(fence) => Some(node.under_lock(fence).await?),
+    if let Some(target) = &target {
+        return Box::pin(target.append(by, &request, &received.bytes)).await;
+    }
+    let fence = match request.lock {
+        Some(fence) => Some(by.node.under_lock(fence).await?),
         None => None,
     };
-    let mut spec = GroupHeaderSpec { expected_offset, fence, ..GroupHeaderSpec::default() };
-    if let Some(key) = key {
-        set_idempotency_key(&mut spec, &by.caller, key, None, &received.bytes, is_lines);
-    }
-    let group = if is_lines {
-        group(lines(&received.bytes), record_bytes, spec)?
-    } else {
-        group(std::iter::once(&received.bytes[..]), record_bytes, spec)?
-    };
-    if wants_receipt {
+    let spec = GroupHeaderSpec { fence, ..request.spec(by, None, &received.bytes) };
+    let group = request.records(&received.bytes, false, (1, 0))?[0].finish(spec);
+    if request.wants_receipt {
         check_receipt_size(&group)?;
     }
     let ack = append(by, &group, false).await?;
-    if wants_receipt {
-        return receipt(by, None, &ack).await;
+    if request.wants_receipt { receipt(by, None, &ack).await } else { Ok(offsets(&ack)) }
+}
+
+/// The parameters and headers of a `POST /v1/log`, apart from its [`Target`].
+pub(crate) struct LogAppend<'a> {
+    pub(crate) expected_offset: Option<u64>,
+    pub(crate) lock: Option<u64>,
+    pub(crate) wants_receipt: bool,
+    pub(crate) idempotency_key: Option<&'a [u8]>,
+    format: InputFormat,
+    /// Whether each line of the body is a record, as opposed to the whole body.
+    is_lines: bool,
+    record_bytes: usize,
+}
+
+impl<'a> LogAppend<'a> {
+    fn of(by: &Admitted, parts: &'a Parts, query: &mut Query, key: Option<Vec<u8>>) -> Result<Self, HttpError> {
+        let format = match (query.take("format").as_deref(), key) {
+            (None | Some("raw"), key) => {
+                InputFormat::Raw(RecordFields { key: key.map(Into::into), ..Default::default() })
+            }
+            (Some("json"), None) => InputFormat::Json,
+            (Some("json"), Some(_)) => return Err(HttpError::usage("with format=json each line has its own key")),
+            (Some(other), _) => return Err(HttpError::usage(format!("format is {other:?}, it must be raw or json"))),
+        };
+        Ok(LogAppend {
+            expected_offset: query.number("expect")?,
+            lock: query.number("lock")?,
+            wants_receipt: wants_receipt(by, query)?,
+            idempotency_key: idempotency_key(parts)?,
+            is_lines: matches!(format, InputFormat::Json) || media_type(parts) == LINES,
+            format,
+            record_bytes: by.node.config().limits.max_record_bytes,
+        })
     }
-    Ok(json_response(&format_args!("{{\"first\":{},\"last\":{}}}", ack.first, ack.last)))
+
+    /// The expected offset and the idempotency key of an append of `body` to the log or to `stream`.
+    pub(crate) fn spec(&self, by: &Admitted, stream: Option<u64>, body: &[u8]) -> GroupHeaderSpec {
+        let mut spec = GroupHeaderSpec { expected_offset: self.expected_offset, ..GroupHeaderSpec::default() };
+        let Some(key) = self.idempotency_key else { return spec };
+        set_idempotency_key(&mut spec, &by.caller, key, stream, body, self.is_lines);
+        // The same body makes other records with another key or format.
+        let (name, value): (&[u8], &[u8]) = match &self.format {
+            InputFormat::Raw(RecordFields { key: None, .. }) => return spec,
+            InputFormat::Raw(RecordFields { key: Some(key), .. }) => (b"key=", key),
+            _ => (b"format=", b"json"),
+        };
+        spec.sequence = spec.sequence.map(|records| digest(&[&records.to_le_bytes(), name, value]).max(1));
+        spec
+    }
+
+    /// Encodes the records of `body`, in one builder for each of `partitions`. Those without a key
+    /// go to the partition `keyless`. With `is_json`, blank lines are skipped.
+    pub(crate) fn records(
+        &self,
+        body: &[u8],
+        is_json: bool,
+        (partitions, keyless): (u32, u32),
+    ) -> Result<Vec<GroupBuilder>, HttpError> {
+        let is_json = is_json || matches!(self.format, InputFormat::Json);
+        let (mut builders, mut count, mut bytes) = (vec![GroupBuilder::new(); partitions as usize], 0, 0);
+        let inputs = lines(if self.is_lines { body } else { &[] }).chain((!self.is_lines).then_some(body));
+        for (line, input) in (1..).zip(inputs) {
+            let Some(input) = (if is_json { text_file::json_line(input) } else { Some(input) }) else { continue };
+            let invalid = |why| Failure::refused(ErrorCode::Usage, format!("line {line} {why}")).with("line", line);
+            let Some((meta, payload)) = self.format.record(input).map_err(invalid)? else { continue };
+            let key = if partitions > 1 { RecordFields::of(&meta).key } else { None };
+            let partition = key.map_or(keyless, |key| partition_for_key(&key, partitions));
+            push(&mut builders[partition as usize], count, (&meta, &payload), self.record_bytes)?;
+            (count, bytes) = (count + 1, bytes + RECORD_HEADER_BYTES + meta.len() + payload.len());
+            check_group_size(bytes)?;
+        }
+        if count == 0 { Err(no_records()) } else { Ok(builders) }
+    }
+}
+
+/// The usual answer to an append.
+pub(crate) fn offsets(ack: &Ack) -> Response<Body> {
+    json_response(&format_args!("{{\"first\":{},\"last\":{}}}", ack.first, ack.last))
 }
 
 /// Reads `?receipt=true`. Fails before the append if the cluster cannot give one.
@@ -139,7 +209,7 @@ pub(crate) fn set_idempotency_key(
 
 /// The first 8 bytes of a SHA-256. With a weaker hash, a caller could construct a key that collides
 /// with another caller's.
-fn digest(parts: &[&[u8]]) -> u64 {
+pub(crate) fn digest(parts: &[&[u8]]) -> u64 {
     let mut context = Context::new(&SHA256);
     for part in parts {
         context.update(part);
@@ -169,7 +239,6 @@ const KEYS_WAIT_SECONDS: u32 = 30;
 pub(crate) const REQUEST_LIMIT: BodyLimit = BodyLimit { bytes: MAX_GROUP_BYTES, of: "one request may append" };
 const RECORD_LIMIT_OF: &str =
     "a record may have (max_record_bytes); with Content-Type application/x-ndjson each line is a record";
-const PATH_ESCAPES: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/').remove(b'-').remove(b'_').remove(b'.').remove(b'~');
 
 /// Splits a body into lines. Only LF ends a line, and the last line may lack it.
 fn lines(body: &[u8]) -> impl Iterator<Item = &[u8]> {
@@ -192,30 +261,40 @@ pub(crate) fn group<'a>(
     spec: GroupHeaderSpec,
 ) -> Result<Group, HttpError> {
     let mut builder = GroupBuilder::new();
-    let too_large = |message: String, limit: usize| {
-        HttpError::from(Failure::refused(ErrorCode::TooLarge, message).with("limit", limit as u64))
-    };
     for (at, record) in records.enumerate() {
-        if record.len() > record_bytes {
-            let message =
-                format!("record {at} has {} bytes, the limit is {record_bytes} (max_record_bytes)", record.len());
-            return Err(too_large(message, record_bytes));
-        }
-        match builder.push(&[], record) {
-            Ok(()) => {}
-            Err(RecordError::GroupFull { limit, .. }) => {
-                let message = format!(
-                    "the records take more than {limit} bytes, including a few bytes for each; send fewer at once"
-                );
-                return Err(too_large(message, limit));
-            }
-            Err(cause) => return Err(too_large(cause.to_string(), record_bytes)),
-        }
+        push(&mut builder, at, (&[], record), record_bytes)?;
     }
-    if builder.count() == 0 {
-        return Err(HttpError::usage("the body is empty, so there is no record to append"));
+    if builder.count() == 0 { Err(no_records()) } else { Ok(builder.finish(spec)) }
+}
+
+/// Adds record `at` of a request to `builder`, if it is within the limits.
+fn push(builder: &mut GroupBuilder, at: usize, (meta, payload): (&[u8], &[u8]), limit: usize) -> Result<(), Failure> {
+    let size = limited_bytes(meta.len(), payload.len());
+    if size > limit {
+        return Err(too_large(format!("record {at} has {size} bytes, the limit is {limit} (max_record_bytes)"), limit));
     }
-    Ok(builder.finish(spec))
+    match builder.push(meta, payload) {
+        Err(RecordError::GroupFull { size, .. }) => check_group_size(size),
+        pushed => pushed.map_err(|cause| too_large(cause.to_string(), limit)),
+    }
+}
+
+pub(crate) fn check_group_size(bytes: usize) -> Result<(), Failure> {
+    if bytes <= MAX_GROUP_BYTES {
+        return Ok(());
+    }
+    let message = format!(
+        "the records take more than {MAX_GROUP_BYTES} bytes, including a few bytes for each; send fewer at once"
+    );
+    Err(too_large(message, MAX_GROUP_BYTES))
+}
+
+fn too_large(message: String, limit: usize) -> Failure {
+    Failure::refused(ErrorCode::TooLarge, message).with("limit", limit as u64)
+}
+
+fn no_records() -> HttpError {
+    HttpError::usage("the body is empty, so there is no record to append")
 }
 
 #[cfg(test)]

@@ -112,6 +112,17 @@ impl HttpError {
         if self.headers.is_empty() { Ok(self.failure) } else { Err(self) }
     }
 
+    /// Marks the error as that of a request which may be stored in part. `stored` tells of that part.
+    pub(crate) fn after(mut self, stored: &str) -> HttpError {
+        self.failure.outcome = Outcome::Unknown;
+        self.failure.message = format!("{}; {stored}", self.failure.message);
+        self
+    }
+
+    pub(crate) fn is_refused(&self) -> bool {
+        self.failure.outcome == Outcome::Refused
+    }
+
     pub(crate) fn is_not_found(&self) -> bool {
         self.failure.code == ErrorCode::NotFound
     }

@@ -27,6 +27,7 @@
 
 mod access;
 mod append;
+mod append_target;
 mod body;
 mod connections;
 mod errors;

@@ -20,6 +20,14 @@ impl Query {
         parse_pairs(parts.uri.query().unwrap_or_default()).map(Query)
     }
 
+    /// Like [`Query::of`], but returns the parameter `name` apart, as bytes that need not be UTF-8.
+    pub(crate) fn with_bytes(parts: &Parts, name: &str) -> Result<(Query, Option<Vec<u8>>), HttpError> {
+        let mut pairs: Vec<&str> = parts.uri.query().unwrap_or_default().split('&').collect();
+        let found = pairs.iter().position(|pair| pair.split('=').next() == Some(name)).map(|at| pairs.remove(at));
+        let value = found.map(|pair| pair.get(name.len() + 1..).unwrap_or_default().replace('+', " "));
+        Ok((Query(parse_pairs(&pairs.join("&"))?), value.map(|value| percent_decode_str(&value).collect())))
+    }
+
     /// Adds the parameters of a form in the body, as `curl -d ttl=1m` sends them.
     ///
     /// # Errors

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use graven_net::server::{Caller, ErrorCode, Failure, Role};
+use graven_protocol::partitioner::FindPartitions;
 use graven_protocol::{archive, audit, keys, operation, receipts, stream_retention, tokens, topics, work};
 
 use super::audit::audited;
@@ -17,6 +18,7 @@ use crate::refused::Refused;
 
 /// The handler of each client operation, by the name that identifies it on the wire.
 static OPERATIONS: &[Entry] = &[
+    entry::<FindPartitions>(),
     entry::<archive::ArchiveRange>(),
     entry::<audit::ReadAudit>(),
     entry::<audit::RecordEvent>(),

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use graven_net::server::{Caller, ErrorCode, Failure};
 use graven_net::tls::Access;
+use graven_protocol::partitioner::{FindPartitions, FoundPartitions};
 use graven_protocol::stream_retention::{CreateStream, StreamChanges, StreamRetention};
 use graven_protocol::streams::StreamAttributes;
 use graven_protocol::topics::{ChangeTopic, CreateTopic};
@@ -59,6 +60,22 @@ impl Execute for ChangeTopic {
         let attributes = StreamAttributes { ttl_seconds: ttl_seconds.flatten(), ..StreamAttributes::default() };
         check(&attributes, StreamRetention { keep: keep.unwrap_or_default(), keep_bytes: keep_bytes.flatten() })?;
         submit(context, caller, TopicCommand::Change(self)).await.map(drop)
+    }
+}
+
+impl Execute for FindPartitions {
+    const CHECKS_SCOPE: bool = true;
+
+    async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<Option<FoundPartitions>, Refused> {
+        caller.check_stream(&self.topic, Access::Read)?;
+        read_index(context).await?;
+        let find = move |replica: &Replica| {
+            let topic = replica.streams().named(&self.topic).filter(|topic| !topic.info.is_dropped)?;
+            let (content_type, count) = (topic.info.attributes.content_type.clone(), topic.partitions());
+            let ids = (self.skip..count).map(|number| Some(replica.streams().partition(topic, number)?.info.id));
+            Some(FoundPartitions { id: topic.info.id, content_type, count, ids: ids.collect::<Option<_>>()? })
+        };
+        Ok(look(context, find).await?)
     }
 }
 

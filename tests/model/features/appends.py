@@ -2,8 +2,8 @@
 
 from dataclasses import dataclass, field
 
-from checks import HEADERS, describe, seen_in
-from model import ADMIN, Caller, Record, Stream
+from checks import describe, seen_in
+from model import ADMIN, Caller, Record, Stream, headers_of
 from ports import Port, Reply, wire
 from rules import Rule, equal
 from world import Expect, World, request
@@ -76,7 +76,7 @@ def append_kafka(world: World, caller: Caller, stream: Stream, records: list[Rec
         producers, key = world.state(Producers).by_caller, (caller, world.restores)
         producer = producers.setdefault(key, Producer(next(world.serials)))
         expect.is_idempotent, expect.rule = True, Rule.ONCE
-    batch = [wire.Record(record.payload, record.key, HEADERS) for record in records]
+    batch = [wire.Record(record.payload, record.key, headers_of(record.key)) for record in records]
     is_zipped = world.random.random() < 0.3
 
     def send() -> Reply:

@@ -10,6 +10,7 @@ mod locks;
 mod monitoring;
 mod page;
 mod preview;
+mod records;
 mod requests;
 mod rights;
 mod shares;

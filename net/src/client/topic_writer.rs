@@ -1,0 +1,162 @@
+//! Appends to a topic: each record goes to the partition of its key.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use graven_frame::GroupHeaderSpec;
+use graven_protocol::append::Ack;
+use graven_protocol::partitioner::{FindPartitions, FoundPartitions, missing_partition, partition_for_key};
+use graven_protocol::record_fields::RecordFields;
+use graven_protocol::streams::StreamAttributes;
+use graven_protocol::topics::partition_name;
+use graven_protocol::{ErrorCode, Failure, Outcome};
+use tokio::sync::Mutex as AsyncMutex;
+use tokio::time::Instant;
+
+use super::{AppendError, Batch, Client, IntoBatch, NamedStream};
+use crate::task;
+
+/// Appends to a topic. Made by [`Client::topic_writer`].
+///
+/// A record with a key goes to the partition that Kafka's Java client would pick. The records
+/// without a key of one call share a partition, and the next call uses the next one. If the topic
+/// is dropped and created again, get a new writer.
+#[derive(Debug, Clone)]
+pub struct TopicWriter {
+    client: Client,
+    name: Arc<str>,
+    known: Arc<AsyncMutex<Known>>,
+}
+
+/// The topic as it was last looked up.
+#[derive(Debug)]
+struct Known {
+    /// The id of partition 0, and when it was asked for.
+    lookup: Option<(u64, Instant)>,
+    partitions: Vec<NamedStream>,
+    /// Selects the partition of the next records without a key.
+    turn: u32,
+}
+
+/// A call that begins this long after partitions were added uses them. It bounds the lookups of a
+/// busy writer to ten a second.
+const LOOKUP_AGE_MAX: Duration = Duration::from_millis(100);
+
+impl Client {
+    /// A writer of the topic with this name. Sends no request: the first append creates the topic,
+    /// with one partition, if necessary.
+    ///
+    /// ```no_run
+    /// # use graven_net::client::{Client, NewRecord};
+    /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
+    /// let orders = client.topic_writer("orders");
+    /// for (partition, ack) in orders.append([NewRecord::new("apples").key("alice")]).await? {
+    ///     println!("partition {partition}, offset {}", ack.first);
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn topic_writer(&self, name: &str) -> TopicWriter {
+        let known = Known { lookup: None, partitions: Vec::new(), turn: rand::random() };
+        TopicWriter { client: self.clone(), name: name.into(), known: Arc::new(AsyncMutex::new(known)) }
+    }
+}
+
+impl TopicWriter {
+    /// Appends `records`, atomically for each partition. Returns the partitions in ascending order,
+    /// each with its acknowledgement. Concurrent calls may be stored in any order.
+    ///
+    /// # Errors
+    /// As [`NamedStream::append`]. If only some partitions have stored their records, the outcome is
+    /// *unknown*; [`TopicWriter::split`] gives a result for each.
+    ///
+    /// # Cancel safety
+    /// As [`Client::append`].
+    pub async fn append(&self, records: impl IntoBatch) -> Result<Vec<(u32, Ack)>, AppendError> {
+        self.append_batch(records.into_batch()).await
+    }
+
+    async fn append_batch(&self, batch: Batch) -> Result<Vec<(u32, Ack)>, AppendError> {
+        let start = |(number, stream, batch): (u32, NamedStream, Batch)| {
+            (number, task::spawn(async move { stream.append(batch).await.map_err(AppendError::into_failure) }))
+        };
+        let appends: Vec<_> = self.split(batch).await?.into_iter().map(start).collect();
+        let (mut acks, mut failures) = (Vec::new(), Vec::new());
+        for (number, append) in appends {
+            match append.await.unwrap_or_else(|cause| Err(Failure::unknown(ErrorCode::Internal, cause.to_string()))) {
+                Ok(ack) => acks.push((number, ack)),
+                Err(failure) => failures.push(failure.with("partition", u64::from(number))),
+            }
+        }
+        let is_refused = acks.is_empty() && failures.iter().all(|failure| failure.outcome == Outcome::Refused);
+        match failures.into_iter().next() {
+            None => Ok(acks),
+            Some(failure) if is_refused => Err(failure.into()),
+            Some(failure) => Err(Failure { outcome: Outcome::Unknown, ..failure }.into()),
+        }
+    }
+
+    /// Divides `batch` among the partitions without appending it. Returns, in ascending order, each
+    /// partition that gets records: its number, its stream and those records.
+    /// [`AppendSender::send_to`](super::AppendSender::send_to) pipelines them in order.
+    ///
+    /// # Errors
+    /// As [`NamedStream::append`], always *refused*.
+    pub async fn split(&self, batch: Batch) -> Result<Vec<(u32, NamedStream, Batch)>, AppendError> {
+        let mut batch = batch.check(self.client.max_record_bytes())?;
+        let mut known = self.known.lock().await;
+        self.refresh(&mut known, true).await?;
+        if let [only] = &known.partitions[..] {
+            return Ok(vec![(0, only.clone(), batch)]);
+        }
+        known.turn = known.turn.wrapping_add(1);
+        let count = known.partitions.len() as u32;
+        let mut parts: Vec<Batch> = (0..count).map(|_| Batch::new()).collect();
+        for record in batch.seal(GroupHeaderSpec::default()).records() {
+            let meta = record.meta();
+            let number = RecordFields::of(&meta).key.map_or(known.turn % count, |key| partition_for_key(&key, count));
+            parts[number as usize].note(&meta, record.payload());
+        }
+        let parts = (0..).zip(&known.partitions).zip(parts).filter(|(_, part)| !part.is_empty());
+        Ok(parts.map(|((number, stream), part)| (number, stream.clone(), part)).collect())
+    }
+
+    /// The stream of one partition. Creates the topic only for partition 0.
+    ///
+    /// # Errors
+    /// `not_found`; otherwise as [`TopicWriter::split`].
+    pub async fn partition(&self, number: u32) -> Result<NamedStream, AppendError> {
+        let mut known = self.known.lock().await;
+        self.refresh(&mut known, number == 0).await?;
+        let stream = known.partitions.get(number as usize).cloned();
+        Ok(stream.ok_or_else(|| missing_partition(&self.name, number, known.partitions.len()))?)
+    }
+
+    /// Looks up partitions that were added, unless that was done a moment ago.
+    async fn refresh(&self, known: &mut Known, creates: bool) -> Result<(), Failure> {
+        if known.lookup.is_some_and(|(_, asked)| asked.elapsed() < LOOKUP_AGE_MAX) {
+            return Ok(());
+        }
+        let (asked, skip) = (Instant::now(), known.partitions.len() as u32);
+        let find = FindPartitions { topic: self.name.to_string(), skip };
+        let mut found = self.client.inner.run(&find).await?;
+        if found.is_none() && known.lookup.is_none() && creates {
+            // Reported as refused, even if the topic may have been created: no records were sent.
+            let created = self.client.stream(&self.name).create(StreamAttributes::default()).await;
+            created.map_err(|error| Failure { outcome: Outcome::Refused, ..error.into_failure() })?;
+            found = self.client.inner.run(&find).await?;
+        }
+        let is_same = |found: &FoundPartitions| known.lookup.is_none_or(|(id, _)| id == found.id);
+        let Some(FoundPartitions { id, ids, .. }) = found.filter(is_same) else {
+            return Err(match known.lookup {
+                Some(_) => Failure::refused(ErrorCode::NotFound, format!("the topic {:?} was dropped", self.name)),
+                None => missing_partition(&self.name, 0, 0),
+            });
+        };
+        let stream = |(number, id)| self.client.stream(&partition_name(&self.name, number)).with_id(id);
+        known.partitions.extend((skip..).zip(ids).map(stream));
+        known.lookup = Some((id, asked));
+        Ok(())
+    }
+}

@@ -1,0 +1,215 @@
+//! `POST /v1/log` with `stream` or `topic`: finds the partitions, and appends atomically to each.
+
+use futures_util::future::join_all;
+use graven_frame::{Group, GroupHeaderSpec};
+use graven_net::server::{Ack, Failure, Outcome, Request, Response as Answer};
+use graven_net::tls::Access;
+use graven_node::handle::{Admitted, client_error, is_json_type};
+use graven_protocol::partitioner::{FindPartitions, missing_partition};
+use graven_protocol::streams::{STREAM_BIT, StreamAttributes, StreamHead};
+use graven_protocol::topics::partition_name;
+use graven_replica::Rejection;
+use graven_replica::append::idempotency_keys::KEY_BIT;
+use hyper::Response;
+use serde_json::json;
+
+use super::append::{LogAppend, append, check_group_size, check_receipt_size, digest, offsets, receipt};
+use super::body::{Body, json_response};
+use super::errors::HttpError;
+use super::query::Query;
+
+/// The stream or topic of an append.
+pub(crate) struct Target {
+    name: String,
+    kind: Kind,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    Stream,
+    Partition(u32),
+    Topic,
+}
+
+/// The streams among which a request's records are divided.
+struct Streams {
+    /// Partition number and stream id: of all partitions for a topic, otherwise of one.
+    ids: Vec<(u32, u64)>,
+    is_json: bool,
+}
+
+/// The records of a request for one partition.
+struct Part {
+    partition: u32,
+    group: Group,
+}
+
+impl Target {
+    /// Removes `stream`, `topic` and `partition`. `None` for an append outside of streams.
+    pub(crate) fn of(query: &mut Query) -> Result<Option<Target>, HttpError> {
+        let number = |text: &str| text.parse().map_err(|_| format!("{text:?} is not the number of a partition"));
+        let (name, kind) = match (query.take("stream"), query.take("topic"), query.parsed("partition", number)?) {
+            (None, None, None) => return Ok(None),
+            (Some(name), None, None) => (name, Kind::Stream),
+            (None, Some(name), partition) => (name, partition.map_or(Kind::Topic, Kind::Partition)),
+            _ => return Err(HttpError::usage("an append takes either `stream`, or `topic` and maybe `partition`")),
+        };
+        Ok(Some(Target { name, kind }))
+    }
+
+    /// Refuses the request before its body is read, if the caller or the conditions do not fit.
+    pub(crate) fn check(&self, by: &Admitted, request: &LogAppend<'_>) -> Result<(), HttpError> {
+        by.caller.check_stream(&self.name, Access::Write)?;
+        if self.kind == Kind::Topic && (request.expected_offset.is_some() || request.wants_receipt) {
+            return Err(HttpError::usage("with `topic`, `expect` and `receipt` need `partition`"));
+        }
+        // A stream's head encodes "no lock" as 0, so the leader would skip the check.
+        if request.lock == Some(0) { Err(client_error(Rejection::LockLost).into()) } else { Ok(()) }
+    }
+
+    pub(crate) async fn append(
+        &self,
+        by: &Admitted,
+        request: &LogAppend<'_>,
+        body: &[u8],
+    ) -> Result<Response<Body>, HttpError> {
+        // A stream is looked up in this node's possibly stale state first, to save a round trip.
+        if self.kind == Kind::Stream
+            && let Some(info) = by.cached_stream(&self.name).await?.filter(|info| !info.is_dropped)
+        {
+            let streams = Streams { ids: vec![(0, info.id)], is_json: is_json_type(&info.attributes.content_type) };
+            match self.append_to(by, &streams, request, body).await {
+                Err(error) if error.is_not_found() && error.is_refused() => {}
+                answered => return answered,
+            }
+        }
+        let streams = match self.find(by).await? {
+            Some(streams) => streams,
+            None => self.create(by, request, body).await?,
+        };
+        self.append_to(by, &streams, request, body).await
+    }
+
+    /// Looks up the streams, linearizably, so that partitions which were added are used at once.
+    async fn find(&self, by: &Admitted) -> Result<Option<Streams>, Failure> {
+        let Some(found) = by.run(&FindPartitions { topic: self.name.clone(), skip: 0 }).await? else { return Ok(None) };
+        let ids = match self.kind {
+            Kind::Stream => vec![(0, found.id)],
+            Kind::Partition(number) => {
+                let missing = || missing_partition(&self.name, number, found.ids.len());
+                vec![(number, *found.ids.get(number as usize).ok_or_else(missing)?)]
+            }
+            Kind::Topic => (0..).zip(found.ids).collect(),
+        };
+        Ok(Some(Streams { ids, is_json: is_json_type(&found.content_type) }))
+    }
+
+    /// Creates a stream without partitions, unless the request is invalid.
+    async fn create(&self, by: &Admitted, request: &LogAppend<'_>, body: &[u8]) -> Result<Streams, HttpError> {
+        if let Kind::Partition(number @ 1..) = self.kind {
+            return Err(missing_partition(&self.name, number, 0).into());
+        }
+        request.records(body, false, (1, 0))?;
+        let (name, attributes) = (self.name.clone(), StreamAttributes::default());
+        // Reported as refused, even if the stream may have been created: no records were sent.
+        let created = by.request(&Request::CreateStream { name, attributes, is_closed: false, source: None }).await;
+        match created.map_err(|failure| Failure { outcome: Outcome::Refused, ..failure })? {
+            Answer::StreamOpened { .. } => {
+                Ok(self.find(by).await?.ok_or_else(|| missing_partition(&self.name, 0, 0))?)
+            }
+            other => Err(Failure::unexpected(&other).into()),
+        }
+    }
+
+    async fn append_to(
+        &self,
+        by: &Admitted,
+        streams: &Streams,
+        request: &LogAppend<'_>,
+        body: &[u8],
+    ) -> Result<Response<Body>, HttpError> {
+        let parts = self.parts(by, streams, request, body)?;
+        // With an idempotency key the first part goes alone. It fails if the key was used for
+        // another request, and then nothing may be stored.
+        let (first, others) = parts.split_at(usize::from(request.idempotency_key.is_some()));
+        let mut stored = Vec::new();
+        for parts in [first, others] {
+            let results = join_all(parts.iter().map(|part| append(by, &part.group, false))).await;
+            let mut errors = Vec::new();
+            for (part, result) in parts.iter().zip(results) {
+                match result {
+                    Ok(ack) => stored.push((part.partition, ack)),
+                    Err(error) => errors.push(error),
+                }
+            }
+            let is_refused = stored.is_empty() && errors.iter().all(HttpError::is_refused);
+            match errors.into_iter().next() {
+                Some(error) if is_refused || self.kind != Kind::Topic => return Err(error),
+                Some(error) => return Err(error.after(&describe(&stored))),
+                None => {}
+            }
+        }
+        match &stored[..] {
+            [(partition, ack)] if request.wants_receipt => {
+                receipt(by, Some(&partition_name(&self.name, *partition)), ack).await
+            }
+            [(_, ack)] if self.kind == Kind::Stream => Ok(offsets(ack)),
+            _ => Ok(topic_answer(&stored)),
+        }
+    }
+
+    /// Divides the request's records among `streams`. Returns at least one part.
+    fn parts(
+        &self,
+        by: &Admitted,
+        streams: &Streams,
+        request: &LogAppend<'_>,
+        body: &[u8],
+    ) -> Result<Vec<Part>, HttpError> {
+        let (count, spec) = (streams.ids.len() as u32, request.spec(by, Some(streams.ids[0].1), body));
+        // A retry must choose the same partition for the records without a key.
+        let keyless = spec.session.map_or_else(|| by.node.uptime().subsec_micros(), |session| session as u32);
+        let builders = request.records(body, streams.is_json, (count, keyless % count))?;
+        let mut parts = Vec::new();
+        for (&(partition, id), mut builder) in streams.ids.iter().zip(builders).filter(|(_, it)| it.count() > 0) {
+            let spec = if self.kind == Kind::Topic { spec_of_part(spec, parts.len(), count) } else { spec };
+            let (name, lock) = (partition_name(&self.name, partition), request.lock.unwrap_or_default());
+            let (group, mut meta) = (builder.finish(spec), StreamHead { name, lock, ..StreamHead::default() }.encode());
+            meta.extend(group.records().next().map(|first| first.meta()).unwrap_or_default());
+            let group = group.with_first_meta(&meta, Some(id | STREAM_BIT));
+            check_group_size(group.body().len())?;
+            if request.wants_receipt {
+                check_receipt_size(&group)?;
+            }
+            parts.push(Part { partition, group });
+        }
+        Ok(parts)
+    }
+}
+
+/// Derives an idempotency key for each part of an append to a topic. It depends on the part's
+/// position and not on its partition. So a retry after the topic has grown, which would divide the
+/// records differently, is refused as a reuse of the key instead of stored again.
+fn spec_of_part(spec: GroupHeaderSpec, position: usize, partitions: u32) -> GroupHeaderSpec {
+    let session = spec.session.map(|key| digest(&[&key.to_le_bytes(), &(position as u64).to_le_bytes()]) | KEY_BIT);
+    let sequence = spec.sequence.map(|records| digest(&[&records.to_le_bytes(), &partitions.to_le_bytes()]).max(1));
+    GroupHeaderSpec { session, sequence, ..spec }
+}
+
+fn describe(stored: &[(u32, Ack)]) -> String {
+    let range = |(partition, ack): &(u32, Ack)| format!("partition {partition}: {}..{}", ack.first, ack.last);
+    let ranges: Vec<_> = stored.iter().map(range).collect();
+    if ranges.is_empty() {
+        "nothing was acknowledged".to_owned()
+    } else {
+        format!("acknowledged: {}", ranges.join(", "))
+    }
+}
+
+/// The offsets in each partition. If there is only one, its fields are also at the top level.
+fn topic_answer(stored: &[(u32, Ack)]) -> Response<Body> {
+    let range = |(partition, ack): &(u32, Ack)| json!({"partition": partition, "first": ack.first, "last": ack.last});
+    let mut answer = if let [only] = stored { range(only) } else { json!({}) };
+    answer["partitions"] = stored.iter().map(range).collect();
+    json_response(&answer)
+}

@@ -1,0 +1,96 @@
+//! Choosing the partition of a record.
+
+use serde::{Deserialize, Serialize};
+
+use crate::access::Role;
+use crate::operation::{Operation, Semantics};
+use crate::{ErrorCode, Failure};
+
+/// The partition that the default partitioner of Kafka's Java client picks for `key`.
+///
+/// # Panics
+/// If `partitions` is 0.
+#[must_use]
+pub fn partition_for_key(key: &[u8], partitions: u32) -> u32 {
+    (murmur2(key) & 0x7FFF_FFFF) % partitions
+}
+
+/// MurmurHash2 with Kafka's seed.
+fn murmur2(bytes: &[u8]) -> u32 {
+    const M: u32 = 0x5BD1_E995;
+    let (words, tail) = bytes.as_chunks::<4>();
+    let mut hash = 0x9747_B28C ^ bytes.len() as u32;
+    for word in words {
+        let mixed = u32::from_le_bytes(*word).wrapping_mul(M);
+        hash = hash.wrapping_mul(M) ^ (mixed ^ (mixed >> 24)).wrapping_mul(M);
+    }
+    if !tail.is_empty() {
+        hash = (hash ^ tail.iter().rfold(0, |word, byte| word << 8 | u32::from(*byte))).wrapping_mul(M);
+    }
+    hash = (hash ^ (hash >> 13)).wrapping_mul(M);
+    hash ^ (hash >> 15)
+}
+
+/// Looks up what an append to a topic needs. Linearizable. The reply is `None` without such a topic.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the fields are named after their content")]
+pub struct FindPartitions {
+    pub topic: String,
+    /// The number of partitions whose ids the caller does not need.
+    pub skip: u32,
+}
+
+impl Operation for FindPartitions {
+    const NAME: &'static str = "topics.find";
+    const ROLE: Role = Role::Read;
+    const SEMANTICS: Semantics = Semantics::Read;
+    type Reply = Option<FoundPartitions>;
+}
+
+/// The reply to [`FindPartitions`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the fields are named after their content")]
+pub struct FoundPartitions {
+    /// The id of partition 0, which tells the topic from earlier ones with its name.
+    pub id: u64,
+    pub content_type: String,
+    pub count: u32,
+    /// The stream ids of the partitions from [`FindPartitions::skip`] on.
+    pub ids: Vec<u64>,
+}
+
+/// The failure for a partition that does not exist. `count` is 0 if its topic does not either.
+#[must_use]
+pub fn missing_partition(topic: &str, partition: u32, count: usize) -> Failure {
+    let message = match count {
+        0 => format!("there is no topic {topic:?}; create it with `graven stream create --partitions`"),
+        _ => format!("the topic {topic:?} has no partition {partition}; its last one is {}", count - 1),
+    };
+    Failure::refused(ErrorCode::NotFound, message).with("partitions", count as u64)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The hashes are those of `Utils.murmur2` in Kafka's Java client.
+    #[test]
+    fn keys_hash_as_in_the_java_client() {
+        let vectors: [(&[u8], i32); 9] = [
+            (b"", 275_646_681),
+            (b"a", -1_563_381_124),
+            (b"21", -973_932_308),
+            (b"abc", 479_470_107),
+            (b"\xff\x80\xfe", 957_058_525),
+            (b"key1", 28_543_940),
+            (b"foobar", -790_332_482),
+            (b"\xff\xfe\xfd\xfc\xfb", 524_068_735),
+            (b"a-little-bit-longer-string", -1_486_304_829),
+        ];
+        for (key, hash) in vectors {
+            assert_eq!(murmur2(key).cast_signed(), hash, "{key:?}");
+        }
+        // The sign bit is cleared. The absolute value would give 6, the unsigned one 5.
+        assert_eq!(partition_for_key(b"21", 7), 3);
+    }
+}
