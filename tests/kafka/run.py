@@ -20,6 +20,7 @@ import examples
 import fetch
 import groups
 import harness
+import keys
 import programs
 import protocol
 import records
@@ -33,6 +34,7 @@ CHECKS = {
     "pipeline": (delivery.check_pipeline,),
     "units": (units.check_units,),
     "records": (records.check_records,),
+    "partitioner": (keys.check_partitioner, fetch.java),
     "backlog": (records.check_backlog,),
     "reset": (records.check_reset,),
     "groups": (groups.check_groups,),
