@@ -66,8 +66,10 @@ const STALLED_MS: u64 = 600_000;
 
 fn group_stalled(group: &graven_protocol::topic_info::GroupInfo, found: &mut Found) {
     let graven_protocol::topic_info::GroupInfo { name, topic, lag, stalled_ms, uncommitted, .. } = group;
-    let mut what =
-        format!("the cursor {name} of {topic:?} has not moved for {} min, and {lag} records wait", stalled_ms / 60_000);
+    let mut what = format!(
+        "the cursor {name} of {topic:?} has not moved for {} min in a partition with records, and lags by {lag} in all",
+        stalled_ms / 60_000
+    );
     if *uncommitted > 0 {
         what += &format!("; it has no commit in {uncommitted} of the partitions");
     }
