@@ -150,6 +150,7 @@ fn measure(options: &Options) -> Result<()> {
         None => (options.brokers.as_ref().ok_or(USAGE)?, &options.pids),
     };
     let topic = Topic::create(broker, options.partitions)?;
+    Times::when_idle(pids);
     let (published, delivered, is_over) = Default::default();
     let ends = (0..options.partitions).map(|_| AtomicU64::new(0)).collect();
     let run = Run { options, topic, begun: Instant::now(), published, delivered, is_over, ends };
@@ -157,7 +158,7 @@ fn measure(options: &Options) -> Result<()> {
     live["publish_ms"] = json!({ "p50": run.published.percentile_ms(50), "p99": run.published.percentile_ms(99) });
     live["end_to_end_ms"] = json!({ "p50": run.delivered.percentile_ms(50), "p99": run.delivered.percentile_ms(99) });
 
-    let (before, tally) = (Times::now(pids), Tally::default());
+    let (before, tally) = (Times::when_idle(pids), Tally::default());
     in_parallel(&run, consume::lanes(&run, 1, &tally))?;
     let catch_up = Times::now(pids).since(&before, tally.count());
     println!("{}", json!({ "stored": run.published.count(), "live": live, "catch_up": catch_up }));

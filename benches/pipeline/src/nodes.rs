@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::io::{BufRead as _, BufReader};
 use std::process::{Child, Command, Stdio};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -13,6 +13,9 @@ use crate::{Result, rounded};
 
 /// The threads of which a node has one, however many processors there are.
 const SERIAL_THREADS: [&str; 2] = ["graven-protocol", "graven-log"];
+/// Processes count as idle if they use less than a twentieth of a processor for this long.
+const IDLE_FOR: Duration = Duration::from_millis(500);
+const IDLE_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// Three nodes of `graven dev`, stopped on drop.
 #[derive(Debug)]
@@ -65,6 +68,21 @@ pub(crate) struct Times {
 }
 
 impl Times {
+    /// The times once the processes are idle, or after [`IDLE_WAIT_MAX`]. A node prepares segments
+    /// after a start and after a load, which must not count for the next phase.
+    pub(crate) fn when_idle(pids: &[u32]) -> Times {
+        let (begun, mut before) = (Instant::now(), Times::now(pids));
+        let total = |times: &Times| Duration::from_nanos(times.threads.values().map(|(_, ns)| ns).sum());
+        loop {
+            std::thread::sleep(IDLE_FOR);
+            let after = Times::now(pids);
+            if total(&after) < total(&before) + IDLE_FOR / 20 || begun.elapsed() > IDLE_WAIT_MAX {
+                return after;
+            }
+            before = after;
+        }
+    }
+
     pub(crate) fn now(pids: &[u32]) -> Times {
         let thread = |(pid, tid): (u32, u32)| {
             let read = |file| fs::read_to_string(format!("/proc/{pid}/task/{tid}/{file}")).ok();
