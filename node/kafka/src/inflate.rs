@@ -142,7 +142,7 @@ mod tests {
             assert!(inflate(codec, &bytes, plain.len()).is_ok_and(|out| out == plain), "codec {codec}");
             let code = |bytes, limit| inflate(codec, bytes, limit).map(drop).map_err(Code::from);
             assert_eq!(code(&bytes, plain.len() - 1), Err(Code::MessageTooLarge), "codec {codec}");
-            assert_eq!(code(&bytes[..bytes.len() / 3], plain.len()), Err(Code::CorruptMessage), "codec {codec}");
+            assert_eq!(code(&bytes[..bytes.len() / 5], plain.len()), Err(Code::CorruptMessage), "codec {codec}");
         }
     }
 

@@ -32,8 +32,10 @@ impl Log {
             for append in 0..=entry % 7 {
                 log.append(NAMES[(entry * 5 + append * append) % 4], 1 + (entry + append) % 3);
             }
+            // Lets the wait of group commit pass.
+            log.node.pass(100);
             log.node.replica.flush(log.node.now);
-            log.node.settle();
+            log.node.pass(100);
         }
         log
     }
