@@ -102,7 +102,7 @@ fn old_client_gets_too_large(dev: &Dev, runtime: &Runtime, offset: u64) {
     ];
     runtime.block_on(async {
         let old = Attacker::new(host(1), crypto(ALPN, Some((&certificate, &key))));
-        let connection = old.client(SocketAddr::new(host(1), dev.base_port)).await.expect("connected");
+        let connection = old.client(SocketAddr::new(host(1), dev.base_port + 1)).await.expect("connected");
         for (kind, request) in requests {
             let answer = exchange(&connection, &[vec![kind as u8], request.expect("small")].concat()).await;
             // A backup's items follow its head, whose length is below 256.
