@@ -163,8 +163,8 @@ fn refusals_say_what_to_do_instead() {
     let dev = Dev::start(1, &["limits.max_record_bytes=1000"]);
     let log = dev.url(1, "/v1/log");
     let message = |reply: Reply| reply.json()["error"]["message"].as_str().expect("text").to_owned();
-    let elsewhere = message(curl(&[&dev.url(1, "/v1/log?stream=web+shop%2F1"), "-d", "x"]).expect(400));
-    assert!(elsewhere.contains("/v1/stream/web%20shop/1"), "{elsewhere}");
+    let vague = message(curl(&[&dev.url(1, "/v1/log?topic=orders&expect=0"), "-d", "x"]).expect(400));
+    assert!(vague.contains("need `partition`"), "{vague}");
     let too_large = message(curl(&[&log, "-d", &"x".repeat(1001)]).expect(413));
     assert!(too_large.contains("1000 bytes, the most that a record may have"), "{too_large}");
     for path in ["/v1/log", "/v1/keys/a", "/v1/locks/a", "/v1/stream/a", "/v1/status", "/livez"] {
