@@ -99,9 +99,12 @@ where
                 Err(_) => return Err(pool.timed_out(true)),
             }
         }
+        if Instant::now() < deadline {
+            pool.pause().await;
+        }
+        // An attempt after the deadline would hide the leader's reason behind a timeout.
         if Instant::now() >= deadline {
             return Err(refused.unwrap_or_else(|| pool.timed_out(false)));
         }
-        pool.pause().await;
     }
 }
