@@ -21,8 +21,6 @@ DIFFERENCES = {
     "changed timestamp type": ({0}, 40),
     # graven stores records uncompressed, so its limits apply to the inflated size.
     "inflated record": ({0}, 10),
-    # Keys and headers are the metadata of a record, which has at most 64 KiB.
-    "large key": ({0}, 10),
     # graven opens no fetch sessions.
     "fetch session opened": ({True}, False),
     # Each partition is on all voters, whatever the request says.

@@ -134,7 +134,7 @@ def bad_batches(p):
     p.expect(p.produce(values(b"a", b"b", zipped=True)), (0, 0), "gzip")
     p.expect(p.values(0), [b"a", b"b"], "records sent with gzip")
     p.differs("inflated record", p.produce(values(bytes(20 << 20), zipped=True))[0])
-    p.differs("large key", p.produce(batch([Record(b"v", bytes(70_000))]))[0])
+    p.expect(p.produce(batch([Record(b"v", bytes(70_000))]))[0], 0, "a large key")
 
 
 def acks(p):
