@@ -31,7 +31,8 @@ fn murmur2(bytes: &[u8]) -> u32 {
     hash ^ (hash >> 15)
 }
 
-/// Looks up what an append to a topic needs. Linearizable. The reply is `None` without such a topic.
+/// Looks up what an append to a topic needs. Linearizable. The reply is `None` if the topic does
+/// not exist.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct FindPartitions {

@@ -78,8 +78,8 @@ impl<'a> RecordFields<'a> {
     }
 }
 
-/// The first bytes of a dead letter's metadata.
-pub const DEAD_LETTER_START: &[u8] = b"{\"attempts\":";
+/// The first bytes of a dead letter's metadata, whose first fields are in alphabetical order.
+const DEAD_LETTER_START: &[u8] = b"{\"attempts\":";
 
 /// A record's headers, in their order. A name may occur several times.
 ///

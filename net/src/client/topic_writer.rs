@@ -68,8 +68,8 @@ impl TopicWriter {
     /// each with its acknowledgement. Concurrent calls may be stored in any order.
     ///
     /// # Errors
-    /// As [`NamedStream::append`]. If only some partitions have stored their records, the outcome is
-    /// *unknown*; [`TopicWriter::split`] gives a result for each.
+    /// As [`NamedStream::append`]. If only some partitions have stored their records, the outcome
+    /// is *unknown*; [`TopicWriter::split`] gives a result for each.
     ///
     /// # Cancel safety
     /// As [`Client::append`].

@@ -98,7 +98,7 @@ impl<'a> LogAppend<'a> {
         })
     }
 
-    /// The expected offset and the idempotency key of an append of `body` to the log or to `stream`.
+    /// The expected offset and the idempotency key for appending `body` to the log or to `stream`.
     pub(crate) fn spec(&self, by: &Admitted, stream: Option<u64>, body: &[u8]) -> GroupHeaderSpec {
         let mut spec = GroupHeaderSpec { expected_offset: self.expected_offset, ..GroupHeaderSpec::default() };
         let Some(key) = self.idempotency_key else { return spec };

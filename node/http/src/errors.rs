@@ -112,7 +112,7 @@ impl HttpError {
         if self.headers.is_empty() { Ok(self.failure) } else { Err(self) }
     }
 
-    /// Marks the error as that of a request which may be stored in part. `stored` tells of that part.
+    /// Marks the request as possibly stored in part. `stored` describes the acknowledged part.
     pub(crate) fn after(mut self, stored: &str) -> HttpError {
         self.failure.outcome = Outcome::Unknown;
         self.failure.message = format!("{}; {stored}", self.failure.message);

@@ -33,8 +33,8 @@ impl Frame {
         Frame::seal_requiring(if is_large { FEATURE_LARGE_META } else { 0 }, spec, prev, body, body_crc)
     }
 
-    /// Like [`Frame::seal`], for a caller that knows which feature bits the body requires. It spares
-    /// a pass over the records.
+    /// Like [`Frame::seal`], for a caller that knows which feature bits the body requires. It
+    /// spares a pass over the records.
     ///
     /// # Panics
     /// As [`Frame::seal`].

@@ -156,8 +156,8 @@ impl Group {
         *self.crc.get_or_init(|| self.body.crc())
     }
 
-    /// Whether a record's metadata exceeds [`MAX_META_BYTES`], so that a frame with this group needs
-    /// [`crate::FEATURE_LARGE_META`].
+    /// Whether a record's metadata exceeds [`MAX_META_BYTES`], so that a frame with this group
+    /// needs [`crate::FEATURE_LARGE_META`].
     #[must_use]
     pub fn has_large_meta(&self) -> bool {
         self.has_large_meta
