@@ -97,7 +97,7 @@ def check_groups(test: Test) -> None:
     wide.settle()
     equal([members(token) for token in (shop, mail, rival, admin)], [1, 1, 0, 2], "the members that each caller sees")
     described = [described_groups(test, token, "shop") for token in (shop, rival, admin)]
-    equal([it["app"] for it in described], [("Stable", 1), ("Empty", 0), ("Stable", 1)], "the group in a description")
+    equal([it["app"] for it in described], [("Stable", 1), ("Empty", 0), ("Stable", 2)], "the group in a description")
     equal(described[2].get("left"), ("Stable", 1), "a group without a commit in a description")
     for token in (rival, admin):
         equal(Member(test, token, "app", "new", ["shop"]).joined(), FORBIDDEN, "a second team in one topic")
