@@ -145,6 +145,11 @@ impl Admission {
         Decision::Accept(HandshakeSlot { admission: self.clone(), number, evicted })
     }
 
+    /// Waits until the handshakes that are queued now have begun.
+    pub(crate) async fn wait_for_queued(&self) {
+        drop(self.queue.lock().await);
+    }
+
     /// The number of handshakes admitted so far.
     pub(crate) fn admitted(&self) -> u64 {
         lock(&self.state).next

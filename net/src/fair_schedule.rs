@@ -9,8 +9,9 @@
 //! run and the socket was polled. A short task then waits for at most one long run, however many
 //! connections are busy. Total throughput stays the same.
 //!
-//! A single long run needs no permit: on a busy host any run may be preempted, and its connection
-//! would then queue behind all long-running ones.
+//! A saturated thread releases the permit only some hundred times a second. So two kinds of long
+//! runs need none: an isolated one, which was probably preempted, and the first [`FREE_POLLS`] of a
+//! task, in which its connection opens.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -94,6 +95,8 @@ pub(crate) struct FairTask {
     number: u64,
     /// One bit for each recent poll, set if it was long. The lowest bit is the last poll.
     long_polls: u8,
+    /// How many more long polls are not counted.
+    free_polls: u8,
 }
 
 impl FairTask {
@@ -102,7 +105,7 @@ impl FairTask {
         state.last_number += 1;
         let number = state.last_number;
         drop(state);
-        FairTask { task, schedule, number, long_polls: 0 }
+        FairTask { task, schedule, number, long_polls: 0, free_polls: FREE_POLLS }
     }
 }
 
@@ -123,7 +126,9 @@ impl Future for FairTask {
         }
         let begun = Instant::now();
         let polled = self.task.as_mut().poll(context);
-        self.long_polls = (self.long_polls << 1) | u8::from(begun.elapsed() > LONG);
+        let is_long = begun.elapsed() > LONG;
+        self.long_polls = (self.long_polls << 1) | u8::from(is_long && self.free_polls == 0);
+        self.free_polls = self.free_polls.saturating_sub(u8::from(is_long));
         polled
     }
 }
@@ -137,12 +142,32 @@ impl Drop for FairTask {
 /// A poll of a connection's task that takes longer than this counts as long. Handling one append
 /// takes 10 to 20 us; sending a full batch of packets takes 60 us and more.
 const LONG: Duration = Duration::from_micros(40);
+/// Enough on a slow host for the hellos, a session, and the appends before a client moves to TCP.
+const FREE_POLLS: u8 = 64;
 
 #[cfg(test)]
 mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
     use super::*;
+
+    /// A task that has used up its free polls.
+    fn aged(schedule: &Arc<FairSchedule>, task: Pin<Box<dyn Future<Output = ()> + Send>>) -> FairTask {
+        let mut task = FairTask::new(schedule.clone(), task);
+        task.free_polls = 0;
+        task
+    }
+
+    #[tokio::test]
+    async fn a_new_task_needs_no_permit() {
+        let (schedule, done) = (Arc::new(FairSchedule::default()), Arc::new(AtomicUsize::new(0)));
+        assert!(schedule.acquire(0, Waker::noop()));
+        let mut task = FairTask::new(schedule, Box::pin(work(1000, done.clone())));
+        for _ in 0..2 * FREE_POLLS {
+            let _ = Pin::new(&mut task).poll(&mut Context::from_waker(Waker::noop()));
+        }
+        assert_eq!(done.load(Ordering::Relaxed), usize::from(FREE_POLLS) + 2);
+    }
 
     /// Simulates a CPU-heavy task: `times` times, it spins for longer than [`LONG`], increments
     /// `done` and yields.
@@ -165,7 +190,7 @@ mod tests {
         let (schedule, done) = (Arc::new(FairSchedule::default()), Arc::new(AtomicUsize::new(0)));
         let mut tasks = tokio::task::JoinSet::new();
         for _ in 0..50 {
-            tasks.spawn(FairTask::new(schedule.clone(), Box::pin(work(10, done.clone()))));
+            tasks.spawn(aged(&schedule, Box::pin(work(10, done.clone()))));
         }
         let mut most = 0;
         // A task counts as long-running only after its second run.
@@ -193,8 +218,8 @@ mod tests {
                 panic!("on purpose");
             }
         };
-        let panics = tokio::spawn(FairTask::new(schedule.clone(), Box::pin(panics)));
-        let other = tokio::spawn(FairTask::new(schedule.clone(), Box::pin(work(20, done.clone()))));
+        let panics = tokio::spawn(aged(&schedule, Box::pin(panics)));
+        let other = tokio::spawn(aged(&schedule, Box::pin(work(20, done.clone()))));
         assert!(panics.await.is_err_and(|error| error.is_panic()));
         tokio::time::timeout(Duration::from_secs(60), other)
             .await
@@ -208,8 +233,8 @@ mod tests {
         let (schedule, done) = (Arc::new(FairSchedule::default()), Arc::new(AtomicUsize::new(0)));
         let mut tasks = tokio::task::JoinSet::new();
         for round in 0..100 {
-            let aborted = tasks.spawn(FairTask::new(schedule.clone(), Box::pin(work(1000, done.clone()))));
-            tasks.spawn(FairTask::new(schedule.clone(), Box::pin(work(3, done.clone()))));
+            let aborted = tasks.spawn(aged(&schedule, Box::pin(work(1000, done.clone()))));
+            tasks.spawn(aged(&schedule, Box::pin(work(3, done.clone()))));
             for _ in 0..round % 7 {
                 tokio::task::yield_now().await;
             }

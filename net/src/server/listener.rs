@@ -218,9 +218,8 @@ impl Server {
             burst: u32::try_from(config.max_connections).unwrap_or(u32::MAX),
         };
         let admissions = [Admission::new(handshakes), Admission::new(handshakes)];
-        let [of_quic, of_tcp] = admissions.clone();
-        let over_tcp = tcp_append::accept((over_tcp, address), renewals.clone(), context.clone(), of_tcp);
-        let over_quic = accept(endpoint.clone(), config, renewals, context, bulk, of_quic);
+        let over_tcp = tcp_append::accept((over_tcp, address), renewals.clone(), context.clone(), admissions.clone());
+        let over_quic = accept(endpoint.clone(), config, renewals, context, bulk, admissions[0].clone());
         let accepting = task::spawn(async {
             tokio::join!(over_quic, over_tcp);
         });

@@ -70,7 +70,7 @@ pub(super) async fn accept<S: Service>(
     (listener, address): (io::Result<TcpListener>, SocketAddr),
     mut renewals: watch::Receiver<Arc<Credentials>>,
     context: Arc<ServerContext<S>>,
-    admission: Arc<Admission>,
+    [of_quic, admission]: [Arc<Admission>; 2],
 ) {
     let acceptor = |credentials: &Credentials| credentials.tcp_server(ALPN_APPEND).map(TlsAcceptor::from);
     let mut current = acceptor(&renewals.borrow()).ok();
@@ -100,7 +100,7 @@ pub(super) async fn accept<S: Service>(
         // Passes `true` for "address validated": the TCP handshake has proven the client's address.
         let Decision::Accept(slot) = admission.decide(address, true, Instant::now()) else { continue };
         let Some(acceptor) = current.clone() else { continue };
-        tasks.spawn(boxed(serve(context.clone(), acceptor, stream, slot)));
+        tasks.spawn(boxed(serve(context.clone(), acceptor, stream, (slot, of_quic.clone()))));
     }
     drop(listener);
     while tasks.join_next().await.is_some() {}
@@ -111,9 +111,11 @@ async fn shake_hands<S>(
     context: Arc<ServerContext<S>>,
     acceptor: TlsAcceptor,
     stream: TcpStream,
-    slot: HandshakeSlot,
+    (slot, of_quic): (HandshakeSlot, Arc<Admission>),
 ) -> Option<(tokio_rustls::server::TlsStream<TcpStream>, Caller, Option<Trusted>)> {
     let handshake = async {
+        // Clients that cannot append at all go first. This one appends over QUIC meanwhile.
+        let _ = tokio::time::timeout(GIVE_WAY_MAX, of_quic.wait_for_queued()).await;
         slot.wait_in_queue().await;
         append_io::prepare(&stream).map_err(|cause| cause.to_string())?;
         let stream = acceptor.accept(stream).await.map_err(|cause| cause.to_string())?;
@@ -135,9 +137,9 @@ async fn serve<S: Service>(
     context: Arc<ServerContext<S>>,
     acceptor: TlsAcceptor,
     stream: TcpStream,
-    slot: HandshakeSlot,
+    turn: (HandshakeSlot, Arc<Admission>),
 ) {
-    let handshake = boxed(shake_hands(context.clone(), acceptor, stream, slot));
+    let handshake = boxed(shake_hands(context.clone(), acceptor, stream, turn));
     let Some((mut stream, caller, trusted)) = context.handshake_threads.run(handshake).await else { return };
     // Drops the connection of a client that is throttled for protocol violations. The client keeps
     // appending over QUIC.
@@ -180,6 +182,8 @@ async fn serve_appends<S: Service>(
 /// With port 0: how many ports are tried for one that is free for both UDP and TCP. The last one is
 /// kept even without TCP.
 const PORT_CHOICES: u32 = 16;
+/// How long a handshake waits for queued QUIC handshakes: half of the client's timeout.
+const GIVE_WAY_MAX: Duration = Duration::from_secs(2);
 /// Interval between attempts to bind the TCP port while it is in use.
 const BIND_AGAIN: Duration = Duration::from_secs(1);
 /// Delay before the next `accept` after one has failed.
