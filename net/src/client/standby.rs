@@ -8,7 +8,7 @@
 //! |---|---|
 //! | none | after about [`DELAY`] |
 //! | the node does not answer a probe, and another node does | at once |
-//! | a *doubt*: the client waits or retries in vain, but the node is not known to be dead | after [`doubts_allowed`] |
+//! | *doubts*: unexplained waits and retries | after [`doubts_allowed`] of them |
 //! | the node's port is closed, and no other node answers | not earlier |
 //!
 //! Doubts cover a leader that hangs behind a responsive port, and end the probes of a reader that

@@ -4,7 +4,8 @@
 //! ```sh
 //! cargo install --locked --path bin
 //! # By default, 5 rounds of 8 seconds for each load:
-//! cargo run --release -p graven-benches --bin beside-nats -- [--untold] [ROUNDS] [SECONDS] [LOAD]..
+//! cargo run --release -p graven-benches --bin beside-nats -- \
+//!     [--untold] [ROUNDS] [SECONDS] [LOAD]..
 //! ```
 //!
 //! It needs `graven` and `nats-server` on the PATH. Both run three nodes on this machine, sync each
