@@ -41,7 +41,7 @@ def covers(prefixes: tuple[str, ...], name: str) -> bool:
 
 
 ADMIN = Caller("admin", "admin")
-SHOP = Caller("shop", "append", only=("orders", "shop/"), read=("pri*",), cursors=("aud*",))
+SHOP = Caller("shop", "append", only=("orders", "shop*"), read=("pri*",), cursors=("aud*",))
 MAIL = Caller("mail", "append", only=("let*", "mail/"))
 VIEWER = Caller("viewer", "read", read=("orders",), cursors=("audit",))
 CALLERS = (ADMIN, SHOP, MAIL, VIEWER)

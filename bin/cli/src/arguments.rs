@@ -83,9 +83,14 @@ fn with_dashes(arguments: &[OsString], escape: Escape) -> Result<Option<Cli>, cl
 }
 
 fn allow_dashes(command: Command, escape: Escape) -> Command {
-    let command = command.mut_args(|arg| {
+    let needs_program = command.get_arguments().any(|arg| arg.is_last_set() && arg.is_required_set());
+    let command = command.mut_args(|mut arg| {
         if arg.is_last_set() && escape == Escape::EndsOptions {
             return arg.last(false).trailing_var_arg(true);
+        }
+        // Only `--` can separate an optional value from a required program.
+        if arg.is_positional() && needs_program && escape == Escape::EndsOptions {
+            arg = arg.required(true);
         }
         // File names may not begin with a dash: the user can write ./-name instead.
         let is_file =
@@ -162,6 +167,7 @@ mod tests {
             ("read --stream -f", "write --stream=-f"),
             ("cursor set zone -1", "invalid value '-1'"),
             ("lock --tll 3s job -- true", "--tll"),
+            ("work --cursor c -- true", "--topic"),
         ] {
             let error = parsed(line).expect_err(line);
             assert!(error.contains(part), "{line}: {error}");

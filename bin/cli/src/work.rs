@@ -6,7 +6,7 @@ use std::os::unix::process::ExitStatusExt as _;
 use std::process::{ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
-use clap::{Args, ValueEnum};
+use clap::{ArgGroup, Args, ValueEnum};
 use futures_util::FutureExt as _;
 use futures_util::future::{join, join_all, try_join, try_join_all};
 use graven_net::client::{
@@ -34,11 +34,12 @@ use crate::cursors::start_of;
 /// Run a command for each record of a stream or topic, shared among all who run this
 #[derive(Debug, Args)]
 #[command(
+    group = ArgGroup::new("source").args(["stream", "topic"]).required(true),
     after_help = "COMMAND gets its records on stdin, and GRAVEN_STREAM, GRAVEN_OFFSET, GRAVEN_ID and GRAVEN_ATTEMPT of the first; with --topic also GRAVEN_TOPIC and GRAVEN_PARTITION. Exit 0 acknowledges them. Exit 75 returns them without counting an attempt, and makes this process pause. Anything else is a failure: they are given out again later, and in the end moved to STREAM/failed. A record may be handled more than once.\n\nExample: graven work orders --cursor billing -- ./bill"
 )]
 pub(crate) struct Work {
     /// The stream; of a topic, only partition 0
-    #[arg(required_unless_present = "topic", conflicts_with_all = ["topic", "partition"])]
+    #[arg(conflicts_with = "partition")]
     stream: Option<String>,
     /// Work on all partitions of this topic, also on those that are added later
     #[arg(long, value_name = "NAME")]

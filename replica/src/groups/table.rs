@@ -90,7 +90,7 @@ impl GroupCommand {
 }
 
 impl ConsumerGroup {
-    /// Whether the group has committed in this stream, and no other consumer has claimed the cursor.
+    /// Whether the group has committed in this stream, and nobody has claimed the cursor since.
     pub(crate) fn is_unclaimed(&self, stream: u64) -> bool {
         self.offsets.get(&stream).is_some_and(|it| it.cursor != CLAIMED)
     }

@@ -68,6 +68,10 @@ fn a_repeated_take_finds_its_partition_even_before_it_is_committed() {
         let terms = Terms { worker: worker.to_owned(), take: 1, ..Terms::default() };
         cluster.node.replica.submit(cluster.node.now, RequestId(1), "", take(&terms));
     }
+    // The first take is written at once, and the others share the next entry.
+    cluster.node.settle();
+    cluster.node.pass(100);
+    cluster.node.replica.flush(cluster.node.now);
     cluster.node.settle();
     let taken = cluster.node.answers.drain(..).map(|answer| leased(&answer.expect("accepted")).expect("a record").0);
     assert_eq!(Vec::from_iter(taken), [(0, 0), (1, 0), (0, 0), (2, 0), (1, 0)]);
