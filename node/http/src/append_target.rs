@@ -144,6 +144,9 @@ impl Target {
             }
             let is_refused = stored.is_empty() && errors.iter().all(HttpError::is_refused);
             match errors.into_iter().next() {
+                Some(error) if self.kind == Kind::Topic && request.idempotency_key.is_some() && error.is_conflict() => {
+                    return Err(error.after("if the topic has grown since an earlier attempt, that one may be stored"));
+                }
                 Some(error) if is_refused || self.kind != Kind::Topic => return Err(error),
                 Some(error) => return Err(error.after(&describe(&stored))),
                 None => {}

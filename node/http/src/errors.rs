@@ -123,6 +123,10 @@ impl HttpError {
         self.failure.outcome == Outcome::Refused
     }
 
+    pub(crate) fn is_conflict(&self) -> bool {
+        self.failure.code == ErrorCode::Conflict
+    }
+
     pub(crate) fn is_not_found(&self) -> bool {
         self.failure.code == ErrorCode::NotFound
     }

@@ -164,8 +164,9 @@ impl Answer {
         reader.round_bytes += reader.batch.len() - before;
         match (&full, &reader.cursor) {
             (Full::No, Some(cursor)) if reader.round_bytes < share => merge.add(number, cursor, &reader.stream),
-            // A record above the partition's limit must be the first of an answer to a request.
-            (Full::Partition, _) if !self.needs_one && reader.batch.len() == 0 => return Full::Answer,
+            // A record above the partition's limit must be the first of an answer. The round stays
+            // open for it, so the others use up their shares.
+            (Full::Partition, _) if reader.batch.len() == 0 => return Full::Answer,
             (Full::Partition, _) => (reader.is_full, *outcome) = (true, Outcome::Ready),
             _ => {}
         }

@@ -11,6 +11,7 @@ use std::time::Duration;
 use graven_frame::Group;
 use graven_net::server::{Ack, Failure};
 use graven_node::handle::{Appending, Charge, check_json, is_json_type};
+use graven_protocol::record_meta::LARGE_META_LEVEL;
 use graven_protocol::topics::PARTITIONS_MAX;
 use graven_replica::streams::table::Stream;
 use graven_replica::topics::producers::OLDEST_BIT;
@@ -184,7 +185,7 @@ impl Produced {
 
     /// Decodes the batches and queues them, as one unit unless they are large or memory is short.
     async fn start(&mut self, session: &Session, checked: Vec<Checked<'_>>) {
-        let mut unit = Unit::default();
+        let (mut unit, level) = (Unit::default(), session.port.node.members().borrow().feature_level);
         for Checked { batch, stream, topic, sent } in checked {
             let bytes = batch.append_bytes().unwrap_or(INFLATED_BYTES_MAX) + APPEND_BYTES;
             if unit.bytes >= UNIT_BYTES || !unit.try_reserve(session, bytes) {
@@ -193,6 +194,11 @@ impl Produced {
                 unit.charge = session.port.appends.charge(&session.service.caller.name, bytes).await;
             }
             match decode(session, batch, &stream, &topic) {
+                // Refused here, because a follower would refuse the whole unit.
+                Ok(group) if group.has_large_meta() && level < LARGE_META_LEVEL => {
+                    let why = format!("key and headers above 64 KiB need feature level {LARGE_META_LEVEL}");
+                    self.results[sent.at] = Some(Err(Code::MessageTooLarge.because(why)));
+                }
                 Ok(group) => {
                     unit.bytes += group.body().len() + APPEND_BYTES;
                     unit.groups.push(group);

@@ -64,7 +64,7 @@ pub(super) enum Peeked {
 const RECENT: usize = 8;
 
 impl StreamCursor {
-    fn new(stream: &Stream, next: u64) -> StreamCursor {
+    pub(super) fn new(stream: &Stream, next: u64) -> StreamCursor {
         let own = Limit { id: stream.info.id, end: (u64::MAX, 0) };
         let limits = std::iter::once(own).chain(stream.sources().iter().copied()).collect();
         StreamCursor { limits, next, passed: 0, ahead: Vec::new(), found: 0, recent: VecDeque::new() }

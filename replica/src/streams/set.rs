@@ -11,7 +11,7 @@ use std::collections::{BinaryHeap, VecDeque};
 use std::sync::Arc;
 
 use graven_frame::{Frame, Group, GroupBuilder, GroupHeaderSpec};
-use graven_protocol::streams::{STREAM_BIT, StreamHead, StreamStart};
+use graven_protocol::streams::{STREAM_BIT, StreamHead};
 
 use super::directory::Entries;
 use super::merge::{Merge, Merged};
@@ -22,6 +22,8 @@ use crate::archive::RecordReadError;
 
 /// A read returns at least this much for each stream with unread records, because it visits all.
 const BYTES_A_STREAM: usize = 64;
+/// Number of appends that [`LastRecords::step`] counts. Each may need a read of the disk.
+const APPENDS_A_STEP: usize = 256;
 
 /// A reader's position in a set of streams.
 #[derive(Debug)]
@@ -288,38 +290,52 @@ impl Position {
     }
 }
 
-/// The log offset at which the last `count` records of these streams before `horizon` begin.
-///
-/// # Errors
-/// The log cannot be read.
-pub fn log_offset_of_last(
-    entries: &mut Entries<'_>,
-    streams: &[Joined],
-    (mut count, horizon): (u64, u64),
-) -> Result<u64, RecordReadError> {
-    let mut cursors = Vec::with_capacity(streams.len());
-    for Joined { stream, .. } in streams {
-        cursors.push(StreamCursor::open_in(entries, stream, StreamStart::End)?.0);
+/// A search for the log offset at which the last records of a set begin. It counts appends backwards.
+#[derive(Debug)]
+pub struct LastRecords {
+    streams: Vec<(Joined, StreamCursor)>,
+    /// The place of each stream's newest append that is not counted yet, and the stream's position.
+    newest: BinaryHeap<(u64, usize)>,
+    /// The number of records that are still to be counted.
+    left: u64,
+    horizon: u64,
+    found: u64,
+}
+
+impl LastRecords {
+    /// A search for the last `count` records before `horizon`.
+    #[must_use]
+    pub fn new(streams: Vec<Joined>, count: u64, horizon: u64) -> LastRecords {
+        let newest = streams.iter().enumerate().map(|(at, it)| (it.stream.newest(), at)).collect();
+        let streams = streams.into_iter().map(|it| (it.clone(), StreamCursor::new(&it.stream, 0))).collect();
+        LastRecords { streams, newest, left: count, horizon, found: horizon }
     }
-    // The place of each stream's newest append that is not counted yet.
-    let mut newest: BinaryHeap<_> = streams.iter().enumerate().map(|(at, it)| (it.stream.newest(), at)).collect();
-    let mut found = horizon;
-    while count > 0
-        && let Some((place, at)) = newest.pop()
-    {
-        let Joined { stream, floor, .. } = &streams[at];
-        let Some(part) = cursors[at].part(entries, place)? else { continue };
-        let (begins, end) = (part.offset_at(place - 1), part.end_of(place));
-        let from = begins.max(part.begins).max(stream.first_offset()).max(*floor);
-        if place <= horizon && from < end {
-            let counted = count.min(end - from);
-            (found, count) = (part.log_offset_of(end - counted), count - counted);
+
+    /// Counts a bounded number of appends. Returns the log offset once it is found.
+    ///
+    /// # Errors
+    /// The log cannot be read.
+    pub fn step(&mut self, entries: &mut Entries<'_>) -> Result<Option<u64>, RecordReadError> {
+        for _ in 0..APPENDS_A_STEP {
+            let Some((place, at)) = self.newest.pop().filter(|_| self.left > 0) else { return Ok(Some(self.found)) };
+            let (Joined { stream, floor, .. }, cursor) = &mut self.streams[at];
+            let floor = stream.first_offset().max(*floor);
+            if floor >= stream.info.next_offset {
+                continue;
+            }
+            let Some(part) = cursor.part(entries, place)? else { continue };
+            let (begins, end) = (part.offset_at(place - 1), part.end_of(place));
+            let from = begins.max(part.begins).max(floor);
+            if place <= self.horizon && from < end {
+                let counted = self.left.min(end - from);
+                (self.found, self.left) = (part.log_offset_of(end - counted), self.left - counted);
+            }
+            if from == begins && begins > floor {
+                self.newest.push((if place > part.first { part.place_of(begins - 1) } else { part.previous }, at));
+            }
         }
-        if from == begins && begins > stream.first_offset().max(*floor) {
-            newest.push((if place > part.first { part.place_of(begins - 1) } else { part.previous }, at));
-        }
+        Ok(None)
     }
-    Ok(found)
 }
 
 #[cfg(test)]

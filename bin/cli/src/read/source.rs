@@ -13,6 +13,7 @@ use super::{Read, subscribe, wait};
 use crate::Global;
 use crate::error::{CliResult, ErrorCode, Failure};
 use crate::out::note;
+use crate::topic_cursors::note_other_partitions;
 
 /// The log, stream or set of streams to read, as it was when the command began.
 pub(super) struct Source<'a> {
@@ -82,13 +83,7 @@ impl<'a> Source<'a> {
     /// Warns if the stream is only partition 0 of a topic. Best effort, and only with a leader.
     pub(super) async fn note_partitions(&self, global: &Global) {
         let Some((stream, _)) = self.stream.as_ref().filter(|_| !self.knows_first) else { return };
-        let count = CountPartitions(stream.name().to_owned());
-        if let Ok(Ok(partitions @ 2..)) = tokio::time::timeout(LEADER_PATIENCE, self.client.run(&count)).await {
-            note(
-                global,
-                format_args!("this is only partition 0 of {partitions}; --topic {} reads all of them", count.0),
-            );
-        }
+        let _ = tokio::time::timeout(LEADER_PATIENCE, note_other_partitions(self.client, stream.name(), global)).await;
     }
 
     /// Subscribes. For a topic, `offsets` may have the first wanted offset of each partition.

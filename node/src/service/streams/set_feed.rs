@@ -5,7 +5,6 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use graven_frame::Frame;
 use graven_net::server::{Caller, ErrorCode, Failure, Feed, FeedItem, Opened, Start, SubscribeRequest};
@@ -14,7 +13,7 @@ use graven_protocol::stream_sets::StreamSet;
 use graven_protocol::streams::StreamStart;
 use graven_protocol::topics::split_partition;
 use graven_replica::Replica;
-use graven_replica::streams::set::{Joined, Loss, Misses, SetCursor, log_offset_of_last};
+use graven_replica::streams::set::{Joined, LastRecords, Loss, Misses, SetCursor};
 use graven_replica::streams::table::Stream;
 use tokio::time::{Instant, timeout_at};
 
@@ -171,11 +170,7 @@ pub(crate) fn open<'a>(
         };
         let reads = StreamReads::new(context);
         if let StreamStart::Last(count) = start {
-            let streams = streams.clone();
-            let find = move |reads: &StreamReads| {
-                log_offset_of_last(&mut reads.entries(), &streams, (count, horizon)).map_err(|it| reads.failure(&it))
-            };
-            from = reads.spawn(0, find).result().await??;
+            from = find_last(&reads, LastRecords::new(streams.clone(), count, horizon)).await?;
         }
         let mut feed = SetFeed {
             context: Arc::clone(context),
@@ -199,6 +194,18 @@ pub(crate) fn open<'a>(
         }
         Ok(Opened { from, feed })
     })
+}
+
+/// Runs a search in steps, so that a long one shares the disk and ends with its request.
+async fn find_last(reads: &StreamReads, mut search: LastRecords) -> Result<u64, Failure> {
+    loop {
+        let step = move |reads: &StreamReads| (search.step(&mut reads.entries()), search);
+        let found;
+        (found, search) = reads.spawn(0, step).result().await?;
+        if let Some(offset) = found.map_err(|error| reads.failure(&error))? {
+            return Ok(offset);
+        }
+    }
 }
 
 /// The log offset of `start`, or the end of the log for a number of records before the end.
@@ -236,7 +243,7 @@ impl SetFeed {
         let (streams, caller) = (self.cursor.pending(), &self.members.caller.name);
         self.charge = None;
         if streams > FREE_STREAMS {
-            self.charge = self.context.set_streams.charge(caller, streams).now_or_never().flatten();
+            self.charge = self.context.set_streams.try_charge(caller, streams);
             let message = "the readers of topics and prefixes on this node are behind in too many streams; try again";
             self.charge.as_ref().ok_or_else(|| Failure::refused(ErrorCode::Unavailable, message))?;
         }

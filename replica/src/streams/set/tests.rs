@@ -1,4 +1,4 @@
-use graven_protocol::streams::{StreamHeadRef, StreamSource};
+use graven_protocol::streams::{StreamHeadRef, StreamSource, StreamStart};
 use graven_wal::sim::SimDisk;
 
 use super::*;
@@ -131,9 +131,9 @@ fn the_last_records_of_a_set_are_counted_across_its_streams() {
     let log = Log::new();
     let all = log.read(log.set(8), (0, log.end()), 1 << 20).0;
     for count in 0..all.len() + 2 {
-        let found = log_offset_of_last(&mut Entries::new(&log.reader, 0), &log.set(8), (count as u64, log.end()));
+        let found = LastRecords::new(log.set(8), count as u64, log.end()).step(&mut Entries::new(&log.reader, 0));
         let wanted = all.get(all.len().saturating_sub(count)).map_or(log.end(), |(at, ..)| *at);
-        assert_eq!(found.expect("readable"), wanted, "the last {count}");
+        assert_eq!(found.expect("readable"), Some(wanted), "the last {count}");
     }
 }
 
