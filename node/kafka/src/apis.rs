@@ -1,7 +1,4 @@
 //! The requests that the port understands, with their versions.
-//!
-//! The versions end before Kafka's "flexible" encodings, leader epochs and topic ids. Every client
-//! negotiates into this range.
 
 use std::ops::RangeInclusive;
 
@@ -46,32 +43,37 @@ impl Api {
     }
 }
 
-const VERSIONS: [(Api, RangeInclusive<i16>); 25] = [
-    (Api::Produce, 3..=8),
-    (Api::Fetch, 4..=11),
-    (Api::ListOffsets, 1..=5),
-    (Api::Metadata, 0..=8),
-    (Api::OffsetCommit, 2..=7),
-    (Api::OffsetFetch, 1..=5),
-    (Api::FindCoordinator, 0..=2),
-    (Api::JoinGroup, 0..=5),
-    (Api::Heartbeat, 0..=3),
-    (Api::LeaveGroup, 0..=3),
-    (Api::SyncGroup, 0..=3),
-    (Api::DescribeGroups, 0..=4),
-    (Api::ListGroups, 0..=2),
-    (Api::SaslHandshake, 0..=1),
-    (Api::Versions, 0..=3),
-    (Api::CreateTopics, 2..=4),
-    (Api::DeleteTopics, 1..=3),
-    (Api::DeleteRecords, 0..=1),
-    (Api::InitProducerId, 0..=1),
-    (Api::DescribeConfigs, 1..=3),
-    (Api::SaslAuthenticate, 0..=1),
-    (Api::CreatePartitions, 0..=1),
-    (Api::DeleteGroups, 0..=1),
-    (Api::IncrementalAlterConfigs, 0..=0),
-    (Api::OffsetDelete, 0..=0),
+/// A kind of request, its served versions, and the first version with the flexible encoding.
+type Served = (Api, RangeInclusive<i16>, i16);
+
+const NEVER: i16 = i16::MAX;
+
+const VERSIONS: &[Served] = &[
+    (Api::Produce, 3..=8, 9),
+    (Api::Fetch, 4..=11, 12),
+    (Api::ListOffsets, 1..=5, 6),
+    (Api::Metadata, 0..=8, 9),
+    (Api::OffsetCommit, 2..=8, 8),
+    (Api::OffsetFetch, 1..=5, 6),
+    (Api::FindCoordinator, 0..=3, 3),
+    (Api::JoinGroup, 0..=6, 6),
+    (Api::Heartbeat, 0..=4, 4),
+    (Api::LeaveGroup, 0..=4, 4),
+    (Api::SyncGroup, 0..=4, 4),
+    (Api::DescribeGroups, 0..=4, 5),
+    (Api::ListGroups, 0..=3, 3),
+    (Api::SaslHandshake, 0..=1, NEVER),
+    (Api::Versions, 0..=3, 3),
+    (Api::CreateTopics, 2..=4, 5),
+    (Api::DeleteTopics, 1..=3, 4),
+    (Api::DeleteRecords, 0..=2, 2),
+    (Api::InitProducerId, 0..=2, 2),
+    (Api::DescribeConfigs, 1..=4, 4),
+    (Api::SaslAuthenticate, 0..=2, 2),
+    (Api::CreatePartitions, 0..=2, 2),
+    (Api::DeleteGroups, 0..=2, 2),
+    (Api::IncrementalAlterConfigs, 0..=1, 1),
+    (Api::OffsetDelete, 0..=0, NEVER),
 ];
 
 /// A request whose header is decoded, and the beginning of its response.
@@ -89,30 +91,32 @@ impl Request<'_> {
     pub(crate) fn parse(frame: &[u8]) -> Decoded<Request<'_>> {
         let mut from = Reader::new(frame);
         let (key, version, correlation_id) = (from.i16()?, from.i16()?, from.i32()?);
-        let is_served = |(api, versions): &&(Api, RangeInclusive<i16>)| {
-            *api as i16 == key && (versions.contains(&version) || *api == Api::Versions)
-        };
-        let (api, _) = VERSIONS.iter().find(is_served).ok_or(Malformed)?;
-        let client_id = from.nullable_string()?.unwrap_or_default();
+        let is_served =
+            |(api, versions, _): &&Served| *api as i16 == key && (versions.contains(&version) || *api == Api::Versions);
+        let &(api, _, flexible_since) = VERSIONS.iter().find(is_served).ok_or(Malformed)?;
+        let (client_id, mut to) = (from.nullable_string()?.unwrap_or_default(), Writer::new(version, correlation_id));
         from.version = version;
-        Ok(Request { api: *api, client_id, from, to: Writer::new(version, correlation_id) })
+        // The header of the response to `ApiVersions` is never flexible, and its request is not read.
+        if version >= flexible_since && api != Api::Versions {
+            from.begin_flexible()?;
+            to.begin_flexible().no_tags();
+        }
+        Ok(Request { api, client_id, from, to })
     }
 }
 
 /// Answers `ApiVersions`. A client with a newer version gets an error in the encoding of version 0,
 /// and asks again.
 pub(crate) fn versions(to: &mut Writer) {
-    fn range<'a>(to: &'a mut Writer, (api, versions): &(Api, RangeInclusive<i16>)) -> &'a mut Writer {
+    fn range<'a>(to: &'a mut Writer, (api, versions, _): &Served) -> &'a mut Writer {
         // librdkafka compresses only if Produce is listed from version 0, so Kafka lists it too.
         to.i16(*api as i16).i16(if *api == Api::Produce { 0 } else { *versions.start() }).i16(*versions.end())
     }
     match to.version {
-        0..=2 => to.i16(0).array(&VERSIONS, range).throttle_since(1),
-        // The flexible encoding: a length plus one, and a count of tagged fields after each
-        // structure.
-        3 => VERSIONS.iter().fold(to.i16(0).i8(VERSIONS.len() as i8 + 1), |to, api| range(to, api).i8(0)).i32(0).i8(0),
+        0..=2 => to.i16(0).array(VERSIONS, range).throttle_since(1),
+        3 => to.begin_flexible().i16(0).array(VERSIONS, range).throttle_since(1),
         _ => to
             .i16(Code::UnsupportedVersion as i16)
-            .array(VERSIONS.iter().filter(|(api, _)| *api == Api::Versions).collect::<Vec<_>>(), range),
+            .array(VERSIONS.iter().filter(|(api, ..)| *api == Api::Versions).collect::<Vec<_>>(), range),
     };
 }

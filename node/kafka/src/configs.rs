@@ -72,7 +72,7 @@ fn defaults(session: &Session, kind: i8) -> Vec<(&'static str, String)> {
 }
 
 pub(crate) async fn describe(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
-    let mut resources = from.array(|from| Ok((from.i8()?, from.string()?, from.array(Reader::string)?)))?;
+    let mut resources = from.array(|from| Ok((from.i8()?, from.string()?, from.values(Reader::string)?)))?;
     // Repetitions would let a small request cause a huge response.
     let mut seen = HashSet::new();
     resources.retain(|(kind, name, _)| seen.insert((*kind, *name)));

@@ -36,7 +36,7 @@ pub(crate) async fn list(session: &Session, to: &mut Writer) {
 }
 
 pub(crate) async fn describe(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
-    let mut names = from.array(Reader::string)?;
+    let mut names = from.values(Reader::string)?;
     // A name that is repeated must not repeat a large group in the response.
     let mut seen = std::collections::HashSet::new();
     names.retain(|name| seen.insert(*name));
@@ -80,7 +80,7 @@ fn write_groups(to: &mut Writer, groups: &[&Group]) {
 
 pub(crate) async fn delete(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
     let mut results = Vec::new();
-    for name in from.array(Reader::string)? {
+    for name in from.values(Reader::string)? {
         results.push((name, delete_one(session, name).await));
     }
     to.throttle_since(0).array(results, |to, (name, result)| to.string(name).code(&result));

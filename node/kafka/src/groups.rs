@@ -183,7 +183,7 @@ fn issued_at(id: &str) -> Option<&str> {
 pub(crate) fn subscription<'a>(protocol_type: &str, metadata: &'a [u8]) -> Option<Vec<&'a str>> {
     let mut from = Reader::new(metadata);
     let _version = from.i16().ok().filter(|_| protocol_type == CONSUMER)?;
-    from.array(Reader::string).ok()
+    from.values(Reader::string).ok()
 }
 
 impl Member {

@@ -93,7 +93,7 @@ impl Login<'_> {
                     (Ok(()), 0) => Stage::AwaitsBytes,
                     (Ok(()), _) => Stage::AwaitsRequest,
                 };
-                to.code(&chosen).array([MECHANISM], |to, name| to.string(name));
+                to.code(&chosen).values([MECHANISM], |to, name| to.string(name));
             }
             Api::SaslAuthenticate => {
                 let result = match self.stage {

@@ -15,7 +15,7 @@ use super::wire::{Decoded, Reader, Writer};
 pub(crate) async fn create(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
     let topics = from.array(|from| {
         let (name, partitions, replicas) = (from.string()?, from.i32()?, from.i16()?);
-        let assigned = from.array(|from| Ok((from.i32()?, from.array(Reader::i32)?)))?.len();
+        let assigned = from.array(|from| Ok((from.i32()?, from.values(Reader::i32)?)))?.len();
         let settings = from.array(|from| Ok((from.string()?, from.nullable_string()?)))?;
         Ok((name, if partitions == -1 { assigned.max(1) as i32 } else { partitions }, replicas, settings))
     })?;
@@ -75,7 +75,7 @@ fn checked_partitions(count: i32) -> Result<u32, Error> {
 }
 
 pub(crate) async fn grow(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
-    let topics = from.array(|from| Ok((from.string()?, from.i32()?, from.array(|from| from.array(Reader::i32))?)))?;
+    let topics = from.array(|from| Ok((from.string()?, from.i32()?, from.array(|from| from.values(Reader::i32))?)))?;
     let (_timeout, is_trial) = (from.i32()?, from.bool()?);
     let (mut results, mut lookup) = (Vec::new(), session.lookup());
     for (name, count, _assignments) in topics {
@@ -98,7 +98,7 @@ pub(crate) async fn grow(session: &Session, from: &mut Reader<'_>, to: &mut Writ
 
 pub(crate) async fn delete(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
     let (mut results, mut lookup) = (Vec::new(), session.lookup());
-    for name in from.array(Reader::string)? {
+    for name in from.values(Reader::string)? {
         let delete = async {
             let id = lookup.find_current(name, 0, Access::Write).await?.topic.info.id;
             session.service.request(&Request::DropStream { id }).await.map_err(Error::of_admin)

@@ -1,5 +1,10 @@
-//! The primitive types of Kafka's protocol, without the "flexible" encodings of its newer versions.
-//! Numbers are big-endian; strings, bytes and arrays begin with their length, which is -1 for null.
+//! The primitive types of Kafka's protocol. Numbers are big-endian; strings, bytes and arrays begin
+//! with their length, which is -1 for null.
+//!
+//! In the "flexible" encoding of newer versions, a length is a varint of the length plus one, and
+//! every structure ends with tagged fields. Those are skipped in requests, and empty in responses.
+//! Handlers are the same for both encodings, if they use `array` only for arrays of structures, and
+//! `values` for arrays of numbers or strings.
 
 use bytes::BufMut as _;
 use graven_replica::streams::table::STREAMS_MAX;
@@ -13,21 +18,30 @@ pub(crate) type Decoded<T> = Result<T, Malformed>;
 /// Topics by name, each with something for some of its partitions.
 pub(crate) type ByTopic<'a, T> = Vec<(&'a str, Vec<(i32, T)>)>;
 
-/// Maximum number of elements in all arrays of a request. It bounds the size of the response, and
-/// lets a request name every topic and partition of the cluster.
+/// Maximum number of array elements and tagged fields in a request. It bounds the size of the
+/// response, and lets a request name every topic and partition of the cluster.
 const ELEMENTS_MAX: usize = 2 * STREAMS_MAX;
+/// Maximum length of a string; as in Kafka, also in the flexible encoding.
+const STRING_BYTES_MAX: usize = i16::MAX as usize;
 
 /// Decodes the fields of one request. Strings and bytes are borrowed from it.
 #[derive(Debug)]
 pub(crate) struct Reader<'a> {
     pub(crate) version: i16,
+    is_flexible: bool,
     rest: &'a [u8],
     elements_left: usize,
 }
 
 impl<'a> Reader<'a> {
     pub(crate) fn new(bytes: &'a [u8]) -> Reader<'a> {
-        Reader { version: 0, rest: bytes, elements_left: ELEMENTS_MAX }
+        Reader { version: 0, is_flexible: false, rest: bytes, elements_left: ELEMENTS_MAX }
+    }
+
+    /// Skips the tagged fields of a request's header, and changes to the flexible encoding.
+    pub(crate) fn begin_flexible(&mut self) -> Decoded<()> {
+        self.is_flexible = true;
+        self.skip_tags()
     }
 
     pub(crate) fn rest(&self) -> &'a [u8] {
@@ -65,14 +79,51 @@ impl<'a> Reader<'a> {
         (self.version >= version).then(|| read(self)).transpose()
     }
 
-    fn take(&mut self, len: i32) -> Decoded<Option<&'a [u8]>> {
-        let Ok(len) = usize::try_from(len) else { return Ok(None) };
-        self.rest.split_off(..len).map(Some).ok_or(Malformed)
+    /// Reads an unsigned varint of at most 32 bits.
+    fn varint(&mut self) -> Decoded<usize> {
+        let mut number = 0u64;
+        for shift in [0, 7, 14, 21, 28] {
+            let [byte] = self.fixed()?;
+            number |= u64::from(byte & 0x7f) << shift;
+            if byte < 0x80 {
+                return u32::try_from(number).map(|number| number as usize).map_err(|_| Malformed);
+            }
+        }
+        Err(Malformed)
+    }
+
+    /// Reads the length of bytes or of an array; `None` for null.
+    fn len(&mut self) -> Decoded<Option<usize>> {
+        Ok(if self.is_flexible { self.varint()?.checked_sub(1) } else { usize::try_from(self.i32()?).ok() })
+    }
+
+    fn take(&mut self, len: usize) -> Decoded<&'a [u8]> {
+        self.rest.split_off(..len).ok_or(Malformed)
+    }
+
+    fn count_elements(&mut self, count: usize) -> Decoded<()> {
+        self.elements_left = self.elements_left.checked_sub(count).ok_or(Malformed)?;
+        Ok(())
+    }
+
+    /// Skips the tagged fields at the end of a structure.
+    fn skip_tags(&mut self) -> Decoded<()> {
+        let count = if self.is_flexible { self.varint()? } else { 0 };
+        self.count_elements(count)?;
+        for _ in 0..count {
+            let (_tag, len) = (self.varint()?, self.varint()?);
+            self.take(len)?;
+        }
+        Ok(())
     }
 
     pub(crate) fn nullable_string(&mut self) -> Decoded<Option<&'a str>> {
-        let len = self.i16()?;
-        self.take(len.into())?.map(|bytes| str::from_utf8(bytes).map_err(|_| Malformed)).transpose()
+        let len = if self.is_flexible { self.len()? } else { usize::try_from(self.i16()?).ok() };
+        match len {
+            None => Ok(None),
+            Some(len @ 0..=STRING_BYTES_MAX) => str::from_utf8(self.take(len)?).map(Some).map_err(|_| Malformed),
+            Some(_) => Err(Malformed),
+        }
     }
 
     pub(crate) fn string(&mut self) -> Decoded<&'a str> {
@@ -81,20 +132,38 @@ impl<'a> Reader<'a> {
 
     /// Reads bytes. Null counts as empty.
     pub(crate) fn bytes(&mut self) -> Decoded<&'a [u8]> {
-        let len = self.i32()?;
-        Ok(self.take(len)?.unwrap_or_default())
+        let len = self.len()?;
+        self.take(len.unwrap_or(0))
     }
 
+    fn nullable_values<T>(&mut self, mut read: impl FnMut(&mut Self) -> Decoded<T>) -> Decoded<Option<Vec<T>>> {
+        let Some(len) = self.len()? else { return Ok(None) };
+        self.count_elements(len)?;
+        let mut items = Vec::new();
+        for _ in 0..len {
+            items.push(read(self)?);
+        }
+        Ok(Some(items))
+    }
+
+    /// Reads an array of numbers or strings. Null counts as empty.
+    pub(crate) fn values<T>(&mut self, read: impl FnMut(&mut Self) -> Decoded<T>) -> Decoded<Vec<T>> {
+        Ok(self.nullable_values(read)?.unwrap_or_default())
+    }
+
+    /// Reads an array of structures. `read` must decode all fields of one.
     pub(crate) fn nullable_array<T>(
         &mut self,
         mut read: impl FnMut(&mut Self) -> Decoded<T>,
     ) -> Decoded<Option<Vec<T>>> {
-        let Ok(len) = usize::try_from(self.i32()?) else { return Ok(None) };
-        self.elements_left = self.elements_left.checked_sub(len).ok_or(Malformed)?;
-        (0..len).map(|_| read(self)).collect::<Decoded<_>>().map(Some)
+        self.nullable_values(|from| {
+            let item = read(from)?;
+            from.skip_tags()?;
+            Ok(item)
+        })
     }
 
-    /// Reads an array. Null counts as empty.
+    /// Reads an array of structures. Null counts as empty.
     pub(crate) fn array<T>(&mut self, read: impl FnMut(&mut Self) -> Decoded<T>) -> Decoded<Vec<T>> {
         Ok(self.nullable_array(read)?.unwrap_or_default())
     }
@@ -109,18 +178,31 @@ impl<'a> Reader<'a> {
 #[derive(Debug)]
 pub(crate) struct Writer {
     pub(crate) version: i16,
+    is_flexible: bool,
     out: Vec<u8>,
 }
 
 impl Writer {
     /// Begins a response with room for its length, and the id of its request.
     pub(crate) fn new(version: i16, correlation_id: i32) -> Writer {
-        let mut writer = Writer { version, out: Vec::with_capacity(128) };
+        let mut writer = Writer { version, is_flexible: false, out: Vec::with_capacity(128) };
         writer.i32(0).i32(correlation_id);
         writer
     }
 
+    /// Changes to the flexible encoding.
+    pub(crate) fn begin_flexible(&mut self) -> &mut Writer {
+        self.is_flexible = true;
+        self
+    }
+
+    /// Ends a structure with its tagged fields, of which there are none.
+    pub(crate) fn no_tags(&mut self) -> &mut Writer {
+        if self.is_flexible { self.i8(0) } else { self }
+    }
+
     pub(crate) fn finish(mut self) -> Vec<u8> {
+        self.no_tags();
         let len = (self.out.len() - 4) as i32;
         self.out[..4].copy_from_slice(&len.to_be_bytes());
         self.out
@@ -165,33 +247,64 @@ impl Writer {
         self.since(version, |to| to.i32(0))
     }
 
+    /// Writes the length of bytes or of an array, or -1 for null.
+    pub(crate) fn len(&mut self, len: i32) -> &mut Writer {
+        if !self.is_flexible {
+            return self.i32(len);
+        }
+        let mut rest = len.cast_unsigned().wrapping_add(1);
+        while rest >= 0x80 {
+            self.out.push(rest as u8 | 0x80);
+            rest >>= 7;
+        }
+        self.out.push(rest as u8);
+        self
+    }
+
+    fn string_len(&mut self, len: i16) -> &mut Writer {
+        if self.is_flexible { self.len(len.into()) } else { self.i16(len) }
+    }
+
     /// Writes a string. Only error messages can exceed the limit of 32,767 bytes; they are cut.
     pub(crate) fn string(&mut self, text: &str) -> &mut Writer {
-        let len = (0..=text.len().min(i16::MAX as usize)).rfind(|len| text.is_char_boundary(*len)).unwrap_or(0);
-        self.i16(len as i16).out.put_slice(&text.as_bytes()[..len]);
+        let len = (0..=text.len().min(STRING_BYTES_MAX)).rfind(|len| text.is_char_boundary(*len)).unwrap_or(0);
+        self.string_len(len as i16).out.put_slice(&text.as_bytes()[..len]);
         self
     }
 
     pub(crate) fn nullable_string(&mut self, text: Option<&str>) -> &mut Writer {
         match text {
             Some(text) => self.string(text),
-            None => self.i16(-1),
+            None => self.string_len(-1),
         }
     }
 
     pub(crate) fn bytes(&mut self, bytes: &[u8]) -> &mut Writer {
-        self.i32(bytes.len() as i32).out.put_slice(bytes);
+        self.len(bytes.len() as i32).out.put_slice(bytes);
         self
     }
 
-    pub(crate) fn array<T>(
+    /// Writes an array of numbers or strings.
+    pub(crate) fn values<T>(
         &mut self,
         items: impl IntoIterator<Item = T, IntoIter: ExactSizeIterator>,
         mut write: impl FnMut(&mut Writer, T) -> &mut Writer,
     ) -> &mut Writer {
         let items = items.into_iter();
-        self.i32(items.len() as i32);
-        items.fold(self, |to, item| write(to, item))
+        self.len(items.len() as i32);
+        for item in items {
+            write(self, item);
+        }
+        self
+    }
+
+    /// Writes an array of structures.
+    pub(crate) fn array<T>(
+        &mut self,
+        items: impl IntoIterator<Item = T, IntoIter: ExactSizeIterator>,
+        mut write: impl FnMut(&mut Writer, T) -> &mut Writer,
+    ) -> &mut Writer {
+        self.values(items, |to, item| write(to, item).no_tags())
     }
 
     /// Writes topics and their partitions. `write` encodes what follows a partition's number.
