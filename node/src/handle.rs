@@ -4,6 +4,7 @@
 //! authenticated caller into an [`Admitted`], which makes requests with that caller's rights. No
 //! method exposes the replica or the queues between the node's threads.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,6 +18,7 @@ use graven_protocol::work::CursorInfo;
 use graven_protocol::{ClusterStatus, NodeState, StageTimes, StorageHealth};
 use graven_replica::View;
 use graven_replica::membership::Members;
+use graven_replica::topics::producers::KafkaProducer;
 use tokio::sync::watch;
 
 use super::ask;
@@ -186,6 +188,15 @@ impl NodeHandle {
         Box::pin(ask::look(&self.context, move |replica| {
             ids.into_iter().map(|id| replica.streams().get(id).map(|it| (it.kept_bytes(), it.retention()))).collect()
         }))
+    }
+
+    /// Kafka's idempotent producers in the streams with these ids, by stream. The port must have
+    /// checked its caller's rights.
+    pub fn kafka_producers(
+        &self,
+        ids: BTreeSet<u64>,
+    ) -> BoxFuture<'_, Result<BTreeMap<u64, Vec<KafkaProducer>>, Failure>> {
+        Box::pin(ask::look(&self.context, move |replica| replica.kafka_producers(&ids)))
     }
 
     /// Whether the two streams with these ids exist, and have the same records before `offset`.

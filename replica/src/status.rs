@@ -1,6 +1,6 @@
 //! Read-only accessors of a replica.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use graven_raft::{Core, NodeId, Tick};
@@ -21,6 +21,7 @@ use crate::snapshots::table::SnapshotCatalogue;
 use crate::streams::table::Streams;
 use crate::tables::table::LogTable;
 use crate::tokens::table::Tokens;
+use crate::topics::producers::KafkaProducer;
 
 /// Sizes of all collections of a replica that can grow.
 #[doc(hidden)]
@@ -180,6 +181,12 @@ impl Replica {
     #[must_use]
     pub fn streams(&self) -> &Streams {
         &self.tables.streams
+    }
+
+    /// Kafka's idempotent producers in the streams with these ids, by stream.
+    #[must_use]
+    pub fn kafka_producers(&self, streams: &BTreeSet<u64>) -> BTreeMap<u64, Vec<KafkaProducer>> {
+        self.tables.producers.visible().of_streams(streams)
     }
 
     /// Ids of the streams that changed for readers since the last call; `None` if any stream may

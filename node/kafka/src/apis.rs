@@ -28,18 +28,29 @@ pub(crate) enum Api {
     DeleteTopics = 20,
     DeleteRecords = 21,
     InitProducerId = 22,
+    DescribeAcls = 29,
     DescribeConfigs = 32,
+    AlterConfigs = 33,
+    DescribeLogDirs = 35,
     SaslAuthenticate = 36,
     CreatePartitions = 37,
     DeleteGroups = 42,
     IncrementalAlterConfigs = 44,
+    ListPartitionReassignments = 46,
     OffsetDelete = 47,
+    DescribeClientQuotas = 48,
+    DescribeUserScramCredentials = 50,
+    DescribeQuorum = 55,
+    DescribeCluster = 60,
+    DescribeProducers = 61,
+    ListTransactions = 66,
 }
 
 impl Api {
     /// Whether the request may use the members of groups. The others run on any thread at once.
     pub(crate) fn may_use_groups(self) -> bool {
         !matches!(self, Api::Produce | Api::Fetch | Api::ListOffsets | Api::Metadata | Api::Versions)
+            && !matches!(self, Api::DescribeLogDirs | Api::DescribeProducers)
     }
 }
 
@@ -74,6 +85,16 @@ const VERSIONS: &[Served] = &[
     (Api::DeleteGroups, 0..=2, 2),
     (Api::IncrementalAlterConfigs, 0..=1, 1),
     (Api::OffsetDelete, 0..=0, NEVER),
+    (Api::AlterConfigs, 0..=2, 2),
+    (Api::DescribeCluster, 0..=1, 0),
+    (Api::DescribeQuorum, 0..=1, 0),
+    (Api::DescribeLogDirs, 1..=4, 2),
+    (Api::DescribeProducers, 0..=0, 0),
+    (Api::ListPartitionReassignments, 0..=0, 0),
+    (Api::DescribeAcls, 1..=3, 2),
+    (Api::DescribeClientQuotas, 0..=1, 1),
+    (Api::DescribeUserScramCredentials, 0..=0, 0),
+    (Api::ListTransactions, 0..=1, 0),
 ];
 
 /// A request whose header is decoded, and the beginning of its response.

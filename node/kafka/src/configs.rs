@@ -1,14 +1,17 @@
-//! `DescribeConfigs` and `IncrementalAlterConfigs`. The settings are in [`crate::settings`].
+//! `DescribeConfigs`, `AlterConfigs` and `IncrementalAlterConfigs`. The settings are in
+//! [`crate::settings`].
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 
 use graven_net::tls::Access;
 use graven_protocol::stream_retention::{Keep, StreamChanges, StreamRetention};
 use graven_protocol::topics::{ChangeTopic, Settings};
 use graven_replica::streams::table::Stream;
 
+use super::brokers::voters;
 use super::errors::{Code, Error};
 use super::session::Session;
+use super::setting_kinds::Kind;
 use super::settings::{
     Limits, MESSAGE_BYTES, POLICY, RETENTION_BYTES, RETENTION_MS, TIMESTAMP_TYPE, clock, items, retention_of,
 };
@@ -20,6 +23,11 @@ const BROKER: i8 = 4;
 /// Sources of values.
 const SET_FOR_TOPIC: i8 = 1;
 const DEFAULT: i8 = 5;
+/// Operations on a setting.
+const SET: i8 = 0;
+const DELETE: i8 = 1;
+const APPEND: i8 = 2;
+const SUBTRACT: i8 = 3;
 
 /// A topic's own settings. Its retention is the stream's, which other protocols may have changed.
 fn settings_of(topic: &Stream) -> Settings {
@@ -45,7 +53,7 @@ fn settings_of(topic: &Stream) -> Settings {
 /// settings.
 fn defaults(session: &Session, kind: i8) -> Vec<(&'static str, String)> {
     let node = &session.port.node;
-    let voters = node.members().borrow().present().count();
+    let voters = voters(&node.members().borrow()).len();
     let retention_ms = node.config().retention.age.map_or("-1".to_owned(), |age| age.as_millis().to_string());
     let message_bytes = node.config().limits.max_record_bytes.to_string();
     let common =
@@ -62,6 +70,7 @@ fn defaults(session: &Session, kind: i8) -> Vec<(&'static str, String)> {
         vec![
             ("auto.create.topics.enable", "true".to_owned()),
             ("default.replication.factor", voters.to_string()),
+            ("delete.topic.enable", "true".to_owned()),
             ("log.cleanup.policy", "delete".to_owned()),
             ("log.retention.ms", retention_ms),
             ("message.max.bytes", message_bytes),
@@ -97,8 +106,8 @@ pub(crate) async fn describe(session: &Session, from: &mut Reader<'_>, to: &mut 
             let (is_read_only, is_secret) = (kind != TOPIC, false);
             to.string(&name).string(&value).bool(is_read_only).i8(source).bool(is_secret);
             to.array(has_synonyms.then_some(()), |to, ()| to.string(&name).string(&value).i8(source));
-            // Neither a type nor a description.
-            to.since(3, |to| to.i8(0).nullable_string(None))
+            let description = None;
+            to.since(3, |to| to.i8(Kind::of(&name).map_or(0, Kind::code)).nullable_string(description))
         })
     });
     Ok(())
@@ -107,20 +116,59 @@ pub(crate) async fn describe(session: &Session, from: &mut Reader<'_>, to: &mut 
 /// A change of one setting: its name, the operation, and a value.
 type Edit<'a> = (&'a str, i8, Option<&'a str>);
 
+/// The type and the name of a resource, and the changes of its settings.
+type Resource<'a> = (i8, &'a str, Vec<Edit<'a>>);
+
+/// What becomes of the settings that a request does not name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Unnamed {
+    Kept,
+    Deleted,
+}
+
+/// Answers `IncrementalAlterConfigs`.
 pub(crate) async fn alter(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
     let resources = from.array(|from| {
         Ok((from.i8()?, from.string()?, from.array(|from| Ok((from.string()?, from.i8()?, from.nullable_string()?)))?))
     })?;
+    change(session, resources, Unnamed::Kept, from, to).await
+}
+
+/// Answers `AlterConfigs`, which replaces all settings of a topic.
+pub(crate) async fn replace(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
+    let resources = from.array(|from| {
+        Ok((from.i8()?, from.string()?, from.array(|from| Ok((from.string()?, SET, from.nullable_string()?)))?))
+    })?;
+    change(session, resources, Unnamed::Deleted, from, to).await
+}
+
+async fn change(
+    session: &Session,
+    resources: Vec<Resource<'_>>,
+    unnamed: Unnamed,
+    from: &mut Reader<'_>,
+    to: &mut Writer,
+) -> Decoded<()> {
     let (is_trial, mut lookup, mut results) = (from.bool()?, session.lookup(), Vec::new());
+    let mut counts: HashMap<(i8, &str), usize> = HashMap::new();
+    for (kind, name, _) in &resources {
+        *counts.entry((*kind, *name)).or_default() += 1;
+    }
     for (kind, name, edits) in resources {
         let alter = async {
+            if counts[&(kind, name)] > 1 {
+                return Err(Code::InvalidRequest.because("the request names this resource more than once"));
+            }
             if kind != TOPIC {
                 return Err(Code::InvalidRequest
                     .because("only topics can be changed; a node's settings are in its graven.toml"));
             }
+            check_form(&edits)?;
             session.service.may_write().map_err(Error::of_admin)?;
             let topic = lookup.find_current(name, 0, Access::Write).await?.topic;
-            let change = edited(&topic, &edits, Limits::of(&session.port.node))?;
+            let stored = settings_of(&topic);
+            let edits = if unnamed == Unnamed::Kept { edits } else { differences(&topic, &stored, edits) };
+            let change = edited(&topic, &stored, &edits, Limits::of(&session.port.node))?;
             if is_trial { Ok(()) } else { session.service.run(&change).await.map_err(Error::of_admin) }
         };
         results.push((alter.await, kind, name));
@@ -129,28 +177,52 @@ pub(crate) async fn alter(session: &Session, from: &mut Reader<'_>, to: &mut Wri
     Ok(())
 }
 
-fn edited(topic: &Stream, edits: &[Edit<'_>], limits: Limits) -> Result<ChangeTopic, Error> {
-    let stored = settings_of(topic);
+/// Refuses edits that are invalid for any topic.
+fn check_form(edits: &[Edit<'_>]) -> Result<(), Error> {
+    let mut seen = HashSet::new();
+    for &(name, operation, value) in edits {
+        let why = match (operation, value) {
+            _ if !seen.insert(name) => "is changed more than once",
+            (DELETE, _) | (SET | APPEND | SUBTRACT, Some(_)) => continue,
+            _ => "has no value, or an unknown operation",
+        };
+        return Err(Code::InvalidRequest.because(format!("{name} {why}")));
+    }
+    Ok(())
+}
+
+/// The edits that turn `stored` into exactly the settings `wanted`. A value that is sent back as it
+/// was described is no edit, so it keeps `until-read` and the retention of single partitions.
+fn differences<'a>(topic: &Stream, stored: &'a Settings, mut wanted: Vec<Edit<'a>>) -> Vec<Edit<'a>> {
+    let is_unwanted = |name: &&String| wanted.iter().all(|(wanted, ..)| wanted != name);
+    let deleted: Vec<Edit<'a>> = stored.keys().filter(is_unwanted).map(|name| (name.as_str(), DELETE, None)).collect();
+    // A stream with only a size is described with an unlimited age, which must outlast that size.
+    let is_implied = |name: &str| name == RETENTION_MS && topic.retention().keep == Keep::AsLog;
+    wanted.retain(|(name, _, value)| stored.get(*name).map(String::as_str) != *value || is_implied(name));
+    wanted.extend(deleted);
+    wanted
+}
+
+fn edited(topic: &Stream, stored: &Settings, edits: &[Edit<'_>], limits: Limits) -> Result<ChangeTopic, Error> {
     let mut settings = stored.clone();
     for &(name, operation, value) in edits {
         let before = settings.remove(name).unwrap_or_else(|| if name == POLICY { "delete" } else { "" }.to_owned());
-        let others = |value| items(&before).filter(move |item| items(value).all(|given| given != *item));
-        let after = match (operation, value) {
-            (0, Some(value)) => value.to_owned(),
-            (1, _) => continue,
-            (2, Some(value)) => others(value).chain(items(value)).collect::<Vec<_>>().join(","),
-            (3, Some(value)) => others(value).collect::<Vec<_>>().join(","),
-            _ => {
-                return Err(
-                    Code::InvalidRequest.because(format!("the change of {name} has no value, or an unknown operation"))
-                );
+        let value = value.unwrap_or_default();
+        let without = |list, others| items(list).filter(move |item| items(others).all(|other| other != *item));
+        let after = match operation {
+            SET => value.to_owned(),
+            DELETE => continue,
+            _ if !Kind::of(name).is_some_and(Kind::is_list) => {
+                return Err(Code::InvalidConfig.because(format!("{name} is not a list")));
             }
+            APPEND => items(&before).chain(without(value, &before)).collect::<Vec<_>>().join(","),
+            _ => without(&before, value).collect::<Vec<_>>().join(","),
         };
         settings.insert(name.to_owned(), after);
     }
     // Earlier versions stored any setting. Those stay until they are edited.
     limits.check(settings.iter().filter(|(name, value)| stored.get(*name) != Some(value)))?;
-    if clock(&settings) != clock(&stored) {
+    if clock(&settings) != clock(stored) {
         let why = format!("{TIMESTAMP_TYPE} is set when a topic is created, because it applies to all of its records");
         return Err(Code::InvalidConfig.because(why));
     }
@@ -158,7 +230,7 @@ fn edited(topic: &Stream, edits: &[Edit<'_>], limits: Limits) -> Result<ChangeTo
     // edited.
     let StreamRetention { keep, keep_bytes } = retention_of(&settings)?;
     let policy = |settings: &Settings| settings.get(POLICY).map_or("delete", String::as_str).to_owned();
-    let is_edited = |setting| policy(&settings) != policy(&stored) || edits.iter().any(|(name, ..)| *name == setting);
+    let is_edited = |setting| policy(&settings) != policy(stored) || edits.iter().any(|(name, ..)| *name == setting);
     let changes = StreamChanges {
         keep: is_edited(RETENTION_MS).then_some(keep),
         keep_bytes: is_edited(RETENTION_BYTES).then_some(keep_bytes),

@@ -31,7 +31,7 @@ use super::sasl::{Login, Step, too_many_connections};
 use super::session::{KafkaPort, Session};
 use super::wire::{Decoded, Malformed};
 use super::writers::Writers;
-use super::{commits, configs, group_admin, membership, metadata, offsets, produce, topics};
+use super::{absent, commits, configs, group_admin, inspect, membership, metadata, offsets, produce, topics};
 
 /// Accepts connections until the port's runtime ends.
 pub(crate) async fn accept(listener: std::net::TcpListener, port: Arc<KafkaPort>) {
@@ -343,6 +343,16 @@ impl Connection<'_> {
             Api::DeleteTopics => topics::delete(session, from, to).await?,
             Api::DescribeConfigs => configs::describe(session, from, to).await?,
             Api::IncrementalAlterConfigs => configs::alter(session, from, to).await?,
+            Api::AlterConfigs => configs::replace(session, from, to).await?,
+            Api::DescribeCluster => inspect::cluster(session, from, to).await?,
+            Api::DescribeQuorum => inspect::quorum(session, from, to).await?,
+            Api::DescribeLogDirs => inspect::log_dirs(session, from, to).await?,
+            Api::DescribeProducers => inspect::producers(session, from, to).await?,
+            Api::ListPartitionReassignments => absent::reassignments(to),
+            Api::DescribeAcls => absent::acls(to),
+            Api::DescribeClientQuotas => absent::quotas(to),
+            Api::DescribeUserScramCredentials => absent::scram_users(from, to)?,
+            Api::ListTransactions => absent::transactions(from, to)?,
             Api::JoinGroup => return membership::join(session, client_id, from).await.map(Some),
             Api::SyncGroup => return membership::sync(session, from).map(Some),
             Api::Heartbeat => membership::heartbeat(session, from, to)?,

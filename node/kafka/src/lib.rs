@@ -5,13 +5,15 @@
 //! |---|---|
 //! | connections | [`connection`], [`apis`], [`session`], [`sasl`] |
 //! | encodings | [`wire`], [`errors`], [`batch`], [`inflate`] |
-//! | brokers and topics | [`brokers`], [`metadata`], [`topics`], [`configs`], [`settings`] |
+//! | brokers and topics | [`brokers`], [`metadata`], [`topics`], [`configs`], [`settings`], [`setting_kinds`] |
+//! | consoles and exporters | [`inspect`], [`absent`] |
 //! | records | [`produce`], [`writers`], [`fetch`], [`offsets`] |
 //! | members of groups, on the leader | [`groups`], [`teams`], [`coordinator`], [`membership`] |
 //! | offsets and administration of groups | [`commits`], [`group_admin`] |
 //!
 //! The port has its own threads, and passes requests to its [`NodeHandle`].
 
+mod absent;
 mod apis;
 mod batch;
 mod brokers;
@@ -25,12 +27,14 @@ mod fill;
 mod group_admin;
 mod groups;
 mod inflate;
+mod inspect;
 mod membership;
 mod metadata;
 mod offsets;
 mod produce;
 mod sasl;
 mod session;
+mod setting_kinds;
 mod settings;
 mod teams;
 mod topics;

@@ -6,7 +6,7 @@ use graven_protocol::topics::Settings;
 
 use super::brokers::Cluster;
 use super::errors::{Code, Error};
-use super::session::{Lookup, Session, is_topic_name};
+use super::session::{Lookup, Session, is_internal_name, is_topic_name};
 use super::topics;
 use super::wire::{Decoded, Reader, Writer};
 
@@ -53,6 +53,7 @@ async fn partitions(session: &Session, lookup: &mut Lookup<'_>, name: &str, may_
     if !is_topic_name(name) {
         return Err(Code::InvalidTopic);
     }
+    let may_create = may_create && !is_internal_name(name);
     let found = match lookup.find(name, 0, Access::Read).await {
         Err(Error { code: Code::UnknownTopicOrPartition, .. }) if may_create && session.service.may_write().is_ok() => {
             match topics::create_one(session, name, 1, Settings::new()).await {

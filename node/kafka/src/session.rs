@@ -13,6 +13,7 @@ use graven_replica::streams::table::Stream;
 use super::brokers::Brokers;
 use super::coordinator::Coordinator;
 use super::errors::{Code, Error};
+use super::inspect::Inspections;
 
 /// Maximum number of partitions that all connections keep open between their requests.
 const OPEN_PARTITIONS_MAX: usize = 65_536;
@@ -25,6 +26,7 @@ pub(crate) struct KafkaPort {
     pub(crate) tokens: TokenCache,
     pub(crate) brokers: Brokers,
     pub(crate) coordinator: Coordinator,
+    pub(crate) inspections: Inspections,
     /// Authenticated connections.
     pub(crate) connections: Budget,
     /// Bytes of requests that exceed a connection's own buffer.
@@ -44,6 +46,7 @@ impl KafkaPort {
             tokens: TokenCache::default(),
             brokers: Brokers::default(),
             coordinator: Coordinator::default(),
+            inspections: Inspections::default(),
             connections: Budget::new(node.config().limits.connections),
             requests: Budget::new(bytes),
             appends: Budget::new(bytes),
@@ -128,6 +131,14 @@ impl Lookup<'_> {
         }
         self.caught_up.clone().unwrap_or(Ok(()))
     }
+}
+
+/// The name of Kafka's own Raft log.
+pub(crate) const METADATA_TOPIC: &str = "__cluster_metadata";
+
+/// Whether Kafka keeps its own state under `name`. Monitors would take such a topic for that state.
+pub(crate) fn is_internal_name(name: &str) -> bool {
+    matches!(name, "__consumer_offsets" | "__transaction_state" | "__share_group_state" | METADATA_TOPIC)
 }
 
 /// Whether Kafka allows `name` for a topic. Other streams, such as partitions, are not topics.

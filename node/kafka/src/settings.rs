@@ -14,6 +14,7 @@ use graven_protocol::topics::Settings;
 use super::batch::{Clock, HEADER_BYTES, RECORD_BYTES_MIN};
 use super::brokers::voters;
 use super::errors::{Code, Error};
+use super::setting_kinds::Kind;
 
 pub(crate) const POLICY: &str = "cleanup.policy";
 pub(crate) const RETENTION_MS: &str = "retention.ms";
@@ -49,64 +50,25 @@ impl Limits {
     }
 
     fn check_one(self, name: &str, value: &str) -> Result<(), String> {
-        let require = |holds: bool, why: &str| if holds { Ok(()) } else { Err(why.to_owned()) };
-        let number = |min: i64| {
-            let number = value.parse::<i64>().map_err(|_| "it must be a number".to_owned())?;
-            require(number >= min, &format!("it must be at least {min}")).map(|()| number)
-        };
-        let one_of =
-            |words: &[&str]| require(words.contains(&value), &format!("it must be one of {}", words.join(", ")));
+        Kind::of(name).ok_or("a topic has no such setting")?.check(value)?;
+        let (number, limit) = (value.parse::<u64>().unwrap_or(0), self.record_bytes as u64);
         match name {
-            POLICY => require(
-                items(value).all(|it| matches!(it, "delete" | "compact")),
-                "it is a list of `delete` and `compact`",
-            ),
-            RETENTION_MS => number(-1).map(drop),
-            RETENTION_BYTES => number(i64::MIN).map(drop),
-            TIMESTAMP_TYPE => one_of(&["CreateTime", "LogAppendTime"]),
-            BEFORE_MS | AFTER_MS | DIFFERENCE_MS => number(0).map(drop),
-            MESSAGE_BYTES => {
-                // The setting counts the framing too. Kafka's default is 12 bytes above graven's.
-                let (limit, framing) = (self.record_bytes, HEADER_BYTES + RECORD_BYTES_MIN);
-                let why = format!("a record has at most {limit} bytes; raise limits.max_record_bytes on all nodes");
-                require(number(0)? as usize <= limit + framing, &why)
+            // The setting counts the framing too. Kafka's default is 12 bytes above graven's.
+            MESSAGE_BYTES if number > limit + (HEADER_BYTES + RECORD_BYTES_MIN) as u64 => {
+                Err(format!("a record has at most {limit} bytes; raise limits.max_record_bytes on all nodes"))
             }
-            "min.insync.replicas" => {
-                let why = format!("a record is acknowledged when a majority has it, which is {}", self.majority);
-                require(number(1)? as usize <= self.majority, &why)
+            "max.decompressed.message.bytes" if number < limit => {
+                Err(format!("the only such limit is limits.max_record_bytes, which is {limit}"))
             }
-            "max.compaction.lag.ms" => require(number(1)? == i64::MAX, "graven does not compact topics"),
-            "remote.storage.enable" => require(value.eq_ignore_ascii_case("false"), "graven has no remote storage"),
-            // The other settings tune Kafka's storage, or allow what graven never does.
-            "compression.type" => one_of(&["producer", "uncompressed", "gzip", "snappy", "lz4", "zstd"]),
-            "compression.gzip.level" | "compression.lz4.level" | "compression.zstd.level" => number(i64::MIN).map(drop),
-            "local.retention.bytes" | "local.retention.ms" => number(-2).map(drop),
-            "delete.retention.ms"
-            | "file.delete.delay.ms"
-            | "flush.messages"
-            | "flush.ms"
-            | "index.interval.bytes"
-            | "internal.segment.bytes"
-            | "min.compaction.lag.ms"
-            | "segment.bytes"
-            | "segment.index.bytes"
-            | "segment.jitter.ms"
-            | "segment.ms" => number(0).map(drop),
-            "min.cleanable.dirty.ratio" => require(
-                value.parse::<f64>().is_ok_and(|it| (0.0..=1.0).contains(&it)),
-                "it must be a number from 0 to 1",
-            ),
-            "message.downconversion.enable"
-            | "preallocate"
-            | "remote.log.copy.disable"
-            | "remote.log.delete.on.disable"
-            | "unclean.leader.election.enable" => {
-                require(value.to_ascii_lowercase().parse::<bool>().is_ok(), "it must be true or false")
+            "min.insync.replicas" if number > self.majority as u64 => {
+                Err(format!("a record is acknowledged when a majority has it, which is {}", self.majority))
             }
-            "follower.replication.throttled.replicas"
-            | "leader.replication.throttled.replicas"
-            | "message.format.version" => Ok(()),
-            _ => Err("a topic has no such setting".to_owned()),
+            "max.compaction.lag.ms" if number != i64::MAX as u64 => Err("graven does not compact topics".to_owned()),
+            "remote.storage.enable" if value.eq_ignore_ascii_case("true") => {
+                Err("graven has no remote storage".to_owned())
+            }
+            // The other settings are obeyed, tune Kafka's storage, or allow what graven never does.
+            _ => Ok(()),
         }
     }
 }

@@ -8,7 +8,7 @@ use graven_protocol::streams::StreamAttributes;
 use graven_protocol::topics::{ChangeTopic, CreateTopic, PARTITIONS_MAX, Settings};
 
 use super::errors::{Code, Error};
-use super::session::{Session, is_topic_name};
+use super::session::{Session, is_internal_name, is_topic_name};
 use super::settings::{Limits, retention_of};
 use super::wire::{Decoded, Reader, Writer};
 
@@ -27,10 +27,16 @@ pub(crate) async fn create(session: &Session, from: &mut Reader<'_>, to: &mut Wr
                 return Err(Code::InvalidTopic
                     .because("a topic's name has 1 to 249 letters, digits, dots, dashes and underscores"));
             }
+            if is_internal_name(name) {
+                return Err(Code::InvalidRequest.because(format!("{name} is the name of an internal topic of Kafka")));
+            }
             if replicas == 0 || replicas < -1 {
                 return Err(Code::InvalidReplicationFactor.because("the replication factor is positive, or -1"));
             }
             let partitions = checked_partitions(partitions)?;
+            if let Some((name, _)) = settings.iter().find(|(_, value)| value.is_none()) {
+                return Err(Code::InvalidConfig.because(format!("{name} has no value")));
+            }
             let given = |(name, value): (&str, Option<&str>)| Some((name.to_owned(), value?.to_owned()));
             let settings: Settings = settings.into_iter().filter_map(given).collect();
             let checked = Limits::of(&session.port.node).check(&settings);

@@ -144,7 +144,27 @@ pub(crate) struct Producers {
     evicted: BTreeSet<u64>,
 }
 
+/// The state of an idempotent producer in one stream.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[allow(missing_docs, reason = "the fields are named after their content")]
+pub struct KafkaProducer {
+    pub id: u64,
+    pub epoch: u64,
+    /// The sequence number of the producer's last record.
+    pub last_sequence: u32,
+}
+
 impl Producers {
+    /// The producers of the streams with these ids, by stream. Scans the whole table.
+    pub(crate) fn of_streams(&self, streams: &BTreeSet<u64>) -> BTreeMap<u64, Vec<KafkaProducer>> {
+        let mut found: BTreeMap<u64, Vec<KafkaProducer>> = BTreeMap::new();
+        for (&(stream, id), row) in self.rows.iter().filter(|((stream, _), _)| streams.contains(stream)) {
+            let last_sequence = row.next_sequence().wrapping_sub(1) % SEQUENCES;
+            found.entry(stream).or_default().push(KafkaProducer { id, epoch: row.epoch, last_sequence });
+        }
+        found
+    }
+
     /// Removes the least recently used row. The table must not be empty.
     fn evict(&mut self) {
         loop {

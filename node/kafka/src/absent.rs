@@ -1,0 +1,38 @@
+//! Requests that list things which graven does not have. They get the answers of a Kafka cluster
+//! that has none either, because consoles show an unsupported request as a failure.
+
+use super::errors::Code;
+use super::wire::{Decoded, Reader, Writer};
+
+/// `ListPartitionReassignments`. Every node has every partition.
+pub(crate) fn reassignments(to: &mut Writer) {
+    to.throttle_since(0).error(&Ok(())).len(0);
+}
+
+/// `DescribeAcls`. An empty list would claim that nobody has any right.
+pub(crate) fn acls(to: &mut Writer) {
+    let disabled = Code::SecurityDisabled.because("graven has no ACLs; rights belong to tokens and certificates");
+    to.throttle_since(0).error(&Err::<(), _>(disabled)).len(0);
+}
+
+/// `DescribeClientQuotas`.
+pub(crate) fn quotas(to: &mut Writer) {
+    to.throttle_since(0).error(&Ok(())).len(0);
+}
+
+/// `DescribeUserScramCredentials`.
+pub(crate) fn scram_users(from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
+    let (users, missing) = (from.array(Reader::string)?, Code::ResourceNotFound.because("graven has no SCRAM users"));
+    let missing = Err::<(), _>(missing);
+    to.throttle_since(0).error(&Ok(())).array(users, |to, user| to.string(user).error(&missing).len(0));
+    Ok(())
+}
+
+/// `ListTransactions`. The response repeats the states of the filter that Kafka does not know.
+pub(crate) fn transactions(from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
+    let known = "Empty Ongoing PrepareCommit PrepareAbort CompleteCommit CompleteAbort Dead PrepareEpochFence";
+    let mut states = from.values(Reader::string)?;
+    states.retain(|state| known.split(' ').all(|known| known != *state));
+    to.throttle_since(0).i16(0).values(states, |to, state| to.string(state)).len(0);
+    Ok(())
+}

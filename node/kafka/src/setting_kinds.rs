@@ -1,0 +1,111 @@
+//! The names, types and ranges of a topic's settings, as Kafka 4.4 defines them in `LogConfig`.
+
+use super::settings::items;
+
+/// The type of a setting, with its valid values.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Kind {
+    Flag,
+    Text,
+    Word(&'static [&'static str]),
+    /// A 32-bit number between two inclusive bounds.
+    Int(i32, i32),
+    /// A 64-bit number with a lower bound.
+    Long(i64),
+    /// A number from 0 to 1.
+    Ratio,
+    /// 1 to 9, or -1 for the default.
+    GzipLevel,
+    /// A list of `delete` and `compact`.
+    Policies,
+    /// `*`, or a list of `PARTITION:BROKER`.
+    Replicas,
+}
+
+impl Kind {
+    /// `None` unless a topic has a setting of this name.
+    pub(crate) fn of(name: &str) -> Option<Kind> {
+        let int = |min| Kind::Int(min, i32::MAX);
+        Some(match name {
+            "cleanup.policy" => Kind::Policies,
+            "compression.type" => Kind::Word(&["producer", "uncompressed", "gzip", "snappy", "lz4", "zstd"]),
+            "compression.gzip.level" => Kind::GzipLevel,
+            "compression.lz4.level" => Kind::Int(1, 17),
+            "compression.zstd.level" => Kind::Int(-131_072, 22),
+            "message.timestamp.type" => Kind::Word(&["CreateTime", "LogAppendTime"]),
+            "min.cleanable.dirty.ratio" => Kind::Ratio,
+            "follower.replication.throttled.replicas" | "leader.replication.throttled.replicas" => Kind::Replicas,
+            "internal.segment.bytes" => int(i32::MIN),
+            "index.interval.bytes" | "max.message.bytes" => int(0),
+            "min.insync.replicas" => int(1),
+            "max.decompressed.message.bytes" => Kind::Int(1, i32::MAX - 8),
+            "segment.index.bytes" => int(4),
+            "segment.bytes" => int(1 << 20),
+            "retention.bytes" => Kind::Long(i64::MIN),
+            "local.retention.bytes" | "local.retention.ms" => Kind::Long(-2),
+            "remote.copy.lag.bytes" | "remote.copy.lag.ms" | "retention.ms" => Kind::Long(-1),
+            "delete.retention.ms"
+            | "file.delete.delay.ms"
+            | "flush.ms"
+            | "message.timestamp.after.max.ms"
+            | "message.timestamp.before.max.ms"
+            | "min.compaction.lag.ms"
+            | "segment.jitter.ms" => Kind::Long(0),
+            "flush.messages" | "max.compaction.lag.ms" | "segment.ms" => Kind::Long(1),
+            "errors.deadletterqueue.group.enable"
+            | "preallocate"
+            | "remote.log.copy.disable"
+            | "remote.log.delete.on.disable"
+            | "remote.storage.enable"
+            | "unclean.leader.election.enable" => Kind::Flag,
+            // Kafka 4 has removed these three, which programs for Kafka 3 still set.
+            "message.downconversion.enable" => Kind::Flag,
+            "message.format.version" => Kind::Text,
+            "message.timestamp.difference.max.ms" => Kind::Long(0),
+            _ => return None,
+        })
+    }
+
+    /// Returns the rule that `value` breaks, if any.
+    pub(crate) fn check(self, value: &str) -> Result<(), String> {
+        let is_between = |min: i64, max: i64| value.parse().is_ok_and(|number| (min..=max).contains(&number));
+        let is_number = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit());
+        let is_replica = |item: &str| item.split_once(':').is_some_and(|(a, b)| is_number(a) && is_number(b));
+        let is_policy = |item: &str| matches!(item.trim(), "delete" | "compact");
+        let (is_valid, rule) = match self {
+            Kind::Flag => (value.to_ascii_lowercase().parse::<bool>().is_ok(), "true or false".to_owned()),
+            Kind::Text => return Ok(()),
+            Kind::Word(words) => (words.contains(&value), format!("one of {}", words.join(", "))),
+            Kind::Int(min, max) => (is_between(min.into(), max.into()), format!("a number from {min} to {max}")),
+            Kind::Long(i64::MIN) => (is_between(i64::MIN, i64::MAX), "a number".to_owned()),
+            Kind::Long(min) => (is_between(min, i64::MAX), format!("a number of at least {min}")),
+            Kind::Ratio => {
+                (value.parse::<f64>().is_ok_and(|it| (0.0..=1.0).contains(&it)), "a number from 0 to 1".to_owned())
+            }
+            Kind::GzipLevel => (is_between(1, 9) || is_between(-1, -1), "a number from 1 to 9, or -1".to_owned()),
+            Kind::Policies => {
+                (value.is_empty() || value.split(',').all(is_policy), "a list of `delete` and `compact`".to_owned())
+            }
+            Kind::Replicas => {
+                (value == "*" || items(value).all(is_replica), "`*`, or a list of PARTITION:BROKER".to_owned())
+            }
+        };
+        if is_valid { Ok(()) } else { Err(format!("it must be {rule}")) }
+    }
+
+    pub(crate) fn is_list(self) -> bool {
+        matches!(self, Kind::Policies | Kind::Replicas)
+    }
+
+    /// The number of the type in `DescribeConfigs`.
+    pub(crate) fn code(self) -> i8 {
+        match self {
+            Kind::Flag => 1,
+            Kind::Text | Kind::Word(_) => 2,
+            Kind::Int(..) | Kind::GzipLevel => 3,
+            Kind::Long(_) => 5,
+            Kind::Ratio => 6,
+            Kind::Policies | Kind::Replicas => 7,
+        }
+    }
+}
