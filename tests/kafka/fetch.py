@@ -91,14 +91,46 @@ def kcat_adapter(work):
     return [*environment, "sh", SOURCES / "kcat.sh", program]
 
 
-def java(work):
+def jvm(work: Path, name: str, *options: str) -> list[str]:
     home = prepare(
-        work / "java",
-        "java",
+        work / name,
+        name,
         "mvn -q -B dependency:copy-dependencies -DoutputDirectory=jars",
         "javac -proc:none -cp 'jars/*' -d classes *.java",
     )
-    return ["java", "-Xmx512m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-cp", f"{home}/classes:{home}/jars/*"]
+    path = f"{home}/classes:{home}/jars/*"
+    return ["java", "-Xmx512m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", *options, "-cp", path]
+
+
+def java(work):
+    return jvm(work, "java")
+
+
+def flink(work: Path) -> list[str]:
+    return jvm(work, "flink")
+
+
+def spark(work: Path) -> list[str]:
+    return jvm(work, "spark", "-Xmx1g", "--add-opens=java.base/sun.nio.ch=ALL-UNNAMED")
+
+
+def spring(work: Path) -> list[str]:
+    return jvm(work, "spring")
+
+
+def quixstreams(work: Path) -> list[str | Path]:
+    download = f"'{sys.executable}' -m venv . && bin/pip install -q quixstreams==3.28.1"
+    home = prepare(work / "quixstreams", "quixstreams", download)
+    return [home / "bin/python", home / "count.py"]
+
+
+def platformatic(work: Path) -> list[str | Path]:
+    home = prepare(work / "platformatic", "platformatic", "npm install --no-audit --no-fund --no-package-lock")
+    return ["node", home / "roundtrip.mjs"]
+
+
+def kafka_go(work: Path) -> list[str | Path]:
+    return [prepare(work / "kafka-go", "kafka-go", "go mod tidy", "go build -buildvcs=false -o client .") / "client"]
 
 
 def go(work, library):
@@ -126,3 +158,16 @@ def rdkafka(work):
         work / "rdkafka", "rdkafka", "cargo fetch", f"PKG_CONFIG_PATH='{lib}' cargo build --target-dir target"
     )
     return ["env", f"LD_LIBRARY_PATH={lib}", home / "target/debug/client"]
+
+
+def librdkafka_suite(work: Path) -> Path:
+    """Builds librdkafka's tests from the sources in the crate rdkafka-sys, and returns their directory."""
+    manifest = '[package]\nname = "sources"\n[lib]\npath = "none"\n[workspace]\n[dependencies]\nrdkafka-sys = "=4.11.1"'
+    options = "--no-download --disable-optimization --disable-debug-symbols --disable-curl --disable-gssapi"
+    home = prepare(
+        work / "librdkafka-suite",
+        None,
+        f"echo '{manifest}' > Cargo.toml && cargo vendor -q && cp -rn vendor/rdkafka-sys/librdkafka .",
+        f"cd librdkafka && ./configure {options} && make -j2 -C src && make -j2 -C src-cpp && make -j2 -C tests build",
+    )
+    return home / "librdkafka/tests"

@@ -21,9 +21,11 @@ import fetch
 import groups
 import harness
 import keys
+import librdkafka
 import programs
 import protocol
 import records
+import software
 import units
 from delivery import ADAPTERS
 
@@ -50,6 +52,14 @@ CHECKS = {
     "connect": (programs.check_connect, fetch.java, fetch.kcat),
     "streams": (programs.check_streams, fetch.java, fetch.kcat),
     "suite": (programs.check_suite, fetch.franz_suite),
+    "librdkafka": (librdkafka.check_suite, fetch.librdkafka_suite, fetch.java),
+    "admin": (software.check_admin, fetch.java),
+    "flink": (software.check_flink, fetch.flink, fetch.kcat),
+    "spark": (software.check_spark, fetch.spark),
+    "spring": (software.check_spring, fetch.spring),
+    "quixstreams": (software.check_quixstreams, fetch.quixstreams, fetch.kcat),
+    "kafka-go": (software.check_kafka_go, fetch.kafka_go),
+    "platformatic": (software.check_platformatic, fetch.platformatic),
 }
 QUICK = (
     "kafkajs kafka-python confluent-kafka kcat protocol pipeline units records backlog reset groups tls shop mirror"
