@@ -30,6 +30,12 @@ pub fn kafka_batch(bytes: &[u8]) {
     graven_kafka::fuzz_batch(bytes);
 }
 
+/// Decodes `bytes` as the header of a Kafka request, and fields of every kind. Asserts that these
+/// survive a round trip.
+pub fn kafka_request(bytes: &[u8]) {
+    graven_kafka::fuzz_request(bytes);
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;

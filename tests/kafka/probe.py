@@ -25,11 +25,16 @@ DIFFERENCES = {
     "large key": ({0}, 10),
     # graven opens no fetch sessions.
     "fetch session opened": ({True}, False),
+    # Kafka serves a consumer that continues at its old offset in a topic that was created again.
+    "offset of an earlier topic": ({0}, 1),
+    # Under `graven dev` any credentials are accepted, so that clients need no other settings.
+    "SASL without TLS": ({34}, 0),
     # Each partition is on all voters, whatever the request says.
     "replication factor 5": ({38}, 0),
 }
 # Fields that identify a cluster or are free text. Only the others are compared.
 VARYING = {
+    "id",
     "node",
     "host",
     "port",
@@ -58,6 +63,8 @@ def flatten(value, path):
     for name, item in value.items():
         if name == "aborted":  # Clients treat null like an empty list.
             item = item or []
+        if name == "configs" and item:  # The defaults differ, so only a topic's own settings are compared.
+            item = sorted((it for it in item if it["source"] == 1), key=lambda it: it["name"])
         if name not in VARYING:
             fields |= flatten(len(item) if name in NODE_LISTS else item, f"{path}.{name}")
     return fields
@@ -68,6 +75,7 @@ class Probe:
 
     def __init__(self, test, scenario, is_graven, side):
         self.test, self.is_graven, self.responses, self.problems = test, is_graven, [], []
+        self.sent: set[tuple[str, int]] = set()
         self.topic = f"{test.prefix}-{side}-{scenario.__name__}"
         try:
             self.connection = wire.leader(test, wire.create(test, self.topic))
@@ -77,6 +85,7 @@ class Probe:
 
     def call(self, api, version=None, **fields):
         response = self.connection.call(api, version, **fields)
+        self.sent.add((api, wire.APIS[api].usual if version is None else version))
         self.responses.append((api if version is None else f"{api} v{version}", response))
         return response
 
@@ -86,12 +95,13 @@ class Probe:
             answer.update(start=None, record_errors=None)
         return answer["error"], answer["offset"]
 
-    def fetch(self, offset, version=None, topic=None, index=0, limit=1 << 20, **fields):
+    def fetch(self, offset, version=None, topic=None, index=0, limit=1 << 20, topic_id: bytes | None = None, **fields):
         # Two followers can commit a batch before the leader can read it. This request waits for that.
         self.connection.call("ListOffsets", topics=one(topic or self.topic, index, time=-1))
-        answer = only(
-            self.call("Fetch", version, topics=one(topic or self.topic, index, offset=offset, limit=limit), **fields)
-        )
+        [asked] = one(topic or self.topic, index, offset=offset, limit=limit)
+        if version is not None and version >= 13:
+            asked["id"] = topic_id or wire.topic_id(self.connection, asked["name"])
+        answer = only(self.call("Fetch", version, topics=[asked], **fields))
         # A batch may begin before the requested offset; clients skip those records.
         answer["records"] = [record for record in wire.unbatch(answer["records"]) if record.offset >= offset]
         return answer

@@ -1,17 +1,14 @@
 """Raw requests whose responses must match those of a real Kafka. With --compare, they go to one as well."""
 
 import contextlib
-import struct
 import time
 
 import wire
 from harness import LONG, require
 from probe import Probe, flatten
+from versions import SCENARIOS as VERSION_SCENARIOS
+from versions import versions
 from wire import APIS, Record, batch, one, only
-
-
-def versions(api):
-    return range(APIS[api].first, APIS[api].last + 1)
 
 
 def values(*items, **options):
@@ -20,15 +17,8 @@ def values(*items, **options):
 
 def api_versions(p):
     window = {api.key: (0 if name == "Produce" else api.first, api.last) for name, api in APIS.items()}
-    lists = [
-        {row["key"]: (row["first"], row["last"]) for row in p.connection.call("ApiVersions", v)["apis"]}
-        for v in (0, 1, 2)
-    ]
-    # Version 3 has tagged fields and compact strings and arrays, but its response header is that of version 0.
-    reader = p.connection.receive_raw(p.connection.send_raw(18, 3, b"\0\x05test\x021\0"))
-    p.expect(reader.decode("h"), 0, "the error of version 3")
-    rows = [struct.unpack(">hhhb", reader.take(7)) for _ in range(reader.take(1)[0] - 1)]
-    for offered in [*lists, {key: (first, last) for key, first, last, _ in rows}]:
+    for version in versions("ApiVersions"):
+        offered = {row["key"]: (row["first"], row["last"]) for row in p.call("ApiVersions", version).pop("apis")}
         if p.is_graven:
             p.expect(offered, window, "the offered versions")
         else:
@@ -47,6 +37,9 @@ def unknown_requests(p):
         ("an unknown version", 3, 99, b""),
         ("a truncated request", 3, 1, b"\0\0"),
         ("an array beyond the request", 3, 1, b"\x7f\xff\xff\xff"),
+        ("a flexible array beyond the request", 3, 9, b"\0\xff\xff\xff\xff\x07"),
+        ("a varint of six bytes", 3, 9, b"\0\x81\x80\x80\x80\x80\0\0\0\0\0"),
+        ("a tagged field beyond the request", 3, 9, b"\x01\x05\x7f"),
     ):
         connection = wire.leader(p.test, p.topic)
         with contextlib.suppress(ConnectionError):
@@ -62,18 +55,22 @@ def every_version(p):
     records = [Record(b"v", b"k", ((b"h", b"1"), (b"h", None))), Record(None, b"", time=5), Record(b"")]
     for at, version in enumerate(versions("Produce")):
         p.expect(p.produce(batch(records), version), (0, 3 * at), f"Produce v{version}")
+    stored = records * len(versions("Produce"))
+    end = len(stored)
     for version in versions("Fetch"):
         answer = p.fetch(0, version, isolation=version % 2)
         p.expect(
             answer["records"],
-            [record._replace(offset=at) for at, record in enumerate(records * 6)],
+            [record._replace(offset=at) for at, record in enumerate(stored)],
             f"Fetch v{version}",
         )
         p.expect(
-            (answer["end"], answer["stable"], answer.get("preferred", -1)), (18, 18, -1), f"offsets of Fetch v{version}"
+            (answer["end"], answer["stable"], answer.get("preferred", -1)),
+            (end, end, -1),
+            f"offsets of Fetch v{version}",
         )
     for version in versions("ListOffsets"):
-        p.expect([p.offset_at(-2, version), p.offset_at(-1, version)], [(0, 0), (0, 18)], f"ListOffsets v{version}")
+        p.expect([p.offset_at(-2, version), p.offset_at(-1, version)], [(0, 0), (0, end)], f"ListOffsets v{version}")
     for version in versions("Metadata"):
         answer = p.call("Metadata", version, topics=[p.topic])
         p.expect(
@@ -84,7 +81,7 @@ def every_version(p):
         everything = p.connection.call("Metadata", version, topics=None if version else [])["topics"]
         p.expect(p.topic in [topic["name"] for topic in everything], True, f"all topics in Metadata v{version}")
     p.expect(p.call("Metadata", topics=[])["topics"], [], "Metadata for no topics")
-    p.call("Fetch", session_epoch=0, topics=one(p.topic, offset=18))
+    p.call("Fetch", session_epoch=0, topics=one(p.topic, offset=end))
     p.differs("fetch session opened", p.responses[-1][1]["session"] != 0)
 
 
@@ -249,7 +246,7 @@ def recreated_topic(p: Probe) -> None:
         p.expect(send(3, 4), {6}, "batches that may not be the oldest")
     p.expect([send(2, 3, 4), send(4, 5)], [{0}, {0}], "the batches from the oldest on")
     p.expect(p.values(0), [b"2", b"3", b"4", b"5"], "the records")
-    if p.is_graven:  # Kafka tells these topics apart by ids, which these versions lack.
+    if p.is_graven:  # Kafka tells these topics apart only by their ids.
         p.expect(p.error("DeleteTopics", topics=[p.topic]), 0, "the topic of a running consumer")
         wire.create(p.test, p.topic)
         p.expect(send(6, 7, 8, 9, 10), {0}, "more records than the consumer had read")
@@ -317,11 +314,8 @@ def commits(p):
         return answer["error"], answer["offset"], answer["text"]
 
     p.expect([stored(), stored(topic=p.topic + "-missing")], [(0, -1, "")] * 2, "offsets before a commit")
-    p.expect(
-        [p.error("FindCoordinator", version, key=group) for version in versions("FindCoordinator")],
-        [0] * 3,
-        "FindCoordinator",
-    )
+    for version in versions("FindCoordinator"):
+        p.expect(p.error("FindCoordinator", version, key=group, keys=[group]), 0, f"FindCoordinator v{version}")
     for version in versions("OffsetCommit"):  # The offsets go backwards.
         p.eventually(
             "a commit",
@@ -332,10 +326,8 @@ def commits(p):
                 == 0
             ),
         )
-        p.expect(
-            stored(min(version - 1, 5)), (0, 10 - version, f"é{version}"), f"the offset after OffsetCommit v{version}"
-        )
-    p.expect(only(p.call("OffsetFetch", group=group, topics=None))["offset"], 3, "all offsets of the group")
+        p.expect(stored(version - 1), (0, 10 - version, f"é{version}"), f"the offset after OffsetCommit v{version}")
+    p.expect(only(p.call("OffsetFetch", group=group, topics=None))["offset"], 2, "all offsets of the group")
     p.expect(p.error("OffsetCommit", group=group, topics=one(p.topic + "-missing")), 3, "a commit to a missing topic")
     p.expect(
         p.error("OffsetCommit", group=group, topics=one(p.topic, text="x" * 5000)), 12, "a commit with a long text"
@@ -367,9 +359,9 @@ def groups(p):
             (version + 1, me["member"], 1),
             f"JoinGroup v{version}",
         )
-        synced = p.call("SyncGroup", min(version, 3), assignments=[{"member": me["member"], "data": b"all"}], **me)
+        synced = p.call("SyncGroup", min(version, 5), assignments=[{"member": me["member"], "data": b"all"}], **me)
         p.expect(
-            (synced["data"], p.error("Heartbeat", min(version, 3), **me)),
+            (synced["data"], p.error("Heartbeat", min(version, 4), **me)),
             (b"all", 0),
             f"sync after JoinGroup v{version}",
         )
@@ -379,12 +371,22 @@ def groups(p):
             "Stable",
             f"DescribeGroups v{version}",
         )
+
+    def listed(version: int = 5, **filters: list[str]) -> list[dict[str, str]]:
+        answer = p.call("ListGroups", version, **filters)
+        answer["groups"] = [it for it in answer["groups"] if it["group"] == group]
+        return answer["groups"]
+
     for version in versions("ListGroups"):
-        p.expect(
-            {"group": group, "type": "test"} in p.connection.call("ListGroups", version)["groups"],
-            True,
-            f"ListGroups v{version}",
-        )
+        p.expect([it["type"] for it in listed(version)], ["test"], f"ListGroups v{version}")
+    p.expect(
+        listed(states=["Empty", "sTABLE"], kinds=["Classic"]),
+        [{"group": group, "type": "test", "state": "Stable", "kind": "classic"}],
+        "filters that match",
+    )
+    p.expect([listed(states=["Empty"]), listed(states=["?"]), listed(kinds=["consumer"])], [[]] * 3, "other filters")
+    synced = [p.error("SyncGroup", **me, **names) for names in ({"type": "?"}, {"protocol": "?"}, {"protocol": "p"})]
+    p.expect(synced, [23, 23, 0], "SyncGroup with another type, another protocol, and the right one")
     for wrong, error in (({"generation": 1}, 22), ({"member": "nobody"}, 25)):
         p.expect(
             [p.error(api, **me | wrong, topics=one(p.topic)) for api in ("Heartbeat", "SyncGroup", "OffsetCommit")],
@@ -398,13 +400,27 @@ def groups(p):
         "a join with another protocol",
     )
     p.expect(p.error("DeleteGroups", 0, groups=[group]), 68, "the deletion of an active group")
-    ticket = other.send("JoinGroup", 3, group=group, protocols=protocols)
+    static = {"group": group, "instance": "pod", "protocols": protocols}
+    ticket = other.send("JoinGroup", **static)
     p.eventually("a rebalance", lambda: p.error("Heartbeat", **me) == 27)
     p.expect(p.error("OffsetCommit", topics=one(p.topic), **me), 0, "a commit before joining again")
     p.expect(p.error("LeaveGroup", 1, **me), 0, "LeaveGroup")
     second = other.receive(ticket)
-    p.expect((second["generation"], second["leader"]), (7, second["member"]), "the join of the remaining member")
-    p.expect([p.error("LeaveGroup", group=group, members=[second]) for _ in range(2)], [0, 25], "leaving twice")
+    p.expect(
+        (second["generation"], second["leader"]),
+        (me["generation"] + 1, second["member"]),
+        "the join of the remaining member",
+    )
+    p.call("SyncGroup", group=group, **second, assignments=[{"member": second["member"], "data": b"all"}])
+    for version, expected in ((8, (False, 0, 0)), (9, (True, 1, 1))):
+        joined = p.call("JoinGroup", version, **static)
+        leads = (joined["leader"] == joined["member"], joined.get("skip", 0), len(joined["members"]))
+        p.expect((joined["generation"], leads), (second["generation"], expected), f"a restarted leader in v{version}")
+        p.expect(p.call("SyncGroup", group=group, **joined)["data"], b"all", "its assignment")
+    leaver = {"group": group, "member": joined["member"], "members": [joined | {"instance": "pod", "reason": "done"}]}
+    left = [p.error("LeaveGroup", version, **leaver) for version in reversed(versions("LeaveGroup"))]
+    p.expect(left, [0] + [25] * 5, "leaving in each version")
+    p.expect([it["state"] for it in listed(states=["Empty"])], ["Empty"], "the listed group without members")
     p.expect(p.call("DescribeGroups", groups=[group])["groups"][0]["state"], "Empty", "the group without members")
     p.expect([p.error("DeleteGroups", groups=[group]) for _ in range(2)], [0, 69], "deleting the group twice")
     p.expect(p.call("DescribeGroups", groups=[group])["groups"][0]["state"], "Dead", "the deleted group")
@@ -447,11 +463,6 @@ def topics(p):
         "growing to 3 partitions, and shrinking to 2",
     )
     p.eventually("three partitions", lambda: len(p.call("Metadata", topics=[p.topic])["topics"][0]["partitions"]) == 3)
-    p.expect(
-        [p.error("DeleteTopics", version, topics=[p.topic]) for version in versions("DeleteTopics")],
-        [0, 3, 3],
-        "DeleteTopics",
-    )
 
 
 SCENARIOS = (
@@ -474,16 +485,19 @@ SCENARIOS = (
     commits,
     groups,
     topics,
+    *VERSION_SCENARIOS,
 )
 
 
 def check_protocol(test):
     test.connect()
     own, problems = test.bootstrap, []
+    unsent = {(api, version) for api in APIS for version in versions(api)}
     for scenario in SCENARIOS:
         test.bootstrap = own
         probe = Probe(test, scenario, is_graven=bool(test.cluster), side="a")
         found = probe.problems
+        unsent -= probe.sent
         if test.options.compare:
             test.bootstrap = test.options.compare
             reference = Probe(test, scenario, is_graven=False, side="b")
@@ -496,6 +510,8 @@ def check_protocol(test):
                     if path in theirs and ours[path] != theirs[path]
                 ]
         problems += [f"{scenario.__name__}: {problem}" for problem in found]
+    if test.options.compare and unsent:
+        problems.append(f"versions that are not compared: {sorted(unsent)}")
     require(not problems, "\n    ".join([f"{len(problems)} problems", *problems[:60]]))
 
 
@@ -505,6 +521,8 @@ def check_mutations(test):
     kinds = [(kind, list(bodies)) for kind, bodies in sorted(wire.samples.items())]
     address, count = f"127.0.0.1:{test.cluster.port(test.cluster.leader()) + 3}", 100_000 if LONG else 20_000
     extremes = (b"\xff\xff", b"\x7f\xff\xff\xff", b"\x80\0\0\0", b"\xff" * 8, b"\x7f" + b"\xff" * 7, b"\0" * 4, b"")
+    # The same for varints.
+    extremes += (b"\xff\xff\xff\xff\x0f", b"\xff\xff\xff\xff\x07", b"\x81\x80\x02", b"\x80" * 6, b"\0", b"\x01")
     for _ in range(count):
         (key, version), bodies = test.random.choice(kinds)
         body = bytearray(test.random.choice(bodies))

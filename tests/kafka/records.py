@@ -216,6 +216,13 @@ def check_tls(test):
         ["bills"],
         "its list of topics",
     )
+    orders = {"id": wire.topic_id(connect(writer), "orders"), "partitions": [{"index": 0}]}
+    for token, expected in ((reader, [0, 0, 29]), (billing, [100] * 3)):
+        connection = connect(token)
+        answers = [connection.call(api, topics=[orders])["topics"][0] for api in ("Metadata", "DeleteTopics")]
+        answers.insert(0, only(connection.call("Fetch", 13, topics=[orders])))
+        equal([it["error"] for it in answers], expected, "Fetch, Metadata and DeleteTopics by id")
+        require(token == reader or "orders" not in repr(answers), "an answer names a foreign topic")
     deleted = connect(writer).call("DeleteGroups", groups=["raw"])
     equal(deleted["groups"][0]["error"], 30, "DeleteGroups without the role admin")
     for token in (reader, billing):

@@ -1,8 +1,8 @@
-"""Kafka's wire format without the flexible encodings, independent of the client libraries.
+"""Kafka's wire format, independent of the client libraries.
 
 A schema is a list of `name:type`, optionally followed by `@FIRST` or `@FIRST-LAST` for its versions and by
-`=DEFAULT`. The types are the integers of `struct` (b, h, i, q), `s` for a string, `y` for bytes, `type*` for an
-array, and `[ schema ]` for an array of structures.
+`=DEFAULT`. The types are the integers of `struct` (b, h, i, q), `s` for a string, `y` for bytes, `u` for a UUID,
+`type*` for an array, and `[ schema ]` for an array of structures. Tagged fields are skipped.
 """
 
 import collections
@@ -14,90 +14,95 @@ from collections import namedtuple
 
 from harness import PATIENCE_S, Failed, equal, require
 
-Api = namedtuple("Api", "key first last request response")
-# For each API: name, key, first and last version, the request after `>`, the response after `<`.
+Api = namedtuple("Api", "key first last flexible usual request response")
+# For each API: name, key, first and last version, the request after `>`, the response after `<`. `flexible` is the
+# first version with that encoding. `usual` is sent by default instead of the last version, which has other fields.
 SCHEMAS = """
-Produce 0 3 8
+Produce 0 3 9 flexible=9
   > transaction:s acks:h=-1 timeout:i=30000 topics:[ name:s partitions:[ index:i records:y ] ]
   < topics:[ name:s partitions:[ index:i error:h offset:q append_time:q start:q@5 record_errors:[@8 index:i message:s
     ] message:s@8 ] ] throttle:i
-Fetch 1 4 11
+Fetch 1 4 13 flexible=12 usual=12
   > replica:i=-1 wait:i min_bytes:i=1 max_bytes:i=52428800 isolation:b session:i@7 session_epoch:i@7=-1 topics:[
-    name:s partitions:[ index:i leader_epoch:i@9=-1 offset:q start:q@5=-1 limit:i=1048576 ] ] forgotten:[@7 name:s
-    partitions:i* ] rack:s@11=
-  < throttle:i error:h@7 session:i@7 topics:[ name:s partitions:[ index:i error:h end:q stable:q start:q@5 aborted:[
-    producer:q offset:q ] preferred:i@11 records:y ] ]
-ListOffsets 2 1 5
+    name:s@0-12 id:u@13 partitions:[ index:i leader_epoch:i@9=-1 offset:q last_epoch:i@12=-1 start:q@5=-1
+    limit:i=1048576 ] ] forgotten:[@7 name:s@0-12 id:u@13 partitions:i* ] rack:s@11=
+  < throttle:i error:h@7 session:i@7 topics:[ name:s@0-12 id:u@13 partitions:[ index:i error:h end:q stable:q
+    start:q@5 aborted:[ producer:q offset:q ] preferred:i@11 records:y ] ]
+ListOffsets 2 1 5 flexible=6
   > replica:i=-1 isolation:b@2 topics:[ name:s partitions:[ index:i leader_epoch:i@4=-1 time:q ] ]
   < throttle:i@2 topics:[ name:s partitions:[ index:i error:h time:q offset:q leader_epoch:i@4 ] ]
-Metadata 3 0 8
-  > topics:s* create:b@4 cluster_operations:b@8 topic_operations:b@8
-  < throttle:i@3 brokers:[ node:i host:s port:i rack:s@1 ] cluster:s@2 controller:i@1 topics:[ error:h name:s
+Metadata 3 0 12 flexible=9
+  > topics:[ id:u@10 name:s ] create:b@4 cluster_operations:b@8-10 topic_operations:b@8
+  < throttle:i@3 brokers:[ node:i host:s port:i rack:s@1 ] cluster:s@2 controller:i@1 topics:[ error:h name:s id:u@10
     internal:b@1 partitions:[ error:h index:i leader:i leader_epoch:i@7 replicas:i* in_sync:i* offline:i*@5 ]
-    operations:i@8 ] operations:i@8
-OffsetCommit 8 2 7
+    operations:i@8 ] operations:i@8-10
+OffsetCommit 8 2 8 flexible=8
   > group:s generation:i=-1 member:s= instance:s@7 retention:q@2-4=-1 topics:[ name:s partitions:[ index:i offset:q
     leader_epoch:i@6=-1 text:s= ] ]
   < throttle:i@3 topics:[ name:s partitions:[ index:i error:h ] ]
-OffsetFetch 9 1 5
-  > group:s topics:[ name:s partitions:i* ]
-  < throttle:i@3 topics:[ name:s partitions:[ index:i offset:q leader_epoch:i@5 text:s error:h ] ] error:h@2
-FindCoordinator 10 0 2
-  > key:s type:b@1
-  < throttle:i@1 error:h message:s@1 node:i host:s port:i
-JoinGroup 11 0 5
+OffsetFetch 9 1 8 flexible=6 usual=7
+  > group:s@0-7 topics:[@0-7 name:s partitions:i* ] groups:[@8 group:s topics:[ name:s partitions:i* ] ] stable:b@7
+  < throttle:i@3 topics:[@0-7 name:s partitions:[ index:i offset:q leader_epoch:i@5 text:s error:h ] ] error:h@2-7
+    groups:[@8 group:s topics:[ name:s partitions:[ index:i offset:q leader_epoch:i text:s error:h ] ] error:h ]
+FindCoordinator 10 0 4 flexible=3 usual=3
+  > key:s@0-3 type:b@1 keys:s*@4
+  < throttle:i@1 error:h@0-3 message:s@1-3 node:i@0-3 host:s@0-3 port:i@0-3 coordinators:[@4 key:s node:i host:s
+    port:i error:h message:s ]
+JoinGroup 11 0 9 flexible=6
   > group:s session_timeout:i=30000 rebalance_timeout:i@1=30000 member:s= instance:s@5 type:s=test protocols:[ name:s
+    data:y ] reason:s@8
+  < throttle:i@2 error:h generation:i type:s@7 protocol:s leader:s skip:b@9 member:s members:[ member:s instance:s@5
     data:y ]
-  < throttle:i@2 error:h generation:i protocol:s leader:s member:s members:[ member:s instance:s@5 data:y ]
-Heartbeat 12 0 3
+Heartbeat 12 0 4 flexible=4
   > group:s generation:i member:s instance:s@3
   < throttle:i@1 error:h
-LeaveGroup 13 0 3
-  > group:s member:s@0-2 members:[@3 member:s instance:s ]
+LeaveGroup 13 0 5 flexible=4
+  > group:s member:s@0-2 members:[@3 member:s instance:s reason:s@5 ]
   < throttle:i@1 error:h members:[@3 member:s instance:s error:h ]
-SyncGroup 14 0 3
-  > group:s generation:i member:s instance:s@3 assignments:[ member:s data:y ]
-  < throttle:i@1 error:h data:y
-DescribeGroups 15 0 4
+SyncGroup 14 0 5 flexible=4
+  > group:s generation:i member:s instance:s@3 type:s@5 protocol:s@5 assignments:[ member:s data:y ]
+  < throttle:i@1 error:h type:s@5 protocol:s@5 data:y
+DescribeGroups 15 0 5 flexible=5
   > groups:s* operations:b@3
   < throttle:i@1 groups:[ error:h group:s state:s type:s protocol:s members:[ member:s instance:s@4 client:s host:s
     data:y assignment:y ] operations:i@3 ]
-ListGroups 16 0 2
-  >
-  < throttle:i@1 error:h groups:[ group:s type:s ]
+ListGroups 16 0 5 flexible=3
+  > states:s*@4 kinds:s*@5
+  < throttle:i@1 error:h groups:[ group:s type:s state:s@4 kind:s@5 ]
 SaslHandshake 17 0 1
   > mechanism:s
   < error:h mechanisms:s*
-ApiVersions 18 0 3
-  >
+ApiVersions 18 0 3 flexible=3
+  > software:s@3=test software_version:s@3=1
   < error:h apis:[ key:h first:h last:h ] throttle:i@1
-CreateTopics 19 2 4
+CreateTopics 19 2 7 flexible=5
   > topics:[ name:s count:i=1 factor:h=-1 assignments:[ index:i nodes:i* ] configs:[ name:s value:s ] ]
     timeout:i=30000 validate:b
-  < throttle:i topics:[ name:s error:h message:s ]
-DeleteTopics 20 1 3
-  > topics:s* timeout:i=30000
-  < throttle:i topics:[ name:s error:h ]
-DeleteRecords 21 0 1
+  < throttle:i topics:[ name:s id:u@7 error:h message:s count:i@5 factor:h@5 configs:[@5 name:s value:s read_only:b
+    source:b sensitive:b ] ]
+DeleteTopics 20 1 6 flexible=4
+  > topics:s*@0-5 topics:[@6 name:s id:u ] timeout:i=30000
+  < throttle:i topics:[ name:s id:u@6 error:h message:s@5 ]
+DeleteRecords 21 0 2 flexible=2
   > topics:[ name:s partitions:[ index:i offset:q ] ] timeout:i=30000
   < throttle:i topics:[ name:s partitions:[ index:i start:q error:h ] ]
-InitProducerId 22 0 1
+InitProducerId 22 0 2 flexible=2
   > transaction:s timeout:i=60000
   < throttle:i error:h producer:q epoch:h
-DescribeConfigs 32 1 3
+DescribeConfigs 32 1 4 flexible=4
   > resources:[ type:b=2 name:s keys:s* ] synonyms:b documentation:b@3
   < throttle:i resources:[ error:h message:s type:b name:s configs:[ name:s value:s read_only:b source:b sensitive:b
     synonyms:[ name:s value:s source:b ] type:b@3 documentation:s@3 ] ]
-SaslAuthenticate 36 0 1
+SaslAuthenticate 36 0 2 flexible=2
   > data:y
   < error:h message:s data:y lifetime:q@1
-CreatePartitions 37 0 1
+CreatePartitions 37 0 2 flexible=2
   > topics:[ name:s count:i assignments:[ nodes:i* ] ] timeout:i=30000 validate:b
   < throttle:i topics:[ name:s error:h message:s ]
-DeleteGroups 42 0 1
+DeleteGroups 42 0 2 flexible=2
   > groups:s*
   < throttle:i groups:[ group:s error:h ]
-IncrementalAlterConfigs 44 0 0
+IncrementalAlterConfigs 44 0 1 flexible=1
   > resources:[ type:b=2 name:s configs:[ name:s operation:b value:s ] ] validate:b
   < throttle:i resources:[ error:h message:s type:b name:s ]
 OffsetDelete 47 0 0
@@ -105,11 +110,12 @@ OffsetDelete 47 0 0
   < error:h throttle:i topics:[ name:s partitions:[ index:i error:h ] ]
 """
 APIS = {
-    name: Api(int(key), int(first), int(last), request, response)
-    for name, key, first, last, request, response in re.findall(
-        r"(\w+) (\d+) (\d+) (\d+)\s+>([^<]*)<((?: .*\n)+)", SCHEMAS
+    name: Api(int(key), int(first), int(last), int(flexible or 999), int(usual or last), request, response)
+    for name, key, first, last, flexible, usual, request, response in re.findall(
+        r"(\w+) (\d+) (\d+) (\d+)(?: flexible=(\d+))?(?: usual=(\d+))?\s+>([^<]*)<((?: .*\n)+)", SCHEMAS
     )
 }
+NO_ID = bytes(16)
 Record = namedtuple("Record", "value key headers time offset", defaults=(None, (), 1_700_000_000_000, None))
 
 
@@ -124,6 +130,8 @@ def parse(words, version):
         name, kind = word.split(":")
         if kind == "[" or kind.endswith("*"):
             kind, default = [parse(words, version) if kind == "[" else kind[0]], []
+        elif kind == "u":
+            default = NO_ID
         else:
             default = (default if has_default else None) if kind in "sy" else int(default or 0)
         first, _, last = versions.partition("-")
@@ -132,21 +140,26 @@ def parse(words, version):
     return tuple(fields)
 
 
-def encode(kind, value):
+def encode(kind, value, flexible: bool = False):
     if isinstance(kind, tuple):
-        return b"".join(encode(field, value.get(name, default)) for name, field, default in kind)
+        value = {"name": value} if isinstance(value, str) else value
+        fields = (encode(field, value.get(name, default), flexible) for name, field, default in kind)
+        return b"".join(fields) + (b"\0" if flexible else b"")
+    if kind == "u":
+        return value
     if isinstance(kind, str) and kind not in "sy":
         return struct.pack(">" + kind, value)
-    if value is None:
-        return encode("h" if kind == "s" else "i", -1)
+    value = value.encode() if isinstance(value, str) else value
+    size = -1 if value is None else len(value)
+    prefix = unsigned(size + 1) if flexible else encode("h" if kind == "s" else "i", size)
     if isinstance(kind, list):
-        return encode("i", len(value)) + b"".join(encode(kind[0], item) for item in value)
-    return encode("h", len(value.encode())) + value.encode() if kind == "s" else encode("i", len(value)) + value
+        return prefix + b"".join(encode(kind[0], item, flexible) for item in value or ())
+    return prefix + (value or b"")
 
 
 class Reader:
     def __init__(self, data):
-        self.data, self.at = data, 0
+        self.data, self.at, self.flexible = data, 0, False
 
     def left(self):
         return len(self.data) - self.at
@@ -159,31 +172,44 @@ class Reader:
 
     def decode(self, kind):
         if isinstance(kind, tuple):
-            return {name: self.decode(field) for name, field, _ in kind}
+            fields = {name: self.decode(field) for name, field, _ in kind}
+            for _ in range(self.unsigned() if self.flexible else 0):
+                self.unsigned()
+                self.take(self.unsigned())
+            return fields
+        if kind == "u":
+            return self.take(16)
         if isinstance(kind, str) and kind not in "sy":
             return struct.unpack(">" + kind, self.take(struct.calcsize(">" + kind)))[0]
-        if (size := self.decode("h" if kind == "s" else "i")) == -1:
+        if (size := self.unsigned() - 1 if self.flexible else self.decode("h" if kind == "s" else "i")) == -1:
             return None
         if isinstance(kind, list):
             return [self.decode(kind[0]) for _ in range(size)]
         return self.take(size).decode() if kind == "s" else self.take(size)
 
-    def varint(self):
+    def unsigned(self) -> int:
         value = shift = 0
         while (byte := self.take(1)[0]) & 128:
             value, shift = value | (byte & 127) << shift, shift + 7
-        value |= byte << shift
+        return value | byte << shift
+
+    def varint(self):
+        value = self.unsigned()
         return value >> 1 ^ -(value & 1)
 
     def blob(self):
         return None if (size := self.varint()) == -1 else self.take(size)
 
 
-def varint(value):
-    value, result = value << 1 ^ value >> 63, b""
+def unsigned(value: int) -> bytes:
+    result = b""
     while value > 127:
         value, result = value >> 7, result + bytes([value & 127 | 128])
     return result + bytes([value])
+
+
+def varint(value):
+    return unsigned(value << 1 ^ value >> 63)
 
 
 def blob(data):
@@ -281,13 +307,18 @@ class Connection:
         return reader
 
     def send(self, api, version=None, **fields):
-        version = APIS[api].last if version is None else version
-        body = encode(parse(iter(APIS[api].request.split()), version), fields)
+        version = APIS[api].usual if version is None else version
+        flexible = version >= APIS[api].flexible
+        # A flexible header ends with tagged fields, like an empty structure.
+        body = encode((), {}, flexible) + encode(parse(iter(APIS[api].request.split()), version), fields, flexible)
         return api, version, self.send_raw(APIS[api].key, version, body)
 
     def receive(self, ticket):
         api, version, correlation = ticket
         reader = self.receive_raw(correlation)
+        reader.flexible = version >= APIS[api].flexible
+        if api != "ApiVersions":  # Its header is never flexible.
+            reader.decode(())
         response = reader.decode(parse(iter(APIS[api].response.split()), version))
         equal(reader.left(), 0, f"bytes after the response to {api} v{version}")
         return response
@@ -306,6 +337,10 @@ def only(response):
     [topic] = response["topics"]
     [partition] = topic["partitions"]
     return partition
+
+
+def topic_id(connection: Connection, topic: str) -> bytes:
+    return connection.call("Metadata", topics=[topic])["topics"][0]["id"]
 
 
 def ask(test, what, request):

@@ -227,12 +227,12 @@ def failure(output: bytes) -> Reply:
 
 
 def kafka_reply(part: Any) -> Reply:
-    """Descends to the only partition of a response, or to the first error on the way."""
+    """Descends to the only partition of a response, or to the first error on the way. Keeps the topic's id."""
     while not part.get("error"):
         inner = next((part[name] for name in ("groups", "resources", "topics", "partitions") if part.get(name)), None)
         if not inner:
             return Reply(Outcome.DONE, fields=part)
-        part = inner[0]
+        part = inner[0] | ({"id": part["id"]} if "id" in part else {})
     number = part["error"]
     message = f"error {number} {part.get('message') or ''}"
     if number in KAFKA_UNKNOWN:

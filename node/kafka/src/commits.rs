@@ -108,8 +108,30 @@ pub(crate) async fn partitions_of(
 }
 
 pub(crate) async fn fetch(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
-    let name = from.string()?;
-    let asked = from.nullable_array(|from| Ok((from.string()?, from.array(|from| Ok((from.i32()?, ())))?)))?;
+    fn read_group<'a>(from: &mut Reader<'a>) -> Decoded<(&'a str, Option<ByTopic<'a, ()>>)> {
+        let name = from.string()?;
+        Ok((name, from.nullable_array(|from| Ok((from.string()?, from.values(|from| Ok((from.i32()?, ())))?)))?))
+    }
+    // Without transactions all offsets are stable, so `require_stable` is not read.
+    to.throttle_since(3);
+    let Some(mut groups) = from.since(8, |from| from.array(read_group))? else {
+        let (name, asked) = read_group(from)?;
+        write_offsets(session, name, asked, to).await;
+        return Ok(());
+    };
+    // Repetitions would let a small request cause a huge response.
+    let mut seen = HashSet::new();
+    groups.retain(|(name, _)| seen.insert(*name));
+    to.len(groups.len() as i32);
+    for (name, asked) in groups {
+        write_offsets(session, name, asked, to.string(name)).await;
+        to.no_tags();
+    }
+    Ok(())
+}
+
+/// Writes the offsets of one group in the `asked` partitions, or in all, and the group's error code.
+async fn write_offsets(session: &Session, name: &str, asked: Option<ByTopic<'_, ()>>, to: &mut Writer) {
     // The rights to offsets are those to their topics, whoever the group's members are.
     let mut failed = session.with_teams(name, |_, _| Ok(())).err();
     let mut all = BTreeMap::new();
@@ -136,7 +158,7 @@ pub(crate) async fn fetch(session: &Session, from: &mut Reader<'_>, to: &mut Wri
         topics.clear();
     }
     let done = failed.map_or(Ok(()), Err);
-    to.throttle_since(3).topics(topics, |to, found| {
+    to.topics(topics, |to, found| {
         let (offset, text) =
             found.ok().and_then(|(id, ())| offsets.get(&id)).map_or((-1, ""), |(at, text)| (*at, &**text));
         // A missing topic has no offset, which is no error.
@@ -145,7 +167,6 @@ pub(crate) async fn fetch(session: &Session, from: &mut Reader<'_>, to: &mut Wri
         to.i64(offset).since(5, |to| to.i32(-1)).string(text).code(&done.and(found))
     });
     to.since(2, |to| to.code(&done));
-    Ok(())
 }
 
 pub(crate) async fn delete(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {

@@ -71,6 +71,13 @@ fn defaults(session: &Session, kind: i8) -> Vec<(&'static str, String)> {
     own.into_iter().chain(common).collect()
 }
 
+/// The name, value and source of each setting of a topic that is created with `own`.
+pub(crate) fn of_new_topic(session: &Session, own: &Settings) -> Vec<(String, String, i8)> {
+    let defaults = defaults(session, TOPIC).into_iter().filter(|(name, _)| !own.contains_key(*name));
+    let own = own.iter().map(|(name, value)| (name.clone(), value.clone(), SET_FOR_TOPIC));
+    own.chain(defaults.map(|(name, value)| (name.to_owned(), value, DEFAULT))).collect()
+}
+
 pub(crate) async fn describe(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
     let mut resources = from.array(|from| Ok((from.i8()?, from.string()?, from.values(Reader::string)?)))?;
     // Repetitions would let a small request cause a huge response.

@@ -350,7 +350,7 @@ impl Connection<'_> {
             Api::OffsetCommit => commits::commit(session, from, to).await?,
             Api::OffsetFetch => commits::fetch(session, from, to).await?,
             Api::OffsetDelete => commits::delete(session, from, to).await?,
-            Api::ListGroups => group_admin::list(session, to).await,
+            Api::ListGroups => group_admin::list(session, from, to).await?,
             Api::DescribeGroups => group_admin::describe(session, from, to).await?,
             Api::DeleteGroups => group_admin::delete(session, from, to).await?,
             Api::Produce | Api::SaslHandshake | Api::SaslAuthenticate => return Err(Malformed),

@@ -4,7 +4,7 @@
 //! writes each new generation to the log. Other nodes answer `NOT_COORDINATOR`, at which clients
 //! keep their member ids and look for the leader.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::future::poll_fn;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -127,12 +127,12 @@ impl Session {
         member_id(prefix, led_term(node).unwrap_or(0), now_ms(node))
     }
 
-    /// The names and protocol types of the groups with members that the caller may see.
-    pub(crate) fn active_groups(&self) -> Result<Vec<(String, String)>, Code> {
+    /// The names, protocol types and states of the groups with members that the caller may see.
+    pub(crate) fn active_groups(&self) -> Result<BTreeMap<String, (String, &'static str)>, Code> {
         let led = self.port.coordinator.lead(&self.port.node)?;
         let active = |(name, teams): (&String, &Teams)| {
             let group = teams.groups().find(|group| is_visible(group, &self.service.caller))?;
-            Some((name.clone(), group.protocol_type.clone()))
+            Some((name.clone(), (group.protocol_type.clone(), group.state_name())))
         };
         Ok(led.groups.iter().filter_map(active).collect())
     }

@@ -60,6 +60,7 @@ pub(crate) enum Code {
     FencedInstanceId = 82,
     GroupSubscribedToTopic = 86,
     InvalidRecord = 87,
+    UnknownTopicId = 100,
 }
 
 /// An error code, with a sentence for the responses that can carry one.

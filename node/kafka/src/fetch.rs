@@ -17,7 +17,8 @@ use super::fill::{Answer, Outcome, PartitionReader};
 use super::produce::DELETED_MAX;
 use super::session::{Lookup, Session};
 use super::settings::clock;
-use super::wire::{ByTopic, Decoded, Reader, Writer};
+use super::topic_ids::TopicId;
+use super::wire::{Decoded, Reader, Writer};
 
 /// Maximum size of the records of one answer, unless its first record is larger.
 const ANSWER_BYTES_MAX: usize = 1 << 20;
@@ -29,6 +30,8 @@ const READ_AHEAD_BYTES_MIN: usize = 128 << 10;
 const WAIT_MS_MAX: i32 = 60_000;
 /// A reader that no fetch has used for this long is closed by a later one.
 const UNUSED_MAX: Duration = Duration::from_secs(30);
+/// Maximum number of topic ids whose names a connection caches.
+const NAMES_MAX: usize = 4096;
 
 /// The partitions that a connection fetches from.
 #[derive(Debug, Default)]
@@ -41,6 +44,56 @@ pub(crate) struct Readers {
     swept: Option<Instant>,
     /// The consumer's offsets in partitions of deleted topics, which may be created again.
     deleted: HashMap<(String, i32), u64>,
+    /// The names of the topics that were fetched by id. Some may be deleted.
+    names: HashMap<TopicId, Arc<str>>,
+}
+
+/// What a fetch asks of one topic.
+#[derive(Debug)]
+struct Topic<'a> {
+    key: Key<'a>,
+    partitions: Vec<(i32, Wanted)>,
+    /// Why the id was not found.
+    failed: Option<Code>,
+}
+
+#[derive(Debug)]
+enum Key<'a> {
+    Name(&'a str),
+    /// With the name, if it is known.
+    Id(TopicId, Option<Arc<str>>),
+}
+
+impl<'a> Topic<'a> {
+    fn read(from: &mut Reader<'a>) -> Decoded<Topic<'a>> {
+        let key = if from.version >= 13 { Key::Id(TopicId::read(from)?, None) } else { Key::Name(from.string()?) };
+        let partitions = from.array(|from| {
+            let (number, _leader_epoch, offset) = (from.i32()?, from.since(9, Reader::i32)?, from.i64()?);
+            let (_last_epoch, _start) = (from.since(12, Reader::i32)?, from.since(5, Reader::i64)?);
+            Ok((number, Wanted { offset: offset.cast_unsigned(), max_bytes: size(from.i32()?) }))
+        })?;
+        Ok(Topic { key, partitions, failed: None })
+    }
+
+    /// Empty for an unknown id.
+    fn name(&self) -> &str {
+        match &self.key {
+            Key::Name(name) => name,
+            Key::Id(_, name) => name.as_deref().unwrap_or_default(),
+        }
+    }
+
+    /// Fails if `found` belongs to another topic of this name.
+    fn check(&self, found: Partition) -> Result<Partition, Code> {
+        match self.key {
+            Key::Id(id, _) if id.stream() != found.topic.info.id => Err(Code::UnknownTopicId),
+            _ => Ok(found),
+        }
+    }
+}
+
+fn size(bytes: i32) -> usize {
+    usize::try_from(bytes).unwrap_or(0)
 }
 
 /// What a fetch asks of one partition.
@@ -52,18 +105,13 @@ struct Wanted {
 
 impl Readers {
     pub(crate) async fn fetch(&mut self, session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
-        let size = |bytes: i32| usize::try_from(bytes).unwrap_or(0);
         let (_replica, wait_ms, min_bytes, max_bytes) =
             (from.i32()?, from.i32()?, size(from.i32()?), size(from.i32()?));
         let is_read_committed = from.bool()?;
         let (session_id, _epoch) = from.since(7, |from| Ok((from.i32()?, from.i32()?)))?.unwrap_or_default();
-        let topics = from.topics(|from| {
-            let (_leader_epoch, offset, _start) =
-                (from.since(9, Reader::i32)?, from.i64()?, from.since(5, Reader::i64)?);
-            Ok(Wanted { offset: offset.cast_unsigned(), max_bytes: size(from.i32()?) })
-        })?;
+        let mut topics = from.array(Topic::read)?;
         if session_id != 0 {
-            to.i32(0).i16(Code::FetchSessionIdNotFound as i16).i32(0).i32(0);
+            to.i32(0).i16(Code::FetchSessionIdNotFound as i16).i32(0).len(0);
             return Ok(());
         }
         let now = Instant::now();
@@ -72,25 +120,31 @@ impl Readers {
         if let Some(mut ahead) = self.ahead.take() {
             self.keep(ahead.result().await.unwrap_or_default());
         }
-        let readers = self.readers(session, &reads, &topics, max_bytes).await;
+        let mut lookup = session.lookup();
+        self.find_names(session, &mut lookup, &mut topics).await;
+        let readers = self.readers((session, &mut lookup), &reads, &topics, max_bytes).await;
         let kept = readers.iter().flatten().filter(|reader| reader.kept.is_some()).count();
         let mut answer = Answer::new(readers, max_bytes.min(ANSWER_BYTES_MAX + kept * PARTITION_BYTES));
         answer = gather(&reads, answer, min_bytes, deadline).await;
 
         let (bytes, mut readers) = (answer.bytes, answer.readers.iter_mut());
         to.reserve(bytes + readers.len() * 64);
-        to.throttle_since(1).since(7, |to| to.i16(0).i32(0)).array(&topics, |to, (topic, partitions)| {
-            to.string(topic).array(partitions, |to, (number, wanted)| {
+        to.throttle_since(1).since(7, |to| to.i16(0).i32(0)).array(&topics, |to, topic| {
+            match topic.key {
+                Key::Name(name) => to.string(name),
+                Key::Id(id, _) => id.write(to),
+            };
+            to.array(&topic.partitions, |to, (number, wanted)| {
                 // The readers are lost if the node stops during a read.
                 let mut lost = Err(Code::NotLeaderOrFollower);
                 let reader = readers.next().unwrap_or(&mut lost);
-                if matches!(reader, Err(Code::UnknownTopicOrPartition)) {
-                    self.note_deleted(((*topic).to_owned(), *number), wanted.offset);
+                if matches!(reader, Err(Code::UnknownTopicOrPartition | Code::UnknownTopicId)) {
+                    self.note_deleted((topic.name().to_owned(), *number), wanted.offset);
                 }
                 let (first, end) = reader.as_ref().map_or((-1, -1), |reader| reader.bounds());
                 // Without transactions, the last stable offset is the end, and nothing is aborted.
                 to.i32(*number).code(reader).i64(end).i64(end).since(5, |to| to.i64(first));
-                to.i32(if is_read_committed { 0 } else { -1 }).since(11, |to| to.i32(-1));
+                to.len(if is_read_committed { 0 } else { -1 }).since(11, |to| to.i32(-1));
                 to.bytes(&reader.as_mut().map_or_else(|_| Vec::new(), |reader| reader.take_batch(now)))
             })
         });
@@ -100,20 +154,59 @@ impl Readers {
         Ok(())
     }
 
+    /// Finds the names of the topics that a request gives by id. A topic with an open reader needs no
+    /// turn of the protocol thread, and the others share one.
+    async fn find_names(&mut self, session: &Session, lookup: &mut Lookup<'_>, topics: &mut [Topic<'_>]) {
+        let (mut ids, mut unknown) = (Vec::new(), Vec::new());
+        for Topic { key, partitions, failed } in topics {
+            let Key::Id(id, name) = key else { continue };
+            *name = self.names.get(id).cloned();
+            let mut open = name.as_ref().and_then(|name| self.open.get_mut(name));
+            let mut is_alive = |number: &i32| {
+                let reader = open.as_mut().and_then(|open| open.get_mut(number));
+                reader.is_some_and(|reader| reader.topic == id.stream() && reader.refresh())
+            };
+            if !partitions.iter().any(|(number, _)| is_alive(number)) {
+                ids.push(*id);
+                unknown.push((name, failed));
+            }
+        }
+        if ids.is_empty() {
+            return;
+        }
+        for ((found, id), (name, failed)) in session.topics_by_id(lookup, &ids).await.into_iter().zip(ids).zip(unknown)
+        {
+            match found {
+                Ok(topic) => {
+                    if self.names.len() >= NAMES_MAX {
+                        self.names.clear();
+                    }
+                    *name = Some(Arc::clone(self.names.entry(id).or_insert_with(|| topic.info.name.as_str().into())));
+                }
+                Err(code) => *failed = Some(code),
+            }
+        }
+    }
+
     /// The reader of each partition in a request: the open one if it continues at the wanted offset,
     /// or else a new one.
     async fn readers(
         &mut self,
-        session: &Session,
+        (session, lookup): (&Session, &mut Lookup<'_>),
         reads: &StreamReads,
-        topics: &ByTopic<'_, Wanted>,
+        topics: &[Topic<'_>],
         max_bytes: usize,
     ) -> Vec<Result<Box<PartitionReader>, Code>> {
         let log_first = reads.first_offset().map_err(|failure| Error::of_read(failure).code);
-        let (mut readers, mut lookup, mut new) = (Vec::new(), session.lookup(), Vec::new());
-        for (topic, partitions) in topics {
-            let (topic, mut open) = self.open.remove_entry(*topic).unwrap_or_else(|| ((*topic).into(), HashMap::new()));
-            for &(number, wanted) in partitions {
+        let (mut readers, mut new) = (Vec::new(), Vec::new());
+        for asked in topics {
+            if let Some(code) = asked.failed {
+                readers.extend(asked.partitions.iter().map(|_| Err(code)));
+                continue;
+            }
+            let name = asked.name();
+            let (topic, mut open) = self.open.remove_entry(name).unwrap_or_else(|| (name.into(), HashMap::new()));
+            for &(number, wanted) in &asked.partitions {
                 let mut reader = open.remove(&number);
                 if let Some(gone) = reader.take_if(|reader| !reader.refresh()) {
                     self.note_deleted((topic.to_string(), number), gone.offset);
@@ -126,9 +219,9 @@ impl Readers {
                         readers.push(Ok(reader));
                     }
                     _ => {
-                        let found = find(session, &mut lookup, (&topic, number), wanted.offset).await;
-                        readers
-                            .push(Err(found.as_ref().map_or_else(|error| error.code, |_| Code::NotLeaderOrFollower)));
+                        let found = find(session, lookup, (&topic, number), wanted.offset).await;
+                        let found = found.map_err(Code::from).and_then(|found| asked.check(found));
+                        readers.push(Err(found.as_ref().map_or_else(|code| *code, |_| Code::NotLeaderOrFollower)));
                         new.extend(found.map(|found| (readers.len() - 1, (Arc::clone(&topic), number), wanted, found)));
                     }
                 }
@@ -145,7 +238,7 @@ impl Readers {
                 !self.deleted.is_empty() && self.deleted.remove(&(key.0.to_string(), key.1)) == Some(wanted.offset);
             let clock = clock(partition.topic.settings());
             let mut reader = Box::new(PartitionReader::new(key, (partition.stream, followed), wanted.offset, clock));
-            reader.max_bytes = wanted.max_bytes.min(max_bytes);
+            (reader.topic, reader.max_bytes) = (partition.topic.info.id, wanted.max_bytes.min(max_bytes));
             reader.kept = session.port.open_partitions.try_one(&session.service.caller.name);
             reader.is_of_deleted_topic = was_deleted;
             readers[at] = if reader.refresh() { Ok(reader) } else { Err(Code::UnknownTopicOrPartition) };

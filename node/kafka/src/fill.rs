@@ -182,6 +182,8 @@ fn code_of(reads: &StreamReads, error: &RecordReadError) -> Code {
 pub(crate) struct PartitionReader {
     /// The topic and the partition's number.
     pub(crate) key: (Arc<str>, i32),
+    /// The id of the topic's stream.
+    pub(crate) topic: u64,
     followed: Following,
     stream: Arc<Stream>,
     /// Opened by the first read.
@@ -221,6 +223,7 @@ impl PartitionReader {
     ) -> Self {
         PartitionReader {
             key,
+            topic: 0,
             followed,
             stream,
             cursor: None,

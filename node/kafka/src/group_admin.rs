@@ -1,6 +1,6 @@
 //! `ListGroups`, `DescribeGroups` and `DeleteGroups`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 
 use graven_net::tls::Role;
 use graven_replica::groups::table::GroupChange;
@@ -13,32 +13,48 @@ use super::teams::is_visible;
 use super::wire::{Decoded, Reader, Writer};
 use crate::groups::Group;
 
+/// The type of every group, as opposed to those of Kafka's newer group protocols.
+const CLASSIC: &str = "classic";
+
 /// Clients ask every broker, so all but the leader list no group.
-pub(crate) async fn list(session: &Session, to: &mut Writer) {
+pub(crate) async fn list(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
+    let (states, types) = (read_filter(from, 4)?, read_filter(from, 5)?);
     let list = async {
-        let mut groups: BTreeMap<String, String> = match session.active_groups() {
+        let mut groups = match session.active_groups() {
             Err(Code::NotCoordinator) if session.port.node.view().borrow().leader.is_some() => {
                 return Ok(BTreeMap::new());
             }
-            active => active.map_err(|_| Code::CoordinatorLoadInProgress)?.into_iter().collect(),
+            active => active.map_err(|_| Code::CoordinatorLoadInProgress)?,
         };
         for (name, protocol_type) in session.port.node.groups().await.map_err(|it| Code::of_group(&it))? {
             if session.service.caller.scope.is_none() || !partitions_of(session, &name).await?.0.is_empty() {
-                groups.entry(name).or_insert(protocol_type);
+                groups.entry(name).or_insert((protocol_type, "Empty"));
             }
         }
+        groups.retain(|_, (_, state)| passes(&states, state) && passes(&types, CLASSIC));
         Ok(groups)
     };
     let groups = list.await;
-    to.throttle_since(1)
-        .code(&groups)
-        .array(groups.unwrap_or_default(), |to, (name, kind)| to.string(&name).string(&kind));
+    to.throttle_since(1).code(&groups).array(groups.unwrap_or_default(), |to, (name, (protocol_type, state))| {
+        to.string(&name).string(&protocol_type).since(4, |to| to.string(state)).since(5, |to| to.string(CLASSIC))
+    });
+    Ok(())
+}
+
+/// Reads a list of names that exists from `version` on. As in Kafka, their case does not matter.
+fn read_filter(from: &mut Reader<'_>, version: i16) -> Decoded<HashSet<String>> {
+    let names = from.since(version, |from| from.values(Reader::string))?.unwrap_or_default();
+    Ok(names.into_iter().map(|name| name.trim().to_ascii_lowercase()).collect())
+}
+
+fn passes(filter: &HashSet<String>, name: &str) -> bool {
+    filter.is_empty() || filter.contains(&name.to_ascii_lowercase())
 }
 
 pub(crate) async fn describe(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
     let mut names = from.values(Reader::string)?;
     // A name that is repeated must not repeat a large group in the response.
-    let mut seen = std::collections::HashSet::new();
+    let mut seen = HashSet::new();
     names.retain(|name| seen.insert(*name));
     let mut stored = Vec::new();
     for name in &names {
@@ -49,14 +65,14 @@ pub(crate) async fn describe(session: &Session, from: &mut Reader<'_>, to: &mut 
             let groups: Vec<&Group> = teams.groups().filter(|it| is_visible(it, &session.service.caller)).collect();
             if groups.is_empty() {
                 let state = if stored.is_some() { "Empty" } else { "Dead" };
-                to.i16(0).string(name).string(state).string(&stored.unwrap_or_default()).string("").i32(0);
+                to.i16(0).string(name).string(state).string(&stored.unwrap_or_default()).string("").len(0);
             } else {
                 write_groups(to.i16(0).string(name), &groups);
             }
             Ok(())
         });
         if written.is_err() {
-            to.code(&written).string(name).string("").string("").string("").i32(0);
+            to.code(&written).string(name).string("").string("").string("").len(0);
         }
         to.since(3, |to| to.i32(NO_OPERATIONS))
     });

@@ -161,11 +161,14 @@ pub(crate) struct Claim<'a> {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Joined {
     pub(crate) generation: i32,
+    pub(crate) protocol_type: String,
     pub(crate) protocol: String,
     pub(crate) leader: String,
     pub(crate) member: String,
     /// For the leader: id, instance and metadata of all members.
     pub(crate) members: Vec<(String, Option<String>, Vec<u8>)>,
+    /// For a restarted static leader, which must not assign anew: the id of its earlier process.
+    pub(crate) predecessor: Option<String>,
 }
 
 /// A new member id. Ids tell their order: by the Raft term, then by the time within it.
@@ -333,6 +336,8 @@ impl Group {
         self.writes.revision += u64::from(is_restart);
         let member = &self.members[at];
         let needs_no_rebalance = match self.state {
+            // A leader watches the topics of all members, whose subscriptions may not be stored.
+            State::Stable if is_restart && at == 0 && self.lacks_subscriptions() => false,
             State::Stable if is_restart => self.elect_protocol().is_some_and(|elected| elected == self.protocol),
             // A leader joins again when it wants new assignments, for example for new partitions.
             State::Stable => at > 0 && before.protocols == member.protocols,
@@ -342,12 +347,12 @@ impl Group {
         if !needs_no_rebalance {
             return self.rebalance(now);
         }
-        let mut joined = self.joined(at);
-        if is_restart && at == 0 {
-            // The new process must not assign anew, so it is told that its predecessor leads.
-            (joined.leader, joined.members) = (before.id, Vec::new());
-        }
+        let joined = Joined { predecessor: (is_restart && at == 0).then_some(before.id), ..self.joined(at) };
         answer(&mut self.members[at].session.joining, Ok(joined));
+    }
+
+    fn lacks_subscriptions(&self) -> bool {
+        self.protocol_type == CONSUMER && self.members.iter().any(|member| member.first_metadata().is_empty())
     }
 
     fn joined(&self, at: usize) -> Joined {
@@ -356,10 +361,12 @@ impl Group {
         };
         Joined {
             generation: self.generation,
+            protocol_type: self.protocol_type.clone(),
             protocol: self.protocol.clone(),
             leader: self.members[0].id.clone(),
             member: self.members[at].id.clone(),
             members: if at == 0 { self.members.iter().map(describe).collect() } else { Vec::new() },
+            predecessor: None,
         }
     }
 

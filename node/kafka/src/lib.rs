@@ -4,8 +4,8 @@
 //! | part | files |
 //! |---|---|
 //! | connections | [`connection`], [`apis`], [`session`], [`sasl`] |
-//! | encodings | [`wire`], [`errors`], [`batch`], [`inflate`] |
-//! | brokers and topics | [`brokers`], [`metadata`], [`topics`], [`configs`], [`settings`] |
+//! | encodings | [`wire`], [`errors`], [`batch`], [`inflate`], [`fuzzing`] |
+//! | brokers and topics | [`brokers`], [`metadata`], [`topics`], [`topic_ids`], [`configs`], [`settings`] |
 //! | records | [`produce`], [`writers`], [`fetch`], [`offsets`] |
 //! | members of groups, on the leader | [`groups`], [`teams`], [`coordinator`], [`membership`] |
 //! | offsets and administration of groups | [`commits`], [`group_admin`] |
@@ -22,6 +22,7 @@ mod coordinator;
 mod errors;
 mod fetch;
 mod fill;
+mod fuzzing;
 mod group_admin;
 mod groups;
 mod inflate;
@@ -33,6 +34,7 @@ mod sasl;
 mod session;
 mod settings;
 mod teams;
+mod topic_ids;
 mod topics;
 mod wire;
 mod writers;
@@ -46,6 +48,8 @@ use tokio::sync::oneshot;
 
 #[doc(hidden)]
 pub use self::batch::fuzz as fuzz_batch;
+#[doc(hidden)]
+pub use self::fuzzing::fuzz as fuzz_request;
 use self::session::KafkaPort;
 
 /// A running Kafka port. Dropping it closes the port and its connections.

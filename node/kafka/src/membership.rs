@@ -34,11 +34,9 @@ async fn answered<T>(answer: Result<Answer<T>, Code>) -> Result<T, Code> {
 #[derive(Debug)]
 pub(crate) enum Waiting {
     /// `id` is the member id in the response to a failed request.
-    Join {
-        id: String,
-        answers: Result<(Answer<()>, Answer<Joined>), Code>,
-    },
-    Sync(Result<Answer<Vec<u8>>, Code>),
+    Join { id: String, answers: Result<(Answer<()>, Answer<Joined>), Code> },
+    /// With the group's protocol type and protocol.
+    Sync(Result<(Answer<Vec<u8>>, [String; 2]), Code>),
 }
 
 impl Waiting {
@@ -50,21 +48,37 @@ impl Waiting {
                     answered(Ok(flushed)).await?;
                     answered(Ok(joined)).await
                 };
-                let joined = joined.await;
-                to.throttle_since(2).code(&joined);
-                let Joined { generation, protocol, leader, member, members } =
-                    joined.unwrap_or_else(|_| Joined { generation: -1, member: id, ..Joined::default() });
-                to.i32(generation).string(&protocol).string(&leader).string(&member);
-                to.array(members, |to, (id, instance, metadata)| {
-                    to.string(&id).since(5, |to| to.nullable_string(instance.as_deref())).bytes(&metadata)
-                });
+                write_joined(to, joined.await, id);
             }
-            Waiting::Sync(answer) => {
+            Waiting::Sync(waiting) => {
+                let (answer, names) = match waiting {
+                    Ok((answer, names)) => (Ok(answer), names),
+                    Err(code) => (Err(code), Default::default()),
+                };
                 let assigned = answered(answer).await;
-                to.throttle_since(1).code(&assigned).bytes(&assigned.unwrap_or_default());
+                let [protocol_type, protocol] = names.each_ref().map(|name| assigned.is_ok().then_some(&**name));
+                to.throttle_since(1).code(&assigned);
+                to.since(5, |to| to.nullable_string(protocol_type).nullable_string(protocol));
+                to.bytes(&assigned.unwrap_or_default());
             }
         }
     }
+}
+
+fn write_joined(to: &mut Writer, joined: Result<Joined, Code>, id: String) {
+    to.throttle_since(2).code(&joined);
+    let is_joined = joined.is_ok();
+    let mut joined = joined.unwrap_or_else(|_| Joined { generation: -1, member: id, ..Joined::default() });
+    // Older versions cannot tell a leader to skip the assignment, so it is told that it follows.
+    if let Some(predecessor) = joined.predecessor.take_if(|_| to.version < 9) {
+        (joined.leader, joined.members) = (predecessor, Vec::new());
+    }
+    to.i32(joined.generation).since(7, |to| to.nullable_string(is_joined.then_some(&joined.protocol_type)));
+    let protocol = (is_joined || to.version < 7).then_some(&*joined.protocol);
+    to.nullable_string(protocol).string(&joined.leader).since(9, |to| to.bool(joined.predecessor.is_some()));
+    to.string(&joined.member).array(joined.members, |to, (id, instance, metadata)| {
+        to.string(&id).since(5, |to| to.nullable_string(instance.as_deref())).bytes(&metadata)
+    });
 }
 
 pub(crate) async fn join(session: &Session, client_id: &str, from: &mut Reader<'_>) -> Decoded<Waiting> {
@@ -128,9 +142,17 @@ async fn check_rivals(session: &Session, name: &str, topics: Option<Vec<&str>>) 
 
 pub(crate) fn sync(session: &Session, from: &mut Reader<'_>) -> Decoded<Waiting> {
     let (name, claim) = (from.string()?, read_claim(from, 3)?);
+    let expected = from.since(5, |from| Ok([from.nullable_string()?, from.nullable_string()?]))?.unwrap_or_default();
     let assignments: HashMap<_, _> = from.array(|from| Ok((from.string()?, from.bytes()?)))?.into_iter().collect();
     let room = if assignments.is_empty() { Room { newcomer: 0, member: 0 } } else { session.room(name) };
-    Ok(Waiting::Sync(session.with_group(name, |group, now| group.sync(claim, &assignments, room, now))))
+    Ok(Waiting::Sync(session.with_group(name, |group, now| {
+        group.heartbeat(claim, now)?;
+        let names = [group.protocol_type.clone(), group.protocol.clone()];
+        if expected.iter().zip(&names).any(|(expected, name)| expected.is_some_and(|it| it != name)) {
+            return Err(Code::InconsistentGroupProtocol);
+        }
+        Ok((group.sync(claim, &assignments, room, now)?, names))
+    })))
 }
 
 pub(crate) fn heartbeat(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
@@ -141,7 +163,14 @@ pub(crate) fn heartbeat(session: &Session, from: &mut Reader<'_>, to: &mut Write
 
 pub(crate) async fn leave(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
     let name = from.string()?;
-    let leaving = match from.since(3, |from| from.array(|from| Ok((from.string()?, from.nullable_string()?))))? {
+    let members = from.since(3, |from| {
+        from.array(|from| {
+            let (member, instance) = (from.string()?, from.nullable_string()?);
+            let _reason = from.since(5, Reader::nullable_string)?;
+            Ok((member, instance))
+        })
+    })?;
+    let leaving = match members {
         Some(members) => members,
         None => vec![(from.string()?, None)],
     };

@@ -1,62 +1,106 @@
 //! `Metadata` and `FindCoordinator`: the Raft leader leads every partition and coordinates every
 //! group.
 
+use std::sync::Arc;
+
 use graven_net::tls::Access;
 use graven_protocol::topics::Settings;
+use graven_replica::streams::table::Stream;
 
 use super::brokers::Cluster;
 use super::errors::{Code, Error};
 use super::session::{Lookup, Session, is_topic_name};
+use super::topic_ids::TopicId;
 use super::topics;
 use super::wire::{Decoded, Reader, Writer};
 
 /// In place of the operations that a caller may do: "not provided".
 pub(crate) const NO_OPERATIONS: i32 = i32::MIN;
 
+/// How a request names a topic.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Asked<'a> {
+    Name(&'a str),
+    Id(TopicId),
+}
+
+impl<'a> Asked<'a> {
+    fn read(from: &mut Reader<'a>) -> Decoded<Asked<'a>> {
+        let id = from.since(10, TopicId::read)?.unwrap_or_default();
+        let name = if from.version >= 10 { from.nullable_string()? } else { Some(from.string()?) };
+        Ok(name.filter(|_| id == TopicId::NONE).map_or(Asked::Id(id), Asked::Name))
+    }
+}
+
+/// A topic, or the reason why an asked one is missing.
+type Listed<'a> = Result<Arc<Stream>, (Asked<'a>, Code)>;
+
 pub(crate) async fn metadata(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
     // Version 0 has no null, and asks for all topics with an empty list.
-    let names = from.nullable_array(Reader::string)?.filter(|names| from.version > 0 || !names.is_empty());
+    let asked = from.nullable_array(Asked::read)?.filter(|asked| from.version > 0 || !asked.is_empty());
     let may_create = from.since(4, Reader::bool)?.unwrap_or(true);
     let (node, mut lookup) = (&session.port.node, session.lookup());
     let cluster = session.port.brokers.cluster(node).await;
-    if cluster.serving.is_some() && names.as_ref().is_none_or(|names| !names.is_empty()) {
+    if cluster.serving.is_some() && asked.as_ref().is_none_or(|asked| !asked.is_empty()) {
         // Without a confirmation, the topics that this node knows are still the best answer.
         let _ = lookup.catch_up().await;
     }
-    let mut topics = Vec::new();
-    if let Some(mut names) = names {
-        names.sort_unstable();
-        names.dedup();
-        for name in names {
-            topics.push((name.to_owned(), partitions(session, &mut lookup, name, may_create).await));
-        }
-    } else {
-        let all = session.service.cached_streams(is_topic_name).await.unwrap_or_default();
-        topics.extend(all.iter().map(|topic| (topic.info.name.clone(), Ok(topic.partitions()))));
-    }
+    let topics = match asked {
+        Some(asked) => find_all(session, &mut lookup, asked, may_create).await,
+        None => session.service.cached_streams(is_topic_name).await.unwrap_or_default().into_iter().map(Ok).collect(),
+    };
     to.throttle_since(3).array(&cluster.brokers, |to, broker| {
         to.i32(broker.id).string(&broker.host).i32(broker.port.into()).since(1, |to| to.nullable_string(None))
     });
     to.since(2, |to| to.string(&format!("{:032x}", node.identity().cluster)));
     to.since(1, |to| to.i32(cluster.serving.unwrap_or(-1)));
-    to.array(topics, |to, (name, partitions)| {
-        to.code(&partitions).string(&name).since(1, |to| to.bool(false));
+    to.array(&topics, |to, topic| {
+        let (name, id) = match topic {
+            Ok(topic) => (Some(&*topic.info.name), session.topic_id(&topic.info.name, topic.info.id)),
+            Err((Asked::Name(name), _)) => (Some(*name), TopicId::NONE),
+            Err((Asked::Id(id), _)) => ((to.version < 12).then_some(""), *id),
+        };
+        let partitions = topic.as_ref().map(|topic| topic.partitions()).map_err(|(_, code)| *code);
+        to.code(&partitions).nullable_string(name).since(10, |to| id.write(to)).since(1, |to| to.bool(false));
         to.array(0..partitions.unwrap_or(0), |to, number| write_partition(to, number, &cluster));
         to.since(8, |to| to.i32(NO_OPERATIONS))
     });
-    to.since(8, |to| to.i32(NO_OPERATIONS));
+    if (8..=10).contains(&to.version) {
+        to.i32(NO_OPERATIONS);
+    }
     Ok(())
 }
 
-/// The number of partitions of a topic, which is created if it is missing and the caller may do so.
-async fn partitions(session: &Session, lookup: &mut Lookup<'_>, name: &str, may_create: bool) -> Result<u32, Code> {
+async fn find_all<'a>(
+    session: &Session,
+    lookup: &mut Lookup<'_>,
+    mut asked: Vec<Asked<'a>>,
+    may_create: bool,
+) -> Vec<Listed<'a>> {
+    asked.sort_unstable();
+    asked.dedup();
+    let (mut topics, mut ids) = (Vec::new(), Vec::new());
+    for asked in asked {
+        match asked {
+            Asked::Name(name) => topics.push(find(session, lookup, name, may_create).await.map_err(|it| (asked, it))),
+            Asked::Id(id) => ids.push(id),
+        }
+    }
+    for (found, id) in session.topics_by_id(lookup, &ids).await.into_iter().zip(ids) {
+        topics.push(found.map_err(|code| (Asked::Id(id), topic_code(code))));
+    }
+    topics
+}
+
+/// Finds a topic, which is created if it is missing and the caller may do so.
+async fn find(session: &Session, lookup: &mut Lookup<'_>, name: &str, may_create: bool) -> Result<Arc<Stream>, Code> {
     if !is_topic_name(name) {
         return Err(Code::InvalidTopic);
     }
     let found = match lookup.find(name, 0, Access::Read).await {
         Err(Error { code: Code::UnknownTopicOrPartition, .. }) if may_create && session.service.may_write().is_ok() => {
             match topics::create_one(session, name, 1, Settings::new()).await {
-                Ok(()) | Err(Error { code: Code::TopicAlreadyExists, .. }) => {
+                Ok(_) | Err(Error { code: Code::TopicAlreadyExists, .. }) => {
                     session.lookup().find(name, 0, Access::Read).await
                 }
                 Err(error) => Err(error),
@@ -64,38 +108,46 @@ async fn partitions(session: &Session, lookup: &mut Lookup<'_>, name: &str, may_
         }
         found => found,
     };
-    found.map(|partition| partition.topic.partitions()).map_err(|error| match error.code {
-        Code::UnknownTopicOrPartition | Code::TopicAuthorizationFailed | Code::PolicyViolation => error.code,
+    found.map(|partition| partition.topic).map_err(|error| topic_code(error.code))
+}
+
+/// Replaces the codes that clients do not expect for a topic by one at which they ask again.
+fn topic_code(code: Code) -> Code {
+    match code {
+        Code::UnknownTopicOrPartition
+        | Code::UnknownTopicId
+        | Code::TopicAuthorizationFailed
+        | Code::PolicyViolation => code,
         _ => Code::LeaderNotAvailable,
-    })
+    }
 }
 
 fn write_partition<'a>(to: &'a mut Writer, number: u32, cluster: &Cluster) -> &'a mut Writer {
     let is_up = |id: &&i32| cluster.brokers.iter().any(|broker| broker.id == **id);
     let (up, down): (Vec<i32>, Vec<i32>) = cluster.voters.iter().partition(is_up);
     to.code(&cluster.serving.ok_or(Code::LeaderNotAvailable)).i32(number as i32).i32(cluster.serving.unwrap_or(-1));
-    // There are no leader epochs: a committed record is never truncated.
-    to.since(7, |to| to.i32(-1)).array(&cluster.voters, |to, id| to.i32(*id));
-    to.array(up, Writer::i32).since(5, |to| to.array(down, Writer::i32))
+    // There are no leader epochs: a committed record is never truncated. Clients would ignore
+    // answers whose epoch has gone back, as a Raft term can after a restore.
+    to.since(7, |to| to.i32(-1)).values(&cluster.voters, |to, id| to.i32(*id));
+    to.values(up, Writer::i32).since(5, |to| to.values(down, Writer::i32))
 }
 
 pub(crate) async fn find_coordinator(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
-    let (_key, is_group) = (from.string()?, from.since(1, Reader::i8)?.unwrap_or(0) == 0);
+    let _key = (from.version < 4).then(|| from.string()).transpose()?;
+    let is_group = from.since(1, Reader::i8)?.unwrap_or(0) == 0;
+    let keys = from.since(4, |from| from.values(Reader::string))?;
     let found = if is_group {
         let leader = session.port.brokers.cluster(&session.port.node).await.leader;
         leader.ok_or_else(|| Code::CoordinatorNotAvailable.because("no node with a Kafka port leads"))
     } else {
         Err(Code::UnsupportedVersion.because("graven has no transactions"))
     };
+    let (id, host, port) = found.as_ref().map_or((-1, "", -1), |it| (it.id, &*it.host, it.port.into()));
     to.throttle_since(1);
-    if to.version >= 1 {
-        to.error(&found)
-    } else {
-        to.code(&found.clone().map_err(Code::from))
-    };
-    match found {
-        Ok(broker) => to.i32(broker.id).string(&broker.host).i32(broker.port.into()),
-        Err(_) => to.i32(-1).string("").i32(-1),
+    match keys {
+        Some(keys) => to.array(keys, |to, key| to.string(key).i32(id).string(host).i32(port).error(&found)),
+        None if to.version >= 1 => to.error(&found).i32(id).string(host).i32(port),
+        None => to.code(&found.as_ref().map_err(|error| error.code)).i32(id).string(host).i32(port),
     };
     Ok(())
 }

@@ -251,7 +251,7 @@ impl Produced {
             let appended_ms = result.as_ref().ok().and_then(|it| it.appended_ms).map_or(-1, u64::cast_signed);
             to.i16(result.as_ref().err().map_or(0, |error| error.code as i16)).i64(offset).i64(appended_ms);
             to.since(5, |to| to.i64(first));
-            to.since(8, |to| to.i32(0).nullable_string(result.as_ref().err().map(|error| &*error.message)))
+            to.since(8, |to| to.len(0).nullable_string(result.as_ref().err().map(|error| &*error.message)))
         });
         to.throttle_since(1);
         Ok(Some(to.finish()))

@@ -7,9 +7,12 @@ use graven_protocol::stream_retention::CreateStream;
 use graven_protocol::streams::StreamAttributes;
 use graven_protocol::topics::{ChangeTopic, CreateTopic, PARTITIONS_MAX, Settings};
 
+use super::brokers::voters;
+use super::configs;
 use super::errors::{Code, Error};
-use super::session::{Session, is_topic_name};
+use super::session::{Lookup, Session, is_topic_name};
 use super::settings::{Limits, retention_of};
+use super::topic_ids::{TopicId, unknown_id};
 use super::wire::{Decoded, Reader, Writer};
 
 pub(crate) async fn create(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
@@ -35,20 +38,43 @@ pub(crate) async fn create(session: &Session, from: &mut Reader<'_>, to: &mut Wr
             let settings: Settings = settings.into_iter().filter_map(given).collect();
             let checked = Limits::of(&session.port.node).check(&settings);
             if checked.is_ok() && !is_trial {
-                return create_one(session, name, partitions, settings).await;
+                let id = create_one(session, name, partitions, settings.clone()).await?;
+                return Ok(Created { id, partitions, settings });
             }
             session.service.may_write().map_err(Error::of_admin)?;
             // Programs create their topics at each start, and expect that these exist already.
             match lookup.find_current(name, 0, Access::Write).await {
                 Ok(_) => Err(exists(name)),
-                Err(Error { code: Code::UnknownTopicOrPartition, .. }) => checked,
+                Err(Error { code: Code::UnknownTopicOrPartition, .. }) => {
+                    checked.map(|()| Created { id: TopicId::NONE, partitions, settings })
+                }
                 Err(error) => Err(error),
             }
         };
         results.push((name, create.await));
     }
-    to.throttle_since(2).array(results, |to, (name, result)| to.string(name).error(&result));
+    to.throttle_since(2).array(results, |to, (name, result)| write_created(session, to.string(name), &result));
     Ok(())
+}
+
+/// A topic that was created, or only validated.
+#[derive(Debug)]
+struct Created {
+    id: TopicId,
+    partitions: u32,
+    settings: Settings,
+}
+
+fn write_created<'a>(session: &Session, to: &'a mut Writer, result: &Result<Created, Error>) -> &'a mut Writer {
+    to.since(7, |to| result.as_ref().map_or(TopicId::NONE, |created| created.id).write(to)).error(result);
+    to.since(5, |to| {
+        let Ok(created) = result else { return to.i32(-1).i16(-1).len(0) };
+        to.i32(created.partitions as i32).i16(voters(&session.port.node.members().borrow()).len() as i16);
+        to.array(configs::of_new_topic(session, &created.settings), |to, (name, value, source)| {
+            let (is_read_only, is_secret) = (false, false);
+            to.string(&name).string(&value).bool(is_read_only).i8(source).bool(is_secret)
+        })
+    })
 }
 
 pub(crate) async fn create_one(
@@ -56,12 +82,12 @@ pub(crate) async fn create_one(
     name: &str,
     partitions: u32,
     settings: Settings,
-) -> Result<(), Error> {
+) -> Result<TopicId, Error> {
     let (attributes, retention) = (StreamAttributes::default(), retention_of(&settings)?);
     let stream = CreateStream { name: name.to_owned(), attributes, is_closed: false, source: None, retention };
-    let (_, is_new) =
+    let (id, is_new) =
         session.service.run(&CreateTopic { stream, partitions, settings }).await.map_err(Error::of_admin)?;
-    if is_new { Ok(()) } else { Err(exists(name)) }
+    if is_new { Ok(session.topic_id(name, id)) } else { Err(exists(name)) }
 }
 
 /// The sentence is Kafka's, because some programs look for it.
@@ -97,14 +123,45 @@ pub(crate) async fn grow(session: &Session, from: &mut Reader<'_>, to: &mut Writ
 }
 
 pub(crate) async fn delete(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
+    let topics = match from.since(6, |from| from.array(|from| Ok((from.nullable_string()?, TopicId::read(from)?))))? {
+        Some(topics) => topics,
+        None => from.values(|from| Ok((Some(from.string()?), TopicId::NONE)))?,
+    };
     let (mut results, mut lookup) = (Vec::new(), session.lookup());
-    for name in from.values(Reader::string)? {
-        let delete = async {
-            let id = lookup.find_current(name, 0, Access::Write).await?.topic.info.id;
-            session.service.request(&Request::DropStream { id }).await.map_err(Error::of_admin)
-        };
-        results.push((name, delete.await.map_err(Code::from)));
+    for (name, id) in topics {
+        results.push(match find_deletable(session, &mut lookup, name, id).await {
+            Ok((name, id)) => {
+                let dropped = session.service.request(&Request::DropStream { id: id.stream() }).await;
+                (Some(name), id, dropped.map(drop).map_err(Error::of_admin))
+            }
+            Err(error) => (name.map(str::to_owned), id, Err(error)),
+        });
     }
-    to.throttle_since(1).array(results, |to, (name, result)| to.string(name).code(&result));
+    to.throttle_since(1).array(results, |to, (name, id, result)| {
+        to.nullable_string(name.as_deref()).since(6, |to| id.write(to));
+        if to.version >= 5 { to.error(&result) } else { to.code(&result.map_err(Code::from)) }
+    });
     Ok(())
+}
+
+/// The name and the id of a topic that the caller may delete, given one of the two.
+async fn find_deletable(
+    session: &Session,
+    lookup: &mut Lookup<'_>,
+    name: Option<&str>,
+    id: TopicId,
+) -> Result<(String, TopicId), Error> {
+    let topic = match (name, id) {
+        (Some(name), TopicId::NONE) => lookup.find_current(name, 0, Access::Write).await?.topic,
+        (Some(_), _) | (None, TopicId::NONE) => {
+            return Err(Code::InvalidRequest.because("a topic is given either by its name or by its id"));
+        }
+        (None, id) => {
+            lookup.catch_up().await?;
+            let topic = session.cached_topics(&[id]).await?.pop().flatten().ok_or_else(unknown_id)?;
+            session.service.caller.check_stream(&topic.info.name, Access::Write).map_err(Error::of_admin)?;
+            topic
+        }
+    };
+    Ok((topic.info.name.clone(), session.topic_id(&topic.info.name, topic.info.id)))
 }

@@ -181,6 +181,23 @@ impl Admitted {
         Box::pin(async move { first_offset(&self.node.context, Arc::clone(&partition.stream)).await })
     }
 
+    /// The stream of each id, as this node has it; `None` if it is dropped, or the caller may not
+    /// read it.
+    pub fn cached_streams_by_id(&self, ids: Vec<u64>) -> BoxFuture<'_, Result<Vec<Option<Arc<Stream>>>, Failure>> {
+        Box::pin(async move {
+            let is_visible =
+                |it: &Arc<Stream>| !it.info.is_dropped && self.caller.check_stream(&it.info.name, Access::Read).is_ok();
+            let mut all = Vec::new();
+            for page in ids.chunks(PAGE_STREAMS).map(<[u64]>::to_vec) {
+                let find = move |replica: &Replica| -> Vec<Option<Arc<Stream>>> {
+                    page.into_iter().map(|id| replica.streams().get(id).cloned()).collect()
+                };
+                all.extend(look(&self.node.context, find).await?.into_iter().map(|found| found.filter(is_visible)));
+            }
+            Ok(all)
+        })
+    }
+
     /// The streams that the caller may read and whose names pass `is_wanted`, as this node has
     /// them.
     pub fn cached_streams(&self, is_wanted: fn(&str) -> bool) -> BoxFuture<'_, Result<Vec<Arc<Stream>>, Failure>> {

@@ -115,13 +115,21 @@ fn a_member_that_only_sends_heartbeats_cannot_hold_up_a_rebalance() {
 fn a_restarted_static_member_keeps_its_assignment_and_fences_its_predecessor() {
     let mut group = stable();
     let joined = join(&mut group, "a2", Some("one"), 5000).try_recv().expect("answered").expect("joined");
-    assert_eq!((joined.generation, &*joined.leader, joined.members.len()), (1, "a", 0));
+    assert_eq!((joined.generation, &*joined.leader, joined.members.len()), (1, "a2", 2));
+    assert_eq!(joined.predecessor.as_deref(), Some("a"));
     let mut flushed = group.flushed();
     assert!(flushed.try_recv().is_err(), "the answer waits for the log");
     write(&mut group, Written::Stored, 5000);
     let mut assigned = group.sync(claim("a2", 1), &HashMap::new(), ROOM, 5000).expect("a member");
     assert_eq!((flushed.try_recv(), assigned.try_recv()), (Ok(Ok(())), Ok(Ok(b"0".to_vec()))));
     assert_eq!(group.heartbeat(Claim { instance: Some("one"), ..claim("a", 1) }, 5000), Err(Code::FencedInstanceId));
+}
+
+#[test]
+fn a_restarted_static_leader_rebalances_if_the_subscriptions_were_not_stored() {
+    let mut group = stable().to_stored(Detail::Assignments).resume(5000);
+    assert!(join(&mut group, "a2", Some("one"), 5000).try_recv().is_err());
+    assert_eq!(group.heartbeat(claim("b", 1), 5000), Err(Code::RebalanceInProgress));
 }
 
 #[test]
