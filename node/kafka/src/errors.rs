@@ -62,6 +62,7 @@ pub(crate) enum Code {
     GroupSubscribedToTopic = 86,
     InvalidRecord = 87,
     ResourceNotFound = 91,
+    UnknownTopicId = 100,
     MismatchedEndpointType = 114,
     UnsupportedEndpointType = 115,
 }

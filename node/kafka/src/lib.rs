@@ -4,8 +4,8 @@
 //! | part | files |
 //! |---|---|
 //! | connections | [`connection`], [`apis`], [`session`], [`sasl`] |
-//! | encodings | [`wire`], [`errors`], [`batch`], [`inflate`] |
-//! | brokers and topics | [`brokers`], [`metadata`], [`topics`], [`configs`], [`settings`], [`setting_kinds`] |
+//! | encodings | [`wire`], [`errors`], [`batch`], [`inflate`], [`fuzzing`] |
+//! | brokers and topics | [`brokers`], [`metadata`], [`topics`], [`topic_ids`], [`configs`], [`settings`], [`setting_kinds`] |
 //! | consoles and exporters | [`inspect`], [`absent`] |
 //! | records | [`produce`], [`writers`], [`fetch`], [`offsets`] |
 //! | members of groups, on the leader | [`groups`], [`teams`], [`coordinator`], [`membership`] |
@@ -24,6 +24,7 @@ mod coordinator;
 mod errors;
 mod fetch;
 mod fill;
+mod fuzzing;
 mod group_admin;
 mod groups;
 mod inflate;
@@ -37,6 +38,7 @@ mod session;
 mod setting_kinds;
 mod settings;
 mod teams;
+mod topic_ids;
 mod topics;
 mod wire;
 mod writers;
@@ -50,6 +52,8 @@ use tokio::sync::oneshot;
 
 #[doc(hidden)]
 pub use self::batch::fuzz as fuzz_batch;
+#[doc(hidden)]
+pub use self::fuzzing::fuzz as fuzz_request;
 use self::session::KafkaPort;
 
 /// A running Kafka port. Dropping it closes the port and its connections.
