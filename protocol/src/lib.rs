@@ -30,6 +30,7 @@ pub mod partitioner;
 pub mod receipts;
 pub mod record_fields;
 pub mod record_meta;
+pub mod record_time;
 pub mod snapshots;
 mod stages;
 mod status;

@@ -81,7 +81,10 @@ pub struct StreamHead {
 const VERSION: u8 = 1;
 const CLOSES: u8 = 1;
 const HAS_PRODUCER: u8 = 2;
+const HAS_TIMESTAMP: u8 = 4;
 const NUMBERS_BYTES: usize = 36;
+/// The bytes of `lock`, or with [`HAS_TIMESTAMP`] of the stream's highest timestamp.
+const LOCK: std::ops::Range<usize> = 28..NUMBERS_BYTES;
 
 impl StreamHead {
     /// The producer, unless it is [one of Kafka](Producer::of_kafka). Only these are stored in
@@ -95,6 +98,27 @@ impl StreamHead {
     #[must_use]
     pub fn has_producer(meta: &[u8]) -> bool {
         matches!(meta, [VERSION, flags, ..] if flags & HAS_PRODUCER > 0)
+    }
+
+    /// The highest timestamp in the header at the start of `meta`: no record of the stream, up to
+    /// the last one of this append, has a higher one. `None` unless a leader has stored the append
+    /// at [`RECORD_TIME_LEVEL`](crate::record_time::RECORD_TIME_LEVEL) or above.
+    #[inline]
+    #[must_use]
+    pub fn highest_timestamp(meta: &[u8]) -> Option<i64> {
+        let has_timestamp = matches!(meta, [VERSION, flags, ..] if flags & HAS_TIMESTAMP > 0);
+        meta.get(LOCK).filter(|_| has_timestamp)?.try_into().ok().map(i64::from_le_bytes)
+    }
+
+    /// Stores the stream's highest timestamp in an encoded header. It replaces `lock`, which only
+    /// the leader reads, because older clients would return added bytes as the record's metadata.
+    ///
+    /// # Panics
+    /// If `meta` is shorter than a header.
+    #[inline]
+    pub fn set_highest_timestamp(meta: &mut [u8], highest_ms: i64) {
+        meta[1] |= HAS_TIMESTAMP;
+        meta[LOCK].copy_from_slice(&highest_ms.to_le_bytes());
     }
 
     /// Encodes the header, which the caller puts before the metadata of the append's first record.
@@ -204,7 +228,7 @@ impl<'a> StreamHeadRef<'a> {
         } else {
             None
         };
-        let closes = flags & CLOSES > 0;
+        let (closes, lock) = (flags & CLOSES > 0, if flags & HAS_TIMESTAMP > 0 { 0 } else { lock });
         rest.is_empty().then_some(StreamHeadRef { name, closes, number, previous, jump, lock, producer, order, len })
     }
 }
@@ -307,7 +331,11 @@ mod tests {
             let len = bytes.len();
             bytes.extend(b"meta");
             assert_eq!(head.encoded_len(), len);
-            assert_eq!(StreamHead::decode(&bytes), Some((head, len)));
+            assert_eq!(StreamHead::decode(&bytes), Some((head.clone(), len)));
+            assert_eq!(StreamHead::highest_timestamp(&bytes), None);
+            StreamHead::set_highest_timestamp(&mut bytes, -1);
+            assert_eq!(StreamHead::highest_timestamp(&bytes), Some(-1));
+            assert_eq!(StreamHead::decode(&bytes), Some((StreamHead { lock: 0, ..head }, len)));
             (0..len).for_each(|end| assert_eq!(StreamHead::decode(&bytes[..end]), None, "cut at {end}"));
         }
         assert_eq!(StreamHead::decode(b"trace=1"), None);

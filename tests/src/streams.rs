@@ -6,13 +6,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use graven_frame::{Group, GroupBuilder, GroupHeaderSpec};
+use graven_protocol::record_fields::RecordFields;
+use graven_protocol::record_time::Clock;
 use graven_protocol::stream_retention::{Keep, StreamChanges, StreamRetention};
 use graven_protocol::streams::{Producer, STREAM_BIT, StreamHead, StreamSource, StreamStart};
 use graven_protocol::topics::Settings;
 use graven_replica::append::idempotency_keys::KEY_BIT;
 use graven_replica::archive::RecordReadError;
+use graven_replica::streams::directory::Entries;
 use graven_replica::streams::reader::StreamCursor;
 use graven_replica::streams::table::{NewStream, Stream, StreamCommand, StreamRefusal};
+use graven_replica::streams::time_search::{TimeQuery, TimeSearch};
 use graven_replica::streams::trim::{DueStreams, PlannedTrims};
 use graven_replica::topics::commands::TopicCommand;
 use graven_replica::{Answer, Rejection, RequestId};
@@ -137,7 +141,14 @@ impl Cluster {
         }
         let mut builder = GroupBuilder::new();
         for at in 0..records {
-            let meta = if at == 0 { head.encode() } else { Vec::new() };
+            let mut meta = if at == 0 { head.encode() } else { Vec::new() };
+            // Some streams have only producers' timestamps, which are up to a second off.
+            let number = self.next_request * 3 + at;
+            if stream.info.id.is_multiple_of(2) || number % 5 < 3 {
+                let skew = (number * 7919 % 2000).cast_signed() - 1000;
+                let ms = if number.is_multiple_of(17) { -1 } else { stream.info.used_ms.cast_signed() + skew };
+                meta.extend(RecordFields::default().encode(ms));
+            }
             let padding = if self.profile.archive { self.rng.below(1500) as usize } else { 0 };
             // So few bytes are within every bound.
             let _ = builder.push(&meta, format!("{}.{at}{:padding$}", self.next_request, "").as_bytes());
@@ -203,7 +214,7 @@ impl Cluster {
         stream.map_or(Ok(()), |stream| self.read_stream(node, stream, further % (stream.info.next_offset + 1)))
     }
 
-    /// Reads a stream on `node` from the offset `from` to its end.
+    /// Searches a stream on `node` by time, and reads it from the offset `from` to its end.
     pub(crate) fn read_stream(&self, node: u64, stream: &Stream, from: u64) -> Checked {
         let Some(process) = self.node(node).process.as_ref().filter(|it| !it.replica.view().diverged) else {
             return Ok(());
@@ -217,6 +228,18 @@ impl Cluster {
             _ if self.damaged.as_ref().is_some_and(|it| it.is(node)) || self.may_lack_records(node, &error) => Ok(()),
             error => violated("P4", format!("node {node} cannot read stream {id}: {error:?}")),
         };
+        let clock = if from % 4 == 3 { Clock::Append } else { Clock::Producer };
+        for query in [TimeQuery::Since(checker.timestamp(id, from, clock).max(0)), TimeQuery::Highest] {
+            let entries = &mut Entries::new(&process.records, view.first_offset);
+            let found = TimeSearch::open(entries, stream, clock, query).and_then(|mut search| {
+                while !search.step(entries, stream, 2048)? {}
+                Ok(search.found())
+            });
+            match found {
+                Ok(found) => checker.found(stream, view.first_offset, (clock, query), found)?,
+                Err(error) => unread(error)?,
+            }
+        }
         let start = StreamStart::Offset(from);
         let mut cursor = match StreamCursor::open(&process.records, stream, view.first_offset, start) {
             Ok((cursor, _)) => cursor,

@@ -11,6 +11,8 @@ use graven_protocol::record_fields::RecordFields;
 use graven_protocol::record_meta::{
     RecordMeta, are_headers, limited_bytes, put_bytes, put_varint, take_bytes, take_varint,
 };
+pub(crate) use graven_protocol::record_time::Clock;
+use graven_protocol::record_time::NO_TIMESTAMP;
 use graven_protocol::streams::{Producer, STREAM_BIT, StreamHead, StreamHeadRef, StreamInfo};
 
 use super::errors::{Code, Error};
@@ -33,8 +35,6 @@ const MAGIC: i8 = 2;
 const CODEC_BITS: i16 = 0b111;
 /// The attribute of a batch whose records all have the time of their append.
 const APPEND_TIME_BIT: i16 = 0b1000;
-/// Kafka's marker for a missing timestamp.
-const NO_TIMESTAMP: i64 = -1;
 /// The attributes of batches within a transaction, and of its markers.
 const TRANSACTION_BITS: i16 = 0b11_0000;
 /// Name of the header that shows metadata in another format than Kafka's.
@@ -143,22 +143,6 @@ fn take_record<'a>(from: &mut &'a [u8], base_timestamp: i64, number: i32) -> Opt
     are_headers(record).then_some((meta, value.unwrap_or_default()))
 }
 
-/// The source of the timestamps that consumers see: a topic's `message.timestamp.type`.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) enum Clock {
-    /// The producer's timestamp. Records of other writers have the time of their append.
-    #[default]
-    Producer,
-    Append,
-}
-
-impl Clock {
-    pub(crate) fn timestamp_of(self, meta: &[u8], appended_ms: u64) -> i64 {
-        let meta = RecordMeta::decode(meta).filter(|_| self == Clock::Producer);
-        meta.map_or(appended_ms.cast_signed(), |meta| meta.timestamp_ms)
-    }
-}
-
 /// Builds batches from consecutive records of a stream: one batch, or with [`Clock::Append`] one
 /// for each time of an append, because such a batch has a single timestamp.
 #[derive(Debug, Default)]
@@ -204,7 +188,7 @@ impl BatchBuilder {
 
     /// Adds a record that was appended at `appended_ms`.
     pub(crate) fn push(&mut self, meta: &[u8], payload: &[u8], appended_ms: u64) {
-        let mut converted = Vec::new();
+        let (timestamp, mut converted) = (self.clock.timestamp_of(meta, appended_ms), Vec::new());
         let meta = RecordMeta::decode(meta).or_else(|| {
             if !meta.is_empty() {
                 let mut fields = RecordFields::of(meta);
@@ -215,7 +199,6 @@ impl BatchBuilder {
         });
         let timestamp_ms = appended_ms.cast_signed();
         let meta = meta.unwrap_or(RecordMeta { timestamp_ms, is_null: false, key: None, encoded_headers: &[0] });
-        let timestamp = if self.clock == Clock::Append { appended_ms.cast_signed() } else { meta.timestamp_ms };
         if self.header_bytes(appended_ms) > 0 {
             let at = self.out.len();
             self.headers.push(Header { at, count: 0, base_timestamp: timestamp, max_timestamp: timestamp });

@@ -6,7 +6,7 @@
 //! | connections | [`connection`], [`apis`], [`session`], [`sasl`] |
 //! | encodings | [`wire`], [`errors`], [`batch`], [`inflate`] |
 //! | brokers and topics | [`brokers`], [`metadata`], [`topics`], [`configs`], [`settings`] |
-//! | records | [`produce`], [`writers`], [`fetch`], [`offsets`] |
+//! | records | [`produce`], [`writers`], [`fetch`], [`offsets`], [`by_time`] |
 //! | members of groups, on the leader | [`groups`], [`teams`], [`coordinator`], [`membership`] |
 //! | offsets and administration of groups | [`commits`], [`group_admin`] |
 //!
@@ -15,6 +15,7 @@
 mod apis;
 mod batch;
 mod brokers;
+mod by_time;
 mod commits;
 mod configs;
 mod connection;

@@ -218,7 +218,10 @@ fn first_of_group(group: &Group, count: usize) -> Result<Body, BackupError> {
             && stream_of(fence).is_some()
             && let Some((head, len)) = StreamHead::decode(&meta)
         {
-            let open = StreamHead { closes: false, ..head }.encode();
+            let mut open = StreamHead { closes: false, ..head }.encode();
+            if let Some(highest_ms) = StreamHead::highest_timestamp(&meta) {
+                StreamHead::set_highest_timestamp(&mut open, highest_ms);
+            }
             meta = [&open, &meta[len..]].concat().into();
         }
         builder.push(&meta, &record.payload()).map_err(source)?;
@@ -240,7 +243,9 @@ mod tests {
     fn a_stream_that_was_closed_behind_the_end_is_open() {
         let head = StreamHead { name: "orders".to_owned(), closes: true, number: 7, ..StreamHead::default() };
         let mut builder = GroupBuilder::new();
-        builder.push(&[head.encode(), b"own".to_vec()].concat(), b"one").expect("small");
+        let mut meta = [head.encode(), b"own".to_vec()].concat();
+        StreamHead::set_highest_timestamp(&mut meta, 77);
+        builder.push(&meta, b"one").expect("small");
         builder.push(b"", b"two").expect("small");
         let group = builder.finish(GroupHeaderSpec { fence: Some(STREAM_BIT | 5), ..GroupHeaderSpec::default() });
         let first = Group::parse(first_of_group(&group, 1).expect("a group")).expect("a group");
@@ -251,6 +256,7 @@ mod tests {
             (1, &b"one"[..], &b"own"[..])
         );
         assert_eq!(open, StreamHead { closes: false, ..head });
+        assert_eq!(StreamHead::highest_timestamp(&records[0].meta()), Some(77));
         assert_eq!(first.header().fence, group.header().fence);
     }
 }

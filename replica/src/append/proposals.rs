@@ -191,7 +191,7 @@ impl ProposalQueue {
             }
         } else {
             let most = self.frame_bytes(now);
-            draft.gather((&mut self.queue, &mut self.key_shares), tables, most, ctx.disk.room());
+            draft.gather((&mut self.queue, &mut self.key_shares), tables, most, (ctx.disk.room(), ctx.feature_level()));
         }
         draft
     }
@@ -251,7 +251,7 @@ impl Draft {
         (queue, key_shares): (&mut FairQueue<Proposal>, &mut KeyShares),
         (sessions, streams, locks, producers): (&mut Sessions, &mut Streams, &Locks, &Producers),
         most: usize,
-        room: FreeSpace,
+        (room, level): (FreeSpace, u32),
     ) {
         let mut producers = ProducerJudge::new(producers);
         while let Some(Proposal::Append(_, group)) = queue.front() {
@@ -268,7 +268,7 @@ impl Draft {
             let (row, record) = (stream.and_then(|id| streams.latest(id)), group.first_record());
             let first = row.map_or(at, |row| row.info.next_offset);
             let meta = record.borrowed_meta();
-            let append = StreamAppend::decode(group.header(), &record, &meta);
+            let mut append = StreamAppend::decode(group.header(), &record, &meta);
             let is_misnamed = row.is_some_and(|row| append.is_none_or(|append| append.head.name != row.info.name));
             // A group with the name of another stream must not reveal that stream's producers.
             let has_producers = !is_misnamed && row.is_some_and(|row| !row.info.is_dropped);
@@ -291,7 +291,14 @@ impl Draft {
                     Err(failure.into())
                 }
                 Verdict::Accept => {
-                    let admit = |_| streams.admit(append.as_ref().ok_or(Rejection::Malformed)?, &group, locks);
+                    let admit = |_| {
+                        streams.admit(
+                            append.as_mut().ok_or(Rejection::Malformed)?,
+                            &group,
+                            locks,
+                            (level, timestamp_ms),
+                        )
+                    };
                     let admitted = match stream.map(admit).transpose() {
                         Ok(admitted) => admitted,
                         Err(rejection) => {

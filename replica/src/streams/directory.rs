@@ -15,13 +15,13 @@ use std::sync::{Arc, PoisonError, RwLock};
 
 use crc32fast::Hasher;
 use graven_frame::{Frame, Group, Header};
-use graven_protocol::streams::StreamHeadRef;
+use graven_protocol::streams::{StreamHead, StreamHeadRef};
 use graven_wal::ReadError;
 
 use super::table::stream_of;
 use crate::archive::{RecordReadError, RecordReader};
 
-/// Maximum size of the cached directories: about 300,000 appends.
+/// Maximum size of the cached directories: about 260,000 appends.
 const CACHE_BYTES: usize = 16 << 20;
 /// Size of a cached directory without its appends, including the cache's bookkeeping.
 const DIRECTORY_BYTES: usize = size_of::<Directory>() + 96;
@@ -46,6 +46,8 @@ pub(super) struct Listed {
     pub(super) number: u64,
     pub(super) previous: u64,
     pub(super) jump: u64,
+    /// The stream's highest timestamp up to this append; the entry's time if the header has none.
+    pub(super) highest_ms: i64,
     pub(super) count: u32,
     /// The position in the entry's body.
     at: u32,
@@ -70,10 +72,11 @@ impl Directory {
             let (len, count, crc) = (group.header().len, group.header().count, group.crc());
             whole.combine(&Hasher::new_with_initial_len(crc, len.into()));
             if let Some(stream) = stream_of(group.header().fence)
-                && let Some(StreamHeadRef { number, previous, jump, .. }) =
-                    StreamHeadRef::decode(&group.records().next()?.meta())
+                && let meta = group.first_record().borrowed_meta()
+                && let Some(StreamHeadRef { number, previous, jump, .. }) = StreamHeadRef::decode(&meta)
             {
-                appends.push(Listed { stream, place, number, previous, jump, count, at, len, crc });
+                let highest_ms = StreamHead::highest_timestamp(&meta).unwrap_or(header.timestamp_ms.cast_signed());
+                appends.push(Listed { stream, place, number, previous, jump, highest_ms, count, at, len, crc });
             }
             place += u64::from(count);
             at += len;

@@ -11,5 +11,6 @@ pub mod reader;
 pub(crate) mod row;
 pub mod set;
 pub mod table;
+pub mod time_search;
 pub mod trim;
 pub mod usage;

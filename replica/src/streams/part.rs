@@ -62,6 +62,11 @@ impl Part {
         &self.directory.header
     }
 
+    /// [`Listed::highest_ms`] of the last append.
+    pub(super) fn highest_ms(&self) -> i64 {
+        self.directory.appends[self.appends.end - 1].highest_ms
+    }
+
     fn listed(&self) -> &[Listed] {
         &self.directory.appends[self.appends.clone()]
     }

@@ -148,6 +148,22 @@ impl StreamCursor {
         Ok((cursor, part))
     }
 
+    /// Opens a cursor at the first untrimmed record of the first part that `is_wanted`, which must
+    /// also hold for all later parts. Also returns that part.
+    pub(super) fn open_where(
+        entries: &mut Entries<'_>,
+        stream: &Stream,
+        is_wanted: &dyn Fn(&Part) -> bool,
+    ) -> Result<(StreamCursor, Option<Part>), RecordReadError> {
+        let (mut cursor, from) = (StreamCursor::new(stream, stream.info.next_offset), stream.first_offset());
+        let part = cursor.seek(entries, stream, (from, 0), |part| part.offsets.end > from && is_wanted(part))?;
+        if let Some(part) = &part {
+            cursor.next = part.begins.max(from);
+            cursor.ahead.push(part.place_of(cursor.next));
+        }
+        Ok((cursor, part))
+    }
+
     /// The stream offset of the first untrimmed record whose log offset is at least `log_offset`;
     /// the stream's end if there is none.
     ///

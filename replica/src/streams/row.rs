@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use graven_protocol::record_time::NO_TIMESTAMP;
 use graven_protocol::stream_retention::{Keep, StreamChanges, StreamRetention};
 use graven_protocol::streams::{
     Producer, ProducerRef, StreamAttributes, StreamHead, StreamHeadRef, StreamInfo, StreamSource, is_stream_name,
@@ -25,6 +26,8 @@ pub const SOURCES_MAX: usize = 64;
 const ROW_BYTES: usize = 88;
 const LIMIT_BYTES: usize = 12;
 const PRODUCER_BYTES: usize = 12;
+/// The extension flag of a row in a checkpoint that has a highest timestamp.
+const HAS_HIGHEST: u8 = 1;
 
 /// The prefix of a source stream that a fork inherits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -50,6 +53,9 @@ pub struct Stream {
     /// link to, oldest first. These are the newest append, number n, and those numbered n with its
     /// lowest set bits cleared.
     places: Vec<(u64, u64)>,
+    /// The highest timestamp in the header of the newest append, if that has one. A fork begins with
+    /// that of its source.
+    pub(super) highest_ms: Option<i64>,
     /// The client that created the stream, whose quota it counts against.
     pub(crate) owner: Owner,
     /// Number of existing forks of this stream.
@@ -97,8 +103,8 @@ impl Stream {
             source: None,
             is_dropped: false,
         };
-        let owner = Owner::default();
-        Stream { name: name.into(), info, groups: 0, places: Vec::new(), owner, forks: 0, rare: None, front: None }
+        let (name, places, owner) = (name.into(), Vec::new(), Owner::default());
+        Stream { name, info, groups: 0, places, highest_ms: None, owner, forks: 0, rare: None, front: None }
     }
 
     /// The stream's name, without a copy.
@@ -260,6 +266,7 @@ impl Stream {
             std::iter::once(Limit { id: source.id, end }).chain(earlier).collect();
         self.info.next_offset = source.next_offset();
         self.info.source = Some(source);
+        self.highest_ms = parent.highest_ms;
         // Enter the source's append at the fork point as append number 0, so that the fork's
         // appends link back into the source.
         self.places.extend((source.place > 0).then_some((0, source.place)));
@@ -276,6 +283,16 @@ impl Stream {
     #[must_use]
     pub fn newest(&self) -> u64 {
         self.places.last().map_or(0, |(_, place)| *place)
+    }
+
+    /// The lower limit of the highest timestamp in the next append's header. A search needs these
+    /// timestamps in ascending order among the untrimmed appends.
+    pub(super) fn timestamp_floor(&self) -> i64 {
+        if self.first_offset() == self.info.next_offset {
+            return NO_TIMESTAMP;
+        }
+        // For an append without one, a search uses the time of its entry, which is at most `used_ms`.
+        self.highest_ms.unwrap_or(self.info.used_ms.cast_signed())
     }
 
     /// The expiry time in milliseconds since the epoch; `None` if the stream does not expire.
@@ -362,7 +379,8 @@ impl Stream {
     }
 
     /// Approximate size in a checkpoint, charged against the stream table's limit. It omits the
-    /// owner and the trim state, so that a trim never fails because the table is full.
+    /// owner, the highest timestamp and the trim state, so that no trim or plain append fails
+    /// because the table is full.
     pub(super) fn cost(&self) -> usize {
         let (info, Rare { order, sources, producer_bytes, closed_by, .. }) = (&self.info, self.rare());
         let texts = info.name.len() + info.attributes.content_type.len() + order.len();
@@ -381,7 +399,7 @@ impl Stream {
 
     /// Encodes the stream for a checkpoint; see `snapshot/FORMAT.md`.
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        let Stream { info, groups, places, owner, forks, front, .. } = self;
+        let Stream { info, groups, places, highest_ms, owner, forks, front, .. } = self;
         let Rare { producers, closed_by, order, sources, topic, .. } = self.rare();
         put_text(&info.name, out);
         put_text(&info.attributes.content_type, out);
@@ -394,6 +412,7 @@ impl Stream {
             owner.is_some(),
             front.is_some(),
             topic.is_some(),
+            highest_ms.is_some(),
         ];
         out.push(flags.iter().rev().fold(0, |flags, flag| flags << 1 | u8::from(*flag)));
         let (ttl, expires) = (info.attributes.ttl_seconds.unwrap_or(0), info.attributes.expires_ms.unwrap_or(0));
@@ -433,14 +452,18 @@ impl Stream {
         if let Some(topic) = topic {
             topic.encode(out);
         }
+        if let Some(highest_ms) = highest_ms {
+            out.push(HAS_HIGHEST);
+            out.extend(highest_ms.to_le_bytes());
+        }
     }
 
     pub(super) fn decode(from: &mut Fields<'_>) -> Option<Stream> {
         let name = read_text(from).filter(|name| is_stream_name(name))?;
         let (content_type, order) = (read_text(from)?, read_text(from)?);
-        let [flags @ 0..128] = *from.bytes(1)?.first_chunk::<1>()? else { return None };
-        let [is_closed, is_dropped, has_closer, is_fork, has_owner, has_front, has_topic] =
-            [1, 2, 4, 8, 16, 32, 64].map(|flag| flags & flag > 0);
+        let flags = *from.bytes(1)?.first()?;
+        let [is_closed, is_dropped, has_closer, is_fork, has_owner, has_front, has_topic, is_extended] =
+            [1, 2, 4, 8, 16, 32, 64, 128].map(|flag| flags & flag > 0);
         let (id, next_offset, bytes) = (from.varint_u64()?, from.varint_u64()?, from.varint_u64()?);
         let (used_ms, ttl, expires) = (from.varint_u64()?, from.varint_u64()?, from.varint_u64()?);
         let (forks, groups) = (u32::try_from(from.varint_u64()?).ok()?, from.varint_u64()?);
@@ -480,9 +503,13 @@ impl Stream {
         let owner = if has_owner { Owner::decode(from)? } else { Owner::default() };
         let front = if has_front { Some(Box::new(Front::decode(from, next_offset)?)) } else { None };
         let topic = if has_topic { Some(Arc::new(Topic::decode(from)?)) } else { None };
+        if is_extended && from.bytes(1)? != [HAS_HIGHEST] {
+            return None;
+        }
+        let highest_ms = if is_extended { Some(from.u64()?.cast_signed()) } else { None };
         let rare =
             Some(Rare { producers, producer_bytes, closed_by, order, sources, topic }).filter(|it| *it != UNUSED);
-        Some(Stream { name, info, groups, places, owner, forks, rare: rare.map(Box::new), front })
+        Some(Stream { name, info, groups, places, highest_ms, owner, forks, rare: rare.map(Box::new), front })
     }
 
     /// Checks whether the stream accepts an append.

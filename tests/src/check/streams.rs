@@ -1,15 +1,19 @@
 //! Streams: offsets are dense, only valid appends are accepted, and the last append links to all
 //! earlier ones. The streams of every node match its log, and readers receive their records.
-//! Retention trims exactly the records that exceed it.
+//! Retention trims exactly the records that exceed it. A search by time finds the right record.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
 use graven_frame::{Frame, Group, Kind};
+use graven_protocol::record_meta::RecordMeta;
+use graven_protocol::record_time::Clock;
 use graven_protocol::stream_retention::{Keep, StreamRetention};
 use graven_protocol::streams::{Producer, STREAM_BIT, StreamHead, is_of_stream};
 use graven_replica::streams::reader::StreamStep;
+use graven_replica::streams::table::Stream;
+use graven_replica::streams::time_search::{TimeQuery, TimedOffset};
 use graven_replica::streams::trim::{DueStreams, PlannedTrims};
 
 use super::{Checked, violated};
@@ -44,6 +48,8 @@ struct Known {
     inherited: usize,
     /// The first offsets after trims, with the indexes of their entries.
     trims: Vec<(u64, u64)>,
+    /// The highest timestamp in the head of the newest append, or in that of a fork's source.
+    highest_ms: Option<i64>,
 }
 
 impl Known {
@@ -58,8 +64,17 @@ struct Record {
     /// Index of the entry, and the offset in the log.
     index: u64,
     offset: u64,
+    /// Without the stream's head.
+    meta: Bytes,
     payload: Bytes,
     timestamp_ms: u64,
+}
+
+impl Record {
+    fn timestamp(&self, clock: Clock) -> i64 {
+        let own = RecordMeta::decode(&self.meta).filter(|_| clock == Clock::Producer);
+        own.map_or(self.timestamp_ms.cast_signed(), |meta| meta.timestamp_ms)
+    }
 }
 
 /// Decodes the commands of an entry.
@@ -163,6 +178,7 @@ impl Streams {
                 return Some(());
             };
             parent.forks += 1;
+            new.highest_ms = parent.highest_ms;
             new.records = parent.records[..offset as usize].to_vec();
             new.records.extend((bytes > 0).then(|| {
                 let cut = &parent.records[offset as usize];
@@ -193,7 +209,9 @@ impl Streams {
     fn append(&mut self, (index, timestamp_ms): (u64, u64), offset: u64, id: u64, group: &Group) -> Checked {
         let wrong = |what: String| violated("streams", format!("at offset {offset}, stream {id}: {what}"));
         let meta = group.records().next().map(|first| first.meta()).unwrap_or_default();
-        let Some((head, _)) = StreamHead::decode(&meta) else { return wrong("an append without a head".to_owned()) };
+        let Some((head, head_bytes)) = StreamHead::decode(&meta) else {
+            return wrong("an append without a head".to_owned());
+        };
         if group.header().session.is_some_and(|key| self.refused.contains(&key)) {
             return violated(
                 "P10",
@@ -227,13 +245,19 @@ impl Streams {
         }
         it.places.push(offset + 1);
         it.closed = it.closed.or(head.closes.then_some(index));
-        let records = (offset..).zip(group.records());
-        it.records.extend(records.map(|(offset, record)| Record {
+        it.records.extend((offset..).zip(group.records()).map(|(at, record)| Record {
             index,
-            offset,
+            offset: at,
+            meta: record.meta().slice(if at == offset { head_bytes } else { 0 }..),
             payload: record.payload(),
             timestamp_ms,
         }));
+        let floor = it.highest_ms.filter(|_| it.first(index) < next).unwrap_or(-1);
+        let highest = it.records[next as usize..].iter().map(|it| it.timestamp(Clock::Producer)).fold(floor, i64::max);
+        it.highest_ms = StreamHead::highest_timestamp(&meta);
+        if it.highest_ms != Some(highest) {
+            return wrong(format!("the highest timestamp is {highest}, and the head has {:?}", it.highest_ms));
+        }
         Ok(())
     }
 
@@ -344,7 +368,8 @@ impl Streams {
             let Some(records) = it.records.get(..stream.info.next_offset as usize) else { continue };
             let StreamRetention { keep, keep_bytes } = stream.retention();
             let goes = |(at, record): &(usize, &Record)| {
-                let later: usize = records.iter().skip(it.inherited.max(at + 1)).map(|it| it.payload.len()).sum();
+                let later: usize =
+                    records.iter().skip(it.inherited.max(at + 1)).map(|it| it.meta.len() + it.payload.len()).sum();
                 let age = Duration::from_millis(due.time_ms.unwrap_or(0).saturating_sub(record.timestamp_ms));
                 let is_gone = (*at as u64) < stream.first_offset() || record.offset < due.log_first;
                 is_gone
@@ -357,6 +382,40 @@ impl Streams {
             }
         }
         Ok(())
+    }
+
+    /// The timestamp of the record at `offset` of stream `id`; the highest possible one at its end.
+    #[must_use]
+    pub fn timestamp(&self, id: u64, offset: u64, clock: Clock) -> i64 {
+        self.streams.get(&id).and_then(|it| it.records.get(offset as usize)).map_or(i64::MAX, |it| it.timestamp(clock))
+    }
+
+    /// Checks the result of a search by time on a node whose log begins at `log_first`.
+    ///
+    /// # Errors
+    /// It is not the record that `query` asks for.
+    pub fn found(
+        &self,
+        stream: &Stream,
+        log_first: u64,
+        (clock, query): (Clock, TimeQuery),
+        found: Option<TimedOffset>,
+    ) -> Checked {
+        let id = stream.info.id;
+        let records = self.streams.get(&id).map(|it| &it.records[..]).unwrap_or_default();
+        let kept = (0..stream.info.next_offset).zip(records).skip(stream.first_offset() as usize);
+        let kept = kept.filter(|(_, record)| record.offset >= log_first);
+        let mut kept = kept.map(|(offset, record)| TimedOffset { offset, timestamp_ms: record.timestamp(clock) });
+        let since = match query {
+            TimeQuery::Since(since) => since,
+            TimeQuery::Highest => kept.clone().map(|it| it.timestamp_ms).fold(0, i64::max),
+        };
+        match kept.find(|it| it.timestamp_ms >= since) {
+            expected if expected == found => Ok(()),
+            expected => {
+                violated("P4", format!("stream {id}: {query:?} by {clock:?} finds {found:?}, not {expected:?}"))
+            }
+        }
     }
 
     /// The log offset and the payload of each record of the stream `id`.
@@ -412,7 +471,9 @@ mod tests {
 
     fn append(head: &StreamHead, key: u64) -> Frame {
         let mut builder = GroupBuilder::new();
-        builder.push(&head.encode(), b"a").expect("within the size limits");
+        let mut meta = head.encode();
+        StreamHead::set_highest_timestamp(&mut meta, 0);
+        builder.push(&meta, b"a").expect("within the size limits");
         let spec = GroupHeaderSpec {
             session: Some(key),
             sequence: Some(1),

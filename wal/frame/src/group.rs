@@ -232,6 +232,7 @@ pub struct GroupRecords<'a> {
 impl<'a> Iterator for GroupRecords<'a> {
     type Item = RecordRef<'a>;
 
+    #[inline]
     fn next(&mut self) -> Option<RecordRef<'a>> {
         // The structure was verified when the `Group` was built, so no error is possible here.
         self.cursor.next_in(self.body).ok().flatten()

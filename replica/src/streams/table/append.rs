@@ -5,7 +5,8 @@
 use std::sync::Arc;
 
 use graven_frame::{Frame, FrameError, GROUP_HEADER_BYTES, Group, GroupHeader, RECORD_HEADER_BYTES, RecordRef};
-use graven_protocol::streams::{STREAM_TEXT_BYTES_MAX, StreamHeadRef};
+use graven_protocol::record_time::{Clock, RECORD_TIME_LEVEL};
+use graven_protocol::streams::{STREAM_TEXT_BYTES_MAX, StreamHead, StreamHeadRef};
 
 use super::{STREAM_BYTES, Streams, stream_of, streams_full};
 use crate::effect::Rejection;
@@ -23,6 +24,8 @@ pub(crate) struct StreamAppend<'a> {
     first_bytes: usize,
     /// The first record's metadata after `head`.
     meta: &'a [u8],
+    /// See [`StreamHead::highest_timestamp`].
+    highest_ms: Option<i64>,
 }
 
 impl<'a> StreamAppend<'a> {
@@ -31,8 +34,20 @@ impl<'a> StreamAppend<'a> {
     pub(crate) fn decode(header: &GroupHeader, first: &RecordRef<'_>, meta: &'a [u8]) -> Option<StreamAppend<'a>> {
         let (id, head) = (stream_of(header.fence)?, StreamHeadRef::decode(meta)?);
         let headers = GROUP_HEADER_BYTES + header.count as usize * RECORD_HEADER_BYTES + head.len;
+        let (count, highest_ms) = (header.count, StreamHead::highest_timestamp(meta));
         let (bytes, meta) = ((header.len as usize).saturating_sub(headers), &meta[head.len..]);
-        Some(StreamAppend { id, head, count: header.count, bytes, first_bytes: meta.len() + first.payload_len(), meta })
+        Some(StreamAppend { id, head, count, bytes, first_bytes: meta.len() + first.payload_len(), meta, highest_ms })
+    }
+
+    /// The highest timestamp of the append's records, which are in `group`.
+    fn highest_in(&self, group: &Group, now_ms: u64) -> i64 {
+        let mut highest = Clock::Producer.timestamp_of(self.meta, now_ms);
+        if self.count > 1 {
+            for record in group.records().skip(1) {
+                highest = highest.max(Clock::Producer.timestamp_of(&record.borrowed_meta(), now_ms));
+            }
+        }
+        highest
     }
 }
 
@@ -53,11 +68,18 @@ pub(crate) fn each_append(frame: &Frame, visit: &mut dyn FnMut(u64, &StreamAppen
 
 impl Streams {
     /// Validates `append`, which was decoded from `group`. Returns the group to log, with its
-    /// stream offset and its links to earlier appends filled in.
+    /// stream offset and its links to earlier appends filled in. If the feature level allows it,
+    /// the group and `append` also get the stream's highest timestamp.
     ///
     /// # Errors
     /// Why the append is refused.
-    pub(crate) fn admit(&self, append: &StreamAppend<'_>, group: &Group, locks: &Locks) -> Result<Group, Rejection> {
+    pub(crate) fn admit(
+        &self,
+        append: &mut StreamAppend<'_>,
+        group: &Group,
+        locks: &Locks,
+        (level, now_ms): (u32, u64),
+    ) -> Result<Group, Rejection> {
         let mut head = append.head;
         let stream = self.latest(append.id).filter(|stream| !stream.info.is_dropped).ok_or(Rejection::StreamGone)?;
         let is_long = |text: &str| text.len() > STREAM_TEXT_BYTES_MAX;
@@ -84,6 +106,11 @@ impl Streams {
         (head.previous, head.jump) = stream.next_places();
         let mut meta = Vec::with_capacity(head.len + append.meta.len());
         head.encode(&mut meta);
+        append.highest_ms =
+            (level >= RECORD_TIME_LEVEL).then(|| append.highest_in(group, now_ms).max(stream.timestamp_floor()));
+        if let Some(highest_ms) = append.highest_ms {
+            StreamHead::set_highest_timestamp(&mut meta, highest_ms);
+        }
         meta.extend_from_slice(append.meta);
         Ok(group.with_first_meta(&meta, group.header().fence))
     }
@@ -94,7 +121,9 @@ impl Streams {
         self.noted = self.noted.max(index);
         let StreamAppend { id, count, bytes, first_bytes, .. } = *append;
         let Some(row) = self.latest.by_id.get_mut(&id) else { return };
-        let after = Arc::new(row.appended(&append.head, (count, bytes, first_bytes), at, now_ms));
+        let mut after = row.appended(&append.head, (count, bytes, first_bytes), at, now_ms);
+        after.highest_ms = append.highest_ms;
+        let after = Arc::new(after);
         self.summary.replace(id, Some(row), Some(&after));
         *row = Arc::clone(&after);
         // Readers see whole entries, so only the state after an entry's last append is needed.
@@ -109,8 +138,8 @@ impl Streams {
     pub(crate) fn lead_append(&mut self, index: u64, group: &Group, at: u64) -> Group {
         let first = group.first_record();
         let meta = first.borrowed_meta();
-        let append = StreamAppend::decode(group.header(), &first, &meta).expect("an append to a stream");
-        let placed = self.admit(&append, group, &Locks::default()).expect("valid");
+        let mut append = StreamAppend::decode(group.header(), &first, &meta).expect("an append to a stream");
+        let placed = self.admit(&mut append, group, &Locks::default(), (RECORD_TIME_LEVEL, index)).expect("valid");
         self.append(index, &append, at, index);
         placed
     }

@@ -1,0 +1,46 @@
+//! Offsets by the timestamps of records, for `ListOffsets`.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use graven_node::handle::{Partition, StreamReads};
+use graven_replica::streams::time_search::{TimeQuery, TimeSearch};
+
+use super::errors::{Code, Error};
+use super::settings::clock;
+
+/// A scan gives up its permit for the disk after this many bytes, so that other readers get a turn.
+const STEP_BYTES: usize = 4 << 20;
+/// The time for the scans of one request. Java's clients give up then, and their retries would add
+/// up.
+pub(crate) const SCAN_TIME_MAX: Duration = Duration::from_secs(60);
+
+/// The timestamp and the offset of the record that `query` asks for; both -1 if there is none.
+pub(crate) async fn find(
+    reads: &StreamReads,
+    partition: &Partition,
+    query: TimeQuery,
+    deadline: Instant,
+) -> Result<(i64, i64), Code> {
+    let (clock, mut begun) = (clock(partition.topic.settings()), None);
+    loop {
+        let stream = Arc::clone(&partition.stream);
+        let step = move |reads: &StreamReads| {
+            reads.first_offset()?;
+            let (entries, unread) = (&mut reads.entries(), |error| reads.failure(&error));
+            let mut search = match begun {
+                Some(search) => search,
+                None => TimeSearch::open(entries, &stream, clock, query).map_err(unread)?,
+            };
+            search.step(entries, &stream, STEP_BYTES).map_err(unread).map(|has_ended| (search, has_ended))
+        };
+        let (search, has_ended) = reads.spawn(0, step).result().await.and_then(|step| step).map_err(Error::of_read)?;
+        if has_ended {
+            return Ok(search.found().map_or((-1, -1), |found| (found.timestamp_ms, found.offset.cast_signed())));
+        }
+        if Instant::now() >= deadline {
+            return Err(Code::RequestTimedOut);
+        }
+        begun = Some(search);
+    }
+}

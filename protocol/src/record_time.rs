@@ -1,0 +1,34 @@
+//! The timestamps of records, as Kafka's consumers see them.
+
+use crate::record_meta::RecordMeta;
+
+/// The lowest feature level at which an append to a stream stores the stream's highest timestamp;
+/// see [`StreamHead::highest_timestamp`](crate::streams::StreamHead::highest_timestamp).
+pub const RECORD_TIME_LEVEL: u32 = 9;
+/// Kafka's marker for a missing timestamp.
+pub const NO_TIMESTAMP: i64 = -1;
+
+/// The source of records' timestamps: a topic's `message.timestamp.type`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Clock {
+    /// The producer's timestamp. A record without a [`RecordMeta`] has the time of its append.
+    #[default]
+    Producer,
+    /// The time of the append.
+    Append,
+}
+
+impl Clock {
+    /// The timestamp of a record with the metadata `meta`, which was appended at `appended_ms`.
+    ///
+    /// The leader calls this for each record, so it does not validate the key and the headers.
+    #[inline]
+    #[must_use]
+    pub fn timestamp_of(self, meta: &[u8], appended_ms: u64) -> i64 {
+        let own = match meta.strip_prefix(&RecordMeta::MAGIC) {
+            Some([0 | 1, rest @ ..]) if self == Clock::Producer => rest.first_chunk(),
+            _ => None,
+        };
+        own.map_or(appended_ms.cast_signed(), |bytes| i64::from_le_bytes(*bytes))
+    }
+}

@@ -1,0 +1,308 @@
+//! Finds a stream's record by its timestamp, which its producer may have set in any order.
+//!
+//! Each append has a *bound*: no record of the stream up to that append has a higher timestamp.
+//! Bounds never decrease, so the links lead to the first append whose bound reaches a given time.
+//! That append usually has the record. Otherwise a scan continues from there: the bound may stem
+//! from a trimmed record, from a fork's source after the fork point, or from an append below
+//! [`RECORD_TIME_LEVEL`](graven_protocol::record_time::RECORD_TIME_LEVEL), whose bound is the time
+//! of its entry.
+
+use graven_protocol::record_time::{Clock, NO_TIMESTAMP};
+
+use super::directory::Entries;
+use super::part::{Append, Part};
+use super::reader::{Peeked, StreamCursor};
+use super::table::Stream;
+use crate::archive::RecordReadError;
+
+/// A search among the untrimmed records of one state of a stream. It runs in steps, because a scan
+/// may be long.
+#[derive(Debug)]
+pub struct TimeSearch {
+    clock: Clock,
+    goal: Goal,
+    cursor: StreamCursor,
+    /// The stream offset at which the current scan ends.
+    end: u64,
+    found: Option<TimedOffset>,
+}
+
+/// The record that a [`TimeSearch`] looks for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TimeQuery {
+    /// The first record with this timestamp or a higher one.
+    Since(i64),
+    /// The first record with the highest timestamp, unless that is negative.
+    Highest,
+}
+
+/// The result of a [`TimeSearch`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct TimedOffset {
+    /// The record's stream offset.
+    pub offset: u64,
+    /// The record's timestamp.
+    pub timestamp_ms: i64,
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Goal {
+    Since(i64),
+    /// A record whose timestamp is the stream's last `bound`. The scan began at the offset `from`.
+    Bound {
+        bound: i64,
+        from: u64,
+    },
+    /// No record has the last bound, so a second scan compares the earlier records.
+    Earlier,
+}
+
+impl TimeSearch {
+    /// Follows the links to the first append that can have the record.
+    ///
+    /// # Errors
+    /// The log cannot be read.
+    pub fn open(
+        entries: &mut Entries<'_>,
+        stream: &Stream,
+        clock: Clock,
+        query: TimeQuery,
+    ) -> Result<TimeSearch, RecordReadError> {
+        let end = stream.info.next_offset;
+        let (goal, cursor) = match query {
+            TimeQuery::Since(since) => (Goal::Since(since), seek(entries, stream, clock, since)?),
+            TimeQuery::Highest => {
+                let (_, last) = StreamCursor::open_where(entries, stream, &|part| part.offsets.end == end)?;
+                let bound = last.map_or(0, |last| bound_of(&last, clock).max(0));
+                let cursor = seek(entries, stream, clock, bound)?;
+                (Goal::Bound { bound, from: cursor.next_offset() }, cursor)
+            }
+        };
+        Ok(TimeSearch { clock, goal, cursor, end, found: None })
+    }
+
+    /// Scans about `max_bytes` of records. Returns whether the search has ended.
+    ///
+    /// # Errors
+    /// The log cannot be read.
+    pub fn step(
+        &mut self,
+        entries: &mut Entries<'_>,
+        stream: &Stream,
+        max_bytes: usize,
+    ) -> Result<bool, RecordReadError> {
+        let (mut appends, mut bytes) = (Vec::new(), 0);
+        while bytes < max_bytes {
+            let from = self.cursor.next_offset();
+            match if from < self.end { self.cursor.peek(entries, stream)? } else { Peeked::End } {
+                Peeked::Part(part) => self.cursor.take(entries, stream, &part, &mut appends)?,
+                Peeked::Trimmed(to) => drop(self.cursor.skip_to(to)),
+                Peeked::End => {
+                    let Goal::Bound { from: end, .. } = self.goal else { return Ok(true) };
+                    let highest = self.found.map_or(0, |found| found.timestamp_ms);
+                    (self.goal, self.cursor, self.end) =
+                        (Goal::Earlier, seek(entries, stream, self.clock, highest)?, end);
+                }
+            }
+            for append in appends.drain(..) {
+                bytes += append.encoded_len();
+                if self.scan(&append, from) {
+                    return Ok(true);
+                }
+            }
+        }
+        Ok(false)
+    }
+
+    /// The record, once the search has ended; `None` if the stream has none.
+    #[must_use]
+    pub fn found(&self) -> Option<TimedOffset> {
+        self.found
+    }
+
+    /// Compares the records of `append` from the stream offset `from` on. Returns whether one of
+    /// them ends the search.
+    fn scan(&mut self, append: &Append, from: u64) -> bool {
+        for (offset, (meta, _)) in (from.max(append.offset)..).zip(append.records_from(from)) {
+            let timestamp_ms = self.clock.timestamp_of(&meta, append.timestamp_ms);
+            let is_highest = match self.found {
+                Some(best) => {
+                    timestamp_ms > best.timestamp_ms || timestamp_ms == best.timestamp_ms && offset < best.offset
+                }
+                None => timestamp_ms > NO_TIMESTAMP,
+            };
+            let (is_better, is_last) = match self.goal {
+                Goal::Since(since) => (timestamp_ms >= since, true),
+                Goal::Bound { bound, .. } => (is_highest, timestamp_ms == bound),
+                Goal::Earlier => (is_highest, false),
+            };
+            if is_better {
+                self.found = Some(TimedOffset { offset, timestamp_ms });
+                if is_last {
+                    return true;
+                }
+            }
+        }
+        false
+    }
+}
+
+/// A cursor at the first untrimmed record of the first entry whose bound is at least `since`.
+fn seek(entries: &mut Entries<'_>, stream: &Stream, clock: Clock, since: i64) -> Result<StreamCursor, RecordReadError> {
+    Ok(StreamCursor::open_where(entries, stream, &|part| bound_of(part, clock) >= since)?.0)
+}
+
+fn bound_of(part: &Part, clock: Clock) -> i64 {
+    match clock {
+        Clock::Producer => part.highest_ms(),
+        Clock::Append => part.header().timestamp_ms.cast_signed(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use graven_frame::{GroupBuilder, GroupHeaderSpec};
+    use graven_protocol::record_fields::RecordFields;
+    use graven_protocol::record_time::RECORD_TIME_LEVEL;
+    use graven_protocol::streams::{STREAM_BIT, StreamHead, StreamSource, StreamStart};
+    use graven_wal::sim::SimDisk;
+
+    use super::*;
+    use crate::archive::RecordReader;
+    use crate::effect::{Now, RequestId};
+    use crate::streams::table::{NewStream, StreamCommand};
+    use crate::testing::{START, TestNode};
+
+    /// A record's log offset, and its timestamps by the producer's clock and by that of the append.
+    type Written = (u64, [i64; 2]);
+
+    struct Log {
+        node: TestNode,
+        reader: RecordReader,
+        end: u64,
+    }
+
+    impl Log {
+        fn at_level(level: u32) -> Log {
+            let node = TestNode::start_at_level(&SimDisk::new(1), 1, Now { wall_ms: 100, ..START }, level);
+            let mut log = Log { reader: RecordReader::without_archive(node.wal.reader()), node, end: 0 };
+            log.create("a", None);
+            log
+        }
+
+        fn create(&mut self, name: &str, source: Option<StreamSource>) {
+            self.submit(StreamCommand::Create(NewStream { name: name.to_owned(), source, ..NewStream::default() }));
+        }
+
+        fn submit(&mut self, command: StreamCommand) {
+            self.node.replica.submit(self.node.now, RequestId(1), "", command);
+            self.node.settle();
+            self.node.pass(10);
+            assert!(matches!(self.node.answers.last(), Some(Ok(_))), "{:?}", self.node.answers.last());
+        }
+
+        fn row(&self, name: &str) -> Arc<Stream> {
+            Arc::clone(self.node.replica.streams().named(name).expect("created"))
+        }
+
+        /// Writes an entry with an append for each slice. 0 stands for a record without metadata.
+        fn append(&mut self, name: &str, appends: &[&[i64]]) -> Vec<Written> {
+            for timestamps in appends {
+                let mut builder = GroupBuilder::new();
+                let mut meta = StreamHead { name: name.to_owned(), ..StreamHead::default() }.encode();
+                // The leader must not believe a client.
+                StreamHead::set_highest_timestamp(&mut meta, 3);
+                for ms in *timestamps {
+                    meta.extend(if *ms == 0 { Vec::new() } else { RecordFields::default().encode(*ms) });
+                    builder.push(&std::mem::take(&mut meta), b"value").expect("small");
+                }
+                let fence = Some(STREAM_BIT | self.row(name).info.id);
+                self.node.replica.append(RequestId(2), builder.finish(GroupHeaderSpec { fence, ..Default::default() }));
+            }
+            self.node.replica.flush(self.node.now);
+            self.node.settle();
+            self.node.pass(10);
+            let appended = self.node.written.last().expect("an entry").timestamp_ms.cast_signed();
+            let both = appends.concat().into_iter().map(|ms| [if ms == 0 { appended } else { ms }, appended]);
+            let written: Vec<Written> = (self.end..).zip(both).collect();
+            self.end += written.len() as u64;
+            written
+        }
+
+        /// Also returns the number of entries that were scanned in vain.
+        fn find(&self, row: &Stream, log_first: u64, clock: Clock, query: TimeQuery) -> (Option<TimedOffset>, usize) {
+            let entries = &mut Entries::new(&self.reader, log_first);
+            let mut search = TimeSearch::open(entries, row, clock, query).expect("readable");
+            let steps = (0..100).position(|_| search.step(entries, row, 1).expect("readable")).expect("an end");
+            (search.found(), steps)
+        }
+
+        /// Compares searches with `written`, after each trim of the stream and each trim of the log.
+        fn check(&self, name: &str, written: &[Written]) {
+            let own_trims = (0..=written.len() as u64).map(|first| (first, 0));
+            for (first, log_first) in own_trims.chain((1..=self.end).map(|log_first| (0, log_first))) {
+                let mut row = Stream::clone(&self.row(name));
+                row.trim(first);
+                for (nth, clock) in [Clock::Producer, Clock::Append].into_iter().enumerate() {
+                    let kept = (0..).zip(written).filter(|(own, (at, _))| *own >= first && *at >= log_first);
+                    let kept = kept.map(|(offset, (_, times))| TimedOffset { offset, timestamp_ms: times[nth] });
+                    let since = |ms: i64| kept.clone().find(|it| it.timestamp_ms >= ms.max(0));
+                    let highest = kept.clone().map(|it| it.timestamp_ms).max().and_then(since);
+                    let times = written.iter().flat_map(|(_, times)| [times[nth].max(0), times[nth] + 1]);
+                    let queries = times.map(|ms| (TimeQuery::Since(ms), since(ms)));
+                    for (query, expected) in queries.chain([(TimeQuery::Highest, highest)]) {
+                        let (found, _) = self.find(&row, log_first, clock, query);
+                        assert_eq!(found, expected, "{name} from {first}, log from {log_first}: {clock:?} {query:?}");
+                    }
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn timestamps_in_any_order_are_found_after_any_trim_and_in_forks() {
+        let mut log = Log::at_level(RECORD_TIME_LEVEL);
+        let entries: [&[&[i64]]; 7] =
+            [&[&[-1]], &[&[20, 10], &[30]], &[&[25]], &[&[0, 40]], &[&[50, 900, 60]], &[&[70], &[70, 5]], &[&[-1]]];
+        let written: Vec<Written> = entries.iter().flat_map(|appends| log.append("a", appends)).collect();
+        log.check("a", &written);
+        for (name, offset) in [("early", 2), ("before the highest", 8)] {
+            let last = StreamStart::Offset(offset - 1);
+            let (cursor, _) = StreamCursor::open(&log.reader, &log.row("a"), 0, last).expect("readable");
+            log.create(name, Some(StreamSource { id: 1, offset, bytes: 0, place: cursor.next_place().expect("kept") }));
+            let mut inherited = written[..offset as usize].to_vec();
+            log.check(name, &inherited);
+            inherited.extend([7, 8, 35].into_iter().flat_map(|ms| log.append(name, &[&[ms]])));
+            log.check(name, &inherited);
+        }
+    }
+
+    #[test]
+    fn records_from_before_the_upgrade_are_found() {
+        let mut log = Log::at_level(RECORD_TIME_LEVEL - 1);
+        let mut written: Vec<Written> = [30, 0, 90, 20].into_iter().flat_map(|ms| log.append("a", &[&[ms]])).collect();
+        assert_eq!(log.row("a").highest_ms, None, "an older node could not read the checkpoint");
+        log.check("a", &written);
+        log.node.replica.knows_level(RECORD_TIME_LEVEL);
+        (0..3).for_each(|_| log.node.pass(10));
+        assert_eq!(log.node.replica.feature_level(), RECORD_TIME_LEVEL);
+        for ms in [10, 11, 12, 90, 5000, 40] {
+            written.extend(log.append("a", &[&[ms]]));
+            log.check("a", &written);
+        }
+    }
+
+    #[test]
+    fn a_search_scans_one_entry_also_after_a_wrong_timestamp_was_trimmed_with_all_records() {
+        let mut log = Log::at_level(RECORD_TIME_LEVEL);
+        log.append("a", &[&[i64::MAX]]);
+        log.submit(StreamCommand::Trim { id: 1, before: 1 });
+        (1..=20).for_each(|ms| drop(log.append("a", &[&[ms]])));
+        for (query, offset) in [(TimeQuery::Since(13), 13), (TimeQuery::Highest, 20)] {
+            let expected = TimedOffset { offset, timestamp_ms: offset.cast_signed() };
+            assert_eq!(log.find(&log.row("a"), 0, Clock::Producer, query), (Some(expected), 0));
+        }
+    }
+}
