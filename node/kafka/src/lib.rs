@@ -5,9 +5,10 @@
 //! |---|---|
 //! | connections | [`connection`], [`apis`], [`session`], [`sasl`] |
 //! | encodings | [`wire`], [`errors`], [`batch`], [`inflate`], [`fuzzing`] |
-//! | brokers and topics | [`brokers`], [`metadata`], [`topics`], [`topic_ids`], [`configs`], [`settings`], [`setting_kinds`] |
+//! | brokers and topics | [`brokers`], [`metadata`], [`topics`], [`topic_ids`] |
+//! | settings | [`configs`], [`settings`], [`setting_kinds`] |
 //! | consoles and exporters | [`inspect`], [`absent`] |
-//! | records | [`produce`], [`writers`], [`fetch`], [`offsets`] |
+//! | records | [`produce`], [`writers`], [`fetch`], [`offsets`], [`by_time`] |
 //! | members of groups, on the leader | [`groups`], [`teams`], [`coordinator`], [`membership`] |
 //! | offsets and administration of groups | [`commits`], [`group_admin`] |
 //!
@@ -17,6 +18,7 @@ mod absent;
 mod apis;
 mod batch;
 mod brokers;
+mod by_time;
 mod commits;
 mod configs;
 mod connection;
