@@ -6,6 +6,7 @@ import urllib.request
 from typing import Any
 
 import wire
+from admin import verify_rights
 from harness import Test, equal
 from records import suppressed
 from wire import one, only
@@ -85,6 +86,7 @@ def check_groups(test: Test) -> None:
 
     listed = connect(test, shop).call("Metadata", topics=None)["topics"]
     equal([topic["name"] for topic in listed], ["shop"], "the topics under a wildcard")
+    verify_rights(test, connect(test, shop), own="shop", foreign="mail")
     equal([commit(shop, "shop"), commit(mail, "mail")], [0, 0], "commits of two teams under one name")
     mailer = Member(test, mail, "app", "pod", ["mail", "shop"])
     test.wait("the first team", lambda: members(mail))

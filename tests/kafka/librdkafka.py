@@ -51,5 +51,5 @@ def check_suite(test: Test) -> None:
     runner, environment = fetch.librdkafka_suite(test.work) / "test-runner", write_settings(test)
     with ThreadPoolExecutor(JOBS) as pool:
         results = list(pool.map(lambda name: passes(test, runner, environment, name), names))
-    equal([name for name, has_passed in zip(names, results) if not has_passed], [], "tests that did not pass")
+    equal([name for name, has_passed in zip(names, results, strict=True) if not has_passed], [], "tests that did not pass")
     test.notes.append(f"{len(names)} tests")

@@ -19,6 +19,8 @@ DIFFERENCES = {
     "promise that is not kept": ({0}, 40),
     # graven applies the timestamp type when it reads, so a change would affect earlier records.
     "changed timestamp type": ({0}, 40),
+    # graven has no ACLs or broker settings to alter, and no replication by Kafka's protocol.
+    "operations on the cluster": ({8096}, 5408),
     # graven stores records uncompressed, so its limits apply to the inflated size.
     "inflated record": ({0}, 10),
     # Keys and headers are the metadata of a record, which has at most 64 KiB.
@@ -46,6 +48,11 @@ VARYING = {
     "producer",
     "message",
     "documentation",
+    "path",
+    "position",
+    "size",
+    "total",
+    "usable",
 }
 # Fields that list nodes. Only their lengths are compared.
 NODE_LISTS = {"replicas", "in_sync"}

@@ -3,6 +3,7 @@
 import contextlib
 import time
 
+import admin
 import wire
 from harness import LONG, require
 from probe import Probe, flatten
@@ -482,6 +483,7 @@ SCENARIOS = (
     recreated_topic,
     large_requests,
     topic_settings,
+    *admin.SCENARIOS,
     commits,
     groups,
     topics,

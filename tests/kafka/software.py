@@ -39,15 +39,17 @@ def check_flink(test: Test) -> None:
     test.connect()
     source, sink = wire.create(test, test.prefix, 3), wire.create(test, f"{test.prefix}-upper")
     reader, expected = follow(test, sink, "%s"), set()
-    test.spawn("flink", [*fetch.flink(test.work), f"-Djava.io.tmpdir={test.home}", "Upper", test.bootstrap, source, sink])
+    test.spawn(
+        "flink", [*fetch.flink(test.work), f"-Djava.io.tmpdir={test.home}", "Upper", test.bootstrap, source, sink]
+    )
     for turn in (1, 2):
         for index in range(3):
             values = [f"record-{turn}-{index}-{n}" for n in range(100)]
             produce(test, source, [Record(value.encode()) for value in values], index)
-            expected |= set(map(str.upper, values))
+            expected.update(map(str.upper, values))
         if turn == 2:
             test.maybe_kill_leader()
-        test.wait("the copies", lambda: len(set(reader.lines[:])) >= len(expected))
+        test.wait("the copies", lambda: expected.issubset(reader.lines[:]))
         equal(set(reader.lines[:]), expected, "the copies")
         await_commits(test, source, [100 * turn] * 3)
 
@@ -120,7 +122,7 @@ def check_platformatic(test: Test) -> None:
 
 
 def check_admin(test: Test) -> None:
-    """Every method of Java's `Admin` gives the right result, or belongs to something that the manual lists as missing."""
+    """Every method of Java's `Admin` gives the right result, unless the manual lists its feature as missing."""
     test.connect(needs_graven=True)
     uncalled = test.run("admin", [*fetch.java(test.work), "AdminCalls", test.bootstrap, test.prefix]).lines
     equal([name for name in uncalled if not MISSING_CALLS.fullmatch(name)], [], "methods that were not called")

@@ -108,6 +108,41 @@ IncrementalAlterConfigs 44 0 1 flexible=1
 OffsetDelete 47 0 0
   > group:s topics:[ name:s partitions:i* ]
   < error:h throttle:i topics:[ name:s partitions:[ index:i error:h ] ]
+AlterConfigs 33 0 2 flexible=2
+  > resources:[ type:b=2 name:s configs:[ name:s value:s ] ] validate:b
+  < throttle:i resources:[ error:h message:s type:b name:s ]
+DescribeCluster 60 0 1 flexible=0
+  > operations:b endpoints:b@1=1
+  < throttle:i error:h message:s endpoints:b@1 cluster:s controller:i brokers:[ node:i host:s port:i rack:s ]
+    operations:i
+DescribeQuorum 55 0 1 flexible=0
+  > topics:[ name:s partitions:[ index:i ] ]
+  < error:h topics:[ name:s partitions:[ index:i error:h leader:i leader_epoch:i position:q voters:[ node:i position:q
+    fetched:q@1 caught_up:q@1 ] observers:[ node:i position:q fetched:q@1 caught_up:q@1 ] ] ]
+DescribeLogDirs 35 1 4 flexible=2
+  > topics:[ name:s partitions:i* ]
+  < throttle:i error:h@3 directories:[ error:h path:s topics:[ name:s partitions:[ index:i size:q lag:q future:b ] ]
+    total:q@4 usable:q@4 ]
+DescribeProducers 61 0 0 flexible=0
+  > topics:[ name:s partitions:i* ]
+  < throttle:i topics:[ name:s partitions:[ index:i error:h message:s producers:[ producer:q epoch:i sequence:i time:q
+    coordinator_epoch:i transaction_start:q ] ] ]
+ListPartitionReassignments 46 0 0 flexible=0
+  > timeout:i=30000 topics:[ name:s partitions:i* ]
+  < throttle:i error:h message:s topics:[ name:s partitions:[ index:i replicas:i* adding:i* removing:i* ] ]
+DescribeAcls 29 1 3 flexible=2
+  > type:b=1 name:s pattern:b=1 principal:s host:s operation:b=1 permission:b=1
+  < throttle:i error:h message:s resources:[ type:b name:s pattern:b acls:[ principal:s host:s operation:b
+    permission:b ] ]
+DescribeClientQuotas 48 0 1 flexible=1
+  > components:[ type:s match_type:b match:s ] strict:b
+  < throttle:i error:h message:s entries:[ entity:[ type:s name:s ] values:[ key:s value:d ] ]
+DescribeUserScramCredentials 50 0 0 flexible=0
+  > users:[ name:s ]
+  < throttle:i error:h message:s users:[ name:s error:h message:s credentials:[ mechanism:b iterations:i ] ]
+ListTransactions 66 0 1 flexible=0
+  > states:s* producers:q* duration:q@1=-1
+  < throttle:i error:h unknown:s* transactions:[ transaction:s producer:q state:s ]
 """
 APIS = {
     name: Api(int(key), int(first), int(last), int(flexible or 999), int(usual or last), request, response)

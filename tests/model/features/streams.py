@@ -106,6 +106,9 @@ def add_partition(world: World) -> None:
 
 
 def set_retention(world: World, port: Port, caller: Caller, topic: Topic, retention: Retention) -> None:
+    # `AlterConfigs` leaves `until-read` in place of `forever`, because both are described alike.
+    replaces = port is Port.KAFKA and topic.retention.keep != "until-read" and world.random.random() < 0.5
+
     def send() -> Reply:
         if port is Port.CLI:
             return world.cli(caller, "stream", "set", topic.name, *options(retention))
@@ -115,7 +118,10 @@ def set_retention(world: World, port: Port, caller: Caller, topic: Topic, retent
             {"name": key, "operation": KAFKA_SET if value else KAFKA_DELETE, "value": value and str(value)}
             for key, value in kafka_settings(retention).items()
         ]
-        return world.kafka(caller, "IncrementalAlterConfigs", resources=[{"name": topic.name, "configs": configs}])
+        if replaces:
+            configs = [config for config in configs if config["value"]]
+        api = "AlterConfigs" if replaces else "IncrementalAlterConfigs"
+        return world.kafka(caller, api, resources=[{"name": topic.name, "configs": configs}])
 
     expect = Expect(caller.may_write(topic.name), is_remedy=port is Port.CLI)
     if world.write(send, lambda: retention_of(world, topic.name) == retention, expect):
