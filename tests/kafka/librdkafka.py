@@ -33,16 +33,17 @@ def write_settings(test: Test) -> dict[str, str]:
 
 
 def passes(test: Test, runner: Path, environment: dict[str, str], name: str) -> bool:
-    """Runs `NUMBER` or `NUMBER:SUBTEST` in quick mode, without the tests that need no broker."""
+    """Runs `NUMBER` or `NUMBER:SUBTEST`, without the tests that need no broker."""
     number, _, subtest = name.partition(":")
     selection = {"TESTS": number, "SUBTESTS": subtest} if subtest else {"TESTS": number}
-    process = test.spawn(name, [runner, "-Q", "-L"], may_exit=True, cwd=test.home, env=environment | selection)
+    process = test.spawn(name, [runner, "-L"], may_exit=True, cwd=test.home, env=environment | selection)
     try:
         summary = process.finish(patience_s=2 * PATIENCE_S)
     except Failed:
         process.kill()
         return False
-    return any(re.search(rf"\| {number}_.*PASSED", line) for line in summary)
+    has_run = not subtest or ": PASS (" in process.log.read_text(errors="replace")
+    return has_run and any(re.search(rf"\| {number}_.*PASSED", line) for line in summary)
 
 
 def check_suite(test: Test) -> None:
@@ -51,5 +52,7 @@ def check_suite(test: Test) -> None:
     runner, environment = fetch.librdkafka_suite(test.work) / "test-runner", write_settings(test)
     with ThreadPoolExecutor(JOBS) as pool:
         results = list(pool.map(lambda name: passes(test, runner, environment, name), names))
-    equal([name for name, has_passed in zip(names, results, strict=True) if not has_passed], [], "tests that did not pass")
+    equal(
+        [name for name, has_passed in zip(names, results, strict=True) if not has_passed], [], "tests that did not pass"
+    )
     test.notes.append(f"{len(names)} tests")

@@ -58,6 +58,7 @@ CHECKS = {
     "spark": (software.check_spark, fetch.spark),
     "spring": (software.check_spring, fetch.spring),
     "quixstreams": (software.check_quixstreams, fetch.quixstreams, fetch.kcat),
+    "registry": (software.check_registry,),
     "kafka-go": (software.check_kafka_go, fetch.kafka_go),
     "platformatic": (software.check_platformatic, fetch.platformatic),
 }

@@ -2,13 +2,16 @@
 
 import json
 import re
+import shutil
 import signal
+import urllib.request
 from collections import Counter
 from pathlib import Path
+from typing import Any
 
 import fetch
 import wire
-from harness import PATIENCE_S, Test, equal, require
+from harness import PATIENCE_S, Process, Skipped, Test, equal, free_ports, require
 from keys import fetch_all
 from programs import follow
 from wire import Record, batch, one, only
@@ -100,6 +103,43 @@ def check_quixstreams(test: Test) -> None:
         application.finish()
         latest = {row["word"]: row["count"] for row in map(json.loads, reader.lines[:])}
         equal((latest, len(reader.lines)), (dict(expected), expected.total()), f"the counts of process {turn}")
+
+
+def check_registry(test: Test) -> None:
+    """Karapace elects its writer in a group, and a second process finds the schemas in the topic `_schemas`."""
+    if not shutil.which("karapace"):
+        raise Skipped("needs karapace on the PATH; PyPI does not have it")
+    test.connect(needs_graven=True)
+    port, opener = free_ports(1), urllib.request.build_opener(urllib.request.ProxyHandler({}))
+
+    def start() -> Process:
+        settings = {"BOOTSTRAP_URI": test.bootstrap, "PORT": port, "ADVERTISED_HOSTNAME": "127.0.0.1"}
+        variables = [f"KARAPACE_{name}={value}" for name, value in settings.items()]
+        return test.spawn("karapace", ["env", *variables, "karapace"], cwd=test.home)
+
+    def ask(path: str, schema: Any = None) -> Any:
+        """Returns the answer, or `None` while the registry starts."""
+        body = schema and json.dumps({"schema": json.dumps(schema)}).encode()
+        headers = {"content-type": "application/vnd.schemaregistry.v1+json"}
+        try:
+            with opener.open(urllib.request.Request(f"http://127.0.0.1:{port}{path}", body, headers)) as response:
+                return json.load(response)
+        except OSError:
+            return None
+
+    def register(*names: str) -> Any:
+        fields = [{"name": name, "type": "int", "default": 0} for name in names]
+        schema = {"type": "record", "name": "Order", "fields": fields}
+        return test.wait("a schema's id", lambda: ask("/subjects/orders/versions", schema))["id"]
+
+    first = start()
+    equal([register("a"), register("a", "b")], [1, 2], "the ids of two schemas")
+    first.child.send_signal(signal.SIGTERM)
+    first.finish(check=False)
+    test.maybe_kill_leader()
+    start()
+    equal([register("a", "b", "c"), register("a")], [3, 1], "the ids of a new and an old schema after a restart")
+    equal(ask("/subjects/orders/versions"), [1, 2, 3], "the versions")
 
 
 def check_round_trip(test: Test, command: list[str | Path]) -> None:

@@ -27,7 +27,7 @@ func main() {
 	topics := []kafka.TopicConfig{{Topic: topic, NumPartitions: 3, ReplicationFactor: 3}}
 	check(must(client.CreateTopics(running, &kafka.CreateTopicsRequest{Topics: topics})).Errors[topic])
 	resources := []kafka.AlterConfigRequestResource{{ResourceType: kafka.ResourceTypeTopic, ResourceName: topic,
-		Configs: []kafka.AlterConfig{{Name: "retention.ms", Value: "86400000"}}}}
+		Configs: []kafka.AlterConfigRequestConfig{{Name: "retention.ms", Value: "86400000"}}}}
 	for _, err := range must(client.AlterConfigs(running, &kafka.AlterConfigsRequest{Resources: resources})).Errors {
 		check(err)
 	}
