@@ -5,16 +5,20 @@
 //! |---|---|
 //! | connections | [`connection`], [`apis`], [`session`], [`sasl`] |
 //! | encodings | [`wire`], [`errors`], [`batch`], [`inflate`], [`fuzzing`] |
-//! | brokers and topics | [`brokers`], [`metadata`], [`topics`], [`topic_ids`], [`configs`], [`settings`] |
-//! | records | [`produce`], [`writers`], [`fetch`], [`offsets`] |
+//! | brokers and topics | [`brokers`], [`metadata`], [`topics`], [`topic_ids`] |
+//! | settings | [`configs`], [`settings`], [`setting_kinds`] |
+//! | consoles and exporters | [`inspect`], [`absent`] |
+//! | records | [`produce`], [`writers`], [`fetch`], [`offsets`], [`by_time`] |
 //! | members of groups, on the leader | [`groups`], [`teams`], [`coordinator`], [`membership`] |
 //! | offsets and administration of groups | [`commits`], [`group_admin`] |
 //!
 //! The port has its own threads, and passes requests to its [`NodeHandle`].
 
+mod absent;
 mod apis;
 mod batch;
 mod brokers;
+mod by_time;
 mod commits;
 mod configs;
 mod connection;
@@ -26,12 +30,14 @@ mod fuzzing;
 mod group_admin;
 mod groups;
 mod inflate;
+mod inspect;
 mod membership;
 mod metadata;
 mod offsets;
 mod produce;
 mod sasl;
 mod session;
+mod setting_kinds;
 mod settings;
 mod teams;
 mod topic_ids;
