@@ -23,8 +23,6 @@ DIFFERENCES = {
     "operations on the cluster": ({8096}, 5408),
     # graven stores records uncompressed, so its limits apply to the inflated size.
     "inflated record": ({0}, 10),
-    # Keys and headers are the metadata of a record, which has at most 64 KiB.
-    "large key": ({0}, 10),
     # graven opens no fetch sessions.
     "fetch session opened": ({True}, False),
     # Kafka serves a consumer that continues at its old offset in a topic that was created again.
