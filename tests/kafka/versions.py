@@ -89,11 +89,13 @@ def several_groups(p: Probe) -> None:
     candidates = [f"{p.topic}-{number}" for number in range(50)]
     nodes = {it["key"]: it["node"] for it in p.connection.call("FindCoordinator", 4, keys=candidates)["coordinators"]}
     names[1] = next(name for name in candidates if nodes[name] == found[0]["node"])
-    for offset, name in enumerate(names):
-        p.connection = wire.coordinator(p.test, name)
-        p.eventually(
-            "a commit", lambda: p.error("OffsetCommit", group=name, topics=wire.one(p.topic, offset=offset)) == 0
-        )
+    p.connection = wire.coordinator(p.test, p.topic)
+
+    def commit(offset: int) -> bool:
+        return p.error("OffsetCommit", group=names[offset], topics=wire.one(p.topic, offset=offset)) == 0
+
+    p.eventually("the first commit", lambda: commit(0))
+    p.eventually("the second commit", lambda: commit(1))
     asked = [{"group": names[0], "topics": None}, {"group": names[1], "topics": [{"name": p.topic, "partitions": [0]}]}]
     answers = p.call("OffsetFetch", 8, groups=asked, stable=1)["groups"]
     offsets = [(it.pop("group"), it["error"], only(it)["offset"]) for it in answers]
