@@ -1,6 +1,5 @@
 """Checks of the programs in `examples/` that use a Kafka client."""
 
-import json
 import os
 import re
 import shlex
@@ -8,9 +7,7 @@ import shutil
 from pathlib import Path
 
 import fetch
-import wire
-from harness import NODES, Cluster, Skipped, equal
-from wire import Record, batch, one, only
+from harness import Skipped, equal
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 
@@ -39,31 +36,3 @@ def check_shop(test):
         shell.write(f"{{ {line}\n}} </dev/null; echo exit $?\n")
         test.wait(line, lambda: shell.lines and shell.lines[-1].startswith("exit "))
         equal(shell.lines, [*printed, "exit 0"], line)
-
-
-def check_mirror(test):
-    """Copies a topic in two runs, from the Kafka of `--compare` or else from another graven."""
-    test.connect(needs_graven=True)
-    target, home = test.bootstrap, test.home
-    if test.options.compare:
-        test.bootstrap = test.options.compare
-    else:
-        test.home = home / "source"
-        test.home.mkdir()
-        source = Cluster(test)
-        test.bootstrap = ",".join(f"127.0.0.1:{source.port(node) + 3}" for node in NODES)
-    topic = wire.create(test, test.prefix, 2)
-    python = fetch.python(test.work, "confluent-kafka")[0]
-    records = [Record(b"a", b"key", ((b"name", b"value"),), time=5), Record(None, None, time=6)]
-    copies = [
-        {"key": "key", "headers": [["name", "value"]], "timestamp": 5, "null": False},
-        {"key": None, "headers": [], "timestamp": 6, "null": True},
-    ]
-    for runs in (1, 2):
-        for index in (0, 1):
-            answer = wire.leader(test, topic, index).call("Produce", topics=one(topic, index, records=batch(records)))
-            equal(only(answer)["error"], 0, "the source's answer")
-        test.run("mirror", [python, EXAMPLES / "mirror.py", test.bootstrap, target, topic])
-        for stream in (topic, f"{topic}/1"):
-            lines = test.cluster.graven("read", "--stream", stream, "--format", "json", "--linearizable")
-            equal([json.loads(line)["kafka"] for line in lines], runs * copies, stream)

@@ -10,6 +10,9 @@ from versions import SCENARIOS as VERSION_SCENARIOS
 from versions import versions
 from wire import APIS, Record, batch, one, only
 
+# The same for both brokers of a comparison, and recent enough for Kafka's retention.
+RECENT_MS = time.time_ns() // 10**6 - 60_000
+
 
 def values(*items, **options):
     return batch([Record(item) for item in items], **options)
@@ -110,16 +113,20 @@ def offsets_out_of_range(p):
 
 
 def offsets_by_time(p):
-    def now():
-        start = time.time_ns() // 10**6
-        return p.test.wait("the next millisecond", lambda: time.time_ns() // 10**6 > start + 1 and start + 1)
+    def found(time_ms, version=None):
+        answer = only(p.call("ListOffsets", version, topics=one(p.topic, time=time_ms)))
+        return answer["error"], answer["offset"], answer["time"] - start if answer["time"] >= 0 else None
 
-    for at in range(3):
-        before = now()
-        p.produce(batch([Record(b"a", time=before), Record(b"b", time=before)]))
-        p.expect(p.offset_at(before), (0, 2 * at), f"the offset of batch {at} by its time")
-        only(p.responses[-1][1])["time"] = None
-    p.expect(p.offset_at(now() + 60_000), (0, -1), "the offset of a time after all records")
+    start = RECENT_MS
+    p.expect([found(0), found(-3)], [(0, -1, None)] * 2, "offsets by time in an empty partition")
+    for times in ((20, 10), (15,), (30, 50, 50), (40, 45, 5)):
+        p.produce(batch([Record(b"a", time=start + ms) for ms in times]))
+    for version in versions("ListOffsets"):
+        p.expect(found(start + 21, version), (0, 3, 30), f"the offset of a time in ListOffsets v{version}")
+    expected = [(0, 0, 20), (0, 4, 50), (0, -1, None), (0, 4, 50)]
+    p.expect([found(time_ms) for time_ms in (0, start + 40, start + 51, -3)], expected, "offsets by time")
+    p.call("DeleteRecords", topics=one(p.topic, offset=6))
+    p.expect([found(start + 41), found(start + 46)], [(0, 7, 45), (0, -1, None)], "offsets by time after a trim")
 
 
 def bad_batches(p):
@@ -298,7 +305,9 @@ def topic_settings(p: Probe) -> None:
         return times[0] < 0 or times[-1] > times[0]
 
     p.test.wait("two times of appends", appends_later)
-    p.expect(only(connection.call("ListOffsets", topics=one(new, time=0)))["time"], times[0], "the time of an offset")
+    for asked, first in ((0, 0), (times[-1], len(times) - 2), (-3, len(times) - 2)):
+        answer = only(connection.call("ListOffsets", topics=one(new, time=asked)))
+        p.expect((answer["offset"], answer["time"] == times[first]), (first, True), "an offset by LogAppendTime")
     data = only(connection.call("Fetch", topics=one(new)))["records"]
     p.expect([(record.offset, record.time) for record in wire.unbatch(data)], list(enumerate(times)), "LogAppendTime")
     p.expect(data[22] & 8, 8, "the attribute of LogAppendTime")

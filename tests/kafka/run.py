@@ -21,6 +21,7 @@ import fetch
 import groups
 import harness
 import keys
+import migration
 import programs
 import protocol
 import records
@@ -45,7 +46,8 @@ CHECKS = {
         for client, adapter in ADAPTERS.items()
     },
     "shop": (examples.check_shop, fetch.kcat),
-    "mirror": (examples.check_mirror, ADAPTERS["confluent-kafka"]),
+    "mirror": (migration.check_mirror, ADAPTERS["confluent-kafka"]),
+    "mirror-kafka": (migration.check_mirror_kafka, ADAPTERS["confluent-kafka"], fetch.java),
     "tools": (programs.check_tools, fetch.java),
     "connect": (programs.check_connect, fetch.java, fetch.kcat),
     "streams": (programs.check_streams, fetch.java, fetch.kcat),

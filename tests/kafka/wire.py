@@ -28,7 +28,7 @@ Fetch 1 4 13 flexible=12 usual=12
     limit:i=1048576 ] ] forgotten:[@7 name:s@0-12 id:u@13 partitions:i* ] rack:s@11=
   < throttle:i error:h@7 session:i@7 topics:[ name:s@0-12 id:u@13 partitions:[ index:i error:h end:q stable:q
     start:q@5 aborted:[ producer:q offset:q ] preferred:i@11 records:y ] ]
-ListOffsets 2 1 5 flexible=6
+ListOffsets 2 1 7 flexible=6
   > replica:i=-1 isolation:b@2 topics:[ name:s partitions:[ index:i leader_epoch:i@4=-1 time:q ] ]
   < throttle:i@2 topics:[ name:s partitions:[ index:i error:h time:q offset:q leader_epoch:i@4 ] ]
 Metadata 3 0 12 flexible=9

@@ -76,7 +76,9 @@ def append_kafka(world: World, caller: Caller, stream: Stream, records: list[Rec
         producers, key = world.state(Producers).by_caller, (caller, world.restores)
         producer = producers.setdefault(key, Producer(next(world.serials)))
         expect.is_idempotent, expect.rule = True, Rule.ONCE
-    batch = [wire.Record(record.payload, record.key, headers_of(record.key)) for record in records]
+    # The producers' clocks are up to ten seconds off.
+    times = {it: int(it.sent_at * 1000) + it.serial * 7919 % 20_000 - 10_000 for it in records}
+    batch = [wire.Record(it.payload, it.key, headers_of(it.key), times[it]) for it in records]
     is_zipped = world.random.random() < 0.3
 
     def send() -> Reply:
