@@ -169,6 +169,15 @@ def described_producers(p: Probe) -> None:
     found["time"] = None  # graven does not store it.
 
 
+def renewed_producer(p: Probe) -> None:
+    """Without a transactional id, a producer that names its old id gets a new one."""
+    p.eventually("a producer id", lambda: p.error("InitProducerId") == 0)
+    old = p.call("InitProducerId")["producer"]
+    for version in (3, 4):
+        new = p.call("InitProducerId", version, producer=old, epoch=0)
+        p.expect((new["error"], new["producer"] != old, new["epoch"]), (0, True, 0), f"InitProducerId v{version}")
+
+
 def absent_features(p: Probe) -> None:
     for topics in (None, [{"name": p.topic, "partitions": [0]}]):
         p.expect(p.call("ListPartitionReassignments", topics=topics)["topics"], [], "reassignments")
@@ -203,5 +212,6 @@ SCENARIOS = (
     described_cluster,
     log_directories,
     described_producers,
+    renewed_producer,
     absent_features,
 )

@@ -43,7 +43,7 @@ def passes(test: Test, runner: Path, environment: dict[str, str], name: str) -> 
         process.kill()
         return False
     has_run = not subtest or ": PASS (" in process.log.read_text(errors="replace")
-    return has_run and any(re.search(rf"\| {number}_.*PASSED", line) for line in summary)
+    return has_run and any(re.search(rf" {number}_.*PASSED", line) for line in summary)
 
 
 def check_suite(test: Test) -> None:

@@ -86,8 +86,8 @@ DeleteTopics 20 1 6 flexible=4
 DeleteRecords 21 0 2 flexible=2
   > topics:[ name:s partitions:[ index:i offset:q ] ] timeout:i=30000
   < throttle:i topics:[ name:s partitions:[ index:i start:q error:h ] ]
-InitProducerId 22 0 2 flexible=2
-  > transaction:s timeout:i=60000
+InitProducerId 22 0 4 flexible=2
+  > transaction:s timeout:i=60000 producer:q@3=-1 epoch:h@3=-1
   < throttle:i error:h producer:q epoch:h
 DescribeConfigs 32 1 4 flexible=4
   > resources:[ type:b=2 name:s keys:s* ] synonyms:b documentation:b@3
