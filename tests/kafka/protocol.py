@@ -138,8 +138,8 @@ def bad_batches(p):
     p.expect(p.offset_at(-1), (0, 0), "the end after refused batches")
     p.expect(p.produce(values(b"a", b"b", zipped=True)), (0, 0), "gzip")
     p.expect(p.values(0), [b"a", b"b"], "records sent with gzip")
-    p.differs("inflated record", p.produce(values(bytes(20 << 20), zipped=True))[0])
     p.expect(p.produce(batch([Record(b"v", bytes(70_000))]))[0], 0, "a large key")
+    p.differs("inflated record", p.produce(values(bytes(20 << 20), zipped=True))[0])
 
 
 def acks(p):
@@ -232,6 +232,7 @@ def idempotence(p):
     # graven lets a producer begin elsewhere than at 0 only when it sends that batch again.
     p.differs("unknown producer", p.produce(data(2**31 - 1, producer=stranger))[0])
     p.expect(p.produce(data(2**31 - 1, producer=stranger)), (0, 16), "the batch that wraps")
+    only(p.responses[-1][1])["append_time"] = None  # For Kafka it is a repetition, which gets the batch's timestamp.
     p.expect(p.produce(data(1, producer=stranger)), (0, 18), "the batch after a wrap")
 
 
@@ -286,7 +287,7 @@ def topic_settings(p: Probe) -> None:
     p.expect(create(p.topic, "retention.hours=24"), 36, "an existing topic with an unknown setting")
     for pair in ("max.message.bytes=2000000", "min.insync.replicas=3", "max.compaction.lag.ms=1000"):
         p.differs("promise that is not kept", create(new, pair, validate=1))
-    usual = ("max.message.bytes=1048588", "min.insync.replicas=2", "segment.bytes=52428800", "compression.type=zstd")
+    usual = ("max.message.bytes=1048588", "min.insync.replicas=2", "segment.bytes=52428800", "compression.type=gzip")
     p.expect(create(new, *usual, "message.timestamp.type=LogAppendTime"), 0, "usual settings")
     p.expect(alter("message.timestamp.before.max.ms", "3600000"), 0, "a limit for timestamps")
     p.eventually("the limit to apply", lambda: p.produce(values(b"old"))[0] == 32)
@@ -360,7 +361,7 @@ def groups(p):
     p.expect(p.error("JoinGroup", group=group, protocols=protocols, session_timeout=1), 26, "a session timeout of 1 ms")
     first = p.call("JoinGroup", group=group, protocols=protocols)
     p.expect(first["error"], 79, "a join without a member id")
-    me = {"group": group, "member": first["member"], "generation": 1}
+    me = {"group": group, "member": first["member"], "generation": 1, "type": "test", "protocol": "p"}
     for version in versions("JoinGroup"):  # Each join of the leader begins a generation.
         joined = p.call("JoinGroup", version, protocols=protocols, **me)
         me["generation"] = joined["generation"]
@@ -395,7 +396,7 @@ def groups(p):
         "filters that match",
     )
     p.expect([listed(states=["Empty"]), listed(states=["?"]), listed(kinds=["consumer"])], [[]] * 3, "other filters")
-    synced = [p.error("SyncGroup", **me, **names) for names in ({"type": "?"}, {"protocol": "?"}, {"protocol": "p"})]
+    synced = [p.error("SyncGroup", **me | names) for names in ({"type": "?"}, {"protocol": "?"}, {"protocol": "p"})]
     p.expect(synced, [23, 23, 0], "SyncGroup with another type, another protocol, and the right one")
     for wrong, error in (({"generation": 1}, 22), ({"member": "nobody"}, 25)):
         p.expect(
