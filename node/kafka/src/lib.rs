@@ -4,17 +4,21 @@
 //! | part | files |
 //! |---|---|
 //! | connections | [`connection`], [`apis`], [`session`], [`sasl`] |
-//! | encodings | [`wire`], [`errors`], [`batch`], [`inflate`] |
-//! | brokers and topics | [`brokers`], [`metadata`], [`topics`], [`configs`], [`settings`] |
-//! | records | [`produce`], [`writers`], [`fetch`], [`offsets`] |
+//! | encodings | [`wire`], [`errors`], [`batch`], [`inflate`], [`fuzzing`] |
+//! | brokers and topics | [`brokers`], [`metadata`], [`topics`], [`topic_ids`] |
+//! | settings | [`configs`], [`settings`], [`setting_kinds`] |
+//! | consoles and exporters | [`inspect`], [`absent`] |
+//! | records | [`produce`], [`writers`], [`fetch`], [`offsets`], [`by_time`] |
 //! | members of groups, on the leader | [`groups`], [`teams`], [`coordinator`], [`membership`] |
 //! | offsets and administration of groups | [`commits`], [`group_admin`] |
 //!
 //! The port has its own threads, and passes requests to its [`NodeHandle`].
 
+mod absent;
 mod apis;
 mod batch;
 mod brokers;
+mod by_time;
 mod commits;
 mod configs;
 mod connection;
@@ -22,17 +26,21 @@ mod coordinator;
 mod errors;
 mod fetch;
 mod fill;
+mod fuzzing;
 mod group_admin;
 mod groups;
 mod inflate;
+mod inspect;
 mod membership;
 mod metadata;
 mod offsets;
 mod produce;
 mod sasl;
 mod session;
+mod setting_kinds;
 mod settings;
 mod teams;
+mod topic_ids;
 mod topics;
 mod wire;
 mod writers;
@@ -46,6 +54,8 @@ use tokio::sync::oneshot;
 
 #[doc(hidden)]
 pub use self::batch::fuzz as fuzz_batch;
+#[doc(hidden)]
+pub use self::fuzzing::fuzz as fuzz_request;
 use self::session::KafkaPort;
 
 /// A running Kafka port. Dropping it closes the port and its connections.
