@@ -95,7 +95,9 @@ class Graven:
 
     def ends(self, topic: str) -> list[int]:
         """The next offset of each partition."""
-        return [partition["next_offset"] for partition in json.loads(self.call("GET", f"streams/{topic}"))["partitions"]]
+        return [
+            partition["next_offset"] for partition in json.loads(self.call("GET", f"streams/{topic}"))["partitions"]
+        ]
 
 
 @dataclass
