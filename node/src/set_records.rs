@@ -61,7 +61,8 @@ impl Selection {
         out.extend_from_slice(b"}\n");
     }
 
-    /// The JSON for unread records of one stream in a set, which were trimmed before its offset `to`.
+    /// The JSON for unread records of one stream in a set, which were trimmed before its offset
+    /// `to`.
     pub fn json_trimmed(&self, stream: &str, to: u64) -> String {
         match self {
             Selection::Topic(topic) => json!({"trimmed": {"partition": partition_of(topic, stream), "to": to}}),

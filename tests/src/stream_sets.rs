@@ -12,8 +12,8 @@ use crate::cluster::Cluster;
 use crate::streams::NAMES;
 
 impl Cluster {
-    /// Reads on `node` from a position that follows from `random`: all streams as for a prefix, or one
-    /// as a topic, which includes the records that a fork has inherited.
+    /// Reads on `node` from a position that follows from `random`: all streams as for a prefix, or
+    /// one as a topic, which includes the records that a fork has inherited.
     pub(crate) fn read_set(&self, node: u64, random: u64) -> Checked {
         let Some(process) = self.node(node).process.as_ref().filter(|it| !it.replica.view().diverged) else {
             return Ok(());

@@ -178,8 +178,8 @@ async fn read(args: &Read, global: &Global) -> CliResult {
     }
 }
 
-/// Creates the cursor `name` if needed, and makes the read start there. Also returns the offset from
-/// which the delivery of records is tracked.
+/// Creates the cursor `name` if needed, and makes the read start there. Also returns the offset
+/// from which the delivery of records is tracked.
 async fn open_cursor(
     client: &Client,
     name: &str,

@@ -7,8 +7,8 @@ use graven_protocol::{ErrorCode, Failure};
 use super::{Client, RequestError, SubscribeError, SubscribeOptions, Subscription, subscription};
 
 impl Client {
-    /// Subscribes to all partitions of a topic, also those that are added later, in the order of the
-    /// log. A stream without partitions is a topic with one.
+    /// Subscribes to all partitions of a topic, also those that are added later, in the order of
+    /// the log. A stream without partitions is a topic with one.
     ///
     /// Offsets in `options` and in the items are those of the log, and have gaps.
     /// [`RecordsIter::stream`](super::RecordsIter::stream) and
@@ -18,12 +18,13 @@ impl Client {
     /// ```no_run
     /// # use graven_net::client::{Client, Item, Start, SubscribeOptions};
     /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
-    /// let mut items = client.subscribe_topic("orders", SubscribeOptions::new(Start::Beginning)).await?;
+    /// let options = SubscribeOptions::new(Start::Beginning);
+    /// let mut items = client.subscribe_topic("orders", options).await?;
     /// while let Some(item) = items.next().await {
     ///     let Item::Records(records) = item? else { continue };
     ///     let mut records = records.iter();
     ///     while let Some(record) = records.next() {
-    ///         println!("{:?} {:?}: {:?}", records.stream(), records.stream_offset(), record.payload);
+    ///         println!("{:?}: {:?}", records.stream(), record.payload);
     ///     }
     /// }
     /// # Ok(())

@@ -299,8 +299,8 @@ pub trait Feed: Send + 'static {
         false
     }
 
-    /// For a set of streams: the stream that the last [`FeedItem::Trimmed`] is about, whose `to` then
-    /// counts in that stream. `None` if the log was trimmed.
+    /// For a set of streams: the stream that the last [`FeedItem::Trimmed`] is about, whose `to`
+    /// then counts in that stream. `None` if the log was trimmed.
     fn trimmed_stream(&self) -> Option<&str> {
         None
     }

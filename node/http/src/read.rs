@@ -370,8 +370,8 @@ impl RangeBody {
                 && self.selection.is_set()
                 && next_offset > self.position.next
             {
-                // The records of other streams were passed. A heartbeat tells the reader, so that it
-                // does not resume at an offset that the log has trimmed.
+                // The records of other streams were passed. A heartbeat tells the reader, so that
+                // it does not resume at an offset that the log has trimmed.
                 self.position.next = next_offset;
                 self.has_id &= matches!(item, FeedItem::CaughtUp { .. });
             }

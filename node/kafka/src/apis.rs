@@ -117,7 +117,8 @@ impl Request<'_> {
         let &(api, _, flexible_since) = VERSIONS.iter().find(is_served).ok_or(Malformed)?;
         let (client_id, mut to) = (from.nullable_string()?.unwrap_or_default(), Writer::new(version, correlation_id));
         from.version = version;
-        // The header of the response to `ApiVersions` is never flexible, and its request is not read.
+        // The header of the response to `ApiVersions` is never flexible, and its request is not
+        // read.
         if version >= flexible_since && api != Api::Versions {
             from.begin_flexible()?;
             to.begin_flexible().no_tags();

@@ -130,7 +130,8 @@ pub(crate) async fn fetch(session: &Session, from: &mut Reader<'_>, to: &mut Wri
     Ok(())
 }
 
-/// Writes the offsets of one group in the `asked` partitions, or in all, and the group's error code.
+/// Writes the offsets of one group in the `asked` partitions, or in all, and the group's error
+/// code.
 async fn write_offsets(session: &Session, name: &str, asked: Option<ByTopic<'_, ()>>, to: &mut Writer) {
     // The rights to offsets are those to their topics, whoever the group's members are.
     let mut failed = session.with_teams(name, |_, _| Ok(())).err();

@@ -1,7 +1,7 @@
 //! `Fetch`. A connection keeps a reader for each partition, so that a consumer who continues where
-//! the last answer ended costs no search in the log. While a consumer catches up, the next answer is
-//! prepared on another thread. There are no fetch sessions: every answer has every partition of its
-//! request.
+//! the last answer ended costs no search in the log. While a consumer catches up, the next answer
+//! is prepared on another thread. There are no fetch sessions: every answer has every partition of
+//! its request.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -36,7 +36,8 @@ const NAMES_MAX: usize = 4096;
 /// The partitions that a connection fetches from.
 #[derive(Debug, Default)]
 pub(crate) struct Readers {
-    /// The readers of each topic, by partition. Those of the last fetch are in `ahead` while it runs.
+    /// The readers of each topic, by partition. Those of the last fetch are in `ahead` while it
+    /// runs.
     open: HashMap<Arc<str>, HashMap<i32, Box<PartitionReader>>>,
     ahead: Option<Reading<Answer>>,
     reads: Option<StreamReads>,
@@ -154,8 +155,8 @@ impl Readers {
         Ok(())
     }
 
-    /// Finds the names of the topics that a request gives by id. A topic with an open reader needs no
-    /// turn of the protocol thread, and the others share one.
+    /// Finds the names of the topics that a request gives by id. A topic with an open reader needs
+    /// no turn of the protocol thread, and the others share one.
     async fn find_names(&mut self, session: &Session, lookup: &mut Lookup<'_>, topics: &mut [Topic<'_>]) {
         let (mut ids, mut unknown) = (Vec::new(), Vec::new());
         for Topic { key, partitions, failed } in topics {
@@ -188,8 +189,8 @@ impl Readers {
         }
     }
 
-    /// The reader of each partition in a request: the open one if it continues at the wanted offset,
-    /// or else a new one.
+    /// The reader of each partition in a request: the open one if it continues at the wanted
+    /// offset, or else a new one.
     async fn readers(
         &mut self,
         (session, lookup): (&Session, &mut Lookup<'_>),
@@ -307,8 +308,8 @@ async fn find(
     Ok(partition)
 }
 
-/// Reads records until there are `min_bytes` of them, no more fit, a partition fails, or the time is
-/// over.
+/// Reads records until there are `min_bytes` of them, no more fit, a partition fails, or the time
+/// is over.
 async fn gather(reads: &StreamReads, mut answer: Answer, min_bytes: usize, deadline: Instant) -> Answer {
     let min_bytes = min_bytes.min(ANSWER_BYTES_MAX);
     // An answer that was prepared is sent as it is, so that the one after it can be prepared.

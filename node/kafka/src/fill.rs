@@ -1,5 +1,5 @@
-//! Fills the answer to a fetch with the records of its partitions, in the order of the log. An entry
-//! with appends to many partitions is then located once for all of them.
+//! Fills the answer to a fetch with the records of its partitions, in the order of the log. An
+//! entry with appends to many partitions is then located once for all of them.
 //!
 //! That order alone would let a partition with a long backlog starve the others. So partitions are
 //! served in rounds, which may span several fetches: one that has got its share waits until all
@@ -33,7 +33,8 @@ pub(crate) struct Answer {
     /// The size of the batches that will be sent.
     pub(crate) bytes: usize,
     pub(crate) max_bytes: usize,
-    /// Whether the first record may exceed all limits, because the consumer could not go on otherwise.
+    /// Whether the first record may exceed all limits, because the consumer could not go on
+    /// otherwise.
     needs_one: bool,
 }
 
@@ -77,7 +78,8 @@ impl Answer {
         }
     }
 
-    /// A log offset before which [`Answer::fill`] reads nothing; `None` if there is nothing to read.
+    /// A log offset before which [`Answer::fill`] reads nothing; `None` if there is nothing to
+    /// read.
     pub(crate) fn reads_from(&self) -> Option<u64> {
         self.readers.iter().flatten().filter_map(|reader| reader.reads_from()).min()
     }
@@ -152,7 +154,8 @@ impl Answer {
         Full::No
     }
 
-    /// Moves the records that a partition has read into its batch. Adds it to `merge` if it wants more.
+    /// Moves the records that a partition has read into its batch. Adds it to `merge` if it wants
+    /// more.
     fn serve(&mut self, number: usize, share: usize, merge: &mut Merge, outcome: &mut Outcome) -> Full {
         let Ok(reader) = &mut self.readers[number] else { return Full::No };
         if reader.is_full || reader.round_bytes >= share {
@@ -207,8 +210,8 @@ pub(crate) struct PartitionReader {
     is_deferred: bool,
     /// Whether a read has failed after the records in `batch`.
     is_broken: bool,
-    /// Whether the consumer has reached `offset` in an earlier topic of this name. It is then out of
-    /// range, once.
+    /// Whether the consumer has reached `offset` in an earlier topic of this name. It is then out
+    /// of range, once.
     pub(crate) is_of_deleted_topic: bool,
     pub(crate) used: Instant,
     /// `None` if the port has no room to keep this reader for the next fetch.
@@ -317,8 +320,8 @@ impl PartitionReader {
         Ok(())
     }
 
-    /// Moves records from `rest` into the batch, which may grow by `room`. With `needs_one`, the first
-    /// record may have any size.
+    /// Moves records from `rest` into the batch, which may grow by `room`. With `needs_one`, the
+    /// first record may have any size.
     fn convert(&mut self, room: usize, needs_one: bool) -> Full {
         let limit = self.batch.len() + room;
         while let Some(append) = self.rest.front() {

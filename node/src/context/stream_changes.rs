@@ -85,8 +85,8 @@ impl StreamChanges {
 }
 
 impl ChangeReader {
-    /// The log offset up to which changes are known, and the drops and changes of wanted names since
-    /// the last call. `None` in place of those at the first call, and if some were missed.
+    /// The log offset up to which changes are known, and the drops and changes of wanted names
+    /// since the last call. `None` in place of those at the first call, and if some were missed.
     pub(crate) fn read(&mut self, is_wanted: impl Fn(&str) -> bool) -> (u64, Option<Vec<Change>>) {
         let listed = self.all.lock();
         let unread = self.next.replace(listed.next).and_then(|next| usize::try_from(listed.next - next).ok());

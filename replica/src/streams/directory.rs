@@ -5,8 +5,8 @@
 //! touching the entry, and verify only the appends that they deliver. They must verify those,
 //! because a page may have been read from the disk again.
 //!
-//! Only committed entries are listed, and those never change. The cache holds no mapped bytes, so it
-//! keeps no deleted segment open. Entries of the archive are not cached, because the archive
+//! Only committed entries are listed, and those never change. The cache holds no mapped bytes, so
+//! it keeps no deleted segment open. Entries of the archive are not cached, because the archive
 //! rewrites its files.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -138,8 +138,8 @@ impl Directories {
     }
 }
 
-/// Access to entries during one read, of one stream or of many. It remembers the last entry, so that
-/// appends which are read in the order of the log are located once for each entry.
+/// Access to entries during one read, of one stream or of many. It remembers the last entry, so
+/// that appends which are read in the order of the log are located once for each entry.
 #[derive(Debug)]
 pub struct Entries<'a> {
     reader: &'a RecordReader,

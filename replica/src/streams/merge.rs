@@ -9,10 +9,12 @@ use super::reader::{Peeked, StreamCursor};
 use super::table::Stream;
 use crate::archive::RecordReadError;
 
-/// The state of one read of several streams. The caller owns the cursors, and knows each by a number.
+/// The state of one read of several streams. The caller owns the cursors, and knows each by a
+/// number.
 #[derive(Debug, Default)]
 pub struct Merge {
-    /// For each cursor that may have records: a lower bound of their place, and the cursor's number.
+    /// For each cursor that may have records: a lower bound of their place, and the cursor's
+    /// number.
     waiting: BinaryHeap<Reverse<(u64, usize)>>,
 }
 

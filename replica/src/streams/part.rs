@@ -71,8 +71,8 @@ impl Part {
         &self.directory.appends[self.appends.clone()]
     }
 
-    /// The append that has the record at the stream offset `offset`, or the first one if that record
-    /// is earlier.
+    /// The append that has the record at the stream offset `offset`, or the first one if that
+    /// record is earlier.
     fn append_of(&self, offset: u64) -> &Listed {
         &self.listed()[self.listed().partition_point(|append| append.number <= offset).saturating_sub(1)]
     }
@@ -114,8 +114,8 @@ impl Part {
     }
 }
 
-/// Cuts an append off at a fork point: after `bytes` bytes of the record at `offset`. `number` is the
-/// stream offset of the append's first record, which must be before that point.
+/// Cuts an append off at a fork point: after `bytes` bytes of the record at `offset`. `number` is
+/// the stream offset of the append's first record, which must be before that point.
 fn up_to(group: Group, number: u64, (offset, bytes): (u64, u32)) -> Group {
     if number + u64::from(group.header().count) <= offset {
         return group;

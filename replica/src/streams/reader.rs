@@ -207,8 +207,8 @@ impl StreamCursor {
 
     /// Searches the stream backwards for the earliest log entry whose records satisfy `is_wanted`.
     /// The predicate must also hold for all later entries. Stores the places of the later entries
-    /// that it passes in `ahead`. No record before the stream offset `from` is wanted, and none at a
-    /// place up to `after`.
+    /// that it passes in `ahead`. No record before the stream offset `from` is wanted, and none at
+    /// a place up to `after`.
     fn seek(
         &mut self,
         entries: &mut Entries<'_>,
@@ -359,8 +359,8 @@ impl StreamCursor {
         Ok(())
     }
 
-    /// Follows the back links of `part`. Returns the place of an earlier append that still has to be
-    /// read, if there is one.
+    /// Follows the back links of `part`. Returns the place of an earlier append that still has to
+    /// be read, if there is one.
     fn before(&mut self, entries: &mut Entries<'_>, part: &Part) -> Result<Option<u64>, RecordReadError> {
         for place in [part.jump, part.previous] {
             if place > self.passed && self.part(entries, place)?.is_some() {

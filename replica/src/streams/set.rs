@@ -4,8 +4,8 @@
 //! headers. A stream has a cursor only while it has unread records, so idle streams cost nothing.
 //!
 //! The owner passes in the streams that have changed, and a *horizon*: a log offset before which it
-//! has passed in every append. Rows may be newer than the horizon, but nothing is read beyond it, or
-//! an append to another stream of the set could be skipped.
+//! has passed in every append. Rows may be newer than the horizon, but nothing is read beyond it,
+//! or an append to another stream of the set could be skipped.
 
 use std::collections::{BinaryHeap, VecDeque};
 use std::sync::Arc;
@@ -172,8 +172,8 @@ impl SetCursor {
         Ok(())
     }
 
-    /// Reads about `max_bytes` of whole entries before `horizon`. Reads nothing while the reader has
-    /// not been told all losses.
+    /// Reads about `max_bytes` of whole entries before `horizon`. Reads nothing while the reader
+    /// has not been told all losses.
     ///
     /// # Errors
     /// The log cannot be read. The cursor must not be used again.
@@ -223,8 +223,8 @@ fn log_end(append: &Append) -> u64 {
     append.log_offset + (append.end() - append.offset)
 }
 
-/// The records of `append` from the stream offset `from` on, with a header that names `stream`, also
-/// if a fork has inherited them. `None` if there are no such records.
+/// The records of `append` from the stream offset `from` on, with a header that names `stream`,
+/// also if a fork has inherited them. `None` if there are no such records.
 fn labelled(mut append: Append, stream: &Stream, from: u64) -> Option<Append> {
     let fence = Some(STREAM_BIT | stream.info.id);
     if from <= append.offset && append.group.header().fence == fence {
@@ -239,7 +239,8 @@ fn labelled(mut append: Append, stream: &Stream, from: u64) -> Option<Append> {
         records.try_for_each(|(meta, payload)| builder.push(&meta, &payload)).ok()?;
         Some(builder.finish(GroupHeaderSpec { fence, ..GroupHeaderSpec::default() }))
     };
-    // A fork's name may be longer than its source's, and not fit into an append of the largest size.
+    // A fork's name may be longer than its source's, and not fit into an append of the largest
+    // size.
     append.group = build(&stream.info.name).or_else(|| build(""))?;
     append.log_offset += number - append.offset;
     append.offset = number;
@@ -253,8 +254,8 @@ struct Position {
     entry_begins: u64,
     /// The place of the append to a stream that has the record.
     append: Option<u64>,
-    /// Whether the archive has neither the record nor the one before it, so that the position may be
-    /// inside any earlier append.
+    /// Whether the archive has neither the record nor the one before it, so that the position may
+    /// be inside any earlier append.
     is_in_gap: bool,
 }
 
@@ -277,8 +278,8 @@ impl Position {
         Ok(position)
     }
 
-    /// Whether the stream's record before the offset `next` may be at or after this position. `part`
-    /// has the record at `next`, unless that is the stream's end.
+    /// Whether the stream's record before the offset `next` may be at or after this position.
+    /// `part` has the record at `next`, unless that is the stream's end.
     fn misses(&self, stream: &Stream, next: u64, part: Option<&Part>) -> bool {
         match part {
             Some(part) if next > part.offsets.start => part.log_offset_of(next - 1) >= self.log_offset,
@@ -290,7 +291,8 @@ impl Position {
     }
 }
 
-/// A search for the log offset at which the last records of a set begin. It counts appends backwards.
+/// A search for the log offset at which the last records of a set begin. It counts appends
+/// backwards.
 #[derive(Debug)]
 pub struct LastRecords {
     streams: Vec<(Joined, StreamCursor)>,

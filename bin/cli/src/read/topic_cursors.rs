@@ -30,8 +30,8 @@ pub(crate) struct TopicCursors {
 
 #[derive(Debug)]
 struct State {
-    /// For each printed record that may not be delivered yet: the log offset after it, its partition,
-    /// and the offset after it there.
+    /// For each printed record that may not be delivered yet: the log offset after it, its
+    /// partition, and the offset after it there.
     printed: VecDeque<(u64, u32, u64)>,
     partitions: BTreeMap<u32, Partition>,
 }
@@ -67,8 +67,8 @@ impl TopicCursors {
         self.state().partitions.values().map(|partition| partition.committed.unwrap_or(0)).collect()
     }
 
-    /// Notes that the cursor in `stream` may move to `offset`, once everything that was noted before,
-    /// and the log up to `log_offset`, is delivered.
+    /// Notes that the cursor in `stream` may move to `offset`, once everything that was noted
+    /// before, and the log up to `log_offset`, is delivered.
     pub(super) fn note(&self, log_offset: u64, stream: &str, offset: u64) {
         let mut state = self.state();
         state.printed.push_back((log_offset, partition_of(&self.topic, stream), offset));

@@ -15,12 +15,13 @@ use super::feed::unread;
 use crate::context::NodeContext;
 use crate::disk_calls::{DiskReads, ended, with_permit};
 
-/// Access to the records of streams. It checks no rights: a read needs a stream's row, and those are
-/// given out only to callers that may read it.
+/// Access to the records of streams. It checks no rights: a read needs a stream's row, and those
+/// are given out only to callers that may read it.
 #[derive(Debug, Clone)]
 pub struct StreamReads {
     context: Arc<NodeContext>,
-    /// Holding it marks this node as having readers, so that the leader sends commits without delay.
+    /// Holding it marks this node as having readers, so that the leader sends commits without
+    /// delay.
     pub(super) view: watch::Receiver<View>,
 }
 

@@ -1,5 +1,5 @@
-//! Subscriptions to a set of streams: a topic, or all streams with a prefix. The records come in the
-//! order of the log, with its offsets; see [`SetCursor`].
+//! Subscriptions to a set of streams: a topic, or all streams with a prefix. The records come in
+//! the order of the log, with its offsets; see [`SetCursor`].
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -104,8 +104,8 @@ impl Members {
         topic.ok_or_else(topic_gone)
     }
 
-    /// The members whose names sort after `after`, or all partitions. Also returns whether there may
-    /// be more.
+    /// The members whose names sort after `after`, or all partitions. Also returns whether there
+    /// may be more.
     fn page(&self, replica: &Replica, after: &str, misses: Misses) -> Result<(Vec<Joined>, bool), Failure> {
         let streams: Vec<_> = match &self.set {
             StreamSet::Prefix(prefix) => {
@@ -308,8 +308,8 @@ impl SetFeed {
         Ok(())
     }
 
-    /// Reads about `max_bytes`, or with `None` only finds each stream's next record. The read runs at
-    /// once if its entries are in memory, otherwise on the blocking pool.
+    /// Reads about `max_bytes`, or with `None` only finds each stream's next record. The read runs
+    /// at once if its entries are in memory, otherwise on the blocking pool.
     fn begin_read(&mut self, max_bytes: Option<usize>) -> Option<Read> {
         let (next, horizon) = (self.cursor.next_offset(), self.horizon);
         let mut cursor = std::mem::replace(&mut self.cursor, SetCursor::new(next));
@@ -356,7 +356,8 @@ impl SetFeed {
         if next_offset < self.until {
             return None;
         }
-        // The subscriber learns its position first, because the last records may be of other streams.
+        // The subscriber learns its position first, because the last records may be of other
+        // streams.
         let is_new = !std::mem::replace(&mut self.is_told, true) || before < next_offset;
         Some(if is_new { FeedItem::Progress { next_offset } } else { FeedItem::Done })
     }

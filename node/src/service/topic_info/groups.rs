@@ -4,8 +4,8 @@
 //! that the coordinator has stored: it stores each generation and each removal, but not a join.
 //!
 //! A request takes three steps, of which only the second needs much of the protocol thread:
-//! [`Members::load`] decodes the members, [`Tally`] collects the cursors, and [`describe`] reads the
-//! log for first offsets and ages.
+//! [`Members::load`] decodes the members, [`Tally`] collects the cursors, and [`describe`] reads
+//! the log for first offsets and ages.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap, HashSet};
