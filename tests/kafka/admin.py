@@ -65,10 +65,11 @@ def replaced_settings(p: Probe) -> None:
     p.expect(replace([("flush.ms", None)]), INVALID_REQUEST, "a null value")
     p.expect(replace([("flush.ms", "1"), ("flush.ms", "2")]), INVALID_REQUEST, "a repeated setting")
     p.expect(replace([], topic=p.topic + "-missing"), 3, "a missing topic")
-    p.expect(p.error("AlterConfigs", resources=[{"name": p.topic}] * 2), INVALID_REQUEST, "a repeated topic")
     p.expect(own_settings(p), {"flush.ms": "7"}, "the settings after refused changes")
     if not p.is_graven:
         return
+    # Kafka 4.4 fails while it builds this answer, and sends none.
+    p.expect(p.error("AlterConfigs", resources=[{"name": p.topic}] * 2), INVALID_REQUEST, "a repeated topic")
     for option, keep in (("--keep=until-read", "until-read"), ("--keep=log --keep-bytes=5000", "forever")):
         p.test.cluster.graven("stream", "set", p.topic, *option.split())
         described = own_settings(p)
