@@ -68,7 +68,7 @@ def replaced_settings(p: Probe) -> None:
     p.expect(own_settings(p), {"flush.ms": "7"}, "the settings after refused changes")
     if not p.is_graven:
         return
-    # Kafka 4.4 fails while it builds this answer, and sends none.
+    # Kafka 4.4 never answers this request.
     p.expect(p.error("AlterConfigs", resources=[{"name": p.topic}] * 2), INVALID_REQUEST, "a repeated topic")
     for option, keep in (("--keep=until-read", "until-read"), ("--keep=log --keep-bytes=5000", "forever")):
         p.test.cluster.graven("stream", "set", p.topic, *option.split())
