@@ -196,13 +196,13 @@ def settings_of(client: Any, topic: str) -> tuple[dict[str, str], dict[str, str]
     return {entry.name: entry.value for entry in entries}, {entry.name: entry.value for entry in own}
 
 
-def offsets_of(client: Any, group: str) -> dict[tuple[str, int], Any]:
+def offsets_of(client: Any, group: str) -> dict[tuple[str, int], int]:
     """The committed offsets of a group, by topic and partition."""
     found = only(client.list_consumer_group_offsets([kafka.ConsumerGroupTopicPartitions(group)])).topic_partitions
     for partition in found:
         if partition.error:
             raise kafka.KafkaException(partition.error)
-    return {(it.topic, it.partition): it for it in found if it.offset >= 0}
+    return {(it.topic, it.partition): it.offset for it in found if it.offset >= 0}
 
 
 class Mirror:
@@ -213,7 +213,7 @@ class Mirror:
         # The consumer neither joins its group nor commits.
         fixed = {"enable.auto.commit": False, "enable.partition.eof": True, "auto.offset.reset": "error"}
         self.consumer: Any = kafka.Consumer({"group.id": "graven-mirror", "fetch.wait.max.ms": 10, **source, **fixed})
-        self.groups: dict[str, dict[tuple[str, int], Any]] = {}
+        self.groups: dict[str, dict[tuple[str, int], int]] = {}
 
     def read_groups(self) -> None:
         """Must precede the copies, so that these include all records that the groups have consumed."""
@@ -330,12 +330,12 @@ class Mirror:
         for partition, batches in enumerate(copied):
             if (wanted := self.groups[group].get((topic, partition))) is None:
                 continue
-            before = present[topic, partition].offset if (topic, partition) in present else None
-            after = translate(batches, wanted.offset)
+            before, after = present.get((topic, partition)), translate(batches, wanted)
             if before not in (None, after, *journal.commits.get(group, {}).get(str(partition), ())):
                 warn(f"{topic}: group {group} has moved in partition {partition} of graven, and stays there")
                 continue
-            commits.append(kafka.TopicPartition(topic, partition, after, wanted.metadata or ""))
+            # Without the commit's metadata, to which confluent-kafka 2.16 adds stray bytes.
+            commits.append(kafka.TopicPartition(topic, partition, after))
             if before != after:
                 changes[partition] = [before, after]
         if changes:

@@ -77,7 +77,7 @@ class Migration:
 
     def commit(self, group: str, offset: int, connection: wire.Connection | None = None) -> None:
         connection = connection or wire.coordinator(self.test, group)
-        answer = connection.call("OffsetCommit", group=group, topics=one(self.topic, offset=offset, text="note"))
+        answer = connection.call("OffsetCommit", group=group, topics=one(self.topic, offset=offset))
         equal(only(answer)["error"], 0, f"the commit of {group}")
 
     def expect(self, partitions: list[list[Record]], offsets: dict[str, int]) -> None:
@@ -88,7 +88,7 @@ class Migration:
             equal(found, [it._replace(offset=at) for at, it in enumerate(records)], f"partition {index}")
         for group, offset in offsets.items():
             answer = only(connection.call("OffsetFetch", group=group, topics=[{"name": self.topic, "partitions": [0]}]))
-            equal((answer["offset"], answer["text"]), (offset, "note"), f"the offset of {group}")
+            equal(answer["offset"], offset, f"the offset of {group}")
 
 
 def move_with_faults(m: Migration) -> None:
