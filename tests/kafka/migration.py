@@ -114,7 +114,7 @@ def move_with_faults(m: Migration) -> None:
     m.commit("switched", 2, m.connect())
     source, changes = wire.leader(m.test, m.topic), [{"name": name, "value": it} for name, it in settings.items()]
     source.call("IncrementalAlterConfigs", resources=[{"name": m.topic, "configs": changes}])
-    source.call("CreatePartitions", topics=[{"name": m.topic, "count": 3}])
+    source.call("CreatePartitions", topics=[{"name": m.topic, "count": 3, "assignments": None}])
     wire.leader(m.test, m.topic, 2)
     warnings = m.run()
     require("offsets 8..9" in warnings and "group switched has moved" in warnings, f"the warnings: {warnings}")
