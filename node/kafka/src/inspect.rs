@@ -1,5 +1,5 @@
-//! `DescribeCluster`, `DescribeQuorum`, `DescribeLogDirs` and `DescribeProducers`: the requests with
-//! which consoles and exporters inspect a cluster.
+//! `DescribeCluster`, `DescribeQuorum`, `DescribeLogDirs` and `DescribeProducers`: the requests
+//! with which consoles and exporters inspect a cluster.
 //!
 //! Every caller may see the nodes, as in `graven status`, and the topics that it may read.
 

@@ -12,7 +12,7 @@ import org.apache.kafka.common.errors.*;
 import org.apache.kafka.common.quota.ClientQuotaFilter;
 import org.apache.kafka.common.serialization.*;
 
-/** Checks the results of Admin's methods, and prints the names of those it has not called: AdminCalls BOOTSTRAP NAME. */
+/** Checks the results of Admin's methods, and prints those it has not called: AdminCalls BOOTSTRAP NAME. */
 @SuppressWarnings("removal")
 public class AdminCalls {
     static Admin admin;
@@ -59,7 +59,8 @@ public class AdminCalls {
         var edit = new AlterConfigOp(new ConfigEntry("retention.ms", "-1"), AlterConfigOp.OpType.SET);
         admin.incrementalAlterConfigs(Map.of(resource, List.of(edit))).all().get();
         var entry = admin.describeConfigs(List.of(resource)).all().get().get(resource).get("retention.ms");
-        equal(List.of(entry.value(), entry.type(), entry.isDefault()), List.of("-1", ConfigEntry.ConfigType.LONG, false));
+        equal(List.of(entry.value(), entry.type(), entry.isDefault()),
+            List.of("-1", ConfigEntry.ConfigType.LONG, false));
         return id;
     }
 
@@ -127,7 +128,8 @@ public class AdminCalls {
         for (int node : nodes) {
             var directories = admin.describeLogDirs(List.of(node)).allDescriptions().get().get(node);
             var replica = new TopicPartitionReplica(name, 0, node);
-            var path = admin.describeReplicaLogDirs(List.of(replica)).all().get().get(replica).getCurrentReplicaLogDir();
+            var path = admin.describeReplicaLogDirs(List.of(replica)).all().get().get(replica)
+                .getCurrentReplicaLogDir();
             equal(directories.get(path).replicaInfos().get(first).size() > 0, true);
             equal(directories.get(path).usableBytes().isPresent(), true);
             var broker = new ConfigResource(ConfigResource.Type.BROKER, "" + node);
