@@ -54,6 +54,10 @@ impl Part {
         // Links to trimmed appends could lead back to this part.
         let (previous, jump) = if trimmed > 0 { (0, 0) } else { (previous, jump) };
         let begins = number + first_offset.saturating_sub(first - 1);
+        // The log may be trimmed within an append, past the fork point.
+        if begins >= offsets.end {
+            return None;
+        }
         let appends = all.start + trimmed..all.start + trimmed + kept.len();
         Some(Part { directory, appends, cut: limit.end, offsets, begins, first, last, previous, jump })
     }
