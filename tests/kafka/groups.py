@@ -6,6 +6,7 @@ import urllib.request
 from typing import Any
 
 import wire
+from admin import verify_rights
 from harness import Test, equal
 from records import suppressed
 from wire import one, only
@@ -85,6 +86,7 @@ def check_groups(test: Test) -> None:
 
     listed = connect(test, shop).call("Metadata", topics=None)["topics"]
     equal([topic["name"] for topic in listed], ["shop"], "the topics under a wildcard")
+    verify_rights(test, connect(test, shop), own="shop", foreign="mail")
     equal([commit(shop, "shop"), commit(mail, "mail")], [0, 0], "commits of two teams under one name")
     mailer = Member(test, mail, "app", "pod", ["mail", "shop"])
     test.wait("the first team", lambda: members(mail))
@@ -97,7 +99,7 @@ def check_groups(test: Test) -> None:
     wide.settle()
     equal([members(token) for token in (shop, mail, rival, admin)], [1, 1, 0, 2], "the members that each caller sees")
     described = [described_groups(test, token, "shop") for token in (shop, rival, admin)]
-    equal([it["app"] for it in described], [("Stable", 1), ("Empty", 0), ("Stable", 1)], "the group in a description")
+    equal([it["app"] for it in described], [("Stable", 1), ("Empty", 0), ("Stable", 2)], "the group in a description")
     equal(described[2].get("left"), ("Stable", 1), "a group without a commit in a description")
     for token in (rival, admin):
         equal(Member(test, token, "app", "new", ["shop"]).joined(), FORBIDDEN, "a second team in one topic")

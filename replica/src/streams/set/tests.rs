@@ -1,4 +1,4 @@
-use graven_protocol::streams::{StreamHeadRef, StreamSource};
+use graven_protocol::streams::{StreamHeadRef, StreamSource, StreamStart};
 use graven_wal::sim::SimDisk;
 
 use super::*;
@@ -32,8 +32,10 @@ impl Log {
             for append in 0..=entry % 7 {
                 log.append(NAMES[(entry * 5 + append * append) % 4], 1 + (entry + append) % 3);
             }
+            // Lets the wait of group commit pass.
+            log.node.pass(100);
             log.node.replica.flush(log.node.now);
-            log.node.settle();
+            log.node.pass(100);
         }
         log
     }
@@ -129,9 +131,9 @@ fn the_last_records_of_a_set_are_counted_across_its_streams() {
     let log = Log::new();
     let all = log.read(log.set(8), (0, log.end()), 1 << 20).0;
     for count in 0..all.len() + 2 {
-        let found = log_offset_of_last(&mut Entries::new(&log.reader, 0), &log.set(8), (count as u64, log.end()));
+        let found = LastRecords::new(log.set(8), count as u64, log.end()).step(&mut Entries::new(&log.reader, 0));
         let wanted = all.get(all.len().saturating_sub(count)).map_or(log.end(), |(at, ..)| *at);
-        assert_eq!(found.expect("readable"), wanted, "the last {count}");
+        assert_eq!(found.expect("readable"), Some(wanted), "the last {count}");
     }
 }
 
