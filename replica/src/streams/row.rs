@@ -53,8 +53,8 @@ pub struct Stream {
     /// link to, oldest first. These are the newest append, number n, and those numbered n with its
     /// lowest set bits cleared.
     places: Vec<(u64, u64)>,
-    /// The highest timestamp in the header of the newest append, if that has one. A fork begins with
-    /// that of its source.
+    /// The highest timestamp in the header of the newest append, if that has one. A fork begins
+    /// with that of its source.
     pub(super) highest_ms: Option<i64>,
     /// The client that created the stream, whose quota it counts against.
     pub(crate) owner: Owner,
@@ -291,7 +291,7 @@ impl Stream {
         if self.first_offset() == self.info.next_offset {
             return NO_TIMESTAMP;
         }
-        // For an append without one, a search uses the time of its entry, which is at most `used_ms`.
+        // An append without one counts with the time of its entry, which is at most `used_ms`.
         self.highest_ms.unwrap_or(self.info.used_ms.cast_signed())
     }
 

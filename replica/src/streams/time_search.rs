@@ -239,7 +239,7 @@ mod tests {
             (search.found(), steps)
         }
 
-        /// Compares searches with `written`, after each trim of the stream and each trim of the log.
+        /// Compares searches with `written`, after each trim of the stream and of the log.
         fn check(&self, name: &str, written: &[Written]) {
             let own_trims = (0..=written.len() as u64).map(|first| (first, 0));
             for (first, log_first) in own_trims.chain((1..=self.end).map(|log_first| (0, log_first))) {
