@@ -291,8 +291,7 @@ impl Stream {
         if self.first_offset() == self.info.next_offset {
             return NO_TIMESTAMP;
         }
-        // For an append without one, a search uses the time of its entry, which is at most
-        // `used_ms`.
+        // An append without one counts with the time of its entry, which is at most `used_ms`.
         self.highest_ms.unwrap_or(self.info.used_ms.cast_signed())
     }
 
