@@ -4,6 +4,7 @@
 //! authenticated caller into an [`Admitted`], which makes requests with that caller's rights. No
 //! method exposes the replica or the queues between the node's threads.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,6 +18,7 @@ use graven_protocol::work::CursorInfo;
 use graven_protocol::{ClusterStatus, NodeState, StageTimes, StorageHealth};
 use graven_replica::View;
 use graven_replica::membership::Members;
+use graven_replica::topics::producers::KafkaProducer;
 use tokio::sync::watch;
 
 use super::ask;
@@ -32,11 +34,14 @@ pub use super::open::load_tls;
 pub use super::refused::client_error;
 pub use super::service::status_fields::KAFKA_ADDRESS;
 pub use super::service::streams::feed::{ClientFeed, StreamFeed};
+pub use super::service::streams::reads::{Reading, StreamReads};
 pub use super::service::streams::types::{check_json, is_json_type, json_element};
 pub use super::service::subscriptions::NodeFeed;
 pub use super::service::token_cache::{Digest, Resource, TokenCache};
-pub use super::service::{Admitted, Again, LEADER_WAIT, Partition, process_usage};
+pub use super::service::work::topic::WorkTurn;
+pub use super::service::{Admitted, Again, AppendResults, Appending, LEADER_WAIT, Partition, process_usage};
 use super::service::{ForwardedCallers, cluster_status, keys, locks, stalled_ms, streams, subscriptions, work};
+pub use super::threads::port::PortThreads;
 use crate::config::NodeConfig;
 use crate::health;
 pub use crate::health::open_files;
@@ -47,7 +52,7 @@ pub use crate::health::open_files;
 #[derive(Debug, Clone)]
 pub struct NodeHandle {
     pub(crate) context: Arc<NodeContext>,
-    /// The port's append streams to the leader, whose tasks run on the port's thread.
+    /// The port's append streams to the leader, whose tasks run on the port's threads.
     pub(crate) forwarded: Arc<ForwardedCallers>,
 }
 
@@ -59,6 +64,11 @@ impl NodeHandle {
     /// Lets an authenticated caller make requests.
     pub fn admit(&self, caller: Caller) -> Admitted {
         Admitted { node: self.clone(), caller }
+    }
+
+    /// Access to the records of streams, for a reader with cursors of its own.
+    pub fn stream_reads(&self) -> StreamReads {
+        StreamReads::new(&self.context)
     }
 
     /// The configuration that the node started with.
@@ -178,6 +188,15 @@ impl NodeHandle {
         Box::pin(ask::look(&self.context, move |replica| {
             ids.into_iter().map(|id| replica.streams().get(id).map(|it| (it.kept_bytes(), it.retention()))).collect()
         }))
+    }
+
+    /// Kafka's idempotent producers in the streams with these ids, by stream. The port must have
+    /// checked its caller's rights.
+    pub fn kafka_producers(
+        &self,
+        ids: BTreeSet<u64>,
+    ) -> BoxFuture<'_, Result<BTreeMap<u64, Vec<KafkaProducer>>, Failure>> {
+        Box::pin(ask::look(&self.context, move |replica| replica.kafka_producers(&ids)))
     }
 
     /// Whether the two streams with these ids exist, and have the same records before `offset`.

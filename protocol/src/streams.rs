@@ -47,6 +47,14 @@ pub struct Producer {
     pub sequence: u64,
 }
 
+impl Producer {
+    /// The same producer with a borrowed id.
+    #[must_use]
+    pub fn borrowed(&self) -> ProducerRef<'_> {
+        ProducerRef { id: &self.id, epoch: self.epoch, sequence: self.sequence }
+    }
+}
+
 /// Header of an append to a stream, in the metadata of its first record.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
@@ -73,7 +81,10 @@ pub struct StreamHead {
 const VERSION: u8 = 1;
 const CLOSES: u8 = 1;
 const HAS_PRODUCER: u8 = 2;
+const HAS_TIMESTAMP: u8 = 4;
 const NUMBERS_BYTES: usize = 36;
+/// The bytes of `lock`, or with [`HAS_TIMESTAMP`] of the stream's highest timestamp.
+const LOCK: std::ops::Range<usize> = 28..NUMBERS_BYTES;
 
 impl StreamHead {
     /// The producer, unless it is [one of Kafka](Producer::of_kafka). Only these are stored in
@@ -89,28 +100,44 @@ impl StreamHead {
         matches!(meta, [VERSION, flags, ..] if flags & HAS_PRODUCER > 0)
     }
 
+    /// The highest timestamp in the header at the start of `meta`: no record of the stream, up to
+    /// the last one of this append, has a higher one. `None` unless a leader has stored the append
+    /// at [`RECORD_TIME_LEVEL`](crate::record_time::RECORD_TIME_LEVEL) or above.
+    #[inline]
+    #[must_use]
+    pub fn highest_timestamp(meta: &[u8]) -> Option<i64> {
+        let has_timestamp = matches!(meta, [VERSION, flags, ..] if flags & HAS_TIMESTAMP > 0);
+        meta.get(LOCK).filter(|_| has_timestamp)?.try_into().ok().map(i64::from_le_bytes)
+    }
+
+    /// Stores the stream's highest timestamp in an encoded header. It replaces `lock`, which only
+    /// the leader reads, because older clients would return added bytes as the record's metadata.
+    ///
+    /// # Panics
+    /// If `meta` is shorter than a header.
+    #[inline]
+    pub fn set_highest_timestamp(meta: &mut [u8], highest_ms: i64) {
+        meta[1] |= HAS_TIMESTAMP;
+        meta[LOCK].copy_from_slice(&highest_ms.to_le_bytes());
+    }
+
     /// Encodes the header, which the caller puts before the metadata of the append's first record.
     ///
     /// # Panics
     /// Never: the limits of its texts keep the header below 64 KiB.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let flags = if self.closes { CLOSES } else { 0 } | if self.producer.is_some() { HAS_PRODUCER } else { 0 };
         let mut out = Vec::with_capacity(self.encoded_len());
-        out.extend([VERSION, flags, 0, 0]);
-        for number in [self.number, self.previous, self.jump, self.lock] {
-            out.extend(number.to_le_bytes());
-        }
-        put_text(&self.name, &mut out);
-        put_text(&self.order, &mut out);
-        if let Some(Producer { id, epoch, sequence }) = &self.producer {
-            out.extend(epoch.to_le_bytes());
-            out.extend(sequence.to_le_bytes());
-            put_text(id, &mut out);
-        }
-        let len = out.len() as u16;
-        out[2..4].copy_from_slice(&len.to_le_bytes());
+        self.borrowed().encode(&mut out);
         out
+    }
+
+    /// The same header with borrowed texts.
+    #[must_use]
+    pub fn borrowed(&self) -> StreamHeadRef<'_> {
+        let StreamHead { ref name, closes, number, previous, jump, lock, ref producer, ref order } = *self;
+        let producer = producer.as_ref().map(Producer::borrowed);
+        StreamHeadRef { name, closes, number, previous, jump, lock, producer, order, len: self.encoded_len() }
     }
 
     /// The length of the result of [`StreamHead::encode`].
@@ -157,7 +184,32 @@ pub struct ProducerRef<'a> {
     pub sequence: u64,
 }
 
-impl StreamHeadRef<'_> {
+impl<'a> StreamHeadRef<'a> {
+    /// See [`StreamHead::named_producer`].
+    #[must_use]
+    pub fn named_producer(&self) -> Option<ProducerRef<'a>> {
+        self.producer.filter(|producer| producer.kafka_id().is_none())
+    }
+
+    /// Appends the encoded header to `out`. Ignores the field `len`.
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        let flags = if self.closes { CLOSES } else { 0 } | if self.producer.is_some() { HAS_PRODUCER } else { 0 };
+        let start = out.len();
+        out.extend([VERSION, flags, 0, 0]);
+        for number in [self.number, self.previous, self.jump, self.lock] {
+            out.extend(number.to_le_bytes());
+        }
+        put_text(self.name, out);
+        put_text(self.order, out);
+        if let Some(ProducerRef { id, epoch, sequence }) = self.producer {
+            out.extend(epoch.to_le_bytes());
+            out.extend(sequence.to_le_bytes());
+            put_text(id, out);
+        }
+        let len = (out.len() - start) as u16;
+        out[start + 2..start + 4].copy_from_slice(&len.to_le_bytes());
+    }
+
     /// Decodes the header at the start of a record's metadata; `None` if there is no header.
     #[must_use]
     pub fn decode(meta: &[u8]) -> Option<StreamHeadRef<'_>> {
@@ -176,7 +228,7 @@ impl StreamHeadRef<'_> {
         } else {
             None
         };
-        let closes = flags & CLOSES > 0;
+        let (closes, lock) = (flags & CLOSES > 0, if flags & HAS_TIMESTAMP > 0 { 0 } else { lock });
         rest.is_empty().then_some(StreamHeadRef { name, closes, number, previous, jump, lock, producer, order, len })
     }
 }
@@ -279,7 +331,11 @@ mod tests {
             let len = bytes.len();
             bytes.extend(b"meta");
             assert_eq!(head.encoded_len(), len);
-            assert_eq!(StreamHead::decode(&bytes), Some((head, len)));
+            assert_eq!(StreamHead::decode(&bytes), Some((head.clone(), len)));
+            assert_eq!(StreamHead::highest_timestamp(&bytes), None);
+            StreamHead::set_highest_timestamp(&mut bytes, -1);
+            assert_eq!(StreamHead::highest_timestamp(&bytes), Some(-1));
+            assert_eq!(StreamHead::decode(&bytes), Some((StreamHead { lock: 0, ..head }, len)));
             (0..len).for_each(|end| assert_eq!(StreamHead::decode(&bytes[..end]), None, "cut at {end}"));
         }
         assert_eq!(StreamHead::decode(b"trace=1"), None);

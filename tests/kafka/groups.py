@@ -1,9 +1,12 @@
 """Consumer groups where they meet restricted callers, size limits and a change of the leader."""
 
+import json
 import ssl
+import urllib.request
 from typing import Any
 
 import wire
+from admin import verify_rights
 from harness import Test, equal
 from records import suppressed
 from wire import one, only
@@ -23,6 +26,15 @@ def connect(test: Test, token: str) -> wire.Connection:
 
     port = test.cluster.port(test.cluster.leader()) + 3
     return test.wait("the coordinator", lambda: suppressed(attempt))
+
+
+def described_groups(test: Test, token: str, topic: str) -> dict[str, tuple[str, int]]:
+    """The state and the number of members of a topic's groups, by name."""
+    url = f"https://127.0.0.1:{test.cluster.port('n1') + 2}/v1/streams/{topic}"
+    tls = ssl.create_default_context(cafile=test.cluster.dir / "ca.crt")
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=tls))
+    with opener.open(urllib.request.Request(url, headers={"authorization": f"Bearer {token}"})) as response:
+        return {it["name"]: (it["state"], it["members"]) for it in json.load(response)["groups"]}
 
 
 class Member:
@@ -49,14 +61,14 @@ class Member:
 
 
 def check_groups(test: Test) -> None:
-    test.connect(needs_graven=True, tls=True)
+    test.connect(needs_graven=True, tls=True, settings=["limits.port_threads=3"])
     cluster = test.cluster
     admin, shop, mail, rival = (
         cluster.graven("certs", "token", *arguments.split())[0]
         for arguments in (
             "operator --role admin",
-            "shop --role append --only shop",
-            "mail --role admin --only mail",
+            "shop --role append --only sh*",
+            "mail --role admin --only m*",
             "rival --role append --only shop",
         )
     )
@@ -72,6 +84,9 @@ def check_groups(test: Test) -> None:
     def delete(token: str) -> int:
         return connect(test, token).call("DeleteGroups", groups=["app"])["groups"][0]["error"]
 
+    listed = connect(test, shop).call("Metadata", topics=None)["topics"]
+    equal([topic["name"] for topic in listed], ["shop"], "the topics under a wildcard")
+    verify_rights(test, connect(test, shop), own="shop", foreign="mail")
     equal([commit(shop, "shop"), commit(mail, "mail")], [0, 0], "commits of two teams under one name")
     mailer = Member(test, mail, "app", "pod", ["mail", "shop"])
     test.wait("the first team", lambda: members(mail))
@@ -83,6 +98,9 @@ def check_groups(test: Test) -> None:
     wide.send_join()
     wide.settle()
     equal([members(token) for token in (shop, mail, rival, admin)], [1, 1, 0, 2], "the members that each caller sees")
+    described = [described_groups(test, token, "shop") for token in (shop, rival, admin)]
+    equal([it["app"] for it in described], [("Stable", 1), ("Empty", 0), ("Stable", 2)], "the group in a description")
+    equal(described[2].get("left"), ("Stable", 1), "a group without a commit in a description")
     for token in (rival, admin):
         equal(Member(test, token, "app", "new", ["shop"]).joined(), FORBIDDEN, "a second team in one topic")
     equal([commit(rival, "shop"), commit(admin, "shop")], [FORBIDDEN, UNKNOWN_MEMBER], "commits in a consumed topic")

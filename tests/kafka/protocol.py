@@ -1,17 +1,18 @@
 """Raw requests whose responses must match those of a real Kafka. With --compare, they go to one as well."""
 
 import contextlib
-import struct
 import time
 
+import admin
 import wire
 from harness import LONG, require
 from probe import Probe, flatten
+from versions import SCENARIOS as VERSION_SCENARIOS
+from versions import versions
 from wire import APIS, Record, batch, one, only
 
-
-def versions(api):
-    return range(APIS[api].first, APIS[api].last + 1)
+# The same for both brokers of a comparison, and recent enough for Kafka's retention.
+RECENT_MS = time.time_ns() // 10**6 - 60_000
 
 
 def values(*items, **options):
@@ -20,15 +21,8 @@ def values(*items, **options):
 
 def api_versions(p):
     window = {api.key: (0 if name == "Produce" else api.first, api.last) for name, api in APIS.items()}
-    lists = [
-        {row["key"]: (row["first"], row["last"]) for row in p.connection.call("ApiVersions", v)["apis"]}
-        for v in (0, 1, 2)
-    ]
-    # Version 3 has tagged fields and compact strings and arrays, but its response header is that of version 0.
-    reader = p.connection.receive_raw(p.connection.send_raw(18, 3, b"\0\x05test\x021\0"))
-    p.expect(reader.decode("h"), 0, "the error of version 3")
-    rows = [struct.unpack(">hhhb", reader.take(7)) for _ in range(reader.take(1)[0] - 1)]
-    for offered in [*lists, {key: (first, last) for key, first, last, _ in rows}]:
+    for version in versions("ApiVersions"):
+        offered = {row["key"]: (row["first"], row["last"]) for row in p.call("ApiVersions", version).pop("apis")}
         if p.is_graven:
             p.expect(offered, window, "the offered versions")
         else:
@@ -47,6 +41,9 @@ def unknown_requests(p):
         ("an unknown version", 3, 99, b""),
         ("a truncated request", 3, 1, b"\0\0"),
         ("an array beyond the request", 3, 1, b"\x7f\xff\xff\xff"),
+        ("a flexible array beyond the request", 3, 9, b"\0\xff\xff\xff\xff\x07"),
+        ("a varint of six bytes", 3, 9, b"\0\x81\x80\x80\x80\x80\0\0\0\0\0"),
+        ("a tagged field beyond the request", 3, 9, b"\x01\x05\x7f"),
     ):
         connection = wire.leader(p.test, p.topic)
         with contextlib.suppress(ConnectionError):
@@ -62,18 +59,22 @@ def every_version(p):
     records = [Record(b"v", b"k", ((b"h", b"1"), (b"h", None))), Record(None, b"", time=5), Record(b"")]
     for at, version in enumerate(versions("Produce")):
         p.expect(p.produce(batch(records), version), (0, 3 * at), f"Produce v{version}")
+    stored = records * len(versions("Produce"))
+    end = len(stored)
     for version in versions("Fetch"):
         answer = p.fetch(0, version, isolation=version % 2)
         p.expect(
             answer["records"],
-            [record._replace(offset=at) for at, record in enumerate(records * 6)],
+            [record._replace(offset=at) for at, record in enumerate(stored)],
             f"Fetch v{version}",
         )
         p.expect(
-            (answer["end"], answer["stable"], answer.get("preferred", -1)), (18, 18, -1), f"offsets of Fetch v{version}"
+            (answer["end"], answer["stable"], answer.get("preferred", -1)),
+            (end, end, -1),
+            f"offsets of Fetch v{version}",
         )
     for version in versions("ListOffsets"):
-        p.expect([p.offset_at(-2, version), p.offset_at(-1, version)], [(0, 0), (0, 18)], f"ListOffsets v{version}")
+        p.expect([p.offset_at(-2, version), p.offset_at(-1, version)], [(0, 0), (0, end)], f"ListOffsets v{version}")
     for version in versions("Metadata"):
         answer = p.call("Metadata", version, topics=[p.topic])
         p.expect(
@@ -84,7 +85,7 @@ def every_version(p):
         everything = p.connection.call("Metadata", version, topics=None if version else [])["topics"]
         p.expect(p.topic in [topic["name"] for topic in everything], True, f"all topics in Metadata v{version}")
     p.expect(p.call("Metadata", topics=[])["topics"], [], "Metadata for no topics")
-    p.call("Fetch", session_epoch=0, topics=one(p.topic, offset=18))
+    p.call("Fetch", session_epoch=0, topics=one(p.topic, offset=end))
     p.differs("fetch session opened", p.responses[-1][1]["session"] != 0)
 
 
@@ -113,16 +114,20 @@ def offsets_out_of_range(p):
 
 
 def offsets_by_time(p):
-    def now():
-        start = time.time_ns() // 10**6
-        return p.test.wait("the next millisecond", lambda: time.time_ns() // 10**6 > start + 1 and start + 1)
+    def found(time_ms, version=None):
+        answer = only(p.call("ListOffsets", version, topics=one(p.topic, time=time_ms)))
+        return answer["error"], answer["offset"], answer["time"] - start if answer["time"] >= 0 else None
 
-    for at in range(3):
-        before = now()
-        p.produce(batch([Record(b"a", time=before), Record(b"b", time=before)]))
-        p.expect(p.offset_at(before), (0, 2 * at), f"the offset of batch {at} by its time")
-        only(p.responses[-1][1])["time"] = None
-    p.expect(p.offset_at(now() + 60_000), (0, -1), "the offset of a time after all records")
+    start = RECENT_MS
+    p.expect([found(0), found(-3)], [(0, -1, None)] * 2, "offsets by time in an empty partition")
+    for times in ((20, 10), (15,), (30, 50, 50), (40, 45, 5)):
+        p.produce(batch([Record(b"a", time=start + ms) for ms in times]))
+    for version in versions("ListOffsets"):
+        p.expect(found(start + 21, version), (0, 3, 30), f"the offset of a time in ListOffsets v{version}")
+    expected = [(0, 0, 20), (0, 4, 50), (0, -1, None), (0, 4, 50)]
+    p.expect([found(time_ms) for time_ms in (0, start + 40, start + 51, -3)], expected, "offsets by time")
+    p.call("DeleteRecords", topics=one(p.topic, offset=6))
+    p.expect([found(start + 41), found(start + 46)], [(0, 7, 45), (0, -1, None)], "offsets by time after a trim")
 
 
 def bad_batches(p):
@@ -133,8 +138,8 @@ def bad_batches(p):
     p.expect(p.offset_at(-1), (0, 0), "the end after refused batches")
     p.expect(p.produce(values(b"a", b"b", zipped=True)), (0, 0), "gzip")
     p.expect(p.values(0), [b"a", b"b"], "records sent with gzip")
+    p.expect(p.produce(batch([Record(b"v", bytes(70_000))]))[0], 0, "a large key")
     p.differs("inflated record", p.produce(values(bytes(20 << 20), zipped=True))[0])
-    p.differs("large key", p.produce(batch([Record(b"v", bytes(70_000))]))[0])
 
 
 def acks(p):
@@ -179,6 +184,31 @@ def fetch_limits(p):
     p.expect({part["index"]: part["error"] for part in answers}, {0: 0, 1: 3}, "an idle partition beside a missing one")
 
 
+def backlogs(p: Probe) -> None:
+    """Answers that were prepared ahead meet other limits, offsets and partitions than they were made for."""
+    topic = wire.create(p.test, f"{p.topic}-3", 3)
+    written = [[b"%20000d" % n for n in range(150)], [b"small", b"l" * 400_000, b"last"], [b"late"]]
+    for index, items in enumerate(written):
+        connection = wire.leader(p.test, topic, index)
+        for at in range(0, len(items), 30):
+            connection.call("Produce", topics=one(topic, index, records=values(*items[at : at + 30])))
+    if not p.is_graven:  # Kafka spreads the partitions over its brokers.
+        return
+    read: list[list[bytes]] = [[], [], []]
+    for turn in range(60):
+        if turn == 8:
+            p.expect(read[1:], written[1:], "newer partitions beside a long backlog")
+            del read[0][5:]
+        limit, indexes = 300_000 if turn % 7 < 6 else 50_000, (0, 1, 2) if turn % 5 < 4 else (1, 2)
+        partitions = [{"index": index, "offset": len(read[index]), "limit": limit} for index in indexes]
+        answer = p.connection.call("Fetch", topics=[{"name": topic, "partitions": partitions}], max_bytes=500_000)
+        for part in answer["topics"][0]["partitions"]:
+            records = wire.unbatch(part["records"])
+            p.expect(len(part["records"]) <= limit or len(records) == 1, True, "whether the limit holds")
+            read[part["index"]] += [record.value for record in records]
+    p.expect(read == written, True, "whether all records came once and in order")
+
+
 def idempotence(p):
     p.eventually("a producer id", lambda: p.error("InitProducerId", 0) == 0)
     producer, stranger = (p.call("InitProducerId")["producer"] for _ in range(2))
@@ -202,6 +232,7 @@ def idempotence(p):
     # graven lets a producer begin elsewhere than at 0 only when it sends that batch again.
     p.differs("unknown producer", p.produce(data(2**31 - 1, producer=stranger))[0])
     p.expect(p.produce(data(2**31 - 1, producer=stranger)), (0, 16), "the batch that wraps")
+    only(p.responses[-1][1])["append_time"] = None  # For Kafka it is a repetition, which gets the batch's timestamp.
     p.expect(p.produce(data(1, producer=stranger)), (0, 18), "the batch after a wrap")
 
 
@@ -224,7 +255,7 @@ def recreated_topic(p: Probe) -> None:
         p.expect(send(3, 4), {6}, "batches that may not be the oldest")
     p.expect([send(2, 3, 4), send(4, 5)], [{0}, {0}], "the batches from the oldest on")
     p.expect(p.values(0), [b"2", b"3", b"4", b"5"], "the records")
-    if p.is_graven:  # Kafka tells these topics apart by ids, which these versions lack.
+    if p.is_graven:  # Kafka tells these topics apart only by their ids.
         p.expect(p.error("DeleteTopics", topics=[p.topic]), 0, "the topic of a running consumer")
         wire.create(p.test, p.topic)
         p.expect(send(6, 7, 8, 9, 10), {0}, "more records than the consumer had read")
@@ -256,7 +287,7 @@ def topic_settings(p: Probe) -> None:
     p.expect(create(p.topic, "retention.hours=24"), 36, "an existing topic with an unknown setting")
     for pair in ("max.message.bytes=2000000", "min.insync.replicas=3", "max.compaction.lag.ms=1000"):
         p.differs("promise that is not kept", create(new, pair, validate=1))
-    usual = ("max.message.bytes=1048588", "min.insync.replicas=2", "segment.bytes=52428800", "compression.type=zstd")
+    usual = ("max.message.bytes=1048588", "min.insync.replicas=2", "segment.bytes=52428800", "compression.type=gzip")
     p.expect(create(new, *usual, "message.timestamp.type=LogAppendTime"), 0, "usual settings")
     p.expect(alter("message.timestamp.before.max.ms", "3600000"), 0, "a limit for timestamps")
     p.eventually("the limit to apply", lambda: p.produce(values(b"old"))[0] == 32)
@@ -276,7 +307,9 @@ def topic_settings(p: Probe) -> None:
         return times[0] < 0 or times[-1] > times[0]
 
     p.test.wait("two times of appends", appends_later)
-    p.expect(only(connection.call("ListOffsets", topics=one(new, time=0)))["time"], times[0], "the time of an offset")
+    for asked, first in ((0, 0), (times[-1], len(times) - 2), (-3, len(times) - 2)):
+        answer = only(connection.call("ListOffsets", topics=one(new, time=asked)))
+        p.expect((answer["offset"], answer["time"] == times[first]), (first, True), "an offset by LogAppendTime")
     data = only(connection.call("Fetch", topics=one(new)))["records"]
     p.expect([(record.offset, record.time) for record in wire.unbatch(data)], list(enumerate(times)), "LogAppendTime")
     p.expect(data[22] & 8, 8, "the attribute of LogAppendTime")
@@ -292,11 +325,8 @@ def commits(p):
         return answer["error"], answer["offset"], answer["text"]
 
     p.expect([stored(), stored(topic=p.topic + "-missing")], [(0, -1, "")] * 2, "offsets before a commit")
-    p.expect(
-        [p.error("FindCoordinator", version, key=group) for version in versions("FindCoordinator")],
-        [0] * 3,
-        "FindCoordinator",
-    )
+    for version in versions("FindCoordinator"):
+        p.expect(p.error("FindCoordinator", version, key=group, keys=[group]), 0, f"FindCoordinator v{version}")
     for version in versions("OffsetCommit"):  # The offsets go backwards.
         p.eventually(
             "a commit",
@@ -307,10 +337,8 @@ def commits(p):
                 == 0
             ),
         )
-        p.expect(
-            stored(min(version - 1, 5)), (0, 10 - version, f"é{version}"), f"the offset after OffsetCommit v{version}"
-        )
-    p.expect(only(p.call("OffsetFetch", group=group, topics=None))["offset"], 3, "all offsets of the group")
+        p.expect(stored(version - 1), (0, 10 - version, f"é{version}"), f"the offset after OffsetCommit v{version}")
+    p.expect(only(p.call("OffsetFetch", group=group, topics=None))["offset"], 2, "all offsets of the group")
     p.expect(p.error("OffsetCommit", group=group, topics=one(p.topic + "-missing")), 3, "a commit to a missing topic")
     p.expect(
         p.error("OffsetCommit", group=group, topics=one(p.topic, text="x" * 5000)), 12, "a commit with a long text"
@@ -333,7 +361,7 @@ def groups(p):
     p.expect(p.error("JoinGroup", group=group, protocols=protocols, session_timeout=1), 26, "a session timeout of 1 ms")
     first = p.call("JoinGroup", group=group, protocols=protocols)
     p.expect(first["error"], 79, "a join without a member id")
-    me = {"group": group, "member": first["member"], "generation": 1}
+    me = {"group": group, "member": first["member"], "generation": 1, "type": "test", "protocol": "p"}
     for version in versions("JoinGroup"):  # Each join of the leader begins a generation.
         joined = p.call("JoinGroup", version, protocols=protocols, **me)
         me["generation"] = joined["generation"]
@@ -342,9 +370,9 @@ def groups(p):
             (version + 1, me["member"], 1),
             f"JoinGroup v{version}",
         )
-        synced = p.call("SyncGroup", min(version, 3), assignments=[{"member": me["member"], "data": b"all"}], **me)
+        synced = p.call("SyncGroup", min(version, 5), assignments=[{"member": me["member"], "data": b"all"}], **me)
         p.expect(
-            (synced["data"], p.error("Heartbeat", min(version, 3), **me)),
+            (synced["data"], p.error("Heartbeat", min(version, 4), **me)),
             (b"all", 0),
             f"sync after JoinGroup v{version}",
         )
@@ -354,12 +382,22 @@ def groups(p):
             "Stable",
             f"DescribeGroups v{version}",
         )
+
+    def listed(version: int = 5, **filters: list[str]) -> list[dict[str, str]]:
+        answer = p.call("ListGroups", version, **filters)
+        answer["groups"] = [it for it in answer["groups"] if it["group"] == group]
+        return answer["groups"]
+
     for version in versions("ListGroups"):
-        p.expect(
-            {"group": group, "type": "test"} in p.connection.call("ListGroups", version)["groups"],
-            True,
-            f"ListGroups v{version}",
-        )
+        p.expect([it["type"] for it in listed(version)], ["test"], f"ListGroups v{version}")
+    p.expect(
+        listed(states=["Empty", "sTABLE"], kinds=["Classic"]),
+        [{"group": group, "type": "test", "state": "Stable", "kind": "classic"}],
+        "filters that match",
+    )
+    p.expect([listed(states=["Empty"]), listed(states=["?"]), listed(kinds=["consumer"])], [[]] * 3, "other filters")
+    synced = [p.error("SyncGroup", **me | names) for names in ({"type": "?"}, {"protocol": "?"}, {"protocol": "p"})]
+    p.expect(synced, [23, 23, 0], "SyncGroup with another type, another protocol, and the right one")
     for wrong, error in (({"generation": 1}, 22), ({"member": "nobody"}, 25)):
         p.expect(
             [p.error(api, **me | wrong, topics=one(p.topic)) for api in ("Heartbeat", "SyncGroup", "OffsetCommit")],
@@ -373,13 +411,27 @@ def groups(p):
         "a join with another protocol",
     )
     p.expect(p.error("DeleteGroups", 0, groups=[group]), 68, "the deletion of an active group")
-    ticket = other.send("JoinGroup", 3, group=group, protocols=protocols)
+    static = {"group": group, "instance": "pod", "protocols": protocols}
+    ticket = other.send("JoinGroup", **static)
     p.eventually("a rebalance", lambda: p.error("Heartbeat", **me) == 27)
     p.expect(p.error("OffsetCommit", topics=one(p.topic), **me), 0, "a commit before joining again")
     p.expect(p.error("LeaveGroup", 1, **me), 0, "LeaveGroup")
     second = other.receive(ticket)
-    p.expect((second["generation"], second["leader"]), (7, second["member"]), "the join of the remaining member")
-    p.expect([p.error("LeaveGroup", group=group, members=[second]) for _ in range(2)], [0, 25], "leaving twice")
+    p.expect(
+        (second["generation"], second["leader"]),
+        (me["generation"] + 1, second["member"]),
+        "the join of the remaining member",
+    )
+    p.call("SyncGroup", group=group, **second, assignments=[{"member": second["member"], "data": b"all"}])
+    for version, expected in ((8, (False, 0, 0)), (9, (True, 1, 1))):
+        joined = p.call("JoinGroup", version, **static)
+        leads = (joined["leader"] == joined["member"], joined.get("skip", 0), len(joined["members"]))
+        p.expect((joined["generation"], leads), (second["generation"], expected), f"a restarted leader in v{version}")
+        p.expect(p.call("SyncGroup", group=group, **joined)["data"], b"all", "its assignment")
+    leaver = {"group": group, "member": joined["member"], "members": [joined | {"instance": "pod", "reason": "done"}]}
+    left = [p.error("LeaveGroup", version, **leaver) for version in reversed(versions("LeaveGroup"))]
+    p.expect(left, [0] + [25] * 5, "leaving in each version")
+    p.expect([it["state"] for it in listed(states=["Empty"])], ["Empty"], "the listed group without members")
     p.expect(p.call("DescribeGroups", groups=[group])["groups"][0]["state"], "Empty", "the group without members")
     p.expect([p.error("DeleteGroups", groups=[group]) for _ in range(2)], [0, 69], "deleting the group twice")
     p.expect(p.call("DescribeGroups", groups=[group])["groups"][0]["state"], "Dead", "the deleted group")
@@ -422,11 +474,6 @@ def topics(p):
         "growing to 3 partitions, and shrinking to 2",
     )
     p.eventually("three partitions", lambda: len(p.call("Metadata", topics=[p.topic])["topics"][0]["partitions"]) == 3)
-    p.expect(
-        [p.error("DeleteTopics", version, topics=[p.topic]) for version in versions("DeleteTopics")],
-        [0, 3, 3],
-        "DeleteTopics",
-    )
 
 
 SCENARIOS = (
@@ -441,23 +488,28 @@ SCENARIOS = (
     acks,
     long_polls,
     fetch_limits,
+    backlogs,
     idempotence,
     recreated_topic,
     large_requests,
     topic_settings,
+    *admin.SCENARIOS,
     commits,
     groups,
     topics,
+    *VERSION_SCENARIOS,
 )
 
 
 def check_protocol(test):
     test.connect()
     own, problems = test.bootstrap, []
+    unsent = {(api, version) for api in APIS for version in versions(api)}
     for scenario in SCENARIOS:
         test.bootstrap = own
         probe = Probe(test, scenario, is_graven=bool(test.cluster), side="a")
         found = probe.problems
+        unsent -= probe.sent
         if test.options.compare:
             test.bootstrap = test.options.compare
             reference = Probe(test, scenario, is_graven=False, side="b")
@@ -470,6 +522,8 @@ def check_protocol(test):
                     if path in theirs and ours[path] != theirs[path]
                 ]
         problems += [f"{scenario.__name__}: {problem}" for problem in found]
+    if test.options.compare and unsent:
+        problems.append(f"versions that are not compared: {sorted(unsent)}")
     require(not problems, "\n    ".join([f"{len(problems)} problems", *problems[:60]]))
 
 
@@ -479,6 +533,8 @@ def check_mutations(test):
     kinds = [(kind, list(bodies)) for kind, bodies in sorted(wire.samples.items())]
     address, count = f"127.0.0.1:{test.cluster.port(test.cluster.leader()) + 3}", 100_000 if LONG else 20_000
     extremes = (b"\xff\xff", b"\x7f\xff\xff\xff", b"\x80\0\0\0", b"\xff" * 8, b"\x7f" + b"\xff" * 7, b"\0" * 4, b"")
+    # The same for varints.
+    extremes += (b"\xff\xff\xff\xff\x0f", b"\xff\xff\xff\xff\x07", b"\x81\x80\x02", b"\x80" * 6, b"\0", b"\x01")
     for _ in range(count):
         (key, version), bodies = test.random.choice(kinds)
         body = bytearray(test.random.choice(bodies))

@@ -20,9 +20,14 @@ import examples
 import fetch
 import groups
 import harness
+import keys
+import librdkafka
+import migration
 import programs
 import protocol
 import records
+import software
+import units
 from delivery import ADAPTERS
 
 # Each check with the downloads that it needs.
@@ -30,7 +35,9 @@ CHECKS = {
     "protocol": (protocol.check_protocol,),
     "mutations": (protocol.check_mutations,),
     "pipeline": (delivery.check_pipeline,),
+    "units": (units.check_units,),
     "records": (records.check_records,),
+    "partitioner": (keys.check_partitioner, fetch.java),
     "backlog": (records.check_backlog,),
     "reset": (records.check_reset,),
     "groups": (groups.check_groups,),
@@ -41,14 +48,24 @@ CHECKS = {
         for client, adapter in ADAPTERS.items()
     },
     "shop": (examples.check_shop, fetch.kcat),
-    "mirror": (examples.check_mirror, ADAPTERS["confluent-kafka"]),
+    "mirror": (migration.check_mirror, ADAPTERS["confluent-kafka"]),
+    "mirror-kafka": (migration.check_mirror_kafka, ADAPTERS["confluent-kafka"], fetch.java),
     "tools": (programs.check_tools, fetch.java),
     "connect": (programs.check_connect, fetch.java, fetch.kcat),
     "streams": (programs.check_streams, fetch.java, fetch.kcat),
     "suite": (programs.check_suite, fetch.franz_suite),
+    "librdkafka": (librdkafka.check_suite, fetch.librdkafka_suite, fetch.java),
+    "admin": (software.check_admin, fetch.java),
+    "flink": (software.check_flink, fetch.flink, fetch.kcat),
+    "spark": (software.check_spark, fetch.spark),
+    "spring": (software.check_spring, fetch.spring),
+    "quixstreams": (software.check_quixstreams, fetch.quixstreams, fetch.kcat),
+    "registry": (software.check_registry,),
+    "kafka-go": (software.check_kafka_go, fetch.kafka_go),
+    "platformatic": (software.check_platformatic, fetch.platformatic),
 }
 QUICK = (
-    "kafkajs kafka-python confluent-kafka kcat protocol pipeline records backlog reset groups tls shop mirror"
+    "kafkajs kafka-python confluent-kafka kcat protocol pipeline units records backlog reset groups tls shop mirror"
 ).split()
 
 

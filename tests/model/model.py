@@ -12,8 +12,15 @@ from random import Random
 
 # Failures after which a record becomes a dead letter.
 ATTEMPTS = 2
-# Upper bound of the metadata of a record from the Kafka port.
+# Upper bound of the metadata of a record with a key, apart from its header's value.
 KAFKA_META_BYTES = 80
+# Records with this key have headers above 64 KiB.
+LARGE_KEY, LARGE_HEADER = b"key1", b"x" * 66_000
+
+
+def headers_of(key: bytes | None) -> tuple[tuple[bytes, bytes], ...]:
+    """The headers of a record, which follow from its key."""
+    return ((b"origin", LARGE_HEADER if key == LARGE_KEY else b"model"),) if key else ()
 
 
 @dataclass(frozen=True)
@@ -31,17 +38,18 @@ class Caller:
         return self.role == "admin" or covers(self.only + self.read, name)
 
     def may_use_cursor(self, name: str, cursor: str) -> bool:
-        return self.may_write(name) or (self.may_read(name) and cursor in self.cursors)
+        return self.may_write(name) or (self.may_read(name) and covers(self.cursors, cursor))
 
 
 def covers(prefixes: tuple[str, ...], name: str) -> bool:
     """Whether a restriction includes `name`. The only names below a topic's are its partitions."""
-    return any(f"{name}/".startswith(prefix.rstrip("/") + "/") for prefix in prefixes)
+    starts = (prefix[:-1] if prefix.endswith("*") else prefix.rstrip("/") + "/" for prefix in prefixes)
+    return any(f"{name}/".startswith(start) for start in starts)
 
 
 ADMIN = Caller("admin", "admin")
-SHOP = Caller("shop", "append", only=("orders", "shop/"), read=("prices",), cursors=("audit",))
-MAIL = Caller("mail", "append", only=("letters", "mail/"))
+SHOP = Caller("shop", "append", only=("orders", "shop*"), read=("pri*",), cursors=("aud*",))
+MAIL = Caller("mail", "append", only=("let*", "mail/"))
 VIEWER = Caller("viewer", "read", read=("orders",), cursors=("audit",))
 CALLERS = (ADMIN, SHOP, MAIL, VIEWER)
 
@@ -67,7 +75,7 @@ class Record:
     @property
     def stored_bytes(self) -> int:
         """Upper bound of the size that counts for `--keep-bytes`."""
-        return self.size + 16 + (KAFKA_META_BYTES if self.key else 0)
+        return self.size + 16 + sum(KAFKA_META_BYTES + len(value) for _, value in headers_of(self.key))
 
 
 def serial_of(payload: bytes) -> int:

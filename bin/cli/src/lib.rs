@@ -37,6 +37,7 @@ macro_rules! subcommands {
     };
 }
 
+mod acknowledged;
 mod append;
 mod arguments;
 mod audit;
@@ -72,6 +73,8 @@ mod snapshots;
 mod start;
 mod status;
 mod streams;
+mod topic_cursors;
+mod topic_info;
 mod transfer;
 mod trial;
 mod trim;

@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use graven_protocol::append::Ack;
 
-use super::batch::IntoBatch;
+use super::batch::{Batch, IntoBatch};
 use super::session::{Conditions, Session, Unread};
 use super::streams::StreamMark;
-use super::{AppendError, AppendOptions, Inner};
+use super::{AppendError, AppendOptions, Inner, NamedStream};
 
 /// Appends batches without waiting for each acknowledgement. Made by
 /// [`Client::appender`](super::Client::appender).
@@ -42,11 +42,21 @@ impl Drop for Sending {
 
 impl Sending {
     async fn send(&self, batch: impl IntoBatch, options: AppendOptions) -> Result<(), AppendError> {
-        let mut batch = batch.into_batch().check(self.inner.max_record_bytes())?;
-        if let Some(stream) = &self.stream {
+        self.send_to(self.stream.as_ref(), batch.into_batch(), options).await
+    }
+
+    async fn send_to(
+        &self,
+        stream: Option<&StreamMark>,
+        batch: Batch,
+        options: AppendOptions,
+    ) -> Result<(), AppendError> {
+        let mut batch = batch.check(self.inner.max_record_bytes())?;
+        if let Some(stream) = stream {
             stream.check(&batch, options)?;
         }
-        let conditions = Conditions::of(options, self.stream.as_ref());
+        let conditions = Conditions::of(options, stream);
+        self.inner.check_meta(&batch, conditions).await?;
         if self.session.push(&mut batch, conditions, &mut None).await? {
             self.inner.sessions.announce(&self.session);
         }
@@ -137,6 +147,20 @@ impl AppendSender {
     /// As [`Appender::send`].
     pub async fn send_with(&mut self, batch: impl IntoBatch, options: AppendOptions) -> Result<(), AppendError> {
         self.sending.send(batch, options).await
+    }
+
+    /// Sends a batch to `stream` instead of the appender's own destination. The batches of all
+    /// streams share one order, and one failure closes the appender for all.
+    ///
+    /// # Errors
+    /// As [`Appender::send`].
+    pub async fn send_to(
+        &mut self,
+        stream: &NamedStream,
+        batch: Batch,
+        options: AppendOptions,
+    ) -> Result<(), AppendError> {
+        self.sending.send_to(Some(&stream.mark().await?), batch, options).await
     }
 
     /// The number of batches that were passed to `send` and are not acknowledged yet; at most 256.

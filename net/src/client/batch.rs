@@ -3,15 +3,20 @@
 use std::fmt;
 
 use graven_frame::{Group, GroupBuilder, GroupHeaderSpec, MAX_GROUP_BYTES, MAX_META_BYTES, RecordError};
+use graven_protocol::record_meta::limited_bytes;
 use graven_protocol::{ErrorCode, Failure};
+
+use super::{AsRecord, NewRecord};
 
 /// Records to append atomically, with consecutive offsets. Each record is encoded when it is added.
 #[derive(Default)]
 pub struct Batch {
     builder: GroupBuilder,
+    /// The size of the largest record, as `max_record_bytes` counts it.
     largest: usize,
+    largest_meta: usize,
     /// Metadata size of the first record. An append to a named stream adds a header to that
-    /// metadata, which must still fit.
+    /// metadata.
     first_meta: usize,
     /// Index and error of the first record that did not fit. Collecting records into a batch cannot
     /// fail, so the append reports the error later.
@@ -28,31 +33,42 @@ impl Batch {
     /// Whether `bytes` can be added to the first record's metadata, for the header of a named
     /// stream.
     pub(super) fn has_room(&self, bytes: usize) -> bool {
-        self.len_bytes() + bytes <= MAX_GROUP_BYTES && self.first_meta + bytes <= MAX_META_BYTES
+        self.len_bytes() + bytes <= MAX_GROUP_BYTES
+    }
+
+    /// Whether a record's metadata exceeds 64 KiB once the first one has a stream's header.
+    pub(super) fn has_large_meta(&self, head_bytes: impl FnOnce() -> usize) -> bool {
+        // The header is measured only if it can matter: it has at most about a kilobyte.
+        self.largest_meta > MAX_META_BYTES
+            || self.first_meta > MAX_META_BYTES / 2 && self.first_meta + head_bytes() > MAX_META_BYTES
     }
 
     pub(super) fn copy(&self) -> Batch {
         Batch { builder: self.builder.clone(), overflow: None, ..*self }
     }
 
-    /// Adds a record without metadata. The payload is copied, and may be empty.
+    /// Adds a copy of a record: a payload, which may be empty, or a [`NewRecord`].
     ///
     /// # Errors
     /// The record is too large, or the batch is full. The batch is unchanged.
-    pub fn push(&mut self, payload: impl AsRef<[u8]>) -> Result<(), RecordError> {
-        self.push_with_meta(b"", payload)
+    pub fn push(&mut self, record: impl AsRecord) -> Result<(), RecordError> {
+        let (meta, payload) = record.as_record();
+        self.push_with_meta(meta, payload)
     }
 
-    /// Adds a record with `meta`: up to 64 KiB of metadata, which is stored and not interpreted.
+    /// Adds a record with `meta`, such as that of a record which was read. Metadata above 64 KiB
+    /// counts towards the record's size limit, and needs feature level 9.
     ///
     /// # Errors
     /// As [`Batch::push`].
     pub fn push_with_meta(&mut self, meta: impl AsRef<[u8]>, payload: impl AsRef<[u8]>) -> Result<(), RecordError> {
-        self.builder.push(meta.as_ref(), payload.as_ref())?;
+        let (meta, payload) = (meta.as_ref(), payload.as_ref());
+        self.builder.push(meta, payload)?;
         if self.builder.count() == 1 {
-            self.first_meta = meta.as_ref().len();
+            self.first_meta = meta.len();
         }
-        self.largest = self.largest.max(payload.as_ref().len());
+        self.largest = self.largest.max(limited_bytes(meta.len(), payload.len()));
+        self.largest_meta = self.largest_meta.max(meta.len());
         Ok(())
     }
 
@@ -85,7 +101,7 @@ impl Batch {
         }
         if self.largest > max_record_bytes {
             let group = self.builder.finish(GroupHeaderSpec::default());
-            let sizes = group.records().map(|record| record.payload_len());
+            let sizes = group.records().map(|record| limited_bytes(record.meta_len(), record.payload_len()));
             let (position, size) = sizes.enumerate().find(|(_, size)| *size > max_record_bytes).unwrap_or_default();
             let message = format!(
                 "record {position} of the batch has {size} bytes, the limit is {max_record_bytes} (max_record_bytes)"
@@ -110,7 +126,14 @@ impl Batch {
         })
     }
 
-    fn note(&mut self, meta: impl AsRef<[u8]>, payload: impl AsRef<[u8]>) {
+    fn of_slice<T: AsRecord>(records: &[T]) -> Batch {
+        let mut batch = Batch::new();
+        records.iter().map(T::as_record).for_each(|(meta, payload)| batch.note(meta, payload));
+        batch
+    }
+
+    /// Adds a record. If it does not fit, the append reports that.
+    pub(super) fn note(&mut self, meta: impl AsRef<[u8]>, payload: impl AsRef<[u8]>) {
         if self.overflow.is_none()
             && let Err(cause) = self.push_with_meta(meta, payload)
         {
@@ -125,10 +148,10 @@ impl fmt::Debug for Batch {
     }
 }
 
-/// Conversion into a [`Batch`], from a batch or from a collection of byte strings. The conversion
-/// never fails: a record that is too large is reported by the append.
+/// Conversion into a [`Batch`], from a collection of byte strings or of [`NewRecord`]s. The
+/// conversion never fails: a record that is too large is reported by the append.
 pub trait IntoBatch {
-    /// Makes a batch with one record for each byte string, in order.
+    /// Makes a batch with these records, in order.
     fn into_batch(self) -> Batch;
 }
 
@@ -138,40 +161,49 @@ impl IntoBatch for Batch {
     }
 }
 
-impl<T: AsRef<[u8]>> IntoBatch for &[T] {
+impl IntoBatch for NewRecord {
     fn into_batch(self) -> Batch {
-        self.iter().collect()
+        Batch::of_slice(&[self])
     }
 }
 
-impl<T: AsRef<[u8]>> IntoBatch for &Vec<T> {
+impl<T: AsRecord> IntoBatch for &[T] {
     fn into_batch(self) -> Batch {
-        self.iter().collect()
+        Batch::of_slice(self)
     }
 }
 
-impl<T: AsRef<[u8]>> IntoBatch for Vec<T> {
+impl<T: AsRecord> IntoBatch for &Vec<T> {
     fn into_batch(self) -> Batch {
-        self.iter().collect()
+        Batch::of_slice(&self[..])
     }
 }
 
-impl<T: AsRef<[u8]>, const N: usize> IntoBatch for [T; N] {
+impl<T: AsRecord> IntoBatch for Vec<T> {
     fn into_batch(self) -> Batch {
-        self.iter().collect()
+        Batch::of_slice(&self[..])
     }
 }
 
-impl<T: AsRef<[u8]>, const N: usize> IntoBatch for &[T; N] {
+impl<T: AsRecord, const N: usize> IntoBatch for [T; N] {
     fn into_batch(self) -> Batch {
-        self.iter().collect()
+        Batch::of_slice(&self[..])
     }
 }
 
-impl<T: AsRef<[u8]>> FromIterator<T> for Batch {
+impl<T: AsRecord, const N: usize> IntoBatch for &[T; N] {
+    fn into_batch(self) -> Batch {
+        Batch::of_slice(&self[..])
+    }
+}
+
+impl<T: AsRecord> FromIterator<T> for Batch {
     fn from_iter<I: IntoIterator<Item = T>>(records: I) -> Batch {
         let mut batch = Batch::new();
-        records.into_iter().for_each(|record| batch.note(b"", record));
+        for record in records {
+            let (meta, payload) = record.as_record();
+            batch.note(meta, payload);
+        }
         batch
     }
 }

@@ -239,7 +239,7 @@ impl NamedStream {
     pub async fn work_with(&self, cursor: impl Into<String>, options: &WorkOptions) -> Result<Work, RequestError> {
         let cursor = self.cursor(cursor);
         cursor.create(options.start.clone()).await?;
-        Ok(Work::new(cursor, options))
+        Ok(Work::new(cursor, super::work::Source::Stream, options))
     }
 
     async fn open(&self, attributes: StreamAttributes) -> Result<(u64, bool), Failure> {
@@ -294,7 +294,13 @@ impl NamedStream {
         }
     }
 
-    async fn mark(&self) -> Result<StreamMark, Failure> {
+    /// Binds a new handle to the stream with this id, so that no append creates a stream.
+    pub(super) fn with_id(self, id: u64) -> NamedStream {
+        let _ = self.shared.id.set(id);
+        self
+    }
+
+    pub(super) async fn mark(&self) -> Result<StreamMark, Failure> {
         let open = async || Ok::<u64, Failure>(self.open(StreamAttributes::default()).await?.0);
         // Reported as refused, even if the stream may have been created: no records were sent.
         let refused = |failure| Failure { outcome: graven_protocol::Outcome::Refused, ..failure };
@@ -356,7 +362,7 @@ impl NamedStream {
     /// # Errors
     /// As [`NamedStream::subscribe`].
     pub async fn subscribe_with(&self, mut options: SubscribeOptions) -> Result<Subscription, SubscribeError> {
-        if matches!(options.start, Start::Snapshot(_) | Start::Stream { .. }) {
+        if matches!(options.start, Start::Snapshot(_) | Start::Stream { .. } | Start::Set { .. }) {
             return Err(Failure::refused(
                 ErrorCode::Usage,
                 "a subscription to a stream must start at an offset or a time",
@@ -372,7 +378,7 @@ impl NamedStream {
     }
 
     /// The stream's id: confirmed by a leader, or else as `node` or any node knows it.
-    async fn id_to_read(&self, node: Option<&str>) -> Result<u64, RequestError> {
+    pub(super) async fn id_to_read(&self, node: Option<&str>) -> Result<u64, RequestError> {
         let local = async {
             tokio::time::sleep(LEADER_PATIENCE.min(self.inner.pool.timeout / 2)).await;
             let client = Client { inner: self.inner.clone() };

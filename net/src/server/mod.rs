@@ -33,6 +33,7 @@ pub use graven_protocol::{
     Request, Response, SocketHealth, StorageHealth, SyncHealth, Usage,
 };
 pub use listener::{Server, ServerConfig, ServerStats, StartError};
+pub use local::AppendsDone;
 pub use origin::{Credential, Origin};
 pub use tcp_executor::TcpExecutor;
 use tokio::sync::watch;
@@ -51,6 +52,7 @@ mod context;
 mod flow_control;
 mod forward;
 mod keys;
+mod large_meta;
 mod listener;
 mod local;
 mod origin;
@@ -76,6 +78,15 @@ pub trait Service: Send + Sync + 'static {
     /// [`Busy`] returns both arguments when the service's queue is full. The listener then stops
     /// reading the stream, and offers the same batch again when [`Service::ready`] resolves.
     fn append(&self, group: Group, reply: AppendReply) -> Result<(), Busy>;
+
+    /// Accepts several appends in order, like [`Service::append`], and removes them from `appends`.
+    /// The listener offers the remaining ones again when [`Service::ready`] resolves.
+    fn append_all(&self, appends: &mut Vec<(Group, AppendReply)>) {
+        let mut rest = std::mem::take(appends).into_iter();
+        if let Some(Busy(back)) = rest.find_map(|(group, reply)| self.append(group, reply).err()) {
+            appends.extend(std::iter::once(*back).chain(rest));
+        }
+    }
 
     /// Validates the records of an append to a named stream, before [`Service::append`]. May wait.
     /// The default accepts all.
@@ -286,6 +297,12 @@ pub trait Feed: Send + 'static {
     /// the log, and not a trim of the log or of the stream that is read.
     fn is_gap(&self, _from: u64) -> bool {
         false
+    }
+
+    /// For a set of streams: the stream that the last [`FeedItem::Trimmed`] is about, whose `to`
+    /// then counts in that stream. `None` if the log was trimmed.
+    fn trimmed_stream(&self) -> Option<&str> {
+        None
     }
 }
 

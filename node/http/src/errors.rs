@@ -112,6 +112,21 @@ impl HttpError {
         if self.headers.is_empty() { Ok(self.failure) } else { Err(self) }
     }
 
+    /// Marks the request as possibly stored in part. `stored` describes the acknowledged part.
+    pub(crate) fn after(mut self, stored: &str) -> HttpError {
+        self.failure.outcome = Outcome::Unknown;
+        self.failure.message = format!("{}; {stored}", self.failure.message);
+        self
+    }
+
+    pub(crate) fn is_refused(&self) -> bool {
+        self.failure.outcome == Outcome::Refused
+    }
+
+    pub(crate) fn is_conflict(&self) -> bool {
+        self.failure.code == ErrorCode::Conflict
+    }
+
     pub(crate) fn is_not_found(&self) -> bool {
         self.failure.code == ErrorCode::NotFound
     }

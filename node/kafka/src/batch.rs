@@ -7,8 +7,13 @@ use std::ops::RangeInclusive;
 
 use bytes::BufMut as _;
 use graven_frame::{GROUP_HEADER_BYTES, Group, GroupBuilder, GroupHeaderSpec, MAX_GROUP_BYTES, MAX_RECORD_BYTES};
-use graven_protocol::record_meta::{RecordMeta, are_headers, put_bytes, put_varint, take_bytes, take_varint};
-use graven_protocol::streams::{Producer, STREAM_BIT, StreamHead, StreamInfo};
+use graven_protocol::record_fields::RecordFields;
+use graven_protocol::record_meta::{
+    RecordMeta, are_headers, limited_bytes, put_bytes, put_varint, take_bytes, take_varint,
+};
+pub(crate) use graven_protocol::record_time::Clock;
+use graven_protocol::record_time::NO_TIMESTAMP;
+use graven_protocol::streams::{Producer, STREAM_BIT, StreamHead, StreamHeadRef, StreamInfo};
 
 use super::errors::{Code, Error};
 use super::inflate::inflate;
@@ -30,11 +35,9 @@ const MAGIC: i8 = 2;
 const CODEC_BITS: i16 = 0b111;
 /// The attribute of a batch whose records all have the time of their append.
 const APPEND_TIME_BIT: i16 = 0b1000;
-/// Kafka's marker for a missing timestamp.
-const NO_TIMESTAMP: i64 = -1;
 /// The attributes of batches within a transaction, and of its markers.
 const TRANSACTION_BITS: i16 = 0b11_0000;
-/// Name of the header that shows metadata which no Kafka client wrote.
+/// Name of the header that shows metadata in another format than Kafka's.
 const META_HEADER: &[u8] = b"graven.meta";
 
 /// A producer's batch with a valid header and checksum.
@@ -99,16 +102,19 @@ impl<'a> Batch<'a> {
         timestamps: &RangeInclusive<i64>,
     ) -> Result<Group, Error> {
         let records = inflate(self.codec, self.records, INFLATED_BYTES_MAX)?;
-        let mut meta =
-            StreamHead { name: stream.name.clone(), producer: self.producer, ..StreamHead::default() }.encode();
+        let (head, mut meta) =
+            (StreamHead { producer: self.producer, ..StreamHead::default() }, Vec::with_capacity(256));
+        StreamHeadRef { name: &stream.name, ..head.borrowed() }.encode(&mut meta);
         let count_max = (self.count as usize).min(records.len() / RECORD_BYTES_MIN);
         let bytes_max = GROUP_HEADER_BYTES + meta.len() + records.len() + count_max * RECORD_GROWTH_BYTES_MAX;
         let (mut rest, mut builder) = (&records[..], GroupBuilder::with_capacity(bytes_max.min(MAX_GROUP_BYTES)));
         let malformed = || Code::InvalidRecord.because("a record of the batch is malformed");
         for number in 0..self.count {
             let (own, value) = take_record(&mut rest, self.base_timestamp, number).ok_or_else(malformed)?;
-            if value.len() > max_record_bytes {
-                let size = value.len();
+            let head_bytes = meta.len();
+            own.encode(&mut meta);
+            let size = limited_bytes(meta.len() - head_bytes, value.len());
+            if size > max_record_bytes {
                 let why = format!("a record has {size} bytes, the limit is {max_record_bytes} (max_record_bytes)");
                 return Err(Code::MessageTooLarge.because(why));
             }
@@ -117,7 +123,6 @@ impl<'a> Batch<'a> {
                     format!("a record has the timestamp {}, and the topic allows {timestamps:?}", own.timestamp_ms);
                 return Err(Code::InvalidTimestamp.because(why));
             }
-            own.encode(&mut meta);
             builder.push(&meta, value).map_err(|cause| Code::MessageTooLarge.because(cause.to_string()))?;
             meta.clear();
         }
@@ -138,22 +143,6 @@ fn take_record<'a>(from: &mut &'a [u8], base_timestamp: i64, number: i32) -> Opt
     are_headers(record).then_some((meta, value.unwrap_or_default()))
 }
 
-/// The source of the timestamps that consumers see: a topic's `message.timestamp.type`.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) enum Clock {
-    /// The producer's timestamp. Records of other writers have the time of their append.
-    #[default]
-    Producer,
-    Append,
-}
-
-impl Clock {
-    pub(crate) fn timestamp_of(self, meta: &[u8], appended_ms: u64) -> i64 {
-        let meta = RecordMeta::decode(meta).filter(|_| self == Clock::Producer);
-        meta.map_or(appended_ms.cast_signed(), |meta| meta.timestamp_ms)
-    }
-}
-
 /// Builds batches from consecutive records of a stream: one batch, or with [`Clock::Append`] one
 /// for each time of an append, because such a batch has a single timestamp.
 #[derive(Debug, Default)]
@@ -162,6 +151,8 @@ pub(crate) struct BatchBuilder {
     /// For each batch, room for its header and then its records.
     out: Vec<u8>,
     headers: Vec<Header>,
+    /// The length of `out` when the headers were last written.
+    sealed: usize,
     /// Scratch space for the fields of a record before its value.
     front: Vec<u8>,
 }
@@ -197,16 +188,17 @@ impl BatchBuilder {
 
     /// Adds a record that was appended at `appended_ms`.
     pub(crate) fn push(&mut self, meta: &[u8], payload: &[u8], appended_ms: u64) {
-        let mut headers = Vec::new();
-        let meta = RecordMeta::decode(meta).unwrap_or_else(|| {
+        let (timestamp, mut converted) = (self.clock.timestamp_of(meta, appended_ms), Vec::new());
+        let meta = RecordMeta::decode(meta).or_else(|| {
             if !meta.is_empty() {
-                put_varint(1, &mut headers);
-                [META_HEADER, meta].into_iter().for_each(|bytes| put_bytes(Some(bytes), &mut headers));
+                let mut fields = RecordFields::of(meta);
+                fields.headers.push(META_HEADER, Some(meta));
+                converted = fields.encode(appended_ms.cast_signed());
             }
-            let encoded_headers = if headers.is_empty() { &[0] } else { &headers[..] };
-            RecordMeta { timestamp_ms: appended_ms.cast_signed(), is_null: false, key: None, encoded_headers }
+            RecordMeta::decode(&converted)
         });
-        let timestamp = if self.clock == Clock::Append { appended_ms.cast_signed() } else { meta.timestamp_ms };
+        let timestamp_ms = appended_ms.cast_signed();
+        let meta = meta.unwrap_or(RecordMeta { timestamp_ms, is_null: false, key: None, encoded_headers: &[0] });
         if self.header_bytes(appended_ms) > 0 {
             let at = self.out.len();
             self.headers.push(Header { at, count: 0, base_timestamp: timestamp, max_timestamp: timestamp });
@@ -226,15 +218,27 @@ impl BatchBuilder {
         header.count += 1;
     }
 
-    /// Returns the batches, whose first record has the offset `first`; no bytes without records.
-    pub(crate) fn finish(mut self, mut first: u64) -> Vec<u8> {
+    /// Completes the headers and checksums, unless that is done. The first record has the offset
+    /// `first`.
+    pub(crate) fn seal(&mut self, mut first: u64) {
+        if std::mem::replace(&mut self.sealed, self.out.len()) == self.out.len() {
+            return;
+        }
         let attributes = if self.clock == Clock::Append { APPEND_TIME_BIT } else { 0 };
         for (number, header) in self.headers.iter().enumerate() {
             let end = self.headers.get(number + 1).map_or(self.out.len(), |next| next.at);
             header.write(first, attributes, &mut self.out[header.at..end]);
             first += header.count as u64;
         }
-        self.out
+    }
+
+    /// Removes and returns the batches, whose first record has the offset `first`; no bytes without
+    /// records.
+    pub(crate) fn take(&mut self, first: u64) -> Vec<u8> {
+        self.seal(first);
+        self.headers.clear();
+        (self.sealed, self.front) = (0, Vec::new());
+        std::mem::take(&mut self.out)
     }
 }
 
@@ -272,7 +276,7 @@ pub fn fuzz(bytes: &[u8]) {
     let Some(records) = records_of(&bytes) else { return };
     let mut fetched = BatchBuilder::default();
     records.iter().for_each(|(meta, payload)| fetched.push(meta, payload, 0));
-    let fetched = fetched.finish(0);
+    let fetched = fetched.take(0);
     assert!(fetched.len() > INFLATED_BYTES_MAX || records_of(&fetched) == Some(records));
 }
 
@@ -304,7 +308,7 @@ mod tests {
         let mut builder = BatchBuilder::default();
         builder.push(b"", b"plain", 77);
         builder.push(b"own", b"", 76);
-        let records = records_of(&builder.finish(5)).expect("a valid batch");
+        let records = records_of(&builder.take(5)).expect("a valid batch");
         let [plain, own] = [0, 1].map(|at| RecordMeta::decode(&records[at].0).expect("metadata"));
         assert_eq!(
             (plain.timestamp_ms, plain.key, plain.headers().count(), &records[0].1[..]),
@@ -315,10 +319,21 @@ mod tests {
     }
 
     #[test]
+    fn a_dead_letter_has_the_key_and_the_headers_of_its_record() {
+        let letter = br#"{"attempts":1,"cursor":"c","offset":0,"key":"k","headers":[["a",null]]}"#;
+        let mut builder = BatchBuilder::default();
+        builder.push(letter, b"", 7);
+        let records = records_of(&builder.take(0)).expect("a valid batch");
+        let meta = RecordMeta::decode(&records[0].0).expect("metadata");
+        assert_eq!(meta.key, Some(&b"k"[..]));
+        assert_eq!(meta.headers().collect::<Vec<_>>(), [(&b"a"[..], None), (META_HEADER, Some(&letter[..]))]);
+    }
+
+    #[test]
     fn any_changed_byte_is_refused_or_gives_records_that_survive() {
         let mut builder = BatchBuilder::default();
         (0..3).for_each(|number| builder.push(b"meta", b"value", number));
-        let valid = builder.finish(0);
+        let valid = builder.take(0);
         for (at, byte) in (0..valid.len()).flat_map(|at| (0..=255).map(move |byte| (at, byte))) {
             let mut changed = valid.clone();
             changed[at] = byte;

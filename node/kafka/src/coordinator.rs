@@ -4,11 +4,12 @@
 //! writes each new generation to the log. Other nodes answer `NOT_COORDINATOR`, at which clients
 //! keep their member ids and look for the leader.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
+use std::future::poll_fn;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 use graven_net::server::{Caller, ErrorCode};
 use graven_net::tls::Role;
 use graven_node::handle::NodeHandle;
@@ -39,6 +40,8 @@ const WARN_EVERY_MS: u64 = 60_000;
 pub(crate) struct Coordinator {
     led: Mutex<Led>,
     changed: Notify,
+    /// See [`Coordinator::serially`].
+    polling: Mutex<()>,
 }
 
 #[derive(Debug, Default)]
@@ -51,6 +54,16 @@ struct Led {
 }
 
 impl Coordinator {
+    /// Runs `work` as if all work on groups shared one thread. A check of the groups then holds
+    /// until the next `await`, however many threads the port has.
+    pub(crate) async fn serially<T>(&self, mut work: BoxFuture<'_, T>) -> T {
+        poll_fn(|cx| {
+            let _alone = self.polling.lock().unwrap_or_else(PoisonError::into_inner);
+            work.as_mut().poll(cx)
+        })
+        .await
+    }
+
     fn lock(&self) -> MutexGuard<'_, Led> {
         self.led.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -114,12 +127,12 @@ impl Session {
         member_id(prefix, led_term(node).unwrap_or(0), now_ms(node))
     }
 
-    /// The names and protocol types of the groups with members that the caller may see.
-    pub(crate) fn active_groups(&self) -> Result<Vec<(String, String)>, Code> {
+    /// The names, protocol types and states of the groups with members that the caller may see.
+    pub(crate) fn active_groups(&self) -> Result<BTreeMap<String, (String, &'static str)>, Code> {
         let led = self.port.coordinator.lead(&self.port.node)?;
         let active = |(name, teams): (&String, &Teams)| {
             let group = teams.groups().find(|group| is_visible(group, &self.service.caller))?;
-            Some((name.clone(), group.protocol_type.clone()))
+            Some((name.clone(), (group.protocol_type.clone(), group.state_name())))
         };
         Ok(led.groups.iter().filter_map(active).collect())
     }

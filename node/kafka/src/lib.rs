@@ -4,54 +4,65 @@
 //! | part | files |
 //! |---|---|
 //! | connections | [`connection`], [`apis`], [`session`], [`sasl`] |
-//! | encodings | [`wire`], [`errors`], [`batch`], [`inflate`] |
-//! | brokers and topics | [`brokers`], [`metadata`], [`topics`], [`configs`], [`settings`] |
-//! | records | [`produce`], [`fetch`], [`offsets`] |
+//! | encodings | [`wire`], [`errors`], [`batch`], [`inflate`], [`fuzzing`] |
+//! | brokers and topics | [`brokers`], [`metadata`], [`topics`], [`topic_ids`] |
+//! | settings | [`configs`], [`settings`], [`setting_kinds`] |
+//! | consoles and exporters | [`inspect`], [`absent`] |
+//! | records | [`produce`], [`writers`], [`fetch`], [`offsets`], [`by_time`] |
 //! | members of groups, on the leader | [`groups`], [`teams`], [`coordinator`], [`membership`] |
 //! | offsets and administration of groups | [`commits`], [`group_admin`] |
 //!
-//! The port has its own thread, and passes requests to its [`NodeHandle`].
+//! The port has its own threads, and passes requests to its [`NodeHandle`].
 
+mod absent;
 mod apis;
 mod batch;
 mod brokers;
+mod by_time;
 mod commits;
 mod configs;
 mod connection;
 mod coordinator;
 mod errors;
 mod fetch;
+mod fill;
+mod fuzzing;
 mod group_admin;
 mod groups;
 mod inflate;
+mod inspect;
 mod membership;
 mod metadata;
 mod offsets;
 mod produce;
 mod sasl;
 mod session;
+mod setting_kinds;
 mod settings;
 mod teams;
+mod topic_ids;
 mod topics;
 mod wire;
+mod writers;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use graven_net::task::boxed;
-use graven_net::transport;
-use graven_node::handle::{NodeHandle, StartError};
+use graven_net::{task, transport};
+use graven_node::handle::{NodeHandle, PortThreads, StartError};
 use tokio::sync::oneshot;
 
 #[doc(hidden)]
 pub use self::batch::fuzz as fuzz_batch;
+#[doc(hidden)]
+pub use self::fuzzing::fuzz as fuzz_request;
 use self::session::KafkaPort;
 
 /// A running Kafka port. Dropping it closes the port and its connections.
 #[derive(Debug)]
 pub struct KafkaServer {
     stop: oneshot::Sender<()>,
-    /// Closed when the port's thread holds nothing of the node any more.
+    /// Closed when the port's threads hold nothing of the node any more.
     stopped: oneshot::Receiver<()>,
 }
 
@@ -63,19 +74,16 @@ impl KafkaServer {
     pub fn start(node: &NodeHandle) -> Result<Option<KafkaServer>, StartError> {
         let Some(address) = node.config().kafka.listen else { return Ok(None) };
         let listener = transport::listen(address).map_err(|cause| StartError::Kafka { address, cause })?;
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(StartError::Thread)?;
         let ((stop, stopping), (running, stopped)) = (oneshot::channel(), oneshot::channel());
         let port = Arc::new(KafkaPort::new(node));
-        let run = move || {
-            runtime.spawn(boxed(brokers::keep_current(Arc::clone(&port))));
-            runtime.spawn(boxed(coordinator::run(Arc::clone(&port))));
-            runtime.spawn(boxed(connection::accept(listener, port)));
-            let _ = runtime.block_on(stopping);
-            // Does not wait for disk reads in flight on blocking threads.
-            runtime.shutdown_background();
-            drop(running);
+        let serve = async move {
+            task::spawn(brokers::keep_current(Arc::clone(&port)));
+            task::spawn(connection::accept(listener, Arc::clone(&port)));
+            task::spawn(async move { port.coordinator.serially(Box::pin(coordinator::run(Arc::clone(&port)))).await });
+            let _ = stopping.await;
         };
-        std::thread::Builder::new().name("graven-kafka".to_owned()).spawn(run).map_err(StartError::Thread)?;
+        let threads = PortThreads::new("graven-kafka", node.config().limits.port_threads, 0);
+        threads.start(Box::pin(serve), Box::new(running)).map_err(StartError::Thread)?;
         Ok(Some(KafkaServer { stop, stopped }))
     }
 

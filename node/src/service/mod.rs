@@ -12,6 +12,7 @@
 //! A new request is an operation: see [`operations`].
 
 mod admitted;
+mod appends;
 pub(crate) mod audit;
 mod backup;
 pub(crate) mod cluster_status;
@@ -35,12 +36,14 @@ pub(crate) mod streams;
 pub(crate) mod subscriptions;
 pub(crate) mod token_cache;
 mod tokens;
+mod topic_info;
 mod topics;
 pub(crate) mod work;
 
 use std::sync::Arc;
 
 pub use admitted::Admitted;
+pub use appends::{AppendResults, Appending};
 use bytes::Bytes;
 pub(crate) use forward::ForwardedCallers;
 use graven_frame::Group;
@@ -103,7 +106,8 @@ pub(crate) async fn start_server(context: &Arc<NodeContext>) -> Result<Server, S
     let server = Server::start_with_bulk(config, context.tls.clone(), service, bulk).await?;
     server.serve_forwarded(&context.forwarded_clients);
     let processors = std::thread::available_parallelism().map_or(1, usize::from);
-    if let Some(executor) = context.tcp_executor.get().filter(|_| processors <= ONE_THREAD_PROCESSORS_MAX) {
+    let is_small = processors <= ONE_THREAD_PROCESSORS_MAX && context.config.limits.port_threads == 1;
+    if let Some(executor) = context.tcp_executor.get().filter(|_| is_small) {
         server.serve_tcp_appends_on(executor.clone());
     }
     Ok(server)
@@ -129,6 +133,22 @@ impl Service for NodeService {
             // reports an unknown outcome to the client.
             _ => Ok(()),
         }
+    }
+
+    fn append_all(&self, appends: &mut Vec<(Group, AppendReply)>) {
+        let place = match self.context.inputs.try_reserve() {
+            Ok(place) => place,
+            Err(mpsc::error::TrySendError::Full(())) => return,
+            // Dropping the replies reports an unknown outcome.
+            Err(mpsc::error::TrySendError::Closed(())) => return appends.clear(),
+        };
+        let bytes = appends.iter().map(|(group, _)| group.body().len()).sum();
+        let Some(mut charge) = self.context.budget.try_charge(bytes) else { return };
+        let pending = |(group, reply): (Group, AppendReply)| {
+            let pending = PendingAppend::new(ReplyTo::Client(reply), charge.split(group.body().len()));
+            (group, pending)
+        };
+        place.send(Input::Appends(appends.drain(..).map(pending).collect()));
     }
 
     async fn check(&self, group: &Group) -> Result<(), Rejection> {
@@ -165,6 +185,9 @@ impl Service for NodeService {
         let (from, feed) = if let Start::Stream { id, start, .. } = request.start {
             let Opened { from, feed } = streams::feed::open(&self.context, &caller, (id, start), &request).await?;
             (from, ClientFeed::Stream(Box::new(feed)))
+        } else if let Start::Set { set, start } = request.start.clone() {
+            let Opened { from, feed } = streams::set_feed::open(&self.context, &caller, (set, start), &request).await?;
+            (from, ClientFeed::Set(Box::new(feed)))
         } else {
             caller.check_unrestricted("read the whole log")?;
             let Opened { from, feed } = subscriptions::open(&self.context, request).await?;

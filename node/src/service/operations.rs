@@ -8,7 +8,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use graven_net::server::{Caller, ErrorCode, Failure, Role};
-use graven_protocol::{archive, audit, keys, operation, receipts, stream_retention, tokens, topics, work};
+use graven_protocol::partitioner::FindPartitions;
+use graven_protocol::{
+    archive, audit, keys, operation, receipts, stream_retention, tokens, topic_info, topic_work, topics, work,
+};
 
 use super::audit::audited;
 use super::execute::{Change, Execute};
@@ -17,6 +20,7 @@ use crate::refused::Refused;
 
 /// The handler of each client operation, by the name that identifies it on the wire.
 static OPERATIONS: &[Entry] = &[
+    entry::<FindPartitions>(),
     entry::<archive::ArchiveRange>(),
     entry::<audit::ReadAudit>(),
     entry::<audit::RecordEvent>(),
@@ -34,6 +38,14 @@ static OPERATIONS: &[Entry] = &[
     entry::<stream_retention::TrimStream>(),
     entry::<tokens::AddRestrictedToken>(),
     entry::<tokens::TokenScopes>(),
+    entry::<topic_work::CountPartitions>(),
+    entry::<topic_work::CreateTopicCursor>(),
+    entry::<topic_work::DescribeTopicCursor>(),
+    entry::<topic_work::ManageTopicCursor>(),
+    entry::<topic_work::TakeFromTopic>(),
+    entry::<topic_info::DescribeGroups>(),
+    entry::<topic_info::DescribePartitions>(),
+    entry::<topic_info::ListTopics>(),
     entry::<work::DescribeCursors>(),
     entry::<work::FinishWork>(),
     entry::<work::ManageCursor>(),

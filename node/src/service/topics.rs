@@ -5,6 +5,7 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use graven_net::server::{Caller, ErrorCode, Failure};
 use graven_net::tls::Access;
+use graven_protocol::partitioner::{FindPartitions, FoundPartitions};
 use graven_protocol::stream_retention::{CreateStream, StreamChanges, StreamRetention};
 use graven_protocol::streams::StreamAttributes;
 use graven_protocol::topics::{ChangeTopic, CreateTopic};
@@ -62,6 +63,22 @@ impl Execute for ChangeTopic {
     }
 }
 
+impl Execute for FindPartitions {
+    const CHECKS_SCOPE: bool = true;
+
+    async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<Option<FoundPartitions>, Refused> {
+        caller.check_stream(&self.topic, Access::Read)?;
+        read_index(context).await?;
+        let find = move |replica: &Replica| {
+            let topic = replica.streams().named(&self.topic).filter(|topic| !topic.info.is_dropped)?;
+            let (content_type, count) = (topic.info.attributes.content_type.clone(), topic.partitions());
+            let ids = (self.skip..count).map(|number| Some(replica.streams().partition(topic, number)?.info.id));
+            Some(FoundPartitions { id: topic.info.id, content_type, count, ids: ids.collect::<Option<_>>()? })
+        };
+        Ok(look(context, find).await?)
+    }
+}
+
 /// The right to `T` includes `T/1` and `T/failed`, but not their partitions.
 fn check_partitions(caller: &Caller, topic: &str, partitions: u32) -> Result<(), Failure> {
     if partitions > 1 { caller.check_stream(&format!("{topic}/1"), Access::Write) } else { Ok(()) }
@@ -98,6 +115,62 @@ impl Admitted {
         look(&self.node.context, find).await?.ok_or_else(missing)
     }
 
+    /// All partitions of a topic in this node's state, which may be outdated; none without a topic.
+    pub fn all_partitions<'a>(
+        &'a self,
+        topic: &'a str,
+        access: Access,
+    ) -> BoxFuture<'a, Result<Vec<Arc<Stream>>, Failure>> {
+        Box::pin(async move {
+            self.caller.check_stream(topic, access)?;
+            let name = topic.to_owned();
+            let find = move |replica: &Replica| {
+                let Some(topic) = replica.streams().named(&name) else { return Vec::new() };
+                (0..).map_while(|number| replica.streams().partition(topic, number).cloned()).collect()
+            };
+            look(&self.node.context, find).await
+        })
+    }
+
+    /// Looks up several partitions at once, like [`Admitted::cached_partition`]. Returns those that
+    /// exist, with their numbers.
+    pub fn cached_partitions<'a>(
+        &'a self,
+        topic: &'a str,
+        numbers: Vec<u32>,
+        access: Access,
+    ) -> BoxFuture<'a, Result<Vec<(u32, Partition)>, Failure>> {
+        let name = topic.to_owned();
+        let find = move |replica: &Replica| {
+            let Some(topic) = replica.streams().named(&name) else { return Vec::new() };
+            let partition = |number| {
+                let stream = Arc::clone(replica.streams().partition(topic, number)?);
+                Some((number, Partition { stream, topic: Arc::clone(topic) }))
+            };
+            numbers.into_iter().filter(|number| *number < topic.partitions()).filter_map(partition).collect()
+        };
+        Box::pin(async move {
+            self.caller.check_stream(topic, access)?;
+            look(&self.node.context, find).await
+        })
+    }
+
+    /// Follows the rows of partitions that the caller has looked up, for reading their records.
+    pub fn follow_partitions(&self, streams: Vec<Arc<Stream>>) -> BoxFuture<'_, Result<Vec<Following>, Failure>> {
+        Box::pin(async move {
+            let mut all = Vec::new();
+            for page in streams.chunks(PAGE_STREAMS) {
+                let ids: Vec<u64> = page.iter().map(|stream| stream.info.id).collect();
+                let followers = Arc::clone(&self.node.context.stream_followers);
+                let follow = move |replica: &Replica| -> Vec<Following> {
+                    ids.into_iter().map(|id| followers.follow(id, replica.streams().get(id).cloned())).collect()
+                };
+                all.extend(look(&self.node.context, follow).await?);
+            }
+            Ok(all)
+        })
+    }
+
     /// Follows the state of a topic's partition 0, which changes with the topic's settings.
     pub fn follow_topic<'a>(&'a self, partition: &'a Partition) -> BoxFuture<'a, Result<Following, Failure>> {
         Box::pin(async move { follow(&self.node.context, partition.topic.info.id).await })
@@ -106,6 +179,23 @@ impl Admitted {
     /// The offset of the partition's first untrimmed record.
     pub fn first_offset<'a>(&'a self, partition: &'a Partition) -> BoxFuture<'a, Result<u64, Failure>> {
         Box::pin(async move { first_offset(&self.node.context, Arc::clone(&partition.stream)).await })
+    }
+
+    /// The stream of each id, as this node has it; `None` if it is dropped, or the caller may not
+    /// read it.
+    pub fn cached_streams_by_id(&self, ids: Vec<u64>) -> BoxFuture<'_, Result<Vec<Option<Arc<Stream>>>, Failure>> {
+        Box::pin(async move {
+            let is_visible =
+                |it: &Arc<Stream>| !it.info.is_dropped && self.caller.check_stream(&it.info.name, Access::Read).is_ok();
+            let mut all = Vec::new();
+            for page in ids.chunks(PAGE_STREAMS).map(<[u64]>::to_vec) {
+                let find = move |replica: &Replica| -> Vec<Option<Arc<Stream>>> {
+                    page.into_iter().map(|id| replica.streams().get(id).cloned()).collect()
+                };
+                all.extend(look(&self.node.context, find).await?.into_iter().map(|found| found.filter(is_visible)));
+            }
+            Ok(all)
+        })
     }
 
     /// The streams that the caller may read and whose names pass `is_wanted`, as this node has

@@ -4,12 +4,13 @@
 //! the resulting effects and publishes the new state. The thread never waits for the disk, not even
 //! through a page fault: entries for followers are in memory, or are loaded by another thread.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::mpsc::{SyncSender, TrySendError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use graven_frame::Group;
 use graven_net::peer::{Held, PeerEvent, PeerPlane, Refusal, RefusedBy};
 use graven_net::server::{
     Ack, DeferredWake, ForwardedClients, LeaderView, PeerHealth, Rejection as Rejected, SocketHealth,
@@ -18,6 +19,7 @@ use graven_net::task;
 use graven_net::task::boxed;
 use graven_protocol::{FollowerLag, Stage};
 use graven_raft::{NodeId, Role, Tick};
+use graven_replica::id_map::IdMap;
 use graven_replica::membership::Members;
 use graven_replica::replicate::follower_lag::Lag;
 use graven_replica::snapshots::table::SnapshotCatalogue;
@@ -31,6 +33,7 @@ use super::turn;
 use super::turn::TURN_INPUTS;
 use crate::context::NodeContext;
 use crate::context::peer_status::PeerStatus;
+use crate::context::stream_changes::StreamChanges;
 use crate::context::stream_followers::StreamFollowers;
 use crate::errors::Fatal;
 use crate::input::{Input, PendingAppend, ReplyTo};
@@ -117,6 +120,7 @@ pub(crate) struct Channels {
     pub(crate) keys_revision: watch::Sender<u64>,
     pub(crate) lock_changes: watch::Sender<u64>,
     pub(crate) stream_followers: Arc<StreamFollowers>,
+    pub(crate) stream_changes: Arc<StreamChanges>,
     pub(crate) fatal: mpsc::Sender<Fatal>,
     /// Reports the id and new address of a member that answered at an address other than the one in
     /// the log.
@@ -136,7 +140,7 @@ pub(crate) struct Protocol {
     forwarded_clients: ForwardedClients,
     forwarding: ForwardingThread,
     started: Instant,
-    pending: HashMap<RequestId, Pending>,
+    pending: IdMap<Pending>,
     next_request: u64,
     members_version: u64,
     names_version: u64,
@@ -237,7 +241,7 @@ impl Protocol {
             forwarded_clients: context.forwarded_clients.clone(),
             forwarding: ForwardingThread::default(),
             started: context.started,
-            pending: HashMap::new(),
+            pending: IdMap::default(),
             next_request: 0,
             members_version: 0,
             names_version: 0,
@@ -409,11 +413,8 @@ impl Protocol {
         let now = self.now();
         for input in inputs.drain(..) {
             match input {
-                Input::Append(group, pending) => {
-                    let client = pending.reply_to.client();
-                    let request = self.register(Pending::Append(pending));
-                    self.replica.append_of(client, request, group);
-                }
+                Input::Append(group, pending) => self.append(group, pending),
+                Input::Appends(appends) => appends.into_iter().for_each(|(group, pending)| self.append(group, pending)),
                 Input::Request(request) => self.start(now, request),
                 Input::Look(look) => look(&self.replica),
                 Input::SnapshotFetched(id, fetched) => self.replica.snapshot_fetched(now, id, fetched),
@@ -433,6 +434,12 @@ impl Protocol {
         Go::On
     }
 
+    fn append(&mut self, group: Group, pending: PendingAppend) {
+        let client = pending.reply_to.client();
+        let request = self.register(Pending::Append(pending));
+        self.replica.append_of(client, request, group);
+    }
+
     fn start(&mut self, now: Now, request: ReplicaRequest) {
         let ReplicaRequest { start, reply } = request;
         let request = self.register(Pending::Other(reply));
@@ -442,7 +449,7 @@ impl Protocol {
     fn register(&mut self, pending: Pending) -> RequestId {
         self.next_request += 1;
         let request = RequestId(self.next_request);
-        self.pending.insert(request, pending);
+        self.pending.insert(request.0, pending);
         request
     }
 
@@ -494,6 +501,7 @@ impl Protocol {
                 channel.send_if_modified(|published| std::mem::replace(published, number) != number);
             }
             let (changed, streams) = (self.replica.take_changed_streams(), self.replica.streams());
+            self.channels.stream_changes.publish(changed.as_ref(), streams, self.replica.view().next_offset);
             self.channels.stream_followers.publish(changed, |id| streams.get(id).cloned());
             while let Some(effect) = self.replica.poll() {
                 self.carry_out(effect, &mut undone);
@@ -627,7 +635,7 @@ impl Protocol {
     }
 
     fn answer(&mut self, request: RequestId, answer: Result<Answer, Rejection>) {
-        match self.pending.remove(&request) {
+        match self.pending.remove(&request.0) {
             // The receiver is gone if the client has disconnected.
             Some(Pending::Other(reply)) => drop(reply.send(answer)),
             Some(Pending::Append(pending)) => self.answer_append(pending, answer),

@@ -5,8 +5,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use graven_protocol::record_time::NO_TIMESTAMP;
 use graven_protocol::stream_retention::{Keep, StreamChanges, StreamRetention};
-use graven_protocol::streams::{Producer, StreamAttributes, StreamHead, StreamInfo, StreamSource, is_stream_name};
+use graven_protocol::streams::{
+    Producer, ProducerRef, StreamAttributes, StreamHead, StreamHeadRef, StreamInfo, StreamSource, is_stream_name,
+};
 use graven_protocol::topics::Settings;
 
 use super::entry::{Topic, put_text, read_text};
@@ -23,6 +26,8 @@ pub const SOURCES_MAX: usize = 64;
 const ROW_BYTES: usize = 88;
 const LIMIT_BYTES: usize = 12;
 const PRODUCER_BYTES: usize = 12;
+/// The extension flag of a row in a checkpoint that has a highest timestamp.
+const HAS_HIGHEST: u8 = 1;
 
 /// The prefix of a source stream that a fork inherits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -48,6 +53,9 @@ pub struct Stream {
     /// link to, oldest first. These are the newest append, number n, and those numbered n with its
     /// lowest set bits cleared.
     places: Vec<(u64, u64)>,
+    /// The highest timestamp in the header of the newest append, if that has one. A fork begins
+    /// with that of its source.
+    pub(super) highest_ms: Option<i64>,
     /// The client that created the stream, whose quota it counts against.
     pub(crate) owner: Owner,
     /// Number of existing forks of this stream.
@@ -95,8 +103,14 @@ impl Stream {
             source: None,
             is_dropped: false,
         };
-        let owner = Owner::default();
-        Stream { name: name.into(), info, groups: 0, places: Vec::new(), owner, forks: 0, rare: None, front: None }
+        let (name, places, owner) = (name.into(), Vec::new(), Owner::default());
+        Stream { name, info, groups: 0, places, highest_ms: None, owner, forks: 0, rare: None, front: None }
+    }
+
+    /// The stream's name, without a copy.
+    #[must_use]
+    pub fn name(&self) -> Arc<str> {
+        Arc::clone(&self.name)
     }
 
     fn rare(&self) -> &Rare {
@@ -252,6 +266,7 @@ impl Stream {
             std::iter::once(Limit { id: source.id, end }).chain(earlier).collect();
         self.info.next_offset = source.next_offset();
         self.info.source = Some(source);
+        self.highest_ms = parent.highest_ms;
         // Enter the source's append at the fork point as append number 0, so that the fork's
         // appends link back into the source.
         self.places.extend((source.place > 0).then_some((0, source.place)));
@@ -270,6 +285,16 @@ impl Stream {
         self.places.last().map_or(0, |(_, place)| *place)
     }
 
+    /// The lower limit of the highest timestamp in the next append's header. A search needs these
+    /// timestamps in ascending order among the untrimmed appends.
+    pub(super) fn timestamp_floor(&self) -> i64 {
+        if self.first_offset() == self.info.next_offset {
+            return NO_TIMESTAMP;
+        }
+        // An append without one counts with the time of its entry, which is at most `used_ms`.
+        self.highest_ms.unwrap_or(self.info.used_ms.cast_signed())
+    }
+
     /// The expiry time in milliseconds since the epoch; `None` if the stream does not expire.
     #[must_use]
     pub fn end_ms(&self) -> Option<u64> {
@@ -281,28 +306,38 @@ impl Stream {
         by_use.into_iter().chain(*expires_ms).min()
     }
 
-    /// Applies an append that starts at the log offset `at`. `sizes` has its number of records,
-    /// their total bytes, and the bytes of the first record.
-    pub(super) fn append(&mut self, head: &StreamHead, sizes: (u32, usize, usize), at: u64, now_ms: u64) {
+    /// The stream after an append that starts at the log offset `at`. `sizes` has its number of
+    /// records, their total bytes, and the bytes of the first record.
+    pub(super) fn appended(
+        &self,
+        head: &StreamHeadRef<'_>,
+        sizes: (u32, usize, usize),
+        at: u64,
+        now_ms: u64,
+    ) -> Stream {
         let (count, bytes, first_bytes) = sizes;
-        if let Some(front) = self.front.as_mut().filter(|front| front.mark.offset == self.info.next_offset) {
+        let groups = self.groups + 1;
+        let linkable = self.places.partition_point(|(number, _)| *number <= groups & (groups - 1));
+        let mut row = Stream {
+            name: Arc::clone(&self.name),
+            info: self.info.clone(),
+            groups,
+            places: [&self.places[..linkable], &[(groups, at + 1)]].concat(),
+            rare: self.rare.clone(),
+            front: self.front.clone(),
+            ..*self
+        };
+        if let Some(front) = row.front.as_mut().filter(|front| front.mark.offset == self.info.next_offset) {
             front.mark = Mark { place: at + 1, timestamp_ms: now_ms, record_bytes: first_bytes as u64, ..front.mark };
         }
-        self.groups += 1;
-        let further = self.groups & (self.groups - 1);
-        while self.places.last().is_some_and(|(number, _)| *number > further) {
-            self.places.pop();
-        }
-        // Avoids spare capacity, because most streams have few appends.
-        self.places.reserve_exact(1);
-        self.places.push((self.groups, at + 1));
-        self.info.next_offset += u64::from(count);
-        self.info.bytes += bytes as u64;
-        self.info.used_ms = now_ms;
-        self.take(head.named_producer(), head.closes);
+        row.info.next_offset += u64::from(count);
+        row.info.bytes += bytes as u64;
+        row.info.used_ms = now_ms;
+        row.take(head.named_producer(), head.closes);
         if !head.order.is_empty() {
-            self.rare.get_or_insert_default().order.clone_from(&head.order);
+            head.order.clone_into(&mut row.rare.get_or_insert_default().order);
         }
+        row
     }
 
     /// The last epoch and sequence number of a producer.
@@ -317,18 +352,19 @@ impl Stream {
     }
 
     /// Stores the producer's latest epoch and sequence number, and closes the stream if `closes`.
-    pub(super) fn take(&mut self, producer: Option<&Producer>, closes: bool) {
+    pub(super) fn take(&mut self, producer: Option<ProducerRef<'_>>, closes: bool) {
         if let Some(producer) = producer {
             let rare = self.rare.get_or_insert_default();
             let producers = Arc::make_mut(rare.producers.get_or_insert_default());
-            if producers.insert(producer.id.clone(), (producer.epoch, producer.sequence)).is_none() {
+            if producers.insert(producer.id.to_owned(), (producer.epoch, producer.sequence)).is_none() {
                 rare.producer_bytes += producer.id.len() + PRODUCER_BYTES;
             }
         }
         if closes && !self.info.is_closed {
             self.info.is_closed = true;
             if let Some(rare) = &mut self.rare {
-                rare.closed_by = producer.cloned();
+                rare.closed_by =
+                    producer.map(|ProducerRef { id, epoch, sequence }| Producer { id: id.into(), epoch, sequence });
             }
         }
     }
@@ -343,7 +379,8 @@ impl Stream {
     }
 
     /// Approximate size in a checkpoint, charged against the stream table's limit. It omits the
-    /// owner and the trim state, so that a trim never fails because the table is full.
+    /// owner, the highest timestamp and the trim state, so that no trim or plain append fails
+    /// because the table is full.
     pub(super) fn cost(&self) -> usize {
         let (info, Rare { order, sources, producer_bytes, closed_by, .. }) = (&self.info, self.rare());
         let texts = info.name.len() + info.attributes.content_type.len() + order.len();
@@ -352,9 +389,9 @@ impl Stream {
     }
 
     /// Bytes that an append with the header `head` would add to this stream's size in a checkpoint.
-    pub(super) fn growth(&self, head: &StreamHead) -> usize {
-        let producer = |producer: &Producer| {
-            let is_new = self.producer(&producer.id).is_none();
+    pub(super) fn growth(&self, head: &StreamHeadRef<'_>) -> usize {
+        let producer = |producer: ProducerRef<'_>| {
+            let is_new = self.producer(producer.id).is_none();
             (producer.id.len() + PRODUCER_BYTES) * (usize::from(is_new) + usize::from(head.closes))
         };
         head.order.len().saturating_sub(self.rare().order.len()) + head.named_producer().map_or(0, producer)
@@ -362,7 +399,7 @@ impl Stream {
 
     /// Encodes the stream for a checkpoint; see `snapshot/FORMAT.md`.
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        let Stream { info, groups, places, owner, forks, front, .. } = self;
+        let Stream { info, groups, places, highest_ms, owner, forks, front, .. } = self;
         let Rare { producers, closed_by, order, sources, topic, .. } = self.rare();
         put_text(&info.name, out);
         put_text(&info.attributes.content_type, out);
@@ -375,6 +412,7 @@ impl Stream {
             owner.is_some(),
             front.is_some(),
             topic.is_some(),
+            highest_ms.is_some(),
         ];
         out.push(flags.iter().rev().fold(0, |flags, flag| flags << 1 | u8::from(*flag)));
         let (ttl, expires) = (info.attributes.ttl_seconds.unwrap_or(0), info.attributes.expires_ms.unwrap_or(0));
@@ -414,14 +452,18 @@ impl Stream {
         if let Some(topic) = topic {
             topic.encode(out);
         }
+        if let Some(highest_ms) = highest_ms {
+            out.push(HAS_HIGHEST);
+            out.extend(highest_ms.to_le_bytes());
+        }
     }
 
     pub(super) fn decode(from: &mut Fields<'_>) -> Option<Stream> {
         let name = read_text(from).filter(|name| is_stream_name(name))?;
         let (content_type, order) = (read_text(from)?, read_text(from)?);
-        let [flags @ 0..128] = *from.bytes(1)?.first_chunk::<1>()? else { return None };
-        let [is_closed, is_dropped, has_closer, is_fork, has_owner, has_front, has_topic] =
-            [1, 2, 4, 8, 16, 32, 64].map(|flag| flags & flag > 0);
+        let flags = *from.bytes(1)?.first()?;
+        let [is_closed, is_dropped, has_closer, is_fork, has_owner, has_front, has_topic, is_extended] =
+            [1, 2, 4, 8, 16, 32, 64, 128].map(|flag| flags & flag > 0);
         let (id, next_offset, bytes) = (from.varint_u64()?, from.varint_u64()?, from.varint_u64()?);
         let (used_ms, ttl, expires) = (from.varint_u64()?, from.varint_u64()?, from.varint_u64()?);
         let (forks, groups) = (u32::try_from(from.varint_u64()?).ok()?, from.varint_u64()?);
@@ -461,9 +503,13 @@ impl Stream {
         let owner = if has_owner { Owner::decode(from)? } else { Owner::default() };
         let front = if has_front { Some(Box::new(Front::decode(from, next_offset)?)) } else { None };
         let topic = if has_topic { Some(Arc::new(Topic::decode(from)?)) } else { None };
+        if is_extended && from.bytes(1)? != [HAS_HIGHEST] {
+            return None;
+        }
+        let highest_ms = if is_extended { Some(from.u64()?.cast_signed()) } else { None };
         let rare =
             Some(Rare { producers, producer_bytes, closed_by, order, sources, topic }).filter(|it| *it != UNUSED);
-        Some(Stream { name, info, groups, places, owner, forks, rare: rare.map(Box::new), front })
+        Some(Stream { name, info, groups, places, highest_ms, owner, forks, rare: rare.map(Box::new), front })
     }
 
     /// Checks whether the stream accepts an append.
@@ -471,13 +517,18 @@ impl Stream {
     /// # Errors
     /// The stream is closed, or the append has the wrong producer sequence or order.
     pub fn judge(&self, head: &StreamHead) -> Result<(), StreamRefusal> {
+        self.judge_borrowed(&head.borrowed())
+    }
+
+    pub(super) fn judge_borrowed(&self, head: &StreamHeadRef<'_>) -> Result<(), StreamRefusal> {
         if self.info.is_closed {
-            let last = |producer: &Producer| self.producer(&producer.id).filter(|(epoch, _)| *epoch == producer.epoch);
+            let last =
+                |producer: ProducerRef<'_>| self.producer(producer.id).filter(|(epoch, _)| *epoch == producer.epoch);
             let repeated = head.named_producer().and_then(|it| last(it).filter(|(_, last)| it.sequence <= *last));
             return Err(repeated.map_or(StreamRefusal::Closed, |(_, sequence)| StreamRefusal::Repeated { sequence }));
         }
         if let Some(producer) = head.named_producer() {
-            let known = self.producer(&producer.id);
+            let known = self.producer(producer.id);
             match known {
                 Some((epoch, _)) if producer.epoch < epoch => return Err(StreamRefusal::OldEpoch { epoch }),
                 Some((epoch, last)) if producer.epoch == epoch && producer.sequence <= last => {
@@ -496,7 +547,7 @@ impl Stream {
                 _ => {}
             }
         }
-        if !head.order.is_empty() && head.order <= self.rare().order {
+        if !head.order.is_empty() && head.order <= self.rare().order.as_str() {
             return Err(StreamRefusal::Order);
         }
         Ok(())
@@ -542,7 +593,9 @@ mod tests {
             let producer = Some(Producer { id: "p".to_owned(), epoch, sequence });
             StreamHead { producer, ..StreamHead::default() }
         };
-        let take = |row: &mut Stream, head: StreamHead| row.judge(&head).map(|()| row.append(&head, (1, 1, 1), 0, 0));
+        let take = |row: &mut Stream, head: StreamHead| {
+            row.judge(&head).map(|()| *row = row.appended(&head.borrowed(), (1, 1, 1), 0, 0))
+        };
         assert_eq!(take(&mut row, head(3, 1)), Err(StreamRefusal::Gap { expected: 0 }));
         assert_eq!(take(&mut row, head(3, 0)), Ok(()));
         assert_eq!(take(&mut row, head(3, 0)), Err(StreamRefusal::Repeated { sequence: 0 }));
