@@ -176,6 +176,7 @@ pub fn client_error(rejection: Rejection) -> Failure {
             "another membership change is in progress; see `graven member list`",
         ),
         Rejection::Change(why) => change_refused(&why),
+        Rejection::Line(line, cause) => client_error(*cause).at_line(line),
         Rejection::Malformed => {
             Failure::refused(ErrorCode::Usage, "the append has no records, or its session or stream is malformed")
         }

@@ -215,6 +215,13 @@ impl Failure {
         self
     }
 
+    /// Names the line of a transaction, counted from 1, that has caused this failure.
+    #[must_use]
+    pub fn at_line(mut self, line: u32) -> Failure {
+        self.message = format!("line {line}: {}", self.message);
+        self.with("line", u64::from(line))
+    }
+
     /// The numeric detail named `key`; `None` if it is absent or is a text.
     #[must_use]
     pub fn number(&self, key: &str) -> Option<u64> {

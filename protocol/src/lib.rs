@@ -41,6 +41,7 @@ pub mod tokens;
 pub mod topic_info;
 pub mod topic_work;
 pub mod topics;
+pub mod transactions;
 mod values;
 pub mod wire;
 pub mod work;
@@ -78,7 +79,8 @@ pub const OLDEST_VERSION: u16 = 1;
 /// | 8 | Kafka topics and groups, the audit log, receipts, the archive |
 /// | 9 | outages and isolation in queues; positions with stream ids; fair audit events |
 /// | | metadata above 64 KiB |
-pub const FEATURE_LEVEL: u32 = 9;
+/// | 10 | [transactions] |
+pub const FEATURE_LEVEL: u32 = 10;
 /// Maximum size of a control message. Most have a few hundred bytes; a report on a cluster of seven
 /// has less than 4 KiB.
 pub const MAX_MESSAGE_BYTES: usize = 64 << 10;

@@ -369,6 +369,8 @@ pub enum Rejection {
     /// Refused: the request is invalid. For example, an append has no records, or has only one of
     /// session and sequence number.
     Malformed,
+    /// Refused: the step of a transaction with this number is refused.
+    Line(u32, Box<Rejection>),
 }
 
 impl Rejection {
@@ -376,6 +378,12 @@ impl Rejection {
     /// needs no variant of its own in [`Rejection`].
     pub fn refused(code: ErrorCode, message: impl Into<String>) -> Rejection {
         Failure::refused(code, message).into()
+    }
+
+    /// This refusal of a transaction's step, as that of the whole transaction.
+    #[must_use]
+    pub fn at_line(self, line: u32) -> Rejection {
+        Rejection::Line(line, Box::new(self))
     }
 }
 

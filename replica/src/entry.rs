@@ -8,6 +8,7 @@ use crate::append::sessions::{Placed, SessionEntry, Sessions, decode_session, se
 use crate::membership::{Members, voids_sessions};
 use crate::streams::table::{excluded_ms, stream_of};
 use crate::tables::Tables;
+use crate::transactions::entry::Stamp;
 
 /// Converts a frame to the entry metadata that the Raft core works with. Also decodes the body, so
 /// that an invalid entry is rejected before it is stored.
@@ -15,7 +16,7 @@ pub(crate) fn entry_of(frame: &Frame) -> Result<Entry, FrameError> {
     let header = frame.header();
     frame.check_groups()?;
     // The tables refuse no records.
-    if header.kind != Kind::Records {
+    if header.kind != Kind::Records || header.has_commands() {
         Tables::check(frame)?;
     }
     let id = LogId { term: Term(header.term), index: Index(header.index) };
@@ -49,6 +50,11 @@ pub(crate) fn members_of(frame: &Frame) -> Result<Option<Members>, FrameError> {
 /// startup.
 pub(crate) fn apply_to_sessions(sessions: &mut Sessions, frame: &Frame) -> Result<(), FrameError> {
     let header = frame.header();
+    if header.has_commands()
+        && let Some(stamp) = Stamp::of(frame)
+    {
+        sessions.append(&stamp.attempt.as_group(), stamp.placed(header));
+    }
     match header.kind {
         Kind::Session => match decode_session(&frame.body().concat())? {
             SessionEntry::Open(tag) => sessions.open_as(header.index, session_id(header.index, tag)),

@@ -49,6 +49,7 @@ pub mod tables;
 pub(crate) mod testing;
 pub mod tokens;
 pub mod topics;
+pub mod transactions;
 pub mod trims;
 pub mod work;
 

@@ -45,7 +45,10 @@ impl Replica {
         let moved = counted + self.propose_commands(now, time_ms, |_| true);
         let mut proposed = moved;
         while self.proposals.is_next_due(&self.ctx, now.tick, proposed, proposed - moved) {
-            proposed += self.propose_one(now);
+            proposed += match self.proposals.next_transaction() {
+                Some((request, queued)) => self.propose_transaction(now, time_ms, request, *queued),
+                None => self.propose_one(now),
+            };
             self.drain_core(now);
         }
         proposed > 0

@@ -68,7 +68,7 @@ impl Replica {
 
     /// Answers an append with an idempotency key while the disk is full. If an earlier attempt is
     /// in the log, the client gets that result instead of a refusal.
-    fn answer_without_room(&self, header: &GroupHeader) -> Result<Answer, Rejection> {
+    pub(crate) fn answer_without_room(&self, header: &GroupHeader) -> Result<Answer, Rejection> {
         // Check key expiry against the log's last timestamp, which does not advance on a full disk.
         let now_ms = self.ctx.log.last().timestamp_ms;
         match self.sessions.judge_at(header, u64::MAX, now_ms) {

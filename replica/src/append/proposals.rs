@@ -24,6 +24,7 @@ use crate::entry::placed;
 use crate::locks::table::Locks;
 use crate::streams::table::{StreamAppend, Streams, stream_of};
 use crate::topics::producers::{Batch, ProducerJudge, Producers};
+use crate::transactions::judge::Queued;
 
 /// Size limit of an entry that batches several appends. It is a quarter of the bytes that may be in
 /// flight to a follower, so that several entries can be pipelined.
@@ -47,11 +48,12 @@ pub(crate) enum Proposal {
     Append(RequestId, Group),
     /// A request for a session with this tag in its id.
     Session(RequestId, u32),
+    Transaction(RequestId, Box<Queued>),
 }
 
 impl Proposal {
     fn request(self) -> RequestId {
-        let (Proposal::Append(request, _) | Proposal::Session(request, _)) = self;
+        let (Proposal::Append(request, _) | Proposal::Session(request, _) | Proposal::Transaction(request, _)) = self;
         request
     }
 }
@@ -65,7 +67,7 @@ pub(crate) struct ProposalQueue {
     /// disk write as the appends.
     pub(crate) commands: Queues,
     group_commit: GroupCommit,
-    key_shares: KeyShares,
+    pub(crate) key_shares: KeyShares,
     pub(crate) window: AppendWindow,
 }
 
@@ -77,6 +79,10 @@ impl ProposalQueue {
                 group.body().len()
             }
             Proposal::Session(..) => 0,
+            Proposal::Transaction(_, queued) => {
+                self.window.arrives(client);
+                queued.transaction.len_bytes()
+            }
         };
         self.queue.push(client, proposal, bytes);
     }
@@ -148,6 +154,13 @@ impl ProposalQueue {
         let tail_max = self.window.limit_for(now, self.queue.ahead()).map_or(most, |limit| limit.min(most));
         let keeps_pace = !ctx.disk.is_backed_up() && ctx.core.free_disks_keep_up();
         ctx.leads() && !writing && ctx.log.tail_bytes() < tail_max && keeps_pace
+    }
+
+    /// Removes the next request if it is a transaction, which gets an entry of its own.
+    pub(crate) fn next_transaction(&mut self) -> Option<(RequestId, Box<Queued>)> {
+        let Proposal::Transaction(..) = self.queue.front()? else { return None };
+        let Proposal::Transaction(request, queued) = self.queue.pop()? else { return None };
+        Some((request, queued))
     }
 
     /// Builds the next entry from queued proposals, with the timestamp `timestamp_ms`. Validates

@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use graven_frame::{Frame, Group, HEADER_BYTES, Header, decode_header};
+use graven_frame::{FEATURE_COMMANDS, Frame, Group, HEADER_BYTES, Header, decode_header};
 use graven_snapshot::body::Pace;
 use graven_wal::{Disk, DiskFile, DiskMap, WriteMode};
 
@@ -84,6 +84,7 @@ impl Frames {
         // Index, term, timestamp and chain value stay those of the entry, because receipts name
         // them.
         let header = Header {
+            required_features: entry.required_features & !FEATURE_COMMANDS,
             base_offset: run[0].0,
             count: run.iter().map(|(_, group)| group.header().count).sum(),
             body_len: body.len() as u32,

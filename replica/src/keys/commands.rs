@@ -14,6 +14,7 @@ use crate::effect::{Answer, Rejection, RequestId};
 use crate::locks::commands::foreign_lease;
 use crate::locks::table::Locks;
 use crate::shares::{Capacity, Submitter, Usage};
+use crate::tables::Tables;
 
 /// No more key changes are added to a log entry once it has this size.
 const ENTRY_BYTES: usize = 256 << 10;
@@ -105,7 +106,7 @@ impl KeyBatch {
     }
 }
 
-fn check(change: &KeyChange) -> Result<(), Rejection> {
+pub(crate) fn check(change: &KeyChange) -> Result<(), Rejection> {
     if is_key(&change.key) && change.value.as_ref().is_none_or(|value| value.len() <= VALUE_BYTES_MAX) {
         return Ok(());
     }
@@ -270,6 +271,18 @@ impl Entry<'_> {
         );
         Err(Failure::refused(ErrorCode::Conflict, message).with("limit", TOTAL_BYTES_MAX as u64).into())
     }
+}
+
+/// Validates the changes of a transaction. Returns the last revision and the command for its entry;
+/// 0 and `None` if no key changes.
+pub(crate) fn judge_alone(
+    tables: &Tables,
+    by: &Submitter,
+    requests: Vec<KeyRequest>,
+) -> Result<(u64, Option<Vec<u8>>), Rejection> {
+    let mut entry = Entry::after(tables.keys.latest());
+    let revision = entry.judge(tables.locks.latest(), by, KeyBatch(requests))?;
+    Ok((revision, (revision > 0).then(|| encode_changes(&entry.changes))))
 }
 
 /// The error for a batch of key changes whose precondition on `key` failed. `revision` is the key's

@@ -81,6 +81,10 @@ impl Directory {
             place += u64::from(count);
             at += len;
         }
+        if header.has_commands() {
+            let section = frame.section();
+            whole.combine(&Hasher::new_with_initial_len(section.crc(), section.len() as u64));
+        }
         appends.sort_unstable_by_key(|append| (append.stream, append.place));
         (whole.finalize() == header.body_crc).then(|| Directory { header, appends: appends.into(), archived: None })
     }

@@ -23,6 +23,7 @@ use crate::snapshots::table::SnapshotCatalogue;
 use crate::streams::table::Streams;
 use crate::tokens::table::Tokens;
 use crate::topics::producers::Producers;
+use crate::transactions::entry::table_commands;
 use crate::trims::table::Trims;
 use crate::work::table::StreamCursors;
 // Former paths.
@@ -93,13 +94,29 @@ impl Tables {
 
     /// Checks that the tables can decode an entry. An entry that fails must not be stored.
     pub(crate) fn check(frame: &Frame) -> Result<(), FrameError> {
+        if frame.header().has_commands() {
+            return table_commands(frame)?.iter().try_for_each(Tables::check);
+        }
         Tables::default().all().into_iter().try_for_each(|table| table.check(frame))
     }
 
     /// Applies a newly appended entry to the tables' uncommitted state. Readers see it only after
     /// [`Tables::pass`].
     pub(crate) fn note(&mut self, frame: &Frame) -> Result<(), FrameError> {
+        if frame.header().has_commands() {
+            return self.note_transaction(frame);
+        }
         self.all_mut().into_iter().try_for_each(|table| table.note(frame))
+    }
+
+    /// Applies a transaction's appends, then each of its commands, all under its index.
+    #[cold]
+    fn note_transaction(&mut self, frame: &Frame) -> Result<(), FrameError> {
+        let commands = table_commands(frame)?;
+        if frame.header().kind == Kind::Records {
+            self.all_mut().into_iter().try_for_each(|table| table.note(frame))?;
+        }
+        commands.iter().try_for_each(|command| self.note(command))
     }
 
     pub(crate) fn truncate(&mut self, index: u64) {

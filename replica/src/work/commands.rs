@@ -175,10 +175,10 @@ pub(super) struct Trial<'a> {
 }
 
 /// A request, the positions of its commands in a [`Trial`], and its answer.
-type Answered = (RequestId, Range<usize>, Result<Answer, Rejection>);
+pub(super) type Answered = (RequestId, Range<usize>, Result<Answer, Rejection>);
 
 impl<'a> Trial<'a> {
-    fn new(leader: &Leader<'a>) -> Trial<'a> {
+    pub(super) fn new(leader: &Leader<'a>) -> Trial<'a> {
         let (tables, isolates) = (leader.tables, leader.ctx.feature_level() >= ISOLATION_LEVEL);
         let latest = tables.stream_cursors.latest();
         Trial {
@@ -212,7 +212,7 @@ impl<'a> Trial<'a> {
         Ok(applied)
     }
 
-    fn into_draft(self, answers: Vec<Answered>) -> Draft {
+    pub(super) fn into_draft(self, answers: Vec<Answered>) -> Draft {
         let Trial { judge, time_ms, touched, counter, commands } = self;
         let (mut draft, latest) = (Draft::default(), judge.room.latest);
         // If any command drew an id from `counter`, log them all, even for cursors that end up

@@ -7,3 +7,4 @@ pub mod table;
 #[cfg(test)]
 mod tests;
 pub mod topic;
+pub(crate) mod transaction;

@@ -61,6 +61,10 @@ impl Frame {
         Frame { header, head: Bytes::copy_from_slice(&head), body }
     }
 
+    pub(crate) fn with_header(header: Header, body: Body) -> Frame {
+        Frame { header, head: Bytes::copy_from_slice(&header.encode()), body }
+    }
+
     /// The decoded header, whose CRC and bounds are already verified.
     #[must_use]
     pub fn header(&self) -> &Header {
@@ -109,7 +113,7 @@ impl Frame {
     }
 
     /// Checks that the lengths in the body are consistent, and that it holds as many records as the
-    /// header says. Entries without records always pass.
+    /// header says. Entries without records or a command section always pass.
     ///
     /// [`Frame::verify`] proves that the frame is as the leader built it; this checks that the
     /// leader built it correctly.
@@ -117,11 +121,14 @@ impl Frame {
     /// # Errors
     /// The first defect.
     pub fn check_groups(&self) -> Result<(), FrameError> {
+        if self.header.has_commands() {
+            self.commands()?;
+        }
         if self.header.kind != Kind::Records {
             return Ok(());
         }
-        let (mut count, mut at, mut place) = (0, 0, Place::default());
-        while at < self.body.len() {
+        let (mut count, mut at, mut place, groups_len) = (0, 0, Place::default(), self.groups_len());
+        while at < groups_len {
             let group = decode_group_header(&self.body, &mut place, at)?;
             let end = RecordCursor::new(place, at, &group).finish(&self.body)?;
             if end.has_large_meta && self.header.required_features & FEATURE_LARGE_META == 0 {
@@ -131,7 +138,9 @@ impl Frame {
             at += group.len as usize;
             count += u64::from(group.count);
         }
-        if count == u64::from(self.header.count) {
+        if at > groups_len {
+            Err(FrameError::Malformed { what: "a group reaches into the command section", at: groups_len })
+        } else if count == u64::from(self.header.count) {
             Ok(())
         } else {
             Err(FrameError::Malformed { what: "groups hold another number of records than the header says", at: 0 })
@@ -182,8 +191,9 @@ impl Frame {
     /// for a control entry. Ends after the first error.
     pub fn group_starts(&self) -> impl Iterator<Item = Result<(GroupHeader, RecordRef<'_>), FrameError>> {
         let (mut at, mut place) = (self.first_group_at(), Place::default());
+        let end = self.groups_len();
         std::iter::from_fn(move || {
-            let start = (at < self.body.len()).then(|| self.group_start(&mut place, at))?;
+            let start = (at < end).then(|| self.group_start(&mut place, at))?;
             at = start.as_ref().map_or(self.body.len(), |(header, _)| at + header.len as usize);
             Some(start)
         })
@@ -236,7 +246,7 @@ impl Iterator for Groups<'_> {
 
     fn next(&mut self) -> Option<Self::Item> {
         let body = &self.frame.body;
-        if self.at >= body.len() {
+        if self.at >= self.frame.groups_len() {
             return None;
         }
         let group = decode_group_header(body, &mut self.place, self.at)
@@ -290,7 +300,7 @@ impl<'a> Records<'a> {
                 self.place = cursor.place();
                 self.cursor = None;
             }
-            if self.at >= body.len() {
+            if self.at >= self.frame.groups_len() {
                 return if self.offset == header.next_offset() || self.frame.header.kind != Kind::Records {
                     Ok(None)
                 } else {

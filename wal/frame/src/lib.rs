@@ -35,11 +35,13 @@ mod body;
 mod frame;
 mod group;
 mod header;
+mod section;
 
 pub use body::{Body, combine_crc};
 pub use frame::{Frame, Groups, Records};
 pub use group::{Group, GroupBuilder, GroupHeader, GroupHeaderSpec, GroupRecords, RecordError, RecordRef};
 pub use header::{Chain, Header, HeaderSpec, Kind, decode_header};
+pub use section::encode_commands;
 
 /// Size of the [`Header`] that begins every log entry, including its CRC.
 pub const HEADER_BYTES: usize = 96;
@@ -66,8 +68,10 @@ pub const MAX_INDEX: u64 = u64::MAX >> 1;
 pub const FORMAT_VERSION: u8 = 1;
 /// The required feature bit of a frame in which metadata may exceed [`MAX_META_BYTES`].
 pub const FEATURE_LARGE_META: u32 = 1;
+/// The required feature bit of a frame that ends with a command section; see [`Frame::commands`].
+pub const FEATURE_COMMANDS: u32 = 2;
 /// The required feature bits that this code supports.
-pub const KNOWN_FEATURES: u32 = FEATURE_LARGE_META;
+pub const KNOWN_FEATURES: u32 = FEATURE_LARGE_META | FEATURE_COMMANDS;
 
 /// Why bytes are not a valid frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

@@ -1,0 +1,269 @@
+//! The leader's part of a transaction: queueing it, judging its steps, and proposing its entry.
+
+use std::collections::HashSet;
+
+use graven_frame::{
+    Body, FEATURE_COMMANDS, FEATURE_LARGE_META, Frame, Group, HEADER_BYTES, HeaderSpec, Kind, MAX_BODY_BYTES,
+    combine_crc, encode_commands,
+};
+use graven_protocol::transactions::TRANSACTIONS_LEVEL;
+use graven_protocol::{ErrorCode, Failure};
+
+use super::entry::{Attempt, Stamp};
+use super::{Effects, Step, Transacted, Transaction};
+use crate::append::idempotency_keys::has_key;
+use crate::append::proposals::Proposal;
+use crate::append::sessions::Verdict;
+use crate::commands::queue::Leader;
+use crate::effect::{Answer, Now, Rejection, RequestId};
+use crate::keys::commands as keys;
+use crate::replica::Replica;
+use crate::shares::Submitter;
+use crate::streams::table::{StreamAppend, stream_of};
+use crate::tables::Tables;
+use crate::tables::table::LogTable as _;
+use crate::trims::retention::timestamp;
+use crate::work::transaction::{self as cursors, CursorSteps};
+
+/// A transaction in the leader's queue.
+#[derive(Debug)]
+pub(crate) struct Queued {
+    client: u64,
+    by: Submitter,
+    pub(crate) transaction: Transaction,
+}
+
+/// A transaction whose conditions hold. Its appends are not admitted yet.
+struct Judged {
+    appends: Vec<(u32, Group)>,
+    commands: Vec<Vec<u8>>,
+    revision: u64,
+}
+
+impl Replica {
+    /// Queues a transaction from `client`, in order with its appends; [`Replica::flush`] proposes
+    /// it. The caller bounds the total size of queued transactions.
+    pub fn transact(&mut self, client: u64, request: RequestId, by: Submitter, transaction: Transaction) {
+        let refusal = self.ctx.refusal().or_else(|| self.ctx.below_level(TRANSACTIONS_LEVEL));
+        match (refusal.map_or_else(|| validate(&transaction.steps), Err), transaction.attempt) {
+            (Ok(()), _) => {
+                let queued = Box::new(Queued { client, by, transaction });
+                self.proposals.push(client, Proposal::Transaction(request, queued));
+            }
+            (Err(Rejection::DiskFull), Some(attempt)) => {
+                let answer = self.answer_without_room(&attempt.as_group()).map(repeated);
+                self.ctx.answer(request, answer);
+            }
+            (Err(rejection), _) => self.ctx.answer(request, Err(rejection)),
+        }
+    }
+
+    /// Proposes the entry of a queued transaction, or refuses it. Returns the entry's size; 0 if
+    /// there is none.
+    pub(crate) fn propose_transaction(&mut self, now: Now, time_ms: u64, request: RequestId, queued: Queued) -> usize {
+        let (last, client) = (self.ctx.log.last(), queued.client);
+        let spec = HeaderSpec {
+            kind: Kind::Cursor,
+            term: self.ctx.core.term().0,
+            index: last.index + 1,
+            base_offset: last.next_offset,
+            count: 0,
+            timestamp_ms: timestamp(&self.ctx, &self.reports, now),
+        };
+        let (frame, answer) = match self.draft_transaction(now, time_ms, spec, queued) {
+            Ok((Some(frame), answer)) => (frame, answer),
+            unlogged => {
+                self.tables.streams.truncate(spec.index);
+                self.ctx.hold_one(now, request, unlogged.map(|(_, answer)| answer));
+                return 0;
+            }
+        };
+        let (header, stamp) = (*frame.header(), Stamp::of(&frame));
+        if let Err(error) = self.propose_frame(now, frame, None) {
+            self.tables.streams.truncate(spec.index);
+            self.ctx.answer(request, Err(self.ctx.not_proposed(&error)));
+            return 0;
+        }
+        if let Some(stamp) = stamp {
+            let group = stamp.attempt.as_group();
+            self.sessions.append(&group, stamp.placed(&header));
+            if has_key(&group) {
+                self.proposals.key_shares.add(client, spec.timestamp_ms);
+            }
+        }
+        self.proposals.proposed(spec.index, (client, header.frame_len()), 1, now.tick);
+        self.stage_timer.closed(spec.index, header.count, now.tick);
+        self.ctx.replies.on_commit(spec.index, request, answer);
+        header.frame_len()
+    }
+
+    /// Judges a transaction. Returns its entry, if it needs one, and its answer. The appends are
+    /// applied to the streams, also if it fails.
+    fn draft_transaction(
+        &mut self,
+        now: Now,
+        time_ms: u64,
+        spec: HeaderSpec,
+        Queued { client, by, transaction }: Queued,
+    ) -> Result<(Option<Frame>, Answer), Rejection> {
+        let (attempt, steps) = (transaction.attempt, transaction.steps.len() as u32);
+        if let Some(attempt) = attempt
+            && let Some(answer) = self.judge_attempt(client, attempt, spec.timestamp_ms)?
+        {
+            return Ok((None, answer));
+        }
+        let Replica { ctx, tables, leases, idle_time, .. } = self;
+        let leader = Leader { ctx, tables, leases, now, time_ms, counts_idle_time: !idle_time.is_uncounted() };
+        let Judged { appends, mut commands, revision } = judge(&leader, &by, transaction)?;
+        commands.splice(..0, attempt.map(|attempt| Stamp { attempt, revision, steps }.encode()));
+        let mut effects = Effects { appended: Vec::with_capacity(appends.len()), revision };
+        if appends.is_empty() && commands.is_empty() {
+            return Ok((None, Answer::of(Transacted::Committed(effects))));
+        }
+        let section = encode_commands(&commands);
+        let bytes = appends.iter().map(|(_, group)| group.body().len()).sum::<usize>() + section.len();
+        if bytes > MAX_BODY_BYTES {
+            return Err(Rejection::refused(ErrorCode::TooLarge, "the transaction does not fit into a log entry"));
+        }
+        if !self.ctx.disk.room().admits(HEADER_BYTES + bytes) {
+            return Err(Rejection::DiskFull);
+        }
+        let (mut spec, mut features, mut chunks, mut crc) = (spec, FEATURE_COMMANDS, Vec::new(), 0);
+        for (line, group) in appends {
+            let admitted = append(&mut self.tables, &group, (self.ctx.feature_level(), spec), &mut effects);
+            let group = admitted.map_err(|cause| cause.at_line(line))?;
+            (spec.kind, spec.count) = (Kind::Records, spec.count + group.header().count);
+            features |= if group.has_large_meta() { FEATURE_LARGE_META } else { 0 };
+            crc = combine_crc(crc, group.crc(), group.body().len());
+            chunks.extend_from_slice(group.body().chunks());
+        }
+        crc = combine_crc(crc, crc32fast::hash(&section), section.len());
+        chunks.push(section);
+        let frame = Frame::seal_requiring(features, spec, self.ctx.log.last().chain, Body::from_chunks(chunks), crc);
+        Ok((Some(frame), Answer::of(Transacted::Committed(effects))))
+    }
+
+    /// The answer to a retry; `None` if the transaction is not in the log.
+    fn judge_attempt(&mut self, client: u64, attempt: Attempt, now_ms: u64) -> Result<Option<Answer>, Rejection> {
+        let group = attempt.as_group();
+        match self.sessions.judge_at(&group, 0, now_ms) {
+            Verdict::Accept if has_key(&group) => {
+                self.proposals.key_shares.check(client, self.sessions.keys().held(now_ms), now_ms)?;
+                Ok(None)
+            }
+            Verdict::Accept => Ok(None),
+            Verdict::Duplicate(placed) => Ok(Some(repeated(Answer::Appended(placed)))),
+            Verdict::Expired => Err(Rejection::SessionExpired),
+            Verdict::Gap { expected } => Err(Rejection::Gap { expected }),
+            Verdict::KeyReused => Err(Rejection::KeyReused),
+            Verdict::TooManyKeys => Err(Rejection::TooManyKeys),
+            Verdict::Conflict { .. } | Verdict::Fenced { .. } => Err(Rejection::Malformed),
+        }
+    }
+}
+
+/// Converts the session table's answer to a retry.
+fn repeated(answer: Answer) -> Answer {
+    match answer {
+        Answer::Appended(placed) if placed.count > 0 => Answer::of(Transacted::Repeated(placed.index)),
+        _ => Answer::of(Transacted::Cancelled),
+    }
+}
+
+/// Validates the steps, as far as that needs no table.
+fn validate(steps: &[(u32, Step)]) -> Result<(), Rejection> {
+    let (mut named_keys, mut named_cursors) = (HashSet::new(), HashSet::new());
+    let twice = |what: &str, name: &str| {
+        let message = format!("the {what} {name:?} is named twice; nothing was changed");
+        Err(Failure::refused(ErrorCode::Usage, message).with(what, name).into())
+    };
+    for (line, step) in steps {
+        let checked = match step {
+            Step::Append(group) => {
+                let header = group.header();
+                let is_plain = header.session.is_none() && header.expected_offset.is_none();
+                if is_plain && stream_of(header.fence).is_some() { Ok(()) } else { Err(Rejection::Malformed) }
+            }
+            Step::Key(request) if !named_keys.insert(&request.change.key) => twice("key", &request.change.key),
+            Step::Key(request) => keys::check(&request.change),
+            Step::Revision { key, .. } if !named_keys.insert(key) => twice("key", key),
+            Step::Revision { key, .. } => keys::check(&crate::keys::table::KeyChange::new(key.clone(), None)),
+            Step::Advance { cursor, .. } | Step::Ack { cursor, .. } if !named_cursors.insert(cursor) => {
+                twice("cursor", &cursor.1)
+            }
+            Step::Advance { cursor, .. } => crate::cursors::commands::check_name(&cursor.1),
+            Step::Ack { cursor, offsets, .. } => cursors::validate_ack(&cursor.1, offsets),
+            Step::Stream { .. } | Step::Lock(_) => Ok(()),
+        };
+        checked.map_err(|cause| cause.at_line(*line))?;
+    }
+    Ok(())
+}
+
+/// Checks all conditions against the tables at the end of the log, and encodes the commands.
+fn judge(leader: &Leader<'_>, by: &Submitter, transaction: Transaction) -> Result<Judged, Rejection> {
+    let Transaction { mut steps, extension, .. } = transaction;
+    let further = extension.map(|extension| extension.judge(leader, &mut steps)).transpose()?.unwrap_or_default();
+    let (tables, mut cursors) = (leader.tables, CursorSteps::new(leader));
+    let (mut appends, mut changes) = (Vec::new(), Vec::new());
+    for (line, step) in steps {
+        let checked = match step {
+            Step::Append(group) => {
+                appends.push((line, group));
+                Ok(())
+            }
+            Step::Stream { id, next_offset } => check_stream(tables, id, next_offset),
+            Step::Key(request) => {
+                let checked = check_revision(tables, &request.change.key, request.expected);
+                changes.push(request);
+                checked
+            }
+            Step::Revision { key, revision } => check_revision(tables, &key, Some(revision)),
+            Step::Advance { cursor, offset, expected, by_admin } => {
+                cursors.advance(by, cursor, (expected, offset), by_admin)
+            }
+            Step::Ack { cursor, hold, offsets } => cursors.ack(by, cursor, hold, offsets),
+            Step::Lock(fence) if tables.locks.latest().is_held(fence) => Ok(()),
+            Step::Lock(_) => Err(Rejection::LockLost),
+        };
+        checked.map_err(|cause| cause.at_line(line))?;
+    }
+    let (revision, changed) = keys::judge_alone(tables, by, changes)?;
+    let commands = changed.into_iter().chain(cursors.into_command()).chain(further).collect();
+    Ok(Judged { appends, commands, revision })
+}
+
+fn check_stream(tables: &Tables, id: u64, expected: Option<u64>) -> Result<(), Rejection> {
+    let stream = tables.streams.latest(id).filter(|it| !it.info.is_dropped).ok_or(Rejection::StreamGone)?;
+    let (name, next_offset) = (&stream.info.name, stream.info.next_offset);
+    let Some(expected) = expected.filter(|expected| *expected != next_offset) else { return Ok(()) };
+    let message = format!("the stream {name:?} ends at offset {next_offset}, not at {expected}; nothing was changed");
+    Err(Failure::refused(ErrorCode::Conflict, message).with("next_offset", next_offset).into())
+}
+
+fn check_revision(tables: &Tables, key: &str, expected: Option<u64>) -> Result<(), Rejection> {
+    let revision = tables.keys.latest().get(key).map_or(0, |found| found.revision);
+    match expected {
+        Some(expected) if expected != revision => Err(keys::conflict(key, revision).into()),
+        _ => Ok(()),
+    }
+}
+
+/// Admits an append to the entry that has `spec` so far, and applies it to its stream. Returns the
+/// group to log.
+fn append(
+    tables: &mut Tables,
+    group: &Group,
+    (level, spec): (u32, HeaderSpec),
+    effects: &mut Effects,
+) -> Result<Group, Rejection> {
+    let Tables { streams, locks, .. } = tables;
+    let first = group.first_record();
+    let meta = first.borrowed_meta();
+    let mut append = StreamAppend::decode(group.header(), &first, &meta).ok_or(Rejection::Malformed)?;
+    let admitted = streams.admit(&mut append, group, locks.latest(), (level, spec.timestamp_ms))?;
+    let offset = streams.latest(append.id).map_or(0, |stream| stream.info.next_offset);
+    effects.appended.push((append.head.name.to_owned(), offset..offset + u64::from(append.count)));
+    streams.append(spec.index, &append, spec.base_offset + u64::from(spec.count), spec.timestamp_ms);
+    Ok(admitted)
+}

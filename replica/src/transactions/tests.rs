@@ -1,0 +1,1 @@
+//! Transactions on a replica with a simulated disk.

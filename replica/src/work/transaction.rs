@@ -1,0 +1,85 @@
+//! The steps of a [transaction](crate::transactions) that change cursors.
+//!
+//! Single requests may be repeated, so they succeed without effect if the cursor has moved on. In a
+//! transaction that would store a late worker's output twice, so these steps fail instead.
+
+use graven_protocol::work::{Report, TAKE_MAX};
+use graven_protocol::{ErrorCode, Failure};
+
+use super::commands::{Trial, missing};
+use super::queue::State;
+use super::table::{CursorChange, CursorCommand, CursorKey};
+use crate::commands::queue::Leader;
+use crate::cursors::commands::check_name;
+use crate::effect::Rejection;
+use crate::shares::Submitter;
+
+/// The changes of cursors in one transaction, which names each cursor at most once.
+pub(crate) struct CursorSteps<'a>(Trial<'a>);
+
+impl<'a> CursorSteps<'a> {
+    pub(crate) fn new(leader: &Leader<'a>) -> CursorSteps<'a> {
+        CursorSteps(Trial::new(leader))
+    }
+
+    /// Moves a cursor to `offset`, unless it is past it or not at `expected`.
+    pub(crate) fn advance(
+        &mut self,
+        by: &Submitter,
+        key: CursorKey,
+        (expected, offset): (Option<u64>, u64),
+        by_admin: bool,
+    ) -> Result<(), Rejection> {
+        let found = self.0.row(&key).map(|row| row.offset());
+        let change = CursorChange::Advance { offset, expected: None, by_admin };
+        let mut command = CursorCommand { key, change, owner: by.owner };
+        self.0.admit(by, &mut command)?;
+        let (name, at) = (&command.key.1, found.unwrap_or(0));
+        let message = match expected {
+            Some(1..) if found.is_none() => return Err(missing(name)),
+            Some(expected) if expected != at => format!("the cursor {name:?} is at offset {at}, not at {expected}"),
+            _ if offset < at => format!("the cursor {name:?} is at offset {at}, and cannot move back to {offset}"),
+            _ => return self.0.run(command).map(drop),
+        };
+        let failure = Failure::refused(ErrorCode::Conflict, format!("{message}; nothing was changed"));
+        Err(failure.with("offset", at).with("next_offset", at).into())
+    }
+
+    /// Acknowledges records, unless one is finished or has another hold.
+    pub(crate) fn ack(
+        &mut self,
+        by: &Submitter,
+        key: CursorKey,
+        hold: u64,
+        offsets: Vec<u64>,
+    ) -> Result<(), Rejection> {
+        let is_held = |offset: &u64| {
+            let found = self.0.row(&key).and_then(|row| row.unfinished.get(offset));
+            found.is_some_and(|it| it.hold == hold && matches!(it.state, State::Held | State::Waiting))
+        };
+        let lost: Vec<u64> = offsets.iter().copied().filter(|offset| !is_held(offset)).collect();
+        let change = CursorChange::Report { hold, offsets, report: Report::Ack };
+        let mut command = CursorCommand { key, change, owner: by.owner };
+        self.0.admit(by, &mut command)?;
+        self.0.run(command)?;
+        if lost.is_empty() {
+            return Ok(());
+        }
+        let lost = lost.iter().map(u64::to_string).collect::<Vec<_>>().join(",");
+        let message = "the records are acknowledged already, or no longer under this hold; nothing was changed";
+        Err(Failure::refused(ErrorCode::Conflict, message).with("offsets", lost).into())
+    }
+
+    /// The command for the transaction's entry; `None` if no cursor changes.
+    pub(crate) fn into_command(self) -> Option<Vec<u8>> {
+        self.0.into_draft(Vec::new()).body
+    }
+}
+
+/// Validates an acknowledgement, as far as that needs no table.
+pub(crate) fn validate_ack(cursor: &str, offsets: &[u64]) -> Result<(), Rejection> {
+    if !(1..=TAKE_MAX).contains(&offsets.len()) {
+        return Err(Rejection::refused(ErrorCode::Usage, format!("an acknowledgement has 1 to {TAKE_MAX} offsets")));
+    }
+    check_name(cursor)
+}
