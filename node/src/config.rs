@@ -132,6 +132,8 @@ pub struct Limits {
     /// Number of threads of the HTTP port, and of the Kafka port, from 1 to 256. The default
     /// depends on the number of processors.
     pub port_threads: usize,
+    /// The longest timeout that a Kafka producer may set for its transactions. The default is 1h.
+    pub transaction_timeout: Duration,
 }
 
 /// `[snapshot]`: when an embedded state machine is saved, and how fast snapshots are transferred. A
@@ -257,6 +259,7 @@ impl NodeConfig {
                 queue_bytes: clamp_usize(raw.limits.queue_bytes.0),
                 connections: raw.limits.connections,
                 port_threads: raw.limits.port_threads.unwrap_or_else(crate::threads::port::default_threads),
+                transaction_timeout: raw.limits.transaction_timeout.0,
             },
             retention: raw.retention.checked().map_err(|why| fail("retention.share", why))?,
             snapshot: SnapshotSection {
@@ -316,6 +319,8 @@ impl NodeConfig {
         }
         range("limits.connections", self.limits.connections as u64, 1, 65_536, plain)?;
         range("limits.port_threads", self.limits.port_threads as u64, 1, 256, plain)?;
+        let timeout = self.limits.transaction_timeout.as_secs();
+        range("limits.transaction_timeout", timeout, 1, 7 * 86_400, |s| format!("{s}s"))?;
         range("snapshot.bytes", self.snapshot.bytes, 64 << 10, u64::MAX >> 1, show_size)?;
         if let Some(entries) = self.snapshot.entries {
             range("snapshot.entries", entries, 1, u64::MAX, plain)?;
@@ -508,6 +513,7 @@ struct RawLimits {
     queue_bytes: Size,
     connections: usize,
     port_threads: Option<usize>,
+    transaction_timeout: Age,
 }
 
 impl Default for RawLimits {
@@ -517,6 +523,8 @@ impl Default for RawLimits {
             queue_bytes: Size(64 << 20),
             connections: 2048,
             port_threads: None,
+            // Flink's default.
+            transaction_timeout: Age(Duration::from_secs(3600)),
         }
     }
 }

@@ -40,7 +40,7 @@ pub use super::service::subscriptions::NodeFeed;
 pub use super::service::token_cache::{Digest, Resource, TokenCache};
 pub use super::service::work::topic::WorkTurn;
 pub use super::service::{Admitted, Again, AppendResults, Appending, LEADER_WAIT, Partition, process_usage};
-use super::service::{ForwardedCallers, cluster_status, keys, locks, stalled_ms, streams, subscriptions, work};
+use super::service::{DiskShares, ForwardedCallers, cluster_status, keys, locks, stalled_ms, streams, subscriptions, work};
 pub use super::threads::port::PortThreads;
 use crate::config::NodeConfig;
 use crate::health;
@@ -54,11 +54,13 @@ pub struct NodeHandle {
     pub(crate) context: Arc<NodeContext>,
     /// The port's append streams to the leader, whose tasks run on the port's threads.
     pub(crate) forwarded: Arc<ForwardedCallers>,
+    /// For staged batches, which do not pass the listener.
+    pub(crate) disk_shares: Arc<DiskShares>,
 }
 
 impl NodeHandle {
     pub(crate) fn new(context: &Arc<NodeContext>) -> NodeHandle {
-        NodeHandle { context: Arc::clone(context), forwarded: Arc::default() }
+        NodeHandle { context: Arc::clone(context), forwarded: Arc::default(), disk_shares: Arc::default() }
     }
 
     /// Lets an authenticated caller make requests.

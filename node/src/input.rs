@@ -44,6 +44,8 @@ pub(crate) enum Input {
     Compared(Vec<Said>),
     /// Whether the log has known damage.
     Damaged(bool),
+    /// The free bytes of the log's file system.
+    FreeBytes(u64),
     /// The state machine has applied up to this index.
     Applied(u64),
     /// Frames read from disk for a follower.

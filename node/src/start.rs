@@ -200,6 +200,7 @@ impl NodeThreads {
             reader: reader.clone(),
             records: replica.record_reader(reader.clone(), wal.disk().clone()),
             archive: ArchiveState::default(),
+            staged: Arc::default(),
             metrics,
             stages: Arc::clone(replica.stages()),
             write_times: Arc::default(),
@@ -248,6 +249,7 @@ impl NodeThreads {
         task::spawn(snapshot_files::keep(Arc::clone(&context), snapshot_files_end));
         task::spawn(snapshot_files::scrub(Arc::downgrade(&context)));
         task::spawn(dead_letters::keep_moving(Arc::downgrade(&context)));
+        task::spawn(service::staged::copy::keep_copying(Arc::downgrade(&context), Arc::clone(&context.staged)));
         task::spawn(retention::keep_trimmed(Arc::downgrade(&context)));
         task::spawn(service::audit::record_authorities(Arc::downgrade(&context), context.tls.watch()));
         if state_machine {

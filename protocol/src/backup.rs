@@ -53,5 +53,5 @@ pub struct BackupHead {
     pub checkpoint_bytes: u64,
 }
 
-/// Maximum size of a checkpoint: a state of 192 MiB and its checksums.
-pub const CHECKPOINT_BYTES_MAX: u64 = 193 << 20;
+/// Maximum size of a checkpoint: a state of 256 MiB and its checksums.
+pub const CHECKPOINT_BYTES_MAX: u64 = 257 << 20;

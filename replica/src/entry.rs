@@ -34,7 +34,7 @@ pub(crate) fn entry_meta(kind: Kind, bytes: usize, membership: Option<Membership
         Kind::Trim => EntryKind::Trim,
         Kind::Session => EntryKind::Session,
         Kind::Snapshot => EntryKind::Snapshot,
-        Kind::Cursor => EntryKind::Cursor,
+        Kind::Cursor | Kind::Staged => EntryKind::Cursor,
     };
     EntryMeta { kind, bytes: u32::try_from(bytes).unwrap_or(u32::MAX), membership }
 }

@@ -16,6 +16,7 @@ use crate::cursors::table::Move;
 use crate::groups::table::{GroupBatch, GroupChange, GroupCommand};
 use crate::membership::history::MemberHistory;
 use crate::snapshots::table::SnapshotCommand;
+use crate::staged::table::IdsEntry;
 use crate::streams::table::Dropped;
 use crate::tables::Tables;
 use crate::tokens::table::TokenCommand;
@@ -75,6 +76,9 @@ impl Journal {
         }
         for entry in tables.stream_cursors.pending_up_to(index) {
             self.note_stream_cursors(tables, entry, now);
+        }
+        for id in tables.transactional_ids.pending_up_to(index).flat_map(IdsEntry::timed_out) {
+            self.write(now, format!("the Kafka transaction of {id:?} was aborted: its timeout has passed"));
         }
     }
 

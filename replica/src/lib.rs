@@ -42,6 +42,7 @@ pub mod replicate;
 pub(crate) mod requests;
 pub mod shares;
 pub mod snapshots;
+pub mod staged;
 pub(crate) mod status;
 pub mod streams;
 pub mod tables;

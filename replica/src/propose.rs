@@ -4,6 +4,7 @@ use graven_frame::Kind;
 use graven_raft::ProposeError;
 
 use crate::append::pending_replies::Ready;
+use crate::append::proposals::Proposal;
 use crate::commands::queue::{Draft, Leader, Queue};
 use crate::context::ControlEntry;
 use crate::effect::{Now, Rejection, RequestId};
@@ -46,8 +47,9 @@ impl Replica {
         let mut proposed = moved;
         while self.proposals.is_next_due(&self.ctx, now.tick, proposed, proposed - moved) {
             proposed += match self.proposals.next_transaction() {
-                Some((request, queued)) => self.propose_transaction(now, time_ms, request, *queued),
-                None => self.propose_one(now),
+                Some(Proposal::Transaction(request, queued)) => self.propose_transaction(now, time_ms, request, *queued),
+                Some(Proposal::Staged(request, queued)) => self.propose_staged(now, time_ms, request, *queued),
+                _ => self.propose_one(now),
             };
             self.drain_core(now);
         }
@@ -75,8 +77,8 @@ impl Replica {
     fn propose_one(&mut self, now: Now) -> usize {
         let timestamp_ms = timestamp(&self.ctx, &self.reports, now);
         let mut draft = {
-            let Tables { streams, locks, producers, .. } = &mut self.tables;
-            let tables = (&mut self.sessions, streams, locks.latest(), producers.latest());
+            let Tables { streams, locks, producers, transactional_ids: ids, .. } = &mut self.tables;
+            let tables = (&mut self.sessions, streams, locks.latest(), producers.latest(), ids.latest());
             self.proposals.next_entry(&self.ctx, tables, now.tick, timestamp_ms)
         };
         let last = self.ctx.log.last();
@@ -170,8 +172,8 @@ impl Replica {
     /// The time of the next expiry from which outages are excluded. `last_ms` is the log's last
     /// timestamp.
     fn next_end(&self, last_ms: u64) -> Option<u64> {
-        let Tables { streams, stream_cursors, .. } = &self.tables;
-        let others = [stream_cursors.latest().groups().next_end(), streams.next_replay_end(last_ms)];
+        let Tables { streams, stream_cursors, transactional_ids: ids, .. } = &self.tables;
+        let others = [stream_cursors.latest().groups().next_end(), streams.next_replay_end(last_ms), ids.latest().next_end()];
         let others = others.into_iter().flatten().filter(|_| self.ctx.feature_level() >= OUTAGE_LEVEL);
         others.chain(streams.next_end()).min()
     }

@@ -40,6 +40,7 @@ use crate::replicate::log_pins::LogPins;
 use crate::replicate::send_entries::{Append, EntrySender};
 use crate::replicate::validate_entries::{Refused, check_append};
 use crate::snapshots::files::{SnapshotFiles, trim_behind_states};
+use crate::staged::deadlines::Deadlines;
 use crate::tables::Tables;
 use crate::trims::retention::{RetentionMarks, timestamp};
 
@@ -59,6 +60,7 @@ pub struct Replica {
     pub(crate) proposals: ProposalQueue,
     pub(crate) leases: LeaseTimers,
     pub(crate) idle_time: IdleTime,
+    pub(crate) deadlines: Deadlines,
     pub(crate) journal: Journal,
     pub(crate) stage_timer: StageTimer,
     /// Frames just received or proposed. The Raft core sees only their metadata, so they wait here
@@ -135,6 +137,7 @@ impl Replica {
             proposals: ProposalQueue::default(),
             leases: LeaseTimers::default(),
             idle_time: IdleTime::default(),
+            deadlines: Deadlines::default(),
             journal: Journal::default(),
             stage_timer: StageTimer::default(),
             stash: VecDeque::new(),
@@ -490,6 +493,7 @@ impl Replica {
             self.pins.forget();
             self.lags.forget();
             self.feature_levels.forget_wait();
+            self.ctx.disk.free_bytes = None;
         } else {
             self.membership_change.growth.forget();
             self.idle_time.begins(self.ctx.log.last().timestamp_ms);
@@ -599,8 +603,8 @@ impl Replica {
     }
 
     /// Proposes one entry that no client request is queued for: the end of a joint membership, a
-    /// higher feature level, the commit of a snapshot or an archive file, or an automatic trim.
-    /// Returns whether there was one.
+    /// higher feature level, the commit of a snapshot or an archive file, an automatic trim, or the
+    /// abort of transactions. Returns whether there was one.
     fn propose_own(&mut self, now: Now) -> bool {
         if let Some(members) = self.membership_change.settled(&self.ctx) {
             let Ok(index) = self.propose_members(now, &members) else { return false };
@@ -623,7 +627,7 @@ impl Replica {
         let trim = trim.or_else(|| self.tables.trim_of_lost(&self.ctx, self.checkpoints.log_begins));
         let trim = trim.or_else(|| trim_behind_states(&self.ctx, &self.reports, &self.tables));
         let trim = trim.or_else(|| self.retention.as_mut()?.next_trim(&self.ctx, &self.reports, &self.tables, now));
-        trim.is_some_and(|entry| self.propose(now, entry).is_ok())
+        trim.or_else(|| self.next_timeouts(now)).is_some_and(|entry| self.propose(now, entry).is_ok())
     }
 
     /// Proposes a membership entry, which takes effect as soon as it is in the log.
@@ -648,6 +652,7 @@ impl Replica {
         self.sessions.commit(at.index);
         self.journal.note(&self.tables, at.index, now.tick);
         self.tables.pass(at.index);
+        self.checkpoints.first_staged = self.tables.transactional_ids.visible().first_needed();
         self.journal.note_streams(self.tables.streams.take_dropped(), ctx.log.last().timestamp_ms, now.tick);
         self.journal.look(now.tick);
         self.snapshot_files.maybe_fetch(ctx, &mut self.reports, &self.tables, now.tick);
@@ -688,7 +693,8 @@ impl Replica {
     /// all records committed on this node.
     ///
     /// They are trimmed or archived: a leader offers a checkpoint only after deleting the entry
-    /// that this node needs next, and it deletes only such records.
+    /// that this node needs next, and it deletes only such records. For the same reason, the
+    /// transactions that are staged there have finished.
     ///
     /// The uncommitted end of the log stays until the checkpoint replaces it. This node has
     /// acknowledged those entries, and its votes depend on them.
@@ -698,6 +704,7 @@ impl Replica {
             return;
         }
         self.checkpoints.needs_no_log_before(self.ctx.log.readable().next_offset);
+        self.checkpoints.finished_up_to = self.ctx.log.readable().index;
     }
 
     fn start_anew(&mut self, now: Now, checkpoint: &Checkpoint, state: State, base: LogId) {

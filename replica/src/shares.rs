@@ -16,7 +16,7 @@ pub(crate) const SHARES_LEVEL: u32 = 7;
 
 /// The client whose quota a table row counts against, as a hash of its name. Clients with the same
 /// hash share one quota. The default value means that nobody is charged.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize)]
 pub struct Owner(u32);
 
 impl Owner {

@@ -8,7 +8,7 @@ use xxhash_rust::xxh3::xxh3_64;
 pub const FORMAT_VERSION: u32 = 1;
 /// Maximum size of the state in a checkpoint. For comparison, a full table of client sessions takes
 /// about 12 MiB.
-pub const STATE_BYTES_MAX: usize = 192 << 20;
+pub const STATE_BYTES_MAX: usize = 256 << 20;
 pub(crate) const HEADER_BYTES: usize = 128;
 const FOOTER_BYTES: usize = 32;
 const CHUNK_BYTES: usize = 1 << 20;

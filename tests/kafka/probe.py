@@ -8,9 +8,6 @@ from wire import one, only
 
 # The intended differences: the results that Kafka may give, and graven's.
 DIFFERENCES = {
-    # graven has no transactions, and says so with UNSUPPORTED_VERSION, which clients do not retry.
-    "transaction coordinator": ({0, 15}, 35),
-    "transactional producer": ({0, 14, 15, 16}, 35),
     # Kafka remembers five batches and calls an older one out of order; graven calls it a duplicate.
     "old repetition": ({45}, 46),
     # Accepting a first sequence other than 0 loses the batch before it, if that is still to be retried.

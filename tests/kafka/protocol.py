@@ -4,6 +4,7 @@ import contextlib
 import time
 
 import admin
+import transactions
 import wire
 from harness import LONG, require
 from probe import Probe, flatten
@@ -48,11 +49,6 @@ def unknown_requests(p):
         connection = wire.leader(p.test, p.topic)
         with contextlib.suppress(ConnectionError):
             p.expect(connection.receive_raw(connection.send_raw(key, version, body)).data, "a closed connection", what)
-
-
-def transactions(p):
-    p.differs("transaction coordinator", p.error("FindCoordinator", key=p.topic, type=1))
-    p.differs("transactional producer", p.error("InitProducerId", transaction=p.topic))
 
 
 def every_version(p):
@@ -479,7 +475,7 @@ def topics(p):
 SCENARIOS = (
     api_versions,
     unknown_requests,
-    transactions,
+    transactions.every_transaction_version,
     every_version,
     missing_topics,
     offsets_out_of_range,

@@ -89,6 +89,19 @@ DeleteRecords 21 0 2 flexible=2
 InitProducerId 22 0 4 flexible=2
   > transaction:s timeout:i=60000 producer:q@3=-1 epoch:h@3=-1
   < throttle:i error:h producer:q epoch:h
+AddPartitionsToTxn 24 0 2
+  > transaction:s producer:q epoch:h topics:[ name:s partitions:i* ]
+  < throttle:i topics:[ name:s partitions:[ index:i error:h ] ]
+AddOffsetsToTxn 25 0 2
+  > transaction:s producer:q epoch:h group:s
+  < throttle:i error:h
+EndTxn 26 0 2
+  > transaction:s producer:q epoch:h commit:b
+  < throttle:i error:h
+TxnOffsetCommit 28 0 3 flexible=3
+  > transaction:s group:s producer:q epoch:h generation:i@3=-1 member:s@3= instance:s@3 topics:[ name:s partitions:[
+    index:i offset:q leader_epoch:i@2=-1 text:s= ] ]
+  < throttle:i topics:[ name:s partitions:[ index:i error:h ] ]
 DescribeConfigs 32 1 4 flexible=4
   > resources:[ type:b=2 name:s keys:s* ] synonyms:b documentation:b@3
   < throttle:i resources:[ error:h message:s type:b name:s configs:[ name:s value:s read_only:b source:b sensitive:b
@@ -266,7 +279,7 @@ def crc32c(data):
 BATCH_HEADER = struct.Struct(">hiqqqhii")
 
 
-def batch(records, producer=-1, epoch=-1, sequence=-1, zipped=False):
+def batch(records, producer=-1, epoch=-1, sequence=-1, zipped=False, transactional=False):
     first_time, body = records[0].time, b""
     for delta, record in enumerate(records):
         headers = varint(len(record.headers)) + b"".join(blob(key) + blob(value) for key, value in record.headers)
@@ -274,7 +287,7 @@ def batch(records, producer=-1, epoch=-1, sequence=-1, zipped=False):
             b"\0" + varint(record.time - first_time) + varint(delta) + blob(record.key) + blob(record.value) + headers
         )
     covered = BATCH_HEADER.pack(
-        zipped,
+        zipped | transactional << 4,
         len(records) - 1,
         first_time,
         max(record.time for record in records),

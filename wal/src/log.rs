@@ -473,9 +473,7 @@ impl<D: Disk> Wal<D> {
     /// Allocates the segments that `frames` need, or fails if the disk is full. Returns, for each
     /// new segment, the position in `frames` at which it begins and its capacity.
     fn admit(&mut self, frames: &[Frame]) -> Result<Vec<(usize, u64)>, AppendError> {
-        // Cursor entries can be as numerous as client records, so they too are barred from the
-        // segment reserved for a full disk.
-        let records = frames.iter().any(|frame| matches!(frame.header().kind, Kind::Records | Kind::Cursor));
+        let records = frames.iter().any(|frame| !frame.header().kind.may_use_reserve());
         let cuts = self.fill().plan(frames, self.options.segment_bytes);
         if !cuts.is_empty() {
             let capacities: Vec<u64> = cuts.iter().map(|(_, capacity)| *capacity).collect();

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 use graven_net::client::Client;
-use graven_node::internals::{STATUS_FIELDS, StatusField};
+use graven_node::internals::{STATUS_FIELDS, StatusField, TRANSACTION_FIELDS};
 use graven_protocol::work::{CursorInfo, DescribeCursors};
 use graven_protocol::{ClusterStatus, FollowerLag, NodeStatus, NodeValue};
 use serde::Serialize;
@@ -169,6 +169,7 @@ fn show(out: &mut Out, status: &ClusterStatus, cursors: &[CursorInfo], global: &
     ];
     let warnings = warnings.into_iter().flat_map(|warning| nodes.iter().filter_map(warning));
     let warnings = warnings.chain(nodes.iter().filter_map(|node| certificate_expires(node, now)));
+    let warnings = warnings.chain(open_transactions(status).map(|(what, _)| what));
     let warnings: String = warnings.map(|warning| warning + "\n").collect();
     let cursors = if cursors.is_empty() { String::new() } else { format!("\n{}", crate::cursors::table(cursors)) };
     out.text(&format!("cluster {id}, leader {leader}\n{}{warnings}{cursors}", table(nodes, STATUS_FIELDS)))
@@ -205,6 +206,22 @@ pub(crate) fn lacks_archive(node: &NodeStatus) -> Option<String> {
         return None;
     };
     Some(format!("{} lacks files of the archive ({files}), and asks the other nodes for them", node.name))
+}
+
+/// Describes Kafka's open transactions at the leader, if there are any. Also returns the age of the
+/// oldest one in milliseconds.
+pub(crate) fn open_transactions(status: &ClusterStatus) -> Option<(String, u64)> {
+    let leader = status.nodes.iter().find(|node| Some(&node.name) == status.leader.as_ref())?;
+    let [count, oldest_ms, bytes, offset] = TRANSACTION_FIELDS.map(|field| match leader.more.get(field) {
+        Some(Some(NodeValue::Number(number))) => Some(*number),
+        _ => None,
+    });
+    let (count, oldest_ms) = (count.filter(|count| *count > 0)?, oldest_ms?);
+    let mut what = format!("open Kafka transactions: {count}, the oldest for {} s", oldest_ms / 1000);
+    if let Some((bytes, offset)) = bytes.zip(offset) {
+        what += &format!("; they have staged {}, and keep the log on disk from offset {offset} on", human_size(bytes));
+    }
+    Some((what, oldest_ms))
 }
 
 /// Warns of a node that has stopped and must not start again.

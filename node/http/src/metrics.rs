@@ -157,6 +157,11 @@ impl NodeMetrics {
         out.gauge("archive_size_bytes", "Bytes in the files of the archive.", files.archive_bytes)?;
         let missing = files.archive_missing;
         out.gauge("archive_missing_files", "Files of the archive that are missing or damaged here.", missing)?;
+        let open = self.node.open_transactions();
+        out.gauge("open_transactions", "Kafka transactions that are not finished.", open.count)?;
+        let oldest = open.oldest_ms as f64 / 1000.0;
+        out.gauge("oldest_transaction_seconds", "Age of the oldest one, which keeps the log after it.", oldest)?;
+        out.gauge("staged_bytes", "Bytes that open transactions have yet to copy to their topics.", open.staged_bytes)?;
         out.gauge("http_streams", "Callers that follow the log over HTTP.", self.followers as u64)?;
         out.counters("http_requests_total", "HTTP requests by status class.", "code", &self.requests)
     }

@@ -64,6 +64,10 @@ const NODE_ALARMS = [
   (node) => node.reachable && (node.behind?.growing_ms >= 10_000 || node.behind?.checkpoints >= 2) && [
     `${node.name} keeps falling behind the leader.`,
     "Its disk or network is too slow. Append more slowly, or find the cause:", "graven doctor"],
+  (node) => node.role === "leader" && node.oldest_transaction_ms >= 15 * 60_000 && [
+    `A Kafka transaction has been open for 15 minutes${known(node.transactions_hold_offset, (offset) =>
+      `, and the log stays on disk from offset ${offset} on`)}.`,
+    "Check its producer. It is aborted at its timeout. To find its id:", "kafka-transactions.sh list"],
   (node) => Date.parse(node.certificate_expires) - (node.clock_ms ?? Date.now()) < 30 * DAY_MS && [
     `The certificate of ${node.name} is valid until ${node.certificate_expires.slice(0, 10)} only.`,
     "Make a new one:", `graven certs node ${node.name} --address HOST --dir DIR`],
@@ -135,6 +139,9 @@ function showFigures(status) {
   setText(byId("term"), known(leader?.term) || "–");
   setText(byId("total"), leader ? count(leader.next_offset - leader.first_offset) : "–");
   setText(byId("log-size"), known(leader?.bytes, size) || "–");
+  byId("transactions").parentElement.hidden = !leader?.open_transactions;
+  setText(byId("transactions"), leader?.open_transactions
+    ? `${count(leader.open_transactions)}, ${size(leader.staged_bytes)} staged` : "–");
   logMeter.draw(byId("chart"));
 }
 

@@ -27,12 +27,3 @@ pub(crate) fn scram_users(from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()>
     to.throttle_since(0).error(&Ok(())).array(users, |to, user| to.string(user).error(&missing).len(0));
     Ok(())
 }
-
-/// `ListTransactions`. The response repeats the states of the filter that Kafka does not know.
-pub(crate) fn transactions(from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
-    let known = "Empty Ongoing PrepareCommit PrepareAbort CompleteCommit CompleteAbort Dead PrepareEpochFence";
-    let mut states = from.values(Reader::string)?;
-    states.retain(|state| known.split(' ').all(|known| known != *state));
-    to.throttle_since(0).i16(0).values(states, |to, state| to.string(state)).len(0);
-    Ok(())
-}

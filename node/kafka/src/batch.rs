@@ -35,8 +35,10 @@ const MAGIC: i8 = 2;
 const CODEC_BITS: i16 = 0b111;
 /// The attribute of a batch whose records all have the time of their append.
 const APPEND_TIME_BIT: i16 = 0b1000;
-/// The attributes of batches within a transaction, and of its markers.
-const TRANSACTION_BITS: i16 = 0b11_0000;
+/// The attribute of a batch within a transaction.
+const TRANSACTION_BIT: i16 = 0b1_0000;
+/// The attribute of the markers that Kafka's brokers write after a transaction.
+const CONTROL_BIT: i16 = 0b10_0000;
 /// Name of the header that shows metadata in another format than Kafka's.
 const META_HEADER: &[u8] = b"graven.meta";
 
@@ -46,6 +48,7 @@ pub(crate) struct Batch<'a> {
     pub(crate) codec: i16,
     base_timestamp: i64,
     pub(crate) producer: Option<Producer>,
+    pub(crate) is_transactional: bool,
     count: i32,
     records: &'a [u8],
 }
@@ -73,8 +76,8 @@ impl<'a> Batch<'a> {
         if crc.cast_unsigned() != crc32c::crc32c(&bytes[CRC_END..]) {
             return Ok(Err(Code::CorruptMessage.because("the checksum of the batch is wrong")));
         }
-        if attributes & TRANSACTION_BITS != 0 {
-            return invalid("transactions are not supported");
+        if attributes & CONTROL_BIT != 0 {
+            return invalid("clients cannot write control batches");
         }
         if count < 1 || last_delta != count - 1 {
             return invalid("the batch is empty, or its offsets do not match its number of records");
@@ -84,7 +87,11 @@ impl<'a> Batch<'a> {
             (Ok(id), Ok(epoch), Ok(sequence)) => Some(Producer::of_kafka(id, epoch, sequence)),
             _ => return invalid("the batch has a producer, but no epoch or sequence number"),
         };
-        Ok(Ok(Batch { codec: attributes & CODEC_BITS, base_timestamp, producer, count, records: from.rest() }))
+        let (codec, is_transactional) = (attributes & CODEC_BITS, attributes & TRANSACTION_BIT != 0);
+        if is_transactional && producer.is_none() {
+            return invalid("the batch is in a transaction, but has no producer");
+        }
+        Ok(Ok(Batch { codec, base_timestamp, producer, is_transactional, count, records: from.rest() }))
     }
 
     /// Upper bound of the memory for the result of [`Batch::into_append`], or `None` if it is

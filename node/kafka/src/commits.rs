@@ -1,13 +1,14 @@
 //! `OffsetCommit`, `OffsetFetch` and `OffsetDelete`. A group's offset in a partition is the cursor
 //! of the group's name in that partition's stream.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use graven_net::tls::{Access, Role};
 use graven_protocol::topics::split_partition;
 use graven_replica::groups::table::{COMMIT_TEXT_BYTES_MAX, Committed, GroupChange};
 
 use super::errors::Code;
+use super::groups::Group;
 use super::membership::read_claim;
 use super::session::{Session, is_topic_name};
 use super::wire::{ByTopic, Decoded, Reader, Writer};
@@ -52,13 +53,40 @@ fn found<'a, T>(topics: &'a Resolved<'_, T>) -> impl Iterator<Item = &'a (u64, T
 pub(crate) async fn commit(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
     let (name, claim) = (from.string()?, read_claim(from, 7)?);
     let _retention_ms = (from.version <= 4).then(|| from.i64()).transpose()?;
-    let topics = from.topics(|from| {
-        let (offset, _leader_epoch) = (from.i64()?, from.since(6, Reader::i32)?);
+    let topics = read_offsets(from, 6)?;
+    let (topics, mut done) = check_offsets(session, name, topics, &|group, now| group.check_commit(claim, now)).await;
+    let offsets = accepted(&topics);
+    if done.is_ok() && !offsets.is_empty() {
+        done = session.service.change_group(name, GroupChange::Commit(offsets)).await.map_err(|it| Code::of_group(&it));
+    }
+    to.throttle_since(3).topics(topics, |to, found| to.code(&found.and(done)));
+    Ok(())
+}
+
+/// Reads the offsets of a commit, which have a leader epoch from `version` on.
+pub(crate) fn read_offsets<'a>(from: &mut Reader<'a>, version: i16) -> Decoded<ByTopic<'a, Committed>> {
+    from.topics(|from| {
+        let (offset, _leader_epoch) = (from.i64()?, from.since(version, Reader::i32)?);
         Ok(Committed { offset, cursor: 0, text: from.nullable_string()?.unwrap_or_default().to_owned() })
-    })?;
+    })
+}
+
+/// The offsets that have passed [`check_offsets`], by the id of their stream.
+pub(crate) fn accepted(topics: &Resolved<'_, Committed>) -> Vec<(u64, Committed)> {
+    found(topics).cloned().collect()
+}
+
+/// Checks each offset of a commit in the group `name`, and the commit as a whole. `check_member`
+/// gets the caller's group and the present time; its verdict holds until the next `await`.
+pub(crate) async fn check_offsets<'a>(
+    session: &Session,
+    name: &str,
+    topics: ByTopic<'a, Committed>,
+    check_member: &(dyn Fn(&mut Group, u64) -> Result<(), Code> + Sync),
+) -> (Resolved<'a, Committed>, Result<(), Code>) {
     let check = || {
         session.with_teams(name, |teams, now| {
-            teams.own(&session.service).check_commit(claim, now)?;
+            check_member(teams.own(&session.service), now)?;
             Ok(teams.rivals(name, &session.service.caller))
         })
     };
@@ -81,12 +109,7 @@ pub(crate) async fn commit(session: &Session, from: &mut Reader<'_>, to: &mut Wr
             }
         }
     }
-    let (offsets, mut done) = (found(&topics).cloned().collect::<Vec<_>>(), rivals.map(drop));
-    if done.is_ok() && !offsets.is_empty() {
-        done = session.service.change_group(name, GroupChange::Commit(offsets)).await.map_err(|it| Code::of_group(&it));
-    }
-    to.throttle_since(3).topics(topics, |to, found| to.code(&found.and(done)));
-    Ok(())
+    (topics, rivals.map(drop))
 }
 
 /// The topics and partitions in which a group has committed, as far as the caller may see them, and
@@ -112,27 +135,38 @@ pub(crate) async fn fetch(session: &Session, from: &mut Reader<'_>, to: &mut Wri
         let name = from.string()?;
         Ok((name, from.nullable_array(|from| Ok((from.string()?, from.values(|from| Ok((from.i32()?, ())))?)))?))
     }
-    // Without transactions all offsets are stable, so `require_stable` is not read.
     to.throttle_since(3);
     let Some(mut groups) = from.since(8, |from| from.array(read_group))? else {
         let (name, asked) = read_group(from)?;
-        write_offsets(session, name, asked, to).await;
+        write_offsets(session, (name, asked), read_stability(from)?, to).await;
         return Ok(());
     };
+    let stability = read_stability(from)?;
     // Repetitions would let a small request cause a huge response.
     let mut seen = HashSet::new();
     groups.retain(|(name, _)| seen.insert(*name));
     to.len(groups.len() as i32);
     for (name, asked) in groups {
-        write_offsets(session, name, asked, to.string(name)).await;
+        write_offsets(session, (name, asked), stability, to.string(name)).await;
         to.no_tags();
     }
     Ok(())
 }
 
+/// Whether a client accepts an offset that an open transaction may replace.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Stability {
+    Any,
+    Required,
+}
+
+fn read_stability(from: &mut Reader<'_>) -> Decoded<Stability> {
+    Ok(if from.since(7, Reader::bool)? == Some(true) { Stability::Required } else { Stability::Any })
+}
+
 /// Writes the offsets of one group in the `asked` partitions, or in all, and the group's error
 /// code.
-async fn write_offsets(session: &Session, name: &str, asked: Option<ByTopic<'_, ()>>, to: &mut Writer) {
+async fn write_offsets(session: &Session, (name, asked): (&str, Option<ByTopic<'_, ()>>), stability: Stability, to: &mut Writer) {
     // The rights to offsets are those to their topics, whoever the group's members are.
     let mut failed = session.with_teams(name, |_, _| Ok(())).err();
     let mut all = BTreeMap::new();
@@ -148,10 +182,10 @@ async fn write_offsets(session: &Session, name: &str, asked: Option<ByTopic<'_, 
     asked.iter_mut().for_each(|(topic, numbers)| numbers.retain(|(number, ())| seen.insert((*topic, *number))));
     let mut topics = resolve(session, name, asked, failed).await;
     let (group, ids) = (name.to_owned(), found(&topics).map(|(id, ())| *id).collect::<Vec<_>>());
-    let mut offsets = BTreeMap::new();
+    let (mut offsets, mut unstable) = (BTreeMap::new(), BTreeSet::new());
     if failed.is_none() {
         match session.port.node.group_offsets(group, ids).await {
-            Ok(read) => offsets = read,
+            Ok(read) => (offsets, unstable) = read,
             Err(failure) => failed = Some(Code::of_group(&failure)),
         }
     }
@@ -159,7 +193,9 @@ async fn write_offsets(session: &Session, name: &str, asked: Option<ByTopic<'_, 
         topics.clear();
     }
     let done = failed.map_or(Ok(()), Err);
+    let is_unstable = |(id, ()): &(u64, ())| stability == Stability::Required && unstable.contains(id);
     to.topics(topics, |to, found| {
+        let found = found.and_then(|it| if is_unstable(&it) { Err(Code::UnstableOffsetCommit) } else { Ok(it) });
         let (offset, text) =
             found.ok().and_then(|(id, ())| offsets.get(&id)).map_or((-1, ""), |(at, text)| (*at, &**text));
         // A missing topic has no offset, which is no error.

@@ -24,14 +24,16 @@ use tokio_rustls::TlsAcceptor;
 use tracing::{debug, info, warn};
 
 use super::apis::{self, Api, Request};
+use super::coordinator::led_term;
+use super::end_order::Accepted;
 use super::fetch::Readers;
 use super::membership::Waiting;
 use super::produce::{Failover, Produced};
 use super::sasl::{Login, Step, too_many_connections};
 use super::session::{KafkaPort, Session};
-use super::wire::{Decoded, Malformed};
+use super::wire::Malformed;
 use super::writers::Writers;
-use super::{absent, commits, configs, group_admin, inspect, membership, metadata, offsets, produce, topics};
+use super::{absent, commits, configs, group_admin, inspect, membership, metadata, offsets, produce, topics, transactions};
 
 /// Accepts connections until the port's runtime ends.
 pub(crate) async fn accept(listener: std::net::TcpListener, port: Arc<KafkaPort>) {
@@ -67,6 +69,7 @@ pub(crate) async fn accept(listener: std::net::TcpListener, port: Arc<KafkaPort>
         if !port.node.config().http.plain && (acceptor.is_none() || credentials.has_changed().unwrap_or(false)) {
             acceptor = credentials.borrow_and_update().https_server().map(TlsAcceptor::from).ok().or(acceptor);
         }
+        let accepted = port.end_order.accept(led_term(&port.node));
         let (port, acceptor) = (Arc::clone(&port), acceptor.clone());
         task::spawn(async move {
             let _open = port.brokers.connection();
@@ -75,7 +78,7 @@ pub(crate) async fn accept(listener: std::net::TcpListener, port: Arc<KafkaPort>
                 biased;
                 () = port.brokers.unfit(), if !is_unfit => return,
                 () = tokio::time::sleep(REDIRECT_TIMEOUT), if is_unfit => return,
-                ended = serve(&port, (&mut stream, address), acceptor, (stranger, is_unfit)) => ended,
+                ended = serve(&port, (&mut stream, address, accepted), acceptor, (stranger, is_unfit)) => ended,
             };
             let is_busy =
                 |cause: &io::Error| matches!(cause.kind(), io::ErrorKind::QuotaExceeded | io::ErrorKind::ResourceBusy);
@@ -109,7 +112,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Socket for S {}
 /// Serves one connection. `stranger` is released when its caller is authenticated.
 async fn serve(
     port: &Arc<KafkaPort>,
-    (stream, address): (&mut TcpStream, SocketAddr),
+    (stream, address, accepted): (&mut TcpStream, SocketAddr, Accepted),
     acceptor: Option<TlsAcceptor>,
     (stranger, is_unfit): (impl Send, bool),
 ) -> io::Result<()> {
@@ -152,8 +155,8 @@ async fn serve(
         drop(counted);
         counted = login.count()?;
     }
-    let session =
-        Session { port: Arc::clone(port), service: Arc::new(port.node.admit(login.caller()?)), address: address.ip() };
+    let service = Arc::new(port.node.admit(login.caller()?));
+    let session = Session { port: Arc::clone(port), service, address: address.ip(), accepted };
     let (writers, failover, readers) = Default::default();
     let mut connection = Connection { link, session, writers, failover, readers };
     let ended = tokio::select! {
@@ -328,13 +331,17 @@ impl Connection<'_> {
     }
 
     /// Writes the response, or returns a request that waits for other members of its group.
-    async fn answer(&mut self, Request { api, client_id, from, to }: &mut Request<'_>) -> Decoded<Option<Waiting>> {
+    async fn answer(&mut self, Request { api, client_id, from, to }: &mut Request<'_>) -> io::Result<Option<Waiting>> {
         let session = &self.session;
         match api {
             Api::Versions => apis::versions(to),
             Api::Metadata => metadata::metadata(session, from, to).await?,
             Api::FindCoordinator => metadata::find_coordinator(session, from, to).await?,
-            Api::InitProducerId => produce::init_producer(session, from, to)?,
+            Api::InitProducerId => transactions::init_producer(session, from, to).await?,
+            Api::AddPartitionsToTxn => transactions::add_partitions(session, from, to).await?,
+            Api::AddOffsetsToTxn => transactions::add_offsets(session, from, to).await?,
+            Api::TxnOffsetCommit => transactions::commit_offsets(session, from, to).await?,
+            Api::EndTxn => transactions::end(session, from, to).await?,
             Api::Fetch => self.readers.fetch(session, from, to).await?,
             Api::ListOffsets => offsets::list(session, from, to).await?,
             Api::DeleteRecords => offsets::delete_records(session, from, to).await?,
@@ -352,9 +359,9 @@ impl Connection<'_> {
             Api::DescribeAcls => absent::acls(to),
             Api::DescribeClientQuotas => absent::quotas(to),
             Api::DescribeUserScramCredentials => absent::scram_users(from, to)?,
-            Api::ListTransactions => absent::transactions(from, to)?,
-            Api::JoinGroup => return membership::join(session, client_id, from).await.map(Some),
-            Api::SyncGroup => return membership::sync(session, from).map(Some),
+            Api::ListTransactions => transactions::list(session, from, to).await?,
+            Api::JoinGroup => return Ok(Some(membership::join(session, client_id, from).await?)),
+            Api::SyncGroup => return Ok(Some(membership::sync(session, from)?)),
             Api::Heartbeat => membership::heartbeat(session, from, to)?,
             Api::LeaveGroup => membership::leave(session, from, to).await?,
             Api::OffsetCommit => commits::commit(session, from, to).await?,
@@ -363,7 +370,7 @@ impl Connection<'_> {
             Api::ListGroups => group_admin::list(session, from, to).await?,
             Api::DescribeGroups => group_admin::describe(session, from, to).await?,
             Api::DeleteGroups => group_admin::delete(session, from, to).await?,
-            Api::Produce | Api::SaslHandshake | Api::SaslAuthenticate => return Err(Malformed),
+            Api::Produce | Api::SaslHandshake | Api::SaslAuthenticate => return Err(Malformed.into()),
         }
         Ok(None)
     }

@@ -138,7 +138,8 @@ impl Session {
     }
 }
 
-fn led_term(node: &NodeHandle) -> Option<u64> {
+/// The term in which this node leads; `None` if it does not.
+pub(crate) fn led_term(node: &NodeHandle) -> Option<u64> {
     let view = node.view().borrow();
     (view.role == graven_raft::Role::Leader).then_some(view.term.0)
 }

@@ -3,6 +3,7 @@
 //! Clients decide by the code alone whether they retry, look for another broker or give up.
 
 use graven_net::server::{ErrorCode, Failure, Outcome};
+use graven_replica::staged::Refusal;
 
 use super::wire::Writer;
 
@@ -48,7 +49,13 @@ pub(crate) enum Code {
     OutOfOrderSequenceNumber = 45,
     DuplicateSequenceNumber = 46,
     InvalidProducerEpoch = 47,
+    InvalidTxnState = 48,
+    InvalidProducerIdMapping = 49,
+    InvalidTransactionTimeout = 50,
+    ConcurrentTransactions = 51,
+    TransactionalIdAuthorizationFailed = 53,
     SecurityDisabled = 54,
+    OperationNotAttempted = 55,
     KafkaStorageError = 56,
     SaslAuthenticationFailed = 58,
     UnknownProducerId = 59,
@@ -56,11 +63,14 @@ pub(crate) enum Code {
     GroupIdNotFound = 69,
     FetchSessionIdNotFound = 70,
     UnsupportedCompressionType = 76,
+    OffsetNotAvailable = 78,
     MemberIdRequired = 79,
     GroupMaxSizeReached = 81,
     FencedInstanceId = 82,
     GroupSubscribedToTopic = 86,
     InvalidRecord = 87,
+    UnstableOffsetCommit = 88,
+    ProducerFenced = 90,
     ResourceNotFound = 91,
     UnknownTopicId = 100,
     MismatchedEndpointType = 114,
@@ -104,10 +114,11 @@ impl Error {
     pub(crate) fn of_append(failure: Failure) -> Error {
         let code = match failure.code {
             _ if failure.outcome == Outcome::Unknown => Code::RequestTimedOut,
+            ErrorCode::Fenced => Code::InvalidProducerEpoch,
+            _ if let Some(code) = Code::of_refusal(&failure) => code,
             ErrorCode::Conflict if failure.number("limit").is_some() => Code::OutOfOrderSequenceNumber,
             ErrorCode::Conflict if failure.number("next_offset").is_some() => Code::DuplicateSequenceNumber,
             ErrorCode::Conflict | ErrorCode::Closed => Code::PolicyViolation,
-            ErrorCode::Fenced => Code::InvalidProducerEpoch,
             ErrorCode::SessionExpired => Code::UnknownProducerId,
             ErrorCode::TooLarge => Code::MessageTooLarge,
             ErrorCode::Usage => Code::InvalidRecord,
@@ -132,6 +143,27 @@ impl Error {
 }
 
 impl Code {
+    /// The error of a request that the state of its transactional id rules out.
+    pub(crate) fn of_refusal(failure: &Failure) -> Option<Code> {
+        Some(match Refusal::of(failure)? {
+            Refusal::Fenced => Code::ProducerFenced,
+            Refusal::UnknownProducer => Code::InvalidProducerIdMapping,
+            Refusal::WrongState => Code::InvalidTxnState,
+            Refusal::Busy => Code::ConcurrentTransactions,
+            Refusal::Foreign => Code::TransactionalIdAuthorizationFailed,
+            Refusal::Rebalanced => Code::CoordinatorLoadInProgress,
+        })
+    }
+
+    /// The error of a request about a transaction. Clients retry the last two codes.
+    pub(crate) fn of_transaction(failure: &Failure) -> Code {
+        Code::of_refusal(failure).unwrap_or(match failure.code {
+            ErrorCode::Forbidden => Code::TransactionalIdAuthorizationFailed,
+            ErrorCode::DiskFull | ErrorCode::Conflict => Code::CoordinatorNotAvailable,
+            _ => Code::NotCoordinator,
+        })
+    }
+
     /// The error of a request about a group.
     pub(crate) fn of_group(failure: &Failure) -> Code {
         match failure.code {

@@ -143,7 +143,7 @@ impl Readers {
                     self.note_deleted((topic.name().to_owned(), *number), wanted.offset);
                 }
                 let (first, end) = reader.as_ref().map_or((-1, -1), |reader| reader.bounds());
-                // Without transactions, the last stable offset is the end, and nothing is aborted.
+                // A stream has only committed records, so its last stable offset is its end.
                 to.i32(*number).code(reader).i64(end).i64(end).since(5, |to| to.i64(first));
                 to.len(if is_read_committed { 0 } else { -1 }).since(11, |to| to.i32(-1));
                 to.bytes(&reader.as_mut().map_or_else(|_| Vec::new(), |reader| reader.take_batch(now)))

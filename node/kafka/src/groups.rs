@@ -426,6 +426,13 @@ impl Group {
         }
     }
 
+    /// Like [`Group::check_commit`], for offsets in a transaction. Its producer may name no member,
+    /// and Java's would end at `REBALANCE_IN_PROGRESS`.
+    pub(crate) fn check_transactional_commit(&mut self, claim: Claim<'_>, now: u64) -> Result<(), Code> {
+        let is_anonymous = claim.generation < 0 && (claim.member.is_empty() || self.members.is_empty());
+        if is_anonymous { Ok(()) } else { self.hear(claim, now) }
+    }
+
     fn hear(&mut self, claim: Claim<'_>, now: u64) -> Result<(), Code> {
         let at = self.find(claim)?;
         if claim.generation != self.generation {

@@ -9,6 +9,7 @@
 //! | settings | [`configs`], [`settings`], [`setting_kinds`] |
 //! | consoles and exporters | [`inspect`], [`absent`] |
 //! | records | [`produce`], [`writers`], [`fetch`], [`offsets`], [`by_time`] |
+//! | transactions | [`transactions`], [`end_order`] |
 //! | members of groups, on the leader | [`groups`], [`teams`], [`coordinator`], [`membership`] |
 //! | offsets and administration of groups | [`commits`], [`group_admin`] |
 //!
@@ -23,6 +24,7 @@ mod commits;
 mod configs;
 mod connection;
 mod coordinator;
+mod end_order;
 mod errors;
 mod fetch;
 mod fill;
@@ -42,6 +44,7 @@ mod settings;
 mod teams;
 mod topic_ids;
 mod topics;
+mod transactions;
 mod wire;
 mod writers;
 

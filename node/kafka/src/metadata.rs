@@ -1,19 +1,23 @@
 //! `Metadata` and `FindCoordinator`: the Raft leader leads every partition and coordinates every
-//! group.
+//! group and transaction.
 
 use std::sync::Arc;
 
 use graven_net::tls::Access;
 use graven_protocol::topics::Settings;
+use graven_replica::staged::STAGED_LEVEL;
 use graven_replica::streams::table::Stream;
 
 use super::brokers::Cluster;
 use super::errors::{Code, Error};
 use super::session::{Lookup, Session, is_internal_name, is_topic_name};
 use super::topic_ids::TopicId;
-use super::topics;
 use super::wire::{Decoded, Reader, Writer};
+use super::{topics, transactions};
 
+/// The kinds of key in `FindCoordinator`.
+const GROUP: i8 = 0;
+const TRANSACTION: i8 = 1;
 /// In place of the operations that a caller may do: "not provided".
 pub(crate) const NO_OPERATIONS: i32 = i32::MIN;
 
@@ -135,13 +139,15 @@ fn write_partition<'a>(to: &'a mut Writer, number: u32, cluster: &Cluster) -> &'
 
 pub(crate) async fn find_coordinator(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
     let _key = (from.version < 4).then(|| from.string()).transpose()?;
-    let is_group = from.since(1, Reader::i8)?.unwrap_or(0) == 0;
+    let kind = from.since(1, Reader::i8)?.unwrap_or(GROUP);
     let keys = from.since(4, |from| from.values(Reader::string))?;
-    let found = if is_group {
+    let found = if kind == GROUP || kind == TRANSACTION && transactions::are_enabled(session) {
         let leader = session.port.brokers.cluster(&session.port.node).await.leader;
         leader.ok_or_else(|| Code::CoordinatorNotAvailable.because("no node with a Kafka port leads"))
+    } else if kind == TRANSACTION {
+        Err(Code::UnsupportedVersion.because(format!("transactions need feature level {STAGED_LEVEL}")))
     } else {
-        Err(Code::UnsupportedVersion.because("graven has no transactions"))
+        Err(Code::UnsupportedVersion.because("graven coordinates only consumer groups and transactions"))
     };
     let (id, host, port) = found.as_ref().map_or((-1, "", -1), |it| (it.id, &*it.host, it.port.into()));
     to.throttle_since(1);

@@ -1,6 +1,7 @@
 //! `ListOffsets` and `DeleteRecords`: the two ends of a partition, and offsets by time.
 
-use std::time::Instant;
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
 
 use graven_net::tls::Access;
 use graven_node::handle::Partition;
@@ -17,22 +18,55 @@ use super::wire::{Decoded, Reader, Writer};
 const LATEST: i64 = -1;
 const EARLIEST: i64 = -2;
 const HIGHEST: i64 = -3;
+/// How long a request for an end waits for the transactions that are staged in its partition.
+const SETTLE_MAX: Duration = Duration::from_secs(5);
+/// Ends the names of the topics from which Kafka Streams restores its state.
+const CHANGELOG_SUFFIX: &str = "-changelog";
+
+/// The answer for a partition.
+#[derive(Debug, Clone, Copy)]
+enum Found {
+    /// A timestamp and an offset.
+    At((i64, i64)),
+    /// The end of the stream with this id, after its open transactions. In Kafka that end includes
+    /// their records, so an application that restores its state up to it sees their outcome.
+    End(u64),
+}
 
 pub(crate) async fn list(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
-    let (_replica, _isolation) = (from.i32()?, from.since(2, Reader::i8)?);
+    let (_replica, reads_uncommitted) = (from.i32()?, from.since(2, Reader::i8)?.unwrap_or(0) == 0);
     let deadline = Instant::now() + by_time::SCAN_TIME_MAX;
-    let (mut topics, mut lookup) = (Vec::new(), session.lookup());
+    let (mut topics, mut lookup, mut awaited) = (Vec::new(), session.lookup(), BTreeMap::new());
     for (name, partitions) in from.topics(|from| from.since(4, Reader::i32).and_then(|_leader_epoch| from.i64()))? {
         let mut found = Vec::new();
         for (number, timestamp) in partitions {
             let find = async {
-                offset_at(session, &lookup.find_current(name, number, Access::Read).await?, timestamp, deadline).await
+                let partition = lookup.find_current(name, number, Access::Read).await?;
+                if timestamp == LATEST && reads_uncommitted {
+                    awaited.insert(partition.stream.info.id, name.ends_with(CHANGELOG_SUFFIX));
+                    return Ok(Found::End(partition.stream.info.id));
+                }
+                offset_at(session, &partition, timestamp, deadline).await.map(Found::At)
             };
             found.push((number, find.await));
         }
         topics.push((name, found));
     }
+    let ends = if awaited.is_empty() {
+        Ok(BTreeMap::new())
+    } else {
+        session.port.node.settled_ends(awaited, (Instant::now() + SETTLE_MAX).into()).await
+    };
+    let unsettled = if to.version >= 5 { Code::OffsetNotAvailable } else { Code::LeaderNotAvailable };
+    let end = |id| {
+        let end = ends.as_ref().map_err(|_| Code::NotLeaderOrFollower)?.get(&id).ok_or(Code::UnknownTopicOrPartition)?;
+        end.map(|end| (-1, end.cast_signed())).ok_or(unsettled)
+    };
     to.throttle_since(2).topics(topics, |to, found| {
+        let found = found.and_then(|found| match found {
+            Found::At(found) => Ok(found),
+            Found::End(id) => end(id),
+        });
         let (timestamp, offset) = found.unwrap_or((-1, -1));
         to.code(&found).i64(timestamp).i64(offset).since(4, |to| to.i32(-1))
     });

@@ -1,7 +1,8 @@
-//! `Produce` and `InitProducerId`. A batch is one append: all of its records are stored, or none.
+//! `Produce`. A batch is one append: all of its records are stored, or none.
 //! Whatever `acks` asks for, an answer means that a majority has synced them.
 //!
-//! The batches of a request go to the log as one unit, and each keeps its own result.
+//! The batches of a request go to the log as one unit, and each keeps its own result. Those of a
+//! transaction are staged, which only the leader does.
 
 use std::collections::VecDeque;
 use std::io;
@@ -85,7 +86,7 @@ struct Unit {
 /// Starts the appends of a produce request. When this returns, they have their places in the queue.
 pub(crate) async fn produce(session: &Session, writers: &mut Writers, request: Request<'_>) -> Decoded<Produced> {
     let Request { mut from, to, .. } = request;
-    let (_transaction, acks, timeout_ms) = (from.nullable_string()?, from.i16()?, from.i32()?);
+    let (transaction, acks, timeout_ms) = (from.nullable_string()?, from.i16()?, from.i32()?);
     let deadline = Instant::now() + Duration::from_millis(timeout_ms.clamp(TIMEOUT_MS_MIN, TIMEOUT_MS_MAX) as u64);
     let (topics, results, units) = Default::default();
     let mut produced =
@@ -108,7 +109,7 @@ pub(crate) async fn produce(session: &Session, writers: &mut Writers, request: R
         }
         produced.topics.push((name.to_owned(), places));
     }
-    produced.start(session, checked).await;
+    produced.start(session, transaction, checked).await;
     Ok(produced)
 }
 
@@ -184,13 +185,18 @@ impl Produced {
     }
 
     /// Decodes the batches and queues them, as one unit unless they are large or memory is short.
-    async fn start(&mut self, session: &Session, checked: Vec<Checked<'_>>) {
+    async fn start(&mut self, session: &Session, transaction: Option<&str>, checked: Vec<Checked<'_>>) {
         let (mut unit, level) = (Unit::default(), session.port.node.members().borrow().feature_level);
+        let transaction = transaction.filter(|_| checked.iter().any(|it| it.batch.is_transactional));
         for Checked { batch, stream, topic, sent } in checked {
+            if batch.is_transactional != transaction.is_some() {
+                self.results[sent.at] = Some(Err(misplaced(transaction)));
+                continue;
+            }
             let bytes = batch.append_bytes().unwrap_or(INFLATED_BYTES_MAX) + APPEND_BYTES;
             if unit.bytes >= UNIT_BYTES || !unit.try_reserve(session, bytes) {
                 // The unit must leave first: the wait may be for the memory that it holds.
-                self.queue(session, std::mem::take(&mut unit));
+                self.queue(session, transaction, std::mem::take(&mut unit)).await;
                 unit.charge = session.port.appends.charge(&session.service.caller.name, bytes).await;
             }
             match decode(session, batch, &stream, &topic) {
@@ -209,17 +215,22 @@ impl Produced {
             // A request may take long to decode, and must not hold up its thread's connections.
             tokio::task::consume_budget().await;
         }
-        self.queue(session, unit);
+        self.queue(session, transaction, unit).await;
     }
 
-    fn queue(&mut self, session: &Session, Unit { groups, sent, bytes, mut charge }: Unit) {
+    async fn queue(&mut self, session: &Session, transaction: Option<&str>, unit: Unit) {
+        let Unit { groups, sent, bytes, mut charge } = unit;
         if groups.is_empty() {
             return;
         }
         if let Some(charge) = &mut charge {
             charge.shrink_to(bytes);
         }
-        self.units.push_back((session.service.start_appends(groups, charge), sent));
+        let appending = match transaction {
+            Some(id) => session.service.start_staging(id, groups, charge).await,
+            None => session.service.start_appends(groups, charge),
+        };
+        self.units.push_back((appending, sent));
     }
 
     /// Waits until all appends have ended, or the request's time is over. Cancel safe.
@@ -288,19 +299,16 @@ impl Failover {
     }
 }
 
-fn late() -> Error {
-    Code::RequestTimedOut.because("the batch was not committed in time, and may still be")
+/// The error of a batch that is not in the transaction of its request, or the reverse.
+fn misplaced(transaction: Option<&str>) -> Error {
+    match transaction {
+        Some(_) => Code::InvalidRecord.because("the other batches of the request are in a transaction"),
+        None => Code::TransactionalIdAuthorizationFailed.because("the request lacks its transactional id"),
+    }
 }
 
-/// Gives an idempotent producer a random id. That needs no log entry, and cannot be guessed.
-pub(crate) fn init_producer(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
-    let id = match from.nullable_string()? {
-        Some(_transaction) => Err(Code::UnsupportedVersion),
-        None if session.service.may_write().is_err() => Err(Code::ClusterAuthorizationFailed),
-        None => Ok((rand::random::<u64>() >> 2).cast_signed()),
-    };
-    to.throttle_since(0).code(&id).i64(id.unwrap_or(-1)).i16(if id.is_ok() { 0 } else { -1 });
-    Ok(())
+fn late() -> Error {
+    Code::RequestTimedOut.because("the batch was not committed in time, and may still be")
 }
 
 /// Bounds of a produce request's timeout. Some clients send 0 with `acks=1`, where Kafka ignores

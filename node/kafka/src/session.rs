@@ -12,6 +12,7 @@ use graven_replica::streams::table::Stream;
 
 use super::brokers::Brokers;
 use super::coordinator::Coordinator;
+use super::end_order::{Accepted, EndOrder};
 use super::errors::{Code, Error};
 use super::inspect::Inspections;
 
@@ -26,6 +27,7 @@ pub(crate) struct KafkaPort {
     pub(crate) tokens: TokenCache,
     pub(crate) brokers: Brokers,
     pub(crate) coordinator: Coordinator,
+    pub(crate) end_order: EndOrder,
     pub(crate) inspections: Inspections,
     /// Authenticated connections.
     pub(crate) connections: Budget,
@@ -46,6 +48,7 @@ impl KafkaPort {
             tokens: TokenCache::default(),
             brokers: Brokers::default(),
             coordinator: Coordinator::default(),
+            end_order: EndOrder::default(),
             inspections: Inspections::default(),
             connections: Budget::new(node.config().limits.connections),
             requests: Budget::new(bytes),
@@ -62,6 +65,7 @@ pub(crate) struct Session {
     pub(crate) port: Arc<KafkaPort>,
     pub(crate) service: Arc<Admitted>,
     pub(crate) address: IpAddr,
+    pub(crate) accepted: Accepted,
 }
 
 /// Looks up the partitions of one request. Asks the leader at most once, when this node lacks one.

@@ -102,6 +102,9 @@ impl Prefix {
         if let Some(frame) = &rest {
             state.push(frame).map_err(source)?;
         }
+        if state.lacks_batches_up_to(base.index) {
+            return Err(refused("a Kafka transaction from before its log was being committed just then".to_owned()));
+        }
         if state.members().is_none() {
             return Err(refused("the cluster did not exist yet".to_owned()));
         }

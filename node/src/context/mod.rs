@@ -8,6 +8,7 @@ pub(crate) mod log_front;
 pub(crate) mod peer_status;
 pub(crate) mod pending_events;
 pub(crate) mod snapshot_readers;
+pub(crate) mod staged_state;
 pub(crate) mod stream_changes;
 pub(crate) mod stream_followers;
 pub(crate) mod topic_waiters;
@@ -38,6 +39,7 @@ use self::log_front::Front;
 use self::peer_status::PeerStatus;
 use self::pending_events::PendingEvents;
 use self::snapshot_readers::SnapshotReaders;
+use self::staged_state::StagedState;
 use self::stream_changes::StreamChanges;
 use self::stream_followers::StreamFollowers;
 use self::topic_waiters::TopicWaiters;
@@ -63,6 +65,7 @@ pub(crate) struct NodeContext {
     /// Reads records by offset, also from the archive.
     pub(crate) records: RecordReader,
     pub(crate) archive: ArchiveState,
+    pub(crate) staged: Arc<StagedState>,
     pub(crate) metrics: Metrics,
     /// Latencies of the stages that an append passes through, from arrival to acknowledgement.
     pub(crate) stages: Arc<Stages>,

@@ -45,7 +45,7 @@ impl Admitted {
     /// Appends a batch of records through the leader, without a client session. `again` says which
     /// failures are retried.
     pub async fn append(&self, group: &Group, again: Again) -> Result<Ack, Failure> {
-        let Admitted { node: NodeHandle { context: node, forwarded }, caller } = self;
+        let Admitted { node: NodeHandle { context: node, forwarded, .. }, caller } = self;
         let attempt = |leader| async move {
             match leader {
                 Leader::Here => node.forwarded_clients.append(caller, group).await.map_err(forward::failure),

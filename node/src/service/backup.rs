@@ -9,7 +9,7 @@ use graven_frame::Frame;
 use graven_net::server::{BackupHead, BackupRequest, Caller, ErrorCode, Failure, OpenedBackup};
 use graven_net::task;
 use graven_protocol::archive::ArchiveRange;
-use graven_replica::View;
+use graven_replica::{Replica, View};
 use graven_wal::{ReadError, RealDisk};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
@@ -53,12 +53,13 @@ pub(super) async fn open(
         }
     };
     context.archive.note_backup();
-    let (view, archived) = look(context, |replica| (replica.view(), replica.archive().front)).await?;
+    let state = |replica: &Replica| (replica.view(), replica.archive().front, replica.transactional_ids().first_needed());
+    let (view, archived, first_staged) = look(context, state).await?;
     check(&view)?;
     let for_thread = Arc::clone(context);
     let begun = task::spawn_blocking(move || match first {
         Some(first) => Ok((first, last, Vec::new())),
-        None => begin(&for_thread, &view, archived),
+        None => begin(&for_thread, &view, archived, first_staged),
     });
     let stopping = |_| Failure::refused(ErrorCode::Unavailable, "the node is stopping; ask another one");
     let (first, last, checkpoint) = begun.await.map_err(stopping)??;
@@ -90,8 +91,8 @@ fn check(view: &View) -> Result<(), Failure> {
 
 /// Returns the backup's first and last entry index, and the encoded checkpoint with the state
 /// before the first entry. The checkpoint is empty if the log begins with entry 1. `archived` is
-/// the archive's front.
-fn begin(context: &NodeContext, view: &View, archived: u64) -> Result<(u64, u64, Vec<u8>), Failure> {
+/// the archive's front, and `first_staged` the oldest entry that a transaction still needs.
+fn begin(context: &NodeContext, view: &View, archived: u64, first_staged: Option<u64>) -> Result<(u64, u64, Vec<u8>), Failure> {
     let (base, last) = (context.reader.first_index() - 1, view.readable_index);
     if base == 0 {
         return Ok((1, last, Vec::new()));
@@ -103,7 +104,7 @@ fn begin(context: &NodeContext, view: &View, archived: u64) -> Result<(u64, u64,
         let message = format!("this node cannot read the checkpoint at the start of its log: {cause}; ask another one");
         Failure::refused(ErrorCode::Unavailable, message)
     })?;
-    if let Some(found) = found {
+    if let Some(found) = found.filter(|found| first_staged.is_none_or(|first| found.base.index < first)) {
         return Ok((found.base.index + 1, last, found.encode()));
     }
     let message = "this node has no checkpoint for the start of its log; ask another one";

@@ -3,7 +3,7 @@
 //! The lookups do not check the caller's rights, which depend on a group's topics: the port filters
 //! their results with [`Admitted::check_offsets`].
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
@@ -49,10 +49,16 @@ impl NodeHandle {
         }))
     }
 
-    /// A group's offsets in the streams with these ids. Linearizable.
-    pub fn group_offsets(&self, name: String, streams: Vec<u64>) -> BoxFuture<'_, Result<GroupOffsets, Failure>> {
+    /// A group's offsets in the streams with these ids, and the ids of the streams in which open
+    /// transactions have staged others. Linearizable.
+    pub fn group_offsets(
+        &self,
+        name: String,
+        streams: Vec<u64>,
+    ) -> BoxFuture<'_, Result<(GroupOffsets, BTreeSet<u64>), Failure>> {
         Box::pin(look_linearizable(&self.context, move |replica| {
-            streams.into_iter().filter_map(|id| Some((id, committed(replica, &name, id)?))).collect()
+            let offsets = streams.into_iter().filter_map(|id| Some((id, committed(replica, &name, id)?))).collect();
+            (offsets, replica.transactional_ids().unstable_offsets(&name))
         }))
     }
 }

@@ -30,6 +30,7 @@ mod receipts;
 mod requests;
 mod rights;
 mod snapshots;
+pub(crate) mod staged;
 mod status;
 pub(crate) mod status_fields;
 pub(crate) mod streams;
@@ -56,13 +57,13 @@ use graven_net::server::{
 use graven_raft::Role;
 pub use leader::{Again, LEADER_WAIT};
 pub(crate) use members::change_members;
+pub(crate) use rights::DiskShares;
 pub use status::process_usage;
 pub(crate) use status::stalled_ms;
 use tokio::sync::{Semaphore, mpsc, watch};
 pub use topics::Partition;
 
 use self::lag::{GuardedFeed, LagWatch};
-use self::rights::DiskShares;
 use self::snapshots::Uploads;
 use self::streams::feed::ClientFeed;
 use self::streams::types::StreamTypes;

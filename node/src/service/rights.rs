@@ -11,7 +11,7 @@ use graven_net::server::{Caller, Failure, Request};
 use graven_net::tls::{Access, Scope};
 use graven_protocol::locks::{LockKind, LockName};
 use graven_replica::Replica;
-use graven_replica::shares::Capacity;
+use graven_replica::shares::{Capacity, Submitter};
 use graven_replica::streams::table::Stream;
 use graven_replica::streams::usage::{dead_letters_beside, kept_by};
 
@@ -106,7 +106,7 @@ pub(super) fn streams_of<'a>(
 /// Enforces the disk quota of restricted callers, and caches the result per caller. A caller is
 /// charged for the records that the streams which it may write keep on disk.
 #[derive(Debug, Default)]
-pub(super) struct DiskShares(Mutex<HashMap<Arc<str>, Checked>>);
+pub(crate) struct DiskShares(Mutex<HashMap<Arc<str>, Checked>>);
 
 type Checked = (Instant, Result<(), Failure>);
 
@@ -152,8 +152,11 @@ pub(super) async fn check_dead_letters(context: &NodeContext, source: &Arc<Strea
 async fn check_disk(context: &NodeContext, caller: &Caller) -> Result<(), Failure> {
     let Some((disk, used)) = scarce_disk(context) else { return Ok(()) };
     let (scope, record_bytes_max) = (caller.scope.clone(), context.config.limits.max_record_bytes as u64);
+    let by = Submitter::new(Arc::clone(&caller.name), false);
     let held = move |replica: &Replica| {
-        kept_by(replica.streams(), streams_of(replica, (scope.as_deref(), Access::Write), "", ""), record_bytes_max)
+        let streams = streams_of(replica, (scope.as_deref(), Access::Write), "", "");
+        // Staged batches need their space again at the commit.
+        kept_by(replica.streams(), streams, record_bytes_max) + 2 * replica.transactional_ids().staged_by(&by)
     };
     // `look` fails only while the node shuts down. Pass then: the append will be refused anyway.
     look(context, held).await.map_or(Ok(()), |held| disk.check(&caller.name, used, size(held)))

@@ -40,6 +40,11 @@ const USERS_SHOWN: usize = 50;
 /// The field with the number of archive files that a node lacks, or that are damaged there.
 pub const ARCHIVE_MISSING_FILES: &str = "archive_missing_files";
 
+/// The fields about unfinished Kafka transactions: their number, the age of the oldest one, the
+/// size of their batches, and the offset from which the log is kept for them.
+pub const TRANSACTION_FIELDS: [&str; 4] =
+    ["open_transactions", "oldest_transaction_ms", "staged_bytes", "transactions_hold_offset"];
+
 /// All named status fields, in the order of their columns in `graven status`.
 pub const FIELDS: &[StatusField] = &[
     StatusField {
@@ -109,6 +114,26 @@ pub const FIELDS: &[StatusField] = &[
         name: ARCHIVE_MISSING_FILES,
         heading: None,
         read: |context| Some(NodeValue::Number(context.archive.missing_files())),
+    },
+    StatusField {
+        name: TRANSACTION_FIELDS[0],
+        heading: None,
+        read: |context| Some(NodeValue::Number(context.staged.open().count)),
+    },
+    StatusField {
+        name: TRANSACTION_FIELDS[1],
+        heading: None,
+        read: |context| Some(NodeValue::Number(context.staged.open().oldest_ms)),
+    },
+    StatusField {
+        name: TRANSACTION_FIELDS[2],
+        heading: None,
+        read: |context| Some(NodeValue::Number(context.staged.open().staged_bytes)),
+    },
+    StatusField {
+        name: TRANSACTION_FIELDS[3],
+        heading: None,
+        read: |context| context.staged.open().held_offset.map(NodeValue::Number),
     },
 ];
 

@@ -425,6 +425,7 @@ impl Protocol {
                 Input::CheckpointLost(index) => self.replica.checkpoint_lost(now, index),
                 Input::Compared(said) => self.replica.compared(now, &said),
                 Input::Damaged(damaged) => self.replica.note_damage(now, damaged),
+                Input::FreeBytes(bytes) => self.replica.note_free_bytes(bytes),
                 Input::Applied(index) => self.replica.applied(now, index),
                 Input::Loaded(token, frames) => self.replica.loaded(now, token, frames),
                 Input::StepDown(done) => self.step_down(now, done),

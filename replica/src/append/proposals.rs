@@ -22,6 +22,7 @@ use crate::context::Context;
 use crate::effect::{Answer, Rejection, RequestId};
 use crate::entry::placed;
 use crate::locks::table::Locks;
+use crate::staged::{self, table::TransactionalIds};
 use crate::streams::table::{StreamAppend, Streams, stream_of};
 use crate::topics::producers::{Batch, ProducerJudge, Producers};
 use crate::transactions::judge::Queued;
@@ -42,6 +43,9 @@ const TAIL_BYTES_MAX: usize = 4 << 20;
 /// report itself full has room for one such append, but not for a full tail as well.
 const TAIL_BEFORE_LARGE_BYTES: usize = 64 << 10;
 
+/// The tables that appends are validated against, at the end of the log.
+type AppendTables<'a> = (&'a mut Sessions, &'a mut Streams, &'a Locks, &'a Producers, &'a TransactionalIds);
+
 /// A request that may become part of a log entry.
 #[derive(Debug)]
 pub(crate) enum Proposal {
@@ -49,11 +53,12 @@ pub(crate) enum Proposal {
     /// A request for a session with this tag in its id.
     Session(RequestId, u32),
     Transaction(RequestId, Box<Queued>),
+    Staged(RequestId, Box<staged::judge::Queued>),
 }
 
 impl Proposal {
     fn request(self) -> RequestId {
-        let (Proposal::Append(request, _) | Proposal::Session(request, _) | Proposal::Transaction(request, _)) = self;
+        let (Proposal::Append(request, _) | Proposal::Session(request, _) | Proposal::Transaction(request, _) | Proposal::Staged(request, _)) = self;
         request
     }
 }
@@ -82,6 +87,10 @@ impl ProposalQueue {
             Proposal::Transaction(_, queued) => {
                 self.window.arrives(client);
                 queued.transaction.len_bytes()
+            }
+            Proposal::Staged(_, queued) => {
+                self.window.arrives(client);
+                queued.len_bytes()
             }
         };
         self.queue.push(client, proposal, bytes);
@@ -156,11 +165,10 @@ impl ProposalQueue {
         ctx.leads() && !writing && ctx.log.tail_bytes() < tail_max && keeps_pace
     }
 
-    /// Removes the next request if it is a transaction, which gets an entry of its own.
-    pub(crate) fn next_transaction(&mut self) -> Option<(RequestId, Box<Queued>)> {
-        let Proposal::Transaction(..) = self.queue.front()? else { return None };
-        let Proposal::Transaction(request, queued) = self.queue.pop()? else { return None };
-        Some((request, queued))
+    /// Removes the next request if it is about a transaction, and so gets an entry of its own.
+    pub(crate) fn next_transaction(&mut self) -> Option<Proposal> {
+        let (Proposal::Transaction(..) | Proposal::Staged(..)) = self.queue.front()? else { return None };
+        self.queue.pop()
     }
 
     /// Builds the next entry from queued proposals, with the timestamp `timestamp_ms`. Validates
@@ -169,7 +177,7 @@ impl ProposalQueue {
     pub(crate) fn next_entry(
         &mut self,
         ctx: &Context,
-        tables: (&mut Sessions, &mut Streams, &Locks, &Producers),
+        tables: AppendTables<'_>,
         now: Tick,
         timestamp_ms: u64,
     ) -> Draft {
@@ -203,8 +211,8 @@ impl ProposalQueue {
                 draft.replies.push((request, Answer::SessionOpened { session }));
             }
         } else {
-            let most = self.frame_bytes(now);
-            draft.gather((&mut self.queue, &mut self.key_shares), tables, most, (ctx.disk.room(), ctx.feature_level()));
+            let (most, room) = (self.frame_bytes(now), ctx.disk.room_beside(tables.4.staged_bytes()));
+            draft.gather((&mut self.queue, &mut self.key_shares), tables, most, (room, ctx.feature_level()));
         }
         draft
     }
@@ -262,7 +270,7 @@ impl Draft {
     fn gather(
         &mut self,
         (queue, key_shares): (&mut FairQueue<Proposal>, &mut KeyShares),
-        (sessions, streams, locks, producers): (&mut Sessions, &mut Streams, &Locks, &Producers),
+        (sessions, streams, locks, producers, ids): AppendTables<'_>,
         most: usize,
         (room, level): (FreeSpace, u32),
     ) {
@@ -296,6 +304,9 @@ impl Draft {
                     Err(Rejection::DiskFull)
                 }
                 Verdict::Accept if !is_held(group.header(), locks) => Err(Rejection::LockLost),
+                Verdict::Accept if append.is_some_and(|it| it.head.closes && ids.has_batches_for(it.id)) => {
+                    Err(staged::keeps_open())
+                }
                 Verdict::Accept
                     if has_key(group.header())
                         && let Err(failure) =

@@ -86,9 +86,11 @@ fn may_offer(ctx: &Context, tables: &Tables) -> bool {
     ctx.not_serving().is_none() && !ctx.config.state_machine && ctx.feature_level() >= ARCHIVE_LEVEL && is_settled
 }
 
-/// The reader of a named snapshot needs every record after it.
-fn front_max(tables: &Tables) -> u64 {
-    needed_by_snapshot(tables).map_or(u64::MAX, |(_, offset)| offset)
+/// The reader of a named snapshot needs every record after it. The log is kept for unfinished
+/// transactions, so a step beyond their first staged entry would free no space.
+pub(crate) fn front_max(tables: &Tables) -> u64 {
+    let held = tables.transactional_ids.latest().held_offset().unwrap_or(u64::MAX);
+    needed_by_snapshot(tables).map_or(held, |(_, offset)| offset.min(held))
 }
 
 /// The entry that announces the step of `report`, if this node may still propose it.

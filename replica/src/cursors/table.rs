@@ -26,6 +26,7 @@ use crate::keys::table::changes_keys;
 use crate::locks::table::changes_locks;
 use crate::shares::Owner;
 use crate::snapshots::table::is_name;
+use crate::staged::entry::changes_transactional_ids;
 use crate::streams::table::changes_streams;
 use crate::tables::table::Table;
 use crate::work::table::changes_stream_cursors;
@@ -174,7 +175,7 @@ impl Table for Cursors {
 
     fn command(frame: &Frame) -> Option<Moves> {
         let body = frame.body().concat();
-        let is_other = [changes_keys, changes_locks, changes_streams, changes_stream_cursors, changes_audit]
+        let is_other = [changes_keys, changes_locks, changes_streams, changes_stream_cursors, changes_audit, changes_transactional_ids]
             .iter()
             .any(|is| is(&body));
         if is_other { Some(Moves::default()) } else { decode_moves(&body, frame.header().base_offset) }

@@ -149,6 +149,10 @@ pub(crate) struct Checkpoints {
     pub(crate) first_at_start: u64,
     /// The offset before which this node needs no log, although it knows of no trim up to there.
     unneeded: u64,
+    /// Index of the first staged entry of the oldest unfinished transaction.
+    pub(crate) first_staged: Option<u64>,
+    /// The transactions with a staged entry up to this index have finished at the leader.
+    pub(crate) finished_up_to: u64,
     /// The log's first offset, for readers. It is raised before any segment is released.
     pub(crate) first_offset: Arc<AtomicU64>,
 }
@@ -220,8 +224,8 @@ impl Checkpoints {
     }
 
     /// Compacts the log up to a checkpoint. It keeps the records from `first_offset` on unless they
-    /// are archived, and those from `state_needs` on. `pins` may keep more of the log for followers
-    /// that are catching up.
+    /// are archived, those from `state_needs` on, and the staged entries of unfinished transactions.
+    /// `pins` may keep more of the log for followers that are catching up.
     pub(crate) fn maybe_release(
         &mut self,
         ctx: &mut Context,
@@ -235,6 +239,7 @@ impl Checkpoints {
         // ahead of it. The Raft core would still try to send followers the deleted entries.
         let most = ctx.log.readable().index.min(ctx.applied);
         let trimmed = |kept: &&Kept| kept.next_offset <= needed;
+        let most = self.first_staged.map_or(most, |first| most.min(first.saturating_sub(1).max(self.finished_up_to)));
         let released = self.released;
         let last = |kept: &[Kept], upto: u64| {
             let found = kept.iter().rev().find(|kept| trimmed(kept) && kept.index <= upto);

@@ -3,7 +3,7 @@
 //! A follower accepts only entries that fit on its disk, because a blocked job would also block the
 //! votes and trims queued after it. It drops the first frame that does not fit and all later ones;
 //! the leader sends them again. Entries without records are always accepted, and use reserved
-//! space. The exception is `Cursor` entries, which may be as frequent as appends.
+//! space. The exceptions are `Cursor` and `Staged` entries, which may be as frequent as appends.
 //!
 //! A leader proposes records while a quorum has space, and hands over leadership if its own disk is
 //! full ([`graven_raft::ClusterSpace`]).
@@ -12,7 +12,7 @@
 
 use std::collections::VecDeque;
 
-use graven_frame::{Frame, Kind};
+use graven_frame::Frame;
 use graven_raft::{Index, Message, NodeId, Term};
 use graven_wal::FreeSpace;
 
@@ -55,6 +55,8 @@ pub(crate) struct DiskQueue {
     messages: VecDeque<(u64, NodeId, Message)>,
     pub(crate) is_full: bool,
     room: FreeSpace,
+    /// The file system's free bytes when they were last reported, minus the writes since.
+    pub(crate) free_bytes: Option<u64>,
 }
 
 impl DiskQueue {
@@ -66,6 +68,7 @@ impl DiskQueue {
             messages: VecDeque::new(),
             is_full: false,
             room: FreeSpace::unlimited(),
+            free_bytes: None,
         }
     }
 
@@ -81,6 +84,7 @@ impl DiskQueue {
     pub(crate) fn push_write(&mut self, persist: (Term, Index), first: Option<u64>, bytes: usize) -> u64 {
         self.sequence += 1;
         self.room.reserve(bytes);
+        self.free_bytes = self.free_bytes.map(|free| free.saturating_sub(bytes as u64));
         let job = Job { sequence: self.sequence, persist: Some(persist), first, bytes, after: After::Nothing };
         self.jobs.push_back(job);
         self.sequence
@@ -135,6 +139,20 @@ impl DiskQueue {
         self.room
     }
 
+    /// Sets the file system's free bytes to the measured `bytes`, minus what the queued jobs will
+    /// write.
+    pub(crate) fn set_free_bytes(&mut self, bytes: u64) {
+        self.free_bytes = Some(bytes.saturating_sub(self.jobs.iter().map(|job| job.bytes as u64).sum()));
+    }
+
+    /// Like [`DiskQueue::room`], but keeps `promised` bytes of the file system free.
+    pub(crate) fn room_beside(&self, promised: u64) -> FreeSpace {
+        match self.free_bytes {
+            Some(free) if promised > 0 => self.room.with_largest_segment(free.saturating_sub(promised)),
+            _ => self.room,
+        }
+    }
+
     pub(crate) fn is_writing(&self) -> bool {
         self.jobs.iter().any(|job| job.first.is_some())
     }
@@ -153,8 +171,7 @@ impl DiskQueue {
             header.index <= log.last().index && held
         };
         let refused = |frame: &Frame| {
-            let fits =
-                room.reserve(frame.encoded_len()) || !matches!(frame.header().kind, Kind::Records | Kind::Cursor);
+            let fits = room.reserve(frame.encoded_len()) || frame.header().kind.may_use_reserve();
             self.is_backed_up() || !fits
         };
         let new = frames.iter().position(|frame| !is_held(frame)).unwrap_or(frames.len());

@@ -1,18 +1,18 @@
 //! Requests to change [consumer groups](super::table), and expiry of idle ones.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 
 use graven_protocol::ErrorCode;
 use graven_protocol::topics::KAFKA_LEVEL;
 
 use super::table::{
-    COMMIT_TEXT_BYTES_MAX, ConsumerGroup, GROUP_NAME_BYTES_MAX, GroupBatch, GroupChange, GroupCommand,
+    COMMIT_TEXT_BYTES_MAX, Committed, ConsumerGroup, GROUP_NAME_BYTES_MAX, GroupBatch, GroupChange, GroupCommand,
     MEMBERS_BYTES_MAX,
 };
 use crate::commands::queue::{Command, Draft, Leader, Queue, Waiting};
 use crate::effect::{Answer, Rejection, RequestId};
 use crate::idle_time::OUTAGE_LEVEL;
-use crate::shares::Submitter;
+use crate::shares::{Owner, Submitter};
 use crate::tables::Tables;
 use crate::work::commands::Room;
 use crate::work::table::CURSOR_BYTES;
@@ -119,6 +119,34 @@ impl Queue for GroupQueue {
     }
 }
 
+/// Checks that a commit of `offsets` by the client `by` would be accepted now.
+pub(crate) fn check_commit(
+    tables: &Tables,
+    by: &Submitter,
+    name: &str,
+    offsets: Vec<(u64, Committed)>,
+) -> Result<(), Rejection> {
+    let latest = tables.stream_cursors.latest();
+    let growth = growth(tables, &mut GroupCommand::new(name.to_owned(), GroupChange::Commit(offsets)))?;
+    Room::new(latest).take(by, latest.groups().get(name).map_or(by.owner, |it| it.owner), growth.unwrap_or(0))
+}
+
+/// The command for offsets that have passed [`check_commit`] earlier, and can no longer be refused.
+/// It leaves out dropped streams, and cursors that have become work queues.
+pub(crate) fn commit_unchecked(
+    tables: &Tables,
+    owner: Owner,
+    name: &str,
+    offsets: &BTreeMap<u64, Committed>,
+) -> GroupCommand {
+    let placed = |(&id, committed): (&u64, &Committed)| {
+        let end = tables.streams.latest(id).filter(|stream| !stream.info.is_dropped)?.info.next_offset;
+        let is_queue = tables.stream_cursors.latest().get(&(id, name.to_owned())).is_some_and(|it| it.has_workers);
+        (!is_queue).then(|| (id, Committed { cursor: committed.cursor_within(end), ..committed.clone() }))
+    };
+    GroupCommand { name: name.to_owned(), change: GroupChange::Commit(offsets.iter().filter_map(placed).collect()), owner }
+}
+
 /// Validates a command, and fills in the positions of cursors. Returns the bytes that it adds to
 /// the table; `None` if it changes nothing.
 fn growth(tables: &Tables, command: &mut GroupCommand) -> Result<Option<usize>, Rejection> {
@@ -136,7 +164,7 @@ fn growth(tables: &Tables, command: &mut GroupCommand) -> Result<Option<usize>, 
             offsets.retain(|(id, _)| tables.streams.latest(*id).is_some_and(|stream| !stream.info.is_dropped));
             for (id, committed) in offsets {
                 let end = tables.streams.latest(*id).map_or(0, |stream| stream.info.next_offset);
-                committed.cursor = u64::try_from(committed.offset).unwrap_or(0).min(end);
+                committed.cursor = committed.cursor_within(end);
                 let cursor = cursors.get(&(*id, name.clone()));
                 if cursor.is_some_and(|cursor| cursor.has_workers) {
                     return Err(Rejection::refused(

@@ -108,6 +108,11 @@ impl ConsumerGroup {
 }
 
 impl Committed {
+    /// The nearest offset within a stream that ends at `end`.
+    pub(crate) fn cursor_within(&self, end: u64) -> u64 {
+        u64::try_from(self.offset).unwrap_or(0).min(end)
+    }
+
     /// Includes the group's name, because it may be longer than that of an ordinary cursor.
     pub(crate) fn cost(&self, group: &str) -> usize {
         FIXED_BYTES + group.len() + self.text.len()

@@ -22,6 +22,8 @@ use crate::commands::queue::{Command, Draft, Leader, Queue, Waiting, busy};
 use crate::context::Context;
 use crate::effect::{Answer, Rejection, RequestId};
 use crate::shares::{Submitter, Usage};
+use crate::staged::keeps_open;
+use crate::tables::Tables;
 use crate::topics::commands as topics;
 use crate::topics::commands::TopicCommand;
 use crate::work::slowest::Slowest;
@@ -240,6 +242,8 @@ impl Queue for StreamQueue {
                 Err(embedded())
             } else if draft.uses_reserve && !(command.frees_space() && may_use_reserve) {
                 Err(Rejection::DiskFull)
+            } else if closes_staged(tables, &command) {
+                Err(keeps_open())
             } else {
                 judge.judge(&by, &command)
             };
@@ -291,6 +295,14 @@ impl Queue for StreamQueue {
         }
         leader.ctx.hold(leader.now, index, refused);
     }
+}
+
+/// Whether `command` would close a stream or a partition for which batches are staged.
+fn closes_staged(tables: &Tables, command: &StreamCommand) -> bool {
+    let ids = tables.transactional_ids.latest();
+    let has_batches = |it: &StreamCommand| matches!(it, StreamCommand::Close { id, .. } if ids.has_batches_for(*id));
+    matches!(command, StreamCommand::Close { .. })
+        && (has_batches(command) || topics::for_partitions(&tables.streams, command).iter().any(has_batches))
 }
 
 /// Validates commands that share an entry against the stream table before that entry.

@@ -20,6 +20,7 @@ use crate::cursors::table::Cursors;
 use crate::keys::table::Keys;
 use crate::locks::table::Locks;
 use crate::snapshots::table::SnapshotCatalogue;
+use crate::staged::table::TransactionalIds;
 use crate::streams::table::Streams;
 use crate::tokens::table::Tokens;
 use crate::topics::producers::Producers;
@@ -48,19 +49,21 @@ pub(crate) struct Tables {
     pub(crate) producers: Replicated<Producers>,
     pub(crate) audit: Replicated<Audit>,
     pub(crate) archive: Replicated<Archive>,
+    pub(crate) transactional_ids: Replicated<TransactionalIds>,
 }
 
 impl Tables {
-    /// Whether an outage that began at `since_ms` would count against a topic, a group, a replay or
-    /// the lease of a worker; see [`crate::idle_time`].
+    /// Whether an outage that began at `since_ms` would count against a topic, a group, a replay, a
+    /// transaction or the lease of a worker; see [`crate::idle_time`].
     pub(crate) fn needs_outage(&self, since_ms: u64) -> bool {
         crate::topics::commands::expiring_partitions(&self.streams).next().is_some()
             || self.streams.next_replay_end(since_ms).is_some()
             || self.stream_cursors.latest().has_timeouts()
+            || !self.transactional_ids.latest().is_empty()
     }
 
     /// All tables, in the order of their sections in a checkpoint.
-    fn all(&self) -> [&dyn LogTable; 11] {
+    fn all(&self) -> [&dyn LogTable; 12] {
         [
             &self.trims,
             &self.cursors,
@@ -73,10 +76,11 @@ impl Tables {
             &self.producers,
             &self.audit,
             &self.archive,
+            &self.transactional_ids,
         ]
     }
 
-    fn all_mut(&mut self) -> [&mut dyn LogTable; 11] {
+    fn all_mut(&mut self) -> [&mut dyn LogTable; 12] {
         [
             &mut self.trims,
             &mut self.cursors,
@@ -89,6 +93,7 @@ impl Tables {
             &mut self.producers,
             &mut self.audit,
             &mut self.archive,
+            &mut self.transactional_ids,
         ]
     }
 
@@ -216,6 +221,7 @@ mod tests {
     use crate::keys::table::TOTAL_BYTES_MAX;
     use crate::locks::table::LOCKS_BYTES_MAX;
     use crate::snapshots::table::NAMES_MAX;
+    use crate::staged::table::{IDS_BYTES_MAX, OPEN_BYTES_MAX};
     use crate::streams::front::SAMPLES_MAX;
     use crate::streams::table::{STREAMS_BYTES_MAX, STREAMS_MAX};
     use crate::tokens::table::TOKENS_MAX;
@@ -241,6 +247,8 @@ mod tests {
             PRODUCERS_BYTES_MAX,
             AUDIT_BYTES_MAX,
             ARCHIVE_BYTES_MAX,
+            // Staged offsets become cursors even if their table is full.
+            IDS_BYTES_MAX + OPEN_BYTES_MAX,
             STREAMS_BYTES_MAX + STREAMS_MAX * uncounted,
         ];
         // The trims are in the checkpoint's header; sessions and idempotency keys are no tables.

@@ -7,12 +7,13 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use graven_frame::{Frame, GroupHeader, Kind, RecordRef};
+use graven_frame::{Frame, Group, GroupHeader, Kind, RecordRef};
 use graven_protocol::streams::StreamHead;
 use graven_protocol::{ErrorCode, Failure, wire};
 use serde::{Deserialize, Serialize};
 
 use crate::codec::Fields;
+use crate::staged::ProducerEpoch;
 use crate::streams::entry::{changes_streams, dropped_by};
 use crate::streams::table::{STREAMS_MAX, StreamAppend, each_append};
 use crate::tables::table::Table;
@@ -53,8 +54,9 @@ struct Span {
     offset: u64,
 }
 
+/// A producer's epoch and last batches in one stream.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
-struct Row {
+pub(crate) struct Row {
     epoch: u64,
     /// Log offset of the last batch.
     used_at: u64,
@@ -118,10 +120,33 @@ impl Batch {
         let meta = Some(first.borrowed_meta()).filter(|meta| StreamHead::has_producer(meta))?;
         Batch::of(&StreamAppend::decode(header, first, &meta)?)
     }
+
+    /// Like [`Batch::of`], for a whole group.
+    pub(crate) fn of_group(group: &Group) -> Option<Batch> {
+        Batch::of_record(group.header(), &group.first_record())
+    }
+
+    /// This batch with the stream offset `offset`.
+    pub(crate) fn at(self, offset: u64) -> Batch {
+        Batch { span: Span { offset, ..self.span }, ..self }
+    }
+
+    pub(crate) fn stream(&self) -> u64 {
+        self.key.0
+    }
+
+    pub(crate) fn count(&self) -> u32 {
+        self.span.count
+    }
+
+    /// `None` if Kafka's protocol cannot express the epoch.
+    pub(crate) fn producer(&self) -> Option<ProducerEpoch> {
+        Some(ProducerEpoch { id: self.key.1, epoch: self.epoch.try_into().ok()? })
+    }
 }
 
 impl Row {
-    fn add(&mut self, batch: &Batch) {
+    pub(crate) fn add(&mut self, batch: &Batch) {
         if batch.epoch != self.epoch {
             self.recent.len = 0;
         }
@@ -195,51 +220,10 @@ impl ProducerJudge<'_> {
         ProducerJudge { table, changed: HashMap::new() }
     }
 
-    /// Returns `None` if the batch is its producer's next one, or its stream offset if it is stored
-    /// already.
-    ///
-    /// # Errors
-    /// An append's answer has only a code and three numbers, so these tell the cases apart:
-    ///
-    /// | case | code | detail |
-    /// |---|---|---|
-    /// | the producer has a later epoch | `fenced` | `fence` |
-    /// | an earlier batch is missing | `conflict` | `limit` |
-    /// | stored, but not among the last five | `conflict` | `next_offset` |
-    /// | the producer is unknown, and an earlier batch may be in flight | `session_expired` | |
+    /// See [`judge_sequence`].
     pub(crate) fn judge(&self, batch: &Batch) -> Result<Option<u64>, Failure> {
-        let Span { sequence, count, .. } = batch.span;
         let known = self.changed.get(&batch.key).or_else(|| self.table.rows.get(&batch.key));
-        if let Some(row) = known.filter(|row| batch.epoch < row.epoch) {
-            let message = format!("the producer is in epoch {}, and this batch has an earlier one", row.epoch);
-            return Err(Failure::refused(ErrorCode::Fenced, message).with("fence", row.epoch));
-        }
-        let row = known.filter(|row| row.epoch == batch.epoch);
-        let recent = row.map_or(&[][..], |row| row.recent.spans());
-        if let Some(stored) = recent.iter().find(|span| (span.sequence, span.count) == (sequence, count)) {
-            return Ok(Some(stored.offset));
-        }
-        let expected = row.map_or(0, Row::next_sequence);
-        if sequence == expected {
-            return Ok(None);
-        }
-        if known.is_none() {
-            // The stream may be younger than the producer, or may have evicted it.
-            let knows = if self.table.evicted.contains(&batch.key.0) { "no longer knows" } else { "does not know" };
-            let unknown = Failure::refused(ErrorCode::SessionExpired, format!("the stream {knows} this producer"));
-            return if batch.is_oldest { Ok(None) } else { Err(unknown) };
-        }
-        let behind = expected.wrapping_sub(sequence) % SEQUENCES;
-        let end = recent.last().map_or(0, |last| last.offset + u64::from(last.count));
-        // A producer cannot have stored more records than its stream has, or than a row has that is
-        // not full yet.
-        let stored_max =
-            if recent.len() < RECENT { recent.iter().map(|span| u64::from(span.count)).sum() } else { end };
-        if behind >= count && behind < SEQUENCES / 2 && u64::from(behind) <= stored_max {
-            return Err(Failure::refused(ErrorCode::Conflict, "the batch is stored already").with("next_offset", end));
-        }
-        let message = format!("the producer's next sequence number is {expected}, not {sequence}");
-        Err(Failure::refused(ErrorCode::Conflict, message).with("limit", u64::from(expected)))
+        judge_sequence(known, batch, known.is_none() && self.table.evicted.contains(&batch.key.0))
     }
 
     /// Notes that `batch` has joined the entry, at the stream offset `offset`.
@@ -248,6 +232,54 @@ impl ProducerJudge<'_> {
         let before = || self.table.rows.get(&batch.key).copied().unwrap_or_default();
         self.changed.entry(batch.key).or_insert_with(before).add(&batch);
     }
+}
+
+/// Returns `None` if the batch is its producer's next one, or its stream offset if it is stored
+/// already. `known` is the producer's state in the stream, and `has_evicted` tells whether the
+/// stream has lost any producer.
+///
+/// # Errors
+/// An append's answer has only a code and three numbers, so these tell the cases apart:
+///
+/// | case | code | detail |
+/// |---|---|---|
+/// | the producer has a later epoch | `fenced` | `fence` |
+/// | an earlier batch is missing | `conflict` | `limit` |
+/// | stored, but not among the last five | `conflict` | `next_offset` |
+/// | the producer is unknown, and an earlier batch may be in flight | `session_expired` | |
+#[inline]
+pub(crate) fn judge_sequence(known: Option<&Row>, batch: &Batch, has_evicted: bool) -> Result<Option<u64>, Failure> {
+    let Span { sequence, count, .. } = batch.span;
+    if let Some(row) = known.filter(|row| batch.epoch < row.epoch) {
+        let message = format!("the producer is in epoch {}, and this batch has an earlier one", row.epoch);
+        return Err(Failure::refused(ErrorCode::Fenced, message).with("fence", row.epoch));
+    }
+    let row = known.filter(|row| row.epoch == batch.epoch);
+    let recent = row.map_or(&[][..], |row| row.recent.spans());
+    if let Some(stored) = recent.iter().find(|span| (span.sequence, span.count) == (sequence, count)) {
+        return Ok(Some(stored.offset));
+    }
+    let expected = row.map_or(0, Row::next_sequence);
+    if sequence == expected {
+        return Ok(None);
+    }
+    if known.is_none() {
+        // The stream may be younger than the producer, or may have evicted it.
+        let knows = if has_evicted { "no longer knows" } else { "does not know" };
+        let unknown = Failure::refused(ErrorCode::SessionExpired, format!("the stream {knows} this producer"));
+        return if batch.is_oldest { Ok(None) } else { Err(unknown) };
+    }
+    let behind = expected.wrapping_sub(sequence) % SEQUENCES;
+    let end = recent.last().map_or(0, |last| last.offset + u64::from(last.count));
+    // A producer cannot have stored more records than its stream has, or than a row has that is
+    // not full yet.
+    let stored_max =
+        if recent.len() < RECENT { recent.iter().map(|span| u64::from(span.count)).sum() } else { end };
+    if behind >= count && behind < SEQUENCES / 2 && u64::from(behind) <= stored_max {
+        return Err(Failure::refused(ErrorCode::Conflict, "the batch is stored already").with("next_offset", end));
+    }
+    let message = format!("the producer's next sequence number is {expected}, not {sequence}");
+    Err(Failure::refused(ErrorCode::Conflict, message).with("limit", u64::from(expected)))
 }
 
 /// A decoded log entry that changes producers.

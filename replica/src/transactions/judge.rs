@@ -112,6 +112,8 @@ impl Replica {
         {
             return Ok((None, answer));
         }
+        // The copy of staged batches takes the space that was kept for it.
+        let promised = if transaction.extension.is_some() { 0 } else { self.tables.transactional_ids.latest().staged_bytes() };
         let Replica { ctx, tables, leases, idle_time, .. } = self;
         let leader = Leader { ctx, tables, leases, now, time_ms, counts_idle_time: !idle_time.is_uncounted() };
         let Judged { appends, mut commands, revision } = judge(&leader, &by, transaction)?;
@@ -125,7 +127,7 @@ impl Replica {
         if bytes > MAX_BODY_BYTES {
             return Err(Rejection::refused(ErrorCode::TooLarge, "the transaction does not fit into a log entry"));
         }
-        if !self.ctx.disk.room().admits(HEADER_BYTES + bytes) {
+        if !self.ctx.disk.room_beside(promised).admits(HEADER_BYTES + bytes) {
             return Err(Rejection::DiskFull);
         }
         let (mut spec, mut features, mut chunks, mut crc) = (spec, FEATURE_COMMANDS, Vec::new(), 0);

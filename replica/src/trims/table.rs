@@ -10,6 +10,7 @@
 use graven_frame::{Frame, Kind};
 
 use crate::codec::Fields;
+use crate::staged::entry::changes_transactional_ids;
 use crate::streams::entry::changes_streams;
 use crate::tables::table::Table;
 
@@ -31,7 +32,7 @@ impl Table for Trims {
     const SECTION: Option<u32> = None;
 
     fn concerns(frame: &Frame) -> bool {
-        let is_other = |body: &[u8]| changes_streams(body) || body.starts_with(&ARCHIVE_VERSION.to_le_bytes());
+        let is_other = |body: &[u8]| changes_streams(body) || changes_transactional_ids(body) || body.starts_with(&ARCHIVE_VERSION.to_le_bytes());
         frame.header().kind == Kind::Trim && !is_other(&frame.body().concat())
     }
 

@@ -13,7 +13,7 @@ use super::{Checked, violated};
 pub fn kept(node: u64, before: bool, after: bool, jobs: &[DiskJob]) -> Checked {
     let is_records = |job: &DiskJob| {
         job.hard_state.is_none()
-            && job.frames.iter().all(|frame| matches!(frame.header().kind, Kind::Records | Kind::Cursor))
+            && job.frames.iter().all(|frame| matches!(frame.header().kind, Kind::Records | Kind::Cursor | Kind::Staged))
     };
     if before && !after && jobs.iter().all(is_records) {
         return violated(

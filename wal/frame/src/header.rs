@@ -75,12 +75,21 @@ pub enum Kind {
     Snapshot = 6,
     /// Moves or deletes a cursor: a consumer's stored position in the log.
     Cursor = 7,
+    /// Batches of a Kafka transaction. They take no offsets; the commit appends them again.
+    Staged = 8,
 }
 
 impl Kind {
     /// All kinds of entries, in the order of their encoded numbers.
-    pub const ALL: [Kind; 7] =
-        [Kind::Records, Kind::Noop, Kind::Membership, Kind::Trim, Kind::Session, Kind::Snapshot, Kind::Cursor];
+    pub const ALL: [Kind; 8] =
+        [Kind::Records, Kind::Noop, Kind::Membership, Kind::Trim, Kind::Session, Kind::Snapshot, Kind::Cursor, Kind::Staged];
+
+    /// Whether entries of this kind may use the space that is reserved for a full disk. The others
+    /// can be as numerous as the requests of clients.
+    #[must_use]
+    pub fn may_use_reserve(self) -> bool {
+        !matches!(self, Kind::Records | Kind::Cursor | Kind::Staged)
+    }
 
     /// Decodes the kind byte of a header; `None` for zero and for unknown kinds.
     #[must_use]

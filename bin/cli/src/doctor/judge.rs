@@ -21,6 +21,7 @@
 //! | `lag` | warning | a member lacks entries that were committed half a second ago |
 //! | `falling_behind` | warning | a member's lag grows, or it needs checkpoint after checkpoint |
 //! | `queue_full` | warning | a work queue gives out no new records |
+//! | `long_transaction` | warning | a Kafka transaction has been open for 15 minutes |
 //! | `few_voters` | warning | one loss stops the cluster |
 //! | `even_voters` | note | one voter is of no use |
 //! | `versions`, `feature_level` | warning, note | the nodes differ |

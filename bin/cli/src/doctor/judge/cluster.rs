@@ -9,7 +9,10 @@ use super::super::facts::{ClusterFacts, NodeFacts};
 use super::node::judge_node;
 use super::{Found, Level};
 use crate::out::human_size;
-use crate::status::{CERTIFICATE_PROBLEM, UNREACHABLE_PEERS, describe_lag, is_no_member, text_of};
+use crate::status::{CERTIFICATE_PROBLEM, UNREACHABLE_PEERS, describe_lag, is_no_member, open_transactions, text_of};
+
+/// Kafka's default limit for a transaction.
+const LONG_TRANSACTION_MS: u64 = 15 * 60_000;
 
 pub(super) fn judge(cluster: &ClusterFacts, now_ms: u64, found: &mut Found) {
     let cluster = &only_members(cluster, found);
@@ -44,6 +47,10 @@ pub(super) fn judge(cluster: &ClusterFacts, now_ms: u64, found: &mut Found) {
             let advice = "if that lasts, the node's log names files and offsets; see \"Archive\" in docs/retention.md";
             found.add(level, "archive_incomplete", Some(&node.name), what, advice);
         }
+    }
+    if let Some((what, _)) = open_transactions(&cluster.status).filter(|(_, age_ms)| *age_ms >= LONG_TRANSACTION_MS) {
+        let advice = "check their producers; `kafka-transactions.sh list` names them, and each is aborted at its timeout";
+        found.add(Level::Warning, "long_transaction", None, what, advice);
     }
     if let Some(front) = &cluster.front {
         log_front(front, found);

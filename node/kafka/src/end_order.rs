@@ -1,0 +1,90 @@
+//! Keeps a delayed `EndTxn` or `TxnOffsetCommit` from reaching its producer's next transaction
+//! (KAFKA-17754).
+//!
+//! These requests name no transaction, only a producer. A client that has given up on one repeats it
+//! on another connection, and goes on. So a request is accepted only on the connection of the
+//! producer's previous one, or on a connection that was accepted after that request. A new leader
+//! knows no previous requests, and accepts only the connections of its own term.
+
+use std::collections::HashMap;
+use std::io;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use graven_replica::staged::ProducerEpoch;
+
+use super::apis::Api;
+
+/// Maximum number of remembered requests. Beyond it all are forgotten, as after an election.
+const PREVIOUS_MAX: usize = 65_536;
+
+/// When a connection was accepted.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Accepted {
+    /// The term in which this node led; `None` if it did not.
+    term: Option<u64>,
+    /// Counts the port's connections, from 1.
+    number: u64,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct EndOrder(Mutex<State>);
+
+#[derive(Debug, Default)]
+struct State {
+    /// Number of the newest connection.
+    newest: u64,
+    /// The connections up to this number are refused, because their requests were forgotten.
+    forgotten: u64,
+    /// By producer and API key: the connection of the previous request, and the newest one then.
+    previous: HashMap<(ProducerEpoch, i16), (u64, u64)>,
+}
+
+impl EndOrder {
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Numbers a new connection. `term` is that of this node's leadership.
+    pub(crate) fn accept(&self, term: Option<u64>) -> Accepted {
+        let mut state = self.lock();
+        state.newest += 1;
+        Accepted { term, number: state.newest }
+    }
+
+    /// Notes a request at the leader of `term`.
+    ///
+    /// # Errors
+    /// The request may be outdated. Closing its connection makes a waiting client repeat it.
+    pub(crate) fn admit(&self, on: Accepted, term: u64, api: Api, producer: ProducerEpoch) -> io::Result<()> {
+        let (mut state, key) = (self.lock(), (producer, api as i16));
+        let is_in_order = |&(connection, newest): &(u64, u64)| on.number == connection || on.number > newest;
+        if on.term != Some(term) || !state.previous.get(&key).map_or(on.number > state.forgotten, is_in_order) {
+            return Err(io::Error::new(io::ErrorKind::ConnectionAborted, "a later request may have replaced this one"));
+        }
+        if state.previous.len() >= PREVIOUS_MAX {
+            (state.previous, state.forgotten) = (HashMap::new(), state.newest);
+        }
+        let newest = state.newest;
+        state.previous.insert(key, (on.number, newest));
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_request_needs_the_connection_of_the_previous_one_or_a_newer_one() {
+        let order = EndOrder::default();
+        let admits = |on, term, id| order.admit(on, term, Api::EndTxn, ProducerEpoch { id, epoch: 0 }).is_ok();
+        let [as_follower, first, second] = [None, Some(2), Some(2)].map(|term| order.accept(term));
+        assert_eq!([as_follower, first, first, second].map(|on| admits(on, 2, 7)), [false, true, true, false]);
+        let third = order.accept(Some(2));
+        assert_eq!([third, first, third].map(|on| admits(on, 2, 7)), [true, false, true]);
+        assert!(admits(first, 2, 8), "another producer");
+        assert!(!admits(third, 3, 7), "after an election");
+        assert!((100..100 + PREVIOUS_MAX as u64).take_while(|id| admits(third, 2, *id)).count() < PREVIOUS_MAX);
+        assert_eq!([first, order.accept(Some(2))].map(|on| admits(on, 2, 7)), [false, true], "7 is forgotten");
+    }
+}

@@ -1,0 +1,178 @@
+//! The requests of transactional producers, except `Produce`. The leader answers each after its
+//! commit; the rules are in [`graven_replica::staged`].
+
+use std::io;
+
+use graven_net::tls::Access;
+use graven_replica::groups::commands::is_group_name;
+use graven_replica::staged::table::Listed;
+use graven_replica::staged::{Action, ID_BYTES_MAX, ProducerEpoch, STAGED_LEVEL};
+
+use super::apis::Api;
+use super::commits;
+use super::coordinator::led_term;
+use super::errors::Code;
+use super::groups::Claim;
+use super::membership::read_claim;
+use super::session::Session;
+use super::wire::{Decoded, Reader, Writer};
+
+/// Whether all nodes understand transactions. Until then, clients are told that there are none.
+pub(crate) fn are_enabled(session: &Session) -> bool {
+    session.port.node.members().borrow().feature_level >= STAGED_LEVEL
+}
+
+/// Reads a producer id and an epoch. Negative ones match no producer.
+fn read_producer(from: &mut Reader<'_>) -> Decoded<ProducerEpoch> {
+    Ok(ProducerEpoch { id: from.i64()?.cast_unsigned(), epoch: from.i16()?.cast_unsigned() })
+}
+
+/// Fails if no request about `id` can succeed at this node. Returns the term in which it leads.
+fn check(session: &Session, id: &str) -> Result<u64, Code> {
+    if !are_enabled(session) {
+        Err(Code::UnsupportedVersion)
+    } else if session.service.may_write().is_err() {
+        Err(Code::TransactionalIdAuthorizationFailed)
+    } else if !(1..=ID_BYTES_MAX).contains(&id.len()) {
+        Err(Code::InvalidRequest)
+    } else {
+        led_term(&session.port.node).ok_or(Code::NotCoordinator)
+    }
+}
+
+async fn begin(session: &Session, id: &str, producer: ProducerEpoch) -> Result<(), Code> {
+    check(session, id)?;
+    let begun = session.service.change_transaction(id, Action::Begin(producer)).await;
+    begun.map(drop).map_err(|failure| Code::of_transaction(&failure))
+}
+
+/// Replaces `PRODUCER_FENCED` in a response whose version is below `since`, where it was added.
+fn fenced_since(since: i16, to: &Writer) -> impl Fn(Code) -> Code + use<> {
+    let is_known = to.version >= since;
+    move |code| if code == Code::ProducerFenced && !is_known { Code::InvalidProducerEpoch } else { code }
+}
+
+/// `InitProducerId`. A producer that is only idempotent gets a random id, which needs no log entry.
+pub(crate) async fn init_producer(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
+    let (id, timeout_ms, current) = (from.nullable_string()?, from.i32()?, from.since(3, read_producer)?);
+    let fresh_id = rand::random::<u64>() >> 2;
+    let producer = match id {
+        Some(id) => init_transactional(session, id, (timeout_ms, current), fresh_id).await,
+        None if session.service.may_write().is_err() => Err(Code::ClusterAuthorizationFailed),
+        None => Ok(ProducerEpoch { id: fresh_id, epoch: 0 }),
+    };
+    let producer = producer.map_err(fenced_since(4, to));
+    let (id, epoch) = producer.map_or((-1, -1), |it| (it.id.cast_signed(), it.epoch.cast_signed()));
+    to.throttle_since(0).code(&producer).i64(id).i16(epoch);
+    Ok(())
+}
+
+async fn init_transactional(
+    session: &Session,
+    id: &str,
+    (timeout_ms, current): (i32, Option<ProducerEpoch>),
+    fresh_id: u64,
+) -> Result<ProducerEpoch, Code> {
+    check(session, id)?;
+    let timeout_max_ms = session.port.node.config().limits.transaction_timeout.as_millis();
+    let timeout_ms = u32::try_from(timeout_ms).ok().filter(|ms| (1..=timeout_max_ms).contains(&u128::from(*ms)));
+    let timeout_ms = timeout_ms.ok_or(Code::InvalidTransactionTimeout)?;
+    if current.is_some_and(|it| (it.id == u64::MAX) != (it.epoch == u16::MAX)) {
+        return Err(Code::InvalidRequest);
+    }
+    let init = Action::Init { timeout_ms, current: current.filter(|it| it.id != u64::MAX), fresh_id };
+    let answer = session.service.change_transaction(id, init).await;
+    answer.and_then(|answer| answer.typed()).map_err(|failure| Code::of_transaction(&failure))
+}
+
+/// `AddPartitionsToTxn`. The partitions are checked, but not stored: there are no markers to write.
+pub(crate) async fn add_partitions(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
+    let (id, producer, mut topics) = (from.string()?, read_producer(from)?, from.topics(|_| Ok(Ok(())))?);
+    let (mut done, mut lookup) = (check(session, id).map(drop), session.lookup());
+    if done.is_ok() {
+        for (name, partitions) in &mut topics {
+            for (number, found) in partitions {
+                *found = lookup.find(name, *number, Access::Write).await.map(drop).map_err(Code::from);
+                done = match *found {
+                    Err(Code::NotLeaderOrFollower) => Err(Code::NotCoordinator),
+                    Err(_) => done.and(Err(Code::OperationNotAttempted)),
+                    Ok(()) => done,
+                };
+            }
+        }
+    }
+    if done.is_ok() {
+        done = begin(session, id, producer).await.map_err(fenced_since(2, to));
+    }
+    let is_own = done == Err(Code::OperationNotAttempted);
+    to.throttle_since(0).topics(topics, |to, found| to.code(&if is_own { found.and(done) } else { done }));
+    Ok(())
+}
+
+/// `AddOffsetsToTxn`.
+pub(crate) async fn add_offsets(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
+    let (id, producer, group) = (from.string()?, read_producer(from)?, from.string()?);
+    let done = if is_group_name(group) { begin(session, id, producer).await } else { Err(Code::InvalidGroupId) };
+    let done = done.map_err(fenced_since(2, to));
+    to.throttle_since(0).code(&done);
+    Ok(())
+}
+
+/// `TxnOffsetCommit`.
+pub(crate) async fn commit_offsets(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> io::Result<()> {
+    let (id, group, producer) = (from.string()?, from.string()?, read_producer(from)?);
+    let claim = from.since(3, |from| read_claim(from, 3))?.unwrap_or(Claim { generation: -1, member: "", instance: None });
+    let topics = commits::read_offsets(from, 2)?;
+    let check_member = |members: &mut super::groups::Group, now| members.check_transactional_commit(claim, now);
+    let (topics, done) = commits::check_offsets(session, group, topics, &check_member).await;
+    // No `await` may come between the checks and the request, or a rebalance could overtake it.
+    let (offsets, mut done) = (commits::accepted(&topics), check(session, id).and_then(|term| done.map(|()| term)));
+    if let Ok(term) = done {
+        session.port.end_order.admit(session.accepted, term, Api::TxnOffsetCommit, producer)?;
+        let action = Action::Offsets { producer, group: group.to_owned(), offsets };
+        let staged = session.service.change_transaction(id, action).await;
+        done = staged.and(Ok(term)).map_err(|failure| Code::of_refusal(&failure).unwrap_or(Code::of_group(&failure)));
+    }
+    let done = done.map_err(fenced_since(i16::MAX, to));
+    to.throttle_since(0).topics(topics, |to, found| to.code(&done.and(found)));
+    Ok(())
+}
+
+/// `EndTxn`.
+pub(crate) async fn end(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> io::Result<()> {
+    let (id, producer, commits) = (from.string()?, read_producer(from)?, from.bool()?);
+    let mut done = check(session, id);
+    if let Ok(term) = done {
+        session.port.end_order.admit(session.accepted, term, Api::EndTxn, producer)?;
+        let ended = if commits {
+            session.service.commit_transaction(id, producer).await
+        } else {
+            session.service.change_transaction(id, Action::Abort(producer)).await.map(drop)
+        };
+        done = ended.and(Ok(term)).map_err(|failure| Code::of_transaction(&failure));
+    }
+    let done = done.map_err(fenced_since(2, to));
+    to.throttle_since(0).code(&done);
+    Ok(())
+}
+
+/// `ListTransactions`. The response repeats the states of the filter that Kafka does not know.
+pub(crate) async fn list(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
+    let known = "Empty Ongoing PrepareCommit PrepareAbort CompleteCommit CompleteAbort Dead PrepareEpochFence";
+    let (mut states, mut producers) = (from.values(Reader::string)?, from.values(Reader::i64)?);
+    let longer_than_ms = from.since(1, Reader::i64)?.and_then(|ms| u64::try_from(ms).ok());
+    states.sort_unstable();
+    states.dedup();
+    producers.sort_unstable();
+    let is_wanted = |it: &&Listed| {
+        (states.is_empty() || states.binary_search(&it.state).is_ok())
+            && (producers.is_empty() || producers.binary_search(&it.producer_id.cast_signed()).is_ok())
+            && longer_than_ms.is_none_or(|ms| it.open_ms.is_some_and(|open_ms| open_ms > ms))
+    };
+    let all = session.service.transactional_ids().await.map_err(|_| Code::CoordinatorNotAvailable);
+    let listed = Vec::from_iter(all.iter().flatten().filter(is_wanted));
+    let unknown = Vec::from_iter(states.iter().filter(|state| known.split(' ').all(|known| known != **state)));
+    to.throttle_since(0).code(&all).values(unknown, |to, state| to.string(state));
+    to.array(listed, |to, it| to.string(&it.id).i64(it.producer_id.cast_signed()).string(it.state));
+    Ok(())
+}

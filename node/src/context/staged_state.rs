@@ -1,0 +1,25 @@
+//! What the [task that copies Kafka's transactions](crate::service::staged::copy) shares with the
+//! rest of the node.
+
+use std::sync::{Mutex, PoisonError};
+
+use graven_replica::staged::table::OpenTransactions;
+use tokio::sync::Notify;
+
+#[derive(Debug, Default)]
+pub(crate) struct StagedState {
+    open: Mutex<OpenTransactions>,
+    /// Wakes the task when a commit has more parts to copy.
+    pub(crate) decided: Notify,
+}
+
+impl StagedState {
+    /// The unfinished transactions, as of the task's last round.
+    pub(crate) fn open(&self) -> OpenTransactions {
+        *self.open.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn set_open(&self, open: OpenTransactions) {
+        *self.open.lock().unwrap_or_else(PoisonError::into_inner) = open;
+    }
+}

@@ -1,0 +1,162 @@
+//! Commits Kafka's transactions; see [`graven_replica::staged::copy`].
+//!
+//! The request of the client copies the first part, which for most transactions is all. A task on
+//! the leader copies the further parts, also of a commit that an earlier leader has begun.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use futures_util::future::{BoxFuture, join_all};
+use graven_net::server::{ErrorCode, Failure};
+use graven_replica::staged::copy::{Copier, CopyError, Part, Progress};
+use graven_replica::staged::{Action, Claim, ProducerEpoch, Refusal};
+use graven_replica::Replica;
+use tokio::task::unconstrained;
+use tokio::time::{Instant, sleep, timeout};
+use tracing::{error, warn};
+
+use super::POLL_EVERY;
+use crate::ask::{ask, look};
+use crate::context::NodeContext;
+use crate::context::staged_state::StagedState;
+use crate::disk_calls::{free_bytes, with_permit};
+use crate::input::Input;
+use crate::range::now_ms;
+use crate::refused::client_error;
+use crate::service::Admitted;
+
+/// Pause of the task after a round that has copied nothing.
+const PAUSE: Duration = Duration::from_millis(500);
+/// Number of transactions that the task copies at once; each has one part in memory.
+const COPIES_MAX: usize = 4;
+/// How long a client's commit waits for the leader's own disk, and for the task. It is below the
+/// timeouts of Kafka's clients, which then ask again.
+const WAIT_MAX: Duration = Duration::from_secs(5);
+
+impl Admitted {
+    /// Commits the transaction that `id` has at the first poll. Fails with [`Refusal::Busy`] if the
+    /// copy takes long; it then goes on.
+    pub fn commit_transaction<'a>(&'a self, id: &'a str, producer: ProducerEpoch) -> BoxFuture<'a, Result<(), Failure>> {
+        Box::pin(async move {
+            let (context, claim, deadline) = (&self.node.context, self.claim(id)?, Instant::now() + WAIT_MAX);
+            let progress = || {
+                let id = id.to_owned();
+                look(context, move |replica| replica.progress_of(&id))
+            };
+            let from = unconstrained(progress()).await?.for_client();
+            let begun = from.begun;
+            // The caller's limit on concurrent requests bounds the parts in memory.
+            let turn = context.forwarded_clients.turn(&self.caller).await?;
+            let part = read(context, Copier::default(), from).await?.1.map_err(|cause| unread(context, &cause))?;
+            let is_last = part.is_last();
+            ask(context, move |replica, now, request| replica.copy(now, request, Some((claim, producer)), part)).await?;
+            drop(turn);
+            if is_last {
+                return Ok(());
+            }
+            context.staged.decided.notify_one();
+            while Instant::now() < deadline {
+                sleep(POLL_EVERY).await;
+                let id = id.to_owned();
+                if look(context, move |replica| replica.transactional_ids().has_finished(&id, begun)).await? {
+                    return Ok(());
+                }
+            }
+            Err(client_error(Refusal::Busy.into()))
+        })
+    }
+}
+
+/// Reads the part after `from`, once its staged entries are readable here.
+async fn read(
+    context: &NodeContext,
+    mut copier: Copier,
+    from: Progress,
+) -> Result<(Copier, Result<Part, CopyError>), Failure> {
+    let last = from.last;
+    if context.view.borrow().readable_index < last {
+        let mut view = context.view.clone();
+        let is_readable = timeout(WAIT_MAX, view.wait_for(|view| view.readable_index >= last)).await.is_ok();
+        if !is_readable {
+            return Err(client_error(Refusal::Busy.into()));
+        }
+    }
+    let log = context.reader.clone();
+    let read = move || {
+        let part = copier.read(&log, &from);
+        (copier, part)
+    };
+    with_permit(&context.disk_reads.recent, read).await
+}
+
+/// Reports damage, which makes this node hand over the leadership and repair its log.
+fn unread(context: &NodeContext, cause: &CopyError) -> Failure {
+    if let CopyError::Damaged(index) = cause {
+        context.damage_reports.report(*index);
+    }
+    Failure::refused(ErrorCode::Unavailable, format!("this node cannot read the transaction: {cause}"))
+}
+
+/// Background task that continues decided commits whenever this node is the leader, and publishes
+/// the state of transactions on every node. Ends when the node shuts down.
+pub(crate) async fn keep_copying(context: Weak<NodeContext>, state: Arc<StagedState>) {
+    let (mut copiers, mut last_warning) = (HashMap::<String, Copier>::new(), String::new());
+    let mut has_copied = false;
+    loop {
+        if !has_copied {
+            let _ = timeout(PAUSE, state.decided.notified()).await;
+        }
+        let Some(context) = context.upgrade().filter(|context| !context.is_embedded) else { return };
+        let copies = survey(&context).await.unwrap_or_default();
+        let mut before = std::mem::take(&mut copiers);
+        let copy = |from: Progress| copy_next(&context, before.remove(&from.id).unwrap_or_default(), from);
+        let results = join_all(Vec::from_iter(copies.iter().cloned().map(copy))).await;
+        let mut warning = String::new();
+        for (Progress { id, .. }, result) in copies.into_iter().zip(results) {
+            match result {
+                Ok(copier) => drop(copiers.insert(id, copier)),
+                Err(failure) => warning = format!("cannot finish the commit of the Kafka transaction {id:?} yet: {failure}"),
+            }
+        }
+        if !warning.is_empty() && warning != last_warning {
+            warn!("{warning}");
+        }
+        (has_copied, last_warning) = (!copiers.is_empty(), warning);
+    }
+}
+
+/// Publishes the unfinished transactions, and tells the leader how much space they have. Returns
+/// those to copy next.
+async fn survey(context: &NodeContext) -> Result<Vec<Progress>, Failure> {
+    let survey = |replica: &Replica| {
+        let copies = Vec::from_iter(replica.copies().take(COPIES_MAX));
+        (replica.transactional_ids().summary(now_ms()), replica.leads(), copies)
+    };
+    let (open, leads, copies) = look(context, survey).await?;
+    context.staged.set_open(open);
+    if leads
+        && open.staged_bytes > 0
+        && let Some(free) = free_bytes(&context.config.data_dir)
+    {
+        // A failure means that the node is stopping.
+        let _ = context.inputs.send(Input::FreeBytes(free)).await;
+    }
+    Ok(copies)
+}
+
+/// Copies the part after `from`.
+async fn copy_next(context: &NodeContext, copier: Copier, from: Progress) -> Result<Copier, Failure> {
+    let (id, begun) = (from.id.clone(), from.begun);
+    let (copier, part) = read(context, copier, from).await?;
+    match part {
+        Ok(part) => ask(context, move |replica, now, request| replica.copy(now, request, None, part)).await?,
+        Err(cause @ CopyError::Lost(_)) => {
+            error!("only a part of the Kafka transaction {id:?} is committed: {cause}");
+            let claim = Claim { id, by: "".into(), is_restricted: false };
+            ask(context, move |replica, now, request| replica.stage(now, request, claim, Action::Abandon(begun))).await?
+        }
+        Err(cause) => return Err(unread(context, &cause)),
+    };
+    Ok(copier)
+}

@@ -1,0 +1,179 @@
+//! Requests about Kafka's transactions; their rules are in [`graven_replica::staged`].
+//!
+//! Only the leader serves them. The port checks the caller's rights to topics and groups.
+
+pub(crate) mod copy;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use graven_frame::Group;
+use graven_net::server::{Ack, ErrorCode, Failure};
+use graven_net::task;
+use graven_net::tls::Role;
+use graven_replica::shares::Submitter;
+use graven_replica::staged::table::{Listed, OpenTransactions};
+use graven_replica::staged::{Action, Claim, STAGE_BYTES_MAX, StagedBatches};
+use graven_replica::{Answer, Rejection, Replica};
+use tokio::sync::oneshot;
+use tokio::task::unconstrained;
+use tokio::time::{Instant, sleep};
+
+use super::appends::UnitReply;
+use super::{Admitted, AppendResults, Appending};
+use crate::ask::{ask, look};
+use crate::budget::Charge;
+use crate::disk_calls::free_bytes;
+use crate::handle::NodeHandle;
+use crate::input::Input;
+use crate::range::now_ms;
+use crate::refused::client_error;
+use crate::replica_requests::ReplicaRequest;
+
+/// Pause between two looks at a transaction whose end a request waits for.
+const POLL_EVERY: Duration = Duration::from_millis(10);
+
+/// A request to stage batches, and the number of records in each.
+type Staging = (oneshot::Receiver<Result<Answer, Rejection>>, Vec<u32>);
+
+impl Admitted {
+    fn claim(&self, id: &str) -> Result<Claim, Failure> {
+        self.may_write()?;
+        let is_restricted = self.caller.scope.is_some();
+        let by = Submitter::new(self.caller.name.clone(), self.caller.role == Role::Admin && !is_restricted);
+        Ok(Claim { id: id.to_owned(), by, is_restricted })
+    }
+
+    /// Makes a request about the transactional id `id`. The first poll queues it for the leader, so
+    /// that it precedes the requests of later polls.
+    pub fn change_transaction<'a>(&'a self, id: &'a str, action: Action) -> BoxFuture<'a, Result<Answer, Failure>> {
+        Box::pin(unconstrained(async move {
+            let claim = self.claim(id)?;
+            Ok(ask(&self.node.context, move |replica, now, request| replica.stage(now, request, claim, action)).await?)
+        }))
+    }
+
+    /// Stages batches in the transaction of `id`. When this returns, they have their places in the
+    /// leader's queue. `charge` is released when all are answered.
+    pub fn start_staging<'a>(
+        &'a self,
+        id: &'a str,
+        groups: Vec<Group>,
+        charge: Option<Charge>,
+    ) -> BoxFuture<'a, Appending> {
+        Box::pin(async move {
+            let (reply, appending) = UnitReply::new(groups.len(), charge);
+            match self.queue_batches(id, groups).await {
+                Ok(requests) => drop(task::spawn(async move { reply.send(results(requests).await) })),
+                Err(failure) => reply.fail(&failure),
+            }
+            appending
+        })
+    }
+
+    /// Queues the batches, in as few requests as fit into entries.
+    async fn queue_batches(&self, id: &str, mut groups: Vec<Group>) -> Result<Vec<Staging>, Failure> {
+        let (context, claim) = (&self.node.context, self.claim(id)?);
+        if claim.is_restricted {
+            groups.iter().try_for_each(|group| self.caller.check_append(group))?;
+            self.node.disk_shares.check(context, &self.caller).await?;
+        }
+        let (mut requests, mut free) = (Vec::new(), free_bytes(&context.config.data_dir));
+        while !groups.is_empty() {
+            let mut bytes = 0;
+            let is_beyond = |group: &Group| {
+                bytes += group.body().len() + 8;
+                bytes > STAGE_BYTES_MAX
+            };
+            let count = groups.iter().position(is_beyond).map_or(groups.len(), |count| count.max(1));
+            let (groups, claim, free) = (Vec::from_iter(groups.drain(..count)), claim.clone(), free.take());
+            let counts = groups.iter().map(|group| group.header().count).collect();
+            let (request, answer) = ReplicaRequest::new(move |replica, now, request| {
+                if let Some(free) = free {
+                    replica.note_free_bytes(free);
+                }
+                replica.stage(now, request, claim, Action::Stage(groups));
+            });
+            // A failure drops the request, which its answer then reports.
+            let _ = context.inputs.send(Input::Request(request)).await;
+            requests.push((answer, counts));
+        }
+        Ok(requests)
+    }
+
+    /// The transactional ids that the caller may use; none unless this node leads.
+    pub fn transactional_ids(&self) -> BoxFuture<'_, Result<Vec<Listed>, Failure>> {
+        let restricted = self.caller.scope.is_some().then(|| self.caller.name.clone());
+        Box::pin(look(&self.node.context, move |replica| {
+            if replica.leads() { replica.transactional_ids().list(restricted.as_deref(), now_ms()) } else { Vec::new() }
+        }))
+    }
+}
+
+/// The result of each batch of `requests`, in order.
+async fn results(requests: Vec<Staging>) -> AppendResults {
+    let mut results = Vec::new();
+    for (answer, counts) in requests {
+        let stopping = |_| Failure::unknown(ErrorCode::Unavailable, "the node is stopping; ask another one");
+        let answer = answer.await.map_err(stopping).and_then(|answer| answer.map_err(client_error));
+        match answer.and_then(|answer| answer.typed::<StagedBatches>()) {
+            Ok(StagedBatches { offsets, timestamp_ms: timestamp }) => {
+                let ack = |first, records| Ack { first, last: first + records - 1, records, term: 0, timestamp };
+                let acks = offsets.into_iter().zip(counts).map(|(first, count)| Ok(ack(first?, count.into())));
+                results.extend(acks.map(|ack| ack.map_err(client_error)));
+            }
+            Err(failure) => results.extend(counts.iter().map(|_| Err(failure.clone()))),
+        }
+    }
+    results
+}
+
+impl NodeHandle {
+    /// Kafka's unfinished transactions, as this node knew them at most a second ago.
+    pub fn open_transactions(&self) -> OpenTransactions {
+        self.context.staged.open()
+    }
+
+    /// Waits for the transactions that have batches for `streams` now, at most until `deadline`; see
+    /// [`awaited`](graven_replica::staged::table::TransactionalIds::awaited). Returns the end of each
+    /// stream that exists; `None` for one that still waits.
+    pub fn settled_ends(
+        &self,
+        streams: BTreeMap<u64, bool>,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<BTreeMap<u64, Option<u64>>, Failure>> {
+        Box::pin(async move {
+            let mut awaited = None;
+            loop {
+                let (streams, before) = (streams.clone(), awaited.take());
+                let (left, ends) = look(&self.context, move |replica| unsettled(replica, &streams, before)).await?;
+                if left.is_empty() || Instant::now() >= deadline {
+                    return Ok(ends);
+                }
+                awaited = Some(left);
+                sleep(POLL_EVERY).await;
+            }
+        })
+    }
+}
+
+/// Streams, each with the entry that opened a transaction.
+type Awaited = BTreeSet<(u64, u64)>;
+
+/// The transactions that are awaited now and were `before`, and the end of each stream that exists.
+/// The end is `None` if the stream has such a transaction.
+fn unsettled(
+    replica: &Replica,
+    streams: &BTreeMap<u64, bool>,
+    before: Option<Awaited>,
+) -> (Awaited, BTreeMap<u64, Option<u64>>) {
+    let mut left = replica.transactional_ids().awaited(streams);
+    left.retain(|awaited| before.as_ref().is_none_or(|before| before.contains(awaited)));
+    let end = |&id: &u64| {
+        let is_settled = left.range((id, 0)..=(id, u64::MAX)).next().is_none();
+        Some((id, Some(replica.streams().get(id)?.info.next_offset).filter(|_| is_settled)))
+    };
+    let ends = streams.keys().filter_map(end).collect();
+    (left, ends)
+}

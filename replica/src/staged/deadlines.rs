@@ -1,0 +1,84 @@
+//! The leader's aborts of transactions at their deadlines, and its removal of unused ids.
+
+use graven_frame::Kind;
+use graven_raft::Tick;
+use graven_wal::FreeSpace;
+
+use super::entry::{Change, Changes};
+use crate::context::{Context, ControlEntry};
+use crate::effect::{Now, Rejection};
+use crate::replica::Replica;
+use crate::trims::retention::cluster_time;
+
+/// Minimum time between two searches that find nothing due.
+const LOOK_EVERY_US: u64 = 50_000;
+/// Maximum number of ids in one entry; half a megabyte with the longest ones.
+const IDS_AT_ONCE: usize = 512;
+/// While the disk is full, aborts at the request of clients may take this part of a segment.
+const RESERVE_PARTS: u64 = 16;
+
+/// The leader's own state for deadlines, and for aborts on a full disk.
+#[derive(Debug, Default)]
+pub(crate) struct Deadlines {
+    next_look: Option<Tick>,
+    /// While the disk is full: the term, the start of the outage that cannot be logged, and the
+    /// time at which this leader first saw it.
+    unlogged: Option<(u64, u64, u64)>,
+    /// Bytes of the reserve that clients' aborts have taken since the disk last had room.
+    spent: u64,
+}
+
+impl Deadlines {
+    /// Whether a client may abort the transaction of `id` on a full disk. Otherwise the transaction
+    /// ends at its deadline, where many share an entry.
+    pub(super) fn may_use_reserve(&self, ctx: &Context, id: &str) -> bool {
+        self.spent + id.len() as u64 <= ctx.config.checkpoint_bytes / RESERVE_PARTS
+    }
+
+    pub(super) fn spend(&mut self, frame_len: usize) {
+        if frame_len > 0 {
+            self.spent += FreeSpace::record_bytes(frame_len);
+        }
+    }
+
+    /// The time for deadlines on a full disk, during an outage that began at `since_ms`. It counts
+    /// the time under this leader, because only an abort may be able to free space.
+    fn time_without_room(&mut self, term: u64, since_ms: u64, time_ms: u64) -> u64 {
+        self.unlogged.take_if(|(of_term, of_outage, _)| (*of_term, *of_outage) != (term, since_ms));
+        let (.., seen_ms) = *self.unlogged.get_or_insert((term, since_ms, time_ms));
+        time_ms.min(since_ms + time_ms.saturating_sub(seen_ms))
+    }
+}
+
+impl Replica {
+    /// The entry that aborts the transactions and removes the ids that are due, if any is.
+    #[inline]
+    pub(crate) fn next_timeouts(&mut self, now: Now) -> Option<ControlEntry> {
+        let is_early = || self.deadlines.next_look.is_some_and(|next| now.tick < next);
+        if self.tables.transactional_ids.latest().is_empty() || is_early() { None } else { self.timeouts(now) }
+    }
+
+    fn timeouts(&mut self, now: Now) -> Option<ControlEntry> {
+        let Replica { ctx, tables, reports, idle_time, deadlines, .. } = self;
+        deadlines.next_look = Some(now.tick.after(LOOK_EVERY_US));
+        if ctx.not_serving().is_some() || !ctx.knows_its_term() {
+            return None;
+        }
+        let time_ms = cluster_time(ctx, reports, now)?;
+        let (kind, due_ms) = match (ctx.no_room(), idle_time.outage_since) {
+            (None, None) => {
+                deadlines.spent = 0;
+                (Kind::Cursor, time_ms)
+            }
+            (Some(Rejection::DiskFull), Some(since_ms)) => {
+                (Kind::Trim, deadlines.time_without_room(ctx.core.term().0, since_ms, time_ms))
+            }
+            // The last outage is not excluded yet, or the leader is about to change.
+            _ => return None,
+        };
+        let due = tables.transactional_ids.latest().due(due_ms);
+        let due = due.filter(|(_, change)| kind == Kind::Cursor || matches!(change, Change::TimeOut));
+        let changes: Vec<_> = due.take(IDS_AT_ONCE).map(|(id, change)| (id.to_owned(), change)).collect();
+        (!changes.is_empty()).then(|| ControlEntry::new(kind, Changes { time_ms, changes }.encode()))
+    }
+}

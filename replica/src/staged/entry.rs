@@ -1,0 +1,125 @@
+//! The log entries that change the [table](super::table); their bytes are in `wal/FORMAT.md`.
+
+use bytes::Bytes;
+use graven_frame::{Body, Frame, GROUP_HEADER_BYTES, Group, Kind, combine_crc};
+use graven_protocol::wire;
+use serde::{Deserialize, Serialize};
+
+use super::row::Creator;
+use super::{ID_BYTES_MAX, ProducerEpoch};
+use crate::codec::Fields;
+use crate::groups::table::Committed;
+
+/// Begins the body of [`Changes`], in a `Cursor` or `Trim` entry or in a command section.
+const CHANGES_VERSION: u32 = 11;
+/// Begins the body of a `Staged` entry.
+const STAGED_VERSION: u32 = 1;
+/// Size of the version, the previous index, the length of the id and the number of batches.
+const STAGED_HEAD_BYTES: usize = 20;
+/// Memory limit for bincode, which counts each number at its size in memory.
+const DECODED_BYTES_MAX: usize = 32 << 20;
+
+/// Changes of transactional ids.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Changes {
+    /// A time that a majority of the clocks has reached, in milliseconds since 1970.
+    pub(crate) time_ms: u64,
+    pub(crate) changes: Vec<(String, Change)>,
+}
+
+/// A change of one id. Part of the log's format: new variants go last.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) enum Change {
+    /// Starts an epoch, which aborts the open transaction. `creator` counts only for a new id.
+    Init { creator: Creator, producer: ProducerEpoch, previous: Option<ProducerEpoch>, timeout_ms: u32 },
+    Begin,
+    Offsets { group: String, offsets: Vec<(u64, Committed)> },
+    /// The staged entries up to the index `through` are copied; they had `bytes` since the last
+    /// such change.
+    Copied { through: u64, bytes: u64 },
+    /// All staged entries are copied.
+    Commit,
+    Abort,
+    /// Aborts the transaction, and raises the epoch.
+    TimeOut,
+    /// Removes the id.
+    Forget,
+}
+
+impl Changes {
+    pub(super) fn of(id: &str, change: Change, time_ms: u64) -> Changes {
+        Changes { time_ms, changes: vec![(id.to_owned(), change)] }
+    }
+
+    pub(super) fn encode(&self) -> Vec<u8> {
+        let encoded = wire::encode::<DECODED_BYTES_MAX>(self).expect("the changes are bounded");
+        [&CHANGES_VERSION.to_le_bytes()[..], &encoded].concat()
+    }
+
+    pub(super) fn decode(body: &[u8]) -> Option<Changes> {
+        wire::decode::<DECODED_BYTES_MAX, _>(body.strip_prefix(&CHANGES_VERSION.to_le_bytes())?).ok()
+    }
+}
+
+/// Whether the body of a `Cursor` or `Trim` entry has [`Changes`].
+pub(crate) fn changes_transactional_ids(body: &[u8]) -> bool {
+    body.starts_with(&CHANGES_VERSION.to_le_bytes())
+}
+
+/// The content of a `Staged` entry: the accepted batches of one request.
+#[derive(Debug)]
+pub(super) struct Staged {
+    pub(super) id: String,
+    /// Index of the transaction's previous staged entry; 0 if there is none.
+    pub(super) previous: u64,
+    /// Each batch, with the stream offset that its producer was told.
+    pub(super) batches: Vec<(u64, Group)>,
+}
+
+impl Staged {
+    /// The entry's body and its CRC. The records are not copied.
+    pub(super) fn encode(&self) -> (Body, u32) {
+        let mut head = STAGED_VERSION.to_le_bytes().to_vec();
+        head.extend(self.previous.to_le_bytes());
+        head.extend((self.id.len() as u32).to_le_bytes());
+        head.extend((self.batches.len() as u32).to_le_bytes());
+        head.extend(self.id.as_bytes());
+        head.extend(self.batches.iter().flat_map(|(offset, _)| offset.to_le_bytes()));
+        let (mut crc, mut chunks) = (crc32fast::hash(&head), vec![Bytes::from(head)]);
+        for (_, group) in &self.batches {
+            crc = combine_crc(crc, group.crc(), group.body().len());
+            chunks.extend_from_slice(group.body().chunks());
+        }
+        (Body::from_chunks(chunks), crc)
+    }
+
+    /// Decodes the body of a `Staged` entry; `None` if it is malformed.
+    pub(super) fn decode(body: &Body) -> Option<Staged> {
+        let take = |at: usize, len: usize| (at + len <= body.len()).then(|| body.slice(at..at + len));
+        let (previous, id_len, count) = decode_head(body)?;
+        let id = String::from_utf8(take(STAGED_HEAD_BYTES, id_len)?.into()).ok()?;
+        let offsets = take(STAGED_HEAD_BYTES + id_len, 8 * count)?;
+        let (mut at, mut batches) = (STAGED_HEAD_BYTES + id_len + offsets.len(), Vec::with_capacity(count));
+        let mut offsets = Fields::new(&offsets);
+        while let Some(offset) = offsets.u64() {
+            let len = Fields::new(&take(at, 4)?).u32()? as usize;
+            let end = at.checked_add(len).filter(|end| *end <= body.len())?;
+            batches.push((offset, Group::parse(body.share(at..end)).ok()?));
+            at = end;
+        }
+        (at == body.len()).then_some(Staged { id, previous, batches })
+    }
+
+    /// [`Staged::previous`] of an entry, without reading its records.
+    pub(super) fn previous_of(frame: &Frame) -> Option<u64> {
+        decode_head(frame.body()).filter(|_| frame.header().kind == Kind::Staged).map(|(previous, ..)| previous)
+    }
+}
+
+/// The previous index, the length of the id, and the number of batches.
+fn decode_head(body: &Body) -> Option<(u64, usize, usize)> {
+    let head = body.slice(0..STAGED_HEAD_BYTES.min(body.len()));
+    let mut from = Fields::new(head.strip_prefix(&STAGED_VERSION.to_le_bytes())?);
+    let (previous, id_len, count) = (from.u64()?, from.u32()? as usize, from.u32()? as usize);
+    (id_len <= ID_BYTES_MAX && count <= body.len() / GROUP_HEADER_BYTES).then_some((previous, id_len, count))
+}

@@ -1,0 +1,349 @@
+//! The leader's checks of requests about a transactional id.
+//!
+//! A request waits in the fair queue of appends, and gets an entry of its own. So it is judged
+//! against the tables with all earlier requests applied.
+
+use std::collections::BTreeMap;
+
+use graven_frame::{Body, Frame, Group, HEADER_BYTES, HeaderSpec, Kind};
+use graven_protocol::ErrorCode;
+
+use super::entry::{Change, Changes, Staged};
+use super::row::{Creator, EXHAUSTED_EPOCH, Open, Row, STREAM_BYTES, State, offsets_cost};
+use super::table::{OPEN_BYTES_MAX, TransactionalIds};
+use super::{Action, Claim, ID_BYTES_MAX, ProducerEpoch, Refusal, STAGE_BYTES_MAX, STAGED_LEVEL, StagedBatches};
+use crate::append::proposals::Proposal;
+use crate::context::Context;
+use crate::effect::{Answer, Now, Rejection, RequestId};
+use crate::groups::commands::{check_commit, is_group_name};
+use crate::groups::table::{COMMIT_TEXT_BYTES_MAX, Committed};
+use crate::replica::Replica;
+use crate::shares::{Capacity, Submitter};
+use crate::streams::table::{StreamAppend, StreamRefusal};
+use crate::tables::Tables;
+use crate::topics::producers::{self, Batch, judge_sequence};
+use crate::trims::retention::{cluster_time, timestamp};
+
+const CAPACITY: Capacity = Capacity { limit: OPEN_BYTES_MAX, of: "bytes for the state of open transactions" };
+/// Maximum [`Open::offsets_cost`]. The offsets share an entry with the last part of the copy.
+const OFFSETS_BYTES_MAX: usize = 2 << 20;
+
+/// A request in the leader's queue.
+#[derive(Debug)]
+pub(crate) struct Queued {
+    claim: Claim,
+    action: Action,
+    /// For offsets: [`members_crc`] of their group when the request arrived.
+    members: u32,
+}
+
+/// The entry that a request needs.
+enum Logged {
+    Nothing,
+    Change(Change),
+    Staged(Staged),
+}
+
+impl Queued {
+    /// About the size of the request's entry.
+    pub(crate) fn len_bytes(&self) -> usize {
+        match &self.action {
+            Action::Stage(groups) => groups.iter().map(|group| group.body().len()).sum(),
+            Action::Offsets { group, offsets, .. } => offsets.iter().map(|(_, it)| it.cost(group)).sum(),
+            _ => self.claim.id.len(),
+        }
+    }
+}
+
+/// The lane of the fair queue for a client's requests, which keeps their order.
+pub(super) fn lane(by: &Submitter) -> u64 {
+    1 << 63 | u64::from(crc32fast::hash(by.name.as_bytes()))
+}
+
+impl Replica {
+    /// Submits a request about a transactional id. Answered when it is committed. The caller bounds
+    /// the total size of queued requests.
+    ///
+    /// Offsets are refused if the members of their group change in the log before them. So a caller
+    /// that has just checked the member's generation knows that later members find them.
+    pub fn stage(&mut self, now: Now, request: RequestId, claim: Claim, action: Action) {
+        let members = if let Action::Offsets { group, .. } = &action { members_crc(&self.tables, group) } else { 0 };
+        let queued = Queued { claim, action, members };
+        let invalid = self.ctx.below_level(STAGED_LEVEL).or_else(|| validate(&queued).err());
+        match (self.ctx.refusal(), invalid) {
+            (Some(Rejection::DiskFull), None) => self.stage_without_room(now, request, queued),
+            (Some(rejection), _) | (None, Some(rejection)) => self.ctx.answer(request, Err(rejection)),
+            (None, None) => self.proposals.push(lane(&queued.claim.by), Proposal::Staged(request, Box::new(queued))),
+        }
+        self.settle(now);
+    }
+
+    /// Lets a request that aborts a transaction use the reserve of a full disk, because the
+    /// transaction keeps the log from being released.
+    fn stage_without_room(&mut self, now: Now, request: RequestId, queued: Queued) {
+        let is_open = self.tables.transactional_ids.latest().get(&queued.claim.id).and_then(Row::open).is_some();
+        let aborts = match queued.action {
+            Action::Init { .. } => is_open,
+            Action::Abort(_) | Action::Abandon(_) => true,
+            Action::Begin(_) | Action::Stage(_) | Action::Offsets { .. } => false,
+        };
+        match cluster_time(&self.ctx, &self.reports, now) {
+            Some(time_ms) if aborts && self.deadlines.may_use_reserve(&self.ctx, &queued.claim.id) => {
+                let bytes = self.propose_staged(now, time_ms, request, queued);
+                self.deadlines.spend(bytes);
+                self.drain_core(now);
+            }
+            _ => self.ctx.answer(request, Err(Rejection::DiskFull)),
+        }
+    }
+
+    /// Proposes the entry of a request, or answers it without one. Returns the entry's size.
+    pub(crate) fn propose_staged(&mut self, now: Now, time_ms: u64, request: RequestId, queued: Queued) -> usize {
+        let (last, timestamp_ms) = (self.ctx.log.last(), timestamp(&self.ctx, &self.reports, now));
+        let Queued { claim, action, members } = queued;
+        let judge = Judge { ctx: &self.ctx, tables: &self.tables, claim: &claim };
+        let (kind, (body, crc), answer) = match judge.judge(action, members, timestamp_ms) {
+            Ok((Logged::Staged(staged), answer)) => (Kind::Staged, staged.encode(), answer),
+            Ok((Logged::Change(change), answer)) => {
+                let body = Changes::of(&claim.id, change, time_ms).encode();
+                let crc = crc32fast::hash(&body);
+                let kind = if self.ctx.no_room().is_some() { Kind::Trim } else { Kind::Cursor };
+                (kind, (Body::from_chunks(vec![body.into()]), crc), answer)
+            }
+            unlogged => {
+                self.ctx.hold_one(now, request, unlogged.map(|(_, answer)| answer));
+                return 0;
+            }
+        };
+        let (term, index) = (self.ctx.core.term().0, last.index + 1);
+        let spec = HeaderSpec { kind, term, index, base_offset: last.next_offset, count: 0, timestamp_ms };
+        let frame = Frame::seal(spec, last.chain, body, crc);
+        let bytes = frame.encoded_len();
+        if let Err(error) = self.propose_frame(now, frame, None) {
+            self.ctx.answer(request, Err(self.ctx.not_proposed(&error)));
+            return 0;
+        }
+        self.proposals.proposed(index, (lane(&claim.by), bytes), 1, now.tick);
+        self.ctx.replies.on_commit(index, request, answer);
+        bytes
+    }
+
+    /// Reports the free bytes of the log's file system. While transactions have staged batches, the
+    /// leader keeps as many bytes free for their commits.
+    pub fn note_free_bytes(&mut self, bytes: u64) {
+        self.ctx.disk.set_free_bytes(bytes);
+    }
+
+    /// The transactional ids, as of the last entry that is committed and durable here.
+    #[must_use]
+    pub fn transactional_ids(&self) -> &TransactionalIds {
+        self.tables.transactional_ids.visible()
+    }
+}
+
+/// Validates a request, as far as that needs no table.
+fn validate(Queued { claim, action, .. }: &Queued) -> Result<(), Rejection> {
+    let (code, why) = match action {
+        _ if !(1..=ID_BYTES_MAX).contains(&claim.id.len()) => {
+            (ErrorCode::Usage, format!("a transactional id has 1 to {ID_BYTES_MAX} bytes"))
+        }
+        Action::Stage(groups) if groups.iter().map(|it| it.body().len() + 8).sum::<usize>() > STAGE_BYTES_MAX => {
+            (ErrorCode::TooLarge, format!("a batch of a transaction has at most {STAGE_BYTES_MAX} bytes"))
+        }
+        Action::Offsets { group, offsets, .. }
+            if !is_group_name(group) || offsets.iter().any(|(_, it)| it.text.len() > COMMIT_TEXT_BYTES_MAX) =>
+        {
+            (ErrorCode::Usage, "the name of the group is invalid, or the text of an offset is too long".to_owned())
+        }
+        _ => return Ok(()),
+    };
+    Err(Rejection::refused(code, why))
+}
+
+/// A checksum of the members and the generation of a group, at the end of the log.
+fn members_crc(tables: &Tables, group: &str) -> u32 {
+    tables.stream_cursors.latest().groups().get(group).map_or(0, |group| crc32fast::hash(&group.members))
+}
+
+/// The row whose transaction `producer` may end. For an id that was forgotten, the outcome of its
+/// transaction is unknown, which clients handle better than an unknown producer.
+pub(super) fn row_to_end<'a>(
+    ids: &'a TransactionalIds,
+    claim: &Claim,
+    producer: ProducerEpoch,
+) -> Result<&'a Row, Refusal> {
+    match row_of(ids, claim, producer) {
+        Err(Refusal::UnknownProducer) => Err(Refusal::WrongState),
+        found => found,
+    }
+}
+
+fn row_of<'a>(ids: &'a TransactionalIds, claim: &Claim, producer: ProducerEpoch) -> Result<&'a Row, Refusal> {
+    let row = ids.get(&claim.id).ok_or(Refusal::UnknownProducer)?;
+    row.check_claim(claim)?;
+    row.check_producer(producer)?;
+    Ok(row)
+}
+
+struct Judge<'a> {
+    ctx: &'a Context,
+    tables: &'a Tables,
+    claim: &'a Claim,
+}
+
+/// The batches of one request that were accepted so far.
+#[derive(Default)]
+struct Accepted {
+    batches: Vec<(u64, Group)>,
+    /// By stream: the sequences and the count of the transaction, with these batches.
+    streams: BTreeMap<u64, (producers::Row, u64)>,
+    bytes: usize,
+    /// Bytes that the batches add to the table.
+    growth: usize,
+}
+
+impl Judge<'_> {
+    fn ids(&self) -> &TransactionalIds {
+        self.tables.transactional_ids.latest()
+    }
+
+    fn judge(&self, action: Action, members: u32, timestamp_ms: u64) -> Result<(Logged, Answer), Rejection> {
+        let (ids, claim) = (self.ids(), self.claim);
+        let change = match action {
+            Action::Init { timeout_ms, current, fresh_id } => return self.init(timeout_ms, current, fresh_id),
+            Action::Stage(groups) => return Ok(self.stage(groups, timestamp_ms)),
+            Action::Begin(producer) => match row_of(ids, claim, producer)? {
+                Row { state: State::Open(_), .. } => None,
+                row => Some(self.grow(row, row.cost(&claim.id)).map(|()| Change::Begin)?),
+            },
+            Action::Offsets { producer, group, offsets } => {
+                let row = row_of(ids, claim, producer)?;
+                if members != members_crc(self.tables, &group) {
+                    return Err(Refusal::Rebalanced.into());
+                }
+                self.check_offsets(row, &group, &offsets)?;
+                (!offsets.is_empty()).then_some(Change::Offsets { group, offsets })
+            }
+            Action::Abort(producer) => match row_to_end(ids, claim, producer)?.state {
+                State::Open(_) => Some(Change::Abort),
+                State::Aborted => None,
+                State::Empty | State::Committed => return Err(Refusal::WrongState.into()),
+            },
+            Action::Abandon(begun) => {
+                ids.get(&claim.id).and_then(Row::open).filter(|open| open.begun == begun).map(|_| Change::Abort)
+            }
+        };
+        Ok((change.map_or(Logged::Nothing, Logged::Change), Answer::of(())))
+    }
+
+    fn init(
+        &self,
+        timeout_ms: u32,
+        current: Option<ProducerEpoch>,
+        fresh_id: u64,
+    ) -> Result<(Logged, Answer), Rejection> {
+        let mut producer = ProducerEpoch { id: fresh_id, epoch: 0 };
+        if let Some(row) = self.ids().get(&self.claim.id) {
+            row.check_claim(self.claim)?;
+            let is_repeated = current.is_some() && current == row.previous;
+            if is_repeated && row.producer.epoch < EXHAUSTED_EPOCH {
+                return Ok((Logged::Nothing, Answer::of(row.producer)));
+            }
+            if !is_repeated && current.is_some_and(|current| row.check_producer(current).is_err()) {
+                return Err(Refusal::Fenced.into());
+            }
+            if row.producer.epoch < EXHAUSTED_EPOCH - 1 {
+                producer = ProducerEpoch { id: row.producer.id, epoch: row.producer.epoch + 1 };
+            }
+        }
+        let change = Change::Init { creator: Creator::of(self.claim), producer, previous: current, timeout_ms };
+        Ok((Logged::Change(change), Answer::of(producer)))
+    }
+
+    fn check_offsets(&self, row: &Row, group: &str, offsets: &[(u64, Committed)]) -> Result<(), Rejection> {
+        let open = row.open().ok_or(Refusal::WrongState)?;
+        let growth = offsets_cost(group, &mut offsets.iter().map(|(_, committed)| committed));
+        if open.offsets_cost() + growth > OFFSETS_BYTES_MAX {
+            return Err(Rejection::refused(ErrorCode::TooLarge, "the offsets of the transaction are too large"));
+        }
+        check_commit(self.tables, &self.claim.by, group, offsets.to_vec())?;
+        self.grow(row, growth)
+    }
+
+    /// Fails unless open transactions may take `bytes` more of the table, for the owner of `row`.
+    fn grow(&self, row: &Row, bytes: usize) -> Result<(), Rejection> {
+        let (ids, used) = (self.ids(), self.ids().open_bytes + bytes);
+        if used > CAPACITY.limit {
+            let message = "too many transactions are open, or they have too many partitions and offsets";
+            return Err(Rejection::refused(ErrorCode::Conflict, message));
+        }
+        Ok(CAPACITY.admit(&self.claim.by, used, ids.open_usage.of(row.creator.owner) + bytes)?)
+    }
+
+    fn stage(&self, groups: Vec<Group>, timestamp_ms: u64) -> (Logged, Answer) {
+        let mut accepted = Accepted::default();
+        let offsets = groups.into_iter().map(|group| self.stage_one(group, &mut accepted)).collect();
+        let answer = Answer::of(StagedBatches { offsets, timestamp_ms });
+        match self.ids().get(&self.claim.id).and_then(Row::open) {
+            Some(open) if !accepted.batches.is_empty() => {
+                let staged = Staged { id: self.claim.id.clone(), previous: open.last, batches: accepted.batches };
+                (Logged::Staged(staged), answer)
+            }
+            _ => (Logged::Nothing, answer),
+        }
+    }
+
+    /// Adds a batch to `accepted`, unless it is a repetition. Returns the offset for its producer.
+    fn stage_one(&self, group: Group, accepted: &mut Accepted) -> Result<u64, Rejection> {
+        let batch = Batch::of_group(&group).ok_or(Rejection::Malformed)?;
+        let row = row_of(self.ids(), self.claim, batch.producer().ok_or(Rejection::Malformed)?)?;
+        let (end, is_closed) = self.stream_of(&group)?;
+        let (id, open) = (batch.stream(), row.open());
+        let logged = || {
+            let count = open.and_then(|open: &Open| open.counts.get(&id)).copied().unwrap_or(0);
+            row.sequences.get(&id).map(|sequences| (*sequences, count))
+        };
+        let known = accepted.streams.get(&id).copied().or_else(logged);
+        let verdict = judge_sequence(known.as_ref().map(|(sequences, _)| sequences), &batch, false);
+        if let Ok(Some(offset)) = verdict {
+            return Ok(offset);
+        }
+        if open.is_none() {
+            return Err(Refusal::WrongState.into());
+        }
+        verdict?;
+        if is_closed {
+            return Err(Rejection::Stream(StreamRefusal::Closed));
+        }
+        let (growth, bytes) = (if known.is_none() { STREAM_BYTES } else { 0 }, accepted.bytes + group.body().len());
+        if growth > 0 {
+            self.grow(row, accepted.growth + growth)?;
+        }
+        // The batches need their space again at the commit.
+        let room = self.ctx.disk.room_beside(self.ids().staged_bytes() + bytes as u64);
+        if !room.admits(HEADER_BYTES + ID_BYTES_MAX + bytes) {
+            return Err(Rejection::DiskFull);
+        }
+        let (mut sequences, count) = known.unwrap_or_default();
+        sequences.add(&batch.at(end + count));
+        accepted.streams.insert(id, (sequences, count + u64::from(batch.count())));
+        accepted.batches.push((end + count, group));
+        (accepted.bytes, accepted.growth) = (bytes, accepted.growth + growth);
+        Ok(end + count)
+    }
+
+    /// The end of a batch's stream, and whether the stream is closed.
+    fn stream_of(&self, group: &Group) -> Result<(u64, bool), Rejection> {
+        let first = group.first_record();
+        let meta = first.borrowed_meta();
+        let append = StreamAppend::decode(group.header(), &first, &meta).ok_or(Rejection::Malformed)?;
+        let stream = self.tables.streams.latest(append.id).filter(|it| !it.info.is_dropped);
+        let (info, head) = (&stream.ok_or(Rejection::StreamGone)?.info, append.head);
+        // The commit cannot be refused, so the batch must have no condition.
+        let has_option = group.header().session.is_some() || group.header().expected_offset.is_some();
+        if has_option || head.name != info.name || head.closes || head.lock > 0 || !head.order.is_empty() {
+            return Err(Rejection::Malformed);
+        }
+        Ok((info.next_offset, info.is_closed))
+    }
+}

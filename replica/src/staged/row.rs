@@ -1,0 +1,127 @@
+//! The state of one transactional id. All types here are part of the checkpoint format.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::{Claim, ProducerEpoch, Refusal};
+use crate::groups::table::{Committed, ConsumerGroup};
+use crate::shares::Owner;
+use crate::topics::producers;
+use crate::work::table::CURSOR_BYTES;
+
+/// An epoch that no producer is given, as in Kafka. The next one gets a new producer id.
+pub(super) const EXHAUSTED_EPOCH: u16 = i16::MAX as u16;
+/// Upper bound of the numbers and lengths of a row in a checkpoint.
+const ROW_BYTES: usize = 192;
+/// The same for a stream's entries in [`Row::sequences`] and [`Open::counts`].
+pub(super) const STREAM_BYTES: usize = 144;
+
+/// The client that has created an id.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct Creator {
+    pub(super) owner: Owner,
+    /// The client's name, if it is restricted.
+    pub(super) restricted: Option<String>,
+}
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct Row {
+    pub(super) creator: Creator,
+    pub(super) producer: ProducerEpoch,
+    /// The producer that may still ask for the current epoch.
+    pub(super) previous: Option<ProducerEpoch>,
+    pub(super) timeout_ms: u32,
+    /// When the state began, by the table's clock.
+    pub(super) since_ms: i64,
+    pub(super) state: State,
+    /// The last batches of the epoch, by the id of their stream.
+    pub(super) sequences: BTreeMap<u64, producers::Row>,
+}
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) enum State {
+    /// The epoch has had no transaction.
+    #[default]
+    Empty,
+    Open(Box<Open>),
+    Committed,
+    Aborted,
+}
+
+/// An unfinished transaction.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct Open {
+    /// Index of the entry that opened it.
+    pub(super) begun: u64,
+    /// Index of the first staged entry, and the log's next offset there.
+    pub(super) first: Option<(u64, u64)>,
+    /// Index of the last staged entry; 0 if there is none.
+    pub(super) last: u64,
+    /// Index of the last staged entry that is copied. The commit is decided if it is above 0.
+    pub(super) copied: u64,
+    /// Size of the staged entries that are not copied yet.
+    pub(super) bytes: u64,
+    /// Number of staged records, by the id of their stream.
+    pub(super) counts: BTreeMap<u64, u64>,
+    /// By group, and by the id of their stream.
+    pub(super) offsets: BTreeMap<String, BTreeMap<u64, Committed>>,
+}
+
+impl Creator {
+    pub(super) fn of(claim: &Claim) -> Creator {
+        Creator { owner: claim.by.owner, restricted: claim.is_restricted.then(|| claim.by.name.to_string()) }
+    }
+
+    /// Whether the restricted client with this name, or else an unrestricted one, may use the id.
+    pub(super) fn admits(&self, restricted: Option<&str>) -> bool {
+        restricted.is_none() || self.restricted.as_deref() == restricted
+    }
+}
+
+impl Row {
+    pub(super) fn open(&self) -> Option<&Open> {
+        if let State::Open(open) = &self.state { Some(open) } else { None }
+    }
+
+    pub(super) fn is_copying(&self) -> bool {
+        self.open().is_some_and(|open| open.copied > 0)
+    }
+
+    /// Fails unless the client of `claim` may use the id now.
+    pub(super) fn check_claim(&self, claim: &Claim) -> Result<(), Refusal> {
+        if !self.creator.admits(claim.is_restricted.then_some(&claim.by.name)) {
+            return Err(Refusal::Foreign);
+        }
+        if self.is_copying() { Err(Refusal::Busy) } else { Ok(()) }
+    }
+
+    /// Fails unless `producer` is the current one.
+    pub(super) fn check_producer(&self, producer: ProducerEpoch) -> Result<(), Refusal> {
+        if producer == self.producer && producer.epoch < EXHAUSTED_EPOCH {
+            Ok(())
+        } else if producer.id == self.producer.id || self.previous.is_some_and(|it| it.id == producer.id) {
+            Err(Refusal::Fenced)
+        } else {
+            Err(Refusal::UnknownProducer)
+        }
+    }
+
+    /// Upper bound of the size in a checkpoint of the row `id`.
+    pub(super) fn cost(&self, id: &str) -> usize {
+        let own = id.len() + self.creator.restricted.as_ref().map_or(0, String::len);
+        ROW_BYTES + own + self.sequences.len() * STREAM_BYTES + self.open().map_or(0, Open::offsets_cost)
+    }
+}
+
+impl Open {
+    /// Upper bound of the size of the staged offsets, here and among the cursors after the commit.
+    pub(super) fn offsets_cost(&self) -> usize {
+        self.offsets.iter().map(|(group, offsets)| offsets_cost(group, &mut offsets.values())).sum()
+    }
+}
+
+/// See [`Open::offsets_cost`].
+pub(super) fn offsets_cost(group: &str, offsets: &mut dyn Iterator<Item = &Committed>) -> usize {
+    ConsumerGroup::default().cost(group) + offsets.map(|it| it.cost(group) + CURSOR_BYTES).sum::<usize>()
+}

@@ -1,0 +1,431 @@
+//! The table of transactional ids.
+//!
+//! Its clock stands still during outages ([`crate::idle_time`]), so that these count neither
+//! against a deadline nor against an unused id.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use graven_frame::{Frame, Kind};
+use graven_protocol::wire;
+
+use super::entry::{Change, Changes, Staged, changes_transactional_ids};
+use super::row::{EXHAUSTED_EPOCH, Open, Row, State};
+use crate::codec::Fields;
+use crate::membership::voids_sessions;
+use crate::shares::{Owner, Submitter, Usage};
+use crate::streams::entry::{changes_streams, dropped_by};
+use crate::tables::table::Table;
+use crate::topics::producers::Batch;
+use crate::work::table::outage_ms;
+
+/// Maximum size of the table in a checkpoint. Beyond it, ids without an open transaction are
+/// evicted: the oldest ones of the client that has the most.
+pub(crate) const IDS_BYTES_MAX: usize = 16 << 20;
+/// The part of the table that ids with an open transaction may take.
+pub(crate) const OPEN_BYTES_MAX: usize = IDS_BYTES_MAX / 2;
+/// An id without an open transaction is removed after this time, as in Kafka.
+const IDLE_MS_MAX: i64 = 7 * 86_400_000;
+/// Memory limit for bincode, which counts each number at its size in memory.
+const DECODED_BYTES_MAX: usize = 8 * IDS_BYTES_MAX;
+
+/// Ids, each with a time by the table's clock, the earliest first.
+type Schedule = BTreeSet<(i64, Arc<str>)>;
+
+/// All transactional ids, as of one log entry. Only `rows` and `outages_ms` are stored.
+#[derive(Debug, Clone, Default)]
+pub struct TransactionalIds {
+    rows: BTreeMap<Arc<str>, Row>,
+    /// The length of all outages since the table was last empty.
+    outages_ms: u64,
+    bytes: usize,
+    /// When each id is due: an undecided transaction for its abort, an idle id for its removal.
+    due: Schedule,
+    /// The ids with an unfinished transaction.
+    open: BTreeSet<Arc<str>>,
+    pub(super) open_bytes: usize,
+    pub(super) open_usage: Usage,
+    /// For each owner, the size of its other ids, and these ids by their last use.
+    idle: BTreeMap<Owner, (usize, Schedule)>,
+    /// [`Open::first`] of all unfinished transactions.
+    firsts: BTreeSet<(u64, u64)>,
+    staged_bytes: u64,
+}
+
+/// The unfinished transactions, for operators.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[allow(missing_docs, reason = "the fields are named after their content")]
+pub struct OpenTransactions {
+    pub count: u64,
+    /// The age of the oldest one, without outages.
+    pub oldest_ms: u64,
+    /// Size of the staged batches that are not copied yet.
+    pub staged_bytes: u64,
+    /// The offset from which the log is kept for them; `None` if nothing is staged.
+    pub held_offset: Option<u64>,
+}
+
+/// A transactional id, for Kafka's `ListTransactions`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[allow(missing_docs, reason = "the fields are named after their content")]
+pub struct Listed {
+    pub id: Arc<str>,
+    pub producer_id: u64,
+    /// Kafka's name of the state.
+    pub state: &'static str,
+    /// The age of the unfinished transaction; `None` if there is none.
+    pub open_ms: Option<u64>,
+}
+
+impl TransactionalIds {
+    /// Index of the oldest staged entry that is still needed.
+    #[must_use]
+    pub fn first_needed(&self) -> Option<u64> {
+        self.firsts.first().map(|(index, _)| *index)
+    }
+
+    /// The log's next offset at [`TransactionalIds::first_needed`].
+    pub(crate) fn held_offset(&self) -> Option<u64> {
+        self.firsts.first().map(|(_, offset)| *offset)
+    }
+
+    /// The disk space that the commits of all unfinished transactions will take.
+    pub(crate) fn staged_bytes(&self) -> u64 {
+        self.staged_bytes
+    }
+
+    /// The size of the uncopied batches under the ids that `by` has created.
+    #[must_use]
+    pub fn staged_by(&self, by: &Submitter) -> u64 {
+        self.unfinished().filter(|(_, row, _)| row.creator.owner == by.owner).map(|(.., open)| open.bytes).sum()
+    }
+
+    /// Whether an unfinished transaction has batches for the stream with this id.
+    pub(crate) fn has_batches_for(&self, stream: u64) -> bool {
+        self.unfinished().any(|(.., open)| open.counts.contains_key(&stream))
+    }
+
+    /// Whether a decided transaction still needs a staged entry up to `index`.
+    pub(crate) fn copies_from(&self, index: u64) -> bool {
+        // The entry after `copied` is not known, and may follow it at once.
+        self.unfinished().any(|(.., open)| (1..index).contains(&open.copied) && open.copied < open.last)
+    }
+
+    /// The ids of the streams in which unfinished transactions have staged offsets of `group`.
+    #[must_use]
+    pub fn unstable_offsets(&self, group: &str) -> BTreeSet<u64> {
+        self.unfinished().filter_map(|(.., open)| open.offsets.get(group)).flat_map(BTreeMap::keys).copied().collect()
+    }
+
+    /// The unfinished transactions that a reader of the ends of `streams` must wait for, each as the
+    /// stream and the entry that opened the transaction. A stream marked `false` waits only for those
+    /// that are decided or have offsets.
+    #[must_use]
+    pub fn awaited(&self, streams: &BTreeMap<u64, bool>) -> BTreeSet<(u64, u64)> {
+        let mut awaited = BTreeSet::new();
+        for (.., open) in self.unfinished() {
+            let is_due = open.copied > 0 || !open.offsets.is_empty();
+            let waits = |stream: &&u64| streams.get(stream).is_some_and(|always| *always || is_due);
+            awaited.extend(open.counts.keys().filter(waits).map(|stream| (*stream, open.begun)));
+        }
+        awaited
+    }
+
+    /// Whether the transaction of `id` that the entry `begun` has opened is over. That entry must be
+    /// applied to this table.
+    #[must_use]
+    pub fn has_finished(&self, id: &str, begun: u64) -> bool {
+        self.get(id).and_then(Row::open).is_none_or(|open| open.begun != begun)
+    }
+
+    /// A summary of the unfinished transactions at `time_ms`.
+    #[must_use]
+    pub fn summary(&self, time_ms: u64) -> OpenTransactions {
+        OpenTransactions {
+            count: self.open.len() as u64,
+            oldest_ms: self.unfinished().map(|(_, row, _)| self.age_ms(row, time_ms)).max().unwrap_or(0),
+            staged_bytes: self.staged_bytes,
+            held_offset: self.held_offset(),
+        }
+    }
+
+    /// The ids that the restricted client with this name may use, or else all.
+    #[must_use]
+    pub fn list(&self, restricted: Option<&str>, time_ms: u64) -> Vec<Listed> {
+        let listed = |(id, row): (&Arc<str>, &Row)| Listed {
+            id: Arc::clone(id),
+            producer_id: row.producer.id,
+            state: match row.state {
+                State::Empty => "Empty",
+                State::Open(_) if row.is_copying() => "PrepareCommit",
+                State::Open(_) => "Ongoing",
+                State::Committed => "CompleteCommit",
+                State::Aborted => "CompleteAbort",
+            },
+            open_ms: row.open().map(|_| self.age_ms(row, time_ms)),
+        };
+        self.rows.iter().filter(|(_, row)| row.creator.admits(restricted)).map(listed).collect()
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.rows.is_empty()
+    }
+
+    /// The next time at which a transaction is aborted or an id is removed, in milliseconds since
+    /// 1970.
+    pub(crate) fn next_end(&self) -> Option<u64> {
+        self.due.first().map(|(due_ms, _)| self.outages_ms.saturating_add_signed(*due_ms))
+    }
+
+    /// The ids that are due at `time_ms`, each with its change.
+    pub(super) fn due(&self, time_ms: u64) -> impl Iterator<Item = (&str, Change)> {
+        let now_ms = self.clock(time_ms);
+        let due = self.due.iter().take_while(move |(due_ms, _)| *due_ms <= now_ms);
+        due.map(|(_, id)| (&**id, if self.open.contains(id) { Change::TimeOut } else { Change::Forget }))
+    }
+
+    pub(super) fn get(&self, id: &str) -> Option<&Row> {
+        self.rows.get(id)
+    }
+
+    pub(super) fn unfinished(&self) -> impl Iterator<Item = (&str, &Row, &Open)> {
+        self.open.iter().filter_map(|id| self.rows.get(id).and_then(|row| Some((&**id, row, row.open()?))))
+    }
+
+    fn clock(&self, time_ms: u64) -> i64 {
+        time_ms.wrapping_sub(self.outages_ms).cast_signed()
+    }
+
+    fn age_ms(&self, row: &Row, time_ms: u64) -> u64 {
+        self.clock(time_ms).saturating_sub(row.since_ms).try_into().unwrap_or(0)
+    }
+
+    fn change(&mut self, index: u64, now_ms: i64, id: &str, change: &Change) {
+        let (id, mut row) = match (self.remove(id), change) {
+            (Some(found), _) => found,
+            (None, Change::Init { creator, .. }) => (id.into(), Row { creator: creator.clone(), ..Row::default() }),
+            (None, _) => return,
+        };
+        match (change, &mut row.state) {
+            (Change::Forget, _) => return,
+            (&Change::Init { producer, previous, timeout_ms, .. }, _) => {
+                row = Row { creator: row.creator, producer, previous, timeout_ms, since_ms: now_ms, ..Row::default() };
+            }
+            (Change::Begin, _) => {
+                (row.state, row.since_ms) = (State::Open(Box::new(Open { begun: index, ..Open::default() })), now_ms);
+            }
+            (Change::Offsets { group, offsets }, State::Open(open)) => {
+                open.offsets.entry(group.clone()).or_default().extend(offsets.iter().cloned());
+            }
+            (Change::Copied { through, bytes }, State::Open(open)) => {
+                (open.copied, open.bytes) = (*through, open.bytes.saturating_sub(*bytes));
+            }
+            (Change::Offsets { .. } | Change::Copied { .. }, _) => {}
+            (Change::Commit, _) => (row.state, row.since_ms) = (State::Committed, now_ms),
+            (Change::Abort, _) => (row.state, row.since_ms) = (State::Aborted, now_ms),
+            (Change::TimeOut, _) => {
+                (row.state, row.since_ms, row.previous) = (State::Aborted, now_ms, Some(row.producer));
+                row.producer.epoch = row.producer.epoch.saturating_add(1);
+                row.sequences.clear();
+            }
+        }
+        self.insert(id, row);
+    }
+
+    fn stage(&mut self, id: &str, (index, offset): (u64, u64), bytes: u64, batches: &[Batch]) {
+        let Some((id, mut row)) = self.remove(id) else { return };
+        if let State::Open(open) = &mut row.state {
+            open.first.get_or_insert((index, offset));
+            (open.last, open.bytes) = (index, open.bytes + bytes);
+            for batch in batches {
+                *open.counts.entry(batch.stream()).or_default() += u64::from(batch.count());
+                row.sequences.entry(batch.stream()).or_default().add(batch);
+            }
+        }
+        self.insert(id, row);
+    }
+
+    /// Changes the rows for which `is_affected` holds.
+    fn update(&mut self, is_affected: &dyn Fn(&Row) -> bool, change: &dyn Fn(&mut Row)) {
+        let ids = self.rows.iter().filter(|(_, row)| is_affected(row)).map(|(id, _)| Arc::clone(id));
+        for id in Vec::from_iter(ids) {
+            if let Some((id, mut row)) = self.remove(&id) {
+                change(&mut row);
+                self.insert(id, row);
+            }
+        }
+    }
+
+    fn evict(&mut self) {
+        while self.bytes > IDS_BYTES_MAX
+            && let Some((_, ids)) = self.idle.values().max_by_key(|(bytes, _)| *bytes)
+            && let Some((_, id)) = ids.first().cloned()
+        {
+            self.remove(&id);
+        }
+    }
+
+    fn insert(&mut self, id: Arc<str>, row: Row) {
+        let (cost, owner) = (row.cost(&id), row.creator.owner);
+        self.bytes += cost;
+        self.due.extend(due_ms(&row).map(|due_ms| (due_ms, Arc::clone(&id))));
+        if let Some(open) = row.open() {
+            self.open.insert(Arc::clone(&id));
+            self.open_bytes += cost;
+            self.open_usage.add(owner, cost);
+            self.firsts.extend(open.first);
+            self.staged_bytes = self.staged_bytes.wrapping_add(open.bytes);
+        } else {
+            let (bytes, ids) = self.idle.entry(owner).or_default();
+            *bytes += cost;
+            ids.insert((row.since_ms, Arc::clone(&id)));
+        }
+        self.rows.insert(id, row);
+    }
+
+    fn remove(&mut self, id: &str) -> Option<(Arc<str>, Row)> {
+        let (id, row) = self.rows.remove_entry(id)?;
+        let (cost, owner) = (row.cost(&id), row.creator.owner);
+        self.bytes -= cost;
+        if let Some(due_ms) = due_ms(&row) {
+            self.due.remove(&(due_ms, Arc::clone(&id)));
+        }
+        if let Some(open) = row.open() {
+            self.open.remove(&id);
+            self.open_bytes -= cost;
+            self.open_usage.remove(owner, cost);
+            if let Some(first) = &open.first {
+                self.firsts.remove(first);
+            }
+            self.staged_bytes = self.staged_bytes.wrapping_sub(open.bytes);
+        } else if let Some((bytes, ids)) = self.idle.get_mut(&owner) {
+            *bytes -= cost;
+            ids.remove(&(row.since_ms, Arc::clone(&id)));
+            if ids.is_empty() {
+                self.idle.remove(&owner);
+            }
+        }
+        Some((id, row))
+    }
+}
+
+/// When a row is due, by the table's clock; never while it is copied.
+fn due_ms(row: &Row) -> Option<i64> {
+    let wait_ms = if row.open().is_some() { row.timeout_ms.into() } else { IDLE_MS_MAX };
+    (!row.is_copying()).then(|| row.since_ms.saturating_add(wait_ms))
+}
+
+/// Aborts an undecided transaction, and fences every producer that the id may have had. A restore
+/// or a recovery may have lost the entries that gave out later epochs.
+fn void(row: &mut Row) {
+    (row.producer.epoch, row.previous) = (EXHAUSTED_EPOCH, None);
+    if row.open().is_some() && !row.is_copying() {
+        row.state = State::Aborted;
+    }
+}
+
+/// Removes the streams with these ids from a row.
+fn forget_streams(row: &mut Row, streams: &BTreeSet<u64>) {
+    row.sequences.retain(|stream, _| !streams.contains(stream));
+    if let State::Open(open) = &mut row.state {
+        open.counts.retain(|stream, _| !streams.contains(stream));
+    }
+}
+
+/// A decoded log entry that changes transactional ids.
+#[derive(Debug)]
+pub(crate) enum IdsEntry {
+    /// With the entry's index.
+    Changes(u64, Changes),
+    /// `at` is the entry's index and the log's next offset there.
+    Staged { id: String, at: (u64, u64), bytes: u64, batches: Vec<Batch> },
+    /// The length of an outage.
+    Outage(u64),
+    /// The ids of dropped streams.
+    Dropped(BTreeSet<u64>),
+    /// The cluster was restored or recovered.
+    Void,
+}
+
+impl IdsEntry {
+    /// The ids whose transactions this entry aborts at their deadlines.
+    pub(crate) fn timed_out(&self) -> impl Iterator<Item = &str> {
+        let changes = if let IdsEntry::Changes(_, changes) = self { &changes.changes[..] } else { &[] };
+        changes.iter().filter(|(_, change)| matches!(change, Change::TimeOut)).map(|(id, _)| &**id)
+    }
+}
+
+impl Table for TransactionalIds {
+    type Command = IdsEntry;
+    const KIND: Kind = Kind::Staged;
+    const SECTION: Option<u32> = Some(12);
+
+    #[inline]
+    fn concerns(frame: &Frame) -> bool {
+        match frame.header().kind {
+            Kind::Staged => true,
+            Kind::Cursor | Kind::Trim => {
+                let version = frame.body().slice(0..frame.body().len().min(4));
+                changes_transactional_ids(&version) || changes_streams(&version) || outage_ms(frame).is_some()
+            }
+            Kind::Membership => voids_sessions(&frame.body().concat()),
+            _ => false,
+        }
+    }
+
+    fn command(frame: &Frame) -> Option<IdsEntry> {
+        let (header, body) = (frame.header(), frame.body());
+        match header.kind {
+            Kind::Membership => Some(IdsEntry::Void),
+            Kind::Staged => {
+                let Staged { id, batches, .. } = Staged::decode(body)?;
+                let batches = batches.iter().map(|(offset, group)| Some(Batch::of_group(group)?.at(*offset)));
+                let (at, bytes) = ((header.index, header.base_offset), body.len() as u64);
+                Some(IdsEntry::Staged { id, at, bytes, batches: batches.collect::<Option<_>>()? })
+            }
+            _ => Changes::decode(&body.concat())
+                .map(|changes| IdsEntry::Changes(header.index, changes))
+                .or_else(|| outage_ms(frame).map(IdsEntry::Outage))
+                .or_else(|| dropped_by(frame).map(|ids| IdsEntry::Dropped(ids.into_iter().collect()))),
+        }
+    }
+
+    fn apply(&mut self, entry: &IdsEntry) {
+        match entry {
+            IdsEntry::Changes(index, Changes { time_ms, changes }) => {
+                let now_ms = self.clock(*time_ms);
+                changes.iter().for_each(|(id, change)| self.change(*index, now_ms, id, change));
+            }
+            IdsEntry::Staged { id, at, bytes, batches } => self.stage(id, *at, *bytes, batches),
+            IdsEntry::Outage(ms) => self.outages_ms = self.outages_ms.saturating_add(*ms),
+            IdsEntry::Dropped(streams) if streams.is_empty() => {}
+            IdsEntry::Dropped(streams) => {
+                let has_any = |row: &Row| row.sequences.keys().any(|stream| streams.contains(stream));
+                self.update(&has_any, &|row| forget_streams(row, streams));
+            }
+            IdsEntry::Void => self.update(&|_| true, &void),
+        }
+        self.evict();
+        if self.rows.is_empty() {
+            // An empty table has no section in a checkpoint, so it must have no other state.
+            self.outages_ms = 0;
+        }
+    }
+
+    fn encode(&self) -> Option<Vec<u8>> {
+        let rows: Vec<(&str, &Row)> = self.rows.iter().map(|(id, row)| (&**id, row)).collect();
+        let encode = || wire::encode::<DECODED_BYTES_MAX>(&(self.outages_ms, &rows)).expect("the table is bounded");
+        (!rows.is_empty()).then(encode)
+    }
+
+    fn decode(from: &mut Fields<'_>) -> Option<TransactionalIds> {
+        let bytes = from.bytes(from.rest().len())?;
+        let (outages_ms, rows) = wire::decode::<DECODED_BYTES_MAX, (u64, Vec<(String, Row)>)>(bytes).ok()?;
+        if rows.is_empty() || !rows.is_sorted_by(|one, next| one.0 < next.0) {
+            return None;
+        }
+        let mut table = TransactionalIds { outages_ms, ..TransactionalIds::default() };
+        rows.into_iter().for_each(|(id, row)| table.insert(id.into(), row));
+        Some(table)
+    }
+}
