@@ -36,8 +36,13 @@ pub(crate) async fn ask(
 /// Proposes a command that changes replicated state, such as keys or locks, and waits for the
 /// result. Fails unless this node is the leader.
 pub(crate) async fn submit(context: &NodeContext, caller: &Caller, command: impl Command) -> Result<Answer, Refused> {
-    let by = Submitter::new(caller.name.clone(), caller.role == Role::Admin && caller.scope.is_none());
+    let by = submitter(caller);
     ask(context, move |replica, now, request| replica.submit(now, request, by, command)).await
+}
+
+/// The caller as the replica knows it. Unrestricted admins are exempt from shares.
+pub(crate) fn submitter(caller: &Caller) -> Submitter {
+    Submitter::new(caller.name.clone(), caller.role == Role::Admin && caller.scope.is_none())
 }
 
 /// Converts the replica's answer to the response that is sent to the client.

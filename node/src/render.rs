@@ -20,6 +20,7 @@ use serde_json::{Map, Value};
 use crate::config::{parse_duration, parse_size};
 
 pub mod input;
+pub mod transactions;
 
 /// A line of `read --format json`. `base64` replaces `text` if the payload is not UTF-8.
 #[derive(Serialize)]

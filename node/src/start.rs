@@ -24,6 +24,7 @@ use super::service::streams::retention;
 use super::service::streams::set_feed::SET_STREAMS_MAX;
 use super::service::work::dead_letters;
 use crate::config::NodeConfig;
+use crate::context::known_streams::KnownStreams;
 use crate::context::pending_events::PendingEvents;
 use crate::context::topic_waiters::TopicWaiters;
 use crate::context::work_positions::WorkPositions;
@@ -221,6 +222,7 @@ impl NodeThreads {
             damage_reports: damage_reports.clone(),
             snapshot_readers: SnapshotReaders::default(),
             work_positions: WorkPositions::default(),
+            known_streams: KnownStreams::default(),
             topic_waiters: TopicWaiters::default(),
             pending_events: PendingEvents::default(),
             disk_reads: DiskReads::default(),

@@ -222,6 +222,23 @@ impl Failure {
         self.with("line", u64::from(line))
     }
 
+    /// Adds the detail `offsets`, as numbers between commas.
+    #[must_use]
+    pub fn with_offsets(self, offsets: &[u64]) -> Failure {
+        self.with("offsets", offsets.iter().map(u64::to_string).collect::<Vec<_>>().join(","))
+    }
+
+    /// The details as JSON, in which `offsets` is an array.
+    #[must_use]
+    pub fn json_details(&self) -> serde_json::Map<String, serde_json::Value> {
+        let value = |key: &str, detail: &Detail| match detail {
+            Detail::Number(number) => serde_json::Value::from(*number),
+            Detail::Text(text) if key == "offsets" => text.split(',').filter_map(|it| it.parse::<u64>().ok()).collect(),
+            Detail::Text(text) => text.as_str().into(),
+        };
+        self.details.iter().map(|(key, detail)| (key.clone(), value(key, detail))).collect()
+    }
+
     /// The numeric detail named `key`; `None` if it is absent or is a text.
     #[must_use]
     pub fn number(&self, key: &str) -> Option<u64> {

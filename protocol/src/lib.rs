@@ -62,8 +62,9 @@ pub use self::{health::PlaceHealth, stages::Spread, status::Behind};
 
 /// ALPN name of the client protocol in the TLS handshake.
 pub const ALPN: &[u8] = b"graven-client/1";
-/// The newest supported protocol version. A client of version 2 reads metadata above 64 KiB.
-pub const VERSION: u16 = 2;
+/// The newest supported protocol version. A client of version 2 reads metadata above 64 KiB, one
+/// of version 3 also backs up the entries of transactions.
+pub const VERSION: u16 = 3;
 /// The oldest supported protocol version.
 pub const OLDEST_VERSION: u16 = 1;
 /// The highest cluster feature level that this software supports.

@@ -1,4 +1,133 @@
 //! Transactions: appends to streams, changes of keys and cursors, and conditions, all or nothing.
 
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::access::Role;
+use crate::keys::Change;
+use crate::operation::{OPERATION_BYTES_MAX, Operation, Semantics};
+use crate::record_meta::{put_bytes, take_bytes};
+use crate::work::CursorName;
+
 /// The lowest feature level at which all nodes read entries with a command section.
 pub const TRANSACTIONS_LEVEL: u32 = 10;
+/// The lowest version of the client protocol whose backups may contain such entries.
+pub const TRANSACTIONS_VERSION: u16 = 3;
+/// Maximum size of an encoded transaction.
+pub const TRANSACTION_BYTES_MAX: usize = OPERATION_BYTES_MAX;
+/// Maximum number of streams, keys and cursors that one transaction names.
+pub const TRANSACTION_NAMES_MAX: usize = 1024;
+
+/// The operation that commits a transaction.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Transact {
+    /// How the leader recognises a retry.
+    pub retry: Retry,
+    /// The lines, each with the number that a failure reports for it. A transaction without lines
+    /// only uses up its sequence number, so that no delayed attempt can take effect.
+    pub lines: Vec<(u32, Line)>,
+}
+
+impl Operation for Transact {
+    const NAME: &'static str = "transactions.commit";
+    const ROLE: Role = Role::Append;
+    // Unless it has `Retry::Never`.
+    const SEMANTICS: Semantics = Semantics::Idempotent;
+    type Reply = TransactReply;
+}
+
+/// What all attempts of a transaction have in common.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the fields are named after their content")]
+pub enum Retry {
+    /// Nothing: each attempt is a transaction of its own.
+    Never,
+    /// A session's next number. A refused transaction does not use it up.
+    Session { session: u64, sequence: u64 },
+    /// The caller's idempotency key, and a digest of the request.
+    Key { key: Vec<u8>, digest: u64 },
+}
+
+/// One change or condition. Conditions refer to the state before the transaction.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the fields are named after their content")]
+pub enum Line {
+    /// Appends any records to a stream, which must exist and, with `expected`, end at that offset.
+    Stream { name: String, records: PackedRecords, expected: Option<u64> },
+    /// Changes a key.
+    Key(Change),
+    /// Requires a revision of a key; 0 if it must not exist.
+    Revision { key: String, revision: u64 },
+    /// Moves a cursor forward to `offset`; with `expected`, only from that offset.
+    Advance { cursor: CursorName, offset: u64, expected: Option<u64> },
+    /// Acknowledges records, each of which must be unfinished under the hold.
+    Ack { cursor: CursorName, hold: u64, offsets: Vec<u64> },
+    /// Requires that the lock with this fencing token is held.
+    Lock(u64),
+}
+
+/// Records in one buffer: the metadata and the payload of each, after their lengths as varints.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PackedRecords(Vec<u8>);
+
+impl PackedRecords {
+    /// Adds a record.
+    pub fn push(&mut self, meta: &[u8], payload: &[u8]) {
+        put_bytes(Some(meta), &mut self.0);
+        put_bytes(Some(payload), &mut self.0);
+    }
+
+    /// The size of the buffer; 0 without records.
+    #[must_use]
+    pub fn len_bytes(&self) -> usize {
+        self.0.len()
+    }
+
+    /// The metadata and the payload of each record; `None` as the last item if one is malformed.
+    pub fn iter(&self) -> impl Iterator<Item = Option<(&[u8], &[u8])>> {
+        let mut rest = &self.0[..];
+        std::iter::from_fn(move || {
+            if rest.is_empty() {
+                return None;
+            }
+            let record = take_bytes(&mut rest).flatten().zip(take_bytes(&mut rest).flatten());
+            if record.is_none() {
+                rest = &[];
+            }
+            Some(record)
+        })
+    }
+}
+
+/// The reply to [`Transact`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum TransactReply {
+    /// This attempt has committed the transaction.
+    Committed(Committed),
+    /// An earlier attempt has committed it.
+    Repeated(Committed),
+    /// A transaction without lines has used up the sequence number.
+    Cancelled,
+}
+
+/// The result of a transaction.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Committed {
+    /// The offsets of the appended records, by the name of their stream.
+    pub streams: BTreeMap<String, Appended>,
+    /// The revision of the last change of a key; 0 if no key has changed.
+    pub revision: u64,
+    /// Whether an earlier attempt has committed the transaction, and its entry is trimmed. The
+    /// other fields are then empty.
+    pub repeated: bool,
+}
+
+/// The offsets of a transaction's first and last record in one stream.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the fields are named after their content")]
+pub struct Appended {
+    pub first: u64,
+    pub last: u64,
+}

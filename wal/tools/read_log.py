@@ -81,7 +81,7 @@ def frame_of(payload):
     magic, version, kind, _, _, required, _, length, _, term, index, offset = struct.unpack_from("<4s4B4I3Q", head)
     if magic != b"GRVF" or zlib.crc32(head[:92]) != struct.unpack("<I", head[92:])[0] or length != len(body):
         fail(f"frame header of entry {index}")
-    if version != 1 or required & ~1:
+    if version != 1 or required & ~3:
         sys.exit(f"newer: frame version {version}, features {required:#x}")
     return index, term, kind, offset, body
 

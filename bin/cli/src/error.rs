@@ -5,7 +5,6 @@ use std::{fmt, io};
 
 use graven_net::tls::hide_keys;
 use graven_protocol as protocol;
-use graven_protocol::Detail;
 pub(crate) use graven_protocol::{ErrorCode, Outcome};
 use serde_json::{Map, Value, json};
 
@@ -112,18 +111,12 @@ impl CliError {
 
 impl From<protocol::Failure> for Failure {
     fn from(failure: protocol::Failure) -> Failure {
-        let details = failure.details.into_iter().map(|(key, detail)| {
-            let value = match detail {
-                Detail::Number(number) => Value::from(number),
-                Detail::Text(text) => Value::from(text),
-            };
-            (key, value)
-        });
+        let details = failure.json_details();
         Failure::Error(Box::new(CliError {
             code: failure.code,
             message: failure.message,
             outcome: failure.outcome,
-            details: details.collect(),
+            details,
         }))
     }
 }

@@ -131,7 +131,7 @@ impl Key {
                 })
             }
             Action::Apply { file } => {
-                let changes = parse_changes(&read_changes(file)?).map_err(Failure::usage)?;
+                let changes = parse_changes(&read_changes(file, CHANGES_BYTES_MAX)?).map_err(Failure::usage)?;
                 context::with_client(global, async |client| {
                     let revision = client.apply(changes).await?;
                     out::print_result(global, &json!({"revision": revision}), || format!("{revision}\n"))
@@ -199,7 +199,7 @@ fn condition(revision: Option<u64>) -> If {
     revision.map_or(If::Any, If::Revision)
 }
 
-fn read_changes(file: &Path) -> CliResult<Vec<u8>> {
+pub(crate) fn read_changes(file: &Path, limit: usize) -> CliResult<Vec<u8>> {
     let unreadable = |cause| Failure::usage(format!("cannot read {}: {cause}", file.display()));
     let input: Box<dyn std::io::Read> = if file == Path::new("-") {
         Box::new(std::io::stdin())
@@ -207,9 +207,9 @@ fn read_changes(file: &Path) -> CliResult<Vec<u8>> {
         Box::new(std::fs::File::open(file).map_err(unreadable)?)
     };
     let mut lines = Vec::new();
-    input.take(CHANGES_BYTES_MAX as u64 + 1).read_to_end(&mut lines).map_err(unreadable)?;
-    if lines.len() > CHANGES_BYTES_MAX {
-        let message = format!("the changes have more than {CHANGES_BYTES_MAX} bytes; apply fewer at once");
+    input.take(limit as u64 + 1).read_to_end(&mut lines).map_err(unreadable)?;
+    if lines.len() > limit {
+        let message = format!("the changes have more than {limit} bytes; apply fewer at once");
         return Err(Failure::new(ErrorCode::TooLarge, message));
     }
     Ok(lines)

@@ -75,6 +75,7 @@ mod status;
 mod streams;
 mod topic_cursors;
 mod topic_info;
+mod transact;
 mod transfer;
 mod trial;
 mod trim;
@@ -100,6 +101,7 @@ subcommands! {
         Cursor(cursors::Cursor),
         Work(work::Work),
         Key(keys::Key),
+        Transact(transact::Transact),
         Lock(locks::Lock),
         Elect(locks::Elect),
         Fence(fence::Fence),

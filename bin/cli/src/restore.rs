@@ -60,6 +60,12 @@ impl Restore {
             let lacks = format!("records before offset {offset} existed then, but were deleted before this backup");
             out::note(global, format_args!("{lacks}; the log and the streams are restored without them"));
         }
+        if let Some(Until::Offset(offset)) = self.until
+            && offsets.end < offset
+        {
+            let end = offsets.end;
+            out::note(global, format_args!("offset {offset} is inside a transaction; the log ends before it, at {end}"));
+        }
         let bar = Progress::new(global, manifest.bytes * cluster.nodes.len() as u64, BYTES);
         let created = restoration.restore_prefix(&backup, prefix, |bytes| bar.show(bytes, "written")).map_err(failure);
         drop(bar);

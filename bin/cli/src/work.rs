@@ -1,5 +1,7 @@
 //! `graven work`: runs a command for each record of a work queue.
 
+mod output;
+
 use std::cell::Cell;
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt as _;
@@ -26,6 +28,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::process::{Child, ChildStderr, Command};
 use tokio::sync::watch;
 
+use self::output::NotStored;
 use super::context::{self, Signals};
 use super::error::{CliResult, ErrorCode, Failure};
 use super::guard::{GuardedCommands, end_groups};
@@ -40,7 +43,7 @@ const KEY_BYTES_MAX: usize = 64 << 10;
 #[derive(Debug, Args)]
 #[command(
     group = ArgGroup::new("source").args(["stream", "topic"]).required(true),
-    after_help = "COMMAND gets its records on stdin, and GRAVEN_STREAM, GRAVEN_OFFSET, GRAVEN_ID, GRAVEN_KEY and GRAVEN_ATTEMPT of the first; with --topic also GRAVEN_TOPIC and GRAVEN_PARTITION. Exit 0 acknowledges them. Exit 75 returns them without counting an attempt, and makes this process pause. Anything else is a failure: they are given out again later, and in the end moved to STREAM/failed. A record may be handled more than once.\n\nExample: graven work orders --cursor billing -- ./bill"
+    after_help = "COMMAND gets its records on stdin, and GRAVEN_STREAM, GRAVEN_OFFSET, GRAVEN_ID, GRAVEN_KEY and GRAVEN_ATTEMPT of the first; with --topic also GRAVEN_TOPIC and GRAVEN_PARTITION. Exit 0 acknowledges them. Exit 75 returns them without counting an attempt, and makes this process pause. Anything else is a failure: they are given out again later, and in the end moved to STREAM/failed. A record may be handled more than once; with --to, its output is stored exactly once.\n\nExample: graven work orders --cursor billing -- ./bill"
 )]
 pub(crate) struct Work {
     /// The stream; of a topic, only partition 0
@@ -55,6 +58,9 @@ pub(crate) struct Work {
     /// The queue: all processes with this cursor share the records
     #[arg(long, value_name = "NAME")]
     cursor: String,
+    /// Append each line of the command's stdout to this stream, together with the acknowledgement
+    #[arg(long, value_name = "STREAM")]
+    to: Option<String>,
     /// Where a new cursor starts: start, end, OFFSET, -N (the last N) or @TIME. For a whole topic,
     /// OFFSET is one of the log
     #[arg(long, value_name = "WHERE", default_value = "start", allow_hyphen_values = true, value_parser = parse_from)]
@@ -68,7 +74,7 @@ pub(crate) struct Work {
     /// raw (a line per record) or json (an object per line)
     #[arg(long, value_enum, default_value = "raw", hide_possible_values = true)]
     format: Format,
-    /// End each record with NUL instead of a newline
+    /// End each record with NUL instead of a newline, also in the output for --to
     #[arg(short = '0')]
     nul: bool,
     /// How long the records stay reserved if this process dies
@@ -122,7 +128,11 @@ struct Shared<'a> {
 
 /// How a command has ended.
 enum End {
+    /// It has succeeded, with this output for `--to`.
+    Succeeded(Vec<u8>),
     Exited(ExitStatus),
+    /// Its output cannot be stored, for this reason.
+    Unusable(String),
     /// It ran longer than `--limit`.
     Late,
     /// Its lease was lost.
@@ -131,6 +141,10 @@ enum End {
 
 enum Outcome {
     Done,
+    /// The records are acknowledged with the command's output.
+    Stored,
+    /// The command has succeeded, but the cluster has not taken its output, or may not have.
+    NotStored(RequestError),
     Failed(String),
     /// The command exited with [`TEMPORARY_FAILURE`]; its records go back to the queue.
     Postponed,
@@ -151,6 +165,9 @@ impl Work {
             let run = async {
                 if let (Some(topic), Some(partition)) = (&self.topic, self.partition) {
                     topic_cursors::stream_of(&client, topic, partition).await?;
+                }
+                if let Some(out) = &self.to {
+                    output::prepare(&client, out, global).boxed_local().await?;
                 }
                 let run = if self.failed {
                     self.redrive(&client, &shared).boxed_local()
@@ -272,7 +289,8 @@ impl Work {
                 self.execute((partition, task.records()), &task, shared).await
             };
             let reported = match &outcome {
-                Ok(Outcome::Done) => task.ack().await,
+                Ok(Outcome::Done | Outcome::Stored) => task.ack().await,
+                Ok(Outcome::NotStored(error)) => task.release(Duration::ZERO).await.or(Ok(())).and(Err(error.clone())),
                 Ok(Outcome::Failed(error)) => {
                     note(global, format_args!("{}: {error}", self.describe_failure(partition, &task)));
                     task.fail(error).await
@@ -285,13 +303,19 @@ impl Work {
                 Ok(Outcome::Postponed | Outcome::Interrupted) | Err(_) => task.release(Duration::ZERO).await,
             };
             reported.or_else(|error| passing(error, global))?;
-            if matches!(outcome?, Outcome::Postponed) {
-                note(global, format_args!("the command reports a temporary failure; pausing for {pause:?}"));
-                sleep(pause, stop).await;
-                pause = (pause * 2).min(PAUSE_MAX);
-            } else {
-                pause = FIRST_PAUSE;
+            match outcome? {
+                Outcome::Postponed => {
+                    note(global, format_args!("the command reports a temporary failure; pausing for {pause:?}"));
+                }
+                // A full disk or a used-up share would refuse the next output too.
+                Outcome::NotStored(error) if !error.failure().details.contains_key("offsets") => {}
+                _ => {
+                    pause = FIRST_PAUSE;
+                    continue;
+                }
             }
+            sleep(pause, stop).await;
+            pause = (pause * 2).min(PAUSE_MAX);
         }
         Ok(())
     }
@@ -338,17 +362,20 @@ impl Work {
         while !*stop.borrow()
             && let (Some(task), _) = worker.take(false).await?
         {
-            match original(&task, &self.cursor) {
-                Some(record)
-                    if !matches!(
-                        self.execute((partition, std::slice::from_ref(&record)), &task, shared).await?,
-                        Outcome::Done
-                    ) =>
-                {
+            let Some(record) = original(&task, &self.cursor) else {
+                task.ack().await?;
+                continue;
+            };
+            match self.execute((partition, std::slice::from_ref(&record)), &task, shared).await? {
+                Outcome::Done | Outcome::Stored => task.ack().await?,
+                Outcome::NotStored(error) => {
+                    join_all(failed.into_iter().chain([task]).map(|task| task.release(Duration::ZERO))).await;
+                    return Err(error.into());
+                }
+                _ => {
                     note(global, format_args!("record {} failed again", self.label(partition, record.offset)));
                     failed.push(task);
                 }
-                _ => task.ack().await?,
             }
         }
         let count = failed.len();
@@ -382,10 +409,24 @@ impl Work {
                 }
             } else {
                 input.extend_from_slice(payload);
-                input.push(if self.nul { 0 } else { b'\n' });
+                input.push(self.terminator());
             }
         }
         input
+    }
+
+    fn terminator(&self) -> u8 {
+        if self.nul { 0 } else { b'\n' }
+    }
+
+    /// Stores the output of a command that has succeeded, if there is `--to`.
+    async fn store(&self, task: &Task, output: &[u8]) -> Outcome {
+        let Some(out) = &self.to else { return Outcome::Done };
+        match output::store(task, out, output, self.terminator()).await {
+            Ok(()) => Outcome::Stored,
+            Err(NotStored::Invalid(why)) => Outcome::Failed(why),
+            Err(NotStored::Other(error)) => Outcome::NotStored(error),
+        }
     }
 
     /// Runs the command with `records`, which must not be empty, on stdin. Kills the command if the
@@ -399,6 +440,9 @@ impl Work {
         let (Shared { stop, guard, .. }, first, input) = (shared, &records[0], self.input(partition, records));
         let mut command = Command::new(&self.command[0]);
         command.args(&self.command[1..]).stdin(Stdio::piped()).stderr(Stdio::piped());
+        if self.to.is_some() {
+            command.stdout(Stdio::piped());
+        }
         command.env("GRAVEN_STREAM", self.stream_of(partition)).env("GRAVEN_OFFSET", first.offset.to_string());
         command.env("GRAVEN_ID", first.id()).env("GRAVEN_ATTEMPT", first.attempt.to_string());
         if let Some(topic) = &self.topic {
@@ -427,7 +471,8 @@ impl Work {
         let status = match end {
             End::Late => return Ok(Outcome::Failed(format!("the command ran longer than {:?}", self.limit))),
             End::Lost => return Ok(Outcome::Lost),
-            End::Exited(status) if status.success() => return Ok(Outcome::Done),
+            End::Unusable(why) => return Ok(Outcome::Failed(why)),
+            End::Succeeded(output) => return Ok(self.store(task, &output).await),
             End::Exited(status) => status,
         };
         if let Some(copier) = copier {
@@ -441,11 +486,17 @@ impl Work {
         Ok(failure_of(status, String::from_utf8_lossy(&seen.borrow()).trim(), *stop.borrow()))
     }
 
-    /// Waits for the command. Ends its process `group` at `--limit`, or when the lease is lost.
+    /// Waits for the command and, if it succeeds, for the end of its output. Ends its process
+    /// `group` at `--limit`, when the output is too large, or when the lease is lost.
     async fn supervise(&self, child: &mut Child, group: Pid, task: &Task) -> End {
+        let output = output::read(child.stdout.take()).map(|read| read.map_err(End::Unusable));
+        let exit = async {
+            let Ok(status) = child.wait().await else { return std::future::pending().await };
+            if status.success() { Ok(()) } else { Err(End::Exited(status)) }
+        };
         let end = tokio::select! {
             biased;
-            Ok(status) = child.wait() => return End::Exited(status),
+            ended = try_join(output, exit) => ended.map_or_else(|end| end, |(output, ())| End::Succeeded(output)),
             () = task.lost() => End::Lost,
             () = tokio::time::sleep(self.limit) => End::Late,
         };
@@ -455,7 +506,8 @@ impl Work {
                 _ = join(end_groups([group], GRACE), child.wait()) => true,
                 () = task.lost() => false,
             },
-            End::Lost | End::Exited(_) => false,
+            End::Lost | End::Unusable(_) => false,
+            End::Succeeded(_) | End::Exited(_) => true,
         };
         if !is_ended {
             end_groups([group], Duration::ZERO).await;

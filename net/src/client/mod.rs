@@ -35,6 +35,7 @@
 //! | `locks`, `lease` | locks, elections, and their sessions |
 //! | `call`, `send_once` | operations, calls to embedded programs; non-idempotent requests |
 //! | `streams`, `topic_writer`, `record` | named streams, appends to topics, keys and headers |
+//! | `transactions` | transactions and their sessions |
 //! | `snapshot`, `cursor` | named snapshots and cursors |
 //! | `tokens`, `status` | access tokens, status reports |
 
@@ -52,6 +53,7 @@ pub use graven_protocol::receipts::Receipt;
 pub use graven_protocol::stream_retention::{Keep, StreamChanges, StreamDetails, StreamRetention};
 pub use graven_protocol::streams::{StreamAttributes, StreamInfo};
 pub use graven_protocol::topic_work::{PartitionCursor, TopicCursorInfo};
+pub use graven_protocol::transactions::{Appended, Committed};
 pub use graven_protocol::work::{CursorInfo, Unfinished, WorkRecord};
 #[allow(deprecated, reason = "former names stay")]
 pub use graven_protocol::{
@@ -85,6 +87,8 @@ pub use self::streams::NamedStream;
 pub use self::subscription::{Item, Record, Records, RecordsIter, SubscribeOptions, Subscription};
 pub use self::topic_cursor::TopicCursor;
 pub use self::topic_writer::TopicWriter;
+pub use self::transactions::Transaction;
+use self::transactions::TransactionSessions;
 pub use self::work::{Task, Work, WorkOptions};
 pub use self::work_cursor::StreamCursor;
 use crate::task;
@@ -122,6 +126,7 @@ mod subscription;
 mod tokens;
 mod topic_cursor;
 mod topic_writer;
+mod transactions;
 mod work;
 mod work_cursor;
 
@@ -156,6 +161,7 @@ struct Inner {
     /// The append session for appends with an expected offset or a fencing token. They are sent one
     /// at a time.
     conditional: AsyncMutex<SharedSession>,
+    transactions: TransactionSessions,
     /// Jobs for the task that renews leases. The channel needs no bound, because each session or
     /// lock causes at most two jobs.
     lease_jobs: mpsc::UnboundedSender<LeaseJob>,
@@ -214,6 +220,7 @@ impl Client {
             plain: AsyncMutex::default(),
             of_streams: AsyncMutex::default(),
             conditional: AsyncMutex::default(),
+            transactions: TransactionSessions::default(),
             lease_jobs,
             blocking_requests: Semaphore::new(BLOCKING_REQUESTS_MAX),
             tasks,

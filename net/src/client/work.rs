@@ -1,17 +1,18 @@
 //! Work queues: the records of a stream, distributed over workers.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_core::future::BoxFuture;
 use graven_protocol::topic_work::{TakeFromTopic, TakenFromTopic};
 use graven_protocol::topics::partition_name;
+use graven_protocol::transactions::{Committed, Line};
 use graven_protocol::work::{FinishWork, Finished, Report, TakeWork, Terms, WorkRecord};
 use graven_protocol::{ErrorCode, Failure};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use super::{RequestError, Start, StreamCursor};
+use super::{RequestError, Start, StreamCursor, Transaction};
 use crate::task;
 use crate::task::{JoinHandle, boxed};
 
@@ -136,7 +137,8 @@ impl Work {
         let hold = Hold { cursor, number: taken.hold, offsets };
         let (tell, lost) = watch::channel(());
         let extender = task::spawn(hold.clone().extend(asked, lease, tell));
-        Ok((Some(Task { records: taken.records, partition, hold: Some(hold), extender, lost }), false))
+        let is_reported = AtomicBool::new(false);
+        Ok((Some(Task { records: taken.records, partition, hold, is_reported, extender, lost }), false))
     }
 
     fn ask(&self, waits: bool) -> BoxFuture<'_, Result<TakenFromTopic, Failure>> {
@@ -199,8 +201,8 @@ impl Hold {
 pub struct Task {
     records: Vec<WorkRecord>,
     partition: u32,
-    /// `None` once the outcome is reported.
-    hold: Option<Hold>,
+    hold: Hold,
+    is_reported: AtomicBool,
     extender: JoinHandle<()>,
     lost: watch::Receiver<()>,
 }
@@ -242,6 +244,21 @@ impl Task {
         self.finish(Report::Ack).await
     }
 
+    /// Commits `transaction` and acknowledges the records in one entry, so that the result of each
+    /// record is stored exactly once. After a refusal the task can still be failed or released.
+    ///
+    /// # Errors
+    /// `conflict` with the detail `offsets` if records are acknowledged already, or another worker
+    /// has them by now; nothing is changed. Otherwise as [`Client::transact`](super::Client::transact).
+    pub async fn ack_with(&self, transaction: Transaction) -> Result<Committed, RequestError> {
+        let Hold { cursor: StreamCursor { inner, name }, number, offsets } = &self.hold;
+        let ack = Line::Ack { cursor: name.clone(), hold: *number, offsets: offsets.clone() };
+        let committed = inner.transact(transaction.with(ack)).await?;
+        self.is_reported.store(true, Ordering::Relaxed);
+        self.extender.abort();
+        Ok(committed)
+    }
+
     /// Reports a failed attempt. The records are given out again after a delay, one at a time.
     ///
     /// # Errors
@@ -258,9 +275,11 @@ impl Task {
         self.finish(Report::Release(milliseconds(delay))).await
     }
 
-    async fn finish(mut self, report: Report) -> Result<(), RequestError> {
-        let Some(hold) = self.hold.take() else { return Ok(()) };
-        let Some(first) = hold.report(report).await?.foreign.first().copied() else { return Ok(()) };
+    async fn finish(self, report: Report) -> Result<(), RequestError> {
+        if self.is_reported.swap(true, Ordering::Relaxed) {
+            return Ok(());
+        }
+        let Some(first) = self.hold.report(report).await?.foreign.first().copied() else { return Ok(()) };
         let message = format!("record {first} was taken from this worker: its lease ended, or the cursor was changed");
         Err(Failure::refused(ErrorCode::Conflict, message).with("offset", first).into())
     }
@@ -270,7 +289,8 @@ impl Drop for Task {
     fn drop(&mut self) {
         self.extender.abort();
         // Without a runtime, or if the release fails, the lease runs out.
-        if let (Some(hold), Ok(runtime)) = (self.hold.take(), tokio::runtime::Handle::try_current()) {
+        if let (false, Ok(runtime)) = (*self.is_reported.get_mut(), tokio::runtime::Handle::try_current()) {
+            let hold = self.hold.clone();
             runtime.spawn(boxed(async move { hold.report(Report::Release(0)).await }));
         }
     }

@@ -106,7 +106,10 @@ impl Caller {
 
     /// Checks that a restricted caller opened this session. An append in a foreign session would
     /// take a sequence number, and the owner's next append would be dropped as a duplicate.
-    pub(super) fn check_session(&self, session: u64) -> Result<(), Failure> {
+    ///
+    /// # Errors
+    /// `forbidden`.
+    pub fn check_session(&self, session: u64) -> Result<(), Failure> {
         let is_own = |_: &Scope| session >> SESSION_TAG_SHIFT == u64::from(self.session_tag());
         self.check_scope(is_own, || "append in the session of another client".to_owned())
     }

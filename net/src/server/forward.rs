@@ -115,6 +115,7 @@ pub(super) trait Serve: Send + Sync {
     fn append_all(self: Arc<Self>, caller: Caller, groups: Vec<Group>, done: AppendsDone) -> Answering<()>;
     fn ask(self: Arc<Self>, caller: Caller, request: Request) -> Answering<Response>;
     fn change_key(self: Arc<Self>, caller: Caller, write: KeyWrite) -> Answering<KeyReply>;
+    fn check_quota(self: Arc<Self>, caller: Caller) -> Answering<Result<(), Failure>>;
 }
 
 type Answering<T> = Pin<Box<dyn Future<Output = T> + Send>>;
@@ -134,6 +135,10 @@ impl<S: Service> Serve for ServerContext<S> {
 
     fn change_key(self: Arc<Self>, caller: Caller, write: KeyWrite) -> Answering<KeyReply> {
         Box::pin(async move { keys::change(&self, caller, write).await })
+    }
+
+    fn check_quota(self: Arc<Self>, caller: Caller) -> Answering<Result<(), Failure>> {
+        Box::pin(async move { self.service.check_quota(&caller).await })
     }
 
     fn serve(self: Arc<Self>, stream: ForwardedStream) -> Answering<()> {

@@ -1,13 +1,15 @@
 //! Keeps metadata above 64 KiB from clients of protocol version 1.
 //!
 //! Such a client would report a frame with [`FEATURE_LARGE_META`] as damage. It gets the records
-//! before the large one, and then `too_large`.
+//! before the large one, and then `too_large`. Likewise, a backup by a client before version 3 ends
+//! at the first entry of a transaction.
 
 use graven_frame::{
     Body, Chain, FEATURE_LARGE_META, Frame, GroupBuilder, GroupHeader, GroupHeaderSpec, Header, HeaderSpec,
     MAX_META_BYTES,
 };
 use graven_protocol::record_meta::LARGE_META_VERSION;
+use graven_protocol::transactions::TRANSACTIONS_VERSION;
 
 use super::{ErrorCode, Failure};
 
@@ -45,9 +47,14 @@ impl ClientVersion {
 
     /// Like [`ClientVersion::cut_records`] for a backup, whose frames must stay unchanged.
     pub(super) fn cut_entries(self, frames: &mut Vec<Frame>) -> Option<Failure> {
-        let at = frames.iter().position(|frame| !self.reads(frame))?;
-        let Header { index, base_offset, .. } = *frames[at].header();
+        let is_newer = |frame: &Frame| self.0 < TRANSACTIONS_VERSION && frame.header().has_commands();
+        let at = frames.iter().position(|frame| !self.reads(frame) || is_newer(frame))?;
+        let (Header { index, base_offset, .. }, is_newer) = (*frames[at].header(), is_newer(&frames[at]));
         frames.truncate(at);
+        if is_newer {
+            let message = format!("entry {index} is a transaction, which this client cannot back up; upgrade it");
+            return Some(Failure::refused(ErrorCode::Usage, message));
+        }
         Some(too_large(&format!("a record of entry {index}"), base_offset))
     }
 }

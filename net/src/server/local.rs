@@ -76,6 +76,22 @@ impl ForwardedClients {
         Ok(permits.acquire_owned().await.ok())
     }
 
+    /// The number under which the caller's appends take turns with those of others.
+    ///
+    /// # Errors
+    /// The node is starting or stopping.
+    pub fn number(&self, caller: &Caller) -> Result<u64, Failure> {
+        Ok(self.server()?.limits().appends(&caller.name).0)
+    }
+
+    /// Checks a restricted caller's share of the disk, for records that bypass the listener.
+    ///
+    /// # Errors
+    /// As [`Service::check_quota`], or the node is starting or stopping.
+    pub async fn check_quota(&self, caller: &Caller) -> Result<(), Failure> {
+        if caller.scope.is_some() { self.server()?.check_quota(caller.clone()).await } else { Ok(()) }
+    }
+
     fn server(&self) -> Result<Arc<dyn Serve>, Failure> {
         let gone = || Failure::refused(ErrorCode::Unavailable, "the node is starting or stopping; ask another one");
         self.get().ok_or_else(gone)

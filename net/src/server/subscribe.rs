@@ -33,6 +33,10 @@ pub(super) async fn serve<S: Service>(
         // A slow client therefore costs two batches of memory, counting the feed's read-ahead.
         let head = match feed.next(BATCH_BYTES).await {
             FeedItem::Frames(mut frames) => {
+                // Readers need no commands, and older clients would report them as damage.
+                for frame in frames.iter_mut().filter(|frame| frame.header().has_commands()) {
+                    *frame = frame.without_commands();
+                }
                 let unreadable = version.cut_records(&mut frames, from);
                 let mut chunks = frame_items(&frames);
                 drop(frames);

@@ -226,10 +226,13 @@ fn digest_of_records(body: &[u8], is_lines: bool) -> u64 {
 /// headers: the leader then detects duplicates, so a retry is safe.
 pub(crate) async fn append(by: &Admitted, group: &Group, is_numbered: bool) -> Result<Ack, HttpError> {
     let again = if has_key(group.header()) || is_numbered { Again::Always } else { Again::IfRefused };
-    by.append(group, again).await.map_err(|failure| {
-        let is_full = failure.code == ErrorCode::Unavailable && failure.number("limit").is_some();
-        if is_full { HttpError::too_many(failure.message, KEYS_WAIT_SECONDS) } else { failure.into() }
-    })
+    by.append(group, again).await.map_err(not_stored)
+}
+
+/// The error for a failed write that may have an idempotency key.
+pub(crate) fn not_stored(failure: Failure) -> HttpError {
+    let is_full = failure.code == ErrorCode::Unavailable && failure.number("limit").is_some();
+    if is_full { HttpError::too_many(failure.message, KEYS_WAIT_SECONDS) } else { failure.into() }
 }
 
 /// `Retry-After` when the table of idempotency keys is full. Some keys expire in this time.

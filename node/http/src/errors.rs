@@ -141,7 +141,7 @@ impl HttpError {
             Outcome::Refused => "refused",
             Outcome::Unknown => "unknown",
         };
-        let Failure { message, details, .. } = &self.failure;
+        let (message, details) = (&self.failure.message, self.failure.json_details());
         let error = json!({"code": self.code, "message": message, "outcome": outcome, "details": details});
         format!("{}\n", json!({"error": error}))
     }

@@ -4,6 +4,7 @@
 //! |---|---|---|
 //! | `POST /v1/log` | append | appends records: [`append`] |
 //! | `GET /v1/log` | read | reads records, or follows them as server-sent events: [`read`] |
+//! | `POST /v1/transactions` | append | commits a transaction: [`transactions`] |
 //! | `GET /v1/keys/KEY` | read | reads a key, lists keys or watches them: [`keys`] |
 //! | `PUT`, `DELETE /v1/keys/KEY` | append | changes a key |
 //! | `GET /v1/locks/NAME` | read | shows the holder of a lock; without NAME, all locks: [`locks`] |
@@ -50,6 +51,7 @@ mod stream_reads;
 mod streams;
 mod tokens;
 mod topics;
+mod transactions;
 mod work;
 mod work_target;
 

@@ -46,7 +46,7 @@ const LISTS: [&str; 2] = ["if-match", "if-none-match"];
 /// Which of the headers that change a request's meaning ([`OF_WRITES`], [`OF_READS`]) a route
 /// supports. Routes not listed here support none.
 fn honoured(method: &Method, path: &str) -> &'static [&'static str] {
-    if path == "/v1/log" && *method == Method::POST {
+    if matches!(path, "/v1/log" | "/v1/transactions") && *method == Method::POST {
         return &["idempotency-key"];
     }
     if path.starts_with(keys::PATH) {

@@ -16,7 +16,7 @@ use super::connections::Peer;
 use super::errors::HttpError;
 use super::locks::{self, LockPath};
 use super::tokens::{Resource, digest_of};
-use super::{HttpPort, append, events, health, keys, metrics, read, request_headers, status, streams, topics, work};
+use super::{HttpPort, append, events, health, keys, metrics, read, request_headers, status, streams, topics, transactions, work};
 
 /// Entry point for every HTTP request: checks host and origin, routes the request, and adds the
 /// common response headers.
@@ -140,6 +140,8 @@ async fn route(
         "/v1/log" if parts.method == Method::POST => append::answer(port, &by()?, parts, body).await,
         "/v1/log" if reads => read::answer(port, &by()?, parts).await,
         "/v1/log" => Err(HttpError::method("GET, HEAD, POST")),
+        "/v1/transactions" if parts.method == Method::POST => transactions::answer(port, &by()?, parts, body).await,
+        "/v1/transactions" => Err(HttpError::method("POST")),
         "/v1/streams" if reads => streams::list(&by()?, parts).await,
         "/v1/streams" => Err(HttpError::method("GET, HEAD")),
         _ if let Some(name) = path.strip_prefix("/v1/streams/") => {

@@ -52,7 +52,8 @@ impl Prefix {
 
     /// Selects the entries before `until` for restoring. The backup must have been verified.
     ///
-    /// If `until` splits the records of one append call, those before it are included.
+    /// If `until` splits the records of one append call, those before it are included. If it splits
+    /// a transaction, the prefix ends before that.
     ///
     /// # Errors
     /// [`BackupError::Until`]: the backup does not cover that time or offset. Also the errors of
@@ -86,6 +87,8 @@ impl Prefix {
             let header = frame.header();
             let kept = match until {
                 Until::Time(time) if header.timestamp_ms >= time => 0,
+                // A transaction is restored whole or not at all.
+                Until::Offset(offset) if header.next_offset() > offset && header.has_commands() => 0,
                 Until::Offset(offset) if header.next_offset() > offset => offset - header.base_offset,
                 _ => {
                     state.push(&frame).map_err(source)?;

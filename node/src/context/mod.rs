@@ -4,6 +4,7 @@
 //! The modules that this one imports must not import it, which keeps dependencies free of cycles.
 
 pub(crate) mod archive_state;
+pub(crate) mod known_streams;
 pub(crate) mod log_front;
 pub(crate) mod peer_status;
 pub(crate) mod pending_events;
@@ -34,6 +35,7 @@ use graven_wal::LogReader;
 use tokio::sync::{mpsc, watch};
 
 use self::archive_state::ArchiveState;
+use self::known_streams::KnownStreams;
 use self::log_front::Front;
 use self::peer_status::PeerStatus;
 use self::pending_events::PendingEvents;
@@ -97,6 +99,7 @@ pub(crate) struct NodeContext {
     pub(crate) damage_reports: DamageReports,
     pub(crate) snapshot_readers: SnapshotReaders,
     pub(crate) work_positions: WorkPositions,
+    pub(crate) known_streams: KnownStreams,
     pub(crate) topic_waiters: TopicWaiters,
     pub(crate) pending_events: PendingEvents,
     pub(crate) disk_reads: DiskReads,

@@ -47,7 +47,7 @@ impl InputFormat {
 }
 
 /// The metadata of a record. Without a producer's timestamp, the current time stands in for it.
-fn encode(fields: &RecordFields<'_>, timestamp_ms: Option<i64>) -> Vec<u8> {
+pub(super) fn encode(fields: &RecordFields<'_>, timestamp_ms: Option<i64>) -> Vec<u8> {
     match timestamp_ms {
         None if fields.is_empty() => Vec::new(),
         _ => fields.encode(timestamp_ms.unwrap_or_else(|| now_ms().cast_signed())),
@@ -151,12 +151,12 @@ impl Line {
     }
 }
 
-fn decode(field: &str, encoded: &str) -> Result<Vec<u8>, String> {
+pub(super) fn decode(field: &str, encoded: &str) -> Result<Vec<u8>, String> {
     STANDARD.decode(encoded).map_err(|cause| format!("has an invalid {field:?} ({cause})"))
 }
 
 /// The parser's message without its line number, which is always 1, and without its list of fields.
-fn without_position(cause: &serde_json::Error) -> String {
+pub(super) fn without_position(cause: &serde_json::Error) -> String {
     let text = cause.to_string();
     let end = text.find(", expected one of").or_else(|| text.rfind(" at line "));
     text[..end.unwrap_or(text.len())].to_owned()

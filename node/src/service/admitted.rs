@@ -15,6 +15,7 @@ use graven_net::tls::Access;
 use graven_protocol::operation::{OPERATIONS_LEVEL, Operation, Semantics};
 use graven_protocol::stream_sets::StreamSet;
 use graven_protocol::streams::{StreamInfo, StreamStart};
+use graven_protocol::transactions::{Committed, Retry, Transact, TransactReply};
 use graven_protocol::work::CursorName;
 use graven_protocol::{Action, operation, role_needed};
 
@@ -91,6 +92,18 @@ impl Admitted {
     /// Executes `request`. Reads run on this node; writes are forwarded to the leader.
     pub async fn run<O: Operation>(&self, request: &O) -> Result<O::Reply, Failure> {
         operation::decode_reply::<O>(&self.run_sealed(operation::seal(request)?, O::SEMANTICS).await?)
+    }
+
+    /// Commits a transaction through the leader. After a lost answer it is retried only if the
+    /// leader would recognise that.
+    pub fn transact(&self, request: Transact) -> BoxFuture<'_, Result<Committed, Failure>> {
+        Box::pin(async move {
+            let semantics = if request.retry == Retry::Never { Semantics::AtMostOnce } else { Semantics::Idempotent };
+            match operation::decode_reply::<Transact>(&self.run_sealed(operation::seal(&request)?, semantics).await?)? {
+                TransactReply::Committed(committed) | TransactReply::Repeated(committed) => Ok(committed),
+                other @ TransactReply::Cancelled => Err(Failure::unexpected(&other)),
+            }
+        })
     }
 
     fn run_sealed(&self, envelope: Bytes, semantics: Semantics) -> BoxFuture<'_, Result<Bytes, Failure>> {

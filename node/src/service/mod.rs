@@ -38,6 +38,7 @@ pub(crate) mod token_cache;
 mod tokens;
 mod topic_info;
 mod topics;
+mod transactions;
 pub(crate) mod work;
 
 use std::sync::Arc;

@@ -10,7 +10,7 @@ use futures_util::future::BoxFuture;
 use graven_net::server::{Caller, ErrorCode, Failure, Role};
 use graven_protocol::partitioner::FindPartitions;
 use graven_protocol::{
-    archive, audit, keys, operation, receipts, stream_retention, tokens, topic_info, topic_work, topics, work,
+    archive, audit, keys, operation, receipts, stream_retention, tokens, topic_info, topic_work, topics, transactions, work,
 };
 
 use super::audit::audited;
@@ -46,6 +46,7 @@ static OPERATIONS: &[Entry] = &[
     entry::<topic_info::DescribeGroups>(),
     entry::<topic_info::DescribePartitions>(),
     entry::<topic_info::ListTopics>(),
+    entry::<transactions::Transact>(),
     entry::<work::DescribeCursors>(),
     entry::<work::FinishWork>(),
     entry::<work::ManageCursor>(),

@@ -193,7 +193,7 @@ fn validate(steps: &[(u32, Step)]) -> Result<(), Rejection> {
             }
             Step::Advance { cursor, .. } => crate::cursors::commands::check_name(&cursor.1),
             Step::Ack { cursor, offsets, .. } => cursors::validate_ack(&cursor.1, offsets),
-            Step::Stream { .. } | Step::Lock(_) => Ok(()),
+            Step::Stream { .. } | Step::Lock(_) | Step::Refuse(_) => Ok(()),
         };
         checked.map_err(|cause| cause.at_line(*line))?;
     }
@@ -225,6 +225,7 @@ fn judge(leader: &Leader<'_>, by: &Submitter, transaction: Transaction) -> Resul
             Step::Ack { cursor, hold, offsets } => cursors.ack(by, cursor, hold, offsets),
             Step::Lock(fence) if tables.locks.latest().is_held(fence) => Ok(()),
             Step::Lock(_) => Err(Rejection::LockLost),
+            Step::Refuse(failure) => return Err(failure.into()),
         };
         checked.map_err(|cause| cause.at_line(line))?;
     }

@@ -14,6 +14,7 @@ use std::fmt::Debug;
 use std::ops::Range;
 
 use graven_frame::Group;
+use graven_protocol::Failure;
 
 use self::entry::Attempt;
 use crate::commands::queue::Leader;
@@ -50,6 +51,8 @@ pub enum Step {
     Ack { cursor: CursorKey, hold: u64, offsets: Vec<u64> },
     /// The lock with this fencing token is held.
     Lock(u64),
+    /// Refuses the transaction with this failure, unless an earlier attempt has committed it.
+    Refuse(Failure),
 }
 
 /// The part of a transaction that belongs to a further table: a condition, and commands.

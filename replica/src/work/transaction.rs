@@ -65,9 +65,8 @@ impl<'a> CursorSteps<'a> {
         if lost.is_empty() {
             return Ok(());
         }
-        let lost = lost.iter().map(u64::to_string).collect::<Vec<_>>().join(",");
         let message = "the records are acknowledged already, or no longer under this hold; nothing was changed";
-        Err(Failure::refused(ErrorCode::Conflict, message).with("offsets", lost).into())
+        Err(Failure::refused(ErrorCode::Conflict, message).with_offsets(&lost).into())
     }
 
     /// The command for the transaction's entry; `None` if no cursor changes.

@@ -103,7 +103,7 @@ pub fn check_json(group: &Group) -> Result<(), Failure> {
     Ok(())
 }
 
-fn is_json(payload: &[u8]) -> bool {
+pub(crate) fn is_json(payload: &[u8]) -> bool {
     serde_json::from_slice::<&RawValue>(payload).is_ok()
 }
 
@@ -118,7 +118,7 @@ pub fn json_element(payload: &[u8]) -> Cow<'_, [u8]> {
 
 /// Appends up to this size are validated as JSON on the calling thread, which takes a fraction of a
 /// millisecond.
-const INLINE_BYTES: usize = 64 << 10;
+pub(crate) const INLINE_BYTES: usize = 64 << 10;
 /// Maximum number of large appends that are validated as JSON at once. Low, because the work is
 /// CPU-bound.
 const CHECKS_MAX: usize = 2;

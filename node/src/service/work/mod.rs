@@ -58,9 +58,12 @@ pub(super) async fn stream_of(
     caller: &Caller,
     cursor: &CursorName,
 ) -> Result<Arc<Stream>, Failure> {
-    let CursorName { stream, name } = cursor;
-    caller.check_scope(|scope| allows(scope, stream, name), || format!("use the cursor {name:?} of {stream:?}"))?;
-    named(context, stream).await
+    check_cursor(caller, cursor)?;
+    named(context, &cursor.stream).await
+}
+
+pub(super) fn check_cursor(caller: &Caller, CursorName { stream, name }: &CursorName) -> Result<(), Failure> {
+    caller.check_scope(|scope| allows(scope, stream, name), || format!("use the cursor {name:?} of {stream:?}"))
 }
 
 /// The stream with this name. Asks the leader only if this node does not know it.

@@ -1,0 +1,40 @@
+//! `graven transact`: commits appends and changes of keys and cursors, all or none.
+
+use std::path::PathBuf;
+
+use clap::Args;
+use graven_net::client::Transaction;
+use graven_node::render::transactions::{LINES_BYTES_MAX, json_committed, parse_lines};
+
+use super::error::{CliResult, Outcome};
+use super::keys::read_changes;
+use super::{Global, context, out};
+
+/// Append to streams, change keys and move cursors at once: all of it or nothing
+#[derive(Debug, Args)]
+#[command(after_help = r#"Each line is a JSON object:
+  {"stream":"orders","text":"paid","expect":17}
+  {"key":"stock/7","value":"41","if":12}
+  {"cursor":"audit","stream":"in","offset":18,"expect":17}
+  {"cursor":"billing","stream":"in","hold":7,"ack":[17]}
+  {"lock":9}
+
+"base64" replaces "text" or "value" for bytes, and "value":null deletes the key. A record may have "record_key" and "headers". "expect" and "if" are optional conditions; like "hold" and "lock", they refer to the state before the transaction. Streams must exist. Prints the new offsets and the revision of the last key as JSON.
+
+A condition that does not hold: exit 4."#)]
+pub(crate) struct Transact {
+    /// The file with the lines; `-` is stdin
+    #[arg(default_value = "-")]
+    file: PathBuf,
+}
+
+impl Transact {
+    pub(crate) fn run(&self, global: &Global) -> CliResult {
+        let transaction = Transaction::of_lines(parse_lines(&read_changes(&self.file, LINES_BYTES_MAX)?)?);
+        context::with_client(global, async |client| {
+            let answer = json_committed(&client.transact(transaction).await?);
+            // The transaction stands even if printing fails.
+            out::print(&format!("{}\n", out::printable_json(&answer))).map_err(|it| it.with_outcome(Outcome::Unknown))
+        })
+    }
+}

@@ -1,0 +1,67 @@
+//! `graven work --to`: stores a command's stdout in the entry that acknowledges its input.
+
+use graven_net::client::{Batch, Client, RequestError, StreamAttributes, Task, Transaction};
+use graven_protocol::transactions::TRANSACTION_BYTES_MAX;
+use tokio::io::AsyncReadExt as _;
+use tokio::process::ChildStdout;
+
+use crate::error::{CliResult, ErrorCode, Failure, Outcome};
+use crate::{Global, topic_cursors};
+
+/// Creates the stream `out` if needed. Fails if it is closed, or the cluster has no transactions.
+pub(super) async fn prepare(client: &Client, out: &str, global: &Global) -> CliResult {
+    let stream = client.stream(out);
+    if !stream.create(StreamAttributes::default()).await? && stream.info().await?.is_some_and(|info| info.is_closed) {
+        return Err(Failure::new(ErrorCode::Closed, format!("the stream {out:?} is closed, and takes no more records")));
+    }
+    client.transact(Transaction::new().append(out, Batch::new())).await?;
+    topic_cursors::note_other_partitions(client, out, global).await;
+    Ok(())
+}
+
+/// Reads a command's stdout to its end.
+///
+/// # Errors
+/// The reason for the command's failure, as soon as the output is too large.
+pub(super) async fn read(stdout: Option<ChildStdout>) -> Result<Vec<u8>, String> {
+    let mut output = Vec::new();
+    if let Some(stdout) = stdout {
+        let read = stdout.take(TRANSACTION_BYTES_MAX as u64 + 1).read_to_end(&mut output).await;
+        read.map_err(|cause| format!("the output cannot be read: {cause}"))?;
+    }
+    if output.len() > TRANSACTION_BYTES_MAX {
+        return Err(format!("the output has more than {TRANSACTION_BYTES_MAX} bytes"));
+    }
+    Ok(output)
+}
+
+/// Why an output was not stored.
+pub(super) enum NotStored {
+    /// The output is too large, or not of the stream's type. That is a failure of the command.
+    Invalid(String),
+    Other(RequestError),
+}
+
+/// Appends each part of `output` that ends with `end`, or with the output, to the stream `out`, and
+/// acknowledges the task.
+pub(super) async fn store(task: &Task, out: &str, output: &[u8], end: u8) -> Result<(), NotStored> {
+    let parts = output.split_inclusive(|byte| *byte == end);
+    let records: Batch = parts.map(|part| part.strip_suffix(&[end]).unwrap_or(part)).collect();
+    let Err(error) = task.ack_with(Transaction::new().append(out, records)).await else { return Ok(()) };
+    let failure = error.failure();
+    let is_invalid =
+        failure.code == ErrorCode::TooLarge || (failure.code, failure.number("line")) == (ErrorCode::Conflict, Some(1));
+    // The lines of the transaction mean nothing to the user.
+    let message = failure.message.split_once(": ").filter(|_| failure.number("line").is_some());
+    let message = format!("the output for {out:?} is refused: {}", message.map_or(&*failure.message, |(_, it)| it));
+    match failure.outcome {
+        Outcome::Refused if is_invalid => Err(NotStored::Invalid(message)),
+        Outcome::Refused => {
+            let mut failure = error.into_failure();
+            failure.message = message;
+            failure.details.remove("line");
+            Err(NotStored::Other(failure.into()))
+        }
+        Outcome::Unknown => Err(NotStored::Other(error)),
+    }
+}

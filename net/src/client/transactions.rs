@@ -1,0 +1,203 @@
+//! Transactions, and the sessions that make their retries safe.
+//!
+//! A session has at most one transaction in flight, and a refusal does not use up its number. So a
+//! session is used again only if no attempt can still arrive: that one would take the number of the
+//! next transaction.
+
+use std::ops::Range;
+use std::sync::Mutex;
+
+use futures_core::future::BoxFuture;
+use graven_frame::GroupHeaderSpec;
+use graven_protocol::keys::Change;
+use graven_protocol::transactions::{Committed, Line, PackedRecords, Retry, Transact, TransactReply};
+use graven_protocol::work::CursorName;
+use graven_protocol::{ErrorCode, Failure, Outcome, Request, Response};
+use tokio::sync::Semaphore;
+
+use super::{Batch, Client, Held, Inner, IntoBatch, RequestError, unexpected};
+use crate::lock::lock;
+
+/// Maximum number of transactions that a client has in flight, and so of their sessions: half of
+/// the requests that a node runs for one client.
+const IN_FLIGHT_MAX: usize = 32;
+
+/// Appends, changes and conditions that [`Client::transact`] commits together. Conditions refer to
+/// the state before the transaction. Each call adds a line, which errors count from 1.
+#[derive(Debug, Clone, Default)]
+#[must_use]
+pub struct Transaction {
+    lines: Vec<(u32, Line)>,
+    /// Why a line could not be added.
+    invalid: Option<Failure>,
+}
+
+impl Transaction {
+    /// A transaction without lines. It needs at least one.
+    pub fn new() -> Transaction {
+        Transaction::default()
+    }
+
+    /// A transaction of numbered lines. Public only for the `graven` command.
+    #[doc(hidden)]
+    pub fn of_lines(lines: Vec<(u32, Line)>) -> Transaction {
+        Transaction { lines, invalid: None }
+    }
+
+    /// Appends records to a stream, which must exist. All records for one stream get consecutive
+    /// offsets.
+    pub fn append(self, stream: &str, records: impl IntoBatch) -> Transaction {
+        self.append_batch(stream, records.into_batch())
+    }
+
+    fn append_batch(mut self, stream: &str, batch: Batch) -> Transaction {
+        let mut records = PackedRecords::default();
+        match batch.check(usize::MAX) {
+            Ok(mut batch) => {
+                for record in batch.seal(GroupHeaderSpec::default()).records() {
+                    records.push(&record.borrowed_meta(), &record.payload());
+                }
+            }
+            Err(failure) if failure.code == ErrorCode::TooLarge => {
+                let line = self.next_line();
+                self.invalid.get_or_insert(failure.at_line(line));
+            }
+            // The batch is empty.
+            Err(_) => {}
+        }
+        self.with(Line::Stream { name: stream.to_owned(), records, expected: None })
+    }
+
+    /// Requires that the stream's next offset is `next_offset`.
+    pub fn expect(self, stream: &str, next_offset: u64) -> Transaction {
+        let (name, records) = (stream.to_owned(), PackedRecords::default());
+        self.with(Line::Stream { name, records, expected: Some(next_offset) })
+    }
+
+    /// Puts or deletes a key. A transaction names each key at most once.
+    pub fn change(self, change: Change) -> Transaction {
+        self.with(Line::Key(change))
+    }
+
+    /// Requires that a key which is not changed has this revision; 0 if it must not exist.
+    pub fn expect_key(self, key: &str, revision: u64) -> Transaction {
+        self.with(Line::Revision { key: key.to_owned(), revision })
+    }
+
+    /// Moves a cursor of a stream past the records `read`. It must be at their start; a missing
+    /// cursor counts as being at 0.
+    pub fn advance(self, stream: &str, cursor: &str, read: Range<u64>) -> Transaction {
+        let cursor = CursorName { stream: stream.to_owned(), name: cursor.to_owned() };
+        self.with(Line::Advance { cursor, offset: read.end, expected: Some(read.start) })
+    }
+
+    /// Requires that a lock is still held.
+    pub fn held(self, held: &Held) -> Transaction {
+        self.with(Line::Lock(held.fence()))
+    }
+
+    pub(super) fn with(mut self, line: Line) -> Transaction {
+        self.lines.push((self.next_line(), line));
+        self
+    }
+
+    fn next_line(&self) -> u32 {
+        self.lines.last().map_or(1, |(number, _)| number.saturating_add(1))
+    }
+}
+
+impl Client {
+    /// Commits a transaction with one sync: all of it or nothing, and once, also through leader
+    /// changes. Needs the role append, and for each line the rights of the single request. At most
+    /// 2 MiB, and 1,024 streams, keys and cursors together.
+    ///
+    /// ```no_run
+    /// # use graven_net::client::{Change, Client, Transaction};
+    /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
+    /// let sale = Transaction::new().append("orders", ["paid"]).change(Change::put("stock/7", "41").at(12));
+    /// let revision = client.transact(sale).await?.revision;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// With the detail `line`: `conflict` for a condition that does not hold, `fenced` for a lock;
+    /// `not_found`; `closed`; `usage`; `too_large`; `forbidden`. `unavailable` or `timeout` when
+    /// there is no leader, or the cluster's feature level is below 10.
+    ///
+    /// # Cancel safety
+    /// Dropping the future stops the waiting, not the transaction.
+    pub async fn transact(&self, transaction: Transaction) -> Result<Committed, RequestError> {
+        Ok(self.inner.transact(transaction).await?)
+    }
+}
+
+/// A client's sessions for transactions.
+#[derive(Debug)]
+pub(super) struct TransactionSessions {
+    /// The id and the next sequence number of each session that is not in use.
+    idle: Mutex<Vec<(u64, u64)>>,
+    permits: Semaphore,
+}
+
+impl Default for TransactionSessions {
+    fn default() -> TransactionSessions {
+        TransactionSessions { idle: Mutex::default(), permits: Semaphore::new(IN_FLIGHT_MAX) }
+    }
+}
+
+impl Inner {
+    pub(super) fn transact(&self, Transaction { lines, invalid }: Transaction) -> BoxFuture<'_, Result<Committed, Failure>> {
+        Box::pin(async move {
+            invalid.map_or(Ok(()), Err)?;
+            if lines.is_empty() {
+                return Err(Failure::refused(ErrorCode::Usage, "the transaction has no lines"));
+            }
+            // Fails only if the semaphore is closed, which never happens.
+            let _permit = self.transactions.permits.acquire().await;
+            let mut request = Transact { retry: Retry::Never, lines };
+            let idle = lock(&self.transactions.idle).pop();
+            if let Some(session) = idle {
+                match self.transact_in(session, &mut request).await {
+                    Err(Failure { code: ErrorCode::SessionExpired, outcome: Outcome::Refused, .. }) => {}
+                    answered => return answered,
+                }
+            }
+            match self.pool.ask_leader(&Request::OpenSession).await {
+                Ok(Response::SessionOpened { session }) => self.transact_in((session, 1), &mut request).await,
+                // Reported as refused, even if the session may have been opened.
+                Ok(other) => Err(Failure { outcome: Outcome::Refused, ..unexpected(&other) }),
+                Err(failure) => Err(Failure { outcome: Outcome::Refused, ..failure }),
+            }
+        })
+    }
+
+    /// Sends a transaction as the next one of a session, and keeps the session if that is safe.
+    async fn transact_in(&self, (session, sequence): (u64, u64), request: &mut Transact) -> Result<Committed, Failure> {
+        use ErrorCode::{SessionExpired, Timeout, Unavailable};
+        let keep = |next| lock(&self.transactions.idle).push((session, next));
+        request.retry = Retry::Session { session, sequence };
+        let failure = match self.run(request).await {
+            Ok(TransactReply::Committed(committed) | TransactReply::Repeated(committed)) => {
+                keep(sequence + 1);
+                return Ok(committed);
+            }
+            Ok(other) => return Err(Failure::unexpected(&other)),
+            Err(failure) => failure,
+        };
+        match (failure.outcome, failure.code) {
+            (_, SessionExpired) | (Outcome::Unknown, Unavailable | Timeout) => Err(failure),
+            (Outcome::Refused, _) => {
+                keep(sequence);
+                Err(failure)
+            }
+            // The last attempt was refused, but an earlier one may still arrive and find its
+            // conditions met. Using up the number decides the outcome.
+            (Outcome::Unknown, _) => match self.run(&Transact { retry: request.retry.clone(), lines: Vec::new() }).await {
+                Ok(TransactReply::Repeated(committed)) => Ok(committed),
+                Ok(_) => Err(Failure { outcome: Outcome::Refused, ..failure }),
+                Err(_) => Err(failure),
+            },
+        }
+    }
+}

@@ -1,0 +1,36 @@
+//! A cache of the streams that transactions name. It spares each a turn of the protocol thread.
+
+use std::collections::HashMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+/// The cache is emptied when it has this many names: 2 MiB, if all have the greatest length.
+const NAMES_MAX: usize = 4096;
+
+/// The properties of a stream that never change.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct KnownStream {
+    pub(crate) id: u64,
+    pub(crate) holds_json: bool,
+}
+
+/// Streams by name. An entry is stale if its stream was dropped, which the leader notices.
+#[derive(Debug, Default)]
+pub(crate) struct KnownStreams(Mutex<HashMap<String, KnownStream>>);
+
+impl KnownStreams {
+    pub(crate) fn get(&self, name: &str) -> Option<KnownStream> {
+        self.lock().get(name).copied()
+    }
+
+    pub(crate) fn insert(&self, name: &str, stream: KnownStream) {
+        let mut known = self.lock();
+        if known.len() >= NAMES_MAX {
+            known.clear();
+        }
+        known.insert(name.to_owned(), stream);
+    }
+
+    fn lock(&self) -> MutexGuard<'_, HashMap<String, KnownStream>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

@@ -1,0 +1,163 @@
+//! The JSON of `graven transact` and `POST /v1/transactions`: the lines, and the answer.
+
+use graven_net::text_file;
+use graven_protocol::keys::Change;
+use graven_protocol::record_fields::{JsonBytes, RecordFields};
+use graven_protocol::transactions::{Committed, Line, PackedRecords, TRANSACTION_BYTES_MAX};
+use graven_protocol::work::CursorName;
+use graven_protocol::{ErrorCode, Failure};
+use serde::de::{DeserializeOwned, MapAccess, Visitor};
+use serde::{Deserialize, Deserializer};
+use serde_json::value::RawValue;
+
+use super::input::{decode, encode, without_position};
+
+/// Maximum size of a transaction's JSON. Base64 and escapes make it larger than the transaction.
+pub const LINES_BYTES_MAX: usize = 2 * TRANSACTION_BYTES_MAX;
+
+/// Parses a transaction, a JSON object in each line. Blank lines are skipped.
+///
+/// # Errors
+/// `usage`, with the number of the first invalid line, or if there is no line.
+pub fn parse_lines(text: &[u8]) -> Result<Vec<(u32, Line)>, Failure> {
+    let mut lines = Vec::new();
+    for (number, line) in (1..).zip(text.split(|byte| *byte == b'\n')) {
+        let invalid = |why| {
+            let message = format!("line {number} {why}; nothing was changed");
+            Failure::refused(ErrorCode::Usage, message).with("line", u64::from(number))
+        };
+        if let Some(json) = text_file::json_line(line) {
+            lines.push((number, parse_line(json).map_err(invalid)?));
+        }
+    }
+    if lines.is_empty() { Err(Failure::refused(ErrorCode::Usage, "the transaction has no lines")) } else { Ok(lines) }
+}
+
+/// The answer to a transaction, without a newline.
+#[must_use]
+pub fn json_committed(Committed { streams, revision, repeated, .. }: &Committed) -> String {
+    if *repeated {
+        return r#"{"repeated":true}"#.to_owned();
+    }
+    format!(r#"{{"streams":{},"revision":{revision}}}"#, serde_json::json!(streams))
+}
+
+fn parse_line(json: &[u8]) -> Result<Line, String> {
+    let mut fields: Fields<'_> = serde_json::from_slice(json).map_err(|cause| {
+        let cause = text_file::encoding_problem(json).unwrap_or_else(|| without_position(&cause));
+        format!("is not a JSON object ({cause})")
+    })?;
+    let line = if let Some(name) = fields.take("cursor")? {
+        let stream = fields.take("stream")?.ok_or("has a \"cursor\" without its \"stream\"")?;
+        fields.cursor(CursorName { stream, name })?
+    } else if let Some(name) = fields.take("stream")? {
+        Line::Stream { name, records: fields.record()?, expected: fields.take("expect")? }
+    } else if let Some(key) = fields.take("key")? {
+        fields.key(key)?
+    } else {
+        Line::Lock(fields.take("lock")?.ok_or("names no \"stream\", \"key\", \"cursor\" or \"lock\"")?)
+    };
+    fields.0.first().map_or(Ok(line), |(name, _)| Err(format!("has the unknown or repeated field {name:?}")))
+}
+
+/// The fields of a line that are not used yet. Unlike a map, it keeps a repeated name.
+struct Fields<'a>(Vec<(String, &'a RawValue)>);
+
+impl Fields<'_> {
+    fn take<T: DeserializeOwned>(&mut self, name: &str) -> Result<Option<T>, String> {
+        let Some(at) = self.0.iter().position(|(found, _)| found == name) else { return Ok(None) };
+        let invalid = |cause| format!("has an invalid {name:?} ({})", without_position(&cause));
+        serde_json::from_str(self.0.remove(at).1.get()).map(Some).map_err(invalid)
+    }
+
+    fn base64(&mut self) -> Result<Option<Vec<u8>>, String> {
+        self.take::<String>("base64")?.map(|encoded| decode("base64", &encoded)).transpose()
+    }
+
+    fn record(&mut self) -> Result<PackedRecords, String> {
+        let key = self.take::<Option<JsonBytes>>("record_key")?.flatten().map(|JsonBytes(key)| key.into());
+        let fields = RecordFields { key, headers: self.take("headers")?.unwrap_or_default(), is_null: false };
+        let mut records = PackedRecords::default();
+        match (self.take("text")?.map(String::into_bytes), self.base64()?) {
+            (Some(payload), None) | (None, Some(payload)) => records.push(&encode(&fields, None), &payload),
+            (None, None) if fields.is_empty() => {}
+            _ => return Err("needs either \"text\" or \"base64\"".to_owned()),
+        }
+        Ok(records)
+    }
+
+    fn key(&mut self, key: String) -> Result<Line, String> {
+        let expected = self.take("if")?;
+        let mut change = match (self.take::<Option<String>>("value")?, self.base64()?, expected) {
+            (Some(Some(text)), None, _) => Change::put(key, text),
+            (Some(None), None, _) => Change::delete(key),
+            (None, Some(bytes), _) => Change::put(key, bytes),
+            (None, None, Some(revision)) => return Ok(Line::Revision { key, revision }),
+            (None, None, None) => return Err("has a \"key\" without \"value\", \"base64\" or \"if\"".to_owned()),
+            (Some(_), Some(_), _) => return Err("has both \"value\" and \"base64\"".to_owned()),
+        };
+        change.expected = expected;
+        Ok(Line::Key(change))
+    }
+
+    fn cursor(&mut self, cursor: CursorName) -> Result<Line, String> {
+        match (self.take("offset")?, self.take("hold")?, self.take("ack")?) {
+            (Some(offset), None, None) => Ok(Line::Advance { cursor, offset, expected: self.take("expect")? }),
+            (None, Some(hold), Some(offsets)) => Ok(Line::Ack { cursor, hold, offsets }),
+            _ => Err("needs either \"offset\", or \"hold\" and \"ack\"".to_owned()),
+        }
+    }
+}
+
+impl<'a> Deserialize<'a> for Fields<'a> {
+    fn deserialize<D: Deserializer<'a>>(from: D) -> Result<Fields<'a>, D::Error> {
+        from.deserialize_map(Fields(Vec::new()))
+    }
+}
+
+impl<'a> Visitor<'a> for Fields<'a> {
+    type Value = Fields<'a>;
+
+    fn expecting(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.write_str("an object")
+    }
+
+    fn visit_map<A: MapAccess<'a>>(mut self, mut map: A) -> Result<Fields<'a>, A::Error> {
+        while let Some(field) = map.next_entry()? {
+            self.0.push(field);
+        }
+        Ok(self)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_line_that_is_ambiguous_or_says_more_than_is_done_is_refused() {
+        let lines = [
+            (r#"["stream"]"#, "an object"),
+            ("{}", "names no"),
+            (r#"{"stream":"s","txet":"a"}"#, "\"txet\""),
+            (r#"{"stream":"s","text":"a","text":"b"}"#, "repeated"),
+            (r#"{"stream":"s","text":"a","key":"k"}"#, "\"key\""),
+            (r#"{"stream":"s","text":"a","base64":""}"#, "either"),
+            (r#"{"stream":"s","record_key":"k"}"#, "either"),
+            (r#"{"stream":"s","text":null}"#, "invalid \"text\""),
+            (r#"{"stream":"s","expect":null}"#, "invalid \"expect\""),
+            (r#"{"key":"k"}"#, "without"),
+            (r#"{"key":"k","value":"1","expect":1}"#, "\"expect\""),
+            (r#"{"key":"k","value":null,"base64":""}"#, "both"),
+            (r#"{"cursor":"c","offset":1}"#, "without"),
+            (r#"{"cursor":"c","stream":"s","ack":[1]}"#, "either"),
+            (r#"{"cursor":"c","stream":"s","hold":1,"ack":[1],"expect":1}"#, "\"expect\""),
+            (r#"{"lock":-1}"#, "invalid \"lock\""),
+        ];
+        for (line, words) in lines {
+            let failure = parse_lines(format!("\u{feff}{{\"lock\":1}}\r\n\n{line}").as_bytes()).expect_err(line);
+            assert!(failure.message.contains(words) && failure.number("line") == Some(3), "{line}: {failure}");
+        }
+        assert!(parse_lines(b"\n").is_err());
+    }
+}

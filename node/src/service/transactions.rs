@@ -1,0 +1,290 @@
+//! Transactions of clients: checks rights and limits, and turns names and records into the steps
+//! that [`graven_replica::transactions`] judges.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use graven_frame::{GroupBuilder, GroupHeaderSpec};
+use graven_net::server::{Caller, ErrorCode, Failure};
+use graven_net::task;
+use graven_net::tls::{Access, Role};
+use graven_protocol::record_meta::limited_bytes;
+use graven_protocol::streams::{STREAM_BIT, StreamHead};
+use graven_protocol::transactions::{
+    Appended, Committed, Line, PackedRecords, Retry, TRANSACTION_NAMES_MAX, Transact, TransactReply,
+};
+use graven_replica::Rejection;
+use graven_replica::append::idempotency_keys::KEY_BIT;
+use graven_replica::keys::commands::KeyRequest;
+use graven_replica::keys::table::KeyChange;
+use graven_replica::transactions::entry::{Attempt, effects_of};
+use graven_replica::transactions::{Effects, Step, Transacted, Transaction};
+use ring::digest::{SHA256, digest};
+
+use super::execute::Execute;
+use super::streams::types::{INLINE_BYTES, is_json, is_json_type};
+use super::work;
+use crate::ask::{ask, submitter};
+use crate::context::NodeContext;
+use crate::context::known_streams::KnownStream;
+use crate::disk_calls::{ended, with_permit};
+use crate::refused::Refused;
+
+type Lines = Arc<[(u32, Line)]>;
+
+/// Where the ids of streams come from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Lookup {
+    Cached,
+    Fresh,
+}
+
+impl Execute for Transact {
+    const CHECKS_SCOPE: bool = true;
+
+    async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<TransactReply, Refused> {
+        check_lines(caller, &self.lines)?;
+        let (attempt, lines) = (attempt_of(caller, self.retry)?, Lines::from(self.lines));
+        let mut lookup = Lookup::Cached;
+        let transacted = loop {
+            let steps = match steps(context, caller, &lines, lookup).await {
+                Ok(steps) => steps,
+                Err(failure) if matches!(failure.code, ErrorCode::Unavailable) => return Err(failure.into()),
+                Err(_) if lookup == Lookup::Cached => {
+                    lookup = Lookup::Fresh;
+                    continue;
+                }
+                // An earlier attempt may have passed, so the leader checks for a retry first.
+                Err(failure) => vec![(0, Step::Refuse(failure))],
+            };
+            match submit(context, caller, Transaction::new(steps, attempt)).await {
+                Err(Refused::Rejected(Rejection::Line(_, cause)))
+                    if *cause == Rejection::StreamGone && lookup == Lookup::Cached =>
+                {
+                    lookup = Lookup::Fresh;
+                }
+                // Only the client knows whether it has made an earlier attempt.
+                Err(Refused::Rejected(Rejection::SessionExpired)) => {
+                    return Err(Failure::refused(ErrorCode::SessionExpired, "the session has expired").into());
+                }
+                answered => break answered?,
+            }
+        };
+        Ok(match transacted {
+            Transacted::Committed(effects) => TransactReply::Committed(committed(Some(effects))),
+            Transacted::Repeated(index) => TransactReply::Repeated(committed(recall(context, index, attempt).await)),
+            Transacted::Cancelled => TransactReply::Cancelled,
+        })
+    }
+}
+
+/// Checks the caller's right to each line, and the number of names.
+fn check_lines(caller: &Caller, lines: &[(u32, Line)]) -> Result<(), Failure> {
+    let mut names = HashSet::new();
+    for (number, line) in lines {
+        let (name, allowed) = match line {
+            Line::Stream { name, records, .. } => {
+                let access = if records.len_bytes() > 0 { Access::Write } else { Access::Read };
+                ((Some(name), None), caller.check_stream(name, access))
+            }
+            Line::Key(change) => ((None, Some(&change.key)), caller.check_name("key", &change.key, Access::Write)),
+            Line::Revision { key, .. } => ((None, Some(key)), caller.check_name("key", key, Access::Read)),
+            Line::Advance { cursor, .. } | Line::Ack { cursor, .. } => {
+                ((Some(&cursor.stream), Some(&cursor.name)), work::check_cursor(caller, cursor))
+            }
+            Line::Lock(_) => continue,
+        };
+        allowed.map_err(|failure| failure.at_line(*number))?;
+        names.insert(name);
+        if names.len() > TRANSACTION_NAMES_MAX {
+            let message = format!("a transaction names at most {TRANSACTION_NAMES_MAX} streams, keys and cursors");
+            let failure = Failure::refused(ErrorCode::TooLarge, message).with("limit", TRANSACTION_NAMES_MAX as u64);
+            return Err(failure.at_line(*number));
+        }
+    }
+    Ok(())
+}
+
+fn attempt_of(caller: &Caller, retry: Retry) -> Result<Option<Attempt>, Failure> {
+    match retry {
+        Retry::Never => Ok(None),
+        Retry::Session { session, .. } if session & KEY_BIT != 0 => {
+            Err(Failure::refused(ErrorCode::Usage, "no session has this id"))
+        }
+        Retry::Session { session, sequence } => caller.check_session(session).map(|()| Some(Attempt { session, sequence })),
+        // Hashed here, so that no caller can name the key of another. The first bytes differ from
+        // those that are hashed for appends.
+        Retry::Key { key, digest: sequence } => {
+            let name = caller.name.as_bytes();
+            let hash = digest(&SHA256, &[b"transact", &name.len().to_le_bytes()[..], name, &key].concat());
+            let session = hash.as_ref().first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes)) | KEY_BIT;
+            Ok(Some(Attempt { session, sequence }))
+        }
+    }
+}
+
+/// Looks up the streams, checks the records and the caller's share of the disk, and builds the
+/// steps.
+async fn steps(
+    context: &NodeContext,
+    caller: &Caller,
+    lines: &Lines,
+    lookup: Lookup,
+) -> Result<Vec<(u32, Step)>, Failure> {
+    let (mut streams, mut bytes) = (HashMap::new(), 0);
+    for (number, line) in lines.iter() {
+        let name = match line {
+            Line::Stream { name, records, .. } => {
+                bytes += records.len_bytes();
+                name
+            }
+            Line::Advance { cursor, .. } | Line::Ack { cursor, .. } => &cursor.stream,
+            Line::Key(_) | Line::Revision { .. } | Line::Lock(_) => continue,
+        };
+        if !streams.contains_key(name) {
+            streams.insert(name.clone(), find(context, name, lookup).await.map_err(|it| it.at_line(*number))?);
+        }
+    }
+    if bytes > 0 {
+        context.forwarded_clients.check_quota(caller).await?;
+    }
+    let (record_bytes, is_admin) = (context.config.limits.max_record_bytes, caller.role == Role::Admin);
+    let (builder, lines) = (StepBuilder { streams, record_bytes, is_admin }, Arc::clone(lines));
+    if bytes <= INLINE_BYTES {
+        return builder.build(&lines);
+    }
+    with_permit(&context.disk_reads.recent, move || builder.build(&lines)).await?
+}
+
+async fn find(context: &NodeContext, name: &str, lookup: Lookup) -> Result<KnownStream, Failure> {
+    if let Some(known) = context.known_streams.get(name).filter(|_| lookup == Lookup::Cached) {
+        return Ok(known);
+    }
+    let stream = work::named(context, name).await?;
+    let known = KnownStream { id: stream.info.id, holds_json: is_json_type(&stream.info.attributes.content_type) };
+    context.known_streams.insert(name, known);
+    Ok(known)
+}
+
+struct StepBuilder {
+    /// All streams that the lines name.
+    streams: HashMap<String, KnownStream>,
+    record_bytes: usize,
+    is_admin: bool,
+}
+
+impl StepBuilder {
+    /// A step for each line, then one append for each stream that gets records.
+    fn build(&self, lines: &[(u32, Line)]) -> Result<Vec<(u32, Step)>, Failure> {
+        let (mut steps, mut appends) = (Vec::new(), BTreeMap::new());
+        for (number, line) in lines {
+            if let Line::Stream { name, records, expected } = line
+                && records.len_bytes() > 0
+            {
+                let (_, group) = appends.entry(name).or_insert_with(|| (*number, GroupBuilder::new()));
+                let is_first = group.count() == 0;
+                self.push(group, name, records).map_err(|failure| failure.at_line(*number))?;
+                if !is_first && expected.is_none() {
+                    continue;
+                }
+            }
+            steps.push((*number, self.step(line)));
+        }
+        let mut appends = Vec::from_iter(appends);
+        appends.sort_by_key(|(_, (number, _))| *number);
+        for (name, (number, mut group)) in appends {
+            let fence = Some(self.streams[name].id | STREAM_BIT);
+            steps.push((number, Step::Append(group.finish(GroupHeaderSpec { fence, ..GroupHeaderSpec::default() }))));
+        }
+        Ok(steps)
+    }
+
+    /// The step of a line, apart from its records.
+    fn step(&self, line: &Line) -> Step {
+        match line {
+            Line::Stream { name, expected, .. } => Step::Stream { id: self.streams[name].id, next_offset: *expected },
+            Line::Key(change) => Step::Key(KeyRequest {
+                change: KeyChange::new(change.key.clone(), change.value.as_deref().map(Bytes::copy_from_slice)),
+                expected: change.expected,
+            }),
+            Line::Revision { key, revision } => Step::Revision { key: key.clone(), revision: *revision },
+            Line::Advance { cursor, offset, expected } => Step::Advance {
+                cursor: (self.streams[&cursor.stream].id, cursor.name.clone()),
+                offset: *offset,
+                expected: *expected,
+                // As for the single request.
+                by_admin: self.is_admin && expected.is_none(),
+            },
+            Line::Ack { cursor, hold, offsets } => {
+                let cursor = (self.streams[&cursor.stream].id, cursor.name.clone());
+                Step::Ack { cursor, hold: *hold, offsets: offsets.clone() }
+            }
+            Line::Lock(fence) => Step::Lock(*fence),
+        }
+    }
+
+    /// Checks records, and adds them to the append to the stream `name`.
+    fn push(&self, group: &mut GroupBuilder, name: &str, records: &PackedRecords) -> Result<(), Failure> {
+        let (limit, holds_json) = (self.record_bytes, self.streams[name].holds_json);
+        for record in records.iter() {
+            let (meta, payload) = record.ok_or_else(|| Failure::refused(ErrorCode::Usage, "a record is malformed"))?;
+            let size = limited_bytes(meta.len(), payload.len());
+            if size > limit {
+                let message = format!("a record has {size} bytes, the limit is {limit} (max_record_bytes)");
+                return Err(Failure::refused(ErrorCode::TooLarge, message).with("limit", limit as u64));
+            }
+            if holds_json && !is_json(payload) {
+                let message = format!("a record is not one JSON value, and {name:?} is of type application/json");
+                return Err(Failure::refused(ErrorCode::Conflict, message));
+            }
+            let pushed = if group.count() == 0 {
+                let head = StreamHead { name: name.to_owned(), ..StreamHead::default() }.encode();
+                group.push(&[&head, meta].concat(), payload)
+            } else {
+                group.push(meta, payload)
+            };
+            pushed.map_err(|cause| Failure::refused(ErrorCode::TooLarge, cause.to_string()))?;
+        }
+        Ok(())
+    }
+}
+
+/// Queues a transaction within the node's budget for appends, and waits for its answer.
+async fn submit(context: &Arc<NodeContext>, caller: &Caller, transaction: Transaction) -> Result<Transacted, Refused> {
+    let (client, by) = (context.forwarded_clients.number(caller)?, submitter(caller));
+    let charge = loop {
+        match context.budget.try_charge(transaction.len_bytes()) {
+            Some(charge) => break charge,
+            None => context.budget.room().await,
+        }
+    };
+    let context = Arc::clone(context);
+    // A task of its own keeps the charge if the request is cancelled.
+    let answered = task::spawn(async move {
+        let _charge = charge;
+        ask(&context, move |replica, _, request| replica.transact(client, request, by, transaction)).await
+    });
+    let stopped = |cause| Failure::unknown(ErrorCode::Unavailable, ended(cause).message);
+    Ok(answered.await.map_err(stopped)??.typed()?)
+}
+
+/// Reads the effects of an earlier attempt from its entry; `None` if that is trimmed or unreadable.
+async fn recall(context: &NodeContext, index: u64, attempt: Option<Attempt>) -> Option<Effects> {
+    let first_offset = context.view.clone().wait_for(|view| view.readable_index >= index).await.ok()?.first_offset;
+    let reader = context.reader.clone();
+    let read = move || {
+        let frame = reader.frame(index).ok().filter(|frame| frame.header().base_offset >= first_offset)?;
+        frame.verify(None).ok().and_then(|()| effects_of(&frame, attempt?))
+    };
+    with_permit(&context.disk_reads.recent, read).await.ok()?
+}
+
+fn committed(effects: Option<Effects>) -> Committed {
+    let mut committed = Committed::default();
+    committed.repeated = effects.is_none();
+    let Effects { appended, revision } = effects.unwrap_or_default();
+    let offsets = |(name, range): (String, std::ops::Range<u64>)| (name, Appended { first: range.start, last: range.end - 1 });
+    (committed.streams, committed.revision) = (appended.into_iter().map(offsets).collect(), revision);
+    committed
+}
