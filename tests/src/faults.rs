@@ -32,6 +32,8 @@ pub(crate) enum Fault {
     Cursor,
     /// Changes or reads a key or a stream.
     Key,
+    /// Transfers between accounts, or a look at all of them.
+    Bank,
     /// Damages bytes of a node's log.
     Rot,
     /// Crashes a node that was just elected.
@@ -54,6 +56,7 @@ impl Cluster {
             Fault::Snapshot => self.profile.snapshot_us,
             Fault::Cursor => self.profile.cursor_us,
             Fault::Key => self.profile.key_us,
+            Fault::Bank => self.profile.bank_us,
             Fault::Mend | Fault::Room | Fault::Depose(_) | Fault::CutOff(_) => 0,
         }
     }
@@ -72,6 +75,7 @@ impl Cluster {
             Fault::Snapshot,
             Fault::Cursor,
             Fault::Key,
+            Fault::Bank,
         ];
         for fault in all {
             self.schedule_fault(fault);
@@ -133,6 +137,7 @@ impl Cluster {
             Fault::Key if self.rng.chance(300) => self.use_some_queue(node)?,
             Fault::Key if self.rng.chance(500) => self.use_some_stream(node)?,
             Fault::Key => self.change_some_key(node),
+            Fault::Bank => self.use_bank(node)?,
             Fault::Depose(node) => {
                 let power = self.rng.chance(self.profile.power);
                 self.crash(node, power);

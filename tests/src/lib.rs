@@ -7,6 +7,7 @@
 #![doc = include_str!("../README.md")]
 
 mod archive;
+mod bank;
 #[cfg(feature = "node")]
 pub mod chaos;
 pub mod check;

@@ -74,6 +74,8 @@ pub struct Profile {
     pub cursor_us: u64,
     /// Pause between changes and reads of keys and streams. Clients compete for locks too.
     pub key_us: u64,
+    /// Pause between the transactions of a bank.
+    pub bank_us: u64,
     /// Number of records between two snapshots of a node's state machine. If it is not 0, only
     /// these snapshots trim the log.
     pub states: u64,
@@ -125,6 +127,7 @@ impl Profile {
         snapshot_us: 0,
         cursor_us: 0,
         key_us: 0,
+        bank_us: 0,
         states: 0,
         retention: false,
         archive: false,
@@ -349,6 +352,17 @@ impl Profile {
         promises: &[Counter::RELEASES, Counter::INSTALLS, Counter::ARCHIVED, Counter::ARCHIVE_REPAIRS],
         ..Profile::TRIMS
     };
+    /// A bank makes transfers with transactions, under the faults of `archive`.
+    pub const BANK: Profile = Profile {
+        name: "bank",
+        bank_us: 5_000,
+        key_us: 10_000,
+        trim_us: 800_000,
+        transfer_us: 1_000_000,
+        depose: 200,
+        promises: &[Counter::RELEASES, Counter::INSTALLS, Counter::FULL_DISKS, Counter::BANK_TRANSFERS],
+        ..Profile::ARCHIVE
+    };
     /// All nodes trim by size and by age, and the clock of one is wrong by years.
     pub const RETENTION: Profile = Profile {
         name: "retention",
@@ -406,6 +420,7 @@ impl Profile {
         snapshot_us: 1_000_000,
         cursor_us: 0,
         key_us: 0,
+        bank_us: 0,
         states: 0,
         retention: false,
         archive: false,
@@ -435,7 +450,7 @@ impl Profile {
     };
     /// The profiles that are selected by seed. [`Profile::RETENTION`], [`Profile::ROT`] and
     /// [`Profile::SCRUB`] run only when named.
-    pub const ALL: [Profile; 17] = [
+    pub const ALL: [Profile; 18] = [
         Profile::CHAOS,
         Profile::MEMBERS,
         Profile::CRASHES,
@@ -453,6 +468,7 @@ impl Profile {
         Profile::STATES,
         Profile::CURSORS,
         Profile::ARCHIVE,
+        Profile::BANK,
     ];
 
     /// The profile of this name.
@@ -474,16 +490,17 @@ impl Profile {
         sum.unmoved(ALWAYS).or_else(|| sum.unmoved(self.promises))
     }
 
-    /// The default profile of a seed. Profiles take turns. `trims` and `cursors` share one, and
-    /// `archive` shares the second one of `chaos`.
+    /// The default profile of a seed. Profiles take turns. `trims` and `cursors` share one, so do
+    /// `calm` and `bank`, and `archive` shares the second one of `chaos`.
     #[must_use]
     pub fn of_seed(seed: u64) -> Profile {
-        let turns = Profile::ALL.len() as u64 - 1;
+        let turns = Profile::ALL.len() as u64 - 2;
         let (round, turn) = (seed / turns, (seed % turns) as usize);
         match Profile::ALL[turn] {
             profile if profile.name == Profile::CURSORS.name && round % 2 == 1 => Profile::ARCHIVE,
             profile if profile.name == Profile::CURSORS.name => Profile::CHAOS,
             profile if profile.name == Profile::TRIMS.name && round % 2 == 1 => Profile::CURSORS,
+            profile if profile.name == Profile::CALM.name && round % 2 == 1 => Profile::BANK,
             profile => profile,
         }
     }

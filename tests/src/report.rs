@@ -97,6 +97,9 @@ pub struct Stats {
     /// Appends to streams acknowledged.
     #[serde(skip)]
     pub stream_appends: u64,
+    /// Transfers of the bank acknowledged.
+    #[serde(skip)]
+    pub bank_transfers: u64,
     /// Locks granted.
     #[serde(skip)]
     pub holds: u64,
@@ -156,7 +159,7 @@ counters! {
     RETRIES retries, CHECKPOINTS checkpoints, RELEASES releases, INSTALLS installs, STARTED_OVER started_over,
     SNAPSHOTS snapshots, SPREAD spread, STATES states, CURSORS cursors, KEYS keys, HOLDS holds, STREAM_APPENDS stream_appends, TRIMS_BY_AGE trims_by_age,
     ROTS rots, MENDED mended, CUT_ENDS cut_ends, SCRUBBED scrubbed, SCRUB_MENDED scrub_mended, ARCHIVED archived,
-    ARCHIVE_REPAIRS archive_repairs,
+    ARCHIVE_REPAIRS archive_repairs, BANK_TRANSFERS bank_transfers,
 }
 
 impl std::fmt::Debug for Counter {

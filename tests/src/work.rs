@@ -2,6 +2,7 @@
 //! them, also long after their lease has ended.
 
 use graven_protocol::work::{Report, Terms};
+use graven_replica::transactions::Step;
 use graven_replica::work::table::{Applied, CursorChange, CursorCommand};
 use graven_replica::{Answer, Rejection, RequestId};
 
@@ -66,6 +67,15 @@ impl Cluster {
         let node = if self.rng.chance(900) { self.leader().unwrap_or(node) } else { node };
         self.ask(node, Request::Work(WorkRequest { stream, change, superseded }));
         Ok(())
+    }
+
+    /// A step that acknowledges one of the last holds of a queue that `node` knows.
+    pub(crate) fn some_ack(&mut self, node: u64, dice: u64) -> Option<Step> {
+        let streams = self.replica(node)?.streams();
+        let mut ids = NAMES.into_iter().filter_map(|name| Some(streams.named(name)?.info.id));
+        let (stream, (hold, offsets)) = ids.find_map(|id| Some((id, self.checkers.work.some_hold(id, dice)?)))?;
+        self.checkers.work.reporting(stream, hold, &offsets, &Report::Ack);
+        Some(Step::Ack { cursor: (stream, CURSOR.to_owned()), hold, offsets })
     }
 
     pub(crate) fn on_work_request(&mut self, node: u64, request: u64, wanted: WorkRequest) -> Checked {

@@ -81,6 +81,8 @@ pub(crate) enum Request {
     /// A request about a stream.
     Stream(StreamRequest),
     Work(WorkRequest),
+    /// An attempt of the bank's transfer with this number.
+    Bank(u64),
     /// An append of a test, which takes the answer from `answered`.
     Outside {
         group: Group,
@@ -129,6 +131,7 @@ impl Cluster {
             Request::ReadKey { key, .. } => self.on_read_key(node, request, key),
             Request::Lock(wanted) => self.on_lock_request(node, request, wanted),
             Request::Work(wanted) => self.on_work_request(node, request, wanted),
+            Request::Bank(transfer) => self.on_transfer(node, request, transfer),
             Request::Stream(wanted) => self.on_stream_request(node, request, wanted),
             Request::Outside { group } => self.input(node, |replica, now| {
                 replica.append(id, group);
@@ -207,6 +210,7 @@ impl Cluster {
                 let request = request.clone();
                 return self.work_answered(&request, answer);
             }
+            Request::Bank(transfer) => return self.transfer_answered(node, *transfer, answer),
             Request::Stream(request) => {
                 let request = request.clone();
                 return self.stream_answered(node, &request, answer);

@@ -83,6 +83,8 @@ def frame_of(payload):
         fail(f"frame header of entry {index}")
     if version != 1 or required & ~3:
         sys.exit(f"newer: frame version {version}, features {required:#x}")
+    if required & 2:
+        body = body[: -struct.unpack("<I", body[-4:])[0]]  # Without a transaction's command section.
     return index, term, kind, offset, body
 
 

@@ -133,4 +133,14 @@ mod tests {
         assert_eq!(ClientVersion(1).cut_entries(&mut backup).map(|it| it.code), Some(ErrorCode::TooLarge));
         assert_eq!(backup, log[..1]);
     }
+
+    #[test]
+    fn the_backup_of_an_old_client_ends_before_a_transaction() {
+        let spec = HeaderSpec { kind: Kind::Cursor, term: 1, index: 2, base_offset: 1, count: 0, timestamp_ms: 0 };
+        let body = Body::from(graven_frame::encode_commands(&[]));
+        let transaction = Frame::seal_requiring(graven_frame::FEATURE_COMMANDS, spec, Chain::START, body, 0);
+        let mut backup = vec![frame(0, &[&[0]]), transaction];
+        assert_eq!((ClientVersion(3).cut_entries(&mut backup), backup.len()), (None, 2));
+        assert_eq!((ClientVersion(2).cut_entries(&mut backup).map(|it| it.code), backup.len()), (Some(ErrorCode::Usage), 1));
+    }
 }

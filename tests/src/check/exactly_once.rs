@@ -66,6 +66,10 @@ impl ExactlyOnce {
                 *last = sequence;
                 self.landed.insert((session, sequence), first);
                 history.append_landed((session, sequence), first);
+            } else if frame.header().has_commands() {
+                // The bank checks transactions. Here they only take their place in the history.
+                history.append_called((u64::MAX, first), 0, header.count.into());
+                history.append_landed((u64::MAX, first), first);
             }
             first += u64::from(header.count);
         }

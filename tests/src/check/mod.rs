@@ -24,6 +24,7 @@
 //! | one holder of a lock at a time, with increasing fences | [`locks`] |
 //! | P1, P2, P4, P7, P10: streams have dense offsets and valid appends only | [`streams`] |
 //! | work queues lose no record, and respect leases and holds | [`work`] |
+//! | P3, P7, P10: transactions are whole, committed once, and keep their conditions | [`bank`] |
 //! | quorums of consecutive memberships overlap; one change at a time | [`membership`] |
 //! | a divergent tail costs at most one refusal more than it has terms | [`repair`] |
 //! | records never use the segment reserved for votes and control entries | [`reserve`] |
@@ -32,6 +33,7 @@
 
 pub mod agreement;
 pub mod append_only;
+pub mod bank;
 pub mod bounds;
 pub mod completeness;
 pub mod cursors;
@@ -121,6 +123,8 @@ pub struct Checkers {
     pub streams: streams::Streams,
     #[allow(missing_docs, reason = "named after its module")]
     pub work: work::Work,
+    /// Transactions.
+    pub bank: bank::Bank,
     voters: u64,
     /// Length of the log when the cluster was founded from a survivor. The old cluster had the
     /// snapshots that these entries name.
@@ -157,6 +161,7 @@ impl Checkers {
             locks: locks::Locks::default(),
             streams: streams::Streams::default(),
             work: work::Work::default(),
+            bank: bank::Bank::default(),
             voters: nodes,
             inherited: 0,
             membership_changes: 0,
@@ -398,6 +403,8 @@ impl Checkers {
             self.named_snapshots.committed(frame, self.voters)?;
             self.cursors.committed(frame)?;
             self.keys.committed(frame)?;
+            frame.commands().unwrap_or_default().iter().try_for_each(|command| self.keys.committed(command))?;
+            self.bank.committed(frame)?;
             self.locks.committed(frame)?;
             self.streams.committed(frame)?;
             self.membership_changes += u64::from(index > 1 && frame.header().kind == Kind::Membership);

@@ -18,6 +18,7 @@ mod stream_reads;
 mod stream_sets;
 mod topic_work;
 mod topics;
+mod transactions;
 mod work;
 
 use std::io::{BufRead, BufReader};
