@@ -19,12 +19,11 @@ def connect(test: Test, token: str) -> wire.Connection:
 
     def attempt() -> wire.Connection | None:
         tls = ssl.create_default_context(cafile=test.cluster.dir / "ca.crt")
-        connection = wire.Connection(f"127.0.0.1:{port}", tls)
+        connection = wire.Connection(f"127.0.0.1:{test.cluster.port(test.cluster.leader()) + 3}", tls)
         connection.call("SaslHandshake", mechanism="PLAIN")
         connection.call("SaslAuthenticate", data=f"\0any\0{token}".encode())
         return connection if connection.call("OffsetFetch", group="any")["error"] == 0 else None
 
-    port = test.cluster.port(test.cluster.leader()) + 3
     return test.wait("the coordinator", lambda: suppressed(attempt))
 
 

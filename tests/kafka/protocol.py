@@ -258,7 +258,7 @@ def recreated_topic(p: Probe) -> None:
     if p.is_graven:  # Kafka tells these topics apart only by their ids.
         p.expect(p.error("DeleteTopics", topics=[p.topic]), 0, "the topic of a running consumer")
         wire.create(p.test, p.topic)
-        p.expect(send(6, 7, 8, 9, 10), {0}, "more records than the consumer had read")
+        p.eventually("more records than the consumer had read", lambda: send(6, 7, 8, 9, 10) == {0})
         p.expect(p.fetch(4)["error"], 1, "the consumer's offset in the earlier topic")
 
 

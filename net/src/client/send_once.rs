@@ -2,6 +2,7 @@
 //! certainly had no effect.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_core::future::BoxFuture;
 use graven_protocol::{ErrorCode, Failure, LeaderView, MAX_MESSAGE_BYTES, Outcome, Request, Response, StreamKind};
@@ -10,6 +11,9 @@ use tokio::time::{Instant, timeout_at};
 use super::connection_pool::ConnectionPool;
 use super::dial::{Link, exchange};
 use crate::wire;
+
+/// A refused request is not sent again with less time left than this.
+const LAST_ATTEMPT: Duration = Duration::from_millis(50);
 
 /// A node's answer to a request that is not idempotent.
 #[derive(Debug)]
@@ -102,8 +106,9 @@ where
         if Instant::now() < deadline {
             pool.pause().await;
         }
-        // An attempt after the deadline would hide the leader's reason behind a timeout.
-        if Instant::now() >= deadline {
+        // An attempt that the deadline cuts off would hide the leader's reason behind a timeout.
+        let margin = if refused.is_some() { LAST_ATTEMPT } else { Duration::ZERO };
+        if Instant::now() + margin >= deadline {
             return Err(refused.unwrap_or_else(|| pool.timed_out(false)));
         }
     }

@@ -133,7 +133,7 @@ fn row_cut_records() {
 /// Row: newer. A frame with an unknown version or required feature.
 #[test]
 fn row_newer_frame_inside_a_segment() {
-    for (at, byte) in [(4, 2), (8, 1)] {
+    for (at, byte) in [(4, 2), (8, 0x80)] {
         let (disk, _, tail) = log();
         let mut frame = encoded(&control(&tail, 1, Kind::Noop, b"from the future"));
         frame[at] = byte;

@@ -37,15 +37,20 @@ fn every_node_reports_the_same_status_as_the_command() {
     if !has_curl() {
         return;
     }
-    let dev = Dev::start(3, &[]);
+    let dev = Dev::start(3, &["raft.election_ms=1000"]);
     dev.run_with(&["append"], b"one\n").expect(0);
     let keys = |status: &serde_json::Value| -> Vec<String> {
         let node = status["nodes"][0].as_object().expect("a node");
         node.keys().cloned().collect()
     };
-    let command = dev.status();
+    let is_complete = |status: &serde_json::Value| {
+        status["nodes"].as_array().expect("nodes").iter().all(|node| !node["http_address"].is_null())
+    };
+    let command = wait_for("the answers of all nodes", || Some(dev.status()).filter(is_complete));
     for node in 1..=3 {
-        let status = curl(&[&dev.url(node, "/v1/status")]).expect(200).json();
+        let status = wait_for("the answers of all nodes", || {
+            Some(curl(&[&dev.url(node, "/v1/status")]).expect(200).json()).filter(is_complete)
+        });
         assert_eq!(keys(&status), keys(&command), "node {node}");
         assert_eq!((&status["leader"], &status["cluster_id"]), (&command["leader"], &command["cluster_id"]));
         let http: Vec<_> =

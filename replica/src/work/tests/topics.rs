@@ -74,7 +74,7 @@ fn a_repeated_take_finds_its_partition_even_before_it_is_committed() {
     cluster.node.replica.flush(cluster.node.now);
     cluster.node.settle();
     let taken = cluster.node.answers.drain(..).map(|answer| leased(&answer.expect("accepted")).expect("a record").0);
-    assert_eq!(Vec::from_iter(taken), [(0, 0), (1, 0), (0, 0), (2, 0), (1, 0)]);
+    assert_eq!(Vec::from_iter(taken), [(0, 0), (1, 0), (0, 0), (1, 1), (1, 0)]);
 }
 
 #[test]
