@@ -24,6 +24,10 @@ pub(crate) async fn find(
 ) -> Result<(i64, i64), Code> {
     let (clock, mut begun) = (clock(partition.topic.settings()), None);
     loop {
+        // Also before the first step, because a request may name a partition any number of times.
+        if Instant::now() >= deadline {
+            return Err(Code::RequestTimedOut);
+        }
         let stream = Arc::clone(&partition.stream);
         let step = move |reads: &StreamReads| {
             reads.first_offset()?;
@@ -37,9 +41,6 @@ pub(crate) async fn find(
         let (search, has_ended) = reads.spawn(0, step).result().await.and_then(|step| step).map_err(Error::of_read)?;
         if has_ended {
             return Ok(search.found().map_or((-1, -1), |found| (found.timestamp_ms, found.offset.cast_signed())));
-        }
-        if Instant::now() >= deadline {
-            return Err(Code::RequestTimedOut);
         }
         begun = Some(search);
     }
