@@ -20,6 +20,9 @@ use super::wire::{Decoded, Reader, Writer};
 /// Types of resources.
 const TOPIC: i8 = 2;
 const BROKER: i8 = 4;
+/// Maximum number of brokers that one request describes. Any name counts as a broker, so many short
+/// names would cause a huge response.
+const BROKERS_MAX: usize = 256;
 /// Sources of values.
 const SET_FOR_TOPIC: i8 = 1;
 const DEFAULT: i8 = 5;
@@ -93,10 +96,13 @@ pub(crate) async fn describe(session: &Session, from: &mut Reader<'_>, to: &mut 
     let mut seen = HashSet::new();
     resources.retain(|(kind, name, _)| seen.insert((*kind, *name)));
     let (has_synonyms, mut lookup, mut results) = (from.bool()?, session.lookup(), Vec::new());
+    let mut brokers = 0;
     for (kind, name, keys) in resources {
+        brokers += usize::from(kind == BROKER);
         let own = match kind {
             TOPIC => lookup.find_current(name, 0, Access::Read).await.map(|partition| settings_of(&partition.topic)),
-            BROKER => Ok(Settings::new()),
+            BROKER if brokers <= BROKERS_MAX => Ok(Settings::new()),
+            BROKER => Err(Code::InvalidRequest.because("the request names too many brokers")),
             _ => Err(Code::InvalidRequest.because("only topics and brokers have settings")),
         };
         let mut values = Vec::new();
