@@ -18,6 +18,8 @@ PATIENCE_S = int(os.environ.get("GRAVEN_PATIENCE") or (180 if LONG else 60))
 # The deadline of a whole check, which bounds the waits that have no limit of their own.
 DEADLINE_S = 20 * PATIENCE_S
 NODES = ("n1", "n2", "n3")
+# Settings for checks whose raw requests are not retried: a busy machine must not change the leader.
+STEADY = ("raft.election_ms=3000", "raft.disk_stall_ms=30000")
 # Set by a signal. Running checks then fail at their next wait, and end their processes.
 interrupted = threading.Event()
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import fetch
 import wire
-from harness import NODES, Cluster, Test, equal, free_ports, require
+from harness import NODES, STEADY, Cluster, Test, equal, free_ports, require
 from wire import Record, batch, one, only
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
@@ -46,7 +46,7 @@ class Migration:
     """A source at `test.bootstrap`, and a graven with TLS to which the program has a restricted token."""
 
     def __init__(self, test: Test) -> None:
-        self.test, self.target, self.topic = test, Cluster(test, tls=True), "orders"
+        self.test, self.target, self.topic = test, Cluster(test, tls=True, settings=STEADY), "orders"
         self.token = self.target.graven("certs", "token", "mirror", "--role", "append", "--only", "orders*")[0]
         self.ca, self.properties = self.target.dir / "ca.crt", test.home / "graven.properties"
         self.properties.write_text(
@@ -127,7 +127,7 @@ def move_with_faults(m: Migration) -> None:
 
 
 def check_mirror(test: Test) -> None:
-    test.connect(needs_graven=True)
+    test.connect(needs_graven=True, settings=STEADY)
     test.home = test.home / "target"
     test.home.mkdir()
     move_with_faults(Migration(test))

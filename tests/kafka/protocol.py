@@ -5,7 +5,7 @@ import time
 
 import admin
 import wire
-from harness import LONG, require
+from harness import LONG, STEADY, require
 from probe import Probe, flatten
 from versions import SCENARIOS as VERSION_SCENARIOS
 from versions import versions
@@ -502,7 +502,7 @@ SCENARIOS = (
 
 
 def check_protocol(test):
-    test.connect()
+    test.connect(settings=STEADY)
     own, problems = test.bootstrap, []
     unsent = {(api, version) for api in APIS for version in versions(api)}
     for scenario in SCENARIOS:

@@ -11,7 +11,7 @@ import urllib.request
 import fetch
 import keys
 import wire
-from harness import NODES, equal, require
+from harness import NODES, STEADY, equal, require
 from wire import Record, batch, one, only
 
 
@@ -21,7 +21,7 @@ def payloads(lines):
 
 
 def check_records(test):
-    test.connect(needs_graven=True)
+    test.connect(needs_graven=True, settings=STEADY)
     cluster, topic = test.cluster, wire.create(test, "shared", 2)
 
     def http(node, path, body=None):
@@ -105,7 +105,7 @@ def suppressed(request):
 
 def check_backlog(test):
     """A consumer that is far behind, for which the node reads ahead."""
-    test.connect(needs_graven=True)
+    test.connect(needs_graven=True, settings=STEADY)
     topic, values = wire.create(test, "backlog", 2), [b"%050000d" % n for n in range(20)]
     for value in values:
         for stream in (topic, f"{topic}/1"):
@@ -164,7 +164,7 @@ def check_reset(test):
 
 
 def check_tls(test):
-    test.connect(needs_graven=True, tls=True)
+    test.connect(needs_graven=True, tls=True, settings=STEADY)
     cluster, ca = test.cluster, test.cluster.dir / "ca.crt"
     writer, reader, billing = (
         cluster.graven("certs", "token", *arguments.split())[0]

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import wire
-from harness import NODES, Test, equal, require
+from harness import NODES, STEADY, Test, equal, require
 from wire import Record, batch
 
 PARTITIONS, THREADS = 24, 3
@@ -55,7 +55,7 @@ def one_entry_each(test: Test, connection: wire.Connection, topic: str) -> None:
 
 
 def check_units(test: Test) -> None:
-    test.connect(needs_graven=True, settings=[f"limits.port_threads={THREADS}"])
+    test.connect(needs_graven=True, settings=[*STEADY, f"limits.port_threads={THREADS}"])
     cluster = test.cluster
     leader = cluster.leader()
     for node in (next(node for node in NODES if node != leader), leader):
