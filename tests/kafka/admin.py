@@ -146,6 +146,11 @@ def sizes(connection: Connection, topics: Any = None) -> dict[tuple[str, int], i
 def log_directories(p: Probe) -> None:
     p.produce(batch([Record(bytes(10_000))]))
     asked = [{"name": p.topic, "partitions": [0, 7]}, {"name": p.topic + "-missing", "partitions": [0]}]
+
+    def knows_space() -> bool:  # graven reports -1 if the disk does not answer within a second.
+        return p.connection.call("DescribeLogDirs", topics=asked)["directories"][0]["usable"] >= 0
+
+    p.test.wait("the free space", knows_space)
     for version in versions("DescribeLogDirs"):
         [directory] = p.call("DescribeLogDirs", version, topics=asked)["directories"]
         p.expect(10_000 <= only(directory)["size"] < 10_200, True, f"the size in DescribeLogDirs v{version}")

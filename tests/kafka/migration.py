@@ -84,6 +84,8 @@ class Migration:
         """Compares graven's records, and the offsets of groups in partition 0."""
         connection = self.connect()
         for index, records in enumerate(partitions):
+            # Waits until the leader can read all acknowledged records.
+            connection.call("ListOffsets", topics=one(self.topic, index, time=-1))
             found = wire.unbatch(only(connection.call("Fetch", topics=one(self.topic, index, offset=0)))["records"])
             equal(found, [it._replace(offset=at) for at, it in enumerate(records)], f"partition {index}")
         for group, offset in offsets.items():

@@ -194,6 +194,8 @@ def backlogs(p: Probe) -> None:
             connection.call("Produce", topics=one(topic, index, records=values(*items[at : at + 30])))
     if not p.is_graven:  # Kafka spreads the partitions over its brokers.
         return
+    # Waits until the leader can read all acknowledged records.
+    p.connection.call("ListOffsets", topics=one(topic, time=-1))
     read: list[list[bytes]] = [[], [], []]
     for turn in range(60):
         if turn == 8:

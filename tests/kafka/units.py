@@ -44,14 +44,21 @@ def order(connection: wire.Connection, topic: str) -> None:
 
 
 def one_entry_each(test: Test, connection: wire.Connection, topic: str) -> None:
+    def last_indexes() -> list[int]:
+        """Empty unless all nodes have answered in time."""
+        status = json.loads("".join(test.cluster.graven("status", "--json", check=False)) or "{}")
+        indexes = [node.get("last_index") for node in status.get("nodes", [])]
+        return [] if None in indexes else indexes
+
     def entries() -> int:
-        return max(node["last_index"] for node in json.loads("".join(test.cluster.graven("status", "--json")))["nodes"])
+        return max(test.wait("the status of all nodes", last_indexes))
 
     before, data, requests = entries(), batch([Record(b"x")]), 20
     for _ in range(requests):
         results(connection, send(connection, topic, [(index, data) for index in range(PARTITIONS)]))
     # The leader may log a little of its own meanwhile.
-    require(entries() - before <= requests + 2, f"{requests} requests took {entries() - before} entries")
+    taken = entries() - before
+    require(taken <= requests + 2, f"{requests} requests took {taken} entries")
 
 
 def check_units(test: Test) -> None:
