@@ -135,13 +135,13 @@ fn a_lease_survives_a_restore() {
 fn a_lease_that_ends_before_a_restore_or_a_recovery_counts_no_attempt() {
     let (mut dev, dir) = (cluster(2, 1), tempfile::tempdir().expect("a directory"));
     dev.run(&["stream", "close", "orders"]).expect(0);
-    let holder = worker(&dev, dir.path(), &["--lease", "2s", "--retry", "1ms"], "echo $$ > pid; exec sleep 600");
+    let holder = worker(&dev, dir.path(), &["--lease", "5s", "--retry", "1ms"], "echo $$ > pid; exec sleep 600");
     command_pid(dir.path());
     let backup = dir.path().join("backup");
     dev.run(&["backup", backup.to_str().expect("UTF-8")]).expect(0);
     ["n1", "n2"].iter().for_each(|node| dev.kill(node));
     drop(holder);
-    let end_ms = now_ms() + 2000;
+    let end_ms = now_ms() + 5000;
     wait_for("the lease to end", || (now_ms() > end_ms).then_some(()));
 
     let attempt = work(&[], "echo $GRAVEN_ATTEMPT");

@@ -92,7 +92,7 @@ async fn followers_get_later_streams_and_survive_each_node() {
     if !has_curl() {
         return;
     }
-    let mut dev = Dev::start(3, &[]);
+    let mut dev = Dev::start(3, &["raft.election_ms=1000"]);
     let client = topic(&dev).await;
     let mut of_topic = client.subscribe_topic("t", SubscribeOptions::new(Start::End)).await.expect("subscribed");
     let mut of_prefix = client.subscribe_prefix("t/", SubscribeOptions::new(Start::End)).await.expect("subscribed");
