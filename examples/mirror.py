@@ -205,6 +205,14 @@ def offsets_of(client: Any, group: str) -> dict[tuple[str, int], int]:
     return {(it.topic, it.partition): it.offset for it in found if it.offset >= 0}
 
 
+def ends_of(consumer: Any, topic: str, partition: int) -> tuple[int, int]:
+    """The first offset of a partition, and its end at the consumer's isolation level."""
+    marks = consumer.get_watermark_offsets(kafka.TopicPartition(topic, partition), timeout=PATIENCE_S)
+    if marks is None:
+        raise Failed(f"the source does not tell the end of partition {partition}")
+    return marks[0], marks[1]
+
+
 class Mirror:
     def __init__(self, source: Properties, target: Properties, urls: list[str]) -> None:
         self.source: Any = admin.AdminClient({name: value for name, value in source.items() if name != "group.id"})
@@ -213,6 +221,9 @@ class Mirror:
         # The consumer neither joins its group nor commits.
         fixed = {"enable.auto.commit": False, "enable.partition.eof": True, "auto.offset.reset": "error"}
         self.consumer: Any = kafka.Consumer({"group.id": "graven-mirror", "fetch.wait.max.ms": 10, **source, **fixed})
+        # Tells the ends of partitions including open transactions, before which `consumer` stops.
+        uncommitted = {"group.id": "graven-mirror", **source, **fixed, "isolation.level": "read_uncommitted"}
+        self.observer: Any = kafka.Consumer(uncommitted)
         self.groups: dict[str, dict[tuple[str, int], int]] = {}
 
     def read_groups(self) -> None:
@@ -277,10 +288,10 @@ class Mirror:
 
     def read(self, topic: str, partition: int, position: int | None) -> Iterator[Any]:
         """The source's records from `position`, or from the first one, up to the present end."""
-        marks = self.consumer.get_watermark_offsets(kafka.TopicPartition(topic, partition), timeout=PATIENCE_S)
-        if marks is None:
-            raise Failed(f"the source does not tell the end of partition {partition}")
-        first, end = marks
+        _, written = ends_of(self.observer, topic, partition)
+        first, end = ends_of(self.consumer, topic, partition)
+        if end < written:
+            warn(f"{topic}: an open transaction holds back offsets {end}..{written - 1} of partition {partition}")
         if position is not None and position > end:
             raise Failed(f"partition {partition} of the source ends at {end}, but was copied up to {position}")
         if position is not None and position < first:
@@ -405,7 +416,7 @@ def main() -> int:
         if not all(url.startswith("https://" if is_secure(target) else "http://") for url in urls):
             raise Failed("--http needs https:// if security.protocol in --to-config has SSL, otherwise http://")
         mirror = Mirror(source, target, urls)
-        with closing(mirror.consumer):
+        with closing(mirror.consumer), closing(mirror.observer):
             return 0 if move_all(mirror, options.topics) else 1
     except (Failed, OSError, kafka.KafkaException) as error:
         warn(str(error))
