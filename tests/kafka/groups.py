@@ -7,7 +7,7 @@ from typing import Any
 
 import wire
 from admin import verify_rights
-from harness import Test, equal
+from harness import STEADY, Test, equal
 from records import suppressed
 from wire import one, only
 
@@ -60,7 +60,7 @@ class Member:
 
 
 def check_groups(test: Test) -> None:
-    test.connect(needs_graven=True, tls=True, settings=["limits.port_threads=3"])
+    test.connect(needs_graven=True, tls=True, settings=[*STEADY, "limits.port_threads=3"])
     cluster = test.cluster
     admin, shop, mail, rival = (
         cluster.graven("certs", "token", *arguments.split())[0]
