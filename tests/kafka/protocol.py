@@ -5,7 +5,7 @@ import time
 
 import admin
 import wire
-from harness import LONG, require
+from harness import LONG, STEADY, require
 from probe import Probe, flatten
 from versions import SCENARIOS as VERSION_SCENARIOS
 from versions import versions
@@ -194,6 +194,8 @@ def backlogs(p: Probe) -> None:
             connection.call("Produce", topics=one(topic, index, records=values(*items[at : at + 30])))
     if not p.is_graven:  # Kafka spreads the partitions over its brokers.
         return
+    # Waits until the leader can read all acknowledged records.
+    p.connection.call("ListOffsets", topics=one(topic, time=-1))
     read: list[list[bytes]] = [[], [], []]
     for turn in range(60):
         if turn == 8:
@@ -258,7 +260,7 @@ def recreated_topic(p: Probe) -> None:
     if p.is_graven:  # Kafka tells these topics apart only by their ids.
         p.expect(p.error("DeleteTopics", topics=[p.topic]), 0, "the topic of a running consumer")
         wire.create(p.test, p.topic)
-        p.expect(send(6, 7, 8, 9, 10), {0}, "more records than the consumer had read")
+        p.eventually("more records than the consumer had read", lambda: send(6, 7, 8, 9, 10) == {0})
         p.expect(p.fetch(4)["error"], 1, "the consumer's offset in the earlier topic")
 
 
@@ -502,7 +504,7 @@ SCENARIOS = (
 
 
 def check_protocol(test):
-    test.connect()
+    test.connect(settings=STEADY)
     own, problems = test.bootstrap, []
     unsent = {(api, version) for api in APIS for version in versions(api)}
     for scenario in SCENARIOS:
