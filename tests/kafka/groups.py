@@ -9,6 +9,7 @@ import wire
 from admin import verify_rights
 from harness import STEADY, Test, equal
 from records import suppressed
+from transactions import verify_foreign_ids
 from wire import one, only
 
 UNKNOWN_MEMBER, FORBIDDEN, NOT_EMPTY, FENCED = 25, 30, 68, 82
@@ -86,6 +87,7 @@ def check_groups(test: Test) -> None:
     listed = connect(test, shop).call("Metadata", topics=None)["topics"]
     equal([topic["name"] for topic in listed], ["shop"], "the topics under a wildcard")
     verify_rights(test, connect(test, shop), own="shop", foreign="mail")
+    verify_foreign_ids(connect(test, shop), connect(test, rival), own="shop", foreign="mail")
     equal([commit(shop, "shop"), commit(mail, "mail")], [0, 0], "commits of two teams under one name")
     mailer = Member(test, mail, "app", "pod", ["mail", "shop"])
     test.wait("the first team", lambda: members(mail))

@@ -195,7 +195,8 @@ def check_streams(test):
 
     def start(state):
         return test.spawn(
-            "streams", [*fetch.java(test.work), "WordCount", test.bootstrap, lines, counts, test.home / state]
+            "streams",
+            [*fetch.java(test.work), "WordCount", test.bootstrap, lines, counts, test.home / state, "at_least_once"],
         )
 
     def latest():

@@ -16,6 +16,7 @@ from pathlib import Path
 sys.dont_write_bytecode = True
 
 import delivery
+import exactly_once
 import examples
 import fetch
 import groups
@@ -27,6 +28,7 @@ import programs
 import protocol
 import records
 import software
+import transactions
 import units
 from delivery import ADAPTERS
 
@@ -41,12 +43,21 @@ CHECKS = {
     "backlog": (records.check_backlog,),
     "reset": (records.check_reset,),
     "groups": (groups.check_groups,),
+    "transactions": (transactions.check_transactions,),
     "tls": (records.check_tls, fetch.kcat),
     **{client: (partial(delivery.check_client, client=client), adapter) for client, adapter in ADAPTERS.items()},
     **{
         f"cutoff-{client}": (partial(delivery.check_cutoff, client=client), adapter)
         for client, adapter in ADAPTERS.items()
     },
+    **{
+        f"once-{name}": (partial(exactly_once.check_copy, name=name), download, fetch.kcat)
+        for name, download in exactly_once.COPIERS.items()
+    },
+    "once-streams": (exactly_once.check_streams, fetch.java, fetch.kcat),
+    "once-quixstreams": (exactly_once.check_quixstreams, fetch.quixstreams, fetch.kcat),
+    "once-flink": (exactly_once.check_flink, fetch.flink, fetch.kcat),
+    "once-connect": (exactly_once.check_connect, fetch.java, fetch.kcat),
     "shop": (examples.check_shop, fetch.kcat),
     "mirror": (migration.check_mirror, ADAPTERS["confluent-kafka"]),
     "mirror-kafka": (migration.check_mirror_kafka, ADAPTERS["confluent-kafka"], fetch.java),
@@ -66,6 +77,7 @@ CHECKS = {
 }
 QUICK = (
     "kafkajs kafka-python confluent-kafka kcat protocol pipeline units records backlog reset groups tls shop mirror"
+    " transactions"
 ).split()
 
 

@@ -18,7 +18,7 @@ from wire import Record, batch, one, only
 
 # The methods of Java's `Admin` that belong to the rows of "What is missing" in docs/kafka.md.
 MISSING_CALLS = re.compile(
-    "abortTransaction|describeTransactions|fenceProducers|forceTerminateTransaction"
+    "abortTransaction|describeTransactions"
     "|.*(Share|Streams)Group.*"
     "|createAcls|deleteAcls|alterClientQuotas|alterUserScramCredentials|.*DelegationToken"
     "|alterPartitionReassignments|alterReplicaLogDirs|electLeaders|.*RaftVoter|unregisterBroker|updateFeatures"
@@ -97,7 +97,7 @@ def check_quixstreams(test: Test) -> None:
         expected.update(chosen)
         produce(test, words, [Record(json.dumps({"word": word}).encode(), b"key") for word in chosen])
         command = [*fetch.quixstreams(test.work), test.bootstrap, words, counts, test.home / f"state-{turn}"]
-        application = test.spawn("quixstreams", command)
+        application = test.spawn("quixstreams", [*command, "at-least-once"])
         test.wait("the counts", lambda: len(reader.lines) >= expected.total())
         application.child.send_signal(signal.SIGTERM)
         application.finish()

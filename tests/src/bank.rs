@@ -22,9 +22,10 @@ use crate::workload::Request;
 const CURSOR: &str = "auditor";
 
 impl Cluster {
-    /// Sends a few transfers, uses a work queue, or adds up the accounts.
+    /// Sends a few transfers, uses a work queue or a teller, or adds up the accounts.
     pub(crate) fn use_bank(&mut self, node: u64) -> Checked {
-        match self.rng.below(10) {
+        match self.rng.below(14) {
+            10.. => self.use_teller(node),
             0..2 => self.audit_bank(node),
             2..5 => self.use_some_queue(node),
             _ => {

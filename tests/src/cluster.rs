@@ -18,6 +18,7 @@ use graven_wal::ReadError;
 
 use crate::check::membership::Maker;
 use crate::check::retention::RetentionCheck;
+use crate::check::staged::TELLERS;
 use crate::check::stalls::End;
 use crate::check::{Checked, Checkers, Violation, bounds};
 use crate::client::{Subscriber, Writer};
@@ -29,6 +30,7 @@ use crate::profile::Profile;
 use crate::report::Stats;
 use crate::rng::Rng;
 use crate::rot::Damaged;
+use crate::tellers::Teller;
 use crate::trace::Trace;
 use crate::workload::Request;
 
@@ -50,6 +52,7 @@ pub struct Cluster {
     pub(crate) lock_clients: Vec<LockClient>,
     pub(crate) requests: Vec<Request>,
     pub(crate) next_request: u64,
+    pub(crate) tellers: [Teller; TELLERS.len()],
     /// Answers to [`Request::Outside`], by request, until a test takes them.
     pub(crate) answered: BTreeMap<u64, Result<Answer, Rejection>>,
     /// Arrival time of the last message in each direction between a writer and each node.
@@ -204,6 +207,7 @@ impl Cluster {
             subscribers: (0..SUBSCRIBERS).map(|_| Subscriber::new()).collect(),
             requests: vec![Request::None],
             next_request: 0,
+            tellers: Default::default(),
             answered: BTreeMap::new(),
             healed_at: None,
             leader_requests: 0,

@@ -37,6 +37,7 @@ mod scrub;
 mod snapshots;
 mod stream_sets;
 mod streams;
+mod tellers;
 pub mod trace;
 pub mod transcript;
 mod work;

@@ -100,6 +100,9 @@ pub struct Stats {
     /// Transfers of the bank acknowledged.
     #[serde(skip)]
     pub bank_transfers: u64,
+    /// The same with Kafka's transactions.
+    #[serde(skip)]
+    pub staged_transfers: u64,
     /// Locks granted.
     #[serde(skip)]
     pub holds: u64,
@@ -159,7 +162,7 @@ counters! {
     RETRIES retries, CHECKPOINTS checkpoints, RELEASES releases, INSTALLS installs, STARTED_OVER started_over,
     SNAPSHOTS snapshots, SPREAD spread, STATES states, CURSORS cursors, KEYS keys, HOLDS holds, STREAM_APPENDS stream_appends, TRIMS_BY_AGE trims_by_age,
     ROTS rots, MENDED mended, CUT_ENDS cut_ends, SCRUBBED scrubbed, SCRUB_MENDED scrub_mended, ARCHIVED archived,
-    ARCHIVE_REPAIRS archive_repairs, BANK_TRANSFERS bank_transfers,
+    ARCHIVE_REPAIRS archive_repairs, BANK_TRANSFERS bank_transfers, STAGED_TRANSFERS staged_transfers,
 }
 
 impl std::fmt::Debug for Counter {

@@ -17,6 +17,7 @@ use crate::cluster::{Cluster, Event, LANES, first_broken};
 use crate::locks::LockRequest;
 use crate::node::Node;
 use crate::streams::StreamRequest;
+use crate::tellers::TellerRequest;
 use crate::work::WorkRequest;
 
 /// A request that was sent to a node.
@@ -83,6 +84,7 @@ pub(crate) enum Request {
     Work(WorkRequest),
     /// An attempt of the bank's transfer with this number.
     Bank(u64),
+    Teller(TellerRequest),
     /// An append of a test, which takes the answer from `answered`.
     Outside {
         group: Group,
@@ -132,6 +134,7 @@ impl Cluster {
             Request::Lock(wanted) => self.on_lock_request(node, request, wanted),
             Request::Work(wanted) => self.on_work_request(node, request, wanted),
             Request::Bank(transfer) => self.on_transfer(node, request, transfer),
+            Request::Teller(wanted) => self.on_teller_request(node, request, wanted),
             Request::Stream(wanted) => self.on_stream_request(node, request, wanted),
             Request::Outside { group } => self.input(node, |replica, now| {
                 replica.append(id, group);
@@ -211,6 +214,7 @@ impl Cluster {
                 return self.work_answered(&request, answer);
             }
             Request::Bank(transfer) => return self.transfer_answered(node, *transfer, answer),
+            Request::Teller(request) => return self.teller_answered(node, request.clone(), answer),
             Request::Stream(request) => {
                 let request = request.clone();
                 return self.stream_answered(node, &request, answer);

@@ -29,6 +29,8 @@ def confluent():
             producer.poll(0)
         producer.flush()
         sys.exit(str(errors[0]) if errors else 0)
+    if mode == "copy":
+        return confluent_copy()
     # librdkafka demands a group also for an assignment.
     group = argument if mode == "group" else f"{topic}-unused"
     consumer = Consumer({"bootstrap.servers": bootstrap, "group.id": group, "auto.offset.reset": "earliest"})
@@ -43,6 +45,29 @@ def confluent():
         elif message is not None:
             show(message.partition(), message.offset(), message.value())
     consumer.close()
+
+
+def confluent_copy() -> None:
+    from confluent_kafka import Consumer, Producer
+
+    producer = Producer({"bootstrap.servers": bootstrap, "transactional.id": topic})
+    producer.init_transactions()
+    settings = {"auto.offset.reset": "earliest", "enable.auto.commit": False, "session.timeout.ms": 6000}
+    consumer = Consumer({"bootstrap.servers": bootstrap, "group.id": topic, **settings})
+    consumer.subscribe([topic])
+    while not stop.is_set():
+        if not (messages := [message for message in consumer.consume(50, 0.1) if not message.error()]):
+            continue
+        producer.begin_transaction()
+        producer.produce(argument, b"aborted")
+        producer.flush()
+        producer.abort_transaction()
+        producer.begin_transaction()
+        for message in messages:
+            producer.produce(argument, message.value())
+        positions = consumer.position(consumer.assignment())
+        producer.send_offsets_to_transaction(positions, consumer.consumer_group_metadata())
+        producer.commit_transaction()
 
 
 def kafka_python():

@@ -25,6 +25,7 @@
 //! | P1, P2, P4, P7, P10: streams have dense offsets and valid appends only | [`streams`] |
 //! | work queues lose no record, and respect leases and holds | [`work`] |
 //! | P3, P7, P10: transactions are whole, committed once, and keep their conditions | [`bank`] |
+//! | P1, P7, P10: Kafka's transactions are whole, and aborted ones never appear | [`staged`] |
 //! | quorums of consecutive memberships overlap; one change at a time | [`membership`] |
 //! | a divergent tail costs at most one refusal more than it has terms | [`repair`] |
 //! | records never use the segment reserved for votes and control entries | [`reserve`] |
@@ -54,6 +55,7 @@ pub mod refusals;
 pub mod repair;
 pub mod reserve;
 pub mod retention;
+pub mod staged;
 pub mod stalls;
 pub mod streams;
 pub mod subscriptions;
@@ -125,6 +127,8 @@ pub struct Checkers {
     pub work: work::Work,
     /// Transactions.
     pub bank: bank::Bank,
+    /// Kafka's transactions.
+    pub staged: staged::Staged,
     voters: u64,
     /// Length of the log when the cluster was founded from a survivor. The old cluster had the
     /// snapshots that these entries name.
@@ -162,6 +166,7 @@ impl Checkers {
             streams: streams::Streams::default(),
             work: work::Work::default(),
             bank: bank::Bank::default(),
+            staged: staged::Staged::default(),
             voters: nodes,
             inherited: 0,
             membership_changes: 0,
@@ -405,6 +410,7 @@ impl Checkers {
             self.keys.committed(frame)?;
             frame.commands().unwrap_or_default().iter().try_for_each(|command| self.keys.committed(command))?;
             self.bank.committed(frame)?;
+            self.staged.committed(frame)?;
             self.locks.committed(frame)?;
             self.streams.committed(frame)?;
             self.membership_changes += u64::from(index > 1 && frame.header().kind == Kind::Membership);

@@ -26,6 +26,10 @@ func main() {
 	if mode != "produce" {
 		go func() { io.Copy(io.Discard, os.Stdin); stop() }()
 	}
+	if mode == "copy" {
+		map[string]func(){"franz-go": copyFranz, "sarama": copySarama}[os.Args[1]]()
+		return
+	}
 	map[string]func(){"franz-go": runFranz, "sarama": runSarama}[os.Args[1]]()
 }
 

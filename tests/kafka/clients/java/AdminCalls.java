@@ -139,7 +139,9 @@ public class AdminCalls {
         equal(admin.listPartitionReassignments().reassignments().get(), Map.of());
         equal(admin.describeClientQuotas(ClientQuotaFilter.all()).entities().get(), Map.of());
         equal(admin.describeUserScramCredentials().all().get(), Map.of());
-        equal(admin.listTransactions().all().get().size(), 0);
+        equal(admin.fenceProducers(List.of("till")).epochId("till").get(), (short) 0);
+        admin.forceTerminateTransaction("till").result().get();
+        equal(admin.listTransactions().all().get().size(), 1);
         fails(admin.describeAcls(AclBindingFilter.ANY).values(), SecurityDisabledException.class);
     }
 

@@ -20,6 +20,29 @@ if (mode === "produce") {
         if (messages.length > 0) await producer.send({ topic, compression, messages })
     }
     await producer.disconnect()
+} else if (mode === "copy") {
+    const producer = kafka.producer({ transactionalId: topic, idempotent: true, maxInFlightRequests: 1 })
+    const abortOne = async () => {
+        const transaction = await producer.transaction()
+        await transaction.send({ topic: argument, messages: [{ value: "aborted" }] })
+        await transaction.abort()
+    }
+    // The first transaction fences the last instance, which must precede reading the offsets.
+    await producer.connect()
+    await abortOne()
+    const consumer = kafka.consumer({ groupId: topic, sessionTimeout: 6000, heartbeatInterval: 1000 })
+    await consumer.connect()
+    await consumer.subscribe({ topic, fromBeginning: true })
+    const copy = async ({ batch }) => {
+        await abortOne()
+        const transaction = await producer.transaction()
+        const partitions = [{ partition: batch.partition, offset: `${Number(batch.lastOffset()) + 1}` }]
+        await transaction.send({ topic: argument, messages: batch.messages.map(({ value }) => ({ value })) })
+        await transaction.sendOffsets({ consumerGroupId: topic, topics: [{ topic, partitions }] })
+        await transaction.commit()
+    }
+    const eachBatch = batch => copy(batch).catch(error => { console.error(error); process.exit(1) })
+    await consumer.run({ eachBatch, autoCommit: false })
 } else {
     // kafkajs cannot assign partitions; the only member of a group gets all of them.
     const consumer = kafka.consumer({ groupId: mode === "group" ? argument : `${topic}-alone` })

@@ -1,4 +1,4 @@
-"""Counts words with Quix Streams, through a repartition topic: count.py BOOTSTRAP INPUT OUTPUT STATE_DIRECTORY."""
+"""Counts words with Quix Streams, through a repartition topic: count.py BOOTSTRAP INPUT OUTPUT STATE GUARANTEE."""
 
 import sys
 from typing import Any
@@ -11,8 +11,16 @@ def count(row: dict[str, Any], state: State) -> dict[str, Any]:
     return {**row, "count": state.get("count")}
 
 
-bootstrap, words, counts, directory = sys.argv[1:]
-# The short interval of commits only shortens the waits.
-app = Application(bootstrap, consumer_group=words, auto_offset_reset="earliest", state_dir=directory, commit_interval=1)
+bootstrap, words, counts, directory, guarantee = sys.argv[1:]
+app = Application(
+    bootstrap,
+    consumer_group=words,
+    auto_offset_reset="earliest",
+    state_dir=directory,
+    processing_guarantee=guarantee,
+    # These only shorten the waits for results, and for the end of a killed instance.
+    commit_interval=1,
+    consumer_extra_config={"session.timeout.ms": 6000},
+)
 app.dataframe(app.topic(words)).group_by("word").apply(count, stateful=True).to_topic(app.topic(counts))
 app.run()
