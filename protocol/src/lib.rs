@@ -63,8 +63,8 @@ pub use self::{health::PlaceHealth, stages::Spread, status::Behind};
 /// ALPN name of the client protocol in the TLS handshake.
 pub const ALPN: &[u8] = b"graven-client/1";
 /// The newest supported protocol version. A client of version 2 reads metadata above 64 KiB, one
-/// of version 3 also backs up the entries of transactions.
-pub const VERSION: u16 = 3;
+/// of version 3 also backs up the entries of transactions, and one of version 4 those of Kafka's.
+pub const VERSION: u16 = 4;
 /// The oldest supported protocol version.
 pub const OLDEST_VERSION: u16 = 1;
 /// The highest cluster feature level that this software supports.

@@ -14,6 +14,10 @@ use crate::work::CursorName;
 pub const TRANSACTIONS_LEVEL: u32 = 10;
 /// The lowest version of the client protocol whose backups may contain such entries.
 pub const TRANSACTIONS_VERSION: u16 = 3;
+/// The same for the entries of Kafka's transactions.
+pub const STAGED_VERSION: u16 = 4;
+/// The first bytes of an entry that changes Kafka's transactional ids.
+pub const TRANSACTIONAL_IDS_PREFIX: [u8; 4] = 11u32.to_le_bytes();
 /// Maximum size of an encoded transaction.
 pub const TRANSACTION_BYTES_MAX: usize = OPERATION_BYTES_MAX;
 /// Maximum number of streams, keys and cursors that one transaction names.

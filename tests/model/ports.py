@@ -77,6 +77,8 @@ KAFKA_REFUSALS = {
     29: "forbidden",
     30: "forbidden",
     31: "forbidden",
+    51: "unavailable",
+    53: "forbidden",
     41: "unavailable",
     44: "conflict",
     56: "disk_full",

@@ -2,14 +2,14 @@
 //!
 //! Such a client would report a frame with [`FEATURE_LARGE_META`] as damage. It gets the records
 //! before the large one, and then `too_large`. Likewise, a backup by a client before version 3 ends
-//! at the first entry of a transaction.
+//! at the first entry of a transaction, and one before version 4 at the first of Kafka's.
 
 use graven_frame::{
-    Body, Chain, FEATURE_LARGE_META, Frame, GroupBuilder, GroupHeader, GroupHeaderSpec, Header, HeaderSpec,
+    Body, Chain, FEATURE_LARGE_META, Frame, GroupBuilder, GroupHeader, GroupHeaderSpec, Header, HeaderSpec, Kind,
     MAX_META_BYTES,
 };
 use graven_protocol::record_meta::LARGE_META_VERSION;
-use graven_protocol::transactions::TRANSACTIONS_VERSION;
+use graven_protocol::transactions::{STAGED_VERSION, TRANSACTIONAL_IDS_PREFIX, TRANSACTIONS_VERSION};
 
 use super::{ErrorCode, Failure};
 
@@ -47,7 +47,9 @@ impl ClientVersion {
 
     /// Like [`ClientVersion::cut_records`] for a backup, whose frames must stay unchanged.
     pub(super) fn cut_entries(self, frames: &mut Vec<Frame>) -> Option<Failure> {
-        let is_newer = |frame: &Frame| self.0 < TRANSACTIONS_VERSION && frame.header().has_commands();
+        let is_newer = |frame: &Frame| {
+            self.0 < TRANSACTIONS_VERSION && frame.header().has_commands() || self.0 < STAGED_VERSION && is_staged(frame)
+        };
         let at = frames.iter().position(|frame| !self.reads(frame) || is_newer(frame))?;
         let (Header { index, base_offset, .. }, is_newer) = (*frames[at].header(), is_newer(&frames[at]));
         frames.truncate(at);
@@ -56,6 +58,16 @@ impl ClientVersion {
             return Some(Failure::refused(ErrorCode::Usage, message));
         }
         Some(too_large(&format!("a record of entry {index}"), base_offset))
+    }
+}
+
+/// Whether an entry belongs to one of Kafka's transactions.
+fn is_staged(frame: &Frame) -> bool {
+    let changes_ids = |it: &Frame| it.body().slice(0..it.body().len().min(4)) == TRANSACTIONAL_IDS_PREFIX[..];
+    match frame.header().kind {
+        _ if frame.header().has_commands() => frame.commands().is_ok_and(|commands| commands.iter().any(changes_ids)),
+        Kind::Cursor | Kind::Trim => changes_ids(frame),
+        kind => kind == Kind::Staged,
     }
 }
 

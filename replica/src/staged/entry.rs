@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use graven_frame::{Body, Frame, GROUP_HEADER_BYTES, Group, Kind, combine_crc};
+use graven_protocol::transactions::TRANSACTIONAL_IDS_PREFIX;
 use graven_protocol::wire;
 use serde::{Deserialize, Serialize};
 
@@ -10,16 +11,14 @@ use super::{ID_BYTES_MAX, ProducerEpoch};
 use crate::codec::Fields;
 use crate::groups::table::Committed;
 
-/// Begins the body of [`Changes`], in a `Cursor` or `Trim` entry or in a command section.
-const CHANGES_VERSION: u32 = 11;
 /// Begins the body of a `Staged` entry.
-const STAGED_VERSION: u32 = 1;
+const BODY_VERSION: u32 = 1;
 /// Size of the version, the previous index, the length of the id and the number of batches.
 const STAGED_HEAD_BYTES: usize = 20;
 /// Memory limit for bincode, which counts each number at its size in memory.
 const DECODED_BYTES_MAX: usize = 32 << 20;
 
-/// Changes of transactional ids.
+/// Changes of transactional ids, in a `Cursor` or `Trim` entry or in a command section.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Changes {
     /// A time that a majority of the clocks has reached, in milliseconds since 1970.
@@ -53,17 +52,17 @@ impl Changes {
 
     pub(super) fn encode(&self) -> Vec<u8> {
         let encoded = wire::encode::<DECODED_BYTES_MAX>(self).expect("the changes are bounded");
-        [&CHANGES_VERSION.to_le_bytes()[..], &encoded].concat()
+        [&TRANSACTIONAL_IDS_PREFIX[..], &encoded].concat()
     }
 
     pub(super) fn decode(body: &[u8]) -> Option<Changes> {
-        wire::decode::<DECODED_BYTES_MAX, _>(body.strip_prefix(&CHANGES_VERSION.to_le_bytes())?).ok()
+        wire::decode::<DECODED_BYTES_MAX, _>(body.strip_prefix(&TRANSACTIONAL_IDS_PREFIX)?).ok()
     }
 }
 
 /// Whether the body of a `Cursor` or `Trim` entry has [`Changes`].
 pub(crate) fn changes_transactional_ids(body: &[u8]) -> bool {
-    body.starts_with(&CHANGES_VERSION.to_le_bytes())
+    body.starts_with(&TRANSACTIONAL_IDS_PREFIX)
 }
 
 /// The content of a `Staged` entry: the accepted batches of one request.
@@ -79,7 +78,7 @@ pub(super) struct Staged {
 impl Staged {
     /// The entry's body and its CRC. The records are not copied.
     pub(super) fn encode(&self) -> (Body, u32) {
-        let mut head = STAGED_VERSION.to_le_bytes().to_vec();
+        let mut head = BODY_VERSION.to_le_bytes().to_vec();
         head.extend(self.previous.to_le_bytes());
         head.extend((self.id.len() as u32).to_le_bytes());
         head.extend((self.batches.len() as u32).to_le_bytes());
@@ -119,7 +118,7 @@ impl Staged {
 /// The previous index, the length of the id, and the number of batches.
 fn decode_head(body: &Body) -> Option<(u64, usize, usize)> {
     let head = body.slice(0..STAGED_HEAD_BYTES.min(body.len()));
-    let mut from = Fields::new(head.strip_prefix(&STAGED_VERSION.to_le_bytes())?);
+    let mut from = Fields::new(head.strip_prefix(&BODY_VERSION.to_le_bytes())?);
     let (previous, id_len, count) = (from.u64()?, from.u32()? as usize, from.u32()? as usize);
     (id_len <= ID_BYTES_MAX && count <= body.len() / GROUP_HEADER_BYTES).then_some((previous, id_len, count))
 }
