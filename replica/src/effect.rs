@@ -230,9 +230,13 @@ impl Answer {
     /// # Errors
     /// The answer has another type.
     pub fn typed<T: Any + Clone>(&self) -> Result<T, Failure> {
-        let result =
-            if let Answer::Typed(Typed(result)) = self { (&**result as &dyn Any).downcast_ref() } else { None };
-        result.cloned().ok_or_else(|| Failure::unexpected(self))
+        self.as_typed().cloned().ok_or_else(|| Failure::unexpected(self))
+    }
+
+    /// The result that was passed to [`Answer::of`]; `None` if the answer has another type.
+    #[must_use]
+    pub fn as_typed<T: Any>(&self) -> Option<&T> {
+        if let Answer::Typed(Typed(result)) = self { (&**result as &dyn Any).downcast_ref() } else { None }
     }
 }
 

@@ -566,8 +566,8 @@ async fn copy_stderr(mut from: ChildStderr, last_line: watch::Sender<Vec<u8>>) {
 /// Prints a transient error and returns `Ok`, so that the worker continues. Returns any other
 /// error.
 fn passing(error: RequestError, global: &Global) -> CliResult {
-    use ErrorCode::{Conflict, Damaged, DiskFull, Timeout, Unavailable};
-    if !matches!(error.code(), Unavailable | Timeout | DiskFull | Conflict | Damaged) {
+    use ErrorCode::{Conflict, Damaged, DiskFull, SessionExpired, Timeout, Unavailable};
+    if !matches!(error.code(), Unavailable | Timeout | DiskFull | Conflict | Damaged | SessionExpired) {
         return Err(error.into());
     }
     note(global, error);

@@ -114,7 +114,8 @@ impl Client {
     /// ```no_run
     /// # use graven_net::client::{Change, Client, Transaction};
     /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
-    /// let sale = Transaction::new().append("orders", ["paid"]).change(Change::put("stock/7", "41").at(12));
+    /// let one_less = Change::put("stock/7", "41").at(12);
+    /// let sale = Transaction::new().append("orders", ["paid"]).change(one_less);
     /// let revision = client.transact(sale).await?.revision;
     /// # Ok(())
     /// # }

@@ -249,7 +249,7 @@ impl Task {
     ///
     /// # Errors
     /// `conflict` with the detail `offsets` if records are acknowledged already, or another worker
-    /// has them by now; nothing is changed. Otherwise as [`Client::transact`](super::Client::transact).
+    /// has them by now. Otherwise as [`Client::transact`](super::Client::transact).
     pub async fn ack_with(&self, transaction: Transaction) -> Result<Committed, RequestError> {
         let Hold { cursor: StreamCursor { inner, name }, number, offsets } = &self.hold;
         let ack = Line::Ack { cursor: name.clone(), hold: *number, offsets: offsets.clone() };

@@ -23,6 +23,7 @@ use graven_replica::id_map::IdMap;
 use graven_replica::membership::Members;
 use graven_replica::replicate::follower_lag::Lag;
 use graven_replica::snapshots::table::SnapshotCatalogue;
+use graven_replica::transactions::Transacted;
 use graven_replica::{Alarm, Answer, Compare, DiskJob, Effect, Load, Now, Rejection, Replica, RequestId, Stages, View};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -636,8 +637,14 @@ impl Protocol {
 
     fn answer(&mut self, request: RequestId, answer: Result<Answer, Rejection>) {
         match self.pending.remove(&request.0) {
-            // The receiver is gone if the client has disconnected.
-            Some(Pending::Other(reply)) => drop(reply.send(answer)),
+            Some(Pending::Other(reply)) => {
+                if let Some(Transacted::Committed(effects)) = answer.as_ref().ok().and_then(Answer::as_typed) {
+                    self.metrics.appends_acked.add(effects.appended.len() as u64);
+                    self.metrics.records_acked.add(effects.appended.iter().map(|(_, it)| it.end - it.start).sum());
+                }
+                // The receiver is gone if the client has disconnected.
+                drop(reply.send(answer));
+            }
             Some(Pending::Append(pending)) => self.answer_append(pending, answer),
             None => debug!(request = request.0, "an answer nobody waits for"),
         }
