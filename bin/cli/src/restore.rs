@@ -64,7 +64,10 @@ impl Restore {
             && offsets.end < offset
         {
             let end = offsets.end;
-            out::note(global, format_args!("offset {offset} is inside a transaction; the log ends before it, at {end}"));
+            out::note(
+                global,
+                format_args!("offset {offset} is inside a transaction; the log ends before it, at {end}"),
+            );
         }
         let bar = Progress::new(global, manifest.bytes * cluster.nodes.len() as u64, BYTES);
         let created = restoration.restore_prefix(&backup, prefix, |bytes| bar.show(bytes, "written")).map_err(failure);

@@ -148,7 +148,10 @@ impl Default for TransactionSessions {
 }
 
 impl Inner {
-    pub(super) fn transact(&self, Transaction { lines, invalid }: Transaction) -> BoxFuture<'_, Result<Committed, Failure>> {
+    pub(super) fn transact(
+        &self,
+        Transaction { lines, invalid }: Transaction,
+    ) -> BoxFuture<'_, Result<Committed, Failure>> {
         Box::pin(async move {
             invalid.map_or(Ok(()), Err)?;
             if lines.is_empty() {
@@ -194,11 +197,13 @@ impl Inner {
             }
             // The last attempt was refused, but an earlier one may still arrive and find its
             // conditions met. Using up the number decides the outcome.
-            (Outcome::Unknown, _) => match self.run(&Transact { retry: request.retry.clone(), lines: Vec::new() }).await {
-                Ok(TransactReply::Repeated(committed)) => Ok(committed),
-                Ok(_) => Err(Failure { outcome: Outcome::Refused, ..failure }),
-                Err(_) => Err(failure),
-            },
+            (Outcome::Unknown, _) => {
+                match self.run(&Transact { retry: request.retry.clone(), lines: Vec::new() }).await {
+                    Ok(TransactReply::Repeated(committed)) => Ok(committed),
+                    Ok(_) => Err(Failure { outcome: Outcome::Refused, ..failure }),
+                    Err(_) => Err(failure),
+                }
+            }
         }
     }
 }

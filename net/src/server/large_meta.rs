@@ -141,6 +141,9 @@ mod tests {
         let transaction = Frame::seal_requiring(graven_frame::FEATURE_COMMANDS, spec, Chain::START, body, 0);
         let mut backup = vec![frame(0, &[&[0]]), transaction];
         assert_eq!((ClientVersion(3).cut_entries(&mut backup), backup.len()), (None, 2));
-        assert_eq!((ClientVersion(2).cut_entries(&mut backup).map(|it| it.code), backup.len()), (Some(ErrorCode::Usage), 1));
+        assert_eq!(
+            (ClientVersion(2).cut_entries(&mut backup).map(|it| it.code), backup.len()),
+            (Some(ErrorCode::Usage), 1)
+        );
     }
 }

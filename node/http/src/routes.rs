@@ -16,7 +16,9 @@ use super::connections::Peer;
 use super::errors::HttpError;
 use super::locks::{self, LockPath};
 use super::tokens::{Resource, digest_of};
-use super::{HttpPort, append, events, health, keys, metrics, read, request_headers, status, streams, topics, transactions, work};
+use super::{
+    HttpPort, append, events, health, keys, metrics, read, request_headers, status, streams, topics, transactions, work,
+};
 
 /// Entry point for every HTTP request: checks host and origin, routes the request, and adds the
 /// common response headers.

@@ -10,7 +10,8 @@ use futures_util::future::BoxFuture;
 use graven_net::server::{Caller, ErrorCode, Failure, Role};
 use graven_protocol::partitioner::FindPartitions;
 use graven_protocol::{
-    archive, audit, keys, operation, receipts, stream_retention, tokens, topic_info, topic_work, topics, transactions, work,
+    archive, audit, keys, operation, receipts, stream_retention, tokens, topic_info, topic_work, topics, transactions,
+    work,
 };
 
 use super::audit::audited;

@@ -112,7 +112,9 @@ fn attempt_of(caller: &Caller, retry: Retry) -> Result<Option<Attempt>, Failure>
         Retry::Session { session, .. } if session & KEY_BIT != 0 => {
             Err(Failure::refused(ErrorCode::Usage, "no session has this id"))
         }
-        Retry::Session { session, sequence } => caller.check_session(session).map(|()| Some(Attempt { session, sequence })),
+        Retry::Session { session, sequence } => {
+            caller.check_session(session).map(|()| Some(Attempt { session, sequence }))
+        }
         // Hashed here, so that no caller can name the key of another. The first bytes differ from
         // those that are hashed for appends.
         Retry::Key { key, digest: sequence } => {
@@ -284,7 +286,8 @@ fn committed(effects: Option<Effects>) -> Committed {
     let mut committed = Committed::default();
     committed.repeated = effects.is_none();
     let Effects { appended, revision } = effects.unwrap_or_default();
-    let offsets = |(name, range): (String, std::ops::Range<u64>)| (name, Appended { first: range.start, last: range.end - 1 });
+    let offsets =
+        |(name, range): (String, std::ops::Range<u64>)| (name, Appended { first: range.start, last: range.end - 1 });
     (committed.streams, committed.revision) = (appended.into_iter().map(offsets).collect(), revision);
     committed
 }

@@ -94,7 +94,8 @@ impl Bank {
         let bookings: Vec<Booking> = records.filter_map(|(_, record)| Booking::decode(&record.payload())).collect();
         let Some(id) = bookings.first().map(|booking| booking.transfer) else { return Ok(()) };
         let Some(transfer) = self.transfers.get_mut(&id) else { return Ok(()) };
-        let wrong = |property, what: &str| violated(property, format!("transfer {id} in entry {} {what}", header.index));
+        let wrong =
+            |property, what: &str| violated(property, format!("transfer {id} in entry {} {what}", header.index));
         let before = transfer.committed.replace((header.index, header.timestamp_ms));
         if before.is_some_and(|(_, at_ms)| header.timestamp_ms < at_ms + KEY_MS) {
             return wrong("P7", "is committed twice");

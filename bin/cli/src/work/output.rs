@@ -12,7 +12,10 @@ use crate::{Global, topic_cursors};
 pub(super) async fn prepare(client: &Client, out: &str, global: &Global) -> CliResult {
     let stream = client.stream(out);
     if !stream.create(StreamAttributes::default()).await? && stream.info().await?.is_some_and(|info| info.is_closed) {
-        return Err(Failure::new(ErrorCode::Closed, format!("the stream {out:?} is closed, and takes no more records")));
+        return Err(Failure::new(
+            ErrorCode::Closed,
+            format!("the stream {out:?} is closed, and takes no more records"),
+        ));
     }
     client.transact(Transaction::new().append(out, Batch::new())).await?;
     topic_cursors::note_other_partitions(client, out, global).await;

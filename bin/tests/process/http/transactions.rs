@@ -130,11 +130,15 @@ fn only_the_output_of_a_command_that_succeeds_is_stored() {
     let script = "case $(cat) in late) echo 1; (sleep 0.1; printf 2) & ;; fails) echo 3; exit 1;; \
                   invalid) echo 4; echo {;; endless) yes 5;; esac";
     work("c", &["--attempts", "1"], script).expect(0);
-    assert_eq!((records(&dev, "out").as_str(), records(&dev, "in/failed").as_str()), ("1\n2\n", "fails\ninvalid\nendless\n"));
+    assert_eq!(
+        (records(&dev, "out").as_str(), records(&dev, "in/failed").as_str()),
+        ("1\n2\n", "fails\ninvalid\nendless\n")
+    );
     work("c", &["--failed", "-0"], r"printf '[\n%d]\0' $GRAVEN_OFFSET").expect(0);
     assert_eq!(records(&dev, "out"), "1\n2\n[\n1]\n[\n2]\n[\n3]\n");
 
-    let closes = format!("{} stream close -q --client {} out; echo 6", env!("CARGO_BIN_EXE_graven"), dev.client.display());
+    let closes =
+        format!("{} stream close -q --client {} out; echo 6", env!("CARGO_BIN_EXE_graven"), dev.client.display());
     work("d", &[], &closes).expect(4);
     let info = dev.run(&["cursor", "info", "d", "--stream", "in", "--json"]).expect(0).stdout;
     let released = &serde_json::from_slice::<Value>(&info).expect("JSON")["unfinished"][0];
@@ -147,7 +151,8 @@ fn each_output_is_stored_once_while_workers_and_leaders_are_killed() {
     let mut dev = Dev::start(3, &["raft.election_ms=300"]);
     dev.run(&["stream", "create", "in", "--partitions", "3"]).expect(0);
     let start = |dev: &Dev| {
-        let mut command = dev.command(&["work", "-q", "--topic", "in", "--cursor", "c", "--to", "out", "--lease", "2s"]);
+        let mut command =
+            dev.command(&["work", "-q", "--topic", "in", "--cursor", "c", "--to", "out", "--lease", "2s"]);
         command.args(["--retry", "1ms", "--attempts", "1000", "--at-once", "4", "--batch", "20", "--", "cat"]);
         Running(command.stdin(Stdio::null()).spawn().expect("it starts"))
     };
