@@ -114,7 +114,8 @@ impl Client {
     /// ```no_run
     /// # use graven_net::client::{Change, Client, Transaction};
     /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
-    /// let sale = Transaction::new().append("orders", ["paid"]).change(Change::put("stock/7", "41").at(12));
+    /// let one_less = Change::put("stock/7", "41").at(12);
+    /// let sale = Transaction::new().append("orders", ["paid"]).change(one_less);
     /// let revision = client.transact(sale).await?.revision;
     /// # Ok(())
     /// # }
@@ -147,7 +148,10 @@ impl Default for TransactionSessions {
 }
 
 impl Inner {
-    pub(super) fn transact(&self, Transaction { lines, invalid }: Transaction) -> BoxFuture<'_, Result<Committed, Failure>> {
+    pub(super) fn transact(
+        &self,
+        Transaction { lines, invalid }: Transaction,
+    ) -> BoxFuture<'_, Result<Committed, Failure>> {
         Box::pin(async move {
             invalid.map_or(Ok(()), Err)?;
             if lines.is_empty() {
@@ -193,11 +197,13 @@ impl Inner {
             }
             // The last attempt was refused, but an earlier one may still arrive and find its
             // conditions met. Using up the number decides the outcome.
-            (Outcome::Unknown, _) => match self.run(&Transact { retry: request.retry.clone(), lines: Vec::new() }).await {
-                Ok(TransactReply::Repeated(committed)) => Ok(committed),
-                Ok(_) => Err(Failure { outcome: Outcome::Refused, ..failure }),
-                Err(_) => Err(failure),
-            },
+            (Outcome::Unknown, _) => {
+                match self.run(&Transact { retry: request.retry.clone(), lines: Vec::new() }).await {
+                    Ok(TransactReply::Repeated(committed)) => Ok(committed),
+                    Ok(_) => Err(Failure { outcome: Outcome::Refused, ..failure }),
+                    Err(_) => Err(failure),
+                }
+            }
         }
     }
 }
