@@ -40,7 +40,9 @@ pub use super::service::subscriptions::NodeFeed;
 pub use super::service::token_cache::{Digest, Resource, TokenCache};
 pub use super::service::work::topic::WorkTurn;
 pub use super::service::{Admitted, Again, AppendResults, Appending, LEADER_WAIT, Partition, process_usage};
-use super::service::{DiskShares, ForwardedCallers, cluster_status, keys, locks, stalled_ms, streams, subscriptions, work};
+use super::service::{
+    DiskShares, ForwardedCallers, cluster_status, keys, locks, stalled_ms, streams, subscriptions, work,
+};
 pub use super::threads::port::PortThreads;
 use crate::config::NodeConfig;
 use crate::health;

@@ -47,7 +47,9 @@ impl Replica {
         let mut proposed = moved;
         while self.proposals.is_next_due(&self.ctx, now.tick, proposed, proposed - moved) {
             proposed += match self.proposals.next_transaction() {
-                Some(Proposal::Transaction(request, queued)) => self.propose_transaction(now, time_ms, request, *queued),
+                Some(Proposal::Transaction(request, queued)) => {
+                    self.propose_transaction(now, time_ms, request, *queued)
+                }
                 Some(Proposal::Staged(request, queued)) => self.propose_staged(now, time_ms, request, *queued),
                 _ => self.propose_one(now),
             };
@@ -173,7 +175,8 @@ impl Replica {
     /// timestamp.
     fn next_end(&self, last_ms: u64) -> Option<u64> {
         let Tables { streams, stream_cursors, transactional_ids: ids, .. } = &self.tables;
-        let others = [stream_cursors.latest().groups().next_end(), streams.next_replay_end(last_ms), ids.latest().next_end()];
+        let others =
+            [stream_cursors.latest().groups().next_end(), streams.next_replay_end(last_ms), ids.latest().next_end()];
         let others = others.into_iter().flatten().filter(|_| self.ctx.feature_level() >= OUTAGE_LEVEL);
         others.chain(streams.next_end()).min()
     }

@@ -4,6 +4,7 @@ import json
 import urllib.request
 from collections import Counter
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -45,8 +46,7 @@ def survive(test: Test, command: Callable[[], Command], feed: Callable[[range], 
 
     stop = test.repeat(0.1, feed_more)
     for fault in (*FAULTS, None):
-        count = len(results) + 50
-        test.wait(lambda: f"{count} results before the fault {fault}, not {len(results)}", lambda: has_results(count))
+        test.wait(f"50 more results before the fault {fault}", partial(has_results, len(results) + 50))
         if fault == "leader":
             test.maybe_kill_leader()
         elif fault:

@@ -360,7 +360,13 @@ impl Profile {
         trim_us: 800_000,
         transfer_us: 1_000_000,
         depose: 200,
-        promises: &[Counter::RELEASES, Counter::INSTALLS, Counter::FULL_DISKS, Counter::BANK_TRANSFERS, Counter::STAGED_TRANSFERS],
+        promises: &[
+            Counter::RELEASES,
+            Counter::INSTALLS,
+            Counter::FULL_DISKS,
+            Counter::BANK_TRANSFERS,
+            Counter::STAGED_TRANSFERS,
+        ],
         ..Profile::ARCHIVE
     };
     /// All nodes trim by size and by age, and the clock of one is wrong by years.

@@ -78,7 +78,11 @@ impl Cluster {
                 let (booking, sequence) = (Booking { transfer, amount }, &mut self.tellers[teller].sequences[account]);
                 bookings.push(booking);
                 *sequence += 1;
-                batch_of((account, ids[account]), Producer::of_kafka(producer.id, producer.epoch, *sequence - 1), booking)
+                batch_of(
+                    (account, ids[account]),
+                    Producer::of_kafka(producer.id, producer.epoch, *sequence - 1),
+                    booking,
+                )
             });
             // Readers may see a large transaction in parts, so each of its entries must add up.
             let together = if pairs == 1 { 1 } else { 2 };
@@ -98,7 +102,8 @@ impl Cluster {
         let (timeout_ms, fresh_id) = (*self.rng.pick(&[100, 1000, 60_000, 60_000]), 1 + self.rng.below(1 << 40));
         let (is_same, teller) = (self.rng.chance(500), &mut self.tellers[teller]);
         let current = teller.producer.take().filter(|_| is_same);
-        (teller.steps, teller.turn) = (vec![Step::Act(Action::Init { timeout_ms, current, fresh_id })], teller.turn + 1);
+        (teller.steps, teller.turn) =
+            (vec![Step::Act(Action::Init { timeout_ms, current, fresh_id })], teller.turn + 1);
     }
 
     fn send_step(&mut self, node: u64, teller: usize) {

@@ -4,7 +4,7 @@ use std::io::{self, IoSlice};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use graven_frame::{Frame, HEADER_BYTES, Header, Kind};
+use graven_frame::{Frame, HEADER_BYTES, Header};
 
 use crate::disk::{DIRECT_BYTES, Disk, DiskFile, Lease, WriteMode};
 use crate::error::{AppendError, CreateError, OpenError, SegmentId};

@@ -48,7 +48,8 @@ impl ClientVersion {
     /// Like [`ClientVersion::cut_records`] for a backup, whose frames must stay unchanged.
     pub(super) fn cut_entries(self, frames: &mut Vec<Frame>) -> Option<Failure> {
         let is_newer = |frame: &Frame| {
-            self.0 < TRANSACTIONS_VERSION && frame.header().has_commands() || self.0 < STAGED_VERSION && is_staged(frame)
+            self.0 < TRANSACTIONS_VERSION && frame.header().has_commands()
+                || self.0 < STAGED_VERSION && is_staged(frame)
         };
         let at = frames.iter().position(|frame| !self.reads(frame) || is_newer(frame))?;
         let (Header { index, base_offset, .. }, is_newer) = (*frames[at].header(), is_newer(&frames[at]));

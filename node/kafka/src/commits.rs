@@ -166,7 +166,12 @@ fn read_stability(from: &mut Reader<'_>) -> Decoded<Stability> {
 
 /// Writes the offsets of one group in the `asked` partitions, or in all, and the group's error
 /// code.
-async fn write_offsets(session: &Session, (name, asked): (&str, Option<ByTopic<'_, ()>>), stability: Stability, to: &mut Writer) {
+async fn write_offsets(
+    session: &Session,
+    (name, asked): (&str, Option<ByTopic<'_, ()>>),
+    stability: Stability,
+    to: &mut Writer,
+) {
     // The rights to offsets are those to their topics, whoever the group's members are.
     let mut failed = session.with_teams(name, |_, _| Ok(())).err();
     let mut all = BTreeMap::new();

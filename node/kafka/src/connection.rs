@@ -33,7 +33,9 @@ use super::sasl::{Login, Step, too_many_connections};
 use super::session::{KafkaPort, Session};
 use super::wire::Malformed;
 use super::writers::Writers;
-use super::{absent, commits, configs, group_admin, inspect, membership, metadata, offsets, produce, topics, transactions};
+use super::{
+    absent, commits, configs, group_admin, inspect, membership, metadata, offsets, produce, topics, transactions,
+};
 
 /// Accepts connections until the port's runtime ends.
 pub(crate) async fn accept(listener: std::net::TcpListener, port: Arc<KafkaPort>) {

@@ -1,8 +1,8 @@
 //! Keeps a delayed `EndTxn` or `TxnOffsetCommit` from reaching its producer's next transaction
 //! (KAFKA-17754).
 //!
-//! These requests name no transaction, only a producer. A client that has given up on one repeats it
-//! on another connection, and goes on. So a request is accepted only on the connection of the
+//! These requests name no transaction, only a producer. A client that has given up on one repeats
+//! it on another connection, and goes on. So a request is accepted only on the connection of the
 //! producer's previous one, or on a connection that was accepted after that request. A new leader
 //! knows no previous requests, and accepts only the connections of its own term.
 

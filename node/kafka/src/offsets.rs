@@ -59,7 +59,8 @@ pub(crate) async fn list(session: &Session, from: &mut Reader<'_>, to: &mut Writ
     };
     let unsettled = if to.version >= 5 { Code::OffsetNotAvailable } else { Code::LeaderNotAvailable };
     let end = |id| {
-        let end = ends.as_ref().map_err(|_| Code::NotLeaderOrFollower)?.get(&id).ok_or(Code::UnknownTopicOrPartition)?;
+        let end =
+            ends.as_ref().map_err(|_| Code::NotLeaderOrFollower)?.get(&id).ok_or(Code::UnknownTopicOrPartition)?;
         end.map(|end| (-1, end.cast_signed())).ok_or(unsettled)
     };
     to.throttle_since(2).topics(topics, |to, found| {

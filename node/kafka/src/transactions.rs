@@ -121,7 +121,8 @@ pub(crate) async fn add_offsets(session: &Session, from: &mut Reader<'_>, to: &m
 /// `TxnOffsetCommit`.
 pub(crate) async fn commit_offsets(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> io::Result<()> {
     let (id, group, producer) = (from.string()?, from.string()?, read_producer(from)?);
-    let claim = from.since(3, |from| read_claim(from, 3))?.unwrap_or(Claim { generation: -1, member: "", instance: None });
+    let claim =
+        from.since(3, |from| read_claim(from, 3))?.unwrap_or(Claim { generation: -1, member: "", instance: None });
     let topics = commits::read_offsets(from, 2)?;
     let check_member = |members: &mut super::groups::Group, now| members.check_transactional_commit(claim, now);
     let (topics, done) = commits::check_offsets(session, group, topics, &check_member).await;

@@ -53,7 +53,8 @@ pub(super) async fn open(
         }
     };
     context.archive.note_backup();
-    let state = |replica: &Replica| (replica.view(), replica.archive().front, replica.transactional_ids().first_needed());
+    let state =
+        |replica: &Replica| (replica.view(), replica.archive().front, replica.transactional_ids().first_needed());
     let (view, archived, first_staged) = look(context, state).await?;
     check(&view)?;
     let for_thread = Arc::clone(context);
@@ -92,7 +93,12 @@ fn check(view: &View) -> Result<(), Failure> {
 /// Returns the backup's first and last entry index, and the encoded checkpoint with the state
 /// before the first entry. The checkpoint is empty if the log begins with entry 1. `archived` is
 /// the archive's front, and `first_staged` the oldest entry that a transaction still needs.
-fn begin(context: &NodeContext, view: &View, archived: u64, first_staged: Option<u64>) -> Result<(u64, u64, Vec<u8>), Failure> {
+fn begin(
+    context: &NodeContext,
+    view: &View,
+    archived: u64,
+    first_staged: Option<u64>,
+) -> Result<(u64, u64, Vec<u8>), Failure> {
     let (base, last) = (context.reader.first_index() - 1, view.readable_index);
     if base == 0 {
         return Ok((1, last, Vec::new()));

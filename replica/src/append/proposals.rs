@@ -58,7 +58,10 @@ pub(crate) enum Proposal {
 
 impl Proposal {
     fn request(self) -> RequestId {
-        let (Proposal::Append(request, _) | Proposal::Session(request, _) | Proposal::Transaction(request, _) | Proposal::Staged(request, _)) = self;
+        let (Proposal::Append(request, _)
+        | Proposal::Session(request, _)
+        | Proposal::Transaction(request, _)
+        | Proposal::Staged(request, _)) = self;
         request
     }
 }

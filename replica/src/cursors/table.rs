@@ -175,9 +175,16 @@ impl Table for Cursors {
 
     fn command(frame: &Frame) -> Option<Moves> {
         let body = frame.body().concat();
-        let is_other = [changes_keys, changes_locks, changes_streams, changes_stream_cursors, changes_audit, changes_transactional_ids]
-            .iter()
-            .any(|is| is(&body));
+        let is_other = [
+            changes_keys,
+            changes_locks,
+            changes_streams,
+            changes_stream_cursors,
+            changes_audit,
+            changes_transactional_ids,
+        ]
+        .iter()
+        .any(|is| is(&body));
         if is_other { Some(Moves::default()) } else { decode_moves(&body, frame.header().base_offset) }
     }
 

@@ -224,8 +224,8 @@ impl Checkpoints {
     }
 
     /// Compacts the log up to a checkpoint. It keeps the records from `first_offset` on unless they
-    /// are archived, those from `state_needs` on, and the staged entries of unfinished transactions.
-    /// `pins` may keep more of the log for followers that are catching up.
+    /// are archived, those from `state_needs` on, and the staged entries of unfinished
+    /// transactions. `pins` may keep more of the log for followers that are catching up.
     pub(crate) fn maybe_release(
         &mut self,
         ctx: &mut Context,

@@ -134,18 +134,14 @@ impl DiskQueue {
         }
     }
 
-    /// The free disk space that will remain once all queued jobs are written.
-    pub(crate) fn room(&self) -> FreeSpace {
-        self.room
-    }
-
     /// Sets the file system's free bytes to the measured `bytes`, minus what the queued jobs will
     /// write.
     pub(crate) fn set_free_bytes(&mut self, bytes: u64) {
         self.free_bytes = Some(bytes.saturating_sub(self.jobs.iter().map(|job| job.bytes as u64).sum()));
     }
 
-    /// Like [`DiskQueue::room`], but keeps `promised` bytes of the file system free.
+    /// The free disk space that will remain once all queued jobs are written, if `promised` bytes
+    /// of the file system must stay free.
     pub(crate) fn room_beside(&self, promised: u64) -> FreeSpace {
         match self.free_bytes {
             Some(free) if promised > 0 => self.room.with_largest_segment(free.saturating_sub(promised)),

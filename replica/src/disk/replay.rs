@@ -111,8 +111,8 @@ impl ReplayedState {
         self.archive().serial > 0 && offset > self.first_offset().max(list.map_or(0, |list| list.front))
     }
 
-    /// Whether a copy whose log begins after the entry `index` may lack batches of a transaction that
-    /// is partly copied.
+    /// Whether a copy whose log begins after the entry `index` may lack batches of a transaction
+    /// that is partly copied.
     #[must_use]
     pub fn lacks_batches_up_to(&self, index: u64) -> bool {
         self.tables.transactional_ids.visible().copies_from(index)

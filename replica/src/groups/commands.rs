@@ -144,7 +144,11 @@ pub(crate) fn commit_unchecked(
         let is_queue = tables.stream_cursors.latest().get(&(id, name.to_owned())).is_some_and(|it| it.has_workers);
         (!is_queue).then(|| (id, Committed { cursor: committed.cursor_within(end), ..committed.clone() }))
     };
-    GroupCommand { name: name.to_owned(), change: GroupChange::Commit(offsets.iter().filter_map(placed).collect()), owner }
+    GroupCommand {
+        name: name.to_owned(),
+        change: GroupChange::Commit(offsets.iter().filter_map(placed).collect()),
+        owner,
+    }
 }
 
 /// Validates a command, and fills in the positions of cursors. Returns the bytes that it adds to

@@ -25,7 +25,8 @@ use crate::transactions::{Extension, Step, Transaction};
 
 /// A transaction up to this size is copied in one entry.
 const WHOLE_BYTES: u64 = 4 << 20;
-/// A larger one is copied in entries of about this size, between which other appends get their turn.
+/// A larger one is copied in entries of about this size, between which other appends get their
+/// turn.
 const PART_BYTES: u64 = 1 << 20;
 /// Maximum number of indexes of staged entries that a copier collects at once.
 const INDEXES_MAX: usize = 65_536;

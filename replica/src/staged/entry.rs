@@ -30,12 +30,23 @@ pub(crate) struct Changes {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) enum Change {
     /// Starts an epoch, which aborts the open transaction. `creator` counts only for a new id.
-    Init { creator: Creator, producer: ProducerEpoch, previous: Option<ProducerEpoch>, timeout_ms: u32 },
+    Init {
+        creator: Creator,
+        producer: ProducerEpoch,
+        previous: Option<ProducerEpoch>,
+        timeout_ms: u32,
+    },
     Begin,
-    Offsets { group: String, offsets: Vec<(u64, Committed)> },
+    Offsets {
+        group: String,
+        offsets: Vec<(u64, Committed)>,
+    },
     /// The staged entries up to the index `through` are copied; they had `bytes` since the last
     /// such change.
-    Copied { through: u64, bytes: u64 },
+    Copied {
+        through: u64,
+        bytes: u64,
+    },
     /// All staged entries are copied.
     Commit,
     Abort,

@@ -76,7 +76,11 @@ pub enum Action {
     /// Stages appends whose heads name a Kafka producer. The answer is a [`StagedBatches`].
     Stage(Vec<Group>),
     /// Stages offsets of a consumer group, by the id of their stream.
-    Offsets { producer: ProducerEpoch, group: String, offsets: Vec<(u64, Committed)> },
+    Offsets {
+        producer: ProducerEpoch,
+        group: String,
+        offsets: Vec<(u64, Committed)>,
+    },
     Abort(ProducerEpoch),
     /// Ends the copy of the transaction that was opened in this entry, because its staged entries
     /// are lost; see [`copy::CopyError::Lost`].

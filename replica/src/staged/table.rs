@@ -117,9 +117,9 @@ impl TransactionalIds {
         self.unfinished().filter_map(|(.., open)| open.offsets.get(group)).flat_map(BTreeMap::keys).copied().collect()
     }
 
-    /// The unfinished transactions that a reader of the ends of `streams` must wait for, each as the
-    /// stream and the entry that opened the transaction. A stream marked `false` waits only for those
-    /// that are decided or have offsets.
+    /// The unfinished transactions that a reader of the ends of `streams` must wait for, each as
+    /// the stream and the entry that opened the transaction. A stream marked `false` waits only for
+    /// those that are decided or have offsets.
     #[must_use]
     pub fn awaited(&self, streams: &BTreeMap<u64, bool>) -> BTreeSet<(u64, u64)> {
         let mut awaited = BTreeSet::new();
@@ -131,8 +131,8 @@ impl TransactionalIds {
         awaited
     }
 
-    /// Whether the transaction of `id` that the entry `begun` has opened is over. That entry must be
-    /// applied to this table.
+    /// Whether the transaction of `id` that the entry `begun` has opened is over. That entry must
+    /// be applied to this table.
     #[must_use]
     pub fn has_finished(&self, id: &str, begun: u64) -> bool {
         self.get(id).and_then(Row::open).is_none_or(|open| open.begun != begun)

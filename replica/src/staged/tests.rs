@@ -47,7 +47,8 @@ impl Shop {
         let disk = SimDisk::new(1);
         let mut shop = Shop { node: TestNode::start(&disk, 1, START), disk, producer: ProducerEpoch::default() };
         for name in ["s1", "s2"] {
-            shop.submit(StreamCommand::Create(NewStream { name: name.to_owned(), ..NewStream::default() })).expect("new");
+            shop.submit(StreamCommand::Create(NewStream { name: name.to_owned(), ..NewStream::default() }))
+                .expect("new");
         }
         shop.producer = shop.init(None).expect("a new id");
         shop
@@ -242,7 +243,10 @@ fn a_decided_copy_survives_its_deadline_and_a_restart_and_stores_each_batch_once
     shop.node.pass(2 * u64::from(TIMEOUT_MS));
     let (mut shop, mut copier) = (shop.restart(0), Copier::with_limits(0, 1, 2));
     for end in 2..=7 {
-        assert_eq!((shop.state(), shop.committed(), shop.node.replica.copies().count()), (Some("PrepareCommit"), None, 1));
+        assert_eq!(
+            (shop.state(), shop.committed(), shop.node.replica.copies().count()),
+            (Some("PrepareCommit"), None, 1)
+        );
         let (part, again) = (shop.read(&mut copier), shop.read(&mut Copier::default()));
         assert_eq!(shop.copy(None, part), Ok(()));
         assert!(shop.copy(None, again).is_err());

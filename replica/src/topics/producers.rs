@@ -273,8 +273,7 @@ pub(crate) fn judge_sequence(known: Option<&Row>, batch: &Batch, has_evicted: bo
     let end = recent.last().map_or(0, |last| last.offset + u64::from(last.count));
     // A producer cannot have stored more records than its stream has, or than a row has that is
     // not full yet.
-    let stored_max =
-        if recent.len() < RECENT { recent.iter().map(|span| u64::from(span.count)).sum() } else { end };
+    let stored_max = if recent.len() < RECENT { recent.iter().map(|span| u64::from(span.count)).sum() } else { end };
     if behind >= count && behind < SEQUENCES / 2 && u64::from(behind) <= stored_max {
         return Err(Failure::refused(ErrorCode::Conflict, "the batch is stored already").with("next_offset", end));
     }

@@ -113,7 +113,8 @@ impl Replica {
             return Ok((None, answer));
         }
         // The copy of staged batches takes the space that was kept for it.
-        let promised = if transaction.extension.is_some() { 0 } else { self.tables.transactional_ids.latest().staged_bytes() };
+        let promised =
+            if transaction.extension.is_some() { 0 } else { self.tables.transactional_ids.latest().staged_bytes() };
         let Replica { ctx, tables, leases, idle_time, .. } = self;
         let leader = Leader { ctx, tables, leases, now, time_ms, counts_idle_time: !idle_time.is_uncounted() };
         let Judged { appends, mut commands, revision } = judge(&leader, &by, transaction)?;

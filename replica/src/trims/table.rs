@@ -32,7 +32,9 @@ impl Table for Trims {
     const SECTION: Option<u32> = None;
 
     fn concerns(frame: &Frame) -> bool {
-        let is_other = |body: &[u8]| changes_streams(body) || changes_transactional_ids(body) || body.starts_with(&ARCHIVE_VERSION.to_le_bytes());
+        let is_other = |body: &[u8]| {
+            changes_streams(body) || changes_transactional_ids(body) || body.starts_with(&ARCHIVE_VERSION.to_le_bytes())
+        };
         frame.header().kind == Kind::Trim && !is_other(&frame.body().concat())
     }
 

@@ -42,7 +42,9 @@ class Transaction:
 
     def stage(self, stream: Stream, records: list[Record]) -> bool:
         topic, may_write = stream.topic.name, self.caller.may_write(stream.name)
-        if not self.send("AddPartitionsToTxn", Expect(may_write), topics=[{"name": topic, "partitions": [stream.index]}]):
+        if not self.send(
+            "AddPartitionsToTxn", Expect(may_write), topics=[{"name": topic, "partitions": [stream.index]}]
+        ):
             return False
         batch = [wire.Record(it.payload, it.key, headers_of(it.key), int(it.sent_at * 1000)) for it in records]
         data = wire.batch(batch, self.claim["producer"], self.claim["epoch"], 0, transactional=True)
@@ -81,7 +83,9 @@ def transact_with_kafka(world: World) -> None:
         offset = None if world.is_tight else transaction.stage_offset(first, group)
         if world.random.random() < 0.03:
             world.restart(*NODES)
-        equal(describe(world, first.name)["next_offset"], first.end, Rule.SAME, f"the end of {first.name} before a commit")
+        equal(
+            describe(world, first.name)["next_offset"], first.end, Rule.SAME, f"the end of {first.name} before a commit"
+        )
         if world.random.random() < 0.75 and transaction.send("EndTxn", Expect(), first, commit=True):
             for stream, records in batches.items():
                 stored(world, stream, records, None)

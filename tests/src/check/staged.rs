@@ -89,7 +89,8 @@ impl Staged {
         if is_torn { violated("bank", format!("{transfer:?} has ended incomplete")) } else { Ok(()) }
     }
 
-    /// Checks the offset of a teller's group on `node`, whose readers see the entries up to `index`.
+    /// Checks the offset of a teller's group on `node`, whose readers see the entries up to
+    /// `index`.
     ///
     /// # Errors
     /// It is not that of the teller's last complete transfer.

@@ -81,8 +81,16 @@ pub enum Kind {
 
 impl Kind {
     /// All kinds of entries, in the order of their encoded numbers.
-    pub const ALL: [Kind; 8] =
-        [Kind::Records, Kind::Noop, Kind::Membership, Kind::Trim, Kind::Session, Kind::Snapshot, Kind::Cursor, Kind::Staged];
+    pub const ALL: [Kind; 8] = [
+        Kind::Records,
+        Kind::Noop,
+        Kind::Membership,
+        Kind::Trim,
+        Kind::Session,
+        Kind::Snapshot,
+        Kind::Cursor,
+        Kind::Staged,
+    ];
 
     /// Whether entries of this kind may use the space that is reserved for a full disk. The others
     /// can be as numerous as the requests of clients.

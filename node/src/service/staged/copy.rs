@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use futures_util::future::{BoxFuture, join_all};
 use graven_net::server::{ErrorCode, Failure};
+use graven_replica::Replica;
 use graven_replica::staged::copy::{Copier, CopyError, Part, Progress};
 use graven_replica::staged::{Action, Claim, ProducerEpoch, Refusal};
-use graven_replica::Replica;
 use tokio::task::unconstrained;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{error, warn};
@@ -37,7 +37,11 @@ const WAIT_MAX: Duration = Duration::from_secs(5);
 impl Admitted {
     /// Commits the transaction that `id` has at the first poll. Fails with [`Refusal::Busy`] if the
     /// copy takes long; it then goes on.
-    pub fn commit_transaction<'a>(&'a self, id: &'a str, producer: ProducerEpoch) -> BoxFuture<'a, Result<(), Failure>> {
+    pub fn commit_transaction<'a>(
+        &'a self,
+        id: &'a str,
+        producer: ProducerEpoch,
+    ) -> BoxFuture<'a, Result<(), Failure>> {
         Box::pin(async move {
             let (context, claim, deadline) = (&self.node.context, self.claim(id)?, Instant::now() + WAIT_MAX);
             let progress = || {
@@ -50,7 +54,8 @@ impl Admitted {
             let turn = context.forwarded_clients.turn(&self.caller).await?;
             let part = read(context, Copier::default(), from).await?.1.map_err(|cause| unread(context, &cause))?;
             let is_last = part.is_last();
-            ask(context, move |replica, now, request| replica.copy(now, request, Some((claim, producer)), part)).await?;
+            ask(context, move |replica, now, request| replica.copy(now, request, Some((claim, producer)), part))
+                .await?;
             drop(turn);
             if is_last {
                 return Ok(());
@@ -116,7 +121,9 @@ pub(crate) async fn keep_copying(context: Weak<NodeContext>, state: Arc<StagedSt
         for (Progress { id, .. }, result) in copies.into_iter().zip(results) {
             match result {
                 Ok(copier) => drop(copiers.insert(id, copier)),
-                Err(failure) => warning = format!("cannot finish the commit of the Kafka transaction {id:?} yet: {failure}"),
+                Err(failure) => {
+                    warning = format!("cannot finish the commit of the Kafka transaction {id:?} yet: {failure}")
+                }
             }
         }
         if !warning.is_empty() && warning != last_warning {
@@ -154,7 +161,8 @@ async fn copy_next(context: &NodeContext, copier: Copier, from: Progress) -> Res
         Err(cause @ CopyError::Lost(_)) => {
             error!("only a part of the Kafka transaction {id:?} is committed: {cause}");
             let claim = Claim { id, by: "".into(), is_restricted: false };
-            ask(context, move |replica, now, request| replica.stage(now, request, claim, Action::Abandon(begun))).await?
+            ask(context, move |replica, now, request| replica.stage(now, request, claim, Action::Abandon(begun)))
+                .await?
         }
         Err(cause) => return Err(unread(context, &cause)),
     };

@@ -76,7 +76,6 @@ impl Admitted {
     async fn queue_batches(&self, id: &str, mut groups: Vec<Group>) -> Result<Vec<Staging>, Failure> {
         let (context, claim) = (&self.node.context, self.claim(id)?);
         if claim.is_restricted {
-            groups.iter().try_for_each(|group| self.caller.check_append(group))?;
             self.node.disk_shares.check(context, &self.caller).await?;
         }
         let (mut requests, mut free) = (Vec::new(), free_bytes(&context.config.data_dir));
@@ -135,9 +134,9 @@ impl NodeHandle {
         self.context.staged.open()
     }
 
-    /// Waits for the transactions that have batches for `streams` now, at most until `deadline`; see
-    /// [`awaited`](graven_replica::staged::table::TransactionalIds::awaited). Returns the end of each
-    /// stream that exists; `None` for one that still waits.
+    /// Waits for the transactions that have batches for `streams` now, at most until `deadline`;
+    /// see [`awaited`](graven_replica::staged::table::TransactionalIds::awaited). Returns the end
+    /// of each stream that exists; `None` for one that still waits.
     pub fn settled_ends(
         &self,
         streams: BTreeMap<u64, bool>,
