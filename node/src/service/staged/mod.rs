@@ -56,6 +56,7 @@ impl Admitted {
 
     /// Stages batches in the transaction of `id`. When this returns, they have their places in the
     /// leader's queue. `charge` is released when all are answered.
+    #[allow(clippy::async_yields_async, reason = "the caller waits for the answers later")]
     pub fn start_staging<'a>(
         &'a self,
         id: &'a str,
