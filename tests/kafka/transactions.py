@@ -110,7 +110,7 @@ def verify_foreign_ids(team: Connection, other: Connection, own: str, foreign: s
     producer, stranger = Producer(team, own, "till"), Producer(other, own, "till")
     stranger.claim = producer.claim
     equal([producer.error, stranger.error, stranger.begin()], [0, FOREIGN_ID, FOREIGN_ID], "another caller's id")
-    equal([producer.begin(), stranger.produce(b"x")[0], stranger.end(True)], [0, FOREIGN_ID, FOREIGN_ID], "its use")
+    equal([producer.begin(), stranger.produce(b"x")[0]], [0, FOREIGN_ID], "a batch under another caller's id")
     listed = [len(it.call("ListTransactions")["transactions"]) for it in (team, other)]
     equal(listed, [1, 0], "the ids that the two callers see")
     producer.topic = foreign

@@ -113,7 +113,11 @@ impl Shop {
     }
 
     fn append(&mut self, head: StreamHead, bytes: usize) -> Result<(), Rejection> {
-        self.node.replica.append(REQUEST, batch(head, 1, bytes));
+        self.append_to(1, head, bytes)
+    }
+
+    fn append_to(&mut self, stream: u64, head: StreamHead, bytes: usize) -> Result<(), Rejection> {
+        self.node.replica.append(REQUEST, batch(head, stream, bytes));
         self.node.replica.flush(self.node.now);
         self.answer().map(drop)
     }
@@ -154,7 +158,7 @@ impl Shop {
 
     /// Appends several segments, and trims the whole log.
     fn append_and_trim(&mut self) {
-        (0..60).for_each(|_| assert!(self.node.append()));
+        (0..60).for_each(|_| assert!(self.append_to(2, StreamHead::default(), 4096).is_ok()));
         self.node.replica.trim(self.node.now, REQUEST, self.node.replica.view().next_offset);
         self.answer().expect("within the log");
     }
@@ -315,7 +319,7 @@ fn the_log_and_the_archive_stay_before_an_unfinished_transaction() {
     shop.append_and_trim();
     assert!((2..=first).contains(&shop.node.wal.reader().first_index()));
     assert_eq!(crate::archive::holders::front_max(&shop.node.replica.tables), offset);
-    assert_eq!((shop.commit(), shop.ends()), (Ok(()), [1, 0]));
+    assert_eq!((shop.commit(), shop.ends()), (Ok(()), [1, 180]));
     assert!(shop.node.wal.reader().first_index() > first);
 }
 
@@ -349,7 +353,7 @@ fn a_full_disk_takes_aborts_and_no_batches() {
         shop.disk.full(Some(shop.disk.used_bytes() + SEGMENT_BYTES));
         let staged = (0..).take_while(|sequence| shop.stage(1, *sequence, 4096).is_ok()).count();
         assert!(staged > 0 && shop.node.wal.has_reserve());
-        while shop.node.append() {}
+        while shop.append(StreamHead::default(), 4096).is_ok() {}
         assert_eq!(shop.commit(), Err(Rejection::DiskFull));
         if is_asked {
             assert_eq!(shop.abort(), Ok(()));
