@@ -13,6 +13,8 @@ use graven_protocol::wire;
 use serde::{Deserialize, Serialize};
 
 use crate::codec::Fields;
+use crate::staged::entry::changes_transactional_ids;
+use crate::streams::table::changes_streams;
 use crate::tables::table::Table;
 use crate::trims::table::{ARCHIVE_VERSION, Trims};
 
@@ -298,7 +300,8 @@ impl Table for Archive {
     const SECTION: Option<u32> = Some(11);
 
     fn concerns(frame: &Frame) -> bool {
-        frame.header().kind == Kind::Trim && !crate::streams::table::changes_streams(&frame.body().concat())
+        let is_other = |body: &[u8]| changes_streams(body) || changes_transactional_ids(body);
+        frame.header().kind == Kind::Trim && !is_other(&frame.body().concat())
     }
 
     fn command(frame: &Frame) -> Option<Change> {
