@@ -54,8 +54,9 @@ def add_key(world: World, draft: Draft) -> None:
             draft.invalid = f"{key} has revision {revision}"
 
     def apply(new: int | None) -> None:
-        require(new is None or new > world.model.revision, Rule.SAME, f"the revision was {world.model.revision} already")
-        world.model.keys[key], world.model.revision = (value, new), new or world.model.revision
+        last = world.model.revision
+        require(new is None or new > last, Rule.SAME, f"the revision was {last} already")
+        world.model.keys[key], world.model.revision = (value, new), new or last
 
     draft.effects.append(apply)
 
