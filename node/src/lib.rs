@@ -45,13 +45,8 @@ pub mod receipts;
 mod refused;
 #[doc(hidden)]
 pub mod render;
-#[doc(hidden)]
-pub mod render_topic_work;
-pub mod render_topics;
 mod replica_requests;
 mod service;
-#[doc(hidden)]
-pub mod set_records;
 pub mod start;
 mod threads;
 mod transfer;

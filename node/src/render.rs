@@ -20,6 +20,9 @@ use serde_json::{Map, Value};
 use crate::config::{parse_duration, parse_size};
 
 pub mod input;
+pub mod sets;
+pub mod topic_work;
+pub mod topics;
 
 /// A line of `read --format json`. `base64` replaces `text` if the payload is not UTF-8.
 #[derive(Serialize)]

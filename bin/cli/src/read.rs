@@ -18,7 +18,7 @@ use graven_net::task;
 use graven_net::task::JoinHandle;
 use graven_node::range::{From, Until, now_ms, parse_from, parse_until};
 use graven_node::render::RecordId;
-use graven_node::set_records::Selection;
+use graven_node::render::sets::Selection;
 use tokio::sync::oneshot;
 
 use self::printer::Printer;

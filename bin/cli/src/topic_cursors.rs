@@ -1,7 +1,7 @@
 //! `graven cursor --topic`: a cursor in all partitions of a topic.
 
 use graven_net::client::{Client, TopicCursorInfo};
-use graven_node::render_topic_work::{dead_letter_streams, json_info, json_listed, json_offsets};
+use graven_node::render::topic_work::{dead_letter_streams, json_info, json_listed, json_offsets};
 use graven_protocol::topic_work::{CountPartitions, checked_partition};
 use serde_json::{Value, json};
 

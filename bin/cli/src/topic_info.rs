@@ -1,7 +1,7 @@
 //! What `stream list`, `stream info` and `doctor` show of whole topics and their groups.
 
 use graven_net::client::{Client, RequestError};
-use graven_node::render_topics::{JsonWhole, json_topic};
+use graven_node::render::topics::{JsonWhole, json_topic};
 use graven_protocol::ErrorCode;
 use graven_protocol::topic_info::{
     DescribeGroups, DescribePartitions, GroupInfo, ListTopics, PartitionInfo, TopicInfo,

@@ -16,7 +16,7 @@ use graven_net::client::{
 use graven_net::task;
 use graven_node::config::parse_duration;
 use graven_node::range::{From, now_ms, parse_from};
-use graven_node::{render, render_topic_work};
+use graven_node::render;
 use graven_protocol::record_fields::RecordFields;
 use graven_protocol::topics::partition_name;
 use graven_protocol::work::dead_letter_stream;
@@ -378,7 +378,7 @@ impl Work {
             if self.format == Format::Json {
                 render::json_record(&mut input, (*offset, *timestamp, None), meta, payload);
                 if self.topic.is_some() {
-                    render_topic_work::add_partition(&mut input, partition);
+                    render::topic_work::add_partition(&mut input, partition);
                 }
             } else {
                 input.extend_from_slice(payload);

@@ -3,7 +3,7 @@
 use graven_net::server::{ErrorCode, Failure};
 use graven_net::tls::Access;
 use graven_node::handle::Admitted;
-use graven_node::set_records::Selection;
+use graven_node::render::sets::Selection;
 use graven_protocol::stream_sets::StreamSet;
 use graven_protocol::streams::StreamInfo;
 

@@ -2,7 +2,7 @@
 
 use graven_net::server::{ErrorCode, Failure};
 use graven_node::handle::Admitted;
-use graven_node::render_topics::{JsonWhole, json_group, json_topic};
+use graven_node::render::topics::{JsonWhole, json_group, json_topic};
 use graven_protocol::topic_info::{DescribeGroups, DescribePartitions, ListTopics};
 use hyper::Response;
 use hyper::http::request::Parts;

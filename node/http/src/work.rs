@@ -7,8 +7,8 @@ use graven_net::text_file::without_mark;
 use graven_node::config::parse_duration;
 use graven_node::handle::Admitted;
 use graven_node::range::{From, parse_from};
+use graven_node::render::topic_work::{add_partition, json_info, json_listed, json_offsets};
 use graven_node::render::{json_listed_cursor, json_task};
-use graven_node::render_topic_work::{add_partition, json_info, json_listed, json_offsets};
 use graven_protocol::streams::StreamStart;
 use graven_protocol::topic_work::{DescribeTopicCursor, ManageTopicCursor, TakenFromTopic, TopicManagement};
 use graven_protocol::work::{

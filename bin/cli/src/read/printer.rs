@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use graven_net::client::Records;
+use graven_node::render::sets::{Place, Selection};
 use graven_node::render::{self, Preview};
-use graven_node::set_records::{Place, Selection};
 
 use super::topic_cursors::TopicCursors;
 use super::{Format, Read};
