@@ -55,7 +55,9 @@ def check_tools(test):
         f"--topic {topic} --alter --add-config retention.bytes=5000000 --delete-config retention.ms",
     )
     settings = tool("kafka.admin.ConfigCommand", f"--topic {topic} --describe")
-    equal(re.findall(r"^ +(retention\S+)", settings, re.MULTILINE), ["retention.bytes=5000000"], "the retention")
+    # A size of its own exempts the topic from the log's retention by age.
+    expected = ["retention.bytes=5000000", "retention.ms=-1"]
+    equal(re.findall(r"^ +(retention\S+)", settings, re.MULTILINE), expected, "the retention")
     tool("TopicCommand", f"--alter --topic {topic} --partitions 3")
     shows(
         tool("TopicCommand", f"--describe --topic {topic}"),
