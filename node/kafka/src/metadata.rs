@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use graven_net::tls::Access;
 use graven_protocol::topics::Settings;
-use graven_replica::staged::STAGED_LEVEL;
+use graven_protocol::transactions::TRANSACTIONS_LEVEL;
 use graven_replica::streams::table::Stream;
 
 use super::brokers::Cluster;
@@ -145,7 +145,7 @@ pub(crate) async fn find_coordinator(session: &Session, from: &mut Reader<'_>, t
         let leader = session.port.brokers.cluster(&session.port.node).await.leader;
         leader.ok_or_else(|| Code::CoordinatorNotAvailable.because("no node with a Kafka port leads"))
     } else if kind == TRANSACTION {
-        Err(Code::UnsupportedVersion.because(format!("transactions need feature level {STAGED_LEVEL}")))
+        Err(Code::UnsupportedVersion.because(format!("transactions need feature level {TRANSACTIONS_LEVEL}")))
     } else {
         Err(Code::UnsupportedVersion.because("graven coordinates only consumer groups and transactions"))
     };

@@ -4,9 +4,10 @@
 use std::io;
 
 use graven_net::tls::Access;
+use graven_protocol::transactions::TRANSACTIONS_LEVEL;
 use graven_replica::groups::commands::is_group_name;
 use graven_replica::staged::table::Listed;
-use graven_replica::staged::{Action, ID_BYTES_MAX, ProducerEpoch, STAGED_LEVEL};
+use graven_replica::staged::{Action, ID_BYTES_MAX, ProducerEpoch};
 
 use super::apis::Api;
 use super::commits;
@@ -19,7 +20,7 @@ use super::wire::{Decoded, Reader, Writer};
 
 /// Whether all nodes understand transactions. Until then, clients are told that there are none.
 pub(crate) fn are_enabled(session: &Session) -> bool {
-    session.port.node.members().borrow().feature_level >= STAGED_LEVEL
+    session.port.node.members().borrow().feature_level >= TRANSACTIONS_LEVEL
 }
 
 /// Reads a producer id and an epoch. Negative ones match no producer.

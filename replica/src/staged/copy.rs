@@ -8,12 +8,13 @@
 use bytes::Bytes;
 use graven_frame::{Body, Group};
 use graven_protocol::streams::StreamHeadRef;
+use graven_protocol::transactions::TRANSACTIONS_LEVEL;
 use graven_wal::{LogReader, ReadError};
 
 use super::entry::{Change, Changes, Staged};
 use super::judge::{lane, row_to_end};
 use super::row::{Open, Row, State};
-use super::{Claim, ProducerEpoch, Refusal, STAGED_LEVEL};
+use super::{Claim, ProducerEpoch, Refusal};
 use crate::commands::queue::Leader;
 use crate::effect::{Now, Rejection, RequestId};
 use crate::groups::commands::commit_unchecked;
@@ -234,7 +235,7 @@ impl Replica {
     /// Submits a part of a commit. The first part needs the `client` that commits; without one, the
     /// transaction must be decided. Answered when the part is committed.
     pub fn copy(&mut self, now: Now, request: RequestId, client: Option<(Claim, ProducerEpoch)>, part: Part) {
-        if let Some(rejection) = self.ctx.not_serving().or_else(|| self.ctx.below_level(STAGED_LEVEL)) {
+        if let Some(rejection) = self.ctx.not_serving().or_else(|| self.ctx.below_level(TRANSACTIONS_LEVEL)) {
             return self.ctx.answer(request, Err(rejection));
         }
         let by = client.as_ref().map_or_else(|| Submitter::from(""), |(claim, _)| claim.by.clone());

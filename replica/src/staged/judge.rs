@@ -7,11 +7,12 @@ use std::collections::BTreeMap;
 
 use graven_frame::{Body, Frame, Group, HEADER_BYTES, HeaderSpec, Kind};
 use graven_protocol::ErrorCode;
+use graven_protocol::transactions::TRANSACTIONS_LEVEL;
 
 use super::entry::{Change, Changes, Staged};
 use super::row::{Creator, EXHAUSTED_EPOCH, Open, Row, STREAM_BYTES, State, offsets_cost};
 use super::table::{OPEN_BYTES_MAX, TransactionalIds};
-use super::{Action, Claim, ID_BYTES_MAX, ProducerEpoch, Refusal, STAGE_BYTES_MAX, STAGED_LEVEL, StagedBatches};
+use super::{Action, Claim, ID_BYTES_MAX, ProducerEpoch, Refusal, STAGE_BYTES_MAX, StagedBatches};
 use crate::append::proposals::Proposal;
 use crate::context::Context;
 use crate::effect::{Answer, Now, Rejection, RequestId};
@@ -69,7 +70,7 @@ impl Replica {
     pub fn stage(&mut self, now: Now, request: RequestId, claim: Claim, action: Action) {
         let members = if let Action::Offsets { group, .. } = &action { members_crc(&self.tables, group) } else { 0 };
         let queued = Queued { claim, action, members };
-        let invalid = self.ctx.below_level(STAGED_LEVEL).or_else(|| validate(&queued).err());
+        let invalid = self.ctx.below_level(TRANSACTIONS_LEVEL).or_else(|| validate(&queued).err());
         match (self.ctx.refusal(), invalid) {
             (Some(Rejection::DiskFull), None) => self.stage_without_room(now, request, queued),
             (Some(rejection), _) | (None, Some(rejection)) => self.ctx.answer(request, Err(rejection)),

@@ -32,9 +32,6 @@ use crate::effect::Rejection;
 use crate::groups::table::Committed;
 use crate::shares::Submitter;
 
-/// The lowest feature level at which all nodes understand `Staged` entries and the table of
-/// transactional ids.
-pub const STAGED_LEVEL: u32 = 11;
 /// Maximum length of a transactional id.
 pub const ID_BYTES_MAX: usize = 1024;
 /// Maximum size of the batches in one [`Action::Stage`], with 8 bytes more for each. The rest of an

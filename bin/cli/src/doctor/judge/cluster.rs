@@ -49,8 +49,7 @@ pub(super) fn judge(cluster: &ClusterFacts, now_ms: u64, found: &mut Found) {
         }
     }
     if let Some((what, _)) = open_transactions(&cluster.status).filter(|(_, age_ms)| *age_ms >= LONG_TRANSACTION_MS) {
-        let advice =
-            "check their producers; `kafka-transactions.sh list` names them, and each ends at its timeout";
+        let advice = "check their producers; `kafka-transactions.sh list` names them, and each ends at its timeout";
         found.add(Level::Warning, "long_transaction", None, what, advice);
     }
     if let Some(front) = &cluster.front {
