@@ -4,6 +4,7 @@
 //! as if it were in force. Sizes are integers or strings such as `"64M"` (K, M, G = 1024). Relative
 //! paths are relative to the file, so that a node's directory can be copied to its host as a whole.
 
+mod archive;
 mod http;
 mod kafka;
 mod load;
@@ -18,6 +19,8 @@ pub use graven_replica::Retention;
 use serde::Deserialize;
 use serde::de::{self, Deserializer, Visitor};
 
+pub use self::archive::ArchiveSection;
+use self::archive::RawArchive;
 pub use self::http::HttpSection;
 use self::http::RawHttp;
 pub use self::kafka::KafkaSection;
@@ -40,6 +43,7 @@ pub struct NodeConfig {
     pub wal: WalSection,
     pub limits: Limits,
     pub retention: Retention,
+    pub archive: ArchiveSection,
     pub snapshot: SnapshotSection,
     pub log: LogSection,
     /// The settings of the HTTP port, from `listen.http` and `[http]`.
@@ -262,6 +266,7 @@ impl NodeConfig {
                 transaction_timeout: raw.limits.transaction_timeout.0,
             },
             retention: raw.retention.checked().map_err(|why| fail("retention.share", why))?,
+            archive: raw.archive.checked().map_err(|(key, why)| fail(key, why))?,
             snapshot: SnapshotSection {
                 bytes: raw.snapshot.bytes.0,
                 entries: raw.snapshot.entries,
@@ -432,6 +437,8 @@ struct RawConfig {
     limits: RawLimits,
     #[serde(default)]
     retention: RawRetention,
+    #[serde(default)]
+    archive: RawArchive,
     #[serde(default)]
     snapshot: RawSnapshot,
     #[serde(default)]

@@ -25,6 +25,7 @@ use super::ask;
 pub use super::budget::{Budget, Charge};
 pub use super::certificate::is_refusal;
 use super::context::NodeContext;
+pub use super::context::archive_state::ArchiveSummary;
 pub use super::context::peer_status::Peers;
 pub use super::context::stream_followers::Following;
 pub use super::errors::StartError;
@@ -153,13 +154,8 @@ impl NodeHandle {
 
     /// The size of the log and the archive.
     pub fn files(&self) -> Files {
-        let (log, archive) = (self.context.reader.stats(), &self.context.archive);
-        Files {
-            segments: log.segments,
-            log_bytes: log.bytes,
-            archive_bytes: archive.bytes(),
-            archive_missing: archive.missing_files(),
-        }
+        let log = self.context.reader.stats();
+        Files { segments: log.segments, log_bytes: log.bytes, archive: self.context.archive.summary() }
     }
 
     /// The size and free space of the data directory's file system. Blocks if the disk hangs.
@@ -255,12 +251,10 @@ impl NodeHandle {
 type Kept = (u64, StreamRetention);
 
 /// The result of [`NodeHandle::files`].
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct Files {
     pub segments: u64,
     pub log_bytes: u64,
-    pub archive_bytes: u64,
-    /// Number of archive files that are missing or damaged on this node.
-    pub archive_missing: u64,
+    pub archive: ArchiveSummary,
 }

@@ -7,6 +7,7 @@ use graven_frame::{Frame, Group};
 use graven_protocol::receipts::{Finding, Receipt};
 use graven_protocol::streams::StreamHead;
 use graven_protocol::topics::split_partition;
+use graven_replica::archive::file::FEATURE_COMPACTED;
 use graven_replica::audit::table::Audit;
 use graven_replica::streams::table::{Streams, stream_of};
 use ring::digest::{SHA256, digest};
@@ -16,7 +17,8 @@ pub struct LogCopy<'a> {
     /// Index, term and timestamp of the last entry.
     pub last: (u64, u64, u64),
     pub first_offset: u64,
-    /// The archive's front, before which the copy lacks the records that streams have trimmed.
+    /// The archive's front, before which the copy lacks the records that streams have trimmed or
+    /// compacted.
     pub archived: u64,
     pub streams: &'a Streams,
     pub audit: &'a Audit,
@@ -70,6 +72,13 @@ impl Statement {
             ..Receipt::default()
         };
         Some(Statement { receipt, stream_id: stream.map(|(id, _)| id) })
+    }
+
+    /// What `frame` says about the records of a receipt; see [`LogCopy::compare`]. `None` if
+    /// compaction has removed some of them.
+    pub fn about(frame: &Frame, log_offset: u64, count: u64) -> Option<Option<Statement>> {
+        let is_partial = frame.header().optional_features & FEATURE_COMPACTED > 0;
+        Some(Statement::of(frame, log_offset, count)).filter(|statement| statement.is_some() || !is_partial)
     }
 
     /// How this differs from `claimed`, if it does.

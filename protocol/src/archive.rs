@@ -1,9 +1,29 @@
-//! Reading the files of a node's archive, for backups and for other nodes.
+//! The archive: reading its files, archiving on demand, and compaction.
 
 use serde::{Deserialize, Serialize};
 
 use super::operation::{Operation, Semantics};
+use super::stream_retention::{Keep, StreamRetention};
+use super::topics::{CreateTopic, Settings};
 use crate::access::Role;
+
+/// The lowest feature level at which the archive's files are compressed, live records are archived
+/// regularly, and streams are compacted.
+pub const PACKED_LEVEL: u32 = 11;
+/// The setting of a topic that asks for compaction.
+pub const CLEANUP_POLICY: &str = "cleanup.policy";
+
+/// Whether a topic's [`CLEANUP_POLICY`] includes `compact`.
+#[must_use]
+pub fn asks_for_compaction(settings: &Settings) -> bool {
+    settings.get(CLEANUP_POLICY).is_some_and(|policy| policy.split(',').any(|item| item.trim() == "compact"))
+}
+
+/// The [`CLEANUP_POLICY`] of a compacted topic with this retention.
+#[must_use]
+pub fn cleanup_policy(retention: StreamRetention) -> &'static str {
+    if retention == (StreamRetention { keep: Keep::Forever, keep_bytes: None }) { "compact" } else { "compact,delete" }
+}
 
 /// A range of at most 1 MiB in an archive file. The reply has the bytes as the node's disk has
 /// them, or `None`. The caller verifies them by the checksums in the log.
@@ -24,4 +44,94 @@ impl Operation for ArchiveRange {
     const ROLE: Role = Role::Admin;
     const SEMANTICS: Semantics = Semantics::Read;
     type Reply = Option<Vec<u8>>;
+}
+
+/// Asks the leader to archive and compact all records before a goal; `None` sets a new goal. The
+/// leader answers within a second, and gives up soon unless the caller asks again.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ArchiveNow(pub Option<ArchiveGoal>);
+
+/// What one `graven archive now` waits for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ArchiveGoal {
+    /// The end of the log when the command began.
+    pub until: u64,
+    /// The leader's clock then, in milliseconds since 1970.
+    pub since_ms: u64,
+}
+
+/// The reply to [`ArchiveNow`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the fields are named after their content")]
+pub struct ArchiveProgress {
+    pub goal: ArchiveGoal,
+    pub is_done: bool,
+    /// The offset before which all records are archived or trimmed.
+    pub front: u64,
+    /// Number of the step that wrote the newest file.
+    pub step: u64,
+    /// A counter that grows while the leader works on the archive.
+    pub work: u64,
+    /// The size of the archive's files, and that of their records without compression.
+    pub bytes: u64,
+    pub raw_bytes: u64,
+    /// What keeps the leader from going on, as a noun phrase.
+    pub waits_for: Option<String>,
+}
+
+impl Operation for ArchiveNow {
+    const NAME: &'static str = "archive.now";
+    const ROLE: Role = Role::Admin;
+    const SEMANTICS: Semantics = Semantics::Idempotent;
+    type Reply = ArchiveProgress;
+}
+
+/// [`CreateTopic`] for a compacted topic. Unlike a setting, it is refused if the cluster cannot
+/// compact.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CreateCompacted(pub CreateTopic);
+
+impl Operation for CreateCompacted {
+    const NAME: &'static str = "compaction.create";
+    const ROLE: Role = Role::Append;
+    const SEMANTICS: Semantics = Semantics::Idempotent;
+    type Reply = (u64, bool);
+}
+
+/// Turns the compaction of a topic on or off. Not retried, because that could undo a later change.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the fields are named after their content")]
+pub struct SetCompacted {
+    pub name: String,
+    pub is_on: bool,
+}
+
+impl Operation for SetCompacted {
+    const NAME: &'static str = "compaction.set";
+    const ROLE: Role = Role::Append;
+    const SEMANTICS: Semantics = Semantics::AtMostOnce;
+    type Reply = ();
+}
+
+/// Asks whether the stream with this name is compacted; `None` if there is none. Linearizable.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct IsCompacted(pub String);
+
+impl Operation for IsCompacted {
+    const NAME: &'static str = "compaction.describe";
+    const ROLE: Role = Role::Read;
+    const SEMANTICS: Semantics = Semantics::Read;
+    type Reply = Option<bool>;
+}
+
+/// Asks for the topics whose settings say `compact`, but which are older than compaction. The reply
+/// has their number, and the names of the first few.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListUncompacted;
+
+impl Operation for ListUncompacted {
+    const NAME: &'static str = "compaction.missing";
+    const ROLE: Role = Role::Read;
+    const SEMANTICS: Semantics = Semantics::Read;
+    type Reply = (u64, Vec<String>);
 }

@@ -81,7 +81,8 @@ pub const OLDEST_VERSION: u16 = 1;
 /// | 9 | outages and isolation in queues; positions with stream ids; fair audit events |
 /// | | metadata above 64 KiB |
 /// | 10 | [transactions] |
-pub const FEATURE_LEVEL: u32 = 10;
+/// | 11 | a compressed [archive], compaction |
+pub const FEATURE_LEVEL: u32 = 11;
 /// Maximum size of a control message. Most have a few hundred bytes; a report on a cluster of seven
 /// has less than 4 KiB.
 pub const MAX_MESSAGE_BYTES: usize = 64 << 10;

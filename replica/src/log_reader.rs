@@ -114,11 +114,14 @@ impl ReadCursor {
         &frames[frames.partition_point(|frame| frame.next_offset() <= self.next)..]
     }
 
-    /// Moves the cursor past the archived frames up to the next gap, and returns them.
-    fn take_archived(&mut self) -> Vec<Frame> {
-        let mut found = Vec::new();
-        while let Some(frame) = self.archived_ahead().first().filter(|it| it.header().base_offset <= self.next).cloned()
+    /// Moves the cursor past about `max_bytes` of archived frames, up to a gap. Returns them.
+    fn take_archived(&mut self, max_bytes: usize) -> Vec<Frame> {
+        let (mut found, mut bytes) = (Vec::new(), 0);
+        while bytes <= max_bytes
+            && let Some(frame) =
+                self.archived_ahead().first().filter(|it| it.header().base_offset <= self.next).cloned()
         {
+            bytes += frame.encoded_len();
             self.next = frame.next_offset();
             found.push(frame);
         }
@@ -126,7 +129,7 @@ impl ReadCursor {
         found
     }
 
-    /// Frees the frames that were passed, because they keep their file open.
+    /// Frees the frames that were passed, because they take memory or keep their file open.
     fn forget_archived(&mut self) {
         if (1..=self.next).contains(&self.archived.end) {
             self.archived = Archived::default();
@@ -145,7 +148,7 @@ impl ReadCursor {
         view: &View,
         max_bytes: usize,
     ) -> Result<Vec<Frame>, RecordReadError> {
-        let (reader, mut found) = (records.log(), self.take_archived());
+        let (reader, mut found) = (records.log(), self.take_archived(max_bytes));
         while found.is_empty() && self.next < view.next_offset && !self.is_at_gap() {
             let from = match self.entry {
                 Some(index) => index,
@@ -154,7 +157,7 @@ impl ReadCursor {
                     Ok(None) => return Ok(found),
                     Err(ReadError::Trimmed { .. }) => {
                         self.archived = records.archived(self.next, max_bytes)?;
-                        return Ok(self.take_archived());
+                        return Ok(self.take_archived(max_bytes));
                     }
                     Err(cause) => return Err(cause.into()),
                 },
@@ -193,7 +196,7 @@ impl ReadCursor {
                 return found;
             }
         }
-        self.take_archived()
+        self.take_archived(max_bytes)
     }
 
     /// Moves the cursor past these frames; returns those that contain records.

@@ -182,6 +182,8 @@ def check_connect(test):
             offsets = follow(test, f"{name}-offset", "%s")
             test.wait("a stored offset after the snapshot", lambda: any("lsn_proc" in line for line in offsets.lines))
             worker.kill()
+            if test.cluster:
+                test.cluster.graven("archive", "now")
             worker = test.spawn("worker", command)
         sql(f"update items set version = 1 where id >= {ids[0]}; delete from items where id >= {ids[0]} and id % 2 = 0")
         expected |= {(operation, id) for id in ids for operation in ("cu" if id % 2 else "cud")}
@@ -228,6 +230,8 @@ def check_streams(test):
             test.maybe_kill_leader()
         elif fault == "application":
             application.kill()
+            if test.cluster:
+                test.cluster.graven("archive", "now")
             application = start("empty-state")
         test.wait(lambda: f"{(expected - latest()).total()} more counted words", lambda: latest() >= expected)
         if fault == "none":

@@ -283,7 +283,7 @@ def topic_settings(p: Probe) -> None:
     for pair in ("retention.hours=24", "retention.ms=-2", "segment.ms=soon", "message.timestamp.type=Log"):
         p.expect([create(new, pair), create(new, pair, validate=1), alter(*pair.split("="))], [40] * 3, pair)
     p.expect(create(p.topic, "retention.hours=24"), 36, "an existing topic with an unknown setting")
-    for pair in ("max.message.bytes=2000000", "min.insync.replicas=3", "max.compaction.lag.ms=1000"):
+    for pair in ("max.message.bytes=2000000", "min.insync.replicas=3"):
         p.differs("promise that is not kept", create(new, pair, validate=1))
     usual = ("max.message.bytes=1048588", "min.insync.replicas=2", "segment.bytes=52428800", "compression.type=gzip")
     p.expect(create(new, *usual, "message.timestamp.type=LogAppendTime"), 0, "usual settings")

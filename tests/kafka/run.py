@@ -15,6 +15,7 @@ from pathlib import Path
 
 sys.dont_write_bytecode = True
 
+import compaction
 import delivery
 import exactly_once
 import examples
@@ -46,6 +47,7 @@ CHECKS = {
     "transactions": (transactions.check_transactions,),
     "tls": (records.check_tls, fetch.kcat),
     **{client: (partial(delivery.check_client, client=client), adapter) for client, adapter in ADAPTERS.items()},
+    **{f"gaps-{name}": (partial(compaction.check_gaps, client=name), adapter) for name, adapter in ADAPTERS.items()},
     **{
         f"cutoff-{client}": (partial(delivery.check_cutoff, client=client), adapter)
         for client, adapter in ADAPTERS.items()
@@ -77,7 +79,7 @@ CHECKS = {
 }
 QUICK = (
     "kafkajs kafka-python confluent-kafka kcat protocol pipeline units records backlog reset groups tls shop mirror"
-    " transactions"
+    " transactions gaps-kcat"
 ).split()
 
 

@@ -309,7 +309,7 @@ def unbatch(data):
         whole = batches.take(size)
         equal((whole[4], whole[5:9]), (2, crc32c(whole[9:])), "magic and CRC of a batch")
         attributes, last, first_time, max_time, *_, count = BATCH_HEADER.unpack_from(whole, 9)
-        require(count == last + 1 > 0, f"a batch of {count} records has the last offset delta {last}")
+        require(0 < count <= last + 1, f"a batch of {count} records has the last offset delta {last}")
         body = whole[9 + BATCH_HEADER.size :]
         body = Reader(gzip.decompress(body) if attributes & 7 == 1 else body)
         for _ in range(count):

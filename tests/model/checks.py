@@ -4,7 +4,7 @@ import base64
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from model import ADMIN, Caller, Stream, headers_of, serial_of
+from model import ADMIN, COMPACTED, Caller, Stream, headers_of, serial_of
 from ports import Port, Reply, wire
 from rules import Rule, equal, patiently, require
 from world import World, audit, request
@@ -145,6 +145,7 @@ def read_log(world: World) -> None:
     """The whole log has all live records in the order of their requests, and none that was refused."""
     model = world.model
     lines = [line for line in world.get("/v1/log?preview=16").lines() if "trimmed" not in line]
+    lines = [line for line in lines if line.get("stream") != COMPACTED]
     records = [seen_in(line) for line in lines if not line.get("stream", "").endswith("/failed")]
     serials = {serial_of(record.payload): record.offset for record in records}
     require(len(serials) == len(records), Rule.ONCE, "the log has a record twice")

@@ -56,6 +56,8 @@ CALLERS = (ADMIN, SHOP, MAIL, VIEWER)
 # There are few names, so that they are reused and features meet. Cursors and groups share theirs.
 TOPICS = ("orders", "letters", "prices", "shop/copy")
 CURSORS = ("billing", "audit")
+# The compacted stream, which the requests for the other topics leave alone.
+COMPACTED = "states"
 
 
 @dataclass(frozen=True)
@@ -76,6 +78,15 @@ class Record:
     def stored_bytes(self) -> int:
         """Upper bound of the size that counts for `--keep-bytes`."""
         return self.size + 16 + sum(KAFKA_META_BYTES + len(value) for _, value in headers_of(self.key))
+
+
+@dataclass(frozen=True)
+class Keyed:
+    """A record of the compacted stream. Its value is its serial number."""
+
+    serial: int
+    key: str | None
+    is_tombstone: bool
 
 
 def serial_of(payload: bytes) -> int:
@@ -190,6 +201,8 @@ class Model:
     # Serial numbers: a trim of the log has removed all earlier records, or the log's retention may have.
     log_trimmed: int = 0
     log_removable: int = 0
+    # The records of the compacted stream, once that exists.
+    compacted: list[Keyed] | None = None
     # Upper bound of the failed attempts, by stream, cursor and serial number.
     failures: Counter[tuple[str, str, int]] = field(default_factory=Counter)
 

@@ -8,8 +8,10 @@ use std::sync::Arc;
 
 use graven_frame::{Frame, Kind};
 use graven_replica::archive::file::{is_intact, read_range};
-use graven_replica::archive::table::{ArchiveCommand, ArchiveFile, FileId, FileList};
-use graven_replica::archive::{ArchiveKeeper, ArchiveReport, ArchiveTask, Peers, RecordReadError, RecordReader};
+use graven_replica::archive::table::{ArchiveCommand, FileId, FileList};
+use graven_replica::archive::{
+    ArchiveKeeper, ArchiveReport, ArchiveTask, Demand, Peers, RecordReadError, RecordReader, Timing,
+};
 use graven_replica::log_reader::{ReadCursor, Step};
 use graven_replica::membership::Members;
 use graven_snapshot::body::Pace;
@@ -18,9 +20,13 @@ use graven_wal::sim::SimDisk;
 use crate::check::{Checked, violated};
 use crate::cluster::{Cluster, Event};
 use crate::node::Node;
+use crate::streams::StreamRequest;
+use crate::workload::Request;
 
 /// What the keeper takes for the size of a segment. Small, so that a short run has many steps.
 const STEP_BYTES: u64 = 8 << 10;
+/// Until this time, every other process writes files of format 1, as before an upgrade.
+const UPGRADE_US: u64 = 2_000_000;
 
 /// The archive thread of a process.
 #[derive(Debug)]
@@ -30,12 +36,14 @@ pub(crate) struct ArchiveThread {
     report: Option<ArchiveReport>,
     /// The list whose files were all verified in a round after the faults had ended.
     verified: Option<Arc<FileList>>,
+    /// Drawn for the first task.
+    timing: Option<Timing>,
 }
 
 impl ArchiveThread {
     pub(crate) fn new(disk: SimDisk, records: RecordReader) -> ArchiveThread {
         let keeper = ArchiveKeeper::new(disk, records, STEP_BYTES);
-        ArchiveThread { keeper, task: None, report: None, verified: None }
+        ArchiveThread { keeper, task: None, report: None, verified: None, timing: None }
     }
 }
 
@@ -62,15 +70,37 @@ impl Cluster {
             self.after(0, if self.healed_at.is_some() { 60_000 } else { 12_000 }, Event::Archive { node, life });
         }
         let until = self.checkers.committed_records().saturating_sub(self.rng.below(8));
+        let (drawn, now_us, is_demanded) = (self.some_timing(), self.now_us, self.rng.chance(60));
+        let is_healed = self.healed_at.is_some();
         let Some(process) = self.node_mut(node).alive(life) else { return Ok(()) };
         if let Some(report) = process.archive.report.take() {
             return self.input_of(node, life, |replica, now| replica.archive_kept(now, report));
         }
         match process.archive.task.take() {
             Some(task) => self.archive_round(node, &task),
-            None => process.archive.task = Some(process.replica.archive_task(Some(until))),
+            None => {
+                let (timing, time_ms) =
+                    (process.archive.timing.get_or_insert(drawn), process.clock.now(now_us).wall_ms);
+                (timing.time_ms, timing.keeps_format_1) = (time_ms, timing.keeps_format_1 && now_us < UPGRADE_US);
+                if is_demanded && !is_healed {
+                    timing.demand = Some(Demand { until: process.replica.view().next_offset, since_ms: time_ms });
+                }
+                let mut task = process.replica.archive_task(Some(until));
+                task.timing = *timing;
+                process.archive.task = Some(task);
+            }
         }
         Ok(())
+    }
+
+    fn some_timing(&mut self) -> Timing {
+        Timing {
+            after_ms: *self.rng.pick(&[None, Some(200), Some(1 << 40)]),
+            log_bytes: 48 << 10,
+            keys_max: *self.rng.pick(&[2, 1000]),
+            keeps_format_1: self.rng.chance(500),
+            ..Timing::default()
+        }
     }
 
     fn archive_round(&mut self, node: u64, task: &ArchiveTask) {
@@ -101,6 +131,11 @@ impl Cluster {
         let (step, changes) = (round.report.step.clone(), disk.changes() - changes);
         thread.report = Some(round.report);
         self.stats.archive_repairs += round.damaged.len() as u64;
+        let packed = step.as_ref().filter(|step| step.replaces.is_empty()).and_then(|step| step.packed.as_ref());
+        self.stats.compactions += u64::from(packed.is_some_and(|packed| packed.omits_before > 0));
+        if !round.trims.is_empty() {
+            self.ask(node, Request::Stream(StreamRequest::Planned(round.trims)));
+        }
         if changes > 0 || step.is_some() {
             let (step, missing) = (step.map(|step| (step.serial, step.replaces)), round.missing);
             self.trace.line(self.now_us, format_args!("n{node} keeps the archive: lacks {missing}, plans {step:?}"));
@@ -117,7 +152,7 @@ impl Cluster {
             return;
         };
         let file = &list.files[self.rng.below(list.files.len() as u64) as usize];
-        let chunk = ArchiveFile::chunks(file.bytes).nth(node as usize - 1);
+        let chunk = file.parts().nth(node as usize - 1);
         let name = file.id.name();
         let has_it = |id: u64| self.node(id).disk.bytes_of(&name).is_some();
         let is_everywhere = self.members().is_some_and(|members| members.present().all(|member| has_it(member.id)));
@@ -128,22 +163,24 @@ impl Cluster {
         }
     }
 
-    /// Checks that a majority of the voters durably has the file of a step, if the committed entry
+    /// Checks that a majority of the voters durably has the files of a step, if the committed entry
     /// at position `at` completes one.
     pub(crate) fn check_completion(&mut self, at: usize) -> Checked {
         let log = self.checkers.log();
         let Some(ArchiveCommand::Complete(serial)) = ArchiveCommand::of(&log[at]) else { return Ok(()) };
-        let Some(file) = self.checkers.archived_file(serial) else { return Ok(()) };
         let members = log[..at].iter().rfind(|frame| frame.header().kind == Kind::Membership);
         let Some(members) = members.and_then(|frame| Members::decode(&frame.body().concat()).ok()) else {
             return Ok(());
         };
-        let durable = |id: u64| self.node(id).disk.crash_keeping(|_| false).bytes_of(&file.name());
-        let voters = members.membership().voters;
-        let holders = voters.iter().filter(|voter| durable(voter.0).is_some_and(|it| it.starts_with(b"GRVN"))).count();
+        let (files, voters) = (self.checkers.archived_files(serial), members.membership().voters);
+        let has_all = |id: u64| {
+            let disk = self.node(id).disk.crash_keeping(|_| false);
+            files.iter().all(|file| disk.bytes_of(&file.name()).is_some_and(|bytes| bytes.starts_with(b"GRVN")))
+        };
+        let holders = voters.iter().filter(|voter| has_all(voter.0)).count();
         self.stats.archived += 1;
         if 2 * holders <= voters.len() {
-            return violated("P1", format!("{} is in force, and {holders} of {voters:?} have it", file.name()));
+            return violated("P1", format!("{files:?} are in force, and {holders} of {voters:?} have them"));
         }
         Ok(())
     }
@@ -152,7 +189,9 @@ impl Cluster {
     pub(crate) fn may_lack_records(&self, node: u64, error: &RecordReadError) -> bool {
         let Some(process) = self.node(node).process.as_ref() else { return false };
         let is_catching_up = process.reader.base().next_offset > process.replica.view().first_offset;
-        matches!(error, RecordReadError::Missing { .. }) && is_catching_up && !self.is_reading_back
+        // Compacted streams are read from the archive even if the segments still have them.
+        let has_compacted = process.replica.streams().list("", "").any(|stream| stream.may_have_gaps());
+        matches!(error, RecordReadError::Missing { .. }) && (is_catching_up || has_compacted) && !self.is_reading_back
     }
 
     /// The members whose archive is not verified since the faults have ended.

@@ -336,8 +336,8 @@ impl Profile {
         ],
         ..Profile::TRIMS
     };
-    /// Streams leave dead records among live ones, which the nodes archive, while power fails,
-    /// disks fill up, archive files rot and members are replaced.
+    /// Streams leave dead records among live ones, which the nodes archive and compact, while power
+    /// fails, disks fill up, archive files rot and members are replaced.
     pub const ARCHIVE: Profile = Profile {
         name: "archive",
         archive: true,
@@ -349,7 +349,13 @@ impl Profile {
         partition_us: 1_500_000,
         disk_fault_us: 1_500_000,
         pace: 12,
-        promises: &[Counter::RELEASES, Counter::INSTALLS, Counter::ARCHIVED, Counter::ARCHIVE_REPAIRS],
+        promises: &[
+            Counter::RELEASES,
+            Counter::INSTALLS,
+            Counter::ARCHIVED,
+            Counter::ARCHIVE_REPAIRS,
+            Counter::COMPACTIONS,
+        ],
         ..Profile::TRIMS
     };
     /// A bank makes transfers with transactions, under the faults of `archive`.

@@ -130,6 +130,9 @@ pub struct Stats {
     /// Damaged archive files that were noticed.
     #[serde(skip)]
     pub archive_repairs: u64,
+    /// Steps that removed records from the compacted lane.
+    #[serde(skip)]
+    pub compactions: u64,
 }
 
 /// A counter that a profile must increase.
@@ -162,7 +165,8 @@ counters! {
     RETRIES retries, CHECKPOINTS checkpoints, RELEASES releases, INSTALLS installs, STARTED_OVER started_over,
     SNAPSHOTS snapshots, SPREAD spread, STATES states, CURSORS cursors, KEYS keys, HOLDS holds, STREAM_APPENDS stream_appends, TRIMS_BY_AGE trims_by_age,
     ROTS rots, MENDED mended, CUT_ENDS cut_ends, SCRUBBED scrubbed, SCRUB_MENDED scrub_mended, ARCHIVED archived,
-    ARCHIVE_REPAIRS archive_repairs, BANK_TRANSFERS bank_transfers, STAGED_TRANSFERS staged_transfers,
+    ARCHIVE_REPAIRS archive_repairs, COMPACTIONS compactions,
+    BANK_TRANSFERS bank_transfers, STAGED_TRANSFERS staged_transfers,
 }
 
 impl std::fmt::Debug for Counter {

@@ -43,6 +43,9 @@ impl Cluster {
         for Joined { stream, floor, .. } in &members {
             let records = (0..stream.info.next_offset).zip(self.checkers.streams.records(stream.info.id));
             for (number, (at, payload)) in records.filter(|(number, (at, _))| number >= floor && *at >= from) {
+                if self.checkers.streams.may_lack(stream.info.id, number) && got.iter().all(|(own, _)| *own != at) {
+                    continue;
+                }
                 if number >= stream.first_offset() {
                     wanted.push((at, payload.clone()));
                 } else if !told.contains(&stream.info.name) {

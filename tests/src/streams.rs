@@ -5,7 +5,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use graven_frame::{Group, GroupBuilder, GroupHeaderSpec};
+use graven_frame::{Frame, Group, GroupBuilder, GroupHeaderSpec};
+use graven_protocol::archive::CLEANUP_POLICY;
 use graven_protocol::record_fields::RecordFields;
 use graven_protocol::record_time::Clock;
 use graven_protocol::stream_retention::{Keep, StreamChanges, StreamRetention};
@@ -14,7 +15,7 @@ use graven_protocol::topics::Settings;
 use graven_replica::append::idempotency_keys::KEY_BIT;
 use graven_replica::archive::RecordReadError;
 use graven_replica::streams::directory::Entries;
-use graven_replica::streams::reader::StreamCursor;
+use graven_replica::streams::reader::{StreamCursor, StreamStep};
 use graven_replica::streams::table::{NewStream, Stream, StreamCommand, StreamRefusal};
 use graven_replica::streams::time_search::{TimeQuery, TimeSearch};
 use graven_replica::streams::trim::{DueStreams, PlannedTrims};
@@ -53,7 +54,10 @@ impl Cluster {
             let source = self.some_source(node);
             let retention = if self.rng.chance(400) { self.some_retention() } else { StreamRetention::default() };
             let new = NewStream { name: name.to_owned(), source, retention, ..NewStream::default() };
-            let create = if source.is_none() && self.rng.chance(150) {
+            let create = if self.profile.archive && name == "d" && self.rng.chance(600) {
+                let new = NewStream { source: None, ..new };
+                StreamRequest::Topic(TopicCommand::Create(new, 1, self.compaction_settings()))
+            } else if source.is_none() && self.rng.chance(150) {
                 StreamRequest::Topic(TopicCommand::Create(new, 2, Settings::new()))
             } else {
                 StreamRequest::Change(StreamCommand::Create(new))
@@ -62,9 +66,12 @@ impl Cluster {
             return Ok(());
         };
         let id = stream.info.id;
+        // Compacted streams live longer, so that they see several passes.
+        let dice = if stream.is_compacted() && self.rng.chance(600) { dice.max(200) } else { dice };
         let request = match dice {
             0..35 => StreamRequest::Change(StreamCommand::Close { id, producer: None }),
             35..80 => StreamRequest::Change(StreamCommand::Drop(id)),
+            80..110 if self.profile.archive => StreamRequest::Topic(TopicCommand::Compact(id, dice < 104)),
             80..120 => StreamRequest::Change(StreamCommand::Touch(id)),
             120..160 => {
                 let before = self.rng.below(stream.info.next_offset + 2);
@@ -94,6 +101,13 @@ impl Cluster {
                 self.ask(node, Request::Stream(StreamRequest::Append { id: stream.info.id, group }));
             }
         }
+    }
+
+    fn compaction_settings(&mut self) -> Settings {
+        let (tombstones, lag) = (*self.rng.pick(&["0", "100"]), *self.rng.pick(&["0", "0", "300"]));
+        let settings =
+            [(CLEANUP_POLICY, "compact"), ("delete.retention.ms", tombstones), ("min.compaction.lag.ms", lag)];
+        settings.into_iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
     }
 
     fn some_retention(&mut self) -> StreamRetention {
@@ -144,14 +158,19 @@ impl Cluster {
             let mut meta = if at == 0 { head.encode() } else { Vec::new() };
             // Some streams have only producers' timestamps, which are up to a second off.
             let number = self.next_request * 3 + at;
+            let mut is_null = false;
             if stream.info.id.is_multiple_of(2) || number % 5 < 3 {
                 let skew = (number * 7919 % 2000).cast_signed() - 1000;
                 let ms = if number.is_multiple_of(17) { -1 } else { stream.info.used_ms.cast_signed() + skew };
-                meta.extend(RecordFields::default().encode(ms));
+                // Some keys are rare, so that their tombstones stay the last records.
+                let key = self.profile.archive.then(|| vec![(self.rng.below(40) % 16).saturating_sub(6) as u8].into());
+                is_null = key.is_some() && self.rng.chance(300);
+                meta.extend(RecordFields { key, is_null, ..RecordFields::default() }.encode(ms));
             }
             let padding = if self.profile.archive { self.rng.below(1500) as usize } else { 0 };
             // So few bytes are within every bound.
-            let _ = builder.push(&meta, format!("{}.{at}{:padding$}", self.next_request, "").as_bytes());
+            let payload = if is_null { String::new() } else { format!("{}.{at}{:padding$}", self.next_request, "") };
+            let _ = builder.push(&meta, payload.as_bytes());
         }
         // The checkers identify an append by its idempotency key.
         let session = Some(KEY_BIT | 1 << 61 | self.next_request);
@@ -246,6 +265,7 @@ impl Cluster {
             Err(error) => return unread(error),
         };
         let mut next = cursor.next_offset();
+        let (mut begins, mut returned) = (next, Vec::new());
         while next < end {
             let step = match cursor.read(&process.records, stream, view.first_offset, 2048) {
                 Ok(step) => step,
@@ -253,6 +273,12 @@ impl Cluster {
             };
             let before = next;
             next = checker.given(id, next, &step, (view.first_offset, stream.first_offset()))?;
+            match &step {
+                StreamStep::Trimmed { to, .. } => begins = *to,
+                StreamStep::Frames(frames) | StreamStep::Compacted { frames, .. } => {
+                    returned.extend(frames.iter().flat_map(Frame::records).flatten().map(|(at, _)| at));
+                }
+            }
             if next == before {
                 return violated(
                     "P4",
@@ -260,7 +286,7 @@ impl Cluster {
                 );
             }
         }
-        Ok(())
+        checker.replayed(id, begins..end, &returned)
     }
 
     pub(crate) fn on_stream_request(&mut self, node: u64, request: u64, wanted: StreamRequest) -> Checked {

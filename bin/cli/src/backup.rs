@@ -15,7 +15,7 @@ use graven_node::backup;
 use graven_node::backup::{BackupError, BodyFile, FILE_BYTES, Manifest, SnapshotFile, Writer};
 use graven_protocol::archive::ArchiveRange;
 use graven_protocol::receipts::StoreAuthorities;
-use graven_replica::archive::table::ArchiveFile;
+use graven_replica::archive::file::checked_chunks;
 use graven_replica::disk::replay::ReplayedState;
 use graven_replica::snapshots::table::SnapshotMeta;
 use serde_json::{Value, json};
@@ -284,19 +284,20 @@ async fn archive(
     nodes.sort_by_key(|node| Some(node.as_str()) != source);
     let (bar, mut copied) = (Progress::new(global, wanted.iter().map(|file| file.bytes).sum::<u64>(), BYTES), 0);
     for file in &wanted {
-        let fetch = async |(range, crc): (std::ops::Range<u64>, &u32)| {
+        let fetch = async |(range, crc): (std::ops::Range<u64>, u32)| {
             let request = ArchiveRange { serial: file.id.serial, crc: file.id.crc, from: range.start, to: range.end };
             for node in &nodes {
                 let bytes = client.run_at(node, &request).await.ok().flatten();
-                if bytes.as_ref().is_some_and(|bytes| crc32fast::hash(bytes) == *crc) {
+                if bytes.as_ref().is_some_and(|bytes| crc32fast::hash(bytes) == crc) {
                     return bytes;
                 }
             }
             None
         };
-        let chunks = stream::iter(ArchiveFile::chunks(file.bytes).zip(&file.checksums)).map(fetch);
-        let chunks: Vec<_> = chunks.buffered(CHUNKS_AT_ONCE).collect().await;
-        let Some(chunks) = chunks.into_iter().collect::<Option<Vec<_>>>() else { return Ok(false) };
+        let root = if let Some(root) = file.root() { fetch(root).await } else { Some(Vec::new()) };
+        let Some(chunks) = root.as_ref().and_then(|root| checked_chunks(file, root)) else { return Ok(false) };
+        let chunks: Vec<_> = stream::iter(chunks).map(&fetch).buffered(CHUNKS_AT_ONCE).collect().await;
+        let Some(chunks) = chunks.into_iter().chain([root]).collect::<Option<Vec<_>>>() else { return Ok(false) };
         writer.keep_archive(file.id, &chunks.concat()).map_err(failure)?;
         copied += file.bytes;
         bar.show(copied, "archive");

@@ -39,6 +39,7 @@ macro_rules! subcommands {
 
 mod acknowledged;
 mod append;
+mod archive;
 mod arguments;
 mod audit;
 mod authority;
@@ -97,6 +98,7 @@ subcommands! {
         Doctor(doctor::Doctor),
         Transfer(transfer::Transfer),
         Trim(trim::Trim),
+        Archive(archive::Archive),
         Snapshot(snapshots::Snapshot),
         Cursor(cursors::Cursor),
         Work(work::Work),

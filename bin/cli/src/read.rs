@@ -297,7 +297,8 @@ async fn follow(
     let mut options = SubscribeOptions::new(plan.start);
     options.until = plan.until;
     options.skip_trimmed = args.skip_trimmed;
-    options.skip_gaps = args.from == From::Start;
+    // The gaps in a stream are those that it has asked for.
+    options.skip_gaps = args.from == From::Start || source.stream.is_some();
     if let (From::Last(count), false) = (args.from, source.knows_first) {
         options.start = Start::Last(count);
     }

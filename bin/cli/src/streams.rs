@@ -8,6 +8,7 @@ use graven_node::config::parse_duration;
 use graven_node::range::parse_time;
 use graven_node::render::topics::JsonWhole;
 use graven_node::render::{JsonRetention, JsonStream, KeepBytes, exact_age, parse_keep, parse_keep_bytes};
+use graven_protocol::archive::IsCompacted;
 use graven_protocol::topics::{PARTITIONS_MAX, split_partition};
 use serde::Serialize;
 use serde_json::json;
@@ -56,12 +57,15 @@ enum Action {
         /// Also create NAME/1 to NAME/N-1, which Kafka's clients see as partitions of one topic
         #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=PARTITIONS_MAX.into()))]
         partitions: u32,
+        /// Remove old records whose keys have later ones; makes `--keep forever` the default
+        #[arg(long)]
+        compact: bool,
         #[command(flatten)]
         retention: Retention,
     },
-    /// Change the retention or the time to live of a stream
+    /// Change the retention, the compaction or the time to live of a stream
     #[command(
-        group = clap::ArgGroup::new("change").args(["keep", "keep_read", "keep_bytes", "ttl"]).multiple(true).required(true),
+        group = clap::ArgGroup::new("change").args(["keep", "keep_read", "keep_bytes", "ttl", "compact", "no_compact"]).multiple(true).required(true),
         after_help = "Example: graven stream set clicks --keep 1d --keep-bytes 10G\n\nRecords beyond the new limits are deleted within seconds."
     )]
     Set {
@@ -72,6 +76,12 @@ enum Action {
         /// Drop it when it was not used for this time, or `never`
         #[arg(long, value_name = "TIME", value_parser = |text: &str| (text != "never").then(|| parse_ttl(text)).transpose().map(Ttl))]
         ttl: Option<Ttl>,
+        /// Remove old records whose keys have later ones
+        #[arg(long)]
+        compact: bool,
+        /// Stop that
+        #[arg(long, conflicts_with = "compact")]
+        no_compact: bool,
     },
     /// Delete the oldest records of a stream, on all nodes
     #[command(after_help = "Example: graven stream trim clicks --before 5000\n\nAn offset beyond the end: exit 4.")]
@@ -140,6 +150,7 @@ struct JsonDetails<'a> {
     first_offset: u64,
     #[serde(flatten)]
     retention: JsonRetention,
+    compact: bool,
     cursors: &'a [CursorInfo],
     /// `None` if the node is too old to describe topics.
     #[serde(flatten)]
@@ -149,13 +160,21 @@ struct JsonDetails<'a> {
 impl JsonDetails<'_> {
     fn of<'a>(details: &'a StreamDetails, cursors: &'a [CursorInfo], whole: Option<&'a Whole>) -> JsonDetails<'a> {
         let (stream, retention) = (JsonStream::of(&details.info), JsonRetention::of(details.retention));
-        JsonDetails { stream, first_offset: details.first_offset, retention, cursors, whole: whole.map(Whole::json) }
+        JsonDetails {
+            stream,
+            first_offset: details.first_offset,
+            retention,
+            compact: false,
+            cursors,
+            whole: whole.map(Whole::json),
+        }
     }
 
     fn table(&self) -> String {
         let JsonRetention { keep, keep_read_ms, keep_bytes, .. } = &self.retention;
         let size = keep_bytes.map_or_else(|| "all".to_owned(), out::human_size);
         let keep = keep_read_ms.map_or_else(|| keep.clone(), |ms| format!("until-read + {}", exact_age(ms)));
+        let keep = if self.compact { keep + ", compacted" } else { keep };
         let row = [&row(&self.stream)[..], &[self.first_offset.to_string(), keep, size]].concat();
         out::table(&[&HEADINGS[..], &["first_offset", "keep", "keep_bytes"]].concat(), 1..3, [row])
             + &if self.cursors.is_empty() {
@@ -186,13 +205,14 @@ impl Action {
         match self {
             Action::List { prefix, topics: true } => print_topics(client, prefix, global).await,
             Action::List { prefix, topics: false } => print_streams(client, prefix, global).await,
-            Action::Create { name, content_type, ttl, expires, partitions, retention } => {
+            Action::Create { name, content_type, ttl, expires, partitions, compact, retention } => {
                 let attributes =
                     StreamAttributes { content_type: content_type.clone(), ttl_seconds: *ttl, expires_ms: *expires };
-                let (keep, keep_bytes) =
-                    (retention.keep()?.unwrap_or_default(), retention.keep_bytes.and_then(|it| it.0));
+                let usual = if *compact { Keep::Forever } else { Keep::AsLog };
+                let (keep, keep_bytes) = (retention.keep()?.unwrap_or(usual), retention.keep_bytes.and_then(|it| it.0));
                 let (stream, retention) = (client.stream(name), StreamRetention { keep, keep_bytes });
                 let is_new = match partitions {
+                    _ if *compact => stream.create_compacted(attributes, retention, *partitions).await?,
                     1 => stream.create_with(attributes, retention).await?,
                     _ => stream.create_partitioned(attributes, retention, *partitions).await?,
                 };
@@ -201,9 +221,15 @@ impl Action {
                 }
                 out::print_done(global, &json!({"name": name}), format_args!("{name:?} is created"))
             }
-            Action::Set { name, retention, ttl } => {
+            Action::Set { name, retention, ttl, compact, no_compact } => {
                 let (keep_bytes, ttl_seconds) = (retention.keep_bytes.map(|it| it.0), ttl.map(|it| it.0));
-                client.stream(name).set(StreamChanges { keep: retention.keep()?, keep_bytes, ttl_seconds }).await?;
+                let changes = StreamChanges { keep: retention.keep()?, keep_bytes, ttl_seconds };
+                if *compact || *no_compact {
+                    client.stream(name).set_compacted(*compact).await?;
+                }
+                if changes != StreamChanges::default() {
+                    client.stream(name).set(changes).await?;
+                }
                 out::print_done(global, &json!({"name": name}), format_args!("{name:?} is changed"))
             }
             Action::Trim { name, before } => {
@@ -215,7 +241,8 @@ impl Action {
                 let details = client.stream(name).details().await?.ok_or_else(|| unknown(name))?;
                 let cursors = client.stream_cursors(Some(name)).await?;
                 let whole = Whole::of(client, name).await?;
-                let details = JsonDetails::of(&details, &cursors, whole.as_ref());
+                let compact = if_known(client.run(&IsCompacted(name.clone())).await)?.flatten().unwrap_or(false);
+                let details = JsonDetails { compact, ..JsonDetails::of(&details, &cursors, whole.as_ref()) };
                 out::print_result(global, &details, || {
                     details.table() + &whole.as_ref().map(Whole::tables).unwrap_or_default()
                 })

@@ -9,7 +9,7 @@ use graven_net::text_file;
 use graven_net::tls::{authorities_in, check_authority, check_signature};
 use graven_node::receipts::{LogCopy, Statement};
 use graven_protocol::receipts::{Evidence, FindEvidence, Finding, Receipt};
-use graven_replica::archive::file::frames_in;
+use graven_replica::archive::file::frames_at;
 use serde_json::json;
 
 use super::audit::exact_time;
@@ -19,7 +19,7 @@ use super::{Global, backup, context, out};
 /// Check receipts of `graven append --receipt` against a node or a backup
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Example: graven append --receipt contract.txt > receipt.json; graven verify receipt.json\n\nExit 0: confirmed. 3: the copy ends before the records. 4: they were trimmed or dropped since. 5: the signature is wrong, or its authority unknown. 6: the copy contradicts the receipt. With several receipts, the highest code counts."
+    after_help = "Example: graven append --receipt contract.txt > receipt.json; graven verify receipt.json\n\nExit 0: confirmed. 3: the copy ends before the records. 4: they were trimmed, dropped or compacted since. 5: the signature is wrong, or its authority unknown. 6: the copy contradicts the receipt. With several receipts, the highest code counts."
 )]
 pub(crate) struct Verify {
     /// A file of receipts, `-` for stdin, or the JSON of one
@@ -118,7 +118,7 @@ impl Verify {
             }
             Finding::Removed(None) => {
                 let message = format!(
-                    "{records}: trimmed or dropped since, by retention or before the oldest event of `graven audit`"
+                    "{records}: trimmed or dropped since, by retention, compaction or before the oldest event of `graven audit`"
                 );
                 Failure::new(ErrorCode::Trimmed, message)
             }
@@ -180,10 +180,10 @@ fn ask_backup(dir: &Path, receipts: &[Receipt], global: &Global) -> CliResult<Ve
     let archive = backup.manifest().archive.clone().unwrap_or_default();
     let offsets: BTreeSet<u64> = receipts.iter().map(|receipt| receipt.log_offset).collect();
     let mut archived = BTreeMap::new();
-    for file in archive.files.iter().filter(|file| offsets.range(file.first_offset..file.next_offset).count() > 0) {
-        for frame in frames_in(backup.archive_file(file).map_err(backup::failure)?) {
-            let wanted = offsets.range(frame.header().base_offset..frame.next_offset());
-            archived.extend(wanted.map(|offset| (*offset, frame.clone())));
+    for file in &archive.files {
+        let wanted: Vec<u64> = offsets.range(file.first_offset..file.next_offset).copied().collect();
+        if !wanted.is_empty() {
+            archived.extend(frames_at(file, backup.archive_file(file).map_err(backup::failure)?, &wanted));
         }
     }
     // A backup of an earlier version has no authorities; the client's file may have the right one.
@@ -202,7 +202,7 @@ fn ask_backup(dir: &Path, receipts: &[Receipt], global: &Global) -> CliResult<Ve
         let entry = entries
             .get(&receipt.index)
             .or_else(|| archived.get(&receipt.log_offset))
-            .map(|frame| Statement::of(frame, receipt.log_offset, receipt.records.len() as u64));
+            .and_then(|frame| Statement::about(frame, receipt.log_offset, receipt.records.len() as u64));
         Evidence { finding: copy.compare(receipt, entry.as_ref()), authorities: authorities.clone() }
     };
     Ok(receipts.iter().map(evidence).collect())

@@ -31,6 +31,19 @@ fn junk_lines(count: usize) -> Vec<u8> {
     format!("{:199}\n", "junk").repeat(count).into_bytes()
 }
 
+/// Like [`lines`], but they shrink only by a fifth in the archive.
+fn noise(first: usize, count: usize) -> Vec<u8> {
+    let line = |number: usize| {
+        let mut state = number as u64;
+        let letters = std::iter::repeat_with(move || {
+            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+            b'#' + (state >> 40) as u8 % 90
+        });
+        format!("{number:08} ").into_bytes().into_iter().chain(letters.take(190)).chain([b'\n'])
+    };
+    (first..first + count).flat_map(line).collect()
+}
+
 /// Appends `rounds` times to the live streams and to the plain log, with 200 KB for `junk` between.
 fn mix(run: Run<'_>, junk: &str, rounds: usize) {
     for round in 0..rounds {
@@ -308,7 +321,7 @@ fn a_disk_that_is_full_of_archive_files_gets_room_again() {
     let run = |args: &[&str], input: &[u8]| bare.run(args, input);
     for round in 0..20 {
         run(&["append", "--stream", "small"], &lines(round * 200, 200)).expect(0);
-        run(&["append", "--stream", "large"], &junk_lines(400)).expect(0);
+        run(&["append", "--stream", "large"], &noise(round * 400, 400)).expect(0);
         run(&["append", "--stream", "traces", "--batch", "50"], &junk_lines(1500)).expect(0);
     }
     run(&["stream", "drop", "traces"], b"").expect(0);
@@ -329,7 +342,7 @@ fn a_lost_file_affects_only_its_streams_and_goes_with_them() {
     let mut dev = Dev::start(1, &[TINY_SEGMENTS]);
     // The fifth append begins a second file. The sixth will link to the fourth, across that file.
     for (first, count) in [(0, 50), (50, 50), (100, 50), (150, 50), (200, 200)] {
-        dev.run_with(&["append", "--stream", "trimmed", "--batch", "200"], &lines(first, count)).expect(0);
+        dev.run_with(&["append", "--stream", "trimmed", "--batch", "200"], &noise(first, count)).expect(0);
     }
     dev.run_with(&["append", "--stream", "dropped"], &lines(0, 10)).expect(0);
     for stream in ["dropped", "trimmed"] {

@@ -15,6 +15,7 @@ mod bench;
 mod beside;
 mod cli;
 mod cluster;
+mod compaction;
 mod cursor;
 mod dev;
 mod disk;

@@ -277,17 +277,19 @@ fn backups_of_every_version_become_clusters_with_every_record() {
 }
 
 /// `golden-v4` is the backup of a cluster at feature level 8, whose live records are all archived.
+/// Its files are read, converted, and read again.
 #[test]
 fn a_backup_with_an_archive_becomes_a_cluster_with_its_streams() {
     let (bare, _) = restored(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../node/src/backup/golden-v4"), 1);
-    for (command, expected) in [
+    let reads = [
         ("read --count 1", "plain"),
         ("read --stream orders", "b\nc\nd\nf"),
         ("read --stream fork", "b\nc\nd\ne"),
         ("read --stream topic/1", "v"),
         ("cursor get billing --stream orders", "2"),
         ("key get colour", "blue"),
-    ] {
+    ];
+    for (command, expected) in reads.into_iter().chain([("archive now --quiet", "")]).chain(reads) {
         let found = bare.run(&command.split(' ').collect::<Vec<_>>(), b"").expect(0).text();
         assert_eq!(found.trim_end(), expected, "{command}");
     }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use graven_protocol::append::Ack;
+use graven_protocol::archive::{CreateCompacted, SetCompacted};
 use graven_protocol::feed::Start;
 use graven_protocol::locks::LOCK_BIT;
 use graven_protocol::stream_retention::{
@@ -180,6 +181,35 @@ impl NamedStream {
         let (id, is_new) = self.inner.run(&CreateTopic { stream, partitions, settings: Settings::new() }).await?;
         let _ = self.shared.id.set(id);
         Ok(is_new)
+    }
+
+    /// [`NamedStream::create_partitioned`] as a compacted topic, whose old records are removed when
+    /// their keys have later ones. Use [`Keep::Forever`](super::Keep::Forever) to keep the last
+    /// value of every key.
+    ///
+    /// # Errors
+    /// As [`NamedStream::create_partitioned`], below feature level 11.
+    pub async fn create_compacted(
+        &self,
+        attributes: StreamAttributes,
+        retention: StreamRetention,
+        partitions: u32,
+    ) -> Result<bool, RequestError> {
+        let stream =
+            CreateStream { name: self.shared.name.clone(), attributes, is_closed: false, source: None, retention };
+        let create = CreateCompacted(CreateTopic { stream, partitions, settings: Settings::new() });
+        let (id, is_new) = self.inner.run(&create).await?;
+        let _ = self.shared.id.set(id);
+        Ok(is_new)
+    }
+
+    /// Turns the compaction of this stream and its partitions on or off. Needs the role append.
+    ///
+    /// # Errors
+    /// `conflict` for a fork, the source of one, a work queue, or a single partition; otherwise as
+    /// [`NamedStream::set`], below feature level 11.
+    pub async fn set_compacted(&self, is_on: bool) -> Result<(), RequestError> {
+        Ok(self.inner.run(&SetCompacted { name: self.shared.name.clone(), is_on }).await?)
     }
 
     /// Changes the stream's retention or time to live. Records beyond a new limit are trimmed

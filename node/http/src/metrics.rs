@@ -154,8 +154,11 @@ impl NodeMetrics {
         out.gauge("log_next_offset", "The offset after the last committed record.", view.next_offset)?;
         out.gauge("log_segments", "Number of segments of the log.", files.segments)?;
         out.gauge("log_size_bytes", "Bytes in the segments of the log.", files.log_bytes)?;
-        out.gauge("archive_size_bytes", "Bytes in the files of the archive.", files.archive_bytes)?;
-        let missing = files.archive_missing;
+        out.gauge("archive_size_bytes", "Bytes in the files of the archive.", files.archive.bytes)?;
+        out.gauge("archive_raw_bytes", "Bytes of the archived records without compression.", files.archive.raw_bytes)?;
+        out.gauge("archive_front_offset", "The offset before which the records are archived.", files.archive.front)?;
+        out.gauge("archive_compacting", "Whether this node is compacting.", u64::from(files.archive.is_compacting))?;
+        let missing = files.archive.missing_files;
         out.gauge("archive_missing_files", "Files of the archive that are missing or damaged here.", missing)?;
         let open = self.node.open_transactions();
         out.gauge("open_transactions", "Kafka transactions that are not finished.", open.count)?;

@@ -139,6 +139,10 @@ function showFigures(status) {
   setText(byId("term"), known(leader?.term) || "–");
   setText(byId("total"), leader ? count(leader.next_offset - leader.first_offset) : "–");
   setText(byId("log-size"), known(leader?.bytes, size) || "–");
+  byId("archive").parentElement.hidden = !leader?.archive_raw_bytes;
+  setText(byId("archive"), leader?.archive_raw_bytes
+    ? `${size(leader.archive_raw_bytes)} in ${size(leader.archive_bytes)}${leader.compacting ? ", compacting" : ""}`
+    : "–");
   byId("transactions").parentElement.hidden = !leader?.open_transactions;
   setText(byId("transactions"), leader?.open_transactions
     ? `${count(leader.open_transactions)}, ${size(leader.staged_bytes)} staged` : "–");

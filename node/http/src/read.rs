@@ -27,6 +27,7 @@ use super::live::{BEGIN, COMMENT, Follower, KEEP_ALIVE};
 use super::positions::Position;
 use super::query::Query;
 use super::read_source::{Found, Source};
+use super::stream_reads::COMPACTED;
 
 pub(crate) const READ_BYTES: usize = 64 << 10;
 
@@ -113,6 +114,7 @@ pub(crate) async fn answer(port: &HttpPort, by: &Admitted, parts: &Parts) -> Res
         // A browser reconnects after a 200, but not after a 204.
         return Ok(empty(StatusCode::NO_CONTENT));
     }
+    let may_have_gaps = matches!(&feed, ClientFeed::Stream(feed) if feed.may_have_gaps());
     let selection = range.source.selection();
     let (kind, body) = if is_done {
         (LINES, full(""))
@@ -125,7 +127,11 @@ pub(crate) async fn answer(port: &HttpPort, by: &Admitted, parts: &Parts) -> Res
         let position = Position::new(node, stream.map_or(0, |stream| stream.id), from);
         (EVENTS, body(node, feed, position, limits, (Format::Events(range.preview), selection)))
     };
-    Ok(typed(kind, body))
+    let mut response = typed(kind, body);
+    response
+        .headers_mut()
+        .extend(may_have_gaps.then_some((COMPACTED, hyper::header::HeaderValue::from_static("true"))));
+    Ok(response)
 }
 
 /// Checks that no other record has the offset of this id, in a stream or in the whole log. The

@@ -184,7 +184,7 @@ async fn route(
 const EXPOSED_HEADERS: &str = "graven-revision, graven-queue, etag, location, stream-next-offset, stream-cursor, \
                                stream-up-to-date, stream-closed, stream-ttl, stream-expires-at, \
                                stream-sse-data-encoding, producer-epoch, producer-seq, \
-                               producer-expected-seq, producer-received-seq";
+                               producer-expected-seq, producer-received-seq, graven-compacted";
 /// Request headers that pages of listed origins may send.
 const ALLOWED_HEADERS: &str = "authorization, content-encoding, content-type, idempotency-key, if-match, \
                                if-none-match, last-event-id, producer-id, producer-epoch, producer-seq, \

@@ -4,6 +4,7 @@
 //! `?live=long-poll` waits for new messages, `?live=sse` follows them: [`super::stream_events`].
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
@@ -36,6 +37,9 @@ use super::streams::{CLOSED, NEXT_OFFSET, describe, essence, existing};
 const UP_TO_DATE: HeaderName = HeaderName::from_static("stream-up-to-date");
 const CURSOR: HeaderName = HeaderName::from_static("stream-cursor");
 const ENCODING: HeaderName = HeaderName::from_static("stream-sse-data-encoding");
+
+/// Tells that the offsets of a response may have gaps, because its stream is compacted.
+pub(crate) const COMPACTED: HeaderName = HeaderName::from_static("graven-compacted");
 
 /// How long a long poll waits for new messages.
 const LONG_POLL_MAX: Duration = Duration::from_secs(20);
@@ -190,6 +194,7 @@ pub(crate) async fn answer(
         id: info.id,
         ttl: time_to_live(by, &info).await,
         used_ms: info.used_ms,
+        may_have_gaps: Arc::default(),
     };
     reader.touch().await;
     let mut attempts = BEGINNING_ATTEMPTS;
@@ -216,6 +221,10 @@ pub(crate) async fn answer(
             // Retries: the stream's first message was trimmed between looking up its offset and
             // reading it.
             Err(error) if error.is_trimmed() && parameters.start == StreamStart::Beginning && attempts > 0 => {}
+            Ok(mut response) if reader.may_have_gaps.load(Ordering::Relaxed) => {
+                response.headers_mut().insert(COMPACTED, HeaderValue::from_static("true"));
+                return Ok(response);
+            }
             answered => return answered,
         }
     }
@@ -251,6 +260,8 @@ pub(crate) struct Reader {
     ttl: Option<u32>,
     /// When the stream was last used, as far as this reader knows, in milliseconds since 1970.
     used_ms: u64,
+    /// Set when a feed of a compacted stream is opened.
+    may_have_gaps: Arc<AtomicBool>,
 }
 
 impl Reader {
@@ -273,7 +284,12 @@ impl Reader {
 
     async fn open(&self, from: u64, until: Option<u64>) -> Result<StreamFeed, Failure> {
         let request = SubscribeRequest { start: Start::Offset(from), until, skip_trimmed: false, resume: false };
-        Ok(self.by.read_stream((self.id, StreamStart::Offset(from)), &request).await?.feed)
+        let mut feed = self.by.read_stream((self.id, StreamStart::Offset(from)), &request).await?.feed;
+        if feed.may_have_gaps() {
+            self.may_have_gaps.store(true, Ordering::Relaxed);
+            feed.skip_gaps();
+        }
+        Ok(feed)
     }
 
     /// The offset of the first message that is not trimmed.
@@ -434,6 +450,8 @@ impl Rest {
                 }
                 FeedItem::Trimmed { to, .. } => return Err(trimmed(to)),
                 FeedItem::End(failure) => return Err(failure),
+                // The last messages were replaced by newer ones during the read.
+                FeedItem::Done if self.feed.may_have_gaps() => self.messages.next = self.until,
                 FeedItem::Done => {
                     return Err(Failure::refused(ErrorCode::Unavailable, "the read of the stream ended early"));
                 }

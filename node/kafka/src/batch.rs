@@ -1,9 +1,9 @@
 //! Converts between record batches of Kafka's format 2 and graven's records.
 //!
 //! One Kafka record is one graven record: the value is its payload, and the rest is its metadata, a
-//! [`RecordMeta`]. Batches are not stored, so a fetch builds new ones, without compression.
+//! [`RecordMeta`]. Batches are not stored, so a fetch builds new ones.
 
-use std::ops::RangeInclusive;
+use std::ops::{Range, RangeInclusive};
 
 use bytes::BufMut as _;
 use graven_frame::{GROUP_HEADER_BYTES, Group, GroupBuilder, GroupHeaderSpec, MAX_GROUP_BYTES, MAX_RECORD_BYTES};
@@ -15,6 +15,7 @@ pub(crate) use graven_protocol::record_time::Clock;
 use graven_protocol::record_time::NO_TIMESTAMP;
 use graven_protocol::streams::{Producer, STREAM_BIT, StreamHead, StreamHeadRef, StreamInfo};
 
+use super::deflate::deflate;
 use super::errors::{Code, Error};
 use super::inflate::inflate;
 use super::wire::{Decoded, Reader};
@@ -150,7 +151,7 @@ fn take_record<'a>(from: &mut &'a [u8], base_timestamp: i64, number: i32) -> Opt
     are_headers(record).then_some((meta, value.unwrap_or_default()))
 }
 
-/// Builds batches from consecutive records of a stream: one batch, or with [`Clock::Append`] one
+/// Builds batches from ascending records of a stream: one batch, or with [`Clock::Append`] one
 /// for each time of an append, because such a batch has a single timestamp.
 #[derive(Debug, Default)]
 pub(crate) struct BatchBuilder {
@@ -169,6 +170,9 @@ struct Header {
     /// Position in [`BatchBuilder::out`].
     at: usize,
     count: i32,
+    /// The offset of the first record, and the distance to the last, including compacted ones.
+    base_offset: u64,
+    last_delta: i32,
     base_timestamp: i64,
     max_timestamp: i64,
 }
@@ -182,9 +186,12 @@ impl BatchBuilder {
         self.out.len()
     }
 
-    /// The size of the header that a record with this time of its append would add.
-    pub(crate) fn header_bytes(&self, appended_ms: u64) -> usize {
-        let fits = |last: &Header| self.clock == Clock::Producer || last.max_timestamp == appended_ms.cast_signed();
+    /// The size of the header that a record with this offset and time of its append would add.
+    pub(crate) fn header_bytes(&self, offset: u64, appended_ms: u64) -> usize {
+        let fits = |last: &Header| {
+            let has_the_time = self.clock == Clock::Producer || last.max_timestamp == appended_ms.cast_signed();
+            has_the_time && offset - last.base_offset < i32::MAX as u64
+        };
         if self.headers.last().is_some_and(fits) { 0 } else { HEADER_BYTES }
     }
 
@@ -194,7 +201,7 @@ impl BatchBuilder {
     }
 
     /// Adds a record that was appended at `appended_ms`.
-    pub(crate) fn push(&mut self, meta: &[u8], payload: &[u8], appended_ms: u64) {
+    pub(crate) fn push(&mut self, offset: u64, meta: &[u8], payload: &[u8], appended_ms: u64) {
         let (timestamp, mut converted) = (self.clock.timestamp_of(meta, appended_ms), Vec::new());
         let meta = RecordMeta::decode(meta).or_else(|| {
             if !meta.is_empty() {
@@ -206,18 +213,26 @@ impl BatchBuilder {
         });
         let timestamp_ms = appended_ms.cast_signed();
         let meta = meta.unwrap_or(RecordMeta { timestamp_ms, is_null: false, key: None, encoded_headers: &[0] });
-        if self.header_bytes(appended_ms) > 0 {
+        if self.header_bytes(offset, appended_ms) > 0 {
             let at = self.out.len();
-            self.headers.push(Header { at, count: 0, base_timestamp: timestamp, max_timestamp: timestamp });
+            self.headers.push(Header {
+                at,
+                count: 0,
+                base_offset: offset,
+                last_delta: 0,
+                base_timestamp: timestamp,
+                max_timestamp: timestamp,
+            });
             self.out.resize(at + HEADER_BYTES, 0);
         }
         let header = self.headers.last_mut().expect("the first record adds a header");
         header.max_timestamp = header.max_timestamp.max(timestamp);
+        header.last_delta = (offset - header.base_offset) as i32;
         let front = &mut self.front;
         front.clear();
         front.push(0);
         put_varint(timestamp.wrapping_sub(header.base_timestamp), front);
-        put_varint(header.count.into(), front);
+        put_varint(header.last_delta.into(), front);
         put_bytes(meta.key, front);
         put_varint(if meta.is_null && payload.is_empty() { -1 } else { payload.len() as i64 }, front);
         put_varint((front.len() + payload.len() + meta.encoded_headers.len()) as i64, &mut self.out);
@@ -225,42 +240,59 @@ impl BatchBuilder {
         header.count += 1;
     }
 
-    /// Completes the headers and checksums, unless that is done. The first record has the offset
-    /// `first`.
-    pub(crate) fn seal(&mut self, mut first: u64) {
-        if std::mem::replace(&mut self.sealed, self.out.len()) == self.out.len() {
-            return;
-        }
-        let attributes = if self.clock == Clock::Append { APPEND_TIME_BIT } else { 0 };
-        for (number, header) in self.headers.iter().enumerate() {
-            let end = self.headers.get(number + 1).map_or(self.out.len(), |next| next.at);
-            header.write(first, attributes, &mut self.out[header.at..end]);
-            first += header.count as u64;
+    /// Completes the headers and checksums, unless that is done.
+    pub(crate) fn seal(&mut self) {
+        if std::mem::replace(&mut self.sealed, self.out.len()) != self.out.len() {
+            let attributes = self.attributes();
+            for (header, bytes) in batches(&self.headers, self.out.len()) {
+                header.write(attributes, &mut self.out[bytes]);
+            }
         }
     }
 
-    /// Removes and returns the batches, whose first record has the offset `first`; no bytes without
-    /// records.
-    pub(crate) fn take(&mut self, first: u64) -> Vec<u8> {
-        self.seal(first);
+    fn attributes(&self) -> i16 {
+        if self.clock == Clock::Append { APPEND_TIME_BIT } else { 0 }
+    }
+
+    /// Removes and returns the batches; no bytes without records. `codec` compresses those that it
+    /// makes smaller.
+    pub(crate) fn take(&mut self, codec: i16) -> Vec<u8> {
+        if codec == 0 {
+            self.seal();
+        } else {
+            let plain = std::mem::take(&mut self.out);
+            for (header, bytes) in batches(&self.headers, plain.len()) {
+                let (at, records) = (self.out.len(), &plain[bytes][HEADER_BYTES..]);
+                let deflated = deflate(codec, records);
+                self.out.resize(at + HEADER_BYTES, 0);
+                self.out.extend_from_slice(deflated.as_deref().unwrap_or(records));
+                header.write(self.attributes() | deflated.map_or(0, |_| codec), &mut self.out[at..]);
+            }
+        }
         self.headers.clear();
         (self.sealed, self.front) = (0, Vec::new());
         std::mem::take(&mut self.out)
     }
 }
 
+/// Each header with the byte range of its batch. The last one ends at `len`.
+fn batches(headers: &[Header], len: usize) -> impl Iterator<Item = (&Header, Range<usize>)> {
+    let ends = headers.iter().skip(1).map(|next| next.at).chain([len]);
+    headers.iter().zip(ends).map(|(header, end)| (header, header.at..end))
+}
+
 impl Header {
-    /// Fills in the start of `batch`, whose first record has the offset `first`.
-    fn write(&self, first: u64, attributes: i16, batch: &mut [u8]) {
+    /// Fills in the start of `batch`.
+    fn write(&self, attributes: i16, batch: &mut [u8]) {
         let (len, mut header) = (batch.len(), &mut batch[..HEADER_BYTES]);
-        header.put_u64(first);
+        header.put_u64(self.base_offset);
         header.put_u32((len - LENGTH_END) as u32);
         // No leader epoch, then room for the checksum.
         header.put_i32(-1);
         header.put_i8(MAGIC);
         header.put_u32(0);
         header.put_i16(attributes);
-        header.put_i32(self.count - 1);
+        header.put_i32(self.last_delta);
         header.put_i64(self.base_timestamp);
         header.put_i64(self.max_timestamp);
         // No producer, epoch or sequence number.
@@ -282,7 +314,7 @@ pub fn fuzz(bytes: &[u8]) {
     }
     let Some(records) = records_of(&bytes) else { return };
     let mut fetched = BatchBuilder::default();
-    records.iter().for_each(|(meta, payload)| fetched.push(meta, payload, 0));
+    (0..).zip(&records).for_each(|(offset, (meta, payload))| fetched.push(offset, meta, payload, 0));
     let fetched = fetched.take(0);
     assert!(fetched.len() > INFLATED_BYTES_MAX || records_of(&fetched) == Some(records));
 }
@@ -313,9 +345,9 @@ mod tests {
     #[test]
     fn metadata_of_other_writers_becomes_a_header_and_the_append_time_a_timestamp() {
         let mut builder = BatchBuilder::default();
-        builder.push(b"", b"plain", 77);
-        builder.push(b"own", b"", 76);
-        let records = records_of(&builder.take(5)).expect("a valid batch");
+        builder.push(5, b"", b"plain", 77);
+        builder.push(6, b"own", b"", 76);
+        let records = records_of(&builder.take(0)).expect("a valid batch");
         let [plain, own] = [0, 1].map(|at| RecordMeta::decode(&records[at].0).expect("metadata"));
         assert_eq!(
             (plain.timestamp_ms, plain.key, plain.headers().count(), &records[0].1[..]),
@@ -326,10 +358,32 @@ mod tests {
     }
 
     #[test]
+    fn every_codec_shrinks_a_batch_and_keeps_its_records() {
+        let batch = |codec| {
+            let mut builder = BatchBuilder::default();
+            (0..2000).for_each(|offset| builder.push(offset, b"", br#"{"kind":"added_to_cart","currency":"EUR"}"#, 7));
+            builder.take(codec)
+        };
+        for codec in 1..=4 {
+            assert_eq!(Batch::parse(&batch(codec)).expect("valid").codec, codec);
+            assert!(batch(codec).len() < batch(0).len() * 2 / 5, "codec {codec}");
+            assert_eq!(records_of(&batch(codec)), records_of(&batch(0)));
+        }
+    }
+
+    #[test]
+    fn a_gap_beyond_the_range_of_a_delta_begins_another_batch() {
+        let mut builder = BatchBuilder::default();
+        [3, 8, 1 << 32].into_iter().for_each(|offset| builder.push(offset, b"", b"value", 7));
+        let shape: Vec<_> = builder.headers.iter().map(|it| (it.base_offset, it.last_delta, it.count)).collect();
+        assert_eq!(shape, [(3, 5, 2), (1 << 32, 0, 1)]);
+    }
+
+    #[test]
     fn a_dead_letter_has_the_key_and_the_headers_of_its_record() {
         let letter = br#"{"attempts":1,"cursor":"c","offset":0,"key":"k","headers":[["a",null]]}"#;
         let mut builder = BatchBuilder::default();
-        builder.push(letter, b"", 7);
+        builder.push(0, letter, b"", 7);
         let records = records_of(&builder.take(0)).expect("a valid batch");
         let meta = RecordMeta::decode(&records[0].0).expect("metadata");
         assert_eq!(meta.key, Some(&b"k"[..]));
@@ -339,7 +393,7 @@ mod tests {
     #[test]
     fn any_changed_byte_is_refused_or_gives_records_that_survive() {
         let mut builder = BatchBuilder::default();
-        (0..3).for_each(|number| builder.push(b"meta", b"value", number));
+        (0..3).for_each(|number| builder.push(number, b"meta", b"value", number));
         let valid = builder.take(0);
         for (at, byte) in (0..valid.len()).flat_map(|at| (0..=255).map(move |byte| (at, byte))) {
             let mut changed = valid.clone();

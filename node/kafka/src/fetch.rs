@@ -12,6 +12,7 @@ use graven_net::tls::Access;
 use graven_node::handle::{Partition, Reading, StreamReads};
 use tokio::time::{Instant, timeout_at};
 
+use super::deflate::codec_of;
 use super::errors::{Code, Error};
 use super::fill::{Answer, Outcome, PartitionReader};
 use super::produce::DELETED_MAX;
@@ -146,7 +147,8 @@ impl Readers {
                 // A stream has only committed records, so its last stable offset is its end.
                 to.i32(*number).code(reader).i64(end).i64(end).since(5, |to| to.i64(first));
                 to.len(if is_read_committed { 0 } else { -1 }).since(11, |to| to.i32(-1));
-                to.bytes(&reader.as_mut().map_or_else(|_| Vec::new(), |reader| reader.take_batch(now)))
+                let version = to.version;
+                to.bytes(&reader.as_mut().map_or_else(|_| Vec::new(), |reader| reader.take_batch(now, version)))
             })
         });
         self.maybe_sweep(now);
@@ -241,7 +243,7 @@ impl Readers {
             let mut reader = Box::new(PartitionReader::new(key, (partition.stream, followed), wanted.offset, clock));
             (reader.topic, reader.max_bytes) = (partition.topic.info.id, wanted.max_bytes.min(max_bytes));
             reader.kept = session.port.open_partitions.try_one(&session.service.caller.name);
-            reader.is_of_deleted_topic = was_deleted;
+            (reader.is_of_deleted_topic, reader.codec) = (was_deleted, codec_of(partition.topic.settings()));
             readers[at] = if reader.refresh() { Ok(reader) } else { Err(Code::UnknownTopicOrPartition) };
         }
         readers

@@ -19,6 +19,7 @@ use graven_replica::streams::table::Stream;
 use tokio::time::Instant;
 
 use super::batch::{BatchBuilder, Clock};
+use super::deflate::for_version;
 use super::errors::{Code, Error};
 
 /// A partition's share of a round, unless a whole answer is smaller.
@@ -88,7 +89,7 @@ impl Answer {
     pub(crate) fn fill_ahead(&mut self, reads: &StreamReads) {
         self.needs_one = false;
         self.fill(reads);
-        self.readers.iter_mut().flatten().for_each(|reader| reader.batch.seal(reader.offset));
+        self.readers.iter_mut().flatten().for_each(|reader| reader.batch.seal());
     }
 
     /// Adds the available records that fit.
@@ -192,7 +193,8 @@ pub(crate) struct PartitionReader {
     stream: Arc<Stream>,
     /// Opened by the first read.
     cursor: Option<StreamCursor>,
-    /// The offset of the first record in `batch`, at which the consumer continues.
+    /// The offset at which the consumer continues. Up to the first record in `batch`, all are
+    /// compacted.
     pub(crate) offset: u64,
     /// The offset after the last record in `batch`.
     next: u64,
@@ -202,6 +204,8 @@ pub(crate) struct PartitionReader {
     /// The log's first offset when the cursor was opened, and the partition's, which depends on it.
     first_offsets: (u64, u64),
     pub(crate) max_bytes: usize,
+    /// The topic's codec when the reader was opened.
+    pub(crate) codec: i16,
     /// The bytes that the partition has got in this round.
     round_bytes: usize,
     /// Whether this answer takes no further record of the partition.
@@ -237,6 +241,7 @@ impl PartitionReader {
             rest: VecDeque::new(),
             first_offsets: (0, 0),
             max_bytes: 0,
+            codec: 0,
             round_bytes: 0,
             is_full: false,
             is_deferred: false,
@@ -287,7 +292,9 @@ impl PartitionReader {
     }
 
     fn has_more(&self) -> bool {
-        self.next < self.stream.info.next_offset
+        // The cursor is further than `next` after a gap.
+        let read = self.cursor.as_ref().filter(|_| self.rest.is_empty()).map_or(self.next, StreamCursor::next_offset);
+        read < self.stream.info.next_offset
     }
 
     fn reads_from(&self) -> Option<u64> {
@@ -326,26 +333,27 @@ impl PartitionReader {
         let limit = self.batch.len() + room;
         while let Some(append) = self.rest.front() {
             self.batch.reserve(limit.min(self.max_bytes).min(self.batch.len() + append.encoded_len()));
-            for (meta, payload) in append.records_from(self.next) {
+            for (offset, (meta, payload)) in (self.next.max(append.offset)..).zip(append.records_from(self.next)) {
                 let own = meta.len() + payload.len() + RECORD_OVERHEAD_BYTES;
-                let size = self.batch.len() + self.batch.header_bytes(append.timestamp_ms) + own;
+                let size = self.batch.len() + self.batch.header_bytes(offset, append.timestamp_ms) + own;
                 if size > limit.min(self.max_bytes) && !(needs_one && self.batch.len() == 0) {
                     return if size > limit { Full::Answer } else { Full::Partition };
                 }
-                self.batch.push(&meta, &payload, append.timestamp_ms);
-                self.next += 1;
+                self.batch.push(offset, &meta, &payload, append.timestamp_ms);
+                self.next = offset + 1;
             }
             self.rest.pop_front();
         }
         Full::No
     }
 
-    /// The records for this answer, as Kafka's batches.
-    pub(crate) fn take_batch(&mut self, now: Instant) -> Vec<u8> {
+    /// The records for this answer, as batches for this version of Fetch.
+    pub(crate) fn take_batch(&mut self, now: Instant, version: i16) -> Vec<u8> {
         self.used = now;
         if self.is_deferred {
             return Vec::new();
         }
-        self.batch.take(std::mem::replace(&mut self.offset, self.next))
+        self.offset = self.next;
+        self.batch.take(for_version(self.codec, version))
     }
 }

@@ -12,7 +12,7 @@ use super::errors::{Code, Error};
 pub(crate) const ZSTD: i16 = 4;
 /// Java's clients frame snappy like the library of xerial: these bytes and two version numbers,
 /// then blocks with their lengths.
-const XERIAL_MAGIC: &[u8] = b"\x82SNAPPY\0";
+pub(crate) const XERIAL_MAGIC: &[u8] = b"\x82SNAPPY\0";
 /// In lz4 and zstd, a frame without content begins with this number plus 0 to 15, then its length.
 const SKIPPABLE_MAGIC: u32 = 0x184D_2A50;
 /// Maximum number of frames in a batch. Clients write one; each may need megabytes of buffers.

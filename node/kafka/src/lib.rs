@@ -24,6 +24,7 @@ mod commits;
 mod configs;
 mod connection;
 mod coordinator;
+mod deflate;
 mod end_order;
 mod errors;
 mod fetch;

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use graven_node::handle::NodeHandle;
 use graven_node::range::now_ms;
+use graven_protocol::archive::{CLEANUP_POLICY, PACKED_LEVEL};
 use graven_protocol::stream_retention::{Keep, StreamRetention};
 use graven_protocol::topics::Settings;
 
@@ -16,7 +17,7 @@ use super::brokers::voters;
 use super::errors::{Code, Error};
 use super::setting_kinds::Kind;
 
-pub(crate) const POLICY: &str = "cleanup.policy";
+pub(crate) const POLICY: &str = CLEANUP_POLICY;
 pub(crate) const RETENTION_MS: &str = "retention.ms";
 pub(crate) const RETENTION_BYTES: &str = "retention.bytes";
 pub(crate) const MESSAGE_BYTES: &str = "max.message.bytes";
@@ -32,12 +33,16 @@ pub(crate) struct Limits {
     record_bytes: usize,
     /// The number of nodes that have an acknowledged record.
     majority: usize,
+    /// Whether the leader archives records by age, and can compact them.
+    compacts_by_age: bool,
 }
 
 impl Limits {
     pub(crate) fn of(node: &NodeHandle) -> Limits {
         let majority = voters(&node.members().borrow()).len() / 2 + 1;
-        Limits { record_bytes: node.config().limits.max_record_bytes, majority }
+        let compacts_by_age =
+            node.config().archive.after.is_some() && node.members().borrow().feature_level >= PACKED_LEVEL;
+        Limits { record_bytes: node.config().limits.max_record_bytes, majority, compacts_by_age }
     }
 
     /// Refuses unknown settings, invalid values, and promises that the cluster would not keep.
@@ -63,7 +68,9 @@ impl Limits {
             "min.insync.replicas" if number > self.majority as u64 => {
                 Err(format!("a record is acknowledged when a majority has it, which is {}", self.majority))
             }
-            "max.compaction.lag.ms" if number != i64::MAX as u64 => Err("graven does not compact topics".to_owned()),
+            "max.compaction.lag.ms" if number != i64::MAX as u64 && !self.compacts_by_age => {
+                Err(format!("that needs feature level {PACKED_LEVEL}, and an archive.after other than \"never\""))
+            }
             "remote.storage.enable" if value.eq_ignore_ascii_case("true") => {
                 Err("graven has no remote storage".to_owned())
             }

@@ -222,7 +222,11 @@ impl Manifest {
             || checkpoint.is_some_and(|it| !is_checkpoint(&it.name))
         {
             Err("its checkpoint is not that of its first entry")
-        } else if !self.archive.as_ref().is_none_or(|list| self.version >= 4 && list.is_valid()) {
+        } else if !self
+            .archive
+            .as_ref()
+            .is_none_or(|list| self.version >= 4 + u32::from(list.is_packed()) && list.is_valid())
+        {
             Err("its list of archive files is not valid")
         } else if !(if self.version == 1 { self.snapshots.is_empty() } else { self.skipped_snapshots.is_empty() }) {
             Err("its version has no such snapshots")

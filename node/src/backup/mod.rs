@@ -23,9 +23,9 @@ pub use prefix::{Prefix, Until};
 pub use read::{Backup, Frames};
 pub use write::{BodyFile, Writer, lock};
 
-/// The newest backup format version. A backup that needs nothing of it is written in the one
-/// before.
-pub const FORMAT_VERSION: u32 = 4;
+/// The newest backup format version. A backup is written in the oldest one from 3 on that has all
+/// that it needs.
+pub const FORMAT_VERSION: u32 = 5;
 const CHECKPOINT: &str = "checkpoint";
 /// Size at which a backup starts a new file of log entries; the last entry may exceed it. Keeps the
 /// number of files low, and each file quick to copy again.

@@ -413,7 +413,11 @@ impl Writer {
         let is_plain = archive.is_none() && self.checkpoint.as_ref().is_none_or(|file| file.name == CHECKPOINT);
         self.snapshots.sort_by(|one, other| one.snapshot.cmp(&other.snapshot));
         let manifest = Manifest {
-            version: FORMAT_VERSION - u32::from(is_plain),
+            version: if archive.as_ref().is_some_and(FileList::is_packed) {
+                FORMAT_VERSION
+            } else {
+                4 - u32::from(is_plain)
+            },
             software: env!("CARGO_PKG_VERSION").to_owned(),
             created_ms: now_ms(),
             cluster_id: self.cluster,

@@ -1,42 +1,94 @@
 //! What the [archive thread](crate::threads::archive) shares with the rest of the node.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+
+use graven_replica::archive::Demand;
+use tokio::sync::{Notify, watch};
 
 /// A backup keeps the node from deleting archived log and replaced files for this long after its
 /// last read.
 const BACKUP_HOLDS: Duration = Duration::from_secs(5);
+/// A demand lapses this long after it was last repeated.
+const DEMAND_HOLDS: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
 pub(crate) struct ArchiveState {
-    bytes: AtomicU64,
-    missing_files: AtomicU64,
+    /// The state after the thread's last round.
+    pub(crate) summary: watch::Sender<ArchiveSummary>,
+    /// Grows while the thread reads, writes or compacts.
+    work: AtomicU64,
     /// When a backup has last read from this node.
     backed_up: Mutex<Option<Instant>>,
+    /// The demand that covers those of all callers, and when one has last asked.
+    demand: Mutex<Option<(Demand, Instant)>>,
+    /// Wakes the thread for a new demand.
+    pub(crate) demanded: Notify,
+}
+
+/// The state of a node's archive.
+#[derive(Debug, Clone, Default)]
+pub struct ArchiveSummary {
+    /// Total size of the listed files.
+    pub bytes: u64,
+    /// Total size of their appends without compression.
+    pub raw_bytes: u64,
+    /// Number of listed files that this node lacks, or that are damaged here.
+    pub missing_files: u64,
+    /// The offset before which the records are archived.
+    pub front: u64,
+    /// Number of the step that wrote the newest file that this node reads from.
+    pub step: u64,
+    /// The used share of the limit on the number of files.
+    pub used_percent: u64,
+    /// Whether this node is in a pass of compaction.
+    pub is_compacting: bool,
+    /// The last demand that this node has served.
+    pub(crate) served: Option<Demand>,
+    /// What failed in the last round.
+    pub(crate) problem: Option<String>,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl ArchiveState {
-    pub(crate) fn set(&self, bytes: u64, missing_files: u64) {
-        self.bytes.store(bytes, Ordering::Relaxed);
-        self.missing_files.store(missing_files, Ordering::Relaxed);
+    pub(crate) fn summary(&self) -> ArchiveSummary {
+        self.summary.borrow().clone()
     }
 
-    /// Total size of the listed files.
-    pub(crate) fn bytes(&self) -> u64 {
-        self.bytes.load(Ordering::Relaxed)
+    pub(crate) fn note_work(&self) {
+        self.work.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Number of listed files that this node lacks, or that are damaged here.
-    pub(crate) fn missing_files(&self) -> u64 {
-        self.missing_files.load(Ordering::Relaxed)
+    pub(crate) fn work(&self) -> u64 {
+        self.work.load(Ordering::Relaxed)
     }
 
     pub(crate) fn note_backup(&self) {
-        *self.backed_up.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+        *lock(&self.backed_up) = Some(Instant::now());
     }
 
     pub(crate) fn is_backed_up(&self) -> bool {
-        self.backed_up.lock().unwrap_or_else(PoisonError::into_inner).is_some_and(|at| at.elapsed() < BACKUP_HOLDS)
+        lock(&self.backed_up).is_some_and(|at| at.elapsed() < BACKUP_HOLDS)
+    }
+
+    /// Adds or repeats a caller's demand.
+    pub(crate) fn add_demand(&self, new: Demand) {
+        let mut demand = lock(&self.demand);
+        let old = demand.map_or(new, |(old, _)| old);
+        *demand = Some((
+            Demand { until: old.until.max(new.until), since_ms: old.since_ms.max(new.since_ms) },
+            Instant::now(),
+        ));
+        self.demanded.notify_one();
+    }
+
+    /// The demand that callers are waiting for.
+    pub(crate) fn demand(&self) -> Option<Demand> {
+        let (demand, _) = lock(&self.demand).filter(|(_, at)| at.elapsed() < DEMAND_HOLDS)?;
+        (self.summary.borrow().served != Some(demand)).then_some(demand)
     }
 }

@@ -41,8 +41,8 @@ pub(super) fn examine<D: Disk>(wal: &Wal<D>, recovered: &Recovered) -> Result<Su
     let (mut state, log_begins) = (state_of(wal, recovered)?, recovered.base.next_offset);
     let (first_offset, mut intact) = (state.first_offset(), BTreeMap::new());
     let mut lacks_before = |list: &FileList| {
-        let mut kept = list.files.iter().filter(|file| file.next_offset > first_offset);
-        let lacking = kept.rfind(|file| !*intact.entry(file.id).or_insert_with(|| is_intact(wal.disk(), file.id)));
+        let mut kept = list.newest_first().filter(|file| file.next_offset > first_offset);
+        let lacking = kept.find(|file| !*intact.entry(file.id).or_insert_with(|| is_intact(wal.disk(), file.id)));
         Some(log_begins).filter(|begins| *begins > first_offset.max(list.front)).or(lacking.map(|it| it.next_offset))
     };
     let Some(offset) = lacks_before(state.archive()) else { return Ok(SurvivorArchive::Complete) };

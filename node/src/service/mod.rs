@@ -13,6 +13,7 @@
 
 mod admitted;
 mod appends;
+mod archive;
 pub(crate) mod audit;
 mod backup;
 pub(crate) mod cluster_status;

@@ -22,7 +22,12 @@ use crate::refused::Refused;
 /// The handler of each client operation, by the name that identifies it on the wire.
 static OPERATIONS: &[Entry] = &[
     entry::<FindPartitions>(),
+    entry::<archive::ArchiveNow>(),
     entry::<archive::ArchiveRange>(),
+    entry::<archive::CreateCompacted>(),
+    entry::<archive::IsCompacted>(),
+    entry::<archive::ListUncompacted>(),
+    entry::<archive::SetCompacted>(),
     entry::<audit::ReadAudit>(),
     entry::<audit::RecordEvent>(),
     entry::<topics::ChangeTopic>(),

@@ -132,12 +132,22 @@ impl Execute for FindEvidence {
         check_rights(caller, receipt.stream.as_deref())?;
         // A node that cannot catch up answers with what it has.
         let _ = look_linearizable(context, |_| ()).await;
-        let last = look(context, |replica| replica.readable_mark()).await?;
+        let name = receipt.stream.clone().unwrap_or_default();
+        let state =
+            move |it: &Replica| (it.readable_mark(), it.streams().named(&name).is_some_and(|it| it.may_have_gaps()));
+        let (last, may_have_gaps) = look(context, state).await?;
         let (reader, index, count) = (context.records.clone(), receipt.index, receipt.records.len() as u64);
         let log_offset = receipt.log_offset;
         let read = move || -> Result<_, RecordReadError> {
-            let frame = if (1..=last.index).contains(&index) { entry(&reader, index, log_offset)? } else { None };
-            Ok(frame.map(|frame| Statement::of(&frame, log_offset, count)))
+            let frame = if !(1..=last.index).contains(&index) {
+                None
+            } else if may_have_gaps && log_offset < reader.front() {
+                // A segment that is not deleted yet would confirm records that no reader gets.
+                reader.archived_frame_at(log_offset)?
+            } else {
+                entry(&reader, index, log_offset)?
+            };
+            Ok(frame.and_then(|frame| Statement::about(&frame, log_offset, count)))
         };
         let mut entry = with_permit(&context.disk_reads.old, read).await?.map_err(|error| unread(context, &error))?;
         if let Some(statement) = &mut entry {

@@ -135,7 +135,7 @@ fn size(bytes: u64) -> usize {
 
 /// This node's disk and the bytes in use, if so much is in use that shares apply.
 fn scarce_disk(context: &NodeContext) -> Option<(Capacity, usize)> {
-    let used = size(context.reader.stats().bytes + context.archive.bytes());
+    let used = size(context.reader.stats().bytes + context.archive.summary().bytes);
     let free = size(free_bytes(&context.config.data_dir)?);
     let disk = Capacity { limit: used.saturating_add(free), of: "bytes of disk" };
     disk.is_scarce(used).then_some((disk, used))

@@ -37,6 +37,9 @@ pub const KAFKA_ADDRESS: &str = "kafka_address";
 pub const OLD_AUTHORITY_CLIENTS: &str = "old_authority_clients";
 const USERS_SHOWN: usize = 50;
 
+/// The fields with the numbers of a node's archive.
+pub const ARCHIVE_FIELDS: [&str; 5] =
+    ["archive_bytes", "archive_raw_bytes", "archive_front", "archive_step", "archive_list_percent"];
 /// The field with the number of archive files that a node lacks, or that are damaged there.
 pub const ARCHIVE_MISSING_FILES: &str = "archive_missing_files";
 
@@ -106,14 +109,39 @@ pub const FIELDS: &[StatusField] = &[
         },
     },
     StatusField {
-        name: "archive_bytes",
+        name: ARCHIVE_FIELDS[0],
         heading: None,
-        read: |context| Some(NodeValue::Number(context.archive.bytes())),
+        read: |context| Some(NodeValue::Number(context.archive.summary().bytes)),
+    },
+    StatusField {
+        name: ARCHIVE_FIELDS[1],
+        heading: None,
+        read: |context| Some(NodeValue::Number(context.archive.summary().raw_bytes)),
+    },
+    StatusField {
+        name: ARCHIVE_FIELDS[2],
+        heading: None,
+        read: |context| Some(NodeValue::Number(context.archive.summary().front)),
+    },
+    StatusField {
+        name: ARCHIVE_FIELDS[3],
+        heading: None,
+        read: |context| Some(NodeValue::Number(context.archive.summary().step)),
+    },
+    StatusField {
+        name: ARCHIVE_FIELDS[4],
+        heading: None,
+        read: |context| Some(NodeValue::Number(context.archive.summary().used_percent)),
+    },
+    StatusField {
+        name: "compacting",
+        heading: None,
+        read: |context| Some(NodeValue::Flag(context.archive.summary().is_compacting)),
     },
     StatusField {
         name: ARCHIVE_MISSING_FILES,
         heading: None,
-        read: |context| Some(NodeValue::Number(context.archive.missing_files())),
+        read: |context| Some(NodeValue::Number(context.archive.summary().missing_files)),
     },
     StatusField {
         name: TRANSACTION_FIELDS[0],

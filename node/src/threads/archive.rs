@@ -8,20 +8,23 @@ use std::time::{Duration, Instant};
 use graven_net::bulk::BulkClient;
 use graven_protocol::archive::ArchiveRange;
 use graven_replica::Replica;
-use graven_replica::archive::table::FileId;
-use graven_replica::archive::{ArchiveKeeper, Peers, Round};
+use graven_replica::archive::table::{ArchiveFile, FileId, FileList};
+use graven_replica::archive::{ArchiveKeeper, Peers, Round, Timing};
 use graven_snapshot::body::Pace;
 use graven_wal::RealDisk;
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 use tracing::{debug, error, warn};
 
-use crate::ask::look;
+use crate::ask::{ask, look};
 use crate::background_io::BackgroundPace;
+use crate::config::ArchiveSection;
 use crate::context::NodeContext;
+use crate::context::archive_state::ArchiveSummary;
 use crate::input::Input;
 use crate::peers_file;
 use crate::peers_file::Peer;
+use crate::range::now_ms;
 use crate::transfer::fetch_entries::Fetcher;
 
 /// Pause between two rounds.
@@ -85,7 +88,7 @@ pub(crate) fn run(context: &NodeContext, stopped: watch::Receiver<bool>) {
         thread.nodes.wait(tokio::time::sleep(IDLE));
     }
     while let Some(pause) = thread.round() {
-        thread.nodes.wait(tokio::time::sleep(pause));
+        thread.nodes.wait(tokio::time::timeout(pause, context.archive.demanded.notified()));
     }
 }
 
@@ -113,15 +116,24 @@ impl ArchiveThread<'_> {
         if began >= self.settling.1 + SETTLING {
             (self.settled, self.settling) = (self.settling.0, (context.view.borrow().next_offset, began));
         }
-        let until = (began >= self.next_survey).then_some(self.settled);
+        let demand = context.archive.demand();
+        let until = (began >= self.next_survey || demand.is_some()).then_some(self.settled);
         let mut task = self.nodes.wait(look(context, move |replica| replica.archive_task(until)))?.ok()?;
         task.is_backed_up = context.archive.is_backed_up();
-        let round = self.keeper.round(&task, &mut self.nodes);
+        let ArchiveSection { after, log_bytes } = context.config.archive;
+        let after_ms = after.map(|after| after.as_millis() as u64);
+        task.timing = Timing { time_ms: now_ms(), after_ms, log_bytes, demand, ..Timing::default() };
+        let mut round = self.keeper.round(&task, &mut self.nodes);
         let (list, now) = (task.archive.list(), Instant::now());
-        context.archive.set(list.bytes(), round.missing as u64);
+        if !round.trims.is_empty() {
+            // Best effort: the stream's next trim, or the next pass, counts its bytes again.
+            let trims = std::mem::take(&mut round.trims);
+            let _ = self.nodes.wait(ask(context, |replica, now, request| replica.submit(now, request, "", trims)))?;
+        }
+        self.publish(list, &round);
         self.tell(&round);
         let has_changed = std::mem::replace(&mut self.serial, list.serial) != list.serial;
-        if has_changed || round.fetched > 0 || round.report.step.is_some() {
+        if has_changed || round.fetched > 0 || round.report.step.is_some() || round.is_busy {
             self.busy_until = now + BUSY_FOR;
         } else if until.is_some() && task.archive.offered().is_none() {
             self.next_survey = now + (now - began) * SURVEY_REST;
@@ -131,7 +143,26 @@ impl ArchiveThread<'_> {
         }
         self.nodes.wait(context.inputs.send(Input::ArchiveKept(Box::new(round.report))))?.ok()?;
         self.maybe_scrub(now);
-        Some(if now < self.busy_until && round.problem.is_none() { BUSY } else { IDLE })
+        Some(if (now < self.busy_until || demand.is_some()) && round.problem.is_none() { BUSY } else { IDLE })
+    }
+
+    fn publish(&self, list: &FileList, round: &Round) {
+        let archive = &self.nodes.context.archive;
+        if round.is_busy {
+            archive.note_work();
+        }
+        let served = round.served.or(archive.summary.borrow().served);
+        archive.summary.send_replace(ArchiveSummary {
+            bytes: list.bytes(),
+            raw_bytes: list.raw_bytes(),
+            missing_files: round.missing as u64,
+            front: list.front,
+            step: round.step_in_use,
+            used_percent: list.used_percent(),
+            is_compacting: self.keeper.is_compacting(),
+            served,
+            problem: round.problem.clone(),
+        });
     }
 
     fn tell(&mut self, round: &Round) {
@@ -142,7 +173,7 @@ impl ArchiveThread<'_> {
             self.nodes.context.damage_reports.report(index);
         }
         if let Some(step) = &round.report.step {
-            let bytes = step.file.as_ref().map_or(0, |file| file.bytes);
+            let bytes = step.files().map(ArchiveFile::raw_bytes).sum::<u64>();
             debug!("archiving the offsets {:?}, of which {bytes} bytes are live", step.replaces);
         }
         let now = Instant::now();
@@ -209,6 +240,7 @@ impl Nodes<'_> {
 
 impl Pace for Nodes<'_> {
     fn admit(&mut self, bytes: usize) -> usize {
+        self.context.archive.note_work();
         if *self.stopped.borrow() { 0 } else { self.pace.admit(bytes) }
     }
 

@@ -1,4 +1,5 @@
-//! Archive files: building, storing and reading them. Format: `snapshot/FORMAT.md`.
+//! Archive files: storing and verifying those of any format, and building and reading those of
+//! format 1. Format: `snapshot/FORMAT.md`.
 
 use std::io;
 use std::ops::Range;
@@ -10,7 +11,9 @@ use graven_snapshot::body::Pace;
 use graven_wal::{Disk, DiskFile, DiskMap, WriteMode};
 
 use super::live::LiveRecords;
-use super::table::{ArchiveFile, FILE_BYTES_MAX, FileId};
+pub use super::packed::window::FEATURE_COMPACTED;
+use super::packed::{PackedFile, checksums_in, window};
+use super::table::{ArchiveFile, CHUNK_BYTES_MAX, FileId, PACKED_BYTES_MAX};
 
 const HEAD: &[u8; 16] = b"GRVNARCH\x01\0\0\0\0\0\0\0";
 const TRAILER_BYTES: usize = 8;
@@ -22,7 +25,7 @@ pub(super) const UNFINISHED: &str = "archive.new";
 /// Maximum size of one write, so that a sync of the log is not delayed for long.
 const WRITE_BYTES: usize = 1 << 20;
 /// Maximum size of one [`read_range`]: the largest chunk.
-pub const READ_BYTES_MAX: u64 = FILE_BYTES_MAX / 64;
+pub const READ_BYTES_MAX: u64 = CHUNK_BYTES_MAX;
 
 impl FileId {
     /// The file's name in a data directory or a backup.
@@ -118,6 +121,7 @@ impl Frames {
             last_ms: last.timestamp_ms,
             bytes: bytes.len() as u64,
             checksums: chunks.map(|chunk| crc32fast::hash(&bytes[chunk.start as usize..chunk.end as usize])).collect(),
+            packed: None,
         };
         Some((file, bytes))
     }
@@ -157,7 +161,8 @@ pub fn store<D: Disk>(disk: &D, id: FileId, bytes: &[u8], pace: &mut dyn Pace) -
 
 /// Reads up to [`READ_BYTES_MAX`] of a file, without verifying them; `None` if they cannot be read.
 pub fn read_range<D: Disk>(disk: &D, id: FileId, range: Range<u64>) -> Option<Vec<u8>> {
-    let len = range.end.checked_sub(range.start).filter(|len| *len <= READ_BYTES_MAX && range.end <= FILE_BYTES_MAX)?;
+    let len =
+        range.end.checked_sub(range.start).filter(|len| *len <= READ_BYTES_MAX && range.end <= PACKED_BYTES_MAX)?;
     let mut bytes = vec![0; len as usize];
     disk.open(&id.name(), None).ok()?.read_exact_at(range.start, &mut bytes).ok()?;
     Some(bytes)
@@ -173,14 +178,28 @@ pub fn assemble<D: Disk>(
     file: &ArchiveFile,
     mut elsewhere: impl FnMut(Range<u64>, u32) -> Option<Vec<u8>>,
 ) -> Result<Vec<u8>, Range<u64>> {
-    let mut bytes = Vec::new();
-    for (range, crc) in ArchiveFile::chunks(file.bytes).zip(&file.checksums) {
+    let mut verified = |range: Range<u64>, crc: u32| {
         let is_intact =
-            |chunk: &Vec<u8>| chunk.len() as u64 == range.end - range.start && crc32fast::hash(chunk) == *crc;
+            |chunk: &Vec<u8>| chunk.len() as u64 == range.end - range.start && crc32fast::hash(chunk) == crc;
         let own = read_range(disk, file.id, range.clone()).filter(is_intact);
-        bytes.extend(own.or_else(|| elsewhere(range.clone(), *crc).filter(is_intact)).ok_or(range)?);
+        own.or_else(|| elsewhere(range.clone(), crc).filter(is_intact)).ok_or(range)
+    };
+    let root = file.root().map(|(range, crc)| verified(range, crc)).transpose()?.unwrap_or_default();
+    let mut bytes = Vec::with_capacity(file.bytes as usize);
+    for (range, crc) in checked_chunks(file, &root).ok_or(0..file.bytes)? {
+        bytes.extend(verified(range, crc)?);
     }
+    bytes.extend(root);
     Ok(bytes)
+}
+
+/// The range and the checksum of each chunk of a file. `root` has the verified bytes of
+/// [`ArchiveFile::root`], if there is one; `None` if they do not describe this file.
+#[must_use]
+pub fn checked_chunks(file: &ArchiveFile, root: &[u8]) -> Option<Vec<(Range<u64>, u32)>> {
+    let checksums = if file.packed.is_some() { checksums_in(root)? } else { file.checksums.clone() };
+    let chunks: Vec<Range<u64>> = ArchiveFile::chunks(file.bytes.checked_sub(root.len() as u64)?).collect();
+    (chunks.len() == checksums.len()).then(|| chunks.into_iter().zip(checksums).collect())
 }
 
 /// Whether a file matches the checksum in its name. This check needs no list of files.
@@ -196,7 +215,26 @@ pub fn is_intact<D: Disk>(disk: &D, id: FileId) -> bool {
     read() == Some(id.crc)
 }
 
-/// The frames in the verified bytes of a whole file.
+/// For each of the ascending log `offsets`, the frame with that record in the verified bytes of a
+/// whole file, if it has one.
+pub fn frames_at(file: &ArchiveFile, bytes: Vec<u8>, offsets: &[u64]) -> Vec<(u64, Frame)> {
+    if file.packed.is_none() {
+        let wanted = |frame: Frame| {
+            let from = offsets.partition_point(|offset| *offset < frame.header().base_offset);
+            let to = offsets.partition_point(|offset| *offset < frame.next_offset());
+            offsets[from..to].iter().map(move |offset| (*offset, frame.clone()))
+        };
+        return frames_in(bytes).flat_map(wanted).collect();
+    }
+    let (file, (cache, windows)) = (PackedFile::in_memory(file, bytes), Default::default());
+    let find = |&offset: &u64| {
+        let window = window::read(&[file.as_ref()?], (&cache, &windows), offset..offset + 1, 0).ok()?;
+        Some((offset, window.frames.into_iter().next().filter(|frame| frame.header().base_offset <= offset)?))
+    };
+    offsets.iter().filter_map(find).collect()
+}
+
+/// The frames in the verified bytes of a whole file of format 1.
 pub fn frames_in(bytes: Vec<u8>) -> impl Iterator<Item = Frame> {
     let bytes = Bytes::from(bytes);
     let end = bytes.last_chunk().and_then(|trailer| index_position(bytes.len() as u64, trailer)).unwrap_or(0);

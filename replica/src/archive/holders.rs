@@ -6,10 +6,13 @@
 use std::sync::Arc;
 
 use graven_frame::Kind;
+use graven_protocol::archive::PACKED_LEVEL;
 use graven_raft::{NodeId, quorum};
 
+use super::steps::Timing;
 use super::table::{ARCHIVE_LEVEL, Archive, ArchiveCommand, FileList, STREAM_FILES_LEVEL, Step};
 use crate::context::{Context, ControlEntry};
+use crate::id_map::IdMap;
 use crate::membership::change::ChangeRefused;
 use crate::membership::{Member, MemberRole, Members};
 use crate::replicate::follower_report::FollowerReports;
@@ -25,6 +28,9 @@ pub struct ArchiveTask {
     pub archive: Archive,
     /// Whether a backup reads from this node. Nothing is deleted then, unless the disk is full.
     pub is_backed_up: bool,
+    /// When a leader archives and compacts live records.
+    pub timing: Timing,
+    pub(super) leads: bool,
     pub(super) is_full: bool,
     pub(super) has_streams: bool,
     /// Present if this node may plan a step.
@@ -38,8 +44,20 @@ pub(super) struct Survey {
     pub(super) streams: Vec<Arc<Stream>>,
     pub(super) last_id: u64,
     pub(super) first_offset: u64,
-    /// The highest offset to which the front may move.
+    /// The highest offset to which the front may move by itself, and on demand.
     pub(super) until: u64,
+    pub(super) end: u64,
+    /// The log offset from which a named snapshot needs every record.
+    pub(super) keeps_from: u64,
+    /// The timestamp of the entry `as_of`.
+    pub(super) timestamp_ms: u64,
+    /// Whether the feature level allows packed files.
+    pub(super) packs: bool,
+    /// Whether dead records are a reason for a step.
+    pub(super) frees_space: bool,
+    pub(super) has_room: bool,
+    /// The offset of the slowest cursor of each compacted stream that has cursors.
+    pub(super) slowest: IdMap<u64>,
 }
 
 /// What the keeper of a node's files tells its replica.
@@ -63,17 +81,28 @@ impl ArchiveTask {
         // Changes of keys, locks and cursors are dead too. They alone cause a step only on a full
         // disk, because a step limits how far back a backup can be restored.
         let is_worth_a_survey = || streams.has_dead_records() || (has_streams && ctx.no_room().is_some());
-        let may_plan = || may_offer(ctx, tables) && ctx.knows_its_term() && is_worth_a_survey();
-        let survey = until.filter(|_| may_plan()).map(|until| Survey {
+        let until = until.filter(|_| may_offer(ctx, tables) && ctx.knows_its_term());
+        let (frees_space, packs) = (until.is_some() && is_worth_a_survey(), ctx.feature_level() >= PACKED_LEVEL);
+        let end = readable.next_offset.min(front_max(tables));
+        let survey = until.filter(|_| frees_space || packs).map(|until| Survey {
             as_of: readable.index,
             streams: streams.all().cloned().collect(),
             last_id: streams.committed_last_id(),
             first_offset: tables.trims.visible().first_offset,
-            until: until.min(readable.next_offset).min(front_max(tables)),
+            until: until.min(end),
+            end,
+            keeps_from: keeps_from(tables),
+            timestamp_ms: readable.timestamp_ms,
+            packs,
+            frees_space,
+            has_room: ctx.no_room().is_none(),
+            slowest: slowest_cursors(tables),
         });
         ArchiveTask {
             archive: tables.archive.visible().clone(),
             is_backed_up: false,
+            timing: Timing::default(),
+            leads: ctx.leads(),
             is_full: ctx.disk.is_full,
             has_streams,
             survey,
@@ -86,17 +115,29 @@ fn may_offer(ctx: &Context, tables: &Tables) -> bool {
     ctx.not_serving().is_none() && !ctx.config.state_machine && ctx.feature_level() >= ARCHIVE_LEVEL && is_settled
 }
 
-/// The reader of a named snapshot needs every record after it. The log is kept for unfinished
-/// transactions, so a step beyond their first staged entry would free no space.
+/// The log is kept for unfinished transactions, so a step beyond their first staged entry would
+/// free no space.
 pub(crate) fn front_max(tables: &Tables) -> u64 {
-    let held = tables.transactional_ids.latest().held_offset().unwrap_or(u64::MAX);
-    needed_by_snapshot(tables).map_or(held, |(_, offset)| offset.min(held))
+    tables.transactional_ids.latest().held_offset().unwrap_or(u64::MAX)
+}
+
+/// The reader of a named snapshot needs every record after it.
+fn keeps_from(tables: &Tables) -> u64 {
+    needed_by_snapshot(tables).map_or(u64::MAX, |(_, offset)| offset)
+}
+
+fn slowest_cursors(tables: &Tables) -> IdMap<u64> {
+    let compacted = tables.streams.all().filter(|stream| stream.is_compacted()).map(|stream| stream.info.id);
+    let slowest = |id| tables.stream_cursors.latest().of_stream(id, "").map(|(_, cursor)| cursor.offset()).min();
+    compacted.filter_map(|id| Some((id, slowest(id)?))).collect()
 }
 
 /// The entry that announces the step of `report`, if this node may still propose it.
 pub(crate) fn offer(ctx: &Context, tables: &Tables, report: ArchiveReport) -> Option<ControlEntry> {
-    let end_max = front_max(tables).max(tables.archive.latest().list().front);
-    let step = report.step.filter(|step| may_offer(ctx, tables) && step.replaces.end <= end_max)?;
+    let list = tables.archive.latest().list();
+    let (end_max, omits_max) = (front_max(tables).max(list.front), keeps_from(tables).max(list.whole_from()));
+    let is_allowed = |step: &Step| step.replaces.end <= end_max && step.omits_before() <= omits_max;
+    let step = report.step.filter(|step| may_offer(ctx, tables) && is_allowed(step))?;
     let body = if report.has_only_streams && ctx.feature_level() >= STREAM_FILES_LEVEL {
         ArchiveCommand::encode_stream_offer(step)
     } else {

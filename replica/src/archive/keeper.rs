@@ -13,9 +13,12 @@ use super::file::{UNFINISHED, assemble, store};
 use super::holders::{ArchiveReport, ArchiveTask, Survey};
 use super::live::LiveRecords;
 use super::lost::stream_in;
-use super::plan::{Planned, Planner};
+use super::packer::{Paced, Packer};
+use super::plan::{Built, Planner};
 use super::reader::{RecordReadError, RecordReader};
-use super::table::{ArchiveFile, FILE_BYTES_MAX, FileId, Step};
+use super::steps::{Demand, Steps};
+use super::table::{ArchiveFile, FILE_BYTES_MAX, FileId, Lane, PackedStep, Step};
+use crate::streams::trim::PlannedTrims;
 
 /// Empty files of the size of one step, which are deleted to make room on a full disk. Segments are
 /// deleted only up to a checkpoint, so it may take three steps until the first one is.
@@ -50,6 +53,14 @@ pub struct Round {
     pub damaged_entry: Option<u64>,
     /// The last thing that failed, for the node's log.
     pub problem: Option<String>,
+    /// Number of the step that wrote the newest file that this node reads from.
+    pub step_in_use: u64,
+    /// Whether a pass of compaction is waiting for the next round.
+    pub is_busy: bool,
+    /// The last demand that this leader has served.
+    pub served: Option<Demand>,
+    /// The sizes of streams after a pass of compaction, for the caller to submit.
+    pub trims: PlannedTrims,
 }
 
 /// The state of a node's archive files.
@@ -70,10 +81,55 @@ pub struct ArchiveKeeper<D> {
     /// The offset before which this node needs no log.
     front: u64,
     rounds: usize,
+    sampling: Sampling,
+    steps: Steps,
+}
+
+/// The progress of the search for dead records.
+#[derive(Debug, Default)]
+struct Sampling {
     /// The position in the list of the file to sample next.
     next_surveyed: usize,
     /// The inputs of the last survey, and how many files were sampled since they changed.
     surveyed: ((u64, u64), usize),
+}
+
+impl Sampling {
+    /// The step that frees dead space, if one is worth it. Writes format 1 without a packer.
+    fn next<D: Disk>(
+        &mut self,
+        (planner, mut packing): (&Planner<'_, D>, Option<(&Packer<'_, D>, &mut Steps)>),
+        survey: &Survey,
+        pace: &mut dyn Pace,
+    ) -> Result<Option<Built>, RecordReadError> {
+        let (files, until) = (&planner.list.files, survey.until.min(survey.keeps_from));
+        let (last, sampled) = std::mem::take(&mut self.surveyed);
+        let sampled = if last == (survey.as_of, until) { sampled } else { 0 };
+        if sampled < files.len().max(1) {
+            for _ in 0..files.len().min(SURVEYED_MAX) {
+                self.next_surveyed = (self.next_surveyed + 1) % files.len();
+                let built = match &mut packing {
+                    Some((packer, steps)) => {
+                        steps.rewrite_dead(packer, &files[self.next_surveyed], &mut Paced::new(pace))?
+                    }
+                    None => planner.rewrite(self.next_surveyed)?,
+                };
+                if built.is_some() {
+                    return Ok(built);
+                }
+            }
+            let built = match (planner.dead_prefix(until)?, packing) {
+                (Some(target), Some((packer, _))) => packer.advance(target, &mut Paced::new(pace))?,
+                (Some(target), None) => planner.advance(target, pace)?,
+                (None, _) => None,
+            };
+            if built.is_some() {
+                return Ok(built);
+            }
+        }
+        self.surveyed = ((survey.as_of, until), sampled.saturating_add(SURVEYED_MAX));
+        Ok(None)
+    }
 }
 
 impl<D: Disk> ArchiveKeeper<D> {
@@ -90,8 +146,8 @@ impl<D: Disk> ArchiveKeeper<D> {
             has_permanent_reserve: false,
             front: 0,
             rounds: 0,
-            next_surveyed: 0,
-            surveyed: Default::default(),
+            sampling: Sampling::default(),
+            steps: Steps::default(),
         }
     }
 
@@ -109,6 +165,11 @@ impl<D: Disk> ArchiveKeeper<D> {
         round
     }
 
+    /// Whether a pass of compaction is under way.
+    pub fn is_compacting(&self) -> bool {
+        self.steps.is_compacting()
+    }
+
     /// Verifies the file at position `at` of the list; the next round repairs it. Returns its size,
     /// or `None` beyond the end of the list.
     pub fn scrub(&mut self, at: usize) -> Option<u64> {
@@ -122,6 +183,9 @@ impl<D: Disk> ArchiveKeeper<D> {
 
     fn try_round(&mut self, task: &ArchiveTask, peers: &mut impl Peers, round: &mut Round) -> io::Result<()> {
         self.rounds += 1;
+        if !task.leads {
+            self.steps = Steps::default();
+        }
         self.maybe_list()?;
         for id in self.records.take_damaged() {
             if self.stored.as_ref().is_some_and(|stored| stored.contains(&id)) && self.unsound.insert(id) {
@@ -129,12 +193,13 @@ impl<D: Disk> ArchiveKeeper<D> {
             }
         }
         let (list, offered) = (task.archive.list(), task.archive.offered());
-        let offered_file = offered.and_then(|step| step.file.as_ref());
-        let wanted = || list.files.iter().chain(offered_file);
+        let offered_files = || offered.into_iter().flat_map(Step::files);
+        let wanted = || list.files.iter().chain(offered_files());
         let lacks_room = self.fetch(wanted().filter(|file| !self.has(file)).collect(), peers, round);
         round.missing = list.files.iter().filter(|file| !self.has(file)).count();
         round.report.held.extend((list.serial > 0).then(|| list.fingerprint().wrapping_add(round.missing as u64)));
-        if round.missing == 0 && offered_file.is_some_and(|file| self.has(file)) {
+        let lacks_offered = offered_files().any(|file| !self.has(file));
+        if round.missing == 0 && !lacks_offered {
             round.report.held.extend(task.archive.offered_fingerprint());
         }
         // Until this node has all files of the new list, readers use the old one if it suffices.
@@ -153,9 +218,10 @@ impl<D: Disk> ArchiveKeeper<D> {
             self.refill_reserve()?;
         }
         round.report.front = self.front;
+        round.step_in_use = self.records.list().files.iter().map(|file| file.id.serial).max().unwrap_or(0);
         match &task.survey {
             // Cancels the step of an earlier leader whose file no node can supply.
-            Some(_) if offered_file.is_some_and(|file| !self.has(file)) && round.fetched == 0 => {
+            Some(_) if lacks_offered && round.fetched == 0 => {
                 round.report.step = Some(Step { serial: list.serial + 1, ..Step::default() });
             }
             Some(survey) if offered.is_none() && round.missing == 0 => self.maybe_step(task, survey, peers, round)?,
@@ -168,10 +234,18 @@ impl<D: Disk> ArchiveKeeper<D> {
     /// Removes a file that cannot be fetched from the list, if none of its records is live.
     fn maybe_forget(&self, task: &ArchiveTask, survey: &Survey, round: &mut Round) {
         let (list, mut needed) = (task.archive.list(), None);
-        for file in list.files.iter().filter(|file| !self.has(file) && task.archive.has_only_streams(file.id)) {
+        for file in list.files.iter().filter(|file| !self.has(file) && task.archive.has_only_streams(file)) {
             let Some(stream) = stream_in(&self.records, survey, file) else {
-                let (serial, replaces) = (list.serial + 1, file.first_offset..file.next_offset);
-                round.report.step = Some(Step { serial, replaces, as_of: survey.as_of, file: None });
+                let (step, replaces) = (
+                    Step { serial: list.serial + 1, as_of: survey.as_of, ..Step::default() },
+                    file.first_offset..file.next_offset,
+                );
+                round.report.step = Some(match file.lane() {
+                    Lane::Main => Step { replaces, ..step },
+                    Lane::Compacted => {
+                        Step { packed: Some(PackedStep { omits_before: replaces.end, replaces, file: None }), ..step }
+                    }
+                });
                 return;
             };
             needed = Some((file, stream));
@@ -264,8 +338,8 @@ impl<D: Disk> ArchiveKeeper<D> {
         let list = task.archive.list();
         // The leader has all committed entries, so these are its own files that were never offered.
         self.remove(|id| id.serial > list.serial)?;
-        let Planned { replaces, frames } = match self.plan(task, survey, pace) {
-            Ok(Some(planned)) => planned,
+        let Built { step, bytes, has_only_streams } = match self.plan(task, survey, pace, round) {
+            Ok(Some(built)) => built,
             Ok(None) | Err(RecordReadError::Missing { .. } | RecordReadError::Log(ReadError::Trimmed { .. })) => {
                 return Ok(());
             }
@@ -278,13 +352,14 @@ impl<D: Disk> ArchiveKeeper<D> {
                 return Err(io::Error::other(cause));
             }
         };
-        let serial = list.serial + 1;
-        round.report.has_only_streams = frames.len() > 0 && !frames.has_plain;
-        let file = frames.into_file(serial);
-        if let Some((file, bytes)) = &file {
-            self.store(file.id, bytes, pace)?;
+        for (file, bytes) in step.files().zip(bytes) {
+            if !file.is_valid() {
+                return Err(io::Error::other(format!("{} would have {} bytes", file.id.name(), file.bytes)));
+            }
+            self.store(file.id, &bytes, pace)?;
         }
-        round.report.step = Some(Step { serial, replaces, as_of: survey.as_of, file: file.map(|(file, _)| file) });
+        round.report.has_only_streams = has_only_streams;
+        round.report.step = Some(Step { serial: list.serial + 1, as_of: survey.as_of, ..step });
         Ok(())
     }
 
@@ -293,33 +368,29 @@ impl<D: Disk> ArchiveKeeper<D> {
         task: &ArchiveTask,
         survey: &Survey,
         pace: &mut dyn Pace,
-    ) -> Result<Option<Planned>, RecordReadError> {
-        let (list, inputs) = (task.archive.list(), (survey.as_of, survey.until));
-        let (last, sampled) = std::mem::take(&mut self.surveyed);
-        let sampled = if last == inputs { sampled } else { 0 };
-        if last != inputs || sampled < list.files.len() {
-            let planner = Planner {
-                disk: &self.disk,
-                records: &self.records,
-                list,
-                live: &LiveRecords::new(&survey.streams, survey.last_id, survey.first_offset),
-                first_offset: survey.first_offset,
-                segment_bytes: self.segment_bytes,
-                // Leaves room for the file's index, so that the file fits into the reserve.
-                file_bytes: self.reserve_bytes() - self.reserve_bytes() / 64,
-            };
-            for _ in 0..list.files.len().min(SURVEYED_MAX) {
-                self.next_surveyed = (self.next_surveyed + 1) % list.files.len();
-                if let Some(planned) = planner.rewrite(self.next_surveyed)? {
-                    return Ok(Some(planned));
-                }
-            }
-            if let Some(planned) = planner.advance(survey.until, pace)? {
-                return Ok(Some(planned));
-            }
+        round: &mut Round,
+    ) -> Result<Option<Built>, RecordReadError> {
+        let (list, timing) = (task.archive.list(), &task.timing);
+        let planner = &Planner {
+            disk: &self.disk,
+            records: &self.records,
+            list,
+            live: &LiveRecords::new(&survey.streams, survey.last_id, survey.first_offset).keeping(survey.keeps_from),
+            first_offset: survey.first_offset,
+            segment_bytes: self.segment_bytes,
+            // Leaves room for the file's index, so that the file fits into the reserve.
+            file_bytes: self.reserve_bytes() - self.reserve_bytes() / 64,
+        };
+        let compacted = survey.streams.iter().filter(|it| it.may_have_gaps()).map(|it| (it.info.id, ()));
+        let packer = Packer { planner, compacted: compacted.collect(), omits_before: 0.into() };
+        let packs = survey.packs && (!timing.keeps_format_1 || list.is_packed() || !packer.compacted.is_empty());
+        if survey.frees_space
+            && let Some(built) =
+                self.sampling.next((planner, packs.then_some((&packer, &mut self.steps))), survey, pace)?
+        {
+            return Ok(Some(built));
         }
-        self.surveyed = (inputs, sampled.saturating_add(SURVEYED_MAX));
-        Ok(None)
+        if packs { self.steps.next(&packer, (survey, timing), &mut Paced::new(pace), round) } else { Ok(None) }
     }
 
     fn reserve_bytes(&self) -> u64 {
@@ -393,10 +464,26 @@ mod tests {
             let disk = SimDisk::new(1);
             let records = RecordReader::without_archive(TestNode::start(&disk, 1, START).wal.reader());
             let id = FileId { serial: 1, crc: 0 };
-            let file = ArchiveFile { id, first_offset: 0, next_offset: 1, last_ms: 0, bytes, checksums: Vec::new() };
+            let file = ArchiveFile {
+                id,
+                first_offset: 0,
+                next_offset: 1,
+                last_ms: 0,
+                bytes,
+                checksums: Vec::new(),
+                packed: None,
+            };
             let mut archive = Archive::default();
             archive.apply(&Change::Command(ArchiveCommand::Set(FileList { files: vec![file], ..FileList::default() })));
-            let task = ArchiveTask { archive, is_backed_up: false, is_full: false, has_streams: true, survey: None };
+            let task = ArchiveTask {
+                archive,
+                is_backed_up: false,
+                timing: Default::default(),
+                leads: false,
+                is_full: false,
+                has_streams: true,
+                survey: None,
+            };
             let mut keeper = ArchiveKeeper::new(disk, records, 4096);
             keeper.keep_reserve(&task).expect("no fault");
             keeper.reserve.len()

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use graven_frame::{Frame, Group};
 use graven_protocol::streams::StreamHead;
 
+use super::packed::{PLAIN, Row};
 use crate::streams::entry::commands_of;
 use crate::streams::table::{Stream, StreamCommand, stream_of};
 use crate::tables::table::Table as _;
@@ -22,6 +23,8 @@ pub(super) struct LiveRecords {
     /// The log offsets at which forks link into their sources, each with the stream offset before
     /// which those forks inherit records.
     links: BTreeMap<u64, u64>,
+    /// The log offset from which all records are live, for the reader of a named snapshot.
+    keeps_from: u64,
 }
 
 impl LiveRecords {
@@ -43,7 +46,12 @@ impl LiveRecords {
             let end: &mut u64 = links.entry(source.place - 1).or_default();
             *end = source.next_offset().max(*end);
         }
-        LiveRecords { first_offset, last_id, ranges, links }
+        LiveRecords { first_offset, last_id, ranges, links, keeps_from: u64::MAX }
+    }
+
+    /// Makes all records from the log offset `keeps_from` on live.
+    pub(super) fn keeping(self, keeps_from: u64) -> LiveRecords {
+        LiveRecords { keeps_from, ..self }
     }
 
     /// The appends in `frame` that the archive needs, each with its log offset.
@@ -77,8 +85,28 @@ impl LiveRecords {
             return false;
         }
         let Some((id, number)) = self.place_in_stream(group) else { return true };
-        let overlaps = |live: &Range<u64>| live.start.max(number) < live.end.min(number.saturating_add(count));
-        self.ranges.get(&id).is_some_and(|ranges| ranges.iter().any(overlaps))
+        self.has_any(id, number..number.saturating_add(count), log_offset + count)
+    }
+
+    /// Whether any of these records of a stream is live. `log_end` is the log offset after them.
+    pub(super) fn has_any(&self, stream: u64, offsets: Range<u64>, log_end: u64) -> bool {
+        let overlaps = |live: &Range<u64>| live.start.max(offsets.start) < live.end.min(offsets.end);
+        let is_kept = || self.ranges.get(&stream).is_some_and(|ranges| ranges.iter().any(overlaps));
+        log_end > self.first_offset && (stream == PLAIN || log_end > self.keeps_from || is_kept())
+    }
+
+    /// An estimate of the bytes that a rewrite would remove from a row.
+    pub(super) fn dead_bytes(&self, row: &Row) -> u64 {
+        if !self.has_any(row.stream, row.offsets.clone(), row.log_end) {
+            return row.stored_bytes;
+        }
+        let share = |part: u64, whole: u64| part as f64 / whole.max(1) as f64;
+        let (Range { start, end }, begins) = (row.offsets.clone(), row.first - 1);
+        let ranges = self.ranges.get(&row.stream).filter(|_| row.log_end <= self.keeps_from).into_iter().flatten();
+        let live = ranges.map(|live| live.end.min(end).saturating_sub(live.start.max(start))).max();
+        let of_stream = live.map_or(0.0, |live| 1.0 - share(live, end - start));
+        let of_log = share(self.first_offset.saturating_sub(begins), row.log_end.saturating_sub(begins));
+        (row.stored_bytes as f64 * of_stream.max(of_log)) as u64
     }
 
     /// The id of an append's stream, and the stream offset of its first record. `None` for an
@@ -101,11 +129,13 @@ fn number_of(group: &Group) -> Option<u64> {
     Some(StreamHead::decode(&group.records().next()?.meta())?.0.number)
 }
 
-/// Whether an entry can end the life of a record: it trims the log, or trims or drops a stream.
+/// Whether an entry can end the life of a record: it trims the log, or trims, drops or compacts a
+/// stream.
 #[must_use]
 pub fn removes_records(frame: &Frame) -> bool {
     let removes = |command: &StreamCommand| {
         matches!(command, StreamCommand::Drop(_) | StreamCommand::Trim { .. } | StreamCommand::Advance { .. })
+            || matches!(command, StreamCommand::Compact(_, true))
     };
     Trims::concerns(frame) || commands_of(frame).ok().flatten().is_some_and(|commands| commands.iter().any(removes))
 }

@@ -1,10 +1,11 @@
 //! The archive: files with the live records from the front of the log, so that the segments there
-//! can be deleted although some of their records are still needed.
+//! can be deleted. The files are [`packed`]: sorted by stream, and compressed.
 //!
 //! A step has four stages:
 //!
-//! 1. The leader samples its log and its files ([`plan`]). If enough is dead, it copies the live
-//!    records of a range into a new [`file`], and announces the step in the log.
+//! 1. The leader finds that enough is dead ([`plan`]), that the log is old or large ([`steps`]), or
+//!    that a file needs [`compaction`]. It copies the live records of a range into a new [`file`]
+//!    ([`packer`]), and announces the step in the log.
 //! 2. Every node fetches the file ([`keeper`]), and reports to the leader which files it has.
 //! 3. When a majority of the voters has all files, the leader completes the step in the log
 //!    ([`holders`]).
@@ -13,21 +14,29 @@
 //! Invariants:
 //!
 //! - The files hold every record before the front that is [`live`] after any entry from
-//!   [`FileList::as_of`](self::table::FileList::as_of) on.
+//!   [`FileList::as_of`](self::table::FileList::as_of) on, unless a row says that it is compacted.
 //! - The start of a node's segments says nothing about trims. A record that is not trimmed, and is
 //!   neither in the log nor in the archive here, is an error ([`RecordReadError::Missing`]).
 //!
 //! Format: `snapshot/FORMAT.md`. Reasons: `docs/decisions/archive.md`.
 
+mod compaction;
+mod encoding;
 pub mod file;
 pub(crate) mod holders;
 pub mod keeper;
 pub mod live;
 mod lost;
+pub(crate) mod packed;
+mod packer;
 pub mod plan;
 pub mod reader;
+mod steps;
 pub mod table;
+#[cfg(test)]
+mod tests;
 
 pub use holders::{ArchiveReport, ArchiveTask};
 pub use keeper::{ArchiveKeeper, Peers, Round};
 pub use reader::{RecordReadError, RecordReader};
+pub use steps::{Demand, Timing};

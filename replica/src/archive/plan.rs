@@ -1,4 +1,5 @@
-//! Plans the next step on the leader, and builds its file.
+//! Finds dead records on the leader, and builds the files of format 1 until all nodes know
+//! [packed](super::packer) ones.
 //!
 //! Nothing counts the dead bytes of a segment or a file. The leader estimates them from samples at
 //! evenly spaced byte positions, so that a survey costs the same for a log of any size.
@@ -12,7 +13,7 @@ use graven_wal::Disk;
 use super::file::{Frames, assemble, frames_in};
 use super::live::LiveRecords;
 use super::reader::{RecordReadError, RecordReader};
-use super::table::{ArchiveFile, FILES_MAX, FileList};
+use super::table::{ArchiveFile, FILES_MAX, FileList, Step};
 
 const LOG_SAMPLES: u64 = 256;
 const FILE_SAMPLES: u64 = 32;
@@ -25,9 +26,9 @@ const GAIN_SEGMENTS: u64 = 2;
 const READ_FACTOR: u64 = 8;
 /// A step may always read this much, so that small segments do not mean many steps.
 const READ_BYTES_LEAST: u64 = 256 << 20;
-const BATCH_BYTES: usize = 1 << 20;
+pub(super) const BATCH_BYTES: usize = 1 << 20;
 /// Files are merged only within one day. After a restart, `[retention]` removes whole files.
-const DAY_MS: u64 = 86_400_000;
+pub(super) const DAY_MS: u64 = 86_400_000;
 
 /// The inputs of a plan.
 pub(super) struct Planner<'a, D> {
@@ -42,10 +43,12 @@ pub(super) struct Planner<'a, D> {
     pub(super) file_bytes: u64,
 }
 
-/// The live records in a range of offsets.
-pub(super) struct Planned {
-    pub(super) replaces: Range<u64>,
-    pub(super) frames: Frames,
+/// A step without its numbers, and the bytes of its files.
+pub(super) struct Built {
+    pub(super) step: Step,
+    pub(super) bytes: Vec<Vec<u8>>,
+    /// Whether the step has a file of format 1 with only records of streams.
+    pub(super) has_only_streams: bool,
 }
 
 /// `count` positions below `bytes`, one in each of as many equal parts. They are placed irregularly
@@ -56,16 +59,25 @@ fn positions(bytes: u64, count: u64) -> impl Iterator<Item = u64> {
 }
 
 impl<D: Disk> Planner<'_, D> {
-    /// Moves the front, at most to the offset `until`, if the log has a prefix that is mostly dead.
-    pub(super) fn advance(&self, until: u64, pace: &mut dyn Pace) -> Result<Option<Planned>, RecordReadError> {
-        let (log, from) = (self.records.log(), self.list.front.max(self.first_offset));
-        if from >= until || self.list.files.len() >= FILES_MAX {
+    /// The first offset that is neither archived nor trimmed.
+    pub(super) fn from(&self) -> u64 {
+        self.list.front.max(self.first_offset)
+    }
+
+    /// Maximum size of the log that one step reads.
+    pub(super) fn read_bytes_max(&self) -> u64 {
+        (READ_FACTOR * self.file_bytes).max(READ_BYTES_LEAST)
+    }
+
+    /// Moves the front towards the offset `target`, as far as one step can.
+    pub(super) fn advance(&self, target: u64, pace: &mut dyn Pace) -> Result<Option<Built>, RecordReadError> {
+        let (log, from) = (self.records.log(), self.from());
+        if self.list.files.len() >= FILES_MAX {
             return Ok(None);
         }
-        let Some(target) = self.dead_prefix(from..until)? else { return Ok(None) };
         let Some(mut index) = log.index_of_offset(from)? else { return Ok(None) };
         let (mut frames, mut front, mut read) = (Frames::default(), from, 0);
-        'log: while front < target && read < (READ_FACTOR * self.file_bytes).max(READ_BYTES_LEAST) {
+        'log: while front < target && read < self.read_bytes_max() {
             if pace.admit(BATCH_BYTES) == 0 {
                 return Ok(None);
             }
@@ -101,11 +113,22 @@ impl<D: Disk> Planner<'_, D> {
         let mut merged = self.live_in(&files[first..])?;
         merged.append(&frames);
         let start = files.get(first).map_or(self.list.front, |file| file.first_offset);
-        Ok(Some(Planned { replaces: start..front, frames: merged }))
+        Ok(Some(self.built(start..front, merged)))
     }
 
-    /// The end of the prefix of `offsets` that is most worth archiving, if any is.
-    fn dead_prefix(&self, offsets: Range<u64>) -> Result<Option<u64>, RecordReadError> {
+    fn built(&self, replaces: Range<u64>, frames: Frames) -> Built {
+        let has_only_streams = frames.len() > 0 && !frames.has_plain;
+        let (file, bytes) = frames.into_file(self.list.serial + 1).unzip();
+        Built { step: Step { replaces, file, ..Step::default() }, bytes: Vec::from_iter(bytes), has_only_streams }
+    }
+
+    /// The end of the log's prefix before `until` that is most worth archiving, if any is mostly
+    /// dead.
+    pub(super) fn dead_prefix(&self, until: u64) -> Result<Option<u64>, RecordReadError> {
+        let offsets = self.from()..until;
+        if offsets.is_empty() {
+            return Ok(None);
+        }
         let (log, bytes) = (self.records.log(), self.records.log().stats().bytes);
         let least = (GAIN_SEGMENTS * self.segment_bytes * LOG_SAMPLES) as f64 / bytes.max(1) as f64;
         let (mut count, mut dead, mut last, mut best) = (0.0_f64, 0.0, 0, None::<(f64, u64)>);
@@ -125,15 +148,20 @@ impl<D: Disk> Planner<'_, D> {
         Ok(best.map(|(_, end)| if end == last { offsets.end } else { end }))
     }
 
-    /// Rewrites the file at position `at` of the list with its small neighbours, if it is at least
-    /// half dead.
-    pub(super) fn rewrite(&self, at: usize) -> Result<Option<Planned>, RecordReadError> {
-        let (files, mut dead) = (&self.list.files, 0.0);
-        let file = &files[at];
+    /// Estimates the dead bytes in a file of format 1.
+    pub(super) fn sampled_dead_bytes(&self, file: &ArchiveFile) -> Result<u64, RecordReadError> {
+        let mut dead = 0.0;
         for position in positions(file.bytes, FILE_SAMPLES) {
             dead += self.records.frame_in(file, position)?.as_ref().map_or(0.0, |it: &Frame| self.live.dead_share(it));
         }
-        let freed = (file.bytes as f64 * dead / FILE_SAMPLES as f64) as u64;
+        Ok((file.bytes as f64 * dead / FILE_SAMPLES as f64) as u64)
+    }
+
+    /// Rewrites the file at position `at` of the list with its small neighbours, if it is at least
+    /// half dead.
+    pub(super) fn rewrite(&self, at: usize) -> Result<Option<Built>, RecordReadError> {
+        let (files, file) = (&self.list.files, &self.list.files[at]);
+        let freed = self.sampled_dead_bytes(file)?;
         if 2 * freed < file.bytes {
             return Ok(None);
         }
@@ -151,16 +179,14 @@ impl<D: Disk> Planner<'_, D> {
         frames.append(&self.live_in(&files[at + 1..end])?);
         let mut merged = self.live_in(&files[first..at])?;
         merged.append(&frames);
-        Ok(Some(Planned { replaces: files[first].first_offset..files[end - 1].next_offset, frames: merged }))
+        Ok(Some(self.built(files[first].first_offset..files[end - 1].next_offset, merged)))
     }
 
     fn live_in(&self, files: &[ArchiveFile]) -> Result<Frames, RecordReadError> {
         let mut frames = Frames::default();
         for file in files {
-            let bytes = assemble(self.disk, file, |_, _| None).map_err(|_| {
-                self.records.note_damage(file.id);
-                RecordReadError::Missing { offset: file.first_offset }
-            })?;
+            let bytes =
+                assemble(self.disk, file, |_, _| None).map_err(|_| self.records.damaged(file.id, file.first_offset))?;
             frames_in(bytes).for_each(|frame| frames.append(&Frames::of(&frame, self.live)));
         }
         Ok(frames)

@@ -1,18 +1,21 @@
 //! Reads records by their log offset: from the log if it still has them, else from the archive.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use graven_frame::{Frame, Header};
 use graven_wal::{Disk, LogReader, ReadError};
 
-use super::file::{MappedFile, Point};
-use super::table::{ArchiveFile, FileId, FileList};
+use super::file::MappedFile;
+use super::packed::window::{self, Room, Window, Windows};
+use super::packed::{Cache, PackedFile, Row};
+use super::table::{ArchiveFile, FileId, FileList, Lane};
 use crate::streams::directory::Directories;
 
-/// Maximum number of mapped files. The index of each takes up to 200 KB of memory.
-const MAPPED_MAX: usize = 128;
+/// Maximum number of open files. Each takes a file descriptor, or up to 200 KB for its index.
+const OPEN_MAX: usize = 64;
 
 /// Why records cannot be read on this node.
 #[derive(Debug)]
@@ -49,16 +52,35 @@ struct Shared {
     open: Box<Open>,
     /// The log's first offset, which the replica raises before it deletes any segment.
     first_offset: Arc<AtomicU64>,
+    /// The front of the shelf's list.
+    front: AtomicU64,
     shelf: Mutex<Shelf>,
     directories: Directories,
+    cache: Cache,
+    windows: Windows,
 }
 
-type Open = dyn Fn(&ArchiveFile) -> Option<MappedFile> + Send + Sync;
+type Open = dyn Fn(&ArchiveFile) -> Option<Opened> + Send + Sync;
+
+#[derive(Clone)]
+enum Opened {
+    Mapped(Arc<MappedFile>),
+    Packed(Arc<PackedFile>),
+}
+
+/// The result of [`RecordReader::find`].
+pub(crate) enum InArchive {
+    /// The adjacent live appends of an entry, from a file of format 1.
+    Frame(Frame),
+    Row(Row, Arc<PackedFile>),
+    /// The append is dead.
+    Nothing,
+}
 
 #[derive(Default)]
 struct Shelf {
     list: Arc<FileList>,
-    mapped: BTreeMap<FileId, Arc<MappedFile>>,
+    open: BTreeMap<FileId, Opened>,
     /// Files that a reader could not read since the last [`RecordReader::take_damaged`].
     damaged: BTreeSet<FileId>,
 }
@@ -68,6 +90,8 @@ struct Shelf {
 pub(crate) struct Archived {
     pub(crate) frames: Arc<[Frame]>,
     pub(crate) end: u64,
+    /// Counts the frames against the memory of all readers.
+    _room: Option<Arc<Room>>,
 }
 
 impl std::fmt::Debug for RecordReader {
@@ -78,27 +102,23 @@ impl std::fmt::Debug for RecordReader {
 
 impl RecordReader {
     pub(crate) fn new<D: Disk>(log: LogReader, disk: D, first_offset: Arc<AtomicU64>, list: Arc<FileList>) -> Self {
-        let open = Box::new(move |file: &ArchiveFile| MappedFile::open(&disk, file));
-        let shelf = Mutex::new(Shelf { list, ..Shelf::default() });
-        RecordReader {
-            log,
-            shared: Arc::new(Shared { open, first_offset, shelf, directories: Directories::default() }),
-        }
+        let open = move |file: &ArchiveFile| match file.packed {
+            None => MappedFile::open(&disk, file).map(|mapped| Opened::Mapped(Arc::new(mapped))),
+            Some(_) => PackedFile::open(&disk, file).map(|packed| Opened::Packed(Arc::new(packed))),
+        };
+        RecordReader::with(log, Box::new(open), first_offset, list)
     }
 
     /// A reader for which all records before `log` are trimmed.
     #[must_use]
     pub fn without_archive(log: LogReader) -> RecordReader {
-        let first_offset = Arc::new(AtomicU64::new(u64::MAX));
-        RecordReader {
-            log,
-            shared: Arc::new(Shared {
-                open: Box::new(|_| None),
-                first_offset,
-                shelf: Mutex::default(),
-                directories: Directories::default(),
-            }),
-        }
+        RecordReader::with(log, Box::new(|_| None), Arc::new(AtomicU64::new(u64::MAX)), Arc::default())
+    }
+
+    fn with(log: LogReader, open: Box<Open>, first_offset: Arc<AtomicU64>, list: Arc<FileList>) -> RecordReader {
+        let (front, shelf) = (AtomicU64::new(list.front), Mutex::new(Shelf { list, ..Shelf::default() }));
+        let (directories, cache, windows) = Default::default();
+        RecordReader { log, shared: Arc::new(Shared { open, first_offset, front, shelf, directories, cache, windows }) }
     }
 
     /// The reader of the log alone.
@@ -109,6 +129,17 @@ impl RecordReader {
 
     pub(crate) fn directories(&self) -> &Directories {
         &self.shared.directories
+    }
+
+    pub(crate) fn cache(&self) -> &Cache {
+        &self.shared.cache
+    }
+
+    /// The offset before which the files that this node reads from have the live records. Never
+    /// blocks.
+    #[must_use]
+    pub fn front(&self) -> u64 {
+        self.shared.front.load(Ordering::Acquire)
     }
 
     /// Offset of the oldest record that no trim of the log has removed. Never blocks.
@@ -128,12 +159,66 @@ impl RecordReader {
             Ok(Some(frame)) if frame.verify(None).is_err() => {
                 Err(RecordReadError::Damaged { index: frame.header().index })
             }
-            Err(ReadError::Trimmed { .. }) => match self.archived(offset, 0) {
-                Err(RecordReadError::Log(ReadError::Trimmed { .. })) => Ok(None),
-                archived => Ok(archived?.frames.first().filter(|it| it.header().base_offset <= offset).cloned()),
-            },
+            Err(ReadError::Trimmed { .. }) if self.log.base().next_offset <= self.first_offset() => Ok(None),
+            Err(ReadError::Trimmed { .. }) => self.archived_frame_at(offset),
             found => Ok(found?),
         }
+    }
+
+    /// Like [`RecordReader::frame_at`] for an offset before the front, but ignores segments that
+    /// are not deleted yet.
+    ///
+    /// # Errors
+    /// [`RecordReadError`].
+    pub fn archived_frame_at(&self, offset: u64) -> Result<Option<Frame>, RecordReadError> {
+        let archived = self.archived_in(offset..offset + 1, 0)?;
+        Ok(archived.frames.first().filter(|frame| frame.header().base_offset <= offset).cloned())
+    }
+
+    /// Looks up the append at `place` in the archive. It belongs to the first of `streams` that has
+    /// a row there.
+    pub(crate) fn find(
+        &self,
+        place: u64,
+        streams: &mut dyn Iterator<Item = u64>,
+    ) -> Result<InArchive, RecordReadError> {
+        let (offset, log_begins) = (place - 1, self.log.base().next_offset);
+        if offset < log_begins && log_begins <= self.first_offset() {
+            return Ok(InArchive::Nothing);
+        }
+        let mut shelf = self.shelf();
+        let list = Arc::clone(&shelf.list);
+        let opened: Vec<_> = files_at(&list, offset).map(|file| (file, self.open(&mut shelf, file))).collect();
+        drop(shelf);
+        let (streams, mut missing) = (Vec::from_iter(streams), offset >= list.front);
+        for (file, opened) in opened {
+            let found = match opened {
+                Some(Opened::Mapped(mapped)) => {
+                    let frames = mapped.frames(|point| point.offset <= offset, |it, _| it.next_offset() > offset, 0);
+                    frames.map(|mut it| it.pop().filter(|it| it.header().base_offset <= offset).map(InArchive::Frame))
+                }
+                Some(Opened::Packed(packed)) => {
+                    let mut rows = streams.iter().map(|id| packed.row_at(self.cache(), *id, place));
+                    let row = rows.find(|row| !matches!(row, Some(None))).unwrap_or(Some(None));
+                    row.map(|row| row.map(|row| InArchive::Row(row, Arc::clone(&packed))))
+                }
+                None => None,
+            };
+            match found {
+                Some(Some(found)) => return Ok(found),
+                Some(None) => {}
+                None => {
+                    self.note_damage(file.id);
+                    missing = true;
+                }
+            }
+        }
+        if missing { Err(RecordReadError::Missing { offset }) } else { Ok(InArchive::Nothing) }
+    }
+
+    /// An offset at or before the start of the archived append that has the record at `offset`.
+    pub(crate) fn file_begins(&self, offset: u64) -> u64 {
+        files_at(&self.list(), offset).map(|file| file.first_offset).fold(offset, u64::min)
     }
 
     /// The offset of the first stored record with at least this timestamp, in an entry up to
@@ -148,73 +233,111 @@ impl RecordReader {
         if ms > base.timestamp_ms || base.next_offset <= self.first_offset() {
             return Ok(in_log);
         }
-        let shelf = self.shelf();
+        let (mut shelf, mut found) = (self.shelf(), Vec::new());
         let list = Arc::clone(&shelf.list);
-        match list.files.get(list.files.partition_point(|file| file.last_ms < ms)) {
-            Some(file) => {
-                let frames =
-                    self.read(shelf, file, |point| point.timestamp_ms < ms, |it, _| it.timestamp_ms >= ms, 0)?;
-                Ok(frames.first().map(|frame| frame.header().base_offset))
-            }
+        for files in [Lane::Main, Lane::Compacted].map(|lane| list.lane(lane)) {
+            // Compaction may have removed the last records of a file.
+            let later = files[files.partition_point(|file| file.last_ms < ms)..].iter();
+            found.extend(later.map(|file| self.time_in(&mut shelf, file, ms)).find_map(Result::transpose).transpose()?);
+        }
+        match found.into_iter().min() {
+            Some(offset) => Ok(Some(offset)),
             None if list.front >= base.next_offset => Ok(in_log),
             None => Err(RecordReadError::Missing { offset: list.front }),
         }
     }
 
-    /// Reads about `max_bytes` of archived records from `offset` on, which is before the log. Fails
-    /// with [`ReadError::Trimmed`] if all records before the log are trimmed.
+    fn time_in(&self, shelf: &mut Shelf, file: &ArchiveFile, ms: u64) -> Result<Option<u64>, RecordReadError> {
+        let found = self.open(shelf, file).and_then(|opened| match opened {
+            Opened::Mapped(mapped) => {
+                let frames = mapped.frames(|point| point.timestamp_ms < ms, |it, _| it.timestamp_ms >= ms, 0)?;
+                Some(frames.first().map(|frame| frame.header().base_offset))
+            }
+            Opened::Packed(packed) => packed.offset_of_time(self.cache(), ms),
+        });
+        shelf.damaged.extend(found.is_none().then_some(file.id));
+        found.ok_or(RecordReadError::Missing { offset: file.first_offset })
+    }
+
+    /// Reads at least about `max_bytes` of archived records from `offset` on, which is before the
+    /// log. Fails with [`ReadError::Trimmed`] if all records before the log are trimmed.
     pub(crate) fn archived(&self, offset: u64, max_bytes: usize) -> Result<Archived, RecordReadError> {
         let base = self.log.base();
         if base.next_offset <= self.first_offset() {
             return Err(ReadError::Trimmed { index: base.index, first: base.index + 1 }.into());
         }
-        let shelf = self.shelf();
-        let list = Arc::clone(&shelf.list);
         // Ends where the log begins, because a reader can continue in the log only with a whole
         // entry.
-        let without_records = |end: u64| Ok(Archived { end: end.min(base.next_offset), ..Archived::default() });
-        match list.files.get(list.files.partition_point(|file| file.next_offset <= offset)) {
-            Some(file) if file.first_offset <= offset => {
-                let is_wanted = |header: &Header, _| header.next_offset() > offset;
-                let mut frames = self.read(shelf, file, |point| point.offset <= offset, is_wanted, max_bytes)?;
-                frames.retain(|frame| frame.header().base_offset < base.next_offset);
-                Ok(Archived { end: frames.last().map_or(base.next_offset, Frame::next_offset), frames: frames.into() })
-            }
-            Some(file) => without_records(file.first_offset),
-            None if offset < list.front => without_records(list.front),
-            None => Err(RecordReadError::Missing { offset }),
-        }
+        self.archived_in(offset..base.next_offset, max_bytes)
     }
 
-    /// The frame at the byte `position` of a file, for sampling.
+    fn archived_in(&self, offsets: Range<u64>, max_bytes: usize) -> Result<Archived, RecordReadError> {
+        let (offset, mut shelf) = (offsets.start, self.shelf());
+        let list = Arc::clone(&shelf.list);
+        if offset >= list.front {
+            return Err(RecordReadError::Missing { offset });
+        }
+        // The result ends where a file of either lane begins or ends.
+        let edges =
+            next_files(&list, offset).map(|it| if it.first_offset > offset { it.first_offset } else { it.next_offset });
+        let (end, mut packed) = (edges.fold(offsets.end.min(list.front), u64::min), Vec::new());
+        let opened: Vec<_> = files_at(&list, offset).map(|file| (file, self.open(&mut shelf, file))).collect();
+        drop(shelf);
+        for (file, opened) in opened {
+            let damaged = || self.damaged(file.id, file.first_offset);
+            match opened.ok_or_else(damaged)? {
+                Opened::Packed(file) => packed.push(file),
+                // No file of the other lane overlaps one of format 1.
+                Opened::Mapped(mapped) => {
+                    let is_wanted = |header: &Header, _| header.next_offset() > offset;
+                    let mut frames =
+                        mapped.frames(|it| it.offset <= offset, is_wanted, max_bytes).ok_or_else(damaged)?;
+                    frames.retain(|frame| frame.header().base_offset < end);
+                    let end = frames.last().map_or(end, Frame::next_offset);
+                    return Ok(Archived { end, frames: frames.into(), _room: None });
+                }
+            }
+        }
+        let (files, memory) = (Vec::from_iter(packed.iter().map(Arc::as_ref)), (self.cache(), &self.shared.windows));
+        let read = window::read(&files, memory, offset..end, max_bytes);
+        let Window { frames, end, room } = read.map_err(|file| self.damaged(file.id, file.first_offset))?;
+        Ok(Archived { frames: frames.into(), end, _room: room.map(Arc::new) })
+    }
+
+    /// The frame at the byte `position` of a file of format 1, for sampling.
     pub(super) fn frame_in(&self, file: &ArchiveFile, position: u64) -> Result<Option<Frame>, RecordReadError> {
         let is_wanted = |header: &Header, end| end > position || header.next_offset() == file.next_offset;
-        Ok(self.read(self.shelf(), file, |point| point.position <= position, is_wanted, 0)?.pop())
+        let opened = self.open(&mut self.shelf(), file);
+        let frames = match opened {
+            Some(Opened::Mapped(mapped)) => mapped.frames(|point| point.position <= position, is_wanted, 0),
+            _ => None,
+        };
+        Ok(frames.ok_or_else(|| self.damaged(file.id, file.first_offset))?.pop())
     }
 
-    /// Calls [`MappedFile::frames`]. Opens the file before it unlocks `shelf`, because the keeper
-    /// deletes a file after it has replaced the list.
-    fn read(
-        &self,
-        mut shelf: MutexGuard<'_, Shelf>,
-        file: &ArchiveFile,
-        is_before: impl Fn(&Point) -> bool,
-        is_wanted: impl Fn(&Header, u64) -> bool,
-        max_bytes: usize,
-    ) -> Result<Vec<Frame>, RecordReadError> {
-        let mut mapped = shelf.mapped.get(&file.id).cloned();
-        if mapped.is_none() {
-            if shelf.mapped.len() >= MAPPED_MAX {
-                shelf.mapped.clear();
+    /// Opens a packed file for the keeper.
+    pub(super) fn packed(&self, file: &ArchiveFile) -> Result<Arc<PackedFile>, RecordReadError> {
+        let opened = self.open(&mut self.shelf(), file);
+        let Some(Opened::Packed(packed)) = opened else { return Err(self.damaged(file.id, file.first_offset)) };
+        Ok(packed)
+    }
+
+    /// Opens a file; `None` if it is damaged or missing. The caller keeps `shelf` locked since it
+    /// has read the list, because the keeper deletes a file after it has replaced the list.
+    fn open(&self, shelf: &mut Shelf, file: &ArchiveFile) -> Option<Opened> {
+        if !shelf.open.contains_key(&file.id) {
+            if shelf.open.len() >= OPEN_MAX {
+                shelf.open.clear();
             }
-            mapped = (self.shared.open)(file).map(Arc::new);
-            shelf.mapped.extend(mapped.clone().map(|mapped| (file.id, mapped)));
+            shelf.open.insert(file.id, (self.shared.open)(file)?);
         }
-        drop(shelf);
-        mapped.and_then(|mapped| mapped.frames(is_before, is_wanted, max_bytes)).ok_or_else(|| {
-            self.note_damage(file.id);
-            RecordReadError::Missing { offset: file.first_offset }
-        })
+        shelf.open.get(&file.id).cloned()
+    }
+
+    /// Notes that a file cannot be read, and returns the error for the records from `offset` on.
+    pub(crate) fn damaged(&self, id: FileId, offset: u64) -> RecordReadError {
+        self.note_damage(id);
+        RecordReadError::Missing { offset }
     }
 
     pub(super) fn note_damage(&self, id: FileId) {
@@ -228,7 +351,7 @@ impl RecordReader {
     /// Closes a file that was replaced on the disk.
     pub(super) fn reopen(&self, id: FileId) {
         let mut shelf = self.shelf();
-        shelf.mapped.remove(&id);
+        shelf.open.remove(&id);
         shelf.damaged.remove(&id);
     }
 
@@ -240,12 +363,24 @@ impl RecordReader {
     pub(super) fn set_list(&self, list: &Arc<FileList>) {
         let mut shelf = self.shelf();
         if !Arc::ptr_eq(&shelf.list, list) {
-            shelf.mapped.retain(|id, _| list.files.iter().any(|file| file.id == *id));
+            shelf.open.retain(|id, _| list.files.iter().any(|file| file.id == *id));
             shelf.list = Arc::clone(list);
+            self.shared.front.store(list.front, Ordering::Release);
         }
     }
 
     fn shelf(&self) -> MutexGuard<'_, Shelf> {
         self.shared.shelf.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// The first file of each lane that ends after `offset`.
+fn next_files(list: &FileList, offset: u64) -> impl Iterator<Item = &ArchiveFile> {
+    let lanes = [Lane::Main, Lane::Compacted].map(|lane| list.lane(lane));
+    lanes.into_iter().filter_map(move |files| files.get(files.partition_point(|file| file.next_offset <= offset)))
+}
+
+/// The files whose ranges include `offset`.
+fn files_at(list: &FileList, offset: u64) -> impl Iterator<Item = &ArchiveFile> {
+    next_files(list, offset).filter(move |file| file.first_offset <= offset)
 }

@@ -1,17 +1,16 @@
 //! The list of [archive](crate::archive) files, and the step that is about to change it.
 //!
 //! Commands are stored in `Trim` entries, which a full disk accepts. The body: version 8 (`u32`,
-//! little-endian), then one [`ArchiveCommand`] in bincode's standard encoding. Checkpoint format:
-//! `snapshot/FORMAT.md`.
+//! little-endian), then one [`ArchiveCommand`] in its [encoding](super::encoding).
 
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 
 use graven_frame::{Frame, Kind};
-use graven_protocol::wire;
 use serde::{Deserialize, Serialize};
 
+use super::encoding::{ONLY_STREAMS, decode_command, decode_section, encode_command, encode_section};
 use crate::codec::Fields;
 use crate::staged::entry::changes_transactional_ids;
 use crate::streams::table::changes_streams;
@@ -22,15 +21,19 @@ use crate::trims::table::{ARCHIVE_VERSION, Trims};
 pub const ARCHIVE_LEVEL: u32 = 8;
 /// The lowest feature level at which the table notes which files have only records of streams.
 pub(crate) const STREAM_FILES_LEVEL: u32 = 9;
-/// Maximum number of files: between one and two TiB with segments of the default size.
+/// Maximum number of files of format 1: between one and two TiB with segments of the default size.
 pub const FILES_MAX: usize = 32_768;
-/// Maximum size of a file, which is built and fetched in memory. A chunk then has 1 MiB.
+/// This many packed files count as one of format 1, whose checksums are in the list.
+const PACKED_PER_FILE: usize = 5;
+/// Maximum size of a new file, which is built and fetched in memory. A chunk then has 1 MiB.
 pub const FILE_BYTES_MAX: u64 = 64 << 20;
+/// Maximum size of a packed file. A rewrite cannot split a file, and may compress it less well.
+pub(super) const PACKED_BYTES_MAX: u64 = 2 * FILE_BYTES_MAX;
+/// Maximum size of a chunk, and of the root of a packed file.
+pub(super) const CHUNK_BYTES_MAX: u64 = FILE_BYTES_MAX / CHUNKS;
 /// Upper bound of the table's size in a checkpoint.
-pub(crate) const ARCHIVE_BYTES_MAX: usize = (FILES_MAX + 1) * (8 * 9 + 1 + 5 * CHUNKS as usize);
-/// Memory limit for bincode, which counts each number at its size in memory.
-const DECODED_BYTES_MAX: usize = 2 * ARCHIVE_BYTES_MAX;
-/// A file has at most this many chunks, each with a checksum.
+pub(crate) const ARCHIVE_BYTES_MAX: usize = (FILES_MAX + 1) * (8 * 9 + 2 + 5 * CHUNKS as usize);
+/// A file of up to [`FILE_BYTES_MAX`] has at most this many chunks, each with a checksum.
 const CHUNKS: u64 = 64;
 const CHUNK_BYTES_MIN: u64 = 512;
 
@@ -55,23 +58,84 @@ pub struct ArchiveFile {
     /// Timestamp of the last record.
     pub last_ms: u64,
     pub bytes: u64,
-    /// CRC-32 of each chunk.
+    /// CRC-32 of each chunk. Empty for a packed file, whose root has them.
     pub checksums: Vec<u32>,
+    /// `None` for a file of format 1.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub packed: Option<Packed>,
+}
+
+/// The rest of the description of a [packed](super::packed) file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the fields are named after their content")]
+pub struct Packed {
+    pub lane: Lane,
+    /// Whether any record is outside of streams.
+    pub has_plain: bool,
+    /// Size of the appends without compression.
+    pub raw_bytes: u64,
+    /// Size of the index with its root, which is the end of the file.
+    pub index_bytes: u64,
+    pub root_bytes: u64,
+    pub root_crc: u32,
+    /// Reserved for the number of a location in an object store; 0.
+    pub prefix: u16,
+}
+
+/// One of the archive's two sequences of files, which cover the same offsets.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Lane {
+    /// The records outside of streams, and those of streams that had never asked for compaction.
+    Main,
+    /// The other records, so that compaction rewrites only these files.
+    Compacted,
 }
 
 impl ArchiveFile {
     /// The byte ranges of the chunks, in which a file of `bytes` is verified and fetched.
     pub fn chunks(bytes: u64) -> impl Iterator<Item = Range<u64>> {
-        let size = bytes.div_ceil(CHUNKS).max(CHUNK_BYTES_MIN);
+        let size = bytes.div_ceil(CHUNKS).clamp(CHUNK_BYTES_MIN, CHUNK_BYTES_MAX);
         (0..bytes).step_by(size as usize).map(move |from| from..bytes.min(from + size))
+    }
+
+    /// The byte range and the CRC-32 of a packed file's root, which follows its chunks.
+    #[must_use]
+    pub fn root(&self) -> Option<(Range<u64>, u32)> {
+        self.packed.map(|packed| (self.bytes.saturating_sub(packed.root_bytes)..self.bytes, packed.root_crc))
+    }
+
+    /// The byte ranges of all chunks, and then that of the root.
+    pub fn parts(&self) -> impl Iterator<Item = Range<u64>> + use<> {
+        let root = self.root().map(|(range, _)| range);
+        ArchiveFile::chunks(root.as_ref().map_or(self.bytes, |root| root.start)).chain(root)
+    }
+
+    /// The lane of the file. Those of format 1 are in the main one.
+    #[must_use]
+    pub fn lane(&self) -> Lane {
+        self.packed.map_or(Lane::Main, |packed| packed.lane)
+    }
+
+    /// Size of the file's appends without compression.
+    #[must_use]
+    pub fn raw_bytes(&self) -> u64 {
+        self.packed.map_or(self.bytes, |packed| packed.raw_bytes)
     }
 
     /// Whether the fields are within their bounds, and consistent.
     #[must_use]
     pub fn is_valid(&self) -> bool {
-        self.first_offset < self.next_offset
-            && self.bytes <= FILE_BYTES_MAX
-            && ArchiveFile::chunks(self.bytes).count() == self.checksums.len()
+        let has_valid_sizes = match self.packed {
+            None => self.bytes <= FILE_BYTES_MAX && ArchiveFile::chunks(self.bytes).count() == self.checksums.len(),
+            Some(Packed { raw_bytes, index_bytes, root_bytes, .. }) => {
+                [root_bytes, index_bytes, self.bytes, PACKED_BYTES_MAX].is_sorted()
+                    && root_bytes <= CHUNK_BYTES_MAX
+                    && raw_bytes <= u32::MAX.into()
+                    && self.checksums.is_empty()
+            }
+        };
+        self.first_offset < self.next_offset && has_valid_sizes
     }
 }
 
@@ -85,17 +149,70 @@ pub struct FileList {
     /// Index of the entry after which the files hold every live record. Records that were trimmed
     /// or dropped up to that entry may be missing.
     pub as_of: u64,
-    /// Ascending by offset.
+    /// The number of offsets before the front at which no record is omitted, not even a dead one.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub whole_offsets: u64,
+    /// Ascending by lane, and then by offset.
     pub files: Vec<ArchiveFile>,
+}
+
+fn is_zero(number: &u64) -> bool {
+    *number == 0
 }
 
 impl FileList {
     /// Whether the files are valid, in order, and before the front.
     #[must_use]
     pub fn is_valid(&self) -> bool {
-        self.files.len() <= FILES_MAX
+        let is_before =
+            |one: &ArchiveFile, next: &ArchiveFile| (one.lane(), one.next_offset) <= (next.lane(), next.first_offset);
+        self.weight() <= FILES_MAX * PACKED_PER_FILE
+            && self.whole_offsets <= self.front
             && self.files.iter().all(|file| file.is_valid() && file.next_offset <= self.front)
-            && self.files.is_sorted_by(|one, next| one.next_offset <= next.first_offset)
+            && self.files.is_sorted_by(is_before)
+    }
+
+    fn weight(&self) -> usize {
+        self.files.iter().map(|file| if file.packed.is_some() { 1 } else { PACKED_PER_FILE }).sum()
+    }
+
+    /// The share of the limit on the number of files that is used, in percent and rounded down.
+    #[must_use]
+    pub fn used_percent(&self) -> u64 {
+        ((self.weight() + PACKED_PER_FILE - 1) * 100 / (FILES_MAX * PACKED_PER_FILE)) as u64
+    }
+
+    /// Whether the list needs [`PACKED_LEVEL`](graven_protocol::archive::PACKED_LEVEL).
+    #[must_use]
+    pub fn is_packed(&self) -> bool {
+        self.whole_offsets > 0 || self.files.iter().any(|file| file.packed.is_some())
+    }
+
+    /// The files of one lane, ascending by offset.
+    #[must_use]
+    pub fn lane(&self, lane: Lane) -> &[ArchiveFile] {
+        let (main, compacted) = self.files.split_at(self.files.partition_point(|file| file.lane() == Lane::Main));
+        if lane == Lane::Main { main } else { compacted }
+    }
+
+    /// The files of both lanes, descending by their ends.
+    pub fn newest_first(&self) -> impl Iterator<Item = &ArchiveFile> {
+        let mut lanes = [Lane::Main, Lane::Compacted].map(|lane| self.lane(lane));
+        std::iter::from_fn(move || {
+            lanes.iter_mut().max_by_key(|files| files.last().map(|file| file.next_offset))?.split_off_last()
+        })
+    }
+
+    /// The offset from which the files omit no record, so that a named snapshot may begin there.
+    #[must_use]
+    pub fn whole_from(&self) -> u64 {
+        self.front.saturating_sub(self.whole_offsets)
+    }
+
+    /// Total size of the files' appends without compression.
+    #[must_use]
+    pub fn raw_bytes(&self) -> u64 {
+        self.files.iter().map(ArchiveFile::raw_bytes).sum()
     }
 
     /// Total size of the files.
@@ -107,15 +224,18 @@ impl FileList {
     /// The list after `step`.
     #[must_use]
     pub fn after(&self, step: &Step) -> FileList {
-        let Range { start, end } = step.replaces;
-        let before = self.files.iter().filter(|file| file.first_offset < start);
-        let behind = self.files.iter().filter(|file| file.first_offset >= end);
-        FileList {
-            serial: step.serial,
-            front: self.front.max(end),
-            as_of: self.as_of.max(step.as_of),
-            files: before.chain(&step.file).chain(behind).cloned().collect(),
+        let second = step.packed.clone().unwrap_or_default();
+        let mut files = Vec::with_capacity(self.files.len() + 2);
+        for (lane, replaces, new) in
+            [(Lane::Main, &step.replaces, &step.file), (Lane::Compacted, &second.replaces, &second.file)]
+        {
+            let before = self.lane(lane).iter().filter(|file| file.first_offset < replaces.start);
+            let behind = self.lane(lane).iter().filter(|file| file.first_offset >= replaces.end);
+            files.extend(before.chain(new).chain(behind).cloned());
         }
+        let front = self.front.max(step.replaces.end);
+        let whole_offsets = front.saturating_sub(self.whole_from().max(step.omits_before()));
+        FileList { serial: step.serial, front, as_of: self.as_of.max(step.as_of), whole_offsets, files }
     }
 
     /// A digest of the files' names, by which nodes report that they have them.
@@ -126,21 +246,47 @@ impl FileList {
     }
 }
 
-/// A change of the archive: the live records in a range of offsets move into one new file.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+/// A change of the archive: the live records in a range of offsets move into one new file in each
+/// lane.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Step {
     /// One more than [`FileList::serial`]; otherwise the step is ignored.
     pub serial: u64,
-    /// The offsets whose files are replaced. The front moves to the end of this range.
+    /// The offsets whose files in the main lane are replaced. The front moves to the end of these.
     pub replaces: Range<u64>,
     /// Index of the entry after which the records were selected.
     pub as_of: u64,
     /// `None` if no record in the range is live.
     pub file: Option<ArchiveFile>,
+    /// `None` in a step that older nodes understand.
+    pub packed: Option<PackedStep>,
 }
 
-/// A change of the table. Part of the log's format.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+/// The rest of a [`Step`] with packed files.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct PackedStep {
+    /// The offsets whose files in the compacted lane are replaced.
+    pub replaces: Range<u64>,
+    /// The new file of that lane.
+    pub file: Option<ArchiveFile>,
+    /// The log offset after the last record that the step omits; 0 if it omits none.
+    pub omits_before: u64,
+}
+
+impl Step {
+    /// The new files, that of the main lane first.
+    pub fn files(&self) -> impl Iterator<Item = &ArchiveFile> {
+        self.file.iter().chain(self.packed.iter().flat_map(|packed| &packed.file))
+    }
+
+    /// A log offset from which the step omits no record.
+    pub(super) fn omits_before(&self) -> u64 {
+        self.packed.as_ref().map_or(self.replaces.end, |packed| packed.omits_before)
+    }
+}
+
+/// A change of the table.
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ArchiveCommand {
     /// Announces a step, in place of any earlier one that was not completed. A step without a file
     /// takes effect at once.
@@ -151,12 +297,9 @@ pub enum ArchiveCommand {
     Set(FileList),
 }
 
-/// The byte after an `Offer` whose file has only records of streams.
-const ONLY_STREAMS: u8 = 1;
-
 impl ArchiveCommand {
     pub(crate) fn encode(&self) -> Vec<u8> {
-        [&ARCHIVE_VERSION.to_le_bytes()[..], &wire::encode::<DECODED_BYTES_MAX>(self).unwrap_or_default()].concat()
+        [&ARCHIVE_VERSION.to_le_bytes()[..], &encode_command(self)].concat()
     }
 
     /// Encodes an offer of a file that has only records of streams.
@@ -191,16 +334,13 @@ impl Change {
     fn of_archive(frame: &Frame) -> Option<Change> {
         let body = (frame.header().kind == Kind::Trim).then(|| frame.body().concat())?;
         let bytes = body.strip_prefix(&ARCHIVE_VERSION.to_le_bytes())?;
-        let change = match wire::decode::<DECODED_BYTES_MAX, _>(bytes) {
-            Ok(command) => Change::Command(command),
-            Err(_) => match wire::decode::<DECODED_BYTES_MAX, _>(bytes).ok()? {
-                (ArchiveCommand::Offer(step), ONLY_STREAMS) => Change::StreamOffer(step),
-                _ => return None,
-            },
+        let change = match decode_command(bytes)? {
+            (ArchiveCommand::Offer(step), true) => Change::StreamOffer(step),
+            (command, _) => Change::Command(command),
         };
         let is_valid = match &change {
             Change::Command(ArchiveCommand::Offer(step)) | Change::StreamOffer(step) => {
-                step.file.as_ref().is_none_or(ArchiveFile::is_valid)
+                step.files().all(ArchiveFile::is_valid)
             }
             Change::Command(ArchiveCommand::Set(list)) => list.is_valid(),
             _ => true,
@@ -234,8 +374,8 @@ impl Archive {
 
     /// Whether `file` is known to have only records of streams. The streams then tell whether it is
     /// still needed, even if it cannot be read.
-    pub(crate) fn has_only_streams(&self, file: FileId) -> bool {
-        self.stream_files.contains(&file)
+    pub(crate) fn has_only_streams(&self, file: &ArchiveFile) -> bool {
+        file.packed.map_or_else(|| self.stream_files.contains(&file.id), |packed| !packed.has_plain)
     }
 
     /// The fingerprint that the list will have after the offered step.
@@ -243,9 +383,9 @@ impl Archive {
         self.offered.as_ref().map(|(_, fingerprint)| *fingerprint)
     }
 
-    /// The front, or the one of the offered step if that is higher.
-    pub(crate) fn next_front(&self) -> u64 {
-        self.offered().map_or(0, |step| step.replaces.end).max(self.list.front)
+    /// [`FileList::whole_from`] after the offered step.
+    pub(crate) fn next_whole_from(&self) -> u64 {
+        self.offered().map_or(0, Step::omits_before).max(self.list.whole_from())
     }
 
     /// Stores `step` as the offered one, unless its result would be invalid.
@@ -261,7 +401,7 @@ impl Archive {
         if step.serial.checked_sub(1) == Some(self.list.serial) {
             Arc::make_mut(&mut self.list).serial = step.serial;
             self.offer(Some(Arc::new(step.clone())));
-            if step.file.is_none() {
+            if step.files().next().is_none() {
                 self.complete();
             }
         }
@@ -271,7 +411,8 @@ impl Archive {
     fn prune(&mut self) {
         if !self.stream_files.is_empty() {
             let files = self.list.files.iter().chain(self.offered().and_then(|step| step.file.as_ref()));
-            self.stream_files = Arc::new(files.map(|file| file.id).filter(|id| self.has_only_streams(*id)).collect());
+            self.stream_files =
+                Arc::new(files.map(|file| file.id).filter(|id| self.stream_files.contains(id)).collect());
         }
     }
 
@@ -282,10 +423,10 @@ impl Archive {
     }
 
     fn trim(&mut self, before: u64, index: u64) {
-        let trimmed = self.list.files.partition_point(|file| file.next_offset <= before);
-        if trimmed > 0 {
+        let is_trimmed = |lane| self.list.lane(lane).first().is_some_and(|file| file.next_offset <= before);
+        if is_trimmed(Lane::Main) || is_trimmed(Lane::Compacted) {
             let list = Arc::make_mut(&mut self.list);
-            list.files.drain(..trimmed);
+            list.files.retain(|file| file.next_offset > before);
             list.as_of = index;
             let offered = self.offered.take();
             self.offer(offered.map(|(step, _)| step));
@@ -330,23 +471,12 @@ impl Table for Archive {
     }
 
     fn encode(&self) -> Option<Vec<u8>> {
-        let encode = || {
-            if self.stream_files.is_empty() {
-                wire::encode::<DECODED_BYTES_MAX>(&(&*self.list, self.offered()))
-            } else {
-                wire::encode::<DECODED_BYTES_MAX>(&(&*self.list, self.offered(), &*self.stream_files))
-            }
-        };
-        (self.list.serial > 0).then(|| encode().expect("the table is bounded"))
+        (self.list.serial > 0).then(|| encode_section(&self.list, self.offered(), &self.stream_files))
     }
 
     fn decode(from: &mut Fields<'_>) -> Option<Archive> {
         let bytes = from.bytes(from.rest().len())?;
-        let (list, offered, stream_files): (FileList, Option<Step>, _) =
-            match wire::decode::<DECODED_BYTES_MAX, _>(bytes) {
-                Ok((list, offered)) => (list, offered, BTreeSet::new()),
-                Err(_) => wire::decode::<DECODED_BYTES_MAX, _>(bytes).ok()?,
-            };
+        let (list, offered, stream_files) = decode_section(bytes)?;
         let mut archive = Archive { list: Arc::new(list), offered: None, stream_files: Arc::new(stream_files) };
         archive.offer(offered.map(Arc::new));
         archive.prune();
@@ -366,8 +496,9 @@ mod tests {
             last_ms: 5,
             bytes: 600,
             checksums: vec![1, 2],
+            packed: None,
         });
-        Change::Command(ArchiveCommand::Offer(Step { serial, replaces, as_of: serial, file }))
+        Change::Command(ArchiveCommand::Offer(Step { serial, replaces, as_of: serial, file, packed: None }))
     }
 
     fn complete(serial: u64) -> Change {
@@ -412,7 +543,7 @@ mod tests {
         let bytes = after(&changes).encode().expect("not empty");
         assert!(bytes.ends_with(&[0, 1, 1, 7]), "no offered step, and one file: {bytes:?}");
         let again = Archive::decode(&mut Fields::new(&bytes)).expect("valid");
-        assert_eq!([1, 2].map(|serial| again.has_only_streams(FileId { serial, crc: 7 })), [true, false]);
+        assert_eq!([1, 2].map(|serial| again.stream_files.contains(&FileId { serial, crc: 7 })), [true, false]);
         changes.push(step(3, 2..4, None));
         assert!(after(&changes).stream_files.is_empty());
     }

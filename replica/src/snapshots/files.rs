@@ -89,7 +89,7 @@ impl SnapshotFiles {
             return Err(Rejection::Beyond { next_offset });
         }
         // The archive lacks the records that streams have trimmed, which a reader would miss.
-        let first_offset = tables.trims.latest().first_offset.max(tables.archive.latest().next_front());
+        let first_offset = tables.trims.latest().first_offset.max(tables.archive.latest().next_whole_from());
         if offset < first_offset {
             return Err(Rejection::TrimmedAway { first_offset });
         }

@@ -89,6 +89,13 @@ impl TransactionalIds {
         self.firsts.first().map(|(_, offset)| *offset)
     }
 
+    /// The id whose transaction has the oldest staged entry, and the log's next offset there.
+    #[must_use]
+    pub fn holder(&self) -> Option<(&str, u64)> {
+        let first = *self.firsts.first()?;
+        self.unfinished().find(|(.., open)| open.first == Some(first)).map(|(id, ..)| (id, first.1))
+    }
+
     /// The disk space that the commits of all unfinished transactions will take.
     pub(crate) fn staged_bytes(&self) -> u64 {
         self.staged_bytes

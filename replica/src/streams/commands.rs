@@ -5,6 +5,7 @@
 
 use std::collections::HashSet;
 
+use graven_protocol::archive::PACKED_LEVEL;
 use graven_protocol::stream_retention::{Keep, STREAM_RETENTION_LEVEL, StreamChanges, StreamRetention};
 use graven_protocol::streams::{
     STREAM_NAME_BYTES_MAX, STREAM_TEXT_BYTES_MAX, STREAMS_LEVEL, StreamHead, is_stream_name,
@@ -26,7 +27,9 @@ use crate::staged::keeps_open;
 use crate::tables::Tables;
 use crate::topics::commands as topics;
 use crate::topics::commands::TopicCommand;
+use crate::topics::compaction;
 use crate::work::slowest::Slowest;
+use crate::work::table::StreamCursors;
 
 /// Maximum number of commands per entry; 400 KiB with the longest names.
 const COMMANDS_MAX: usize = 512;
@@ -96,7 +99,7 @@ impl Command for TopicCommand {
     type Queue = StreamQueue;
 
     fn level(&self) -> u32 {
-        KAFKA_LEVEL
+        if matches!(self, TopicCommand::Compact(..)) { PACKED_LEVEL } else { KAFKA_LEVEL }
     }
 
     fn frees_space(&self) -> bool {
@@ -228,7 +231,8 @@ impl Queue for StreamQueue {
         }
         let mut commands = Vec::new();
         self.draft_planned(leader, &mut draft, &mut commands);
-        let mut judge = Judge::new(streams);
+        let cursors = (ctx.feature_level() >= PACKED_LEVEL).then(|| tables.stream_cursors.latest());
+        let mut judge = Judge { cursors, ..Judge::new(streams) };
         ended.into_iter().for_each(|id| judge.accept(topics::expire(streams, id, *time_ms), &mut commands));
         self.last_id = streams.last_id();
         // On a full disk, stream commands are logged in `Trim` entries. Allow none until all nodes
@@ -308,6 +312,8 @@ fn closes_staged(tables: &Tables, command: &StreamCommand) -> bool {
 /// Validates commands that share an entry against the stream table before that entry.
 struct Judge<'a> {
     streams: &'a Streams,
+    /// Present if the feature level allows compaction.
+    cursors: Option<&'a StreamCursors>,
     gone: HashSet<u64>,
     closed: HashSet<u64>,
     /// The names of the streams that this log entry creates or changes.
@@ -322,7 +328,7 @@ struct Judge<'a> {
 impl Judge<'_> {
     fn new(streams: &Streams) -> Judge<'_> {
         let (gone, closed, changed, count_by_owner, growth_by_owner) = Default::default();
-        Judge { streams, gone, closed, changed, count: 0, growth: 0, count_by_owner, growth_by_owner }
+        Judge { streams, cursors: None, gone, closed, changed, count: 0, growth: 0, count_by_owner, growth_by_owner }
     }
 
     /// Adds a valid command to the entry, with those that it implies for a topic's partitions.
@@ -330,7 +336,10 @@ impl Judge<'_> {
         let implied = topics::for_partitions(self.streams, &command);
         for command in std::iter::once(command).chain(implied) {
             match &command {
-                StreamCommand::Create(new) => drop(self.changed.insert(new.name.clone())),
+                StreamCommand::Create(new) => {
+                    let source = new.source.and_then(|source| self.streams.latest(source.id));
+                    self.changed.extend(source.map(|source| &source.info.name).into_iter().chain([&new.name]).cloned());
+                }
                 StreamCommand::Drop(id) => drop(self.gone.insert(*id)),
                 StreamCommand::Close { id, .. } | StreamCommand::Set { id, .. } => {
                     self.changed.extend(self.streams.latest(*id).map(|stream| stream.info.name.clone()));
@@ -359,7 +368,8 @@ impl Judge<'_> {
         command: TopicCommand,
         entry: &mut Vec<StreamCommand>,
     ) -> Result<(), Rejection> {
-        let commands = match command {
+        let asked = if let TopicCommand::Compact(_, is_on) = command { Some(is_on) } else { None };
+        let mut commands = match command {
             TopicCommand::Create(new, ..) if self.streams.latest_named(&new.name).is_some() => {
                 return Err(busy("topics"));
             }
@@ -367,7 +377,13 @@ impl Judge<'_> {
                 topics::create(self.streams, new, Topic { partitions, settings })?
             }
             TopicCommand::Change(change) => topics::change(self.streams, self.find(change.id)?, change)?,
+            TopicCommand::Compact(id, is_on) => {
+                topics::change(self.streams, self.find(id)?, compaction::change_of(self.find(id)?, is_on))?
+            }
         };
+        if let Some(cursors) = self.cursors {
+            commands.extend(compaction::commands_after(&commands, (self.streams, cursors), asked)?);
+        }
         let (mut names, mut count, mut bytes) = (Vec::new(), 0, 0);
         for command in &commands {
             match command {
@@ -380,6 +396,7 @@ impl Judge<'_> {
                     let before = self.streams.latest_named(name).map_or(0, |first| first.topic_cost());
                     bytes += topic.cost().saturating_sub(before);
                 }
+                StreamCommand::Compact(name, _) => names.push(name.clone()),
                 _ => {}
             }
         }
@@ -435,6 +452,9 @@ impl Judge<'_> {
                     if source.offset < parent.first_offset() {
                         return Err(trimmed(parent));
                     }
+                    if parent.may_have_gaps() {
+                        return Err(Rejection::refused(ErrorCode::Conflict, "a compacted stream cannot be forked"));
+                    }
                     if !parent.has(source) {
                         return Err(Rejection::Beyond { next_offset: parent.info.next_offset });
                     }
@@ -479,6 +499,7 @@ impl Judge<'_> {
             StreamCommand::Exclude(_)
             | StreamCommand::Advance { .. }
             | StreamCommand::Read { .. }
+            | StreamCommand::Compact(..)
             | StreamCommand::Topic(..) => {
                 return Err(malformed());
             }
@@ -502,6 +523,7 @@ fn is_valid(command: &StreamCommand) -> bool {
         StreamCommand::Exclude(_)
         | StreamCommand::Advance { .. }
         | StreamCommand::Read { .. }
+        | StreamCommand::Compact(..)
         | StreamCommand::Topic(..) => false,
     }
 }

@@ -18,7 +18,10 @@ use graven_frame::{Frame, Group, Header};
 use graven_protocol::streams::{StreamHead, StreamHeadRef};
 use graven_wal::ReadError;
 
-use super::table::stream_of;
+use super::archived::RowPart;
+use super::part::Part;
+use super::table::{Limit, stream_of};
+use crate::archive::reader::InArchive;
 use crate::archive::{RecordReadError, RecordReader};
 
 /// Maximum size of the cached directories: about 260,000 appends.
@@ -146,7 +149,7 @@ impl Directories {
 /// that appends which are read in the order of the log are located once for each entry.
 #[derive(Debug)]
 pub struct Entries<'a> {
-    reader: &'a RecordReader,
+    pub(super) reader: &'a RecordReader,
     /// The oldest offset that the whole log still has.
     pub(super) first_offset: u64,
     /// The offset at which the segments begin. Earlier records are in the archive, or gone.
@@ -175,29 +178,70 @@ impl<'a> Entries<'a> {
     /// The directory of the entry with the committed record at `offset`; `None` if that record is
     /// deleted.
     pub(super) fn directory(&mut self, offset: u64) -> Result<Option<Arc<Directory>>, RecordReadError> {
+        match self.in_segments(offset)? {
+            Some(found) => Ok(found),
+            None => self.reader.frame_at(offset)?.map(|frame| self.archived(frame)).transpose(),
+        }
+    }
+
+    /// Whether the segments no longer have the record at `offset`.
+    pub(super) fn is_archived(&self, offset: u64) -> bool {
+        offset < self.segments_begin
+    }
+
+    /// The part that has the append at `place`, of the stream with these `limits`.
+    ///
+    /// A stream that `may_have_gaps` is read from the archive wherever that has it. Segments that
+    /// are not deleted yet would return values whose tombstones are gone.
+    pub(super) fn part(
+        &mut self,
+        place: u64,
+        limits: &[Limit],
+        may_have_gaps: bool,
+    ) -> Result<Option<Part>, RecordReadError> {
+        let skips_segments = may_have_gaps && place <= self.reader.front();
+        let directory = match if skips_segments { None } else { self.in_segments(place - 1)? } {
+            Some(found) => found,
+            None => match self.reader.find(place, &mut limits.iter().map(|limit| limit.id))? {
+                InArchive::Frame(frame) => Some(self.archived(frame)?),
+                InArchive::Row(row, file) => {
+                    let Some(limit) = limits.iter().find(|limit| limit.id == row.stream) else { return Ok(None) };
+                    return RowPart::part(self, (row, file), *limit, place);
+                }
+                InArchive::Nothing => None,
+            },
+        };
+        Ok(directory.and_then(|directory| Part::of(directory, place, limits, self.first_offset)))
+    }
+
+    /// [`Entries::directory`], or `None` if the record is before the segments.
+    fn in_segments(&mut self, offset: u64) -> Result<Option<Option<Arc<Directory>>>, RecordReadError> {
         if let Some(last) = self.directory.as_ref().filter(|last| last.has(offset)) {
-            return Ok(Some(Arc::clone(last)));
+            return Ok(Some(Some(Arc::clone(last))));
         }
         if offset >= self.segments_begin {
             if let Some(cached) = self.reader.directories().find(offset) {
-                return Ok(Some(cached));
+                return Ok(Some(Some(cached)));
             }
             let log = self.reader.log();
             match log.index_of_offset(offset).and_then(|index| index.map(|index| log.frame(index)).transpose()) {
-                Ok(None) => return Ok(None),
+                Ok(None) => return Ok(Some(None)),
                 Ok(Some(frame)) => {
                     let directory = Arc::new(self.verify(&frame)?);
                     self.reader.directories().add(&directory);
                     self.frame = Some(frame);
-                    return Ok(Some(directory));
+                    return Ok(Some(Some(directory)));
                 }
                 Err(ReadError::Trimmed { .. }) => {}
                 Err(cause) => return Err(cause.into()),
             }
         }
-        let Some(frame) = self.reader.frame_at(offset)? else { return Ok(None) };
+        Ok(None)
+    }
+
+    fn archived(&mut self, frame: Frame) -> Result<Arc<Directory>, RecordReadError> {
         let directory = self.verify(&frame)?;
-        Ok(Some(Arc::new(Directory { archived: Some(frame), ..directory })))
+        Ok(Arc::new(Directory { archived: Some(frame), ..directory }))
     }
 
     fn verify(&mut self, frame: &Frame) -> Result<Directory, RecordReadError> {

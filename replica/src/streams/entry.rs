@@ -20,6 +20,7 @@
 //! 10. Read: id (8), the offset of the slowest cursor (8).
 //! 11. Topic: the name, the number of partitions (4), the number of settings (4), and the name and
 //!     value of each.
+//! 13. Compact, from feature level 11 on: the name, and whether compaction is on (1).
 //!
 //! Types 6 to 9 need feature level 7, the later ones level 8. Strings are prefixed with their
 //! length (2). A retention is its kind (1: 0 as the log, 1 forever, 2 by age, 3 until read, 4 after
@@ -92,6 +93,8 @@ pub enum StreamCommand {
     /// Set the partitions and settings of the named stream. Only leaders propose it, after the
     /// commands that create the partitions.
     Topic(String, Topic),
+    /// Turn the compaction of the named stream on or off. Only leaders propose it, with a `Topic`.
+    Compact(String, bool),
 }
 
 /// What a stream has as partition 0 of a topic.
@@ -140,6 +143,11 @@ impl StreamCommand {
                 put_text(name, out);
                 return topic.encode(out);
             }
+            StreamCommand::Compact(name, is_on) => {
+                out.push(13);
+                put_text(name, out);
+                return out.push(u8::from(*is_on));
+            }
             StreamCommand::Close { id, .. } => (2, id),
             StreamCommand::Drop(id) => (3, id),
             StreamCommand::Touch(id) => (4, id),
@@ -182,6 +190,7 @@ impl StreamCommand {
             9 => StreamCommand::Advance { id: from.u64()?, mark: Mark::read(|| from.u64())? },
             10 => StreamCommand::Read { id: from.u64()?, offset: from.u64()? },
             11 => StreamCommand::Topic(read_text(from)?, Topic::decode(from)?),
+            13 => StreamCommand::Compact(read_text(from)?, read_flag(from)?),
             _ => return None,
         })
     }

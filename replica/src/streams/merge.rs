@@ -22,7 +22,7 @@ pub struct Merge {
 #[derive(Debug, PartialEq, Eq)]
 pub enum Merged {
     /// The cursor has moved past its stream's appends in one entry. The first may begin before this
-    /// offset, at which the cursor was.
+    /// offset, at which the cursor was. Any record that was passed and not returned is compacted.
     Read {
         /// The stream offset of the first new record.
         from: u64,
@@ -73,10 +73,10 @@ impl Merge {
             return Ok(Merged::Trimmed { from, to });
         }
         match cursor.peek(entries, stream)? {
-            Peeked::Part(part) if part.first > place => self.add(number, cursor, stream),
+            Peeked::Part(_) if cursor.found > place => self.add(number, cursor, stream),
             Peeked::Part(part) => {
                 let from = cursor.next_offset();
-                cursor.take(entries, stream, &part, out)?;
+                cursor.take(entries, stream, part.as_ref(), out)?;
                 return Ok(Merged::Read { from });
             }
             Peeked::Trimmed(to) => return Ok(Merged::Trimmed { from: cursor.skip_to(to), to }),

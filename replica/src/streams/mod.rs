@@ -1,5 +1,6 @@
 //! Streams: named, independently numbered sequences of records within the log.
 
+mod archived;
 pub mod commands;
 pub mod directory;
 pub(crate) mod entry;

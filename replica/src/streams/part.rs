@@ -1,4 +1,4 @@
-//! One stream's appends within one log entry, and their conversion to frames for readers.
+//! One stream's appends within one log entry or row, and their conversion to frames for readers.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -8,18 +8,16 @@ use crc32fast::Hasher;
 use graven_frame::{Body, Chain, Frame, Group, GroupBuilder, GroupHeaderSpec, Header, HeaderSpec, Kind, RecordRef};
 use graven_protocol::streams::StreamHeadRef;
 
+use super::archived::{RowPart, Run};
 use super::directory::{Directory, Entries, Listed, group_of};
 use super::table::Limit;
 use crate::archive::RecordReadError;
 
-/// One stream's appends within one log entry. It holds no records.
+/// One stream's appends within one log entry, or within one row of the archive. It holds no
+/// records.
 #[derive(Debug, Clone)]
 pub(super) struct Part {
-    directory: Arc<Directory>,
-    /// The positions of the appends in the directory; at least one.
-    appends: Range<usize>,
-    /// The fork point, at which the last append may be cut off; see [`Limit::end`].
-    cut: (u64, u32),
+    pub(super) records: Records,
     /// The stream offsets of the records.
     pub(super) offsets: Range<u64>,
     /// The stream offset of the first record that no trim of the log has removed.
@@ -27,10 +25,59 @@ pub(super) struct Part {
     /// The places of the first and of the last append.
     pub(super) first: u64,
     pub(super) last: u64,
-    /// The place of the stream's last append before this entry. `jump` is a skip-list link to one
+    /// The place of the stream's last append before this part. `jump` is a skip-list link to one
     /// further back.
     pub(super) previous: u64,
     pub(super) jump: u64,
+    pub(super) reach: Reach,
+}
+
+/// Where the records of a [`Part`] are.
+#[derive(Debug, Clone)]
+pub(super) enum Records {
+    Entry(EntryPart),
+    Row(Arc<RowPart>),
+}
+
+#[derive(Debug, Clone)]
+pub(super) struct EntryPart {
+    directory: Arc<Directory>,
+    /// The positions of the appends in the directory; at least one.
+    appends: Range<usize>,
+    /// The fork point, at which the last append may be cut off; see [`Limit::end`].
+    cut: (u64, u32),
+    /// The stream offset after the last record.
+    end: u64,
+}
+
+/// How far some appends of a stream reach. No field decreases along the stream.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Reach {
+    /// The stream offset and the log offset after the last record.
+    pub(super) end: u64,
+    pub(super) log_end: u64,
+    /// The time of the last append, and its [`Listed::highest_ms`].
+    pub(super) last_ms: u64,
+    pub(super) highest_ms: i64,
+}
+
+/// The result of a search in a stream.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Found {
+    /// The stream offset at which to read on, and the place of the append there.
+    pub(super) next: u64,
+    pub(super) place: u64,
+    pub(super) reach: Reach,
+    pub(super) before: Before,
+}
+
+/// Where the record before [`Found::next`] is.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Before {
+    /// At this log offset.
+    Record(u64),
+    /// In the append at this place, or nowhere if that is 0.
+    Append(u64),
 }
 
 impl Part {
@@ -41,7 +88,7 @@ impl Part {
             let all = directory.of_stream(limit.id);
             directory.appends[all.clone()].binary_search_by_key(&place, |it| it.place).is_ok().then_some((all, limit))
         })?;
-        let end = limit.end.0.saturating_add(u64::from(limit.end.1 > 0));
+        let end = limit.next_offset();
         let listed = &directory.appends[all.clone()];
         let trimmed = listed.partition_point(|append| append.log_offsets().end <= first_offset);
         let kept = listed.get(trimmed..listed.partition_point(|append| append.number < end))?;
@@ -59,16 +106,58 @@ impl Part {
             return None;
         }
         let appends = all.start + trimmed..all.start + trimmed + kept.len();
-        Some(Part { directory, appends, cut: limit.end, offsets, begins, first, last, previous, jump })
+        let Listed { number: last_number, highest_ms, .. } = *kept.last()?;
+        let (end, last_ms) = (offsets.end, directory.header.timestamp_ms);
+        let reach = Reach { end, log_end: last - 1 + (end - last_number), last_ms, highest_ms };
+        let records = Records::Entry(EntryPart { directory, appends, cut: limit.end, end });
+        Some(Part { records, offsets, begins, first, last, previous, jump, reach })
     }
 
-    pub(super) fn header(&self) -> &Header {
-        &self.directory.header
+    /// Finds the first record of this part that has at least the stream offset and the log offset
+    /// in `from`, among the appends that satisfy `is_wanted`. The part must satisfy all three.
+    pub(super) fn find(
+        &self,
+        entries: &Entries<'_>,
+        from: (u64, u64),
+        is_wanted: &dyn Fn(&Reach) -> bool,
+    ) -> Result<Found, RecordReadError> {
+        let entry = match &self.records {
+            Records::Entry(entry) => entry,
+            Records::Row(row) => return row.find(entries, self, from, is_wanted),
+        };
+        let next = entry.offset_at(from.1).max(self.begins).max(from.0);
+        let is_inside = next > self.offsets.start;
+        let before =
+            if is_inside { Before::Record(entry.log_offset_of(next - 1)) } else { Before::Append(self.previous) };
+        Ok(Found { next, place: entry.place_of(next), reach: self.reach, before })
     }
 
-    /// [`Listed::highest_ms`] of the last append.
-    pub(super) fn highest_ms(&self) -> i64 {
-        self.directory.appends[self.appends.end - 1].highest_ms
+    /// The records of the append at `place` from the stream offset `floor` on, and the place of the
+    /// append before it; 0 if no earlier record is wanted.
+    pub(super) fn append_at(
+        &self,
+        entries: &Entries<'_>,
+        place: u64,
+        floor: u64,
+    ) -> Result<(Vec<Run>, u64), RecordReadError> {
+        let entry = match &self.records {
+            Records::Entry(entry) => entry,
+            Records::Row(row) => return row.append_at(entries, self, (place, floor)),
+        };
+        let (begins, end) = (entry.offset_at(place - 1), entry.end_of(place));
+        let from = begins.max(self.begins).max(floor);
+        let runs = Vec::from_iter((from < end).then(|| (from..end, entry.log_offset_of(end - 1) + 1)));
+        if from > begins || begins <= floor {
+            return Ok((runs, 0));
+        }
+        Ok((runs, if place > self.first { entry.place_of(begins - 1) } else { self.previous }))
+    }
+}
+
+impl EntryPart {
+    /// Whether the entry is from a file of the archive, which this keeps open.
+    pub(super) fn is_archived(&self) -> bool {
+        self.directory.is_archived()
     }
 
     fn listed(&self) -> &[Listed] {
@@ -81,29 +170,29 @@ impl Part {
         &self.listed()[self.listed().partition_point(|append| append.number <= offset).saturating_sub(1)]
     }
 
-    /// The place of [the append](Part::append_of) with the record at `offset`.
-    pub(super) fn place_of(&self, offset: u64) -> u64 {
+    /// The place of [the append](EntryPart::append_of) with the record at `offset`.
+    fn place_of(&self, offset: u64) -> u64 {
         self.append_of(offset).place
     }
 
     /// The stream offset after the append at `place`.
-    pub(super) fn end_of(&self, place: u64) -> u64 {
+    fn end_of(&self, place: u64) -> u64 {
         let later = self.listed().iter().find(|append| append.place > place);
-        later.map_or(self.offsets.end, |append| append.number)
+        later.map_or(self.end, |append| append.number)
     }
 
     /// The log offset of the part's record at the stream offset `offset`.
-    pub(super) fn log_offset_of(&self, offset: u64) -> u64 {
+    fn log_offset_of(&self, offset: u64) -> u64 {
         let append = self.append_of(offset);
         append.place - 1 + offset.saturating_sub(append.number)
     }
 
     /// The stream offset of the first record at or after `log_offset`; the part's end if there is
     /// none.
-    pub(super) fn offset_at(&self, log_offset: u64) -> u64 {
+    fn offset_at(&self, log_offset: u64) -> u64 {
         let append = self.listed().get(self.listed().partition_point(|append| append.log_offsets().end <= log_offset));
         let offset = append.map(|append| append.number + log_offset.saturating_sub(append.place - 1));
-        offset.unwrap_or(u64::MAX).min(self.offsets.end)
+        offset.unwrap_or(u64::MAX).min(self.end)
     }
 
     /// Verifies the appends and adds them to `out`. Returns `false` if their segment was deleted.
@@ -120,7 +209,7 @@ impl Part {
 
 /// Cuts an append off at a fork point: after `bytes` bytes of the record at `offset`. `number` is
 /// the stream offset of the append's first record, which must be before that point.
-fn up_to(group: Group, number: u64, (offset, bytes): (u64, u32)) -> Group {
+pub(super) fn up_to(group: Group, number: u64, (offset, bytes): (u64, u32)) -> Group {
     if number + u64::from(group.header().count) <= offset {
         return group;
     }
@@ -143,8 +232,8 @@ pub struct Append {
     pub offset: u64,
     /// The time of the log entry.
     pub timestamp_ms: u64,
-    term: u64,
-    index: u64,
+    pub(super) term: u64,
+    pub(super) index: u64,
     /// The first record's metadata begins with the stream header.
     pub(super) group: Group,
 }

@@ -3,7 +3,7 @@
 //! The log has no index by stream. Instead, each append to a stream stores the log positions of the
 //! previous append and of an earlier one, like a skip list. A cursor follows these links back from
 //! the newest append to the next one to read, and remembers the positions that it passes, because
-//! they are read next.
+//! they are read next. In the archive, a [row](super::archived) stands for many appends.
 //!
 //! A *place* is the log offset of an append's first record plus one; 0 means none.
 
@@ -13,8 +13,9 @@ use graven_frame::Frame;
 use graven_protocol::streams::StreamStart;
 use graven_wal::Age;
 
+use super::archived::OpenRow;
 use super::directory::Entries;
-use super::part::{Append, Part, frame_of};
+use super::part::{Append, Found, Part, Reach, Records, frame_of};
 use super::table::{Limit, Stream};
 use crate::archive::{RecordReadError, RecordReader};
 
@@ -33,9 +34,12 @@ pub struct StreamCursor {
     ahead: Vec<u64>,
     /// The place of the next part, if [`StreamCursor::peek`] has found it; else 0.
     pub(super) found: u64,
-    /// The parts that were read last from the archive, whose entries the node does not cache. A
-    /// search usually needs them again.
+    /// The parts that were read last from files of format 1, whose entries the node does not cache.
+    /// A search usually needs them again.
     recent: VecDeque<Part>,
+    /// The row of the archive that has the next record, once it was needed.
+    open_row: Option<OpenRow>,
+    may_have_gaps: bool,
 }
 
 /// The result of [`StreamCursor::read`].
@@ -43,6 +47,13 @@ pub struct StreamCursor {
 pub enum StreamStep {
     /// The next records. The first frame may start before the requested offset.
     Frames(Vec<Frame>),
+    /// Like `Frames`, but compaction has removed the other records before the offset `to`.
+    Compacted {
+        /// The remaining records, if any.
+        frames: Vec<Frame>,
+        /// The offset at which the cursor now stands.
+        to: u64,
+    },
     /// The records `from..to` were trimmed.
     Trimmed {
         /// The first trimmed offset.
@@ -54,7 +65,8 @@ pub enum StreamStep {
 
 /// The result of [`StreamCursor::peek`].
 pub(super) enum Peeked {
-    Part(Part),
+    /// The next records are in this part, or else in the cursor's open row.
+    Part(Option<Part>),
     /// The records before this offset were trimmed.
     Trimmed(u64),
     End,
@@ -67,7 +79,8 @@ impl StreamCursor {
     pub(super) fn new(stream: &Stream, next: u64) -> StreamCursor {
         let own = Limit { id: stream.info.id, end: (u64::MAX, 0) };
         let limits = std::iter::once(own).chain(stream.sources().iter().copied()).collect();
-        StreamCursor { limits, next, passed: 0, ahead: Vec::new(), found: 0, recent: VecDeque::new() }
+        let (ahead, recent, may_have_gaps) = (Vec::new(), VecDeque::new(), stream.may_have_gaps());
+        StreamCursor { limits, next, passed: 0, ahead, found: 0, recent, open_row: None, may_have_gaps }
     }
 
     /// Opens a cursor on `stream` at `start`. Also returns the stream offset of the first untrimmed
@@ -115,14 +128,8 @@ impl StreamCursor {
         };
         let (next, from) = (from, from.max(floor));
         let mut cursor = StreamCursor::new(stream, next);
-        let is_wanted = |part: &Part| part.offsets.end > from && part.header().timestamp_ms >= since;
-        let begins = match cursor.seek(entries, stream, (from, 0), is_wanted)? {
-            Some(part) => {
-                cursor.ahead.push(part.place_of(from));
-                part.begins.max(from)
-            }
-            None => end.max(from),
-        };
+        let found = cursor.seek(entries, stream, (from, 0, 0), &|reach| reach.last_ms >= since)?;
+        let begins = found.map_or(end.max(from), |found| found.next);
         if !matches!(start, StreamStart::Offset(_)) {
             cursor.next = begins;
         }
@@ -131,37 +138,30 @@ impl StreamCursor {
 
     /// Opens a cursor at the first record that has at least the stream offset `from` and the log
     /// offset `log_offset`. Reads no entry that ends before the log offset `entry_begins`. Also
-    /// returns the part with that record.
+    /// describes that record.
     pub(super) fn open_at(
         entries: &mut Entries<'_>,
         stream: &Stream,
         from: u64,
         (log_offset, entry_begins): (u64, u64),
-    ) -> Result<(StreamCursor, Option<Part>), RecordReadError> {
+    ) -> Result<(StreamCursor, Option<Found>), RecordReadError> {
         let mut cursor = StreamCursor::new(stream, stream.info.next_offset.max(from));
-        let is_wanted = |part: &Part| part.offsets.end > from && part.offset_at(log_offset) < part.offsets.end;
-        let part = cursor.seek(entries, stream, (from, entry_begins), is_wanted)?;
-        if let Some(part) = &part {
-            cursor.next = part.offset_at(log_offset).max(part.begins).max(from);
-            cursor.ahead.push(part.place_of(cursor.next));
-        }
-        Ok((cursor, part))
+        let found = cursor.seek(entries, stream, (from, log_offset, entry_begins), &|_| true)?;
+        cursor.next = found.map_or(cursor.next, |found| found.next);
+        Ok((cursor, found))
     }
 
-    /// Opens a cursor at the first untrimmed record of the first part that `is_wanted`, which must
-    /// also hold for all later parts. Also returns that part.
+    /// Opens a cursor at the first untrimmed record of the first appends that `is_wanted`, which
+    /// must also hold for all later ones. Also describes that record.
     pub(super) fn open_where(
         entries: &mut Entries<'_>,
         stream: &Stream,
-        is_wanted: &dyn Fn(&Part) -> bool,
-    ) -> Result<(StreamCursor, Option<Part>), RecordReadError> {
-        let (mut cursor, from) = (StreamCursor::new(stream, stream.info.next_offset), stream.first_offset());
-        let part = cursor.seek(entries, stream, (from, 0), |part| part.offsets.end > from && is_wanted(part))?;
-        if let Some(part) = &part {
-            cursor.next = part.begins.max(from);
-            cursor.ahead.push(part.place_of(cursor.next));
-        }
-        Ok((cursor, part))
+        is_wanted: &dyn Fn(&Reach) -> bool,
+    ) -> Result<(StreamCursor, Option<Found>), RecordReadError> {
+        let mut cursor = StreamCursor::new(stream, stream.info.next_offset);
+        let found = cursor.seek(entries, stream, (stream.first_offset(), 0, 0), is_wanted)?;
+        cursor.next = found.map_or(cursor.next, |found| found.next);
+        Ok((cursor, found))
     }
 
     /// The stream offset of the first untrimmed record whose log offset is at least `log_offset`;
@@ -202,22 +202,27 @@ impl StreamCursor {
     /// memory.
     #[must_use]
     pub fn is_near_end(&self, reader: &RecordReader) -> bool {
-        self.passed > 0 && reader.log().age_at(self.passed - 1) == Age::Current
+        self.passed > reader.front() && reader.log().age_at(self.passed - 1) == Age::Current
     }
 
-    /// Searches the stream backwards for the earliest log entry whose records satisfy `is_wanted`.
-    /// The predicate must also hold for all later entries. Stores the places of the later entries
-    /// that it passes in `ahead`. No record before the stream offset `from` is wanted, and none at
-    /// a place up to `after`.
+    /// Searches the stream backwards for the earliest appends that satisfy `is_wanted`, which must
+    /// also hold for all later ones. Stores their place in `ahead`, above those of the later parts
+    /// that it passes. No record before the stream offset `from` or before `log_offset` is wanted,
+    /// and none at a place up to `after`.
     fn seek(
         &mut self,
         entries: &mut Entries<'_>,
         stream: &Stream,
-        (from, after): (u64, u64),
-        is_wanted: impl Fn(&Part) -> bool,
-    ) -> Result<Option<Part>, RecordReadError> {
+        (from, log_offset, after): (u64, u64, u64),
+        is_wanted: &dyn Fn(&Reach) -> bool,
+    ) -> Result<Option<Found>, RecordReadError> {
+        let is_wanted = |reach: &Reach| reach.end > from && reach.log_end > log_offset && is_wanted(reach);
         let mut wanted_at = |cursor: &mut StreamCursor, place: u64| {
-            if place > after { Ok(cursor.part(entries, place)?.filter(&is_wanted)) } else { Ok(None) }
+            if place > after {
+                Ok(cursor.part(entries, place)?.filter(|part| is_wanted(&part.reach)))
+            } else {
+                Ok(None)
+            }
         };
         self.passed = stream.newest();
         if from >= stream.info.next_offset {
@@ -237,8 +242,14 @@ impl StreamCursor {
             let Some(earlier) = earlier else { break };
             self.ahead.push(std::mem::replace(&mut at, earlier).first);
         }
+        let found = at.find(entries, (from, log_offset), &is_wanted)?;
+        // A row may have appends that are newer than `stream`.
+        if found.next >= stream.info.next_offset {
+            return Ok(None);
+        }
         self.passed = at.previous;
-        Ok(Some(at))
+        self.ahead.push(found.place);
+        Ok(Some(found))
     }
 
     /// Reads the next records, up to about `max_bytes`.
@@ -282,28 +293,89 @@ impl StreamCursor {
         max_bytes: usize,
     ) -> Result<StreamStep, RecordReadError> {
         let (mut frames, mut appends, mut bytes) = (Vec::new(), Vec::new(), 0);
+        let (from, mut count) = (self.next, 0);
         while bytes < max_bytes {
             match self.peek(entries, stream)? {
                 Peeked::Part(part) => {
-                    self.take(entries, stream, &part, &mut appends)?;
-                    if let Some(frame) = frame_of(&appends) {
+                    self.take(entries, stream, part.as_ref(), &mut appends)?;
+                    for frame in appends.chunk_by(|one, next| one.end() == next.offset).filter_map(frame_of) {
+                        count += frame.next_offset().saturating_sub(frame.header().base_offset.max(from));
                         bytes += frame.encoded_len();
                         frames.push(frame);
                     }
                     appends.clear();
                 }
-                Peeked::Trimmed(to) if frames.is_empty() => {
+                Peeked::Trimmed(to) if self.next == from => {
                     return Ok(StreamStep::Trimmed { from: self.skip_to(to), to });
                 }
                 Peeked::Trimmed(_) | Peeked::End => break,
             }
         }
-        Ok(StreamStep::Frames(frames))
+        Ok(if from + count < self.next {
+            StreamStep::Compacted { frames, to: self.next }
+        } else {
+            StreamStep::Frames(frames)
+        })
+    }
+
+    /// Moves to the stream's end, and returns the size of the metadata and payloads on the way;
+    /// `None` if any record is trimmed. Reads no block of a whole row. Not for forks.
+    pub(super) fn count_bytes(
+        &mut self,
+        entries: &mut Entries<'_>,
+        stream: &Stream,
+    ) -> Result<Option<u64>, RecordReadError> {
+        let (mut appends, mut bytes) = (Vec::new(), 0);
+        loop {
+            let from = self.next;
+            match self.next_part(entries, stream)? {
+                Peeked::Part(Some(Part { records: Records::Row(row), offsets, last, .. }))
+                    if offsets.start == from && offsets.end <= stream.info.next_offset =>
+                {
+                    (bytes, self.passed, self.next) = (bytes + row.record_bytes(), last, offsets.end);
+                }
+                Peeked::Part(part) => self.take(entries, stream, part.as_ref(), &mut appends)?,
+                Peeked::Trimmed(_) => return Ok(None),
+                Peeked::End => return Ok(Some(bytes)),
+            }
+            for append in appends.drain(..) {
+                bytes +=
+                    append.records_from(from).map(|(meta, payload)| (meta.len() + payload.len()) as u64).sum::<u64>();
+            }
+        }
+    }
+
+    /// Finds the next record, and its place for [`StreamCursor::found`]. Reads a block of the
+    /// archive only if the row does not tell that place.
+    pub(super) fn peek(&mut self, entries: &mut Entries<'_>, stream: &Stream) -> Result<Peeked, RecordReadError> {
+        match self.next_part(entries, stream)? {
+            Peeked::Part(Some(ref part @ Part { records: Records::Row(ref row), .. }))
+                if row.has_gaps() || self.next > part.offsets.start =>
+            {
+                let open = self.open_row.insert(row.open(entries, part, self.next)?);
+                self.found = open.next_place().unwrap_or(self.found);
+                Ok(Peeked::Part(None))
+            }
+            peeked => Ok(peeked),
+        }
     }
 
     /// Finds the part with the next record, without reading any record.
-    pub(super) fn peek(&mut self, entries: &mut Entries<'_>, stream: &Stream) -> Result<Peeked, RecordReadError> {
-        self.found = 0;
+    fn next_part(&mut self, entries: &mut Entries<'_>, stream: &Stream) -> Result<Peeked, RecordReadError> {
+        (self.found, self.may_have_gaps) = (0, stream.may_have_gaps());
+        if self.next >= stream.info.next_offset {
+            self.open_row = None;
+            self.recent.clear();
+            return Ok(Peeked::End);
+        }
+        // If the log was trimmed into the open row, a new lookup tells how far.
+        match self.open_row.as_ref().and_then(OpenRow::next_place).filter(|place| *place > entries.first_offset) {
+            Some(place) => {
+                self.found = place;
+                return Ok(Peeked::Part(None));
+            }
+            None => self.open_row = None,
+        }
         loop {
             while self.ahead.last().is_some_and(|place| *place <= self.passed) {
                 self.ahead.pop();
@@ -313,8 +385,7 @@ impl StreamCursor {
             }
             let Some(place) = self.ahead.last().copied() else {
                 self.recent.clear();
-                let end = stream.info.next_offset;
-                return Ok(if self.next < end { Peeked::Trimmed(end) } else { Peeked::End });
+                return Ok(Peeked::Trimmed(stream.info.next_offset));
             };
             let Some(part) = self.part(entries, place)? else {
                 // The log was trimmed past this append after the cursor noted its position.
@@ -324,12 +395,12 @@ impl StreamCursor {
             if let Some(earlier) = self.before(entries, &part)? {
                 self.ahead.push(earlier);
             } else if part.begins > self.next {
-                return Ok(Peeked::Trimmed(part.begins));
+                return Ok(Peeked::Trimmed(part.begins.min(stream.info.next_offset)));
             } else if part.offsets.end <= self.next {
                 self.passed = part.last;
             } else {
                 self.found = part.first;
-                return Ok(Peeked::Part(part));
+                return Ok(Peeked::Part(Some(part)));
             }
         }
     }
@@ -339,18 +410,28 @@ impl StreamCursor {
         std::mem::replace(&mut self.next, to)
     }
 
-    /// Adds the verified appends of the part that [`StreamCursor::peek`] has returned to `out`, and
-    /// moves past them. Does neither if their segment was deleted since.
+    /// Adds the verified appends of one entry to `out`, from the part that [`StreamCursor::peek`]
+    /// has returned, and moves past them. Does neither if their segment was deleted since. The
+    /// records that it passes and does not add are compacted.
     pub(super) fn take(
         &mut self,
         entries: &mut Entries<'_>,
         stream: &Stream,
-        part: &Part,
+        part: Option<&Part>,
         out: &mut Vec<Append>,
     ) -> Result<(), RecordReadError> {
         self.found = 0;
-        if part.read(entries, out)? {
-            (self.passed, self.next) = (part.last, part.offsets.end);
+        match part.map(|part| (part, &part.records)) {
+            Some((part, Records::Row(row))) => self.open_row = Some(row.open(entries, part, self.next)?),
+            Some((part, Records::Entry(entry))) if entry.read(entries, out)? => {
+                (self.passed, self.next) = (part.last, part.offsets.end);
+            }
+            _ => {}
+        }
+        if let Some(open) = &mut self.open_row {
+            let (next, passed) = open.take(entries, (self.next, stream.info.next_offset), out)?;
+            (self.next, self.passed) = (next, passed.max(self.passed));
+            self.open_row.take_if(|open| open.next_place().is_none());
         }
         if self.passed >= stream.newest() {
             // A waiting reader must not keep archive files open.
@@ -370,18 +451,15 @@ impl StreamCursor {
         Ok(None)
     }
 
-    /// The stream's appends in the log entry at `place`. `None` if the entry is trimmed or `place`
-    /// is 0.
+    /// The stream's part at `place`. `None` if that is trimmed, or `place` is 0.
     pub(super) fn part(&mut self, entries: &mut Entries<'_>, place: u64) -> Result<Option<Part>, RecordReadError> {
         let Some(offset) = place.checked_sub(1) else { return Ok(None) };
         let known = self.recent.iter().find(|part| (part.first..=part.last).contains(&place));
         if let Some(part) = known.filter(|_| offset >= entries.first_offset) {
             return Ok(Some(part.clone()));
         }
-        let Some(directory) = entries.directory(offset)? else { return Ok(None) };
-        let is_archived = directory.is_archived();
-        let part = Part::of(directory, place, &self.limits, entries.first_offset);
-        if is_archived {
+        let part = entries.part(place, &self.limits, self.may_have_gaps)?;
+        if matches!(&part, Some(Part { records: Records::Entry(entry), .. }) if entry.is_archived()) {
             self.recent.extend(part.clone());
             self.recent.drain(..self.recent.len().saturating_sub(RECENT));
         }

@@ -28,6 +28,8 @@ const LIMIT_BYTES: usize = 12;
 const PRODUCER_BYTES: usize = 12;
 /// The extension flag of a row in a checkpoint that has a highest timestamp.
 const HAS_HIGHEST: u8 = 1;
+/// The extension flag of a stream that has ever asked for compaction.
+const HAS_COMPACTION: u8 = 4;
 
 /// The prefix of a source stream that a fork inherits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -37,6 +39,21 @@ pub struct Limit {
     /// The fork point. The fork inherits all records before the offset `end.0`, and the first
     /// `end.1` bytes of the record at that offset.
     pub end: (u64, u32),
+}
+
+impl Limit {
+    /// The stream offset after the last inherited record.
+    pub(super) fn next_offset(&self) -> u64 {
+        self.end.0.saturating_add(u64::from(self.end.1 > 0))
+    }
+}
+
+/// The state of a stream that has ever asked for compaction.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Compaction {
+    is_on: bool,
+    /// The place of the stream's newest append when it first asked.
+    since: u64,
 }
 
 type Producers = BTreeMap<String, (u64, u64)>;
@@ -79,6 +96,7 @@ struct Rare {
     sources: Vec<Limit>,
     /// Set in partition 0 of a topic that has more partitions, or settings.
     topic: Option<Arc<Topic>>,
+    compaction: Option<Compaction>,
 }
 
 static UNUSED: Rare = Rare {
@@ -88,6 +106,7 @@ static UNUSED: Rare = Rare {
     order: String::new(),
     sources: Vec::new(),
     topic: None,
+    compaction: None,
 };
 
 impl Stream {
@@ -153,6 +172,37 @@ impl Stream {
 
     pub(crate) fn reading(&self, slowest: u64, time_ms: u64) -> Reading {
         self.front.as_ref().map(|front| front.reading(slowest, time_ms)).unwrap_or_default()
+    }
+
+    /// Whether the leader compacts this stream.
+    #[must_use]
+    pub fn is_compacted(&self) -> bool {
+        self.rare().compaction.is_some_and(|compaction| compaction.is_on)
+    }
+
+    /// Whether the stream has ever asked for compaction, so that its offsets may have gaps.
+    #[must_use]
+    pub fn may_have_gaps(&self) -> bool {
+        self.rare().compaction.is_some()
+    }
+
+    /// The place after which all appends are archived in the compacted lane.
+    pub(crate) fn compacted_since(&self) -> u64 {
+        self.rare().compaction.map_or(0, |compaction| compaction.since)
+    }
+
+    /// Whether the stream shares records with another one, which compaction would take from that.
+    pub(crate) fn is_forked(&self) -> bool {
+        self.forks > 0 || self.info.source.is_some()
+    }
+
+    pub(super) fn set_compacted(&mut self, is_on: bool) {
+        if is_on != self.is_compacted() && !self.is_forked() {
+            let since = if self.may_have_gaps() { self.compacted_since() } else { self.newest() };
+            self.rare.get_or_insert_default().compaction = Some(Compaction { is_on, since });
+            // The mark tells where the log must not be trimmed for the sake of a gap.
+            self.front.get_or_insert_default();
+        }
     }
 
     pub(super) fn note_read(&mut self, slowest: u64, now_ms: u64) {
@@ -276,7 +326,10 @@ impl Stream {
     /// Whether `source` is a valid fork position in this stream.
     pub(crate) fn has(&self, source: &StreamSource) -> bool {
         let is_kept = source.offset >= self.first_offset();
-        is_kept && source.next_offset() <= self.info.next_offset && source.place <= self.newest()
+        is_kept
+            && source.next_offset() <= self.info.next_offset
+            && source.place <= self.newest()
+            && !self.may_have_gaps()
     }
 
     /// Log position (offset plus one) of the stream's newest append; 0 if there is none.
@@ -379,8 +432,8 @@ impl Stream {
     }
 
     /// Approximate size in a checkpoint, charged against the stream table's limit. It omits the
-    /// owner, the highest timestamp and the trim state, so that no trim or plain append fails
-    /// because the table is full.
+    /// owner, the highest timestamp, compaction and the trim state, so that no trim or plain append
+    /// fails because the table is full.
     pub(super) fn cost(&self) -> usize {
         let (info, Rare { order, sources, producer_bytes, closed_by, .. }) = (&self.info, self.rare());
         let texts = info.name.len() + info.attributes.content_type.len() + order.len();
@@ -400,7 +453,8 @@ impl Stream {
     /// Encodes the stream for a checkpoint; see `snapshot/FORMAT.md`.
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         let Stream { info, groups, places, highest_ms, owner, forks, front, .. } = self;
-        let Rare { producers, closed_by, order, sources, topic, .. } = self.rare();
+        let Rare { producers, closed_by, order, sources, topic, compaction, .. } = self.rare();
+        let extensions = highest_ms.map_or(0, |_| HAS_HIGHEST) | compaction.map_or(0, |_| HAS_COMPACTION);
         put_text(&info.name, out);
         put_text(&info.attributes.content_type, out);
         put_text(order, out);
@@ -412,7 +466,7 @@ impl Stream {
             owner.is_some(),
             front.is_some(),
             topic.is_some(),
-            highest_ms.is_some(),
+            extensions > 0,
         ];
         out.push(flags.iter().rev().fold(0, |flags, flag| flags << 1 | u8::from(*flag)));
         let (ttl, expires) = (info.attributes.ttl_seconds.unwrap_or(0), info.attributes.expires_ms.unwrap_or(0));
@@ -452,9 +506,10 @@ impl Stream {
         if let Some(topic) = topic {
             topic.encode(out);
         }
-        if let Some(highest_ms) = highest_ms {
-            out.push(HAS_HIGHEST);
-            out.extend(highest_ms.to_le_bytes());
+        out.extend((extensions > 0).then_some(extensions));
+        out.extend(highest_ms.iter().flat_map(|highest_ms| highest_ms.to_le_bytes()));
+        if let Some(Compaction { is_on, since }) = compaction {
+            put_varint(out, u128::from(*since) << 1 | u128::from(*is_on));
         }
     }
 
@@ -503,12 +558,13 @@ impl Stream {
         let owner = if has_owner { Owner::decode(from)? } else { Owner::default() };
         let front = if has_front { Some(Box::new(Front::decode(from, next_offset)?)) } else { None };
         let topic = if has_topic { Some(Arc::new(Topic::decode(from)?)) } else { None };
-        if is_extended && from.bytes(1)? != [HAS_HIGHEST] {
-            return None;
-        }
-        let highest_ms = if is_extended { Some(from.u64()?.cast_signed()) } else { None };
-        let rare =
-            Some(Rare { producers, producer_bytes, closed_by, order, sources, topic }).filter(|it| *it != UNUSED);
+        let is_known = |flags: &u8| *flags > 0 && flags & !(HAS_HIGHEST | HAS_COMPACTION) == 0;
+        let extensions = if is_extended { from.bytes(1)?.first().copied().filter(is_known)? } else { 0 };
+        let highest_ms = if extensions & HAS_HIGHEST > 0 { Some(from.u64()?.cast_signed()) } else { None };
+        let compaction = if extensions & HAS_COMPACTION > 0 { Some(from.varint_u64()?) } else { None };
+        let compaction = compaction.map(|both| Compaction { is_on: both & 1 > 0, since: both >> 1 });
+        let rare = Some(Rare { producers, producer_bytes, closed_by, order, sources, topic, compaction })
+            .filter(|it| *it != UNUSED);
         Some(Stream { name, info, groups, places, highest_ms, owner, forks, rare: rare.map(Box::new), front })
     }
 

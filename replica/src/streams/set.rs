@@ -15,7 +15,7 @@ use graven_protocol::streams::{STREAM_BIT, StreamHead};
 
 use super::directory::Entries;
 use super::merge::{Merge, Merged};
-use super::part::{Append, Part};
+use super::part::{Append, Before, Found};
 use super::reader::StreamCursor;
 use super::table::Stream;
 use crate::archive::RecordReadError;
@@ -152,15 +152,23 @@ impl SetCursor {
         if self.next > horizon || self.members.iter().all(|member| member.cursor.is_some()) {
             return Ok(());
         }
-        let position = Position::of(entries, self.next, horizon)?;
+        let may_miss = |Member { joined, cursor }: &Member| {
+            cursor.is_none() && joined.misses == Misses::FromPosition && joined.stream.first_offset() > joined.floor
+        };
+        // Finding an offset in the archive may take a block of every stream.
+        let position = if entries.is_archived(self.next) && !self.members.iter().any(may_miss) {
+            Position::before_file(entries, self.next)
+        } else {
+            Position::of(entries, self.next, horizon)?
+        };
         for Member { joined, cursor } in self.members.iter_mut().filter(|member| member.cursor.is_none()) {
             let Joined { stream, floor, misses } = joined;
             let from = stream.first_offset().max(*floor);
-            let (opened, part) = StreamCursor::open_at(entries, stream, from, (self.next, position.entry_begins))?;
+            let (opened, found) = StreamCursor::open_at(entries, stream, from, (self.next, position.entry_begins))?;
             let to = opened.next_offset();
             let is_lost = match misses {
                 Misses::Nothing => false,
-                Misses::FromPosition => to <= stream.first_offset() && position.misses(stream, to, part.as_ref()),
+                Misses::FromPosition => to <= stream.first_offset() && position.misses(stream, found),
                 Misses::FromFloor => true,
             };
             if is_lost && to > *floor {
@@ -250,7 +258,7 @@ fn labelled(mut append: Append, stream: &Stream, from: u64) -> Option<Append> {
 /// What the log has at the position of a set.
 struct Position {
     log_offset: u64,
-    /// The log offset at which the entry with that record begins.
+    /// The log offset at which the entry with that record begins, or its file of the archive.
     entry_begins: u64,
     /// The place of the append to a stream that has the record.
     append: Option<u64>,
@@ -260,15 +268,25 @@ struct Position {
 }
 
 impl Position {
+    /// A position about which only the archive's list is asked.
+    fn before_file(entries: &Entries<'_>, log_offset: u64) -> Position {
+        Position { log_offset, entry_begins: entries.reader.file_begins(log_offset), append: None, is_in_gap: false }
+    }
+
     fn of(entries: &mut Entries<'_>, log_offset: u64, horizon: u64) -> Result<Position, RecordReadError> {
         let mut position = Position { log_offset, entry_begins: log_offset, append: None, is_in_gap: false };
         if log_offset >= horizon {
             return Ok(position);
         }
-        match entries.directory(log_offset)? {
+        let directory = entries.directory(log_offset)?;
+        position.entry_begins = match directory.as_ref().filter(|directory| !directory.is_archived()) {
+            Some(directory) => directory.header.base_offset,
+            None => entries.reader.file_begins(log_offset),
+        };
+        match directory {
             Some(directory) => {
                 let append = directory.appends.iter().find(|append| append.log_offsets().contains(&log_offset));
-                (position.entry_begins, position.append) = (directory.header.base_offset, append.map(|it| it.place));
+                position.append = append.map(|append| append.place);
             }
             None if log_offset > entries.first_offset => {
                 position.is_in_gap = entries.directory(log_offset - 1)?.is_none();
@@ -278,13 +296,12 @@ impl Position {
         Ok(position)
     }
 
-    /// Whether the stream's record before the offset `next` may be at or after this position.
-    /// `part` has the record at `next`, unless that is the stream's end.
-    fn misses(&self, stream: &Stream, next: u64, part: Option<&Part>) -> bool {
-        match part {
-            Some(part) if next > part.offsets.start => part.log_offset_of(next - 1) >= self.log_offset,
-            _ => {
-                let previous = part.map_or(stream.newest(), |part| part.previous);
+    /// Whether the stream's record before the `found` one, or else its last, may be at or after
+    /// this position.
+    fn misses(&self, stream: &Stream, found: Option<Found>) -> bool {
+        match found.map_or(Before::Append(stream.newest()), |found| found.before) {
+            Before::Record(log_offset) => log_offset >= self.log_offset,
+            Before::Append(previous) => {
                 previous > self.log_offset || Some(previous) == self.append || (previous > 0 && self.is_in_gap)
             }
         }
@@ -326,15 +343,14 @@ impl LastRecords {
                 continue;
             }
             let Some(part) = cursor.part(entries, place)? else { continue };
-            let (begins, end) = (part.offset_at(place - 1), part.end_of(place));
-            let from = begins.max(part.begins).max(floor);
-            if place <= self.horizon && from < end {
-                let counted = self.left.min(end - from);
-                (self.found, self.left) = (part.log_offset_of(end - counted), self.left - counted);
+            let (runs, earlier) = part.append_at(entries, place, floor)?;
+            for (offsets, log_end) in runs.into_iter().rev().filter(|_| place <= self.horizon) {
+                let counted = self.left.min(offsets.end.saturating_sub(offsets.start));
+                if counted > 0 {
+                    (self.found, self.left) = (log_end - counted, self.left - counted);
+                }
             }
-            if from == begins && begins > floor {
-                self.newest.push((if place > part.first { part.place_of(begins - 1) } else { part.previous }, at));
-            }
+            self.newest.extend((earlier > 0).then_some((earlier, at)));
         }
         Ok(None)
     }

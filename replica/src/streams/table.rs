@@ -269,6 +269,16 @@ impl Streams {
         self.summary.pins.first().map(|(place, _)| place.saturating_sub(1))
     }
 
+    /// Like [`Streams::first_kept`], for a trim that only frees space. That must spare the gaps of
+    /// compacted streams too, or a consumer in one would be out of range. Takes time in proportion
+    /// to the table's size.
+    #[must_use]
+    pub fn first_in_use(&self) -> Option<u64> {
+        let with_gaps = self.latest.by_id.values().filter(|row| row.may_have_gaps());
+        let marks = with_gaps.filter(|row| row.mark().offset < row.info.next_offset).map(|row| row.mark().place);
+        marks.map(|place| place.saturating_sub(1)).chain(self.first_kept()).min()
+    }
+
     /// Up to `most` streams to [check for trimming](super::trim), those with the oldest
     /// records first. `time_ms` is the current time, and `log_first` the log's first offset.
     pub(crate) fn due(&self, (time_ms, log_first): (u64, u64), slowest: &Slowest<'_>, most: usize) -> Vec<Arc<Stream>> {
@@ -421,6 +431,11 @@ impl Streams {
             StreamCommand::Topic(name, topic) => {
                 if let Some(id) = self.latest_named(name).map(|row| row.info.id) {
                     self.update(index, id, |row| row.set_topic(topic));
+                }
+            }
+            StreamCommand::Compact(name, is_on) => {
+                if let Some(id) = self.latest_named(name).map(|row| row.info.id) {
+                    self.update(index, id, |row| row.set_compacted(*is_on));
                 }
             }
         }

@@ -10,7 +10,7 @@
 use graven_protocol::record_time::{Clock, NO_TIMESTAMP};
 
 use super::directory::Entries;
-use super::part::{Append, Part};
+use super::part::{Append, Reach};
 use super::reader::{Peeked, StreamCursor};
 use super::table::Stream;
 use crate::archive::RecordReadError;
@@ -72,8 +72,8 @@ impl TimeSearch {
         let (goal, cursor) = match query {
             TimeQuery::Since(since) => (Goal::Since(since), seek(entries, stream, clock, since)?),
             TimeQuery::Highest => {
-                let (_, last) = StreamCursor::open_where(entries, stream, &|part| part.offsets.end == end)?;
-                let bound = last.map_or(0, |last| bound_of(&last, clock).max(0));
+                let (_, last) = StreamCursor::open_where(entries, stream, &|reach| reach.end >= end)?;
+                let bound = last.map_or(0, |last| bound_of(&last.reach, clock).max(0));
                 let cursor = seek(entries, stream, clock, bound)?;
                 (Goal::Bound { bound, from: cursor.next_offset() }, cursor)
             }
@@ -95,7 +95,7 @@ impl TimeSearch {
         while bytes < max_bytes {
             let from = self.cursor.next_offset();
             match if from < self.end { self.cursor.peek(entries, stream)? } else { Peeked::End } {
-                Peeked::Part(part) => self.cursor.take(entries, stream, &part, &mut appends)?,
+                Peeked::Part(part) => self.cursor.take(entries, stream, part.as_ref(), &mut appends)?,
                 Peeked::Trimmed(to) => drop(self.cursor.skip_to(to)),
                 Peeked::End => {
                     let Goal::Bound { from: end, .. } = self.goal else { return Ok(true) };
@@ -149,13 +149,13 @@ impl TimeSearch {
 
 /// A cursor at the first untrimmed record of the first entry whose bound is at least `since`.
 fn seek(entries: &mut Entries<'_>, stream: &Stream, clock: Clock, since: i64) -> Result<StreamCursor, RecordReadError> {
-    Ok(StreamCursor::open_where(entries, stream, &|part| bound_of(part, clock) >= since)?.0)
+    Ok(StreamCursor::open_where(entries, stream, &|reach| bound_of(reach, clock) >= since)?.0)
 }
 
-fn bound_of(part: &Part, clock: Clock) -> i64 {
+fn bound_of(reach: &Reach, clock: Clock) -> i64 {
     match clock {
-        Clock::Producer => part.highest_ms(),
-        Clock::Append => part.header().timestamp_ms.cast_signed(),
+        Clock::Producer => reach.highest_ms,
+        Clock::Append => reach.last_ms.cast_signed(),
     }
 }
 

@@ -62,6 +62,24 @@ pub(crate) struct PlannedTrim {
 }
 
 impl PlannedTrims {
+    /// Stores the sizes of `streams` after compaction, without trimming them: the removed records
+    /// count like trimmed ones. Skips streams that cannot be read, or await another trim.
+    pub(crate) fn recounting<'a>(
+        reader: &RecordReader,
+        streams: impl Iterator<Item = &'a Stream>,
+        log_first: u64,
+    ) -> PlannedTrims {
+        let recount = |stream: &Stream| {
+            let (entries, old) = (&mut Entries::new(reader, log_first), stream.mark());
+            let (mut cursor, begins) = StreamCursor::open_in(entries, stream, StreamStart::Beginning).ok()?;
+            let place = cursor.next_place().filter(|_| begins == old.offset)?.max(log_first + 1);
+            let bytes_before = stream.info.bytes.saturating_sub(cursor.count_bytes(entries, stream).ok()??);
+            let (id, retention, mark) = (stream.info.id, stream.retention(), Mark { bytes_before, place, ..old });
+            (mark != old).then_some(PlannedTrim { id, retention, read: 0, mark, needs_sample: false })
+        };
+        PlannedTrims(streams.filter_map(recount).collect())
+    }
+
     /// Whether no stream needs a trim, so that no log entry has to be submitted.
     #[must_use]
     pub fn is_empty(&self) -> bool {
@@ -144,7 +162,11 @@ impl DueStreams {
         let own = stream.info.source.map_or(0, |source| source.next_offset());
         let counted = |record: &Record| if record.offset < own { 0 } else { record.bytes };
         let (mut bytes_before, mut is_whole) = (old.bytes_before, true);
-        if begins > old.offset.max(own) {
+        if stream.may_have_gaps() {
+            // Compaction may have removed records since they were last counted.
+            let left = cursor.clone().count_bytes(&mut Entries::new(reader, self.log_first), stream)?;
+            (bytes_before, is_whole) = (stream.info.bytes.saturating_sub(left.unwrap_or(0)), left.is_some());
+        } else if begins > old.offset.max(own) {
             // Some of this stream's records are gone, as by a trim of the whole log, and their size
             // is unknown. It is the stream's total size minus that of the remaining records.
             bytes_before = stream.info.bytes;
@@ -163,7 +185,9 @@ impl DueStreams {
             if !goes || *budget == 0 {
                 // Avoid timestamp 0, which in a `Mark` means "not looked up yet".
                 let timestamp_ms = record.timestamp_ms.max(1);
-                mark = Mark { offset: record.offset, timestamp_ms, record_bytes: counted(&record), ..mark };
+                // The gap before the record stays, or a consumer in it would be out of range.
+                let offset = record.gap_begins.max(floor).min(record.offset);
+                mark = Mark { offset, timestamp_ms, record_bytes: counted(&record), ..mark };
                 return ControlFlow::Break(());
             }
             bytes_before += counted(&record);
@@ -183,11 +207,11 @@ impl DueStreams {
         mut cursor: StreamCursor,
         mut visit: impl FnMut(Record) -> ControlFlow<()>,
     ) -> Result<bool, RecordReadError> {
-        let mut most = 1;
+        let (mut most, mut gap_begins) = (1, cursor.next_offset());
         while cursor.next_offset() < stream.info.next_offset {
             let from = cursor.next_offset();
             let frames = match cursor.read_on(&mut Entries::new(reader, self.log_first), stream, most)? {
-                StreamStep::Frames(frames) => frames,
+                StreamStep::Frames(frames) | StreamStep::Compacted { frames, .. } => frames,
                 // The log was trimmed during the walk, so the caller's byte counts would be wrong.
                 StreamStep::Trimmed { .. } => return Ok(false),
             };
@@ -196,10 +220,11 @@ impl DueStreams {
                 for group in frame.groups().map_while(Result::ok) {
                     for record in group.records() {
                         let bytes = (record.meta().len() + record.payload_len()) as u64;
-                        if offset >= from && visit(Record { offset, timestamp_ms, bytes }).is_break() {
+                        if offset >= from && visit(Record { offset, gap_begins, timestamp_ms, bytes }).is_break() {
                             return Ok(true);
                         }
                         offset += 1;
+                        gap_begins = gap_begins.max(offset);
                     }
                 }
             }
@@ -215,6 +240,8 @@ const RECORD_COST: u64 = 64;
 
 struct Record {
     offset: u64,
+    /// The offset after the previous record that compaction has left.
+    gap_begins: u64,
     timestamp_ms: u64,
     bytes: u64,
 }

@@ -232,9 +232,9 @@ mod tests {
     #[test]
     fn all_tables_together_fit_into_a_checkpoint() {
         const VARINT: usize = 10;
-        // Beyond its counted size, a stream has an owner, a highest timestamp, a front, and a place
-        // for each bit of its number of appends.
-        let uncounted = 4 + 9 + 17 + 6 * VARINT + SAMPLES_MAX * 16 + 40 * 8;
+        // Beyond its counted size, a stream has an owner, a highest timestamp, its compaction, a
+        // front, and a place for each bit of its number of appends.
+        let uncounted = 4 + 9 + 17 + 7 * VARINT + SAMPLES_MAX * 16 + 40 * 8;
         let largest = [
             sessions::SESSIONS_MAX * 64 + sessions::RESULTS_MAX * (1 + 6 * VARINT),
             idempotency_keys::KEYS_MAX * (16 + 5 * VARINT),

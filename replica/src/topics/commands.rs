@@ -21,6 +21,8 @@ pub enum TopicCommand {
     Create(NewStream, u32, Settings),
     /// Add partitions, or change settings and retention.
     Change(ChangeTopic),
+    /// Turn the compaction of the topic with this id on or off.
+    Compact(u64, bool),
 }
 
 /// The commands that create `first` and the rest of its topic.

@@ -33,7 +33,7 @@ use graven_raft::{Membership, NodeId, Tick, quorum};
 use graven_wal::{FreeSpace, Waypoint};
 
 use super::table::encode_trim;
-use crate::archive::table::FileList;
+use crate::archive::table::{ArchiveFile, FileList, Lane};
 use crate::config::Retention;
 use crate::context::{Context, ControlEntry};
 use crate::effect::Now;
@@ -189,7 +189,7 @@ impl RetentionMarks {
         }
         let front = self.places.iter().find(|place| place.next_offset >= archive.front).unwrap_or(&self.end);
         let mut kept = self.end.bytes - front.bytes;
-        for file in archive.files.iter().rev() {
+        for file in archive.newest_first() {
             if kept >= keep {
                 return Some(file.next_offset);
             }
@@ -202,8 +202,11 @@ impl RetentionMarks {
     /// begin after the archive's files.
     fn too_old(&self, archive: &FileList, time_ms: u64) -> Option<u64> {
         let before_ms = time_ms.checked_sub(self.age_ms()?)?;
-        let old_files = &archive.files[..archive.files.partition_point(|file| file.last_ms < before_ms)];
-        self.newest(|place| place.timestamp_ms < before_ms).max(old_files.last().map(|file| file.next_offset))
+        let old = |files: &[ArchiveFile]| {
+            Some(files[..files.partition_point(|it| it.last_ms < before_ms)].last()?.next_offset)
+        };
+        let in_files = old(archive.lane(Lane::Main)).max(old(archive.lane(Lane::Compacted)));
+        self.newest(|place| place.timestamp_ms < before_ms).max(in_files)
     }
 
     /// The offset up to which one trim by age may go, in a log that begins at `first`. A trim
@@ -341,10 +344,10 @@ mod tests {
     use super::*;
     use crate::append::idempotency_keys::{IdempotencyKeys, KeyVerdict};
     use crate::append::sessions::Placed;
-    use crate::archive::table::{ArchiveFile, FileId};
+    use crate::archive::table::FileId;
     use crate::testing::TestNode;
 
-    const NO_ARCHIVE: FileList = FileList { serial: 0, front: 0, as_of: 0, files: Vec::new() };
+    const NO_ARCHIVE: FileList = FileList { serial: 0, front: 0, as_of: 0, whole_offsets: 0, files: Vec::new() };
     const YEAR_MS: u64 = 365 * 86_400_000;
     const NOW_MS: u64 = 60 * YEAR_MS;
 
@@ -399,6 +402,7 @@ mod tests {
             last_ms: nth * 1_000,
             bytes: 100,
             checksums: vec![0],
+            packed: None,
         };
         FileList { front, files: (1..=4).map(file).collect(), ..FileList::default() }
     }

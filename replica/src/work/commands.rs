@@ -277,6 +277,9 @@ impl Judge<'_> {
             check_name(&command.key.1)?;
         }
         match &mut command.change {
+            CursorChange::Take { .. } if latest.may_have_gaps() => {
+                return Err(Rejection::refused(ErrorCode::Conflict, "a compacted stream cannot be a work queue"));
+            }
             CursorChange::Take { terms, first, end } => {
                 (*first, *end) = (latest.first_offset().max(*first).min(readable), readable);
                 let new = row.map_or(0, |row| readable.saturating_sub(row.next)).min(terms.max.into()) as usize;

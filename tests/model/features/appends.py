@@ -3,7 +3,7 @@
 from dataclasses import dataclass, field
 
 from checks import describe, seen_in
-from model import ADMIN, Caller, Record, Stream, headers_of
+from model import ADMIN, COMPACTED, Caller, Record, Stream, headers_of
 from ports import Port, Reply, wire
 from rules import Rule, equal
 from world import Expect, World, request
@@ -121,6 +121,7 @@ def append_plain(world: World, caller: Caller) -> int | None:
     def happened() -> bool:
         # Dead letters may follow the record.
         lines = [line for line in world.get("/v1/log?preview=16").lines() if "trimmed" not in line]
+        lines = [line for line in lines if line.get("stream") != COMPACTED]
         found.extend(it.offset for it in map(seen_in, lines) if it.payload.startswith(b"r%d " % record.serial))
         return bool(found)
 

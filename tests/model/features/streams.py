@@ -1,7 +1,7 @@
 """Streams and topics: creation, forks, partitions, retention, trims, closing and drops."""
 
 from checks import check_first, describe
-from model import ADMIN, CALLERS, Caller, Retention, Stream, Topic
+from model import ADMIN, CALLERS, COMPACTED, Caller, Retention, Stream, Topic
 from ports import Port, Reply, wire
 from rules import Rule, equal
 from world import Expect, World, audit, request
@@ -195,6 +195,7 @@ def check_list(world: World, port: Port, caller: Caller) -> None:
     else:
         rows = world.read(lambda: world.http(caller, "GET /v1/streams")).lines()
     equal([row["name"] for row in rows if not caller.may_read(row["name"])], [], Rule.RIGHTS, "foreign streams")
+    rows = [row for row in rows if row["name"] != COMPACTED]
     listed = {row["name"]: (row["next_offset"], row["closed"]) for row in rows if not row["name"].endswith("/failed")}
     expected = {it.name: (it.end, it.topic.is_closed) for it in world.model.streams() if caller.may_read(it.name)}
     equal(listed, expected, Rule.SAME, f"the streams that {caller.name} sees, with end and closure")

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from model import ADMIN, CURSORS, Caller, Topic
+from model import ADMIN, COMPACTED, CURSORS, Caller, Topic
 from ports import Port
 from rules import Rule, equal, require
 from world import World, audit, request
@@ -55,7 +55,7 @@ def describe_topic(world: World) -> None:
 
 @audit
 def topics_are_whole(world: World) -> None:
-    rows = world.get("/v1/topics").lines()
+    rows = [row for row in world.get("/v1/topics").lines() if row["name"] != COMPACTED]
     listed = {it["name"]: (it["partitions"], it["appended"]) for it in rows if not it["name"].endswith("/failed")}
     topics = world.model.topics.values()
     expected = {it.name: (len(it.partitions), sum(stream.end for stream in it.partitions)) for it in topics}

@@ -298,17 +298,17 @@ impl Checkers {
         }
         for record in frame.records() {
             match record {
-                Ok((offset, record)) => self.records.holds(offset, &record.meta(), &record.payload())?,
+                Ok((offset, record)) => self.records.holds_in(frame, offset, &record.meta(), &record.payload())?,
                 Err(error) => violated("P4", format!("a reader at offset {next} gets an invalid frame: {error}"))?,
             }
         }
         Ok(header.next_offset())
     }
 
-    /// The file of the committed step of the archive with this number.
+    /// The files of the committed step of the archive with this number.
     #[must_use]
-    pub fn archived_file(&self, serial: u64) -> Option<FileId> {
-        self.trims.file_of(serial)
+    pub fn archived_files(&self, serial: u64) -> Vec<FileId> {
+        self.trims.files_of(serial)
     }
 
     /// Checks what `node` found at its start: `frames` after `base`, and the commit index `commit`.
@@ -402,6 +402,7 @@ impl Checkers {
             self.exactly_once.committed(frame, &mut self.history)?;
             self.refusals.committed(frame);
             self.trims.committed(frame)?;
+            self.streams.front = self.trims.archived;
             if index <= self.inherited {
                 self.named_snapshots.inherits(frame, self.voters);
             }

@@ -3,6 +3,8 @@
 
 use bytes::Bytes;
 use graven_frame::{Frame, Group, Kind};
+use graven_protocol::streams::StreamHeadRef;
+use graven_replica::archive::file::FEATURE_COMPACTED;
 
 use super::{Checked, violated};
 
@@ -42,6 +44,18 @@ impl Records {
             self.holds(offset, &record.meta(), &record.payload())?;
         }
         Ok(())
+    }
+
+    /// As [`Records::holds`], for a record of `frame`. If compaction has thinned its append out,
+    /// each run of records begins with a stream header of its own.
+    ///
+    /// # Errors
+    /// The record differs in more than that.
+    pub fn holds_in(&self, frame: &Frame, offset: u64, meta: &[u8], payload: &[u8]) -> Checked {
+        let own = |meta: &[u8]| meta[StreamHeadRef::decode(meta).map_or(0, |head| head.len)..].to_vec();
+        let is_thinned = frame.header().optional_features & FEATURE_COMPACTED != 0;
+        let known = self.records.get(offset as usize).filter(|(known, _)| is_thinned && own(known) == own(meta));
+        self.holds(offset, known.map_or(meta, |(known, _)| known), payload)
     }
 
     /// Compares a record that was read at `offset` with the committed one.

@@ -2,6 +2,8 @@
 //! earlier ones. The streams of every node match its log, and readers receive their records.
 //! Retention trims exactly the records that exceed it. A search by time finds the right record.
 
+mod compaction;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -26,6 +28,8 @@ pub struct Streams {
     made: u64,
     /// Keys of refused appends.
     refused: BTreeSet<u64>,
+    /// The archive's front.
+    pub(super) front: u64,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -50,6 +54,7 @@ struct Known {
     trims: Vec<(u64, u64)>,
     /// The highest timestamp in the head of the newest append, or in that of a fork's source.
     highest_ms: Option<i64>,
+    has_asked_to_compact: bool,
 }
 
 impl Known {
@@ -139,6 +144,14 @@ impl Streams {
             let (_name, _partitions) = (from.text()?, from.number(4)?);
             return (0..2 * from.number(4)?).try_for_each(|_| from.text().map(|_| ()));
         }
+        if what == 13 {
+            let (name, is_on) = (from.text()?, from.number(1)? == 1);
+            let named = self.streams.values_mut().find(|it| it.name == name && it.dropped.is_none());
+            if let Some(it) = named.filter(|it| it.forks == 0 && it.source.is_none()) {
+                it.has_asked_to_compact |= is_on;
+            }
+            return Some(());
+        }
         if what != 1 && what != 6 {
             let id = from.number(8)?;
             if what == 2 && from.number(1)? == 1 {
@@ -174,6 +187,7 @@ impl Streams {
         let mut new = Known { name, closed: is_closed.then_some(index), ..Known::default() };
         if let Some((of, offset, place, bytes)) = source {
             let parent = self.streams.get_mut(&of).filter(|it| it.dropped.is_none() && it.first(index) <= offset);
+            let parent = parent.filter(|it| !it.has_asked_to_compact);
             let Some(parent) = parent.filter(|it| offset + u64::from(bytes > 0) <= it.records.len() as u64) else {
                 return Some(());
             };
@@ -316,7 +330,7 @@ impl Streams {
     pub fn is_dead(&self, offset: u64) -> bool {
         let is_live = |it: &Known| {
             let at = it.records.binary_search_by_key(&offset, |record| record.offset).ok()?;
-            Some(it.dropped.is_none() && at as u64 >= it.first(u64::MAX))
+            Some(it.dropped.is_none() && at as u64 >= it.first(u64::MAX) && !it.may_lack(at as u64, self.front))
         };
         self.streams.values().filter_map(is_live).max() == Some(false)
     }
@@ -377,7 +391,8 @@ impl Streams {
                     || keep_bytes.is_some_and(|keep| later as u64 >= keep)
             };
             let expected = records.iter().enumerate().take_while(goes).count() as u64;
-            if planned != expected {
+            // Compacted records do not count for the size, and their gaps are not trimmed.
+            if planned > expected || (planned < expected && !it.has_asked_to_compact) {
                 return violated("retention", format!("stream {id} is to begin at {planned}, not at {expected}"));
             }
         }
@@ -405,6 +420,8 @@ impl Streams {
         let records = self.streams.get(&id).map(|it| &it.records[..]).unwrap_or_default();
         let kept = (0..stream.info.next_offset).zip(records).skip(stream.first_offset() as usize);
         let kept = kept.filter(|(_, record)| record.offset >= log_first);
+        let is_there = |offset| found.is_some_and(|found| found.offset == offset) || !self.may_lack(id, offset);
+        let kept = kept.filter(|(offset, _)| is_there(*offset));
         let mut kept = kept.map(|(offset, record)| TimedOffset { offset, timestamp_ms: record.timestamp(clock) });
         let since = match query {
             TimeQuery::Since(since) => since,
@@ -444,19 +461,22 @@ impl Streams {
                 let is_true = *from == next
                     && *to >= floor.max(next + 1)
                     && to.checked_sub(1).and_then(at).is_some_and(|last| *to == floor || last.offset < first_offset)
-                    && at(*to).is_none_or(|first| first.offset >= first_offset);
+                    && at(*to).is_none_or(|first| first.offset >= first_offset || self.may_lack(id, *to));
                 is_true.then_some(*to).ok_or_else(|| wrong(format!("{from} to {to} were not trimmed")))
             }
-            StreamStep::Frames(_) if next < floor => Err(wrong(format!("records before {floor} are trimmed"))),
-            StreamStep::Frames(frames) => {
-                let mut next = next;
+            _ if next < floor => Err(wrong(format!("records before {floor} are trimmed"))),
+            StreamStep::Frames(frames) | StreamStep::Compacted { frames, .. } => {
+                let (mut next, end) =
+                    (next, if let StreamStep::Compacted { to, .. } = step { Some(*to) } else { None });
+                let is_gap = |from: u64, to: u64| (from..to).all(|at| end.is_some() && self.may_lack(id, at));
                 for (number, record) in frames.iter().flat_map(Frame::records).flatten() {
-                    if number > next || at(number).is_none_or(|known| known.payload != record.payload()) {
+                    if !is_gap(next, number) || at(number).is_none_or(|known| known.payload != record.payload()) {
                         return Err(wrong(format!("record {number} comes, or is not what was written")));
                     }
                     next = next.max(number + 1);
                 }
-                Ok(next)
+                let end = end.unwrap_or(next);
+                is_gap(next, end).then_some(end).ok_or_else(|| wrong(format!("{next} to {end} were not compacted")))
             }
         }
     }

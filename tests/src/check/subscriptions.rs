@@ -41,7 +41,7 @@ impl Subscriptions {
             let Ok((offset, record)) = record else {
                 return violated("P4", format!("reader {reader} gets an invalid frame: {record:?}"));
             };
-            records.holds(offset, &record.meta(), &record.payload())?;
+            records.holds_in(frame, offset, &record.meta(), &record.payload())?;
         }
         self.checked += end - next;
         self.next[reader] = end;

@@ -14,7 +14,7 @@ pub struct Trims {
     /// The steps of the archive, in the order of their numbers.
     steps: Vec<Step>,
     /// The archive's front.
-    archived: u64,
+    pub(super) archived: u64,
     /// The offset at which the log of a new cluster begins.
     inherited: u64,
 }
@@ -27,7 +27,7 @@ impl Trims {
     pub fn committed(&mut self, frame: &Frame) -> Checked {
         match ArchiveCommand::of(frame) {
             Some(ArchiveCommand::Offer(step)) if step.serial == self.steps.len() as u64 + 1 => {
-                self.archived = self.archived.max(if step.file.is_none() { step.replaces.end } else { 0 });
+                self.archived = self.archived.max(if step.files().next().is_none() { step.replaces.end } else { 0 });
                 self.steps.push(step);
             }
             Some(ArchiveCommand::Complete(serial)) if serial == self.steps.len() as u64 => {
@@ -55,10 +55,10 @@ impl Trims {
         self.inherited = self.inherited.max(first);
     }
 
-    /// The file of the archive's step with this number.
+    /// The files of the archive's step with this number.
     #[must_use]
-    pub fn file_of(&self, serial: u64) -> Option<FileId> {
-        Some(self.steps.iter().find(|step| step.serial == serial)?.file.as_ref()?.id)
+    pub fn files_of(&self, serial: u64) -> Vec<FileId> {
+        self.steps.iter().filter(|step| step.serial == serial).flat_map(Step::files).map(|file| file.id).collect()
     }
 
     /// The first offset according to the whole committed log.

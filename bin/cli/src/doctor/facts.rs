@@ -29,6 +29,8 @@ pub(super) struct ClusterFacts {
     pub(super) members: Option<MemberList>,
     /// The record that keeps the leader from reclaiming the space of streams.
     pub(super) front: Option<LogFront>,
+    /// The number and some names of the topics whose `cleanup.policy=compact` has no effect.
+    pub(super) uncompacted: (u64, Vec<String>),
     /// The cursors of streams that lag most.
     pub(super) cursors: Vec<graven_net::client::CursorInfo>,
     /// The groups that lag most; `None` if the node did not describe them.

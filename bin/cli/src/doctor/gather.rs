@@ -11,6 +11,7 @@ use graven_node::config::NodeConfig;
 use graven_node::internals::check_may_start;
 use graven_node::{StartError, certificate, health};
 use graven_protocol::SyncHealth;
+use graven_protocol::archive::ListUncompacted;
 use graven_protocol::stream_retention::DescribeFront;
 use graven_protocol::topic_info::DescribeGroups;
 use graven_wal::{OpenError, RealDisk};
@@ -47,6 +48,7 @@ async fn cluster_facts(config: &ClientConfig, global: &Global) -> CliResult<Clus
                 nodes: [].into(),
                 members: None,
                 front: None,
+                uncompacted: Default::default(),
                 cursors: Vec::new(),
                 groups: None,
                 client: credentials,
@@ -73,6 +75,7 @@ async fn cluster_facts(config: &ClientConfig, global: &Global) -> CliResult<Clus
         nodes: [].into(),
         members: None,
         front: None,
+        uncompacted: Default::default(),
         cursors: Vec::new(),
         groups: None,
         client: credentials,
@@ -83,6 +86,7 @@ async fn cluster_facts(config: &ClientConfig, global: &Global) -> CliResult<Clus
     if facts.status.leader.is_some() {
         facts.members = client.members().await.ok();
         facts.front = client.run(&DescribeFront).await.ok().flatten();
+        facts.uncompacted = client.run(&ListUncompacted).await.unwrap_or_default();
         facts.cursors = crate::status::lagging_cursors(&client).await;
         facts.groups = client.run(&DescribeGroups::Lagging).await.ok().map(|(groups, _)| groups);
     }

@@ -1,5 +1,6 @@
 //! Subscriptions to a single named stream, as opposed to the whole log.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -47,7 +48,11 @@ impl Feed for ClientFeed {
     }
 
     fn is_gap(&self, from: u64) -> bool {
-        matches!(self, ClientFeed::Log(feed) if feed.is_gap(from))
+        match self {
+            ClientFeed::Log(feed) => feed.is_gap(from),
+            ClientFeed::Stream(feed) => feed.is_gap(from),
+            ClientFeed::Set(_) => false,
+        }
     }
 
     fn trimmed_stream(&self) -> Option<&str> {
@@ -68,6 +73,11 @@ pub struct StreamFeed {
     /// The offset at which the subscriber was last told `CaughtUp`, so that it is told only once.
     told: Option<u64>,
     reading: Option<Reading>,
+    /// The frames and gaps of the last read that the subscriber has not got yet.
+    unsent: VecDeque<FeedItem>,
+    /// Whether the last item was a gap that compaction has left.
+    is_at_gap: bool,
+    tells_gaps: bool,
 }
 
 /// A stream read that is in progress on the blocking pool.
@@ -105,7 +115,9 @@ pub(crate) async fn open(
         return Err(Failure::refused(ErrorCode::Trimmed, message).with("first_offset", begins));
     }
     let (context, view, until) = (Arc::clone(context), context.view.clone(), request.until);
-    let feed = StreamFeed { context, view, followed, cursor, until, told: None, reading: None };
+    let (unsent, is_at_gap, tells_gaps) = (VecDeque::new(), false, true);
+    let feed =
+        StreamFeed { context, view, followed, cursor, until, told: None, reading: None, unsent, is_at_gap, tells_gaps };
     Ok(Opened { from, feed })
 }
 
@@ -214,6 +226,27 @@ impl StreamFeed {
         self.followed.stream.borrow_and_update().clone().filter(|stream| !stream.info.is_dropped)
     }
 
+    /// Whether the stream has ever asked for compaction, so that its offsets may have gaps.
+    pub fn may_have_gaps(&self) -> bool {
+        self.followed.stream.borrow().as_ref().is_some_and(|stream| stream.may_have_gaps())
+    }
+
+    /// Makes the feed pass compacted records without an item. The caller must warn its reader.
+    pub fn skip_gaps(&mut self) {
+        self.tells_gaps = false;
+    }
+
+    /// Queues `frames`, and the gaps that they leave between the offsets `from` and `to`.
+    fn queue(&mut self, frames: Vec<Frame>, mut from: u64, to: u64) {
+        for run in frames.chunk_by(|one, next| !self.tells_gaps || one.next_offset() == next.header().base_offset) {
+            let begins = run[0].header().base_offset;
+            self.unsent.extend((self.tells_gaps && from < begins).then_some(FeedItem::Trimmed { from, to: begins }));
+            self.unsent.push_back(FeedItem::Frames(run.to_vec()));
+            from = run.last().map_or(from, Frame::next_offset);
+        }
+        self.unsent.extend((self.tells_gaps && from < to).then_some(FeedItem::Trimmed { from, to }));
+    }
+
     /// Waits until the stream differs from the last state that this feed has seen.
     pub async fn changed(&mut self) {
         // The sender lives as long as `followed`.
@@ -254,6 +287,11 @@ impl StreamFeed {
 impl Feed for StreamFeed {
     async fn next(&mut self, max_bytes: usize) -> FeedItem {
         loop {
+            let unsent = self.unsent.pop_front();
+            self.is_at_gap = matches!(unsent, Some(FeedItem::Trimmed { .. }));
+            if let Some(item) = unsent {
+                return item;
+            }
             let next = self.cursor.next_offset();
             if self.until.is_some_and(|until| next >= until) {
                 return FeedItem::Done;
@@ -268,6 +306,10 @@ impl Feed for StreamFeed {
             if next < end {
                 return match tokio::time::timeout(PROGRESS_EVERY, self.read(stream, max_bytes)).await {
                     Ok(Ok(StreamStep::Frames(frames))) => FeedItem::Frames(frames),
+                    Ok(Ok(StreamStep::Compacted { frames, to })) => {
+                        self.queue(frames, next, to);
+                        continue;
+                    }
                     Ok(Ok(StreamStep::Trimmed { from, to })) => FeedItem::Trimmed { from, to },
                     Ok(Err(failure)) => FeedItem::End(failure),
                     // The read is slow, so the client gets a progress message meanwhile. The next
@@ -289,6 +331,10 @@ impl Feed for StreamFeed {
                 Err(_) => return FeedItem::Progress { next_offset: next },
             }
         }
+    }
+
+    fn is_gap(&self, _: u64) -> bool {
+        self.is_at_gap
     }
 }
 

@@ -49,7 +49,7 @@ impl StreamReads {
 
     /// Whether the log from `log_offset` on can be read without waiting for the disk.
     pub fn is_in_memory(&self, log_offset: u64) -> bool {
-        self.context.reader.age_at(log_offset) == Age::Current
+        log_offset >= self.context.records.front() && self.context.reader.age_at(log_offset) == Age::Current
     }
 
     /// Begins a read on this thread; see [`StreamReads::is_in_memory`].

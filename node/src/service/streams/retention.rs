@@ -100,7 +100,7 @@ async fn trim_log(context: &Arc<NodeContext>) -> Result<bool, Failure> {
     if found <= view.first_offset {
         return Ok(false);
     }
-    let before = look(context, |replica| replica.streams().first_kept()).await?.map_or(found, |kept| kept.min(found));
+    let before = look(context, |replica| replica.streams().first_in_use()).await?.map_or(found, |kept| kept.min(found));
     if before > view.first_offset {
         ask(context, move |replica, now, request| replica.trim(now, request, before)).await?;
         debug!("trimmed the log before offset {before}: no stream needs those records");

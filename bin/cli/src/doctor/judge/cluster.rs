@@ -48,6 +48,7 @@ pub(super) fn judge(cluster: &ClusterFacts, now_ms: u64, found: &mut Found) {
             found.add(level, "archive_incomplete", Some(&node.name), what, advice);
         }
     }
+    archive(cluster, found);
     if let Some((what, _)) = open_transactions(&cluster.status).filter(|(_, age_ms)| *age_ms >= LONG_TRANSACTION_MS) {
         let advice = "check their producers; `kafka-transactions.sh list` names them, and each ends at its timeout";
         found.add(Level::Warning, "long_transaction", None, what, advice);
@@ -65,6 +66,37 @@ pub(super) fn judge(cluster: &ClusterFacts, now_ms: u64, found: &mut Found) {
         let what = format!("the work queue {name} of {stream:?} gives out no new records: too many are unfinished");
         let advice = "`graven cursor info NAME --stream STREAM` shows their errors; fix the cause, then use `graven cursor retry` or `skip`";
         found.add(Level::Warning, "queue_full", None, what, advice);
+    }
+}
+
+/// The share of the limit on the archive's files at which to warn.
+const LIST_PERCENT: u64 = 75;
+
+fn archive(cluster: &ClusterFacts, found: &mut Found) {
+    let used = cluster.status.nodes.iter().filter_map(crate::archive::numbers).map(|[.., percent]| percent).max();
+    if let Some(percent @ LIST_PERCENT..) = used {
+        let what = format!("the archive has {percent} % of the files that it can list; then records stay in the log");
+        found.add(
+            Level::Warning,
+            "archive_list_full",
+            None,
+            what,
+            "trim the log or its streams, or raise wal.segment_bytes to 64M",
+        );
+    }
+    if let (count @ 1.., names) = &cluster.uncompacted {
+        let more = if *count > names.len() as u64 { ", .." } else { "" };
+        let what = format!(
+            "topics with cleanup.policy=compact keep all records, as they did before the upgrade ({count}): {}{more}",
+            names.join(", ")
+        );
+        found.add(
+            Level::Note,
+            "not_compacted",
+            None,
+            what,
+            "`graven stream set NAME --compact` lets replaced records go",
+        );
     }
 }
 

@@ -77,6 +77,7 @@ fn well() -> ClusterFacts {
         members: Some(MemberList { members: (1..=3).map(voter).collect(), changing: false }),
         client: Credentials { certificate_expires: far.clone(), ca_expires: far, readable_keys: Vec::new() },
         front: None,
+        uncompacted: Default::default(),
         cursors: Vec::new(),
         groups: None,
         refused: None,

@@ -1,0 +1,81 @@
+//! `graven archive now` and compaction, through the commands and HTTP.
+
+use serde_json::{Value, json};
+
+use crate::backup::{TINY_SEGMENTS, restored};
+use crate::bare::lines;
+use crate::common::{Dev, Done, finish, isolated, run};
+use crate::http::has_curl;
+
+/// Input of `append --format json`: a record for each key, with that key and `version` as its text.
+fn keyed(keys: impl Iterator<Item = usize>, version: usize) -> Vec<u8> {
+    keys.flat_map(|key| {
+        format!("{}\n", json!({"key": key.to_string(), "text": format!("{key}.{version}")})).into_bytes()
+    })
+    .collect()
+}
+
+fn offsets(done: Done) -> Vec<u64> {
+    let offset = |line| serde_json::from_str::<Value>(line).expect("JSON")["offset"].as_u64().expect("a record");
+    done.expect(0).text().lines().map(offset).collect()
+}
+
+#[test]
+fn every_node_and_a_backup_have_the_last_values_after_archive_now() {
+    let dev = Dev::start(3, &[TINY_SEGMENTS]);
+    let append = ["append", "--stream", "users", "--format", "json"];
+    dev.run(&["stream", "create", "users", "--compact", "--type", "text/plain"]).expect(0);
+    let receipt = |input: &[u8]| dev.run_with(&[&append[..], &["--receipt"]].concat(), input).expect(0).text();
+    let (thinned, kept) = (receipt(&keyed(0..4, 0)), receipt(&keyed(4..5, 0)));
+    dev.run_with(&["append", "--stream", "events", "--batch", "100"], &lines(0, 2000)).expect(0);
+    dev.run_with(&append, &keyed([0, 2].into_iter(), 1)).expect(0);
+    let done: Value = serde_json::from_slice(&dev.run(&["archive", "now", "--json"]).expect(0).stdout).expect("JSON");
+    assert_eq!(done["front"], 2007);
+    assert!(done["bytes"].as_u64() < done["raw_bytes"].as_u64().map(|raw| raw / 5), "{done}");
+
+    let read = ["read", "--format", "json", "--stream", "users"];
+    assert_eq!(offsets(dev.run(&[&read[..], &["--node", "n3"]].concat())), [1, 3, 4, 5, 6]);
+    assert_eq!(offsets(dev.run(&[&read[..], &["--from", "2"]].concat())), [3, 4, 5, 6]);
+    assert_eq!(offsets(dev.run(&["read", "--format", "json", "--topic", "users", "--from", "-4"])), [3, 4, 5, 6]);
+    if has_curl() {
+        let url = format!("localhost:{}/v1/stream/users", dev.base_port + 2);
+        let answer = finish(isolated("curl").args(["-is", &url]), b"").text();
+        assert!(answer.contains("graven-compacted: true") && answer.ends_with("\r\n1.03.04.00.12.1"), "{answer}");
+    }
+    assert_eq!([&thinned, &kept].map(|receipt| dev.run(&["verify", receipt]).code()), [4, 0]);
+    dev.run(&["work", "users", "--cursor", "mail", "--", "cat"]).expect(4);
+
+    let temp = tempfile::tempdir().expect("a temporary directory");
+    let backup = temp.path().join("backup");
+    let backup_text = backup.to_str().expect("UTF-8");
+    crate::common::wait_for("a backup with the archive", || {
+        let _ = std::fs::remove_dir_all(&backup);
+        let made = dev.run(&["backup", backup_text, "--json"]).expect(0);
+        serde_json::from_slice::<Value>(&made.stdout).ok()?["archive_bytes"].as_u64().filter(|bytes| *bytes > 0)
+    });
+    drop(dev);
+    assert_eq!([&thinned, &kept].map(|receipt| run(["verify", receipt, "--backup", backup_text]).code()), [4, 0]);
+    let (bare, _) = restored(&backup, 1);
+    bare.run(&append, &keyed(3..4, 2)).expect(0);
+    bare.run(&["archive", "now"], b"").expect(0);
+    assert_eq!(offsets(bare.run(&read, b"")), [1, 4, 5, 6, 7]);
+    assert!(bare.run(&["read", "--stream", "events"], b"").expect(0).stdout == lines(0, 2000));
+}
+
+#[test]
+fn a_named_snapshot_keeps_every_later_record_in_the_archive() {
+    let dev = Dev::start(1, &[TINY_SEGMENTS]);
+    dev.run(&["stream", "create", "users", "--compact"]).expect(0);
+    for version in 0..3 {
+        dev.run_with(&["append", "--stream", "users", "--format", "json"], &keyed(0..1, version)).expect(0);
+    }
+    dev.run_with(&["append", "--stream", "dropped"], &lines(0, 2000)).expect(0);
+    dev.put_snapshot("state", "2", b"state");
+    dev.run(&["stream", "drop", "dropped"]).expect(0);
+    dev.run(&["archive", "now"]).expect(0);
+    assert_eq!(offsets(dev.run(&["read", "--format", "json", "--stream", "users"])), [1, 2]);
+    assert_eq!(offsets(dev.run(&["read", "--format", "json", "--from", "2"])), Vec::from_iter(2..2003));
+    // The archive is whole from the offset 1 on.
+    dev.put_snapshot("earlier", "1", b"state");
+    assert!(dev.run(&["status"]).expect(0).text().contains("archive up to offset 2003"));
+}

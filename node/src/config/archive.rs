@@ -1,0 +1,44 @@
+//! The settings of regular archiving.
+
+use std::time::Duration;
+
+use serde::Deserialize;
+
+use super::{Size, parse_duration, show_size};
+
+/// `[archive]`: when the leader moves live records into compressed files.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ArchiveSection {
+    /// Older records are archived. With `None`, records are archived only to free dead space.
+    pub after: Option<Duration>,
+    /// Younger records are archived too while the rest of the log is larger than this.
+    pub log_bytes: u64,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub(super) struct RawArchive {
+    after: String,
+    log_bytes: Size,
+}
+
+impl Default for RawArchive {
+    fn default() -> RawArchive {
+        RawArchive { after: "2d".to_owned(), log_bytes: Size(16 << 30) }
+    }
+}
+
+impl RawArchive {
+    /// Validates the section. Fails with the name of the invalid key and a message.
+    pub(super) fn checked(self) -> Result<ArchiveSection, (&'static str, String)> {
+        let RawArchive { after, log_bytes: Size(log_bytes) } = self;
+        let is_valid = |age: &Duration| (1..=100 * 365 * 86_400).contains(&age.as_secs());
+        let wrong = || ("archive.after", format!("is {after:?}, it must be \"never\" or 1s to 36500d"));
+        let age = (after != "never").then(|| parse_duration(&after).ok().filter(is_valid).ok_or_else(wrong));
+        if log_bytes < 64 << 10 {
+            return Err(("archive.log_bytes", format!("is {}, it must be at least 64K", show_size(log_bytes))));
+        }
+        Ok(ArchiveSection { after: age.transpose()?, log_bytes })
+    }
+}

@@ -1,0 +1,118 @@
+//! Archiving on demand, and the requests about compaction.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use graven_net::server::{Caller, ErrorCode, Failure};
+use graven_net::tls::Access;
+use graven_protocol::archive::{
+    ArchiveGoal, ArchiveNow, ArchiveProgress, CLEANUP_POLICY, CreateCompacted, IsCompacted, ListUncompacted,
+    PACKED_LEVEL, SetCompacted, asks_for_compaction, cleanup_policy,
+};
+use graven_replica::archive::Demand;
+use graven_replica::topics::commands::TopicCommand;
+use graven_replica::{Rejection, Replica};
+
+use super::execute::{Change, Execute, Target};
+use super::work::named;
+use crate::ask::{check_level, look, look_linearizable, read_index, submit};
+use crate::context::NodeContext;
+use crate::context::archive_state::ArchiveSummary;
+use crate::range::now_ms;
+use crate::refused::Refused;
+
+/// How long [`ArchiveNow`] waits for its goal before it reports the progress.
+const REPORT_AFTER: Duration = Duration::from_millis(500);
+/// Maximum number of names in the reply to [`ListUncompacted`].
+const NAMES_MAX: usize = 8;
+
+impl Execute for ArchiveNow {
+    async fn execute(self, context: &Arc<NodeContext>, _: &Caller) -> Result<ArchiveProgress, Refused> {
+        check_level(context.members.borrow().feature_level, PACKED_LEVEL)?;
+        if context.is_embedded {
+            let message = "a cluster with an embedded state machine has no archive";
+            return Err(Failure::refused(ErrorCode::Usage, message).into());
+        }
+        let goal = match self.0 {
+            Some(goal) => goal,
+            None => ArchiveGoal { until: read_index(context).await?, since_ms: now_ms() },
+        };
+        let waits_for = look(context, move |replica| replica.leads().then(|| obstacle(replica, goal.until))).await?;
+        let waits_for = waits_for.ok_or(Rejection::NotLeader { leader: None })?;
+        // A goal beyond the log would keep the demands of other callers from being served.
+        let until = goal.until.min(read_index(context).await?);
+        context.archive.add_demand(Demand { until, since_ms: goal.since_ms });
+        let is_done =
+            |it: &ArchiveSummary| it.served.is_some_and(|it| it.until >= until && it.since_ms >= goal.since_ms);
+        let mut summaries = context.archive.summary.subscribe();
+        let _ = tokio::time::timeout(REPORT_AFTER, async { summaries.wait_for(is_done).await.is_ok() }).await;
+        let summary = context.archive.summary();
+        let ArchiveSummary { front, step, bytes, raw_bytes, .. } = summary;
+        let (is_done, work, front) =
+            (is_done(&summary), context.archive.work(), front.max(context.records.first_offset()));
+        let waits_for = summary.problem.map(|problem| format!("the end of this problem: {problem}")).or(waits_for);
+        Ok(ArchiveProgress { goal, is_done, front, step, work, bytes, raw_bytes, waits_for })
+    }
+}
+
+/// What keeps the archive's front from reaching `until`, if anything does.
+fn obstacle(replica: &Replica, until: u64) -> Option<String> {
+    let front = replica.archive().front.max(replica.view().first_offset);
+    match replica.transactional_ids().holder().filter(|(_, offset)| *offset < until && *offset <= front) {
+        Some((id, _)) => Some(format!("the end of the Kafka transaction {id:?}")),
+        None => {
+            (replica.archive().used_percent() >= 100).then(|| "a trim, because the list of files is full".to_owned())
+        }
+    }
+}
+
+impl Execute for CreateCompacted {
+    const CHECKS_SCOPE: bool = true;
+
+    async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<(u64, bool), Refused> {
+        check_level(context.members.borrow().feature_level, PACKED_LEVEL)?;
+        let CreateCompacted(mut create) = self;
+        create.settings.insert(CLEANUP_POLICY.to_owned(), cleanup_policy(create.stream.retention).to_owned());
+        create.execute(context, caller).await
+    }
+}
+
+impl Execute for SetCompacted {
+    const CHECKS_SCOPE: bool = true;
+
+    fn change(&self) -> Option<Change> {
+        let option = if self.is_on { "compact" } else { "no-compact" };
+        Some(("retention", Target::Other(format!("stream {} {option}", self.name))))
+    }
+
+    async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<(), Refused> {
+        caller.check_stream(&self.name, Access::Write)?;
+        read_index(context).await?;
+        let id = named(context, &self.name).await?.info.id;
+        submit(context, caller, TopicCommand::Compact(id, self.is_on)).await.map(drop)
+    }
+}
+
+impl Execute for IsCompacted {
+    const CHECKS_SCOPE: bool = true;
+
+    async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<Option<bool>, Refused> {
+        caller.check_stream(&self.0, Access::Read)?;
+        let find = move |replica: &Replica| {
+            replica.streams().named(&self.0).filter(|it| !it.info.is_dropped).map(|stream| stream.is_compacted())
+        };
+        Ok(look_linearizable(context, find).await?)
+    }
+}
+
+impl Execute for ListUncompacted {
+    async fn execute(self, context: &Arc<NodeContext>, _: &Caller) -> Result<(u64, Vec<String>), Refused> {
+        let list = |replica: &Replica| {
+            let streams = replica.streams().list("", "").filter(|_| replica.feature_level() >= PACKED_LEVEL);
+            let mut topics = streams.filter(|it| !it.is_compacted() && asks_for_compaction(it.settings()));
+            let names: Vec<String> = topics.by_ref().take(NAMES_MAX).map(|topic| topic.info.name.clone()).collect();
+            ((names.len() + topics.count()) as u64, names)
+        };
+        Ok(look(context, list).await?)
+    }
+}

@@ -1,0 +1,56 @@
+//! The last offset of each key that a pass has read.
+
+use std::collections::HashMap;
+use std::hash::{BuildHasher, BuildHasherDefault, RandomState};
+
+use crate::id_map::IdHasher;
+
+/// The default limit of a pass, which then takes 200 MiB. It leaves room for the keys of one more
+/// append before the tables would double.
+pub(crate) const KEYS_MAX: usize = 6_400_000;
+/// The map is split, so that it never exists twice while it grows.
+const SHARDS: u64 = 64;
+
+type Digest = (u64, u64);
+
+/// Offsets by a 128-bit digest of stream and key. The digest has a secret key, so that no producer
+/// can make one of its keys replace another.
+#[derive(Default)]
+pub(super) struct Keys {
+    hashers: [RandomState; 2],
+    shards: Vec<HashMap<Digest, u64, BuildHasherDefault<IdHasher>>>,
+    len: usize,
+}
+
+impl std::fmt::Debug for Keys {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{} keys", self.len)
+    }
+}
+
+impl Keys {
+    pub(super) fn len(&self) -> usize {
+        self.len
+    }
+
+    pub(super) fn insert(&mut self, stream: u64, key: &[u8], offset: u64) {
+        let digest = self.digest(stream, key);
+        self.shards.resize_with(SHARDS as usize, HashMap::default);
+        let shard = &mut self.shards[(digest.0 % SHARDS) as usize];
+        let before = shard.len();
+        let last = shard.entry(digest).or_insert(offset);
+        *last = offset.max(*last);
+        self.len += shard.len() - before;
+    }
+
+    /// Whether the key has a record after `offset`.
+    pub(super) fn is_replaced(&self, stream: u64, key: &[u8], offset: u64) -> bool {
+        let digest = self.digest(stream, key);
+        let last = self.shards.get((digest.0 % SHARDS) as usize).and_then(|shard| shard.get(&digest));
+        last.is_some_and(|last| *last > offset)
+    }
+
+    fn digest(&self, stream: u64, key: &[u8]) -> Digest {
+        (self.hashers[0].hash_one((stream, key)), self.hashers[1].hash_one((stream, key)))
+    }
+}

@@ -1,0 +1,358 @@
+//! Compaction: the leader removes the archived records whose keys have later ones.
+//!
+//! A pass goes through the files three times, one or a few of them in each round:
+//!
+//! 1. It reads their indexes, to find the streams that are due.
+//! 2. It reads the keys of those streams' [dirty](DIRTY) appends into a map.
+//! 3. It rewrites the files that change, in the order of each stream, with one step each. That
+//!    removes the replaced records, and stamps the appends whose keys are in the map.
+//!
+//! Invariant: no record before a stamped append has one of its keys. So a stamped tombstone can go
+//! without bringing its key back. The stamps are in the files, so this holds for every list: also
+//! for that of a backup or a lagging node, and when a pass ends early.
+//!
+//! Only records before the front replace others, because `recover` and `restore --until` may cut
+//! off later ones.
+
+mod keys;
+mod policy;
+
+use graven_protocol::record_fields::RecordFields;
+use graven_wal::Disk;
+
+pub(super) use self::keys::KEYS_MAX;
+use self::keys::Keys;
+pub(super) use self::policy::Policies;
+use self::policy::Policy;
+use super::holders::Survey;
+use super::keeper::Round;
+use super::packed::{CLEAN, DIRTY, Piece, Record, Row};
+use super::packer::{Paced, Packer};
+use super::plan::{Built, DAY_MS};
+use super::reader::{RecordReadError, RecordReader};
+use super::steps::{Demand, Timing};
+use super::table::{ArchiveFile, FileId, FileList, Lane};
+use crate::id_map::IdMap;
+use crate::streams::trim::PlannedTrims;
+
+/// A round reads indexes and blocks until they add up to this size.
+const ROUND_BYTES: u64 = 32 << 20;
+/// Reading a row counts as this many bytes.
+const ROW_BYTES: u64 = 1 << 10;
+/// The pause between two passes: a fixed part, and one for each file whose index was read.
+const PAUSE_MS: u64 = 500;
+const PAUSE_MS_PER_FILE: u64 = 100;
+/// Number of streams whose sizes one round counts again after a pass.
+const RECOUNTS_MAX: usize = 1024;
+
+/// A leader's compaction.
+#[derive(Debug, Default)]
+pub(super) struct Compaction {
+    pass: Option<Pass>,
+    /// When the last pass began, and when the next one may.
+    began_ms: u64,
+    next_ms: u64,
+    /// The last demand after which a pass has read all keys.
+    served: Option<Demand>,
+    /// Whether the last pass had no room for all keys, so that the next one is due at once.
+    is_behind: bool,
+}
+
+#[derive(Debug)]
+struct Pass {
+    phase: Phase,
+    /// The lane and the end of the last file that the phase has finished.
+    position: (Lane, u64),
+    /// The new file of the last step, and the position that the pass reaches if it is listed.
+    proposed: Option<(FileId, (Lane, u64))>,
+    time_ms: u64,
+    /// When the pass before this one began.
+    last_ms: u64,
+    /// Whether every stream with any work is due.
+    is_thorough: bool,
+    demand: Option<Demand>,
+    /// Appends that end after this log offset stay as they are. It never rises.
+    limit: u64,
+    /// The streams in the pass. None joins later, because it would miss the earlier files.
+    members: IdMap<Member>,
+    keys: Keys,
+    is_partial: bool,
+    files_counted: u64,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    Counting,
+    Mapping,
+    Rewriting,
+    /// Tells the table of streams how many bytes are left.
+    Recounting,
+}
+
+#[derive(Debug, Default)]
+struct Member {
+    clean_bytes: u64,
+    /// The size of the dirty appends that are old enough.
+    dirty_bytes: u64,
+    has_expired_tombstones: bool,
+    /// Whether its maximum lag asks for a pass.
+    is_overdue: bool,
+    /// The stream offset after its last archived record.
+    archived_end: u64,
+    /// The stream offset before which the keys of all dirty appends are in the map.
+    horizon: u64,
+    /// Whether the horizon is final.
+    is_mapped: bool,
+}
+
+/// The inputs of a round.
+type Inputs<'a> = (&'a Survey, &'a Timing, &'a Policies<'a>);
+
+impl Compaction {
+    pub(super) fn is_under_way(&self) -> bool {
+        self.pass.is_some()
+    }
+
+    /// Begins or continues a pass. All files are packed.
+    pub(super) fn next<D: Disk>(
+        &mut self,
+        packer: &Packer<'_, D>,
+        inputs: Inputs<'_>,
+        pace: &mut Paced<'_>,
+        round: &mut Round,
+    ) -> Result<Option<Built>, RecordReadError> {
+        let (survey, timing, policies) = inputs;
+        let demand = timing.demand.filter(|demand| demand.until <= packer.planner.from());
+        let demand = demand.filter(|demand| self.served != Some(*demand));
+        if self.pass.is_none() && (demand.is_some() || self.is_behind || timing.time_ms >= self.next_ms) {
+            self.pass = Some(self.begin(packer.planner.list, inputs, demand));
+        }
+        let mut built = None;
+        if let Some(pass) = &mut self.pass {
+            pass.limit = pass.limit.min(survey.keeps_from);
+            pass.members.retain(|id, _| policies.0.contains_key(id));
+            built = pass.go_on(packer, inputs, pace, round)?;
+        }
+        if let Some(pass) = self.pass.take_if(|pass| pass.members.is_empty()) {
+            self.next_ms = timing.time_ms + PAUSE_MS + PAUSE_MS_PER_FILE * pass.files_counted;
+            self.is_behind = pass.is_partial;
+            self.served = pass.demand.filter(|_| !pass.is_partial).or(self.served);
+        }
+        round.is_busy |= self.pass.is_some() || self.is_behind;
+        round.served = self.served;
+        Ok(built)
+    }
+
+    fn begin(&mut self, list: &FileList, (_, timing, policies): Inputs<'_>, demand: Option<Demand>) -> Pass {
+        let last_ms = std::mem::replace(&mut self.began_ms, timing.time_ms);
+        let is_new_day = last_ms > 0 && last_ms / DAY_MS != timing.time_ms / DAY_MS;
+        Pass {
+            phase: Phase::Counting,
+            position: (Lane::Main, 0),
+            proposed: None,
+            time_ms: timing.time_ms,
+            last_ms,
+            is_thorough: demand.is_some() || self.is_behind || is_new_day,
+            demand,
+            limit: list.front,
+            members: policies.0.keys().map(|id| (*id, Member::default())).collect(),
+            keys: Keys::default(),
+            is_partial: false,
+            files_counted: 0,
+        }
+    }
+}
+
+impl Pass {
+    /// Does the work of one round. The pass is over when it has no members.
+    fn go_on<D: Disk>(
+        &mut self,
+        packer: &Packer<'_, D>,
+        (survey, timing, policies): Inputs<'_>,
+        pace: &mut Paced<'_>,
+        round: &mut Round,
+    ) -> Result<Option<Built>, RecordReadError> {
+        let (records, list) = (packer.planner.records, packer.planner.list);
+        // A step that has not taken effect is made again, or later files would be stamped too soon.
+        if let Some((id, position)) = self.proposed.take()
+            && list.files.iter().any(|file| file.id == id)
+        {
+            self.position = position;
+        }
+        let (main_lane_end, mut bytes) = (policies.main_lane_end(), 0);
+        while bytes < ROUND_BYTES && !self.members.is_empty() {
+            if self.phase == Phase::Recounting {
+                let ids: Vec<u64> = self.members.keys().copied().take(RECOUNTS_MAX).collect();
+                for id in &ids {
+                    self.members.remove(id);
+                }
+                let streams = ids.iter().map(|id| &**policies.0[id].stream);
+                round.trims = PlannedTrims::recounting(records, streams, survey.first_offset);
+                break;
+            }
+            let Some(file) = self.next_file(list, main_lane_end) else {
+                self.end_phase();
+                continue;
+            };
+            let rows = records.packed(file)?.rows().ok_or_else(|| records.damaged(file.id, file.first_offset))?;
+            bytes += rows.len() as u64 * ROW_BYTES;
+            self.files_counted += u64::from(self.phase == Phase::Counting);
+            for row in &rows {
+                let Some(policy) = policies.0.get(&row.stream).filter(|_| self.members.contains_key(&row.stream))
+                else {
+                    continue;
+                };
+                if self.phase == Phase::Counting {
+                    self.count(row, policy);
+                } else if self.phase == Phase::Mapping && row.dirty_bytes > 0 && !self.is_partial {
+                    bytes += row.stored_bytes;
+                    self.map(&pieces(records, (file, row), pace)?, policy, timing.keys_max);
+                } else if self.phase == Phase::Rewriting {
+                    bytes += row.stored_bytes;
+                    let changes = |piece: &Piece| self.compact(piece, policy, timing.time_ms).as_ref() != Some(piece);
+                    if pieces(records, (file, row), pace)?.iter().any(changes) {
+                        return self.rewrite(packer, file, (timing, policies), pace).map(Some);
+                    }
+                }
+            }
+            self.position = (file.lane(), file.next_offset);
+        }
+        Ok(None)
+    }
+
+    /// The next file of the phase. A stream's records in the main lane precede those in the other.
+    fn next_file<'a>(&self, list: &'a FileList, main_lane_end: u64) -> Option<&'a ArchiveFile> {
+        let next = |(lane, end): (Lane, u64)| {
+            let files = list.lane(lane);
+            files
+                .get(files.partition_point(|file| (lane, file.next_offset) <= self.position))
+                .filter(|it| it.first_offset < end)
+        };
+        let is_cut_short = self.phase == Phase::Mapping && self.is_partial;
+        let lanes = [(Lane::Main, main_lane_end.min(self.limit)), (Lane::Compacted, self.limit)];
+        lanes.into_iter().find_map(next).filter(|_| !is_cut_short)
+    }
+
+    fn end_phase(&mut self) {
+        self.position = (Lane::Main, 0);
+        self.phase = match self.phase {
+            Phase::Counting => {
+                let is_thorough = self.is_thorough;
+                self.members.retain(|_, it| {
+                    let has_work = it.dirty_bytes > 0 || it.has_expired_tombstones;
+                    has_work && (is_thorough || it.is_overdue || it.dirty_bytes >= it.clean_bytes)
+                });
+                Phase::Mapping
+            }
+            Phase::Mapping => Phase::Rewriting,
+            Phase::Rewriting | Phase::Recounting => {
+                self.keys = Keys::default();
+                Phase::Recounting
+            }
+        };
+    }
+
+    fn count(&mut self, row: &Row, policy: &Policy<'_>) {
+        let member = self.members.entry(row.stream).or_default();
+        member.archived_end = member.archived_end.max(row.offsets.end);
+        member.clean_bytes += row.stored_bytes.saturating_sub(row.dirty_bytes);
+        if row.first > self.limit {
+            return;
+        }
+        if row.dirty_bytes > 0 && policy.is_old_enough(row.dirty_ms, self.time_ms) {
+            member.dirty_bytes += row.dirty_bytes;
+            member.is_overdue |= policy.max_lag_ms.is_some_and(|lag| row.dirty_ms.saturating_add(lag) <= self.time_ms);
+        }
+        let expiry_ms = row.tombstones_ms.saturating_add(policy.tombstone_ms);
+        if row.tombstones_ms > 0 && expiry_ms < self.time_ms && row.offsets.start < policy.slowest {
+            member.has_expired_tombstones = true;
+            member.is_overdue |= policy.max_lag_ms.is_some() && expiry_ms >= self.last_ms;
+        }
+    }
+
+    /// Adds the keys of a row's dirty appends to the map, up to the first one that must wait.
+    fn map(&mut self, pieces: &[Piece], policy: &Policy<'_>, keys_max: usize) {
+        for piece in pieces.iter().filter(|piece| piece.cleaned_ms == DIRTY) {
+            let member = self.members.entry(piece.stream).or_default();
+            member.is_mapped |= piece.log_end() > self.limit || !policy.is_old_enough(piece.timestamp_ms, self.time_ms);
+            if member.is_mapped {
+                return;
+            }
+            if self.keys.len() >= keys_max {
+                self.is_partial = true;
+                return;
+            }
+            for record in piece.records() {
+                if let Some(key) = RecordFields::of(record.meta).key {
+                    self.keys.insert(piece.stream, &key, record.offset);
+                }
+            }
+            member.horizon = member.horizon.max(piece.end());
+        }
+    }
+
+    fn rewrite<D: Disk>(
+        &mut self,
+        packer: &Packer<'_, D>,
+        file: &ArchiveFile,
+        (timing, policies): (&Timing, &Policies<'_>),
+        pace: &mut Paced<'_>,
+    ) -> Result<Built, RecordReadError> {
+        let mut edit = |piece: Piece| {
+            let Some(policy) = policies.0.get(&piece.stream) else { return Some(piece) };
+            let left = self.compact(&piece, policy, timing.time_ms);
+            if left.as_ref().is_none_or(|left| left.stored_bytes() < piece.stored_bytes()) {
+                packer.omit(piece.log_offset..piece.log_end());
+            }
+            left
+        };
+        let built = packer.rewrite(file, &mut edit, pace)?;
+        self.proposed = built.step.files().next().map(|new| (new.id, (file.lane(), file.next_offset)));
+        Ok(built)
+    }
+
+    /// What this pass leaves of an append, if anything. A new stamp gets `now_ms`.
+    fn compact(&self, piece: &Piece, policy: &Policy<'_>, now_ms: u64) -> Option<Piece> {
+        let is_in_pass = |member: &&Member| piece.cleaned_ms != DIRTY || piece.number < member.horizon;
+        let Some(member) = self.members.get(&piece.stream).filter(is_in_pass).filter(|_| piece.log_end() <= self.limit)
+        else {
+            return Some(piece.clone());
+        };
+        let has_expired =
+            piece.cleaned_ms > CLEAN && piece.cleaned_ms.saturating_add(policy.tombstone_ms) < self.time_ms;
+        let (mut kept, mut has_lost, mut has_tombstones) = (Vec::<Record<'_>>::new(), false, false);
+        for record in piece.records() {
+            let RecordFields { key, is_null, .. } = RecordFields::of(record.meta);
+            let is_tombstone = key.is_some() && is_null && record.payload.is_empty();
+            // The last record stays, or a consumer would never reach the stream's end.
+            let may_go = record.offset < policy.slowest && record.offset + 1 < member.archived_end;
+            let is_replaced = key.is_some_and(|key| self.keys.is_replaced(piece.stream, &key, record.offset));
+            if is_replaced || (is_tombstone && has_expired && may_go) {
+                has_lost = true;
+            } else {
+                has_tombstones |= is_tombstone;
+                kept.push(record);
+            }
+        }
+        if kept.is_empty() {
+            return None;
+        }
+        let mut left = if has_lost { piece.with_only(&kept) } else { piece.clone() };
+        if !has_tombstones {
+            left.cleaned_ms = CLEAN;
+        } else if piece.cleaned_ms == DIRTY {
+            left.cleaned_ms = now_ms.max(self.time_ms).max(CLEAN + 1);
+        }
+        Some(left)
+    }
+}
+
+/// Reads the remaining pieces of a row.
+fn pieces(
+    records: &RecordReader,
+    (file, row): (&ArchiveFile, &Row),
+    pace: &mut Paced<'_>,
+) -> Result<Vec<Piece>, RecordReadError> {
+    pace.spend(row.stored_bytes)?;
+    records.packed(file)?.pieces(records.cache(), row).ok_or_else(|| records.damaged(file.id, file.first_offset))
+}

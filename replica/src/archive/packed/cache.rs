@@ -1,0 +1,64 @@
+//! The node's cache of decoded blocks and index pages.
+
+use std::any::Any;
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use crate::archive::table::FileId;
+
+/// Maximum size of the cache. It serves seeks and readers that follow each other; a reader holds
+/// the block that it is in by itself.
+const CACHE_BYTES: usize = 32 << 20;
+
+/// A file, and the position of the part in it.
+type Key = (FileId, u64);
+
+/// Decoded parts of files. When the cache is full, those that were added first are evicted.
+#[derive(Debug, Default)]
+pub(crate) struct Cache(Mutex<Cached>);
+
+#[derive(Debug, Default)]
+struct Cached {
+    parts: BTreeMap<Key, Arc<dyn Any + Send + Sync>>,
+    /// The key and the size of each part, oldest first.
+    added: VecDeque<(Key, usize)>,
+    bytes: usize,
+}
+
+impl Cache {
+    /// The items at `key`. `load` decodes them if they are not cached; they then refer to
+    /// `more_bytes` of other memory.
+    pub(super) fn items<T: Send + Sync + 'static>(
+        &self,
+        key: Key,
+        more_bytes: u64,
+        load: impl FnOnce() -> Option<Vec<T>>,
+    ) -> Option<Arc<Vec<T>>> {
+        let cached = self.lock().parts.get(&key).cloned();
+        if let Some(Ok(items)) = cached.map(Arc::downcast) {
+            return Some(items);
+        }
+        let items = Arc::new(load()?);
+        self.add(key, Arc::clone(&items) as _, size_of_val(&items[..]) + more_bytes as usize);
+        Some(items)
+    }
+
+    fn add(&self, key: Key, part: Arc<dyn Any + Send + Sync>, bytes: usize) {
+        let mut cached = self.lock();
+        if cached.parts.insert(key, part).is_some() {
+            return;
+        }
+        cached.added.push_back((key, bytes));
+        cached.bytes += bytes;
+        while cached.bytes > CACHE_BYTES
+            && let Some((oldest, bytes)) = cached.added.pop_front()
+        {
+            cached.parts.remove(&oldest);
+            cached.bytes -= bytes;
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Cached> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

@@ -1,0 +1,211 @@
+//! Packed files, the archive's format 2: appends sorted by stream, in compressed blocks.
+//!
+//! A file has blocks of appends ([`Piece`]), blocks with the chain values of their entries, the
+//! pages of an index of [`Row`]s, and a root. The list of files has the checksum of the root, the
+//! root those of the pages, and a row that of its block. So any part can be verified alone.
+//!
+//! Format: `snapshot/FORMAT.md`.
+
+mod builder;
+mod cache;
+mod numbers;
+mod piece;
+mod row;
+pub(crate) mod window;
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use graven_frame::Chain;
+use graven_wal::{Disk, DiskFile};
+
+pub(crate) use self::builder::Builder;
+pub(crate) use self::cache::Cache;
+use self::numbers::{Extent, put_numbers, read_numbers};
+pub(crate) use self::piece::{CLEAN, DIRTY, PLAIN, Piece, Record};
+pub(crate) use self::row::Row;
+use super::table::{ArchiveFile, FileId};
+use crate::codec::{Fields, put_varint};
+
+const HEAD: &[u8; 16] = b"GRVNARCH\x02\0\0\0\0\0\0\0";
+
+/// A packed file that is open for reading. Its methods return `None` if it is damaged.
+pub(crate) struct PackedFile {
+    pub(crate) id: FileId,
+    pub(crate) first_offset: u64,
+    bytes: u64,
+    read: Box<Read>,
+    root: Root,
+}
+
+/// Reads a range of a file's bytes.
+type Read = dyn Fn(Range<u64>) -> Option<Bytes> + Send + Sync;
+
+/// The last part of a file.
+#[derive(Debug, Default)]
+struct Root {
+    /// Each block of entries, with its first index and its last timestamp.
+    entries: Vec<Located>,
+    /// Each page of the index, with the stream and the first place of its first row.
+    pages: Vec<Located>,
+    /// CRC-32 of each chunk before the root.
+    checksums: Vec<u32>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Located {
+    key: (u64, u64),
+    extent: Extent,
+}
+
+/// A log entry of which the file has appends.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Entry {
+    pub(crate) index: u64,
+    /// The log offset of the first of those appends.
+    log_offset: u64,
+    timestamp_ms: u64,
+    pub(crate) chain: Chain,
+}
+
+impl Root {
+    fn encode(&self) -> Vec<u8> {
+        let mut out = Vec::new();
+        for parts in [&self.entries, &self.pages] {
+            put_varint(&mut out, parts.len() as u64);
+            for Located { key, extent } in parts {
+                put_numbers(&mut out, (*key).into(), [0; 2]);
+                put_numbers(&mut out, extent.numbers(), [0; 4]);
+            }
+        }
+        put_varint(&mut out, self.checksums.len() as u64);
+        out.extend(self.checksums.iter().flat_map(|crc| crc.to_le_bytes()));
+        out.extend((out.len() as u32).to_le_bytes());
+        out
+    }
+
+    fn decode(bytes: &[u8]) -> Option<Root> {
+        let from = &mut Fields::new(bytes);
+        let part = |from: &mut Fields<'_>| {
+            Some(Located { key: read_numbers(from, [0; 2])?.into(), extent: Extent::of(read_numbers(from, [0; 4])?) })
+        };
+        let mut parts = || (0..from.varint_u64()?).map(|_| part(from)).collect::<Option<Vec<_>>>();
+        let (entries, pages) = (parts()?, parts()?);
+        let checksums = (0..from.varint_u64()?).map(|_| from.u32()).collect::<Option<_>>()?;
+        Some(Root { entries, pages, checksums })
+    }
+}
+
+/// The checksums of a file's chunks, from its verified root.
+pub(super) fn checksums_in(root: &[u8]) -> Option<Vec<u32>> {
+    Some(Root::decode(root)?.checksums)
+}
+
+impl std::fmt::Debug for PackedFile {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.id.name())
+    }
+}
+
+impl PackedFile {
+    pub(super) fn open<D: Disk>(disk: &D, file: &ArchiveFile) -> Option<PackedFile> {
+        let opened = disk.open(&file.id.name(), None).ok()?;
+        let read = move |range: Range<u64>| {
+            let mut bytes = vec![0; (range.end - range.start) as usize];
+            opened.read_exact_at(range.start, &mut bytes).ok().map(|()| bytes.into())
+        };
+        PackedFile::new(file, Box::new(read))
+    }
+
+    pub(super) fn in_memory(file: &ArchiveFile, bytes: Vec<u8>) -> Option<PackedFile> {
+        let bytes = Bytes::from(bytes);
+        let read = move |it: Range<u64>| bytes.get(it.start as usize..it.end as usize).map(|it| bytes.slice_ref(it));
+        PackedFile::new(file, Box::new(read))
+    }
+
+    fn new(file: &ArchiveFile, read: Box<Read>) -> Option<PackedFile> {
+        let (range, crc) = file.root()?;
+        let root = Root::decode(&read(range).filter(|bytes| crc32fast::hash(bytes) == crc)?)?;
+        Some(PackedFile { id: file.id, first_offset: file.first_offset, bytes: file.bytes, read, root })
+    }
+
+    fn load(&self, extent: &Extent) -> Option<Bytes> {
+        extent.decompress(&(self.read)(Some(extent.range()).filter(|range| range.end <= self.bytes)?)?)
+    }
+
+    fn page(&self, extent: &Extent) -> Option<Vec<Row>> {
+        let (raw, none) = (self.load(extent)?, Row::default());
+        let (mut from, mut rows) = (Fields::new(&raw), Vec::new());
+        while !from.rest().is_empty() {
+            rows.push(Row::decode(rows.last().unwrap_or(&none), &mut from)?);
+        }
+        Some(rows)
+    }
+
+    /// All rows, sorted by stream and place.
+    pub(crate) fn rows(&self) -> Option<Vec<Row>> {
+        let pages = self.root.pages.iter().map(|page| self.page(&page.extent));
+        Some(pages.collect::<Option<Vec<_>>>()?.concat())
+    }
+
+    /// The row of `stream` whose places include `place`, if there is one.
+    pub(crate) fn row_at(&self, cache: &Cache, stream: u64, place: u64) -> Option<Option<Row>> {
+        let pages = &self.root.pages;
+        let Some(page) = pages[..pages.partition_point(|page| page.key <= (stream, place))].last() else {
+            return Some(None);
+        };
+        let rows = cache.items((self.id, page.extent.at), 0, || self.page(&page.extent))?;
+        let row = rows[..rows.partition_point(|row| (row.stream, row.first) <= (stream, place))].last();
+        Some(row.filter(|row| row.stream == stream && place <= row.last).cloned())
+    }
+
+    /// The pieces in a block, sorted by stream and place.
+    pub(crate) fn block(&self, cache: &Cache, block: &Extent) -> Option<Arc<Vec<Piece>>> {
+        cache.items((self.id, block.at), block.raw_bytes, || piece::pieces_in(&self.load(block)?))
+    }
+
+    /// The remaining pieces of a row.
+    pub(crate) fn pieces(&self, cache: &Cache, row: &Row) -> Option<Vec<Piece>> {
+        if row.records == 0 {
+            return Some(Vec::new());
+        }
+        let block = self.block(cache, &row.block)?;
+        Some(block.get(row.within(&block))?.to_vec())
+    }
+
+    fn entries_in(&self, extent: &Extent) -> Option<Vec<Entry>> {
+        let raw = self.load(extent)?;
+        let (mut from, mut entries, mut numbers) = (Fields::new(&raw), Vec::new(), [0; 3]);
+        while !from.rest().is_empty() {
+            numbers = read_numbers(&mut from, numbers)?;
+            let [index, log_offset, timestamp_ms] = numbers;
+            entries.push(Entry { index, log_offset, timestamp_ms, chain: Chain(from.u64()?) });
+        }
+        Some(entries)
+    }
+
+    /// All entries, ascending.
+    pub(crate) fn entries(&self) -> Option<Vec<Entry>> {
+        let blocks = self.root.entries.iter().map(|block| self.entries_in(&block.extent));
+        Some(blocks.collect::<Option<Vec<_>>>()?.concat())
+    }
+
+    fn cached_entries(&self, cache: &Cache, block: &Located) -> Option<Arc<Vec<Entry>>> {
+        cache.items((self.id, block.extent.at), 0, || self.entries_in(&block.extent))
+    }
+
+    fn chain_of(&self, cache: &Cache, index: u64) -> Option<Chain> {
+        let blocks = &self.root.entries;
+        let entries = self.cached_entries(cache, blocks[..blocks.partition_point(|it| it.key.0 <= index)].last()?)?;
+        Some(entries[entries.binary_search_by_key(&index, |entry| entry.index).ok()?].chain)
+    }
+
+    /// The log offset of the first append with at least this timestamp, if there is one.
+    pub(crate) fn offset_of_time(&self, cache: &Cache, ms: u64) -> Option<Option<u64>> {
+        let blocks = &self.root.entries;
+        let Some(block) = blocks.get(blocks.partition_point(|block| block.key.1 < ms)) else { return Some(None) };
+        let entries = self.cached_entries(cache, block)?;
+        Some(entries.iter().find(|entry| entry.timestamp_ms >= ms).map(|entry| entry.log_offset))
+    }
+}

@@ -1,0 +1,78 @@
+//! The two encodings that all parts of a packed file use: lists of numbers, and compressed extents.
+
+use std::cell::RefCell;
+use std::ops::Range;
+
+use bytes::Bytes;
+
+use crate::codec::{Fields, put_varint};
+
+/// The fastest regular level. Level 3 saves a twentieth at half the speed.
+const ZSTD_LEVEL: i32 = 1;
+/// Maximum size of an extent after decompression. A block has little more than one entry.
+const RAW_BYTES_MAX: u64 = 64 << 20;
+
+thread_local! {
+    static COMPRESSOR: RefCell<zstd_safe::CCtx<'static>> = RefCell::default();
+    static DECOMPRESSOR: RefCell<zstd_safe::DCtx<'static>> = RefCell::default();
+}
+
+/// Appends each of `numbers` as a zigzag varint of its difference to the one in `base`.
+pub(super) fn put_numbers<const N: usize>(out: &mut Vec<u8>, numbers: [u64; N], base: [u64; N]) {
+    for (number, base) in numbers.into_iter().zip(base) {
+        let difference = number.wrapping_sub(base).cast_signed();
+        put_varint(out, (difference << 1 ^ difference >> 63).cast_unsigned());
+    }
+}
+
+/// The inverse of [`put_numbers`].
+pub(super) fn read_numbers<const N: usize>(from: &mut Fields<'_>, mut base: [u64; N]) -> Option<[u64; N]> {
+    for number in &mut base {
+        let zigzag = from.varint_u64()?;
+        *number = number.wrapping_add(zigzag >> 1 ^ (zigzag & 1).wrapping_neg());
+    }
+    Some(base)
+}
+
+/// The location of one zstd frame in a file.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Extent {
+    pub(super) at: u64,
+    pub(super) len: u64,
+    /// The size after decompression.
+    pub(super) raw_bytes: u64,
+    pub(super) crc: u64,
+}
+
+impl Extent {
+    /// Compresses `raw`. The extent's position is 0.
+    pub(super) fn compress(raw: &[u8]) -> (Extent, Vec<u8>) {
+        let mut bytes = Vec::with_capacity(zstd_safe::compress_bound(raw.len()));
+        let written = COMPRESSOR.with_borrow_mut(|context| context.compress(&mut bytes, raw, ZSTD_LEVEL));
+        let len = written.expect("the buffer has room for any result") as u64;
+        bytes.shrink_to_fit();
+        (Extent { at: 0, len, raw_bytes: raw.len() as u64, crc: crc32fast::hash(&bytes).into() }, bytes)
+    }
+
+    /// Verifies and decompresses the extent's `bytes`; `None` if they are damaged.
+    pub(super) fn decompress(&self, bytes: &[u8]) -> Option<Bytes> {
+        if u64::from(crc32fast::hash(bytes)) != self.crc || self.raw_bytes > RAW_BYTES_MAX {
+            return None;
+        }
+        let mut raw = Vec::with_capacity(self.raw_bytes as usize);
+        let len = DECOMPRESSOR.with_borrow_mut(|context| context.decompress(&mut raw, bytes)).ok()?;
+        (len as u64 == self.raw_bytes).then(|| raw.into())
+    }
+
+    pub(super) fn range(&self) -> Range<u64> {
+        self.at..self.at.saturating_add(self.len)
+    }
+
+    pub(super) fn numbers(&self) -> [u64; 4] {
+        [self.at, self.len, self.raw_bytes, self.crc]
+    }
+
+    pub(super) fn of([at, len, raw_bytes, crc]: [u64; 4]) -> Extent {
+        Extent { at, len, raw_bytes, crc }
+    }
+}

@@ -1,0 +1,229 @@
+//! An append as a packed file stores it, and the encoding of blocks.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+use graven_frame::{GROUP_HEADER_BYTES, Group, Header, RECORD_HEADER_BYTES};
+use graven_protocol::streams::{StreamHead, StreamHeadRef};
+
+use super::numbers::{put_numbers, read_numbers};
+use crate::codec::{Fields, put_varint};
+
+/// The stream id of the records outside of streams. Their stream offsets are those of the log.
+pub(crate) const PLAIN: u64 = 0;
+/// [`Piece::cleaned_ms`] of an append whose keys compaction has not read yet.
+pub(crate) const DIRTY: u64 = 0;
+/// [`Piece::cleaned_ms`] of a compacted append without tombstones, whose time does not matter.
+pub(crate) const CLEAN: u64 = 1;
+
+/// One append, or the records that compaction has left of it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Piece {
+    pub(crate) stream: u64,
+    /// The log offset and the stream offset of the append's first record, even if that is removed.
+    pub(crate) log_offset: u64,
+    pub(crate) number: u64,
+    /// The number of records that were appended.
+    pub(crate) count: u64,
+    pub(crate) index: u64,
+    pub(crate) term: u64,
+    pub(crate) timestamp_ms: u64,
+    /// [`DIRTY`], [`CLEAN`], or the time since which no older record has the key of a tombstone in
+    /// this append.
+    pub(crate) cleaned_ms: u64,
+    /// The remaining records, counted from the append's first; empty if all remain.
+    runs: Vec<Range<u64>>,
+    /// The group of the remaining records. The first has the append's stream header.
+    pub(super) bytes: Bytes,
+}
+
+/// A remaining record of a [`Piece`].
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Record<'a> {
+    pub(crate) offset: u64,
+    /// Without the stream header.
+    pub(crate) meta: &'a [u8],
+    pub(crate) payload: &'a [u8],
+}
+
+impl Piece {
+    /// The append `group` at `log_offset` of an entry. `place` has its stream and stream offset.
+    pub(crate) fn of(entry: &Header, log_offset: u64, place: Option<(u64, u64)>, group: &Group) -> Piece {
+        let (stream, number) = place.filter(|(id, _)| *id != PLAIN).unwrap_or((PLAIN, log_offset));
+        let Header { index, term, timestamp_ms, .. } = *entry;
+        let (count, bytes) = (group.header().count.into(), group.body().slice(0..group.body().len()));
+        Piece {
+            stream,
+            log_offset,
+            number,
+            count,
+            index,
+            term,
+            timestamp_ms,
+            cleaned_ms: DIRTY,
+            runs: Vec::new(),
+            bytes,
+        }
+    }
+
+    pub(crate) fn place(&self) -> u64 {
+        self.log_offset + 1
+    }
+
+    /// The stream offset after the append.
+    pub(crate) fn end(&self) -> u64 {
+        self.number.saturating_add(self.count)
+    }
+
+    /// The log offset after the append.
+    pub(crate) fn log_end(&self) -> u64 {
+        self.log_offset + self.count
+    }
+
+    pub(crate) fn stored_bytes(&self) -> u64 {
+        self.bytes.len() as u64
+    }
+
+    /// Whether compaction has removed any record.
+    pub(crate) fn is_partial(&self) -> bool {
+        !self.runs.is_empty()
+    }
+
+    /// The stream header; `None` outside of streams.
+    pub(crate) fn head(&self) -> Option<StreamHeadRef<'_>> {
+        (self.stream != PLAIN).then(|| StreamHeadRef::decode(first_meta(&self.bytes)?))?
+    }
+
+    /// The stream's highest timestamp up to this append; the entry's time if the header has none.
+    pub(crate) fn highest_ms(&self) -> i64 {
+        let own = first_meta(&self.bytes).filter(|_| self.stream != PLAIN).and_then(StreamHead::highest_timestamp);
+        own.unwrap_or(self.timestamp_ms.cast_signed())
+    }
+
+    /// The number of the remaining records, and the size of their metadata and payloads.
+    pub(super) fn remaining(&self) -> (u64, u64) {
+        let records = self.runs().map(|run| run.end - run.start).sum::<u64>();
+        let headers = GROUP_HEADER_BYTES + self.head().map_or(0, |head| head.len);
+        (records, self.stored_bytes().saturating_sub(headers as u64 + records * RECORD_HEADER_BYTES as u64))
+    }
+
+    /// The stream offsets of each run of remaining records.
+    pub(crate) fn runs(&self) -> impl DoubleEndedIterator<Item = Range<u64>> {
+        let runs = self.runs.iter().cloned().chain(self.runs.is_empty().then_some(0..self.count));
+        runs.map(|run| self.number.saturating_add(run.start)..self.number.saturating_add(run.end))
+    }
+
+    pub(crate) fn records(&self) -> impl Iterator<Item = Record<'_>> {
+        let mut from = Fields::new(self.bytes.get(GROUP_HEADER_BYTES..).unwrap_or_default());
+        let mut head_bytes = self.head().map_or(0, |head| head.len);
+        self.runs().flatten().map_while(move |offset| {
+            let (payload_len, meta_len) = (from.u32()?, from.u32()?);
+            let meta = from.bytes(meta_len as usize)?.get(std::mem::take(&mut head_bytes)..)?;
+            Some(Record { offset, meta, payload: from.bytes(payload_len as usize)? })
+        })
+    }
+
+    /// This append with only `records`, which are some of its own and at least one.
+    pub(crate) fn with_only(&self, records: &[Record<'_>]) -> Piece {
+        let runs = records.chunk_by(|one, next| one.offset + 1 == next.offset);
+        let runs = runs.map(|run| run[0].offset - self.number..run[0].offset - self.number + run.len() as u64);
+        let runs = if records.len() as u64 == self.count { Vec::new() } else { runs.collect() };
+        Piece { runs, bytes: self.group_of(self.number, records), ..*self }
+    }
+
+    /// A group for each run of remaining records, with the stream offset of its first record.
+    pub(crate) fn groups(&self) -> Vec<(u64, Bytes)> {
+        if !self.is_partial() {
+            return vec![(self.number, self.bytes.clone())];
+        }
+        let records: Vec<Record<'_>> = self.records().collect();
+        let runs = records.chunk_by(|one, next| one.offset + 1 == next.offset);
+        runs.map(|run| (run[0].offset, self.group_of(run[0].offset, run))).collect()
+    }
+
+    /// Encodes `records` with this append's options, and a stream header that has `number`.
+    fn group_of(&self, number: u64, records: &[Record<'_>]) -> Bytes {
+        let mut head = Vec::new();
+        if let Some(own) = self.head() {
+            StreamHeadRef { number, ..own }.encode(&mut head);
+            if let Some(highest_ms) = first_meta(&self.bytes).and_then(StreamHead::highest_timestamp) {
+                StreamHead::set_highest_timestamp(&mut head, highest_ms);
+            }
+        }
+        let own: usize = records.iter().map(|it| RECORD_HEADER_BYTES + it.meta.len() + it.payload.len()).sum();
+        let len = GROUP_HEADER_BYTES + head.len() + own;
+        let mut out = Vec::with_capacity(len);
+        out.extend_from_slice(&(len as u32).to_le_bytes());
+        out.extend_from_slice(&(records.len() as u32).to_le_bytes());
+        out.extend_from_slice(&self.bytes[8..GROUP_HEADER_BYTES]);
+        for record in records {
+            out.extend_from_slice(&(record.payload.len() as u32).to_le_bytes());
+            out.extend_from_slice(&((head.len() + record.meta.len()) as u32).to_le_bytes());
+            out.append(&mut head);
+            out.extend_from_slice(record.meta);
+            out.extend_from_slice(record.payload);
+        }
+        out.into()
+    }
+
+    /// A copy that does not keep its block in memory.
+    pub(super) fn detached(&self) -> Piece {
+        Piece { runs: self.runs.clone(), bytes: Bytes::copy_from_slice(&self.bytes), ..*self }
+    }
+
+    /// Appends the encoding to a section. `base` has the numbers of the section's previous piece.
+    pub(super) fn encode(&self, base: &mut [u64; 5], out: &mut Vec<u8>) {
+        let numbers = [self.log_offset, self.index, self.term, self.timestamp_ms, self.cleaned_ms];
+        put_numbers(out, numbers, std::mem::replace(base, numbers));
+        put_varint(out, self.runs.len() as u64);
+        let mut reached = 0;
+        for run in &self.runs {
+            put_varint(out, run.start - reached);
+            put_varint(out, run.end - run.start);
+            reached = run.end;
+        }
+        if self.is_partial() {
+            put_varint(out, self.count - reached);
+        }
+        out.extend_from_slice(&self.bytes);
+    }
+
+    fn decode(block: &Bytes, from: &mut Fields<'_>, stream: u64, base: &mut [u64; 5]) -> Option<Piece> {
+        *base = read_numbers(from, *base)?;
+        let [log_offset, index, term, timestamp_ms, cleaned_ms] = *base;
+        let small = |from: &mut Fields<'_>| from.varint_u64().filter(|number| *number <= u32::MAX.into());
+        let (mut runs, mut reached) = (Vec::new(), 0_u64);
+        for _ in 0..small(from)? {
+            let start = reached.checked_add(small(from)?)?;
+            reached = start.checked_add(small(from)?)?;
+            runs.push(start..reached);
+        }
+        let count = if runs.is_empty() { None } else { Some(reached.checked_add(small(from)?)?) };
+        let mut header = Fields::new(from.rest());
+        let (len, records) = (header.u32()? as usize, header.u32()?);
+        let (bytes, count) = (block.slice_ref(from.bytes(len)?), count.unwrap_or(records.into()));
+        let meta = first_meta(&bytes)?;
+        let number = if stream == PLAIN { log_offset } else { StreamHeadRef::decode(meta)?.number };
+        log_offset.checked_add(count.checked_add(1)?)?;
+        Some(Piece { stream, log_offset, number, count, index, term, timestamp_ms, cleaned_ms, runs, bytes })
+    }
+}
+
+/// The metadata of the first record in an encoded group.
+fn first_meta(group: &[u8]) -> Option<&[u8]> {
+    let mut from = Fields::new(group.get(GROUP_HEADER_BYTES..)?);
+    let (_payload_len, meta_len) = (from.u32()?, from.u32()?);
+    from.bytes(meta_len as usize)
+}
+
+/// Decodes a decompressed block: for each stream its id, its number of pieces, and those.
+pub(super) fn pieces_in(block: &Bytes) -> Option<Vec<Piece>> {
+    let (mut from, mut pieces) = (Fields::new(block), Vec::new());
+    while !from.rest().is_empty() {
+        let (stream, mut base) = (from.varint_u64()?, [0; 5]);
+        for _ in 0..from.varint_u64()? {
+            pieces.push(Piece::decode(block, &mut from, stream, &mut base)?);
+        }
+    }
+    Some(pieces)
+}

@@ -1,0 +1,151 @@
+//! A row of a packed file's index.
+
+use std::ops::Range;
+
+use super::numbers::{Extent, put_numbers, read_numbers};
+use super::piece::{CLEAN, DIRTY, PLAIN, Piece};
+use crate::codec::Fields;
+
+/// Consecutive appends of one stream, whose records are in one block.
+///
+/// A row stays when compaction removes its records, so that the links between appends still lead
+/// through it. Only a row proves that a missing record was compacted.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Row {
+    pub(crate) stream: u64,
+    /// The stream offsets, including those of removed records.
+    pub(crate) offsets: Range<u64>,
+    /// The places of the first and the last append. `first` may be too low if that one is removed.
+    pub(crate) first: u64,
+    pub(crate) last: u64,
+    /// The log offset after the last append.
+    pub(crate) log_end: u64,
+    /// The place of the append before the row, and the farthest one that the row's appends link to.
+    pub(crate) previous: u64,
+    pub(crate) jump: u64,
+    /// The time of the last append, and [`Piece::highest_ms`] of that.
+    pub(crate) last_ms: u64,
+    pub(crate) highest_ms: i64,
+    /// The number of remaining records, and the size of their metadata and payloads.
+    pub(crate) records: u64,
+    pub(crate) record_bytes: u64,
+    /// The size of the remaining groups, and of the [`DIRTY`] ones.
+    pub(crate) stored_bytes: u64,
+    pub(crate) dirty_bytes: u64,
+    /// The time of the first dirty append, if there is one.
+    pub(crate) dirty_ms: u64,
+    /// The lowest [`Piece::cleaned_ms`] of an append with tombstones; 0 if there is none.
+    pub(crate) tombstones_ms: u64,
+    pub(crate) block: Extent,
+}
+
+impl Row {
+    /// The row of one append, without the [sums](Row::summing).
+    pub(crate) fn of(piece: &Piece) -> Row {
+        let (previous, jump) = piece.head().map_or((0, 0), |head| (head.previous, head.jump));
+        Row {
+            stream: piece.stream,
+            offsets: piece.number..piece.end(),
+            first: piece.place(),
+            last: piece.place(),
+            log_end: piece.log_end(),
+            previous,
+            jump,
+            last_ms: piece.timestamp_ms,
+            highest_ms: piece.highest_ms(),
+            ..Row::default()
+        }
+    }
+
+    /// Whether compaction has removed any record.
+    pub(crate) fn has_gaps(&self) -> bool {
+        self.stream != PLAIN && self.records < self.offsets.end.saturating_sub(self.offsets.start)
+    }
+
+    /// The positions of this row's pieces among those of its block.
+    pub(crate) fn within(&self, block: &[Piece]) -> Range<usize> {
+        let position = |place: u64| block.partition_point(|piece| (piece.stream, piece.place()) < (self.stream, place));
+        position(self.first)..position(self.last.saturating_add(1))
+    }
+
+    /// This row with the numbers and sizes of its remaining `pieces`.
+    pub(super) fn summing(self, pieces: &[Piece]) -> Row {
+        let dirty = || pieces.iter().filter(|piece| piece.cleaned_ms == DIRTY);
+        let (records, record_bytes) = pieces.iter().map(Piece::remaining).fold((0, 0), |a, b| (a.0 + b.0, a.1 + b.1));
+        Row {
+            records,
+            record_bytes,
+            stored_bytes: pieces.iter().map(Piece::stored_bytes).sum(),
+            dirty_bytes: dirty().map(Piece::stored_bytes).sum(),
+            dirty_ms: dirty().next().map_or(self.last_ms, |piece| piece.timestamp_ms),
+            tombstones_ms: pieces.iter().map(|piece| piece.cleaned_ms).filter(|ms| *ms > CLEAN).min().unwrap_or(0),
+            ..self
+        }
+    }
+
+    /// Makes the row end where `later` does.
+    pub(crate) fn end_like(&mut self, later: &Row) {
+        (self.offsets.end, self.last, self.log_end) = (later.offsets.end, later.last, later.log_end);
+        (self.last_ms, self.highest_ms) = (later.last_ms, later.highest_ms);
+    }
+
+    /// Takes in the stream's next row, if their offsets adjoin. Returns whether they do.
+    pub(super) fn maybe_merge(&mut self, later: &Row) -> bool {
+        if self.stream != PLAIN && self.offsets.end != later.offsets.start {
+            return false;
+        }
+        let lowest = |one: u64, other: u64| if one == 0 || other == 0 { one.max(other) } else { one.min(other) };
+        self.end_like(later);
+        self.jump = lowest(self.jump, if later.jump < self.first { later.jump } else { 0 });
+        self.dirty_ms = if self.dirty_bytes > 0 { self.dirty_ms } else { later.dirty_ms };
+        self.tombstones_ms = lowest(self.tombstones_ms, later.tombstones_ms);
+        self.records += later.records;
+        self.record_bytes += later.record_bytes;
+        self.stored_bytes += later.stored_bytes;
+        self.dirty_bytes += later.dirty_bytes;
+        true
+    }
+
+    /// Appends the encoding. Each number is relative to a similar one, here or in the row `before`.
+    pub(super) fn encode(&self, before: &Row, out: &mut Vec<u8>) {
+        let Row { offsets: Range { start, end }, first, last, last_ms, stored_bytes, .. } = *self;
+        put_numbers(out, self.leading(), before.leading());
+        put_numbers(out, self.block.numbers(), before.block.numbers());
+        let ends = [end, last, self.previous, self.jump, self.highest_ms.cast_unsigned(), self.dirty_ms];
+        put_numbers(out, ends, [start, first, first, first, last_ms, last_ms]);
+        let sums = [self.log_end, self.records, self.record_bytes, self.dirty_bytes];
+        put_numbers(out, sums, [last, end.wrapping_sub(start), stored_bytes, stored_bytes]);
+    }
+
+    pub(super) fn decode(before: &Row, from: &mut Fields<'_>) -> Option<Row> {
+        let [stream, start, first, last_ms, stored_bytes, tombstones_ms] = read_numbers(from, before.leading())?;
+        let block = Extent::of(read_numbers(from, before.block.numbers())?);
+        let [end, last, previous, jump, highest_ms, dirty_ms] =
+            read_numbers(from, [start, first, first, first, last_ms, last_ms])?;
+        let [log_end, records, record_bytes, dirty_bytes] =
+            read_numbers(from, [last, end.checked_sub(start)?, stored_bytes, stored_bytes])?;
+        let row = Row {
+            stream,
+            offsets: start..end,
+            first,
+            last,
+            log_end,
+            previous,
+            jump,
+            last_ms,
+            highest_ms: highest_ms.cast_signed(),
+            records,
+            record_bytes,
+            stored_bytes,
+            dirty_bytes,
+            dirty_ms,
+            tombstones_ms,
+            block,
+        };
+        (1..=last).contains(&first).then_some(row)
+    }
+
+    fn leading(&self) -> [u64; 6] {
+        [self.stream, self.offsets.start, self.first, self.last_ms, self.stored_bytes, self.tombstones_ms]
+    }
+}

@@ -1,0 +1,155 @@
+//! Reads packed files in the order of the log: decodes the blocks that overlap a range of offsets,
+//! and sorts their appends.
+//!
+//! Each active stream has a block that straddles the start of the range, and is decoded again for
+//! the next range. So the more such blocks there are, the larger a window should be.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use bytes::Bytes;
+use graven_frame::{Body, Chain, Frame, Header, HeaderSpec, Kind, MAX_BODY_BYTES, MAX_INDEX};
+
+use super::numbers::Extent;
+use super::{Cache, PackedFile, Piece};
+
+/// The optional feature bit of a frame with records of an append that compaction has thinned out.
+pub const FEATURE_COMPACTED: u32 = 1;
+/// Maximum size of one window, and of those of all readers. Further readers get small ones.
+const WINDOW_BYTES_MAX: usize = 32 << 20;
+const WINDOWS_BYTES_MAX: usize = 128 << 20;
+
+/// The memory that the windows of a node's readers have reserved.
+#[derive(Debug, Default)]
+pub(crate) struct Windows(Arc<AtomicUsize>);
+
+/// The reservation for one window, until it is dropped.
+#[derive(Debug)]
+pub(crate) struct Room {
+    reserved: Arc<AtomicUsize>,
+    bytes: usize,
+}
+
+impl Windows {
+    fn reserve(&self, bytes: usize) -> Option<Room> {
+        let before = self.0.fetch_add(bytes, Ordering::Relaxed);
+        let room = Room { reserved: Arc::clone(&self.0), bytes };
+        (before + bytes <= WINDOWS_BYTES_MAX).then_some(room)
+    }
+}
+
+impl Drop for Room {
+    fn drop(&mut self) {
+        self.reserved.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
+}
+
+/// All records of some files from an offset up to `end`. The first frame may begin earlier.
+pub(crate) struct Window {
+    pub(crate) frames: Vec<Frame>,
+    pub(crate) end: u64,
+    pub(crate) room: Option<Room>,
+}
+
+/// A block with records, and the range of their log offsets.
+type Span = (Extent, Range<u64>);
+
+/// Reads at least about `max_bytes` from the start of `offsets`, unless they end earlier. Fails
+/// with the file that is damaged.
+pub(crate) fn read<'a>(
+    files: &[&'a PackedFile],
+    (cache, windows): (&Cache, &Windows),
+    offsets: Range<u64>,
+    max_bytes: usize,
+) -> Result<Window, &'a PackedFile> {
+    let (Range { start, mut end }, mut blocks) = (offsets, Vec::new());
+    for &file in files {
+        let spans = cache.items((file.id, 0), 0, || spans_of(file)).ok_or(file)?;
+        let overlapping = spans.iter().filter(|(_, offsets)| offsets.end > start && offsets.start < end);
+        blocks.extend(overlapping.map(|(block, offsets)| (offsets.start, *block, file)));
+    }
+    blocks.sort_by_key(|(first, ..)| *first);
+    let straddling: u64 = blocks.iter().filter(|(first, ..)| *first < start).map(|it| it.1.raw_bytes).sum();
+    let (wanted, is_single) = ((2 * straddling as usize).min(WINDOW_BYTES_MAX), end - start == 1);
+    let room = (wanted > max_bytes && !is_single).then(|| windows.reserve(wanted)).flatten();
+    let target = room.as_ref().map_or(max_bytes, |room| room.bytes);
+    let (mut pieces, mut bytes, mut limit) = (Vec::new(), 0, target);
+    for (first, block, file) in blocks {
+        if first >= end || (is_single && !pieces.is_empty()) {
+            break;
+        }
+        for piece in file.block(cache, &block).ok_or(file)?.iter() {
+            if piece.log_end() > start && piece.log_offset < end {
+                bytes += cost(piece);
+                pieces.push((piece.detached(), file));
+            }
+        }
+        if bytes > limit {
+            bytes = shorten(&mut pieces, &mut end, target);
+            limit = bytes.max(target) * 3 / 2;
+        }
+    }
+    shorten(&mut pieces, &mut end, target);
+    let mut frames = Vec::new();
+    let adjoin = |one: &Piece, next: &Piece| {
+        one.index == next.index && one.log_end() == next.log_offset && !one.is_partial() && !next.is_partial()
+    };
+    for run in pieces.chunk_by(|(one, _), (next, _)| adjoin(one, next)) {
+        let (first, file) = (&run[0].0, run[0].1);
+        let chain = file.chain_of(cache, first.index).ok_or(file)?;
+        if first.is_partial() {
+            for (offsets, (_, group)) in first.runs().zip(first.groups()) {
+                let offsets = offsets.start - first.number..offsets.end - first.number;
+                frames.push(frame_of(first, chain, offsets, vec![group]).ok_or(file)?);
+            }
+        } else {
+            let count = run.iter().map(|(piece, _)| piece.count).sum();
+            let groups = run.iter().map(|(piece, _)| piece.bytes.clone()).collect();
+            frames.push(frame_of(first, chain, 0..count, groups).ok_or(file)?);
+        }
+    }
+    frames.retain(|frame| frame.next_offset() > start);
+    Ok(Window { frames, end, room })
+}
+
+fn spans_of(file: &PackedFile) -> Option<Vec<Span>> {
+    let mut spans = BTreeMap::<Extent, Range<u64>>::new();
+    for row in file.rows()?.into_iter().filter(|row| row.records > 0) {
+        let span = spans.entry(row.block).or_insert(row.first - 1..row.log_end);
+        *span = span.start.min(row.first - 1)..span.end.max(row.log_end);
+    }
+    Some(spans.into_iter().collect())
+}
+
+fn cost(piece: &Piece) -> usize {
+    piece.bytes.len() + size_of::<Piece>()
+}
+
+/// Sorts `pieces`, and lowers `end` so that about `target` bytes of them stay, and at least one.
+/// Returns their size.
+fn shorten(pieces: &mut Vec<(Piece, &PackedFile)>, end: &mut u64, target: usize) -> usize {
+    pieces.sort_by_key(|(piece, _)| piece.log_offset);
+    let (mut kept, mut bytes) = (0, 0);
+    while let Some((piece, _)) = pieces.get(kept).filter(|_| kept == 0 || bytes < target) {
+        (kept, bytes) = (kept + 1, bytes + cost(piece));
+    }
+    *end = pieces.get(kept).map_or(*end, |(piece, _)| piece.log_offset);
+    pieces.truncate(kept);
+    bytes
+}
+
+/// A frame of the entry of `first`. `offsets` count from the first record of that append.
+fn frame_of(first: &Piece, chain: Chain, offsets: Range<u64>, groups: Vec<Bytes>) -> Option<Frame> {
+    let (&Piece { term, index, timestamp_ms, .. }, body) = (first, Body::from_chunks(groups));
+    let (base_offset, count) = (first.log_offset + offsets.start, u32::try_from(offsets.end - offsets.start).ok()?);
+    if term == 0 || count == 0 || !(1..=MAX_INDEX).contains(&index) || body.len() > MAX_BODY_BYTES {
+        return None;
+    }
+    let spec = HeaderSpec { kind: Kind::Records, term, index, base_offset, count, timestamp_ms };
+    let sealed = Frame::seal(spec, Chain::START, body.clone(), body.crc());
+    // The chain value stays that of the entry, because receipts name it.
+    let optional_features = if first.is_partial() { FEATURE_COMPACTED } else { 0 };
+    Frame::from_parts(&Header { chain, optional_features, ..*sealed.header() }.encode(), body).ok()
+}

@@ -1,0 +1,259 @@
+//! Builds the packed files of a step on the leader: from the log, or from other files.
+
+use std::cell::Cell;
+use std::ops::Range;
+
+use graven_frame::{Chain, Frame};
+use graven_snapshot::body::Pace;
+use graven_wal::Disk;
+
+use super::file::{assemble, frames_in};
+use super::packed::{Builder, PLAIN, PackedFile, Piece, Row};
+use super::plan::{BATCH_BYTES, Built, DAY_MS, Planner};
+use super::reader::RecordReadError;
+use super::table::{ArchiveFile, Lane, PackedStep, Step};
+use crate::id_map::IdMap;
+
+/// The appends in a file have at most this many times its size limit, which bounds the work of a
+/// rewrite.
+const RAW_FACTOR: u64 = 4;
+
+/// The inputs of a step with packed files.
+pub(super) struct Packer<'a, D> {
+    pub(super) planner: &'a Planner<'a, D>,
+    /// The streams whose new records go to the compacted lane.
+    pub(super) compacted: IdMap<()>,
+    /// The log offset after the last record that the step has omitted so far.
+    pub(super) omits_before: Cell<u64>,
+}
+
+/// Returns what is left of an append, if anything.
+pub(super) type Edit<'a> = &'a mut dyn FnMut(Piece) -> Option<Piece>;
+/// A new file with its bytes.
+type NewFile = (ArchiveFile, Vec<u8>);
+
+/// Rests after each [`BATCH_BYTES`] of work.
+pub(super) struct Paced<'a> {
+    pace: &'a mut dyn Pace,
+    /// The bytes that may follow before the next rest; `None` before the first.
+    left: Option<u64>,
+}
+
+impl<'a> Paced<'a> {
+    pub(super) fn new(pace: &'a mut dyn Pace) -> Paced<'a> {
+        Paced { pace, left: None }
+    }
+
+    /// Announces work on `bytes`. Fails if the node stops; a step treats that like a missing file.
+    pub(super) fn spend(&mut self, bytes: u64) -> Result<(), RecordReadError> {
+        if self.left == Some(0) {
+            self.pace.written();
+        }
+        if self.left.is_none_or(|left| left == 0) {
+            if self.pace.admit(BATCH_BYTES) == 0 {
+                return Err(RecordReadError::Missing { offset: 0 });
+            }
+            self.left = Some(BATCH_BYTES as u64);
+        }
+        self.left = self.left.map(|left| left.saturating_sub(bytes));
+        Ok(())
+    }
+}
+
+impl<D: Disk> Packer<'_, D> {
+    /// Moves the front towards the offset `target`, as far as one step can.
+    pub(super) fn advance(&self, target: u64, pace: &mut Paced<'_>) -> Result<Option<Built>, RecordReadError> {
+        let Planner { records, list, file_bytes, .. } = *self.planner;
+        let (log, from) = (records.log(), self.planner.from());
+        if from >= target || list.used_percent() >= 100 {
+            return Ok(None);
+        }
+        let Some(mut index) = log.index_of_offset(from)? else { return Ok(None) };
+        let (mut lanes, mut front, mut read) = ([self.builder(), self.builder()], from, 0);
+        self.omits_before.set(0);
+        'log: while front < target && read < self.planner.read_bytes_max() {
+            for entry in log.frames(index, u64::MAX, BATCH_BYTES)? {
+                let (size, bytes) = (lanes[0].size_bound() + lanes[1].size_bound(), entry.encoded_len() as u64);
+                let raw_bytes = lanes[0].raw_bytes() + lanes[1].raw_bytes();
+                let is_full = size > 0 && (size + bytes > file_bytes || raw_bytes + bytes > RAW_FACTOR * file_bytes);
+                if front == target || entry.next_offset() > target || (is_full && entry.header().count > 0) {
+                    break 'log;
+                }
+                pace.spend(bytes)?;
+                // Dead entries are verified too, because damage could make a live one look dead.
+                entry.verify(None).map_err(|_| RecordReadError::Damaged { index })?;
+                self.add_live(&entry, &|stream| usize::from(self.compacted.contains_key(&stream)), &mut lanes);
+                (index, front, read) = (index + 1, entry.next_offset(), read + bytes);
+            }
+        }
+        if front == from {
+            return Ok(None);
+        }
+        let [main, compacted] = lanes;
+        // Both files together must fit into the reserve for a full disk.
+        let [main, compacted] =
+            [(main, Lane::Main), (compacted, Lane::Compacted)].map(|(it, lane)| self.finish(it, lane));
+        let size = |file: &Option<NewFile>| file.as_ref().map_or(0, |(file, _)| file.bytes);
+        let room = file_bytes.saturating_sub(size(&compacted));
+        let (main_from, main) = self.absorb(main, list.front, room, pace)?;
+        let room = file_bytes.saturating_sub(size(&main));
+        let (compacted_from, compacted) = self.absorb(compacted, list.front, room, pace)?;
+        Ok(Some(self.built([(main_from..front, main), (compacted_from..front, compacted)])))
+    }
+
+    /// Adds the live appends of a verified entry, each to the builder that `lane_of` its stream
+    /// selects.
+    fn add_live(&self, entry: &Frame, lane_of: &dyn Fn(u64) -> usize, lanes: &mut [Builder]) {
+        let (live, header) = (self.planner.live, entry.header());
+        let mut reached = header.base_offset;
+        for (log_offset, group) in live.appends(entry) {
+            self.omit(reached..log_offset);
+            let piece = Piece::of(header, log_offset, live.place_in_stream(&group), &group);
+            reached = piece.log_end();
+            lanes[lane_of(piece.stream)].add(Row::of(&piece), &[piece], &|_| header.chain);
+        }
+        self.omit(reached..entry.next_offset());
+    }
+
+    /// Notes that the step omits the records at these log offsets.
+    pub(super) fn omit(&self, offsets: Range<u64>) {
+        if !offsets.is_empty() {
+            self.omits_before.set(self.omits_before.get().max(offsets.end));
+        }
+    }
+
+    /// Replaces a file by a packed one with its live records, as `edit` leaves them.
+    pub(super) fn rewrite(
+        &self,
+        file: &ArchiveFile,
+        edit: Edit<'_>,
+        pace: &mut Paced<'_>,
+    ) -> Result<Built, RecordReadError> {
+        let (Planner { disk, records, file_bytes, .. }, mut builder) = (self.planner, [self.builder()]);
+        self.omits_before.set(0);
+        if file.packed.is_some() {
+            self.copy(&*records.packed(file)?, edit, &mut builder[0], pace)?;
+        } else {
+            let bytes = assemble(*disk, file, |_, _| None).map_err(|_| records.damaged(file.id, file.first_offset))?;
+            for frame in frames_in(bytes) {
+                pace.spend(frame.encoded_len() as u64)?;
+                self.add_live(&frame, &|_| 0, &mut builder);
+            }
+        }
+        let [builder] = builder;
+        let (from, new) = self.absorb(self.finish(builder, file.lane()), file.first_offset, *file_bytes, pace)?;
+        let mut lanes = [(0..0, None), (0..0, None)];
+        lanes[file.lane() as usize] = (from..file.next_offset, new);
+        Ok(self.built(lanes))
+    }
+
+    /// Merges `new` with the files before the offset `from` while they are at most twice as large,
+    /// so that the number of small files and the copies of each record stay logarithmic. Returns
+    /// the offset from which files are replaced, and the result of at most about `room` bytes.
+    fn absorb(
+        &self,
+        new: Option<NewFile>,
+        from: u64,
+        room: u64,
+        pace: &mut Paced<'_>,
+    ) -> Result<(u64, Option<NewFile>), RecordReadError> {
+        let Some((new, new_bytes)) = new else { return Ok((from, None)) };
+        let Planner { records, list, file_bytes, .. } = *self.planner;
+        let files = list.lane(new.lane());
+        let files = &files[..files.partition_point(|file| file.first_offset < from)];
+        let (mut first, mut bytes, mut raw_bytes) = (files.len(), new.bytes, new.raw_bytes());
+        while let Some(file) = files[..first].last().filter(|file| file.packed.is_some())
+            && file.bytes <= 2 * bytes
+            && bytes + file.bytes <= room
+            && raw_bytes + file.raw_bytes() <= RAW_FACTOR * file_bytes
+            && (file.lane() == Lane::Compacted || file.last_ms / DAY_MS == new.last_ms / DAY_MS)
+        {
+            (first, bytes, raw_bytes) = (first - 1, bytes + file.bytes, raw_bytes + file.raw_bytes());
+        }
+        let Some(start) = files.get(first).map(|file| file.first_offset) else {
+            return Ok((from, Some((new, new_bytes))));
+        };
+        let mut builder = self.builder();
+        for file in &files[first..] {
+            self.copy(&*records.packed(file)?, &mut Some, &mut builder, pace)?;
+        }
+        let own = PackedFile::in_memory(&new, new_bytes).ok_or(RecordReadError::Missing { offset: from })?;
+        self.copy(&own, &mut Some, &mut builder, pace)?;
+        Ok((start, self.finish(builder, new.lane())))
+    }
+
+    /// Adds the live rows of `file` to `builder`.
+    fn copy(
+        &self,
+        file: &PackedFile,
+        edit: Edit<'_>,
+        builder: &mut Builder,
+        pace: &mut Paced<'_>,
+    ) -> Result<(), RecordReadError> {
+        let Planner { records, live, .. } = *self.planner;
+        let damaged = || records.damaged(file.id, file.first_offset);
+        let entries = file.entries().ok_or_else(damaged)?;
+        let chain_of =
+            |index| entries.binary_search_by_key(&index, |it| it.index).map_or(Chain::START, |at| entries[at].chain);
+        for row in file.rows().ok_or_else(damaged)? {
+            if !live.has_any(row.stream, row.offsets.clone(), row.log_end) {
+                self.omit(0..row.log_end);
+                continue;
+            }
+            pace.spend(row.stored_bytes)?;
+            let pieces = file.pieces(records.cache(), &row).ok_or_else(damaged)?;
+            let (row, pieces) = self.without_dead_ends(row, pieces);
+            if !row.offsets.is_empty() {
+                builder.add(row, &Vec::from_iter(pieces.into_iter().filter_map(&mut *edit)), &chain_of);
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes the dead appends at both ends of a row. Those in the middle are rare, and stay.
+    fn without_dead_ends(&self, mut row: Row, mut pieces: Vec<Piece>) -> (Row, Vec<Piece>) {
+        let is_live =
+            |piece: &Piece| self.planner.live.has_any(piece.stream, piece.number..piece.end(), piece.log_end());
+        // Only the source of a fork has dead appends after live ones, and it is never compacted.
+        if let Some(last) = pieces.iter().rposition(is_live).filter(|last| last + 1 < pieces.len() && !row.has_gaps()) {
+            self.omit(0..row.log_end);
+            row.end_like(&Row::of(&pieces[last]));
+            pieces.truncate(last + 1);
+        }
+        // An old fork links to the first append in an entry, even if that one is dead.
+        let live_index = pieces.iter().find(|piece| is_live(piece)).map_or(u64::MAX, |piece| piece.index);
+        let first = pieces.partition_point(|piece| piece.index < live_index);
+        if let Some(dead) = pieces[..first].last() {
+            self.omit(0..dead.log_end());
+            let next = pieces.get(first).filter(|next| next.number == dead.end() || row.stream == PLAIN);
+            (row.offsets.start, row.previous) = (dead.end(), dead.place());
+            row.first = next.map_or(dead.log_end() + 1, Piece::place);
+            pieces.drain(..first);
+        }
+        (row, pieces)
+    }
+
+    fn builder(&self) -> Builder {
+        Builder::new(self.planner.file_bytes)
+    }
+
+    fn finish(&self, builder: Builder, lane: Lane) -> Option<NewFile> {
+        builder.finish(self.planner.list.serial + 1, lane)
+    }
+
+    /// The step that replaces a range of each lane.
+    fn built(&self, lanes: [(Range<u64>, Option<NewFile>); 2]) -> Built {
+        let mut bytes = Vec::new();
+        let [(main_range, main), (replaces, file)] = lanes.map(|(range, new)| {
+            let (file, own) = new.unzip();
+            bytes.extend(own);
+            (range, file)
+        });
+        let packed = Some(PackedStep { replaces, file, omits_before: self.omits_before.get() });
+        Built {
+            step: Step { replaces: main_range, file: main, packed, ..Step::default() },
+            bytes,
+            has_only_streams: false,
+        }
+    }
+}

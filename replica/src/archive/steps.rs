@@ -1,0 +1,152 @@
+//! Chooses the leader's next step with packed files, other than those that free dead space.
+
+use std::collections::BTreeMap;
+
+use graven_wal::Disk;
+
+use super::compaction::{Compaction, KEYS_MAX, Policies};
+use super::holders::Survey;
+use super::keeper::Round;
+use super::packer::{Paced, Packer};
+use super::plan::{Built, Planner};
+use super::reader::RecordReadError;
+use super::table::{ArchiveFile, FileId};
+
+/// Records may exceed the age for archiving by an eighth, so that steps are rare and large.
+const SLACK_PARTS: u64 = 8;
+const SLACK_MS_MAX: u64 = 3_600_000;
+
+/// When a leader archives and compacts live records. The default is never.
+#[derive(Debug, Clone, Copy)]
+pub struct Timing {
+    /// The leader's clock, in milliseconds since 1970.
+    pub time_ms: u64,
+    /// The age at which records are archived; `None` turns off regular steps.
+    pub after_ms: Option<u64>,
+    /// Regular steps also keep the log after the front at about this size.
+    pub log_bytes: u64,
+    /// What `graven archive now` is waiting for.
+    pub demand: Option<Demand>,
+    /// Maximum number of keys in one pass of compaction.
+    pub keys_max: usize,
+    /// For tests of upgrades: writes format 1 while nothing needs packed files.
+    pub keeps_format_1: bool,
+}
+
+impl Default for Timing {
+    fn default() -> Timing {
+        Timing {
+            time_ms: 0,
+            after_ms: None,
+            log_bytes: u64::MAX,
+            demand: None,
+            keys_max: KEYS_MAX,
+            keeps_format_1: false,
+        }
+    }
+}
+
+/// A request to archive and compact at once.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Demand {
+    /// The offset that the front must reach.
+    pub until: u64,
+    /// When it was made. A later demand needs another pass of compaction.
+    pub since_ms: u64,
+}
+
+/// A leader's state between its steps.
+#[derive(Debug, Default)]
+pub(super) struct Steps {
+    compaction: Compaction,
+    /// Whether the last step moved the front. Compaction then has the next turn.
+    has_advanced: bool,
+    /// The files whose rewrite would have freed too little, each with its estimated dead bytes.
+    declined: BTreeMap<FileId, u64>,
+}
+
+impl Steps {
+    pub(super) fn is_compacting(&self) -> bool {
+        self.compaction.is_under_way()
+    }
+
+    /// The next step that `timing` asks for. Without one, `round` tells whether work is under way.
+    pub(super) fn next<D: Disk>(
+        &mut self,
+        packer: &Packer<'_, D>,
+        (survey, timing): (&Survey, &Timing),
+        pace: &mut Paced<'_>,
+        round: &mut Round,
+    ) -> Result<Option<Built>, RecordReadError> {
+        let (planner, policies) = (packer.planner, Policies::of(survey));
+        let timing = &Timing { time_ms: timing.time_ms.max(survey.timestamp_ms), ..*timing };
+        // On a full disk, the reserve is for steps that are known to free space.
+        if !survey.has_room && timing.demand.is_none() {
+            return Ok(None);
+        }
+        if !(std::mem::take(&mut self.has_advanced) && self.is_compacting()) {
+            let demanded = timing.demand.map_or(0, |demand| demand.until.min(survey.end));
+            let target = regular_target(planner, timing, policies.lag_ms_max(planner.from()))?.min(survey.until);
+            if let Some(built) = packer.advance(target.max(demanded), pace)? {
+                self.has_advanced = true;
+                return Ok(Some(built));
+            }
+        } else {
+            round.is_busy = true;
+        }
+        match planner.list.files.iter().find(|file| file.packed.is_none()) {
+            Some(_) if timing.after_ms.is_none() && timing.demand.is_none() && policies.is_empty() => Ok(None),
+            Some(old) => packer.rewrite(old, &mut Some, pace).map(Some),
+            None => self.compaction.next(packer, (survey, timing, &policies), pace, round),
+        }
+    }
+
+    /// Rewrites `file` if it is at least half dead.
+    pub(super) fn rewrite_dead<D: Disk>(
+        &mut self,
+        packer: &Packer<'_, D>,
+        file: &ArchiveFile,
+        pace: &mut Paced<'_>,
+    ) -> Result<Option<Built>, RecordReadError> {
+        let Planner { records, live, list, .. } = *packer.planner;
+        let dead_bytes = if file.packed.is_some() {
+            let rows = records.packed(file)?.rows().ok_or_else(|| records.damaged(file.id, file.first_offset))?;
+            rows.iter().map(|row| live.dead_bytes(row)).sum()
+        } else {
+            packer.planner.sampled_dead_bytes(file)?
+        };
+        if 2 * dead_bytes < file.raw_bytes() || self.declined.get(&file.id) == Some(&dead_bytes) {
+            return Ok(None);
+        }
+        let built = packer.rewrite(file, &mut Some, pace)?;
+        // The estimate is too high if the dead records share their appends with live ones.
+        let after = list.after(&built.step);
+        if after.raw_bytes() + file.raw_bytes() / 4 < list.raw_bytes() || after.files.len() < list.files.len() {
+            return Ok(Some(built));
+        }
+        self.declined.retain(|id, _| list.files.iter().any(|file| file.id == *id));
+        self.declined.insert(file.id, dead_bytes);
+        Ok(None)
+    }
+}
+
+/// The offset to which the age or the size of the log moves the front; 0 if no step is due.
+/// `lag_ms_max` is the lowest age at which a stream with records in the log must be compacted.
+fn regular_target<D: Disk>(planner: &Planner<'_, D>, timing: &Timing, lag_ms_max: u64) -> Result<u64, RecordReadError> {
+    let (log, from) = (planner.records.log(), planner.from());
+    let Some(after_ms) = timing.after_ms.map(|after_ms| after_ms.min(lag_ms_max)) else { return Ok(0) };
+    let Some(oldest) = log.index_of_offset(from)? else { return Ok(0) };
+    let (mut target, newest_ms) = (0, timing.time_ms.saturating_sub(after_ms));
+    if log.header(oldest)?.timestamp_ms + (after_ms / SLACK_PARTS).min(SLACK_MS_MAX) < newest_ms {
+        let young = log.index_of_time(newest_ms)?.map(|index| log.header(index)).transpose()?;
+        target = young.map_or(u64::MAX, |header| header.base_offset);
+    }
+    let offset_before = |kept_bytes: u64| -> Result<u64, RecordReadError> {
+        let Some(position) = log.stats().bytes.checked_sub(kept_bytes) else { return Ok(0) };
+        Ok(log.frame_at_byte(position)?.map_or(0, |entry| entry.next_offset()))
+    };
+    if offset_before(timing.log_bytes)? > from {
+        target = target.max(offset_before(timing.log_bytes - timing.log_bytes / 4)?);
+    }
+    Ok(target)
+}

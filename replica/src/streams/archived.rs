@@ -1,0 +1,202 @@
+//! A cursor's access to the rows of [packed](crate::archive) files.
+//!
+//! A row has the links of its appends, so a search passes it without reading its block.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use graven_frame::{Body, Group};
+
+use super::directory::Entries;
+use super::part::{Append, Before, Found, Part, Reach, Records, up_to};
+use super::table::Limit;
+use crate::archive::RecordReadError;
+use crate::archive::packed::{PackedFile, Piece, Row};
+use crate::archive::table::FileId;
+
+/// A row, as far as a cursor's stream has it.
+#[derive(Debug)]
+pub(super) struct RowPart {
+    row: Row,
+    file: Arc<PackedFile>,
+    limit: Limit,
+}
+
+/// The unread rest of a row, with its block.
+#[derive(Debug, Clone)]
+pub(super) struct OpenRow {
+    block: Arc<Vec<Piece>>,
+    /// The positions of the unread pieces in `block`.
+    unread: Range<usize>,
+    /// The stream offset after the row, and the place of its last append.
+    end: u64,
+    last: u64,
+    cut: (u64, u32),
+    /// The file, for reporting damage.
+    file: FileId,
+}
+
+impl RowPart {
+    /// The part of `row` that a stream with `limit` has, if it includes the append at `place`.
+    /// Reads the block only if a fork point or a trim of the log lies within the row.
+    pub(super) fn part(
+        entries: &Entries<'_>,
+        (row, file): (Row, Arc<PackedFile>),
+        limit: Limit,
+        place: u64,
+    ) -> Result<Option<Part>, RecordReadError> {
+        let (end, first_offset) = (row.offsets.end.min(limit.next_offset()), entries.first_offset);
+        if row.offsets.start >= end || row.log_end <= first_offset {
+            return Ok(None);
+        }
+        let Row { first, mut last, mut previous, mut jump, log_end, last_ms, highest_ms, .. } = row;
+        let (mut begins, mut reach) = (row.offsets.start, Reach { end, log_end, last_ms, highest_ms });
+        let own = RowPart { row, file, limit };
+        if end < own.row.offsets.end || first <= first_offset {
+            let (block, positions) = own.pieces(entries)?;
+            let pieces = &block[positions];
+            if let Some(piece) = pieces.last().filter(|_| end < own.row.offsets.end) {
+                (last, reach) = (piece.place(), reach_of(piece, end));
+            }
+            if let Some(piece) = pieces.iter().rfind(|piece| piece.log_offset < first_offset) {
+                (begins, previous, jump) = (piece.end().min(piece.number + (first_offset - piece.log_offset)), 0, 0);
+            }
+        }
+        let (offsets, records) = (own.row.offsets.start..end, Records::Row(Arc::new(own)));
+        Ok((place <= last && begins < end).then_some(Part {
+            records,
+            offsets,
+            begins,
+            first,
+            last,
+            previous,
+            jump,
+            reach,
+        }))
+    }
+
+    /// The block, and the positions in it of the row's pieces before the fork point.
+    fn pieces(&self, entries: &Entries<'_>) -> Result<(Arc<Vec<Piece>>, Range<usize>), RecordReadError> {
+        if self.row.records == 0 {
+            return Ok((Arc::default(), 0..0));
+        }
+        let damaged = || entries.reader.damaged(self.file.id, self.row.first - 1);
+        let block = self.file.block(entries.reader.cache(), &self.row.block).ok_or_else(damaged)?;
+        let Range { start, end } = self.row.within(&block);
+        let pieces = block.get(start..end).filter(|pieces| !pieces.is_empty()).ok_or_else(damaged)?;
+        let inherited = pieces.partition_point(|piece| piece.number < self.limit.next_offset());
+        Ok((block, start..start + inherited))
+    }
+
+    /// Whether compaction has removed any record.
+    pub(super) fn has_gaps(&self) -> bool {
+        self.row.has_gaps()
+    }
+
+    /// The size of the metadata and payloads of the row's remaining records.
+    pub(super) fn record_bytes(&self) -> u64 {
+        self.row.record_bytes
+    }
+
+    /// See [`Part::find`]. The result may be the start of a gap.
+    pub(super) fn find(
+        &self,
+        entries: &Entries<'_>,
+        part: &Part,
+        (from, log_offset): (u64, u64),
+        is_wanted: &dyn Fn(&Reach) -> bool,
+    ) -> Result<Found, RecordReadError> {
+        let (block, positions) = self.pieces(entries)?;
+        let (pieces, least) = (&block[positions], from.max(part.begins));
+        let is_found = |piece: &Piece| piece.end() > least && is_wanted(&reach_of(piece, part.offsets.end));
+        let at = pieces.iter().position(is_found).unwrap_or(pieces.len());
+        let gap_begins = pieces[..at].last().map_or(part.offsets.start, Piece::end).max(least);
+        let Some(piece) = pieces.get(at) else {
+            return Ok(Found {
+                next: gap_begins,
+                place: part.last,
+                reach: part.reach,
+                before: Before::Append(part.last),
+            });
+        };
+        let within = log_offset.checked_sub(piece.place()).map(|later| piece.number + later + 1);
+        let next = within.unwrap_or(0).max(gap_begins);
+        let before = match next.checked_sub(piece.number + 1) {
+            Some(nth) => Before::Record(piece.log_offset + nth),
+            None => Before::Append(piece.head().map_or(0, |head| head.previous)),
+        };
+        Ok(Found { next, place: piece.place(), reach: reach_of(piece, part.offsets.end), before })
+    }
+
+    /// Opens the row for reading from the stream offset `next` on.
+    pub(super) fn open(&self, entries: &Entries<'_>, part: &Part, next: u64) -> Result<OpenRow, RecordReadError> {
+        let (block, Range { start, end }) = self.pieces(entries)?;
+        let unread = start + block[start..end].partition_point(|piece| piece.end() <= next)..end;
+        Ok(OpenRow { block, unread, end: part.offsets.end, last: part.last, cut: self.limit.end, file: self.file.id })
+    }
+
+    /// The remaining records of the append at `place` from the stream offset `floor` on, and the
+    /// place of the append before it; 0 if no earlier record is wanted.
+    pub(super) fn append_at(
+        &self,
+        entries: &Entries<'_>,
+        part: &Part,
+        (place, floor): (u64, u64),
+    ) -> Result<(Vec<Run>, u64), RecordReadError> {
+        let (block, positions) = self.pieces(entries)?;
+        let (pieces, floor) =
+            (&block[positions], if part.begins > part.offsets.start { floor.max(part.begins) } else { floor });
+        let (earlier, rest) = pieces.split_at(pieces.partition_point(|piece| piece.place() < place));
+        let runs = rest.first().filter(|piece| piece.place() == place).into_iter().flat_map(|piece| {
+            let runs = piece.runs().map(|run| run.start.max(floor)..run.end.min(part.offsets.end));
+            runs.map(|run| (run.clone(), reach_of(piece, run.end).log_end))
+        });
+        let (end, before) = earlier.last().map_or((part.offsets.start, part.previous), |it| (it.end(), it.place()));
+        Ok((runs.collect(), if end > floor { before } else { 0 }))
+    }
+}
+
+/// The stream offsets of adjacent records, and the log offset after them.
+pub(super) type Run = (Range<u64>, u64);
+
+/// The reach of a piece whose stream ends, or is forked, at the offset `end`.
+fn reach_of(piece: &Piece, end: u64) -> Reach {
+    let end = end.min(piece.end());
+    let log_end = piece.log_offset + end.saturating_sub(piece.number);
+    Reach { end, log_end, last_ms: piece.timestamp_ms, highest_ms: piece.highest_ms() }
+}
+
+impl OpenRow {
+    /// The place of the next piece. Without one, the row ends with a gap.
+    pub(super) fn next_place(&self) -> Option<u64> {
+        self.block[self.unread.clone()].first().map(Piece::place)
+    }
+
+    /// Adds the remaining records of the next entry to `out`, and moves past them and the gaps
+    /// around them, but not beyond `stream_end`. Returns the stream offset that is reached, and the
+    /// place up to which all appends are passed.
+    pub(super) fn take(
+        &mut self,
+        entries: &Entries<'_>,
+        (next, stream_end): (u64, u64),
+        out: &mut Vec<Append>,
+    ) -> Result<(u64, u64), RecordReadError> {
+        let (unread, mut passed) = (&self.block[self.unread.clone()], 0);
+        let index = unread.first().map(|piece| piece.index);
+        for piece in unread.iter().take_while(|piece| Some(piece.index) == index && piece.number < stream_end) {
+            for (offset, bytes) in piece.groups() {
+                let group =
+                    Group::parse(Body::from(bytes)).map_err(|_| entries.reader.damaged(self.file, piece.log_offset))?;
+                let (log_offset, Piece { timestamp_ms, term, index, .. }) =
+                    (piece.log_offset + (offset - piece.number), piece);
+                let (timestamp_ms, term, index, group) = (*timestamp_ms, *term, *index, up_to(group, offset, self.cut));
+                out.extend(
+                    Some(Append { log_offset, offset, timestamp_ms, term, index, group }).filter(|it| it.end() > next),
+                );
+            }
+            (self.unread.start, passed) = (self.unread.start + 1, piece.place());
+        }
+        let reached = self.block[self.unread.clone()].first().map_or(self.end, |piece| piece.number).min(stream_end);
+        Ok((reached.max(next), if reached == self.end { self.last } else { passed }))
+    }
+}
