@@ -240,14 +240,10 @@ fn the_lags_delay_and_force_compaction() {
     archiver.archive_now();
     assert_eq!(archiver.offsets(), [1, 2, 3, 4, 5]);
     archiver.append("b=2");
-    for (ms, offsets) in [(3000, &[1, 2, 3, 4, 5, 6][..]), (2000, &[2, 3, 4, 5, 6]), (1000, &[3, 4, 5, 6])] {
+    for (ms, offsets) in [(3000, &[1, 2, 3, 4, 5, 6][..]), (2000, &[3, 4, 5, 6])] {
         archiver.node.pass(ms);
         archiver.rounds();
-        assert!(
-            archiver.offsets() == offsets || (ms == 2000 && archiver.offsets().len() == 4),
-            "{:?}",
-            archiver.offsets()
-        );
+        assert_eq!(archiver.offsets(), offsets);
     }
 }
 
