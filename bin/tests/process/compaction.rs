@@ -43,7 +43,7 @@ fn every_node_and_a_backup_have_the_last_values_after_archive_now() {
         assert!(answer.contains("graven-compacted: true") && answer.ends_with("\r\n1.03.04.00.12.1"), "{answer}");
     }
     assert_eq!([&thinned, &kept].map(|receipt| dev.run(&["verify", receipt]).code()), [4, 0]);
-    dev.run(&["work", "users", "--cursor", "mail", "--", "cat"]).expect(4);
+    dev.run(&["work", "users", "--cursor", "mail", "--", "cat"]).expect(2);
 
     let temp = tempfile::tempdir().expect("a temporary directory");
     let backup = temp.path().join("backup");

@@ -278,7 +278,8 @@ impl Judge<'_> {
         }
         match &mut command.change {
             CursorChange::Take { .. } if latest.may_have_gaps() => {
-                return Err(Rejection::refused(ErrorCode::Conflict, "a compacted stream cannot be a work queue"));
+                // Not `conflict`, after which a worker tries again.
+                return Err(Rejection::refused(ErrorCode::Usage, "a compacted stream cannot be a work queue"));
             }
             CursorChange::Take { terms, first, end } => {
                 (*first, *end) = (latest.first_offset().max(*first).min(readable), readable);
