@@ -63,12 +63,19 @@ impl Dev {
         (1..=3).map(pid).collect()
     }
 
+    /// The program `graven` as a client of this cluster.
+    #[must_use]
+    pub fn command(&self) -> Command {
+        let mut command = Command::new("graven");
+        command.arg("--client").arg(self.path("client.toml"));
+        command
+    }
+
     /// A command in which `callers` connect at once, and then keep one append of 256 bytes in
     /// flight each.
     #[must_use]
     pub fn cold_appends(&self, callers: usize, seconds: u64) -> Command {
-        let mut command = Command::new("graven");
-        command.arg("--client").arg(self.path("client.toml"));
+        let mut command = self.command();
         command.args(["bench", "append", "--cold", "--in-flight", "1", "--batch", "1", "--size", "256"]);
         command.args(["--clients", &callers.to_string(), "--connections", &callers.to_string()]);
         command.args(["--seconds", &seconds.to_string()]);

@@ -23,6 +23,8 @@ COPIERS: dict[str, Callable[[Path], Command]] = {
 }
 FAULTS = ("leader", "application", "leader", "application") * (4 if LONG else 1)
 WORDS = 7
+# A slow application must be able to catch up at the end.
+BACKLOG_MAX = 300
 
 
 def survive(test: Test, command: Callable[[], Command], feed: Callable[[range], None], results: list[str]) -> int:
@@ -44,7 +46,11 @@ def survive(test: Test, command: Callable[[], Command], feed: Callable[[range], 
         feed(range(fed, fed + 5))
         fed += 5
 
-    stop = test.repeat(0.1, feed_more)
+    def maybe_feed() -> None:
+        if fed < len(results) + BACKLOG_MAX:
+            feed_more()
+
+    stop = test.repeat(0.1, maybe_feed)
     for fault in (*FAULTS, None):
         test.wait(f"50 more results before the fault {fault}", partial(has_results, len(results) + 50))
         if fault == "leader":
