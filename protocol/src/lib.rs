@@ -80,7 +80,7 @@ pub const OLDEST_VERSION: u16 = 1;
 /// | 8 | Kafka topics and groups, the audit log, receipts, the archive |
 /// | 9 | outages and isolation in queues; positions with stream ids; fair audit events |
 /// | | metadata above 64 KiB |
-/// | 10 | [transactions] |
+/// | 10 | [transactions]; ordered queues |
 pub const FEATURE_LEVEL: u32 = 10;
 /// Maximum size of a control message. Most have a few hundred bytes; a report on a cluster of seven
 /// has less than 4 KiB.

@@ -138,7 +138,25 @@ impl Operation for TakeFromTopic {
     type Reply = TakenFromTopic;
 }
 
-/// The reply to [`TakeFromTopic`].
+/// Takes records from an ordered queue: a partition gives out a record only when all earlier ones
+/// are finished. The first take decides whether a cursor is ordered. A take of the other kind fails
+/// with `conflict`, whose detail `ordered` is 1 if the cursor is ordered, and else 0.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum TakeOrdered {
+    /// From one stream, like [`TakeWork`].
+    Stream(TakeWork),
+    /// From all partitions, like [`TakeFromTopic`].
+    Topic(TakeWork),
+}
+
+impl Operation for TakeOrdered {
+    const NAME: &'static str = "work.take_ordered";
+    const ROLE: Role = Role::Append;
+    const SEMANTICS: Semantics = Semantics::Idempotent;
+    type Reply = TakenFromTopic;
+}
+
+/// The reply to [`TakeFromTopic`] and [`TakeOrdered`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TakenFromTopic {
     /// The partition of the records; 0 if there are none.

@@ -9,6 +9,8 @@ use crate::access::Role;
 
 /// The lowest feature level at which streams have cursors.
 pub const WORK_LEVEL: u32 = 7;
+/// The lowest feature level at which queues can be [ordered](super::topic_work::TakeOrdered).
+pub const ORDERED_LEVEL: u32 = 10;
 /// Maximum number of records in one take, and of offsets in one request.
 pub const TAKE_MAX: usize = 1000;
 /// Errors and the names of workers are cut to this many bytes.
@@ -254,7 +256,7 @@ impl Operation for FinishWork {
 pub struct Finished {
     /// The offsets that the worker still holds.
     pub held: Vec<u64>,
-    /// The requested offsets that another take has by now, or that are dead letters. They are
-    /// unchanged.
+    /// The requested offsets that another take has by now, that are dead letters, or whose
+    /// acknowledgement would pass an unfinished record of an ordered queue. They are unchanged.
     pub foreign: Vec<u64>,
 }

@@ -58,6 +58,10 @@ pub(crate) struct Work {
     /// The queue: all processes with this cursor share the records
     #[arg(long, value_name = "NAME")]
     cursor: String,
+    /// Within a partition, give out a record only when all earlier ones are finished. The first
+    /// worker decides this for the cursor
+    #[arg(long)]
+    ordered: bool,
     /// Append each line of the command's stdout to this stream, together with the acknowledgement
     #[arg(long, value_name = "STREAM")]
     to: Option<String>,
@@ -90,7 +94,7 @@ pub(crate) struct Work {
     #[arg(long, value_name = "TIME", default_value = "1s", value_parser = parse_duration)]
     retry: Duration,
     /// Handle this cursor's records in STREAM/failed, one at a time, and end; exit 4 if one fails
-    #[arg(long, conflicts_with_all = ["from", "at_once", "batch", "attempts", "retry"])]
+    #[arg(long, conflicts_with_all = ["from", "at_once", "batch", "attempts", "retry", "ordered"])]
     failed: bool,
     /// The command and its arguments
     #[arg(last = true, required = true, value_name = "COMMAND")]
@@ -253,7 +257,7 @@ impl Work {
         let mut options = WorkOptions::default();
         (options.batch, options.lease, options.attempts, options.retry) =
             (self.batch, self.lease, self.attempts, self.retry);
-        options.start = start_of(self.from);
+        (options.start, options.ordered) = (start_of(self.from), self.ordered);
         options.name = format!("{}:{}", rustix::system::uname().nodename().to_string_lossy(), std::process::id());
         options
     }
@@ -276,6 +280,8 @@ impl Work {
                     }
                     continue;
                 }
+                // The cursor is of the other kind, which no retry changes.
+                Err(error) if error.failure().details.contains_key("ordered") => return Err(error.into()),
                 Err(error) => {
                     passing(error, global)?;
                     sleep(FIRST_PAUSE, stop).await;

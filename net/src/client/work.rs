@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_core::future::BoxFuture;
-use graven_protocol::topic_work::{TakeFromTopic, TakenFromTopic};
+use graven_protocol::topic_work::{TakeFromTopic, TakeOrdered, TakenFromTopic};
 use graven_protocol::topics::partition_name;
 use graven_protocol::transactions::{Committed, Line};
 use graven_protocol::work::{FinishWork, Finished, Report, TakeWork, Terms, WorkRecord};
@@ -32,13 +32,24 @@ pub struct WorkOptions {
     pub retry: Duration,
     /// Shown to operators as part of the holder of a record; at most 100 bytes.
     pub name: String,
+    /// Whether a partition gives out a record only when all earlier ones are finished. The first
+    /// take decides this for the cursor. Needs feature level 10. The default is `false`.
+    pub ordered: bool,
 }
 
 impl Default for WorkOptions {
     fn default() -> WorkOptions {
         let Terms { max, lease_ms, attempts, retry_ms, .. } = Terms::default();
         let (lease, retry) = (Duration::from_millis(lease_ms), Duration::from_millis(retry_ms));
-        WorkOptions { start: Start::Beginning, batch: max, lease, attempts, retry, name: "worker".to_owned() }
+        WorkOptions {
+            start: Start::Beginning,
+            batch: max,
+            lease,
+            attempts,
+            retry,
+            name: "worker".to_owned(),
+            ordered: false,
+        }
     }
 }
 
@@ -62,6 +73,7 @@ pub struct Work {
     cursor: StreamCursor,
     source: Source,
     terms: Terms,
+    is_ordered: bool,
     is_full: bool,
 }
 
@@ -85,7 +97,7 @@ impl Work {
             worker,
             take: 1,
         };
-        Work { cursor, source, terms, is_full: false }
+        Work { cursor, source, terms, is_ordered: options.ordered, is_full: false }
     }
 
     /// Whether the last take from a topic found that its queue gives out no new records until some
@@ -97,7 +109,8 @@ impl Work {
 
     /// Waits for the next task. Returns `None` when the stream is closed and all its records are
     /// acknowledged. After `unavailable` or `timeout` it can be called again; `not_found` means
-    /// that the cursor or the stream was dropped.
+    /// that the cursor or the stream was dropped, and `conflict` with the detail `ordered` that
+    /// [`WorkOptions::ordered`] does not match the cursor.
     ///
     /// # Cancel safety
     /// The next call returns the records that a cancelled one has taken.
@@ -146,6 +159,8 @@ impl Work {
             let StreamCursor { inner, name } = &self.cursor;
             let request = TakeWork { cursor: name.clone(), terms: self.terms.clone(), waits };
             match self.source {
+                Source::Stream if self.is_ordered => inner.run(&TakeOrdered::Stream(request)).await,
+                Source::Topic if self.is_ordered => inner.run(&TakeOrdered::Topic(request)).await,
                 Source::Stream => Ok(TakenFromTopic { taken: inner.run(&request).await?, ..TakenFromTopic::default() }),
                 Source::Topic => inner.run(&TakeFromTopic(request)).await,
             }

@@ -40,6 +40,10 @@ fn milliseconds(query: &mut Query, name: &str) -> Result<Option<u64>, HttpError>
     Ok(query.parsed(name, parse)?.map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX)))
 }
 
+fn flag(text: &str) -> Result<bool, String> {
+    text.parse().map_err(|_| format!("{text:?} is neither true nor false"))
+}
+
 /// `GET /v1/cursors`: lists the cursors of a stream, a topic or all streams, one line of JSON each.
 pub(crate) async fn list(by: &Admitted, parts: &Parts) -> Result<Response<Body>, HttpError> {
     let mut query = Query::of(parts)?;
@@ -84,7 +88,6 @@ pub(crate) async fn cursor(
 ) -> Result<Response<Body>, HttpError> {
     let mut query = Query::of(parts)?;
     let Target { cursor, extent } = Target::of(by, name, &mut query).await?;
-    let flag = |text: &str| text.parse::<bool>().map_err(|_| format!("{text:?} is neither true nor false"));
     let sets = parts.method == Method::PUT && query.parsed("set", flag)?.unwrap_or(false);
     query.finish()?;
     match parts.method {
@@ -177,7 +180,8 @@ pub(crate) async fn answer(
     };
     Ok(match finished {
         Finished { foreign, .. } if !foreign.is_empty() => {
-            let message = "some of the records do not belong to this hold, or no longer do; the others are done";
+            let message = "some of the records do not belong to this hold, or no longer do, or follow an unfinished \
+                           one in an ordered queue; the others are done";
             let error =
                 json!({"code": "conflict", "message": message, "outcome": "refused", "details": {"offsets": foreign}});
             let mut response = json_response(&json!({"error": error}));
@@ -199,6 +203,7 @@ async fn take(port: &HttpPort, by: &Admitted, target: Target, mut query: Query) 
         worker: query.take("worker").unwrap_or_default(),
         take: query.number("take")?.unwrap_or(0),
     };
+    let request = (&terms, query.parsed("ordered", flag)?.unwrap_or(false));
     let start = query.parsed("from", parse_from)?.map_or(StreamStart::Beginning, From::in_stream);
     let wait = Duration::from_millis(milliseconds(&mut query, "wait")?.unwrap_or(0));
     query.finish()?;
@@ -209,10 +214,10 @@ async fn take(port: &HttpPort, by: &Admitted, target: Target, mut query: Query) 
         return Err(HttpError::usage("the parameter take needs the parameter worker"));
     }
     let until = Instant::now() + wait;
-    let mut reply = match target.take(by, &terms).await {
+    let mut reply = match target.take(by, request).await {
         Err(failure) if failure.code == ErrorCode::NotFound => {
             target.create(by, start).await?;
-            target.take(by, &terms).await?
+            target.take(by, request).await?
         }
         reply => reply?,
     };
@@ -228,7 +233,7 @@ async fn take(port: &HttpPort, by: &Admitted, target: Target, mut query: Query) 
             }
             return Ok(response);
         };
-        reply = target.take(by, &terms).await?;
+        reply = target.take(by, request).await?;
         if reply.taken.records.is_empty() {
             tokio::time::sleep(PAUSE).await;
         }

@@ -5,7 +5,7 @@ use graven_net::tls::Access;
 use graven_node::handle::{Admitted, WorkTurn};
 use graven_protocol::streams::StreamStart;
 use graven_protocol::topic_work::{
-    CountPartitions, CreateTopicCursor, TakeFromTopic, TakenFromTopic, checked_partition,
+    CountPartitions, CreateTopicCursor, TakeFromTopic, TakeOrdered, TakenFromTopic, checked_partition,
 };
 use graven_protocol::work::{CursorName, MoveCursor, TakeWork, Terms};
 use tokio::time::Instant;
@@ -63,14 +63,21 @@ impl Target {
     }
 
     /// Takes records without waiting.
-    pub(crate) async fn take(&self, by: &Admitted, terms: &Terms) -> Result<TakenFromTopic, Failure> {
+    pub(crate) async fn take(
+        &self,
+        by: &Admitted,
+        (terms, is_ordered): (&Terms, bool),
+    ) -> Result<TakenFromTopic, Failure> {
         let request = TakeWork { cursor: self.cursor.clone(), terms: terms.clone(), waits: false };
         let partition = match self.extent {
+            Extent::Topic if is_ordered => return by.run(&TakeOrdered::Topic(request)).await,
             Extent::Topic => return by.run(&TakeFromTopic(request)).await,
             Extent::Partition(number) => number,
             Extent::Stream => 0,
         };
-        Ok(TakenFromTopic { partition, taken: by.run(&request).await?, is_full: false })
+        let taken =
+            if is_ordered { by.run(&TakeOrdered::Stream(request)).await?.taken } else { by.run(&request).await? };
+        Ok(TakenFromTopic { partition, taken, is_full: false })
     }
 
     /// Waits until there are records to take. Returns `None` at the deadline `until`.

@@ -44,6 +44,7 @@ static OPERATIONS: &[Entry] = &[
     entry::<topic_work::DescribeTopicCursor>(),
     entry::<topic_work::ManageTopicCursor>(),
     entry::<topic_work::TakeFromTopic>(),
+    entry::<topic_work::TakeOrdered>(),
     entry::<topic_info::DescribeGroups>(),
     entry::<topic_info::DescribePartitions>(),
     entry::<topic_info::ListTopics>(),

@@ -7,8 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use graven_protocol::ErrorCode;
-use graven_protocol::work::{Report, TAKE_MAX, Terms, WORK_LEVEL, WORK_TEXT_BYTES_MAX};
+use graven_protocol::work::{ORDERED_LEVEL, Report, TAKE_MAX, Terms, WORK_LEVEL, WORK_TEXT_BYTES_MAX};
 
+use super::order::Order;
 use super::queue::{Clock, DELIVERY_BYTES, UNFINISHED_MAX, WorkQueue};
 use super::slowest::inherited_cursors;
 use super::table::{
@@ -35,7 +36,8 @@ const HOUR_MS: u64 = 3_600_000;
 /// Commands for the cursors of streams that are not in the log yet.
 #[derive(Debug, Default)]
 pub struct StreamCursorQueue {
-    pub(super) waiting: Waiting<(Submitter, Queued)>,
+    /// The requests, each with the order that it asks for if it is a take.
+    waiting: Waiting<(Submitter, Queued, Order)>,
     rotation: Rotation,
     /// The highest stream id that this leader has checked for [`inherited_cursors`].
     known_id: u64,
@@ -54,15 +56,13 @@ impl Command for CursorCommand {
         WORK_LEVEL
     }
 
-    fn enqueue(mut self, queue: &mut StreamCursorQueue, request: RequestId, by: Submitter) -> Result<(), Rejection> {
-        validate(&self.key.1, &mut self.change)?;
-        self.owner = by.owner;
-        queue.waiting.push(request, (by, Queued::Stream(self)), "cursors")
+    fn enqueue(self, queue: &mut StreamCursorQueue, request: RequestId, by: Submitter) -> Result<(), Rejection> {
+        queue.push(request, by, Queued::Stream(self), Order::Any)
     }
 }
 
 /// Validates a change of the cursor `name`, as far as that needs no table.
-pub(super) fn validate(name: &str, change: &mut CursorChange) -> Result<(), Rejection> {
+fn validate(name: &str, change: &mut CursorChange) -> Result<(), Rejection> {
     // A consumer group's cursors have its name. `Judge` refuses to create such a cursor.
     if !(matches!(change, CursorChange::Set(_) | CursorChange::Drop) && is_group_name(name)) {
         check_name(name)?;
@@ -97,6 +97,7 @@ fn check(change: &mut CursorChange) -> Result<(), &'static str> {
         }
         CursorChange::TakeIsolating { .. }
         | CursorChange::Claim
+        | CursorChange::Decide(_)
         | CursorChange::Outage(_)
         | CursorChange::EndLeases { .. } => Err("only the leader proposes this change"),
         _ => Ok(()),
@@ -104,6 +105,24 @@ fn check(change: &mut CursorChange) -> Result<(), &'static str> {
 }
 
 impl StreamCursorQueue {
+    /// Validates a request and queues it.
+    pub(super) fn push(
+        &mut self,
+        request: RequestId,
+        by: Submitter,
+        mut queued: Queued,
+        order: Order,
+    ) -> Result<(), Rejection> {
+        match &mut queued {
+            Queued::Stream(command) => {
+                validate(&command.key.1, &mut command.change)?;
+                command.owner = by.owner;
+            }
+            Queued::Topic(command) => validate(&command.key.1, &mut command.change.in_partition(0))?,
+        }
+        self.waiting.push(request, (by, queued, order), "cursors")
+    }
+
     /// The commands that create the cursors of partitions added since the last call, as far as
     /// there is room. The partitions' entry shares a disk write with them.
     fn inherit(&mut self, judge: &mut Judge<'_>) -> Vec<CursorCommand> {
@@ -147,7 +166,7 @@ impl Queue for StreamCursorQueue {
         let commands_max = trial.commands.len() + COMMANDS_MAX;
         while answers.len() < COMMANDS_MAX
             && trial.commands.len() < commands_max
-            && let Some((request, (by, queued))) = self.waiting.pop()
+            && let Some((request, (by, queued, order))) = self.waiting.pop()
         {
             let first = trial.commands.len();
             let answer = match queued {
@@ -155,9 +174,13 @@ impl Queue for StreamCursorQueue {
                     if !matches!(command.change, CursorChange::Report { .. }) {
                         surveys.clear();
                     }
-                    trial.admit(&by, &mut command).and_then(|()| trial.run(command)).map(Answer::of)
+                    if matches!(command.change, CursorChange::Take { .. }) {
+                        trial.take(&by, command, order).map(Answer::of)
+                    } else {
+                        trial.admit(&by, &mut command).and_then(|()| trial.run(command)).map(Answer::of)
+                    }
                 }
-                Queued::Topic(command) => command.run(&mut trial, &by, &mut surveys, &mut self.rotation),
+                Queued::Topic(command) => command.run(&mut trial, (&by, order), &mut surveys, &mut self.rotation),
             };
             answers.push((request, first..trial.commands.len(), answer));
         }
@@ -179,10 +202,11 @@ pub(super) type Answered = (RequestId, Range<usize>, Result<Answer, Rejection>);
 
 impl<'a> Trial<'a> {
     pub(super) fn new(leader: &Leader<'a>) -> Trial<'a> {
-        let (tables, isolates) = (leader.tables, leader.ctx.feature_level() >= ISOLATION_LEVEL);
+        let (tables, level) = (leader.tables, leader.ctx.feature_level());
+        let (isolates, orders) = (level >= ISOLATION_LEVEL, level >= ORDERED_LEVEL);
         let latest = tables.stream_cursors.latest();
         Trial {
-            judge: Judge { tables, room: Room::new(latest), isolates },
+            judge: Judge { tables, room: Room::new(latest), isolates, orders },
             time_ms: leader.time_ms,
             touched: BTreeMap::new(),
             counter: latest.counter,
@@ -261,6 +285,8 @@ pub(super) struct Judge<'a> {
     room: Room<'a>,
     /// Whether the feature level allows [`CursorChange::TakeIsolating`].
     pub(super) isolates: bool,
+    /// Whether the feature level allows [`CursorChange::Decide`].
+    pub(super) orders: bool,
 }
 
 impl Judge<'_> {

@@ -14,6 +14,7 @@ use std::collections::BTreeMap;
 use graven_protocol::work::{Finished, Report, Terms, WORK_TEXT_BYTES_MAX};
 use serde::{Deserialize, Serialize};
 
+use super::order::Order;
 use crate::shares::Owner;
 
 /// A cursor gives out no new records while this many are unfinished.
@@ -49,6 +50,9 @@ pub struct WorkQueue {
     pub has_workers: bool,
     /// When [`WorkQueue::offset`] last changed, in milliseconds since 1970.
     pub moved_ms: u64,
+    /// The order that the first take has decided. A checkpoint has it in a list after the cursors.
+    #[serde(skip)]
+    pub(super) decided: Option<Order>,
 }
 
 /// The delivery state of a work queue's unacknowledged record, including its most recent lease.
@@ -73,7 +77,7 @@ pub struct Delivery {
     /// against the record's attempts. See also [`Delivery::is_excused`].
     is_in_batch: bool,
     /// Whether the record, or a batch with it, has failed. It is then always redelivered alone.
-    is_suspect: bool,
+    pub(super) is_suspect: bool,
     /// The error text of the record's last failure; empty if it has not failed.
     pub error: String,
 }
@@ -149,7 +153,7 @@ impl Clock<'_> {
     /// Returns a new id, greater than all earlier ones. Ids are based on the time, so that a
     /// cluster restored from a backup does not reuse any. They stay below 2^53, for JavaScript
     /// clients.
-    fn number(&mut self) -> u64 {
+    pub(super) fn number(&mut self) -> u64 {
         *self.counter = self.counter.saturating_add(1).max(self.now_ms.saturating_mul(1000));
         *self.counter
     }
@@ -233,7 +237,7 @@ impl Delivery {
         (self.state, self.error) = (State::Failed { number: clock.number(), records }, error.to_owned());
     }
 
-    fn is_failed(&self) -> bool {
+    pub(super) fn is_failed(&self) -> bool {
         matches!(self.state, State::Failed { .. })
     }
 }
@@ -249,8 +253,8 @@ impl WorkQueue {
     /// `end` is the stream's next offset.
     #[must_use]
     pub fn has_work(&self, end: u64, now_ms: u64) -> bool {
-        let has_new = self.next < end && self.unfinished.len() < UNFINISHED_MAX;
-        (has_new || self.unfinished.values().any(|it| it.is_due(now_ms))) && self.turn(now_ms) != Turn::Paused
+        let has_new = self.has_new(end) && self.unfinished.len() < UNFINISHED_MAX;
+        (has_new || self.has_due(now_ms)) && self.turn(now_ms) != Turn::Paused
     }
 
     fn turn(&self, now_ms: u64) -> Turn<u64> {
@@ -309,6 +313,7 @@ impl WorkQueue {
         self.notice_losses(first, clock);
         let turn = if blame == Blame::Isolated { self.turn(now_ms) } else { Turn::Any };
         let offsets = match turn {
+            Turn::Any | Turn::Only(_) if self.is_ordered() => self.choose_in_order(terms.max as usize, end, clock),
             Turn::Any => self.choose(terms.max as usize, end, now_ms),
             Turn::Only(offset) => vec![offset],
             Turn::Paused => Vec::new(),
@@ -339,10 +344,15 @@ impl WorkQueue {
             return vec![*offset];
         }
         let mut offsets: Vec<u64> = due.filter(|(_, it)| !it.is_suspect).map(|(offset, _)| *offset).take(max).collect();
+        self.add_new(&mut offsets, max, end);
+        offsets
+    }
+
+    /// Fills `offsets` up to `max` with records before `end` that were never given out.
+    pub(super) fn add_new(&mut self, offsets: &mut Vec<u64>, max: usize, end: u64) {
         let room = (max - offsets.len()).min(UNFINISHED_MAX.saturating_sub(self.unfinished.len()));
         let next = end.min(self.next + room as u64).max(self.next);
         offsets.extend(std::mem::replace(&mut self.next, next)..next);
-        offsets
     }
 
     /// Excuses the last attempts whose leases overlap a [`shared_span`].
@@ -389,8 +399,9 @@ impl WorkQueue {
     /// Empty `offsets` means all records of that lease.
     pub(crate) fn report(&mut self, hold: u64, offsets: &[u64], report: &Report, clock: &mut Clock<'_>) -> Finished {
         let all = || self.held_by(hold).map(|(offset, _)| offset).collect();
-        let mut foreign = Vec::new();
-        for offset in if offsets.is_empty() { all() } else { offsets.to_vec() } {
+        let offsets = if offsets.is_empty() { all() } else { offsets.to_vec() };
+        let (ack_limit, mut foreign) = (self.ack_limit(&offsets), Vec::new());
+        for offset in offsets {
             let Some(it) = self.unfinished.get_mut(&offset) else {
                 // The record is already acknowledged, unless the cursor was moved back before it.
                 // In that case, tell the worker that it no longer holds the record.
@@ -399,6 +410,7 @@ impl WorkQueue {
             };
             match (report, it.state) {
                 _ if it.hold != hold => foreign.push(offset),
+                (Report::Ack, _) if offset > ack_limit => foreign.push(offset),
                 (Report::Ack, State::Held | State::Waiting) => drop(self.unfinished.remove(&offset)),
                 (Report::Extend(ms), State::Held) => it.until_ms = it.until_ms.max(clock.now_ms.saturating_add(*ms)),
                 (Report::Fail(error), State::Held) => it.fail(error, clock.now_ms, clock),
@@ -410,6 +422,9 @@ impl WorkQueue {
                 // it.
                 (Report::Fail(_) | Report::Release(_), _) => {}
             }
+        }
+        if self.is_ordered() && matches!(report, Report::Fail(_) | Report::Release(_)) {
+            self.release_later(clock.now_ms);
         }
         Finished { held: self.held_by(hold).map(|(offset, _)| offset).collect(), foreign }
     }

@@ -71,7 +71,7 @@ impl<'a> Slowest<'a> {
 }
 
 /// The name of the topic that `stream` is a partition of; its own name if there is none.
-fn topic_of<'a>(streams: &Streams, stream: &'a Stream) -> &'a str {
+pub(super) fn topic_of<'a>(streams: &Streams, stream: &'a Stream) -> &'a str {
     let (topic, partition) = split_partition(&stream.info.name);
     if streams.latest_named(topic).is_some_and(|first| partition < first.partitions()) {
         topic

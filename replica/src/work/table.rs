@@ -12,6 +12,7 @@ use graven_protocol::wire;
 use graven_protocol::work::{Finished, Report, Terms};
 use serde::{Deserialize, Serialize};
 
+use super::order::Order;
 use super::queue::{Blame, Clock, WorkQueue};
 use crate::codec::Fields;
 use crate::groups::table as consumer_groups;
@@ -91,6 +92,8 @@ pub enum CursorChange {
         since_ms: u64,
         until_ms: u64,
     },
+    /// Sets the order of a cursor that has none. Only leaders propose it, before the first take.
+    Decide(Order),
 }
 
 /// A command for the cursor `key`; see [`Replica::submit`](crate::Replica::submit). Its answer is
@@ -173,6 +176,7 @@ impl CursorCommand {
             }
             CursorChange::Skip { offsets, error, end } => queue.skip(offsets, error, *end, clock),
             CursorChange::Retry(offsets) => queue.retry(offsets, clock.now_ms),
+            CursorChange::Decide(order) => queue.decided = Some(*order),
             CursorChange::Moved(last) => queue.moved(*last),
             CursorChange::EndLeases { since_ms, until_ms } => queue.end_leases((*since_ms, *until_ms), clock),
         }
@@ -463,7 +467,10 @@ impl Table for StreamCursors {
     fn encode(&self) -> Option<Vec<u8>> {
         // Omit this checkpoint section while it is unused, so that older versions can read the
         // checkpoint.
-        let encoded = if !self.groups.rows.is_empty() {
+        let encoded = if self.rows.values().any(|row| row.decided.is_some()) {
+            let orders: Vec<_> = self.rows.values().map(|row| row.decided).collect();
+            wire::encode::<DECODED_BYTES_MAX>(&(self.counter, &self.rows, &self.groups.rows, orders))
+        } else if !self.groups.rows.is_empty() {
             wire::encode::<DECODED_BYTES_MAX>(&(self.counter, &self.rows, &self.groups.rows))
         } else if self.counter > 0 || !self.rows.is_empty() {
             wire::encode::<DECODED_BYTES_MAX>(&(self.counter, &self.rows))
@@ -477,14 +484,21 @@ impl Table for StreamCursors {
         type Rows = Vec<(CursorKey, WorkQueue)>;
         let bytes = from.bytes(from.rest().len())?;
         let without_groups =
-            || wire::decode::<DECODED_BYTES_MAX, (u64, Rows)>(bytes).map(|it| (it.0, it.1, BTreeMap::new()));
-        let (counter, rows, groups): (_, Rows, _) =
-            wire::decode::<DECODED_BYTES_MAX, _>(bytes).or_else(|_| without_groups()).ok()?;
+            |_| wire::decode::<DECODED_BYTES_MAX, (u64, Rows)>(bytes).map(|it| (it.0, it.1, BTreeMap::new()));
+        let without_orders = |_| {
+            let (counter, rows, groups) = wire::decode::<DECODED_BYTES_MAX, _>(bytes).or_else(without_groups)?;
+            let orders = vec![None; rows.len()];
+            Ok::<_, wire::WireError>((counter, rows, groups, orders))
+        };
+        let (counter, rows, groups, orders): (_, Rows, _, Vec<Option<Order>>) =
+            wire::decode::<DECODED_BYTES_MAX, _>(bytes).or_else(without_orders).ok()?;
         let mut table = StreamCursors { counter, ..StreamCursors::default() };
-        if !rows.is_sorted_by(|one, next| one.0 < next.0) {
+        if !rows.is_sorted_by(|one, next| one.0 < next.0) || orders.len() != rows.len() {
             return None;
         }
-        rows.into_iter().for_each(|(key, row)| table.insert(key, row));
+        for ((key, row), decided) in rows.into_iter().zip(orders) {
+            table.insert(key, WorkQueue { decided, ..row });
+        }
         groups.into_iter().for_each(|(name, group)| table.insert_group(name, group));
         Some(table)
     }

@@ -7,6 +7,8 @@
 //!   a worker joins or takes, so that no record of a later partition is skipped.
 //! - A take leases records of one partition. The partitions with available records take turns.
 //! - [`UNFINISHED_MAX`], and a last attempt that [runs alone](super::queue), hold for the topic.
+//!   Beyond that limit, an [ordered](super::order) queue still gives out single records, so that a
+//!   few failed batches do not hold up all partitions.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -15,7 +17,8 @@ use graven_protocol::ErrorCode;
 use graven_protocol::topics::{partition_name, split_partition};
 use graven_protocol::work::{Terms, WORK_LEVEL};
 
-use super::commands::{Queued, StreamCursorQueue, Trial, missing, validate};
+use super::commands::{Queued, StreamCursorQueue, Trial, missing};
+use super::order::Order;
 use super::queue::{Delivery, Turn, UNFINISHED_MAX, WorkQueue, shared_span};
 use super::table::{Applied, CursorChange, CursorCommand, CursorKey, StreamCursors};
 use crate::commands::queue::Command;
@@ -90,13 +93,12 @@ impl Command for TopicCursorCommand {
     }
 
     fn enqueue(self, queue: &mut StreamCursorQueue, request: RequestId, by: Submitter) -> Result<(), Rejection> {
-        validate(&self.key.1, &mut self.change.in_partition(0))?;
-        queue.waiting.push(request, (by, Queued::Topic(self)), "cursors")
+        queue.push(request, by, Queued::Topic(self), Order::Any)
     }
 }
 
 impl TopicChange {
-    fn in_partition(&self, number: u32) -> CursorChange {
+    pub(super) fn in_partition(&self, number: u32) -> CursorChange {
         let at = |offsets: &[u64]| offsets.get(number as usize).copied().unwrap_or(0);
         match self {
             TopicChange::Join => CursorChange::Create(0),
@@ -117,7 +119,7 @@ impl TopicCursorCommand {
     pub(super) fn run(
         &self,
         trial: &mut Trial<'_>,
-        by: &Submitter,
+        (by, order): (&Submitter, Order),
         surveys: &mut Surveys,
         rotation: &mut Rotation,
     ) -> Result<Answer, Rejection> {
@@ -134,8 +136,9 @@ impl TopicCursorCommand {
             return request.change(&all(), &self.change).map(Answer::of);
         };
         if !surveys.contains_key(&self.key) {
-            surveys.insert(self.key.clone(), request.survey(&all())?);
+            surveys.insert(self.key.clone(), request.survey(&all(), order)?);
         }
+        order.check(&self.key.1, [Some(surveys[&self.key].order)].into_iter())?;
         let first = trimmed.map_or_else(|| rotation.next(&self.key, topic.partitions()), |(partition, _)| partition);
         let taken = request.take(&surveys[&self.key], &self.change, terms, first)?;
         if let Some((partition, ..)) = taken.leased {
@@ -155,6 +158,7 @@ pub(super) struct Survey {
     /// Those with records that are not acknowledged, in ascending order.
     busy: Vec<Busy>,
     is_closed: bool,
+    order: Order,
     /// Why some partitions could not get the cursor.
     incomplete: Option<Rejection>,
 }
@@ -180,13 +184,17 @@ impl Request<'_, '_> {
         CursorCommand { key: (stream.info.id, self.name.to_owned()), change, owner: self.by.owner }
     }
 
-    fn offsets(&self, partitions: &[&Arc<Stream>]) -> Vec<Option<u64>> {
+    fn rows(&self, partitions: &[&Arc<Stream>]) -> Vec<Option<&WorkQueue>> {
         let mut key = (0, self.name.to_owned());
-        let offset = |stream: &&Arc<Stream>| {
+        let row = |stream: &&Arc<Stream>| {
             key.0 = stream.info.id;
-            self.trial.row(&key).map(WorkQueue::offset)
+            self.trial.row(&key)
         };
-        partitions.iter().map(offset).collect()
+        partitions.iter().map(row).collect()
+    }
+
+    fn offsets(&self, partitions: &[&Arc<Stream>]) -> Vec<Option<u64>> {
+        self.rows(partitions).into_iter().map(|row| row.map(WorkQueue::offset)).collect()
     }
 
     /// Runs all of `commands`, or none.
@@ -226,13 +234,21 @@ impl Request<'_, '_> {
         self.run_all(wanted.map(|(stream, _)| self.command(stream, CursorChange::Create(0))).collect())
     }
 
-    fn survey(&mut self, partitions: &[&Arc<Stream>]) -> Result<Survey, Rejection> {
-        let offsets = self.offsets(partitions);
+    fn survey(&mut self, partitions: &[&Arc<Stream>], order: Order) -> Result<Survey, Rejection> {
+        let state = |row: Option<&WorkQueue>| (row.map(WorkQueue::offset), row.and_then(WorkQueue::order));
+        let (offsets, orders): (Vec<_>, Vec<_>) = self.rows(partitions).into_iter().map(state).unzip();
         if offsets.iter().all(Option::is_none) {
             return Err(missing(self.name));
         }
+        order.check(self.name, orders.iter().copied())?;
         // Without room for new cursors the old ones go on, because finishing records frees space.
         let incomplete = self.join(partitions, &offsets).err();
+        for (stream, _) in partitions.iter().zip(orders).filter(|(_, order)| order.is_none()) {
+            let key = (stream.info.id, self.name.to_owned());
+            if self.trial.row(&key).is_some() {
+                self.trial.maybe_decide(key, order)?;
+            }
+        }
         let mut busy = Vec::new();
         for ((number, stream), offset) in (0..).zip(partitions).zip(offsets) {
             if offset.unwrap_or(0) < stream.info.next_offset {
@@ -241,7 +257,7 @@ impl Request<'_, '_> {
                 busy.push(Busy { number, stream: Arc::clone(stream), key: (id, self.name.to_owned()), readable });
             }
         }
-        Ok(Survey { busy, is_closed: partitions.iter().all(|stream| stream.info.is_closed), incomplete })
+        Ok(Survey { busy, is_closed: partitions.iter().all(|stream| stream.info.is_closed), order, incomplete })
     }
 
     /// Leases records of the first partition that has any to give out, counting from `first`.
@@ -255,7 +271,7 @@ impl Request<'_, '_> {
         self.end_leases(survey)?;
         let (now_ms, queues) = (self.trial.time_ms, self.queues(survey));
         let unfinished = deliveries(&queues).count();
-        let mut is_full = unfinished >= UNFINISHED_MAX;
+        let mut is_full = unfinished >= UNFINISHED_MAX && survey.order == Order::Any;
         let mut refusal = survey.incomplete.clone();
         for (busy, is_urgent) in candidates(&queues, terms, first, now_ms) {
             if is_full && !is_urgent {
@@ -274,6 +290,9 @@ impl Request<'_, '_> {
                 is_full |= *end < busy.readable;
                 if is_full {
                     (*first, *end) = (0, 0);
+                } else if unfinished >= UNFINISHED_MAX {
+                    let next = self.trial.row(&busy.key).map_or(0, |row| row.next).max(*first);
+                    *end = (*end).min(next + u64::from(!is_urgent));
                 }
             }
             let applied = self.trial.run(command)?;
@@ -325,8 +344,8 @@ fn candidates<'s>(queues: &[(&'s Busy, &WorkQueue)], terms: &Terms, first: u32, 
         Turn::Any => {
             let (before, from) = queues.split_at(queues.partition_point(|(busy, _)| busy.number < first));
             let ready = from.iter().chain(before).filter_map(|(busy, queue)| {
-                let has_due = queue.unfinished.values().any(|it| it.is_due(now_ms));
-                (has_due || queue.next < busy.readable).then_some((*busy, has_due))
+                let has_due = queue.has_due(now_ms);
+                (has_due || queue.has_new(busy.readable)).then_some((*busy, has_due))
             });
             ready.collect()
         }
@@ -357,7 +376,7 @@ impl Rotation {
 
 /// The streams of a topic's partitions, in order. Partitions that were created together have
 /// consecutive ids, which spares most lookups by name.
-fn partitions<'a>(
+pub(super) fn partitions<'a>(
     topic: &'a Arc<Stream>,
     by_id: impl Fn(u64) -> Option<&'a Arc<Stream>>,
     by_name: impl Fn(&str) -> Option<&'a Arc<Stream>>,
@@ -391,7 +410,8 @@ impl StreamCursors {
     }
 
     /// About how many records takes would get from the cursor `name` of these partitions at
-    /// `now_ms`. `None` if no partition has the cursor.
+    /// `now_ms`; for an ordered cursor, how many takes would get any. `None` if no partition has the
+    /// cursor.
     #[must_use]
     pub fn available(&self, partitions: &[&Arc<Stream>], name: &str, now_ms: u64) -> Option<u64> {
         let all = self.in_each(partitions, name);
@@ -404,9 +424,16 @@ impl StreamCursors {
         };
         let room = UNFINISHED_MAX.saturating_sub(deliveries(&queues).count()) as u64;
         let new = partitions.iter().zip(&all).map(ahead).sum::<u64>().min(room);
+        let is_ready = |(stream, queue): &(&&Arc<Stream>, &Option<&WorkQueue>)| {
+            let end = stream.info.next_offset;
+            queue.map_or(end > 0, |queue| queue.has_new(end) || queue.has_due(now_ms))
+        };
         Some(match Turn::among(deliveries(&queues), now_ms) {
             Turn::Paused => 0,
             Turn::Only(()) => 1,
+            Turn::Any if queues.iter().any(|(_, queue)| queue.is_ordered()) => {
+                partitions.iter().zip(&all).filter(is_ready).count() as u64
+            }
             Turn::Any => new + deliveries(&queues).filter(|(_, it)| it.is_due(now_ms)).count() as u64,
         })
     }

@@ -45,7 +45,7 @@ impl<'a> CursorSteps<'a> {
         Err(failure.with("offset", at).with("next_offset", at).into())
     }
 
-    /// Acknowledges records, unless one is finished or has another hold.
+    /// Acknowledges records, unless one is finished, has another hold, or is out of order.
     pub(crate) fn ack(
         &mut self,
         by: &Submitter,
@@ -58,15 +58,20 @@ impl<'a> CursorSteps<'a> {
             found.is_some_and(|it| it.hold == hold && matches!(it.state, State::Held | State::Waiting))
         };
         let lost: Vec<u64> = offsets.iter().copied().filter(|offset| !is_held(offset)).collect();
+        let limit = self.0.row(&key).map_or(u64::MAX, |row| row.ack_limit(&offsets));
+        let early: Vec<u64> = offsets.iter().copied().filter(|offset| *offset > limit).collect();
         let change = CursorChange::Report { hold, offsets, report: Report::Ack };
         let mut command = CursorCommand { key, change, owner: by.owner };
         self.0.admit(by, &mut command)?;
         self.0.run(command)?;
-        if lost.is_empty() {
+        let (why, offsets) = if !lost.is_empty() {
+            ("the records are acknowledged already, or no longer under this hold", lost)
+        } else if !early.is_empty() {
+            ("the queue is ordered, and an earlier record is unfinished", early)
+        } else {
             return Ok(());
-        }
-        let message = "the records are acknowledged already, or no longer under this hold; nothing was changed";
-        Err(Failure::refused(ErrorCode::Conflict, message).with_offsets(&lost).into())
+        };
+        Err(Failure::refused(ErrorCode::Conflict, format!("{why}; nothing was changed")).with_offsets(&offsets).into())
     }
 
     /// The command for the transaction's entry; `None` if no cursor changes.

@@ -21,7 +21,8 @@ use graven_protocol::work::{
 use graven_replica::Replica;
 use graven_replica::streams::reader::StreamCursor;
 use graven_replica::streams::table::Stream;
-use graven_replica::work::queue::TRIMMED;
+use graven_replica::work::order::{Order, OrderedTake};
+use graven_replica::work::queue::{TRIMMED, WorkQueue};
 use graven_replica::work::table::{Applied, CursorChange, CursorCommand, CursorKey};
 use tokio::time::{Instant, timeout_at};
 
@@ -180,31 +181,59 @@ impl Execute for FinishWork {
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<Finished, Refused> {
         let FinishWork { cursor, hold, offsets, report } = self;
         let stream = stream_of(context, caller, &cursor).await?;
-        Ok(change(context, caller, (&stream, &cursor.name), CursorChange::Report { hold, offsets, report })
-            .await?
-            .finished)
+        let (is_failure, report) = (matches!(report, Report::Fail(_)), CursorChange::Report { hold, offsets, report });
+        let finished = change(context, caller, (&stream, &cursor.name), report).await?.finished;
+        if is_failure {
+            // Best effort: on failure, the leader's background task moves the record later.
+            let _ = unblock(context, (stream.info.id, cursor.name)).await;
+        }
+        Ok(finished)
     }
+}
+
+/// Moves the dead letters of an ordered queue at once, if they hold up its next record.
+fn unblock(context: &NodeContext, key: CursorKey) -> BoxFuture<'_, Result<(), Failure>> {
+    Box::pin(async move {
+        let owned = key.clone();
+        let is_blocked =
+            move |replica: &Replica| replica.stream_cursors().get(&owned).is_some_and(WorkQueue::awaits_dead_letter);
+        if look(context, is_blocked).await? {
+            dead_letters::move_all(context, &key).await?;
+        }
+        Ok(())
+    })
 }
 
 impl Execute for TakeWork {
     const CHECKS_SCOPE: bool = true;
 
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<Taken, Refused> {
-        let TakeWork { cursor, terms, waits } = self;
+        take_from_stream(context, caller, self, Order::Any).await
+    }
+}
+
+/// Takes records of one stream, and waits for them if the request says so.
+fn take_from_stream<'a>(
+    context: &'a Arc<NodeContext>,
+    caller: &'a Caller,
+    TakeWork { cursor, terms, waits }: TakeWork,
+    order: Order,
+) -> BoxFuture<'a, Result<Taken, Refused>> {
+    Box::pin(async move {
         let (stream, terms) = (stream_of(context, caller, &cursor).await?, of_caller(terms, caller));
-        let taken = take(context, caller, (&stream, &cursor), &terms).await?;
+        let taken = take(context, caller, (&stream, &cursor), &terms, order).await?;
         let is_done = !waits || taken.is_drained || !taken.records.is_empty();
         if is_done || !wait(context, (&stream, &cursor.name), Instant::now() + TAKE_WAIT).await? {
             return Ok(taken);
         }
-        let taken = take(context, caller, (&stream, &cursor), &terms).await?;
+        let taken = take(context, caller, (&stream, &cursor), &terms, order).await?;
         if taken.records.is_empty() {
             // The records may look available for a long time, for example while the table is full
             // or this node's clock is ahead. The worker must not retry in a busy loop.
             tokio::time::sleep(EMPTY_PAUSE).await;
         }
         Ok(taken)
-    }
+    })
 }
 
 /// Puts the caller's name before the worker's, so that no other caller can repeat its takes.
@@ -251,10 +280,18 @@ async fn take(
     caller: &Caller,
     (stream, cursor): (&Stream, &CursorName),
     terms: &Terms,
+    order: Order,
 ) -> Result<Taken, Refused> {
     let (at, mut first) = ((stream, cursor.name.as_str()), 0);
     loop {
-        let applied = change(context, caller, at, CursorChange::Take { terms: terms.clone(), first, end: 0 }).await?;
+        let take = CursorChange::Take { terms: terms.clone(), first, end: 0 };
+        let applied: Applied = match order {
+            Order::Any => change(context, caller, at, take).await?,
+            Order::ByOffset => {
+                let take = OrderedTake::Stream(CursorCommand::new(stream.info.id, cursor.name.clone(), take));
+                submit(context, caller, take).await?.typed()?
+            }
+        };
         if applied.taken.is_empty() {
             let is_drained = stream.info.is_closed && applied.offset == stream.info.next_offset;
             return Ok(Taken { is_drained, ..Taken::default() });

@@ -8,10 +8,11 @@ use graven_net::server::{Caller, ErrorCode, Failure};
 use graven_net::tls::{Access, Scope};
 use graven_protocol::streams::StreamStart;
 use graven_protocol::topic_work::{
-    CountPartitions, CreateTopicCursor, ManageTopicCursor, TakeFromTopic, TakenFromTopic, TopicManagement,
+    CountPartitions, CreateTopicCursor, ManageTopicCursor, TakeFromTopic, TakeOrdered, TakenFromTopic, TopicManagement,
 };
 use graven_protocol::work::{CursorName, TakeWork, Taken, Terms};
 use graven_replica::streams::table::Stream;
+use graven_replica::work::order::{Order, OrderedTake};
 use graven_replica::work::queue::WorkQueue;
 use graven_replica::work::table::CursorKey;
 use graven_replica::work::topic::{Offsets, TakenFrom, TopicChange, TopicCursorCommand, partitions_of};
@@ -20,7 +21,7 @@ use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::topic_start::resolve;
-use super::{CHECK_EVERY, EMPTY_PAUSE, TAKE_WAIT, current, deliver, named, of_caller, stream_of};
+use super::{CHECK_EVERY, EMPTY_PAUSE, TAKE_WAIT, current, deliver, named, of_caller, stream_of, take_from_stream};
 use crate::ask::{look, look_linearizable, read_index, submit};
 use crate::context::NodeContext;
 use crate::context::topic_waiters::Line;
@@ -58,22 +59,25 @@ impl<'a> TopicCursor<'a> {
         Ok(TopicCursor { context, caller, key: (topic.info.id, name.clone()), partitions_max })
     }
 
-    fn submit(&self, change: TopicChange) -> BoxFuture<'_, Result<Answer, Refused>> {
+    fn submit(&self, change: TopicChange, order: Order) -> BoxFuture<'_, Result<Answer, Refused>> {
         let command = TopicCursorCommand { key: self.key.clone(), partitions_max: self.partitions_max, change };
-        Box::pin(submit(self.context, self.caller, command))
+        match order {
+            Order::Any => Box::pin(submit(self.context, self.caller, command)),
+            Order::ByOffset => Box::pin(submit(self.context, self.caller, OrderedTake::Topic(command))),
+        }
     }
 
     async fn change(&self, change: TopicChange) -> Result<Offsets, Refused> {
-        Ok(self.submit(change).await?.typed()?)
+        Ok(self.submit(change, Order::Any).await?.typed()?)
     }
 
     /// Leases records of the partition whose turn it is, and reads them from the log.
-    fn take<'b>(&'b self, terms: &'b Terms) -> BoxFuture<'b, Result<TakenFromTopic, Refused>> {
+    fn take<'b>(&'b self, terms: &'b Terms, order: Order) -> BoxFuture<'b, Result<TakenFromTopic, Refused>> {
         Box::pin(async move {
             let (TopicCursor { context, caller, key, .. }, mut trimmed) = (self, None);
             loop {
                 let take = TopicChange::Take { terms: terms.clone(), trimmed };
-                let TakenFrom { leased, is_drained, is_full } = self.submit(take).await?.typed()?;
+                let TakenFrom { leased, is_drained, is_full } = self.submit(take, order).await?.typed()?;
                 let Some((partition, stream, applied)) = leased else {
                     return Ok(TakenFromTopic {
                         partition: 0,
@@ -146,20 +150,45 @@ impl Execute for TakeFromTopic {
     const CHECKS_SCOPE: bool = true;
 
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<TakenFromTopic, Refused> {
-        let TakeFromTopic(TakeWork { cursor, terms, waits }) = self;
+        take_from_topic(context, caller, self.0, Order::Any).await
+    }
+}
+
+impl Execute for TakeOrdered {
+    const CHECKS_SCOPE: bool = true;
+
+    async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<TakenFromTopic, Refused> {
+        match self {
+            TakeOrdered::Stream(request) => {
+                let taken = take_from_stream(context, caller, request, Order::ByOffset).await?;
+                Ok(TakenFromTopic { taken, ..TakenFromTopic::default() })
+            }
+            TakeOrdered::Topic(request) => take_from_topic(context, caller, request, Order::ByOffset).await,
+        }
+    }
+}
+
+/// Takes records of any partition, and waits for them if the request says so.
+fn take_from_topic<'a>(
+    context: &'a Arc<NodeContext>,
+    caller: &'a Caller,
+    TakeWork { cursor, terms, waits }: TakeWork,
+    order: Order,
+) -> BoxFuture<'a, Result<TakenFromTopic, Refused>> {
+    Box::pin(async move {
         let (cursor, terms) = (TopicCursor::open(context, caller, &cursor).await?, of_caller(terms, caller));
-        let reply = cursor.take(&terms).await?;
+        let reply = cursor.take(&terms, order).await?;
         if !waits || reply.taken.is_drained || !reply.taken.records.is_empty() {
             return Ok(reply);
         }
         let Some(_turn) = cursor.wait(Instant::now() + TAKE_WAIT).await? else { return Ok(reply) };
-        let reply = cursor.take(&terms).await?;
+        let reply = cursor.take(&terms, order).await?;
         if reply.taken.records.is_empty() {
             // As for a single stream, records may look available for a long time.
             tokio::time::sleep(EMPTY_PAUSE).await;
         }
         Ok(reply)
-    }
+    })
 }
 
 impl Execute for CountPartitions {

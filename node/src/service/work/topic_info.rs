@@ -74,12 +74,13 @@ fn summary(replica: &Replica, id: u64, name: String, listed: usize) -> Option<(T
         let CursorInfo { offset, failed, .. } = found[partition as usize].1;
         PartitionCursor { partition, offset: queue.map(|_| offset), failed, ..PartitionCursor::default() }
     };
+    let is_ordered = queues.iter().flatten().any(|queue| queue.is_ordered());
     let info = TopicCursorInfo {
         still_ms: numbered().map(|(number, _): (u32, _)| found[number as usize].1.still_ms).min()?,
         topic: partitions[0].info.name.clone(),
         workers: numbered().flat_map(|(_, queue)| holders(queue)).collect::<HashSet<_>>().len() as u64,
         failed: found.iter().map(|(_, info)| info.failed).sum(),
-        full: records().count() >= UNFINISHED_MAX || found.iter().any(|(_, info)| info.full),
+        full: records().count() >= UNFINISHED_MAX && !is_ordered || found.iter().any(|(_, info)| info.full),
         partitions: (0..).zip(&queues).map(row).collect(),
         unfinished: records().take(listed).map(|(number, record)| (number, unfinished(record))).collect(),
         name,
