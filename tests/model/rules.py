@@ -21,6 +21,7 @@ class Rule(enum.Enum):
     NO_SKIP = "a position never skips records silently, also after a drop or a restore"
     CURSOR = "a cursor is where its consumers left it"
     DELIVERY = "a queue delivers each record until it is acknowledged, to one worker at a time"
+    ORDER = "an ordered queue has one hold in each partition, and its records are finished in order"
     DEAD_LETTER = "a record becomes a dead letter once, and only after its deliveries failed"
     GROUP = "a group keeps its members and offsets, whatever other applications do"
     SPACE = "the space of dropped and trimmed records comes back, also on a full disk"

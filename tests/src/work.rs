@@ -1,12 +1,14 @@
 //! Workers of one queue in each stream. They take records, and acknowledge, extend, fail or release
-//! them, also long after their lease has ended.
+//! them, also long after their lease has ended. Every second queue is ordered.
 
 use graven_protocol::work::{Report, Terms};
 use graven_replica::transactions::Step;
+use graven_replica::work::order::OrderedTake;
 use graven_replica::work::table::{Applied, CursorChange, CursorCommand};
 use graven_replica::{Answer, Rejection, RequestId};
 
 use crate::check::Checked;
+use crate::check::work::order::is_ordered;
 use crate::cluster::Cluster;
 use crate::streams::NAMES;
 use crate::workload::Request;
@@ -46,7 +48,7 @@ impl Cluster {
         let mut superseded = Vec::new();
         let change = match (queue, held) {
             (None, _) => CursorChange::Create(0),
-            (Some(_), Some((hold, offsets))) => {
+            (Some(_), Some((hold, mut offsets))) => {
                 let reports = [
                     Report::Ack,
                     Report::Ack,
@@ -55,6 +57,9 @@ impl Cluster {
                     Report::Release(0),
                 ];
                 let report = self.rng.pick(&reports).clone();
+                if is_ordered(stream) && report == Report::Ack && offsets.len() > 1 && self.rng.chance(300) {
+                    offsets.remove(self.rng.below(2) as usize);
+                }
                 superseded = self.checkers.work.reporting(stream, hold, &offsets, &report);
                 CursorChange::Report { hold, offsets, report }
             }
@@ -79,7 +84,12 @@ impl Cluster {
     }
 
     pub(crate) fn on_work_request(&mut self, node: u64, request: u64, wanted: WorkRequest) -> Checked {
+        let is_ordered_take = is_ordered(wanted.stream) && matches!(wanted.change, CursorChange::Take { .. });
         let command = CursorCommand::new(wanted.stream, CURSOR.to_owned(), wanted.change);
+        if is_ordered_take {
+            let take = OrderedTake::Stream(command);
+            return self.input(node, |replica, now| replica.submit(now, RequestId(request), "", take));
+        }
         self.input(node, |replica, now| replica.submit(now, RequestId(request), "", command))
     }
 

@@ -22,7 +22,7 @@ impl Drop for Running {
 }
 
 impl Running {
-    fn signal(&self, which: Signal) {
+    pub(crate) fn signal(&self, which: Signal) {
         signal(self.0.id() as i32, which);
     }
 }

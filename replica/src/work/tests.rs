@@ -1,5 +1,6 @@
 //! Cursors, groups and retention together, on a replica.
 
+mod order;
 mod topics;
 
 use std::time::Duration;

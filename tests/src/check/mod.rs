@@ -24,6 +24,7 @@
 //! | one holder of a lock at a time, with increasing fences | [`locks`] |
 //! | P1, P2, P4, P7, P10: streams have dense offsets and valid appends only | [`streams`] |
 //! | work queues lose no record, and respect leases and holds | [`work`] |
+//! | an ordered queue has one valid hold, and finishes its records in order | [`work::order`] |
 //! | P3, P7, P10: transactions are whole, committed once, and keep their conditions | [`bank`] |
 //! | P1, P7, P10: Kafka's transactions are whole, and aborted ones never appear | [`staged`] |
 //! | quorums of consecutive memberships overlap; one change at a time | [`membership`] |

@@ -1,12 +1,15 @@
 //! Work queues, as their workers see them: no record is lost, none is given out during its lease,
 //! and a worker cannot touch a record that a later take has.
 
+pub mod order;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use graven_protocol::work::{Finished, Report};
 use graven_replica::work::queue::{State, WorkQueue};
 use graven_replica::work::table::Applied;
 
+use self::order::is_ordered;
 use super::{Checked, violated};
 
 /// The answered takes and the requested reports of all queues. Each stream has one queue.
@@ -32,6 +35,10 @@ impl Work {
         self.holds.range((stream, 0)..=(stream, u64::MAX)).map(|((_, number), hold)| (*number, hold))
     }
 
+    fn is_acknowledged(&self, stream: u64, offset: u64) -> bool {
+        self.acknowledged.range((stream, offset, 0)..=(stream, offset, u64::MAX)).next().is_some()
+    }
+
     /// One of the last holds of a queue, chosen by `dice`, with its offsets.
     #[must_use]
     pub fn some_hold(&self, stream: u64, dice: u64) -> Option<(u64, Vec<u64>)> {
@@ -39,8 +46,9 @@ impl Work {
         Some((number, hold.until_ms.keys().copied().collect()))
     }
 
-    /// Notes that a report is sent. Returns the offsets that a later hold has for certain.
+    /// Notes that a report is sent. Returns the offsets that this hold has lost for certain.
     pub fn reporting(&mut self, stream: u64, number: u64, offsets: &[u64], report: &Report) -> Vec<u64> {
+        let voided = if *report == Report::Ack { self.voided(stream, number, offsets) } else { Vec::new() };
         match (report, self.holds.get_mut(&(stream, number))) {
             (Report::Ack, _) => self.acknowledged.extend(offsets.iter().map(|offset| (stream, *offset, number))),
             (Report::Fail(_) | Report::Release(_), Some(hold)) => hold.is_given_up = true,
@@ -48,7 +56,7 @@ impl Work {
         }
         let is_later =
             |offset: &u64| self.of(stream).any(|(later, hold)| later > number && hold.until_ms.contains_key(offset));
-        offsets.iter().copied().filter(is_later).collect()
+        offsets.iter().copied().filter(|offset| is_later(offset) || voided.contains(offset)).collect()
     }
 
     /// Checks the answer to a take whose lease ends at `until_ms`.
@@ -107,13 +115,13 @@ impl Work {
                 }
             }
         }
-        Ok(())
+        if is_ordered(stream) { self.check_one_hold(stream) } else { Ok(()) }
     }
 
     /// Checks a queue in the state of `node`.
     ///
     /// # Errors
-    /// It has passed a record that nobody has acknowledged.
+    /// It has passed a record that nobody has acknowledged, or has broken its order.
     pub fn shows(&self, node: u64, stream: u64, queue: &WorkQueue) -> Checked {
         let is_unfinished = |offset: u64| {
             queue.unfinished.range(..=offset).next_back().is_some_and(|(first, it)| match it.state {
@@ -121,12 +129,11 @@ impl Work {
                 _ => offset == *first,
             })
         };
-        let is_acknowledged =
-            |offset| self.acknowledged.range((stream, offset, 0)..=(stream, offset, u64::MAX)).next().is_some();
-        match (0..queue.next).find(|offset| !is_unfinished(*offset) && !is_acknowledged(*offset)) {
+        match (0..queue.next).find(|offset| !is_unfinished(*offset) && !self.is_acknowledged(stream, *offset)) {
             Some(lost) => {
                 violated("work", format!("the queue of stream {stream} on node {node} has lost record {lost}"))
             }
+            None if is_ordered(stream) => order::check_state(node, stream, queue),
             None => Ok(()),
         }
     }

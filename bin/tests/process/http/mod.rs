@@ -8,6 +8,7 @@ mod health;
 mod keys;
 mod locks;
 mod monitoring;
+mod ordered_work;
 mod page;
 mod preview;
 mod records;

@@ -13,12 +13,12 @@ fn command(change: TopicChange) -> TopicCursorCommand {
     TopicCursorCommand { key: (1, "billing".to_owned()), partitions_max: u32::MAX, change }
 }
 
-fn take(terms: &Terms) -> TopicCursorCommand {
+pub(super) fn take(terms: &Terms) -> TopicCursorCommand {
     command(TopicChange::Take { terms: terms.clone(), trimmed: None })
 }
 
 /// The partition and the first offset of a take, and its hold.
-fn leased(answer: &Answer) -> Option<((u32, u64), u64)> {
+pub(super) fn leased(answer: &Answer) -> Option<((u32, u64), u64)> {
     let (partition, _, applied) = answer.typed::<TakenFrom>().expect("a take's answer").leased?;
     Some(((partition, applied.taken[0].0), applied.hold))
 }
@@ -26,14 +26,14 @@ fn leased(answer: &Answer) -> Option<((u32, u64), u64)> {
 impl Cluster {
     /// The topic `orders` with the cursor `billing`, and five records in each partition. The
     /// streams' ids count from 1.
-    fn with_partitions(count: u32) -> Cluster {
+    pub(super) fn with_partitions(count: u32) -> Cluster {
         let mut cluster = Cluster::new(Keep::Forever);
         (2..=count).for_each(|count| cluster.grow(count));
         cluster.change(TopicChange::Create(Vec::new()));
         cluster
     }
 
-    fn change(&mut self, change: TopicChange) -> Vec<Option<u64>> {
+    pub(super) fn change(&mut self, change: TopicChange) -> Vec<Option<u64>> {
         self.submit(command(change)).typed::<Offsets>().expect("offsets").by_partition
     }
 
@@ -43,7 +43,7 @@ impl Cluster {
         self.node.answers.pop().expect("answered").is_err()
     }
 
-    fn available(&self) -> Option<u64> {
+    pub(super) fn available(&self) -> Option<u64> {
         let replica = &self.node.replica;
         replica.stream_cursors().available(&partitions_of(replica.streams(), 1), "billing", self.node.now.wall_ms)
     }
