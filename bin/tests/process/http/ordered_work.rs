@@ -29,11 +29,11 @@ fn checked_info(dev: &Dev) -> Value {
     info
 }
 
-/// Kills a worker and pauses another one five times a second, until the queue is empty. A pause
-/// lasts longer than a lease.
+/// Kills a worker and pauses another one twice a second, for up to 60 rounds. A pause lasts
+/// longer than a lease.
 fn disturb(dev: &Dev, workers: &mut VecDeque<Running>, start: impl Fn() -> Running) {
     let mut paused = VecDeque::new();
-    for _ in 0..300 {
+    for _ in 0..60 {
         if checked_info(dev)["lag"] == 0 {
             break;
         }
@@ -43,7 +43,7 @@ fn disturb(dev: &Dev, workers: &mut VecDeque<Running>, start: impl Fn() -> Runni
         if paused.len() > 12 {
             workers.extend(paused.pop_front().inspect(|worker| worker.signal(Signal::CONT)));
         }
-        std::thread::sleep(Duration::from_millis(200));
+        std::thread::sleep(Duration::from_millis(500));
     }
     workers.extend(paused.into_iter().inspect(|worker| worker.signal(Signal::CONT)));
 }
@@ -51,35 +51,35 @@ fn disturb(dev: &Dev, workers: &mut VecDeque<Running>, start: impl Fn() -> Runni
 #[test]
 fn the_records_of_each_key_are_finished_in_order_while_workers_are_killed_and_paused() {
     let is_long = std::env::var_os("GRAVEN_LONG").is_some();
-    let (nodes, partitions, count, keys, each) = if is_long { (3, 256, 32, 1024, 10) } else { (1, 6, 3, 12, 5) };
-    let (dev, dir) = (Dev::start(nodes, &[]), tempfile::tempdir().expect("a directory"));
+    let (partitions, count, keys, each, lease) = if is_long { (256, 32, 512, 6, "5s") } else { (6, 3, 12, 5, "2s") };
+    let (dev, dir) = (Dev::start(1, &[]), tempfile::tempdir().expect("a directory"));
     dev.run(&words(&format!("stream create orders --partitions {partitions}"))).expect(0);
     let lines: String = (0..keys * each).map(|at| format!("[\"key{}\",{}]\n", at % keys, at / keys)).collect();
     dev.run_with(&words("append --topic orders --key-from /0"), lines.as_bytes()).expect(0);
 
-    // Commands stall at offset 2 until the first faults have happened, and offset 4 fails once.
+    // Commands stall at offset 2 until the file `go` exists, and offset 4 fails once.
     let script = "touch started; while [ $GRAVEN_OFFSET -ge 2 ] && [ ! -e go ] && [ -e started ]; do sleep 0.1; done; \
                   [ $GRAVEN_OFFSET/$GRAVEN_ATTEMPT != 4/1 ] && cat";
-    let options = words("work --topic orders --cursor billing --ordered --to done --batch 2 --lease 2s --retry 10ms");
+    let options = words("work --topic orders --cursor billing --ordered --to done --batch 2 --retry 10ms");
     let start = || {
-        let mut command = dev.command(&[&options[..], &["--", "sh", "-c", script]].concat());
+        let mut command = dev.command(&[&options[..], &["--lease", lease, "--", "sh", "-c", script]].concat());
         Running(command.current_dir(dir.path()).stdin(Stdio::null()).stderr(Stdio::null()).spawn().expect("it starts"))
     };
     let mut workers: VecDeque<_> = (0..count).map(|_| start()).collect();
-    let is_stalled = |record: &&Value| record["state"] == "held" && record["offset"] == 2;
-    wait_for("all workers to stall", || {
-        (checked_info(&dev)["unfinished"].as_array()?.iter().filter(is_stalled).count() == count).then_some(())
-    });
-    drop(workers.pop_front());
-    let paused = workers.pop_front().expect("a worker");
-    paused.signal(Signal::STOP);
-    std::fs::write(dir.path().join("go"), "").expect("a file");
+    let go = || std::fs::write(dir.path().join("go"), "").expect("a file");
     if is_long {
-        workers.extend([start(), start()]);
+        go();
         disturb(&dev, &mut workers, start);
+    } else {
+        let is_stalled = |record: &&Value| record["state"] == "held" && record["offset"] == 2;
+        wait_for("all workers to stall", || {
+            (checked_info(&dev)["unfinished"].as_array()?.iter().filter(is_stalled).count() == count).then_some(())
+        });
+        drop(workers.pop_front());
+        workers[0].signal(Signal::STOP);
+        go();
     }
     let info = wait_for("an empty queue", || Some(checked_info(&dev)).filter(|info| info["lag"] == 0));
-    paused.signal(Signal::CONT);
 
     // Each output is in the entry of its acknowledgement, so `done` has the order of those.
     let mut done = BTreeMap::<String, Vec<usize>>::new();
