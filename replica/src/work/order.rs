@@ -146,8 +146,8 @@ impl WorkQueue {
         self.next < end && (!self.is_ordered() || self.blocking().next().is_none())
     }
 
-    /// Picks the offsets for a take: the first record if it is a suspect, or else up to `max` without
-    /// passing one that must wait.
+    /// Picks the offsets for a take: the first record if it is a suspect, or else up to `max`
+    /// without passing one that must wait.
     pub(super) fn choose_in_order(&mut self, max: usize, end: u64, clock: &mut Clock<'_>) -> Vec<u64> {
         let (now_ms, blocking) = (clock.now_ms, self.blocking().count());
         if blocking > 0 && !self.has_due(now_ms) {

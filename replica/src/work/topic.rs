@@ -410,8 +410,8 @@ impl StreamCursors {
     }
 
     /// About how many records takes would get from the cursor `name` of these partitions at
-    /// `now_ms`; for an ordered cursor, how many takes would get any. `None` if no partition has the
-    /// cursor.
+    /// `now_ms`; for an ordered cursor, how many takes would get any. `None` if no partition has
+    /// the cursor.
     #[must_use]
     pub fn available(&self, partitions: &[&Arc<Stream>], name: &str, now_ms: u64) -> Option<u64> {
         let all = self.in_each(partitions, name);
