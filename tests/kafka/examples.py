@@ -27,7 +27,10 @@ def check_shop(test):
     (cluster.dir / "n1/graven.pid").write_text(str(cluster.nodes["n1"].child.pid))
     cluster.nodes["n1"].is_ending = True
 
-    environment = {**os.environ, "PATH": f"{test.home}/bin:{os.environ['PATH']}", "no_proxy": "127.0.0.1"}
+    # The environment of kafka-python also has httpx, which graven's client needs.
+    path = f"{test.home}/bin:{fetch.python(test.work, 'kafka-python')[0].parent}:{os.environ['PATH']}"
+    client = {"PYTHONPATH": str(EXAMPLES.parent / "clients/python/src"), "PYTHONDONTWRITEBYTECODE": "1"}
+    environment = {**os.environ, **client, "PATH": path, "no_proxy": "127.0.0.1"}
     shell = test.spawn("shell", ["bash"], cwd=test.home, env=environment)
     shell.write(f'kcat() {{ command {shlex.join(map(str, fetch.kcat(test.work)))} "$@"; }}\n')
     blocks = re.findall(r"```console\n(.*?)```", (test.home / "README.md").read_text(), re.S)

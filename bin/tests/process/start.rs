@@ -4,8 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use crate::bare::skipped;
-use crate::common::{finish, isolated};
+use crate::common::finish;
 use crate::page::Terminal;
 
 /// The code blocks of a page in this language.
@@ -34,35 +33,13 @@ fn follow(terminal: &mut Terminal, page: &str) {
 
 const START_IN_BACKGROUND: &str = "graven start --config graven-dev/n1/graven.toml >/dev/null 2>&1 &";
 const SHELL: &str = include_str!("../../../docs/start/shell.md");
-const PYTHON: &str = include_str!("../../../docs/start/python.md");
 const RUST: &str = include_str!("../../../docs/start/rust.md");
 
-/// Saves the Python program of the page, with the ports of this cluster. Returns `false` without
-/// Python.
-fn save_python(terminal: &Terminal) -> bool {
-    if !isolated("python3").arg("--version").output().is_ok_and(|done| done.status.success()) {
-        skipped("python3 is not installed");
-        return false;
-    }
-    let mut program = blocks(PYTHON, "python")[0].to_owned();
-    for node in 1..=3 {
-        let address = format!("http://localhost:{}", 5462 + 10 * node);
-        assert!(program.contains(&address), "the page names {address}");
-        program = program.replace(&address, &format!("http://localhost:{}", terminal.dev.base_port + 10 * node - 8));
-    }
-    fs::write(terminal.home.path().join("orders.py"), program).expect("written");
-    true
-}
-
-/// The pages are run one after another on the same cluster, in any order, and some of them twice.
 #[test]
-fn the_pages_print_what_they_say_whatever_was_typed_before() {
+fn the_page_for_the_shell_prints_the_same_when_it_is_followed_again() {
     let mut terminal = Terminal::open();
-    let has_python = save_python(&terminal);
-    for page in [SHELL, PYTHON, PYTHON, SHELL] {
-        if page == SHELL || has_python {
-            follow(&mut terminal, page);
-        }
+    for _ in 0..2 {
+        follow(&mut terminal, SHELL);
     }
 }
 

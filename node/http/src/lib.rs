@@ -38,6 +38,7 @@ mod keys;
 mod live;
 mod locks;
 mod metrics;
+mod openapi;
 mod positions;
 mod query;
 mod read;

@@ -17,7 +17,8 @@ use super::errors::HttpError;
 use super::locks::{self, LockPath};
 use super::tokens::{Resource, digest_of};
 use super::{
-    HttpPort, append, events, health, keys, metrics, read, request_headers, status, streams, topics, transactions, work,
+    HttpPort, append, events, health, keys, metrics, openapi, read, request_headers, status, streams, topics,
+    transactions, work,
 };
 
 /// Entry point for every HTTP request: checks host and origin, routes the request, and adds the
@@ -119,7 +120,8 @@ async fn route(
         "/readyz" => return Ok(health::readyz(port, parts)),
         _ => {}
     }
-    let resource = if path.starts_with("/v1/") && path != "/v1/status" { Resource::Data } else { Resource::Status };
+    let is_data = path.starts_with("/v1/") && !matches!(path, "/v1/status" | "/v1/openapi.json");
+    let resource = if is_data { Resource::Data } else { Resource::Status };
     if resource == Resource::Data {
         port.started().await;
     }
@@ -173,8 +175,9 @@ async fn route(
             streams::answer(port, &by()?, parts, body, name).await
         }
         _ if let Some(place) = LockPath::of(path) => locks::answer(port, &by()?, parts, body, place).await,
-        "/" | "/v1/status" if !reads => Err(HttpError::method("GET, HEAD")),
+        "/" | "/v1/status" | "/v1/openapi.json" if !reads => Err(HttpError::method("GET, HEAD")),
         "/" => Ok(status::page()),
+        "/v1/openapi.json" => Ok(openapi::answer()),
         "/v1/status" => Ok(status::answer(port, &by()?).await),
         _ => Err(HttpError::not_found(path)),
     }

@@ -8,6 +8,7 @@ mod health;
 mod keys;
 mod locks;
 mod monitoring;
+mod openapi;
 mod page;
 mod preview;
 mod records;

@@ -1,4 +1,4 @@
-//! The status page in a real browser, and the programs in `examples/`.
+//! The status page in a real browser, and the page in `examples/`.
 
 use std::path::Path;
 
@@ -7,7 +7,7 @@ use serde_json::json;
 use super::access::Secured;
 use super::browser::{Browser, options};
 use super::{curl, has_curl};
-use crate::common::{Dev, Done, finish, isolated, wait_for};
+use crate::common::{Dev, isolated, wait_for};
 
 /// Whether a program is installed. If not, reports the test as skipped.
 pub(super) fn has(program: &str) -> bool {
@@ -237,33 +237,6 @@ fn the_page_shows_a_restricted_caller_only_its_names() {
     page.go("#stream?name=secret");
     page.wait_for_text("#problem", &["may not read the stream"]);
     page.wait_for_count("#records details", 0);
-}
-
-/// Runs an example until it has printed `count` records.
-fn example(dev: &Dev, program: &str, file: &str, count: u64) -> Done {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples").join(file);
-    let mut command = isolated(program);
-    command.arg(path).args(["--count", &count.to_string()]);
-    finish(command.args((1..=3).map(|node| dev.url(node, ""))), b"")
-}
-
-#[test]
-fn the_examples_append_and_follow_from_every_language() {
-    let dev = Dev::start(3, &[]);
-    for (program, file, greeting) in [("python3", "follow.py", "Python"), ("node", "follow.mjs", "Node.js")] {
-        if !has(program) {
-            continue;
-        }
-        let done = example(&dev, program, file, 1).expect(0);
-        let record: serde_json::Value = serde_json::from_str(done.text().trim()).expect("a record");
-        assert_eq!(record["text"], format!("hello from {greeting}"));
-        let wrong = isolated(program)
-            .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples").join(file))
-            .arg("nonsense")
-            .output()
-            .expect("the example runs");
-        assert!(!wrong.status.success() && String::from_utf8_lossy(&wrong.stderr).contains("nonsense"), "{wrong:?}");
-    }
 }
 
 /// Python's web server gives the page an origin of its own.

@@ -1,15 +1,9 @@
-//! Cursors and work queues over HTTP, and the example workers.
-
-use std::io::{BufRead as _, BufReader};
-use std::path::Path;
-use std::process::Stdio;
+//! Cursors and work queues over HTTP.
 
 use serde_json::{Value, json};
 
-use super::page::has;
 use super::{curl, has_curl};
-use crate::common::{Dev, isolated, wait_for};
-use crate::work::Running;
+use crate::common::{Dev, wait_for};
 
 #[test]
 fn workers_take_extend_and_acknowledge_at_any_node() {
@@ -86,29 +80,4 @@ fn a_full_queue_says_so_and_a_foreign_producer_costs_no_dead_letter() {
         (dev.run(&["cursor", "get", "billing", "--stream", "orders"]).text() == "2\n").then_some(())
     });
     assert_eq!(dev.run(&["read", "--stream", "orders/failed"]).expect(0).text(), "foreign\norder\norder\n");
-}
-
-#[test]
-fn the_example_workers_survive_the_death_of_their_node() {
-    for (program, file) in [("python3", "worker.py"), ("node", "worker.mjs")] {
-        if !has(program) {
-            continue;
-        }
-        let dev = Dev::start(3, &[]);
-        dev.run_with(&["append", "--stream", "orders"], b"first\n").expect(0);
-        let mut command = isolated(program);
-        command.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples").join(file));
-        command.args((1..=3).map(|node| dev.url(node, ""))).stdout(Stdio::piped());
-        let mut worker = Running(command.spawn().expect("the example runs"));
-        let wait_for_offset = |offset: &str| {
-            let get = || dev.run(&["cursor", "get", "billing", "--stream", "orders"]).text();
-            wait_for("an acknowledgement", || (get().trim() == offset).then_some(()));
-        };
-        wait_for_offset("1");
-        dev.kill("n1");
-        dev.run_with(&["append", "--stream", "orders"], b"second\n").expect(0);
-        wait_for_offset("2");
-        let lines = BufReader::new(worker.0.stdout.take().expect("a pipe")).lines().take(2);
-        assert_eq!(lines.map_while(Result::ok).collect::<Vec<_>>(), ["first", "second"], "{file}");
-    }
 }

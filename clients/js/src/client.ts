@@ -1,0 +1,234 @@
+import { GravenError } from "./errors.js";
+import { feed } from "./feeds.js";
+import { Held, type LockOptions } from "./locks.js";
+import { type Data, decode, encodeRecords, type RecordFields, type RecordLine, type Records } from "./records.js";
+import { StoredRecord, toText } from "./records.js";
+import { checkOptions, duration, type Fetch, Nodes, position, type Query, segment, writeRequest } from "./requests.js";
+import { fetchTrusting } from "./tls.js";
+import { commit, type Committed, type Offsets, Transaction } from "./transactions.js";
+import { Task, type WorkOptions } from "./work.js";
+
+export interface ClientOptions {
+  token?: string;
+  /** The cluster's ca.crt, as a path or its content. Only in Node.js. */
+  ca?: string | Uint8Array;
+  /** How long a request is retried at one node after the other; 30 seconds by default. */
+  timeout?: number;
+  /** Replaces the global `fetch`, for example to present a client certificate. */
+  fetch?: Fetch;
+}
+
+/** A key with its value. In a watch, a deleted key has `deleted` and an empty value. */
+export interface Entry {
+  key: string;
+  value: Uint8Array;
+  /** The value, decoded as UTF-8. */
+  text: string;
+  revision: number;
+  deleted: boolean;
+}
+
+/** The keys with a prefix. A watch after `revision` misses no later change. */
+export interface Listing {
+  entries: Entry[];
+  revision: number;
+}
+
+interface KeyLine {
+  key: string;
+  revision: number;
+  value?: string;
+  base64?: string;
+  deleted?: boolean;
+}
+
+type Block<T> = (held: Held) => T | Promise<T>;
+
+/** A client of one cluster. It fails over between nodes, and stores a retried write once. */
+export class Client {
+  readonly #nodes: Nodes;
+
+  constructor(nodes: string | readonly string[], options: ClientOptions = {}) {
+    checkOptions(options, ["token", "ca", "timeout", "fetch"]);
+    const { token, ca, timeout = 30_000 } = options;
+    if (ca !== undefined && options.fetch) throw new GravenError("usage", "`ca` and `fetch` exclude each other");
+    const send = options.fetch ?? (ca === undefined ? (url, init) => fetch(url, init) : fetchTrusting(ca));
+    const headers: Record<string, string> = token === undefined ? {} : { authorization: `Bearer ${token.trim()}` };
+    this.#nodes = new Nodes(typeof nodes === "string" ? [nodes] : nodes, headers, timeout, send);
+  }
+
+  stream(name: string): Stream {
+    return this.#open("stream", name);
+  }
+
+  /** All partitions of a topic, or one. */
+  topic(name: string, partition?: number): Stream {
+    return this.#open("topic", name, partition);
+  }
+
+  /** All streams whose names begin with `prefix`, for reading. */
+  prefix(prefix: string): Stream {
+    return this.#open("prefix", prefix);
+  }
+
+  /** The whole log, for appending and reading. */
+  log(): Stream {
+    return new Stream(this.#nodes, {});
+  }
+
+  #open(kind: string, name: string, partition?: number): Stream {
+    // Without the name, requests would go to the whole log.
+    if (typeof name !== "string") throw new TypeError(`the name of the ${kind} must be a string`);
+    return new Stream(this.#nodes, { [kind]: name, partition });
+  }
+
+  /** Commits a transaction, exactly once. */
+  async transact(transaction: Transaction): Promise<Committed> {
+    return commit(this.#nodes, transaction.lines);
+  }
+
+  /** Reads a key; `null` if it does not exist. */
+  async get(key: string): Promise<Entry | null> {
+    try {
+      const { bytes, headers } = await this.#nodes.send({ method: "GET", path: `/v1/keys/${segment(key)}` });
+      return { key, value: bytes, text: toText(bytes), revision: revisionOf(headers), deleted: false };
+    } catch (error) {
+      if (error instanceof GravenError && error.code === "not_found") return null;
+      throw error;
+    }
+  }
+
+  /** Sets a key, exactly once. With `ifRevision` it must be at that revision; 0 if it is new. */
+  async put(key: string, value: Data, options?: { ifRevision?: number }): Promise<Committed> {
+    return this.transact(new Transaction().put(key, value, options));
+  }
+
+  /** Deletes a key if it exists. With `ifRevision` it must be at that revision. */
+  async delete(key: string, options?: { ifRevision?: number }): Promise<Committed> {
+    return this.transact(new Transaction().delete(key, options));
+  }
+
+  /** Lists the keys that begin with `prefix`. */
+  async keys(prefix = ""): Promise<Listing> {
+    const answer = await this.#nodes.send({ method: "GET", path: "/v1/keys", query: { prefix } });
+    return { entries: answer.lines<KeyLine>().map(parseEntry), revision: revisionOf(answer.headers) };
+  }
+
+  /** The changes after the revision `after`, such as that of `keys`, of the keys with `prefix`. */
+  async *watch(prefix: string, after: number, options: { signal?: AbortSignal } = {}): AsyncGenerator<Entry, void> {
+    checkOptions(options, ["signal"]);
+    const path = `/v1/keys/${prefix && segment(prefix)}`;
+    for await (const line of feed<KeyLine>(this.#nodes, path, { watch: String(after) }, options.signal)) {
+      yield parseEntry(line);
+    }
+  }
+
+  /** Waits for a lock, and holds it until `release`. */
+  lock(name: string, options?: LockOptions): Promise<Held>;
+  /** Holds a lock while `block` runs. Throws `session_expired` if it was lost meanwhile. */
+  lock<T>(name: string, block: Block<T>, options?: LockOptions): Promise<T>;
+  async lock<T>(name: string, block: Block<T> | LockOptions = {}, options: LockOptions = {}): Promise<T | Held> {
+    if (typeof block !== "function") {
+      if (typeof options === "function") throw new TypeError("pass the block before the options");
+      return Held.acquire(this.#nodes, name, block);
+    }
+    const held = await Held.acquire(this.#nodes, name, options);
+    try {
+      const result = await block(held);
+      if (!held.lost) return result;
+      throw new GravenError("session_expired", `the lock "${name}" was lost before its block ended`, "unknown");
+    } finally {
+      await held.release();
+    }
+  }
+}
+
+/** "start", "end", an offset, -N for the last N records, or a time. */
+export type Start = number | string | Date;
+
+export interface AppendOptions extends RecordFields {
+  /** The offset that the first record must get. */
+  expect?: number;
+  /** A lock that must still be held. */
+  lock?: { fence: number };
+  /** The records are durable now, and appended at this time. */
+  at?: Date;
+  /** The records are durable now, and appended after this delay. */
+  delay?: number;
+}
+
+/** The result of an append. */
+export interface Ack {
+  /** `null` if the records were scheduled, or went to several partitions. */
+  first: number | null;
+  last: number | null;
+  partitions: Record<number, Offsets>;
+  scheduled: number;
+}
+
+export interface ReadOptions {
+  /** In a topic or a prefix, a number is a `logOffset`. */
+  start?: Start;
+  /** Start after the record with this id. */
+  after?: string | null;
+  /** Wait for new records until the stream is closed. */
+  follow?: boolean;
+  /** Ends the iteration with the signal's reason. */
+  signal?: AbortSignal;
+}
+
+/** A stream, a topic or one of its partitions, a prefix, or the whole log. */
+export class Stream {
+  readonly #nodes: Nodes;
+  readonly #target: Query;
+
+  /** @internal */
+  constructor(nodes: Nodes, target: Query) {
+    this.#nodes = nodes;
+    this.#target = target;
+  }
+
+  /** Creates the stream with one partition, unless it exists with that type. */
+  async create(options: { contentType?: string } = {}): Promise<void> {
+    checkOptions(options, ["contentType"]);
+    const path = `/v1/stream/${segment(String(this.#target.stream ?? this.#target.topic ?? ""))}`;
+    const headers = options.contentType === undefined ? undefined : { "content-type": options.contentType };
+    await this.#nodes.send({ method: "PUT", path, headers, writes: true });
+  }
+
+  /** Appends exactly once, and atomically for each partition. Creates a missing stream. */
+  async append(records: Records, options: AppendOptions = {}): Promise<Ack> {
+    checkOptions(options, ["key", "headers", "expect", "lock", "at", "delay"]);
+    const { expect, lock, at, delay } = options;
+    const conditions = { expect, lock: lock === undefined ? undefined : String(lock.fence) };
+    const query = { ...this.#target, ...conditions, format: "json", at: position(at), in: duration(delay) };
+    const request = { ...writeRequest("/v1/log", query, encodeRecords(records, options)), conditions: [conditions] };
+    type Json = Partial<Offsets> & { partitions?: (Offsets & { partition: number })[]; scheduled?: number };
+    const answer = await this.#nodes.send(request);
+    const { first = null, last = null, partitions = [], scheduled = 0 } = answer.json<Json>();
+    const byNumber = Object.fromEntries(partitions.map(({ partition, ...offsets }) => [partition, offsets]));
+    return { first, last, partitions: byNumber, scheduled };
+  }
+
+  /** Iterates over records, without a gap or a duplicate. Throws `trimmed` instead of skipping. */
+  async *read(options: ReadOptions = {}): AsyncGenerator<StoredRecord, void> {
+    checkOptions(options, ["start", "after", "follow", "signal"]);
+    const { start, after, follow, signal } = options;
+    const query = { ...this.#target, from: position(start), after, live: follow ? "sse" : undefined };
+    for await (const line of feed<RecordLine>(this.#nodes, "/v1/log", query, signal)) yield new StoredRecord(line);
+  }
+
+  /** Iterates over tasks. All workers with the same `cursor` share the records. */
+  work(cursor: string, options: WorkOptions = {}): AsyncGenerator<Task, void> {
+    return Task.takeAll(this.#nodes, this.#target, cursor, options);
+  }
+}
+
+function parseEntry({ key, revision, value: text, base64 = "", deleted = false }: KeyLine): Entry {
+  const value = decode(text ?? { base64 });
+  return { key, value, text: text ?? toText(value), revision, deleted };
+}
+
+function revisionOf(headers: Headers): number {
+  return Number(headers.get("graven-revision"));
+}

@@ -1,0 +1,9 @@
+/** A client for graven, the replicated log, on `fetch`. Durations are in milliseconds. */
+
+export { Client, Stream } from "./client.js";
+export type { AppendOptions, Ack, ClientOptions, Entry, Listing, ReadOptions, Start } from "./client.js";
+export { GravenError, GravenError as Error, type Outcome } from "./errors.js";
+export { Held, type LockOptions } from "./locks.js";
+export { type Data, type NewRecord, type RecordFields, StoredRecord } from "./records.js";
+export { type Committed, type Offsets, Transaction } from "./transactions.js";
+export { Task, type WorkOptions } from "./work.js";

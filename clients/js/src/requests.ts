@@ -1,0 +1,286 @@
+/** Requests, and the choice of the node for each attempt. */
+
+import { GravenError, parseError } from "./errors.js";
+import { toText } from "./records.js";
+
+/** A node gets this long to answer before the next one is tried. It doubles after each round. */
+export const ATTEMPT_MS = 3000;
+/** An attempt gets another millisecond for this many bytes of its body. */
+const UPLOAD_BYTES_PER_MS = 256;
+/** The pause before a retry begins here, and doubles up to the maximum. */
+const PAUSE_MS = 20;
+export const PAUSE_MAX_MS = 1000;
+/** The cluster remembers an idempotency key for five minutes. A later retry could store twice. */
+const RETRY_WRITE_MAX_MS = 240_000;
+/** Errors of Node.js that come before a request is sent. Browsers report no cause. */
+const UNSENT = /^(ECONNREFUSED|ENOTFOUND|EAI_AGAIN|UND_ERR_CONNECT_TIMEOUT)$/;
+const UNTRUSTED = /CERT|UNABLE_TO_VERIFY_LEAF_SIGNATURE/;
+
+export type Query = Record<string, string | number | boolean | null | undefined>;
+export type Line = Record<string, unknown>;
+export type Fetch = (url: string, init: RequestInit) => Promise<Response>;
+
+/** A request that is safe to repeat at any node. */
+export interface Request {
+  method: string;
+  path: string;
+  query?: Query;
+  body?: string;
+  headers?: Record<string, string>;
+  /** Whether a lost answer leaves the outcome unknown. */
+  writes?: boolean;
+  /** The lines of the body that may have conditions. */
+  conditions?: Line[];
+  /** How long the node may wait before it answers. Each attempt sends the rest as `wait`. */
+  waitMs?: number;
+  attemptMs?: number;
+  /** Limits the client's timeout. */
+  timeoutMs?: number;
+  signal?: AbortSignal;
+}
+
+/** A POST of lines that is stored once, however often it is sent. */
+export function writeRequest(path: string, query: Query, lines: Line[]): Request {
+  const body = lines.map((line) => JSON.stringify(line)).join("\n");
+  const headers = { "content-type": "application/x-ndjson", "idempotency-key": randomId() };
+  return { method: "POST", path, query, body, headers, writes: true, timeoutMs: RETRY_WRITE_MAX_MS };
+}
+
+/** A successful response with its whole body. */
+export class Answer {
+  constructor(
+    readonly headers: Headers,
+    readonly bytes: Uint8Array,
+  ) {}
+
+  json<T>(): T {
+    return JSON.parse(toText(this.bytes)) as T;
+  }
+
+  lines<T>(): T[] {
+    return toText(this.bytes).split("\n").filter(Boolean).map((line) => JSON.parse(line) as T);
+  }
+}
+
+/** The addresses of a cluster, and the settings for its connections. */
+export class Nodes {
+  readonly urls: string[];
+  /** The index of the node that gets the next request. It changes only after a failure. */
+  current = 0;
+
+  constructor(
+    urls: readonly string[],
+    readonly headers: Record<string, string>,
+    readonly timeoutMs: number,
+    readonly fetch: Fetch,
+  ) {
+    const wrong = urls.length ? urls.find((url) => !/^https?:\/\/[^/]/.test(url) || !URL.canParse(url)) : "";
+    if (wrong !== undefined) {
+      throw new GravenError("usage", `"${wrong}" is not the address of a node, such as http://localhost:5472`);
+    }
+    this.urls = urls.map((url) => url.replace(/\/+$/, ""));
+  }
+
+  async send(request: Request): Promise<Answer> {
+    const attempts = new Attempts(this, request);
+    for (;;) {
+      const connection = attempts.next();
+      try {
+        const { headers } = await connection.open();
+        return new Answer(headers, await connection.readAll());
+      } catch (error) {
+        await attempts.onFailure(error);
+      } finally {
+        connection.close();
+      }
+    }
+  }
+}
+
+/** The attempts of one request, until it succeeds, is refused for good, or its time is over. */
+export class Attempts {
+  #node: number;
+  #waitEnd = 0;
+  #deadline = 0;
+  #failures = 0;
+  #last?: GravenError;
+  #mayHaveHappened = false;
+  readonly #untrusted = new Set<number>();
+
+  constructor(
+    private readonly nodes: Nodes,
+    private readonly request: Request,
+  ) {
+    this.#node = nodes.current;
+    this.restart();
+  }
+
+  /** Begins a new timeout. */
+  restart(): void {
+    const { timeoutMs = Infinity, waitMs = 0 } = this.request;
+    this.#waitEnd = performance.now() + waitMs;
+    this.#deadline = this.#waitEnd + Math.min(this.nodes.timeoutMs, timeoutMs);
+    this.#failures = 0;
+  }
+
+  /** Prepares the next attempt. Throws the last error if the time is over. */
+  next(): Connection {
+    const { path, query = {}, body = "", attemptMs = ATTEMPT_MS, signal } = this.request;
+    signal?.throwIfAborted();
+    const left = this.#deadline - performance.now();
+    // A shorter attempt would time out, which turns a refusal into an unknown outcome.
+    if (this.#last && left < Math.min(attemptMs, PAUSE_MAX_MS / 4)) throw this.#last;
+    const rounds = Math.min(Math.floor(this.#failures / this.nodes.urls.length), 4);
+    const waitMs = Math.max(this.#waitEnd - performance.now(), 0);
+    const patience = attemptMs * 2 ** rounds + body.length / UPLOAD_BYTES_PER_MS + waitMs;
+    const parameters: Query = { ...query, wait: duration(waitMs || undefined) };
+    const pairs = Object.entries(parameters).filter(([, value]) => value !== undefined && value !== null);
+    const search = new URLSearchParams(pairs.map(([name, value]) => [name, String(value)])).toString();
+    const url = `${this.nodes.urls[this.#node]}${path}${search && "?"}${search}`;
+    return new Connection(this.nodes, url, this.request, Math.min(patience, left));
+  }
+
+  /** Pauses before the next attempt. Throws if another attempt cannot help. */
+  async onFailure(cause: unknown): Promise<void> {
+    const { signal, writes } = this.request;
+    signal?.throwIfAborted();
+    const error = cause instanceof GravenError ? cause : this.#onTransportError(cause);
+    this.#mayHaveHappened ||= error.outcome === "unknown";
+    const isUnknown = writes && this.#mayHaveHappened && !this.#rulesOutAllAttempts(error);
+    this.#last = new GravenError(error.code, error.message, isUnknown ? "unknown" : "refused", error.details);
+    if (!error.isTemporary) throw this.#last;
+    const following = (this.#node + 1) % this.nodes.urls.length;
+    if (this.nodes.current === this.#node) this.nodes.current = following;
+    this.#node = following;
+    const pause = Math.min(PAUSE_MS * 2 ** this.#failures++, PAUSE_MAX_MS) * (0.5 + Math.random() / 2);
+    await new Promise((resume) => setTimeout(resume, Math.max(Math.min(pause, this.#deadline - performance.now()), 0)));
+  }
+
+  #onTransportError(failure: unknown): GravenError {
+    const { cause = failure } = failure as { cause?: unknown };
+    const { code = "", message: why, syscall } = cause as { code?: string; message: string; syscall?: string };
+    const message = `${this.nodes.urls[this.#node]}: ${why || code}`;
+    const isUntrusted = UNTRUSTED.test(code);
+    if (isUntrusted && this.#untrusted.add(this.#node).size === this.nodes.urls.length) {
+      return new GravenError("unauthenticated", `${message}; pass the cluster's ca.crt as \`ca\``);
+    }
+    const isUnsent = isUntrusted || syscall === "connect" || UNSENT.test(code);
+    return new GravenError("unavailable", message, isUnsent ? "refused" : "unknown");
+  }
+
+  /**
+   * Whether a condition has failed that can never hold again. The leader looks for a stored attempt
+   * before it checks conditions. So no attempt was stored, and a delayed one will fail too.
+   */
+  #rulesOutAllAttempts({ code, outcome, details }: GravenError): boolean {
+    const line = this.request.conditions?.[Number(details.line ?? 1) - 1];
+    if (outcome === "unknown" || code !== "conflict" || !line) return outcome === "refused" && code === "fenced";
+    const isOvertaken = Number(details.next_offset) > Number(line.expect);
+    const isChanged = "revision" in details && Number(line.if) > 0;
+    return isOvertaken || isChanged || ("hold" in line && "offsets" in details);
+  }
+}
+
+/** One attempt. Each wait for the node is limited; time that the caller spends does not count. */
+export class Connection {
+  readonly #stop = new AbortController();
+  readonly #abort = () => this.#stop.abort();
+  #body?: ReadableStreamDefaultReader<Uint8Array>;
+  #hasEnded = false;
+
+  constructor(
+    private readonly nodes: Nodes,
+    private readonly url: string,
+    private readonly request: Request,
+    private readonly patienceMs: number,
+  ) {
+    request.signal?.addEventListener("abort", this.#abort);
+  }
+
+  /** Sends the request. Throws unless the status is a success. */
+  async open(): Promise<Response> {
+    const { method, body } = this.request;
+    const headers = { ...this.nodes.headers, ...this.request.headers };
+    const { fetch } = this.nodes;
+    const sent = fetch(this.url, { method, body, headers, redirect: "manual", signal: this.#stop.signal });
+    const response = await this.#within(this.patienceMs, sent);
+    this.#body = response.body?.getReader();
+    if (response.ok) return response;
+    const text = toText(await this.readAll());
+    let error;
+    try {
+      error = parseError(text);
+    } catch {
+      // A proxy has answered, or a node that could not parse the request.
+      const code = [429, 502, 503, 504].includes(response.status) ? "unavailable" : "internal";
+      const message = `${new URL(this.url).host}: HTTP ${response.status} ${text.slice(0, 200)}`;
+      error = new GravenError(code, message, "unknown");
+    }
+    throw error;
+  }
+
+  /** The next piece of the body; `undefined` at its end. */
+  async read(patienceMs = this.patienceMs): Promise<Uint8Array | undefined> {
+    const chunk = this.#body && (await this.#within(patienceMs, this.#body.read())).value;
+    this.#hasEnded = !chunk;
+    return chunk;
+  }
+
+  async readAll(): Promise<Uint8Array> {
+    const chunks = [];
+    for (let chunk; (chunk = await this.read()); ) chunks.push(chunk);
+    const bytes = new Uint8Array(chunks.reduce((sum, chunk) => sum + chunk.length, 0));
+    let at = 0;
+    for (const chunk of chunks) {
+      bytes.set(chunk, at);
+      at += chunk.length;
+    }
+    return bytes;
+  }
+
+  close(): void {
+    this.request.signal?.removeEventListener("abort", this.#abort);
+    if (!this.#hasEnded) this.#abort();
+  }
+
+  async #within<T>(ms: number, waiting: Promise<T>): Promise<T> {
+    let isLate = false;
+    const timer = setTimeout(() => {
+      isLate = true;
+      this.#abort();
+    }, ms);
+    try {
+      return await waiting;
+    } catch (error) {
+      throw isLate ? new GravenError("timeout", `${new URL(this.url).origin}: no answer in time`, "unknown") : error;
+    } finally {
+      clearTimeout(timer);
+    }
+  }
+}
+
+/** Encodes a name for the path of a URL. */
+export function segment(name: string): string {
+  // `fetch` resolves these two in a path, however they are encoded.
+  if (["", ".", ".."].includes(name)) throw new GravenError("usage", `"${name}" cannot be a name in a URL`);
+  return encodeURIComponent(name);
+}
+
+export function duration(ms: number | undefined): string | undefined {
+  return ms === undefined ? undefined : `${Math.ceil(ms)}ms`;
+}
+
+export function position(start: number | string | Date | undefined): number | string | undefined {
+  return start instanceof Date ? `@${start.toISOString()}` : start;
+}
+
+export function randomId(): string {
+  // `randomUUID` is missing in pages that are served without TLS.
+  return Array.from(crypto.getRandomValues(new Uint32Array(4)), (part) => part.toString(36)).join("-");
+}
+
+/** Refuses unknown options. Ignoring a misspelt condition would make a write that it rules out. */
+export function checkOptions(options: object, known: string[]): void {
+  const unknown = typeof options === "object" ? Object.keys(options).find((name) => !known.includes(name)) : options;
+  if (unknown !== undefined) throw new TypeError(`"${unknown}" is none of the options ${known.join(", ")}`);
+}

@@ -1,0 +1,88 @@
+"""Long responses with records or changes of keys: their parser, and the position at which they resume. No I/O."""
+
+import json
+import time
+from collections.abc import Callable, Iterator
+from typing import Generic
+
+import httpx
+
+from ._requests import Attempts, Nodes, Request, T, parse_error
+from ._results import Error, Json
+
+# An idle node sends a comment every 15 seconds, so a longer silence means that the connection is dead.
+SILENCE_S = 20.0
+# A response that has lasted this long has worked, even without items. Its failure begins a new timeout.
+HEALTHY_S = 2.0
+
+
+class Feed(Generic[T]):
+    """The state of a read or watch across its connections."""
+
+    def __init__(self, nodes: Nodes, path: str, query: Json, parse: Callable[[Json], T]) -> None:
+        self._parse = parse
+        self._request = Request("GET", path, query, lambda _: None)
+        self._has_events = query.get("live") is not None or "watch" in query
+        self.attempts = Attempts(nodes, self._request)
+        self.is_complete = False
+        self._opened: float | None = None
+        self._has_items = False
+        self._rest = bytearray()
+        self._event: dict[bytes, bytes] = {}
+        self._refusal: Error | None = None
+
+    def on_response(self, response: httpx.Response) -> None:
+        self._opened, self._has_items, self._refusal = time.monotonic(), False, None
+        self._rest, self._event = bytearray(), {}
+        self.is_complete = response.status_code == 204
+        # httpx has one timeout for the head and the body, and looks it up again before it reads the body.
+        response.request.extensions["timeout"]["read"] = SILENCE_S
+
+    def receive(self, chunk: bytes) -> Iterator[T]:
+        """Yields the items that end in `chunk`."""
+        self._rest += chunk
+        if b"\n" not in chunk:
+            return
+        *lines, self._rest = self._rest.split(b"\n")
+        for line in map(bytes, lines):
+            if not self._has_events:
+                yield self._on_item(line, None)
+            elif line.startswith(b": {"):
+                self._refusal = parse_error(json.loads(line[2:]))
+            elif line:
+                name, _, value = line.partition(b": ")
+                self._event[name] = value
+            else:
+                event, self._event = self._event, {}
+                self.is_complete |= event.get(b"event") == b"closed"
+                if b"data" in event:
+                    yield self._on_item(event[b"data"], event[b"id"].decode())
+                elif b"id" in event and self._request.query.get("after") is None:
+                    self._request.query["lastEventId"] = event[b"id"].decode()
+
+    def on_end(self) -> float:
+        """Handles the regular end of a response. Returns the pause before the next one."""
+        self.is_complete |= not self._has_events
+        if self.is_complete:
+            return 0
+        return self.on_failure(self._refusal or Error("unavailable", "the node has ended the response"))
+
+    def on_failure(self, cause: httpx.Response | httpx.RequestError | Error) -> float:
+        if self._opened is not None and (self._has_items or time.monotonic() - self._opened > HEALTHY_S):
+            self.attempts.restart()
+        self._opened = None
+        return self.attempts.on_failure(cause)
+
+    def _on_item(self, text: bytes, event_id: str | None) -> T:
+        line, query = json.loads(text), self._request.query
+        if "trimmed" in line:
+            raise Error("trimmed", "records were trimmed before they were read", details=line["trimmed"])
+        self._has_items = True
+        if "log_offset" in line and event_id is None:
+            query["from"] = line["log_offset"] + 1
+        elif "log_offset" in line or "watch" in query:
+            query["lastEventId"] = event_id
+        else:
+            # With the record's id, the node notices a stream that was dropped or restored meanwhile.
+            query.update({"from": None, "lastEventId": None, "after": line["id"]})
+        return self._parse(line)

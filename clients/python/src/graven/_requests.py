@@ -1,0 +1,215 @@
+"""Requests, and the choice of the node for each attempt. No I/O: both clients share this module."""
+
+import json
+import math
+import random
+import ssl
+import time
+import uuid
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from datetime import timedelta
+from os import PathLike
+from typing import Any, Generic, TypeVar
+from urllib.parse import quote
+
+import httpx
+
+from ._results import Error, Json
+
+T = TypeVar("T")
+# Seconds, unless it is a timedelta.
+Duration = float | timedelta
+Authority = str | PathLike[str] | ssl.SSLContext
+
+# A node gets this long to answer before the next one is tried. The time doubles after each round of all nodes.
+ATTEMPT_S = 3.0
+# An attempt gets another second for this many bytes of its body.
+UPLOAD_BYTES_PER_S = 256 << 10
+# The pause before a retry begins at the first value, and doubles up to the second.
+PAUSE_S, PAUSE_MAX_S = 0.02, 1.0
+# The cluster remembers an idempotency key for five minutes. A later retry could store the write again.
+RETRY_WRITE_MAX_S = 240.0
+
+
+@dataclass
+class Request(Generic[T]):
+    """A request that is safe to repeat at any node."""
+
+    method: str
+    path: str
+    query: Json
+    parse: Callable[[httpx.Response], T]
+    body: bytes = b""
+    headers: dict[str, str] = field(default_factory=dict)
+    # Whether a lost answer leaves the outcome unknown.
+    writes: bool = False
+    # The lines of the body that may have conditions.
+    conditions: Sequence[Json] = ()
+    # The error code that is a result, and goes to `parse`.
+    tolerates: str | None = None
+    # How long the node may wait before it answers. Each attempt sends the rest as the parameter `wait`.
+    wait_s: float = 0.0
+    attempt_s: float = ATTEMPT_S
+    # Limits the client's timeout.
+    timeout_s: float = math.inf
+
+
+def write_request(path: str, query: Json, lines: Sequence[Json], parse: Callable[[Json], T]) -> Request[T]:
+    """A POST of lines that is stored once, however often it is sent."""
+    body = "\n".join(json.dumps(line, separators=(",", ":")) for line in lines).encode()
+    headers = {"content-type": "application/x-ndjson", "idempotency-key": uuid.uuid4().hex}
+    return Request(
+        "POST", path, query, lambda it: parse(it.json()), body, headers, writes=True, timeout_s=RETRY_WRITE_MAX_S
+    )
+
+
+class Nodes:
+    """The addresses of a cluster, and the settings for its connections."""
+
+    def __init__(self, urls: str | Sequence[str], token: str | None, ca: Authority | None, timeout: Duration) -> None:
+        self.timeout_s = seconds(timeout)
+        if not self.timeout_s > 0:
+            raise Error("usage", "the timeout must be positive")
+        self.urls = [_checked_url(url) for url in ([urls] if isinstance(urls, str) else urls)]
+        if not self.urls:
+            raise Error("usage", "name at least one node, such as http://localhost:5472")
+        # The index of the node that gets the next request. It changes only after a failure.
+        self.current = 0
+        verify: ssl.SSLContext | bool = True
+        if ca is not None:
+            verify = ca if isinstance(ca, ssl.SSLContext) else ssl.create_default_context(cafile=ca)
+        self.http_options: dict[str, Any] = {
+            "verify": verify,
+            "headers": {} if token is None else {"authorization": f"Bearer {token.strip()}"},
+            # With a limit, waiting workers would block the renewal of leases.
+            "limits": httpx.Limits(max_connections=None, max_keepalive_connections=64),
+        }
+
+
+class Attempts:
+    """The attempts of one request, until it succeeds, is refused for good, or its time is over."""
+
+    def __init__(self, nodes: Nodes, request: Request[Any]) -> None:
+        self._nodes, self._request, self._node = nodes, request, nodes.current
+        self._wait_end, self._deadline, self._failures = 0.0, 0.0, 0
+        self._last: Error | None = None
+        self._may_have_happened = False
+        self._untrusted: set[int] = set()
+
+    def restart(self) -> None:
+        """Begins a new timeout."""
+        self._wait_end = time.monotonic() + self._request.wait_s
+        self._deadline = self._wait_end + min(self._nodes.timeout_s, self._request.timeout_s)
+        self._failures = 0
+
+    def next(self, http: httpx.Client | httpx.AsyncClient) -> httpx.Request:
+        """Builds the next attempt. Raises the last error if the time is over."""
+        if not self._last:
+            self.restart()
+        request, left = self._request, self._deadline - time.monotonic()
+        # A shorter attempt would time out, which turns a refusal into an unknown outcome.
+        if self._last and left < min(request.attempt_s, PAUSE_MAX_S / 4):
+            raise self._last
+        rounds = min(self._failures // len(self._nodes.urls), 4)
+        patience = request.attempt_s * 2**rounds + len(request.body) / UPLOAD_BYTES_PER_S
+        wait_s = max(self._wait_end - time.monotonic(), 0)
+        timeout = httpx.Timeout(min(patience + wait_s, left))
+        timeout.connect = min(patience, left)
+        query = {name: value for name, value in request.query.items() if value is not None}
+        if wait_s:
+            query["wait"] = duration_text(wait_s)
+        url = self._nodes.urls[self._node] + request.path
+        return http.build_request(
+            request.method, url, params=query, content=request.body, headers=request.headers, timeout=timeout
+        )
+
+    def is_result(self, response: httpx.Response) -> bool:
+        return response.is_success or error_of(response).code == self._request.tolerates
+
+    def on_failure(self, cause: httpx.Response | httpx.RequestError | Error) -> float:
+        """Returns the pause before the next attempt, in seconds. Raises if another attempt cannot help."""
+        if isinstance(cause, httpx.RequestError):
+            error = self._on_transport_error(cause)
+        else:
+            error = cause if isinstance(cause, Error) else error_of(cause)
+        self._may_have_happened |= error.outcome == "unknown"
+        is_unknown = self._request.writes and self._may_have_happened and not self._rules_out_all_attempts(error)
+        self._last = Error(error.code, error.message, "unknown" if is_unknown else "refused", error.details)
+        if not error.is_temporary:
+            raise self._last from None
+        self._failures += 1
+        following = (self._node + 1) % len(self._nodes.urls)
+        if self._nodes.current == self._node:
+            self._nodes.current = following
+        self._node = following
+        pause = min(PAUSE_S * 2 ** min(self._failures - 1, 10), PAUSE_MAX_S) * random.uniform(0.5, 1)
+        return max(min(pause, self._deadline - time.monotonic()), 0)
+
+    def _on_transport_error(self, cause: httpx.RequestError) -> Error:
+        message = f"{self._nodes.urls[self._node]}: {str(cause) or type(cause).__name__}"
+        is_unsent = isinstance(cause, httpx.ConnectError | httpx.ConnectTimeout)
+        if is_unsent and "CERTIFICATE_VERIFY_FAILED" in message:
+            self._untrusted.add(self._node)
+            if len(self._untrusted) == len(self._nodes.urls):
+                return Error("unauthenticated", f"{message}; pass the cluster's ca.crt as `ca`")
+        code = "timeout" if isinstance(cause, httpx.TimeoutException) else "unavailable"
+        return Error(code, message, "refused" if is_unsent else "unknown")
+
+    def _rules_out_all_attempts(self, error: Error) -> bool:
+        """Whether a condition has failed that can never hold again.
+
+        The leader looks for a stored attempt before it checks conditions. So no attempt was stored, and a delayed one
+        will fail too.
+        """
+        lines, details = self._request.conditions, error.details
+        if error.outcome == "unknown" or error.code != "conflict" or not lines:
+            return error.outcome == "refused" and error.code == "fenced"
+        line = lines[details.get("line", 1) - 1]
+        is_overtaken = "expect" in line and details.get("next_offset", 0) > line["expect"]
+        is_changed = "revision" in details and line.get("if", 0) > 0
+        return is_overtaken or is_changed or ("hold" in line and "offsets" in details)
+
+
+def error_of(response: httpx.Response) -> Error:
+    try:
+        return parse_error(response.json())
+    except (ValueError, KeyError, TypeError):
+        # A proxy has answered, or a node that could not parse the request.
+        status = response.status_code
+        code = "unavailable" if status in (429, 502, 503, 504) else "internal"
+        return Error(code, f"{response.url.netloc.decode()}: HTTP {status} {response.text[:200]}", "unknown")
+
+
+def parse_error(body: Json) -> Error:
+    error = body["error"]
+    return Error(error["code"], error["message"], error["outcome"], error["details"])
+
+
+def parse_lines(response: httpx.Response) -> list[Json]:
+    return [json.loads(line) for line in response.content.split(b"\n") if line]
+
+
+def segment(name: str) -> str:
+    """Encodes a name for the path of a URL. Dots are encoded too, because httpx would resolve `..`."""
+    if not name:
+        raise Error("usage", "the name is empty")
+    return quote(name, safe="").replace(".", "%2E")
+
+
+def seconds(duration: Duration) -> float:
+    return duration.total_seconds() if isinstance(duration, timedelta) else duration
+
+
+def duration_text(duration: Duration | None) -> str | None:
+    return None if duration is None else f"{math.ceil(seconds(duration) * 1000)}ms"
+
+
+def _checked_url(text: str) -> str:
+    try:
+        url = httpx.URL(text)
+    except httpx.InvalidURL:
+        url = httpx.URL()
+    if url.scheme not in ("http", "https") or not url.host:
+        raise Error("usage", f"{text!r} is not the address of a node, such as http://localhost:5472")
+    return text.rstrip("/")

@@ -1,0 +1,53 @@
+"""The builder of transactions."""
+
+from typing import Protocol, Self
+
+from ._records import Data, Headers, Records, encode, encode_records
+from ._results import Json
+
+
+class HasFence(Protocol):
+    fence: int
+
+
+class Transaction:
+    """Changes that are committed together or not at all. Each method adds lines, and returns the transaction."""
+
+    def __init__(self) -> None:
+        self._lines: list[Json] = []
+
+    def append(self, stream: str, records: Records, *, key: Data | None = None, headers: Headers | None = None) -> Self:
+        """Appends to an existing stream. Partition N of a topic is the stream `TOPIC/N`."""
+        for line in encode_records(records, key, headers):
+            record_key = {"base64": line.pop("key_base64")} if "key_base64" in line else None
+            self._add(stream=stream, record_key=record_key, **line)
+        return self
+
+    def expect(self, stream: str, offset: int) -> Self:
+        """Requires that the next offset of the stream is `offset`."""
+        return self._add(stream=stream, expect=offset)
+
+    def put(self, key: str, value: Data, *, if_revision: int | None = None) -> Self:
+        """Sets a key. With `if_revision` it must be at that revision; 0 if it must not exist."""
+        return self._add(key=key, base64=encode(value), **{"if": if_revision})
+
+    def delete(self, key: str, *, if_revision: int | None = None) -> Self:
+        self._add(key=key, **{"if": if_revision})
+        self._lines[-1]["value"] = None
+        return self
+
+    def expect_key(self, key: str, revision: int) -> Self:
+        """Requires the revision of a key that the transaction does not change."""
+        return self._add(key=key, **{"if": revision})
+
+    def advance(self, stream: str, cursor: str, offset: int, *, expect: int | None = None) -> Self:
+        """Moves a cursor forward to `offset`. With `expect` it must be at that offset."""
+        return self._add(stream=stream, cursor=cursor, offset=offset, expect=expect)
+
+    def held(self, lock: HasFence) -> Self:
+        """Requires that the lock is still held."""
+        return self._add(lock=lock.fence)
+
+    def _add(self, **fields: object) -> Self:
+        self._lines.append({name: value for name, value in fields.items() if value is not None})
+        return self

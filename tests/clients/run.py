@@ -1,0 +1,110 @@
+#!/usr/bin/env python3
+"""Tests the clients for Python and JavaScript against real nodes. See tests/README.md."""
+
+import argparse
+import functools
+import os
+import shutil
+import signal
+import sys
+import tempfile
+import time
+import traceback
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
+from pathlib import Path
+
+import openapi
+import outages
+import programs
+from nodes import Cluster
+from remote import Driver
+from scenarios import SCENARIOS, Case
+
+HERE = Path(__file__).resolve().parent
+IS_LONG = os.environ.get("GRAVEN_LONG") == "1"
+# Most scenarios wait, so many run at once.
+AT_ONCE = 12
+Checks = dict[str, Callable[[], None]]
+
+
+class Suite:
+    def __init__(self, options: argparse.Namespace, home: Path, stack: ExitStack) -> None:
+        self.program, self.js, self.only = options.program.resolve(), options.js.resolve(), options.only
+        self.home, self.stack, self.passed, self.failed = home, stack, list[str](), list[str]()
+        self.env = {**os.environ, "PYTHONPATH": str(programs.ROOT / "clients/python/src")}
+        commands = {kind: [sys.executable, str(HERE / "driver.py"), kind] for kind in ("blocking", "asyncio")}
+        commands["js"] = ["node", str(HERE / "driver.mjs"), str(self.js / "dist/index.js")]
+        self.drivers = {kind: stack.enter_context(closing(Driver(it, self.env))) for kind, it in commands.items()}
+
+    def cluster(self, size: int, *settings: str) -> Cluster:
+        return self.stack.enter_context(closing(Cluster(self.program, self.home, size, *settings)))
+
+    def cases(self, name: str, cluster: Cluster) -> list[Case]:
+        return [Case(driver.module, cluster, f"{kind}-{name}") for kind, driver in self.drivers.items()]
+
+    def for_each_client(self, cluster: Cluster, *scenarios: Callable[[Case], None]) -> Checks:
+        return {it.name: functools.partial(run, it) for run in scenarios for it in self.cases(run.__name__, cluster)}
+
+    def directory(self) -> Path:
+        return Path(tempfile.mkdtemp(dir=self.home))
+
+    def check(self, name: str, check: Callable[[], None]) -> None:
+        if self.only in name:
+            try:
+                check()
+                self.passed.append(name)
+            except Exception:
+                print(f"FAILED {name}\n{traceback.format_exc()}")
+                self.failed.append(name)
+
+    def together(self, checks: Checks) -> None:
+        with ThreadPoolExecutor(AT_ONCE) as pool:
+            list(pool.map(self.check, checks, checks.values()))
+
+    def run(self) -> None:
+        cluster, secured = self.cluster(3, "raft.election_ms=500"), self.cluster(1, "http.plain=false")
+        checks: Checks = {
+            "examples": lambda: programs.examples(cluster, self.directory(), self.env),
+            "tutorials": lambda: programs.tutorials(cluster, self.directory(), self.env, self.js),
+        }
+        checks |= self.for_each_client(secured, outages.a_token_and_the_authority_are_checked)
+        self.together(checks | self.for_each_client(cluster, *SCENARIOS))
+        secured.close()
+        if IS_LONG:
+            self.check("installs", lambda: programs.installs(cluster, self.directory()))
+            self.check("openapi", lambda: openapi.fuzz(self.cluster(1), self.directory()))
+            self.check("browser", lambda: programs.browser(self.program, self.directory(), self.js))
+        cases, rounds = self.cases("pipeline", cluster), 10 if IS_LONG else 1
+        self.check("pipelines", lambda: outages.pipelines_survive_the_death_of_each_node(cases, cluster, rounds))
+        for node in filter(cluster.listens, cluster.ports):
+            cluster.kill(node)
+        self.together(self.for_each_client(cluster, outages.a_write_that_reaches_no_node_is_refused))
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("program", type=Path, help="the graven program")
+    parser.add_argument("js", type=Path, help="the directory in which build-js has compiled the JavaScript client")
+    parser.add_argument("only", nargs="?", default="", help="run only the checks with this in their name")
+    options = parser.parse_args()
+    signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+    for name in ("GRAVEN_CLIENT", "GRAVEN_STDERR_FILE", "NOTIFY_SOCKET", "JOURNAL_STREAM"):
+        os.environ.pop(name, None)
+    os.environ.update(no_proxy=f"127.0.0.1,{os.environ.get('no_proxy', '')}", PYTHONDONTWRITEBYTECODE="1")
+    began, home = time.monotonic(), Path(tempfile.mkdtemp(prefix="graven-clients-"))
+    with ExitStack() as stack:
+        suite = Suite(options, home, stack)
+        suite.run()
+    print(f"{len(suite.passed)} passed, {len(suite.failed)} failed, in {time.monotonic() - began:.0f} s")
+    if suite.failed:
+        print(f"the nodes' files are in {home}")
+    else:
+        shutil.rmtree(home, ignore_errors=True)
+    return 1 if suite.failed or not suite.passed else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
