@@ -75,7 +75,7 @@ class Call:
 
     def answer(self, result: Any) -> None:
         if isinstance(result, graven.Error):
-            reply = {"error": [result.code, result.outcome, result.details, result.message]}
+            reply: dict[str, Any] = {"error": [result.code, result.outcome, result.details, result.message]}
         elif isinstance(result, Exception):
             reply = {"error": [type(result).__name__, None, {}, str(result)]}
         else:

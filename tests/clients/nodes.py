@@ -36,13 +36,14 @@ class Cluster:
             self.dir = home / f"cluster-{base}"
             options = [f"--dir={self.dir}", f"--nodes={size}", f"--base-port={base}"]
             command = [str(program), "dev", "-q", *options, *(f"--set={it}" for it in settings)]
-            self.dev = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE)
+            with (home / "dev.log").open("ab") as log:
+                self.dev = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=log)
             if self.dev.stdout and b"ready" in self.dev.stdout.readline():
                 self.ports = {f"n{at + 1}": base + 10 * at + 2 for at in range(size)}
                 self.urls = [f"http://{HOST}:{port}" for port in self.ports.values()]
                 return
             self.dev.wait()
-        raise AssertionError("no cluster starts")
+        raise AssertionError(f"no cluster starts: {(home / 'dev.log').read_text()}")
 
     def run(self, *arguments: str) -> str:
         command = [str(self.program), f"--client={self.dir}/client.toml", f"--timeout={PATIENCE_S}s", *arguments]

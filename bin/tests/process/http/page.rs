@@ -7,7 +7,7 @@ use serde_json::json;
 use super::access::Secured;
 use super::browser::{Browser, options};
 use super::{curl, has_curl};
-use crate::common::{Dev, isolated, wait_for};
+use crate::common::{Dev, finish, isolated, wait_for};
 
 /// Whether a program is installed. If not, reports the test as skipped.
 pub(super) fn has(program: &str) -> bool {
