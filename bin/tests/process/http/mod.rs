@@ -9,6 +9,7 @@ mod keys;
 mod locks;
 mod monitoring;
 mod openapi;
+mod ordered_work;
 mod page;
 mod preview;
 mod records;
