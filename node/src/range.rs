@@ -85,6 +85,11 @@ pub fn parse_time(text: &str) -> Result<u64, String> {
     Ok(u64::try_from(ms).unwrap_or(0))
 }
 
+/// Parses the time of a scheduled append: as for [`parse_time`], after an optional `@`.
+pub fn parse_due_time(text: &str) -> Result<u64, String> {
+    parse_time(text.strip_prefix('@').unwrap_or(text))
+}
+
 pub fn now_ms() -> u64 {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(now.as_millis()).unwrap_or(u64::MAX)

@@ -252,6 +252,7 @@ impl NodeThreads {
         task::spawn(snapshot_files::scrub(Arc::downgrade(&context)));
         task::spawn(dead_letters::keep_moving(Arc::downgrade(&context)));
         task::spawn(service::staged::copy::keep_copying(Arc::downgrade(&context), Arc::clone(&context.staged)));
+        task::spawn(service::scheduled::keep_moving(Arc::downgrade(&context)));
         task::spawn(retention::keep_trimmed(Arc::downgrade(&context)));
         task::spawn(service::audit::record_authorities(Arc::downgrade(&context), context.tls.watch()));
         if state_machine {

@@ -222,6 +222,16 @@ impl Failure {
         self.with("line", u64::from(line))
     }
 
+    /// Undoes [`Failure::at_line`], for a caller that has not written the lines itself.
+    #[must_use]
+    pub fn without_line(mut self) -> Failure {
+        if let Some(line) = self.number("line") {
+            self.message = self.message.replacen(&format!("line {line}: "), "", 1);
+            self.details.remove("line");
+        }
+        self
+    }
+
     /// Adds the detail `offsets`, as numbers between commas.
     #[must_use]
     pub fn with_offsets(self, offsets: &[u64]) -> Failure {

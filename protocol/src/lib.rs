@@ -31,6 +31,7 @@ pub mod receipts;
 pub mod record_fields;
 pub mod record_meta;
 pub mod record_time;
+pub mod scheduled;
 pub mod snapshots;
 mod stages;
 mod status;

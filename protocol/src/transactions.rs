@@ -2,12 +2,14 @@
 
 use std::collections::BTreeMap;
 
+use graven_frame::Group;
 use serde::{Deserialize, Serialize};
 
 use crate::access::Role;
 use crate::keys::Change;
 use crate::operation::{OPERATION_BYTES_MAX, Operation, Semantics};
 use crate::record_meta::{put_bytes, take_bytes};
+use crate::scheduled::{Due, Placement};
 use crate::work::CursorName;
 
 /// The lowest feature level at which all nodes read entries with a command section.
@@ -69,6 +71,9 @@ pub enum Line {
     Ack { cursor: CursorName, hold: u64, offsets: Vec<u64> },
     /// Requires that the lock with this fencing token is held.
     Lock(u64),
+    /// Schedules at least one record for a stream or topic, which must exist. A transaction has at
+    /// most one such line.
+    Schedule { name: String, placement: Placement, due: Due, records: PackedRecords },
 }
 
 /// Records in one buffer: the metadata and the payload of each, after their lengths as varints.
@@ -76,6 +81,28 @@ pub enum Line {
 pub struct PackedRecords(Vec<u8>);
 
 impl PackedRecords {
+    /// The records of an append.
+    #[must_use]
+    pub fn of(group: &Group) -> PackedRecords {
+        let mut records = PackedRecords::default();
+        for record in group.records() {
+            records.push(&record.borrowed_meta(), &record.payload());
+        }
+        records
+    }
+
+    /// The inverse of [`PackedRecords::as_bytes`].
+    #[must_use]
+    pub fn from_bytes(bytes: Vec<u8>) -> PackedRecords {
+        PackedRecords(bytes)
+    }
+
+    /// The buffer, as scheduled records are stored.
+    #[must_use]
+    pub fn as_bytes(&self) -> &[u8] {
+        &self.0
+    }
+
     /// Adds a record.
     pub fn push(&mut self, meta: &[u8], payload: &[u8]) {
         put_bytes(Some(meta), &mut self.0);

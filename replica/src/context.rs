@@ -14,6 +14,7 @@ use crate::disk::queue::{After, DiskQueue};
 use crate::effect::{Alarm, Answer, Chore, DiskJob, Effect, Now, Rejection, RequestId};
 use crate::log_view::LogView;
 use crate::membership::history::MemberHistory;
+use crate::scheduled::judge::Fence;
 
 #[derive(Debug)]
 pub(crate) struct Context {
@@ -38,6 +39,8 @@ pub(crate) struct Context {
     /// The id of the last heartbeat round that was started to confirm leadership (Raft's
     /// ReadIndex).
     pub(crate) last_round: u64,
+    /// The fence of this node's last survey of scheduled records.
+    pub(crate) schedule_fence: Option<Fence>,
 }
 
 /// A log entry that carries no client records, such as a trim or a membership change.

@@ -40,6 +40,7 @@ pub(crate) mod propose;
 pub(crate) mod replica;
 pub mod replicate;
 pub(crate) mod requests;
+pub mod scheduled;
 pub mod shares;
 pub mod snapshots;
 pub mod staged;

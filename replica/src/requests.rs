@@ -21,6 +21,7 @@ use crate::idle_time::OUTAGE_LEVEL;
 use crate::membership::Members;
 use crate::membership::change::MemberChange;
 use crate::replica::Replica;
+use crate::scheduled::judge::trim_refusal;
 use crate::shares::{Owner, SHARES_LEVEL, Submitter};
 use crate::snapshots::files::needed_by_snapshot;
 use crate::snapshots::table::{SnapshotCommand, SnapshotMeta, is_name};
@@ -261,6 +262,8 @@ impl Replica {
             self.ctx.hold_one(now, request, Err(Rejection::NeededBySnapshot { name, offset }));
         } else if before <= first_offset {
             self.ctx.hold_one(now, request, Ok(Answer::Trimmed { first_offset }));
+        } else if let Some(rejection) = trim_refusal(&self.tables.streams, before) {
+            self.ctx.hold_one(now, request, Err(rejection));
         } else {
             let entry = ControlEntry::new(Kind::Trim, encode_trim(before));
             self.propose_for(now, request, entry, Answer::Trimmed { first_offset: before });

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use graven_net::client::{
-    Ack, AckStream, AppendError, AppendOptions, AppendSender, Appender, Batch, Client, TopicWriter,
+    Ack, AckStream, AppendError, AppendOptions, AppendSender, Appender, Batch, Client, Due, TopicWriter,
 };
 use graven_net::task;
 use graven_net::task::JoinHandle;
@@ -25,6 +25,7 @@ use graven_protocol::audit::AUDIT_LEVEL;
 use graven_protocol::partitioner::FindPartitions;
 use graven_protocol::receipts::{IssueReceipt, RECEIPT_RECORDS_MAX};
 use graven_protocol::record_fields::{Headers, RecordFields};
+use graven_protocol::scheduled::Placement;
 use graven_protocol::topics::partition_name;
 use serde_json::Value;
 
@@ -35,11 +36,12 @@ use super::error::{CliResult, ErrorCode, Failure, Outcome};
 use super::input::{self, Grouping, Queue, Split};
 use super::out::{self, Out};
 use super::progress::{BYTES, Progress};
+use super::schedule::{Schedule, parse_at, parse_in};
 
 /// Append records: the lines of files or of stdin
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Examples:\n  graven append /etc/services\n  tail -f app.log | graven append --acks\n  graven append --topic orders --key-from /customer orders.jsonl"
+    after_help = "Examples:\n  graven append /etc/services\n  tail -f app.log | graven append --acks\n  graven append --topic orders --key-from /customer orders.jsonl\n  echo remind | graven append --stream mail --in 10m"
 )]
 pub(crate) struct Append {
     /// The files to read; stdin if omitted or `-`
@@ -87,6 +89,13 @@ pub(crate) struct Append {
     /// Append only while the lock with this fence is held: $GRAVEN_FENCE under `graven lock`
     #[arg(long, value_name = "FENCE", value_parser = parse_fence)]
     lock: Option<u64>,
+    /// Store the records now, and append them at this time, as in @2027-01-31T12:00:00Z
+    #[arg(long, value_name = "@TIME", value_parser = parse_at, conflicts_with_all = ["acks", "receipt", "expect"])]
+    at: Option<Due>,
+    /// Store the records now, and append them after this time: 30s, 10m, 2d
+    #[arg(long = "in", value_name = "TIME", value_parser = parse_in)]
+    #[arg(conflicts_with_all = ["at", "acks", "receipt", "expect"])]
+    delay: Option<Due>,
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
@@ -112,6 +121,9 @@ impl Append {
         let format = self.input_format()?;
         if self.destination() == Destination::Topic && (self.expect.is_some() || self.receipt) {
             return Err(Failure::usage("with --topic, --expect and --receipt need --partition"));
+        }
+        if self.at.or(self.delay).is_some() && self.schedule().is_none() {
+            return Err(Failure::usage("--at and --in need --stream or --topic"));
         }
         // Opens all files before connecting, so that a mistyped file name fails before any record
         // is sent.
@@ -142,6 +154,10 @@ impl Append {
         let (appender, route) = signals.interrupt(self.open(&client)).await.map_err(nothing)?;
         let takes_json = signals.interrupt(self.inspect(&client, global)).await.map_err(nothing)?;
         let cut = if takes_json || !matches!(format, InputFormat::Raw(_)) { cut.for_json() } else { cut };
+        if let Some(schedule) = self.schedule() {
+            let queue = Queue::start(sources, cut, format, Grouping { records: self.batch, max_record_bytes: limit })?;
+            return Box::pin(schedule.run(&client, global, &queue, &mut signals)).await;
+        }
         let (sender, acks) = appender.split();
         let under_lock = async {
             match self.lock {
@@ -242,6 +258,15 @@ impl Append {
             (Some(_), Some(_)) => Destination::Partition,
             (Some(_), None) => Destination::Topic,
         }
+    }
+
+    /// `None` unless the records are scheduled for a stream or a topic.
+    fn schedule(&self) -> Option<Schedule> {
+        let (name, placement) = match self.only_stream() {
+            Some(stream) => (stream, Placement::Stream),
+            None => (self.topic.clone()?, Placement::ByKey),
+        };
+        Some(Schedule { name, placement, due: self.at.or(self.delay)?, lock: self.lock })
     }
 
     /// The stream of all records, if they share one.

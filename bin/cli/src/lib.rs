@@ -68,6 +68,7 @@ mod progress;
 mod read;
 mod recover;
 mod restore;
+mod schedule;
 mod scratch;
 mod snapshots;
 mod start;

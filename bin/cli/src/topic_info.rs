@@ -1,8 +1,10 @@
 //! What `stream list`, `stream info` and `doctor` show of whole topics and their groups.
 
 use graven_net::client::{Client, RequestError};
+use graven_net::tls::UnixTime;
 use graven_node::render::topics::{JsonWhole, json_topic};
 use graven_protocol::ErrorCode;
+use graven_protocol::scheduled::{DescribeScheduled, Scheduled};
 use graven_protocol::topic_info::{
     DescribeGroups, DescribePartitions, GroupInfo, ListTopics, PartitionInfo, TopicInfo,
 };
@@ -15,6 +17,7 @@ use super::{Global, out};
 pub(crate) struct Whole {
     partitions: Vec<PartitionInfo>,
     groups: Vec<GroupInfo>,
+    scheduled: Scheduled,
 }
 
 impl Whole {
@@ -23,19 +26,20 @@ impl Whole {
         let Some(partitions) = if_known(client.run(&DescribePartitions(topic.to_owned())).await)? else {
             return Ok(None);
         };
+        let scheduled = if_known(client.run(&DescribeScheduled(topic.to_owned())).await)?.unwrap_or_default();
         let mut groups: Vec<GroupInfo> = Vec::new();
         loop {
             let after = groups.last().map(|last| last.name.clone()).unwrap_or_default();
             let (page, more) = client.run(&DescribeGroups::List { topic: topic.to_owned(), after }).await?;
             groups.extend(page);
             if !more {
-                return Ok(Some(Whole { partitions, groups }));
+                return Ok(Some(Whole { partitions, groups, scheduled }));
             }
         }
     }
 
     pub(crate) fn json(&self) -> JsonWhole<'_> {
-        JsonWhole::of(&self.partitions, &self.groups)
+        JsonWhole::of(&self.partitions, &self.groups, self.scheduled)
     }
 
     /// The tables of partitions and groups, each after an empty line.
@@ -46,7 +50,11 @@ impl Whole {
         let (records, bytes) = (self.json().records, self.partitions.iter().map(|it| it.bytes).sum::<u64>());
         let all = ["all".to_owned(), "-".to_owned(), "-".to_owned(), records.to_string(), bytes.to_string()];
         let rows = self.partitions.iter().map(row).chain((self.partitions.len() > 1).then_some(all));
-        let partitions = out::table(&["partition", "first_offset", "next_offset", "records", "bytes"], 0.., rows);
+        let mut partitions = out::table(&["partition", "first_offset", "next_offset", "records", "bytes"], 0.., rows);
+        if let Some(due_ms) = self.scheduled.next_due_ms {
+            let row = [self.scheduled.records.to_string(), UnixTime((due_ms / 1000).cast_signed()).to_string()];
+            partitions += &format!("\n{}", out::table(&["scheduled", "next_due"], 0..1, [row]));
+        }
         if self.groups.is_empty() {
             return format!("\n{partitions}");
         }

@@ -114,6 +114,10 @@ impl Client {
 }
 
 impl NamedStream {
+    pub(super) fn client(&self) -> Client {
+        Client { inner: Arc::clone(&self.inner) }
+    }
+
     /// The name that was passed to [`Client::stream`]. The stream need not exist.
     #[must_use]
     pub fn name(&self) -> &str {

@@ -23,8 +23,8 @@ use crate::task;
 /// is dropped and created again, get a new writer.
 #[derive(Debug, Clone)]
 pub struct TopicWriter {
-    client: Client,
-    name: Arc<str>,
+    pub(super) client: Client,
+    pub(super) name: Arc<str>,
     known: Arc<AsyncMutex<Known>>,
 }
 

@@ -10,6 +10,7 @@ use std::sync::Mutex;
 use futures_core::future::BoxFuture;
 use graven_frame::GroupHeaderSpec;
 use graven_protocol::keys::Change;
+use graven_protocol::scheduled::{Due, Placement};
 use graven_protocol::transactions::{Committed, Line, PackedRecords, Retry, Transact, TransactReply};
 use graven_protocol::work::CursorName;
 use graven_protocol::{ErrorCode, Failure, Outcome, Request, Response};
@@ -51,13 +52,36 @@ impl Transaction {
     }
 
     fn append_batch(mut self, stream: &str, batch: Batch) -> Transaction {
-        let mut records = PackedRecords::default();
+        let records = self.pack(batch);
+        self.with(Line::Stream { name: stream.to_owned(), records, expected: None })
+    }
+
+    /// Schedules records for a stream, which must exist, as [`NamedStream::schedule`] does. A
+    /// transaction has at most one such line.
+    ///
+    /// [`NamedStream::schedule`]: super::NamedStream::schedule
+    pub fn schedule(self, stream: &str, due: impl Into<Due>, records: impl IntoBatch) -> Transaction {
+        self.schedule_batch(stream, (Placement::Stream, due.into()), records.into_batch())
+    }
+
+    pub(super) fn schedule_batch(
+        mut self,
+        name: &str,
+        (placement, due): (Placement, Due),
+        batch: Batch,
+    ) -> Transaction {
+        let records = self.pack(batch);
+        self.with(Line::Schedule { name: name.to_owned(), placement, due, records })
+    }
+
+    pub(super) fn under_lock(self, fence: Option<u64>) -> Transaction {
+        fence.map(Line::Lock).into_iter().fold(self, Transaction::with)
+    }
+
+    /// The records of the next line.
+    fn pack(&mut self, batch: Batch) -> PackedRecords {
         match batch.check(usize::MAX) {
-            Ok(mut batch) => {
-                for record in batch.seal(GroupHeaderSpec::default()).records() {
-                    records.push(&record.borrowed_meta(), &record.payload());
-                }
-            }
+            Ok(mut batch) => return PackedRecords::of(&batch.seal(GroupHeaderSpec::default())),
             Err(failure) if failure.code == ErrorCode::TooLarge => {
                 let line = self.next_line();
                 self.invalid.get_or_insert(failure.at_line(line));
@@ -65,7 +89,7 @@ impl Transaction {
             // The batch is empty.
             Err(_) => {}
         }
-        self.with(Line::Stream { name: stream.to_owned(), records, expected: None })
+        PackedRecords::default()
     }
 
     /// Requires that the stream's next offset is `next_offset`.

@@ -27,6 +27,7 @@ use super::body::{Body, BodyLimit, LINES, json_response};
 use super::errors::HttpError;
 use super::query::Query;
 use super::request_headers::{check_storable, media_type};
+use super::schedule::When;
 
 pub(crate) async fn answer(
     port: &HttpPort,
@@ -40,6 +41,8 @@ pub(crate) async fn answer(
     query.finish()?;
     if let Some(target) = &target {
         target.check(by, &request)?;
+    } else if request.when.is_some() {
+        return Err(HttpError::usage("`at` and `in` need `stream` or `topic`"));
     }
     check_storable(parts)?;
     let is_empty = body.as_ref().is_none_or(hyper::body::Body::is_end_stream);
@@ -71,6 +74,7 @@ pub(crate) struct LogAppend<'a> {
     pub(crate) lock: Option<u64>,
     pub(crate) wants_receipt: bool,
     pub(crate) idempotency_key: Option<&'a [u8]>,
+    pub(crate) when: Option<When>,
     format: InputFormat,
     /// Whether each line of the body is a record, as opposed to the whole body.
     is_lines: bool,
@@ -92,6 +96,7 @@ impl<'a> LogAppend<'a> {
             lock: query.number("lock")?,
             wants_receipt: wants_receipt(by, query)?,
             idempotency_key: idempotency_key(parts)?,
+            when: When::of(query)?,
             is_lines: matches!(format, InputFormat::Json) || media_type(parts) == LINES,
             format,
             record_bytes: by.node.config().limits.max_record_bytes,

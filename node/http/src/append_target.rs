@@ -6,6 +6,7 @@ use graven_net::server::{Ack, Failure, Outcome, Request, Response as Answer};
 use graven_net::tls::Access;
 use graven_node::handle::{Admitted, client_error, is_json_type};
 use graven_protocol::partitioner::{FindPartitions, missing_partition};
+use graven_protocol::scheduled::Placement;
 use graven_protocol::streams::{STREAM_BIT, StreamAttributes, StreamHead};
 use graven_protocol::topics::partition_name;
 use graven_replica::Rejection;
@@ -60,6 +61,9 @@ impl Target {
     /// Refuses the request before its body is read, if the caller or the conditions do not fit.
     pub(crate) fn check(&self, by: &Admitted, request: &LogAppend<'_>) -> Result<(), HttpError> {
         by.caller.check_stream(&self.name, Access::Write)?;
+        if request.when.is_some() && (request.expected_offset.is_some() || request.wants_receipt) {
+            return Err(HttpError::usage("scheduled records have no offsets yet; leave out `expect` and `receipt`"));
+        }
         if self.kind == Kind::Topic && (request.expected_offset.is_some() || request.wants_receipt) {
             return Err(HttpError::usage("with `topic`, `expect` and `receipt` need `partition`"));
         }
@@ -128,6 +132,12 @@ impl Target {
         request: &LogAppend<'_>,
         body: &[u8],
     ) -> Result<Response<Body>, HttpError> {
+        if let Some(when) = &request.when {
+            let (partition, id) = streams.ids[0];
+            let placement = if self.kind == Kind::Topic { Placement::ByKey } else { Placement::Stream };
+            let target = (partition_name(&self.name, partition), id, placement);
+            return Box::pin(when.schedule(by, target, request, (body, streams.is_json))).await;
+        }
         let parts = self.parts(by, streams, request, body)?;
         // With an idempotency key the first part goes alone. It fails if the key was used for
         // another request, and then nothing may be stored.

@@ -44,6 +44,7 @@ mod read;
 mod read_source;
 mod request_headers;
 mod routes;
+mod schedule;
 mod stall_guard;
 mod status;
 mod stream_events;

@@ -3,6 +3,7 @@
 use graven_net::server::{ErrorCode, Failure};
 use graven_node::handle::Admitted;
 use graven_node::render::topics::{JsonWhole, json_group, json_topic};
+use graven_protocol::scheduled::DescribeScheduled;
 use graven_protocol::topic_info::{DescribeGroups, DescribePartitions, ListTopics};
 use hyper::Response;
 use hyper::http::request::Parts;
@@ -34,7 +35,8 @@ pub(crate) async fn list(by: &Admitted, parts: &Parts) -> Result<Response<Body>,
 pub(crate) async fn add_whole(by: &Admitted, topic: &str, stream: &mut Value) -> Result<(), Failure> {
     let partitions = by.run(&DescribePartitions(topic.to_owned())).await?;
     let (groups, more) = by.run(&DescribeGroups::List { topic: topic.to_owned(), after: String::new() }).await?;
-    if let (Some(fields), Value::Object(whole)) = (stream.as_object_mut(), json!(JsonWhole::of(&partitions, &groups))) {
+    let whole = json!(JsonWhole::of(&partitions, &groups, by.run(&DescribeScheduled(topic.to_owned())).await?));
+    if let (Some(fields), Value::Object(whole)) = (stream.as_object_mut(), whole) {
         fields.extend(whole);
         fields.insert("more_groups".to_owned(), more.into());
     }

@@ -1,5 +1,6 @@
 //! Topics and their groups as JSON, for commands and HTTP alike.
 
+use graven_protocol::scheduled::Scheduled;
 use graven_protocol::topic_info::{GroupInfo, PartitionInfo, TopicInfo};
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -13,13 +14,15 @@ pub struct JsonWhole<'a> {
     /// The number of records that can be read, in all partitions.
     pub records: u64,
     groups: Vec<Value>,
+    #[serde(flatten)]
+    scheduled: Scheduled,
 }
 
 impl<'a> JsonWhole<'a> {
     /// Sums up the records of the partitions.
-    pub fn of(partitions: &'a [PartitionInfo], groups: &[GroupInfo]) -> JsonWhole<'a> {
+    pub fn of(partitions: &'a [PartitionInfo], groups: &[GroupInfo], scheduled: Scheduled) -> JsonWhole<'a> {
         let records = partitions.iter().map(PartitionInfo::records).sum();
-        JsonWhole { partitions, records, groups: groups.iter().map(json_group).collect() }
+        JsonWhole { partitions, records, groups: groups.iter().map(json_group).collect(), scheduled }
     }
 }
 

@@ -29,6 +29,7 @@ mod operations;
 mod receipts;
 mod requests;
 mod rights;
+pub(crate) mod scheduled;
 mod snapshots;
 pub(crate) mod staged;
 mod status;

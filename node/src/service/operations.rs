@@ -10,8 +10,8 @@ use futures_util::future::BoxFuture;
 use graven_net::server::{Caller, ErrorCode, Failure, Role};
 use graven_protocol::partitioner::FindPartitions;
 use graven_protocol::{
-    archive, audit, keys, operation, receipts, stream_retention, tokens, topic_info, topic_work, topics, transactions,
-    work,
+    archive, audit, keys, operation, receipts, scheduled, stream_retention, tokens, topic_info, topic_work, topics,
+    transactions, work,
 };
 
 use super::audit::audited;
@@ -31,6 +31,7 @@ static OPERATIONS: &[Entry] = &[
     entry::<receipts::FindEvidence>(),
     entry::<receipts::IssueReceipt>(),
     entry::<receipts::StoreAuthorities>(),
+    entry::<scheduled::DescribeScheduled>(),
     entry::<stream_retention::CreateStream>(),
     entry::<stream_retention::DescribeFront>(),
     entry::<stream_retention::DescribeLocalStream>(),

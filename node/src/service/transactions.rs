@@ -10,7 +10,7 @@ use graven_net::server::{Caller, ErrorCode, Failure};
 use graven_net::task;
 use graven_net::tls::{Access, Role};
 use graven_protocol::record_meta::limited_bytes;
-use graven_protocol::streams::{STREAM_BIT, StreamHead};
+use graven_protocol::streams::{STREAM_BIT, StreamHead, is_stream_name};
 use graven_protocol::transactions::{
     Appended, Committed, Line, PackedRecords, Retry, TRANSACTION_NAMES_MAX, Transact, TransactReply,
 };
@@ -18,6 +18,7 @@ use graven_replica::Rejection;
 use graven_replica::append::idempotency_keys::KEY_BIT;
 use graven_replica::keys::commands::KeyRequest;
 use graven_replica::keys::table::KeyChange;
+use graven_replica::scheduled::judge::{CreateHidden, Scheduling};
 use graven_replica::transactions::entry::{Attempt, effects_of};
 use graven_replica::transactions::{Effects, Step, Transacted, Transaction};
 use ring::digest::{SHA256, digest};
@@ -46,7 +47,7 @@ impl Execute for Transact {
     async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<TransactReply, Refused> {
         check_lines(caller, &self.lines)?;
         let (attempt, lines) = (attempt_of(caller, self.retry)?, Lines::from(self.lines));
-        let mut lookup = Lookup::Cached;
+        let (mut lookup, mut has_created) = (Lookup::Cached, false);
         let transacted = loop {
             let steps = match steps(context, caller, &lines, lookup).await {
                 Ok(steps) => steps,
@@ -63,6 +64,16 @@ impl Execute for Transact {
                     if *cause == Rejection::StreamGone && lookup == Lookup::Cached =>
                 {
                     lookup = Lookup::Fresh;
+                }
+                Err(Refused::Rejected(rejection))
+                    if !has_created && let Some(create) = CreateHidden::asked_by(&rejection) =>
+                {
+                    has_created = true;
+                    // If the target is gone by now, the next attempt reports that.
+                    match crate::ask::submit(context, caller, create).await {
+                        Ok(_) | Err(Refused::Rejected(Rejection::StreamGone)) => {}
+                        Err(refused) => return Err(refused),
+                    }
                 }
                 // Only the client knows whether it has made an earlier attempt.
                 Err(Refused::Rejected(Rejection::SessionExpired)) => {
@@ -88,6 +99,7 @@ fn check_lines(caller: &Caller, lines: &[(u32, Line)]) -> Result<(), Failure> {
                 let access = if records.len_bytes() > 0 { Access::Write } else { Access::Read };
                 ((Some(name), None), caller.check_stream(name, access))
             }
+            Line::Schedule { name, .. } => ((Some(name), None), caller.check_stream(name, Access::Write)),
             Line::Key(change) => ((None, Some(&change.key)), caller.check_name("key", &change.key, Access::Write)),
             Line::Revision { key, .. } => ((None, Some(key)), caller.check_name("key", key, Access::Read)),
             Line::Advance { cursor, .. } | Line::Ack { cursor, .. } => {
@@ -137,7 +149,7 @@ async fn steps(
     let (mut streams, mut bytes) = (HashMap::new(), 0);
     for (number, line) in lines.iter() {
         let name = match line {
-            Line::Stream { name, records, .. } => {
+            Line::Stream { name, records, .. } | Line::Schedule { name, records, .. } => {
                 bytes += records.len_bytes();
                 name
             }
@@ -191,7 +203,7 @@ impl StepBuilder {
                     continue;
                 }
             }
-            steps.push((*number, self.step(line)));
+            steps.push((*number, self.step(line).map_err(|failure| failure.at_line(*number))?));
         }
         let mut appends = Vec::from_iter(appends);
         appends.sort_by_key(|(_, (number, _))| *number);
@@ -202,9 +214,9 @@ impl StepBuilder {
         Ok(steps)
     }
 
-    /// The step of a line, apart from its records.
-    fn step(&self, line: &Line) -> Step {
-        match line {
+    /// The step of a line, apart from the records that it appends.
+    fn step(&self, line: &Line) -> Result<Step, Failure> {
+        Ok(match line {
             Line::Stream { name, expected, .. } => Step::Stream { id: self.streams[name].id, next_offset: *expected },
             Line::Key(change) => Step::Key(KeyRequest {
                 change: KeyChange::new(change.key.clone(), change.value.as_deref().map(Bytes::copy_from_slice)),
@@ -223,7 +235,17 @@ impl StepBuilder {
                 Step::Ack { cursor, hold: *hold, offsets: offsets.clone() }
             }
             Line::Lock(fence) => Step::Lock(*fence),
-        }
+            Line::Schedule { name, placement, due, records } => {
+                // Building their append checks the records, so that their move cannot fail.
+                let mut group = GroupBuilder::new();
+                self.push(&mut group, name, records)?;
+                if group.count() == 0 {
+                    return Err(Failure::refused(ErrorCode::Usage, "there is no record to schedule"));
+                }
+                let (target, count, records) = (self.streams[name].id, group.count().into(), records.clone());
+                Step::Schedule(Scheduling { target, placement: *placement, due: *due, records, count })
+            }
+        })
     }
 
     /// Checks records, and adds them to the append to the stream `name`.
@@ -285,7 +307,9 @@ async fn recall(context: &NodeContext, index: u64, attempt: Option<Attempt>) -> 
 fn committed(effects: Option<Effects>) -> Committed {
     let mut committed = Committed::default();
     committed.repeated = effects.is_none();
-    let Effects { appended, revision } = effects.unwrap_or_default();
+    let Effects { mut appended, revision } = effects.unwrap_or_default();
+    // Scheduled records are in a hidden stream, and have no offsets yet.
+    appended.retain(|(name, _)| is_stream_name(name));
     let offsets =
         |(name, range): (String, std::ops::Range<u64>)| (name, Appended { first: range.start, last: range.end - 1 });
     (committed.streams, committed.revision) = (appended.into_iter().map(offsets).collect(), revision);

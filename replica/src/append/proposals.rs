@@ -296,6 +296,7 @@ impl Draft {
             let is_misnamed = row.is_some_and(|row| append.is_none_or(|append| append.head.name != row.info.name));
             // A group with the name of another stream must not reveal that stream's producers.
             let has_producers = !is_misnamed && row.is_some_and(|row| !row.info.is_dropped);
+            let is_hidden = row.is_some_and(|row| row.is_hidden());
             let batch = append.as_ref().filter(|_| has_producers).and_then(Batch::of);
             if let Some(verdict) = batch.and_then(|batch| producers.judge(&batch).transpose()) {
                 let stored = |first| Answer::Appended(placed(group.header(), index, first, term, timestamp_ms));
@@ -306,6 +307,7 @@ impl Draft {
                 Verdict::Accept if !room.admits(HEADER_BYTES + self.bytes + group.body().len()) => {
                     Err(Rejection::DiskFull)
                 }
+                Verdict::Accept if is_hidden => Err(Rejection::StreamGone),
                 Verdict::Accept if !is_held(group.header(), locks) => Err(Rejection::LockLost),
                 Verdict::Accept if append.is_some_and(|it| it.head.closes && ids.has_batches_for(it.id)) => {
                     Err(staged::keeps_open())

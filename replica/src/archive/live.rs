@@ -107,6 +107,9 @@ pub fn removes_records(frame: &Frame) -> bool {
     let removes = |command: &StreamCommand| {
         matches!(command, StreamCommand::Drop(_) | StreamCommand::Trim { .. } | StreamCommand::Advance { .. })
     };
+    if frame.header().has_commands() {
+        return frame.commands().is_ok_and(|commands| commands.iter().any(removes_records));
+    }
     Trims::concerns(frame) || commands_of(frame).ok().flatten().is_some_and(|commands| commands.iter().any(removes))
 }
 

@@ -257,6 +257,10 @@ struct Condition {
 }
 
 impl Extension for Condition {
+    fn copies_staged(&self) -> bool {
+        true
+    }
+
     fn judge(self: Box<Self>, leader: &Leader<'_>, steps: &mut Vec<(u32, Step)>) -> Result<Vec<Vec<u8>>, Rejection> {
         let (Condition { client, from, change }, &Leader { tables, time_ms, .. }) = (*self, leader);
         let ids = tables.transactional_ids.latest();

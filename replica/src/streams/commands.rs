@@ -21,6 +21,8 @@ use super::trim::{PlannedTrim, PlannedTrims};
 use crate::commands::queue::{Command, Draft, Leader, Queue, Waiting, busy};
 use crate::context::Context;
 use crate::effect::{Answer, Rejection, RequestId};
+use crate::scheduled::judge::check_close;
+use crate::scheduled::target_of;
 use crate::shares::{Submitter, Usage};
 use crate::staged::keeps_open;
 use crate::tables::Tables;
@@ -72,7 +74,7 @@ impl Command for StreamCommand {
         if let StreamCommand::Create(new) = &mut self {
             new.owner = by.owner;
         }
-        queue.waiting.push(request, (by, self), "streams")
+        queue.push(request, by, self)
     }
 }
 
@@ -115,6 +117,11 @@ impl Command for TopicCommand {
 }
 
 impl StreamQueue {
+    /// Queues a command that is known to be valid.
+    pub(crate) fn push(&mut self, request: RequestId, by: Submitter, command: StreamCommand) -> Result<(), Rejection> {
+        self.waiting.push(request, (by, command), "streams")
+    }
+
     /// Charges a command that is logged on a full disk to its budget.
     fn spend(
         &mut self,
@@ -397,7 +404,7 @@ impl Judge<'_> {
 
     fn find(&self, id: u64) -> Result<&Stream, Rejection> {
         let found = self.streams.latest(id).filter(|found| !found.info.is_dropped && !self.gone.contains(&id));
-        found.map(|found| &**found).ok_or(Rejection::StreamGone)
+        found.filter(|found| !found.is_hidden()).map(|found| &**found).ok_or(Rejection::StreamGone)
     }
 
     /// Reserves room in the stream table for `count` more streams and `bytes` more bytes. Fails if
@@ -430,6 +437,9 @@ impl Judge<'_> {
                 if let Some(answer) = self.existing(name)? {
                     return Ok(Some(answer));
                 }
+                if let Some(target) = target_of(name) {
+                    self.find(target)?;
+                }
                 if let Some(source) = source {
                     let parent = self.find(source.id)?;
                     if source.offset < parent.first_offset() {
@@ -447,6 +457,7 @@ impl Judge<'_> {
             StreamCommand::Close { id, producer } => {
                 let found = self.find(*id)?;
                 topics::check_whole(self.streams, found)?;
+                check_close(self.streams, *id)?;
                 if found.info.is_closed && producer.is_none() {
                     return Ok(Some(Answer::StreamChanged));
                 }
@@ -479,6 +490,7 @@ impl Judge<'_> {
             StreamCommand::Exclude(_)
             | StreamCommand::Advance { .. }
             | StreamCommand::Read { .. }
+            | StreamCommand::Schedule { .. }
             | StreamCommand::Topic(..) => {
                 return Err(malformed());
             }
@@ -502,6 +514,7 @@ fn is_valid(command: &StreamCommand) -> bool {
         StreamCommand::Exclude(_)
         | StreamCommand::Advance { .. }
         | StreamCommand::Read { .. }
+        | StreamCommand::Schedule { .. }
         | StreamCommand::Topic(..) => false,
     }
 }

@@ -20,10 +20,12 @@
 //! 10. Read: id (8), the offset of the slowest cursor (8).
 //! 11. Topic: the name, the number of partitions (4), the number of settings (4), and the name and
 //!     value of each.
+//! 12. Schedule: id (8), and the six numbers of a [`Schedule`] as varints.
 //!
-//! Types 6 to 9 need feature level 7, the later ones level 8. Strings are prefixed with their
-//! length (2). A retention is its kind (1: 0 as the log, 1 forever, 2 by age, 3 until read, 4 after
-//! read), the age in milliseconds (8) and the size (8). Zero stands for an absent limit or time.
+//! Types 6 to 9 need feature level 7, 10 and 11 level 8, and 12 level 10. Strings are prefixed with
+//! their length (2). A retention is its kind (1: 0 as the log, 1 forever, 2 by age, 3 until read,
+//! 4 after read), the age in milliseconds (8) and the size (8). Zero stands for an absent limit or
+//! time.
 
 use graven_frame::{Frame, FrameError, Kind};
 use graven_protocol::stream_retention::{StreamChanges, StreamRetention};
@@ -32,6 +34,7 @@ use graven_protocol::topics::{PARTITIONS_MAX, Settings};
 
 use super::front::{Mark, put_retention, read_retention};
 use crate::codec::Fields;
+use crate::scheduled::{Schedule, target_of};
 use crate::shares::Owner;
 
 const ENTRY_VERSION: u32 = 4;
@@ -92,6 +95,11 @@ pub enum StreamCommand {
     /// Set the partitions and settings of the named stream. Only leaders propose it, after the
     /// commands that create the partitions.
     Topic(String, Topic),
+    /// Set the schedule of a hidden stream. Only leaders propose it, in a transaction.
+    Schedule {
+        id: u64,
+        schedule: Schedule,
+    },
 }
 
 /// What a stream has as partition 0 of a topic.
@@ -148,6 +156,7 @@ impl StreamCommand {
             StreamCommand::Trim { id, .. } => (8, id),
             StreamCommand::Advance { id, .. } => (9, id),
             StreamCommand::Read { id, .. } => (10, id),
+            StreamCommand::Schedule { id, .. } => (12, id),
         };
         out.push(what);
         out.extend(id.to_le_bytes());
@@ -158,6 +167,7 @@ impl StreamCommand {
                 out.extend(offset.to_le_bytes())
             }
             StreamCommand::Advance { mark, .. } => out.extend(mark.numbers().into_iter().flat_map(u64::to_le_bytes)),
+            StreamCommand::Schedule { schedule, .. } => schedule.encode(out),
             _ => {}
         }
     }
@@ -168,7 +178,7 @@ impl StreamCommand {
             1 | 6 => {
                 let (is_closed, source) = (read_flag(from)?, read_source(from)?);
                 let attributes = read_attributes(from)?;
-                let name = read_text(from).filter(|name| is_stream_name(name))?;
+                let name = read_name(from)?;
                 let (owner, retention) =
                     if what == 6 { (Owner::decode(from)?, read_retention(from)?) } else { Default::default() };
                 StreamCommand::Create(NewStream { name, attributes, is_closed, source, retention, owner })
@@ -182,6 +192,7 @@ impl StreamCommand {
             9 => StreamCommand::Advance { id: from.u64()?, mark: Mark::read(|| from.u64())? },
             10 => StreamCommand::Read { id: from.u64()?, offset: from.u64()? },
             11 => StreamCommand::Topic(read_text(from)?, Topic::decode(from)?),
+            12 => StreamCommand::Schedule { id: from.u64()?, schedule: Schedule::decode(from)? },
             _ => return None,
         })
     }
@@ -305,6 +316,11 @@ pub(super) fn put_text(text: &str, out: &mut Vec<u8>) {
 pub(super) fn read_text(from: &mut Fields<'_>) -> Option<String> {
     let len = u16::from_le_bytes(*from.bytes(2)?.first_chunk::<2>()?);
     std::str::from_utf8(from.bytes(len.into())?).ok().map(str::to_owned)
+}
+
+/// Reads the name of a stream, which may be a hidden one.
+pub(super) fn read_name(from: &mut Fields<'_>) -> Option<String> {
+    read_text(from).filter(|name| is_stream_name(name) || target_of(name).is_some())
 }
 
 fn put_attributes(attributes: &StreamAttributes, out: &mut Vec<u8>) {

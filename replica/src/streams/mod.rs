@@ -10,6 +10,7 @@ pub mod part;
 pub mod reader;
 pub(crate) mod row;
 pub mod set;
+pub(crate) mod stored;
 pub mod table;
 pub mod time_search;
 pub mod trim;

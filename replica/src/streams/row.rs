@@ -8,13 +8,14 @@ use std::sync::Arc;
 use graven_protocol::record_time::NO_TIMESTAMP;
 use graven_protocol::stream_retention::{Keep, StreamChanges, StreamRetention};
 use graven_protocol::streams::{
-    Producer, ProducerRef, StreamAttributes, StreamHead, StreamHeadRef, StreamInfo, StreamSource, is_stream_name,
+    Producer, ProducerRef, StreamAttributes, StreamHead, StreamHeadRef, StreamInfo, StreamSource,
 };
 use graven_protocol::topics::Settings;
 
-use super::entry::{Topic, put_text, read_text};
+use super::entry::{Topic, put_text, read_name, read_text};
 use super::front::{Front, Mark, Reading};
 use crate::codec::{Fields, put_varint};
+use crate::scheduled::Schedule;
 use crate::shares::{Owner, Submitter};
 
 /// Maximum number of producers of a stream. New ones are then refused; none is evicted.
@@ -79,6 +80,8 @@ struct Rare {
     sources: Vec<Limit>,
     /// Set in partition 0 of a topic that has more partitions, or settings.
     topic: Option<Arc<Topic>>,
+    /// Set in a hidden stream while records wait in it.
+    schedule: Option<Arc<Schedule>>,
 }
 
 static UNUSED: Rare = Rare {
@@ -88,6 +91,7 @@ static UNUSED: Rare = Rare {
     order: String::new(),
     sources: Vec::new(),
     topic: None,
+    schedule: None,
 };
 
 impl Stream {
@@ -149,6 +153,19 @@ impl Stream {
 
     pub(super) fn set_topic(&mut self, topic: &Topic) {
         self.rare.get_or_insert_default().topic = Some(Arc::new(topic.clone()));
+    }
+
+    /// Whether this stream holds the [scheduled](crate::scheduled) records of another one.
+    pub(crate) fn is_hidden(&self) -> bool {
+        self.name.starts_with('/')
+    }
+
+    pub(crate) fn schedule(&self) -> Schedule {
+        self.rare().schedule.as_deref().copied().unwrap_or_default()
+    }
+
+    pub(super) fn set_schedule(&mut self, schedule: Schedule) {
+        self.rare.get_or_insert_default().schedule = (schedule.records > 0).then(|| Arc::new(schedule));
     }
 
     pub(crate) fn reading(&self, slowest: u64, time_ms: u64) -> Reading {
@@ -385,7 +402,8 @@ impl Stream {
         let (info, Rare { order, sources, producer_bytes, closed_by, .. }) = (&self.info, self.rare());
         let texts = info.name.len() + info.attributes.content_type.len() + order.len();
         let closer = closed_by.as_ref().map_or(0, |by| by.id.len() + PRODUCER_BYTES);
-        ROW_BYTES + self.topic_cost() + texts + producer_bytes + closer + LIMIT_BYTES * sources.len()
+        let schedule = if self.is_hidden() { Schedule::BYTES_MAX } else { 0 };
+        ROW_BYTES + self.topic_cost() + schedule + texts + producer_bytes + closer + LIMIT_BYTES * sources.len()
     }
 
     /// Bytes that an append with the header `head` would add to this stream's size in a checkpoint.
@@ -452,6 +470,9 @@ impl Stream {
         if let Some(topic) = topic {
             topic.encode(out);
         }
+        if self.is_hidden() {
+            self.schedule().encode(out);
+        }
         if let Some(highest_ms) = highest_ms {
             out.push(HAS_HIGHEST);
             out.extend(highest_ms.to_le_bytes());
@@ -459,7 +480,7 @@ impl Stream {
     }
 
     pub(super) fn decode(from: &mut Fields<'_>) -> Option<Stream> {
-        let name = read_text(from).filter(|name| is_stream_name(name))?;
+        let name = read_name(from)?;
         let (content_type, order) = (read_text(from)?, read_text(from)?);
         let flags = *from.bytes(1)?.first()?;
         let [is_closed, is_dropped, has_closer, is_fork, has_owner, has_front, has_topic, is_extended] =
@@ -503,12 +524,14 @@ impl Stream {
         let owner = if has_owner { Owner::decode(from)? } else { Owner::default() };
         let front = if has_front { Some(Box::new(Front::decode(from, next_offset)?)) } else { None };
         let topic = if has_topic { Some(Arc::new(Topic::decode(from)?)) } else { None };
+        let schedule = if info.name.starts_with('/') { Some(Schedule::decode(from)?) } else { None };
+        let schedule = schedule.filter(|it| it.records > 0).map(Arc::new);
         if is_extended && from.bytes(1)? != [HAS_HIGHEST] {
             return None;
         }
         let highest_ms = if is_extended { Some(from.u64()?.cast_signed()) } else { None };
-        let rare =
-            Some(Rare { producers, producer_bytes, closed_by, order, sources, topic }).filter(|it| *it != UNUSED);
+        let rare = Some(Rare { producers, producer_bytes, closed_by, order, sources, topic, schedule })
+            .filter(|it| *it != UNUSED);
         Some(Stream { name, info, groups, places, highest_ms, owner, forks, rare: rare.map(Box::new), front })
     }
 

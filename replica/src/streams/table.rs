@@ -13,6 +13,7 @@
 //! Commands: [`super::entry`]. Checkpoint format: `snapshot/FORMAT.md`.
 
 mod append;
+mod hidden;
 
 use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
 use std::ops::{Bound, Range};
@@ -120,6 +121,7 @@ pub(crate) struct Summary {
     until_read: BTreeSet<(u64, u64)>,
     /// [`Stream::replay_end_ms`] and id of the streams that keep read records for replays.
     replays: BTreeSet<(u64, u64)>,
+    pub(crate) schedules: hidden::Schedules,
 }
 
 impl Summary {
@@ -149,6 +151,7 @@ impl Summary {
         reorder(&mut self.pins, Stream::pin);
         reorder(&mut self.until_read, |row| row.is_kept_until_read().then(|| row.first_offset()));
         reorder(&mut self.replays, Stream::replay_end_ms);
+        self.schedules.replace(before, after);
     }
 }
 
@@ -207,14 +210,14 @@ impl Streams {
     /// forks.
     #[must_use]
     pub fn named(&self, name: &str) -> Option<&Arc<Stream>> {
-        self.visible.named(name)
+        self.visible.named(name).filter(|stream| !stream.is_hidden())
     }
 
     /// Looks up a stream by id in the committed state. Includes a dropped stream that still has
     /// forks.
     #[must_use]
     pub fn get(&self, id: u64) -> Option<&Arc<Stream>> {
-        self.visible.by_id.get(&id)
+        self.committed(id).filter(|stream| !stream.is_hidden())
     }
 
     /// The stream of a partition of `topic`, in the committed state.
@@ -232,7 +235,7 @@ impl Streams {
         if id > self.visible.last_id {
             return vec![Range { start: 0, end: u64::MAX }];
         }
-        let Some(row) = self.get(id) else { return Vec::new() };
+        let Some(row) = self.committed(id) else { return Vec::new() };
         let own = (!row.info.is_dropped).then(|| row.first_offset()..u64::MAX);
         // Uncommitted forks can be ignored: a new fork inherits only records that its source still
         // keeps.
@@ -295,7 +298,7 @@ impl Streams {
         let found = behind
             .take_while(move |(name, _)| name.starts_with(prefix))
             .filter_map(|(_, id)| self.visible.by_id.get(id));
-        found.filter(|stream| !stream.info.is_dropped)
+        found.filter(|stream| !stream.info.is_dropped && !stream.is_hidden())
     }
 
     /// Looks up a stream by name, including uncommitted changes.
@@ -356,7 +359,7 @@ impl Streams {
         if row.is_some_and(|row| !row.info.is_dropped) {
             return;
         }
-        let Some(before) = self.visible.by_id.get(&id).filter(|before| !before.info.is_dropped) else { return };
+        let Some(before) = self.get(id).filter(|before| !before.info.is_dropped).cloned() else { return };
         if self.dropped.streams.len() < DROPPED_MAX {
             self.dropped.streams.push((Arc::clone(&before.name), before.end_ms()));
         } else {
@@ -397,7 +400,13 @@ impl Streams {
                 }
                 self.set(index, id, Some(Arc::new(row)));
             }
-            StreamCommand::Drop(id) => self.remove(index, *id),
+            StreamCommand::Drop(id) => {
+                if let Some(hidden) = self.hidden_of(*id).map(|hidden| hidden.info.id) {
+                    self.remove(index, hidden);
+                }
+                self.remove(index, *id);
+            }
+            StreamCommand::Schedule { id, schedule } => self.update(index, *id, |row| row.set_schedule(*schedule)),
             StreamCommand::Exclude(ms) => {
                 let ending: Vec<u64> = self.summary.ending.iter().map(|(_, id)| *id).collect();
                 for id in ending {
@@ -529,8 +538,9 @@ impl LogTable for Streams {
             && let Some((_, id, row)) = self.pending.pop_front()
         {
             self.note_dropped(id, row.as_deref());
+            let is_hidden = row.as_ref().is_some_and(|row| row.is_hidden());
             self.visible.set(id, row);
-            if let Some(changed) = &mut self.changed {
+            if let Some(changed) = self.changed.as_mut().filter(|_| !is_hidden) {
                 changed.insert(id);
             }
             self.version += 1;

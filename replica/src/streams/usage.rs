@@ -17,6 +17,8 @@ pub fn kept_by<'a>(streams: &Streams, own: impl Iterator<Item = &'a Arc<Stream>>
     let (mut bytes, mut inherited) = (0_u64, HashMap::<u64, Range<u64>>::new());
     for stream in own {
         bytes += with_headers(stream, stream.first_offset()..stream.info.next_offset, |_| stream.kept_bytes());
+        // Scheduled records need their space again when they are moved.
+        bytes += streams.committed_hidden_of(stream.info.id).map_or(0, |hidden| 2 * hidden.schedule().bytes);
         for source in stream.sources() {
             let (first, end) = (stream.first_offset(), source.end.0 + u64::from(source.end.1 > 0));
             if first < end {

@@ -121,7 +121,11 @@ impl Tables {
         if frame.header().kind == Kind::Records {
             self.all_mut().into_iter().try_for_each(|table| table.note(frame))?;
         }
-        commands.iter().try_for_each(|command| self.note(command))
+        for command in &commands {
+            self.streams.reopen(frame.header().index);
+            self.note(command)?;
+        }
+        Ok(())
     }
 
     pub(crate) fn truncate(&mut self, index: u64) {

@@ -4,6 +4,8 @@
 //! translates a request about a topic into a [`StreamCommand`] for each partition, all in one
 //! entry.
 
+use std::sync::Arc;
+
 use graven_protocol::ErrorCode;
 use graven_protocol::stream_retention::{StreamChanges, StreamRetention};
 use graven_protocol::streams::{StreamAttributes, is_stream_name};
@@ -12,6 +14,7 @@ use graven_protocol::topics::{
 };
 
 use crate::effect::Rejection;
+use crate::scheduled::judge::has_waiting;
 use crate::streams::table::{NewStream, Stream, StreamCommand, Streams, Topic};
 
 /// A request about a topic; see [`Replica::submit`](crate::Replica::submit).
@@ -127,18 +130,19 @@ pub(crate) fn for_partitions(streams: &Streams, command: &StreamCommand) -> Vec<
 }
 
 /// The command for a stream whose time is over. A topic's time to live starts anew if another
-/// partition was used after partition 0.
+/// partition was used after partition 0, or if scheduled records wait for it.
 pub(crate) fn expire(streams: &Streams, id: u64, time_ms: u64) -> StreamCommand {
     let is_used = streams.latest(id).is_some_and(|first| {
         let has_time = first.info.attributes.expires_ms.is_none_or(|expires| expires > time_ms);
-        has_time && others(streams, id).any(|other| other.info.used_ms > first.info.used_ms)
+        let is_other_used = others(streams, id).any(|other| other.info.used_ms > first.info.used_ms);
+        has_time && (is_other_used || has_waiting(streams, id))
     });
     if is_used { StreamCommand::Touch(id) } else { StreamCommand::Drop(id) }
 }
 
 /// The partitions 1 and up of the topic whose partition 0 is the stream `id`.
-fn others(streams: &Streams, id: u64) -> impl Iterator<Item = &Stream> {
+pub(crate) fn others(streams: &Streams, id: u64) -> impl Iterator<Item = &Arc<Stream>> {
     let names = |first: &Stream| (1..first.partitions()).map(|at| partition_name(&first.info.name, at)).collect();
     let names: Vec<String> = streams.latest(id).map(|first| names(first)).unwrap_or_default();
-    names.into_iter().filter_map(|name| streams.latest_named(&name).map(|stream| &**stream))
+    names.into_iter().filter_map(|name| streams.latest_named(&name))
 }

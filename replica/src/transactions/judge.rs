@@ -18,6 +18,7 @@ use crate::commands::queue::Leader;
 use crate::effect::{Answer, Now, Rejection, RequestId};
 use crate::keys::commands as keys;
 use crate::replica::Replica;
+use crate::scheduled::judge as scheduled;
 use crate::shares::Submitter;
 use crate::streams::table::{StreamAppend, stream_of};
 use crate::tables::Tables;
@@ -113,8 +114,8 @@ impl Replica {
             return Ok((None, answer));
         }
         // The copy of staged batches takes the space that was kept for it.
-        let promised =
-            if transaction.extension.is_some() { 0 } else { self.tables.transactional_ids.latest().staged_bytes() };
+        let is_copy = transaction.extension.as_ref().is_some_and(|extension| extension.copies_staged());
+        let promised = if is_copy { 0 } else { self.tables.transactional_ids.latest().staged_bytes() };
         let Replica { ctx, tables, leases, idle_time, .. } = self;
         let leader = Leader { ctx, tables, leases, now, time_ms, counts_idle_time: !idle_time.is_uncounted() };
         let Judged { appends, mut commands, revision } = judge(&leader, &by, transaction)?;
@@ -176,6 +177,7 @@ fn repeated(answer: Answer) -> Answer {
 /// Validates the steps, as far as that needs no table.
 fn validate(steps: &[(u32, Step)]) -> Result<(), Rejection> {
     let (mut named_keys, mut named_cursors) = (HashSet::new(), HashSet::new());
+    let mut schedules = false;
     let twice = |what: &str, name: &str| {
         let message = format!("the {what} {name:?} is named twice; nothing was changed");
         Err(Failure::refused(ErrorCode::Usage, message).with(what, name).into())
@@ -196,7 +198,10 @@ fn validate(steps: &[(u32, Step)]) -> Result<(), Rejection> {
             }
             Step::Advance { cursor, .. } => crate::cursors::commands::check_name(&cursor.1),
             Step::Ack { cursor, offsets, .. } => cursors::validate_ack(&cursor.1, offsets),
-            Step::Stream { .. } | Step::Lock(_) | Step::Refuse(_) => Ok(()),
+            Step::Schedule(_) if std::mem::replace(&mut schedules, true) => {
+                Err(Rejection::refused(ErrorCode::Usage, "a transaction schedules records at most once"))
+            }
+            Step::Stream { .. } | Step::Lock(_) | Step::Refuse(_) | Step::Schedule(_) => Ok(()),
         };
         checked.map_err(|cause| cause.at_line(*line))?;
     }
@@ -206,7 +211,7 @@ fn validate(steps: &[(u32, Step)]) -> Result<(), Rejection> {
 /// Checks all conditions against the tables at the end of the log, and encodes the commands.
 fn judge(leader: &Leader<'_>, by: &Submitter, transaction: Transaction) -> Result<Judged, Rejection> {
     let Transaction { mut steps, extension, .. } = transaction;
-    let further = extension.map(|extension| extension.judge(leader, &mut steps)).transpose()?.unwrap_or_default();
+    let mut further = extension.map(|extension| extension.judge(leader, &mut steps)).transpose()?.unwrap_or_default();
     let (tables, mut cursors) = (leader.tables, CursorSteps::new(leader));
     let (mut appends, mut changes) = (Vec::new(), Vec::new());
     for (line, step) in steps {
@@ -228,6 +233,10 @@ fn judge(leader: &Leader<'_>, by: &Submitter, transaction: Transaction) -> Resul
             Step::Ack { cursor, hold, offsets } => cursors.ack(by, cursor, hold, offsets),
             Step::Lock(fence) if tables.locks.latest().is_held(fence) => Ok(()),
             Step::Lock(_) => Err(Rejection::LockLost),
+            Step::Schedule(scheduling) => scheduled::admit(leader, by, scheduling).map(|(group, command)| {
+                appends.push((line, group));
+                further.push(command);
+            }),
             Step::Refuse(failure) => return Err(failure.into()),
         };
         checked.map_err(|cause| cause.at_line(line))?;

@@ -20,6 +20,7 @@ use self::entry::Attempt;
 use crate::commands::queue::Leader;
 use crate::effect::Rejection;
 use crate::keys::commands::KeyRequest;
+use crate::scheduled::judge::Scheduling;
 use crate::work::table::CursorKey;
 
 /// A request for [`Replica::transact`](crate::Replica::transact). Its answer is a [`Transacted`].
@@ -51,6 +52,8 @@ pub enum Step {
     Ack { cursor: CursorKey, hold: u64, offsets: Vec<u64> },
     /// The lock with this fencing token is held.
     Lock(u64),
+    /// Schedules records. A transaction has at most one such step.
+    Schedule(Scheduling),
     /// Refuses the transaction with this failure, unless an earlier attempt has committed it.
     Refuse(Failure),
 }
@@ -58,8 +61,13 @@ pub enum Step {
 /// The part of a transaction that belongs to a further table: a condition, and commands.
 pub(crate) trait Extension: Debug + Send {
     /// Checks the condition before any step is judged; may add or remove steps. Returns commands
-    /// for the entry, each the body of a `Cursor` entry. Commands for streams are not allowed.
+    /// for the entry, each the body of a `Cursor` entry.
     fn judge(self: Box<Self>, leader: &Leader<'_>, steps: &mut Vec<(u32, Step)>) -> Result<Vec<Vec<u8>>, Rejection>;
+
+    /// Whether the transaction may take the disk space that is kept for staged batches.
+    fn copies_staged(&self) -> bool {
+        false
+    }
 }
 
 /// The answer to a [`Transaction`].
@@ -96,6 +104,7 @@ impl Transaction {
         let bytes = |(_, step): &(u32, Step)| match step {
             Step::Append(group) => group.body().len(),
             Step::Key(request) => request.change.len_bytes(),
+            Step::Schedule(scheduling) => STEP_BYTES + scheduling.records.len_bytes(),
             Step::Ack { offsets, .. } => STEP_BYTES + 8 * offsets.len(),
             _ => STEP_BYTES,
         };

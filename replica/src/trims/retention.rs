@@ -79,6 +79,8 @@ pub(crate) struct RetentionMarks {
     looked: Option<Tick>,
     /// No trims by age before this time.
     paused_until: Option<Tick>,
+    /// The offset up to which the last check would have trimmed, if nothing had needed the records.
+    wanted: u64,
 }
 
 impl RetentionMarks {
@@ -98,6 +100,7 @@ impl RetentionMarks {
             has_news: true,
             looked: None,
             paused_until: None,
+            wanted: 0,
         };
         places.iter().for_each(|place| marks.remember(*place));
         marks.remember(end);
@@ -248,6 +251,7 @@ impl RetentionMarks {
         let archive = tables.archive.visible().list();
         let aged = time_ms.filter(|_| may_age).and_then(|time_ms| self.too_old_within_share(archive, first, time_ms));
         let wanted = self.too_much(archive).max(aged.map(|(before, _)| before))?;
+        self.wanted = wanted;
         let before = wanted.min(needed_by_snapshot(tables).map_or(u64::MAX, |(_, offset)| offset));
         let before = before.min(tables.streams.first_kept().unwrap_or(u64::MAX));
         if before <= first {
@@ -257,6 +261,13 @@ impl RetentionMarks {
             self.paused_until = Some(now.tick.after(self.pause_us()));
         }
         Some(ControlEntry::new(Kind::Trim, encode_trim(before)))
+    }
+
+    /// About the size of the log from the record at `offset` on, if retention wants to trim that
+    /// record; else 0.
+    pub(crate) fn held_back_from(&self, offset: u64) -> u64 {
+        let place = self.places.get(self.places.partition_point(|place| place.next_offset <= offset));
+        place.filter(|_| offset < self.wanted).map_or(0, |place| self.end.bytes - place.bytes)
     }
 
     /// Whether this node makes automatic trims: it leads, has no embedded state machine, and the

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use graven_net::server::{Caller, ErrorCode, Failure};
 use graven_net::tls::{Access, Scope};
+use graven_protocol::scheduled::{DescribeScheduled, Scheduled};
 use graven_protocol::topic_info::{DescribePartitions, GroupInfo, ListTopics, PartitionInfo, TopicInfo};
 use graven_protocol::topics::{PARTITIONS_MAX, split_partition};
 use graven_replica::Replica;
@@ -54,6 +55,19 @@ fn partitions_named(replica: &Replica, scope: Option<&Scope>, name: &str) -> Res
 /// give a lower bound: one damaged partition must not hide the others.
 async fn first_readable(context: &NodeContext, stream: &Arc<Stream>) -> u64 {
     first_offset(context, Arc::clone(stream)).await.unwrap_or_else(|_| stream.first_offset())
+}
+
+impl Execute for DescribeScheduled {
+    const CHECKS_SCOPE: bool = true;
+
+    async fn execute(self, context: &Arc<NodeContext>, caller: &Caller) -> Result<Scheduled, Refused> {
+        caller.check_stream(&self.0, Access::Read)?;
+        let scope = caller.scope.clone();
+        let count = move |replica: &Replica| {
+            partitions_named(replica, scope.as_deref(), &self.0).map(|partitions| replica.scheduled_for(&partitions))
+        };
+        Ok(look_linearizable(context, count).await??)
+    }
 }
 
 impl Execute for DescribePartitions {

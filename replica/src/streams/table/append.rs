@@ -11,6 +11,7 @@ use graven_protocol::streams::{STREAM_TEXT_BYTES_MAX, StreamHead, StreamHeadRef}
 use super::{STREAM_BYTES, Streams, stream_of, streams_full};
 use crate::effect::Rejection;
 use crate::locks::table::Locks;
+use crate::scheduled::judge::check_close;
 use crate::topics::commands as topics;
 
 /// A decoded append to a stream, without its records.
@@ -93,6 +94,7 @@ impl Streams {
         stream.judge_borrowed(&head).map_err(Rejection::Stream)?;
         if head.closes {
             topics::check_single(self, stream)?;
+            check_close(self, append.id)?;
         }
         let growth = stream.growth(&head);
         if growth > 0 && !self.has_room(growth) {

@@ -1,0 +1,75 @@
+//! Scheduled records: stored now, and appended when they are due.
+
+use graven_protocol::scheduled::{DescribeScheduled, Due, Placement, Scheduled};
+use graven_protocol::streams::StreamAttributes;
+use graven_protocol::{ErrorCode, Failure, Outcome};
+
+use super::{AppendError, Batch, Client, IntoBatch, NamedStream, RequestError, TopicWriter, Transaction};
+
+impl NamedStream {
+    /// Stores `records` durably now, and has them appended together when they are `due`: at a
+    /// [`SystemTime`](std::time::SystemTime), or after a [`Duration`](std::time::Duration). That
+    /// happens exactly once, and not before a majority of the nodes' clocks has reached the time.
+    /// Creates the stream if necessary. Returns the number of records; they have at most 2 MiB.
+    ///
+    /// ```no_run
+    /// # async fn example(client: graven_net::client::Client) -> Result<(), Box<dyn std::error::Error>> {
+    /// client.stream("mail").schedule(std::time::Duration::from_secs(600), ["reminder"]).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// `conflict` when the cluster has the maximum of 2,000,000 waiting records, or the stream
+    /// expires first; otherwise as [`Client::transact`].
+    ///
+    /// # Cancel safety
+    /// Dropping the future stops the waiting, not the request.
+    pub async fn schedule(&self, due: impl Into<Due>, records: impl IntoBatch) -> Result<u64, AppendError> {
+        self.client().schedule(self.name(), (Placement::Stream, due.into()), records.into_batch(), None).await
+    }
+
+    /// The records that wait for this stream and its partitions. Needs the role read.
+    ///
+    /// # Errors
+    /// `not_found`; `unavailable` or `timeout` when there is no leader; `forbidden`.
+    pub async fn scheduled(&self) -> Result<Scheduled, RequestError> {
+        self.client().run(&DescribeScheduled(self.name().to_owned())).await
+    }
+}
+
+impl TopicWriter {
+    /// Like [`NamedStream::schedule`]. Each record goes to the partition that its key has when it
+    /// is due, atomically for all partitions.
+    ///
+    /// # Errors
+    /// As [`NamedStream::schedule`].
+    pub async fn schedule(&self, due: impl Into<Due>, records: impl IntoBatch) -> Result<u64, AppendError> {
+        self.client.schedule(&self.name, (Placement::ByKey, due.into()), records.into_batch(), None).await
+    }
+}
+
+impl Client {
+    /// Schedules records, if the lock with the fencing token `lock` is held. Public only for the
+    /// `graven` command.
+    #[doc(hidden)]
+    pub async fn schedule(
+        &self,
+        name: &str,
+        when: (Placement, Due),
+        batch: Batch,
+        lock: Option<u64>,
+    ) -> Result<u64, AppendError> {
+        let batch = batch.check(self.max_record_bytes())?;
+        let count = batch.len() as u64;
+        let transaction = Transaction::new().schedule_batch(name, when, batch).under_lock(lock);
+        let mut answer = self.inner.transact(transaction.clone()).await;
+        if let Err(Failure { code: ErrorCode::NotFound, outcome: Outcome::Refused, .. }) = answer {
+            // Reported as refused, even if the stream may have been created: it has no records.
+            let created = self.stream(name).create(StreamAttributes::default()).await;
+            created.map_err(|error| Failure { outcome: Outcome::Refused, ..error.into_failure() })?;
+            answer = self.inner.transact(transaction).await;
+        }
+        Ok(answer.map(|_| count).map_err(Failure::without_line)?)
+    }
+}

@@ -1,0 +1,57 @@
+//! `POST /v1/log` with `at` or `in`: schedules the records of one body, as one transaction.
+
+use graven_frame::GroupHeaderSpec;
+use graven_net::server::Failure;
+use graven_node::config::parse_duration;
+use graven_node::handle::Admitted;
+use graven_node::range::parse_due_time;
+use graven_protocol::scheduled::{Due, Placement};
+use graven_protocol::transactions::{Line, PackedRecords, Retry, Transact};
+use hyper::{Response, StatusCode};
+
+use super::append::{LogAppend, digest, not_stored};
+use super::body::{Body, json_response};
+use super::errors::HttpError;
+use super::query::Query;
+
+/// The time at which an append is due.
+pub(crate) struct When {
+    due: Due,
+    /// The parameter as it was written. A retry has the same text, but `at=@-1m` another time.
+    text: String,
+}
+
+impl When {
+    /// Removes `at` and `in`. `None` for an ordinary append.
+    pub(crate) fn of(query: &mut Query) -> Result<Option<When>, HttpError> {
+        let at = |text: &str| Ok(When { due: Due::AtMs(parse_due_time(text)?), text: format!("at={text}") });
+        let delay = |text: &str| Ok(When { due: parse_duration(text)?.into(), text: format!("in={text}") });
+        match (query.parsed("at", at)?, query.parsed("in", delay)?) {
+            (Some(_), Some(_)) => Err(HttpError::usage("an append takes either `at` or `in`")),
+            (at, delay) => Ok(at.or(delay)),
+        }
+    }
+
+    /// Schedules the records of `body` for the stream `name`, which has this id.
+    pub(crate) async fn schedule(
+        &self,
+        by: &Admitted,
+        (name, id, placement): (String, u64, Placement),
+        request: &LogAppend<'_>,
+        (body, is_json): (&[u8], bool),
+    ) -> Result<Response<Body>, HttpError> {
+        let group = request.records(body, is_json, (1, 0))?[0].finish(GroupHeaderSpec::default());
+        let spec = request.spec(by, Some(id), body);
+        let retry = spec.session.zip(spec.sequence).map_or(Retry::Never, |(key, records)| {
+            let parts = [&records.to_le_bytes(), &[u8::from(placement == Placement::ByKey)][..], self.text.as_bytes()];
+            // No header can have a zero byte, so this key differs from those of transactions.
+            Retry::Key { key: [&[0], &key.to_le_bytes()[..]].concat(), digest: digest(&parts) }
+        });
+        let line = Line::Schedule { name, placement, due: self.due, records: PackedRecords::of(&group) };
+        let lines = (1..).zip([line].into_iter().chain(request.lock.map(Line::Lock))).collect();
+        by.transact(Transact { retry, lines }).await.map_err(Failure::without_line).map_err(not_stored)?;
+        let mut response = json_response(&format_args!("{{\"scheduled\":{}}}", group.header().count));
+        *response.status_mut() = StatusCode::ACCEPTED;
+        Ok(response)
+    }
+}

@@ -1,0 +1,78 @@
+//! Scheduled records: the task that moves them. Their rules are in [`graven_replica::scheduled`],
+//! and their requests are [transactions](super::transactions).
+
+use std::sync::Weak;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use graven_net::server::Failure;
+use graven_raft::Role;
+use graven_replica::scheduled::judge::Survey;
+use graven_replica::scheduled::mover::{Mover, Plan};
+use tokio::time::sleep;
+use tracing::{debug, warn};
+
+use super::streams::feed::unread;
+use crate::ask::ask;
+use crate::context::NodeContext;
+use crate::disk_calls::with_permit;
+
+/// Pause between two rounds while records wait. They are late by about this much.
+const PAUSE: Duration = Duration::from_millis(100);
+/// Pause while none waits, and so the latest that a new record is noticed.
+const IDLE_PAUSE: Duration = Duration::from_millis(400);
+
+/// Background task that keeps this node's heaps of scheduled records, and moves the due ones
+/// whenever it is the leader. Ends when the node shuts down.
+pub(crate) async fn keep_moving(context: Weak<NodeContext>) {
+    let (mut rounds, mut pause) = (Rounds::default(), PAUSE);
+    loop {
+        if !pause.is_zero() {
+            sleep(pause).await;
+        }
+        let Some(context) = context.upgrade().filter(|context| !context.is_embedded) else { return };
+        // A failure is routine: leadership has moved, or the stream was dropped.
+        pause = rounds.run(&context).await.unwrap_or_else(|failure| {
+            debug!("cannot move scheduled records now: {failure}");
+            PAUSE
+        });
+    }
+}
+
+#[derive(Default)]
+struct Rounds {
+    mover: Mover,
+    /// The last failure to read that was logged.
+    warning: Option<String>,
+}
+
+impl Rounds {
+    /// Runs one round. Returns the pause before the next one.
+    async fn run(&mut self, context: &NodeContext) -> Result<Duration, Failure> {
+        let survey = ask(context, |replica, now, request| replica.survey_schedules(now, request)).await?;
+        let survey = survey.typed::<Survey>()?;
+        if survey.is_empty() {
+            *self = Rounds::default();
+            return Ok(IDLE_PAUSE);
+        }
+        // The entries are committed, so this ends when they are durable here, or the node stops.
+        if context.view.clone().wait_for(|view| view.readable_index >= survey.index).await.is_err() {
+            return Ok(PAUSE);
+        }
+        let (mut mover, reader) = (std::mem::take(&mut self.mover), context.records.clone());
+        let plan = move || (mover.plan(&reader, &survey), mover);
+        let (Plan { moves, has_more, error }, mover) = with_permit(&context.disk_reads.recent, plan).await?;
+        self.mover = mover;
+        let leads = context.view.borrow().role == Role::Leader;
+        let warning = error.map(|error| unread(context, &error).message).filter(|_| leads);
+        if let Some(warning) = warning.as_ref().filter(|_| warning != self.warning) {
+            warn!("cannot read scheduled records: {warning}");
+        }
+        self.warning = warning;
+        let submit = |step| ask(context, move |replica, now, request| replica.move_scheduled(now, request, step));
+        for answer in join_all(Vec::from_iter(moves.into_iter().map(submit))).await {
+            answer?;
+        }
+        Ok(if has_more { Duration::ZERO } else { PAUSE })
+    }
+}

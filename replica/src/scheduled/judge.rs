@@ -1,0 +1,332 @@
+//! The leader's decisions about scheduled records: admission, surveys and moves.
+
+use std::sync::Arc;
+
+use graven_frame::Group;
+use graven_protocol::scheduled::{Due, Placement, SCHEDULED_LEVEL, SCHEDULED_MAX, Scheduled};
+use graven_protocol::stream_retention::{Keep, StreamRetention};
+use graven_protocol::transactions::PackedRecords;
+use graven_protocol::{ErrorCode, Failure};
+use graven_raft::Tick;
+
+use super::parcel::{OVERHEAD_BYTES, Parcel};
+use super::{Key, Schedule, hidden_name, target_of};
+use crate::commands::queue::{Command, Leader};
+use crate::context::Context;
+use crate::effect::{Answer, Now, Rejection, RequestId};
+use crate::replica::Replica;
+use crate::shares::{Capacity, Submitter};
+use crate::streams::commands::StreamQueue;
+use crate::streams::front::Mark;
+use crate::streams::table::{NewStream, Stream, StreamCommand, StreamRefusal, Streams, encode_commands};
+use crate::topics::commands::others;
+use crate::transactions::{Extension, Step, Transaction};
+use crate::trims::retention::cluster_time;
+
+const CAPACITY: Capacity = Capacity { limit: SCHEDULED_MAX, of: "scheduled records" };
+/// The end of the year 9999, beyond which a time cannot be written.
+const DUE_MS_MAX: u64 = 253_402_300_800_000;
+/// A delay counts from the leader's clock, unless that is further ahead of the majority's.
+const CLOCK_AHEAD_MS_MAX: u64 = 250;
+/// A fence ends after this time, so that clocks which were wrong do not delay records for long.
+const FENCE_US: u64 = 60_000_000;
+/// Maximum number of streams that the moves of one round may append to.
+const TARGETS_MAX: usize = 4096;
+/// A hidden stream may keep this fraction of a segment in moved parcels, whatever waits in it.
+const SLACK_PARTS: u64 = 64;
+/// The lane of the fair queue that all moves share.
+const LANE: u64 = u64::MAX;
+/// The detail of the refusal that asks for a [`CreateHidden`].
+const NO_HIDDEN: &str = "schedule_of";
+
+/// The [step](Step::Schedule) of a transaction that schedules records.
+#[derive(Debug, Clone)]
+#[allow(missing_docs, reason = "the fields are named after their content")]
+pub struct Scheduling {
+    /// The id of the stream or topic.
+    pub target: u64,
+    pub placement: Placement,
+    pub due: Due,
+    pub records: PackedRecords,
+    /// The number of `records`; at least 1.
+    pub count: u64,
+}
+
+/// The command that creates the hidden stream of a target.
+#[derive(Debug, Clone, Copy)]
+pub struct CreateHidden(u64);
+
+impl CreateHidden {
+    /// The command that a transaction needs first, if that is why it was refused.
+    #[must_use]
+    pub fn asked_by(rejection: &Rejection) -> Option<CreateHidden> {
+        match rejection {
+            Rejection::Line(_, cause) => CreateHidden::asked_by(cause),
+            Rejection::Failed(failure) => failure.number(NO_HIDDEN).map(CreateHidden),
+            _ => None,
+        }
+    }
+}
+
+impl Command for CreateHidden {
+    type Queue = StreamQueue;
+
+    fn level(&self) -> u32 {
+        SCHEDULED_LEVEL
+    }
+
+    fn enqueue(self, queue: &mut StreamQueue, request: RequestId, by: Submitter) -> Result<(), Rejection> {
+        let retention = StreamRetention { keep: Keep::Forever, keep_bytes: None };
+        let new = NewStream { name: hidden_name(self.0), retention, owner: by.owner, ..NewStream::default() };
+        queue.push(request, by, StreamCommand::Create(new))
+    }
+}
+
+/// The time up to which the moves of the leader's last survey may go. It is not replicated, because
+/// only that leader accepts those moves.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Fence {
+    pub(super) time_ms: u64,
+    term: u64,
+    /// Distinguishes the surveys of one term.
+    token: u64,
+    until: Tick,
+}
+
+fn fence_in_force(ctx: &Context, now: Now) -> Option<Fence> {
+    ctx.schedule_fence.filter(|fence| fence.term == ctx.core.term().0 && now.tick < fence.until)
+}
+
+/// Admits scheduled records. Returns the append to the hidden stream, and the command that counts
+/// it.
+pub(crate) fn admit(leader: &Leader<'_>, by: &Submitter, new: Scheduling) -> Result<(Group, Vec<u8>), Rejection> {
+    let (streams, &Leader { now, time_ms, .. }) = (&leader.tables.streams, leader);
+    let target = streams.latest(new.target).filter(|it| !it.info.is_dropped).ok_or(Rejection::StreamGone)?;
+    if target.info.is_closed {
+        return Err(Rejection::Stream(StreamRefusal::Closed));
+    }
+    let wanted_ms = match new.due {
+        Due::AtMs(at_ms) => at_ms,
+        Due::InMs(ms) => now.wall_ms.clamp(time_ms, time_ms.saturating_add(CLOCK_AHEAD_MS_MAX)).saturating_add(ms),
+    };
+    check_due(target, wanted_ms)?;
+    let Some(hidden) = streams.hidden_of(new.target) else {
+        let failure = Failure::refused(ErrorCode::Unavailable, "the stream has no schedule yet; try again");
+        return Err(failure.with(NO_HIDDEN, new.target).into());
+    };
+    let before = hidden.schedule();
+    check_room(streams, by, before.records, new.count)?;
+    let fence_ms = fence_in_force(leader.ctx, now).map_or(0, |fence| fence.time_ms);
+    let due_ms = wanted_ms.max(time_ms).max(fence_ms).max(before.moved.due_ms).max(1);
+    let key = Key { due_ms, serial: hidden.info.next_offset };
+    let parcel = Parcel { key, placement: new.placement, bytes_before: hidden.info.bytes, records: new.records };
+    let schedule = Schedule {
+        records: before.records + new.count,
+        bytes: before.bytes + parcel.cost(),
+        next_due_ms: earliest(before.next_due_ms, due_ms),
+        recent_due_ms: earliest(before.recent_due_ms, due_ms),
+        moved: before.moved,
+    };
+    Ok((parcel.encode(hidden), encode_commands(&[StreamCommand::Schedule { id: hidden.info.id, schedule }])))
+}
+
+/// The earlier of two times, for which 0 means none.
+fn earliest(one_ms: u64, other_ms: u64) -> u64 {
+    [one_ms, other_ms].into_iter().filter(|ms| *ms > 0).min().unwrap_or(0)
+}
+
+fn check_due(target: &Stream, due_ms: u64) -> Result<(), Rejection> {
+    if due_ms > DUE_MS_MAX {
+        return Err(Rejection::refused(ErrorCode::Usage, "the records would be due after the year 9999"));
+    }
+    if target.info.attributes.expires_ms.is_some_and(|expires_ms| expires_ms <= due_ms) {
+        return Err(Rejection::refused(ErrorCode::Conflict, "the stream expires before the records would be due"));
+    }
+    Ok(())
+}
+
+/// Checks the limit, and the share of the caller. A caller is charged for the hidden streams that
+/// it has created, or for the one that it adds to, in which `waiting` records are.
+fn check_room(streams: &Streams, by: &Submitter, waiting: u64, count: u64) -> Result<(), Failure> {
+    let totals = &streams.summary.schedules;
+    let used = totals.records + count as usize;
+    if used > SCHEDULED_MAX {
+        let message = format!(
+            "the limit of {SCHEDULED_MAX} scheduled records is reached; wait until some are due, or drop their stream"
+        );
+        return Err(Failure::refused(ErrorCode::Conflict, message).with("limit", SCHEDULED_MAX as u64));
+    }
+    CAPACITY.admit(by, used, totals.by_owner.of(by.owner).max(waiting as usize) + count as usize)
+}
+
+/// Whether records wait for the stream `id` or for one of its partitions, at the end of the log.
+pub(crate) fn has_waiting(streams: &Streams, id: u64) -> bool {
+    let waits = |id| streams.hidden_of(id).is_some_and(|hidden| hidden.schedule().records > 0);
+    streams.summary.schedules.records > 0 && (waits(id) || others(streams, id).any(|it| waits(it.info.id)))
+}
+
+/// Fails if records wait for the stream `id`, because a close would lose them.
+pub(crate) fn check_close(streams: &Streams, id: u64) -> Result<(), Rejection> {
+    let message = "scheduled records wait for the stream; close it when they are appended, or drop it";
+    if has_waiting(streams, id) { Err(Rejection::refused(ErrorCode::Conflict, message)) } else { Ok(()) }
+}
+
+/// The refusal of a trim of the log before the offset `before`, if it would remove waiting records.
+pub(crate) fn trim_refusal(streams: &Streams, before: u64) -> Option<Rejection> {
+    let hidden = streams.waiting().min_by_key(|hidden| hidden.mark().place)?;
+    let offset = hidden.mark().place.saturating_sub(1);
+    let name = &streams.latest(target_of(&hidden.info.name)?)?.info.name;
+    let message = format!(
+        "scheduled records for the stream {name:?} wait at offset {offset}; trim up to there, or drop the stream"
+    );
+    (before > offset).then(|| Failure::refused(ErrorCode::Conflict, message).with("offset", offset).into())
+}
+
+/// The answer to [`Replica::survey_schedules`], and the input of a [`Mover`](super::mover::Mover).
+#[derive(Debug, Clone)]
+pub struct Survey {
+    /// The mover needs the log to be readable up to this index.
+    pub index: u64,
+    /// The log's first offset, and the one after the entry `index`.
+    pub(super) log_first: u64,
+    pub(super) log_next: u64,
+    /// The hidden streams in which records wait, those that are due soonest first.
+    pub(super) hidden: Vec<Arc<Stream>>,
+    pub(super) tasks: Vec<Task>,
+}
+
+impl Survey {
+    /// Whether no record waits.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.hidden.is_empty()
+    }
+}
+
+/// A hidden stream for which the leader wants a move.
+#[derive(Debug, Clone)]
+pub(super) struct Task {
+    pub(super) hidden: Arc<Stream>,
+    /// The target, and its further partitions.
+    pub(super) partitions: Vec<Arc<Stream>>,
+    pub(super) fence: Fence,
+    /// Whether the oldest parcels should be copied to the end, because they keep too much on disk.
+    pub(super) compacts: bool,
+}
+
+/// One step of a hidden stream: due records for their target, and copies of the oldest parcels.
+#[derive(Debug)]
+pub struct Move {
+    pub(super) fence: Fence,
+    /// The hidden stream as it was surveyed.
+    pub(super) from: Arc<Stream>,
+    pub(super) appends: Vec<Group>,
+    pub(super) copies: Vec<Parcel>,
+    /// The schedule after the move, without the parcels that were admitted since the survey.
+    pub(super) left: Schedule,
+    /// The oldest parcel that stays where it is.
+    pub(super) front: Mark,
+}
+
+impl Replica {
+    /// Requests a [`Survey`]. If this node leads and has something to move, the survey sets a new
+    /// fence, and is answered when the log is committed up to its end.
+    pub fn survey_schedules(&mut self, now: Now, request: RequestId) {
+        let (streams, log_first) = (&self.tables.streams, self.tables.trims.visible().first_offset);
+        let tasks = self.schedule_tasks(now);
+        let Some(Task { fence, .. }) = tasks.first() else {
+            let hidden = streams.waiting().filter_map(|it| streams.committed(it.info.id)).cloned().collect();
+            let end = self.ctx.log.readable();
+            let survey = Survey { index: end.index, log_first, log_next: end.next_offset, hidden, tasks };
+            return self.ctx.answer(request, Ok(Answer::of(survey)));
+        };
+        self.ctx.schedule_fence = Some(*fence);
+        let (end, hidden) = (self.ctx.log.last(), streams.waiting().cloned().collect());
+        let survey = Survey { index: end.index, log_first, log_next: end.next_offset, hidden, tasks };
+        self.ctx.hold_one(now, request, Ok(Answer::of(survey)));
+        self.settle(now);
+    }
+
+    fn schedule_tasks(&self, now: Now) -> Vec<Task> {
+        let (ctx, streams) = (&self.ctx, &self.tables.streams);
+        let Some(time_ms) = cluster_time(ctx, &self.reports, now).filter(|_| ctx.refusal().is_none()) else {
+            return Vec::new();
+        };
+        let token = ctx.schedule_fence.map_or(0, |last| last.token + 1);
+        let fence = Fence { time_ms, term: ctx.core.term().0, token, until: now.tick.after(FENCE_US) };
+        let (mut tasks, mut targets) = (Vec::new(), 0);
+        for hidden in streams.waiting() {
+            let compacts = self.keeps_too_much(hidden);
+            if compacts || hidden.schedule().next_due_ms <= time_ms {
+                let Some(target) = target_of(&hidden.info.name).and_then(|id| streams.latest(id)) else { continue };
+                let partitions = Vec::from_iter([target].into_iter().chain(others(streams, target.info.id)).cloned());
+                targets += partitions.len();
+                tasks.push(Task { hidden: Arc::clone(hidden), partitions, fence, compacts });
+            }
+            if targets >= TARGETS_MAX {
+                break;
+            }
+        }
+        tasks
+    }
+
+    /// Whether copying the waiting parcels of `hidden` would free more bytes than it writes: moved
+    /// parcels after them, or a part of the log that its retention wants to trim.
+    fn keeps_too_much(&self, hidden: &Stream) -> bool {
+        let kept = hidden.kept_bytes() + OVERHEAD_BYTES * (hidden.info.next_offset - hidden.first_offset());
+        let offset = hidden.mark().place.saturating_sub(1);
+        let held = self.retention.as_ref().map_or(0, |retention| retention.held_back_from(offset));
+        kept > 2 * hidden.schedule().bytes + self.ctx.config.checkpoint_bytes / SLACK_PARTS
+            || held > 2 * self.tables.streams.summary.schedules.bytes
+    }
+
+    /// Submits a move of the last survey. Answered when it is committed.
+    pub fn move_scheduled(&mut self, now: Now, request: RequestId, mut step: Move) {
+        let steps = std::mem::take(&mut step.appends).into_iter().map(|append| (0, Step::Append(append)));
+        let mut transaction = Transaction::new(steps.collect(), None);
+        transaction.extension = Some(Box::new(step));
+        self.transact(LANE, request, "".into(), transaction);
+        self.settle(now);
+    }
+
+    /// The committed records that wait for any of `streams`.
+    #[must_use]
+    pub fn scheduled_for(&self, streams: &[Arc<Stream>]) -> Scheduled {
+        let hidden = streams.iter().filter_map(|it| self.tables.streams.committed_hidden_of(it.info.id));
+        let mut scheduled = Scheduled::default();
+        for schedule in hidden.map(|hidden| hidden.schedule()).filter(|schedule| schedule.records > 0) {
+            scheduled.add(schedule.records, schedule.next_due_ms);
+        }
+        scheduled
+    }
+}
+
+impl Extension for Move {
+    fn judge(self: Box<Self>, leader: &Leader<'_>, steps: &mut Vec<(u32, Step)>) -> Result<Vec<Vec<u8>>, Rejection> {
+        let Move { fence, from, copies, left, front, .. } = *self;
+        let (id, surveyed) = (from.info.id, from.schedule());
+        let hidden = leader.tables.streams.latest(id).ok_or(Rejection::StreamGone)?;
+        let current = hidden.schedule();
+        let has_moved = (current.moved, hidden.first_offset()) != (surveyed.moved, from.first_offset());
+        if has_moved || fence_in_force(leader.ctx, leader.now) != Some(fence) {
+            return Err(Rejection::refused(ErrorCode::Unavailable, "the survey of scheduled records is outdated"));
+        }
+        let mut bytes_before = hidden.info.bytes;
+        for copy in copies {
+            let copy = Parcel { bytes_before, ..copy };
+            bytes_before += copy.len_bytes();
+            steps.push((0, Step::Append(copy.encode(hidden))));
+        }
+        let admitted = current.records.saturating_sub(surveyed.records);
+        let schedule = Schedule {
+            records: left.records + admitted,
+            bytes: left.bytes + current.bytes.saturating_sub(surveyed.bytes),
+            next_due_ms: earliest(left.next_due_ms, if admitted > 0 { current.recent_due_ms } else { 0 }),
+            recent_due_ms: 0,
+            moved: left.moved,
+        };
+        let schedule = if schedule.records == 0 { Schedule::default() } else { schedule };
+        let commands = [StreamCommand::Schedule { id, schedule }, StreamCommand::Advance { id, mark: front }];
+        Ok(vec![encode_commands(&commands)])
+    }
+}

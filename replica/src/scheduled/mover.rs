@@ -1,0 +1,242 @@
+//! The heaps of waiting parcels, and the planning of moves.
+//!
+//! The replica does no I/O, so its host passes each [`Survey`] to a [`Mover`], on a thread that may
+//! block, and submits the moves. Followers do so too, and get no moves: their heaps are then
+//! complete when they are elected. A heap changes only by what a survey shows as committed.
+
+use std::cmp::Reverse;
+use std::collections::{BinaryHeap, HashMap, HashSet};
+use std::sync::Arc;
+
+use graven_frame::RECORD_HEADER_BYTES;
+use graven_protocol::streams::StreamStart;
+
+use super::judge::{Move, Survey, Task};
+use super::parcel::{Deliveries, OVERHEAD_BYTES, Parcel};
+use super::{Key, Schedule};
+use crate::archive::{RecordReadError, RecordReader};
+use crate::streams::directory::Entries;
+use crate::streams::front::Mark;
+use crate::streams::reader::StreamCursor;
+use crate::streams::table::Stream;
+
+/// A move ends after the parcel that brings it to this size, so that other appends get their turn.
+const MOVE_BYTES: u64 = 1 << 20;
+/// The moves of one round, which are in memory together, have about this many times that size.
+const MOVES_PER_ROUND: u64 = 8;
+/// One round reads this many times that size of a hidden stream, and this many times of all.
+const SCANS_PER_STREAM: u64 = 4;
+const SCANS_PER_ROUND: u64 = 16;
+
+/// Plans the moves of scheduled records.
+#[derive(Debug)]
+pub struct Mover {
+    /// By the id of the hidden stream.
+    heaps: HashMap<u64, Heap>,
+    move_bytes: u64,
+}
+
+/// The result of a round.
+#[derive(Debug, Default)]
+pub struct Plan {
+    /// The moves for [`Replica::move_scheduled`](crate::Replica::move_scheduled).
+    pub moves: Vec<Move>,
+    /// Whether the round has left work undone, so that the next one should follow at once.
+    pub has_more: bool,
+    /// The last error. It holds up only the records for one stream.
+    pub error: Option<RecordReadError>,
+}
+
+impl Default for Mover {
+    fn default() -> Mover {
+        Mover::with_limit(MOVE_BYTES)
+    }
+}
+
+impl Mover {
+    /// A mover with smaller moves, for tests.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_limit(move_bytes: u64) -> Mover {
+        Mover { heaps: HashMap::new(), move_bytes }
+    }
+
+    /// Brings the heaps up to `survey`, and plans its moves. Blocks on the disk.
+    pub fn plan(&mut self, reader: &RecordReader, survey: &Survey) -> Plan {
+        let (mut plan, entries) = (Plan::default(), &mut Entries::new(reader, survey.log_first));
+        let ids: HashSet<u64> = survey.hidden.iter().map(|hidden| hidden.info.id).collect();
+        self.heaps.retain(|id, _| ids.contains(id));
+        let mut budget = SCANS_PER_ROUND * self.move_bytes;
+        for hidden in &survey.hidden {
+            let heap = self.heaps.entry(hidden.info.id).or_default();
+            match heap.scan(entries, hidden, budget.min(SCANS_PER_STREAM * self.move_bytes)) {
+                Ok(bytes) => {
+                    budget = budget.saturating_sub(bytes);
+                    plan.has_more |= !heap.is_complete(hidden);
+                }
+                Err(error) => plan.error = Some(error),
+            }
+        }
+        let mut budget = MOVES_PER_ROUND * self.move_bytes;
+        for task in &survey.tasks {
+            let Some(heap) = self.heaps.get_mut(&task.hidden.info.id).filter(|it| it.is_complete(&task.hidden)) else {
+                continue;
+            };
+            if budget == 0 {
+                plan.has_more = true;
+                break;
+            }
+            let mut planner = Planner { entries, task, heap, taken: Vec::new(), most: self.move_bytes, bytes: 0 };
+            match planner.plan(survey.log_next) {
+                Ok(step) => {
+                    plan.has_more |= (1..=task.fence.time_ms).contains(&step.left.next_due_ms);
+                    plan.moves.push(step);
+                }
+                Err(error) => plan.error = Some(error),
+            }
+            budget = budget.saturating_sub(planner.bytes);
+            // The move may fail. If it does not, the next survey shows that.
+            planner.heap.waiting.extend(planner.taken.into_iter().map(Reverse));
+        }
+        plan
+    }
+}
+
+/// A parcel in a heap.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Waiting {
+    key: Key,
+    /// Its log offset plus one.
+    place: u64,
+}
+
+/// The waiting parcels of one hidden stream, as far as it is read.
+#[derive(Debug, Default)]
+struct Heap {
+    waiting: BinaryHeap<Reverse<Waiting>>,
+    cursor: Option<StreamCursor>,
+    /// The stream's first offset when trimmed parcels were last removed.
+    first_offset: u64,
+}
+
+impl Heap {
+    fn is_complete(&self, hidden: &Stream) -> bool {
+        self.cursor.as_ref().is_some_and(|cursor| cursor.next_offset() == hidden.info.next_offset)
+    }
+
+    /// Removes the parcels that are moved or trimmed, and adds about `most` bytes of new ones.
+    /// Returns their size.
+    fn scan(&mut self, entries: &mut Entries<'_>, hidden: &Arc<Stream>, most: u64) -> Result<u64, RecordReadError> {
+        let moved = hidden.schedule().moved;
+        while self.waiting.peek().is_some_and(|first| first.0.key <= moved) {
+            self.waiting.pop();
+        }
+        if std::mem::replace(&mut self.first_offset, hidden.first_offset()) != hidden.first_offset() {
+            self.waiting.retain(|parcel| parcel.0.place >= hidden.mark().place);
+        }
+        if self.waiting.len() < self.waiting.capacity() / 4 {
+            self.waiting.shrink_to(2 * self.waiting.len());
+        }
+        let cursor = match &mut self.cursor {
+            Some(cursor) if cursor.next_offset() >= hidden.first_offset() => cursor,
+            outdated => {
+                let start = StreamStart::Offset(hidden.first_offset());
+                outdated.insert(StreamCursor::open_in(entries, hidden, start)?.0)
+            }
+        };
+        let mut bytes = 0;
+        while bytes < most && cursor.next_offset() < hidden.info.next_offset {
+            for stored in cursor.next_stored(entries, hidden)? {
+                let key = Parcel::key_of(&stored.group).filter(|key| *key > moved);
+                self.waiting.extend(key.map(|key| Reverse(Waiting { key, place: stored.place })));
+                bytes += stored.group.body().len() as u64;
+            }
+            bytes += OVERHEAD_BYTES;
+        }
+        Ok(bytes)
+    }
+
+    /// The `count` lowest places, in ascending order.
+    fn oldest(&self, count: usize) -> Vec<u64> {
+        let mut oldest = BinaryHeap::with_capacity(count.min(self.waiting.len()));
+        for Reverse(Waiting { place, .. }) in &self.waiting {
+            if oldest.len() < count {
+                oldest.push(*place);
+            } else if let Some(mut newest) = oldest.peek_mut().filter(|newest| **newest > *place) {
+                *newest = *place;
+            }
+        }
+        oldest.into_sorted_vec()
+    }
+}
+
+/// Plans one move.
+struct Planner<'a, 'b> {
+    entries: &'a mut Entries<'b>,
+    task: &'a Task,
+    heap: &'a mut Heap,
+    /// The parcels that were removed from the heap, which the caller puts back.
+    taken: Vec<Waiting>,
+    most: u64,
+    /// The size of the move so far.
+    bytes: u64,
+}
+
+impl Planner<'_, '_> {
+    /// `log_next` is the offset after the surveyed log.
+    fn plan(&mut self, log_next: u64) -> Result<Move, RecordReadError> {
+        let Task { hidden, partitions, fence, .. } = self.task;
+        let (mut left, mut deliveries) = (hidden.schedule(), Deliveries::new(partitions));
+        while self.bytes < self.most
+            && let Some(&Reverse(next)) = self.heap.waiting.peek().filter(|next| next.0.key.due_ms <= fence.time_ms)
+        {
+            self.heap.waiting.pop();
+            self.taken.push(next);
+            left.moved = next.key;
+            let Some((parcel, _)) = self.read(next.place)? else { continue };
+            let count = deliveries.add(&parcel);
+            self.bytes += parcel.cost() + count * RECORD_HEADER_BYTES as u64;
+            (left.records, left.bytes) = (left.records.saturating_sub(count), left.bytes.saturating_sub(parcel.cost()));
+        }
+        // The heap decides whether anything is left, so that lost parcels are not counted forever.
+        let left = match self.heap.waiting.peek() {
+            Some(next) => Schedule { records: left.records.max(1), next_due_ms: next.0.key.due_ms, ..left },
+            None => Schedule { moved: left.moved, ..Schedule::default() },
+        };
+        let (copies, front) = self.compact()?;
+        let (offset, bytes_before) = (hidden.info.next_offset, hidden.info.bytes);
+        let front =
+            front.unwrap_or(Mark { offset, bytes_before, place: log_next + 1, timestamp_ms: 1, record_bytes: 0 });
+        Ok(Move { fence: *fence, from: Arc::clone(hidden), appends: deliveries.finish(), copies, left, front })
+    }
+
+    /// The oldest parcels, if the task asks for their copies, and the first parcel that then stays.
+    fn compact(&mut self) -> Result<(Vec<Parcel>, Option<Mark>), RecordReadError> {
+        let most = if self.task.compacts { self.most } else { 0 };
+        let (mut copies, mut bytes) = (Vec::new(), 0);
+        // Each parcel costs at least the overhead, so the last of these stays.
+        let oldest = self.heap.oldest(most.div_ceil(OVERHEAD_BYTES) as usize + 1);
+        let is_all = oldest.len() == self.heap.waiting.len();
+        for place in oldest {
+            let Some((parcel, mark)) = self.read(place)? else { continue };
+            if bytes >= most {
+                return Ok((copies, Some(mark)));
+            }
+            bytes += parcel.cost();
+            self.bytes += parcel.cost();
+            copies.push(parcel);
+        }
+        // If some were lost, the parcels after them are unknown, and the front stays.
+        Ok(if is_all { (copies, None) } else { (Vec::new(), Some(self.task.hidden.mark())) })
+    }
+
+    /// The parcel at `place`, and the mark of a trim up to it. `None` if the log has lost it.
+    fn read(&mut self, place: u64) -> Result<Option<(Parcel, Mark)>, RecordReadError> {
+        let Some(stored) = self.entries.stored_at(self.task.hidden.info.id, place)? else { return Ok(None) };
+        let parcel = Parcel::decode(&stored.group).ok_or(RecordReadError::Missing { offset: place - 1 })?;
+        // A time of 0 would make the retention of streams look the parcel up.
+        let mark =
+            Mark { offset: stored.offset, bytes_before: parcel.bytes_before, place, timestamp_ms: 1, record_bytes: 0 };
+        Ok(Some((parcel, mark)))
+    }
+}

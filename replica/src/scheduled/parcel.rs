@@ -1,0 +1,135 @@
+//! A parcel: the records of one request, as an append to a hidden stream. Bytes: `wal/FORMAT.md`.
+//!
+//! The append has empty payloads, and the parcel is in its metadata. So a reader of the whole log
+//! does not mistake it for the records themselves.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use graven_frame::{Group, GroupBuilder, GroupHeaderSpec};
+use graven_protocol::partitioner::partition_for_key;
+use graven_protocol::record_fields::RecordFields;
+use graven_protocol::scheduled::Placement;
+use graven_protocol::streams::{STREAM_BIT, StreamHead, StreamHeadRef};
+use graven_protocol::transactions::PackedRecords;
+
+use super::Key;
+use crate::codec::Fields;
+use crate::streams::table::Stream;
+
+const VERSION: u8 = 1;
+/// Size of the version, the placement, the key and `bytes_before`.
+const HEADER_BYTES: usize = 26;
+/// Maximum bytes of a parcel in one record. With the headers it stays below 64 KiB, the most that
+/// older clients can read.
+const CHUNK_BYTES: usize = 60 << 10;
+/// Allowance for the headers that the log adds to an append.
+pub(super) const OVERHEAD_BYTES: u64 = 256;
+
+#[derive(Debug, Clone)]
+pub(super) struct Parcel {
+    pub(super) key: Key,
+    pub(super) placement: Placement,
+    /// The size of the hidden stream before this append, which a trim up to it needs.
+    pub(super) bytes_before: u64,
+    pub(super) records: PackedRecords,
+}
+
+impl Parcel {
+    /// The bytes that the parcel adds to its hidden stream.
+    pub(super) fn len_bytes(&self) -> u64 {
+        (HEADER_BYTES + self.records.len_bytes()) as u64
+    }
+
+    /// About the bytes that the parcel takes on disk.
+    pub(super) fn cost(&self) -> u64 {
+        self.len_bytes() + OVERHEAD_BYTES
+    }
+
+    /// The parcel as an append to `hidden`.
+    pub(super) fn encode(&self, hidden: &Stream) -> Group {
+        let mut meta = head_of(hidden);
+        meta.extend([VERSION, u8::from(self.placement == Placement::ByKey)]);
+        meta.extend([self.key.due_ms, self.key.serial, self.bytes_before].into_iter().flat_map(u64::to_le_bytes));
+        let (mut builder, mut chunks) = (GroupBuilder::new(), self.records.as_bytes().chunks(CHUNK_BYTES));
+        meta.extend(chunks.next().unwrap_or_default());
+        for meta in std::iter::once(&meta[..]).chain(chunks) {
+            // Cannot fail: a request is far smaller than the largest group.
+            let _ = builder.push(meta, &[]);
+        }
+        finish(builder, hidden)
+    }
+
+    /// The key of an append to a hidden stream, without a copy of its records.
+    pub(super) fn key_of(group: &Group) -> Option<Key> {
+        Some(decode_header(&group.first_record().borrowed_meta())?.0.key)
+    }
+
+    /// Decodes an append to a hidden stream; `None` if it is malformed.
+    pub(super) fn decode(group: &Group) -> Option<Parcel> {
+        let meta = group.first_record().borrowed_meta();
+        let (header, first) = decode_header(&meta)?;
+        let mut packed = first.to_vec();
+        for record in group.records().skip(1) {
+            packed.extend_from_slice(&record.borrowed_meta());
+        }
+        Some(Parcel { records: PackedRecords::from_bytes(packed), ..header })
+    }
+}
+
+/// A parcel without records, and the part of them that is in the first record's metadata.
+fn decode_header(meta: &[u8]) -> Option<(Parcel, &[u8])> {
+    let (header, rest) = meta.get(StreamHeadRef::decode(meta)?.len..)?.split_at_checked(HEADER_BYTES)?;
+    let mut from = Fields::new(header);
+    let placement = match from.bytes(2)? {
+        [VERSION, 0] => Placement::Stream,
+        [VERSION, 1] => Placement::ByKey,
+        _ => return None,
+    };
+    let key = Key { due_ms: from.u64()?, serial: from.u64()? };
+    Some((Parcel { key, placement, bytes_before: from.u64()?, records: PackedRecords::default() }, rest))
+}
+
+/// The records of parcels, as one append for each partition.
+pub(super) struct Deliveries<'a> {
+    /// The target, and its further partitions.
+    partitions: &'a [Arc<Stream>],
+    appends: BTreeMap<usize, GroupBuilder>,
+}
+
+impl<'a> Deliveries<'a> {
+    pub(super) fn new(partitions: &'a [Arc<Stream>]) -> Deliveries<'a> {
+        Deliveries { partitions, appends: BTreeMap::new() }
+    }
+
+    /// Adds the records of `parcel`, and returns their number.
+    pub(super) fn add(&mut self, parcel: &Parcel) -> u64 {
+        let count = if parcel.placement == Placement::ByKey { self.partitions.len() as u32 } else { 1 };
+        let keyless = partition_for_key(&parcel.key.serial.to_le_bytes(), count);
+        let mut added = 0;
+        for (meta, payload) in parcel.records.iter().flatten() {
+            let key = if count > 1 { RecordFields::of(meta).key } else { None };
+            let partition = key.map_or(keyless, |key| partition_for_key(&key, count)) as usize;
+            let builder = self.appends.entry(partition).or_default();
+            // Cannot fail: the records were checked when they were scheduled, and a move is small.
+            let _ = match builder.count() {
+                0 => builder.push(&[&head_of(&self.partitions[partition]), meta].concat(), payload),
+                _ => builder.push(meta, payload),
+            };
+            added += 1;
+        }
+        added
+    }
+
+    pub(super) fn finish(self) -> Vec<Group> {
+        self.appends.into_iter().map(|(partition, builder)| finish(builder, &self.partitions[partition])).collect()
+    }
+}
+
+fn head_of(stream: &Stream) -> Vec<u8> {
+    StreamHead { name: stream.info.name.clone(), ..StreamHead::default() }.encode()
+}
+
+fn finish(mut builder: GroupBuilder, stream: &Stream) -> Group {
+    builder.finish(GroupHeaderSpec { fence: Some(stream.info.id | STREAM_BIT), ..GroupHeaderSpec::default() })
+}

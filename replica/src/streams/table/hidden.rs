@@ -1,0 +1,66 @@
+//! The hidden streams in which [scheduled](crate::scheduled) records wait. The lookups for readers
+//! and clients leave them out.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use super::{Stream, Streams};
+use crate::scheduled::hidden_name;
+use crate::shares::Usage;
+
+/// Totals over all hidden streams, as of the end of the log.
+#[derive(Debug, Default)]
+pub(crate) struct Schedules {
+    pub(crate) records: usize,
+    pub(crate) bytes: u64,
+    /// The records by the creator of their hidden stream.
+    pub(crate) by_owner: Usage,
+    /// The next due time and the id of each hidden stream in which records wait.
+    waiting: BTreeSet<(u64, u64)>,
+}
+
+impl Schedules {
+    pub(super) fn replace(&mut self, before: Option<&Stream>, after: Option<&Stream>) {
+        let waits = |row: &&Stream| row.schedule().records > 0;
+        if let Some(row) = before.filter(waits) {
+            let schedule = row.schedule();
+            self.records -= schedule.records as usize;
+            self.bytes -= schedule.bytes;
+            self.by_owner.remove(row.owner, schedule.records as usize);
+            self.waiting.remove(&(schedule.next_due_ms, row.info.id));
+        }
+        if let Some(row) = after.filter(waits) {
+            let schedule = row.schedule();
+            self.records += schedule.records as usize;
+            self.bytes += schedule.bytes;
+            self.by_owner.add(row.owner, schedule.records as usize);
+            self.waiting.insert((schedule.next_due_ms, row.info.id));
+        }
+    }
+}
+
+impl Streams {
+    /// The hidden stream of the stream `target`, including uncommitted changes.
+    pub(crate) fn hidden_of(&self, target: u64) -> Option<&Arc<Stream>> {
+        self.latest.named(&hidden_name(target))
+    }
+
+    pub(crate) fn committed_hidden_of(&self, target: u64) -> Option<&Arc<Stream>> {
+        self.visible.named(&hidden_name(target))
+    }
+
+    /// Like [`Streams::get`], but also finds a hidden stream.
+    pub(crate) fn committed(&self, id: u64) -> Option<&Arc<Stream>> {
+        self.visible.by_id.get(&id)
+    }
+
+    /// The hidden streams in which records wait, soonest first, including uncommitted changes.
+    pub(crate) fn waiting(&self) -> impl Iterator<Item = &Arc<Stream>> {
+        self.summary.schedules.waiting.iter().filter_map(|(_, id)| self.latest(*id))
+    }
+
+    /// Lets the next command be applied under `index`, although that entry is already noted.
+    pub(crate) fn reopen(&mut self, index: u64) {
+        self.noted = self.noted.min(index.saturating_sub(1));
+    }
+}
