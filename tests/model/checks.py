@@ -145,6 +145,7 @@ def read_log(world: World) -> None:
     """The whole log has all live records in the order of their requests, and none that was refused."""
     model = world.model
     lines = [line for line in world.get("/v1/log?preview=16").lines() if "trimmed" not in line]
+    lines = [line for line in lines if not line.get("stream", "").startswith("/scheduled/")]
     records = [seen_in(line) for line in lines if not line.get("stream", "").endswith("/failed")]
     serials = {serial_of(record.payload): record.offset for record in records}
     require(len(serials) == len(records), Rule.ONCE, "the log has a record twice")

@@ -152,6 +152,8 @@ class Topic:
     sources: frozenset[str] = frozenset()
     # The groups that have ever committed in a partition.
     groups: set[str] = field(default_factory=set)
+    # The number of scheduled records that are not due before the run ends.
+    scheduled: int = 0
 
     def grow(self, count: int) -> list[Stream]:
         added = [Stream(self, index) for index in range(len(self.partitions), count)]

@@ -34,6 +34,8 @@ pub(crate) enum Fault {
     Key,
     /// Transfers between accounts, or a look at all of them.
     Bank,
+    /// Schedules records, or moves those that are due.
+    Schedule,
     /// Damages bytes of a node's log.
     Rot,
     /// Crashes a node that was just elected.
@@ -57,6 +59,7 @@ impl Cluster {
             Fault::Cursor => self.profile.cursor_us,
             Fault::Key => self.profile.key_us,
             Fault::Bank => self.profile.bank_us,
+            Fault::Schedule => self.profile.schedule_us,
             Fault::Mend | Fault::Room | Fault::Depose(_) | Fault::CutOff(_) => 0,
         }
     }
@@ -76,6 +79,7 @@ impl Cluster {
             Fault::Cursor,
             Fault::Key,
             Fault::Bank,
+            Fault::Schedule,
         ];
         for fault in all {
             self.schedule_fault(fault);
@@ -138,6 +142,7 @@ impl Cluster {
             Fault::Key if self.rng.chance(500) => self.use_some_stream(node)?,
             Fault::Key => self.change_some_key(node),
             Fault::Bank => self.use_bank(node)?,
+            Fault::Schedule => self.use_schedule(node)?,
             Fault::Depose(node) => {
                 let power = self.rng.chance(self.profile.power);
                 self.crash(node, power);

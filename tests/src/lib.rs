@@ -33,6 +33,7 @@ pub mod profile;
 pub mod report;
 pub mod rng;
 mod rot;
+mod scheduled;
 mod scrub;
 mod snapshots;
 mod stream_sets;

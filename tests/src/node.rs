@@ -13,6 +13,7 @@ use graven_replica::StatesKept;
 use graven_replica::archive::RecordReader;
 use graven_replica::disk::jobs::{self, DiskReport};
 use graven_replica::disk::restore::RestoreError;
+use graven_replica::scheduled::mover::Mover;
 use graven_replica::{DiskJob, Replica, ReplicaConfig, StateError};
 use graven_snapshot::CheckpointError;
 use graven_wal::sim::SimDisk;
@@ -24,6 +25,7 @@ use crate::check::stalls::End;
 use crate::clock::Clock;
 use crate::profile::Profile;
 use crate::rng::Rng;
+use crate::scheduled::MOVE_BYTES;
 use crate::scrub::Scrub;
 
 /// Small, so that a short run fills many segments.
@@ -51,6 +53,8 @@ pub struct Node {
     pub disk: SimDisk,
     /// Number of processes started so far.
     pub life: u64,
+    /// The highest time at which the wall clock of any of its processes began the run.
+    pub(crate) fastest_clock_ms: u64,
     /// The process, if the node is up.
     pub process: Option<Process>,
     /// Reasons for which processes ended by themselves.
@@ -83,6 +87,9 @@ pub struct Process {
     /// Reader of that log and of the archive.
     pub records: RecordReader,
     pub(crate) archive: ArchiveThread,
+    pub(crate) mover: Mover,
+    /// Whether a survey of scheduled records is not planned yet.
+    pub(crate) is_surveying: bool,
     /// The clock of the process.
     pub clock: Clock,
     /// Maximum number of bytes in flight to a follower.
@@ -154,6 +161,7 @@ impl Node {
             id,
             disk: new_log(seed, identity, segment_bytes, first),
             life: 0,
+            fastest_clock_ms: 0,
             process: None,
             ends: Vec::new(),
             configure: None,
@@ -208,6 +216,7 @@ impl Node {
         self.life += 1;
         let clock = Clock::start(rng, now_us, profile.drift);
         let clock = if profile.retention { clock.off(rng, self.id == 1) } else { clock };
+        self.fastest_clock_ms = self.fastest_clock_ms.max(clock.now(0).wall_ms);
         let mut raft = graven_raft::Config::new(NodeId(self.id), rng.draw());
         if let Some(configure) = self.configure {
             configure(&mut raft);
@@ -234,6 +243,8 @@ impl Node {
         let records = replica.record_reader(reader.clone(), self.disk.clone());
         self.process = Some(Process {
             archive: ArchiveThread::new(self.disk.clone(), records.clone()),
+            mover: Mover::with_limit(MOVE_BYTES),
+            is_surveying: false,
             records,
             replica,
             wal,

@@ -33,6 +33,9 @@ impl Cluster {
         }
         self.heal();
         self.settle()?;
+        if self.profile.schedule_us > 0 {
+            self.move_all_scheduled()?;
+        }
         // Only with a fixed membership is it known which cuts leave a quorum.
         if self.profile.member_us == 0 && self.rng.chance(LASTING_CUTS) {
             self.live_with_a_cut()?;

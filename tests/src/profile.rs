@@ -76,6 +76,8 @@ pub struct Profile {
     pub key_us: u64,
     /// Pause between the transactions of a bank.
     pub bank_us: u64,
+    /// Pause between the requests about scheduled records.
+    pub schedule_us: u64,
     /// Number of records between two snapshots of a node's state machine. If it is not 0, only
     /// these snapshots trim the log.
     pub states: u64,
@@ -128,6 +130,7 @@ impl Profile {
         cursor_us: 0,
         key_us: 0,
         bank_us: 0,
+        schedule_us: 0,
         states: 0,
         retention: false,
         archive: false,
@@ -378,6 +381,29 @@ impl Profile {
         promises: &[Counter::CHECKPOINTS, Counter::RELEASES, Counter::INSTALLS, Counter::TRIMS_BY_AGE],
         ..Profile::TRIMS
     };
+    /// Clients schedule records, under the faults of `archive`. The members and the speed of the
+    /// clocks stay the same, so that the checker knows a majority's time.
+    pub const SCHEDULED: Profile = Profile {
+        name: "scheduled",
+        schedule_us: 3_000,
+        key_us: 6_000,
+        trim_us: 500_000,
+        transfer_us: 700_000,
+        member_us: 0,
+        drift: 0,
+        depose: 200,
+        promises: &[Counter::RELEASES, Counter::ARCHIVED, Counter::SCHEDULED_MOVES],
+        ..Profile::ARCHIVE
+    };
+    /// The same under `retention`, which makes the leader copy distant records.
+    pub const SCHEDULED_RETENTION: Profile = Profile {
+        name: "scheduled-retention",
+        schedule_us: 6_000,
+        member_us: 0,
+        drift: 0,
+        promises: &[Counter::RELEASES, Counter::SCHEDULED_MOVES],
+        ..Profile::RETENTION
+    };
     /// Logs of stopped nodes are damaged by bit rot, in the middle and at the end, and are repaired
     /// from other nodes while leaders change.
     pub const ROT: Profile = Profile {
@@ -427,6 +453,7 @@ impl Profile {
         cursor_us: 0,
         key_us: 0,
         bank_us: 0,
+        schedule_us: 0,
         states: 0,
         retention: false,
         archive: false,
@@ -454,8 +481,7 @@ impl Profile {
             Counter::DEPOSED,
         ],
     };
-    /// The profiles that are selected by seed. [`Profile::RETENTION`], [`Profile::ROT`] and
-    /// [`Profile::SCRUB`] run only when named.
+    /// The profiles that are selected by seed. The others run only when named.
     pub const ALL: [Profile; 18] = [
         Profile::CHAOS,
         Profile::MEMBERS,
@@ -482,7 +508,7 @@ impl Profile {
     pub fn named(name: &str) -> Option<Profile> {
         Profile::ALL
             .into_iter()
-            .chain([Profile::RETENTION, Profile::ROT, Profile::SCRUB])
+            .chain([Profile::RETENTION, Profile::ROT, Profile::SCRUB, Profile::SCHEDULED, Profile::SCHEDULED_RETENTION])
             .find(|profile| profile.name == name)
     }
 

@@ -103,6 +103,9 @@ pub struct Stats {
     /// The same with Kafka's transactions.
     #[serde(skip)]
     pub staged_transfers: u64,
+    /// Moves of scheduled records.
+    #[serde(skip)]
+    pub scheduled_moves: u64,
     /// Locks granted.
     #[serde(skip)]
     pub holds: u64,
@@ -163,6 +166,7 @@ counters! {
     SNAPSHOTS snapshots, SPREAD spread, STATES states, CURSORS cursors, KEYS keys, HOLDS holds, STREAM_APPENDS stream_appends, TRIMS_BY_AGE trims_by_age,
     ROTS rots, MENDED mended, CUT_ENDS cut_ends, SCRUBBED scrubbed, SCRUB_MENDED scrub_mended, ARCHIVED archived,
     ARCHIVE_REPAIRS archive_repairs, BANK_TRANSFERS bank_transfers, STAGED_TRANSFERS staged_transfers,
+    SCHEDULED_MOVES scheduled_moves,
 }
 
 impl std::fmt::Debug for Counter {

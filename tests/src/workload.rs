@@ -16,6 +16,7 @@ use crate::client::Wish;
 use crate::cluster::{Cluster, Event, LANES, first_broken};
 use crate::locks::LockRequest;
 use crate::node::Node;
+use crate::scheduled::ScheduleRequest;
 use crate::streams::StreamRequest;
 use crate::tellers::TellerRequest;
 use crate::work::WorkRequest;
@@ -85,6 +86,7 @@ pub(crate) enum Request {
     /// An attempt of the bank's transfer with this number.
     Bank(u64),
     Teller(TellerRequest),
+    Schedule(ScheduleRequest),
     /// An append of a test, which takes the answer from `answered`.
     Outside {
         group: Group,
@@ -135,6 +137,7 @@ impl Cluster {
             Request::Work(wanted) => self.on_work_request(node, request, wanted),
             Request::Bank(transfer) => self.on_transfer(node, request, transfer),
             Request::Teller(wanted) => self.on_teller_request(node, request, wanted),
+            Request::Schedule(wanted) => self.on_schedule_request(node, id, wanted),
             Request::Stream(wanted) => self.on_stream_request(node, request, wanted),
             Request::Outside { group } => self.input(node, |replica, now| {
                 replica.append(id, group);
@@ -215,6 +218,7 @@ impl Cluster {
             }
             Request::Bank(transfer) => return self.transfer_answered(node, *transfer, answer),
             Request::Teller(request) => return self.teller_answered(node, request.clone(), answer),
+            Request::Schedule(request) => return self.schedule_answered(node, &request.clone(), answer),
             Request::Stream(request) => {
                 let request = request.clone();
                 return self.stream_answered(node, &request, answer);

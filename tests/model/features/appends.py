@@ -144,7 +144,9 @@ def trim_log(world: World, caller: Caller, before: int, serial: int) -> None:
     def happened() -> bool:
         return before == 0 or not world.get(f"/v1/log?from={before - 1}&count=1&preview=1", ["trimmed"]).is_done
 
-    expect = Expect(caller is ADMIN, is_remedy=True)
+    # Scheduled records may wait before that offset.
+    has_scheduled = any(topic.scheduled for topic in world.model.topics.values())
+    expect = Expect(caller is ADMIN, may_refuse=["conflict"] if has_scheduled else [], is_remedy=True)
     if world.write(lambda: world.cli(caller, "trim", f"--before={before}"), happened, expect):
         world.model.trim_log(serial)
 

@@ -122,6 +122,8 @@ def recover(world: World, large: Stream) -> None:
     elif remedy == "set":
         streams.set_retention(world, Port.CLI, ADMIN, large.topic, Retention(large.topic.retention.keep, 50_000))
     else:
+        for topic in [topic for topic in world.model.topics.values() if topic.scheduled]:
+            streams.drop(world, Port.HTTP, ADMIN, topic)
         last = [line for line in world.get("/v1/log?from=-1&preview=1").lines() if "offset" in line][-1]
         appends.trim_log(world, ADMIN, last["offset"] + 1, next(world.serials))
     world.log(f"wait for the space of {large.name}, after: {remedy}")

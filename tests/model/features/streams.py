@@ -166,7 +166,7 @@ def close_topic(world: World) -> None:
     if world.write(
         lambda: world.cli(caller, "stream", "close", topic.name),
         lambda: bool(describe(world, topic.name)["closed"]),
-        Expect(caller.may_write(topic.name)),
+        Expect(caller.may_write(topic.name), "scheduled records wait" if topic.scheduled else ""),
     ):
         topic.is_closed = True
 

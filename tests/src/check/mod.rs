@@ -26,6 +26,7 @@
 //! | work queues lose no record, and respect leases and holds | [`work`] |
 //! | P3, P7, P10: transactions are whole, committed once, and keep their conditions | [`bank`] |
 //! | P1, P7, P10: Kafka's transactions are whole, and aborted ones never appear | [`staged`] |
+//! | P1, P3, P7: scheduled records are appended once, and not early | [`scheduled`] |
 //! | quorums of consecutive memberships overlap; one change at a time | [`membership`] |
 //! | a divergent tail costs at most one refusal more than it has terms | [`repair`] |
 //! | records never use the segment reserved for votes and control entries | [`reserve`] |
@@ -55,6 +56,7 @@ pub mod refusals;
 pub mod repair;
 pub mod reserve;
 pub mod retention;
+pub mod scheduled;
 pub mod staged;
 pub mod stalls;
 pub mod streams;
@@ -129,6 +131,8 @@ pub struct Checkers {
     pub bank: bank::Bank,
     /// Kafka's transactions.
     pub staged: staged::Staged,
+    /// The scheduled records.
+    pub scheduled: scheduled::Scheduled,
     voters: u64,
     /// Length of the log when the cluster was founded from a survivor. The old cluster had the
     /// snapshots that these entries name.
@@ -167,6 +171,7 @@ impl Checkers {
             work: work::Work::default(),
             bank: bank::Bank::default(),
             staged: staged::Staged::default(),
+            scheduled: scheduled::Scheduled::default(),
             voters: nodes,
             inherited: 0,
             membership_changes: 0,
@@ -411,6 +416,7 @@ impl Checkers {
             frame.commands().unwrap_or_default().iter().try_for_each(|command| self.keys.committed(command))?;
             self.bank.committed(frame)?;
             self.staged.committed(frame)?;
+            self.scheduled.committed(frame)?;
             self.locks.committed(frame)?;
             self.streams.committed(frame)?;
             self.membership_changes += u64::from(index > 1 && frame.header().kind == Kind::Membership);

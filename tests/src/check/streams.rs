@@ -115,7 +115,10 @@ impl Streams {
     /// An append should have been refused, or has wrong fields.
     pub fn committed(&mut self, frame: &Frame) -> Checked {
         let (header, body) = (frame.header(), frame.body().concat());
-        if matches!(header.kind, Kind::Cursor | Kind::Trim) && body.starts_with(&4u32.to_le_bytes()) {
+        if matches!(header.kind, Kind::Cursor | Kind::Trim)
+            && !header.has_commands()
+            && body.starts_with(&4u32.to_le_bytes())
+        {
             let mut commands = Bytewise(&body[8..]);
             while !commands.0.is_empty() {
                 if self.command(header.index, &mut commands).is_none() {
@@ -130,7 +133,7 @@ impl Streams {
             }
             offset += u64::from(group.header().count);
         }
-        Ok(())
+        frame.commands().unwrap_or_default().iter().try_for_each(|command| self.committed(command))
     }
 
     fn command(&mut self, index: u64, from: &mut Bytewise<'_>) -> Option<()> {
@@ -151,6 +154,9 @@ impl Streams {
                 3 => self.drop(index, id),
                 7 => drop(from.take(22)?),
                 10 => drop(from.take(8)?),
+                12 => {
+                    (0..6).try_for_each(|_| from.take(1 + from.0.iter().position(|byte| *byte < 128)?).map(|_| ()))?
+                }
                 8 | 9 => {
                     let first = from.number(8)?;
                     from.take(if what == 9 { 32 } else { 0 })?;

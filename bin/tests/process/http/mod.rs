@@ -13,6 +13,7 @@ mod preview;
 mod records;
 mod requests;
 mod rights;
+mod scheduled;
 mod shares;
 mod stream_reads;
 mod stream_sets;
