@@ -31,7 +31,9 @@ def schedule(world: World, topic: Topic, delay: str) -> tuple[Stream, list[Recor
             return world.http(caller, f"POST /v1/log?format=json&{target}&in={delay}", body, headers)
         file = world.cluster.home / "records"
         file.write_bytes(body)
-        return world.cli(caller, "append", "--format=json", f"--{target}", f"--in={delay}", f"--batch={len(records)}", file)
+        return world.cli(
+            caller, "append", "--format=json", f"--{target}", f"--in={delay}", f"--batch={len(records)}", file
+        )
 
     def happened() -> bool:
         return describe(world, topic.name)["scheduled"] > topic.scheduled or has_grown(world, stream)
@@ -54,7 +56,9 @@ def await_move(world: World, stream: Stream, records: list[Record]) -> None:
 
 
 def check_count(world: World, topic: Topic) -> None:
-    equal(describe(world, topic.name)["scheduled"], topic.scheduled, Rule.SAME, f"the records that wait for {topic.name}")
+    equal(
+        describe(world, topic.name)["scheduled"], topic.scheduled, Rule.SAME, f"the records that wait for {topic.name}"
+    )
 
 
 @request(1.5)
