@@ -78,7 +78,9 @@ impl Target {
         body: &[u8],
     ) -> Result<Response<Body>, HttpError> {
         // A stream is looked up in this node's possibly stale state first, to save a round trip.
+        // Scheduled records go by the name, so the leader would not notice a stale id.
         if self.kind == Kind::Stream
+            && request.when.is_none()
             && let Some(info) = by.cached_stream(&self.name).await?.filter(|info| !info.is_dropped)
         {
             let streams = Streams { ids: vec![(0, info.id)], is_json: is_json_type(&info.attributes.content_type) };
