@@ -13,6 +13,8 @@ from scenarios import PATIENCE, SECOND, Case, raises, texts
 END = "end"
 # The pause between two appends. It saves processor time.
 PAUSE_S = 0.1
+# The writer is at most this many records ahead. On a busy machine the worker would never catch up otherwise.
+LEAD_MAX = 5
 
 
 class Pipeline:
@@ -32,6 +34,7 @@ class Pipeline:
     def write(self, client: Any) -> None:
         stream = client.stream(self.case.name)
         while END not in self.written:
+            wait_for("the follower", lambda: len(self.written) - len(self.seen) < LEAD_MAX)
             text = END if self.ending.wait(PAUSE_S) else str(len(self.written))
             assert stream.append(text).first == len(self.written)
             self.written.append(text)
