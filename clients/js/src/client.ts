@@ -171,7 +171,7 @@ export interface ReadOptions {
   start?: Start;
   /** Start after the record with this id. */
   after?: string | null;
-  /** Wait for new records until the stream is closed. */
+  /** Wait for new records; in one stream or partition, until that is closed. */
   follow?: boolean;
   /** Ends the iteration with the signal's reason. */
   signal?: AbortSignal;

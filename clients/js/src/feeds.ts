@@ -26,8 +26,7 @@ export async function* feed<T>(nodes: Nodes, path: string, query: Query, signal?
     try {
       if ((await connection.open()).status === 204) return;
       opened = performance.now();
-      for await (const { id, data, event } of hasEvents ? events(connection) : plainItems(connection)) {
-        if (event === "closed") return;
+      for await (const { id, data } of hasEvents ? events(connection) : plainItems(connection)) {
         if (data !== undefined) {
           hasItems = true;
           signal?.throwIfAborted();

@@ -29,9 +29,6 @@ use super::query::Query;
 use super::read_source::{Found, Source};
 
 pub(crate) const READ_BYTES: usize = 64 << 10;
-/// The last event of a closed topic. Unlike for a stream, a log offset does not show that nothing
-/// follows, so a reconnect gets no 204.
-const CLOSED: &[u8] = b"event: closed\n\n";
 
 /// The query parameters of `GET /v1/log`.
 struct Range {
@@ -422,11 +419,7 @@ impl RangeBody {
                 }
                 FeedItem::Progress { .. } | FeedItem::CaughtUp { .. } => {}
                 FeedItem::Done => return None,
-                FeedItem::End(failure) if failure.code == ErrorCode::Closed => {
-                    self.limits.left = 0;
-                    let is_told = self.selection.is_set() && matches!(self.format, Format::Events(_));
-                    return is_told.then_some(Ok(Bytes::from_static(CLOSED)));
-                }
+                FeedItem::End(failure) if failure.code == ErrorCode::Closed => return None,
                 // The error truncates the body, so that it does not look complete.
                 FeedItem::End(failure) => return Some(Err(BodyError(failure.message))),
             }

@@ -58,8 +58,9 @@ def read(
 ) -> Feed[Record]:
     """Iterates over the records from `start` on, or over those after the record with the id `after`.
 
-    With `follow` it waits for new records until the stream is closed. It resumes at another node without a gap or a
-    duplicate, and raises `trimmed` if it would skip records. In a topic or a prefix, a number is a `log_offset`.
+    With `follow` it waits for new records; in one stream or partition, until that is closed. It resumes at another node
+    without a gap or a duplicate, and raises `trimmed` if it would skip records. In a topic or a prefix, a number is a
+    `log_offset`.
     """
     query = {**self._target, "from": _position(start), "after": after, "live": "sse" if follow else None}
     return Feed(self._nodes, "/v1/log", query, Record)

@@ -54,7 +54,6 @@ class Feed(Generic[T]):
                 self._event[name] = value
             else:
                 event, self._event = self._event, {}
-                self.is_complete |= event.get(b"event") == b"closed"
                 if b"data" in event:
                     yield self._on_item(event[b"data"], event[b"id"].decode())
                 elif b"id" in event and self._request.query.get("after") is None:
