@@ -34,8 +34,12 @@ def before_call(context, case, options):
         query["until"] = "end"
     else:
         query.pop("live", None)
-    if path == "/v1/stream/{name}" and case.method != "GET" and case.path_parameters.get("name") in ("s", "t"):
-        case.path_parameters["name"] = "other"
+    if path == "/v1/stream/{name}" and case.path_parameters.get("name") in ("s", "t"):
+        (case.headers or {}).pop("Stream-Closed", None)
+        if case.method == "DELETE":
+            case.path_parameters["name"] = "other"
+    if path == "/v1/cursors/{cursor}" and case.method == "PUT" and len(query) < 3:
+        case.query, case.body = {"topic" if query else "stream": "t", "set": "true"}, "start"
 
 @schemathesis.serializer("application/x-ndjson")
 def line(context, value):
@@ -76,7 +80,7 @@ def fuzz(cluster: Cluster, home: Path) -> None:
             return json.loads(response.readline())
 
     cluster.run("stream", "create", "t", "--partitions=2", "--keep=1d", "--ttl=1d")
-    for target in ("stream=s", "topic=t"):
+    for target in ("stream=s", "topic=t", "stream=orders"):
         call("POST", f"/v1/log?{target}&format=json", b'{"text":"a","key":"k","headers":[["h",null]]}\n' * 50)
         call("POST", f"/v1/work/w?{target}")
     call("PUT", "/v1/keys/s", b"\xff")

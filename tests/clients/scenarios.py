@@ -92,8 +92,13 @@ def errors_have_code_outcome_and_details(case: Case) -> None:
         stream.append([])
     with raises("TypeError", None):
         stream.append("c", expected=0)
+    for wrong in ([7], {"not": "encoded"}):
+        with raises("TypeError", None):
+            stream.append(wrong)
     with raises("TypeError", None):
-        stream.append([7])
+        case.client().stream(None)
+    with raises("usage"):
+        case.graven.Client(case.cluster.urls, token="two\nlines")
     with raises("usage"):
         case.client("localhost:5472")
     case.cluster.run("stream", "trim", case.name, "--before=1")

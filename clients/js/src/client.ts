@@ -52,6 +52,10 @@ export class Client {
     checkOptions(options, ["token", "ca", "timeout", "fetch"]);
     const { token, ca, timeout = 30_000 } = options;
     if (ca !== undefined && options.fetch) throw new GravenError("usage", "`ca` and `fetch` exclude each other");
+    if (token !== undefined && !/^\s*[!-~]+\s*$/.test(token)) {
+      throw new GravenError("usage", "the token is not one that `graven certs token` has printed");
+    }
+    if (!(timeout > 0)) throw new GravenError("usage", "the timeout must be positive");
     const send = options.fetch ?? (ca === undefined ? (url, init) => fetch(url, init) : fetchTrusting(ca));
     const headers: Record<string, string> = token === undefined ? {} : { authorization: `Bearer ${token.trim()}` };
     this.#nodes = new Nodes(typeof nodes === "string" ? [nodes] : nodes, headers, timeout, send);

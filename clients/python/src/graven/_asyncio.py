@@ -124,15 +124,15 @@ class AsyncClient(_Caller):
         self._http = httpx.AsyncClient(**self._nodes.http_options)
 
     def stream(self, name: str) -> "AsyncStream":
-        return AsyncStream(self, {"stream": name})
+        return AsyncStream(self, _calls.target("stream", name))
 
     def topic(self, name: str, partition: int | None = None) -> "AsyncStream":
         """All partitions of a topic, or one."""
-        return AsyncStream(self, {"topic": name, "partition": partition})
+        return AsyncStream(self, _calls.target("topic", name, partition))
 
     def prefix(self, prefix: str) -> "AsyncStream":
         """All streams whose names begin with `prefix`, for reading."""
-        return AsyncStream(self, {"prefix": prefix})
+        return AsyncStream(self, _calls.target("prefix", prefix))
 
     def log(self) -> "AsyncStream":
         """The whole log, for appending and reading."""

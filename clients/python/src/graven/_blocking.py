@@ -115,15 +115,15 @@ class Client(_Caller):
         self._http = httpx.Client(**self._nodes.http_options)
 
     def stream(self, name: str) -> "Stream":
-        return Stream(self, {"stream": name})
+        return Stream(self, _calls.target("stream", name))
 
     def topic(self, name: str, partition: int | None = None) -> "Stream":
         """All partitions of a topic, or one."""
-        return Stream(self, {"topic": name, "partition": partition})
+        return Stream(self, _calls.target("topic", name, partition))
 
     def prefix(self, prefix: str) -> "Stream":
         """All streams whose names begin with `prefix`, for reading."""
-        return Stream(self, {"prefix": prefix})
+        return Stream(self, _calls.target("prefix", prefix))
 
     def log(self) -> "Stream":
         """The whole log, for appending and reading."""

@@ -22,6 +22,13 @@ class Caller:
     _target: Json
 
 
+def target(kind: str, name: str, partition: int | None = None) -> Json:
+    # Without the name, requests would go to the whole log.
+    if not isinstance(name, str):
+        raise TypeError(f"the name of the {kind} must be a string")
+    return {kind: name, "partition": partition}
+
+
 def append(
     self: Caller,
     /,

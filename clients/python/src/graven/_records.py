@@ -66,6 +66,8 @@ def encode(data: Data) -> str:
 
 def encode_records(records: Records, key: Data | None, headers: Headers | None) -> list[Json]:
     """Converts records to the lines of `POST /v1/log?format=json`."""
+    if isinstance(records, Mapping):
+        raise TypeError("a record must be bytes or str; encode the mapping first, for example with json.dumps")
     lines, shared_headers = [], _encode_headers(headers or ())
     for item in [records] if isinstance(records, Data | NewRecord) else records:
         record = item if isinstance(item, NewRecord) else NewRecord(item)

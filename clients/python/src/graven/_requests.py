@@ -3,6 +3,7 @@
 import json
 import math
 import random
+import re
 import ssl
 import time
 import uuid
@@ -74,6 +75,8 @@ class Nodes:
         self.urls = [_checked_url(url) for url in ([urls] if isinstance(urls, str) else urls)]
         if not self.urls:
             raise Error("usage", "name at least one node, such as http://localhost:5472")
+        if token is not None and not re.fullmatch(r"\s*[!-~]+\s*", token):
+            raise Error("usage", "the token is not one that `graven certs token` has printed")
         # The index of the node that gets the next request. It changes only after a failure.
         self.current = 0
         verify: ssl.SSLContext | bool = True
