@@ -162,7 +162,7 @@ export class Attempts {
     const message = `${this.nodes.urls[this.#node]}: ${why || code}`;
     const isUntrusted = UNTRUSTED.test(code);
     if (isUntrusted && this.#untrusted.add(this.#node).size === this.nodes.urls.length) {
-      return new GravenError("unauthenticated", `${message}; pass the cluster's ca.crt as \`ca\``);
+      return new GravenError("unauthenticated", `${message}; check \`ca\` and the node's address`);
     }
     const isUnsent = isUntrusted || syscall === "connect" || UNSENT.test(code);
     return new GravenError("unavailable", message, isUnsent ? "refused" : "unknown");

@@ -155,7 +155,7 @@ class Attempts:
         if is_unsent and "CERTIFICATE_VERIFY_FAILED" in message:
             self._untrusted.add(self._node)
             if len(self._untrusted) == len(self._nodes.urls):
-                return Error("unauthenticated", f"{message}; pass the cluster's ca.crt as `ca`")
+                return Error("unauthenticated", f"{message}; check `ca` and the node's address")
         code = "timeout" if isinstance(cause, httpx.TimeoutException) else "unavailable"
         return Error(code, message, "refused" if is_unsent else "unknown")
 
