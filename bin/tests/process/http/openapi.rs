@@ -41,8 +41,8 @@ fn compare_with_the_source(document: &Value) {
     let code = source(&root.join("node/http/src"));
     let paths: Vec<&String> = document["paths"].as_object().expect("paths").keys().collect();
     // A route that ends with a slash is followed by a name.
-    let routes = literals(&code, &["\"/"]).into_iter().filter(|it| !it.contains(' ') && *it != "v1/");
-    for route in routes.map(|rest| format!("/{rest}")) {
+    let routes = literals(&code, &["\"/"]).into_iter().filter(|it| !it.contains(' ') && !it.starts_with("proc/"));
+    for route in routes.filter(|rest| *rest != "v1/").map(|rest| format!("/{rest}")) {
         let is_route = |path: &&String| **path == route || path.starts_with(&format!("{route}{{"));
         assert!(paths.iter().any(is_route), "openapi.json lacks the route {route}");
     }

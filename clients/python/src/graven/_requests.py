@@ -82,6 +82,9 @@ class Nodes:
         verify: ssl.SSLContext | bool = True
         if ca is not None:
             verify = ca if isinstance(ca, ssl.SSLContext) else ssl.create_default_context(cafile=ca)
+        elif all(url.startswith("http:") for url in self.urls):
+            # This context trusts nothing. Loading the public authorities would take tens of milliseconds.
+            verify = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         self.http_options: dict[str, Any] = {
             "verify": verify,
             "headers": {} if token is None else {"authorization": f"Bearer {token.strip()}"},
