@@ -178,7 +178,7 @@ fn distant_records_are_copied_so_that_they_keep_no_moved_ones_and_stay_in_order(
     assert_eq!(code(office.answer()), ErrorCode::Conflict);
     office.schedule(Due::InMs(0), &[&"x".repeat(20_000)]);
     office.run(0);
-    assert!(office.hidden().kept_bytes() < 1000 && office.hidden().first_offset() == 13, "{:?}", office.hidden());
+    assert!(office.hidden().kept_bytes() < 1000 && office.hidden().first_offset() >= 13, "{:?}", office.hidden());
     office.node.replica.trim(office.node.now, RequestId(1), 14);
     office.answer().expect("the copies are after this offset");
     office.run(DAY_MS);

@@ -199,6 +199,10 @@ impl Streams {
     }
 
     fn drop(&mut self, index: u64, id: u64) {
+        let hidden = format!("/scheduled/{id}");
+        if let Some(hidden) = self.streams.values_mut().find(|it| it.name == hidden) {
+            hidden.dropped.get_or_insert(index);
+        }
         let Some(it) = self.streams.get_mut(&id) else { return };
         it.dropped.get_or_insert(index);
         if it.forks == 0
