@@ -14,6 +14,8 @@ use crate::operation::{Operation, Semantics};
 pub const SCHEDULED_LEVEL: u32 = 10;
 /// Maximum number of records that wait in a cluster. Each costs a node up to 24 bytes of memory.
 pub const SCHEDULED_MAX: usize = 2_000_000;
+/// Begins the name of the hidden stream in which records wait. No client can create such a name.
+pub const HIDDEN_PREFIX: &str = "/scheduled/";
 
 /// When scheduled records are appended. Made from a [`SystemTime`] or a [`Duration`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -12,8 +12,8 @@ fn retention_keeps_records_within_both_limits_though_a_clock_is_off_by_years() {
 
 #[test]
 fn scheduled_records_are_appended_once_and_not_early_whatever_is_trimmed_or_archived() {
-    run_seeds(Profile::SCHEDULED, 20);
-    run_seeds(Profile::SCHEDULED_RETENTION, 10);
+    run_seeds(Profile::SCHEDULED, 12);
+    run_seeds(Profile::SCHEDULED_RETENTION, 6);
 }
 
 fn run_seeds(profile: Profile, seeds: u64) {

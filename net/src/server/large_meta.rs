@@ -9,6 +9,7 @@ use graven_frame::{
     MAX_META_BYTES,
 };
 use graven_protocol::record_meta::LARGE_META_VERSION;
+use graven_protocol::scheduled::HIDDEN_PREFIX;
 use graven_protocol::transactions::{STAGED_VERSION, TRANSACTIONAL_IDS_PREFIX, TRANSACTIONS_VERSION};
 
 use super::{ErrorCode, Failure};
@@ -49,7 +50,7 @@ impl ClientVersion {
     pub(super) fn cut_entries(self, frames: &mut Vec<Frame>) -> Option<Failure> {
         let is_newer = |frame: &Frame| {
             self.0 < TRANSACTIONS_VERSION && frame.header().has_commands()
-                || self.0 < STAGED_VERSION && is_staged(frame)
+                || self.0 < STAGED_VERSION && (is_staged(frame) || creates_hidden(frame))
         };
         let at = frames.iter().position(|frame| !self.reads(frame) || is_newer(frame))?;
         let (Header { index, base_offset, .. }, is_newer) = (*frames[at].header(), is_newer(&frames[at]));
@@ -70,6 +71,17 @@ fn is_staged(frame: &Frame) -> bool {
         Kind::Cursor | Kind::Trim => changes_ids(frame),
         kind => kind == Kind::Staged,
     }
+}
+
+/// Whether an entry creates a stream for scheduled records, whose name older clients reject.
+fn creates_hidden(frame: &Frame) -> bool {
+    const STREAMS_PREFIX: [u8; 4] = 4u32.to_le_bytes();
+    if frame.header().kind != Kind::Cursor {
+        return false;
+    }
+    // A name follows the high byte of its length, and has no zero byte itself.
+    let (body, name) = (frame.body().concat(), [&[0], HIDDEN_PREFIX.as_bytes()].concat());
+    body.starts_with(&STREAMS_PREFIX) && body.windows(name.len()).any(|bytes| bytes == name)
 }
 
 fn too_large(what: &str, offset: u64) -> Failure {
@@ -145,6 +157,17 @@ mod tests {
         assert_eq!(ClientVersion(2).cut_entries(&mut backup), None);
         assert_eq!(ClientVersion(1).cut_entries(&mut backup).map(|it| it.code), Some(ErrorCode::TooLarge));
         assert_eq!(backup, log[..1]);
+    }
+
+    #[test]
+    fn the_backup_of_an_old_client_ends_before_scheduled_records() {
+        let is_cut = |name: &str| {
+            let spec = HeaderSpec { kind: Kind::Cursor, term: 1, index: 1, base_offset: 0, count: 0, timestamp_ms: 0 };
+            let body = [&4u32.to_le_bytes()[..], &(name.len() as u16).to_le_bytes(), name.as_bytes()].concat();
+            let entry = Frame::seal(spec, Chain::START, Body::from_chunks(vec![body.into()]), 0);
+            ClientVersion(2).cut_entries(&mut vec![entry]).is_some()
+        };
+        assert_eq!(["/scheduled/7", "jobs/scheduled/7"].map(is_cut), [true, false]);
     }
 
     #[test]

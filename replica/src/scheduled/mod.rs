@@ -24,10 +24,9 @@ pub(crate) mod parcel;
 #[cfg(test)]
 mod tests;
 
-use crate::codec::{Fields, put_varint};
+use graven_protocol::scheduled::HIDDEN_PREFIX;
 
-/// Begins the name of a hidden stream. No client can create such a name.
-const HIDDEN_PREFIX: &str = "/scheduled/";
+use crate::codec::{Fields, put_varint};
 
 /// The name of the hidden stream of the stream with the id `target`.
 pub(crate) fn hidden_name(target: u64) -> String {
