@@ -45,7 +45,14 @@ class Suite:
         return [Case(driver.module, cluster, f"{kind}-{name}") for kind, driver in self.drivers.items()]
 
     def for_each_client(self, cluster: Cluster, *scenarios: Callable[[Case], None]) -> Checks:
-        return {it.name: functools.partial(run, it) for run in scenarios for it in self.cases(run.__name__, cluster)}
+        """The two clients for Python share most of their code, so at smoke size they take turns."""
+        checks: Checks = {}
+        for number, run in enumerate(scenarios):
+            cases = self.cases(run.__name__, cluster)
+            if not IS_LONG and not self.only:
+                del cases[number % 2]
+            checks |= {case.name: functools.partial(run, case) for case in cases}
+        return checks
 
     def directory(self) -> Path:
         return Path(tempfile.mkdtemp(dir=self.home))
@@ -70,8 +77,9 @@ class Suite:
             "tutorials": lambda: programs.tutorials(cluster, self.directory(), self.env, self.js),
         }
         checks |= self.for_each_client(secured, outages.a_token_and_the_authority_are_checked)
-        self.together(checks | self.for_each_client(cluster, *SCENARIOS))
-        secured.close()
+        # The proxy makes the faults of these scenarios, so one node will do.
+        proxied = cluster if IS_LONG else self.cluster(1)
+        self.together(checks | self.for_each_client(proxied, *SCENARIOS))
         if IS_LONG:
             self.check("installs", lambda: programs.installs(cluster, self.directory()))
             self.check("openapi", lambda: openapi.fuzz(self.cluster(1), self.directory()))

@@ -1,4 +1,4 @@
-"""What every client must do. Each scenario runs once for each client, beside all others on one cluster."""
+"""What every client must do. The scenarios run beside each other on one cluster."""
 
 import contextlib
 import itertools
