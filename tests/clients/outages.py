@@ -12,7 +12,7 @@ from scenarios import PATIENCE, SECOND, Case, raises, texts
 
 END = "end"
 # The pause between two appends. It saves processor time.
-PAUSE_S = 0.1
+PAUSE_S = 0.2
 # The writer is at most this many records ahead. On a busy machine the worker would never catch up otherwise.
 LEAD_MAX = 5
 
@@ -56,14 +56,16 @@ class Pipeline:
             try:
                 with client.lock(self.case.name, ttl=2 * SECOND) as held:
                     self.fences.append(held.fence)
-                    self.ending.wait(10 * PAUSE_S)
+                    self.ending.wait(5 * PAUSE_S)
             except ClientError as error:
                 # On a busy machine an election may outlast the session.
                 assert error.code in ("session_expired", "unavailable", "timeout"), error
 
-    def wait_for_progress(self) -> None:
-        count = len(self.written) + 2
-        wait_for("progress", lambda: len(self.seen) >= count or [part.result() for part in self.parts if part.done()])
+    def has_seen(self, count: int) -> bool:
+        """Raises the error of a part that has failed."""
+        for part in filter(Future.done, self.parts):
+            part.result()
+        return len(self.seen) >= count
 
     def check(self) -> None:
         for part in self.parts:
@@ -74,16 +76,20 @@ class Pipeline:
         assert self.fences and all(earlier < later for earlier, later in itertools.pairwise(self.fences))
 
 
+def wait_for_progress(pipelines: list[Pipeline]) -> None:
+    """Waits until a record that is appended from now on has passed each pipeline."""
+    counts = [len(pipeline.written) + 2 for pipeline in pipelines]
+    wait_for("progress", lambda: all(map(Pipeline.has_seen, pipelines, counts)))
+
+
 def pipelines_survive_the_death_of_each_node(cases: list[Case], cluster: Cluster, rounds: int) -> None:
     pool = ThreadPoolExecutor(4 * len(cases))
     pipelines = [Pipeline(case, pool) for case in cases]
     try:
         for node in list(cluster.ports) * rounds:
-            for pipeline in pipelines:
-                pipeline.wait_for_progress()
+            wait_for_progress(pipelines)
             cluster.kill(node)
-            for pipeline in pipelines:
-                pipeline.wait_for_progress()
+            wait_for_progress(pipelines)
             cluster.restart(node)
     finally:
         for pipeline in pipelines:
