@@ -13,7 +13,8 @@ impl NamedStream {
     /// Creates the stream if necessary. Returns the number of records; they have at most 2 MiB.
     ///
     /// ```no_run
-    /// # async fn example(client: graven_net::client::Client) -> Result<(), Box<dyn std::error::Error>> {
+    /// # use graven_net::client::Client;
+    /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
     /// client.stream("mail").schedule(std::time::Duration::from_secs(600), ["reminder"]).await?;
     /// # Ok(())
     /// # }
