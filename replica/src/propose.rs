@@ -117,7 +117,12 @@ impl Replica {
             if !is_due(queue) {
                 continue;
             }
-            let Draft { body, uses_reserve, replies, deferred, judged } = queue.draft(&mut leader);
+            let draft = queue.draft(&mut leader);
+            if draft.is_empty() {
+                queue.finish(&mut leader, None);
+                continue;
+            }
+            let Draft { body, uses_reserve, replies, deferred, judged } = draft;
             let len = body.as_ref().map_or(0, Vec::len);
             let kind = if uses_reserve { Kind::Trim } else { Kind::Cursor };
             let proposed = body.map(|body| self.propose(now, ControlEntry::new(kind, body))).transpose();

@@ -92,6 +92,13 @@ pub(crate) struct Draft {
     pub(crate) judged: Vec<Ready>,
 }
 
+impl Draft {
+    /// Whether there is nothing to log and nothing to answer, as before most appends.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.body.is_none() && self.replies.is_empty() && self.deferred.is_empty() && self.judged.is_empty()
+    }
+}
+
 /// Commands in the order of their arrival, at most [`WAITING_MAX`].
 #[derive(Debug)]
 pub(crate) struct Waiting<T>(VecDeque<(RequestId, T)>);

@@ -184,7 +184,7 @@ impl Queue for StreamCursorQueue {
             };
             answers.push((request, first..trial.commands.len(), answer));
         }
-        trial.into_draft(answers)
+        if answers.is_empty() && trial.commands.is_empty() { Draft::default() } else { trial.into_draft(answers) }
     }
 }
 
