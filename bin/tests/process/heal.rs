@@ -379,10 +379,12 @@ fn entries_that_nobody_has_and_nobody_acknowledged_are_given_up() {
     let before = entries(&dir).last().expect("entries").2["index"].as_u64().expect("a number");
     others.iter().for_each(|node| dev.kill(node));
     for number in 0..5 {
-        input.write_all(format!("{number} {}\n", "y".repeat(900)).as_bytes()).expect("it reads");
+        let record = format!("{number} {}", "y".repeat(900));
+        writeln!(input, "{record}").expect("it reads");
+        // On a busy machine, `entries` would take most of the election timeout.
+        let has_record = |path| fs::read(path).is_ok_and(|bytes| String::from_utf8_lossy(&bytes).contains(&record));
         wait_for("the leader to take it", || {
-            let last = entries(&dir).last().expect("entries").2["index"].as_u64().expect("a number");
-            (last > before + number).then_some(())
+            fs::read_dir(&dir).expect("a directory").flatten().map(|file| file.path()).any(has_record).then_some(())
         });
     }
     appending.kill().expect("it runs");
