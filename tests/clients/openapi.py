@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from nodes import Cluster
-from programs import run
+from samples import run
 
 SCHEMATHESIS = "schemathesis==4.32.5"
 CHECKS = ("not_a_server_error", "status_code", "content_type", "response_headers", "response_schema")

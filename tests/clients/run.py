@@ -17,7 +17,7 @@ from pathlib import Path
 
 import openapi
 import outages
-import programs
+import samples
 from nodes import Cluster
 from remote import Driver
 from scenarios import SCENARIOS, Case
@@ -33,7 +33,7 @@ class Suite:
     def __init__(self, options: argparse.Namespace, home: Path, stack: ExitStack) -> None:
         self.program, self.js, self.only = options.program.resolve(), options.js.resolve(), options.only
         self.home, self.stack, self.passed, self.failed = home, stack, list[str](), list[str]()
-        self.env = {**os.environ, "PYTHONPATH": str(programs.ROOT / "clients/python/src")}
+        self.env = {**os.environ, "PYTHONPATH": str(samples.ROOT / "clients/python/src")}
         commands = {kind: [sys.executable, str(HERE / "driver.py"), kind] for kind in ("blocking", "asyncio")}
         commands["js"] = ["node", str(HERE / "driver.mjs"), str(self.js / "dist/index.js")]
         self.drivers = {kind: stack.enter_context(closing(Driver(it, self.env))) for kind, it in commands.items()}
@@ -73,17 +73,17 @@ class Suite:
     def run(self) -> None:
         cluster, secured = self.cluster(3, "raft.election_ms=500"), self.cluster(1, "http.plain=false")
         checks: Checks = {
-            "examples": lambda: programs.examples(cluster, self.directory(), self.env),
-            "tutorials": lambda: programs.tutorials(cluster, self.directory(), self.env, self.js),
+            "examples": lambda: samples.examples(cluster, self.directory(), self.env),
+            "tutorials": lambda: samples.tutorials(cluster, self.directory(), self.env, self.js),
         }
         checks |= self.for_each_client(secured, outages.a_token_and_the_authority_are_checked)
         # The proxy makes the faults of these scenarios, so one node will do.
         proxied = cluster if IS_LONG else self.cluster(1)
         self.together(checks | self.for_each_client(proxied, *SCENARIOS))
         if IS_LONG:
-            self.check("installs", lambda: programs.installs(cluster, self.directory()))
+            self.check("installs", lambda: samples.installs(cluster, self.directory()))
             self.check("openapi", lambda: openapi.fuzz(self.cluster(1), self.directory()))
-            self.check("browser", lambda: programs.browser(self.program, self.directory(), self.js))
+            self.check("browser", lambda: samples.browser(self.program, self.directory(), self.js))
         cases, rounds = self.cases("pipeline", cluster), 10 if IS_LONG else 1
         self.check("pipelines", lambda: outages.pipelines_survive_the_death_of_each_node(cases, cluster, rounds))
         for node in filter(cluster.listens, cluster.ports):
