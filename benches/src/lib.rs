@@ -9,7 +9,7 @@
 //! `cargo run --profile bench -p graven-benches --bin instructions` counts the instructions per
 //! record on the hot paths, and compares them with `instructions.txt`.
 //!
-//! The programs `beside-nats`, `connecting` and `transactions` measure whole clusters.
+//! The programs `beside-nats`, `beside-plain` and `connecting` measure whole clusters.
 
 mod cluster;
 pub mod dev;
