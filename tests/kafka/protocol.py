@@ -290,6 +290,8 @@ def topic_settings(p: Probe) -> None:
     p.expect(alter("message.timestamp.before.max.ms", "3600000"), 0, "a limit for timestamps")
     p.eventually("the limit to apply", lambda: p.produce(values(b"old"))[0] == 32)
     p.expect(p.produce(batch([Record(b"new", time=time.time_ns() // 10**6)]))[0], 0, "a recent timestamp")
+    # The offset is not compared, because Kafka may have stored old records before the limit applied.
+    p.responses.pop()
     p.differs("changed timestamp type", alter("message.timestamp.type", "LogAppendTime"))
     if p.is_graven:
         p.test.cluster.graven("stream", "set", p.topic, "--keep", "until-read")

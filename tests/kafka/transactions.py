@@ -4,6 +4,7 @@ import json
 import select
 import time
 import urllib.request
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -23,8 +24,11 @@ def every_transaction_version(p: Probe) -> None:
     name = p.topic
 
     def send(api: str, version: int | None = None, **fields: Any) -> int:
-        p.eventually(api, lambda: p.error(api, version, transaction=name, **fields) not in (14, 15, 16, CONCURRENT))
-        return p.error(api, version, transaction=name, **fields)
+        request = partial(p.error, api, version, transaction=name, **fields)
+        # The repetition of an EndTxn waits for the markers of the first one.
+        for _ in range(2 if api == "EndTxn" else 1):
+            p.eventually(api, lambda: request() not in (14, 15, 16, CONCURRENT))
+        return request()
 
     def find() -> bool:
         found = p.connection.call("FindCoordinator", key=name, type=1)
