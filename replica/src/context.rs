@@ -39,7 +39,7 @@ pub(crate) struct Context {
     /// The id of the last heartbeat round that was started to confirm leadership (Raft's
     /// ReadIndex).
     pub(crate) last_round: u64,
-    /// The fence of this node's last survey of scheduled records.
+    /// The time up to which this leader last decided to move scheduled records.
     pub(crate) schedule_fence: Option<Fence>,
 }
 

@@ -53,7 +53,7 @@ pub struct Node {
     pub disk: SimDisk,
     /// Number of processes started so far.
     pub life: u64,
-    /// The highest time at which the wall clock of any of its processes began the run.
+    /// The highest wall-clock time at simulated time 0, over all starts of this node.
     pub(crate) fastest_clock_ms: u64,
     /// The process, if the node is up.
     pub process: Option<Process>,

@@ -22,7 +22,7 @@ pub(crate) struct When {
 }
 
 impl When {
-    /// Removes `at` and `in`. `None` for an ordinary append.
+    /// Parses and removes the query parameters `at` and `in`; `None` for an ordinary append.
     pub(crate) fn of(query: &mut Query) -> Result<Option<When>, HttpError> {
         let at = |text: &str| Ok(When { due: Due::AtMs(parse_due_time(text)?), text: format!("at={text}") });
         let delay = |text: &str| Ok(When { due: parse_duration(text)?.into(), text: format!("in={text}") });

@@ -210,7 +210,8 @@ impl Planner<'_, '_> {
         Ok(Move { fence: *fence, from: Arc::clone(hidden), appends: deliveries.finish(), copies, left, front })
     }
 
-    /// The oldest parcels, if the task asks for their copies, and the first parcel that then stays.
+    /// Plans the compaction of the hidden stream. Returns the parcels to copy to its end, and the
+    /// first parcel to keep in place.
     fn compact(&mut self) -> Result<(Vec<Parcel>, Option<Mark>), RecordReadError> {
         let most = if self.task.compacts { self.most } else { 0 };
         let (mut copies, mut bytes) = (Vec::new(), 0);
