@@ -31,6 +31,7 @@ pub mod receipts;
 pub mod record_fields;
 pub mod record_meta;
 pub mod record_time;
+pub mod scheduled;
 pub mod snapshots;
 mod stages;
 mod status;
@@ -80,7 +81,7 @@ pub const OLDEST_VERSION: u16 = 1;
 /// | 8 | Kafka topics and groups, the audit log, receipts, the archive |
 /// | 9 | outages and isolation in queues; positions with stream ids; fair audit events |
 /// | | metadata above 64 KiB |
-/// | 10 | [transactions] |
+/// | 10 | [transactions]; ordered queues |
 /// | 11 | a compressed [archive], compaction |
 pub const FEATURE_LEVEL: u32 = 11;
 /// Maximum size of a control message. Most have a few hundred bytes; a report on a cluster of seven

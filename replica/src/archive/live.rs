@@ -137,6 +137,9 @@ pub fn removes_records(frame: &Frame) -> bool {
         matches!(command, StreamCommand::Drop(_) | StreamCommand::Trim { .. } | StreamCommand::Advance { .. })
             || matches!(command, StreamCommand::Compact(_, true))
     };
+    if frame.header().has_commands() {
+        return frame.commands().is_ok_and(|commands| commands.iter().any(removes_records));
+    }
     Trims::concerns(frame) || commands_of(frame).ok().flatten().is_some_and(|commands| commands.iter().any(removes))
 }
 
