@@ -88,6 +88,16 @@ impl RowPart {
         Ok((block, start..start + inherited))
     }
 
+    /// The stream offset and the records of the append at `place`, in a stream without gaps.
+    pub(super) fn group_at(&self, entries: &Entries<'_>, place: u64) -> Result<Option<(u64, Group)>, RecordReadError> {
+        let (block, positions) = self.pieces(entries)?;
+        let pieces = &block[positions];
+        let Ok(at) = pieces.binary_search_by_key(&place, Piece::place) else { return Ok(None) };
+        let Some((offset, bytes)) = pieces[at].groups().into_iter().next() else { return Ok(None) };
+        let group = Group::parse(Body::from(bytes)).map_err(|_| entries.reader.damaged(self.file.id, place - 1))?;
+        Ok(Some((offset, group)))
+    }
+
     /// Whether compaction has removed any record.
     pub(super) fn has_gaps(&self) -> bool {
         self.row.has_gaps()

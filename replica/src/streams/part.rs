@@ -195,6 +195,18 @@ impl EntryPart {
         offset.unwrap_or(u64::MAX).min(self.end)
     }
 
+    /// The stream offset and the verified records of the append at `place`. `None` if its segment
+    /// was deleted.
+    pub(super) fn group_at(
+        &self,
+        entries: &mut Entries<'_>,
+        place: u64,
+    ) -> Result<Option<(u64, Group)>, RecordReadError> {
+        let Ok(at) = self.listed().binary_search_by_key(&place, |it| it.place) else { return Ok(None) };
+        let listed = &self.listed()[at];
+        entries.load(&self.directory)?.map(|frame| Ok((listed.number, group_of(frame, listed)?))).transpose()
+    }
+
     /// Verifies the appends and adds them to `out`. Returns `false` if their segment was deleted.
     pub(super) fn read(&self, entries: &mut Entries<'_>, out: &mut Vec<Append>) -> Result<bool, RecordReadError> {
         let Some(frame) = entries.load(&self.directory)? else { return Ok(false) };

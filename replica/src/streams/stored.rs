@@ -2,9 +2,10 @@
 
 use graven_frame::Group;
 
-use super::directory::{Entries, group_of};
+use super::directory::Entries;
+use super::part::Records;
 use super::reader::{Peeked, StreamCursor};
-use super::table::Stream;
+use super::table::{Limit, Stream};
 use crate::archive::RecordReadError;
 
 /// A verified append, with its stream header.
@@ -26,7 +27,7 @@ impl StreamCursor {
     ) -> Result<Vec<Stored>, RecordReadError> {
         let (from, mut appends) = (self.next_offset(), Vec::new());
         match self.peek(entries, stream)? {
-            Peeked::Part(part) => self.take(entries, stream, &part, &mut appends)?,
+            Peeked::Part(part) => self.take(entries, stream, part.as_ref(), &mut appends)?,
             Peeked::Trimmed(to) if stream.mark().place <= entries.first_offset => drop(self.skip_to(to)),
             Peeked::Trimmed(_) | Peeked::End => return Err(RecordReadError::Missing { offset: self.reads_from() }),
         }
@@ -42,10 +43,17 @@ impl Entries<'_> {
             return Ok(None);
         }
         let missing = || RecordReadError::Missing { offset: place - 1 };
-        let directory = self.directory(place - 1)?.ok_or_else(missing)?;
-        let appends = &directory.appends[directory.of_stream(id)];
-        let listed = appends[appends.binary_search_by_key(&place, |it| it.place).map_err(|_| missing())?];
-        let group = group_of(self.load(&directory)?.ok_or_else(missing)?, &listed)?;
-        Ok(Some(Stored { place, offset: listed.number, group }))
+        let limits = [Limit { id, end: (u64::MAX, 0) }];
+        // The second lookup finds an append whose segment was deleted during the first.
+        for _ in 0..2 {
+            let found = match self.part(place, &limits, false)?.ok_or_else(missing)?.records {
+                Records::Entry(entry) => entry.group_at(self, place)?,
+                Records::Row(row) => row.group_at(self, place)?,
+            };
+            if let Some((offset, group)) = found {
+                return Ok(Some(Stored { place, offset, group }));
+            }
+        }
+        Err(missing())
     }
 }
