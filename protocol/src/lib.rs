@@ -16,6 +16,7 @@ pub mod append;
 pub mod archive;
 pub mod audit;
 pub mod backup;
+pub mod bucket;
 pub mod call;
 mod failure;
 pub mod feed;
@@ -83,7 +84,8 @@ pub const OLDEST_VERSION: u16 = 1;
 /// | | metadata above 64 KiB |
 /// | 10 | [transactions]; ordered queues |
 /// | 11 | a compressed [archive], compaction |
-pub const FEATURE_LEVEL: u32 = 11;
+/// | 12 | the [bucket] |
+pub const FEATURE_LEVEL: u32 = 12;
 /// Maximum size of a control message. Most have a few hundred bytes; a report on a cluster of seven
 /// has less than 4 KiB.
 pub const MAX_MESSAGE_BYTES: usize = 64 << 10;

@@ -19,6 +19,7 @@ pub(crate) mod alarm;
 pub mod append;
 pub mod archive;
 pub mod audit;
+pub mod bucket;
 pub(crate) mod codec;
 pub mod commands;
 pub mod config;

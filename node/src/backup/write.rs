@@ -405,7 +405,7 @@ impl Writer {
                 state.title()
             )));
         }
-        let archive = self.archive().cloned();
+        let archive = self.archive().cloned().map(FileList::without_homes);
         if self.replayed.lacks_records_before(self.begins_at, archive.as_ref()) || !self.wanted_archive()?.is_empty() {
             return Err(BackupError::Source(format!("records before offset {} are missing", self.begins_at)));
         }

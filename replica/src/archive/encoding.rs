@@ -9,6 +9,7 @@ use graven_protocol::wire;
 use serde::{Deserialize, Serialize};
 
 use super::table::{ARCHIVE_BYTES_MAX, ArchiveCommand, ArchiveFile, FileId, FileList, Packed, PackedStep, Step};
+use crate::bucket::table::{BucketCommand, Claims};
 
 /// Memory limit for bincode, which counts each number at its size in memory.
 const DECODED_BYTES_MAX: usize = 2 * ARCHIVE_BYTES_MAX;
@@ -31,16 +32,20 @@ enum Stored {
     Set(OldList),
     PackedOffer(NewStep),
     PackedSet(NewList),
+    UploadedSet(NewList, Vec<u128>),
+    Bucket(BucketCommand),
 }
 
-/// The table: its list, the offered step, and the files of format 1 that have only streams.
-pub(super) type Section = (FileList, Option<Step>, BTreeSet<FileId>);
+/// The table: its list, the offered step, the files of format 1 with only streams, and the bases.
+pub(super) type Section = (FileList, Option<Step>, BTreeSet<FileId>, Claims);
 
 pub(super) fn encode_command(command: &ArchiveCommand) -> Vec<u8> {
     let stored = match command {
         ArchiveCommand::Offer(step) if step.packed.is_none() => Stored::Offer(old_step(step)),
         ArchiveCommand::Offer(step) => Stored::PackedOffer(new_step(step)),
         ArchiveCommand::Complete(serial) => Stored::Complete(*serial),
+        ArchiveCommand::Bucket(command) => Stored::Bucket(command.clone()),
+        ArchiveCommand::Set(list) if !list.homes.is_empty() => Stored::UploadedSet(new_list(list), list.homes.clone()),
         ArchiveCommand::Set(list) if list.is_packed() => Stored::PackedSet(new_list(list)),
         ArchiveCommand::Set(list) => Stored::Set(old_list(list)),
     };
@@ -60,12 +65,22 @@ pub(super) fn decode_command(bytes: &[u8]) -> Option<(ArchiveCommand, bool)> {
         Stored::Complete(serial) => ArchiveCommand::Complete(serial),
         Stored::Set(list) => ArchiveCommand::Set(list_of_old(list)),
         Stored::PackedSet(list) => ArchiveCommand::Set(list_of(list)),
+        Stored::UploadedSet(list, homes) => ArchiveCommand::Set(FileList { homes, ..list_of(list) }),
+        Stored::Bucket(command) => ArchiveCommand::Bucket(command),
     };
     Some((command, false))
 }
 
-pub(super) fn encode_section(list: &FileList, offered: Option<&Step>, stream_files: &BTreeSet<FileId>) -> Vec<u8> {
-    let encoded = if list.is_packed() || offered.is_some_and(|step| step.packed.is_some()) {
+pub(super) fn encode_section(
+    list: &FileList,
+    offered: Option<&Step>,
+    stream_files: &BTreeSet<FileId>,
+    claims: &Claims,
+) -> Vec<u8> {
+    let encoded = if !list.homes.is_empty() || !claims.is_empty() {
+        let packed = (PACKED_SECTION, new_list(list), offered.map(new_step), stream_files);
+        wire::encode::<DECODED_BYTES_MAX>(&(packed, &list.homes, claims))
+    } else if list.is_packed() || offered.is_some_and(|step| step.packed.is_some()) {
         wire::encode::<DECODED_BYTES_MAX>(&(PACKED_SECTION, new_list(list), offered.map(new_step), stream_files))
     } else if stream_files.is_empty() {
         wire::encode::<DECODED_BYTES_MAX>(&(old_list(list), offered.map(old_step)))
@@ -77,14 +92,18 @@ pub(super) fn encode_section(list: &FileList, offered: Option<&Step>, stream_fil
 
 pub(super) fn decode_section(bytes: &[u8]) -> Option<Section> {
     if let Some(bytes) = bytes.strip_prefix(&[PACKED_SECTION]) {
-        let (list, offered, files): (_, Option<_>, _) = wire::decode::<DECODED_BYTES_MAX, _>(bytes).ok()?;
-        return Some((list_of(list), offered.map(step_of), files));
+        let ((list, offered, files), homes, claims): ((_, Option<_>, _), _, _) =
+            match wire::decode::<DECODED_BYTES_MAX, _>(bytes) {
+                Ok(packed) => (packed, Vec::new(), Claims::default()),
+                Err(_) => wire::decode::<DECODED_BYTES_MAX, _>(bytes).ok()?,
+            };
+        return Some((FileList { homes, ..list_of(list) }, offered.map(step_of), files, claims));
     }
     let (list, offered, files): (_, Option<_>, _) = match wire::decode::<DECODED_BYTES_MAX, _>(bytes) {
         Ok((list, offered)) => (list, offered, BTreeSet::new()),
         Err(_) => wire::decode::<DECODED_BYTES_MAX, _>(bytes).ok()?,
     };
-    Some((list_of_old(list), offered.map(step_of_old), files))
+    Some((list_of_old(list), offered.map(step_of_old), files, Claims::default()))
 }
 
 fn old_file(file: &ArchiveFile) -> OldFile {
@@ -112,7 +131,7 @@ fn list_of_old((serial, front, as_of, files): OldList) -> FileList {
 }
 
 fn list_of((serial, front, as_of, whole_offsets, files): NewList) -> FileList {
-    FileList { serial, front, as_of, whole_offsets, files: files.into_iter().map(file_of).collect() }
+    FileList { serial, front, as_of, whole_offsets, files: files.into_iter().map(file_of).collect(), homes: Vec::new() }
 }
 
 fn old_step(step: &Step) -> OldStep {

@@ -11,6 +11,7 @@ use graven_frame::{Frame, Kind};
 use serde::{Deserialize, Serialize};
 
 use super::encoding::{ONLY_STREAMS, decode_command, decode_section, encode_command, encode_section};
+use crate::bucket::table::{BucketCommand, Claims};
 use crate::codec::Fields;
 use crate::staged::entry::changes_transactional_ids;
 use crate::streams::table::changes_streams;
@@ -78,7 +79,7 @@ pub struct Packed {
     pub index_bytes: u64,
     pub root_bytes: u64,
     pub root_crc: u32,
-    /// Reserved for the number of a location in an object store; 0.
+    /// 0 if the file is not in the bucket, else one more than its position in [`FileList::homes`].
     pub prefix: u16,
 }
 
@@ -154,6 +155,10 @@ pub struct FileList {
     pub whole_offsets: u64,
     /// Ascending by lane, and then by offset.
     pub files: Vec<ArchiveFile>,
+    /// The ids of the clusters in whose folders of the [bucket](crate::bucket) files are. A backup
+    /// has none.
+    #[serde(skip)]
+    pub homes: Vec<u128>,
 }
 
 fn is_zero(number: &u64) -> bool {
@@ -169,6 +174,7 @@ impl FileList {
         self.weight() <= FILES_MAX * PACKED_PER_FILE
             && self.whole_offsets <= self.front
             && self.files.iter().all(|file| file.is_valid() && file.next_offset <= self.front)
+            && self.files.iter().filter_map(|file| file.packed).all(|it| usize::from(it.prefix) <= self.homes.len())
             && self.files.is_sorted_by(is_before)
     }
 
@@ -235,7 +241,8 @@ impl FileList {
         }
         let front = self.front.max(step.replaces.end);
         let whole_offsets = front.saturating_sub(self.whole_from().max(step.omits_before()));
-        FileList { serial: step.serial, front, as_of: self.as_of.max(step.as_of), whole_offsets, files }
+        let (as_of, homes) = (self.as_of.max(step.as_of), self.homes.clone());
+        FileList { serial: step.serial, front, as_of, whole_offsets, files, homes }
     }
 
     /// A digest of the files' names, by which nodes report that they have them.
@@ -295,6 +302,8 @@ pub enum ArchiveCommand {
     Complete(u64),
     /// Replaces the list. A restore writes it.
     Set(FileList),
+    /// Records an upload to the bucket.
+    Bucket(BucketCommand),
 }
 
 impl ArchiveCommand {
@@ -357,6 +366,7 @@ pub struct Archive {
     offered: Option<(Arc<Step>, u64)>,
     /// The listed or offered files that are known to have only records of streams.
     stream_files: Arc<BTreeSet<FileId>>,
+    pub(crate) claims: Claims,
 }
 
 impl Archive {
@@ -464,6 +474,10 @@ impl Table for Archive {
                 let serial = list.serial.max(self.list.serial);
                 (self.list, self.offered) = (Arc::new(FileList { serial, ..list.clone() }), None);
             }
+            Change::Command(ArchiveCommand::Bucket(BucketCommand::Uploaded(home, files))) => {
+                Arc::make_mut(&mut self.list).set_home(*home, |file| files.contains(&file.id));
+            }
+            Change::Command(ArchiveCommand::Bucket(BucketCommand::Claim(base))) => self.claims.add(*base),
             Change::Command(_) => {}
             Change::Trim { before, index } => return self.trim(*before, *index),
         }
@@ -471,13 +485,14 @@ impl Table for Archive {
     }
 
     fn encode(&self) -> Option<Vec<u8>> {
-        (self.list.serial > 0).then(|| encode_section(&self.list, self.offered(), &self.stream_files))
+        (self.list.serial > 0 || !self.claims.is_empty())
+            .then(|| encode_section(&self.list, self.offered(), &self.stream_files, &self.claims))
     }
 
     fn decode(from: &mut Fields<'_>) -> Option<Archive> {
         let bytes = from.bytes(from.rest().len())?;
-        let (list, offered, stream_files) = decode_section(bytes)?;
-        let mut archive = Archive { list: Arc::new(list), offered: None, stream_files: Arc::new(stream_files) };
+        let (list, offered, stream_files, claims) = decode_section(bytes)?;
+        let mut archive = Archive { list: Arc::new(list), offered: None, stream_files: Arc::new(stream_files), claims };
         archive.offer(offered.map(Arc::new));
         archive.prune();
         (archive.list.is_valid() && archive.encode()? == bytes).then_some(archive)

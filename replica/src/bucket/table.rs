@@ -1,0 +1,87 @@
+//! The replicated part: which archive files are in the bucket, and which bases are this cluster's.
+//! Both are stored in the [archive's table](crate::archive::table).
+
+use serde::{Deserialize, Serialize};
+
+use super::names::BaseName;
+use crate::archive::table::{ArchiveFile, FileId, FileList};
+
+/// Number of bases that the table remembers. A copy of the cluster is told by the newest ones.
+const CLAIMS_MAX: usize = 16;
+
+/// A change that needs [`BUCKET_LEVEL`](graven_protocol::bucket::BUCKET_LEVEL).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum BucketCommand {
+    /// The files were read back from the folder of the cluster with this id. Ignores those that are
+    /// not listed.
+    Uploaded(u128, Vec<FileId>),
+    /// The leader is about to write this base.
+    Claim(BaseName),
+}
+
+/// The newest bases that the cluster's leaders have announced.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Claims {
+    newest: Vec<BaseName>,
+    /// The highest index of a base that was removed from `newest`.
+    forgotten: u64,
+}
+
+impl Claims {
+    pub(crate) fn add(&mut self, base: BaseName) {
+        if !self.contains(&base) {
+            self.newest.push(base);
+        }
+        if self.newest.len() > CLAIMS_MAX {
+            self.forgotten = self.forgotten.max(self.newest.remove(0).index);
+        }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.newest.is_empty()
+    }
+
+    pub(super) fn contains(&self, base: &BaseName) -> bool {
+        self.newest.contains(base)
+    }
+
+    /// Whether no leader has announced `base`, as far as this table reaches.
+    pub(super) fn excludes(&self, base: &BaseName) -> bool {
+        base.index > self.forgotten && !self.contains(base)
+    }
+}
+
+impl FileList {
+    /// The id of the cluster in whose folder of the bucket `file` is; `None` if it is not uploaded.
+    /// Another id than the node's own means that the file is inherited, and may vanish there.
+    #[must_use]
+    pub fn home_of(&self, file: &ArchiveFile) -> Option<u128> {
+        self.homes.get(usize::from(file.packed?.prefix).checked_sub(1)?).copied()
+    }
+
+    /// The key of the object that has `file`, relative to the bucket's prefix.
+    #[must_use]
+    pub fn object_of(&self, file: &ArchiveFile) -> Option<String> {
+        self.home_of(file).map(|home| super::Name::Archive(file.id).key(home))
+    }
+
+    /// Records that the selected files are in the folder of the cluster `home`.
+    pub(crate) fn set_home(&mut self, home: u128, is_selected: impl Fn(&ArchiveFile) -> bool) {
+        let at = self.homes.iter().position(|known| *known == home).unwrap_or(self.homes.len());
+        let Ok(prefix) = u16::try_from(at + 1) else { return };
+        for packed in self.files.iter_mut().filter(|file| is_selected(file)).filter_map(|file| file.packed.as_mut()) {
+            packed.prefix = prefix;
+            self.homes.resize(self.homes.len().max(at + 1), home);
+        }
+    }
+
+    /// The same list with no file uploaded, for a copy that has all files itself.
+    #[must_use]
+    pub fn without_homes(mut self) -> FileList {
+        self.homes.clear();
+        for packed in self.files.iter_mut().filter_map(|file| file.packed.as_mut()) {
+            packed.prefix = 0;
+        }
+        self
+    }
+}
