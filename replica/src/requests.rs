@@ -14,6 +14,7 @@ use crate::append::idempotency_keys::{KEYS_LEVEL, has_key};
 use crate::append::proposals::Proposal;
 use crate::append::sessions::{FENCE_LEVEL, Verdict, encode_fence};
 use crate::archive::holders::{self, ArchiveReport, Holders};
+use crate::bucket::{BucketCommand, LogHold};
 use crate::commands::queue::Command;
 use crate::context::ControlEntry;
 use crate::effect::{Answer, Effect, Now, Rejection, RequestId};
@@ -309,6 +310,21 @@ impl Replica {
             // If the proposal fails, the next leader plans the step again.
             let _ = self.propose(now, entry);
         }
+        self.settle(now);
+    }
+
+    /// Proposes a command of the bucket's keeper, if this node still leads in `term`.
+    pub fn bucket_kept(&mut self, now: Now, term: u64, command: BucketCommand) {
+        if let Some(entry) = command.entry(&self.ctx, &self.tables, term) {
+            let _ = self.propose(now, entry);
+        }
+        self.settle(now);
+    }
+
+    /// Keeps the entries after the index `after` for the bucket, unless the disk is full or they
+    /// have more than `checkpoints_max` checkpoints that could be deleted.
+    pub fn hold_log(&mut self, now: Now, after: u64, checkpoints_max: usize) {
+        self.checkpoints.hold = Some(LogHold { after, checkpoints_max });
         self.settle(now);
     }
 

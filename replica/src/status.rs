@@ -10,6 +10,7 @@ use crate::append::sessions::Placed;
 use crate::append::stage_times::Stages;
 use crate::archive::table::FileList;
 use crate::archive::{ArchiveTask, RecordReader};
+use crate::bucket::BucketTask;
 use crate::effect::{Alarm, DiskJob, View};
 use crate::keys::table::Keys;
 use crate::locks::table::Locks;
@@ -169,6 +170,12 @@ impl Replica {
     #[must_use]
     pub fn archive_task(&self, until: Option<u64>) -> ArchiveTask {
         ArchiveTask::of(&self.ctx, &self.tables, until)
+    }
+
+    /// The work for the keeper of the bucket; `None` unless this node leads and may upload.
+    #[must_use]
+    pub fn bucket_task(&self) -> Option<BucketTask> {
+        BucketTask::of(&self.ctx, &self.tables, &self.checkpoints.kept)
     }
 
     /// A reader of this replica's `log`, and of its archive files on `disk`.

@@ -39,7 +39,7 @@ enum Stored {
 /// The table: its list, the offered step, the files of format 1 with only streams, and the bases.
 pub(super) type Section = (FileList, Option<Step>, BTreeSet<FileId>, Claims);
 
-pub(super) fn encode_command(command: &ArchiveCommand) -> Vec<u8> {
+pub(crate) fn encode_command(command: &ArchiveCommand) -> Vec<u8> {
     let stored = match command {
         ArchiveCommand::Offer(step) if step.packed.is_none() => Stored::Offer(old_step(step)),
         ArchiveCommand::Offer(step) => Stored::PackedOffer(new_step(step)),
@@ -53,7 +53,7 @@ pub(super) fn encode_command(command: &ArchiveCommand) -> Vec<u8> {
 }
 
 /// Also returns whether [`ONLY_STREAMS`] follows the command.
-pub(super) fn decode_command(bytes: &[u8]) -> Option<(ArchiveCommand, bool)> {
+pub(crate) fn decode_command(bytes: &[u8]) -> Option<(ArchiveCommand, bool)> {
     let decode = |bytes| wire::decode::<DECODED_BYTES_MAX, Stored>(bytes).ok();
     let Some(stored) = decode(bytes) else {
         let Stored::Offer(step) = decode(bytes.strip_suffix(&[ONLY_STREAMS])?)? else { return None };

@@ -21,7 +21,7 @@
 //! Format: `snapshot/FORMAT.md`. Reasons: `docs/decisions/archive.md`.
 
 mod compaction;
-mod encoding;
+pub(crate) mod encoding;
 pub mod file;
 pub(crate) mod holders;
 pub mod keeper;

@@ -1,7 +1,38 @@
-//! The bucket.
+//! The bucket: a continuous backup, and a home for the [archive](crate::archive)'s files.
+//!
+//! The leader's [`BucketKeeper`] uploads the committed log, the archive's files, named snapshots
+//! and bases, and sweeps. It reaches the bucket only through a [`Store`], so the simulator runs the
+//! same code as the daemon. Invariants:
+//!
+//! - A [`Name`] determines its content, and only committed data is uploaded. So a deposed leader's
+//!   late write is harmless.
+//! - An object counts only after it was read back.
+//! - A cluster writes and deletes only in its own folder, and only while the names there fit its
+//!   own log.
+//! - An object outlives every base that needs it by at least [`Settings::grace_ms`].
+//!
+//! Format: `snapshot/FORMAT.md`. Reasons: `docs/decisions/bucket.md`.
 
+mod files;
+mod keeper;
+mod listing;
+mod log;
 mod names;
+mod objects;
+pub mod restore;
+mod store;
+mod sweep;
 pub(crate) mod table;
+mod task;
+#[cfg(test)]
+mod tests;
 
+pub use files::FilesLane;
+pub use keeper::{BucketKeeper, Progress, Settings, Time};
+pub use listing::Listing;
 pub use names::{BaseName, LogName, Name, folder};
+pub use objects::Base;
+pub use store::{BucketError, Pending, Store};
 pub use table::BucketCommand;
+pub use task::BucketTask;
+pub(crate) use task::LogHold;

@@ -17,6 +17,7 @@ use graven_raft::Tick;
 use graven_snapshot::Checkpoint;
 
 use crate::append::sessions::Sessions;
+use crate::bucket::LogHold;
 use crate::codec::Fields;
 use crate::context::Context;
 use crate::disk::found::Kept;
@@ -153,6 +154,8 @@ pub(crate) struct Checkpoints {
     pub(crate) first_staged: Option<u64>,
     /// The transactions with a staged entry up to this index have finished at the leader.
     pub(crate) finished_up_to: u64,
+    /// The entries that may not be in the bucket yet.
+    pub(crate) hold: Option<LogHold>,
     /// The log's first offset, for readers. It is raised before any segment is released.
     pub(crate) first_offset: Arc<AtomicU64>,
 }
@@ -247,6 +250,8 @@ impl Checkpoints {
         };
         let Some(at) = last(&self.kept, most) else { return };
         let unpinned = pins.release_up_to(ctx, (&self.kept, PIN_CHECKPOINTS_MAX), now, at.index);
+        let hold = self.hold.filter(|hold| hold.after >= released && !ctx.disk.is_full);
+        let unpinned = hold.map_or(unpinned, |hold| hold.release_up_to(&self.kept, unpinned));
         let Some(at) = last(&self.kept, unpinned) else { return };
         self.released = at.index;
         self.kept.retain(|kept| kept.index >= at.index);

@@ -358,7 +358,8 @@ mod tests {
     use crate::archive::table::FileId;
     use crate::testing::TestNode;
 
-    const NO_ARCHIVE: FileList = FileList { serial: 0, front: 0, as_of: 0, whole_offsets: 0, files: Vec::new() };
+    const NO_ARCHIVE: FileList =
+        FileList { serial: 0, front: 0, as_of: 0, whole_offsets: 0, files: Vec::new(), homes: Vec::new() };
     const YEAR_MS: u64 = 365 * 86_400_000;
     const NOW_MS: u64 = 60 * YEAR_MS;
 

@@ -8,7 +8,7 @@
 
 mod builder;
 mod cache;
-mod numbers;
+pub(crate) mod numbers;
 mod piece;
 mod row;
 pub(crate) mod window;

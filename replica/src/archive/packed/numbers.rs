@@ -18,7 +18,7 @@ thread_local! {
 }
 
 /// Appends each of `numbers` as a zigzag varint of its difference to the one in `base`.
-pub(super) fn put_numbers<const N: usize>(out: &mut Vec<u8>, numbers: [u64; N], base: [u64; N]) {
+pub(crate) fn put_numbers<const N: usize>(out: &mut Vec<u8>, numbers: [u64; N], base: [u64; N]) {
     for (number, base) in numbers.into_iter().zip(base) {
         let difference = number.wrapping_sub(base).cast_signed();
         put_varint(out, (difference << 1 ^ difference >> 63).cast_unsigned());
@@ -26,7 +26,7 @@ pub(super) fn put_numbers<const N: usize>(out: &mut Vec<u8>, numbers: [u64; N], 
 }
 
 /// The inverse of [`put_numbers`].
-pub(super) fn read_numbers<const N: usize>(from: &mut Fields<'_>, mut base: [u64; N]) -> Option<[u64; N]> {
+pub(crate) fn read_numbers<const N: usize>(from: &mut Fields<'_>, mut base: [u64; N]) -> Option<[u64; N]> {
     for number in &mut base {
         let zigzag = from.varint_u64()?;
         *number = number.wrapping_add(zigzag >> 1 ^ (zigzag & 1).wrapping_neg());
@@ -46,7 +46,7 @@ pub(crate) struct Extent {
 
 impl Extent {
     /// Compresses `raw`. The extent's position is 0.
-    pub(super) fn compress(raw: &[u8]) -> (Extent, Vec<u8>) {
+    pub(crate) fn compress(raw: &[u8]) -> (Extent, Vec<u8>) {
         let mut bytes = Vec::with_capacity(zstd_safe::compress_bound(raw.len()));
         let written = COMPRESSOR.with_borrow_mut(|context| context.compress(&mut bytes, raw, ZSTD_LEVEL));
         let len = written.expect("the buffer has room for any result") as u64;
@@ -55,7 +55,7 @@ impl Extent {
     }
 
     /// Verifies and decompresses the extent's `bytes`; `None` if they are damaged.
-    pub(super) fn decompress(&self, bytes: &[u8]) -> Option<Bytes> {
+    pub(crate) fn decompress(&self, bytes: &[u8]) -> Option<Bytes> {
         if u64::from(crc32fast::hash(bytes)) != self.crc || self.raw_bytes > RAW_BYTES_MAX {
             return None;
         }
@@ -64,15 +64,15 @@ impl Extent {
         (len as u64 == self.raw_bytes).then(|| raw.into())
     }
 
-    pub(super) fn range(&self) -> Range<u64> {
+    pub(crate) fn range(&self) -> Range<u64> {
         self.at..self.at.saturating_add(self.len)
     }
 
-    pub(super) fn numbers(&self) -> [u64; 4] {
+    pub(crate) fn numbers(&self) -> [u64; 4] {
         [self.at, self.len, self.raw_bytes, self.crc]
     }
 
-    pub(super) fn of([at, len, raw_bytes, crc]: [u64; 4]) -> Extent {
+    pub(crate) fn of([at, len, raw_bytes, crc]: [u64; 4]) -> Extent {
         Extent { at, len, raw_bytes, crc }
     }
 }

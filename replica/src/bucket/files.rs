@@ -1,0 +1,318 @@
+//! The lane that uploads archive files, named snapshots and bases, and that [sweeps](super::sweep).
+
+use std::collections::BTreeSet;
+use std::io::Read as _;
+
+use bytes::Bytes;
+use graven_snapshot::body::{self, BodyReader};
+use graven_wal::Disk;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::keeper::{BucketKeeper, Ledger, Time};
+use super::names::{BaseName, Name};
+use super::objects::{Base, BaseCheckpoint, read_file};
+use super::store::{BucketError, Store, put_verified};
+use super::sweep::Sweeps;
+use super::table::BucketCommand;
+use super::task::BucketTask;
+use crate::archive::file::assemble;
+use crate::archive::table::{ArchiveFile, FileId, FileList};
+use crate::snapshots::table::SnapshotMeta;
+
+/// Maximum size of one object of a snapshot.
+const PART_BYTES: u64 = 64 << 20;
+/// Maximum number of files in one [`BucketCommand::Uploaded`].
+const UPLOADED_MAX: usize = 64;
+
+/// The state of the lane that uploads everything but the log.
+#[derive(Debug, Default)]
+pub struct FilesLane {
+    term: u64,
+    pub(super) sweeps: Sweeps,
+    /// The files that were read back in this term, and whose `Uploaded` is not committed.
+    verified: BTreeSet<FileId>,
+    /// The base that waits for its claim and its entries.
+    planned: Option<(Base, Bytes)>,
+    /// The objects whose upload has failed since the last listing for a reason of their own. They
+    /// are skipped, so that they do not block the others.
+    skipped: BTreeSet<Name>,
+    /// The last such reason, or a loss that the last sweep found.
+    pub(super) loss: Option<BucketError>,
+    /// Whether the last round has done something, so that the next should follow soon.
+    pub is_busy: bool,
+}
+
+impl FilesLane {
+    /// Lets the next rounds try all skipped objects again.
+    pub(super) fn start_over(&mut self) {
+        (self.loss, self.skipped) = (None, BTreeSet::new());
+    }
+
+    fn skip_on_loss(&mut self, name: Name, result: Result<(), BucketError>) -> Result<(), BucketError> {
+        match result {
+            Err(cause @ (BucketError::Local(_) | BucketError::Missing(_) | BucketError::Damaged(_))) => {
+                self.skipped.insert(name);
+                self.loss = Some(cause);
+                Ok(())
+            }
+            result => result,
+        }
+    }
+}
+
+enum Work<'a> {
+    File(&'a ArchiveFile),
+    Snapshot(&'a SnapshotMeta),
+    Base,
+    Nothing,
+}
+
+fn first_part(meta: &SnapshotMeta) -> Name {
+    Name::Snapshot { id: meta.id, timestamp_ms: meta.timestamp_ms, part: 0 }
+}
+
+impl<D: Disk> BucketKeeper<D> {
+    /// Does one piece of work. `task` must be newer than the end of the lane's last round. Returns
+    /// a command for [`Replica::bucket_kept`](crate::Replica::bucket_kept).
+    pub async fn files_round(
+        &self,
+        lane: &mut FilesLane,
+        store: &dyn Store,
+        task: &BucketTask,
+        time: Time,
+    ) -> Option<BucketCommand> {
+        if lane.term != task.term() {
+            *lane = FilesLane { term: task.term(), sweeps: lane.sweeps.for_new_term(), ..FilesLane::default() };
+        }
+        lane.is_busy = true;
+        let done = match self.survey(lane, store, task, time).await {
+            Ok(true) => Ok(()),
+            Ok(false) => self.upload(lane, store, task, time).await,
+            Err(cause) => Err(cause),
+        };
+        lane.is_busy &= done.is_ok();
+        let foreign = lane.sweeps.foreign.map(|name| BucketError::Foreign(name.key(task.cluster)));
+        let mut shared = self.shared(task)?;
+        shared.progress.files_problem = foreign.or(done.err()).or_else(|| lane.loss.clone());
+        let list = task.archive.list();
+        let elsewhere = || list.files.iter().filter(|file| list.home_of(file) != Some(task.cluster));
+        shared.progress.inherited_files = elsewhere().filter(|file| list.home_of(file).is_some()).count() as u64;
+        let objects = shared.ledger.as_ref().map(|ledger| &ledger.objects);
+        let snapshots = task.snapshots.iter().filter(|meta| objects.is_some_and(|it| it.parts_of(meta).is_none()));
+        shared.progress.waiting_file_bytes =
+            elsewhere().map(|file| file.bytes).chain(snapshots.map(|meta| meta.bytes)).sum();
+        shared.ledger.as_ref()?;
+        lane.verified = elsewhere().map(|file| file.id).filter(|id| lane.verified.contains(id)).collect();
+        let claim = lane.planned.as_ref().map(|(base, _)| base.name).filter(|it| !task.archive.claims.contains(it));
+        let files: Vec<FileId> = lane.verified.iter().copied().take(UPLOADED_MAX).collect();
+        let uploaded = (!files.is_empty()).then_some(BucketCommand::Uploaded(task.cluster, files));
+        let command = claim.map(BucketCommand::Claim).or(uploaded);
+        lane.is_busy |= command.is_some();
+        command
+    }
+
+    async fn upload(
+        &self,
+        lane: &mut FilesLane,
+        store: &dyn Store,
+        task: &BucketTask,
+        time: Time,
+    ) -> Result<(), BucketError> {
+        if self.maybe_write_base(lane, store, task).await? {
+            return Ok(());
+        }
+        let work = self.ledger(task).map_or(Work::Nothing, |ledger| self.next_work(lane, &ledger, task));
+        match work {
+            Work::File(file) => {
+                let done = self.upload_file(store, task, file).await;
+                lane.verified.extend(done.is_ok().then_some(file.id));
+                lane.skip_on_loss(Name::Archive(file.id), done)
+            }
+            Work::Snapshot(meta) => lane.skip_on_loss(first_part(meta), self.upload_snapshot(store, task, meta).await),
+            Work::Base => self.plan_base(lane, store, task).await,
+            Work::Nothing => {
+                if !lane.skipped.is_empty() {
+                    lane.sweeps.hasten(time, &self.settings);
+                }
+                lane.is_busy = self.delete_some(lane, store, task).await?;
+                Ok(())
+            }
+        }
+    }
+
+    fn next_work<'a>(&self, lane: &FilesLane, ledger: &Ledger, task: &'a BucketTask) -> Work<'a> {
+        let list = task.archive.list();
+        let is_open = |file: &&ArchiveFile| {
+            let is_there = list.home_of(file) == Some(task.cluster) || lane.verified.contains(&file.id);
+            file.packed.is_some() && !(is_there && ledger.objects.has_file(file))
+        };
+        let open = || list.files.iter().filter(is_open).filter(|it| !lane.skipped.contains(&Name::Archive(it.id)));
+        let is_inherited = |file: &ArchiveFile| list.home_of(file).is_some_and(|home| home != task.cluster);
+        let is_wanted =
+            |meta: &&SnapshotMeta| ledger.objects.parts_of(meta).is_none() && !lane.skipped.contains(&first_part(meta));
+        let is_stored = |file| is_inherited(file) || (list.home_of(file).is_some() && ledger.objects.has_file(file));
+        if let Some(meta) = task.snapshots.iter().find(is_wanted) {
+            Work::Snapshot(meta)
+        } else if lane.planned.is_none()
+            && (list.files.iter().all(is_stored) || self.is_first_base(ledger))
+            && self.is_base_due(ledger, task)
+        {
+            Work::Base
+        } else {
+            open().min_by_key(|file| is_inherited(file)).map_or(Work::Nothing, Work::File)
+        }
+    }
+
+    /// Uploads the local copy, or else copies an inherited object.
+    async fn upload_file(&self, store: &dyn Store, task: &BucketTask, file: &ArchiveFile) -> Result<(), BucketError> {
+        let name = Name::Archive(file.id);
+        let key = name.key(task.cluster);
+        match (assemble(&self.disk, file, |_, _| None), task.archive.list().home_of(file)) {
+            (Ok(bytes), _) => put_verified(store, key, bytes.into()).await?,
+            (Err(_), None) => return Err(BucketError::Local(file.id.name())),
+            (Err(_), Some(home)) => {
+                if home != task.cluster {
+                    store.copy(name.key(home), key).await?;
+                }
+                read_file(store, task.cluster, file).await?;
+            }
+        }
+        self.note(task, name, file.bytes);
+        Ok(())
+    }
+
+    async fn upload_snapshot(
+        &self,
+        store: &dyn Store,
+        task: &BucketTask,
+        meta: &SnapshotMeta,
+    ) -> Result<(), BucketError> {
+        let file = body::file_of(meta.id);
+        let unreadable = || BucketError::Local(file.clone());
+        let mut reader = BodyReader::open(&self.disk, &file).map_err(|_| unreadable())?;
+        for part in 0..meta.bytes.div_ceil(PART_BYTES).max(1) {
+            let mut bytes = Vec::new();
+            reader.by_ref().take(PART_BYTES).read_to_end(&mut bytes).map_err(|_| unreadable())?;
+            let (name, size) = (Name::Snapshot { id: meta.id, timestamp_ms: meta.timestamp_ms, part }, bytes.len());
+            if size as u64 != PART_BYTES.min(meta.bytes - part * PART_BYTES) {
+                return Err(unreadable());
+            }
+            if self.ledger(task).is_some_and(|ledger| ledger.objects.0.get(&name) != Some(&(size as u64))) {
+                put_verified(store, name.key(task.cluster), bytes.into()).await?;
+                self.note(task, name, size as u64);
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether the next base is the first, and can stand for every moment since entry 1.
+    fn is_first_base(&self, ledger: &Ledger) -> bool {
+        self.log.base().index == 0 && ledger.objects.bases().is_empty()
+    }
+
+    fn is_base_due(&self, ledger: &Ledger, task: &BucketTask) -> bool {
+        let Some(base) = ledger.continued(&self.log).filter(|_| !ledger.is_spoiled) else {
+            return task.checkpoint.is_some() || self.log.base().index == 0;
+        };
+        let (age_ms, list) = (task.at.timestamp_ms.saturating_sub(base.name.timestamp_ms), task.archive.list());
+        let saved = task.checkpoint.unwrap_or(0).saturating_sub(base.name.checkpoint);
+        let halves_restore = saved > 0 && 2 * saved >= task.at.index.saturating_sub(base.name.checkpoint);
+        // The pause grows with the number of bases, which keeps that number in the hundreds.
+        let has_rested =
+            age_ms >= self.settings.every_ms.saturating_mul((ledger.objects.bases().len() as u64).saturating_sub(1));
+        let is_own = |list: &FileList| list.files.iter().all(|file| list.home_of(file) == Some(task.cluster));
+        age_ms >= self.settings.base_ms || (halves_restore && has_rested) || (!is_own(&base.list) && is_own(list))
+    }
+
+    /// Uploads the checkpoint of the next base, and describes that base.
+    async fn plan_base(&self, lane: &mut FilesLane, store: &dyn Store, task: &BucketTask) -> Result<(), BucketError> {
+        let Some((is_first, before)) = self.ledger(task).map(|ledger| {
+            let before = ledger.continued(&self.log).filter(|_| !ledger.is_spoiled);
+            (self.is_first_base(&ledger), before.and_then(|base| base.checkpoint))
+        }) else {
+            return Ok(());
+        };
+        let newer = task.checkpoint.filter(|index| !is_first && before.is_none_or(|before| before.index < *index));
+        let checkpoint = match newer {
+            Some(index) => Some(self.upload_checkpoint(store, task, index).await?),
+            None => before,
+        };
+        let mut at = (task.at.index, task.at.timestamp_ms, task.at.next_offset);
+        if is_first {
+            let first = self.log.header(1).map_err(|_| BucketError::Local("the entry 1".to_owned()))?;
+            at = (1, first.timestamp_ms, first.next_offset());
+        }
+        let needs_files = checkpoint.is_some_and(|checkpoint| checkpoint.next_offset > task.first_offset);
+        let mut base = Base {
+            name: BaseName {
+                index: at.0,
+                timestamp_ms: at.1,
+                checkpoint: checkpoint.map_or(0, |it| it.index),
+                digest: 0,
+            },
+            next_offset: at.2,
+            checkpoint,
+            snapshots: task.snapshots.iter().map(|meta| meta.id).collect(),
+            list: if needs_files { FileList::clone(task.archive.list()) } else { FileList::default() },
+        };
+        let bytes = base.seal();
+        lane.planned = Some((base, bytes));
+        Ok(())
+    }
+
+    async fn upload_checkpoint(
+        &self,
+        store: &dyn Store,
+        task: &BucketTask,
+        index: u64,
+    ) -> Result<BaseCheckpoint, BucketError> {
+        let found = graven_snapshot::load(&self.disk, index);
+        let found = found.map_err(|_| BucketError::Local(graven_snapshot::name_of(index)))?;
+        let bytes = Bytes::from(found.encode());
+        let checkpoint = BaseCheckpoint { index, next_offset: found.base.next_offset, digest: xxh3_64(&bytes) };
+        put_verified(store, checkpoint.name().key(task.cluster), bytes.clone()).await?;
+        self.note(task, checkpoint.name(), bytes.len() as u64);
+        Ok(checkpoint)
+    }
+
+    /// Writes the planned base, once its claim is committed and its entries are uploaded.
+    async fn maybe_write_base(
+        &self,
+        lane: &mut FilesLane,
+        store: &dyn Store,
+        task: &BucketTask,
+    ) -> Result<bool, BucketError> {
+        let Some((base, bytes)) = &lane.planned else { return Ok(false) };
+        // The log's lane continues from the anchor, so it fills no gap before that.
+        let is_viable = |ledger: &Ledger| {
+            ledger.runs.end(base.name.checkpoint) >= ledger.anchor(&self.log, task)
+                && ledger.objects.lacks(base, task.cluster).is_none()
+        };
+        let Some(is_reached) = self.ledger(task).filter(|it| is_viable(it)).map(|it| it.runs.reach(&base.name)) else {
+            lane.planned = None;
+            return Ok(false);
+        };
+        if !task.archive.claims.contains(&base.name) {
+            return Ok(false);
+        }
+        if !is_reached {
+            if let Some(mut shared) = self.shared(task) {
+                shared.next_log_ms = 0;
+            }
+            return Ok(false);
+        }
+        put_verified(store, Name::Base(base.name).key(task.cluster), bytes.clone()).await?;
+        if let (Some(mut ledger), Some((base, bytes))) = (self.ledger(task), lane.planned.take()) {
+            ledger.add(Name::Base(base.name), bytes.len() as u64);
+            (ledger.newest, ledger.is_spoiled) = (Some(base), false);
+        }
+        Ok(true)
+    }
+}
+
+impl FilesLane {
+    /// The base that is not written yet, whose objects a sweep must keep.
+    pub(super) fn planned(&self) -> Option<&Base> {
+        self.planned.as_ref().map(|(base, _)| base)
+    }
+}

@@ -1,0 +1,88 @@
+//! The names and sizes of the objects in a cluster's folder.
+
+use std::collections::BTreeMap;
+
+use super::names::{BaseName, LogName, Name, folder};
+use super::objects::Base;
+use super::store::{BucketError, Store};
+use crate::archive::table::ArchiveFile;
+use crate::snapshots::table::SnapshotMeta;
+
+/// The objects of one cluster, with their sizes. Keys that are no [`Name`] are left out, and so
+/// are never deleted.
+#[derive(Debug, Clone, Default)]
+pub struct Listing(pub BTreeMap<Name, u64>);
+
+impl Listing {
+    /// Lists the folder of `cluster`.
+    ///
+    /// # Errors
+    /// [`BucketError`].
+    pub async fn read(store: &dyn Store, cluster: u128) -> Result<Listing, BucketError> {
+        let own = |(key, size): (String, u64)| Name::of_key(&key).filter(|it| it.0 == cluster).map(|it| (it.1, size));
+        Ok(Listing(store.list(folder(cluster)).await?.into_iter().filter_map(own).collect()))
+    }
+
+    /// The bases, oldest first.
+    pub fn bases(&self) -> Vec<BaseName> {
+        self.0.keys().map_while(|name| if let Name::Base(base) = name { Some(*base) } else { None }).collect()
+    }
+
+    /// The log objects, ascending by their first entries.
+    pub fn logs(&self) -> impl Iterator<Item = LogName> + '_ {
+        let from = Name::Log(LogName { first: 0, last: 0, chain: 0 });
+        self.0.range(from..).map_while(|(name, _)| if let Name::Log(log) = name { Some(*log) } else { None })
+    }
+
+    /// The entries in the log objects.
+    pub(super) fn runs(&self) -> Runs {
+        let mut runs = Runs::default();
+        self.logs().for_each(|log| runs.add(log));
+        runs
+    }
+
+    pub(super) fn has_file(&self, file: &ArchiveFile) -> bool {
+        self.0.get(&Name::Archive(file.id)) == Some(&file.bytes)
+    }
+
+    /// The parts of a named snapshot in order, if their sizes add up.
+    #[must_use]
+    pub fn parts_of(&self, meta: &SnapshotMeta) -> Option<Vec<Name>> {
+        let part = |part| Name::Snapshot { id: meta.id, timestamp_ms: meta.timestamp_ms, part };
+        let parts: Vec<_> = self.0.range(part(0)..=part(u64::MAX)).collect();
+        let is_whole = !parts.is_empty() && parts.iter().map(|(_, bytes)| **bytes).sum::<u64>() == meta.bytes;
+        is_whole.then(|| parts.into_iter().map(|(name, _)| *name).collect())
+    }
+
+    /// A checkpoint, or a file in the folder of `cluster`, that `base` needs and the listing lacks.
+    pub(super) fn lacks(&self, base: &Base, cluster: u128) -> Option<Name> {
+        let checkpoint = base.checkpoint.map(|it| it.name()).filter(|name| !self.0.contains_key(name));
+        let mut own = base.list.files.iter().filter(|file| base.list.home_of(file) == Some(cluster));
+        checkpoint.or_else(|| own.find(|file| !self.has_file(file)).map(|file| Name::Archive(file.id)))
+    }
+}
+
+/// Ranges of entries without gaps: the last index of each, by the index before its first.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Runs(BTreeMap<u64, u64>);
+
+impl Runs {
+    pub(super) fn add(&mut self, log: LogName) {
+        let (mut after, mut last) = (log.first - 1, log.last);
+        while let Some((&start, &end)) = self.0.range(..=last).next_back().filter(|(_, end)| **end >= after) {
+            self.0.remove(&start);
+            (after, last) = (after.min(start), last.max(end));
+        }
+        self.0.insert(after, last);
+    }
+
+    /// The last entry that follows the entry `after` without a gap; `after` itself if none does.
+    pub(super) fn end(&self, after: u64) -> u64 {
+        self.0.range(..=after).next_back().map_or(after, |(_, last)| after.max(*last))
+    }
+
+    /// Whether the entries from the checkpoint of `base` up to its index are there.
+    pub(super) fn reach(&self, base: &BaseName) -> bool {
+        self.end(base.checkpoint) >= base.index
+    }
+}

@@ -1,0 +1,59 @@
+//! The keeper's and the restore's access to a bucket.
+
+use std::pin::Pin;
+
+use bytes::Bytes;
+
+/// The result of a request to a [`Store`].
+pub type Pending<'a, T> = Pin<Box<dyn Future<Output = Result<T, BucketError>> + 'a>>;
+
+/// A bucket. Keys are relative to its prefix. A request that fails may take effect all the same,
+/// also later.
+pub trait Store {
+    /// Writes an object, in place of any with that key.
+    fn put(&self, key: String, bytes: Bytes) -> Pending<'_, ()>;
+    /// Reads a whole object, without verifying it.
+    fn get(&self, key: String) -> Pending<'_, Bytes>;
+    /// The key and the size of each object in a folder and below.
+    fn list(&self, folder: String) -> Pending<'_, Vec<(String, u64)>>;
+    /// Deletes an object, if it exists.
+    fn delete(&self, key: String) -> Pending<'_, ()>;
+    /// Copies an object within the bucket.
+    fn copy(&self, from: String, to: String) -> Pending<'_, ()>;
+}
+
+/// Why work on the bucket has failed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum BucketError {
+    /// A request has failed or was refused.
+    #[error("{0}")]
+    Unavailable(String),
+    /// No object has this key.
+    #[error("the object {0} is missing")]
+    Missing(String),
+    /// The object with this key has other bytes than its name stands for.
+    #[error("the object {0} is damaged")]
+    Damaged(String),
+    /// The object with this key does not fit this cluster's log.
+    #[error(
+        "the object {0} is not from this cluster's log, so nothing is written or deleted; a copy of a data directory runs with the same cluster id, or this is the copy"
+    )]
+    Foreign(String),
+    /// This node cannot read what it should upload.
+    #[error("cannot read {0} for the bucket")]
+    Local(String),
+}
+
+impl BucketError {
+    /// Whether one object is at fault, and not the way to the bucket.
+    #[must_use]
+    pub fn is_loss(&self) -> bool {
+        matches!(self, BucketError::Missing(_) | BucketError::Damaged(_))
+    }
+}
+
+/// Writes an object, and reads it back.
+pub(super) async fn put_verified(store: &dyn Store, key: String, bytes: Bytes) -> Result<(), BucketError> {
+    store.put(key.clone(), bytes.clone()).await?;
+    if store.get(key.clone()).await? == bytes { Ok(()) } else { Err(BucketError::Damaged(key)) }
+}

@@ -1,0 +1,77 @@
+//! The replica's side of the bucket.
+
+use graven_frame::Kind;
+use graven_protocol::bucket::BUCKET_LEVEL;
+
+use super::table::BucketCommand;
+use crate::archive::table::{Archive, ArchiveCommand};
+use crate::context::{Context, ControlEntry};
+use crate::disk::found::Kept;
+use crate::log_view::Mark;
+use crate::snapshots::table::SnapshotMeta;
+use crate::tables::Tables;
+
+/// The input of the [`BucketKeeper`](super::BucketKeeper)'s rounds: a leader's committed state.
+#[derive(Debug)]
+pub struct BucketTask {
+    pub(super) cluster: u128,
+    /// The last entry that is committed and durable here. Its term is the leader's.
+    pub(super) at: Mark,
+    pub(super) archive: Archive,
+    pub(super) first_offset: u64,
+    /// The newest local checkpoint from which a base may begin.
+    pub(super) checkpoint: Option<u64>,
+    /// The named snapshots that are current or offered.
+    pub(super) snapshots: Vec<SnapshotMeta>,
+}
+
+impl BucketTask {
+    /// `None` unless this node leads, and knows all committed entries.
+    pub(crate) fn of(ctx: &Context, tables: &Tables, kept: &[Kept]) -> Option<BucketTask> {
+        if ctx.not_serving().is_some() || !ctx.knows_its_term() || ctx.feature_level() < BUCKET_LEVEL {
+            return None;
+        }
+        let (archive, first_offset) = (tables.archive.visible().clone(), tables.trims.visible().first_offset);
+        let (at, staged) = (ctx.log.readable(), tables.transactional_ids.visible().first_needed());
+        // A restore has only the archive for the records before the checkpoint.
+        let is_usable = |kept: &&Kept| {
+            kept.next_offset <= first_offset.max(archive.list().front) && kept.index < staged.unwrap_or(at.index)
+        };
+        let checkpoint = kept.iter().rfind(is_usable).map(|kept| kept.index);
+        let named = tables.snapshots.visible().iter();
+        let snapshots = named.flat_map(|(_, named)| named.current.into_iter().chain(named.offered)).collect();
+        Some(BucketTask { cluster: ctx.config.cluster, at, archive, first_offset, checkpoint, snapshots })
+    }
+
+    /// The leader's term.
+    #[must_use]
+    pub fn term(&self) -> u64 {
+        self.at.term
+    }
+}
+
+impl BucketCommand {
+    /// The entry for this command, if this node still leads in `term`. The keeper repeats a command
+    /// until it is committed.
+    pub(crate) fn entry(self, ctx: &Context, tables: &Tables, term: u64) -> Option<ControlEntry> {
+        let is_settled = tables.archive.pending().next().is_none();
+        (ctx.not_serving().is_none() && ctx.core.term().0 == term && is_settled)
+            .then(|| ControlEntry::new(Kind::Trim, ArchiveCommand::Bucket(self).encode()))
+    }
+}
+
+/// Entries that may not be in the bucket yet, and that a trim or a step should not delete at once.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct LogHold {
+    pub(crate) after: u64,
+    /// The hold gives way when it would keep more than this many checkpoints.
+    pub(crate) checkpoints_max: usize,
+}
+
+impl LogHold {
+    /// How far the log may be deleted, at most up to the checkpoint `until`.
+    pub(crate) fn release_up_to(self, kept: &[Kept], until: u64) -> u64 {
+        let held = kept.iter().filter(|kept| self.after < kept.index && kept.index <= until).count();
+        if held <= self.checkpoints_max { until.min(self.after) } else { until }
+    }
+}
