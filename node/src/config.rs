@@ -5,6 +5,7 @@
 //! paths are relative to the file, so that a node's directory can be copied to its host as a whole.
 
 mod archive;
+mod bucket;
 mod http;
 mod kafka;
 mod load;
@@ -21,6 +22,9 @@ use serde::de::{self, Deserializer, Visitor};
 
 pub use self::archive::ArchiveSection;
 use self::archive::RawArchive;
+use self::bucket::RawBucket;
+pub(crate) use self::bucket::is_region;
+pub use self::bucket::{BucketSection, CredentialSource};
 pub use self::http::HttpSection;
 use self::http::RawHttp;
 pub use self::kafka::KafkaSection;
@@ -44,6 +48,7 @@ pub struct NodeConfig {
     pub limits: Limits,
     pub retention: Retention,
     pub archive: ArchiveSection,
+    pub bucket: Option<BucketSection>,
     pub snapshot: SnapshotSection,
     pub log: LogSection,
     /// The settings of the HTTP port, from `listen.http` and `[http]`.
@@ -266,7 +271,8 @@ impl NodeConfig {
                 transaction_timeout: raw.limits.transaction_timeout.0,
             },
             retention: raw.retention.checked().map_err(|why| fail("retention.share", why))?,
-            archive: raw.archive.checked().map_err(|(key, why)| fail(key, why))?,
+            archive: raw.archive.checked(raw.bucket.is_some()).map_err(|(key, why)| fail(key, why))?,
+            bucket: raw.bucket.map(|it| it.checked(dir)).transpose().map_err(|(key, why)| fail(key, why))?,
             snapshot: SnapshotSection {
                 bytes: raw.snapshot.bytes.0,
                 entries: raw.snapshot.entries,
@@ -439,6 +445,7 @@ struct RawConfig {
     retention: RawRetention,
     #[serde(default)]
     archive: RawArchive,
+    bucket: Option<RawBucket>,
     #[serde(default)]
     snapshot: RawSnapshot,
     #[serde(default)]

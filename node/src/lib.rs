@@ -14,6 +14,8 @@
 mod ask;
 mod background_io;
 pub mod backup;
+#[doc(hidden)]
+pub mod bucket;
 mod budget;
 #[doc(hidden)]
 pub mod certificate;

@@ -14,6 +14,9 @@ pub struct ArchiveSection {
     pub after: Option<Duration>,
     /// Younger records are archived too while the rest of the log is larger than this.
     pub log_bytes: u64,
+    /// The size of the newest files that stay on the disk when the bucket has them. With `None`,
+    /// all files stay.
+    pub local_bytes: Option<u64>,
 }
 
 #[derive(Deserialize)]
@@ -21,24 +24,33 @@ pub struct ArchiveSection {
 pub(super) struct RawArchive {
     after: String,
     log_bytes: Size,
+    local_bytes: Option<toml::Value>,
 }
 
 impl Default for RawArchive {
     fn default() -> RawArchive {
-        RawArchive { after: "2d".to_owned(), log_bytes: Size(16 << 30) }
+        RawArchive { after: "2d".to_owned(), log_bytes: Size(16 << 30), local_bytes: None }
     }
 }
 
 impl RawArchive {
     /// Validates the section. Fails with the name of the invalid key and a message.
-    pub(super) fn checked(self) -> Result<ArchiveSection, (&'static str, String)> {
-        let RawArchive { after, log_bytes: Size(log_bytes) } = self;
+    pub(super) fn checked(self, has_bucket: bool) -> Result<ArchiveSection, (&'static str, String)> {
+        let RawArchive { after, log_bytes: Size(log_bytes), local_bytes } = self;
         let is_valid = |age: &Duration| (1..=100 * 365 * 86_400).contains(&age.as_secs());
         let wrong = || ("archive.after", format!("is {after:?}, it must be \"never\" or 1s to 36500d"));
         let age = (after != "never").then(|| parse_duration(&after).ok().filter(is_valid).ok_or_else(wrong));
         if log_bytes < 64 << 10 {
             return Err(("archive.log_bytes", format!("is {}, it must be at least 64K", show_size(log_bytes))));
         }
-        Ok(ArchiveSection { after: age.transpose()?, log_bytes })
+        let local_bytes = match local_bytes.filter(|value| value.as_str() != Some("all")).map(Size::deserialize) {
+            None => None,
+            Some(Ok(Size(bytes))) if has_bucket => Some(bytes),
+            Some(Ok(_)) => return Err(("archive.local_bytes", "must be \"all\" without a [bucket]".to_owned())),
+            Some(Err(_)) => {
+                return Err(("archive.local_bytes", "must be \"all\" or a size such as \"50G\"".to_owned()));
+            }
+        };
+        Ok(ArchiveSection { after: age.transpose()?, log_bytes, local_bytes })
     }
 }

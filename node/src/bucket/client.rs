@@ -1,0 +1,273 @@
+//! The S3 client. `object_store` signs and retries requests, and renews credentials.
+//!
+//! Requests run on the client's own thread, so they take no time from a port's threads, and any
+//! executor can await them. Dropping a request's future cancels it.
+
+use std::future::Future;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use futures_util::{FutureExt as _, TryStreamExt as _};
+use object_store::aws::{AmazonS3, AmazonS3Builder};
+use object_store::client::{HttpError, HttpErrorKind};
+use object_store::path::Path;
+use object_store::{BackoffConfig, ObjectMeta, ObjectStore as _, ObjectStoreExt as _, RetryConfig};
+use tokio::runtime::{Handle, Runtime};
+
+use super::credentials::{self, Env, Unusable};
+use super::http::Connector;
+use crate::config::{BucketSection, is_region};
+
+/// A request is repeated at most this often, and not after `RETRY_TIMEOUT`.
+const RETRIES_MAX: usize = 3;
+const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A bucket. All names are relative to the configured prefix. Cheap to clone.
+#[derive(Clone)]
+pub struct Bucket(Arc<Inner>);
+
+struct Inner {
+    store: AmazonS3,
+    prefix: String,
+    url: String,
+    handle: Handle,
+    /// `None` only while it is dropped.
+    runtime: Option<Runtime>,
+}
+
+/// Why a request failed. The messages contain no credentials.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum BucketError {
+    /// The bucket answers that it has no such object. The field is the object's URL.
+    #[error("{0} does not exist")]
+    NotFound(String),
+    /// The object is shorter than the requested range. The field is the object's URL.
+    #[error("{0} is too short")]
+    TooShort(String),
+    /// There are no credentials, or the server refuses them.
+    #[error("{0}")]
+    Denied(String),
+    /// Any other failure. A write may have happened all the same.
+    #[error("{0}")]
+    Unavailable(String),
+}
+
+/// An entry of a listing.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[allow(missing_docs, reason = "the fields are named after their content")]
+pub struct Object {
+    /// Relative to the configured prefix, like the argument of [`Bucket::get`].
+    pub name: String,
+    pub bytes: u64,
+    /// By the server's clock, in milliseconds since 1970.
+    pub modified_ms: u64,
+}
+
+impl std::fmt::Debug for Bucket {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.0.url)
+    }
+}
+
+impl Bucket {
+    /// Creates the client, without a request. Missing credentials make each request fail.
+    ///
+    /// # Errors
+    /// The region or the endpoint is invalid, or the thread cannot be started.
+    pub fn open(section: &BucketSection) -> Result<Bucket, BucketError> {
+        Bucket::with_env(section, &|name| std::env::var(name).ok().filter(|value| !value.is_empty()))
+    }
+
+    pub(super) fn with_env(section: &BucketSection, env: Env<'_>) -> Result<Bucket, BucketError> {
+        let url = section.url();
+        let failed = |why: String| BucketError::Unavailable(format!("cannot use {url}: {why}"));
+        let region = section.region.clone().or_else(|| env("AWS_REGION")).unwrap_or_else(|| "us-east-1".to_owned());
+        if !is_region(&region) {
+            return Err(failed("AWS_REGION must be a name such as eu-west-1".to_owned()));
+        }
+        let backoff = BackoffConfig { max_backoff: Duration::from_secs(1), ..BackoffConfig::default() };
+        let mut builder = AmazonS3Builder::new()
+            .with_bucket_name(&section.name)
+            .with_region(region)
+            .with_http_connector(Connector::default())
+            .with_retry(RetryConfig { backoff, max_retries: RETRIES_MAX, retry_timeout: RETRY_TIMEOUT })
+            // Not all servers implement `DeleteObjects`.
+            .with_disable_bulk_delete(true)
+            // AWS's certificates do not cover a bucket's host name if the name has a dot.
+            .with_virtual_hosted_style_request(section.endpoint.is_none() && !section.name.contains('.'));
+        if let Some(endpoint) = &section.endpoint {
+            BucketSection::check_endpoint(endpoint).map_err(|why| failed(format!("the endpoint {why}")))?;
+            builder = builder.with_endpoint(endpoint);
+        }
+        let store = credentials::configure(builder, &section.credentials, env).build();
+        let store = store.map_err(|cause| failed(reason(&cause)))?;
+        let runtime = (tokio::runtime::Builder::new_multi_thread().worker_threads(1).max_blocking_threads(4))
+            .thread_name("s3")
+            .enable_all()
+            .build()
+            .map_err(|cause| failed(cause.to_string()))?;
+        let (prefix, handle) = (section.prefix.clone(), runtime.handle().clone());
+        Ok(Bucket(Arc::new(Inner { store, prefix, url, handle, runtime: Some(runtime) })))
+    }
+
+    /// The bucket and the prefix, such as `s3://logs/prod`.
+    #[must_use]
+    pub fn url(&self) -> &str {
+        &self.0.url
+    }
+
+    /// Blocks until `future` is ready. For threads that run no async tasks.
+    pub fn wait<T>(&self, future: impl Future<Output = T>) -> T {
+        self.0.handle.block_on(future)
+    }
+
+    /// Writes an object, or replaces it.
+    pub fn put(&self, name: &str, bytes: Bytes) -> Request<()> {
+        self.request("write", name, |store, path| async move { store.put(&path, bytes.into()).await.map(drop) }.boxed())
+    }
+
+    /// Reads an object.
+    pub fn get(&self, name: &str) -> Request<Bytes> {
+        self.request("read", name, |store, path| async move { store.get(&path).await?.bytes().await }.boxed())
+    }
+
+    /// Reads exactly `range` of an object. The range must not be empty.
+    pub fn get_range(&self, name: &str, range: Range<u64>) -> Request<Bytes> {
+        let (length, short) = (range.end - range.start, BucketError::TooShort(format!("{}/{name}", self.url())));
+        let read = self.request("read", name, |store, path| async move { store.get_range(&path, range).await }.boxed());
+        async move { Some(read.await?).filter(|bytes| bytes.len() as u64 == length).ok_or(short) }.boxed()
+    }
+
+    /// All objects below the directory `dir`, sorted by name. With `after`, only those with a
+    /// greater name.
+    pub fn list(&self, dir: &str, after: Option<&str>) -> Request<Vec<Object>> {
+        let (after, prefix) = (after.map(|name| self.path(name)), self.0.prefix.clone());
+        self.request("list", dir, |store, path| {
+            let listing = match after {
+                Some(after) => store.list_with_offset(Some(&path), &after),
+                None => store.list(Some(&path)),
+            };
+            let object = move |it: ObjectMeta| Object {
+                name: relative(&prefix, &it.location),
+                bytes: it.size,
+                modified_ms: it.last_modified.timestamp_millis().max(0) as u64,
+            };
+            Box::pin(async move {
+                let mut objects: Vec<Object> = listing.map_ok(object).try_collect().await?;
+                objects.sort_by(|one, other| one.name.cmp(&other.name));
+                Ok(objects)
+            })
+        })
+    }
+
+    /// The names of the directories directly below the prefix.
+    pub fn directories(&self) -> Request<Vec<String>> {
+        let prefix = self.0.prefix.clone();
+        self.request("list", "", |store, path| {
+            Box::pin(async move {
+                let listing = store.list_with_delimiter(Some(&path)).await?;
+                Ok(listing.common_prefixes.iter().map(|path| relative(&prefix, path)).collect())
+            })
+        })
+    }
+
+    /// Deletes an object. Succeeds if it does not exist.
+    pub fn delete(&self, name: &str) -> Request<()> {
+        let deleted = self.request("delete", name, |store, path| async move { store.delete(&path).await }.boxed());
+        deleted.map(|result| if let Err(BucketError::NotFound(_)) = result { Ok(()) } else { result }).boxed()
+    }
+
+    /// Copies an object within the bucket.
+    pub fn copy(&self, from: &str, to: &str) -> Request<()> {
+        let to = self.path(to);
+        self.request("copy", from, |store, from| async move { store.copy(&from, &to).await }.boxed())
+    }
+
+    fn path(&self, name: &str) -> Path {
+        Path::from(format!("{}/{name}", self.0.prefix))
+    }
+
+    fn request<T: Send + 'static>(
+        &self,
+        verb: &'static str,
+        name: &str,
+        request: impl FnOnce(AmazonS3, Path) -> BoxFuture<'static, object_store::Result<T>>,
+    ) -> Request<T> {
+        let (bucket, url) = (self.clone(), format!("{}/{name}", self.url()));
+        let (request, signer) =
+            (request(self.0.store.clone(), self.path(name)), Arc::clone(self.0.store.credentials()));
+        let (task, result) = async move {
+            if let Err(cause) = signer.get_credential().await {
+                return Err(BucketError::Denied(format!("cannot {verb} {url}: no credentials: {}", reason(&cause))));
+            }
+            request.await.map_err(|cause| classify(verb, url, &cause))
+        }
+        .remote_handle();
+        Box::pin(async move {
+            bucket.0.handle.spawn(task.boxed());
+            let result = result.await;
+            // The runtime must outlive the task.
+            drop(bucket);
+            result
+        })
+    }
+}
+
+/// A request, which is sent when it is first polled.
+pub type Request<T> = BoxFuture<'static, Result<T, BucketError>>;
+
+impl Drop for Inner {
+    fn drop(&mut self) {
+        if let Some(runtime) = self.runtime.take() {
+            runtime.shutdown_background();
+        }
+    }
+}
+
+fn relative(prefix: &str, path: &Path) -> String {
+    let path: &str = path.as_ref();
+    path.strip_prefix(prefix).unwrap_or(path).trim_start_matches('/').to_owned()
+}
+
+fn classify(verb: &str, url: String, cause: &object_store::Error) -> BucketError {
+    let why = reason(cause);
+    let message = format!("cannot {verb} {url}: {why}");
+    match why.get(..3) {
+        // A proxy's 404, or a missing bucket, says nothing about the object.
+        Some("404") if why.ends_with("NoSuchKey") => BucketError::NotFound(url),
+        Some("416") => BucketError::TooShort(url),
+        Some("401" | "403") => BucketError::Denied(message),
+        _ if why.ends_with("ExpiredToken") || why.ends_with("InvalidToken") => BucketError::Denied(message),
+        _ => BucketError::Unavailable(message),
+    }
+}
+
+/// Describes a failure with words of known origin only. The messages of `object_store` may quote
+/// an answer that has credentials.
+fn reason(error: &object_store::Error) -> String {
+    let mut next: Option<&(dyn std::error::Error + 'static)> = Some(error);
+    while let Some(cause) = next {
+        if let Some(Unusable(why)) = cause.downcast_ref() {
+            return why.clone();
+        }
+        if let Some(http) = cause.downcast_ref::<HttpError>().filter(|http| http.kind() != HttpErrorKind::Decode) {
+            return std::error::Error::source(http).map(ToString::to_string).unwrap_or_default();
+        }
+        // The connector has replaced the body with the error's code.
+        let text = cause.to_string();
+        if let Some(status) = text.strip_prefix("Server returned non-2xx status code: ") {
+            return status.trim_end_matches([':', ' ']).to_owned();
+        }
+        if text.starts_with("Received redirect") {
+            return "the server redirects; check bucket.region".to_owned();
+        }
+        if text.starts_with("Failed to read") && text.contains(" token file ") {
+            return "the token file cannot be read".to_owned();
+        }
+        next = cause.source();
+    }
+    "the answer is invalid".to_owned()
+}

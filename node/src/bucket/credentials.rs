@@ -1,0 +1,139 @@
+//! The sources of credentials.
+//!
+//! A builder without credentials asks the instance's metadata service. So every path through
+//! [`configure`] sets a complete source, or a provider that fails.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use object_store::CredentialProvider;
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey as Key, AwsCredential};
+
+use crate::config::{BucketSection, CredentialSource};
+
+/// Looks up a variable of the environment.
+pub(super) type Env<'a> = &'a dyn Fn(&str) -> Option<String>;
+
+/// Why the configured source has no credentials. The message contains no secret.
+#[derive(Debug, Clone, thiserror::Error)]
+#[error("{0}")]
+pub(super) struct Unusable(pub(super) String);
+
+/// Makes `builder` take its credentials from `source` only.
+pub(super) fn configure(builder: AmazonS3Builder, source: &CredentialSource, env: Env<'_>) -> AmazonS3Builder {
+    let settings = match source {
+        CredentialSource::Env => return builder.with_credentials(Arc::new(Keys::Fixed(keys_in(env).map(Arc::new)))),
+        CredentialSource::File(path) => return builder.with_credentials(Arc::new(Keys::File(path.clone()))),
+        CredentialSource::WebIdentity => web_identity(env),
+        CredentialSource::Container => container(env),
+        CredentialSource::Instance => instance(env),
+    };
+    match settings {
+        Ok(settings) => settings.into_iter().fold(builder, |builder, (key, value)| builder.with_config(key, value)),
+        Err(why) => builder.with_credentials(Arc::new(Keys::Fixed(Err(why)))),
+    }
+}
+
+type Settings = Result<Vec<(Key, String)>, Unusable>;
+
+fn web_identity(env: Env<'_>) -> Settings {
+    let mut settings = vec![
+        (Key::WebIdentityTokenFile, required(env, "AWS_WEB_IDENTITY_TOKEN_FILE")?),
+        (Key::RoleArn, required(env, "AWS_ROLE_ARN")?),
+        (Key::RoleSessionName, env("AWS_ROLE_SESSION_NAME").unwrap_or_else(|| "graven".to_owned())),
+    ];
+    if let Some(url) = url_in(env, "AWS_ENDPOINT_URL_STS")? {
+        // The request contains the token.
+        let is_loopback = url::Url::parse(&url).is_ok_and(|url| url.host_str() == Some("127.0.0.1"));
+        if !url.starts_with("https://") && !is_loopback {
+            return Err(Unusable("AWS_ENDPOINT_URL_STS must begin with https://".to_owned()));
+        }
+        settings.push((Key::StsEndpoint, url));
+    }
+    Ok(settings)
+}
+
+fn container(env: Env<'_>) -> Settings {
+    if let Some(url) = url_in(env, "AWS_CONTAINER_CREDENTIALS_FULL_URI")? {
+        let token = required(env, "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE")?;
+        return Ok(vec![(Key::ContainerCredentialsFullUri, url), (Key::ContainerAuthorizationTokenFile, token)]);
+    }
+    let path = env("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI").filter(|path| path.starts_with('/'));
+    let unset = "neither AWS_CONTAINER_CREDENTIALS_FULL_URI nor AWS_CONTAINER_CREDENTIALS_RELATIVE_URI is set";
+    Ok(vec![(Key::ContainerCredentialsRelativeUri, path.ok_or_else(|| Unusable(unset.to_owned()))?)])
+}
+
+fn instance(env: Env<'_>) -> Settings {
+    if env("AWS_EC2_METADATA_DISABLED").is_some_and(|value| value.eq_ignore_ascii_case("true")) {
+        return Err(Unusable("AWS_EC2_METADATA_DISABLED is set".to_owned()));
+    }
+    let url = url_in(env, "AWS_EC2_METADATA_SERVICE_ENDPOINT")?;
+    Ok(Vec::from_iter(url.map(|url| (Key::MetadataEndpoint, url.trim_end_matches('/').to_owned()))))
+}
+
+fn required(env: Env<'_>, name: &str) -> Result<String, Unusable> {
+    env(name).ok_or_else(|| Unusable(format!("{name} is not set")))
+}
+
+fn url_in(env: Env<'_>, name: &str) -> Result<Option<String>, Unusable> {
+    let url = env(name);
+    url.as_deref().map_or(Ok(()), BucketSection::check_endpoint).map_err(|why| Unusable(format!("{name} {why}")))?;
+    Ok(url)
+}
+
+fn keys_in(env: Env<'_>) -> Result<AwsCredential, Unusable> {
+    let trimmed = |value: String| value.trim().to_owned();
+    let keys = AwsCredential {
+        key_id: trimmed(required(env, "AWS_ACCESS_KEY_ID")?),
+        secret_key: trimmed(required(env, "AWS_SECRET_ACCESS_KEY")?),
+        token: env("AWS_SESSION_TOKEN").map(trimmed),
+    };
+    // These two become parts of headers.
+    if !keys.token.iter().chain([&keys.key_id]).all(|value| value.bytes().all(|it| it.is_ascii_graphic())) {
+        return Err(Unusable("AWS_ACCESS_KEY_ID or AWS_SESSION_TOKEN has an invalid character".to_owned()));
+    }
+    Ok(keys)
+}
+
+/// A setting in a file of `NAME=VALUE` lines. Of a file with profiles, only `[default]` counts.
+fn setting_in(text: &str, name: &str) -> Option<String> {
+    let mut is_default = true;
+    for line in text.trim_start_matches('\u{feff}').lines().map(str::trim) {
+        if line.starts_with('[') {
+            is_default = line == "[default]";
+        } else if let Some((key, value)) = line.trim_start_matches("export ").split_once('=')
+            && is_default
+            && key.trim().eq_ignore_ascii_case(name)
+        {
+            return Some(value.trim().trim_matches(['"', '\'']).to_owned()).filter(|value| !value.is_empty());
+        }
+    }
+    None
+}
+
+enum Keys {
+    Fixed(Result<Arc<AwsCredential>, Unusable>),
+    File(PathBuf),
+}
+
+impl std::fmt::Debug for Keys {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Keys")
+    }
+}
+
+#[async_trait::async_trait]
+impl CredentialProvider for Keys {
+    type Credential = AwsCredential;
+
+    async fn get_credential(&self) -> object_store::Result<Arc<AwsCredential>> {
+        let keys = match self {
+            Keys::Fixed(keys) => keys.clone(),
+            // The path is left out, because a misplaced secret may look like one.
+            Keys::File(path) => (std::fs::read_to_string(path).map_err(|cause| Unusable(cause.to_string())))
+                .and_then(|text| keys_in(&|name| setting_in(&text, name)).map(Arc::new))
+                .map_err(|why| Unusable(format!("the file of bucket.credentials: {why}"))),
+        };
+        keys.map_err(|why| object_store::Error::Generic { store: "S3", source: Box::new(why) })
+    }
+}

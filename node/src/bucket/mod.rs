@@ -1,0 +1,7 @@
+//! The S3 bucket, which has the archive's files and a continuous backup.
+
+pub mod client;
+mod credentials;
+mod http;
+
+pub use client::{Bucket, BucketError, Object};
