@@ -158,6 +158,11 @@ impl NodeHandle {
         Files { segments: log.segments, log_bytes: log.bytes, archive: self.context.archive.summary() }
     }
 
+    /// The state of the uploads to the bucket; `None` unless this node has one, and leads.
+    pub fn uploads(&self) -> Option<UploadSummary> {
+        self.context.uploads.summary()
+    }
+
     /// The size and free space of the data directory's file system. Blocks if the disk hangs.
     pub fn storage(&self) -> StorageHealth {
         health::place(&self.context.config)

@@ -33,6 +33,8 @@ pub(crate) enum Input {
     SnapshotLost(u64),
     /// The result of a round of the archive thread.
     ArchiveKept(Box<ArchiveReport>),
+    /// A call of the bucket thread.
+    Bucket(Box<Call>),
     /// Reports the offsets of the state machine snapshots that this node has on disk.
     StatesKept(StatesKept),
     /// The download of a checkpoint from another node has ended; `None` if it failed.
@@ -105,3 +107,5 @@ impl ReplyTo {
 pub(crate) trait LocalReply: Send + std::fmt::Debug {
     fn done(self: Box<Self>, answer: Result<Placed, Rejection>);
 }
+
+type Call = dyn FnOnce(&mut Replica, graven_replica::Now) + Send;

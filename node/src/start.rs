@@ -41,7 +41,7 @@ use crate::peers_file::MovedPeers;
 use crate::threads::log::LogMeasures;
 use crate::threads::protocol::{Channels, Protocol};
 use crate::threads::scrub::Scrubber;
-use crate::threads::{archive, load, log, scrub};
+use crate::threads::{archive, bucket, load, log, scrub};
 use crate::transfer::fetch_entries::Fetcher;
 use crate::transfer::snapshot_files::TASKS_MAX;
 use crate::transfer::startup_repair::{RepairUntil, may_help, repair_log, run_requested_repair};
@@ -84,7 +84,7 @@ pub struct NodeThreads {
     /// Lets the state machine's thread, which starts later, report a fatal error.
     pub(crate) fatal_sender: mpsc::Sender<Fatal>,
     handles: Vec<JoinHandle<()>>,
-    /// Ends the scrub and archive threads.
+    /// Ends the scrub, archive and bucket threads.
     stop_scrub: watch::Sender<bool>,
 }
 
@@ -201,6 +201,7 @@ impl NodeThreads {
             reader: reader.clone(),
             records: replica.record_reader(reader.clone(), wal.disk().clone()),
             archive: ArchiveState::default(),
+            uploads: Default::default(),
             staged: Arc::default(),
             metrics,
             stages: Arc::clone(replica.stages()),
@@ -243,6 +244,10 @@ impl NodeThreads {
         handles.push(spawn("graven-load", move || load::run(&reader, &loads_end, &inputs, &damage_reports))?);
         let (for_archive, stopped) = (Arc::clone(&context), scrub_stopped.clone());
         handles.push(spawn("graven-archive", move || archive::run(&for_archive, stopped))?);
+        if let Some(section) = context.config.bucket.clone().filter(|_| !context.is_embedded) {
+            let (context, stopped) = (Arc::clone(&context), scrub_stopped.clone());
+            handles.push(spawn("graven-bucket", move || bucket::run(&context, &section, stopped))?);
+        }
         handles.push(spawn("graven-scrub", move || scrub::run(scrubber, scrub_stopped))?);
         task::spawn(peers_file::keep(context.members.clone(), context.config.clone(), identity.node, moved.clone()));
         task::spawn(moved_members::write_addresses(Arc::downgrade(&context), reached_end, moved));

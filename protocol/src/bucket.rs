@@ -1,4 +1,36 @@
 //! The bucket: its state, and the verification of its objects.
 
+use serde::{Deserialize, Serialize};
+
+use super::operation::{Operation, Semantics};
+use crate::access::Role;
+
 /// The lowest feature level at which the leader writes to a bucket.
 pub const BUCKET_LEVEL: u32 = 12;
+
+/// Asks the leader to read every object that its cluster needs from the bucket. `None` starts a
+/// run; repeat the request with the number in the reply until that run has a result.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VerifyBucket(pub Option<u64>);
+
+/// The result of a run of [`VerifyBucket`].
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BucketVerdict {
+    /// Number of objects in the cluster's folder.
+    pub objects: u64,
+    /// Their total size.
+    pub bytes: u64,
+    /// Number of needed objects that are missing or damaged.
+    pub lost: u64,
+    /// A sentence about each of the first few.
+    pub losses: Vec<String>,
+    /// Why the run has not ended.
+    pub failure: Option<String>,
+}
+
+impl Operation for VerifyBucket {
+    const NAME: &'static str = "bucket.verify";
+    const ROLE: Role = Role::Admin;
+    const SEMANTICS: Semantics = Semantics::Idempotent;
+    type Reply = (u64, Option<BucketVerdict>);
+}

@@ -45,6 +45,7 @@ mod audit;
 mod authority;
 mod backup;
 mod bench;
+mod bucket;
 mod certs;
 mod client_file;
 mod completions;
@@ -100,6 +101,7 @@ subcommands! {
         Transfer(transfer::Transfer),
         Trim(trim::Trim),
         Archive(archive::Archive),
+        Bucket(bucket::Bucket),
         Snapshot(snapshots::Snapshot),
         Cursor(cursors::Cursor),
         Work(work::Work),

@@ -1,10 +1,13 @@
 //! `graven restore`: creates a new cluster from a backup.
 
+mod bucket;
+
 use std::path::PathBuf;
 
 use clap::Args;
 use graven_net::tls::UnixTime;
-use graven_node::backup::{Prefix, Until};
+use graven_node::backup::{Backup, Prefix, Until};
+use graven_node::init::NewCluster;
 use graven_node::init::restore::{Restoration, RestoreError};
 use graven_node::range::parse_time;
 use graven_replica::disk::replay::Undone;
@@ -18,15 +21,18 @@ use super::{Global, backup, init, out};
 /// Create a new cluster from a backup
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Example:\n  graven restore /backup/2026-11-25 --dir cluster --node n1=10.0.0.1:5470 \\\n      --node n2=10.0.0.2:5470 --node n3=10.0.0.3:5470\n\nWith `--until @2026-11-25T09:41:00Z` the new cluster has only what was there before that minute.\n\nCreates what `graven init` creates, with all records at their offsets and with their timestamps, and with the cursors. The new cluster has its own certificate authority: clients need new certificates, and sessions of the old cluster have expired. Every byte of the backup is checked first."
+    after_help = "Example:\n  graven restore /backup/2026-11-25 --dir cluster --node n1=10.0.0.1:5470 \\\n      --node n2=10.0.0.2:5470 --node n3=10.0.0.3:5470\n\nWith `--until @2026-11-25T09:41:00Z` the new cluster has only what was there before that minute.\n\nCreates what `graven init` creates, with all records at their offsets and with their timestamps, and with the cursors. The new cluster has its own certificate authority: clients need new certificates, and sessions of the old cluster have expired. Every byte of the backup is checked first.\n\nA bucket is read with AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT_URL. The new cluster uses it too."
 )]
 pub(crate) struct Restore {
-    /// The backup's directory
+    /// The backup's directory, or s3://BUCKET/PREFIX
     #[arg(value_name = "BACKUP")]
     backup: PathBuf,
     /// Restore only what was there before this OFFSET or @TIME
     #[arg(long, value_name = "WHERE", allow_hyphen_values = true, value_parser = parse_until)]
     until: Option<Until>,
+    /// The cluster to restore, if the bucket has several
+    #[arg(long, value_name = "ID", value_parser = bucket::parse_cluster)]
+    cluster: Option<u128>,
     /// Keep the access tokens, also those that were revoked after the backup was made
     #[arg(long)]
     keep_tokens: bool,
@@ -36,13 +42,26 @@ pub(crate) struct Restore {
 
 impl Restore {
     pub(crate) fn run(&self, global: &Global) -> CliResult {
-        let cluster = self.files.cluster(None)?;
+        let mut cluster = self.files.cluster(None)?;
+        let url = self.backup.to_str().filter(|name| name.starts_with("s3://"));
+        let source = url.map(|url| bucket::BucketSource::new(url, &mut cluster)).transpose()?;
+        if source.is_none() && self.cluster.is_some() {
+            return Err(Failure::usage("--cluster goes with s3://BUCKET/PREFIX; a directory has only one cluster"));
+        }
         // Checks node names and the target directory first, because verifying the backup may read
         // gigabytes.
         let restoration = Restoration::prepare(cluster.clone()).map_err(failure)?;
+        if let Some(source) = source {
+            let fetched = source.fetch(&restoration.fetch_dir(), (self.cluster, self.until), global);
+            let done = fetched.and_then(|(it, undone)| {
+                let last = UnixTime((it.prefix.state.at().timestamp_ms / 1000) as i64);
+                out::note(global, format_args!("the last entry that is restored is from {last}"));
+                self.create((&restoration, &cluster), &it.backup, (it.prefix, undone), global)
+            });
+            return done.inspect_err(|_| restoration.clean());
+        }
         let (backup, replayed) = backup::verified(&self.backup, global)?;
-        let manifest = backup.manifest();
-        let (mut prefix, undone) = match self.until {
+        let point = match self.until {
             None => (Prefix::whole(&backup, replayed), Undone::default()),
             Some(until) => {
                 let mut prefix = Prefix::until(&backup, until).map_err(backup::failure)?;
@@ -50,12 +69,23 @@ impl Restore {
                 (prefix, undone)
             }
         };
+        self.create((&restoration, &cluster), &backup, point, global)
+    }
+
+    fn create(
+        &self,
+        (restoration, cluster): (&Restoration, &NewCluster),
+        backup: &Backup,
+        (mut prefix, undone): (Prefix, Undone),
+        global: &Global,
+    ) -> CliResult {
+        let manifest = backup.manifest();
         let (mut tokens, mut voided) = (prefix.tokens(&undone), Vec::new());
         if !self.keep_tokens {
             prefix.state.void_tokens();
             voided = std::mem::take(&mut tokens);
         }
-        let (offsets, missing) = (prefix.offsets(), prefix.missing_snapshots(&backup));
+        let (offsets, missing) = (prefix.offsets(), prefix.missing_snapshots(backup));
         if let Some(offset) = prefix.lacks_before {
             let lacks = format!("records before offset {offset} existed then, but were deleted before this backup");
             out::note(global, format_args!("{lacks}; the log and the streams are restored without them"));
@@ -70,7 +100,7 @@ impl Restore {
             );
         }
         let bar = Progress::new(global, manifest.bytes * cluster.nodes.len() as u64, BYTES);
-        let created = restoration.restore_prefix(&backup, prefix, |bytes| bar.show(bytes, "written")).map_err(failure);
+        let created = restoration.restore_prefix(backup, prefix, |bytes| bar.show(bytes, "written")).map_err(failure);
         drop(bar);
         let created = created?;
         if global.json {
@@ -92,7 +122,7 @@ impl Restore {
             offsets.end - offsets.start,
             offsets.end
         );
-        init::next_steps(global, &cluster, &created, done)?;
+        init::next_steps(global, cluster, &created, done)?;
         backup::note_skipped(&missing, global);
         note_undone(&undone, offsets.start, global);
         note_voided(&voided, global);

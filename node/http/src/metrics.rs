@@ -160,6 +160,15 @@ impl NodeMetrics {
         out.gauge("archive_compacting", "Whether this node is compacting.", u64::from(files.archive.is_compacting))?;
         let missing = files.archive.missing_files;
         out.gauge("archive_missing_files", "Files of the archive that are missing or damaged here.", missing)?;
+        if let Some(uploads) = self.node.uploads() {
+            out.gauge("bucket_lag_seconds", "Age of the bucket's recovery point.", uploads.lag_ms as f64 / 1000.0)?;
+            out.gauge("bucket_waiting_bytes", "Bytes that are not in the bucket yet.", uploads.waiting_bytes)?;
+            out.gauge(
+                "bucket_failing",
+                "Whether uploads fail, or objects are lost.",
+                u64::from(uploads.problem.is_some()),
+            )?;
+        }
         let open = self.node.open_transactions();
         out.gauge("open_transactions", "Kafka transactions that are not finished.", open.count)?;
         let oldest = open.oldest_ms as f64 / 1000.0;

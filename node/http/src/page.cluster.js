@@ -143,6 +143,9 @@ function showFigures(status) {
   setText(byId("archive"), leader?.archive_raw_bytes
     ? `${size(leader.archive_raw_bytes)} in ${size(leader.archive_bytes)}${leader.compacting ? ", compacting" : ""}`
     : "–");
+  byId("bucket").parentElement.hidden = !leader?.bucket_url;
+  const lag = leader?.bucket_recovery_point_ms ? `${duration(leader.bucket_lag_ms)} behind` : "no recovery point";
+  setText(byId("bucket"), leader?.bucket_problem ? `${lag}: ${leader.bucket_problem}` : lag);
   byId("transactions").parentElement.hidden = !leader?.open_transactions;
   setText(byId("transactions"), leader?.open_transactions
     ? `${count(leader.open_transactions)}, ${size(leader.staged_bytes)} staged` : "–");

@@ -39,6 +39,10 @@ impl Backup {
         Ok(Backup { dir: dir.to_owned(), manifest })
     }
 
+    pub(super) fn unsealed(dir: &Path, manifest: Manifest) -> Backup {
+        Backup { dir: dir.to_owned(), manifest }
+    }
+
     /// The manifest, which was verified on opening. The files that it lists were not.
     #[must_use]
     pub fn manifest(&self) -> &Manifest {

@@ -410,9 +410,30 @@ impl Writer {
             return Err(BackupError::Source(format!("records before offset {} are missing", self.begins_at)));
         }
         self.bytes += archive.as_ref().map_or(0, FileList::bytes);
+        let manifest = self.manifest(archive);
+        let text = manifest.encode().map_err(BackupError::Source)?;
+        if self.sink.is_some() {
+            self.write_whole(MANIFEST, &text)?;
+            let bodies = manifest.snapshots.iter().chain(&manifest.state).map(|file| file.name.as_str());
+            bodies.chain([MANIFEST]).try_for_each(|name| self.pass(name))?;
+            return Ok(manifest);
+        }
+        self.complete(&text)?;
+        Ok(manifest)
+    }
+
+    /// The files so far as a backup with the archive `list`, for as long as this writer lives.
+    pub(crate) fn so_far(&mut self, list: &FileList) -> Result<Backup, BackupError> {
+        self.end_file()?;
+        let manifest = self.manifest((list.serial > 0).then(|| list.clone()));
+        Ok(Backup::unsealed(&self.dir, Manifest { created_ms: self.replayed.at().timestamp_ms, ..manifest }))
+    }
+
+    fn manifest(&mut self, archive: Option<FileList>) -> Manifest {
+        let at = *self.replayed.at();
         let is_plain = archive.is_none() && self.checkpoint.as_ref().is_none_or(|file| file.name == CHECKPOINT);
         self.snapshots.sort_by(|one, other| one.snapshot.cmp(&other.snapshot));
-        let manifest = Manifest {
+        Manifest {
             version: if archive.as_ref().is_some_and(FileList::is_packed) {
                 FORMAT_VERSION
             } else {
@@ -426,25 +447,16 @@ impl Writer {
             last_term: at.term,
             base_chain: self.base_chain,
             last_chain: at.chain.0,
-            first_offset,
-            next_offset,
+            first_offset: self.replayed.first_offset(),
+            next_offset: at.next_offset,
             bytes: self.bytes + self.snapshots.iter().chain(&self.state).map(|file| file.bytes).sum::<u64>(),
             skipped_snapshots: Vec::new(),
-            snapshots: std::mem::take(&mut self.snapshots),
-            state: self.state.take(),
-            checkpoint: self.checkpoint.take(),
-            frames: std::mem::take(&mut self.frames),
+            snapshots: self.snapshots.clone(),
+            state: self.state.clone(),
+            checkpoint: self.checkpoint.clone(),
+            frames: self.frames.clone(),
             archive,
-        };
-        let text = manifest.encode().map_err(BackupError::Source)?;
-        if self.sink.is_some() {
-            self.write_whole(MANIFEST, &text)?;
-            let bodies = manifest.snapshots.iter().chain(&manifest.state).map(|file| file.name.as_str());
-            bodies.chain([MANIFEST]).try_for_each(|name| self.pass(name))?;
-            return Ok(manifest);
         }
-        self.complete(&text)?;
-        Ok(manifest)
     }
 
     /// Writes the manifest atomically and durably, which completes the backup.

@@ -3,5 +3,7 @@
 pub mod client;
 mod credentials;
 mod http;
+pub mod restore;
+mod store;
 
 pub use client::{Bucket, BucketError, Object};

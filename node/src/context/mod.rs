@@ -13,6 +13,7 @@ pub(crate) mod staged_state;
 pub(crate) mod stream_changes;
 pub(crate) mod stream_followers;
 pub(crate) mod topic_waiters;
+pub(crate) mod uploads;
 pub(crate) mod work_positions;
 pub(crate) mod write_times;
 
@@ -67,6 +68,7 @@ pub(crate) struct NodeContext {
     /// Reads records by offset, also from the archive.
     pub(crate) records: RecordReader,
     pub(crate) archive: ArchiveState,
+    pub(crate) uploads: uploads::Uploads,
     pub(crate) staged: Arc<StagedState>,
     pub(crate) metrics: Metrics,
     /// Latencies of the stages that an append passes through, from arrival to acknowledgement.

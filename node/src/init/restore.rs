@@ -37,6 +37,9 @@ use super::{Created, InitError, NewCluster, STAGING, now_ms};
 use crate::backup::{Backup, BackupError, Prefix, SnapshotFile};
 use crate::config::NodeConfig;
 
+/// The subdirectory for what is fetched from a bucket.
+const FETCHED: &str = ".graven-fetched";
+
 /// Why a cluster was not restored. No files were made.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -124,7 +127,7 @@ impl Restoration {
             Err(error) => return Err(InitError::io("list", &cluster.dir)(error).into()),
             Ok(entries) => {
                 let mut names = entries.flatten().map(|entry| entry.file_name());
-                if names.any(|name| name != STAGING) {
+                if names.any(|name| name != STAGING && name != FETCHED) {
                     return Err(InitError::Exists { path: cluster.dir }.into());
                 }
                 true
@@ -132,6 +135,16 @@ impl Restoration {
         };
         cluster.check()?;
         Ok(Restoration { cluster, was_there })
+    }
+
+    /// A directory that does not exist, for the files from a bucket.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn fetch_dir(&self) -> std::path::PathBuf {
+        let dir = self.cluster.dir.join(FETCHED);
+        // A killed run has left it. If this fails, so does the creation.
+        let _ = fs::remove_dir_all(&dir);
+        dir
     }
 
     /// Creates the cluster from the whole backup. `replayed` is the result of [`Backup::verify`].
@@ -215,7 +228,8 @@ impl Restoration {
 
     /// Removes the staging directory. Keeps it if files were already moved out of it, because the
     /// cluster may be complete.
-    fn clean(&self) {
+    #[doc(hidden)]
+    pub fn clean(&self) {
         let staging = self.cluster.dir.join(STAGING);
         if staging.join(super::MOVING).exists() {
             return;

@@ -1,6 +1,6 @@
 //! Finds out whether a surviving node has all archived records.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use graven_replica::archive::file::is_intact;
 use graven_replica::archive::table::FileList;
@@ -40,8 +40,11 @@ pub fn archive_lacks<D: Disk>(disk: &D, options: &Options) -> Result<Option<u64>
 pub(super) fn examine<D: Disk>(wal: &Wal<D>, recovered: &Recovered) -> Result<SurvivorArchive, RecoverError> {
     let (mut state, log_begins) = (state_of(wal, recovered)?, recovered.base.next_offset);
     let (first_offset, mut intact) = (state.first_offset(), BTreeMap::new());
+    let list = state.archive();
+    let uploaded: BTreeSet<_> = list.files.iter().filter(|file| list.home_of(file).is_some()).map(|it| it.id).collect();
     let mut lacks_before = |list: &FileList| {
-        let mut kept = list.newest_first().filter(|file| file.next_offset > first_offset);
+        let mut kept =
+            list.newest_first().filter(|file| file.next_offset > first_offset && !uploaded.contains(&file.id));
         let lacking = kept.find(|file| !*intact.entry(file.id).or_insert_with(|| is_intact(wal.disk(), file.id)));
         Some(log_begins).filter(|begins| *begins > first_offset.max(list.front)).or(lacking.map(|it| it.next_offset))
     };

@@ -16,6 +16,7 @@ mod appends;
 mod archive;
 pub(crate) mod audit;
 mod backup;
+mod bucket;
 pub(crate) mod cluster_status;
 mod cursors;
 mod execute;

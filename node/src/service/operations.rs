@@ -30,6 +30,7 @@ static OPERATIONS: &[Entry] = &[
     entry::<archive::SetCompacted>(),
     entry::<audit::ReadAudit>(),
     entry::<audit::RecordEvent>(),
+    entry::<graven_protocol::bucket::VerifyBucket>(),
     entry::<topics::ChangeTopic>(),
     entry::<topics::CreateTopic>(),
     entry::<keys::ApplyChanges>(),

@@ -43,6 +43,20 @@ pub const ARCHIVE_FIELDS: [&str; 5] =
 /// The field with the number of archive files that a node lacks, or that are damaged there.
 pub const ARCHIVE_MISSING_FILES: &str = "archive_missing_files";
 
+/// The field with a node's bucket.
+pub const BUCKET_URL: &str = "bucket_url";
+/// The fields with the numbers of a leader's uploads.
+pub const BUCKET_NUMBERS: [&str; 6] = [
+    "bucket_recovery_point_ms",
+    "bucket_earliest_ms",
+    "bucket_waiting_bytes",
+    "bucket_lag_ms",
+    "bucket_every_ms",
+    "bucket_inherited_files",
+];
+/// The field with the reason why a leader's uploads fail.
+pub const BUCKET_PROBLEM: &str = "bucket_problem";
+
 /// The fields about unfinished Kafka transactions: their number, the age of the oldest one, the
 /// size of their batches, and the offset from which the log is kept for them.
 pub const TRANSACTION_FIELDS: [&str; 4] =
@@ -142,6 +156,46 @@ pub const FIELDS: &[StatusField] = &[
         name: ARCHIVE_MISSING_FILES,
         heading: None,
         read: |context| Some(NodeValue::Number(context.archive.summary().missing_files)),
+    },
+    StatusField {
+        name: BUCKET_URL,
+        heading: None,
+        read: |context| Some(NodeValue::Text(context.config.bucket.as_ref()?.url())),
+    },
+    StatusField {
+        name: BUCKET_NUMBERS[0],
+        heading: None,
+        read: |context| context.uploads.summary()?.recovery_point_ms.map(NodeValue::Number),
+    },
+    StatusField {
+        name: BUCKET_NUMBERS[1],
+        heading: None,
+        read: |context| context.uploads.summary()?.earliest_ms.map(NodeValue::Number),
+    },
+    StatusField {
+        name: BUCKET_NUMBERS[2],
+        heading: None,
+        read: |context| Some(NodeValue::Number(context.uploads.summary()?.waiting_bytes)),
+    },
+    StatusField {
+        name: BUCKET_NUMBERS[3],
+        heading: None,
+        read: |context| Some(NodeValue::Number(context.uploads.summary()?.lag_ms)),
+    },
+    StatusField {
+        name: BUCKET_NUMBERS[4],
+        heading: None,
+        read: |context| Some(NodeValue::Number(context.config.bucket.as_ref()?.every.as_millis() as u64)),
+    },
+    StatusField {
+        name: BUCKET_NUMBERS[5],
+        heading: None,
+        read: |context| Some(NodeValue::Number(context.uploads.summary()?.inherited_files)),
+    },
+    StatusField {
+        name: BUCKET_PROBLEM,
+        heading: None,
+        read: |context| context.uploads.summary()?.problem.map(NodeValue::Text),
     },
     StatusField {
         name: TRANSACTION_FIELDS[0],

@@ -12,6 +12,7 @@
 //! The clients' endpoint ([`crate::service`]) runs beside them on its own runtime.
 
 pub(crate) mod archive;
+pub(crate) mod bucket;
 mod freeing;
 pub(crate) mod load;
 pub(crate) mod log;

@@ -421,6 +421,7 @@ impl Protocol {
                 Input::SnapshotFetched(id, fetched) => self.replica.snapshot_fetched(now, id, fetched),
                 Input::SnapshotLost(id) => self.replica.snapshot_lost(now, id),
                 Input::ArchiveKept(report) => self.replica.archive_kept(now, *report),
+                Input::Bucket(call) => call(&mut self.replica, now),
                 Input::StatesKept(kept) => self.replica.states_kept(now, kept),
                 Input::Fetched(token, checkpoint) => self.replica.fetched(now, token, checkpoint.map(|it| *it)),
                 Input::CheckpointLost(index) => self.replica.checkpoint_lost(now, index),

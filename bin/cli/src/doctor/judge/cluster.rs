@@ -49,6 +49,7 @@ pub(super) fn judge(cluster: &ClusterFacts, now_ms: u64, found: &mut Found) {
         }
     }
     archive(cluster, found);
+    bucket(cluster, found);
     if let Some((what, _)) = open_transactions(&cluster.status).filter(|(_, age_ms)| *age_ms >= LONG_TRANSACTION_MS) {
         let advice = "check their producers; `kafka-transactions.sh list` names them, and each ends at its timeout";
         found.add(Level::Warning, "long_transaction", None, what, advice);
@@ -66,6 +67,30 @@ pub(super) fn judge(cluster: &ClusterFacts, now_ms: u64, found: &mut Found) {
         let what = format!("the work queue {name} of {stream:?} gives out no new records: too many are unfinished");
         let advice = "`graven cursor info NAME --stream STREAM` shows their errors; fix the cause, then use `graven cursor retry` or `skip`";
         found.add(Level::Warning, "queue_full", None, what, advice);
+    }
+}
+
+/// The recovery point may be this much older than two intervals of uploads.
+const BUCKET_SLACK_MS: u64 = 30_000;
+
+fn bucket(cluster: &ClusterFacts, found: &mut Found) {
+    let nodes = cluster.status.nodes.iter().filter(|node| node.term.is_some());
+    let mut urls = nodes.map(crate::bucket::url);
+    if urls.next().is_some_and(|first| urls.any(|url| url != first)) {
+        let what = "the nodes do not all have the same bucket".to_owned();
+        found.add(Level::Warning, "bucket_differs", None, what, "give all of them the same [bucket]");
+    }
+    let Some(uploads) = crate::bucket::Uploads::of(&cluster.status) else { return };
+    let advice = "appends go on; see \"Trouble\" in docs/bucket.md";
+    if let Some(problem) = &uploads.problem {
+        found.add(Level::Warning, "bucket_failing", None, format!("the bucket: {problem}; {}", uploads.age()), advice);
+    } else if uploads.lag_ms > 2 * uploads.every_ms + BUCKET_SLACK_MS {
+        found.add(Level::Warning, "bucket_lag", None, format!("the bucket lags: {}", uploads.age()), advice);
+    }
+    if let files @ 1.. = uploads.inherited_files {
+        let what =
+            format!("archive files are still being copied from the earlier cluster's folder in the bucket ({files})");
+        found.add(Level::Warning, "bucket_inherited", None, what, "keep that folder until this warning ends");
     }
 }
 

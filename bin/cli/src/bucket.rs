@@ -1,0 +1,145 @@
+//! `graven bucket`: the state of the continuous backup, and its verification.
+
+use clap::{Args, Subcommand};
+use graven_net::client::{Client, ClusterStatus, NodeStatus};
+use graven_net::tls::UnixTime;
+use graven_node::internals::{BUCKET_NUMBERS, BUCKET_PROBLEM, BUCKET_URL};
+use graven_protocol::NodeValue;
+use graven_protocol::bucket::VerifyBucket;
+use serde::Serialize;
+use serde_json::json;
+
+use super::error::{CliResult, ErrorCode, Failure};
+use super::out::human_size;
+use super::{Global, context, out};
+
+/// Check the continuous backup in an S3 bucket
+#[derive(Debug, Args)]
+pub(crate) struct Bucket {
+    #[command(subcommand)]
+    action: Action,
+}
+
+#[derive(Debug, Subcommand)]
+enum Action {
+    /// Show the recovery point, the earliest moment of a restore, and the bytes that wait
+    #[command(after_help = "Example: graven bucket status --json")]
+    Status,
+    /// Let the leader read and check every object that the cluster needs
+    #[command(after_help = "Example: graven bucket verify")]
+    Verify,
+}
+
+/// How often to ask again while no node reports uploads.
+const LEADER_POLL: std::time::Duration = std::time::Duration::from_millis(100);
+
+/// The leader's uploads, with the keys of `graven bucket status --json`.
+#[derive(Debug, Serialize)]
+pub(crate) struct Uploads {
+    url: String,
+    recovery_point_ms: Option<u64>,
+    earliest_ms: Option<u64>,
+    waiting_bytes: u64,
+    pub(crate) lag_ms: u64,
+    pub(crate) every_ms: u64,
+    pub(crate) inherited_files: u64,
+    pub(crate) problem: Option<String>,
+}
+
+fn text(node: &NodeStatus, field: &str) -> Option<String> {
+    if let Some(NodeValue::Text(text)) = node.more.get(field)? { Some(out::printable(text).into_owned()) } else { None }
+}
+
+/// The bucket in the configuration of `node`.
+pub(crate) fn url(node: &NodeStatus) -> Option<String> {
+    text(node, BUCKET_URL)
+}
+
+impl Uploads {
+    /// `None` if no node reports uploads.
+    pub(crate) fn of(status: &ClusterStatus) -> Option<Uploads> {
+        let of_node = |node: &NodeStatus| {
+            let number = |field| if let Some(NodeValue::Number(it)) = node.more.get(field)? { Some(*it) } else { None };
+            let [recovery_point_ms, earliest_ms, waiting_bytes, lag_ms, every_ms, inherited] =
+                BUCKET_NUMBERS.map(number);
+            Some(Uploads {
+                url: url(node)?,
+                recovery_point_ms,
+                earliest_ms,
+                waiting_bytes: waiting_bytes?,
+                lag_ms: lag_ms?,
+                every_ms: every_ms?,
+                inherited_files: inherited?,
+                problem: text(node, BUCKET_PROBLEM),
+            })
+        };
+        status.nodes.iter().filter_map(|node| Some((node.term, of_node(node)?))).max_by_key(|it| it.0).map(|it| it.1)
+    }
+
+    /// A clause about the recovery point.
+    pub(crate) fn age(&self) -> String {
+        let seconds = self.lag_ms / 1000;
+        match self.recovery_point_ms {
+            Some(_) => format!("the recovery point is {seconds} s old"),
+            None => format!("no recovery point has been known for {seconds} s"),
+        }
+    }
+
+    fn describe(&self) -> String {
+        let time = |ms: Option<u64>| ms.map_or("unknown".to_owned(), |ms| UnixTime((ms / 1000) as i64).to_string());
+        let lines = [
+            Some(format!("bucket          {}\n", self.url)),
+            Some(format!("recovery point  {}\n", time(self.recovery_point_ms))),
+            Some(format!("earliest moment {}\n", time(self.earliest_ms.map(|ms| ms + 999)))),
+            Some(format!("waiting         {}\n", human_size(self.waiting_bytes))),
+            (self.inherited_files > 0).then(|| format!("inherited files {}\n", self.inherited_files)),
+            self.problem.as_ref().map(|problem| format!("problem         {problem}\n")),
+        ];
+        lines.into_iter().flatten().collect()
+    }
+}
+
+impl Bucket {
+    pub(crate) fn run(&self, global: &Global) -> CliResult {
+        context::with_client(global, async |client| match self.action {
+            Action::Status => status(&client, global).await,
+            Action::Verify => verify(&client, global).await,
+        })
+    }
+}
+
+async fn status(client: &Client, global: &Global) -> CliResult {
+    let began = std::time::Instant::now();
+    loop {
+        let status = client.status().await;
+        if let Some(uploads) = Uploads::of(&status) {
+            return out::print_result(global, &uploads, || uploads.describe());
+        }
+        if status.nodes.iter().any(|node| node.term.is_some()) && status.nodes.iter().all(|node| url(node).is_none()) {
+            return Err(Failure::usage("no node that answers has [bucket] in its graven.toml"));
+        }
+        if began.elapsed() >= global.timeout {
+            return Err(Failure::new(ErrorCode::Unavailable, "no leader with a bucket answers; see `graven doctor`"));
+        }
+        tokio::time::sleep(LEADER_POLL).await;
+    }
+}
+
+async fn verify(client: &Client, global: &Global) -> CliResult {
+    let mut run = None;
+    let verdict = loop {
+        match client.run(&VerifyBucket(run)).await? {
+            (_, Some(verdict)) => break verdict,
+            (number, None) => run = Some(number),
+        }
+    };
+    if let Some(failure) = verdict.failure {
+        return Err(Failure::new(ErrorCode::Unavailable, failure));
+    }
+    if verdict.lost > 0 {
+        let message = format!("objects are lost ({}): {}", verdict.lost, verdict.losses.join("; "));
+        return Err(Failure::new(ErrorCode::Damaged, message));
+    }
+    let (value, size) = (json!({"objects": verdict.objects, "bytes": verdict.bytes}), human_size(verdict.bytes));
+    out::print_done(global, &value, format_args!("the bucket is intact: {} objects, {size}", verdict.objects))
+}

@@ -1,0 +1,75 @@
+//! The part of `graven restore` that reads a bucket.
+
+use std::path::Path;
+
+use graven_node::backup::Until;
+use graven_node::bucket::Bucket;
+use graven_node::bucket::restore::{FetchError, Fetched, History, Source};
+use graven_node::config::BucketSection;
+use graven_node::init::{NewCluster, Setting};
+use graven_replica::disk::replay::Undone;
+
+use crate::error::{CliResult, ErrorCode, Failure};
+use crate::progress::Progress;
+use crate::{Global, backup};
+
+/// The bucket to restore from.
+pub(super) struct BucketSource {
+    section: BucketSection,
+    history: History,
+}
+
+impl BucketSource {
+    /// Reads the server from the environment. Gives `cluster` the same bucket, unless its settings
+    /// name another.
+    pub(super) fn new(url: &str, cluster: &mut NewCluster) -> CliResult<BucketSource> {
+        let mut section = BucketSection::of_url(url).map_err(|why| Failure::usage(format!("the bucket {why}")))?;
+        let env = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
+        let set = |key: &str| cluster.settings.iter().rfind(|it| it.key == key)?.value.as_str().map(str::to_owned);
+        section.endpoint = env("AWS_ENDPOINT_URL").or_else(|| set("bucket.endpoint"));
+        section.region = env("AWS_REGION").or_else(|| set("bucket.region"));
+        let is_same = set("bucket.url").is_none_or(|other| other.trim_end_matches('/') == section.url());
+        let is_in_place = is_same && set("bucket.endpoint").is_none_or(|other| Some(other) == section.endpoint);
+        let own =
+            [("url", Some(section.url())), ("endpoint", section.endpoint.clone()), ("region", section.region.clone())];
+        let own = own
+            .into_iter()
+            .filter_map(|(key, value)| Some(Setting { key: format!("bucket.{key}"), value: value?.into() }));
+        let unset: Vec<Setting> = own.filter(|setting| set(&setting.key).is_none()).collect();
+        cluster.settings.extend(unset);
+        Ok(BucketSource { section, history: if is_in_place { History::InPlace } else { History::Fetched } })
+    }
+
+    /// Fetches into `dir`. With `until`, later revocations are carried over and returned.
+    pub(super) fn fetch(
+        &self,
+        dir: &Path,
+        (cluster, until): (Option<u128>, Option<Until>),
+        global: &Global,
+    ) -> CliResult<(Fetched, Undone)> {
+        let bucket = Bucket::open(&self.section).map_err(Failure::usage)?;
+        let bar = Progress::new(global, 0, "{bytes} {msg} {elapsed}");
+        let fetch = async {
+            let source = Source::open(bucket.clone(), cluster).await?;
+            let mut fetched = source.fetch(dir, (until, self.history), &|bytes| bar.show(bytes, "fetched")).await?;
+            let mut undone = Undone::default();
+            if until.is_some() {
+                let newest = source.newest_state().await?;
+                if newest.at().index >= fetched.prefix.state.at().index {
+                    undone = fetched.prefix.keep_prohibitions(&newest);
+                }
+            }
+            Ok((fetched, undone))
+        };
+        bucket.wait(Box::pin(fetch)).map_err(|error| match error {
+            FetchError::Request(why) => Failure::usage(why),
+            FetchError::Backup(error) => backup::failure(error),
+            FetchError::Bucket(cause) if !cause.is_loss() => Failure::new(ErrorCode::Unavailable, cause.to_string()),
+            error => Failure::new(ErrorCode::Damaged, error.to_string()),
+        })
+    }
+}
+
+pub(super) fn parse_cluster(text: &str) -> Result<u128, String> {
+    u128::from_str_radix(text, 16).map_err(|_| "a cluster's id has 32 hexadecimal digits".to_owned())
+}

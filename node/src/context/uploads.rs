@@ -1,0 +1,51 @@
+//! What the [bucket thread](crate::threads::bucket) shares with the rest of the node.
+
+use std::time::Instant;
+
+use graven_protocol::bucket::BucketVerdict;
+use graven_replica::bucket::Progress;
+use tokio::sync::watch;
+
+use crate::range::now_ms;
+
+#[derive(Debug, Default)]
+pub(crate) struct Uploads {
+    /// The progress, and since when this node leads; `None` unless it leads and has a bucket.
+    pub(crate) progress: watch::Sender<Option<(Progress, Instant)>>,
+    /// The number of the last verification that a caller has asked for.
+    pub(crate) wanted: watch::Sender<u64>,
+    /// The number and the result of the last one that has ended.
+    pub(crate) verdict: watch::Sender<(u64, BucketVerdict)>,
+}
+
+/// The state of a leader's uploads to the bucket.
+#[derive(Debug, Clone)]
+pub struct UploadSummary {
+    /// A restore has everything that was committed up to this time; `None` if that is unknown.
+    pub recovery_point_ms: Option<u64>,
+    /// The age of the recovery point, or the time for which it has been unknown.
+    pub lag_ms: u64,
+    /// The earliest moment that a restore reaches.
+    pub earliest_ms: Option<u64>,
+    /// The size of the entries, files and snapshots that are not uploaded.
+    pub waiting_bytes: u64,
+    /// Number of archive files that are only in another cluster's folder.
+    pub inherited_files: u64,
+    /// What has failed last.
+    pub problem: Option<String>,
+}
+
+impl Uploads {
+    pub(crate) fn summary(&self) -> Option<UploadSummary> {
+        let (progress, since) = self.progress.borrow().clone()?;
+        let Progress { recovery_point_ms, earliest_ms, inherited_files, .. } = progress;
+        Some(UploadSummary {
+            recovery_point_ms,
+            lag_ms: recovery_point_ms.map_or(since.elapsed().as_millis() as u64, |ms| now_ms().saturating_sub(ms)),
+            earliest_ms,
+            waiting_bytes: progress.waiting_log_bytes + progress.waiting_file_bytes,
+            inherited_files,
+            problem: progress.log_problem.or(progress.files_problem).map(|problem| problem.to_string()),
+        })
+    }
+}

@@ -1,0 +1,31 @@
+//! The verification of the bucket.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use graven_net::server::{Caller, ErrorCode, Failure};
+use graven_protocol::bucket::{BucketVerdict, VerifyBucket};
+
+use super::execute::Execute;
+use crate::context::NodeContext;
+use crate::refused::Refused;
+
+/// How long [`VerifyBucket`] waits for the result before it answers without one.
+const REPORT_AFTER: Duration = Duration::from_millis(500);
+
+impl Execute for VerifyBucket {
+    async fn execute(self, context: &Arc<NodeContext>, _: &Caller) -> Result<(u64, Option<BucketVerdict>), Refused> {
+        if context.config.bucket.is_none() || context.is_embedded {
+            return Err(Failure::refused(ErrorCode::Usage, "this node has no [bucket] in its graven.toml").into());
+        }
+        let (uploads, mut run) = (&context.uploads, 0);
+        // A number that this node has not given out is from an earlier leader.
+        uploads.wanted.send_modify(|wanted| {
+            run = self.0.filter(|run| (1..=*wanted).contains(run)).unwrap_or(*wanted + 1);
+            *wanted = run.max(*wanted);
+        });
+        let mut verdicts = uploads.verdict.subscribe();
+        let ended = async { verdicts.wait_for(|(done, _)| *done >= run).await.ok().map(|it| it.1.clone()) };
+        Ok((run, tokio::time::timeout(REPORT_AFTER, ended).await.ok().flatten()))
+    }
+}
