@@ -2,6 +2,8 @@
 FROM debian:bookworm-slim
 RUN useradd --system --uid 5470 --user-group --home-dir /var/lib/graven graven \
     && install -d -o graven -g graven /var/lib/graven
+# Root certificates, for a bucket.
+COPY --from=buildpack-deps:bookworm-curl /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/
 COPY graven /usr/bin/graven
 USER graven
 # Data must be on a volume: other files are lost with the container.

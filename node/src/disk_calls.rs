@@ -1,12 +1,13 @@
 //! Blocking disk calls, made on behalf of threads that must not block.
 
+use std::cell::{Cell, RefCell};
 use std::sync::mpsc::sync_channel;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use graven_net::server::{ErrorCode, Failure};
 use graven_net::task;
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinError;
 
 /// Maximum number of concurrent disk reads, each of which occupies a thread. Enough to keep a disk
@@ -39,10 +40,44 @@ pub(crate) async fn with_permit<T: Send + 'static>(
 ) -> Result<T, Failure> {
     let permit = Arc::clone(permits).acquire_owned().await;
     let work = move || {
-        let _permit = permit;
+        PERMIT.set(permit.ok());
+        WAITER.set(Waiter::Reader);
+        let _reading = Reading;
         work()
     };
     task::spawn_blocking(work).await.map_err(ended)
+}
+
+/// The kind of a thread, which decides how it may wait for the bucket.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Waiter {
+    /// A thread that serves connections, and must not wait.
+    Port,
+    /// A thread within [`with_permit`].
+    Reader,
+    /// The archive thread.
+    Archive,
+}
+
+thread_local! {
+    pub(crate) static WAITER: Cell<Waiter> = const { Cell::new(Waiter::Port) };
+    static PERMIT: RefCell<Option<OwnedSemaphorePermit>> = const { RefCell::new(None) };
+}
+
+/// Ends the work of [`with_permit`] when it is dropped, also by a panic.
+struct Reading;
+
+impl Drop for Reading {
+    fn drop(&mut self) {
+        release_permit();
+        WAITER.set(Waiter::Port);
+    }
+}
+
+/// Returns this thread's permit early, so that a wait for the bucket delays no read of the disk.
+pub(crate) fn release_permit() -> Waiter {
+    drop(PERMIT.take());
+    WAITER.get()
 }
 
 /// Converts a join error to a failure if the runtime is shutting down; propagates a panic.

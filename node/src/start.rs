@@ -23,6 +23,7 @@ use super::context::stream_followers::StreamFollowers;
 use super::service::streams::retention;
 use super::service::streams::set_feed::SET_STREAMS_MAX;
 use super::service::work::dead_letters;
+use crate::bucket::objects::ObjectReader;
 use crate::config::NodeConfig;
 use crate::context::known_streams::KnownStreams;
 use crate::context::pending_events::PendingEvents;
@@ -193,14 +194,17 @@ impl NodeThreads {
             reached,
             data_dir: config.data_dir.clone(),
         };
+        let records = replica.record_reader(reader.clone(), wal.disk().clone());
+        let objects = ObjectReader::open(&config, state_machine, &records, &scrub_stopped)?;
         let context = Arc::new(NodeContext {
             budget: ByteBudget::new(config.limits.queue_bytes),
             identity,
             tls: tls.clone(),
             started,
             reader: reader.clone(),
-            records: replica.record_reader(reader.clone(), wal.disk().clone()),
+            records,
             archive: ArchiveState::default(),
+            objects,
             staged: Arc::default(),
             metrics,
             stages: Arc::clone(replica.stages()),

@@ -6,6 +6,7 @@ use std::path::Path;
 
 use graven_frame::Kind;
 use graven_replica::archive::file::is_intact;
+use graven_replica::archive::remote::has_intact_index;
 use graven_replica::archive::table::FileId;
 use graven_replica::disk::replay::ReplayedState;
 use graven_replica::disk::restore::origin;
@@ -284,10 +285,16 @@ impl Checked {
         if matches!(Marker::read(disk), Err(MarkerError::Damaged)) {
             self.flaws.push(Flaw::Marker);
         }
-        let stored: BTreeSet<FileId> =
-            disk.list().unwrap_or_default().iter().filter_map(|name| FileId::of_name(name)).collect();
+        let names = disk.list().unwrap_or_default();
+        let mut stored: BTreeSet<FileId> = names.iter().filter_map(|name| FileId::of_name(name)).collect();
         let damaged = stored.iter().filter(|id| !is_intact(disk, **id));
         self.flaws.extend(damaged.map(|id| Flaw::Archive { file: id.name() }));
+        for id in names.iter().filter_map(|name| FileId::of_index_name(name)) {
+            stored.insert(id);
+            if !has_intact_index(disk, id) {
+                self.flaws.push(Flaw::Archive { file: id.index_name() });
+            }
+        }
         if let Some(log) = self.log.as_ref().filter(|log| is_whole && log.base.next_offset > 0) {
             let missing = missing_archive(disk, log, &stored).into_iter().flatten();
             self.flaws.extend(missing.map(|id| Flaw::MissingArchive { file: id.name() }));

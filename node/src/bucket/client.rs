@@ -16,6 +16,7 @@ use object_store::client::{HttpError, HttpErrorKind};
 use object_store::path::Path;
 use object_store::{BackoffConfig, ObjectMeta, ObjectStore as _, ObjectStoreExt as _, RetryConfig};
 use tokio::runtime::{Handle, Runtime};
+use tokio::task::AbortHandle;
 
 use super::credentials::{self, Env, Unusable};
 use super::http::Connector;
@@ -124,6 +125,10 @@ impl Bucket {
         self.0.handle.block_on(future)
     }
 
+    pub(super) fn spawn(&self, task: BoxFuture<'static, ()>) -> AbortHandle {
+        self.0.handle.spawn(task).abort_handle()
+    }
+
     /// Writes an object, or replaces it.
     pub fn put(&self, name: &str, bytes: Bytes) -> Request<()> {
         self.request("write", name, |store, path| async move { store.put(&path, bytes.into()).await.map(drop) }.boxed())
@@ -207,7 +212,7 @@ impl Bucket {
         }
         .remote_handle();
         Box::pin(async move {
-            bucket.0.handle.spawn(task.boxed());
+            bucket.spawn(task.boxed());
             let result = result.await;
             // The runtime must outlive the task.
             drop(bucket);

@@ -54,6 +54,7 @@ use super::disk_calls::DiskReads;
 use super::input::Input;
 use super::last_answer::LastAnswer;
 use super::metrics::Metrics;
+use crate::bucket::objects::ObjectReader;
 use crate::config::NodeConfig;
 
 /// Shared state of a node; see the module documentation.
@@ -67,6 +68,8 @@ pub(crate) struct NodeContext {
     /// Reads records by offset, also from the archive.
     pub(crate) records: RecordReader,
     pub(crate) archive: ArchiveState,
+    /// The bucket, and the ranges that were read from it; `None` without one.
+    pub(crate) objects: Option<Arc<ObjectReader>>,
     pub(crate) staged: Arc<StagedState>,
     pub(crate) metrics: Metrics,
     /// Latencies of the stages that an append passes through, from arrival to acknowledgement.

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use graven_replica::archive::file::is_intact;
+use graven_replica::archive::remote::has_intact_index;
 use graven_replica::archive::table::FileList;
 use graven_replica::disk::replay::ReplayedState;
 use graven_replica::disk::restore::RestoreError;
@@ -40,9 +41,10 @@ pub fn archive_lacks<D: Disk>(disk: &D, options: &Options) -> Result<Option<u64>
 pub(super) fn examine<D: Disk>(wal: &Wal<D>, recovered: &Recovered) -> Result<SurvivorArchive, RecoverError> {
     let (mut state, log_begins) = (state_of(wal, recovered)?, recovered.base.next_offset);
     let (first_offset, mut intact) = (state.first_offset(), BTreeMap::new());
+    let is_held = |id| is_intact(wal.disk(), id) || has_intact_index(wal.disk(), id);
     let mut lacks_before = |list: &FileList| {
         let mut kept = list.newest_first().filter(|file| file.next_offset > first_offset);
-        let lacking = kept.find(|file| !*intact.entry(file.id).or_insert_with(|| is_intact(wal.disk(), file.id)));
+        let lacking = kept.find(|file| !*intact.entry(file.id).or_insert_with(|| is_held(file.id)));
         Some(log_begins).filter(|begins| *begins > first_offset.max(list.front)).or(lacking.map(|it| it.next_offset))
     };
     let Some(offset) = lacks_before(state.archive()) else { return Ok(SurvivorArchive::Complete) };

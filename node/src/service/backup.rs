@@ -9,6 +9,10 @@ use graven_frame::Frame;
 use graven_net::server::{BackupHead, BackupRequest, Caller, ErrorCode, Failure, OpenedBackup};
 use graven_net::task;
 use graven_protocol::archive::ArchiveRange;
+use graven_replica::archive::file::READ_BYTES_MAX;
+use graven_replica::archive::remote::Objects as _;
+use graven_replica::archive::table::FileId;
+use graven_replica::bucket::Name;
 use graven_replica::{Replica, View};
 use graven_wal::{ReadError, RealDisk};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
@@ -166,6 +170,23 @@ impl Execute for ArchiveRange {
     async fn execute(self, context: &Arc<NodeContext>, _: &Caller) -> Result<Option<Vec<u8>>, Refused> {
         context.archive.note_backup();
         let node = Arc::clone(context);
-        Ok(with_permit(&context.disk_reads.old, move || read_archive(&node, self)).await?)
+        let read = move || read_archive(&node, self).or_else(|| read_object(&node, self));
+        Ok(with_permit(&context.disk_reads.old, read).await?)
     }
+}
+
+/// Reads a range of a file of which this node has only the index. The client verifies it.
+fn read_object(context: &NodeContext, ArchiveRange { serial, crc, from, to }: ArchiveRange) -> Option<Vec<u8>> {
+    let (objects, id) = (context.objects.as_ref()?, FileId { serial, crc });
+    if from >= to
+        || to - from > READ_BYTES_MAX
+        || to > u32::MAX.into()
+        || !context.config.data_dir.join(id.index_name()).exists()
+    {
+        return None;
+    }
+    // A file that was replaced during the backup is no longer listed, but its object stays.
+    let replaced = || (Name::Archive(id).key(context.identity.cluster), to);
+    let (key, bytes) = context.records.object_of(id).unwrap_or_else(replaced);
+    objects.read(&key, from..to, bytes).ok()
 }

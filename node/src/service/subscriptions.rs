@@ -13,6 +13,7 @@ use graven_net::server::{ErrorCode, Failure, Feed, FeedItem, Opened, Start, Subs
 use graven_net::task;
 use graven_net::task::JoinHandle;
 use graven_replica::View;
+use graven_replica::archive::remote::ObjectFault;
 use graven_replica::archive::{RecordReadError, RecordReader};
 use graven_replica::log_reader::{ReadCursor, Step};
 use graven_wal::{Age, ReadError};
@@ -146,6 +147,8 @@ pub(super) fn read_failure(damage_reports: &DamageReports, error: &RecordReadErr
         RecordReadError::Log(ReadError::Damaged(damage)) => damage.first_index,
         RecordReadError::Log(cause) => return unreadable(cause),
         RecordReadError::Damaged { index } => *index,
+        RecordReadError::Bucket(ObjectFault::Unavailable(why)) => return Failure::refused(ErrorCode::Unavailable, why),
+        RecordReadError::Bucket(ObjectFault::Damaged(why)) => return Failure::refused(ErrorCode::Damaged, why),
         RecordReadError::Missing { offset } => {
             let message = format!("this node lacks the archived records at offset {offset}; see `graven doctor`");
             return Failure::refused(ErrorCode::Unavailable, message).with(MISSING_OFFSET, *offset);

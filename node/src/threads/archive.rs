@@ -3,13 +3,14 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use graven_net::bulk::BulkClient;
 use graven_protocol::archive::ArchiveRange;
 use graven_replica::Replica;
 use graven_replica::archive::table::{ArchiveFile, FileId, FileList};
-use graven_replica::archive::{ArchiveKeeper, Peers, Round, Timing};
+use graven_replica::archive::{ArchiveKeeper, Peers, Placement, Round, Timing};
 use graven_snapshot::body::Pace;
 use graven_wal::RealDisk;
 use tokio::runtime::Runtime;
@@ -21,6 +22,7 @@ use crate::background_io::BackgroundPace;
 use crate::config::ArchiveSection;
 use crate::context::NodeContext;
 use crate::context::archive_state::ArchiveSummary;
+use crate::disk_calls::{WAITER, Waiter};
 use crate::input::Input;
 use crate::peers_file;
 use crate::peers_file::Peer;
@@ -77,6 +79,13 @@ pub(crate) fn run(context: &NodeContext, stopped: watch::Receiver<bool>) {
     if context.config.wal.segment_bytes <= SMALL_SEGMENT_BYTES && !context.is_embedded {
         thread.keeper.reserve_permanently();
     }
+    if let Some(objects) = &context.objects {
+        let local_bytes = context.config.archive.local_bytes.unwrap_or(u64::MAX);
+        thread
+            .keeper
+            .use_bucket(Arc::clone(objects) as _, Placement { cluster: context.identity.cluster, local_bytes });
+        WAITER.set(Waiter::Archive);
+    }
     // A new node waits until its addition is committed. Earlier entries may have a front that a
     // restore moved back, and a node deletes the log before its front.
     let me = context.identity.node;
@@ -120,7 +129,7 @@ impl ArchiveThread<'_> {
         let until = (began >= self.next_survey || demand.is_some()).then_some(self.settled);
         let mut task = self.nodes.wait(look(context, move |replica| replica.archive_task(until)))?.ok()?;
         task.is_backed_up = context.archive.is_backed_up();
-        let ArchiveSection { after, log_bytes } = context.config.archive;
+        let ArchiveSection { after, log_bytes, .. } = context.config.archive;
         let after_ms = after.map(|after| after.as_millis() as u64);
         task.timing = Timing { time_ms: now_ms(), after_ms, log_bytes, demand, ..Timing::default() };
         let mut round = self.keeper.round(&task, &mut self.nodes);
@@ -133,7 +142,7 @@ impl ArchiveThread<'_> {
         self.publish(list, &round);
         self.tell(&round);
         let has_changed = std::mem::replace(&mut self.serial, list.serial) != list.serial;
-        if has_changed || round.fetched > 0 || round.report.step.is_some() || round.is_busy {
+        if has_changed || round.fetched + round.placed > 0 || round.report.step.is_some() || round.is_busy {
             self.busy_until = now + BUSY_FOR;
         } else if until.is_some() && task.archive.offered().is_none() {
             self.next_survey = now + (now - began) * SURVEY_REST;
@@ -143,6 +152,9 @@ impl ArchiveThread<'_> {
         }
         self.nodes.wait(context.inputs.send(Input::ArchiveKept(Box::new(round.report))))?.ok()?;
         self.maybe_scrub(now);
+        if let Some(objects) = &context.objects {
+            objects.evict_unused();
+        }
         Some(if (now < self.busy_until || demand.is_some()) && round.problem.is_none() { BUSY } else { IDLE })
     }
 

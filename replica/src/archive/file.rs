@@ -133,6 +133,10 @@ impl Frames {
 /// # Errors
 /// A disk error. The file must not be counted as durable then.
 pub fn store<D: Disk>(disk: &D, id: FileId, bytes: &[u8], pace: &mut dyn Pace) -> io::Result<()> {
+    store_as(disk, &id.name(), bytes, pace)
+}
+
+pub(super) fn store_as<D: Disk>(disk: &D, name: &str, bytes: &[u8], pace: &mut dyn Pace) -> io::Result<()> {
     disk.remove_unfinished(UNFINISHED)?;
     let mut write = || {
         let file = disk.create(UNFINISHED, WriteMode::Buffered)?;
@@ -155,7 +159,7 @@ pub fn store<D: Disk>(disk: &D, id: FileId, bytes: &[u8], pace: &mut dyn Pace) -
         let _ = disk.remove_unfinished(UNFINISHED);
         return Err(cause);
     }
-    disk.rename(UNFINISHED, &id.name())?;
+    disk.rename(UNFINISHED, name)?;
     disk.sync_dir()
 }
 

@@ -2,22 +2,27 @@
 //! replaced ones, and on the leader writes new ones. It blocks on the disk and on other nodes, so
 //! the daemon gives it a thread.
 
-use std::collections::BTreeSet;
+mod placement;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::Range;
 
 use graven_snapshot::body::Pace;
 use graven_wal::{Disk, DiskFile, ReadError, WriteMode};
 
-use super::file::{UNFINISHED, assemble, store};
+pub use self::placement::Placement;
+use self::placement::Unfetched;
+use super::file::{UNFINISHED, assemble, store_as};
 use super::holders::{ArchiveReport, ArchiveTask, Survey};
 use super::live::LiveRecords;
 use super::lost::stream_in;
 use super::packer::{Paced, Packer};
 use super::plan::{Built, Planner};
 use super::reader::{RecordReadError, RecordReader};
+use super::remote::has_intact_index;
 use super::steps::{Demand, Steps};
-use super::table::{ArchiveFile, FILE_BYTES_MAX, FileId, Lane, PackedStep, Step};
+use super::table::{ArchiveFile, FILE_BYTES_MAX, FileId, FileList, Lane, PackedStep, Step};
 use crate::streams::trim::PlannedTrims;
 
 /// Empty files of the size of one step, which are deleted to make room on a full disk. Segments are
@@ -47,6 +52,8 @@ pub struct Round {
     pub missing: usize,
     /// Number of files that were fetched or repaired.
     pub fetched: usize,
+    /// Number of files that were exchanged for their indexes, or the reverse.
+    pub placed: usize,
     /// The files that were found damaged or missing, although this node had them.
     pub damaged: Vec<FileId>,
     /// A damaged log entry that prevented a step.
@@ -73,6 +80,12 @@ pub struct ArchiveKeeper<D> {
     stored: Option<BTreeSet<FileId>>,
     /// The files on the disk that are damaged, or not known to be durable.
     unsound: BTreeSet<FileId>,
+    /// The index files on the disk, and whether each is sound.
+    indexes: BTreeMap<FileId, bool>,
+    /// `None` without a bucket.
+    placement: Option<Placement>,
+    /// The last file whose exchange has failed.
+    unplaced: Option<FileId>,
     /// The files of [`RESERVE`] that exist.
     reserve: Vec<&'static str>,
     /// Number of reserve files that were deleted to make room, and not created again.
@@ -110,7 +123,11 @@ impl Sampling {
                 self.next_surveyed = (self.next_surveyed + 1) % files.len();
                 let built = match &mut packing {
                     Some((packer, steps)) => {
-                        steps.rewrite_dead(packer, &files[self.next_surveyed], &mut Paced::new(pace))?
+                        match steps.rewrite_dead(packer, &files[self.next_surveyed], &mut Paced::new(pace)) {
+                            // The log's steps never wait for the bucket.
+                            Err(RecordReadError::Bucket(_)) => None,
+                            built => built?,
+                        }
                     }
                     None => planner.rewrite(self.next_surveyed)?,
                 };
@@ -141,6 +158,9 @@ impl<D: Disk> ArchiveKeeper<D> {
             segment_bytes,
             stored: None,
             unsound: BTreeSet::new(),
+            indexes: BTreeMap::new(),
+            placement: None,
+            unplaced: None,
             reserve: Vec::new(),
             spent: 0,
             has_permanent_reserve: false,
@@ -175,6 +195,12 @@ impl<D: Disk> ArchiveKeeper<D> {
     pub fn scrub(&mut self, at: usize) -> Option<u64> {
         let list = self.records.list();
         let file = list.files.get(at)?;
+        if !self.is_stored(file.id) && self.indexes.contains_key(&file.id) {
+            if !has_intact_index(&self.disk, file.id) {
+                self.records.note_damage(file.id);
+            }
+            return Some(file.bytes - file.index().start);
+        }
         if self.has(file) && assemble(&self.disk, file, |_, _| None).is_err() {
             self.records.note_damage(file.id);
         }
@@ -187,15 +213,12 @@ impl<D: Disk> ArchiveKeeper<D> {
             self.steps = Steps::default();
         }
         self.maybe_list()?;
-        for id in self.records.take_damaged() {
-            if self.stored.as_ref().is_some_and(|stored| stored.contains(&id)) && self.unsound.insert(id) {
-                round.damaged.push(id);
-            }
-        }
+        self.note_damage(round);
         let (list, offered) = (task.archive.list(), task.archive.offered());
         let offered_files = || offered.into_iter().flat_map(Step::files);
         let wanted = || list.files.iter().chain(offered_files());
-        let lacks_room = self.fetch(wanted().filter(|file| !self.has(file)).collect(), peers, round);
+        let cold = self.cold_files(list);
+        let lacks_room = self.fetch(wanted().filter(|file| !self.has(file)).collect(), (list, &cold), peers, round);
         round.missing = list.files.iter().filter(|file| !self.has(file)).count();
         round.report.held.extend((list.serial > 0).then(|| list.fingerprint().wrapping_add(round.missing as u64)));
         let lacks_offered = offered_files().any(|file| !self.has(file));
@@ -217,6 +240,7 @@ impl<D: Disk> ArchiveKeeper<D> {
             self.remove(|id| id.serial <= list.serial && !wanted.contains(id))?;
             self.refill_reserve()?;
         }
+        self.place(task, &cold, peers, round);
         round.report.front = self.front;
         round.step_in_use = self.records.list().files.iter().map(|file| file.id.serial).max().unwrap_or(0);
         match &task.survey {
@@ -229,6 +253,21 @@ impl<D: Disk> ArchiveKeeper<D> {
             _ => {}
         }
         self.keep_reserve(task)
+    }
+
+    /// Marks the files that readers have reported as unsound.
+    fn note_damage(&mut self, round: &mut Round) {
+        for id in self.records.take_damaged() {
+            if self.is_stored(id) {
+                if self.unsound.insert(id) {
+                    round.damaged.push(id);
+                }
+            // A reader also reports a file if the fault is the bucket's.
+            } else if self.indexes.get(&id) == Some(&true) && !has_intact_index(&self.disk, id) {
+                self.indexes.insert(id, false);
+                round.damaged.push(id);
+            }
+        }
     }
 
     /// Removes a file that cannot be fetched from the list, if none of its records is live.
@@ -261,7 +300,8 @@ impl<D: Disk> ArchiveKeeper<D> {
             let stored: BTreeSet<FileId> = names.iter().filter_map(|name| FileId::of_name(name)).collect();
             self.reserve = RESERVE.into_iter().filter(|reserve| names.iter().any(|name| name == reserve)).collect();
             self.disk.remove_unfinished(UNFINISHED)?;
-            if !stored.is_empty() {
+            self.indexes = names.iter().filter_map(|name| Some((FileId::of_index_name(name)?, true))).collect();
+            if !stored.is_empty() || !self.indexes.is_empty() {
                 // The last process may have ended between the rename of a file and this sync.
                 self.disk.sync_dir()?;
             }
@@ -271,29 +311,64 @@ impl<D: Disk> ArchiveKeeper<D> {
     }
 
     fn has(&self, file: &ArchiveFile) -> bool {
-        self.stored.as_ref().is_some_and(|stored| stored.contains(&file.id)) && !self.unsound.contains(&file.id)
+        // Readers prefer a whole file to an index, even a damaged one.
+        if self.is_stored(file.id) {
+            self.has_whole(file.id)
+        } else {
+            self.placement.is_some() && self.indexes.get(&file.id) == Some(&true)
+        }
+    }
+
+    fn has_whole(&self, id: FileId) -> bool {
+        self.is_stored(id) && !self.unsound.contains(&id)
+    }
+
+    fn is_stored(&self, id: FileId) -> bool {
+        self.stored.as_ref().is_some_and(|stored| stored.contains(&id))
     }
 
     /// Fetches or repairs some of the files. Returns whether the disk was too full for one.
-    fn fetch(&mut self, mut files: Vec<&ArchiveFile>, peers: &mut impl Peers, round: &mut Round) -> bool {
+    fn fetch(
+        &mut self,
+        mut files: Vec<&ArchiveFile>,
+        (list, cold): (&FileList, &BTreeSet<FileId>),
+        peers: &mut impl Peers,
+        round: &mut Round,
+    ) -> bool {
         // Begins elsewhere in each round, so that files which no node has do not block the others.
         let first = (self.rounds * FETCHES_MAX).checked_rem(files.len()).unwrap_or(0);
         files.rotate_left(first);
         for file in files.into_iter().take(FETCHES_MAX) {
-            let name = file.id.name();
-            match assemble(&self.disk, file, |range, crc| peers.fetch(file.id, range, crc)) {
+            let (name, mut fault) = (file.id.name(), None);
+            if cold.contains(&file.id) && self.may_drop(list, file) {
+                match self.keep_index(list, file, peers) {
+                    Ok(_) => {
+                        round.fetched += 1;
+                        continue;
+                    }
+                    // Another node may still have the whole file.
+                    Err(Unfetched::Bucket(cause)) => fault = Some(cause),
+                    Err(cause) => return cause.report(file, round),
+                }
+            }
+            let key = list.object_of(file).filter(|_| fault.is_none() && self.placement.is_some());
+            let elsewhere = |range: Range<u64>, crc| {
+                peers.fetch(file.id, range.clone(), crc).or_else(|| {
+                    let read = self.records.remote().read(key.as_ref()?, range, crc, file.bytes);
+                    read.map_err(|cause| fault = Some(cause)).ok()
+                })
+            };
+            match assemble(&self.disk, file, elsewhere) {
                 Ok(bytes) => match self.store(file.id, &bytes, peers) {
                     Ok(()) => round.fetched += 1,
-                    Err(cause) => {
-                        round.problem = Some(format!("cannot write {name}: {cause}"));
-                        return is_full(&cause);
-                    }
+                    Err(cause) => return Unfetched::Disk(cause).report(file, round),
                 },
                 Err(Range { start, end }) => {
                     let (first, next) = (file.first_offset, file.next_offset);
+                    let fault = fault.map(|fault| format!("; {fault}")).unwrap_or_default();
                     round.problem = Some(format!(
                         "no node that answers has the bytes {start} to {end} of {name}, which has records from \
-                        offset {first} to before {next}"
+                        offset {first} to before {next}{fault}"
                     ));
                 }
             }
@@ -304,19 +379,36 @@ impl<D: Disk> ArchiveKeeper<D> {
     fn store(&mut self, id: FileId, bytes: &[u8], pace: &mut dyn Pace) -> io::Result<()> {
         self.stored.get_or_insert_default().insert(id);
         self.unsound.insert(id);
-        while let Err(cause) = store(&self.disk, id, bytes, pace) {
+        if let Err(cause) = self.write(&id.name(), bytes, pace) {
+            // An index that was complete before the attempt still serves readers.
+            if self.indexes.contains_key(&id) {
+                self.remove_whole(|it| *it == id)?;
+            }
+            return Err(cause);
+        }
+        self.unsound.remove(&id);
+        self.records.reopen(id);
+        self.remove_indexes(|it| *it == id)
+    }
+
+    /// Writes a file durably. On a full disk, the reserve makes room.
+    fn write(&mut self, name: &str, bytes: &[u8], pace: &mut dyn Pace) -> io::Result<()> {
+        while let Err(cause) = store_as(&self.disk, name, bytes, pace) {
             if !is_full(&cause) || self.reserve.is_empty() {
                 return Err(cause);
             }
             self.shrink_reserve()?;
             self.spent += 1;
         }
-        self.unsound.remove(&id);
-        self.records.reopen(id);
         Ok(())
     }
 
     fn remove(&mut self, is_obsolete: impl Fn(&FileId) -> bool) -> io::Result<()> {
+        self.remove_indexes(&is_obsolete)?;
+        self.remove_whole(is_obsolete)
+    }
+
+    fn remove_whole(&mut self, is_obsolete: impl Fn(&FileId) -> bool) -> io::Result<()> {
         let stored = self.stored.get_or_insert_default();
         for id in stored.iter().copied().filter(is_obsolete).collect::<Vec<_>>() {
             self.unsound.insert(id);
@@ -341,6 +433,10 @@ impl<D: Disk> ArchiveKeeper<D> {
         let Built { step, bytes, has_only_streams } = match self.plan(task, survey, pace, round) {
             Ok(Some(built)) => built,
             Ok(None) | Err(RecordReadError::Missing { .. } | RecordReadError::Log(ReadError::Trimmed { .. })) => {
+                return Ok(());
+            }
+            Err(RecordReadError::Bucket(fault)) => {
+                round.problem = Some(format!("cannot compact the archive: {fault}"));
                 return Ok(());
             }
             Err(RecordReadError::Damaged { index }) => {

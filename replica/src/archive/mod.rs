@@ -31,12 +31,13 @@ pub(crate) mod packed;
 mod packer;
 pub mod plan;
 pub mod reader;
+pub mod remote;
 mod steps;
 pub mod table;
 #[cfg(test)]
 mod tests;
 
 pub use holders::{ArchiveReport, ArchiveTask};
-pub use keeper::{ArchiveKeeper, Peers, Round};
+pub use keeper::{ArchiveKeeper, Peers, Placement, Round};
 pub use reader::{RecordReadError, RecordReader};
 pub use steps::{Demand, Timing};

@@ -175,7 +175,11 @@ impl<D: Disk> Packer<'_, D> {
         };
         let mut builder = self.builder();
         for file in &files[first..] {
-            self.copy(&*records.packed(file)?, &mut Some, &mut builder, pace)?;
+            match self.copy(&*records.packed(file)?, &mut Some, &mut builder, pace) {
+                // The log's steps never wait for the bucket.
+                Err(RecordReadError::Bucket(_)) => return Ok((from, Some((new, new_bytes)))),
+                copied => copied?,
+            }
         }
         let own = PackedFile::in_memory(&new, new_bytes).ok_or(RecordReadError::Missing { offset: from })?;
         self.copy(&own, &mut Some, &mut builder, pace)?;

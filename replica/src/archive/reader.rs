@@ -11,6 +11,7 @@ use graven_wal::{Disk, LogReader, ReadError};
 use super::file::MappedFile;
 use super::packed::window::{self, Room, Window, Windows};
 use super::packed::{Cache, PackedFile, Row};
+use super::remote::{ObjectFault, Objects, Remote};
 use super::table::{ArchiveFile, FileId, FileList, Lane};
 use crate::streams::directory::Directories;
 
@@ -33,6 +34,8 @@ pub enum RecordReadError {
         /// Log offset of the record.
         offset: u64,
     },
+    /// The record is in a file that only the bucket has, and reading it there has failed.
+    Bucket(ObjectFault),
 }
 
 impl From<ReadError> for RecordReadError {
@@ -58,9 +61,11 @@ struct Shared {
     directories: Directories,
     cache: Cache,
     windows: Windows,
+    remote: Arc<Remote>,
 }
 
-type Open = dyn Fn(&ArchiveFile) -> Option<Opened> + Send + Sync;
+/// Opens a file of the list, or else its index.
+type Open = dyn Fn(&ArchiveFile, &FileList, &Arc<Remote>) -> Option<Opened> + Send + Sync;
 
 #[derive(Clone)]
 enum Opened {
@@ -102,9 +107,11 @@ impl std::fmt::Debug for RecordReader {
 
 impl RecordReader {
     pub(crate) fn new<D: Disk>(log: LogReader, disk: D, first_offset: Arc<AtomicU64>, list: Arc<FileList>) -> Self {
-        let open = move |file: &ArchiveFile| match file.packed {
+        let open = move |file: &ArchiveFile, list: &FileList, remote: &Arc<Remote>| match file.packed {
             None => MappedFile::open(&disk, file).map(|mapped| Opened::Mapped(Arc::new(mapped))),
-            Some(_) => PackedFile::open(&disk, file).map(|packed| Opened::Packed(Arc::new(packed))),
+            Some(_) => PackedFile::open(&disk, file)
+                .or_else(|| remote.open(&disk, file, list.object_of(file)?))
+                .map(|packed| Opened::Packed(Arc::new(packed))),
         };
         RecordReader::with(log, Box::new(open), first_offset, list)
     }
@@ -112,13 +119,33 @@ impl RecordReader {
     /// A reader for which all records before `log` are trimmed.
     #[must_use]
     pub fn without_archive(log: LogReader) -> RecordReader {
-        RecordReader::with(log, Box::new(|_| None), Arc::new(AtomicU64::new(u64::MAX)), Arc::default())
+        RecordReader::with(log, Box::new(|_, _, _| None), Arc::new(AtomicU64::new(u64::MAX)), Arc::default())
     }
 
     fn with(log: LogReader, open: Box<Open>, first_offset: Arc<AtomicU64>, list: Arc<FileList>) -> RecordReader {
         let (front, shelf) = (AtomicU64::new(list.front), Mutex::new(Shelf { list, ..Shelf::default() }));
-        let (directories, cache, windows) = Default::default();
-        RecordReader { log, shared: Arc::new(Shared { open, first_offset, front, shelf, directories, cache, windows }) }
+        let (directories, cache, windows, remote) = Default::default();
+        RecordReader {
+            log,
+            shared: Arc::new(Shared { open, first_offset, front, shelf, directories, cache, windows, remote }),
+        }
+    }
+
+    /// Reads files of which this node has only the index from `objects`. Only the first call counts.
+    pub fn use_bucket(&self, objects: Arc<dyn Objects>) {
+        let _ = self.shared.remote.objects.set(objects);
+    }
+
+    /// The key and the size of the object that has the listed file `id`, if it is uploaded.
+    #[must_use]
+    pub fn object_of(&self, id: FileId) -> Option<(String, u64)> {
+        let list = self.list();
+        let file = list.files.iter().find(|file| file.id == id)?;
+        Some((list.object_of(file)?, file.bytes))
+    }
+
+    pub(super) fn remote(&self) -> &Remote {
+        &self.shared.remote
     }
 
     /// The reader of the log alone.
@@ -233,12 +260,11 @@ impl RecordReader {
         if ms > base.timestamp_ms || base.next_offset <= self.first_offset() {
             return Ok(in_log);
         }
-        let (mut shelf, mut found) = (self.shelf(), Vec::new());
-        let list = Arc::clone(&shelf.list);
+        let (list, mut found) = (self.list(), Vec::new());
         for files in [Lane::Main, Lane::Compacted].map(|lane| list.lane(lane)) {
             // Compaction may have removed the last records of a file.
             let later = files[files.partition_point(|file| file.last_ms < ms)..].iter();
-            found.extend(later.map(|file| self.time_in(&mut shelf, file, ms)).find_map(Result::transpose).transpose()?);
+            found.extend(later.map(|file| self.time_in(file, ms)).find_map(Result::transpose).transpose()?);
         }
         match found.into_iter().min() {
             Some(offset) => Ok(Some(offset)),
@@ -247,16 +273,17 @@ impl RecordReader {
         }
     }
 
-    fn time_in(&self, shelf: &mut Shelf, file: &ArchiveFile, ms: u64) -> Result<Option<u64>, RecordReadError> {
-        let found = self.open(shelf, file).and_then(|opened| match opened {
+    fn time_in(&self, file: &ArchiveFile, ms: u64) -> Result<Option<u64>, RecordReadError> {
+        // The shelf is not locked during the search, which may wait for the bucket.
+        let opened = self.open(&mut self.shelf(), file);
+        let found = opened.and_then(|opened| match opened {
             Opened::Mapped(mapped) => {
                 let frames = mapped.frames(|point| point.timestamp_ms < ms, |it, _| it.timestamp_ms >= ms, 0)?;
                 Some(frames.first().map(|frame| frame.header().base_offset))
             }
             Opened::Packed(packed) => packed.offset_of_time(self.cache(), ms),
         });
-        shelf.damaged.extend(found.is_none().then_some(file.id));
-        found.ok_or(RecordReadError::Missing { offset: file.first_offset })
+        found.ok_or_else(|| self.damaged(file.id, file.first_offset))
     }
 
     /// Reads at least about `max_bytes` of archived records from `offset` on, which is before the
@@ -329,7 +356,8 @@ impl RecordReader {
             if shelf.open.len() >= OPEN_MAX {
                 shelf.open.clear();
             }
-            shelf.open.insert(file.id, (self.shared.open)(file)?);
+            let opened = (self.shared.open)(file, &shelf.list, &self.shared.remote)?;
+            shelf.open.insert(file.id, opened);
         }
         shelf.open.get(&file.id).cloned()
     }
@@ -337,7 +365,7 @@ impl RecordReader {
     /// Notes that a file cannot be read, and returns the error for the records from `offset` on.
     pub(crate) fn damaged(&self, id: FileId, offset: u64) -> RecordReadError {
         self.note_damage(id);
-        RecordReadError::Missing { offset }
+        self.remote().faults().get(&id).cloned().map_or(RecordReadError::Missing { offset }, RecordReadError::Bucket)
     }
 
     pub(super) fn note_damage(&self, id: FileId) {
@@ -353,6 +381,7 @@ impl RecordReader {
         let mut shelf = self.shelf();
         shelf.open.remove(&id);
         shelf.damaged.remove(&id);
+        self.remote().faults().remove(&id);
     }
 
     /// The files from which records are read.
@@ -363,7 +392,11 @@ impl RecordReader {
     pub(super) fn set_list(&self, list: &Arc<FileList>) {
         let mut shelf = self.shelf();
         if !Arc::ptr_eq(&shelf.list, list) {
-            shelf.open.retain(|id, _| list.files.iter().any(|file| file.id == *id));
+            // An open index file knows the key of its object, which changes when it is copied.
+            let object = |list: &FileList, id| list.files.iter().find(|it| it.id == id).map(|it| list.home_of(it));
+            let Shelf { list: old, open, .. } = &mut *shelf;
+            open.retain(|id, _| object(list, *id).is_some_and(|home| object(old, *id) == Some(home)));
+            self.remote().faults().retain(|id, _| open.contains_key(id));
             shelf.list = Arc::clone(list);
             self.shared.front.store(list.front, Ordering::Release);
         }

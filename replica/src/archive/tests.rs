@@ -1,5 +1,7 @@
 //! A node with its keeper: the size of packed files, and the rules of compaction.
 
+mod remote;
+
 use std::ops::Range;
 
 use graven_frame::{Frame, GroupBuilder, GroupHeaderSpec};

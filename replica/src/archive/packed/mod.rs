@@ -39,8 +39,8 @@ pub(crate) struct PackedFile {
     root: Root,
 }
 
-/// Reads a range of a file's bytes.
-type Read = dyn Fn(Range<u64>) -> Option<Bytes> + Send + Sync;
+/// Reads a range of a file's bytes, which should have the given checksum.
+type Read = dyn Fn(Range<u64>, u32) -> Option<Bytes> + Send + Sync;
 
 /// The last part of a file.
 #[derive(Debug, Default)]
@@ -111,7 +111,7 @@ impl std::fmt::Debug for PackedFile {
 impl PackedFile {
     pub(super) fn open<D: Disk>(disk: &D, file: &ArchiveFile) -> Option<PackedFile> {
         let opened = disk.open(&file.id.name(), None).ok()?;
-        let read = move |range: Range<u64>| {
+        let read = move |range: Range<u64>, _| {
             let mut bytes = vec![0; (range.end - range.start) as usize];
             opened.read_exact_at(range.start, &mut bytes).ok().map(|()| bytes.into())
         };
@@ -120,18 +120,19 @@ impl PackedFile {
 
     pub(super) fn in_memory(file: &ArchiveFile, bytes: Vec<u8>) -> Option<PackedFile> {
         let bytes = Bytes::from(bytes);
-        let read = move |it: Range<u64>| bytes.get(it.start as usize..it.end as usize).map(|it| bytes.slice_ref(it));
+        let read = move |it: Range<u64>, _| bytes.get(it.start as usize..it.end as usize).map(|it| bytes.slice_ref(it));
         PackedFile::new(file, Box::new(read))
     }
 
-    fn new(file: &ArchiveFile, read: Box<Read>) -> Option<PackedFile> {
+    pub(super) fn new(file: &ArchiveFile, read: Box<Read>) -> Option<PackedFile> {
         let (range, crc) = file.root()?;
-        let root = Root::decode(&read(range).filter(|bytes| crc32fast::hash(bytes) == crc)?)?;
+        let root = Root::decode(&read(range, crc).filter(|bytes| crc32fast::hash(bytes) == crc)?)?;
         Some(PackedFile { id: file.id, first_offset: file.first_offset, bytes: file.bytes, read, root })
     }
 
     fn load(&self, extent: &Extent) -> Option<Bytes> {
-        extent.decompress(&(self.read)(Some(extent.range()).filter(|range| range.end <= self.bytes)?)?)
+        let range = Some(extent.range()).filter(|range| range.end <= self.bytes)?;
+        extent.decompress(&(self.read)(range, extent.crc as u32)?)
     }
 
     fn page(&self, extent: &Extent) -> Option<Vec<Row>> {

@@ -1,0 +1,106 @@
+//! An S3 server on loopback with one empty bucket. `.ci/run` installs MinIO.
+
+use std::fs::{self, File};
+use std::path::PathBuf;
+use std::process::{Child, Command, Stdio};
+
+use graven_node::bucket::Bucket;
+use graven_node::config::{BucketSection, CredentialSource};
+use tempfile::TempDir;
+
+use crate::bare::skipped;
+use crate::common::{finish, free_base_port, isolated, wait_for};
+use crate::http::has_curl;
+
+pub(crate) const URL: &str = "s3://graven/test";
+pub(crate) const KEY: &str = "graven-test-key";
+pub(crate) const SECRET: &str = "graven-test-secret";
+
+pub(crate) struct Minio {
+    pub(crate) endpoint: String,
+    child: Child,
+    temp: TempDir,
+}
+
+/// `GRAVEN_MINIO`, or else the program that `.ci/run` has installed.
+fn program() -> Option<PathBuf> {
+    let var = |name| std::env::var_os(name).map(PathBuf::from);
+    let cache = var("XDG_CACHE_HOME").or_else(|| Some(var("HOME")?.join(".cache")));
+    var("GRAVEN_MINIO").or_else(|| Some(cache?.join("graven/minio/bin/minio"))).filter(|path| path.exists())
+}
+
+impl Minio {
+    /// Starts a server. Without the program, says that the test is skipped.
+    pub(crate) fn start() -> Option<Minio> {
+        let Some(program) = program().filter(|_| has_curl()) else {
+            skipped("MinIO or curl is not installed; see tests/README.md");
+            return None;
+        };
+        Some(wait_for("MinIO on a free port", || {
+            let (temp, address) =
+                (tempfile::tempdir().expect("a temporary directory"), format!("127.0.0.1:{}", free_base_port(1)));
+            let log = File::create(temp.path().join("log")).expect("a log");
+            let mut command = Command::new(&program);
+            // The server must not look for updates, report to its maker, or open a console port.
+            command.env_clear().envs(["MINIO_UPDATE", "MINIO_CALLHOME_ENABLE", "MINIO_BROWSER"].map(|it| (it, "off")));
+            command.env("HOME", temp.path()).env("MINIO_ROOT_USER", KEY).env("MINIO_ROOT_PASSWORD", SECRET);
+            command.args(["server", "--address", &address]).arg(temp.path().join("data")).stdin(Stdio::null());
+            let child = command.stdout(log.try_clone().expect("a log")).stderr(log).spawn().expect("starts");
+            let mut minio = Minio { endpoint: format!("http://{address}"), child, temp };
+            minio.set_secret(SECRET);
+            wait_for("MinIO to start", || minio.try_create_bucket()).then_some(minio)
+        }))
+    }
+
+    /// `Some(false)` if the server has ended, and `None` if it is not ready.
+    fn try_create_bucket(&mut self) -> Option<bool> {
+        if self.child.try_wait().expect("a child").is_some() {
+            return Some(false);
+        }
+        // This line proves that the port is this server's.
+        fs::read_to_string(self.temp.path().join("log")).ok()?.find(&format!("API: {}", self.endpoint))?;
+        let mut curl = isolated("curl");
+        curl.args(["-sf", "--noproxy", "*", "-X", "PUT", "--aws-sigv4", "aws:amz:us-east-1:s3"]);
+        curl.args(["-u", &format!("{KEY}:{SECRET}"), "-H", "x-amz-content-sha256: UNSIGNED-PAYLOAD"]);
+        (finish(curl.arg(format!("{}/graven", self.endpoint)), b"").code() == 0).then_some(true)
+    }
+
+    /// Changes the secret with which nodes sign. The server refuses all but [`SECRET`].
+    pub(crate) fn set_secret(&self, secret: &str) {
+        let new = self.temp.path().join("credentials.new");
+        fs::write(&new, format!("AWS_ACCESS_KEY_ID={KEY}\nAWS_SECRET_ACCESS_KEY={secret}\n")).expect("written");
+        fs::rename(new, self.credentials()).expect("renamed");
+    }
+
+    fn credentials(&self) -> PathBuf {
+        self.temp.path().join("credentials")
+    }
+
+    /// The arguments of `--set` for a cluster that uses the bucket, followed by `more`.
+    pub(crate) fn settings(&self, more: &[&str]) -> Vec<String> {
+        let (endpoint, file) = (&self.endpoint, self.credentials());
+        let own = [format!("url={URL}"), format!("endpoint={endpoint}"), format!("credentials={}", file.display())];
+        own.iter().map(|it| format!("bucket.{it}")).chain(more.iter().map(|it| (*it).to_owned())).collect()
+    }
+
+    /// The environment of `graven restore`.
+    #[allow(dead_code, reason = "for tests of restores")]
+    pub(crate) fn env(&self) -> [(&str, &str); 3] {
+        [("AWS_ACCESS_KEY_ID", KEY), ("AWS_SECRET_ACCESS_KEY", SECRET), ("AWS_ENDPOINT_URL", &self.endpoint)]
+    }
+
+    /// A client for [`URL`], which signs like the nodes.
+    pub(crate) fn bucket(&self) -> Bucket {
+        let mut section = BucketSection::of_url(URL).expect("valid");
+        (section.endpoint, section.region) = (Some(self.endpoint.clone()), Some("us-east-1".to_owned()));
+        section.credentials = CredentialSource::File(self.credentials());
+        Bucket::open(&section).expect("valid")
+    }
+}
+
+impl Drop for Minio {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}

@@ -1,0 +1,265 @@
+//! Reads of archive files from the bucket, with read-ahead.
+//!
+//! An object is requested in ranges, which all readers share. A range counts against
+//! [`MEMORY_BYTES_MAX`] from before its request until it is evicted. A reader waits on a thread of
+//! the blocking pool, but holds no lock and no permit for the disk meanwhile.
+
+use std::ops::Range;
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use graven_replica::archive::RecordReader;
+use graven_replica::archive::remote::{ObjectFault, Objects};
+use tokio::sync::{Semaphore, watch};
+use tokio::task::AbortHandle;
+use tracing::warn;
+
+use super::{Bucket, BucketError};
+use crate::StartError;
+use crate::config::{ConfigError, NodeConfig};
+use crate::disk_calls::{Waiter, release_permit};
+
+const MEMORY_BYTES_MAX: u64 = 256 << 20;
+/// The size of the first request for an object, and of any request.
+const REQUEST_BYTES_MIN: u64 = 256 << 10;
+const REQUEST_BYTES_MAX: u64 = 8 << 20;
+/// Bounds the linear searches, and the number of requests in flight.
+const RANGES_MAX: usize = 1024;
+/// A range is evicted when nobody has used it for this long.
+const UNUSED_MAX: Duration = Duration::from_secs(30);
+/// Maximum number of readers that wait for the bucket, each on a thread. Further ones are refused.
+const WAITERS_MAX: usize = 128;
+/// The longest wait for one range. Its request goes on, so a retry may find it complete.
+const WAIT_MAX: Duration = Duration::from_secs(10);
+/// After a failure, the archive thread leaves the bucket alone for this many times as long as it
+/// has waited. So a bucket that hangs leaves it time for steps.
+const REST_FACTOR: u32 = 5;
+const WARN_EVERY: Duration = Duration::from_secs(60);
+
+/// The ranges of objects that a node has requested.
+#[derive(Debug)]
+pub(crate) struct ObjectReader {
+    pub(crate) bucket: Bucket,
+    state: Mutex<State>,
+    waiters: Semaphore,
+    stopped: watch::Receiver<bool>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// The least recently used first.
+    ranges: Vec<Requested>,
+    /// The archive thread's last failure, and until when it is repeated without a request.
+    rest: Option<(ObjectFault, Instant)>,
+    warned: Option<Instant>,
+}
+
+#[derive(Debug)]
+struct Requested {
+    key: String,
+    range: Range<u64>,
+    used: Instant,
+    answer: Arc<Answer>,
+    request: Request,
+}
+
+/// Cancels the request when it is dropped.
+#[derive(Debug)]
+struct Request(AbortHandle);
+
+#[derive(Debug, Default)]
+struct Answer {
+    result: Mutex<Option<Result<Bytes, BucketError>>>,
+    arrived: Condvar,
+}
+
+impl ObjectReader {
+    /// Makes `records` read from the configured bucket, if there is one. Sends no request.
+    pub(crate) fn open(
+        config: &NodeConfig,
+        is_embedded: bool,
+        records: &RecordReader,
+        stopped: &watch::Receiver<bool>,
+    ) -> Result<Option<Arc<ObjectReader>>, StartError> {
+        let Some(section) = &config.bucket else { return Ok(None) };
+        let invalid = |reason| ConfigError::Value { path: config.file.clone(), key: "bucket", reason };
+        if is_embedded {
+            return Err(invalid("is not supported by embedded nodes".to_owned()).into());
+        }
+        let bucket = Bucket::open(section).map_err(|cause| invalid(format!("is invalid: {cause}")))?;
+        let objects = Arc::new(ObjectReader::new(bucket, stopped.clone()));
+        records.use_bucket(Arc::clone(&objects) as _);
+        Ok(Some(objects))
+    }
+
+    pub(super) fn new(bucket: Bucket, stopped: watch::Receiver<bool>) -> ObjectReader {
+        ObjectReader { bucket, state: Mutex::default(), waiters: Semaphore::new(WAITERS_MAX), stopped }
+    }
+
+    /// Frees the ranges that nobody has used for a while.
+    pub(crate) fn evict_unused(&self) {
+        lock(&self.state).ranges.retain(|it| it.used.elapsed() < UNUSED_MAX || it.is_awaited());
+    }
+
+    /// Finds or requests the range that has the first byte of `wanted`. Returns its start too.
+    fn range_at(&self, key: &str, wanted: Range<u64>, limit: u64) -> Result<(u64, Arc<Answer>), ObjectFault> {
+        let mut state = lock(&self.state);
+        state.ranges.retain(|it| it.key != key || !it.has_failed());
+        let mut found = match state.position(key, wanted.start) {
+            Some(at) => state.ranges.remove(at),
+            None => self.request(&mut state, key, wanted.clone(), limit).ok_or_else(too_many)?,
+        };
+        found.used = Instant::now();
+        let (Range { start, end }, answer) = (found.range.clone(), Arc::clone(&found.answer));
+        state.ranges.push(found);
+        // A reader that has used a quarter of a range is likely to go on.
+        if wanted.start - start >= (end - start) / 4 && end < limit && state.position(key, end).is_none() {
+            let ahead = self.request(&mut state, key, end..end + 1, limit);
+            state.ranges.extend(ahead);
+        }
+        Ok((start, answer))
+    }
+
+    /// Requests a range from the start of `wanted` on; `None` if readers hold all memory.
+    fn request(&self, state: &mut State, key: &str, wanted: Range<u64>, limit: u64) -> Option<Requested> {
+        let known = state.ranges.iter().filter(|it| it.key == key).map(|it| it.range.clone());
+        let range = next_range(&known.collect::<Vec<_>>(), wanted, limit);
+        let mut bytes = state.ranges.iter().map(|it| length(&it.range)).sum::<u64>() + length(&range);
+        while bytes > MEMORY_BYTES_MAX || state.ranges.len() >= RANGES_MAX {
+            let oldest = state.ranges.iter().position(|it| !it.is_awaited())?;
+            bytes -= length(&state.ranges.remove(oldest).range);
+        }
+        let (answer, request) = (Arc::new(Answer::default()), self.bucket.get_range(key, range.clone()));
+        let for_task = Arc::downgrade(&answer);
+        let task = self.bucket.spawn(Box::pin(async move {
+            let result = request.await;
+            if let Some(answer) = for_task.upgrade() {
+                *lock(&answer.result) = Some(result);
+                answer.arrived.notify_all();
+            }
+        }));
+        Some(Requested { key: key.to_owned(), range, used: Instant::now(), answer, request: Request(task) })
+    }
+
+    fn wait(&self, answer: &Answer) -> Result<Bytes, ObjectFault> {
+        let (mut result, began) = (lock(&answer.result), Instant::now());
+        let _waiting = result.is_none().then(|| self.waiters.try_acquire()).transpose().map_err(|_| too_many())?;
+        loop {
+            match &*result {
+                Some(Ok(bytes)) => return Ok(bytes.clone()),
+                Some(Err(cause @ (BucketError::NotFound(_) | BucketError::TooShort(_)))) => {
+                    return Err(ObjectFault::Damaged(cause.to_string()));
+                }
+                Some(Err(cause)) => return Err(ObjectFault::Unavailable(cause.to_string())),
+                None if began.elapsed() > WAIT_MAX || *self.stopped.borrow() => {
+                    return Err(ObjectFault::Unavailable(format!("{} does not answer", self.bucket.url())));
+                }
+                // Wakes up to notice that the node stops.
+                None => {
+                    let woken = answer.arrived.wait_timeout(result, Duration::from_millis(100));
+                    result = woken.unwrap_or_else(PoisonError::into_inner).0;
+                }
+            }
+        }
+    }
+
+    fn copy(&self, key: &str, range: Range<u64>, limit: u64) -> Result<Vec<u8>, ObjectFault> {
+        let (mut out, mut at) = (Vec::with_capacity(length(&range) as usize), range.start);
+        while at < range.end {
+            let (start, answer) = self.range_at(key, at..range.end, limit.max(range.end))?;
+            let bytes = self.wait(&answer)?;
+            let end = range.end.min(start + bytes.len() as u64);
+            out.extend_from_slice(&bytes[(at - start) as usize..(end - start) as usize]);
+            at = end;
+        }
+        Ok(out)
+    }
+}
+
+impl Objects for ObjectReader {
+    fn read(&self, key: &str, range: Range<u64>, limit: u64) -> Result<Vec<u8>, ObjectFault> {
+        let (waiter, began) = (release_permit(), Instant::now());
+        match (waiter, &lock(&self.state).rest) {
+            // The record was archived after the caller had found it in memory.
+            (Waiter::Port, _) => return Err(ObjectFault::Unavailable("the records have moved; try again".to_owned())),
+            (Waiter::Archive, Some((fault, until))) if began < *until => return Err(fault.clone()),
+            _ => {}
+        }
+        let read = self.copy(key, range, limit);
+        if let Err(fault) = &read {
+            let mut state = lock(&self.state);
+            if waiter == Waiter::Archive && matches!(fault, ObjectFault::Unavailable(_)) {
+                state.rest = Some((fault.clone(), Instant::now() + began.elapsed() * REST_FACTOR));
+            }
+            if waiter == Waiter::Reader && state.warned.is_none_or(|at| at.elapsed() >= WARN_EVERY) {
+                state.warned = Some(Instant::now());
+                warn!("a read of archived records has failed: {fault}");
+            }
+        }
+        read
+    }
+
+    fn discard(&self, key: &str) {
+        lock(&self.state).ranges.retain(|it| it.key != key || it.is_awaited());
+    }
+}
+
+impl State {
+    fn position(&self, key: &str, at: u64) -> Option<usize> {
+        self.ranges.iter().position(|it| it.range.contains(&at) && it.key == key)
+    }
+}
+
+impl Requested {
+    fn is_awaited(&self) -> bool {
+        Arc::strong_count(&self.answer) > 1
+    }
+
+    fn has_failed(&self) -> bool {
+        self.request.0.is_finished() && !matches!(*lock(&self.answer.result), Some(Ok(_)))
+    }
+}
+
+impl Drop for Request {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+/// The range to request for `wanted`, given the `known` ranges of the object. It is four times as
+/// long as one that it continues. It also doubles with each known range, because a reader of the
+/// whole log reads at one position for each stream.
+fn next_range(known: &[Range<u64>], wanted: Range<u64>, limit: u64) -> Range<u64> {
+    let continued = known.iter().find(|range| range.end == wanted.start).map_or(0, length);
+    let bytes = (REQUEST_BYTES_MIN << known.len().min(5)).max(4 * continued).max(length(&wanted));
+    let later = known.iter().map(|range| range.start).filter(|start| *start > wanted.start);
+    wanted.start..later.fold(limit.min(wanted.start + bytes.min(REQUEST_BYTES_MAX)), u64::min)
+}
+
+fn length(range: &Range<u64>) -> u64 {
+    range.end - range.start
+}
+
+fn too_many() -> ObjectFault {
+    ObjectFault::Unavailable("too many readers are waiting for the bucket; try again".to_owned())
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn requests_grow_to_their_limit_and_never_overlap() {
+        let mut known = Vec::<Range<u64>>::new();
+        while let Some(at) = Some(known.last().map_or(0, |last| last.end)).filter(|at| *at < 24 << 20) {
+            known.push(next_range(&known, at..at + 1, 24 << 20));
+        }
+        assert_eq!(Vec::from_iter(known.iter().map(|it| length(it) >> 10)), [256, 1024, 4096, 8192, 8192, 2816]);
+        assert_eq!(next_range(&known[1..], 1000..300_000, 24 << 20), 1000..256 << 10);
+    }
+}

@@ -1,0 +1,150 @@
+//! Decides which files stay whole on the disk, and exchanges the others for their indexes.
+//!
+//! A copy is deleted only if the committed list says that the object is in this cluster's own
+//! folder, and this node has just read the object's index itself. The index file is durable first.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::sync::Arc;
+
+use graven_snapshot::body::Pace;
+use graven_wal::Disk;
+
+use super::{ArchiveKeeper, FETCHES_MAX, Round, is_full};
+use crate::archive::file::assemble;
+use crate::archive::holders::ArchiveTask;
+use crate::archive::remote::{ObjectFault, Objects};
+use crate::archive::table::{ArchiveFile, FileId, FileList};
+
+/// The settings of a node with a bucket.
+#[derive(Debug, Clone, Copy)]
+pub struct Placement {
+    /// The id of the node's cluster.
+    pub cluster: u128,
+    /// The size of the newest files that stay whole.
+    pub local_bytes: u64,
+}
+
+/// Why a file was not fetched.
+pub(super) enum Unfetched {
+    Bucket(ObjectFault),
+    Disk(io::Error),
+}
+
+impl<D: Disk> ArchiveKeeper<D> {
+    /// Makes the keeper and its readers use a bucket.
+    pub fn use_bucket(&mut self, objects: Arc<dyn Objects>, placement: Placement) {
+        self.records.use_bucket(objects);
+        self.placement = Some(placement);
+    }
+
+    /// The uploaded files that are older than the newest `local_bytes`.
+    pub(super) fn cold_files(&self, list: &FileList) -> BTreeSet<FileId> {
+        let (mut cold, mut newer_bytes) = (BTreeSet::new(), 0);
+        let Some(Placement { local_bytes, .. }) = self.placement.filter(|it| list.bytes() > it.local_bytes) else {
+            return cold;
+        };
+        for file in list.newest_first() {
+            newer_bytes += file.bytes;
+            if newer_bytes > local_bytes && list.home_of(file).is_some() {
+                cold.insert(file.id);
+            }
+        }
+        cold
+    }
+
+    /// Whether an index may take the place of whatever this node has of `file`. The cluster from
+    /// which a file is inherited may delete its object.
+    pub(super) fn may_drop(&self, list: &FileList, file: &ArchiveFile) -> bool {
+        !self.is_stored(file.id) || self.placement.is_some_and(|it| list.home_of(file) == Some(it.cluster))
+    }
+
+    /// Exchanges some cold files for their indexes, and fetches one file that is not cold any more.
+    pub(super) fn place(
+        &mut self,
+        task: &ArchiveTask,
+        cold: &BTreeSet<FileId>,
+        pace: &mut dyn Pace,
+        round: &mut Round,
+    ) {
+        let list = task.archive.list();
+        // Readers find an object through their own list.
+        if self.placement.is_none() || !Arc::ptr_eq(&self.records.list(), list) {
+            return;
+        }
+        let is_surplus = |it: &&ArchiveFile| cold.contains(&it.id) && self.is_stored(it.id) && self.may_drop(list, it);
+        let is_lacking = |it: &&ArchiveFile| !cold.contains(&it.id) && !self.has_whole(it.id) && self.has(it);
+        let mut files: Vec<_> = list.files.iter().filter(is_surplus).collect();
+        let drops = !files.is_empty();
+        if !drops && !task.is_full {
+            files.extend(list.newest_first().filter(is_lacking));
+        }
+        // Begins after the file that failed last, so that a lost object does not block the others.
+        let first = files.iter().position(|file| Some(file.id) == self.unplaced).map_or(0, |at| at + 1);
+        files.rotate_left(first);
+        for file in files.into_iter().take(if drops { FETCHES_MAX } else { 1 }) {
+            let placed = if drops { self.keep_index(list, file, pace) } else { self.maybe_warm(list, file, pace) };
+            match placed {
+                Ok(has_changed) => round.placed += usize::from(has_changed),
+                Err(cause) => {
+                    self.unplaced = Some(file.id);
+                    cause.report(file, round);
+                    return;
+                }
+            }
+        }
+    }
+
+    /// Fetches the index of `file` from the bucket, and deletes any copy of the whole file.
+    pub(super) fn keep_index(&mut self, list: &FileList, file: &ArchiveFile, pace: &mut dyn Pace) -> Placed {
+        let Some(key) = list.object_of(file) else { return Ok(false) };
+        let index = self.records.remote().index(&key, file).map_err(Unfetched::Bucket)?;
+        self.indexes.insert(file.id, false);
+        self.write(&file.id.index_name(), &index, pace).map_err(Unfetched::Disk)?;
+        self.indexes.insert(file.id, true);
+        // Power fails here: both files exist, and the next start repeats the exchange.
+        self.remove_whole(|id| *id == file.id).map_err(Unfetched::Disk)?;
+        self.records.reopen(file.id);
+        Ok(true)
+    }
+
+    /// Fetches a whole file from the bucket, if it leaves room for the log and the reserve.
+    fn maybe_warm(&mut self, list: &FileList, file: &ArchiveFile, pace: &mut dyn Pace) -> Placed {
+        let has_room =
+            self.disk.free_bytes().map_err(Unfetched::Disk)? > file.bytes + SPARE_SEGMENTS * self.segment_bytes;
+        let Some(key) = list.object_of(file).filter(|_| has_room) else { return Ok(false) };
+        let (remote, mut fault) = (self.records.remote(), None);
+        let read = |range, crc| remote.read(&key, range, crc, file.bytes).map_err(|it| fault = Some(it)).ok();
+        let Ok(bytes) = assemble(&self.disk, file, read) else {
+            return fault.map(Unfetched::Bucket).map_or(Ok(false), Err);
+        };
+        self.store(file.id, &bytes, pace).map_err(Unfetched::Disk)?;
+        Ok(true)
+    }
+
+    pub(super) fn remove_indexes(&mut self, is_obsolete: impl Fn(&FileId) -> bool) -> io::Result<()> {
+        for id in self.indexes.keys().copied().filter(is_obsolete).collect::<Vec<_>>() {
+            self.indexes.insert(id, false);
+            self.disk.remove_unfinished(&id.index_name())?;
+            self.indexes.remove(&id);
+        }
+        Ok(())
+    }
+}
+
+/// Whether the disk has changed.
+type Placed = Result<bool, Unfetched>;
+
+impl Unfetched {
+    /// Makes this the round's problem. Returns whether the disk is full.
+    pub(super) fn report(self, file: &ArchiveFile, round: &mut Round) -> bool {
+        round.problem = Some(match &self {
+            Unfetched::Bucket(fault) => format!("cannot read {} from the bucket: {fault}", file.id.name()),
+            Unfetched::Disk(cause) => format!("cannot write {}: {cause}", file.id.name()),
+        });
+        matches!(self, Unfetched::Disk(cause) if is_full(&cause))
+    }
+}
+
+/// A file that the bucket has is fetched only if this many segments still fit on the disk.
+const SPARE_SEGMENTS: u64 = 16;
