@@ -77,6 +77,9 @@ pub enum StartError {
     /// machine: snapshots decide how far its log is trimmed.
     #[error("[retention] in {} has no effect on a log with a state machine: remove it and see [snapshot]", file.display())]
     Retention { file: PathBuf },
+    /// The configuration's `[bucket]` cannot be used. An unreachable bucket is no such error.
+    #[error("[bucket] in {}: {reason}", file.display())]
+    Bucket { file: PathBuf, reason: String },
     /// A socket cannot be bound, or the peers' endpoint does not start.
     #[error(transparent)]
     Peers(#[from] graven_net::peer::StartError),

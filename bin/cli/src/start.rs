@@ -72,7 +72,7 @@ impl Start {
 fn failure(error: &DaemonError, data_dir: &Path, replacement: &Replacement) -> Failure {
     match error {
         DaemonError::Start(StartError::Log { dir, source }) => log_failure(source, dir, replacement),
-        DaemonError::Start(StartError::Tls(_)) => Failure::config(error),
+        DaemonError::Start(StartError::Tls(_) | StartError::Bucket { .. }) => Failure::config(error),
         DaemonError::Start(StartError::WrongCertificate { .. }) => {
             let dir = data_dir.display();
             replacement.of_missing(format!("{error}; if {dir} is the foreign one of the two"))

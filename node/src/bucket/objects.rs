@@ -17,7 +17,7 @@ use tracing::warn;
 
 use super::{Bucket, BucketError};
 use crate::StartError;
-use crate::config::{ConfigError, NodeConfig};
+use crate::config::NodeConfig;
 use crate::disk_calls::{Waiter, release_permit};
 
 const MEMORY_BYTES_MAX: u64 = 256 << 20;
@@ -83,11 +83,11 @@ impl ObjectReader {
         stopped: &watch::Receiver<bool>,
     ) -> Result<Option<Arc<ObjectReader>>, StartError> {
         let Some(section) = &config.bucket else { return Ok(None) };
-        let invalid = |reason| ConfigError::Value { path: config.file.clone(), key: "bucket", reason };
+        let invalid = |reason| StartError::Bucket { file: config.file.clone(), reason };
         if is_embedded {
-            return Err(invalid("is not supported by embedded nodes".to_owned()).into());
+            return Err(invalid("a node with a state machine cannot use a bucket".to_owned()));
         }
-        let bucket = Bucket::open(section).map_err(|cause| invalid(format!("is invalid: {cause}")))?;
+        let bucket = Bucket::open(section).map_err(|cause| invalid(cause.to_string()))?;
         let objects = Arc::new(ObjectReader::new(bucket, stopped.clone()));
         records.use_bucket(Arc::clone(&objects) as _);
         Ok(Some(objects))
