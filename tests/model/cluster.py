@@ -8,6 +8,7 @@ import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
+import s3
 from rules import PATIENCE_S, Rule, Violation, require
 
 NODES = ("n1", "n2", "n3")
@@ -17,6 +18,7 @@ EMPTY_BYTES = 18 << 20
 SEGMENT_BYTES = 128 << 10
 HOST = "127.0.0.1"
 HTTP, KAFKA = 2, 3
+BUCKET_PORT = 9000
 
 
 def port_of(node: str, protocol: int = 0) -> int:
@@ -24,9 +26,10 @@ def port_of(node: str, protocol: int = 0) -> int:
 
 
 class Cluster:
-    def __init__(self, program: Path, home: Path, retention_bytes: int | None) -> None:
+    def __init__(self, program: Path, home: Path, retention_bytes: int | None, has_bucket: bool) -> None:
         self.program, self.home, self.retention_bytes = program, home, retention_bytes
         self.dir = home / "cluster"
+        self.bucket = s3.Server(home, BUCKET_PORT) if has_bucket else None
         self.running: dict[str, subprocess.Popen[bytes]] = {}
         # Counts starts and kills. Connections from an earlier epoch may be dead.
         self.epoch = 0
@@ -36,6 +39,8 @@ class Cluster:
 
     def close(self) -> None:
         self.kill(*NODES)
+        if self.bucket:
+            self.bucket.stop()
         for node in NODES:
             subprocess.run(["umount", self.disk(node)], check=True)
 
@@ -53,6 +58,8 @@ class Cluster:
         settings = [f"wal.segment_bytes={SEGMENT_BYTES}", "raft.election_ms=500", "raft.heartbeat_ms=100"]
         if self.retention_bytes:
             settings.append(f"retention.bytes={self.retention_bytes}")
+        if self.bucket:
+            settings += [*self.bucket.settings(), "bucket.every=1s", "archive.local_bytes=0"]
         nodes = [f"--node={node}={HOST}:{port_of(node)}" for node in NODES]
         self.offline(*command, "--dir", self.dir, *nodes, *(f"--set={setting}" for setting in settings))
         for node in NODES:

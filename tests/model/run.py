@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import NoReturn
 
 import features
+import s3
 from cluster import NODES, Cluster
 from rules import Violation
 from world import EVENTS, Action, World
@@ -41,6 +42,7 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--seconds", type=float, default=seconds, help="no step begins after this time")
     parser.add_argument("--seeds", type=int, help="the most clusters to run, with successive seeds")
     parser.add_argument("--keep-going", action="store_true", help="continue with the next seed after a failure")
+    parser.add_argument("--bucket", action="store_true", help="give each cluster a bucket; needs MinIO")
     parser.add_argument("--in-namespaces", action="store_true", help=argparse.SUPPRESS)
     return parser.parse_args()
 
@@ -101,14 +103,15 @@ def report(world: World, error: Exception, program: Path) -> str:
     print("last requests:", *lines[-15:], sep="\n    ")
     print(f"all requests, and the nodes' logs and files: {log.parent}")
     command = ["python3", sys.argv[0], str(program), f"--seed={world.seed}", "--seeds=1", "--seconds=3600"]
+    command += ["--bucket"] if world.cluster.bucket else []
     print(f"repeat: {shlex.join(command)}")
     return name
 
 
-def run_seed(program: Path, seed: int, deadline: float, counts: Counter[str]) -> str | None:
+def run_seed(program: Path, seed: int, has_bucket: bool, deadline: float, counts: Counter[str]) -> str | None:
     """Runs one cluster. Returns the rule that it violated, and keeps its directory in that case."""
     home, violated = Path(tempfile.mkdtemp(prefix=f"graven-model-{seed}-")), None
-    cluster = Cluster(program.resolve(), home, RETENTION_BYTES if seed % 4 == 0 else None)
+    cluster = Cluster(program.resolve(), home, RETENTION_BYTES if seed % 4 == 0 else None, has_bucket)
     world = World(seed, cluster, counts)
     try:
         play(world, deadline)
@@ -132,7 +135,8 @@ def run(options: argparse.Namespace) -> int:
     for seed in itertools.islice(itertools.count(options.seed), options.seeds):
         print(f"seed {seed}")
         counts["clusters"] += 1
-        if rule := run_seed(options.program, seed, deadline, counts):
+        has_bucket = options.bucket or (os.environ.get("GRAVEN_LONG") == "1" and seed % 3 == 0 and bool(s3.program()))
+        if rule := run_seed(options.program, seed, has_bucket, deadline, counts):
             failures[rule].append(seed)
         if time.monotonic() > deadline or (failures and not options.keep_going):
             break

@@ -1,0 +1,53 @@
+"""A MinIO on loopback with one empty bucket. `.ci/run` installs it."""
+
+import os
+import subprocess
+import time
+from pathlib import Path
+
+BUCKET, KEY, SECRET = "graven", "graven-test-key", "graven-test-secret"
+
+
+def program() -> Path | None:
+    cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
+    path = Path(os.environ.get("GRAVEN_MINIO") or cache / "graven/minio/bin/minio")
+    return path if path.exists() else None
+
+
+def curl(url: str, *arguments: str) -> subprocess.CompletedProcess[bytes]:
+    signed = ["--aws-sigv4", "aws:amz:us-east-1:s3", f"-u{KEY}:{SECRET}", "-Hx-amz-content-sha256: UNSIGNED-PAYLOAD"]
+    return subprocess.run(["curl", "-sf", "--noproxy", "*", *signed, *arguments, url], capture_output=True, check=False)
+
+
+class Server:
+    def __init__(self, home: Path, port: int) -> None:
+        self.port, self.endpoint = port, f"http://127.0.0.1:{port}"
+        self.credentials, log = home / "credentials", home / "minio.log"
+        self.set_secret(SECRET)
+        # The server must not look for updates, report to its maker, or open a console port.
+        env = dict.fromkeys(("MINIO_UPDATE", "MINIO_CALLHOME_ENABLE", "MINIO_BROWSER"), "off")
+        env |= {"HOME": str(home), "MINIO_ROOT_USER": KEY, "MINIO_ROOT_PASSWORD": SECRET}
+        command = [str(program()), "server", f"--address=127.0.0.1:{port}", str(home / "objects")]
+        with log.open("wb") as out:
+            self.process = subprocess.Popen(command, env=env, stdin=subprocess.DEVNULL, stdout=out, stderr=out)
+        deadline = time.monotonic() + 60
+        # The line in the log proves that the port is this server's.
+        while f"API: {self.endpoint}" not in log.read_text() or curl(f"{self.endpoint}/{BUCKET}", "-XPUT").returncode:
+            if self.process.poll() is not None or time.monotonic() > deadline:
+                self.stop()
+                raise RuntimeError(f"MinIO did not start: {log.read_text()}")
+            time.sleep(0.1)
+
+    def stop(self) -> None:
+        self.process.kill()
+        self.process.wait()
+
+    def set_secret(self, secret: str) -> None:
+        """Changes the secret with which nodes sign. The server refuses all but `SECRET`."""
+        new = self.credentials.with_suffix(".new")
+        new.write_text(f"AWS_ACCESS_KEY_ID={KEY}\nAWS_SECRET_ACCESS_KEY={secret}\n")
+        new.rename(self.credentials)
+
+    def settings(self, endpoint: str | None = None) -> list[str]:
+        values = {"url": f"s3://{BUCKET}/test", "endpoint": endpoint or self.endpoint, "credentials": self.credentials}
+        return [f"bucket.{key}={value}" for key, value in values.items()]
