@@ -46,6 +46,7 @@ use super::service::{
 };
 pub use super::threads::port::PortThreads;
 use crate::config::NodeConfig;
+pub use crate::context::uploads::UploadSummary;
 use crate::health;
 pub use crate::health::open_files;
 

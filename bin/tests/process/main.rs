@@ -13,6 +13,7 @@ mod backup;
 mod bare;
 mod bench;
 mod beside;
+mod bucket;
 mod cli;
 mod cluster;
 mod compaction;

@@ -84,7 +84,6 @@ impl Minio {
     }
 
     /// The environment of `graven restore`.
-    #[allow(dead_code, reason = "for tests of restores")]
     pub(crate) fn env(&self) -> [(&str, &str); 3] {
         [("AWS_ACCESS_KEY_ID", KEY), ("AWS_SECRET_ACCESS_KEY", SECRET), ("AWS_ENDPOINT_URL", &self.endpoint)]
     }

@@ -507,7 +507,7 @@ impl Writer {
         self.pass(&name)
     }
 
-    fn write_whole(&mut self, name: &str, bytes: &[u8]) -> Result<(), BackupError> {
+    pub(crate) fn write_whole(&mut self, name: &str, bytes: &[u8]) -> Result<(), BackupError> {
         let path = self.dir.join(name);
         let mut file = new_file(&path).map_err(BackupError::io("make", &path))?;
         self.written.push(name.to_owned());

@@ -5,8 +5,8 @@ pub mod client;
 mod client_tests;
 mod credentials;
 mod http;
+pub(crate) mod objects;
 pub mod restore;
 mod store;
-pub(crate) mod objects;
 
 pub use client::{Bucket, BucketError, Object};

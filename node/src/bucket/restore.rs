@@ -177,15 +177,19 @@ impl Source {
         Ok(())
     }
 
-    async fn fetch_files(&self, writer: &mut Writer, list: &FileList, _history: History) -> Result<(), FetchError> {
+    async fn fetch_files(&self, writer: &mut Writer, list: &FileList, history: History) -> Result<(), FetchError> {
         let fetch = async |file: &ArchiveFile| {
             let key = list.object_of(file).ok_or_else(|| BucketError::Missing(file.id.name()))?;
-            let bytes = self.bucket.get(&key).await.map_err(|cause| failure(key, &cause))?;
-            Ok::<_, BucketError>((file.id, bytes))
+            let (name, request) = match history {
+                History::InPlace => (file.id.index_name(), self.bucket.get_range(&key, file.index())),
+                History::Fetched => (file.id.name(), self.bucket.get(&key)),
+            };
+            let bytes = request.await.map_err(|cause| failure(key, &cause))?;
+            Ok::<_, BucketError>((name, bytes))
         };
         let mut files = futures_util::stream::iter(&list.files).map(|file| fetch(file)).buffered(FILES_AHEAD);
-        while let Some((id, bytes)) = files.next().await.transpose()? {
-            writer.keep_archive(id, &bytes)?;
+        while let Some((name, bytes)) = files.next().await.transpose()? {
+            writer.write_whole(&name, &bytes)?;
         }
         Ok(())
     }

@@ -26,6 +26,7 @@ use std::{fs, io};
 use graven_frame::Frame;
 use graven_protocol::FEATURE_LEVEL;
 use graven_replica::archive::file::store;
+use graven_replica::archive::remote::store_index;
 use graven_replica::disk::replay::ReplayedState;
 use graven_replica::membership::MembersError;
 use graven_snapshot::body::{self, BodyError, BodyWriter, Header, Name};
@@ -210,7 +211,12 @@ impl Restoration {
                 });
                 log.fill(frames, base.as_ref(), &end, &mut wrote)?;
                 for file in &archive.files {
-                    let stored = store(&disk, file.id, &backup.archive_file(file)?, &mut |_| {});
+                    // A file that stays in the bucket was fetched without its blocks.
+                    let stored = match archive.home_of(file) {
+                        Some(_) => fs::read(backup.dir().join(file.id.index_name()))
+                            .and_then(|index| store_index(&disk, file, index, &mut |_| {})),
+                        None => store(&disk, file.id, &backup.archive_file(file)?, &mut |_| {}),
+                    };
                     stored.map_err(InitError::io("write", &config.data_dir.join(file.id.name())))?;
                     wrote(file.bytes);
                 }
