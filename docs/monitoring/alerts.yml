@@ -183,3 +183,14 @@ groups:
           description: >-
             Records of {{ $labels.topic }} have waited for more than 10 minutes in a partition where the cursor has not moved, or has no commit.
             `graven cursor info {{ $labels.group }} --topic {{ $labels.topic }}` shows where it stands: docs/work.md.
+
+      - alert: GravenBucketLags
+        expr: max by (job) (graven_bucket_lag_seconds) > 300 or max by (job) (graven_bucket_failing) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The backup of {{ $labels.job }} in its bucket is old or incomplete"
+          description: >-
+            Uploads of {{ $labels.job }} fail, or are more than five minutes behind; appends go on.
+            `graven bucket status` shows the recovery point and the cause: "Trouble" in docs/bucket.md.

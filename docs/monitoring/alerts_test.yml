@@ -217,3 +217,13 @@ tests:
       - expr: *alerts
         eval_time: 15m
         exp_samples: [{ labels: '{alertname="GravenCursorStalled"}', value: 1 }]
+
+  - name: the bucket is down
+    interval: 1m
+    input_series:
+      - { series: 'graven_bucket_lag_seconds{job="graven",instance="n1"}', values: "5+60x30" }
+    promql_expr_test:
+      - { expr: *alerts, eval_time: 6m, exp_samples: [] }
+      - expr: *alerts
+        eval_time: 15m
+        exp_samples: [{ labels: '{alertname="GravenBucketLags"}', value: 1 }]

@@ -16,6 +16,7 @@ use graven_replica::{Alarm, Answer, Chore, DiskJob, Effect, Fetch, Load, Now, Re
 use graven_snapshot::Checkpoint;
 use graven_wal::ReadError;
 
+use crate::bucket::SimBucket;
 use crate::check::membership::Maker;
 use crate::check::retention::RetentionCheck;
 use crate::check::staged::TELLERS;
@@ -44,6 +45,7 @@ pub struct Cluster {
     pub(crate) network: Network,
     /// Node 1 is at position 0.
     pub(crate) nodes: Vec<Node>,
+    pub(crate) bucket: Option<SimBucket>,
     pub(crate) checkers: Checkers,
     pub(crate) retention: RetentionCheck,
     pub(crate) writers: Vec<Writer>,
@@ -92,6 +94,7 @@ pub(crate) enum Event {
     SnapshotFetched { node: u64, life: u64, id: u64 },
     Scrub { node: u64, life: u64 },
     Archive { node: u64, life: u64 },
+    Bucket { node: u64, life: u64 },
     Start { node: u64 },
     Request { node: u64, request: u64 },
     Answer { request: u64, answer: Result<Answer, Rejection> },
@@ -120,6 +123,7 @@ impl Event {
             | Event::SnapshotFetched { node, .. }
             | Event::Scrub { node, .. }
             | Event::Archive { node, .. }
+            | Event::Bucket { node, .. }
             | Event::Request { node, .. } => Some(*node),
             Event::Start { .. }
             | Event::Answer { .. }
@@ -199,6 +203,7 @@ impl Cluster {
             events: BinaryHeap::new(),
             network,
             nodes: (1..=nodes).map(|id| Node::new(id, rng.draw(), (id <= members).then_some(&first))).collect(),
+            bucket: (profile.archive && rng.chance(500)).then(|| SimBucket::new(seed)),
             checkers: Checkers::new(nodes, SUBSCRIBERS),
             retention: RetentionCheck::default(),
             client_lanes: vec![[0; 2 * LANES]; writers.len()],
@@ -342,6 +347,7 @@ impl Cluster {
             Event::SnapshotFetched { node, life, id } => self.on_snapshot_fetched(node, life, id),
             Event::Scrub { node, life } => self.on_scrub(node, life),
             Event::Archive { node, life } => self.on_archive(node, life),
+            Event::Bucket { node, life } => self.on_bucket(node, life),
             Event::Start { node } => self.on_start(node),
             Event::Request { node, request } => self.on_request(node, request),
             Event::Answer { request, answer } => {
@@ -695,6 +701,9 @@ impl Cluster {
         }
         if self.profile.archive {
             self.after(0, 8_000, Event::Archive { node, life });
+        }
+        if self.bucket.is_some() {
+            self.after(0, 8_000, Event::Bucket { node, life });
         }
         self.carry_out(node)
     }

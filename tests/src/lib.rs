@@ -8,6 +8,7 @@
 
 mod archive;
 mod bank;
+mod bucket;
 #[cfg(feature = "node")]
 pub mod chaos;
 pub mod check;

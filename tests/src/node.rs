@@ -20,6 +20,7 @@ use graven_wal::sim::SimDisk;
 use graven_wal::{FreeSpace, Identity, LogReader, OpenError, Options, Recovered, SyncMethod, Wal};
 
 use crate::archive::ArchiveThread;
+use crate::bucket::BucketThread;
 use crate::check::retention;
 use crate::check::stalls::End;
 use crate::clock::Clock;
@@ -87,6 +88,7 @@ pub struct Process {
     /// Reader of that log and of the archive.
     pub records: RecordReader,
     pub(crate) archive: ArchiveThread,
+    pub(crate) bucket: BucketThread,
     pub(crate) mover: Mover,
     /// Whether a survey of scheduled records is not planned yet.
     pub(crate) is_surveying: bool,
@@ -243,6 +245,7 @@ impl Node {
         let records = replica.record_reader(reader.clone(), self.disk.clone());
         self.process = Some(Process {
             archive: ArchiveThread::new(self.disk.clone(), records.clone()),
+            bucket: BucketThread::new(self.disk.clone(), reader.clone()),
             mover: Mover::with_limit(MOVE_BYTES),
             is_surveying: false,
             records,

@@ -68,7 +68,8 @@ impl Cluster {
         self.settle()?;
         self.trace.line(self.now_us, format_args!("done"));
         self.read_all_records()?;
-        self.read_back()
+        self.read_back()?;
+        self.check_bucket()
     }
 
     pub(crate) fn settle(&mut self) -> Checked {

@@ -358,6 +358,8 @@ impl Profile {
             Counter::ARCHIVED,
             Counter::ARCHIVE_REPAIRS,
             Counter::COMPACTIONS,
+            Counter::BASES,
+            Counter::SWEPT,
         ],
         ..Profile::TRIMS
     };

@@ -136,6 +136,12 @@ pub struct Stats {
     /// Steps that removed records from the compacted lane.
     #[serde(skip)]
     pub compactions: u64,
+    /// Bases in the bucket that were restored.
+    #[serde(skip)]
+    pub bases: u64,
+    /// Objects that sweeps deleted.
+    #[serde(skip)]
+    pub swept: u64,
 }
 
 /// A counter that a profile must increase.
@@ -168,7 +174,7 @@ counters! {
     RETRIES retries, CHECKPOINTS checkpoints, RELEASES releases, INSTALLS installs, STARTED_OVER started_over,
     SNAPSHOTS snapshots, SPREAD spread, STATES states, CURSORS cursors, KEYS keys, HOLDS holds, STREAM_APPENDS stream_appends, TRIMS_BY_AGE trims_by_age,
     ROTS rots, MENDED mended, CUT_ENDS cut_ends, SCRUBBED scrubbed, SCRUB_MENDED scrub_mended, ARCHIVED archived,
-    ARCHIVE_REPAIRS archive_repairs, COMPACTIONS compactions,
+    ARCHIVE_REPAIRS archive_repairs, COMPACTIONS compactions, BASES bases, SWEPT swept,
     BANK_TRANSFERS bank_transfers, STAGED_TRANSFERS staged_transfers,
     SCHEDULED_MOVES scheduled_moves,
 }

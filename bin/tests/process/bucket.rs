@@ -61,7 +61,7 @@ fn a_cluster_without_disks_comes_back_from_its_bucket_also_as_it_was_before_a_dr
     dev.run(&["stream", "drop", "gone"]).expect(0);
     dev.run(&["archive", "now"]).expect(0);
     wait_for("a base with the archive", || (names("/base/").len() > 1).then_some(()));
-    dev.run_with(&["append", "--stream", "events"], &lines(4000, 4010)).expect(0);
+    dev.run_with(&["append", "--stream", "events"], &lines(4000, 10)).expect(0);
     let events = dev.run(&["read", "--stream", "events"]).expect(0).stdout;
     uploaded(|| dev.run(&STATUS));
     dev.run(&["bucket", "verify"]).expect(0);

@@ -187,7 +187,7 @@ impl Source {
             let bytes = request.await.map_err(|cause| failure(key, &cause))?;
             Ok::<_, BucketError>((name, bytes))
         };
-        let mut files = futures_util::stream::iter(&list.files).map(|file| fetch(file)).buffered(FILES_AHEAD);
+        let mut files = futures_util::stream::iter(&list.files).map(&fetch).buffered(FILES_AHEAD);
         while let Some((name, bytes)) = files.next().await.transpose()? {
             writer.write_whole(&name, &bytes)?;
         }
