@@ -131,7 +131,9 @@ impl ArchiveThread<'_> {
         task.is_backed_up = context.archive.is_backed_up();
         let ArchiveSection { after, log_bytes, .. } = context.config.archive;
         let after_ms = after.map(|after| after.as_millis() as u64);
-        task.timing = Timing { time_ms: now_ms(), after_ms, log_bytes, demand, ..Timing::default() };
+        // Only packed files are uploaded, so a bucket needs the conversion of older ones.
+        let converts = context.config.bucket.is_some();
+        task.timing = Timing { time_ms: now_ms(), after_ms, log_bytes, demand, converts, ..Timing::default() };
         let mut round = self.keeper.round(&task, &mut self.nodes);
         let (list, now) = (task.archive.list(), Instant::now());
         if !round.trims.is_empty() {

@@ -29,6 +29,8 @@ pub struct Timing {
     pub demand: Option<Demand>,
     /// Maximum number of keys in one pass of compaction.
     pub keys_max: usize,
+    /// Whether files of format 1 are converted even without regular steps.
+    pub converts: bool,
     /// For tests of upgrades: writes format 1 while nothing needs packed files.
     pub keeps_format_1: bool,
 }
@@ -41,6 +43,7 @@ impl Default for Timing {
             log_bytes: u64::MAX,
             demand: None,
             keys_max: KEYS_MAX,
+            converts: false,
             keeps_format_1: false,
         }
     }
@@ -94,8 +97,9 @@ impl Steps {
         } else {
             round.is_busy = true;
         }
+        let converts = timing.converts || timing.after_ms.is_some() || timing.demand.is_some();
         match planner.list.files.iter().find(|file| file.packed.is_none()) {
-            Some(_) if timing.after_ms.is_none() && timing.demand.is_none() && policies.is_empty() => Ok(None),
+            Some(_) if !converts && policies.is_empty() => Ok(None),
             Some(old) => packer.rewrite(old, &mut Some, pace).map(Some),
             None => self.compaction.next(packer, (survey, timing, &policies), pace, round),
         }
