@@ -53,7 +53,7 @@ fn a_cluster_without_disks_comes_back_from_its_bucket_also_as_it_was_before_a_dr
     uploaded(|| dev.run(&STATUS));
     dev.run_with(&["append", "--stream", "events", "--batch", "100"], &lines(0, 4000)).expect(0);
     dev.run_with(&["append", "--stream", "gone"], b"secret\n").expect(0);
-    dev.run(&["key", "set", "colour", "blue"]).expect(0);
+    dev.run(&["key", "put", "colour", "blue"]).expect(0);
     dev.put_snapshot("orders", "4001", b"state");
     let before_drop = format!("@{}", graven_net::tls::UnixTime((uploaded(|| dev.run(&STATUS)) / 1000 + 1) as i64));
     let second = now_ms() / 1000 + 1;
