@@ -6,5 +6,7 @@ mod client_tests;
 mod credentials;
 mod http;
 pub(crate) mod objects;
+pub mod restore;
+mod store;
 
 pub use client::{Bucket, BucketError, Object};
