@@ -69,9 +69,9 @@ pub(crate) struct NodeContext {
     /// Reads records by offset, also from the archive.
     pub(crate) records: RecordReader,
     pub(crate) archive: ArchiveState,
+    pub(crate) uploads: uploads::Uploads,
     /// The bucket, and the ranges that were read from it; `None` without one.
     pub(crate) objects: Option<Arc<ObjectReader>>,
-    pub(crate) uploads: uploads::Uploads,
     pub(crate) staged: Arc<StagedState>,
     pub(crate) metrics: Metrics,
     /// Latencies of the stages that an append passes through, from arrival to acknowledgement.
