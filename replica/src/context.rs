@@ -39,7 +39,7 @@ pub(crate) struct Context {
     /// The id of the last heartbeat round that was started to confirm leadership (Raft's
     /// ReadIndex).
     pub(crate) last_round: u64,
-    /// The time up to which this leader last decided to move scheduled records.
+    /// The due time up to which this leader last decided to deliver scheduled records.
     pub(crate) schedule_fence: Option<Fence>,
 }
 

@@ -24,20 +24,20 @@ pub(crate) struct GroupCommit {
     /// The time and the number of queued appends at the last call of [`GroupCommit::count`].
     now: Tick,
     waiting: usize,
-    /// Number of waits for clients in a row that ended by timeout, with few arrivals.
+    /// Number of consecutive waits for more appends that timed out with few arrivals.
     vain_waits: u32,
 }
 
 #[derive(Debug, Clone, Copy)]
 struct Wait {
     until: Tick,
-    /// `None` while the previous entry is not committed.
+    /// The wait for further appends; `None` until the previous entry is committed.
     arrivals: Option<Arrivals>,
 }
 
 #[derive(Debug, Clone, Copy)]
 struct Arrivals {
-    /// Number of appends that the commit answered.
+    /// Number of appends expected soon: as many as the last commit acknowledged.
     expected: usize,
     arrived: usize,
     since: Tick,
@@ -54,7 +54,7 @@ impl GroupCommit {
             return;
         };
         if now >= *until {
-            // A wait during which no append was queued has delayed none.
+            // If no append was queued during the wait, the wait cost nothing.
             if waiting > came {
                 self.vain_waits = if 2 * *arrived < *expected { self.vain_waits.saturating_add(1) } else { 0 };
             }

@@ -39,8 +39,9 @@ const ROUND_BYTES: usize = 1 << 20;
 /// Four full writes keep all followers busy. A higher limit would cost memory and reserved disk
 /// space: on a disk that fills up, a trim entry must still fit after these bytes.
 const TAIL_BYTES_MAX: usize = 4 << 20;
-/// The same limit before an append that is larger than [`TAIL_BYTES_MAX`]. A disk that does not
-/// report itself full has room for one such append, but not for a full tail as well.
+/// A lower limit on the uncommitted bytes, applied before an append larger than [`TAIL_BYTES_MAX`].
+/// The free space of a disk is guaranteed to fit one such append, but not the usual uncommitted
+/// bytes too.
 const TAIL_BEFORE_LARGE_BYTES: usize = 64 << 10;
 
 /// The tables that appends are validated against, at the end of the log.
@@ -50,7 +51,8 @@ type AppendTables<'a> = (&'a mut Sessions, &'a mut Streams, &'a Locks, &'a Produ
 #[derive(Debug)]
 pub(crate) enum Proposal {
     Append(RequestId, Group),
-    /// A request for a session with this tag in its id.
+    /// A request to open a session. The number is the client's tag, which becomes part of the
+    /// session id.
     Session(RequestId, u32),
     Transaction(RequestId, Box<Queued>),
     Staged(RequestId, Box<staged::judge::Queued>),
@@ -227,7 +229,7 @@ impl ProposalQueue {
         self.group_commit.closed(index, appends);
     }
 
-    /// Records that the entry at `index` has the commands of this many requests.
+    /// Records that the entry at `index` contains the commands of `requests` requests.
     pub(crate) fn proposed_commands(&mut self, index: u64, requests: usize) {
         if requests > 0 {
             self.group_commit.closed(index, requests);
@@ -294,7 +296,8 @@ impl Draft {
             let meta = record.borrowed_meta();
             let mut append = StreamAppend::decode(group.header(), &record, &meta);
             let is_misnamed = row.is_some_and(|row| append.is_none_or(|append| append.head.name != row.info.name));
-            // A group with the name of another stream must not reveal that stream's producers.
+            // If the append's stream name does not match its stream id, reveal nothing about that
+            // stream's producers.
             let has_producers = !is_misnamed && row.is_some_and(|row| !row.info.is_dropped);
             let is_hidden = row.is_some_and(|row| row.is_hidden());
             let batch = append.as_ref().filter(|_| has_producers).and_then(Batch::of);
@@ -352,7 +355,8 @@ impl Draft {
                 Verdict::Duplicate(placed) => Ok(Answer::Appended(placed)),
                 Verdict::Expired => Err(Rejection::SessionExpired),
                 Verdict::Gap { expected } => Err(Rejection::Gap { expected }),
-                // A group with the id of a foreign stream must not reveal that stream's length.
+                // If the append's stream name does not match its stream id, do not reveal that
+                // stream's length.
                 Verdict::Conflict { .. } if is_misnamed => Err(Rejection::Malformed),
                 Verdict::Conflict { next_offset } => Err(Rejection::Conflict { next_offset }),
                 Verdict::Fenced { fence } => Err(Rejection::Fenced { fence }),

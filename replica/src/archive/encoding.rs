@@ -1,6 +1,7 @@
-//! The bincode of the archive's commands and of its checkpoint section; see `snapshot/FORMAT.md`.
+//! The bincode encoding of the archive's commands and of its checkpoint section; see
+//! `snapshot/FORMAT.md`.
 //!
-//! Whatever older nodes can express keeps their encoding.
+//! Values that older nodes can represent are still written in the old encoding.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -10,11 +11,12 @@ use serde::{Deserialize, Serialize};
 
 use super::table::{ARCHIVE_BYTES_MAX, ArchiveCommand, ArchiveFile, FileId, FileList, Packed, PackedStep, Step};
 
-/// Memory limit for bincode, which counts each number at its size in memory.
+/// Memory limit for decoding. Bincode charges each integer at its size in memory, not as encoded.
 const DECODED_BYTES_MAX: usize = 2 * ARCHIVE_BYTES_MAX;
-/// The byte after an `Offer` whose file has only records of streams.
+/// Marker byte after an encoded `Offer`: all records in the offered file belong to streams.
 pub(super) const ONLY_STREAMS: u8 = 1;
-/// The first byte of a section with packed files. An older section begins with a serial above 0.
+/// Marks a checkpoint section that lists packed files. It is unambiguous, because the older
+/// encoding begins with a non-zero serial number.
 const PACKED_SECTION: u8 = 0;
 
 type OldFile = (FileId, u64, u64, u64, u64, Vec<u32>);
@@ -33,7 +35,8 @@ enum Stored {
     PackedSet(NewList),
 }
 
-/// The table: its list, the offered step, and the files of format 1 that have only streams.
+/// The archive's checkpoint section: the file list, the pending step, and the ids of the format 1
+/// files whose records all belong to streams.
 pub(super) type Section = (FileList, Option<Step>, BTreeSet<FileId>);
 
 pub(super) fn encode_command(command: &ArchiveCommand) -> Vec<u8> {
@@ -47,7 +50,7 @@ pub(super) fn encode_command(command: &ArchiveCommand) -> Vec<u8> {
     wire::encode::<DECODED_BYTES_MAX>(&stored).unwrap_or_default()
 }
 
-/// Also returns whether [`ONLY_STREAMS`] follows the command.
+/// Decodes a command. The flag is set if the [`ONLY_STREAMS`] marker follows it.
 pub(super) fn decode_command(bytes: &[u8]) -> Option<(ArchiveCommand, bool)> {
     let decode = |bytes| wire::decode::<DECODED_BYTES_MAX, Stored>(bytes).ok();
     let Some(stored) = decode(bytes) else {

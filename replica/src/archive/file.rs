@@ -1,5 +1,5 @@
-//! Archive files: storing and verifying those of any format, and building and reading those of
-//! format 1. Format: `snapshot/FORMAT.md`.
+//! Stores and verifies archive files of any format. Also builds and reads format 1 files. Format:
+//! `snapshot/FORMAT.md`.
 
 use std::io;
 use std::ops::Range;
@@ -18,9 +18,9 @@ use super::table::{ArchiveFile, CHUNK_BYTES_MAX, FileId, PACKED_BYTES_MAX};
 const HEAD: &[u8; 16] = b"GRVNARCH\x01\0\0\0\0\0\0\0";
 const TRAILER_BYTES: usize = 8;
 const POINT_BYTES: usize = 24;
-/// Distance between two points of a file's index. A lookup walks over this many bytes of frames.
+/// Bytes between two entries of a file's sparse index. A lookup scans at most about this much.
 const POINT_SPACING: u64 = 8 << 10;
-/// The name of a file while it is written.
+/// Temporary name of an archive file while it is being written.
 pub(super) const UNFINISHED: &str = "archive.new";
 /// Maximum size of one write, so that a sync of the log is not delayed for long.
 const WRITE_BYTES: usize = 1 << 20;
@@ -69,7 +69,8 @@ impl Frames {
         self.has_plain |= later.has_plain;
     }
 
-    /// The live appends of a verified entry, with a frame for each run of adjacent ones.
+    /// Collects the live appends of a verified log entry. Each run of adjacent appends becomes one
+    /// frame.
     pub(super) fn of(entry: &Frame, live: &LiveRecords) -> Frames {
         let (mut frames, appends) = (Frames::default(), live.appends(entry));
         frames.has_plain = appends.iter().any(|(_, group)| live.place_in_stream(group).is_none());
@@ -84,8 +85,8 @@ impl Frames {
         self.bytes.resize(at + HEADER_BYTES, 0);
         run.iter().flat_map(|(_, group)| group.body().chunks()).for_each(|chunk| self.bytes.extend_from_slice(chunk));
         let (head, body) = self.bytes[at..].split_at_mut(HEADER_BYTES);
-        // Index, term, timestamp and chain value stay those of the entry, because receipts name
-        // them.
+        // Keep the original entry's index, term, timestamp and chain value, because receipts refer
+        // to them.
         let header = Header {
             required_features: entry.required_features & !FEATURE_COMMANDS,
             base_offset: run[0].0,
@@ -127,8 +128,8 @@ impl Frames {
     }
 }
 
-/// Writes a file durably, in place of any file of that name. A `pace` that admits 0 bytes cancels
-/// the write.
+/// Writes a file durably, replacing any file of that name. The write is cancelled if the rate
+/// limiter `pace` grants 0 bytes.
 ///
 /// # Errors
 /// A disk error. The file must not be counted as durable then.
@@ -151,7 +152,7 @@ pub fn store<D: Disk>(disk: &D, id: FileId, bytes: &[u8], pace: &mut dyn Pace) -
         file.sync_data()
     };
     if let Err(cause) = write() {
-        // Best effort: the next file removes it too.
+        // Best effort: writing the next file also removes the temporary file.
         let _ = disk.remove_unfinished(UNFINISHED);
         return Err(cause);
     }
@@ -169,7 +170,7 @@ pub fn read_range<D: Disk>(disk: &D, id: FileId, range: Range<u64>) -> Option<Ve
 }
 
 /// Reads a whole file chunk by chunk, and verifies each. A chunk that is missing or damaged on
-/// `disk` is taken from `elsewhere`, which gets its range and checksum.
+/// `disk` is requested from the callback `elsewhere`, by its range and checksum.
 ///
 /// # Errors
 /// The range of the first chunk that was found nowhere.
@@ -193,8 +194,8 @@ pub fn assemble<D: Disk>(
     Ok(bytes)
 }
 
-/// The range and the checksum of each chunk of a file. `root` has the verified bytes of
-/// [`ArchiveFile::root`], if there is one; `None` if they do not describe this file.
+/// The byte range and checksum of each chunk of a file. For a packed file, `root` must be the
+/// verified bytes of [`ArchiveFile::root`]. Returns `None` if `root` does not match the file.
 #[must_use]
 pub fn checked_chunks(file: &ArchiveFile, root: &[u8]) -> Option<Vec<(Range<u64>, u32)>> {
     let checksums = if file.packed.is_some() { checksums_in(root)? } else { file.checksums.clone() };
@@ -215,8 +216,8 @@ pub fn is_intact<D: Disk>(disk: &D, id: FileId) -> bool {
     read() == Some(id.crc)
 }
 
-/// For each of the ascending log `offsets`, the frame with that record in the verified bytes of a
-/// whole file, if it has one.
+/// Looks up the frame that contains each of the ascending log `offsets`. `bytes` is the whole file,
+/// already verified.
 pub fn frames_at(file: &ArchiveFile, bytes: Vec<u8>, offsets: &[u64]) -> Vec<(u64, Frame)> {
     if file.packed.is_none() {
         let wanted = |frame: Frame| {
@@ -234,7 +235,7 @@ pub fn frames_at(file: &ArchiveFile, bytes: Vec<u8>, offsets: &[u64]) -> Vec<(u6
     offsets.iter().filter_map(find).collect()
 }
 
-/// The frames in the verified bytes of a whole file of format 1.
+/// Iterates over the frames of a format 1 file. `bytes` is the whole file, already verified.
 pub fn frames_in(bytes: Vec<u8>) -> impl Iterator<Item = Frame> {
     let bytes = Bytes::from(bytes);
     let end = bytes.last_chunk().and_then(|trailer| index_position(bytes.len() as u64, trailer)).unwrap_or(0);
@@ -279,8 +280,9 @@ impl MappedFile {
         Some(MappedFile { map: opened.map(file.bytes).ok()?, len: file.bytes, frames_end, points })
     }
 
-    /// Reads and verifies about `max_bytes` of frames, but at least one, from the first one that
-    /// `is_wanted`. The search begins at the last point that `is_before` it.
+    /// Reads and verifies about `max_bytes` of frames, at least one, starting at the first frame
+    /// that satisfies `is_wanted`. The scan starts at the last index point that satisfies
+    /// `is_before`.
     pub(super) fn frames(
         &self,
         is_before: impl Fn(&Point) -> bool,
@@ -289,7 +291,7 @@ impl MappedFile {
     ) -> Option<Vec<Frame>> {
         let mut at = self.points.get(self.points.partition_point(is_before).saturating_sub(1))?.position;
         let (mut frames, mut bytes, mut loaded) = (Vec::new(), 0, 0);
-        // Touching an unreadable page of the map would kill the process, so each is loaded first.
+        // Load each page before use: touching an unreadable page of a memory map kills the process.
         let mut load = |from: u64, to: u64| {
             if to > loaded {
                 loaded = to.max(from + 2 * POINT_SPACING).min(self.frames_end);

@@ -1,7 +1,7 @@
 //! The replica's side of the archive: which nodes have which files, and when a step is completed.
 //!
-//! A node reports the [fingerprint](FileList::fingerprint) of its list plus the number of files
-//! that it lacks, among the ids of its snapshots.
+//! Each node reports one number to the leader: the [fingerprint](FileList::fingerprint) of its file
+//! list plus the count of its missing files. The number is sent along with its snapshot ids.
 
 use std::sync::Arc;
 
@@ -24,48 +24,49 @@ use crate::tables::Tables;
 /// replica.
 #[derive(Debug)]
 pub struct ArchiveTask {
-    /// The table.
+    /// The committed archive table.
     pub archive: Archive,
-    /// Whether a backup reads from this node. Nothing is deleted then, unless the disk is full.
+    /// Whether a backup is reading from this node. If so, files are deleted only on a full disk.
     pub is_backed_up: bool,
-    /// When a leader archives and compacts live records.
+    /// The schedule for archiving and compaction.
     pub timing: Timing,
     pub(super) leads: bool,
     pub(super) is_full: bool,
     pub(super) has_streams: bool,
-    /// Present if this node may plan a step.
+    /// The inputs for planning an archive step; `None` if this node may not plan one.
     pub(super) survey: Option<Survey>,
 }
 
 #[derive(Debug)]
 pub(super) struct Survey {
-    /// Index of the entry after which the other fields were read.
+    /// The log index as of which the other fields are valid.
     pub(super) as_of: u64,
     pub(super) streams: Vec<Arc<Stream>>,
     pub(super) last_id: u64,
     pub(super) first_offset: u64,
-    /// The highest offset to which the front may move by itself, and on demand.
+    /// Upper limits for the archive's front: `until` for automatic steps, `end` for requested
+    /// steps.
     pub(super) until: u64,
     pub(super) end: u64,
-    /// The log offset from which a named snapshot needs every record.
+    /// All records from this log offset on must be kept, because a named snapshot needs them.
     pub(super) keeps_from: u64,
     /// The timestamp of the entry `as_of`.
     pub(super) timestamp_ms: u64,
     /// Whether the feature level allows packed files.
     pub(super) packs: bool,
-    /// Whether dead records are a reason for a step.
+    /// Whether to look for dead records whose space a step could reclaim.
     pub(super) frees_space: bool,
     pub(super) has_room: bool,
     /// The offset of the slowest cursor of each compacted stream that has cursors.
     pub(super) slowest: IdMap<u64>,
 }
 
-/// What the keeper of a node's files tells its replica.
+/// The report that the [`ArchiveKeeper`](super::ArchiveKeeper) sends to its replica after a round.
 #[derive(Debug, Default)]
 pub struct ArchiveReport {
-    /// The numbers for the leader.
+    /// Fingerprints that tell the leader which archive files this node has.
     pub(crate) held: Vec<u64>,
-    /// The offset before which this node needs no log.
+    /// This node no longer needs its log before this offset.
     pub(crate) front: u64,
     /// A new step, whose file is durable on this node.
     pub step: Option<Step>,
@@ -74,12 +75,13 @@ pub struct ArchiveReport {
 }
 
 impl ArchiveTask {
-    /// With `until`, a leader may plan a step that moves the front up to that offset.
+    /// Builds the task from the committed state. If `until` is set, a leader may plan a step that
+    /// archives the log up to that offset.
     pub(crate) fn of(ctx: &Context, tables: &Tables, until: Option<u64>) -> ArchiveTask {
         let (streams, readable) = (&tables.streams, ctx.log.readable());
         let has_streams = streams.committed_last_id() > 0 && ctx.feature_level() >= ARCHIVE_LEVEL;
-        // Changes of keys, locks and cursors are dead too. They alone cause a step only on a full
-        // disk, because a step limits how far back a backup can be restored.
+        // Entries for keys, locks and cursors are garbage too. They trigger archiving only on a
+        // full disk, because archiving limits how far back a backup can be restored.
         let is_worth_a_survey = || streams.has_dead_records() || (has_streams && ctx.no_room().is_some());
         let until = until.filter(|_| may_offer(ctx, tables) && ctx.knows_its_term());
         let (frees_space, packs) = (until.is_some() && is_worth_a_survey(), ctx.feature_level() >= PACKED_LEVEL);
@@ -115,13 +117,13 @@ fn may_offer(ctx: &Context, tables: &Tables) -> bool {
     ctx.not_serving().is_none() && !ctx.config.state_machine && ctx.feature_level() >= ARCHIVE_LEVEL && is_settled
 }
 
-/// The log is kept for unfinished transactions, so a step beyond their first staged entry would
-/// free no space.
+/// The offset up to which archiving can free space. The log is kept from the first staged entry of
+/// any unfinished transaction.
 pub(crate) fn front_max(tables: &Tables) -> u64 {
     tables.transactional_ids.latest().held_offset().unwrap_or(u64::MAX)
 }
 
-/// The reader of a named snapshot needs every record after it.
+/// The log offset from which named snapshots need every record; `u64::MAX` if none does.
 fn keeps_from(tables: &Tables) -> u64 {
     needed_by_snapshot(tables).map_or(u64::MAX, |(_, offset)| offset)
 }
@@ -132,7 +134,8 @@ fn slowest_cursors(tables: &Tables) -> IdMap<u64> {
     compacted.filter_map(|id| Some((id, slowest(id)?))).collect()
 }
 
-/// The entry that announces the step of `report`, if this node may still propose it.
+/// The log entry that announces the archive step in `report`; `None` if this node may no longer
+/// propose it.
 pub(crate) fn offer(ctx: &Context, tables: &Tables, report: ArchiveReport) -> Option<ControlEntry> {
     let list = tables.archive.latest().list();
     let (end_max, omits_max) = (front_max(tables).max(list.front), keeps_from(tables).max(list.whole_from()));
@@ -146,7 +149,8 @@ pub(crate) fn offer(ctx: &Context, tables: &Tables, report: ArchiveReport) -> Op
     Some(ControlEntry::new(Kind::Trim, body))
 }
 
-/// The entry that completes the offered step, once a majority of the voters has all its files.
+/// The log entry that completes the pending archive step; `None` until a majority of the voters has
+/// all its files.
 pub(crate) fn next_completion(ctx: &Context, reports: &FollowerReports, tables: &Tables) -> Option<ControlEntry> {
     let archive = tables.archive.latest();
     let fingerprint = archive.offered_fingerprint().filter(|_| ctx.leads())?;

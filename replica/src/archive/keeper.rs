@@ -1,6 +1,6 @@
-//! Keeps a node's archive files: fetches those that it lacks, repairs damaged ones, deletes
-//! replaced ones, and on the leader writes new ones. It blocks on the disk and on other nodes, so
-//! the daemon gives it a thread.
+//! Maintains a node's archive files: fetches missing files, repairs damaged files and deletes
+//! replaced files. On the leader it also writes new files. It blocks on the disk and on other
+//! nodes, so the daemon gives it a thread.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -20,19 +20,21 @@ use super::steps::{Demand, Steps};
 use super::table::{ArchiveFile, FILE_BYTES_MAX, FileId, Lane, PackedStep, Step};
 use crate::streams::trim::PlannedTrims;
 
-/// Empty files of the size of one step, which are deleted to make room on a full disk. Segments are
-/// deleted only up to a checkpoint, so it may take three steps until the first one is.
+/// Placeholder files that are deleted to make room on a full disk, each as large as one archive
+/// file. There are three, because segments are deleted only up to a checkpoint: it may take three
+/// archive steps to free the first segment.
 const RESERVE: [&str; 3] = ["archive.reserve-1", "archive.reserve-2", "archive.reserve-3"];
-/// The reserve exists from this many segments of log on, until half of them are left. It also
-/// exists beside an archive of at least its own file size, whose rewrites need room too.
+/// The reserve files are created when the log has this many segments, and deleted when it has half
+/// as many. They are also kept while the archive is at least as large as one of them, because
+/// rewrites need room too.
 const RESERVE_SEGMENTS: u64 = 8;
 /// Maximum number of files that one round fetches.
 const FETCHES_MAX: usize = 4;
-/// Number of files that one survey samples.
+/// Number of archive files sampled in one search for dead records.
 const SURVEYED_MAX: usize = 8;
 
-/// The other nodes, and the pace of the keeper's disk accesses. A pace that admits 0 bytes cancels
-/// the access.
+/// The keeper's access to other nodes, and its disk rate limiter. A grant of 0 bytes cancels the
+/// disk access.
 pub trait Peers: Pace {
     /// Fetches a range of a file from any node on which it has the checksum `crc`.
     fn fetch(&mut self, file: FileId, range: Range<u64>, crc: u32) -> Option<Vec<u8>>;
@@ -41,25 +43,25 @@ pub trait Peers: Pace {
 /// The result of [`ArchiveKeeper::round`].
 #[derive(Debug, Default)]
 pub struct Round {
-    /// For [`Replica::archive_kept`](crate::Replica::archive_kept).
+    /// The report to pass to [`Replica::archive_kept`](crate::Replica::archive_kept).
     pub report: ArchiveReport,
     /// Number of files in the list that this node lacks, or that are damaged here.
     pub missing: usize,
     /// Number of files that were fetched or repaired.
     pub fetched: usize,
-    /// The files that were found damaged or missing, although this node had them.
+    /// Files that this node had stored and has now found damaged or missing.
     pub damaged: Vec<FileId>,
-    /// A damaged log entry that prevented a step.
+    /// Index of a damaged log entry that prevented archiving.
     pub damaged_entry: Option<u64>,
-    /// The last thing that failed, for the node's log.
+    /// The most recent error, to be logged.
     pub problem: Option<String>,
-    /// Number of the step that wrote the newest file that this node reads from.
+    /// Serial number of the newest archive file that this node reads from.
     pub step_in_use: u64,
-    /// Whether a pass of compaction is waiting for the next round.
+    /// Whether a compaction pass is in progress and needs another round.
     pub is_busy: bool,
-    /// The last demand that this leader has served.
+    /// The last `graven archive now` request that this leader has completed.
     pub served: Option<Demand>,
-    /// The sizes of streams after a pass of compaction, for the caller to submit.
+    /// Commands that update the streams' sizes after compaction. The caller must submit them.
     pub trims: PlannedTrims,
 }
 
@@ -75,10 +77,10 @@ pub struct ArchiveKeeper<D> {
     unsound: BTreeSet<FileId>,
     /// The files of [`RESERVE`] that exist.
     reserve: Vec<&'static str>,
-    /// Number of reserve files that were deleted to make room, and not created again.
+    /// Number of reserve files that were deleted to make room and are not recreated yet.
     spent: usize,
     has_permanent_reserve: bool,
-    /// The offset before which this node needs no log.
+    /// This node no longer needs its log before this offset.
     front: u64,
     rounds: usize,
     sampling: Sampling,
@@ -88,14 +90,16 @@ pub struct ArchiveKeeper<D> {
 /// The progress of the search for dead records.
 #[derive(Debug, Default)]
 struct Sampling {
-    /// The position in the list of the file to sample next.
+    /// Position in the file list of the next file to sample.
     next_surveyed: usize,
-    /// The inputs of the last survey, and how many files were sampled since they changed.
+    /// The state that the last search for dead records saw, and the number of files sampled since
+    /// that state changed.
     surveyed: ((u64, u64), usize),
 }
 
 impl Sampling {
-    /// The step that frees dead space, if one is worth it. Writes format 1 without a packer.
+    /// Plans a step that reclaims the space of dead records; `None` if too little would be freed.
+    /// If no packer is given, the step writes format 1.
     fn next<D: Disk>(
         &mut self,
         (planner, mut packing): (&Planner<'_, D>, Option<(&Packer<'_, D>, &mut Steps)>),
@@ -133,7 +137,8 @@ impl Sampling {
 }
 
 impl<D: Disk> ArchiveKeeper<D> {
-    /// A keeper of the files on `disk` that `records` reads.
+    /// Creates a keeper for the archive files on `disk`. `records` is the reader that uses those
+    /// files.
     pub fn new(disk: D, records: RecordReader, segment_bytes: u64) -> ArchiveKeeper<D> {
         ArchiveKeeper {
             disk,
@@ -151,12 +156,12 @@ impl<D: Disk> ArchiveKeeper<D> {
         }
     }
 
-    /// Keeps the reserve for a full disk from the first round on, however short the log is.
+    /// Keeps the reserve files for a full disk at all times, even while the log is short.
     pub fn reserve_permanently(&mut self) {
         self.has_permanent_reserve = true;
     }
 
-    /// Does a bounded part of what `task` requires.
+    /// Runs one round: a bounded amount of the work that `task` requires.
     pub fn round(&mut self, task: &ArchiveTask, peers: &mut impl Peers) -> Round {
         let mut round = Round::default();
         if let Err(cause) = self.try_round(task, peers, &mut round) {
@@ -170,8 +175,8 @@ impl<D: Disk> ArchiveKeeper<D> {
         self.steps.is_compacting()
     }
 
-    /// Verifies the file at position `at` of the list; the next round repairs it. Returns its size,
-    /// or `None` beyond the end of the list.
+    /// Verifies the file at position `at` of the file list. If it is damaged, the next round
+    /// repairs it. Returns its size, or `None` if `at` is past the end of the list.
     pub fn scrub(&mut self, at: usize) -> Option<u64> {
         let list = self.records.list();
         let file = list.files.get(at)?;
@@ -202,25 +207,28 @@ impl<D: Disk> ArchiveKeeper<D> {
         if round.missing == 0 && !lacks_offered {
             round.report.held.extend(task.archive.offered_fingerprint());
         }
-        // Until this node has all files of the new list, readers use the old one if it suffices.
+        // Readers keep the old file list until all files of the new list are here, unless the old
+        // list no longer covers everything before the log.
         let old = self.records.list();
         let old_suffices =
             old.front >= self.records.log().base().next_offset && old.files.iter().all(|it| self.has(it));
         if round.missing == 0 || lacks_room || !old_suffices {
             self.records.set_list(list);
         }
-        // A node without room for a file deletes first, because a majority has the listed files.
+        // On a full disk, delete replaced files before fetching new ones. That is safe, because a
+        // majority has the listed files.
         if (round.missing == 0 && (!task.is_backed_up || task.is_full)) || lacks_room {
             self.front = self.front.max(list.front);
             let wanted: BTreeSet<FileId> = wanted().map(|file| file.id).collect();
-            // A file with a higher number may belong to an entry that this node has not seen.
+            // Keep files with a higher serial number: a log entry that has not arrived yet may list
+            // them.
             self.remove(|id| id.serial <= list.serial && !wanted.contains(id))?;
             self.refill_reserve()?;
         }
         round.report.front = self.front;
         round.step_in_use = self.records.list().files.iter().map(|file| file.id.serial).max().unwrap_or(0);
         match &task.survey {
-            // Cancels the step of an earlier leader whose file no node can supply.
+            // An earlier leader offered a step, but no node can supply its file. Cancel the step.
             Some(_) if lacks_offered && round.fetched == 0 => {
                 round.report.step = Some(Step { serial: list.serial + 1, ..Step::default() });
             }
@@ -231,7 +239,8 @@ impl<D: Disk> ArchiveKeeper<D> {
         self.keep_reserve(task)
     }
 
-    /// Removes a file that cannot be fetched from the list, if none of its records is live.
+    /// Plans a step that drops an unfetchable file from the archive, if none of its records is
+    /// live.
     fn maybe_forget(&self, task: &ArchiveTask, survey: &Survey, round: &mut Round) {
         let (list, mut needed) = (task.archive.list(), None);
         for file in list.files.iter().filter(|file| !self.has(file) && task.archive.has_only_streams(file)) {
@@ -262,7 +271,8 @@ impl<D: Disk> ArchiveKeeper<D> {
             self.reserve = RESERVE.into_iter().filter(|reserve| names.iter().any(|name| name == reserve)).collect();
             self.disk.remove_unfinished(UNFINISHED)?;
             if !stored.is_empty() {
-                // The last process may have ended between the rename of a file and this sync.
+                // The previous process may have crashed after renaming a file and before syncing
+                // the directory.
                 self.disk.sync_dir()?;
             }
             self.stored = Some(stored);
@@ -276,7 +286,7 @@ impl<D: Disk> ArchiveKeeper<D> {
 
     /// Fetches or repairs some of the files. Returns whether the disk was too full for one.
     fn fetch(&mut self, mut files: Vec<&ArchiveFile>, peers: &mut impl Peers, round: &mut Round) -> bool {
-        // Begins elsewhere in each round, so that files which no node has do not block the others.
+        // Start at a different file each round, so that unavailable files do not block the others.
         let first = (self.rounds * FETCHES_MAX).checked_rem(files.len()).unwrap_or(0);
         files.rotate_left(first);
         for file in files.into_iter().take(FETCHES_MAX) {
@@ -327,7 +337,7 @@ impl<D: Disk> ArchiveKeeper<D> {
         Ok(())
     }
 
-    /// Writes the file of the next step, if one is worth it.
+    /// Plans the next archive step, if any is worthwhile, and writes its files.
     fn maybe_step(
         &mut self,
         task: &ArchiveTask,
@@ -336,7 +346,8 @@ impl<D: Disk> ArchiveKeeper<D> {
         round: &mut Round,
     ) -> io::Result<()> {
         let list = task.archive.list();
-        // The leader has all committed entries, so these are its own files that were never offered.
+        // A leader has all committed entries, so files with a higher serial number are leftovers
+        // that it wrote and never offered.
         self.remove(|id| id.serial > list.serial)?;
         let Built { step, bytes, has_only_streams } = match self.plan(task, survey, pace, round) {
             Ok(Some(built)) => built,
@@ -414,8 +425,8 @@ impl<D: Disk> ArchiveKeeper<D> {
         Ok(())
     }
 
-    /// Creates the spent reserve files again as soon as they fit. Otherwise the log would take the
-    /// space of the replaced files, and the next rewrite would find none.
+    /// Recreates deleted reserve files as soon as they fit. Otherwise the log would take the freed
+    /// space, and the next rewrite would have no room.
     fn refill_reserve(&mut self) -> io::Result<()> {
         for _ in 0..self.spent {
             if self.disk.free_bytes()? >= self.reserve_bytes() {

@@ -13,27 +13,28 @@ use crate::streams::table::{Stream, StreamCommand, stream_of};
 use crate::tables::table::Table as _;
 use crate::trims::table::Trims;
 
-/// The live records after one committed entry.
+/// The set of live records as of one committed entry.
 #[derive(Debug)]
 pub(super) struct LiveRecords {
     first_offset: u64,
     last_id: u64,
     /// The live offsets of each stream, by its id.
     ranges: HashMap<u64, Vec<Range<u64>>>,
-    /// The log offsets at which forks link into their sources, each with the stream offset before
-    /// which those forks inherit records.
+    /// For each fork, maps the log offset of its link into the source stream to the stream offset
+    /// at which its inherited records end.
     links: BTreeMap<u64, u64>,
-    /// The log offset from which all records are live, for the reader of a named snapshot.
+    /// All records from this log offset on count as live, because a named snapshot needs them.
     keeps_from: u64,
 }
 
 impl LiveRecords {
-    /// `last_id` is the last stream id that was given out, and `first_offset` that of the log.
+    /// Computes the live records. `last_id` is the highest stream id assigned so far, and
+    /// `first_offset` is the log's first offset.
     pub(super) fn new(streams: &[Arc<Stream>], last_id: u64, first_offset: u64) -> LiveRecords {
         let mut ranges: HashMap<u64, Vec<Range<u64>>> = HashMap::new();
         for stream in streams.iter().filter(|stream| !stream.info.is_dropped) {
-            // After a client's trim, the leader still reads the records from the mark on, to count
-            // their bytes.
+            // Start at the mark, not at the first offset: after a client's trim, the leader still
+            // reads the trimmed records to count their bytes.
             let first = stream.mark().offset;
             ranges.entry(stream.info.id).or_default().push(first..u64::MAX);
             for source in stream.sources() {
@@ -68,9 +69,9 @@ impl LiveRecords {
 
     /// The log offsets from a fork's link to the last live append that the fork inherits.
     ///
-    /// A fork that an earlier version made links to the source's first append in the entry of the
-    /// fork point. Readers find the later ones only if they are in the same frame, so all
-    /// appends between them are kept, even dead ones.
+    /// A fork created by an older release links to the source's first append in the entry, not to
+    /// the append at the fork point. Readers find the later appends only within the same frame, so
+    /// this whole range is kept, including dead appends.
     fn linked(&self, appends: &[(u64, Group)], link: u64, end: u64) -> Option<RangeInclusive<u64>> {
         let source = appends.iter().find(|(offset, _)| *offset == link)?.1.header().fence;
         let is_inherited =
@@ -88,7 +89,8 @@ impl LiveRecords {
         self.has_any(id, number..number.saturating_add(count), log_offset + count)
     }
 
-    /// Whether any of these records of a stream is live. `log_end` is the log offset after them.
+    /// Whether `stream` has a live record in `offsets`. `log_end` is the log offset after that
+    /// range.
     pub(super) fn has_any(&self, stream: u64, offsets: Range<u64>, log_end: u64) -> bool {
         let overlaps = |live: &Range<u64>| live.start.max(offsets.start) < live.end.min(offsets.end);
         let is_kept = || self.ranges.get(&stream).is_some_and(|ranges| ranges.iter().any(overlaps));
@@ -117,7 +119,7 @@ impl LiveRecords {
         Some((id, number_of(group)?))
     }
 
-    /// The part of an entry's bytes that is not live, from 0 to 1.
+    /// The fraction of an entry's bytes that belong to dead records, from 0 to 1.
     pub(super) fn dead_share(&self, frame: &Frame) -> f64 {
         let live: usize = self.appends(frame).iter().map(|(_, group)| group.body().len()).sum();
         1.0 - live as f64 / frame.body().len().max(1) as f64
@@ -129,7 +131,7 @@ fn number_of(group: &Group) -> Option<u64> {
     Some(StreamHead::decode(&group.records().next()?.meta())?.0.number)
 }
 
-/// Whether an entry can end the life of a record: it trims the log, or trims, drops or compacts a
+/// Whether an entry can make records dead: it trims the log, or it trims, drops or compacts a
 /// stream.
 #[must_use]
 pub fn removes_records(frame: &Frame) -> bool {
@@ -151,7 +153,7 @@ mod tests {
     use super::*;
     use crate::streams::front::Mark;
 
-    /// An entry at the log offset 0, with one record for each stream id and stream offset.
+    /// Builds an entry at log offset 0, with one record for each (stream id, stream offset) pair.
     fn entry(appends: &[(u64, u64)]) -> Frame {
         let mut body = Vec::new();
         for (id, number) in appends {

@@ -1,8 +1,8 @@
 //! Decides whether a file that cannot be read is still needed.
 //!
-//! The links between a stream's appends tell whether it has records in the file, because a reader
-//! reaches those only through the file. Nothing links to records outside of streams, so a file that
-//! may have some is needed until the log is trimmed.
+//! A stream has records in the file if the back links of its appends lead into the file. Records
+//! outside of streams have no such links, so a file that may contain them is needed until the log
+//! is trimmed.
 
 use graven_protocol::streams::StreamStart;
 

@@ -1,7 +1,8 @@
 //! The archive: files with the live records from the front of the log, so that the segments there
 //! can be deleted. The files are [`packed`]: sorted by stream, and compressed.
 //!
-//! A step has four stages:
+//! The archive changes in *steps*. The *front* is the log offset up to which the log is archived. A
+//! step has four stages:
 //!
 //! 1. The leader finds that enough is dead ([`plan`]), that the log is old or large ([`steps`]), or
 //!    that a file needs [`compaction`]. It copies the live records of a range into a new [`file`]

@@ -1,4 +1,4 @@
-//! Builds the packed files of a step on the leader: from the log, or from other files.
+//! Builds new packed archive files on the leader, from the log or from existing files.
 
 use std::cell::Cell;
 use std::ops::Range;
@@ -14,11 +14,11 @@ use super::reader::RecordReadError;
 use super::table::{ArchiveFile, Lane, PackedStep, Step};
 use crate::id_map::IdMap;
 
-/// The appends in a file have at most this many times its size limit, which bounds the work of a
+/// Limit on a file's uncompressed size, as a multiple of its size limit. It bounds the work of a
 /// rewrite.
 const RAW_FACTOR: u64 = 4;
 
-/// The inputs of a step with packed files.
+/// Builds the packed files of one archive step.
 pub(super) struct Packer<'a, D> {
     pub(super) planner: &'a Planner<'a, D>,
     /// The streams whose new records go to the compacted lane.
@@ -27,15 +27,15 @@ pub(super) struct Packer<'a, D> {
     pub(super) omits_before: Cell<u64>,
 }
 
-/// Returns what is left of an append, if anything.
+/// A transformation of an append during a rewrite; returns `None` to drop the append.
 pub(super) type Edit<'a> = &'a mut dyn FnMut(Piece) -> Option<Piece>;
 /// A new file with its bytes.
 type NewFile = (ArchiveFile, Vec<u8>);
 
-/// Rests after each [`BATCH_BYTES`] of work.
+/// A rate limiter that pauses after each [`BATCH_BYTES`] of work.
 pub(super) struct Paced<'a> {
     pace: &'a mut dyn Pace,
-    /// The bytes that may follow before the next rest; `None` before the first.
+    /// Bytes left until the next pause; `None` before the first pause.
     left: Option<u64>,
 }
 
@@ -44,7 +44,8 @@ impl<'a> Paced<'a> {
         Paced { pace, left: None }
     }
 
-    /// Announces work on `bytes`. Fails if the node stops; a step treats that like a missing file.
+    /// Charges `bytes` of work, and pauses if necessary. If the node is stopping, fails with the
+    /// error for a missing file.
     pub(super) fn spend(&mut self, bytes: u64) -> Result<(), RecordReadError> {
         if self.left == Some(0) {
             self.pace.written();
@@ -61,7 +62,8 @@ impl<'a> Paced<'a> {
 }
 
 impl<D: Disk> Packer<'_, D> {
-    /// Moves the front towards the offset `target`, as far as one step can.
+    /// Builds a step that archives the log towards the offset `target`, as far as one step's limits
+    /// allow.
     pub(super) fn advance(&self, target: u64, pace: &mut Paced<'_>) -> Result<Option<Built>, RecordReadError> {
         let Planner { records, list, file_bytes, .. } = *self.planner;
         let (log, from) = (records.log(), self.planner.from());
@@ -80,7 +82,7 @@ impl<D: Disk> Packer<'_, D> {
                     break 'log;
                 }
                 pace.spend(bytes)?;
-                // Dead entries are verified too, because damage could make a live one look dead.
+                // Verify dead entries too, because corruption could make a live entry look dead.
                 entry.verify(None).map_err(|_| RecordReadError::Damaged { index })?;
                 self.add_live(&entry, &|stream| usize::from(self.compacted.contains_key(&stream)), &mut lanes);
                 (index, front, read) = (index + 1, entry.next_offset(), read + bytes);
@@ -101,8 +103,8 @@ impl<D: Disk> Packer<'_, D> {
         Ok(Some(self.built([(main_from..front, main), (compacted_from..front, compacted)])))
     }
 
-    /// Adds the live appends of a verified entry, each to the builder that `lane_of` its stream
-    /// selects.
+    /// Adds the live appends of a verified entry to the builders in `lanes`. `lane_of` selects the
+    /// builder by stream id.
     fn add_live(&self, entry: &Frame, lane_of: &dyn Fn(u64) -> usize, lanes: &mut [Builder]) {
         let (live, header) = (self.planner.live, entry.header());
         let mut reached = header.base_offset;
@@ -122,7 +124,8 @@ impl<D: Disk> Packer<'_, D> {
         }
     }
 
-    /// Replaces a file by a packed one with its live records, as `edit` leaves them.
+    /// Rewrites an archive file in the packed format, keeping its live appends and applying `edit`
+    /// to each.
     pub(super) fn rewrite(
         &self,
         file: &ArchiveFile,
@@ -147,9 +150,10 @@ impl<D: Disk> Packer<'_, D> {
         Ok(self.built(lanes))
     }
 
-    /// Merges `new` with the files before the offset `from` while they are at most twice as large,
-    /// so that the number of small files and the copies of each record stay logarithmic. Returns
-    /// the offset from which files are replaced, and the result of at most about `room` bytes.
+    /// Merges the file `new` with the preceding files, which end by offset `from`, as long as each
+    /// is at most twice as large as the result so far. This keeps the number of small files and of
+    /// rewrites per record logarithmic. Returns the first replaced offset and the merged file, of
+    /// at most about `room` bytes.
     fn absorb(
         &self,
         new: Option<NewFile>,
@@ -220,7 +224,8 @@ impl<D: Disk> Packer<'_, D> {
             row.end_like(&Row::of(&pieces[last]));
             pieces.truncate(last + 1);
         }
-        // An old fork links to the first append in an entry, even if that one is dead.
+        // Forks created by older releases link to an entry's first append, even if that append is
+        // dead.
         let live_index = pieces.iter().find(|piece| is_live(piece)).map_or(u64::MAX, |piece| piece.index);
         let first = pieces.partition_point(|piece| piece.index < live_index);
         if let Some(dead) = pieces[..first].last() {
@@ -241,7 +246,7 @@ impl<D: Disk> Packer<'_, D> {
         builder.finish(self.planner.list.serial + 1, lane)
     }
 
-    /// The step that replaces a range of each lane.
+    /// Assembles a step from each lane's replaced range and new file.
     fn built(&self, lanes: [(Range<u64>, Option<NewFile>); 2]) -> Built {
         let mut bytes = Vec::new();
         let [(main_range, main), (replaces, file)] = lanes.map(|(range, new)| {

@@ -1,5 +1,5 @@
-//! Finds dead records on the leader, and builds the files of format 1 until all nodes know
-//! [packed](super::packer) ones.
+//! Finds dead records on the leader, and builds format 1 files until all nodes support
+//! [packed](super::packer) files.
 //!
 //! Nothing counts the dead bytes of a segment or a file. The leader estimates them from samples at
 //! evenly spaced byte positions, so that a survey costs the same for a log of any size.
@@ -17,42 +17,44 @@ use super::table::{ArchiveFile, FILES_MAX, FileList, Step};
 
 const LOG_SAMPLES: u64 = 256;
 const FILE_SAMPLES: u64 = 32;
-/// A prefix of the log is archived if this share of it is dead, beyond the error of the samples.
-/// With all samples, that is half of the log.
+/// A prefix of the log is archived if at least this fraction of it is dead, after subtracting the
+/// sampling error. For the whole log, the samples must then show about 50 %.
 const DEAD_SHARE: f64 = 0.4;
-/// A step must be expected to free this many segments.
+/// Minimum number of segments that an archive step must be expected to free.
 const GAIN_SEGMENTS: u64 = 2;
-/// A step reads at most this many times the size limit of a file.
+/// Limit on the log bytes that one archive step reads, as a multiple of the file size limit.
 const READ_FACTOR: u64 = 8;
-/// A step may always read this much, so that small segments do not mean many steps.
+/// Lower bound of a step's read limit, so that small segments do not cause many small steps.
 const READ_BYTES_LEAST: u64 = 256 << 20;
 pub(super) const BATCH_BYTES: usize = 1 << 20;
-/// Files are merged only within one day. After a restart, `[retention]` removes whole files.
+/// Only files from the same day are merged, because after a restart `[retention]` can remove only
+/// whole files.
 pub(super) const DAY_MS: u64 = 86_400_000;
 
-/// The inputs of a plan.
+/// Plans the next archive step.
 pub(super) struct Planner<'a, D> {
     pub(super) disk: &'a D,
     pub(super) records: &'a RecordReader,
     pub(super) list: &'a FileList,
     pub(super) live: &'a LiveRecords,
-    /// The log's first offset, as `live` has it.
+    /// The log's first offset at the time when `live` was computed.
     pub(super) first_offset: u64,
     pub(super) segment_bytes: u64,
     /// The size limit of a file's frames. Only a single entry may exceed it.
     pub(super) file_bytes: u64,
 }
 
-/// A step without its numbers, and the bytes of its files.
+/// A planned archive step with the contents of its new files. The step's serial number and index
+/// are filled in later.
 pub(super) struct Built {
     pub(super) step: Step,
     pub(super) bytes: Vec<Vec<u8>>,
-    /// Whether the step has a file of format 1 with only records of streams.
+    /// Whether the new file is in format 1 and all its records belong to streams.
     pub(super) has_only_streams: bool,
 }
 
-/// `count` positions below `bytes`, one in each of as many equal parts. They are placed irregularly
-/// within their parts, so that they do not follow a pattern of the appends.
+/// Stratified sampling: splits `0..bytes` into `count` equal parts and picks one position in each.
+/// The positions are jittered, so that they do not line up with a periodic pattern of appends.
 fn positions(bytes: u64, count: u64) -> impl Iterator<Item = u64> {
     let part = (bytes / count).max(1);
     (0..count).map(move |nth| nth * part + ((nth + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 24) % part)
@@ -69,7 +71,8 @@ impl<D: Disk> Planner<'_, D> {
         (READ_FACTOR * self.file_bytes).max(READ_BYTES_LEAST)
     }
 
-    /// Moves the front towards the offset `target`, as far as one step can.
+    /// Builds a step that archives the log towards the offset `target`, as far as one step's limits
+    /// allow.
     pub(super) fn advance(&self, target: u64, pace: &mut dyn Pace) -> Result<Option<Built>, RecordReadError> {
         let (log, from) = (self.records.log(), self.from());
         if self.list.files.len() >= FILES_MAX {
@@ -85,7 +88,7 @@ impl<D: Disk> Planner<'_, D> {
                 if front == target || entry.next_offset() > target {
                     break 'log;
                 }
-                // Dead entries are verified too, because damage could make a live one look dead.
+                // Verify dead entries too, because corruption could make a live entry look dead.
                 entry.verify(None).map_err(|_| RecordReadError::Damaged { index })?;
                 let live = Frames::of(&entry, self.live);
                 if frames.len() > 0 && frames.len() + live.len() > self.file_bytes {
@@ -99,8 +102,8 @@ impl<D: Disk> Planner<'_, D> {
         if front == from {
             return Ok(None);
         }
-        // Takes in the last files while they are at most twice as large, so that the number of
-        // small files and the copies of each record stay logarithmic.
+        // Merge with the newest files while they are at most twice as large. This keeps the number
+        // of small files and of rewrites per record logarithmic.
         let (files, today) = (&self.list.files, log.header(index - 1)?.timestamp_ms / DAY_MS);
         let (mut first, mut bytes) = (files.len(), frames.len());
         while let Some(file) = files[..first].last()
@@ -122,8 +125,8 @@ impl<D: Disk> Planner<'_, D> {
         Built { step: Step { replaces, file, ..Step::default() }, bytes: Vec::from_iter(bytes), has_only_streams }
     }
 
-    /// The end of the log's prefix before `until` that is most worth archiving, if any is mostly
-    /// dead.
+    /// Finds the mostly dead prefix of the log that is most worth archiving, and returns its end
+    /// offset, at most `until`.
     pub(super) fn dead_prefix(&self, until: u64) -> Result<Option<u64>, RecordReadError> {
         let offsets = self.from()..until;
         if offsets.is_empty() {
@@ -165,8 +168,8 @@ impl<D: Disk> Planner<'_, D> {
         if 2 * freed < file.bytes {
             return Ok(None);
         }
-        // The neighbours together are no larger than the bytes that are freed, so that about one
-        // byte is written for each.
+        // Merge in neighbouring files only up to the size that the rewrite frees. This keeps write
+        // amplification at about one.
         let mut frames = self.live_in(std::slice::from_ref(file))?;
         let mut room = freed.min(self.file_bytes.saturating_sub(frames.len()));
         let mut takes = |other: &&ArchiveFile| {

@@ -52,7 +52,7 @@ struct Shared {
     open: Box<Open>,
     /// The log's first offset, which the replica raises before it deletes any segment.
     first_offset: Arc<AtomicU64>,
-    /// The front of the shelf's list.
+    /// A copy of the current file list's front, readable without a lock.
     front: AtomicU64,
     shelf: Mutex<Shelf>,
     directories: Directories,
@@ -70,7 +70,7 @@ enum Opened {
 
 /// The result of [`RecordReader::find`].
 pub(crate) enum InArchive {
-    /// The adjacent live appends of an entry, from a file of format 1.
+    /// The append with its adjacent live appends, from a format 1 file.
     Frame(Frame),
     Row(Row, Arc<PackedFile>),
     /// The append is dead.
@@ -85,12 +85,12 @@ struct Shelf {
     damaged: BTreeSet<FileId>,
 }
 
-/// All archived records from some offset up to `end`.
+/// The result of a read from the archive: all records from the requested offset up to `end`.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Archived {
     pub(crate) frames: Arc<[Frame]>,
     pub(crate) end: u64,
-    /// Counts the frames against the memory of all readers.
+    /// Keeps the frames charged to the readers' shared memory limit until this is dropped.
     _room: Option<Arc<Room>>,
 }
 
@@ -109,7 +109,7 @@ impl RecordReader {
         RecordReader::with(log, Box::new(open), first_offset, list)
     }
 
-    /// A reader for which all records before `log` are trimmed.
+    /// Creates a reader without an archive. Records before the start of `log` count as trimmed.
     #[must_use]
     pub fn without_archive(log: LogReader) -> RecordReader {
         RecordReader::with(log, Box::new(|_| None), Arc::new(AtomicU64::new(u64::MAX)), Arc::default())
@@ -121,7 +121,7 @@ impl RecordReader {
         RecordReader { log, shared: Arc::new(Shared { open, first_offset, front, shelf, directories, cache, windows }) }
     }
 
-    /// The reader of the log alone.
+    /// The underlying log reader, which does not see the archive.
     #[must_use]
     pub fn log(&self) -> &LogReader {
         &self.log
@@ -135,7 +135,7 @@ impl RecordReader {
         &self.shared.cache
     }
 
-    /// The offset before which the files that this node reads from have the live records. Never
+    /// The offset up to which this node can read the log's live records from its archive. Never
     /// blocks.
     #[must_use]
     pub fn front(&self) -> u64 {
@@ -148,8 +148,9 @@ impl RecordReader {
         self.shared.first_offset.load(Ordering::Acquire)
     }
 
-    /// The verified entry with the record at `offset`. From the archive, it has only the adjacent
-    /// live appends. `None` if the record is not written yet, or was trimmed and is deleted.
+    /// The verified entry with the record at `offset`. If it comes from the archive, it has only
+    /// the run of live appends around that record. `None` if the record is not written yet, or was
+    /// trimmed and is deleted.
     ///
     /// # Errors
     /// [`RecordReadError`].
@@ -165,8 +166,8 @@ impl RecordReader {
         }
     }
 
-    /// Like [`RecordReader::frame_at`] for an offset before the front, but ignores segments that
-    /// are not deleted yet.
+    /// Like [`RecordReader::frame_at`], but reads from the archive even if a segment still has the
+    /// record. `offset` must be before the front.
     ///
     /// # Errors
     /// [`RecordReadError`].
@@ -175,8 +176,8 @@ impl RecordReader {
         Ok(archived.frames.first().filter(|frame| frame.header().base_offset <= offset).cloned())
     }
 
-    /// Looks up the append at `place` in the archive. It belongs to the first of `streams` that has
-    /// a row there.
+    /// Looks up the archived append at the log position `place`. Tries each of `streams` in order,
+    /// until one has an index row for that position.
     pub(crate) fn find(
         &self,
         place: u64,
@@ -216,7 +217,8 @@ impl RecordReader {
         if missing { Err(RecordReadError::Missing { offset }) } else { Ok(InArchive::Nothing) }
     }
 
-    /// An offset at or before the start of the archived append that has the record at `offset`.
+    /// The first offset of the archive files that cover `offset`: a lower bound for the start of
+    /// the append with that record.
     pub(crate) fn file_begins(&self, offset: u64) -> u64 {
         files_at(&self.list(), offset).map(|file| file.first_offset).fold(offset, u64::min)
     }
@@ -259,15 +261,16 @@ impl RecordReader {
         found.ok_or(RecordReadError::Missing { offset: file.first_offset })
     }
 
-    /// Reads at least about `max_bytes` of archived records from `offset` on, which is before the
-    /// log. Fails with [`ReadError::Trimmed`] if all records before the log are trimmed.
+    /// Reads about `max_bytes` or more of archived records, starting at `offset`, which must
+    /// precede the log. Fails with [`ReadError::Trimmed`] if all records before the log are
+    /// trimmed.
     pub(crate) fn archived(&self, offset: u64, max_bytes: usize) -> Result<Archived, RecordReadError> {
         let base = self.log.base();
         if base.next_offset <= self.first_offset() {
             return Err(ReadError::Trimmed { index: base.index, first: base.index + 1 }.into());
         }
-        // Ends where the log begins, because a reader can continue in the log only with a whole
-        // entry.
+        // Stop where the log begins, because a reader can switch to the log only at an entry
+        // boundary.
         self.archived_in(offset..base.next_offset, max_bytes)
     }
 
@@ -277,7 +280,7 @@ impl RecordReader {
         if offset >= list.front {
             return Err(RecordReadError::Missing { offset });
         }
-        // The result ends where a file of either lane begins or ends.
+        // Stop at the next file boundary in either lane.
         let edges =
             next_files(&list, offset).map(|it| if it.first_offset > offset { it.first_offset } else { it.next_offset });
         let (end, mut packed) = (edges.fold(offsets.end.min(list.front), u64::min), Vec::new());
@@ -287,7 +290,7 @@ impl RecordReader {
             let damaged = || self.damaged(file.id, file.first_offset);
             match opened.ok_or_else(damaged)? {
                 Opened::Packed(file) => packed.push(file),
-                // No file of the other lane overlaps one of format 1.
+                // A format 1 file never overlaps a file of the compacted lane.
                 Opened::Mapped(mapped) => {
                     let is_wanted = |header: &Header, _| header.next_offset() > offset;
                     let mut frames =
@@ -322,8 +325,8 @@ impl RecordReader {
         Ok(packed)
     }
 
-    /// Opens a file; `None` if it is damaged or missing. The caller keeps `shelf` locked since it
-    /// has read the list, because the keeper deletes a file after it has replaced the list.
+    /// Opens a file; `None` if it is damaged or missing. The caller must hold the lock on `shelf`
+    /// from reading the file list until this call, or the keeper could delete the file in between.
     fn open(&self, shelf: &mut Shelf, file: &ArchiveFile) -> Option<Opened> {
         if !shelf.open.contains_key(&file.id) {
             if shelf.open.len() >= OPEN_MAX {

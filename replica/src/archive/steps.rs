@@ -1,4 +1,4 @@
-//! Chooses the leader's next step with packed files, other than those that free dead space.
+//! Schedules the leader's archive steps: by the log's age and size, on request, and for compaction.
 
 use std::collections::BTreeMap;
 
@@ -12,24 +12,25 @@ use super::plan::{Built, Planner};
 use super::reader::RecordReadError;
 use super::table::{ArchiveFile, FileId};
 
-/// Records may exceed the age for archiving by an eighth, so that steps are rare and large.
+/// Records may exceed the archiving age by an eighth, so that they are archived in few, large
+/// batches.
 const SLACK_PARTS: u64 = 8;
 const SLACK_MS_MAX: u64 = 3_600_000;
 
-/// When a leader archives and compacts live records. The default is never.
+/// The schedule by which a leader archives and compacts records. The default disables both.
 #[derive(Debug, Clone, Copy)]
 pub struct Timing {
     /// The leader's clock, in milliseconds since 1970.
     pub time_ms: u64,
-    /// The age at which records are archived; `None` turns off regular steps.
+    /// The age at which records are archived; `None` disables scheduled archiving.
     pub after_ms: Option<u64>,
-    /// Regular steps also keep the log after the front at about this size.
+    /// Records are also archived when the unarchived part of the log exceeds about this size.
     pub log_bytes: u64,
-    /// What `graven archive now` is waiting for.
+    /// The pending request of `graven archive now`, if any.
     pub demand: Option<Demand>,
     /// Maximum number of keys in one pass of compaction.
     pub keys_max: usize,
-    /// For tests of upgrades: writes format 1 while nothing needs packed files.
+    /// For upgrade tests: keep writing format 1 until a feature requires packed files.
     pub keeps_format_1: bool,
 }
 
@@ -49,17 +50,17 @@ impl Default for Timing {
 /// A request to archive and compact at once.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Demand {
-    /// The offset that the front must reach.
+    /// The log must be archived up to this offset.
     pub until: u64,
-    /// When it was made. A later demand needs another pass of compaction.
+    /// Time of the request. A later request needs another compaction pass.
     pub since_ms: u64,
 }
 
-/// A leader's state between its steps.
+/// The leader's scheduling state for archive steps.
 #[derive(Debug, Default)]
 pub(super) struct Steps {
     compaction: Compaction,
-    /// Whether the last step moved the front. Compaction then has the next turn.
+    /// Whether the last step archived more of the log. If so, compaction goes next.
     has_advanced: bool,
     /// The files whose rewrite would have freed too little, each with its estimated dead bytes.
     declined: BTreeMap<FileId, u64>,
@@ -70,7 +71,8 @@ impl Steps {
         self.compaction.is_under_way()
     }
 
-    /// The next step that `timing` asks for. Without one, `round` tells whether work is under way.
+    /// Builds the next archive step that is due according to `timing`. If there is none, `round`
+    /// tells whether work is still in progress.
     pub(super) fn next<D: Disk>(
         &mut self,
         packer: &Packer<'_, D>,
@@ -80,7 +82,7 @@ impl Steps {
     ) -> Result<Option<Built>, RecordReadError> {
         let (planner, policies) = (packer.planner, Policies::of(survey));
         let timing = &Timing { time_ms: timing.time_ms.max(survey.timestamp_ms), ..*timing };
-        // On a full disk, the reserve is for steps that are known to free space.
+        // On a full disk, save the reserve files for steps that are known to free space.
         if !survey.has_room && timing.demand.is_none() {
             return Ok(None);
         }
@@ -130,8 +132,8 @@ impl Steps {
     }
 }
 
-/// The offset to which the age or the size of the log moves the front; 0 if no step is due.
-/// `lag_ms_max` is the lowest age at which a stream with records in the log must be compacted.
+/// The offset up to which the log is due for archiving because of its age or size; 0 if nothing is
+/// due. `lag_ms_max` is the lowest maximum compaction lag of the streams with unarchived records.
 fn regular_target<D: Disk>(planner: &Planner<'_, D>, timing: &Timing, lag_ms_max: u64) -> Result<u64, RecordReadError> {
     let (log, from) = (planner.records.log(), planner.from());
     let Some(after_ms) = timing.after_ms.map(|after_ms| after_ms.min(lag_ms_max)) else { return Ok(0) };

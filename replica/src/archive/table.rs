@@ -1,4 +1,4 @@
-//! The list of [archive](crate::archive) files, and the step that is about to change it.
+//! The list of [archive](crate::archive) files, and the pending change of that list (a [`Step`]).
 //!
 //! Commands are stored in `Trim` entries, which a full disk accepts. The body: version 8 (`u32`,
 //! little-endian), then one [`ArchiveCommand`] in its [encoding](super::encoding).
@@ -19,15 +19,19 @@ use crate::trims::table::{ARCHIVE_VERSION, Trims};
 
 /// The lowest feature level at which the log may be archived.
 pub const ARCHIVE_LEVEL: u32 = 8;
-/// The lowest feature level at which the table notes which files have only records of streams.
+/// The lowest feature level at which the archive table records which files contain only stream
+/// records.
 pub(crate) const STREAM_FILES_LEVEL: u32 = 9;
 /// Maximum number of files of format 1: between one and two TiB with segments of the default size.
 pub const FILES_MAX: usize = 32_768;
-/// This many packed files count as one of format 1, whose checksums are in the list.
+/// This many packed files count as one format 1 file towards [`FILES_MAX`]. They take less room in
+/// the file list, because they store their chunk checksums themselves.
 const PACKED_PER_FILE: usize = 5;
-/// Maximum size of a new file, which is built and fetched in memory. A chunk then has 1 MiB.
+/// Maximum size of a new archive file, which is held in memory while it is built or fetched. A file
+/// of this size has chunks of 1 MiB.
 pub const FILE_BYTES_MAX: u64 = 64 << 20;
-/// Maximum size of a packed file. A rewrite cannot split a file, and may compress it less well.
+/// Maximum size of a packed file. It has headroom, because a rewrite cannot split a file and may
+/// compress it less well.
 pub(super) const PACKED_BYTES_MAX: u64 = 2 * FILE_BYTES_MAX;
 /// Maximum size of a chunk, and of the root of a packed file.
 pub(super) const CHUNK_BYTES_MAX: u64 = FILE_BYTES_MAX / CHUNKS;
@@ -40,9 +44,10 @@ const CHUNK_BYTES_MIN: u64 = 512;
 /// The name of an archive file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct FileId {
-    /// Number of the step that wrote the file.
+    /// Serial number of the archive step that wrote the file.
     pub serial: u64,
-    /// CRC-32 of the whole file. Two leaders may write different files for one step.
+    /// CRC-32 of the whole file. It tells apart the files that two leaders wrote with the same
+    /// serial number.
     pub crc: u32,
 }
 
@@ -58,14 +63,14 @@ pub struct ArchiveFile {
     /// Timestamp of the last record.
     pub last_ms: u64,
     pub bytes: u64,
-    /// CRC-32 of each chunk. Empty for a packed file, whose root has them.
+    /// CRC-32 of each chunk. Empty for a packed file, which stores them in its root.
     pub checksums: Vec<u32>,
-    /// `None` for a file of format 1.
+    /// The additional fields of a packed file; `None` for format 1.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub packed: Option<Packed>,
 }
 
-/// The rest of the description of a [packed](super::packed) file.
+/// The fields of an [`ArchiveFile`] that only a [packed](super::packed) file has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are named after their content")]
 pub struct Packed {
@@ -74,7 +79,7 @@ pub struct Packed {
     pub has_plain: bool,
     /// Size of the appends without compression.
     pub raw_bytes: u64,
-    /// Size of the index with its root, which is the end of the file.
+    /// Size of the index, including the root. The index is the last part of the file.
     pub index_bytes: u64,
     pub root_bytes: u64,
     pub root_crc: u32,
@@ -82,18 +87,19 @@ pub struct Packed {
     pub prefix: u16,
 }
 
-/// One of the archive's two sequences of files, which cover the same offsets.
+/// The archive has two parallel sequences of files, called lanes. Both cover the same log offsets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Lane {
-    /// The records outside of streams, and those of streams that had never asked for compaction.
+    /// Records outside of streams, and records of streams that never enabled compaction.
     Main,
-    /// The other records, so that compaction rewrites only these files.
+    /// Records of compacted streams. They are kept apart, so that compaction rewrites only these
+    /// files.
     Compacted,
 }
 
 impl ArchiveFile {
-    /// The byte ranges of the chunks, in which a file of `bytes` is verified and fetched.
+    /// Splits a file of size `bytes` into the chunks in which it is verified and fetched.
     pub fn chunks(bytes: u64) -> impl Iterator<Item = Range<u64>> {
         let size = bytes.div_ceil(CHUNKS).clamp(CHUNK_BYTES_MIN, CHUNK_BYTES_MAX);
         (0..bytes).step_by(size as usize).map(move |from| from..bytes.min(from + size))
@@ -105,13 +111,13 @@ impl ArchiveFile {
         self.packed.map(|packed| (self.bytes.saturating_sub(packed.root_bytes)..self.bytes, packed.root_crc))
     }
 
-    /// The byte ranges of all chunks, and then that of the root.
+    /// The byte range of each chunk, followed by the range of the root.
     pub fn parts(&self) -> impl Iterator<Item = Range<u64>> + use<> {
         let root = self.root().map(|(range, _)| range);
         ArchiveFile::chunks(root.as_ref().map_or(self.bytes, |root| root.start)).chain(root)
     }
 
-    /// The lane of the file. Those of format 1 are in the main one.
+    /// The file's lane. Format 1 files are always in the main lane.
     #[must_use]
     pub fn lane(&self) -> Lane {
         self.packed.map_or(Lane::Main, |packed| packed.lane)
@@ -139,20 +145,21 @@ impl ArchiveFile {
     }
 }
 
-/// The files that hold the live records before an offset.
+/// The list of archive files. Together they hold all live records before `front`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileList {
-    /// Number of the last step that was offered; 0 if the log was never archived.
+    /// Serial number of the last offered step; 0 if the log was never archived.
     pub serial: u64,
     /// The offset up to which the log is archived.
     pub front: u64,
-    /// Index of the entry after which the files hold every live record. Records that were trimmed
-    /// or dropped up to that entry may be missing.
+    /// The log index as of which the files hold every live record. Records that were trimmed or
+    /// dropped up to that entry may be missing.
     pub as_of: u64,
-    /// The number of offsets before the front at which no record is omitted, not even a dead one.
+    /// Length of the range just before `front` in which the archive has every record, even dead
+    /// ones.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub whole_offsets: u64,
-    /// Ascending by lane, and then by offset.
+    /// The files, sorted by lane and then by offset.
     pub files: Vec<ArchiveFile>,
 }
 
@@ -161,7 +168,7 @@ fn is_zero(number: &u64) -> bool {
 }
 
 impl FileList {
-    /// Whether the files are valid, in order, and before the front.
+    /// Whether the files are valid, sorted, and end at or before `front`.
     #[must_use]
     pub fn is_valid(&self) -> bool {
         let is_before =
@@ -176,7 +183,7 @@ impl FileList {
         self.files.iter().map(|file| if file.packed.is_some() { 1 } else { PACKED_PER_FILE }).sum()
     }
 
-    /// The share of the limit on the number of files that is used, in percent and rounded down.
+    /// The number of files as a percentage of the limit, rounded down.
     #[must_use]
     pub fn used_percent(&self) -> u64 {
         ((self.weight() + PACKED_PER_FILE - 1) * 100 / (FILES_MAX * PACKED_PER_FILE)) as u64
@@ -195,7 +202,7 @@ impl FileList {
         if lane == Lane::Main { main } else { compacted }
     }
 
-    /// The files of both lanes, descending by their ends.
+    /// The files of both lanes, by descending end offset.
     pub fn newest_first(&self) -> impl Iterator<Item = &ArchiveFile> {
         let mut lanes = [Lane::Main, Lane::Compacted].map(|lane| self.lane(lane));
         std::iter::from_fn(move || {
@@ -203,7 +210,8 @@ impl FileList {
         })
     }
 
-    /// The offset from which the files omit no record, so that a named snapshot may begin there.
+    /// The offset from which the archive has every record. A named snapshot may be taken at or
+    /// after it.
     #[must_use]
     pub fn whole_from(&self) -> u64 {
         self.front.saturating_sub(self.whole_offsets)
@@ -238,7 +246,7 @@ impl FileList {
         FileList { serial: step.serial, front, as_of: self.as_of.max(step.as_of), whole_offsets, files }
     }
 
-    /// A digest of the files' names, by which nodes report that they have them.
+    /// A hash of the file names. A node reports it to tell the leader that it has all these files.
     #[must_use]
     pub fn fingerprint(&self) -> u64 {
         let mix = |sum: u64, number: u64| (sum ^ number).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(29);
@@ -252,48 +260,48 @@ impl FileList {
 pub struct Step {
     /// One more than [`FileList::serial`]; otherwise the step is ignored.
     pub serial: u64,
-    /// The offsets whose files in the main lane are replaced. The front moves to the end of these.
+    /// The offset range whose main-lane files are replaced. The archive then reaches at least to
+    /// the end of this range.
     pub replaces: Range<u64>,
-    /// Index of the entry after which the records were selected.
+    /// The log index as of which the step's records were judged live.
     pub as_of: u64,
-    /// `None` if no record in the range is live.
+    /// The new file of the main lane; `None` if no record in the range is live.
     pub file: Option<ArchiveFile>,
-    /// `None` in a step that older nodes understand.
+    /// The additional fields for packed files; `None` if older nodes must understand the step.
     pub packed: Option<PackedStep>,
 }
 
-/// The rest of a [`Step`] with packed files.
+/// The fields that a [`Step`] has only if it writes packed files.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PackedStep {
     /// The offsets whose files in the compacted lane are replaced.
     pub replaces: Range<u64>,
-    /// The new file of that lane.
+    /// The new file of the compacted lane.
     pub file: Option<ArchiveFile>,
     /// The log offset after the last record that the step omits; 0 if it omits none.
     pub omits_before: u64,
 }
 
 impl Step {
-    /// The new files, that of the main lane first.
+    /// The step's new files, main lane first.
     pub fn files(&self) -> impl Iterator<Item = &ArchiveFile> {
         self.file.iter().chain(self.packed.iter().flat_map(|packed| &packed.file))
     }
 
-    /// A log offset from which the step omits no record.
+    /// An offset from which the step keeps every record.
     pub(super) fn omits_before(&self) -> u64 {
         self.packed.as_ref().map_or(self.replaces.end, |packed| packed.omits_before)
     }
 }
 
-/// A change of the table.
+/// A change of the archive table.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ArchiveCommand {
-    /// Announces a step, in place of any earlier one that was not completed. A step without a file
-    /// takes effect at once.
+    /// Announces a step, replacing any pending step. A step without a file takes effect at once.
     Offer(Step),
     /// Completes the step with this number, because a majority has all files.
     Complete(u64),
-    /// Replaces the list. A restore writes it.
+    /// Replaces the whole file list. Written when a backup is restored.
     Set(FileList),
 }
 
@@ -302,7 +310,7 @@ impl ArchiveCommand {
         [&ARCHIVE_VERSION.to_le_bytes()[..], &encode_command(self)].concat()
     }
 
-    /// Encodes an offer of a file that has only records of streams.
+    /// Encodes an `Offer` command, marked to say that the file contains only stream records.
     pub(crate) fn encode_stream_offer(step: Step) -> Vec<u8> {
         [ArchiveCommand::Offer(step).encode(), vec![ONLY_STREAMS]].concat()
     }
@@ -349,31 +357,32 @@ impl Change {
     }
 }
 
-/// The table. Clones share the list.
+/// The replicated archive table: the file list and the pending step. Clones share the list.
 #[derive(Debug, Clone, Default)]
 pub struct Archive {
     list: Arc<FileList>,
-    /// The step that waits for a majority to fetch its file, with the fingerprint of its result.
+    /// The pending step, which waits until a majority has its files, and the fingerprint of the
+    /// file list after that step.
     offered: Option<(Arc<Step>, u64)>,
     /// The listed or offered files that are known to have only records of streams.
     stream_files: Arc<BTreeSet<FileId>>,
 }
 
 impl Archive {
-    /// The files in force.
+    /// The current file list, without the pending step.
     #[must_use]
     pub fn list(&self) -> &Arc<FileList> {
         &self.list
     }
 
-    /// The step that is announced and not completed.
+    /// The pending step: announced, but not completed yet.
     #[must_use]
     pub fn offered(&self) -> Option<&Step> {
         self.offered.as_ref().map(|(step, _)| &**step)
     }
 
-    /// Whether `file` is known to have only records of streams. The streams then tell whether it is
-    /// still needed, even if it cannot be read.
+    /// Whether `file` is known to have only records of streams. If so, the stream table shows
+    /// whether the file is still needed, even if the file is unreadable.
     pub(crate) fn has_only_streams(&self, file: &ArchiveFile) -> bool {
         file.packed.map_or_else(|| self.stream_files.contains(&file.id), |packed| !packed.has_plain)
     }
@@ -396,7 +405,7 @@ impl Archive {
         });
     }
 
-    /// Announces `step`, unless it was planned from another list.
+    /// Makes `step` the pending step, unless it was planned against an outdated file list.
     fn announce(&mut self, step: &Step) {
         if step.serial.checked_sub(1) == Some(self.list.serial) {
             Arc::make_mut(&mut self.list).serial = step.serial;

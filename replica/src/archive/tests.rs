@@ -1,4 +1,4 @@
-//! A node with its keeper: the size of packed files, and the rules of compaction.
+//! Tests of packed file sizes and of the compaction rules, on a node with an archive keeper.
 
 use std::ops::Range;
 
@@ -113,7 +113,7 @@ impl Archiver {
         self.flush();
     }
 
-    /// Returns the last demand that was served.
+    /// Runs a round of the keeper. Returns the last archiving request that it completed.
     fn round(&mut self) -> Option<Demand> {
         let mut task = self.node.replica.archive_task(Some(u64::MAX));
         task.timing = Timing { time_ms: self.node.now.wall_ms, ..self.timing };

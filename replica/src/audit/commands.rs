@@ -1,5 +1,5 @@
-//! Requests to add to the [audit log](super::table). Each has an entry of its own, so that
-//! an index names one event.
+//! Requests to add to the [audit log](super::table). Each gets its own log entry, so that a log
+//! index identifies one event.
 
 use graven_protocol::ErrorCode;
 use graven_protocol::audit::AUDIT_LEVEL;

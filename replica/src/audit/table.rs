@@ -1,4 +1,4 @@
-//! The audit log, and the certificates of the authorities that the cluster has had.
+//! The audit log, and the cluster's current and past CA certificates.
 //!
 //! Commands are stored in `Cursor` entries. The body: version 7 (`u32`, little-endian), then one
 //! [`AuditCommand`] in bincode's standard encoding. Checkpoint format: `snapshot/FORMAT.md`.
@@ -19,7 +19,7 @@ const ENTRY_VERSION: u32 = 7;
 pub(crate) const FAIR_EVENTS_LEVEL: u32 = 9;
 /// The audit log keeps this many events.
 pub const EVENTS_MAX: usize = 10_000;
-/// Maximum number of authorities. Beyond it, the oldest one is forgotten.
+/// Maximum number of CA certificates. Beyond it, the oldest is evicted.
 const AUTHORITIES_MAX: usize = 64;
 /// Maximum size of an event's encoding; enough for the longest name of a stream.
 pub(crate) const EVENT_BYTES_MAX: usize = 900;
@@ -27,7 +27,7 @@ pub(crate) const AUTHORITY_BYTES_MAX: usize = 4096;
 /// Upper bound of the table's size in a checkpoint, where an event also has its index.
 pub(crate) const AUDIT_BYTES_MAX: usize =
     EVENTS_MAX * (EVENT_BYTES_MAX + 9) + AUTHORITIES_MAX * AUTHORITY_BYTES_MAX + 16;
-/// Memory limit for bincode, which counts each number at its size in memory.
+/// Memory limit for decoding. Bincode charges each integer at its size in memory, not as encoded.
 const DECODED_BYTES_MAX: usize = 4 * AUDIT_BYTES_MAX;
 
 /// An addition to the table; see [`Replica::submit`](crate::Replica::submit). Part of the log's
@@ -38,8 +38,8 @@ pub enum AuditCommand {
     Event(AuditEvent),
     /// Adds the certificate of an authority, in DER.
     Authority(Vec<u8>),
-    /// Like `Event`, but a full table forgets the oldest event of the caller that has the most. The
-    /// leader logs each `Event` as this from feature level 9 on.
+    /// Like `Event`, but a full table evicts the oldest event of the caller with the most events.
+    /// From feature level 9 on, the leader logs every `Event` in this form.
     FairEvent(AuditEvent),
 }
 
@@ -53,7 +53,7 @@ pub(crate) fn changes_audit(body: &[u8]) -> bool {
     body.starts_with(&ENTRY_VERSION.to_le_bytes())
 }
 
-/// The newest events, and the known authorities.
+/// The audit table: the most recent events, and the known CA certificates.
 #[derive(Debug, Clone, Default)]
 pub struct Audit {
     events: VecDeque<Arc<AuditEvent>>,
@@ -88,7 +88,7 @@ impl Audit {
         self.events.push_back(Arc::new(event));
     }
 
-    /// Position of the oldest event of the caller that has the most.
+    /// Position of the oldest event of the caller with the most events.
     fn oldest_of_busiest(&self) -> usize {
         let busiest = self.counts.iter().max_by_key(|(_, count)| **count).map(|(by, _)| by);
         self.events.iter().position(|event| Some(&event.by) == busiest).unwrap_or(0)

@@ -19,7 +19,7 @@ use crate::keys::commands::KeyQueue;
 use crate::locks::commands::LockQueue;
 use crate::streams::commands::StreamQueue;
 use crate::work::commands::StreamCursorQueue;
-// Former paths.
+// Re-exports that keep older import paths working.
 #[doc(hidden)]
 pub use crate::{
     audit::commands as audit, cursors::commands as cursors, groups::commands as consumer_groups,

@@ -121,7 +121,7 @@ fn decode_moves(body: &[u8], next_offset: u64) -> Option<Moves> {
     from.rest().is_empty().then_some(Moves { next_offset, moves, owners })
 }
 
-/// Appends an owner for each change or cursor, unless none has one.
+/// Encodes the owner of each change or cursor. Writes nothing if none has an owner.
 pub(crate) fn encode_owners(owners: &[Owner], out: &mut Vec<u8>) {
     if owners.iter().any(|owner| owner.is_some()) {
         for owner in owners {

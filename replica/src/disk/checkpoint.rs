@@ -42,8 +42,8 @@ pub(crate) const SAVING_MAX: usize = 4;
 /// Delay before retrying a checkpoint that did not fit on the disk. Each attempt encodes all
 /// tables, which can take ten milliseconds.
 const ROOM_US: u64 = 1_000_000;
-/// Between two checkpoints, the log must grow by at least this many times the size of the keys, the
-/// streams and the archive's list. Otherwise copies of a large table would dominate disk use.
+/// Between two checkpoints, the log must grow by at least this multiple of the large tables' size
+/// (keys, streams and archive list). Otherwise checkpoints would dominate disk use.
 const TABLES_SPACING: u64 = 16;
 /// Usual size of an archive file's description.
 const ARCHIVE_FILE_BYTES: usize = 350;
@@ -147,11 +147,11 @@ pub(crate) struct Checkpoints {
     pub(crate) log_begins: u64,
     /// The first offset that readers saw at startup; see [`Tables::first_offset`].
     pub(crate) first_at_start: u64,
-    /// The offset before which this node needs no log, although it knows of no trim up to there.
+    /// The log before this offset may be deleted on this node, even without a known trim.
     unneeded: u64,
     /// Index of the first staged entry of the oldest unfinished transaction.
     pub(crate) first_staged: Option<u64>,
-    /// The transactions with a staged entry up to this index have finished at the leader.
+    /// The leader has finished all transactions that staged an entry at or before this index.
     pub(crate) finished_up_to: u64,
     /// The log's first offset, for readers. It is raised before any segment is released.
     pub(crate) first_offset: Arc<AtomicU64>,
@@ -223,9 +223,9 @@ impl Checkpoints {
         self.grown = self.grown.max(ctx.config.checkpoint_bytes);
     }
 
-    /// Compacts the log up to a checkpoint. It keeps the records from `first_offset` on unless they
-    /// are archived, those from `state_needs` on, and the staged entries of unfinished
-    /// transactions. `pins` may keep more of the log for followers that are catching up.
+    /// Compacts the log up to a checkpoint. It keeps unarchived records from `first_offset` on, all
+    /// records from `state_needs` on, and the staged entries of unfinished transactions. `pins` may
+    /// keep more of the log for followers that are catching up.
     pub(crate) fn maybe_release(
         &mut self,
         ctx: &mut Context,

@@ -1,6 +1,7 @@
-//! A cursor's access to the rows of [packed](crate::archive) files.
+//! Reads a stream through the index rows of [packed](crate::archive) archive files.
 //!
-//! A row has the links of its appends, so a search passes it without reading its block.
+//! A row stores the back links of its appends, so a search can skip it without decompressing its
+//! block.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -14,7 +15,7 @@ use crate::archive::RecordReadError;
 use crate::archive::packed::{PackedFile, Piece, Row};
 use crate::archive::table::FileId;
 
-/// A row, as far as a cursor's stream has it.
+/// An index row of the archive, cut off at the fork point if the reader's stream inherits it.
 #[derive(Debug)]
 pub(super) struct RowPart {
     row: Row,
@@ -22,13 +23,13 @@ pub(super) struct RowPart {
     limit: Limit,
 }
 
-/// The unread rest of a row, with its block.
+/// An index row that a cursor is reading, with its decoded block.
 #[derive(Debug, Clone)]
 pub(super) struct OpenRow {
     block: Arc<Vec<Piece>>,
-    /// The positions of the unread pieces in `block`.
+    /// The index range of the unread appends in `block`.
     unread: Range<usize>,
-    /// The stream offset after the row, and the place of its last append.
+    /// The stream offset after the row, and the log position of the row's last append.
     end: u64,
     last: u64,
     cut: (u64, u32),
@@ -37,8 +38,9 @@ pub(super) struct OpenRow {
 }
 
 impl RowPart {
-    /// The part of `row` that a stream with `limit` has, if it includes the append at `place`.
-    /// Reads the block only if a fork point or a trim of the log lies within the row.
+    /// Clips `row` to the fork point in `limit` and to the log's first offset. Returns `None`
+    /// unless the result includes the append at `place`. Reads the block only if the row must be
+    /// clipped.
     pub(super) fn part(
         entries: &Entries<'_>,
         (row, file): (Row, Arc<PackedFile>),
@@ -75,7 +77,7 @@ impl RowPart {
         }))
     }
 
-    /// The block, and the positions in it of the row's pieces before the fork point.
+    /// The row's decoded block, and the index range of the row's appends before the fork point.
     fn pieces(&self, entries: &Entries<'_>) -> Result<(Arc<Vec<Piece>>, Range<usize>), RecordReadError> {
         if self.row.records == 0 {
             return Ok((Arc::default(), 0..0));
@@ -88,7 +90,8 @@ impl RowPart {
         Ok((block, start..start + inherited))
     }
 
-    /// The stream offset and the records of the append at `place`, in a stream without gaps.
+    /// Reads the append at the log position `place`, and returns its stream offset and records. The
+    /// stream must not be compacted.
     pub(super) fn group_at(&self, entries: &Entries<'_>, place: u64) -> Result<Option<(u64, Group)>, RecordReadError> {
         let (block, positions) = self.pieces(entries)?;
         let pieces = &block[positions];
@@ -108,7 +111,8 @@ impl RowPart {
         self.row.record_bytes
     }
 
-    /// See [`Part::find`]. The result may be the start of a gap.
+    /// Implements [`Part::find`] for an archived row. The offset found may be that of a record
+    /// removed by compaction.
     pub(super) fn find(
         &self,
         entries: &Entries<'_>,
@@ -145,8 +149,8 @@ impl RowPart {
         Ok(OpenRow { block, unread, end: part.offsets.end, last: part.last, cut: self.limit.end, file: self.file.id })
     }
 
-    /// The remaining records of the append at `place` from the stream offset `floor` on, and the
-    /// place of the append before it; 0 if no earlier record is wanted.
+    /// Returns the records of the append at `place`, from the stream offset `floor` on. Also
+    /// returns the log position of the previous append, or 0 if no earlier record is wanted.
     pub(super) fn append_at(
         &self,
         entries: &Entries<'_>,
@@ -166,10 +170,10 @@ impl RowPart {
     }
 }
 
-/// The stream offsets of adjacent records, and the log offset after them.
+/// A run of consecutive records: their stream offsets, and the log offset after the last.
 pub(super) type Run = (Range<u64>, u64);
 
-/// The reach of a piece whose stream ends, or is forked, at the offset `end`.
+/// The [`Reach`] of an archived append, clipped to the stream offset `end`.
 fn reach_of(piece: &Piece, end: u64) -> Reach {
     let end = end.min(piece.end());
     let log_end = piece.log_offset + end.saturating_sub(piece.number);
@@ -177,14 +181,15 @@ fn reach_of(piece: &Piece, end: u64) -> Reach {
 }
 
 impl OpenRow {
-    /// The place of the next piece. Without one, the row ends with a gap.
+    /// The log position of the next unread append; `None` if compaction removed the rest of the
+    /// row.
     pub(super) fn next_place(&self) -> Option<u64> {
         self.block[self.unread.clone()].first().map(Piece::place)
     }
 
-    /// Adds the remaining records of the next entry to `out`, and moves past them and the gaps
-    /// around them, but not beyond `stream_end`. Returns the stream offset that is reached, and the
-    /// place up to which all appends are passed.
+    /// Reads the row's appends from the next log entry into `out`. Advances past them and past
+    /// adjacent compaction gaps, but not beyond `stream_end`. Returns the new stream offset, and
+    /// the log position of the last append passed.
     pub(super) fn take(
         &mut self,
         entries: &Entries<'_>,

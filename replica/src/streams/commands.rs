@@ -125,7 +125,7 @@ impl StreamQueue {
         self.waiting.push(request, (by, command), "streams")
     }
 
-    /// Charges a command that is logged on a full disk to its budget.
+    /// Charges a command to the budget that limits commands on a full disk.
     fn spend(
         &mut self,
         ctx: &Context,
@@ -308,7 +308,8 @@ impl Queue for StreamQueue {
     }
 }
 
-/// Whether `command` would close a stream or a partition for which batches are staged.
+/// Whether `command` would close a stream or a partition in which an open transaction has staged
+/// records.
 fn closes_staged(tables: &Tables, command: &StreamCommand) -> bool {
     let ids = tables.transactional_ids.latest();
     let has_batches = |it: &StreamCommand| matches!(it, StreamCommand::Close { id, .. } if ids.has_batches_for(*id));
@@ -319,7 +320,7 @@ fn closes_staged(tables: &Tables, command: &StreamCommand) -> bool {
 /// Validates commands that share an entry against the stream table before that entry.
 struct Judge<'a> {
     streams: &'a Streams,
-    /// Present if the feature level allows compaction.
+    /// The cursors of streams; `None` unless the feature level allows compaction.
     cursors: Option<&'a StreamCursors>,
     gone: HashSet<u64>,
     closed: HashSet<u64>,
@@ -338,7 +339,8 @@ impl Judge<'_> {
         Judge { streams, cursors: None, gone, closed, changed, count: 0, growth: 0, count_by_owner, growth_by_owner }
     }
 
-    /// Adds a valid command to the entry, with those that it implies for a topic's partitions.
+    /// Adds a valid command to the entry. A command for a topic is repeated for each of its
+    /// partitions.
     fn accept(&mut self, command: StreamCommand, commands: &mut Vec<StreamCommand>) {
         let implied = topics::for_partitions(self.streams, &command);
         for command in std::iter::once(command).chain(implied) {

@@ -1,4 +1,4 @@
-//! Directories of log entries, which all readers of streams share.
+//! A cache of *directories*: per-entry indexes of the appends to streams, shared by all readers.
 //!
 //! An entry may hold appends to hundreds of streams. The first reader verifies it and lists these
 //! appends, each with its links, its byte range and its own CRC. Later readers follow links without
@@ -26,14 +26,14 @@ use crate::archive::{RecordReadError, RecordReader};
 
 /// Maximum size of the cached directories: about 260,000 appends.
 const CACHE_BYTES: usize = 16 << 20;
-/// Size of a cached directory without its appends, including the cache's bookkeeping.
+/// Fixed memory cost of a cached directory, including the cache's bookkeeping.
 const DIRECTORY_BYTES: usize = size_of::<Directory>() + 96;
 
-/// The appends to streams in one verified entry.
+/// An index of the stream appends in one verified log entry.
 #[derive(Debug)]
 pub(super) struct Directory {
     pub(super) header: Header,
-    /// Sorted by stream, then by place.
+    /// The appends, sorted by stream id and then by log position.
     pub(super) appends: Box<[Listed]>,
     /// The entry itself, if it is from the archive.
     archived: Option<Frame>,
@@ -49,10 +49,11 @@ pub(super) struct Listed {
     pub(super) number: u64,
     pub(super) previous: u64,
     pub(super) jump: u64,
-    /// The stream's highest timestamp up to this append; the entry's time if the header has none.
+    /// The stream's highest timestamp up to this append. Falls back to the log entry's timestamp if
+    /// the stream header has none.
     pub(super) highest_ms: i64,
     pub(super) count: u32,
-    /// The position in the entry's body.
+    /// The append's byte position in the entry's body.
     at: u32,
     len: u32,
     crc: u32,
@@ -92,7 +93,7 @@ impl Directory {
         (whole.finalize() == header.body_crc).then(|| Directory { header, appends: appends.into(), archived: None })
     }
 
-    /// The positions in `appends` of one stream's appends.
+    /// The index range in `appends` that belongs to the stream `id`.
     pub(super) fn of_stream(&self, id: u64) -> Range<usize> {
         let start = self.appends.partition_point(|append| append.stream < id);
         start..start + self.appends[start..].partition_point(|append| append.stream == id)
@@ -145,8 +146,8 @@ impl Directories {
     }
 }
 
-/// Access to entries during one read, of one stream or of many. It remembers the last entry, so
-/// that appends which are read in the order of the log are located once for each entry.
+/// Access to log entries during one read of one or more streams. It caches the last entry, so that
+/// a read in log order looks up each entry only once.
 #[derive(Debug)]
 pub struct Entries<'a> {
     pub(super) reader: &'a RecordReader,
@@ -155,7 +156,7 @@ pub struct Entries<'a> {
     /// The offset at which the segments begin. Earlier records are in the archive, or gone.
     segments_begin: u64,
     directory: Option<Arc<Directory>>,
-    /// An entry of the segments. It is not verified.
+    /// The entry last read from a log segment; not verified.
     frame: Option<Frame>,
     /// The number of entries that this read has verified as a whole.
     pub(super) verified: usize,
@@ -169,7 +170,7 @@ impl<'a> Entries<'a> {
         Entries { reader, first_offset, segments_begin, directory: None, frame: None, verified: 0 }
     }
 
-    /// The oldest offset that the whole log has for this read.
+    /// The log's first offset, as fixed at the start of this read.
     #[must_use]
     pub fn first_offset(&self) -> u64 {
         self.first_offset
@@ -189,10 +190,11 @@ impl<'a> Entries<'a> {
         offset < self.segments_begin
     }
 
-    /// The part that has the append at `place`, of the stream with these `limits`.
+    /// Looks up the [`Part`] that contains the append at the log position `place`. `limits`
+    /// identifies the stream and the sources that it was forked from.
     ///
-    /// A stream that `may_have_gaps` is read from the archive wherever that has it. Segments that
-    /// are not deleted yet would return values whose tombstones are gone.
+    /// A compacted stream (`may_have_gaps`) is read from the archive even if a segment still has
+    /// the append. The segment could return a deleted value whose tombstone was already removed.
     pub(super) fn part(
         &mut self,
         place: u64,
@@ -214,7 +216,7 @@ impl<'a> Entries<'a> {
         Ok(directory.and_then(|directory| Part::of(directory, place, limits, self.first_offset)))
     }
 
-    /// [`Entries::directory`], or `None` if the record is before the segments.
+    /// Like [`Entries::directory`], but returns `None` if the record precedes the oldest segment.
     fn in_segments(&mut self, offset: u64) -> Result<Option<Option<Arc<Directory>>>, RecordReadError> {
         if let Some(last) = self.directory.as_ref().filter(|last| last.has(offset)) {
             return Ok(Some(Some(Arc::clone(last))));

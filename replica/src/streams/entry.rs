@@ -105,7 +105,7 @@ pub enum StreamCommand {
     Compact(String, bool),
 }
 
-/// What a stream has as partition 0 of a topic.
+/// The partition count and settings of a topic. They are stored with the stream of partition 0.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Topic {
     pub(crate) partitions: u32,

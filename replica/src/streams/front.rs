@@ -47,15 +47,15 @@ impl Mark {
 pub(super) struct Front {
     pub(super) retention: StreamRetention,
     pub(super) first_offset: u64,
-    /// Describes the record at `first_offset`. After a client's trim it is outdated, until the
-    /// leader has looked up the new first record.
+    /// The position, time and size of the record at `first_offset`. After a client's trim they are
+    /// outdated, until the leader has looked up the new first record.
     pub(super) mark: Mark,
-    /// With [`Keep::AfterRead`]: offsets that all cursors had reached, each with the time at which
-    /// the leader saw that. Ascending, and at most [`SAMPLES_MAX`].
+    /// For [`Keep::AfterRead`]: samples of the slowest cursor's offset, each with its time.
+    /// Ascending, and at most [`SAMPLES_MAX`].
     samples: Vec<(u64, u64)>,
 }
 
-/// What the positions of its cursors mean for a stream's retention.
+/// How far a stream may be trimmed, given the positions of its cursors.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Reading {
     /// The records before this offset may be trimmed.
@@ -64,7 +64,7 @@ pub(crate) struct Reading {
     pub(crate) needs_sample: bool,
 }
 
-/// Cursor positions are sampled this many times within the age of [`Keep::AfterRead`].
+/// Number of times that the slowest cursor is sampled per retention period of [`Keep::AfterRead`].
 const SAMPLES_PER_AGE: u64 = 4;
 pub(crate) const SAMPLES_MAX: usize = SAMPLES_PER_AGE as usize + 1;
 
@@ -101,7 +101,8 @@ impl Front {
         }
     }
 
-    /// When the oldest sample reaches the age of [`Keep::AfterRead`].
+    /// The time at which the oldest cursor sample becomes older than the [`Keep::AfterRead`]
+    /// period.
     pub(super) fn replay_end_ms(&self) -> Option<u64> {
         let Keep::AfterRead(age) = self.retention.keep else { return None };
         Some(self.samples.first()?.1.saturating_add(millis(age)))

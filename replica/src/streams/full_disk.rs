@@ -13,15 +13,17 @@ use super::table::{Stream, StreamCommand, Streams};
 use super::trim::{PlannedTrim, STREAMS_AT_ONCE};
 use crate::shares::{Capacity, Submitter};
 
-/// A budget has one command for this many bytes of a segment. A command takes about 200.
+/// A budget allows one command per this many bytes of segment size. A command takes about 200
+/// bytes.
 const SEGMENT_BYTES_PER_COMMAND: u64 = 2048;
 const COMMANDS_MIN: usize = 32;
 const COMMANDS_MAX: usize = 1024;
-/// A command for a topic counts once more for this many partitions.
+/// A command for a topic is charged as one extra command per this many partitions.
 const PARTITIONS_PER_COMMAND: usize = 8;
-/// Limit on the trims by retention that are logged although they free less than a segment.
+/// Maximum number of retention trims on a full disk that free less than a segment.
 const SMALL_TRIMS_MAX: usize = 64;
-/// The budget of the other trims has one for this many bytes of a segment. A trim takes about 50.
+/// The budget for larger trims allows one per this many bytes of segment size. A trim takes about
+/// 50 bytes.
 const SEGMENT_BYTES_PER_TRIM: u64 = 256;
 /// Number of expired streams that one round of retention drops.
 const EXPIRED_AT_ONCE: usize = 16;
@@ -33,7 +35,7 @@ enum Budget {
     Others,
 }
 
-/// What this leader has logged since the disk became full.
+/// Counts of the commands that this leader has logged since the disk became full.
 #[derive(Debug, Default)]
 pub(super) struct FullDiskBudgets {
     /// Number of commands by each caller.
@@ -43,7 +45,8 @@ pub(super) struct FullDiskBudgets {
 }
 
 impl FullDiskBudgets {
-    /// Counts a client's command, which is logged for `partitions` streams.
+    /// Charges a client's command to its budget. `partitions` is the number of streams that it
+    /// affects.
     ///
     /// # Errors
     /// `disk_full`, if its budget or the caller's share of it is used up.
@@ -73,8 +76,8 @@ impl FullDiskBudgets {
         Ok(())
     }
 
-    /// Keeps the planned trims that are worth their space in the reserve. The others are planned
-    /// again, so small trims add up until they free a segment.
+    /// Keeps only the planned trims that justify using the reserved disk space. The others are
+    /// planned again later, so small trims accumulate until they free a segment.
     pub(super) fn select(&mut self, trims: &mut Vec<PlannedTrim>, streams: &Streams, segment_bytes: u64) {
         let freed = |trim: &PlannedTrim| {
             streams.latest(trim.id).map_or(0, |row| trim.mark.bytes_before.saturating_sub(row.mark().bytes_before))
@@ -85,7 +88,8 @@ impl FullDiskBudgets {
         trims.sort_by_key(|trim| std::cmp::Reverse(freed(trim)));
         for trim in std::mem::take(trims) {
             let Some(row) = streams.latest(trim.id) else { continue };
-            // A client's trim frees nothing until the stream's mark has followed it.
+            // A client's trim frees space only after the leader has advanced the stream's mark to
+            // it.
             let is_requested = row.mark().offset < row.first_offset();
             let pins_log = Some(row.mark().place.saturating_sub(1)) <= streams.first_kept();
             if is_large && large_left > 0 {
@@ -100,7 +104,7 @@ impl FullDiskBudgets {
     }
 }
 
-/// The ids of the largest streams whose fixed expiry time is over at `time_ms`.
+/// The ids of the largest streams whose fixed expiry time has passed at `time_ms`.
 pub(crate) fn largest_expired(streams: &Streams, time_ms: u64) -> Vec<u64> {
     let is_expired = |stream: &&Arc<Stream>| stream.info.attributes.expires_ms.is_some_and(|end| end <= time_ms);
     let mut expired = Vec::from_iter(streams.ending_by(time_ms).filter(is_expired));

@@ -1,4 +1,4 @@
-//! Reads several streams in the order of the log, so that each entry is located once for all.
+//! Merges several streams in log order, so that each log entry is looked up only once.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -9,20 +9,20 @@ use super::reader::{Peeked, StreamCursor};
 use super::table::Stream;
 use crate::archive::RecordReadError;
 
-/// The state of one read of several streams. The caller owns the cursors, and knows each by a
-/// number.
+/// The state of a merged read of several streams. The caller owns the cursors and identifies them
+/// by number.
 #[derive(Debug, Default)]
 pub struct Merge {
-    /// For each cursor that may have records: a lower bound of their place, and the cursor's
-    /// number.
+    /// A min-heap of the cursors that may have records: a lower bound of the next record's log
+    /// position, and the cursor's number.
     waiting: BinaryHeap<Reverse<(u64, usize)>>,
 }
 
 /// The result of [`Merge::step`].
 #[derive(Debug, PartialEq, Eq)]
 pub enum Merged {
-    /// The cursor has moved past its stream's appends in one entry. The first may begin before this
-    /// offset, at which the cursor was. Any record that was passed and not returned is compacted.
+    /// The cursor has read its stream's appends in one log entry. The first append may begin before
+    /// `from`. Records that the cursor skipped were removed by compaction.
     Read {
         /// The stream offset of the first new record.
         from: u64,
@@ -34,7 +34,7 @@ pub enum Merged {
         /// The first offset that still exists.
         to: u64,
     },
-    /// Nothing was read: the cursor is at its end, or it is another one's turn.
+    /// Nothing was read: the cursor is at its end, or another cursor comes first in the log.
     Nothing,
 }
 
@@ -46,19 +46,20 @@ impl Merge {
         }
     }
 
-    /// A log offset before which no waiting cursor has a record; `None` if none is waiting.
+    /// A lower bound of the log offset of the next merged record; `None` if no cursor is queued.
     #[must_use]
     pub fn next_log_offset(&self) -> Option<u64> {
         self.waiting.peek().map(|Reverse((place, _))| place.saturating_sub(1))
     }
 
-    /// Removes the cursor whose turn it is. Returns its number, and its turn for [`Merge::step`].
+    /// Removes the cursor that is next in log order. Returns its number, and the argument for
+    /// [`Merge::step`].
     pub fn pop(&mut self) -> Option<(usize, Turn)> {
         self.waiting.pop().map(|Reverse((place, number))| (number, Turn { place, number }))
     }
 
-    /// Reads the next appends of the cursor that [`Merge::pop`] has named into `out`, unless they
-    /// turn out to be later in the log than the cursor's turn.
+    /// Reads the next appends of the cursor returned by [`Merge::pop`] into `out`. Reads nothing if
+    /// they are later in the log than the position at which the cursor was queued.
     ///
     /// # Errors
     /// The log cannot be read.
@@ -86,7 +87,7 @@ impl Merge {
     }
 }
 
-/// The turn of one cursor in a [`Merge`].
+/// A cursor's number and queued log position, passed from [`Merge::pop`] to [`Merge::step`].
 #[derive(Debug)]
 pub struct Turn {
     place: u64,

@@ -1,4 +1,5 @@
-//! One stream's appends within one log entry or row, and their conversion to frames for readers.
+//! One stream's appends within one log entry or archive row, and their conversion to frames for
+//! readers.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -13,8 +14,8 @@ use super::directory::{Directory, Entries, Listed, group_of};
 use super::table::Limit;
 use crate::archive::RecordReadError;
 
-/// One stream's appends within one log entry, or within one row of the archive. It holds no
-/// records.
+/// Describes one stream's appends within one log entry or one index row of the archive. It does not
+/// hold the records themselves.
 #[derive(Debug, Clone)]
 pub(super) struct Part {
     pub(super) records: Records,
@@ -22,11 +23,11 @@ pub(super) struct Part {
     pub(super) offsets: Range<u64>,
     /// The stream offset of the first record that no trim of the log has removed.
     pub(super) begins: u64,
-    /// The places of the first and of the last append.
+    /// Log positions (offset plus one) of the first and the last append.
     pub(super) first: u64,
     pub(super) last: u64,
-    /// The place of the stream's last append before this part. `jump` is a skip-list link to one
-    /// further back.
+    /// The log position of the stream's last append before this part. `jump` is a skip-list link to
+    /// one further back.
     pub(super) previous: u64,
     pub(super) jump: u64,
     pub(super) reach: Reach,
@@ -42,7 +43,7 @@ pub(super) enum Records {
 #[derive(Debug, Clone)]
 pub(super) struct EntryPart {
     directory: Arc<Directory>,
-    /// The positions of the appends in the directory; at least one.
+    /// The index range of the appends in the directory; never empty.
     appends: Range<usize>,
     /// The fork point, at which the last append may be cut off; see [`Limit::end`].
     cut: (u64, u32),
@@ -50,13 +51,14 @@ pub(super) struct EntryPart {
     end: u64,
 }
 
-/// How far some appends of a stream reach. No field decreases along the stream.
+/// The offsets and timestamps at the end of a run of appends. All fields are monotonic along a
+/// stream, so searches can compare them.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Reach {
     /// The stream offset and the log offset after the last record.
     pub(super) end: u64,
     pub(super) log_end: u64,
-    /// The time of the last append, and its [`Listed::highest_ms`].
+    /// The last append's entry timestamp, and its [`Listed::highest_ms`].
     pub(super) last_ms: u64,
     pub(super) highest_ms: i64,
 }
@@ -64,25 +66,26 @@ pub(super) struct Reach {
 /// The result of a search in a stream.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Found {
-    /// The stream offset at which to read on, and the place of the append there.
+    /// The stream offset of the record found, and the log position of its append.
     pub(super) next: u64,
     pub(super) place: u64,
     pub(super) reach: Reach,
     pub(super) before: Before,
 }
 
-/// Where the record before [`Found::next`] is.
+/// The location of the record that precedes [`Found::next`].
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Before {
-    /// At this log offset.
+    /// The record is at this log offset.
     Record(u64),
-    /// In the append at this place, or nowhere if that is 0.
+    /// The record is in the append at this log position; 0 if there is no such record.
     Append(u64),
 }
 
 impl Part {
-    /// Selects the appends of the stream that has an append at `place`. Records beyond a fork point
-    /// in `limits` are left out, and so are appends that end before the log's `first_offset`.
+    /// Selects the appends in `directory` that belong to the same stream as the append at `place`.
+    /// Omits records beyond a fork point in `limits`, and appends that end before the log's
+    /// `first_offset`.
     pub(super) fn of(directory: Arc<Directory>, place: u64, limits: &[Limit], first_offset: u64) -> Option<Part> {
         let (all, limit) = limits.iter().find_map(|limit| {
             let all = directory.of_stream(limit.id);
@@ -94,11 +97,12 @@ impl Part {
         let kept = listed.get(trimmed..listed.partition_point(|append| append.number < end))?;
         let (&Listed { place: first, number, previous, jump, .. }, last) = (kept.first()?, kept.last()?);
         let (offsets, last) = (number..end.min(last.number + u64::from(last.count)), last.place);
-        // The append at `place` may be trimmed: an old fork reaches later appends only through it.
+        // The append at `place` itself may be trimmed. Accept that, because forks created by older
+        // releases reach the entry's later appends only through it.
         if place > last {
             return None;
         }
-        // Links to trimmed appends could lead back to this part.
+        // Clear the back links if earlier appends are trimmed; following them could loop back here.
         let (previous, jump) = if trimmed > 0 { (0, 0) } else { (previous, jump) };
         let begins = number + first_offset.saturating_sub(first - 1);
         // The log may be trimmed within an append, past the fork point.
@@ -113,8 +117,8 @@ impl Part {
         Some(Part { records, offsets, begins, first, last, previous, jump, reach })
     }
 
-    /// Finds the first record of this part that has at least the stream offset and the log offset
-    /// in `from`, among the appends that satisfy `is_wanted`. The part must satisfy all three.
+    /// Finds the first record in this part at or after `from`, a stream offset and a log offset,
+    /// whose append satisfies `is_wanted`. The part must contain such a record.
     pub(super) fn find(
         &self,
         entries: &Entries<'_>,
@@ -132,8 +136,8 @@ impl Part {
         Ok(Found { next, place: entry.place_of(next), reach: self.reach, before })
     }
 
-    /// The records of the append at `place` from the stream offset `floor` on, and the place of the
-    /// append before it; 0 if no earlier record is wanted.
+    /// Returns the records of the append at `place`, from the stream offset `floor` on. Also
+    /// returns the log position of the previous append, or 0 if no earlier record is wanted.
     pub(super) fn append_at(
         &self,
         entries: &Entries<'_>,
@@ -155,7 +159,7 @@ impl Part {
 }
 
 impl EntryPart {
-    /// Whether the entry is from a file of the archive, which this keeps open.
+    /// Whether the entry comes from an archive file. If so, this part keeps that file open.
     pub(super) fn is_archived(&self) -> bool {
         self.directory.is_archived()
     }
@@ -164,8 +168,8 @@ impl EntryPart {
         &self.directory.appends[self.appends.clone()]
     }
 
-    /// The append that has the record at the stream offset `offset`, or the first one if that
-    /// record is earlier.
+    /// The append that contains the stream offset `offset`; the first append if `offset` precedes
+    /// this part.
     fn append_of(&self, offset: u64) -> &Listed {
         &self.listed()[self.listed().partition_point(|append| append.number <= offset).saturating_sub(1)]
     }
@@ -274,7 +278,8 @@ impl Append {
         self.index == other.index
     }
 
-    /// Seals `groups` as a frame of this append's entry, whose first record has `base_offset`.
+    /// Builds a frame from `groups`, with this append's entry header and `base_offset` as its first
+    /// offset.
     pub(super) fn seal(&self, base_offset: u64, groups: impl Iterator<Item = Group>) -> Frame {
         let (mut count, mut chunks, mut crc) = (0, Vec::new(), Hasher::new());
         for group in groups {
@@ -294,8 +299,8 @@ fn own_meta(first: RecordRef<'_>) -> Bytes {
     meta.slice(StreamHeadRef::decode(&meta).map_or(0, |head| head.len)..)
 }
 
-/// Repackages the appends of a part as a log entry that is numbered with stream offsets, and has no
-/// stream headers. `None` without appends.
+/// Builds the frame that a reader gets for `appends`: numbered with stream offsets, and without
+/// stream headers. `None` if `appends` is empty.
 pub(super) fn frame_of(appends: &[Append]) -> Option<Frame> {
     let plain = |append: &Append| Some(append.group.with_first_meta(&own_meta(append.group.records().next()?), None));
     appends.first().map(|first| first.seal(first.offset, appends.iter().filter_map(plain)))

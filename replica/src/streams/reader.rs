@@ -28,16 +28,17 @@ pub struct StreamCursor {
     limits: Vec<Limit>,
     /// The stream offset of the next record to return.
     next: u64,
-    /// The place of the last append that was returned or skipped; 0 if none.
+    /// The log position of the last append that was returned or skipped; 0 if none.
     passed: u64,
-    /// Stack of the places of appends still to be read. The next one is on top.
+    /// Stack of the log positions of appends still to be read. The next one is on top.
     ahead: Vec<u64>,
-    /// The place of the next part, if [`StreamCursor::peek`] has found it; else 0.
+    /// The log position of the next unread append, as found by [`StreamCursor::peek`]; 0 if
+    /// unknown.
     pub(super) found: u64,
-    /// The parts that were read last from files of format 1, whose entries the node does not cache.
-    /// A search usually needs them again.
+    /// The parts most recently read from format 1 archive files. The node's cache does not cover
+    /// those files, and a search usually needs the parts again.
     recent: VecDeque<Part>,
-    /// The row of the archive that has the next record, once it was needed.
+    /// The archive row that contains the next record, if its block has been decoded.
     open_row: Option<OpenRow>,
     may_have_gaps: bool,
 }
@@ -47,11 +48,12 @@ pub struct StreamCursor {
 pub enum StreamStep {
     /// The next records. The first frame may start before the requested offset.
     Frames(Vec<Frame>),
-    /// Like `Frames`, but compaction has removed the other records before the offset `to`.
+    /// Like `Frames`, but with gaps: records before the offset `to` that are not in `frames` were
+    /// removed by compaction.
     Compacted {
         /// The remaining records, if any.
         frames: Vec<Frame>,
-        /// The offset at which the cursor now stands.
+        /// The cursor's new offset.
         to: u64,
     },
     /// The records `from..to` were trimmed.
@@ -65,7 +67,7 @@ pub enum StreamStep {
 
 /// The result of [`StreamCursor::peek`].
 pub(super) enum Peeked {
-    /// The next records are in this part, or else in the cursor's open row.
+    /// The part with the next records; `None` if they are in the cursor's `open_row`.
     Part(Option<Part>),
     /// The records before this offset were trimmed.
     Trimmed(u64),
@@ -136,9 +138,9 @@ impl StreamCursor {
         Ok((cursor, begins))
     }
 
-    /// Opens a cursor at the first record that has at least the stream offset `from` and the log
-    /// offset `log_offset`. Reads no entry that ends before the log offset `entry_begins`. Also
-    /// describes that record.
+    /// Opens a cursor at the first record that is at or after both the stream offset `from` and the
+    /// log offset `log_offset`, and returns that record's location. The search skips entries that
+    /// end before the log offset `entry_begins`.
     pub(super) fn open_at(
         entries: &mut Entries<'_>,
         stream: &Stream,
@@ -151,8 +153,8 @@ impl StreamCursor {
         Ok((cursor, found))
     }
 
-    /// Opens a cursor at the first untrimmed record of the first appends that `is_wanted`, which
-    /// must also hold for all later ones. Also describes that record.
+    /// Opens a cursor at the first untrimmed record whose append satisfies `is_wanted`, and returns
+    /// that record's location. The predicate must be monotonic along the stream.
     pub(super) fn open_where(
         entries: &mut Entries<'_>,
         stream: &Stream,
@@ -179,8 +181,8 @@ impl StreamCursor {
         Ok(StreamCursor::open_at(entries, stream, stream.first_offset(), (log_offset.max(first_offset), 0))?.0.next)
     }
 
-    /// The place of the append that has the next record, if there is one. Valid only before the
-    /// first read.
+    /// The log position of the append with the next record, if any. Valid only before the first
+    /// read.
     #[must_use]
     pub fn next_place(&self) -> Option<u64> {
         self.ahead.last().copied()
@@ -192,7 +194,7 @@ impl StreamCursor {
         self.next
     }
 
-    /// A log offset before which this cursor reads no entry.
+    /// A lower bound of the log offsets that this cursor will read.
     #[must_use]
     pub fn reads_from(&self) -> u64 {
         self.passed.max(self.found).saturating_sub(1)
@@ -205,10 +207,10 @@ impl StreamCursor {
         self.passed > reader.front() && reader.log().age_at(self.passed - 1) == Age::Current
     }
 
-    /// Searches the stream backwards for the earliest appends that satisfy `is_wanted`, which must
-    /// also hold for all later ones. Stores their place in `ahead`, above those of the later parts
-    /// that it passes. No record before the stream offset `from` or before `log_offset` is wanted,
-    /// and none at a place up to `after`.
+    /// Follows the back links to the earliest append that satisfies the monotonic predicate
+    /// `is_wanted`. Pushes the log positions that it visits onto `ahead`, the earliest on top.
+    /// Ignores records before the stream offset `from` or before `log_offset`, and appends at log
+    /// positions up to `after`.
     fn seek(
         &mut self,
         entries: &mut Entries<'_>,
@@ -231,7 +233,8 @@ impl StreamCursor {
         let Some(mut at) = wanted_at(self, stream.newest())? else { return Ok(None) };
         while at.offsets.start > from {
             let further = match wanted_at(self, at.jump) {
-                // The jump may lead past the wanted records into a lost archive file.
+                // A skip link may overshoot into a lost archive file that this search does not
+                // need.
                 Err(RecordReadError::Missing { .. }) => None,
                 further => further?,
             };
@@ -243,7 +246,7 @@ impl StreamCursor {
             self.ahead.push(std::mem::replace(&mut at, earlier).first);
         }
         let found = at.find(entries, (from, log_offset), &is_wanted)?;
-        // A row may have appends that are newer than `stream`.
+        // An archive row may contain appends that are newer than this snapshot of the stream.
         if found.next >= stream.info.next_offset {
             return Ok(None);
         }
@@ -318,8 +321,9 @@ impl StreamCursor {
         })
     }
 
-    /// Moves to the stream's end, and returns the size of the metadata and payloads on the way;
-    /// `None` if any record is trimmed. Reads no block of a whole row. Not for forks.
+    /// Moves to the stream's end, and returns the size of the metadata and payloads passed; `None`
+    /// if any record is trimmed. Whole archive rows are counted from the index alone. Must not be
+    /// used for forks.
     pub(super) fn count_bytes(
         &mut self,
         entries: &mut Entries<'_>,
@@ -345,8 +349,9 @@ impl StreamCursor {
         }
     }
 
-    /// Finds the next record, and its place for [`StreamCursor::found`]. Reads a block of the
-    /// archive only if the row does not tell that place.
+    /// Locates the next record without consuming it, and stores its log position in
+    /// [`StreamCursor::found`]. Decodes an archive block only if the index row does not give that
+    /// position.
     pub(super) fn peek(&mut self, entries: &mut Entries<'_>, stream: &Stream) -> Result<Peeked, RecordReadError> {
         match self.next_part(entries, stream)? {
             Peeked::Part(Some(ref part @ Part { records: Records::Row(ref row), .. }))
@@ -368,7 +373,8 @@ impl StreamCursor {
             self.recent.clear();
             return Ok(Peeked::End);
         }
-        // If the log was trimmed into the open row, a new lookup tells how far.
+        // Keep reading the open archive row, unless a trim of the log has cut into it. Then look it
+        // up again.
         match self.open_row.as_ref().and_then(OpenRow::next_place).filter(|place| *place > entries.first_offset) {
             Some(place) => {
                 self.found = place;
@@ -410,9 +416,9 @@ impl StreamCursor {
         std::mem::replace(&mut self.next, to)
     }
 
-    /// Adds the verified appends of one entry to `out`, from the part that [`StreamCursor::peek`]
-    /// has returned, and moves past them. Does neither if their segment was deleted since. The
-    /// records that it passes and does not add are compacted.
+    /// Reads and verifies the appends of one log entry from the part returned by
+    /// [`StreamCursor::peek`], adds them to `out`, and advances the cursor. Does nothing if their
+    /// segment was deleted meanwhile. Any records skipped were removed by compaction.
     pub(super) fn take(
         &mut self,
         entries: &mut Entries<'_>,
@@ -451,7 +457,8 @@ impl StreamCursor {
         Ok(None)
     }
 
-    /// The stream's part at `place`. `None` if that is trimmed, or `place` is 0.
+    /// Looks up the stream's [`Part`] at the log position `place`; `None` if it is trimmed, or
+    /// `place` is 0.
     pub(super) fn part(&mut self, entries: &mut Entries<'_>, place: u64) -> Result<Option<Part>, RecordReadError> {
         let Some(offset) = place.checked_sub(1) else { return Ok(None) };
         let known = self.recent.iter().find(|part| (part.first..=part.last).contains(&place));

@@ -27,9 +27,9 @@ pub const SOURCES_MAX: usize = 64;
 const ROW_BYTES: usize = 88;
 const LIMIT_BYTES: usize = 12;
 const PRODUCER_BYTES: usize = 12;
-/// The extension flag of a row in a checkpoint that has a highest timestamp.
+/// Checkpoint flag: the stream's encoding includes its highest timestamp.
 const HAS_HIGHEST: u8 = 1;
-/// The extension flag of a stream that has ever asked for compaction.
+/// Checkpoint flag: compaction has been enabled for the stream at some time.
 const HAS_COMPACTION: u8 = 4;
 
 /// The prefix of a source stream that a fork inherits.
@@ -49,11 +49,11 @@ impl Limit {
     }
 }
 
-/// The state of a stream that has ever asked for compaction.
+/// The compaction state of a stream for which compaction has ever been enabled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Compaction {
     is_on: bool,
-    /// The place of the stream's newest append when it first asked.
+    /// The log position of the stream's newest append when compaction was first enabled.
     since: u64,
 }
 
@@ -71,8 +71,8 @@ pub struct Stream {
     /// link to, oldest first. These are the newest append, number n, and those numbered n with its
     /// lowest set bits cleared.
     places: Vec<(u64, u64)>,
-    /// The highest timestamp in the header of the newest append, if that has one. A fork begins
-    /// with that of its source.
+    /// The highest timestamp in the header of the newest append, if that has one. A new fork
+    /// inherits it from its source.
     pub(super) highest_ms: Option<i64>,
     /// The client that created the stream, whose quota it counts against.
     pub(crate) owner: Owner,
@@ -95,9 +95,10 @@ struct Rare {
     /// The last ordering key given by an append. The next one must be greater.
     order: String,
     sources: Vec<Limit>,
-    /// Set in partition 0 of a topic that has more partitions, or settings.
+    /// The topic's partition count and settings. Set only in partition 0, and only if the topic has
+    /// several partitions or any settings.
     topic: Option<Arc<Topic>>,
-    /// Set in a hidden stream while records wait in it.
+    /// The state of the scheduled records. Set only in a hidden stream that has some waiting.
     schedule: Option<Arc<Schedule>>,
     compaction: Option<Compaction>,
 }
@@ -145,14 +146,14 @@ impl Stream {
         &self.rare().sources
     }
 
-    /// The id of the stream that was given the last record before `offset`: this one, or one that
-    /// it was forked from. Streams with the same origin have the same records before `offset`.
+    /// The id of the stream to which the record just before `offset` was appended: this stream, or
+    /// one of its fork sources. Streams with the same origin have the same records before `offset`.
     #[must_use]
     pub fn origin(&self, offset: u64) -> u64 {
         self.sources().iter().rfind(|limit| offset <= limit.end.0).map_or(self.info.id, |limit| limit.id)
     }
 
-    /// The number of partitions of the topic that this stream is partition 0 of; at least 1.
+    /// The topic's partition count, if this stream is partition 0 of a topic; otherwise 1.
     #[must_use]
     pub fn partitions(&self) -> u32 {
         self.rare().topic.as_ref().map_or(1, |topic| topic.partitions)
@@ -174,7 +175,7 @@ impl Stream {
         self.rare.get_or_insert_default().topic = Some(Arc::new(topic.clone()));
     }
 
-    /// Whether this stream holds the [scheduled](crate::scheduled) records of another one.
+    /// Whether this stream holds the [scheduled](crate::scheduled) records of another stream.
     pub(crate) fn is_hidden(&self) -> bool {
         self.name.starts_with('/')
     }
@@ -197,18 +198,19 @@ impl Stream {
         self.rare().compaction.is_some_and(|compaction| compaction.is_on)
     }
 
-    /// Whether the stream has ever asked for compaction, so that its offsets may have gaps.
+    /// Whether compaction has ever been enabled for the stream, so that its offsets may have gaps.
     #[must_use]
     pub fn may_have_gaps(&self) -> bool {
         self.rare().compaction.is_some()
     }
 
-    /// The place after which all appends are archived in the compacted lane.
+    /// The log position after which this stream's appends are archived in the compacted lane.
     pub(crate) fn compacted_since(&self) -> u64 {
         self.rare().compaction.map_or(0, |compaction| compaction.since)
     }
 
-    /// Whether the stream shares records with another one, which compaction would take from that.
+    /// Whether the stream is a fork or has forks. Compacting it would remove records from the other
+    /// stream too.
     pub(crate) fn is_forked(&self) -> bool {
         self.forks > 0 || self.info.source.is_some()
     }
@@ -217,7 +219,8 @@ impl Stream {
         if is_on != self.is_compacted() && !self.is_forked() {
             let since = if self.may_have_gaps() { self.compacted_since() } else { self.newest() };
             self.rare.get_or_insert_default().compaction = Some(Compaction { is_on, since });
-            // The mark tells where the log must not be trimmed for the sake of a gap.
+            // A compacted stream needs a mark, which keeps trims of the log from cutting into its
+            // gaps.
             self.front.get_or_insert_default();
         }
     }
@@ -233,7 +236,7 @@ impl Stream {
         matches!(self.retention().keep, Keep::UntilRead | Keep::AfterRead(_))
     }
 
-    /// When the next records that are kept for replays may be trimmed.
+    /// The time at which the next records kept by [`Keep::AfterRead`] may be trimmed.
     pub(super) fn replay_end_ms(&self) -> Option<u64> {
         self.front.as_ref()?.replay_end_ms()
     }
@@ -355,13 +358,14 @@ impl Stream {
         self.places.last().map_or(0, |(_, place)| *place)
     }
 
-    /// The lower limit of the highest timestamp in the next append's header. A search needs these
-    /// timestamps in ascending order among the untrimmed appends.
+    /// The minimum value for the highest timestamp in the next append's header. Searches by time
+    /// need these values to ascend.
     pub(super) fn timestamp_floor(&self) -> i64 {
         if self.first_offset() == self.info.next_offset {
             return NO_TIMESTAMP;
         }
-        // An append without one counts with the time of its entry, which is at most `used_ms`.
+        // Without a stored timestamp, an append counts with its entry's time, which is at most
+        // `used_ms`.
         self.highest_ms.unwrap_or(self.info.used_ms.cast_signed())
     }
 

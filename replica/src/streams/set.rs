@@ -4,8 +4,8 @@
 //! headers. A stream has a cursor only while it has unread records, so idle streams cost nothing.
 //!
 //! The owner passes in the streams that have changed, and a *horizon*: a log offset before which it
-//! has passed in every append. Rows may be newer than the horizon, but nothing is read beyond it,
-//! or an append to another stream of the set could be skipped.
+//! has reported every append. A stream's state may be newer than the horizon, but nothing is read
+//! beyond the horizon, or an append to another stream of the set could be skipped.
 
 use std::collections::{BinaryHeap, VecDeque};
 use std::sync::Arc;
@@ -20,9 +20,10 @@ use super::reader::StreamCursor;
 use super::table::Stream;
 use crate::archive::RecordReadError;
 
-/// A read returns at least this much for each stream with unread records, because it visits all.
+/// Minimum read size per stream with unread records. Every read visits all those streams, so a
+/// smaller read would not be worth its cost.
 const BYTES_A_STREAM: usize = 64;
-/// Number of appends that [`LastRecords::step`] counts. Each may need a read of the disk.
+/// Maximum number of appends that one [`LastRecords::step`] counts. Each may need a disk read.
 const APPENDS_A_STEP: usize = 256;
 
 /// A reader's position in a set of streams.
@@ -32,36 +33,36 @@ pub struct SetCursor {
     next: u64,
     /// The streams that may have unread records.
     members: Vec<Member>,
-    /// Losses that the reader has not been told yet.
+    /// Lost records that have not been reported to the reader yet.
     losses: VecDeque<Loss>,
 }
 
-/// A stream of a set.
+/// A stream to add to a [`SetCursor`], with the reader's start in it.
 #[derive(Debug, Clone)]
 pub struct Joined {
-    /// The stream's current row.
+    /// The stream's current state.
     pub stream: Arc<Stream>,
     /// The first stream offset that the reader wants.
     pub floor: u64,
-    /// Which trimmed records the reader is told of when the stream joins.
+    /// Which of the stream's already trimmed records are reported to the reader as lost.
     pub misses: Misses,
 }
 
 /// The trimmed records of a stream that count as lost for a reader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Misses {
-    /// None: the reader starts at whatever is left.
+    /// No records: the reader starts at the oldest untrimmed record.
     Nothing,
-    /// Those from the set's position in the log on.
+    /// The records at or after the set cursor's log offset.
     FromPosition,
-    /// Those from [`Joined::floor`] on.
+    /// The records at or after the stream offset [`Joined::floor`].
     FromFloor,
 }
 
 #[derive(Debug)]
 struct Member {
     joined: Joined,
-    /// Opened by the next read.
+    /// The stream's cursor; opened lazily by the next read.
     cursor: Option<StreamCursor>,
 }
 
@@ -99,7 +100,8 @@ impl SetCursor {
         self.members.len()
     }
 
-    /// Adds streams, or replaces their rows. `horizon` may be an earlier one.
+    /// Adds streams to the set, or updates their state. `horizon` may be older than the current
+    /// horizon.
     pub fn update(&mut self, streams: Vec<Joined>, horizon: u64) {
         let known = self.members.len();
         self.members.sort_unstable_by_key(|member| member.joined.stream.info.id);
@@ -107,7 +109,8 @@ impl SetCursor {
             match self.members[..known].binary_search_by_key(&joined.stream.info.id, |it| it.joined.stream.info.id) {
                 Ok(at) => self.members[at].joined.stream = joined.stream,
                 Err(_) if joined.floor >= joined.stream.info.next_offset => {}
-                // Before the horizon, the position may be inside the stream's newest append.
+                // A cursor that has not reached the horizon may stand inside the stream's newest
+                // append.
                 Err(_)
                     if self.next == horizon
                         && joined.stream.newest() <= horizon
@@ -117,7 +120,8 @@ impl SetCursor {
         }
     }
 
-    /// Removes the streams that `is_dropped`, by their ids. Their unread records are lost.
+    /// Removes the streams whose ids satisfy `is_dropped`. Their unread records are reported as
+    /// lost.
     pub fn remove(&mut self, is_dropped: impl Fn(u64) -> bool) {
         for member in self.members.extract_if(.., |member| is_dropped(member.joined.stream.info.id)) {
             let stream = &member.joined.stream;
@@ -127,19 +131,20 @@ impl SetCursor {
         }
     }
 
-    /// Notes records of a dropped stream that the reader has missed, unless that is known.
+    /// Queues a report that the reader missed records of a dropped stream, unless one is queued
+    /// already.
     pub fn add_loss(&mut self, loss: Loss) {
         self.losses.retain(|known| known.stream != loss.stream);
         self.losses.push_back(loss);
     }
 
-    /// Whether [`SetCursor::take_loss`] would return one.
+    /// Whether any lost records have yet to be reported through [`SetCursor::take_loss`].
     #[must_use]
     pub fn has_losses(&self) -> bool {
         !self.losses.is_empty()
     }
 
-    /// The oldest loss that the reader has not been told.
+    /// Removes and returns the oldest unreported loss.
     pub fn take_loss(&mut self) -> Option<Loss> {
         self.losses.pop_front()
     }
@@ -155,7 +160,7 @@ impl SetCursor {
         let may_miss = |Member { joined, cursor }: &Member| {
             cursor.is_none() && joined.misses == Misses::FromPosition && joined.stream.first_offset() > joined.floor
         };
-        // Finding an offset in the archive may take a block of every stream.
+        // Locating an offset in the archive may require decoding a block of every stream.
         let position = if entries.is_archived(self.next) && !self.members.iter().any(may_miss) {
             Position::before_file(entries, self.next)
         } else {
@@ -180,8 +185,8 @@ impl SetCursor {
         Ok(())
     }
 
-    /// Reads about `max_bytes` of whole entries before `horizon`. Reads nothing while the reader
-    /// has not been told all losses.
+    /// Reads about `max_bytes` of whole entries before `horizon`. Reads nothing until all losses
+    /// have been taken with [`SetCursor::take_loss`].
     ///
     /// # Errors
     /// The log cannot be read. The cursor must not be used again.
@@ -231,8 +236,9 @@ fn log_end(append: &Append) -> u64 {
     append.log_offset + (append.end() - append.offset)
 }
 
-/// The records of `append` from the stream offset `from` on, with a header that names `stream`,
-/// also if a fork has inherited them. `None` if there are no such records.
+/// Copies the records of `append` from the stream offset `from` on, and puts the name of `stream`
+/// in their header, even if they are inherited from a fork's source. `None` if there are no such
+/// records.
 fn labelled(mut append: Append, stream: &Stream, from: u64) -> Option<Append> {
     let fence = Some(STREAM_BIT | stream.info.id);
     if from <= append.offset && append.group.header().fence == fence {
@@ -247,28 +253,29 @@ fn labelled(mut append: Append, stream: &Stream, from: u64) -> Option<Append> {
         records.try_for_each(|(meta, payload)| builder.push(&meta, &payload)).ok()?;
         Some(builder.finish(GroupHeaderSpec { fence, ..GroupHeaderSpec::default() }))
     };
-    // A fork's name may be longer than its source's, and not fit into an append of the largest
-    // size.
+    // Fall back to an empty name if the fork's longer name would make the append too large.
     append.group = build(&stream.info.name).or_else(|| build(""))?;
     append.log_offset += number - append.offset;
     append.offset = number;
     Some(append)
 }
 
-/// What the log has at the position of a set.
+/// Describes the log entry at a set cursor's offset.
 struct Position {
     log_offset: u64,
-    /// The log offset at which the entry with that record begins, or its file of the archive.
+    /// The first log offset of the entry, or of the archive file, that contains the cursor's
+    /// offset.
     entry_begins: u64,
-    /// The place of the append to a stream that has the record.
+    /// The log position of the stream append that contains the cursor's offset, if any.
     append: Option<u64>,
-    /// Whether the archive has neither the record nor the one before it, so that the position may
-    /// be inside any earlier append.
+    /// Whether the records at and just before the cursor's offset are both missing from the
+    /// archive. The offset may then be inside any earlier append.
     is_in_gap: bool,
 }
 
 impl Position {
-    /// A position about which only the archive's list is asked.
+    /// A conservative `Position` computed from the archive's file list alone, without reading a
+    /// file.
     fn before_file(entries: &Entries<'_>, log_offset: u64) -> Position {
         Position { log_offset, entry_begins: entries.reader.file_begins(log_offset), append: None, is_in_gap: false }
     }
@@ -296,8 +303,8 @@ impl Position {
         Ok(position)
     }
 
-    /// Whether the stream's record before the `found` one, or else its last, may be at or after
-    /// this position.
+    /// Whether the reader may have missed a record of `stream`: the record before `found` may be at
+    /// or after this position. Without `found`, the stream's last record is checked.
     fn misses(&self, stream: &Stream, found: Option<Found>) -> bool {
         match found.map_or(Before::Append(stream.newest()), |found| found.before) {
             Before::Record(log_offset) => log_offset >= self.log_offset,
@@ -308,12 +315,13 @@ impl Position {
     }
 }
 
-/// A search for the log offset at which the last records of a set begin. It counts appends
+/// Finds the log offset at which the last N records of a set of streams begin, by counting appends
 /// backwards.
 #[derive(Debug)]
 pub struct LastRecords {
     streams: Vec<(Joined, StreamCursor)>,
-    /// The place of each stream's newest append that is not counted yet, and the stream's position.
+    /// For each stream: the log position of its newest uncounted append, and the stream's index in
+    /// the set.
     newest: BinaryHeap<(u64, usize)>,
     /// The number of records that are still to be counted.
     left: u64,

@@ -1,4 +1,4 @@
-//! Reads of whole appends, for a reader that remembers their places and returns to them.
+//! Random access to whole appends, for readers that remember log positions and return to them.
 
 use graven_frame::Group;
 
@@ -18,8 +18,8 @@ pub(crate) struct Stored {
 }
 
 impl StreamCursor {
-    /// The unread appends of the stream's next entry; maybe none. Skips those that a trim of the
-    /// log has removed.
+    /// Reads the stream's unread appends in its next log entry; the result may be empty. Skips
+    /// appends that a trim of the log has removed.
     pub(crate) fn next_stored(
         &mut self,
         entries: &mut Entries<'_>,
@@ -44,7 +44,8 @@ impl Entries<'_> {
         }
         let missing = || RecordReadError::Missing { offset: place - 1 };
         let limits = [Limit { id, end: (u64::MAX, 0) }];
-        // The second lookup finds an append whose segment was deleted during the first.
+        // Retry once: if the segment is deleted during the first lookup, the append is in the
+        // archive.
         for _ in 0..2 {
             let found = match self.part(place, &limits, false)?.ok_or_else(missing)?.records {
                 Records::Entry(entry) => entry.group_at(self, place)?,

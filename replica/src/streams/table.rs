@@ -272,9 +272,9 @@ impl Streams {
         self.summary.pins.first().map(|(place, _)| place.saturating_sub(1))
     }
 
-    /// Like [`Streams::first_kept`], for a trim that only frees space. That must spare the gaps of
-    /// compacted streams too, or a consumer in one would be out of range. Takes time in proportion
-    /// to the table's size.
+    /// Like [`Streams::first_kept`], but for a trim that only frees space. Such a trim must also
+    /// keep the gaps in compacted streams, or a consumer positioned in a gap would be out of range.
+    /// Takes time linear in the number of streams.
     #[must_use]
     pub fn first_in_use(&self) -> Option<u64> {
         let with_gaps = self.latest.by_id.values().filter(|row| row.may_have_gaps());
@@ -348,7 +348,8 @@ impl Streams {
         self.summary.replays.range((after_ms.saturating_add(1), 0)..).next().map(|(end, _)| *end)
     }
 
-    /// The streams with ids above `id` whose creation is not committed, with repetitions.
+    /// The streams with ids above `id` whose creation is not committed yet. A stream may appear
+    /// more than once.
     pub(crate) fn uncommitted_after(&self, id: u64) -> impl Iterator<Item = &Arc<Stream>> {
         let last_id = id.max(self.visible.last_id);
         self.pending.iter().filter(move |(_, id, _)| *id > last_id).filter_map(|(_, id, _)| self.latest(*id))
@@ -506,7 +507,8 @@ impl LogTable for Streams {
             for (_, id) in self.summary.replays.clone() {
                 self.update(index, id, |row| row.extend_replays(ms, now_ms));
             }
-            // `Exclude` does this for partition 0, whose last use is compared with theirs.
+            // Exclude the outage from the other partitions' idle time too. `Exclude` covers only
+            // partition 0, whose last use is compared with theirs.
             for id in Vec::from_iter(topics::expiring_partitions(self)) {
                 self.update(index, id, |row| row.exclude_idle_time(ms, now_ms));
             }

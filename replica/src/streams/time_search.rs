@@ -2,8 +2,9 @@
 //!
 //! Each append has a *bound*: no record of the stream up to that append has a higher timestamp.
 //! Bounds never decrease, so the links lead to the first append whose bound reaches a given time.
-//! That append usually has the record. Otherwise a scan continues from there: the bound may stem
-//! from a trimmed record, from a fork's source after the fork point, or from an append below
+//! That append usually has the record. Otherwise a scan continues from there. This happens if the
+//! bound comes from a trimmed record, from a fork's source after the fork point, or from an append
+//! written before feature level
 //! [`RECORD_TIME_LEVEL`](graven_protocol::record_time::RECORD_TIME_LEVEL), whose bound is the time
 //! of its entry.
 
@@ -15,8 +16,7 @@ use super::reader::{Peeked, StreamCursor};
 use super::table::Stream;
 use crate::archive::RecordReadError;
 
-/// A search among the untrimmed records of one state of a stream. It runs in steps, because a scan
-/// may be long.
+/// A search by timestamp in a snapshot of a stream. It runs in steps, because a scan may be long.
 #[derive(Debug)]
 pub struct TimeSearch {
     clock: Clock,
@@ -48,17 +48,19 @@ pub struct TimedOffset {
 #[derive(Debug, Clone, Copy)]
 enum Goal {
     Since(i64),
-    /// A record whose timestamp is the stream's last `bound`. The scan began at the offset `from`.
+    /// Looking for a record whose timestamp equals `bound`, the stream's highest. The scan began at
+    /// the offset `from`.
     Bound {
         bound: i64,
         from: u64,
     },
-    /// No record has the last bound, so a second scan compares the earlier records.
+    /// No untrimmed record has the stream's highest timestamp, so a second scan checks the earlier
+    /// records.
     Earlier,
 }
 
 impl TimeSearch {
-    /// Follows the links to the first append that can have the record.
+    /// Starts a search at the first append that may contain the wanted record.
     ///
     /// # Errors
     /// The log cannot be read.
@@ -120,8 +122,8 @@ impl TimeSearch {
         self.found
     }
 
-    /// Compares the records of `append` from the stream offset `from` on. Returns whether one of
-    /// them ends the search.
+    /// Checks the timestamps in `append`, from the stream offset `from` on. Returns whether the
+    /// wanted record was found.
     fn scan(&mut self, append: &Append, from: u64) -> bool {
         for (offset, (meta, _)) in (from.max(append.offset)..).zip(append.records_from(from)) {
             let timestamp_ms = self.clock.timestamp_of(&meta, append.timestamp_ms);
@@ -147,7 +149,8 @@ impl TimeSearch {
     }
 }
 
-/// A cursor at the first untrimmed record of the first entry whose bound is at least `since`.
+/// Opens a cursor at the first untrimmed record of the first entry whose highest timestamp is at
+/// least `since`.
 fn seek(entries: &mut Entries<'_>, stream: &Stream, clock: Clock, since: i64) -> Result<StreamCursor, RecordReadError> {
     Ok(StreamCursor::open_where(entries, stream, &|reach| bound_of(reach, clock) >= since)?.0)
 }
@@ -212,7 +215,7 @@ mod tests {
             for timestamps in appends {
                 let mut builder = GroupBuilder::new();
                 let mut meta = StreamHead { name: name.to_owned(), ..StreamHead::default() }.encode();
-                // The leader must not believe a client.
+                // The leader must overwrite a highest timestamp that the client has set.
                 StreamHead::set_highest_timestamp(&mut meta, 3);
                 for ms in *timestamps {
                     meta.extend(if *ms == 0 { Vec::new() } else { RecordFields::default().encode(*ms) });
@@ -231,7 +234,7 @@ mod tests {
             written
         }
 
-        /// Also returns the number of entries that were scanned in vain.
+        /// Runs a search. Also returns the number of entries that were scanned without a match.
         fn find(&self, row: &Stream, log_first: u64, clock: Clock, query: TimeQuery) -> (Option<TimedOffset>, usize) {
             let entries = &mut Entries::new(&self.reader, log_first);
             let mut search = TimeSearch::open(entries, row, clock, query).expect("readable");

@@ -36,7 +36,8 @@ pub struct DueStreams {
     /// The current time, for computing the age of records. `None` while the nodes' clocks are
     /// unknown; nothing is then trimmed by age.
     pub time_ms: Option<u64>,
-    /// The time for records that are kept for replays. It stands still during an outage.
+    /// The current time for [`Keep::AfterRead`](graven_protocol::streams::Keep::AfterRead). This
+    /// clock stops during an outage.
     pub(crate) replay_ms: u64,
     /// The oldest offset that the whole log still has.
     pub log_first: u64,
@@ -62,8 +63,9 @@ pub(crate) struct PlannedTrim {
 }
 
 impl PlannedTrims {
-    /// Stores the sizes of `streams` after compaction, without trimming them: the removed records
-    /// count like trimmed ones. Skips streams that cannot be read, or await another trim.
+    /// Builds commands that update the sizes of `streams` after compaction, without trimming them.
+    /// Removed records are accounted as trimmed. Skips streams that are unreadable or have a trim
+    /// pending.
     pub(crate) fn recounting<'a>(
         reader: &RecordReader,
         streams: impl Iterator<Item = &'a Stream>,
@@ -99,8 +101,8 @@ impl PlannedTrims {
 }
 
 impl DueStreams {
-    /// On a full disk: the ids of the largest streams whose fixed expiry time is over. The caller
-    /// drops them, because the leader logs no expiries of its own then.
+    /// On a full disk: the ids of the largest streams whose fixed expiry time has passed. The
+    /// caller must drop them, because the leader does not expire streams on a full disk.
     #[must_use]
     pub fn expired(&self) -> &[u64] {
         &self.expired
@@ -145,7 +147,8 @@ impl DueStreams {
         Ok(mark.unwrap_or(old))
     }
 
-    /// Reads the stream from the offset `from` on. `None` if records were missing on the way.
+    /// Finds the first record to keep, scanning from the offset `from`. `None` if the scan hit
+    /// missing records.
     fn first_kept_from(
         &self,
         reader: &RecordReader,
@@ -185,7 +188,8 @@ impl DueStreams {
             if !goes || *budget == 0 {
                 // Avoid timestamp 0, which in a `Mark` means "not looked up yet".
                 let timestamp_ms = record.timestamp_ms.max(1);
-                // The gap before the record stays, or a consumer in it would be out of range.
+                // Keep the compaction gap before the record, or a consumer positioned in it would
+                // be out of range.
                 let offset = record.gap_begins.max(floor).min(record.offset);
                 mark = Mark { offset, timestamp_ms, record_bytes: counted(&record), ..mark };
                 return ControlFlow::Break(());
@@ -240,7 +244,8 @@ const RECORD_COST: u64 = 64;
 
 struct Record {
     offset: u64,
-    /// The offset after the previous record that compaction has left.
+    /// The start of the compaction gap before this record: the offset after the previous surviving
+    /// record.
     gap_begins: u64,
     timestamp_ms: u64,
     bytes: u64,

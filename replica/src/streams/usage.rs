@@ -1,4 +1,4 @@
-//! The disk space that a caller's streams keep, for its share of the disk.
+//! Estimates the disk space used by a caller's streams, to enforce its disk quota.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -17,7 +17,7 @@ pub fn kept_by<'a>(streams: &Streams, own: impl Iterator<Item = &'a Arc<Stream>>
     let (mut bytes, mut inherited) = (0_u64, HashMap::<u64, Range<u64>>::new());
     for stream in own {
         bytes += with_headers(stream, stream.first_offset()..stream.info.next_offset, |_| stream.kept_bytes());
-        // Scheduled records need their space again when they are moved.
+        // Scheduled records take space a second time when they are moved into their stream.
         bytes += streams.committed_hidden_of(stream.info.id).map_or(0, |hidden| 2 * hidden.schedule().bytes);
         for source in stream.sources() {
             let (first, end) = (stream.first_offset(), source.end.0 + u64::from(source.end.1 > 0));
@@ -30,7 +30,7 @@ pub fn kept_by<'a>(streams: &Streams, own: impl Iterator<Item = &'a Arc<Stream>>
     let of_source = |(id, Range { start, end }): (u64, Range<u64>)| {
         let source = streams.get(id)?;
         let trimmed = if start < source.first_offset() { source.info.bytes - source.kept_bytes() } else { 0 };
-        // A source that is not dropped pays for its untrimmed records itself.
+        // The untrimmed records of an undropped source are charged to the source, not to the fork.
         let (end, most) = if source.info.is_dropped {
             (end, trimmed + source.kept_bytes())
         } else {
@@ -41,7 +41,7 @@ pub fn kept_by<'a>(streams: &Streams, own: impl Iterator<Item = &'a Arc<Stream>>
     inherited.into_iter().filter_map(of_source).fold(bytes, u64::saturating_add)
 }
 
-/// The bytes of all dead letters that count against the creator of `source`; 0 for an admin.
+/// Total size of the dead letters charged to the creator of `source`; 0 if the creator is an admin.
 #[must_use]
 pub fn dead_letters_beside(streams: &Streams, source: &Stream) -> u64 {
     let is_charged = |stream: &&Arc<Stream>| source.owner.is_some() && stream.owner == source.owner;
@@ -49,8 +49,8 @@ pub fn dead_letters_beside(streams: &Streams, source: &Stream) -> u64 {
     letters.map(|it| with_headers(it, it.first_offset()..it.info.next_offset, |_| it.kept_bytes())).sum()
 }
 
-/// The size of the records in `offsets` that were appended to `stream` itself. `payload` gives
-/// their size without headers from their number.
+/// Estimated size, with headers, of the records in `offsets` that `stream` did not inherit.
+/// `payload` maps a record count to its size without headers.
 fn with_headers(stream: &Stream, offsets: Range<u64>, payload: impl Fn(u64) -> u64) -> u64 {
     let own_first = stream.info.source.map_or(0, |source| source.next_offset());
     let records = offsets.end.saturating_sub(offsets.start.max(own_first));
@@ -86,8 +86,8 @@ mod tests {
         (0..10).for_each(|at| drop(streams.lead_append(2, &group, at)));
     }
 
-    /// The bytes that the stream `name` keeps, after ten records of `size` bytes were appended to
-    /// `source`, it was forked as `fork` after five of them, and `commands` ran.
+    /// Returns the disk usage of the stream `name` in this scenario: `source` gets ten records of
+    /// `size` bytes, is forked as `fork` after the fifth, and then `commands` run.
     fn kept(name: &str, size: usize, commands: &[StreamCommand]) -> u64 {
         let mut streams = Streams::default();
         let create = |name: &str, source| {

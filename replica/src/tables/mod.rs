@@ -27,7 +27,7 @@ use crate::topics::producers::Producers;
 use crate::transactions::entry::table_commands;
 use crate::trims::table::Trims;
 use crate::work::table::StreamCursors;
-// Former paths.
+// Re-exports that keep older import paths working.
 #[doc(hidden)]
 pub use crate::{
     archive::table as archive, audit::table as audit, cursors::table as cursors, groups::table as consumer_groups,
@@ -53,8 +53,9 @@ pub(crate) struct Tables {
 }
 
 impl Tables {
-    /// Whether an outage that began at `since_ms` would count against a topic, a group, a replay, a
-    /// transaction or the lease of a worker; see [`crate::idle_time`].
+    /// Whether an outage that began at `since_ms` must be logged, because it would otherwise count
+    /// towards the timeout of a topic, group, replay, transaction or worker lease. See
+    /// [`crate::idle_time`].
     pub(crate) fn needs_outage(&self, since_ms: u64) -> bool {
         crate::topics::commands::expiring_partitions(&self.streams).next().is_some()
             || self.streams.next_replay_end(since_ms).is_some()
@@ -114,7 +115,8 @@ impl Tables {
         self.all_mut().into_iter().try_for_each(|table| table.note(frame))
     }
 
-    /// Applies a transaction's appends, then each of its commands, all under its index.
+    /// Applies a transaction's appends, then each of its commands, all at the transaction's log
+    /// index.
     #[cold]
     fn note_transaction(&mut self, frame: &Frame) -> Result<(), FrameError> {
         let commands = table_commands(frame)?;
@@ -144,17 +146,18 @@ impl Tables {
         *self = by;
     }
 
-    /// The first offset for readers of a log that begins at `log_begins`. After a restart, a node
-    /// may not know yet that the trim which deleted its first segments is committed. This value is
-    /// never stored, because a full node also deletes segments to make room for a checkpoint.
+    /// The first offset to show to readers, given that the log on disk begins at `log_begins`. The
+    /// two can differ after a restart, until the node learns that the last trim is committed. The
+    /// result is never stored, because a node with a full disk also deletes segments to make room
+    /// for a checkpoint.
     pub(crate) fn first_offset(&self, log_begins: u64) -> u64 {
         let is_trimmed = self.trims.latest().first_offset >= log_begins;
         self.trims.visible().first_offset.max(if is_trimmed { log_begins } else { 0 })
     }
 
-    /// A trim up to `log_begins`, if this leader's log begins there although no entry has trimmed
-    /// or archived the earlier records. A restore to an earlier moment or a recovery leaves such a
-    /// log. With an archive, which the trim would delete, that is left to the operator.
+    /// Builds a trim entry up to `log_begins` if the earlier records are missing although they were
+    /// never trimmed or archived. This happens after a point-in-time restore or a recovery. If
+    /// there is an archive, the trim would delete it, so the operator must decide.
     pub(crate) fn trim_of_lost(&self, ctx: &Context, log_begins: u64) -> Option<ControlEntry> {
         let list = self.archive.latest().list();
         let is_lost = self.trims.latest().first_offset.max(list.front) < log_begins && list.files.is_empty();
@@ -236,8 +239,8 @@ mod tests {
     #[test]
     fn all_tables_together_fit_into_a_checkpoint() {
         const VARINT: usize = 10;
-        // Beyond its counted size, a stream has an owner, a highest timestamp, its compaction, a
-        // front, and a place for each bit of its number of appends.
+        // Fields that a stream's charged size omits: owner, highest timestamp, compaction state,
+        // trim state, and the skip list.
         let uncounted = 4 + 9 + 17 + 7 * VARINT + SAMPLES_MAX * 16 + 40 * 8;
         let largest = [
             sessions::SESSIONS_MAX * 64 + sessions::RESULTS_MAX * (1 + 6 * VARINT),
@@ -255,7 +258,8 @@ mod tests {
             IDS_BYTES_MAX + OPEN_BYTES_MAX,
             STREAMS_BYTES_MAX + STREAMS_MAX * uncounted,
         ];
-        // The trims are in the checkpoint's header; sessions and idempotency keys are no tables.
+        // The list differs from `Tables::all`: trims are stored in the checkpoint's header, and
+        // sessions and idempotency keys are not tables.
         assert_eq!(largest.len(), Tables::default().all().len() + 1, "a new table needs a budget");
         let sum: usize = largest.iter().sum();
         assert!(sum <= graven_snapshot::STATE_BYTES_MAX, "{sum} bytes");

@@ -1,20 +1,20 @@
-//! The last offset of each key that a pass has read.
+//! The key map of a compaction pass: the offset of the newest record of each key read so far.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, BuildHasherDefault, RandomState};
 
 use crate::id_map::IdHasher;
 
-/// The default limit of a pass, which then takes 200 MiB. It leaves room for the keys of one more
-/// append before the tables would double.
+/// Default limit on the keys in one compaction pass; the key map then takes 200 MiB. It is low
+/// enough that one more append does not make the hash tables double.
 pub(crate) const KEYS_MAX: usize = 6_400_000;
-/// The map is split, so that it never exists twice while it grows.
+/// The key map is sharded, so that growing it copies one shard at a time instead of the whole map.
 const SHARDS: u64 = 64;
 
 type Digest = (u64, u64);
 
-/// Offsets by a 128-bit digest of stream and key. The digest has a secret key, so that no producer
-/// can make one of its keys replace another.
+/// Maps a 128-bit hash of stream and key to the key's newest offset. The hash is keyed with a
+/// secret, so that producers cannot craft collisions.
 #[derive(Default)]
 pub(super) struct Keys {
     hashers: [RandomState; 2],

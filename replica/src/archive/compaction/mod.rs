@@ -1,4 +1,4 @@
-//! Compaction: the leader removes the archived records whose keys have later ones.
+//! Compaction: the leader removes each archived record that has a newer record with the same key.
 //!
 //! A pass goes through the files three times, one or a few of them in each round:
 //!
@@ -35,45 +35,50 @@ use super::table::{ArchiveFile, FileId, FileList, Lane};
 use crate::id_map::IdMap;
 use crate::streams::trim::PlannedTrims;
 
-/// A round reads indexes and blocks until they add up to this size.
+/// Limit on the bytes of indexes and blocks that one round of compaction reads.
 const ROUND_BYTES: u64 = 32 << 20;
-/// Reading a row counts as this many bytes.
+/// The cost of reading an index row, in bytes charged against [`ROUND_BYTES`].
 const ROW_BYTES: u64 = 1 << 10;
-/// The pause between two passes: a fixed part, and one for each file whose index was read.
+/// The pause between two compaction passes: a fixed time, plus a time per file whose index was
+/// read.
 const PAUSE_MS: u64 = 500;
 const PAUSE_MS_PER_FILE: u64 = 100;
-/// Number of streams whose sizes one round counts again after a pass.
+/// Maximum number of streams whose sizes are recomputed in one round after a compaction pass.
 const RECOUNTS_MAX: usize = 1024;
 
-/// A leader's compaction.
+/// The leader's compaction state between rounds.
 #[derive(Debug, Default)]
 pub(super) struct Compaction {
     pass: Option<Pass>,
-    /// When the last pass began, and when the next one may.
+    /// When the last compaction pass began, and the earliest start of the next pass.
     began_ms: u64,
     next_ms: u64,
-    /// The last demand after which a pass has read all keys.
+    /// The last `graven archive now` request for which a complete compaction pass has run.
     served: Option<Demand>,
-    /// Whether the last pass had no room for all keys, so that the next one is due at once.
+    /// Whether the last pass filled its key map before it had read all keys. The next pass is then
+    /// due at once.
     is_behind: bool,
 }
 
 #[derive(Debug)]
 struct Pass {
     phase: Phase,
-    /// The lane and the end of the last file that the phase has finished.
+    /// The progress of the current phase: the lane and end offset of the last file that it
+    /// finished.
     position: (Lane, u64),
-    /// The new file of the last step, and the position that the pass reaches if it is listed.
+    /// The file written by the last proposed step, and the value of `position` once that step
+    /// commits.
     proposed: Option<(FileId, (Lane, u64))>,
     time_ms: u64,
-    /// When the pass before this one began.
+    /// Start time of the previous pass.
     last_ms: u64,
-    /// Whether every stream with any work is due.
+    /// Whether to compact every stream that has work, however small its share of dirty bytes.
     is_thorough: bool,
     demand: Option<Demand>,
-    /// Appends that end after this log offset stay as they are. It never rises.
+    /// Appends that end after this log offset are not compacted. It never increases during a pass.
     limit: u64,
-    /// The streams in the pass. None joins later, because it would miss the earlier files.
+    /// The streams that this pass compacts. No stream is added later, because the pass has already
+    /// gone past its earlier files.
     members: IdMap<Member>,
     keys: Keys,
     is_partial: bool,
@@ -85,23 +90,23 @@ enum Phase {
     Counting,
     Mapping,
     Rewriting,
-    /// Tells the table of streams how many bytes are left.
+    /// Reports the streams' sizes after compaction to the stream table.
     Recounting,
 }
 
 #[derive(Debug, Default)]
 struct Member {
     clean_bytes: u64,
-    /// The size of the dirty appends that are old enough.
+    /// Size of the uncompacted appends that are older than the minimum compaction lag.
     dirty_bytes: u64,
     has_expired_tombstones: bool,
-    /// Whether its maximum lag asks for a pass.
+    /// Whether the stream's maximum compaction lag is exceeded, which forces a pass.
     is_overdue: bool,
     /// The stream offset after its last archived record.
     archived_end: u64,
-    /// The stream offset before which the keys of all dirty appends are in the map.
+    /// The keys of all dirty appends before this stream offset are in the key map.
     horizon: u64,
-    /// Whether the horizon is final.
+    /// Whether this stream's keys are all read, so that `horizon` no longer moves.
     is_mapped: bool,
 }
 
@@ -113,7 +118,8 @@ impl Compaction {
         self.pass.is_some()
     }
 
-    /// Begins or continues a pass. All files are packed.
+    /// Begins or continues a compaction pass. Requires that all archive files are in the packed
+    /// format.
     pub(super) fn next<D: Disk>(
         &mut self,
         packer: &Packer<'_, D>,
@@ -164,7 +170,7 @@ impl Compaction {
 }
 
 impl Pass {
-    /// Does the work of one round. The pass is over when it has no members.
+    /// Runs one round of the pass. The pass is over when `members` is empty.
     fn go_on<D: Disk>(
         &mut self,
         packer: &Packer<'_, D>,
@@ -173,7 +179,8 @@ impl Pass {
         round: &mut Round,
     ) -> Result<Option<Built>, RecordReadError> {
         let (records, list) = (packer.planner.records, packer.planner.list);
-        // A step that has not taken effect is made again, or later files would be stamped too soon.
+        // Move on only if the last rewrite took effect. Otherwise repeat it, or later files would
+        // be marked as compacted while an earlier file still has their keys.
         if let Some((id, position)) = self.proposed.take()
             && list.files.iter().any(|file| file.id == id)
         {
@@ -220,7 +227,8 @@ impl Pass {
         Ok(None)
     }
 
-    /// The next file of the phase. A stream's records in the main lane precede those in the other.
+    /// The next file to process in this phase. The main lane comes first, because it has a stream's
+    /// older records.
     fn next_file<'a>(&self, list: &'a FileList, main_lane_end: u64) -> Option<&'a ArchiveFile> {
         let next = |(lane, end): (Lane, u64)| {
             let files = list.lane(lane);
@@ -270,7 +278,8 @@ impl Pass {
         }
     }
 
-    /// Adds the keys of a row's dirty appends to the map, up to the first one that must wait.
+    /// Adds the keys of a row's dirty appends to the key map. Stops at the first append that is too
+    /// new, or when the map is full.
     fn map(&mut self, pieces: &[Piece], policy: &Policy<'_>, keys_max: usize) {
         for piece in pieces.iter().filter(|piece| piece.cleaned_ms == DIRTY) {
             let member = self.members.entry(piece.stream).or_default();
@@ -311,7 +320,8 @@ impl Pass {
         Ok(built)
     }
 
-    /// What this pass leaves of an append, if anything. A new stamp gets `now_ms`.
+    /// Compacts one append; `None` if no record remains. If tombstones remain in a dirty append,
+    /// their retention starts at `now_ms`.
     fn compact(&self, piece: &Piece, policy: &Policy<'_>, now_ms: u64) -> Option<Piece> {
         let is_in_pass = |member: &&Member| piece.cleaned_ms != DIRTY || piece.number < member.horizon;
         let Some(member) = self.members.get(&piece.stream).filter(is_in_pass).filter(|_| piece.log_end() <= self.limit)
@@ -324,7 +334,8 @@ impl Pass {
         for record in piece.records() {
             let RecordFields { key, is_null, .. } = RecordFields::of(record.meta);
             let is_tombstone = key.is_some() && is_null && record.payload.is_empty();
-            // The last record stays, or a consumer would never reach the stream's end.
+            // A tombstone that is the last archived record stays, or a consumer would never reach
+            // the stream's end.
             let may_go = record.offset < policy.slowest && record.offset + 1 < member.archived_end;
             let is_replaced = key.is_some_and(|key| self.keys.is_replaced(piece.stream, &key, record.offset));
             if is_replaced || (is_tombstone && has_expired && may_go) {

@@ -10,22 +10,23 @@ use crate::archive::plan::DAY_MS;
 use crate::id_map::IdMap;
 use crate::streams::table::Stream;
 
-/// A stream that asks for compaction.
+/// The compaction settings of one stream.
 #[derive(Debug)]
 pub(super) struct Policy<'a> {
     pub(super) stream: &'a Arc<Stream>,
-    /// Younger records replace no others.
+    /// Minimum compaction lag: a younger record does not replace older records of its key.
     pub(super) min_lag_ms: u64,
-    /// An older record is a reason for a pass.
+    /// Maximum compaction lag: an uncompacted record older than this forces a pass.
     pub(super) max_lag_ms: Option<u64>,
-    /// How long a tombstone outlives the last older record of its key.
+    /// How long a tombstone is kept after compaction has removed the older records of its key.
     pub(super) tombstone_ms: u64,
     /// All cursors have passed the records before this offset.
     pub(super) slowest: u64,
 }
 
 impl Policy<'_> {
-    /// Whether a record from `appended_ms` may replace others at `time_ms`.
+    /// Whether a record appended at `appended_ms` has reached the minimum compaction lag at
+    /// `time_ms`.
     pub(super) fn is_old_enough(&self, appended_ms: u64, time_ms: u64) -> bool {
         appended_ms.saturating_add(self.min_lag_ms) <= time_ms
     }
@@ -60,13 +61,14 @@ impl<'a> Policies<'a> {
         self.0.is_empty()
     }
 
-    /// The lowest maximum lag of the streams that have records from the log offset `from` on.
+    /// The lowest maximum compaction lag among the streams with records at or after log offset
+    /// `from`.
     pub(crate) fn lag_ms_max(&self, from: u64) -> u64 {
         let waiting = self.0.values().filter(|policy| policy.stream.newest() > from);
         waiting.filter_map(|policy| policy.max_lag_ms).min().unwrap_or(u64::MAX)
     }
 
-    /// The log offset from which the main lane has no records of these streams.
+    /// The log offset from which all records of compacted streams are in the compacted lane.
     pub(super) fn main_lane_end(&self) -> u64 {
         self.0.values().map(|policy| policy.stream.compacted_since()).max().unwrap_or(0)
     }

@@ -12,11 +12,13 @@ use super::{Entry, HEAD, Located, Root};
 use crate::archive::table::{ArchiveFile, FileId, Lane, Packed};
 use crate::codec::put_varint;
 
-/// The usual size of a block before compression. Four times as much would save a twentieth.
+/// Target size of a block before compression. Blocks four times as large would compress only 5 %
+/// better.
 const BLOCK_BYTES: u64 = 64 << 10;
-/// Streams with less than this part of a block share one, which is filled to half the usual size.
+/// A stream with less than 1/`SHARED_PARTS` of a block of data shares a block with other streams.
+/// Shared blocks are filled to half the target size.
 const SHARED_PARTS: usize = 8;
-/// Generous estimates of the bytes that a row and an entry take in a file.
+/// Generous estimates of the encoded size of an index row and of a log entry's metadata.
 const ROW_BYTES: u64 = 64;
 const ENTRY_BYTES: u64 = 16;
 
@@ -26,7 +28,7 @@ pub(crate) struct Builder {
     block_bytes: usize,
     streams: BTreeMap<u64, Section>,
     entries: BTreeMap<u64, Entry>,
-    /// Compressed blocks, open sections, rows and entries.
+    /// Estimated file size so far, with unsealed blocks counted uncompressed.
     size_bound: u64,
     raw_bytes: u64,
 }
@@ -34,19 +36,19 @@ pub(crate) struct Builder {
 /// One stream's part of the file.
 #[derive(Debug, Default)]
 struct Section {
-    /// The full blocks, each with its rows.
+    /// The compressed blocks, each with its index rows.
     sealed: Vec<(Extent, Vec<u8>, Vec<Row>)>,
-    /// The encoded pieces of the next block, their number, and their rows.
+    /// The block being filled: its encoded appends, their count, and their index rows.
     open: Vec<u8>,
     count: u64,
     rows: Vec<Row>,
     base: [u64; 5],
-    /// Log index of the last piece.
+    /// Log index of the last append added.
     index: u64,
 }
 
 impl Section {
-    /// Moves the open pieces to the end of `block`, and returns their rows.
+    /// Moves the buffered appends to the end of `block`, and returns their index rows.
     fn close_into(&mut self, stream: u64, block: &mut Vec<u8>) -> Vec<Row> {
         put_varint(block, stream);
         put_varint(block, std::mem::take(&mut self.count));
@@ -55,7 +57,7 @@ impl Section {
         std::mem::take(&mut self.rows)
     }
 
-    /// Compresses the open pieces as a block of their own. Returns its size.
+    /// Compresses the buffered appends into a block of their own. Returns the compressed size.
     fn seal(&mut self, stream: u64) -> u64 {
         let mut block = Vec::new();
         let rows = self.close_into(stream, &mut block);
@@ -66,29 +68,30 @@ impl Section {
 }
 
 impl Builder {
-    /// A builder of a file of up to about `file_bytes`, which has several blocks even if that is
-    /// small.
+    /// Creates a builder for a file of up to about `file_bytes`. A small limit reduces the block
+    /// size, so that the file still has several blocks.
     pub(crate) fn new(file_bytes: u64) -> Builder {
         let block_bytes = BLOCK_BYTES.min(file_bytes / 4) as usize;
         Builder { block_bytes, streams: BTreeMap::new(), entries: BTreeMap::new(), size_bound: 0, raw_bytes: 0 }
     }
 
-    /// About the size of the file if the open sections do not shrink.
+    /// Estimated size of the file, with unsealed blocks counted uncompressed.
     pub(crate) fn size_bound(&self) -> u64 {
         self.size_bound
     }
 
-    /// The size of the appends so far.
+    /// Uncompressed size of the appends added so far.
     pub(crate) fn raw_bytes(&self) -> u64 {
         self.raw_bytes
     }
 
-    /// Adds a stream's next row with its remaining pieces. `chain_of` gives the chain value of the
-    /// entry with an index.
+    /// Adds a stream's next index row and its appends. `chain_of` maps a log index to that entry's
+    /// chain value.
     pub(crate) fn add(&mut self, row: Row, pieces: &[Piece], chain_of: &dyn Fn(u64) -> Chain) {
         let row = row.summing(pieces);
         let section = self.streams.entry(row.stream).or_default();
-        // A stream's appends in one entry share a row: an old fork links only to the first of them.
+        // Never split a stream's appends from one log entry across rows: forks created by older
+        // releases link only to the first of these appends.
         if section.count > 0
             && section.open.len() + row.stored_bytes as usize > self.block_bytes
             && pieces.first().is_some_and(|piece| piece.index != section.index)
@@ -185,7 +188,7 @@ impl Builder {
     }
 }
 
-/// Compresses `raw` to the end of the file.
+/// Compresses `raw` and appends it to `out`.
 fn write(raw: &[u8], out: &mut Vec<u8>) -> Extent {
     let (extent, bytes) = Extent::compress(raw);
     let at = out.len() as u64;

@@ -6,11 +6,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crate::archive::table::FileId;
 
-/// Maximum size of the cache. It serves seeks and readers that follow each other; a reader holds
-/// the block that it is in by itself.
+/// Maximum size of the cache. It speeds up seeks, and readers at nearby positions. Each reader also
+/// keeps its current block, regardless of eviction.
 const CACHE_BYTES: usize = 32 << 20;
 
-/// A file, and the position of the part in it.
+/// A cache key: the file's id, and the byte position of a block or index page in it.
 type Key = (FileId, u64);
 
 /// Decoded parts of files. When the cache is full, those that were added first are evicted.
@@ -26,8 +26,8 @@ struct Cached {
 }
 
 impl Cache {
-    /// The items at `key`. `load` decodes them if they are not cached; they then refer to
-    /// `more_bytes` of other memory.
+    /// Returns the cached items for `key`, or decodes them with `load`. `more_bytes` is the size of
+    /// the buffers that the items refer to, which counts against the cache's limit.
     pub(super) fn items<T: Send + Sync + 'static>(
         &self,
         key: Key,

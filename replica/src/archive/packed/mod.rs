@@ -1,8 +1,9 @@
 //! Packed files, the archive's format 2: appends sorted by stream, in compressed blocks.
 //!
 //! A file has blocks of appends ([`Piece`]), blocks with the chain values of their entries, the
-//! pages of an index of [`Row`]s, and a root. The list of files has the checksum of the root, the
-//! root those of the pages, and a row that of its block. So any part can be verified alone.
+//! pages of an index of [`Row`]s, and a root. The file list stores the root's checksum, the root
+//! stores each page's checksum, and a row stores its block's checksum. So any part can be verified
+//! alone.
 //!
 //! Format: `snapshot/FORMAT.md`.
 
@@ -42,12 +43,13 @@ pub(crate) struct PackedFile {
 /// Reads a range of a file's bytes.
 type Read = dyn Fn(Range<u64>) -> Option<Bytes> + Send + Sync;
 
-/// The last part of a file.
+/// The footer of a packed file, which locates and checksums its other parts.
 #[derive(Debug, Default)]
 struct Root {
-    /// Each block of entries, with its first index and its last timestamp.
+    /// The location of each block of log entry metadata, with its first log index and last
+    /// timestamp.
     entries: Vec<Located>,
-    /// Each page of the index, with the stream and the first place of its first row.
+    /// The location of each index page, with the stream id and log position of its first row.
     pages: Vec<Located>,
     /// CRC-32 of each chunk before the root.
     checksums: Vec<u32>,
@@ -59,11 +61,11 @@ struct Located {
     extent: Extent,
 }
 
-/// A log entry of which the file has appends.
+/// Metadata of a log entry that has appends in this file.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Entry {
     pub(crate) index: u64,
-    /// The log offset of the first of those appends.
+    /// Log offset of the entry's first append in this file.
     log_offset: u64,
     timestamp_ms: u64,
     pub(crate) chain: Chain,
@@ -149,7 +151,7 @@ impl PackedFile {
         Some(pages.collect::<Option<Vec<_>>>()?.concat())
     }
 
-    /// The row of `stream` whose places include `place`, if there is one.
+    /// The index row of `stream` that covers the log position `place`, if any.
     pub(crate) fn row_at(&self, cache: &Cache, stream: u64, place: u64) -> Option<Option<Row>> {
         let pages = &self.root.pages;
         let Some(page) = pages[..pages.partition_point(|page| page.key <= (stream, place))].last() else {
@@ -160,12 +162,12 @@ impl PackedFile {
         Some(row.filter(|row| row.stream == stream && place <= row.last).cloned())
     }
 
-    /// The pieces in a block, sorted by stream and place.
+    /// The appends in a block, sorted by stream and log position.
     pub(crate) fn block(&self, cache: &Cache, block: &Extent) -> Option<Arc<Vec<Piece>>> {
         cache.items((self.id, block.at), block.raw_bytes, || piece::pieces_in(&self.load(block)?))
     }
 
-    /// The remaining pieces of a row.
+    /// The appends of a row that compaction has not removed.
     pub(crate) fn pieces(&self, cache: &Cache, row: &Row) -> Option<Vec<Piece>> {
         if row.records == 0 {
             return Some(Vec::new());
@@ -185,7 +187,7 @@ impl PackedFile {
         Some(entries)
     }
 
-    /// All entries, ascending.
+    /// The metadata of all log entries in the file, in log order.
     pub(crate) fn entries(&self) -> Option<Vec<Entry>> {
         let blocks = self.root.entries.iter().map(|block| self.entries_in(&block.extent));
         Some(blocks.collect::<Option<Vec<_>>>()?.concat())

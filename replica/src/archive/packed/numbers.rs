@@ -7,9 +7,10 @@ use bytes::Bytes;
 
 use crate::codec::{Fields, put_varint};
 
-/// The fastest regular level. Level 3 saves a twentieth at half the speed.
+/// The fastest regular zstd level. Level 3 compresses 5 % better at half the speed.
 const ZSTD_LEVEL: i32 = 1;
-/// Maximum size of an extent after decompression. A block has little more than one entry.
+/// Maximum size of an extent after decompression. A block is at most slightly larger than the
+/// largest log entry.
 const RAW_BYTES_MAX: u64 = 64 << 20;
 
 thread_local! {
@@ -17,7 +18,7 @@ thread_local! {
     static DECOMPRESSOR: RefCell<zstd_safe::DCtx<'static>> = RefCell::default();
 }
 
-/// Appends each of `numbers` as a zigzag varint of its difference to the one in `base`.
+/// Appends each of `numbers` as a zigzag varint, delta-encoded against the same element of `base`.
 pub(super) fn put_numbers<const N: usize>(out: &mut Vec<u8>, numbers: [u64; N], base: [u64; N]) {
     for (number, base) in numbers.into_iter().zip(base) {
         let difference = number.wrapping_sub(base).cast_signed();

@@ -9,45 +9,49 @@ use graven_protocol::streams::{StreamHead, StreamHeadRef};
 use super::numbers::{put_numbers, read_numbers};
 use crate::codec::{Fields, put_varint};
 
-/// The stream id of the records outside of streams. Their stream offsets are those of the log.
+/// The pseudo stream id for records outside of streams. Their stream offsets equal their log
+/// offsets.
 pub(crate) const PLAIN: u64 = 0;
-/// [`Piece::cleaned_ms`] of an append whose keys compaction has not read yet.
+/// The value of [`Piece::cleaned_ms`] for an append that has not been compacted yet.
 pub(crate) const DIRTY: u64 = 0;
-/// [`Piece::cleaned_ms`] of a compacted append without tombstones, whose time does not matter.
+/// The value of [`Piece::cleaned_ms`] for a compacted append without tombstones.
 pub(crate) const CLEAN: u64 = 1;
 
-/// One append, or the records that compaction has left of it.
+/// An archived append. Compaction may have removed some of its records.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Piece {
     pub(crate) stream: u64,
-    /// The log offset and the stream offset of the append's first record, even if that is removed.
+    /// The log offset and the stream offset of the append's first record, even if compaction has
+    /// removed that record.
     pub(crate) log_offset: u64,
     pub(crate) number: u64,
-    /// The number of records that were appended.
+    /// The append's original number of records, before compaction.
     pub(crate) count: u64,
     pub(crate) index: u64,
     pub(crate) term: u64,
     pub(crate) timestamp_ms: u64,
-    /// [`DIRTY`], [`CLEAN`], or the time since which no older record has the key of a tombstone in
-    /// this append.
+    /// The compaction state: [`DIRTY`], [`CLEAN`], or for an append with tombstones the time at
+    /// which it was first compacted. The tombstones' retention starts then.
     pub(crate) cleaned_ms: u64,
-    /// The remaining records, counted from the append's first; empty if all remain.
+    /// The ranges of records that survived compaction, relative to the append's first record. Empty
+    /// if no record was removed.
     runs: Vec<Range<u64>>,
-    /// The group of the remaining records. The first has the append's stream header.
+    /// The surviving records, encoded as a group. The first record carries the stream header.
     pub(super) bytes: Bytes,
 }
 
-/// A remaining record of a [`Piece`].
+/// A record of a [`Piece`] that compaction has not removed.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Record<'a> {
     pub(crate) offset: u64,
-    /// Without the stream header.
+    /// The record's metadata, without the stream header.
     pub(crate) meta: &'a [u8],
     pub(crate) payload: &'a [u8],
 }
 
 impl Piece {
-    /// The append `group` at `log_offset` of an entry. `place` has its stream and stream offset.
+    /// Creates a piece from the append `group`, found at `log_offset` in `entry`. `place` is its
+    /// stream id and stream offset, if it belongs to a stream.
     pub(crate) fn of(entry: &Header, log_offset: u64, place: Option<(u64, u64)>, group: &Group) -> Piece {
         let (stream, number) = place.filter(|(id, _)| *id != PLAIN).unwrap_or((PLAIN, log_offset));
         let Header { index, term, timestamp_ms, .. } = *entry;
@@ -94,7 +98,8 @@ impl Piece {
         (self.stream != PLAIN).then(|| StreamHeadRef::decode(first_meta(&self.bytes)?))?
     }
 
-    /// The stream's highest timestamp up to this append; the entry's time if the header has none.
+    /// The stream's highest timestamp up to this append. Falls back to the log entry's timestamp if
+    /// the stream header has none.
     pub(crate) fn highest_ms(&self) -> i64 {
         let own = first_meta(&self.bytes).filter(|_| self.stream != PLAIN).and_then(StreamHead::highest_timestamp);
         own.unwrap_or(self.timestamp_ms.cast_signed())
@@ -123,7 +128,7 @@ impl Piece {
         })
     }
 
-    /// This append with only `records`, which are some of its own and at least one.
+    /// A copy of this append that has only `records`, a non-empty subset of its records.
     pub(crate) fn with_only(&self, records: &[Record<'_>]) -> Piece {
         let runs = records.chunk_by(|one, next| one.offset + 1 == next.offset);
         let runs = runs.map(|run| run[0].offset - self.number..run[0].offset - self.number + run.len() as u64);
@@ -131,7 +136,8 @@ impl Piece {
         Piece { runs, bytes: self.group_of(self.number, records), ..*self }
     }
 
-    /// A group for each run of remaining records, with the stream offset of its first record.
+    /// Splits the append into one group per run of consecutive records. Each group comes with the
+    /// stream offset of its first record.
     pub(crate) fn groups(&self) -> Vec<(u64, Bytes)> {
         if !self.is_partial() {
             return vec![(self.number, self.bytes.clone())];
@@ -141,7 +147,8 @@ impl Piece {
         runs.map(|run| (run[0].offset, self.group_of(run[0].offset, run))).collect()
     }
 
-    /// Encodes `records` with this append's options, and a stream header that has `number`.
+    /// Encodes `records` as a group with this append's options, starting at the stream offset
+    /// `number`.
     fn group_of(&self, number: u64, records: &[Record<'_>]) -> Bytes {
         let mut head = Vec::new();
         if let Some(own) = self.head() {
@@ -166,12 +173,13 @@ impl Piece {
         out.into()
     }
 
-    /// A copy that does not keep its block in memory.
+    /// A deep copy, which does not keep the decompressed block in memory.
     pub(super) fn detached(&self) -> Piece {
         Piece { runs: self.runs.clone(), bytes: Bytes::copy_from_slice(&self.bytes), ..*self }
     }
 
-    /// Appends the encoding to a section. `base` has the numbers of the section's previous piece.
+    /// Appends this piece's encoding to `out`. Its numbers are delta-encoded against `base`, which
+    /// holds those of the stream's previous piece.
     pub(super) fn encode(&self, base: &mut [u64; 5], out: &mut Vec<u8>) {
         let numbers = [self.log_offset, self.index, self.term, self.timestamp_ms, self.cleaned_ms];
         put_numbers(out, numbers, std::mem::replace(base, numbers));
@@ -216,7 +224,8 @@ fn first_meta(group: &[u8]) -> Option<&[u8]> {
     from.bytes(meta_len as usize)
 }
 
-/// Decodes a decompressed block: for each stream its id, its number of pieces, and those.
+/// Decodes a decompressed block. For each stream, a block has the id, the number of pieces, and the
+/// pieces.
 pub(super) fn pieces_in(block: &Bytes) -> Option<Vec<Piece>> {
     let (mut from, mut pieces) = (Fields::new(block), Vec::new());
     while !from.rest().is_empty() {

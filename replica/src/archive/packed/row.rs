@@ -6,7 +6,7 @@ use super::numbers::{Extent, put_numbers, read_numbers};
 use super::piece::{CLEAN, DIRTY, PLAIN, Piece};
 use crate::codec::Fields;
 
-/// Consecutive appends of one stream, whose records are in one block.
+/// An index row: describes consecutive appends of one stream that are stored in one block.
 ///
 /// A row stays when compaction removes its records, so that the links between appends still lead
 /// through it. Only a row proves that a missing record was compacted.
@@ -15,21 +15,23 @@ pub(crate) struct Row {
     pub(crate) stream: u64,
     /// The stream offsets, including those of removed records.
     pub(crate) offsets: Range<u64>,
-    /// The places of the first and the last append. `first` may be too low if that one is removed.
+    /// Log positions (offset plus one) of the first and the last append. `first` is only a lower
+    /// bound if the first append was removed.
     pub(crate) first: u64,
     pub(crate) last: u64,
     /// The log offset after the last append.
     pub(crate) log_end: u64,
-    /// The place of the append before the row, and the farthest one that the row's appends link to.
+    /// Back links, as log positions: the append just before this row, and the oldest append that
+    /// any of the row's appends links to.
     pub(crate) previous: u64,
     pub(crate) jump: u64,
-    /// The time of the last append, and [`Piece::highest_ms`] of that.
+    /// The last append's entry timestamp, and its [`Piece::highest_ms`].
     pub(crate) last_ms: u64,
     pub(crate) highest_ms: i64,
     /// The number of remaining records, and the size of their metadata and payloads.
     pub(crate) records: u64,
     pub(crate) record_bytes: u64,
-    /// The size of the remaining groups, and of the [`DIRTY`] ones.
+    /// Encoded size of the remaining appends, and of those that are still [`DIRTY`].
     pub(crate) stored_bytes: u64,
     pub(crate) dirty_bytes: u64,
     /// The time of the first dirty append, if there is one.
@@ -40,7 +42,7 @@ pub(crate) struct Row {
 }
 
 impl Row {
-    /// The row of one append, without the [sums](Row::summing).
+    /// Creates the row for a single append. Counts and sizes are left to [`Row::summing`].
     pub(crate) fn of(piece: &Piece) -> Row {
         let (previous, jump) = piece.head().map_or((0, 0), |head| (head.previous, head.jump));
         Row {
@@ -62,13 +64,13 @@ impl Row {
         self.stream != PLAIN && self.records < self.offsets.end.saturating_sub(self.offsets.start)
     }
 
-    /// The positions of this row's pieces among those of its block.
+    /// The index range of this row's appends in its decoded `block`.
     pub(crate) fn within(&self, block: &[Piece]) -> Range<usize> {
         let position = |place: u64| block.partition_point(|piece| (piece.stream, piece.place()) < (self.stream, place));
         position(self.first)..position(self.last.saturating_add(1))
     }
 
-    /// This row with the numbers and sizes of its remaining `pieces`.
+    /// Returns this row with its counts and sizes computed from `pieces`.
     pub(super) fn summing(self, pieces: &[Piece]) -> Row {
         let dirty = || pieces.iter().filter(|piece| piece.cleaned_ms == DIRTY);
         let (records, record_bytes) = pieces.iter().map(Piece::remaining).fold((0, 0), |a, b| (a.0 + b.0, a.1 + b.1));
@@ -83,13 +85,14 @@ impl Row {
         }
     }
 
-    /// Makes the row end where `later` does.
+    /// Copies the fields that describe the row's end from `later`.
     pub(crate) fn end_like(&mut self, later: &Row) {
         (self.offsets.end, self.last, self.log_end) = (later.offsets.end, later.last, later.log_end);
         (self.last_ms, self.highest_ms) = (later.last_ms, later.highest_ms);
     }
 
-    /// Takes in the stream's next row, if their offsets adjoin. Returns whether they do.
+    /// Merges the stream's next row into this row if their offsets are contiguous. Returns whether
+    /// it did.
     pub(super) fn maybe_merge(&mut self, later: &Row) -> bool {
         if self.stream != PLAIN && self.offsets.end != later.offsets.start {
             return false;
@@ -106,7 +109,8 @@ impl Row {
         true
     }
 
-    /// Appends the encoding. Each number is relative to a similar one, here or in the row `before`.
+    /// Appends the row's encoding to `out`. Fields are delta-encoded against related fields of this
+    /// row or of the previous row, `before`.
     pub(super) fn encode(&self, before: &Row, out: &mut Vec<u8>) {
         let Row { offsets: Range { start, end }, first, last, last_ms, stored_bytes, .. } = *self;
         put_numbers(out, self.leading(), before.leading());

@@ -1,8 +1,8 @@
 //! Reads packed files in the order of the log: decodes the blocks that overlap a range of offsets,
 //! and sorts their appends.
 //!
-//! Each active stream has a block that straddles the start of the range, and is decoded again for
-//! the next range. So the more such blocks there are, the larger a window should be.
+//! Such a range is a *window*. A block that straddles two windows is decoded twice, and each active
+//! stream has one. So windows should grow with the number of active streams.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -15,17 +15,18 @@ use graven_frame::{Body, Chain, Frame, Header, HeaderSpec, Kind, MAX_BODY_BYTES,
 use super::numbers::Extent;
 use super::{Cache, PackedFile, Piece};
 
-/// The optional feature bit of a frame with records of an append that compaction has thinned out.
+/// The optional feature bit that marks a frame whose append lost records to compaction.
 pub const FEATURE_COMPACTED: u32 = 1;
-/// Maximum size of one window, and of those of all readers. Further readers get small ones.
+/// Maximum size of one read window, and of all readers' windows together. Once the total is
+/// reached, further readers get small windows.
 const WINDOW_BYTES_MAX: usize = 32 << 20;
 const WINDOWS_BYTES_MAX: usize = 128 << 20;
 
-/// The memory that the windows of a node's readers have reserved.
+/// Total memory reserved by the read windows on this node.
 #[derive(Debug, Default)]
 pub(crate) struct Windows(Arc<AtomicUsize>);
 
-/// The reservation for one window, until it is dropped.
+/// The memory reserved for one read window; released on drop.
 #[derive(Debug)]
 pub(crate) struct Room {
     reserved: Arc<AtomicUsize>,
@@ -46,7 +47,8 @@ impl Drop for Room {
     }
 }
 
-/// All records of some files from an offset up to `end`. The first frame may begin earlier.
+/// The archived records from a requested offset up to `end`, in log order. The first frame may
+/// begin before the requested offset.
 pub(crate) struct Window {
     pub(crate) frames: Vec<Frame>,
     pub(crate) end: u64,
@@ -56,8 +58,8 @@ pub(crate) struct Window {
 /// A block with records, and the range of their log offsets.
 type Span = (Extent, Range<u64>);
 
-/// Reads at least about `max_bytes` from the start of `offsets`, unless they end earlier. Fails
-/// with the file that is damaged.
+/// Reads about `max_bytes` or more from the start of `offsets`, or all of a shorter range. The
+/// error identifies a damaged file.
 pub(crate) fn read<'a>(
     files: &[&'a PackedFile],
     (cache, windows): (&Cache, &Windows),
@@ -127,8 +129,8 @@ fn cost(piece: &Piece) -> usize {
     piece.bytes.len() + size_of::<Piece>()
 }
 
-/// Sorts `pieces`, and lowers `end` so that about `target` bytes of them stay, and at least one.
-/// Returns their size.
+/// Sorts `pieces` by log offset and truncates them to about `target` bytes, keeping at least one.
+/// Lowers `end` to match, and returns the size kept.
 fn shorten(pieces: &mut Vec<(Piece, &PackedFile)>, end: &mut u64, target: usize) -> usize {
     pieces.sort_by_key(|(piece, _)| piece.log_offset);
     let (mut kept, mut bytes) = (0, 0);
@@ -140,7 +142,8 @@ fn shorten(pieces: &mut Vec<(Piece, &PackedFile)>, end: &mut u64, target: usize)
     bytes
 }
 
-/// A frame of the entry of `first`. `offsets` count from the first record of that append.
+/// Builds a frame with the entry header of the append `first`. `offsets` are relative to that
+/// append's first record.
 fn frame_of(first: &Piece, chain: Chain, offsets: Range<u64>, groups: Vec<Bytes>) -> Option<Frame> {
     let (&Piece { term, index, timestamp_ms, .. }, body) = (first, Body::from_chunks(groups));
     let (base_offset, count) = (first.log_offset + offsets.start, u32::try_from(offsets.end - offsets.start).ok()?);
@@ -149,7 +152,7 @@ fn frame_of(first: &Piece, chain: Chain, offsets: Range<u64>, groups: Vec<Bytes>
     }
     let spec = HeaderSpec { kind: Kind::Records, term, index, base_offset, count, timestamp_ms };
     let sealed = Frame::seal(spec, Chain::START, body.clone(), body.crc());
-    // The chain value stays that of the entry, because receipts name it.
+    // Keep the original entry's chain value, because receipts refer to it.
     let optional_features = if first.is_partial() { FEATURE_COMPACTED } else { 0 };
     Frame::from_parts(&Header { chain, optional_features, ..*sealed.header() }.encode(), body).ok()
 }

@@ -32,7 +32,7 @@ impl Log {
             for append in 0..=entry % 7 {
                 log.append(NAMES[(entry * 5 + append * append) % 4], 1 + (entry + append) % 3);
             }
-            // Lets the wait of group commit pass.
+            // Wait out the group commit delay.
             log.node.pass(100);
             log.node.replica.flush(log.node.now);
             log.node.pass(100);
@@ -67,7 +67,7 @@ impl Log {
         Arc::clone(self.node.replica.streams().named(name).expect("created"))
     }
 
-    /// The set of `a`, `b` and `c`, of which `b` is trimmed before `b_begins`.
+    /// The streams `a`, `b` and `c` as a set, with `b` trimmed up to the offset `b_begins`.
     fn set(&self, b_begins: u64) -> Vec<Joined> {
         let mut rows: Vec<_> = NAMES[..3].iter().map(|name| self.row(name)).collect();
         Arc::make_mut(&mut rows[1]).trim(b_begins);

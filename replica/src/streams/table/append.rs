@@ -135,7 +135,8 @@ impl Streams {
         self.pending.push_back((index, id, Some(after)));
     }
 
-    /// Admits and applies an append as a leader does, at the time `index`. Returns what it logs.
+    /// Validates and applies an append as a leader does, using `index` as both log index and time.
+    /// Returns the group to log.
     #[cfg(test)]
     pub(crate) fn lead_append(&mut self, index: u64, group: &Group, at: u64) -> Group {
         let first = group.first_record();

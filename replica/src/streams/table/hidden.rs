@@ -13,7 +13,7 @@ use crate::shares::Usage;
 pub(crate) struct Schedules {
     pub(crate) records: usize,
     pub(crate) bytes: u64,
-    /// The records by the creator of their hidden stream.
+    /// Number of scheduled records, by the creator of their hidden stream.
     pub(crate) by_owner: Usage,
     /// The next due time and the id of each hidden stream in which records wait.
     waiting: BTreeSet<(u64, u64)>,
@@ -59,7 +59,7 @@ impl Streams {
         self.summary.schedules.waiting.iter().filter_map(|(_, id)| self.latest(*id))
     }
 
-    /// Lets the next command be applied under `index`, although that entry is already noted.
+    /// Allows another command to be applied at `index`, although that entry was already applied.
     pub(crate) fn reopen(&mut self, index: u64) {
         self.noted = self.noted.min(index.saturating_sub(1));
     }
