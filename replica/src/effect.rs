@@ -384,7 +384,7 @@ impl Rejection {
         Failure::refused(code, message).into()
     }
 
-    /// This refusal of a transaction's step, as that of the whole transaction.
+    /// Turns the refusal of step `line` into a refusal of the whole transaction.
     #[must_use]
     pub fn at_line(self, line: u32) -> Rejection {
         Rejection::Line(line, Box::new(self))

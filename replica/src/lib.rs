@@ -70,6 +70,6 @@ pub use replica::{RING_BYTES, Replica};
 #[doc(hidden)]
 pub use status::Footprint;
 
-// Former paths.
+// Re-exports that keep older import paths working.
 #[doc(hidden)]
 pub use crate::{log_reader as read_cursor, streams::reader as stream_cursor, streams::trim as stream_trim};

@@ -29,8 +29,7 @@ impl Replica {
         }
         let gathers = self.proposals.gathers(now.tick);
         if self.ctx.leads() && self.proposals.commands.len() > 0 && self.ctx.no_room() == Some(Rejection::DiskFull) {
-            // The commands that are left free space, so they need not wait for disks that have
-            // some.
+            // The remaining commands free disk space, so they may be proposed on a full disk.
             let time_ms = cluster_time(&self.ctx, &self.reports, now).filter(|_| !self.ctx.disk.is_writing());
             return time_ms.is_some_and(|time_ms| self.propose_commands(now, time_ms, |queue| queue.len() > 0) > 0);
         }

@@ -18,9 +18,9 @@ use super::wire::{Decoded, Reader, Writer};
 const LATEST: i64 = -1;
 const EARLIEST: i64 = -2;
 const HIGHEST: i64 = -3;
-/// How long a request for an end waits for the transactions that are staged in its partition.
+/// How long a request for a partition's end offset waits for the partition's open transactions.
 const SETTLE_MAX: Duration = Duration::from_secs(5);
-/// Ends the names of the topics from which Kafka Streams restores its state.
+/// The name suffix of the topics from which Kafka Streams restores its state.
 const CHANGELOG_SUFFIX: &str = "-changelog";
 
 /// The answer for a partition.

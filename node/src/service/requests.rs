@@ -52,7 +52,8 @@ async fn dispatch(context: &Arc<NodeContext>, caller: &Caller, request: Request)
         Request::StreamInfo { name } => Response::StreamInfo(streams::info(context, name).await?),
         Request::Streams { prefix, after } => streams::list(context, caller, prefix, after).await?,
         Request::CreateStream { name, attributes, is_closed, source } => {
-            // The released form of the operation, which checks the caller's rights itself.
+            // The older request form of this operation. The operation checks the caller's rights
+            // itself.
             let operation = CreateStream { name, attributes, is_closed, source, retention: StreamRetention::default() };
             let (id, is_new) = operation.execute(context, caller).await?;
             Response::StreamOpened { id, is_new }

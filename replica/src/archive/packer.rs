@@ -150,10 +150,10 @@ impl<D: Disk> Packer<'_, D> {
         Ok(self.built(lanes))
     }
 
-    /// Merges the file `new` with the preceding files, which end by offset `from`, as long as each
-    /// is at most twice as large as the result so far. This keeps the number of small files and of
-    /// rewrites per record logarithmic. Returns the first replaced offset and the merged file, of
-    /// at most about `room` bytes.
+    /// Merges the file `new` with the preceding files, which begin before offset `from`, as long as
+    /// each is at most twice as large as the result so far. This keeps the number of small files
+    /// and of rewrites per record logarithmic. Returns the first replaced offset and the merged
+    /// file, of at most about `room` bytes.
     fn absorb(
         &self,
         new: Option<NewFile>,

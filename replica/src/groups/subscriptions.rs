@@ -6,7 +6,7 @@ use graven_protocol::wire;
 
 use super::table::{ConsumerGroup, MEMBERS_BYTES_MAX};
 
-/// Memory limit for bincode, which counts each number at its size in memory.
+/// Memory limit for decoding. Bincode charges each integer at its size in memory, not as encoded.
 const DECODED_BYTES_MAX: usize = 8 * MEMBERS_BYTES_MAX;
 
 /// Owner and whether it is restricted, generation, protocol type, protocol, members.

@@ -36,7 +36,7 @@ pub struct ConsumerGroup {
     pub members: Vec<u8>,
     /// When the group was last changed, in milliseconds since 1970.
     pub(crate) used_ms: u64,
-    /// By the id of their stream.
+    /// The committed offsets, by stream id.
     pub offsets: BTreeMap<u64, Committed>,
 }
 

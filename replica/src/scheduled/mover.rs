@@ -22,7 +22,7 @@ use crate::streams::table::Stream;
 
 /// A move ends after the parcel that brings it to this size, so that other appends get their turn.
 const MOVE_BYTES: u64 = 1 << 20;
-/// The moves of one round, which are in memory together, have about this many times that size.
+/// Size limit of all moves of one round, which are in memory together, as a multiple of one move's.
 const MOVES_PER_ROUND: u64 = 8;
 /// One round reads this many times that size of a hidden stream, and this many times of all.
 const SCANS_PER_STREAM: u64 = 4;
@@ -31,7 +31,7 @@ const SCANS_PER_ROUND: u64 = 16;
 /// Plans the moves of scheduled records.
 #[derive(Debug)]
 pub struct Mover {
-    /// By the id of the hidden stream.
+    /// The heap of waiting parcels of each hidden stream, by stream id.
     heaps: HashMap<u64, Heap>,
     move_bytes: u64,
 }

@@ -26,8 +26,8 @@ use crate::transactions::{Extension, Step, Transaction};
 
 /// A transaction up to this size is copied in one entry.
 const WHOLE_BYTES: u64 = 4 << 20;
-/// A larger one is copied in entries of about this size, between which other appends get their
-/// turn.
+/// A larger transaction is copied in entries of about this size, so that other appends can
+/// interleave.
 const PART_BYTES: u64 = 1 << 20;
 /// Maximum number of indexes of staged entries that a copier collects at once.
 const INDEXES_MAX: usize = 65_536;
@@ -112,7 +112,7 @@ pub struct Copier {
     indexes_max: usize,
     /// The transaction's last staged entry, and the last one that was read.
     at: (u64, u64),
-    /// The next entries, the first one last.
+    /// Stack of the indexes of the staged entries to read next; the earliest is on top.
     next: Vec<u64>,
     /// The last entry of each further run of `indexes_max` entries, the first run last.
     runs: Vec<u64>,

@@ -15,7 +15,7 @@ use crate::groups::table::Committed;
 const BODY_VERSION: u32 = 1;
 /// Size of the version, the previous index, the length of the id and the number of batches.
 const STAGED_HEAD_BYTES: usize = 20;
-/// Memory limit for bincode, which counts each number at its size in memory.
+/// Memory limit for decoding. Bincode charges each integer at its size in memory, not as encoded.
 const DECODED_BYTES_MAX: usize = 32 << 20;
 
 /// Changes of transactional ids, in a `Cursor` or `Trim` entry or in a command section.

@@ -14,7 +14,8 @@ use crate::work::table::CURSOR_BYTES;
 pub(super) const EXHAUSTED_EPOCH: u16 = i16::MAX as u16;
 /// Upper bound of the numbers and lengths of a row in a checkpoint.
 const ROW_BYTES: usize = 192;
-/// The same for a stream's entries in [`Row::sequences`] and [`Open::counts`].
+/// Upper bound of the checkpoint size of one stream's entries in [`Row::sequences`] and
+/// [`Open::counts`].
 pub(super) const STREAM_BYTES: usize = 144;
 
 /// The client that has created an id.
@@ -64,7 +65,7 @@ pub(crate) struct Open {
     pub(super) bytes: u64,
     /// Number of staged records, by the id of their stream.
     pub(super) counts: BTreeMap<u64, u64>,
-    /// By group, and by the id of their stream.
+    /// The staged offsets, by group and then by stream id.
     pub(super) offsets: BTreeMap<String, BTreeMap<u64, Committed>>,
 }
 

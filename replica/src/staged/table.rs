@@ -26,7 +26,7 @@ pub(crate) const IDS_BYTES_MAX: usize = 16 << 20;
 pub(crate) const OPEN_BYTES_MAX: usize = IDS_BYTES_MAX / 2;
 /// An id without an open transaction is removed after this time, as in Kafka.
 const IDLE_MS_MAX: i64 = 7 * 86_400_000;
-/// Memory limit for bincode, which counts each number at its size in memory.
+/// Memory limit for decoding. Bincode charges each integer at its size in memory, not as encoded.
 const DECODED_BYTES_MAX: usize = 8 * IDS_BYTES_MAX;
 
 /// Ids, each with a time by the table's clock, the earliest first.

@@ -131,8 +131,8 @@ impl SetCursor {
         }
     }
 
-    /// Queues a report that the reader missed records of a dropped stream, unless one is queued
-    /// already.
+    /// Queues a report that the reader missed records of a dropped stream, replacing any earlier
+    /// report for that stream.
     pub fn add_loss(&mut self, loss: Loss) {
         self.losses.retain(|known| known.stream != loss.stream);
         self.losses.push_back(loss);

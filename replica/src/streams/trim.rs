@@ -36,8 +36,9 @@ pub struct DueStreams {
     /// The current time, for computing the age of records. `None` while the nodes' clocks are
     /// unknown; nothing is then trimmed by age.
     pub time_ms: Option<u64>,
-    /// The current time for [`Keep::AfterRead`](graven_protocol::streams::Keep::AfterRead). This
-    /// clock stops during an outage.
+    /// The current time for
+    /// [`Keep::AfterRead`](graven_protocol::stream_retention::Keep::AfterRead). This clock stops
+    /// during an outage.
     pub(crate) replay_ms: u64,
     /// The oldest offset that the whole log still has.
     pub log_first: u64,

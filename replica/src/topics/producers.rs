@@ -23,7 +23,7 @@ pub const KAFKA_PRODUCERS_MAX: usize = 65_536;
 /// Upper bound of the table's size in a checkpoint. A number has at most 9 bytes.
 pub(crate) const PRODUCERS_BYTES_MAX: usize =
     KAFKA_PRODUCERS_MAX * (4 * 9 + 1 + RECENT * (2 * 5 + 9)) + STREAMS_MAX * 9 + 18;
-/// Memory limit for bincode, which counts each number at its size in memory.
+/// Memory limit for decoding. Bincode charges each integer at its size in memory, not as encoded.
 const DECODED_BYTES_MAX: usize = 8 * PRODUCERS_BYTES_MAX;
 /// Kafka's clients keep at most this many batches of a partition in flight.
 const RECENT: usize = 5;

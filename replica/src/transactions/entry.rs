@@ -14,7 +14,7 @@ use crate::codec::Fields;
 /// Distinguishes a stamp from the commands of tables, whose versions count from 1.
 const STAMP_VERSION: u32 = 256;
 
-/// What the attempts of one transaction have in common; like the two fields of an append group.
+/// Identifies a transaction across retries, like the session and sequence fields of an append.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Attempt {
     /// A session, or the digest of an idempotency key.

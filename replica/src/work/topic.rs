@@ -155,7 +155,7 @@ pub(super) type Surveys = HashMap<CursorKey, Survey>;
 /// The partitions that a take must look at.
 #[derive(Debug)]
 pub(super) struct Survey {
-    /// Those with records that are not acknowledged, in ascending order.
+    /// The partitions with unacknowledged records, in ascending order.
     busy: Vec<Busy>,
     is_closed: bool,
     order: Order,
@@ -332,8 +332,8 @@ fn deliveries<'a, K: Copy>(queues: &'a [(K, &'a WorkQueue)]) -> impl Iterator<It
     queues.iter().flat_map(|(label, queue)| queue.unfinished.values().map(move |it| (*label, it)))
 }
 
-/// The partitions that a take tries, in order. The flag marks those with unfinished records to give
-/// out, which even a full queue does.
+/// The partitions that a take tries, in order. The flag marks partitions with records to redeliver,
+/// which is allowed even when the queue is full.
 fn candidates<'s>(queues: &[(&'s Busy, &WorkQueue)], terms: &Terms, first: u32, now_ms: u64) -> Vec<(&'s Busy, bool)> {
     if let Some((busy, _)) = deliveries(queues).find(|(_, it)| it.is_taken_by(terms)) {
         return vec![(busy, true)];

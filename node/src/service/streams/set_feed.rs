@@ -250,7 +250,7 @@ impl SetFeed {
         Ok(())
     }
 
-    /// Passes the changes of the set's streams to the cursor, and moves the horizon.
+    /// Passes changed streams to the set's cursor, and advances `horizon`.
     async fn refresh(&mut self) -> Result<(), Failure> {
         let (horizon, changes) = self.changes.read(|name| self.members.may_have(name));
         match changes {
