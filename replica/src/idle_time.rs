@@ -38,7 +38,7 @@ pub(crate) struct IdleTime {
     /// Start of the outage: the log's last timestamp at the election. `None` once the outage has
     /// been excluded from expiry times.
     uncounted_since: Option<u64>,
-    /// The same for the entry of [`OUTAGE_LEVEL`].
+    /// Like `uncounted_since`, but for the entry that needs [`OUTAGE_LEVEL`].
     pub(crate) outage_since: Option<u64>,
 }
 
@@ -173,7 +173,7 @@ mod tests {
         while node.append() {}
         node.pass(3_600_000);
         disk.full(None);
-        // A trim may use the reserve. Its write finds that there is room again.
+        // A trim may use the reserved space. Writing it reveals that the disk has room again.
         node.replica.trim(node.now, RequestId(2), 1);
         node.pass(2_000);
         assert!(node.append());

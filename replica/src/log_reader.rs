@@ -98,7 +98,7 @@ impl ReadCursor {
         Step::Wait
     }
 
-    /// Whether the next step is a gap that the last read has found in the archive.
+    /// Whether the cursor is at a gap that the last read found in the archive.
     #[must_use]
     pub fn is_at_gap(&self) -> bool {
         self.next < self.next_stored()

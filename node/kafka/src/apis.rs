@@ -51,7 +51,8 @@ pub(crate) enum Api {
 }
 
 impl Api {
-    /// Whether the request may use the members of groups. The others run on any thread at once.
+    /// Whether the request may access the members of consumer groups. Other requests run at once,
+    /// on any thread.
     pub(crate) fn may_use_groups(self) -> bool {
         !matches!(self, Api::Produce | Api::Fetch | Api::ListOffsets | Api::Metadata | Api::Versions)
             && !matches!(self, Api::DescribeLogDirs | Api::DescribeProducers)

@@ -28,7 +28,7 @@ const LEADER_WAIT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]
 pub(crate) struct Brokers {
-    /// By node id.
+    /// The result of asking each node for its address, by node id.
     heard: Mutex<BTreeMap<u64, Heard>>,
     /// When all nodes were last asked.
     asked: watch::Sender<Option<Instant>>,

@@ -24,7 +24,8 @@ pub(crate) async fn find(
 ) -> Result<(i64, i64), Code> {
     let (clock, mut begun) = (clock(partition.topic.settings()), None);
     loop {
-        // Also before the first step, because a request may name a partition any number of times.
+        // Check the deadline before the first step too, because a request may repeat a partition
+        // many times.
         if Instant::now() >= deadline {
             return Err(Code::RequestTimedOut);
         }

@@ -203,7 +203,7 @@ async fn write_offsets(
         let found = found.and_then(|it| if is_unstable(&it) { Err(Code::UnstableOffsetCommit) } else { Ok(it) });
         let (offset, text) =
             found.ok().and_then(|(id, ())| offsets.get(&id)).map_or((-1, ""), |(at, text)| (*at, &**text));
-        // A missing topic has no offset, which is no error.
+        // A missing topic is not an error; it just has no committed offset.
         let found =
             found.map(drop).or_else(|code| if code == Code::UnknownTopicOrPartition { Ok(()) } else { Err(code) });
         to.i64(offset).since(5, |to| to.i32(-1)).string(text).code(&done.and(found))

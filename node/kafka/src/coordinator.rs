@@ -26,7 +26,7 @@ use crate::groups::{Group, Room, Written, member_id};
 /// Memory for the members of all groups, beyond which newcomers are refused. One caller gets three
 /// quarters.
 const BYTES_MAX: usize = 64 << 20;
-/// The same for one group.
+/// Memory limit for the members of one group, beyond which new members are refused.
 const GROUP_BYTES_MAX: usize = 16 << 20;
 /// Members may exceed these limits by this factor, for their assignments and growing subscriptions.
 const MEMBERS_FACTOR: usize = 2;

@@ -62,7 +62,7 @@ struct Topic<'a> {
 #[derive(Debug)]
 enum Key<'a> {
     Name(&'a str),
-    /// With the name, if it is known.
+    /// A topic given by id, with its name if that is known.
     Id(TopicId, Option<Arc<str>>),
 }
 

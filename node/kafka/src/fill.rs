@@ -44,7 +44,7 @@ pub(crate) struct Answer {
 pub(crate) enum Outcome {
     /// Waiting would not help: a limit is reached, or a partition has failed.
     Ready,
-    /// All partitions are at their end.
+    /// All partitions have been read to their end.
     AtEnd,
 }
 
@@ -185,13 +185,13 @@ fn code_of(reads: &StreamReads, error: &RecordReadError) -> Code {
 /// A consumer's position in one partition.
 #[derive(Debug)]
 pub(crate) struct PartitionReader {
-    /// The topic and the partition's number.
+    /// The topic's name and the partition number.
     pub(crate) key: (Arc<str>, i32),
     /// The id of the topic's stream.
     pub(crate) topic: u64,
     followed: Following,
     stream: Arc<Stream>,
-    /// Opened by the first read.
+    /// The stream cursor; opened lazily by the first read.
     cursor: Option<StreamCursor>,
     /// The offset at which the consumer continues. Up to the first record in `batch`, all are
     /// compacted.

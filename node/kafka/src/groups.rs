@@ -50,7 +50,7 @@ pub(crate) struct Group {
     /// The protocol of this generation; for consumers, the name of an assignor. Empty during a
     /// rebalance, so that a new Raft leader continues it.
     pub(crate) protocol: String,
-    /// The first one leads.
+    /// The members; the first is the group's leader.
     pub(crate) members: Vec<Member>,
     #[serde(skip)]
     state: State,
@@ -61,12 +61,12 @@ pub(crate) struct Group {
     writes: Writes,
 }
 
-/// Progress of storing a group in the log.
+/// Progress of writing a group to the log.
 #[derive(Debug, Default)]
 struct Writes {
     /// Counts the changes that must be stored.
     revision: u64,
-    /// The latest revision that was stored, or refused for lack of room.
+    /// The latest revision whose write has ended: either stored, or refused for lack of space.
     ended: u64,
     /// When to write again after a refusal.
     retry_at: Option<u64>,
@@ -142,9 +142,10 @@ pub(crate) struct Member {
 #[derive(Debug, Default)]
 pub(crate) struct MemberSession {
     heard: u64,
-    /// Its silence under earlier Raft leaders, until this one has heard it.
+    /// How long the member was silent under earlier Raft leaders; `None` once this leader has heard
+    /// from it.
     silent_before: Option<u64>,
-    /// Whether it waits for its first generation.
+    /// Whether the member is waiting for its first generation.
     is_new: bool,
     joining: Waiter<Joined>,
     syncing: Waiter<Vec<u8>>,
@@ -639,7 +640,7 @@ impl Group {
         if fits { Ok(()) } else { Err(Code::GroupMaxSizeReached) }
     }
 
-    /// Whether the log has all there is to know about this group.
+    /// Whether the group has no state beyond what is stored in the log.
     pub(crate) fn is_idle(&self) -> bool {
         self.state == State::Empty && self.promised.is_empty() && !self.is_dirty() && self.writes.retry_at.is_none()
     }

@@ -25,7 +25,7 @@ pub(crate) fn read_claim<'a>(from: &mut Reader<'a>, version: i16) -> Decoded<Cla
     Ok(Claim { generation, member, instance: from.since(version, Reader::nullable_string)?.flatten() })
 }
 
-/// The answer is dropped when this node stops leading.
+/// Waits for an answer, whose sender is dropped if this node stops leading.
 async fn answered<T>(answer: Result<Answer<T>, Code>) -> Result<T, Code> {
     answer?.await.unwrap_or(Err(Code::NotCoordinator))
 }

@@ -18,7 +18,7 @@ use super::{topics, transactions};
 /// The kinds of key in `FindCoordinator`.
 const GROUP: i8 = 0;
 const TRANSACTION: i8 = 1;
-/// In place of the operations that a caller may do: "not provided".
+/// The value for a caller's authorized operations that means "not provided".
 pub(crate) const NO_OPERATIONS: i32 = i32::MIN;
 
 /// How a request names a topic.

@@ -28,8 +28,9 @@ const CHANGELOG_SUFFIX: &str = "-changelog";
 enum Found {
     /// A timestamp and an offset.
     At((i64, i64)),
-    /// The end of the stream with this id, after its open transactions. In Kafka that end includes
-    /// their records, so an application that restores its state up to it sees their outcome.
+    /// The end offset of the stream with this id, once its open transactions have finished. Kafka's
+    /// end offset includes their records, so an application that restores its state up to the end
+    /// must see their outcome.
     End(u64),
 }
 

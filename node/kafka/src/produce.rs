@@ -31,7 +31,7 @@ use super::writers::{Progress, Sequence, Target, Writers};
 /// A produce request whose batches are on their way.
 #[derive(Debug)]
 pub(crate) struct Produced {
-    /// Each partition has the position of its result.
+    /// The request's topics and partitions, each partition with the index of its result.
     topics: Vec<(String, Vec<(i32, usize)>)>,
     /// `None` until the batch is answered.
     results: Vec<Option<Result<Stored, Error>>>,
@@ -79,7 +79,7 @@ struct Unit {
     groups: Vec<Group>,
     sent: Vec<Sent>,
     bytes: usize,
-    /// Covers `bytes`, and may have room for more.
+    /// The memory reserved for this unit: at least `bytes`.
     charge: Option<Charge>,
 }
 

@@ -24,7 +24,7 @@ pub(crate) const MESSAGE_BYTES: &str = "max.message.bytes";
 pub(crate) const TIMESTAMP_TYPE: &str = "message.timestamp.type";
 const BEFORE_MS: &str = "message.timestamp.before.max.ms";
 const AFTER_MS: &str = "message.timestamp.after.max.ms";
-/// Both of the above, in Kafka before 4.0.
+/// The setting that combined the two timestamp limits above in Kafka before 4.0.
 const DIFFERENCE_MS: &str = "message.timestamp.difference.max.ms";
 
 /// The properties of the cluster that limit what a setting can promise.

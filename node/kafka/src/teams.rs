@@ -103,7 +103,8 @@ impl Teams {
         Rivals { name, own, others: others.into_iter().map(reach).collect() }
     }
 
-    /// Forgets the teams that the log knows all about. Returns whether any is left.
+    /// Removes the teams whose state is completely stored in the log. Returns whether any team is
+    /// left.
     pub(crate) fn remove_idle(&mut self) -> bool {
         self.0.retain(|team| !team.group.is_idle());
         !self.0.is_empty()

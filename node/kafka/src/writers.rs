@@ -15,7 +15,7 @@ use super::session::{Lookup, Session, is_topic_name};
 /// The partitions that a connection has produced to.
 #[derive(Debug, Default)]
 pub(crate) struct Writers {
-    /// By topic and number.
+    /// The open partitions, by topic name and partition number.
     open: HashMap<String, HashMap<i32, Target>>,
     /// The progress in partitions of deleted topics, which may be created again.
     deleted: HashMap<(String, i32), Progress>,

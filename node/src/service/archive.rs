@@ -55,7 +55,7 @@ impl Execute for ArchiveNow {
     }
 }
 
-/// What keeps the archive's front from reaching `until`, if anything does.
+/// The reason why the log cannot be archived up to `until`, if there is one.
 fn obstacle(replica: &Replica, until: u64) -> Option<String> {
     let front = replica.archive().front.max(replica.view().first_offset);
     match replica.transactional_ids().holder().filter(|(_, offset)| *offset < until && *offset <= front) {

@@ -34,7 +34,7 @@ use crate::refused::Refused;
 
 /// The name under which nodes record events. No certificate or token can have it.
 const NODE: &str = "(node)";
-/// In place of a caller's name, for what retention does.
+/// The caller name recorded for changes that retention makes.
 const AUTOMATIC: &str = "automatic";
 const TARGET_BYTES_MAX: usize = 600;
 const PAGE_EVENTS: usize = 1000;

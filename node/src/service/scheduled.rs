@@ -19,7 +19,7 @@ use crate::disk_calls::with_permit;
 
 /// Pause between two rounds while records wait. They are late by about this much.
 const PAUSE: Duration = Duration::from_millis(100);
-/// Pause while none waits, and so the latest that a new record is noticed.
+/// Pause between two rounds while no record is scheduled. A new record is noticed within this time.
 const IDLE_PAUSE: Duration = Duration::from_millis(400);
 
 /// Background task that keeps this node's heaps of scheduled records, and moves the due ones

@@ -17,7 +17,7 @@ use crate::tables::Tables;
 use crate::work::commands::Room;
 use crate::work::table::CURSOR_BYTES;
 
-/// An entry takes no further command once it has this size.
+/// No further commands are added to a log entry once it has this size.
 const ENTRY_BYTES: usize = 256 << 10;
 /// Maximum size of one command.
 const COMMAND_BYTES_MAX: usize = 2 * MEMBERS_BYTES_MAX;

@@ -1,4 +1,4 @@
-//! Kafka's consumer groups: the members after the last rebalance, and what belongs to each
+//! Kafka's consumer groups: the members after the last rebalance, and the metadata of each
 //! committed offset. The offsets themselves are [cursors](crate::work::table) with the group's
 //! name, so both share a table.
 //!
@@ -61,7 +61,7 @@ pub struct GroupCommand {
     pub(crate) owner: Owner,
 }
 
-/// What a [`GroupCommand`] does. New variants go last.
+/// The operation of a [`GroupCommand`]. New variants go last.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum GroupChange {
     /// Stores [`ConsumerGroup::protocol_type`] and [`ConsumerGroup::members`].

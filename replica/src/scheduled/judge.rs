@@ -28,7 +28,8 @@ const CAPACITY: Capacity = Capacity { limit: SCHEDULED_MAX, of: "scheduled recor
 const DUE_MS_MAX: u64 = 253_402_300_800_000;
 /// A delay counts from the leader's clock, unless that is further ahead of the majority's.
 const CLOCK_AHEAD_MS_MAX: u64 = 250;
-/// A fence ends after this time, so that clocks which were wrong do not delay records for long.
+/// A survey's time fence expires after this long, so that a wrong clock cannot delay records for
+/// long.
 const FENCE_US: u64 = 60_000_000;
 /// Maximum number of streams that the moves of one round may append to.
 const TARGETS_MAX: usize = 4096;
@@ -207,7 +208,7 @@ impl Survey {
 #[derive(Debug, Clone)]
 pub(super) struct Task {
     pub(super) hidden: Arc<Stream>,
-    /// The target, and its further partitions.
+    /// The target stream, followed by the other partitions of its topic.
     pub(super) partitions: Vec<Arc<Stream>>,
     pub(super) fence: Fence,
     /// Whether the oldest parcels should be copied to the end, because they keep too much on disk.

@@ -24,7 +24,8 @@ use crate::streams::table::Stream;
 const MOVE_BYTES: u64 = 1 << 20;
 /// Size limit of all moves of one round, which are in memory together, as a multiple of one move's.
 const MOVES_PER_ROUND: u64 = 8;
-/// One round reads this many times that size of a hidden stream, and this many times of all.
+/// Limits on the bytes that one round reads, per hidden stream and in total, as multiples of a
+/// move's size limit.
 const SCANS_PER_STREAM: u64 = 4;
 const SCANS_PER_ROUND: u64 = 16;
 
@@ -43,7 +44,7 @@ pub struct Plan {
     pub moves: Vec<Move>,
     /// Whether the round has left work undone, so that the next one should follow at once.
     pub has_more: bool,
-    /// The last error. It holds up only the records for one stream.
+    /// The last read error. An error delays only the records of the affected stream.
     pub error: Option<RecordReadError>,
 }
 
@@ -106,7 +107,7 @@ impl Mover {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Waiting {
     key: Key,
-    /// Its log offset plus one.
+    /// The parcel's log offset plus one.
     place: u64,
 }
 
@@ -235,7 +236,7 @@ impl Planner<'_, '_> {
     fn read(&mut self, place: u64) -> Result<Option<(Parcel, Mark)>, RecordReadError> {
         let Some(stored) = self.entries.stored_at(self.task.hidden.info.id, place)? else { return Ok(None) };
         let parcel = Parcel::decode(&stored.group).ok_or(RecordReadError::Missing { offset: place - 1 })?;
-        // A time of 0 would make the retention of streams look the parcel up.
+        // Avoid timestamp 0, which would make stream retention look the parcel up.
         let mark =
             Mark { offset: stored.offset, bytes_before: parcel.bytes_before, place, timestamp_ms: 1, record_bytes: 0 };
         Ok(Some((parcel, mark)))

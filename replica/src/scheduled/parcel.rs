@@ -92,7 +92,7 @@ fn decode_header(meta: &[u8]) -> Option<(Parcel, &[u8])> {
 
 /// The records of parcels, as one append for each partition.
 pub(super) struct Deliveries<'a> {
-    /// The target, and its further partitions.
+    /// The target stream, followed by the other partitions of its topic.
     partitions: &'a [Arc<Stream>],
     appends: BTreeMap<usize, GroupBuilder>,
 }

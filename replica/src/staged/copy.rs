@@ -63,7 +63,7 @@ impl Progress {
 #[derive(Debug)]
 pub struct Part {
     from: Progress,
-    /// Index of the last of these entries, and the size of all of them.
+    /// Log index of the last staged entry in this part, and the total size of the part's entries.
     through: u64,
     bytes: u64,
     groups: Vec<Group>,

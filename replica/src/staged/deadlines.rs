@@ -51,7 +51,8 @@ impl Deadlines {
 }
 
 impl Replica {
-    /// The entry that aborts the transactions and removes the ids that are due, if any is.
+    /// Builds the entry that aborts timed-out transactions and removes expired ids; `None` if
+    /// nothing is due.
     #[inline]
     pub(crate) fn next_timeouts(&mut self, now: Now) -> Option<ControlEntry> {
         let is_early = || self.deadlines.next_look.is_some_and(|next| now.tick < next);

@@ -11,7 +11,7 @@ use super::{ID_BYTES_MAX, ProducerEpoch};
 use crate::codec::Fields;
 use crate::groups::table::Committed;
 
-/// Begins the body of a `Staged` entry.
+/// The version field at the start of a `Staged` entry's body.
 const BODY_VERSION: u32 = 1;
 /// Size of the version, the previous index, the length of the id and the number of batches.
 const STAGED_HEAD_BYTES: usize = 20;

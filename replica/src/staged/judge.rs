@@ -196,7 +196,8 @@ struct Judge<'a> {
 #[derive(Default)]
 struct Accepted {
     batches: Vec<(u64, Group)>,
-    /// By stream: the sequences and the count of the transaction, with these batches.
+    /// By stream id: the transaction's sequence numbers and record count, including the accepted
+    /// batches.
     streams: BTreeMap<u64, (producers::Row, u64)>,
     bytes: usize,
     /// Bytes that the batches add to the table.

@@ -22,7 +22,7 @@ use crate::work::table::outage_ms;
 /// Maximum size of the table in a checkpoint. Beyond it, ids without an open transaction are
 /// evicted: the oldest ones of the client that has the most.
 pub(crate) const IDS_BYTES_MAX: usize = 16 << 20;
-/// The part of the table that ids with an open transaction may take.
+/// Limit on the table bytes used by ids with an open transaction.
 pub(crate) const OPEN_BYTES_MAX: usize = IDS_BYTES_MAX / 2;
 /// An id without an open transaction is removed after this time, as in Kafka.
 const IDLE_MS_MAX: i64 = 7 * 86_400_000;
@@ -45,7 +45,8 @@ pub struct TransactionalIds {
     open: BTreeSet<Arc<str>>,
     pub(super) open_bytes: usize,
     pub(super) open_usage: Usage,
-    /// For each owner, the size of its other ids, and these ids by their last use.
+    /// For each owner: the total size of its ids without an open transaction, and those ids ordered
+    /// by last use.
     idle: BTreeMap<Owner, (usize, Schedule)>,
     /// [`Open::first`] of all unfinished transactions.
     firsts: BTreeSet<(u64, u64)>,
@@ -61,7 +62,8 @@ pub struct OpenTransactions {
     pub oldest_ms: u64,
     /// Size of the staged batches that are not copied yet.
     pub staged_bytes: u64,
-    /// The offset from which the log is kept for them; `None` if nothing is staged.
+    /// The offset from which the log is kept for unfinished transactions; `None` if nothing is
+    /// staged.
     pub held_offset: Option<u64>,
 }
 
@@ -342,7 +344,7 @@ fn forget_streams(row: &mut Row, streams: &BTreeSet<u64>) {
 /// A decoded log entry that changes transactional ids.
 #[derive(Debug)]
 pub(crate) enum IdsEntry {
-    /// With the entry's index.
+    /// Changes of ids, with the index of their log entry.
     Changes(u64, Changes),
     /// `at` is the entry's index and the log's next offset there.
     Staged { id: String, at: (u64, u64), bytes: u64, batches: Vec<Batch> },

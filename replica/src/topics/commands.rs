@@ -117,7 +117,7 @@ pub(crate) fn expiring_partitions(streams: &Streams) -> impl Iterator<Item = u64
     topics.flat_map(|first| others(streams, first.info.id)).map(|partition| partition.info.id)
 }
 
-/// The commands that do to the other partitions of a topic what `command` does to partition 0.
+/// Repeats `command`, which applies to partition 0, for each other partition of the topic.
 pub(crate) fn for_partitions(streams: &Streams, command: &StreamCommand) -> Vec<StreamCommand> {
     let others = |id| others(streams, id).map(|partition| partition.info.id);
     match *command {

@@ -81,7 +81,7 @@ pub enum Transacted {
     Cancelled,
 }
 
-/// The offsets and the revision that a transaction has got.
+/// The offsets and the key revision that a committed transaction was assigned.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Effects {
     /// The stream's name and offsets of each append, in the order of the steps.

@@ -99,7 +99,7 @@ impl Trial<'_> {
         order.check(name, all.iter().flatten().map(|stream| self.row(&(stream.info.id, name.clone()))?.order()))
     }
 
-    /// Gives a cursor without an order this one, if the feature level allows that.
+    /// Sets the cursor's order if it has none yet and the feature level allows it.
     pub(super) fn maybe_decide(&mut self, (id, name): CursorKey, order: Order) -> Result<(), Rejection> {
         if self.judge.orders {
             self.run(CursorCommand::new(id, name, CursorChange::Decide(order)))?;

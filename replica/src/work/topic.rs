@@ -81,7 +81,7 @@ pub struct TakenFrom {
     pub leased: Option<(u32, Arc<Stream>, Applied)>,
     /// Whether all partitions are closed, and all of their records acknowledged.
     pub is_drained: bool,
-    /// Whether no new records are given out until some are finished.
+    /// Whether the queue is full: no new records are given out until some are finished.
     pub is_full: bool,
 }
 

@@ -31,7 +31,7 @@ use crate::range::now_ms;
 use crate::refused::client_error;
 use crate::replica_requests::ReplicaRequest;
 
-/// Pause between two looks at a transaction whose end a request waits for.
+/// Interval at which a waiting request checks whether a transaction has ended.
 const POLL_EVERY: Duration = Duration::from_millis(10);
 
 /// A request to stage batches, and the number of records in each.

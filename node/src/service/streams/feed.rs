@@ -226,7 +226,7 @@ impl StreamFeed {
         self.followed.stream.borrow_and_update().clone().filter(|stream| !stream.info.is_dropped)
     }
 
-    /// Whether the stream has ever asked for compaction, so that its offsets may have gaps.
+    /// Whether compaction has ever been enabled for the stream, so that its offsets may have gaps.
     pub fn may_have_gaps(&self) -> bool {
         self.followed.stream.borrow().as_ref().is_some_and(|stream| stream.may_have_gaps())
     }

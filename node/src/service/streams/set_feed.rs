@@ -45,10 +45,10 @@ pub struct SetFeed {
     changes: ChangeReader,
     /// The log offset before which `cursor` knows every append of the set.
     horizon: u64,
-    /// Empty while `reading` has it.
+    /// The set's cursor; empty while the background read in `reading` owns it.
     cursor: SetCursor,
     reading: Option<Reading<Read>>,
-    /// Frames that wait until the subscriber has been told all losses.
+    /// Frames that are held back until all lost records have been reported to the subscriber.
     frames: Vec<Frame>,
     /// The log offset before which the subscriber has all records.
     delivered: u64,
