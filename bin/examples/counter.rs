@@ -57,7 +57,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// Runs three nodes, whose files are in `dir`, until they have added up the numbers from 1 to 100.
 pub(crate) async fn count_to_100(dir: &Path, port: u16) -> Result<u64, Box<dyn std::error::Error>> {
     if !dir.exists() {
-        // A node takes three ports: PORT, PORT+1 and PORT+2.
+        // A node takes four ports, PORT to PORT+3; an embedded one does not open the last.
         let new = |n: u16| NewNode { name: format!("n{n}"), host: "127.0.0.1".to_owned(), port: port + 10 * n };
         NewCluster { dir: dir.to_owned(), nodes: (1..=3).map(new).collect(), settings: Vec::new() }.create()?;
     }

@@ -3,7 +3,7 @@
 use graven::cli::Commit;
 
 /// mimalloc takes a tenth less processor time per record than glibc's allocator. See
-/// `docs/decisions/dependencies.md`.
+/// `docs/decisions/layout.md`.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

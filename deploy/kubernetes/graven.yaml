@@ -169,9 +169,9 @@ spec:
           terminationMessagePolicy: FallbackToLogsOnError
           resources:
             requests: {cpu: "1", memory: 1Gi}
-            # Above a node's bound of 2.6 GiB with default settings. No CPU limit: throttling delays
-            # heartbeats.
-            limits: {memory: 3Gi}
+            # The sum of a node's default limits: see docs/deployment.md. No CPU limit: throttling
+            # delays heartbeats.
+            limits: {memory: 8Gi}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

@@ -1,4 +1,4 @@
-//! Receipts: signed statements that an append is in the log. See `docs/receipts.md`.
+//! Receipts: signed statements that an append is in the log. See `docs/audit.md`.
 
 use std::fmt::Write as _;
 

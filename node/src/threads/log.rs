@@ -81,7 +81,7 @@ const PREPARE_STEP_BYTES: u64 = 256 << 10;
 /// MB/s, leaving disk and CPU to readers.
 const PREPARE_PAUSE: Duration = Duration::from_millis(64);
 /// Write batches of at least this size go into segment space that was not zeroed beforehand. That
-/// makes their syncs slower, but costs less than writing the zeroes (docs/decisions/write-path.md).
+/// makes their syncs slower, but costs less than writing the zeroes (docs/decisions/storage.md).
 const BULK_BYTES: usize = 64 << 10;
 /// A segment of this size holds any entry.
 const LARGE_SEGMENT_BYTES: u64 = 17 << 20;

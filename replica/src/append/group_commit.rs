@@ -9,7 +9,7 @@
 //!    none has for [`ARRIVAL_WAIT_US`].
 //!
 //! Clients that append at random times make the second wait useless. After two waits in vain, only
-//! one entry in [`PROBE_ENTRIES`] waits. Measurements: `docs/decisions/group-commit.md`.
+//! one entry in [`PROBE_ENTRIES`] waits. Measurements: `docs/decisions/replication.md`.
 
 use std::collections::VecDeque;
 

@@ -16,7 +16,7 @@
 //! - A parcel that is admitted after a survey has a higher key than any that its moves include.
 //! - The hidden stream keeps its records forever, so retention and the archive spare the parcels.
 //!
-//! Bytes: `wal/FORMAT.md` and `snapshot/FORMAT.md`. Reasons: `docs/decisions/scheduled.md`.
+//! Bytes: `wal/FORMAT.md` and `snapshot/FORMAT.md`. Reasons: `docs/decisions/data.md`.
 
 pub mod judge;
 pub mod mover;

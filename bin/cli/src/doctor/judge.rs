@@ -274,7 +274,7 @@ const SYNCS_SEEN: u64 = 10;
 /// An open-file limit below this causes a warning. It is the default of most shells, and enough for
 /// a node with a few clients.
 const FILES_MIN: u64 = 1024;
-/// The recommended open-file limit, as in the systemd unit in docs/operations.md.
+/// The recommended open-file limit, as in the systemd unit `dist/graven@.service`.
 const FILES_WANTED: u64 = 65_536;
 
 #[cfg(test)]

@@ -44,7 +44,7 @@ pub(super) fn judge(cluster: &ClusterFacts, now_ms: u64, found: &mut Found) {
     let level = if is_whole_nowhere { Level::Error } else { Level::Warning };
     for node in &cluster.status.nodes {
         if let Some(what) = crate::status::lacks_archive(node) {
-            let advice = "if that lasts, the node's log names files and offsets; see \"Archive\" in docs/retention.md";
+            let advice = "if that lasts, the node's log names files and offsets; see \"Lost archive file\" in docs/operations.md";
             found.add(level, "archive_incomplete", Some(&node.name), what, advice);
         }
     }
