@@ -41,7 +41,7 @@ fn every_crate_packages_with_its_licences_and_without_test_data() {
     ]);
     finish(command.arg(temp.path()), b"").expect(0);
     for name in CRATES {
-        let package = temp.path().join(format!("package/{name}-0.1.0.crate"));
+        let package = temp.path().join(format!("package/{name}-{}.crate", env!("CARGO_PKG_VERSION")));
         let list = finish(isolated("tar").arg("-tzf").arg(package), b"").expect(0).text();
         let files: Vec<&str> = list.lines().filter_map(|path| path.split_once('/')).map(|(_, path)| path).collect();
         for wanted in ["Cargo.toml", "README.md", "LICENSE-MIT", "LICENSE-APACHE", "src/lib.rs"] {
