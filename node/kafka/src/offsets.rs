@@ -18,9 +18,9 @@ use super::wire::{Decoded, Reader, Writer};
 const LATEST: i64 = -1;
 const EARLIEST: i64 = -2;
 const HIGHEST: i64 = -3;
-/// How long a request for an end waits for the transactions that are staged in its partition.
+/// How long a request for a partition's end offset waits for the partition's open transactions.
 const SETTLE_MAX: Duration = Duration::from_secs(5);
-/// Ends the names of the topics from which Kafka Streams restores its state.
+/// The name suffix of the topics from which Kafka Streams restores its state.
 const CHANGELOG_SUFFIX: &str = "-changelog";
 
 /// The answer for a partition.
@@ -28,8 +28,9 @@ const CHANGELOG_SUFFIX: &str = "-changelog";
 enum Found {
     /// A timestamp and an offset.
     At((i64, i64)),
-    /// The end of the stream with this id, after its open transactions. In Kafka that end includes
-    /// their records, so an application that restores its state up to it sees their outcome.
+    /// The end offset of the stream with this id, once its open transactions have finished. Kafka's
+    /// end offset includes their records, so an application that restores its state up to the end
+    /// must see their outcome.
     End(u64),
 }
 

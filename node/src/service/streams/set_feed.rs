@@ -45,10 +45,10 @@ pub struct SetFeed {
     changes: ChangeReader,
     /// The log offset before which `cursor` knows every append of the set.
     horizon: u64,
-    /// Empty while `reading` has it.
+    /// The set's cursor; empty while the background read in `reading` owns it.
     cursor: SetCursor,
     reading: Option<Reading<Read>>,
-    /// Frames that wait until the subscriber has been told all losses.
+    /// Frames that are held back until all lost records have been reported to the subscriber.
     frames: Vec<Frame>,
     /// The log offset before which the subscriber has all records.
     delivered: u64,
@@ -250,7 +250,7 @@ impl SetFeed {
         Ok(())
     }
 
-    /// Passes the changes of the set's streams to the cursor, and moves the horizon.
+    /// Passes changed streams to the set's cursor, and advances `horizon`.
     async fn refresh(&mut self) -> Result<(), Failure> {
         let (horizon, changes) = self.changes.read(|name| self.members.may_have(name));
         match changes {
