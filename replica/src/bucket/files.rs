@@ -215,8 +215,10 @@ impl<D: Disk> BucketKeeper<D> {
             return task.checkpoint.is_some() || self.log.base().index == 0;
         };
         let (age_ms, list) = (task.at.timestamp_ms.saturating_sub(base.name.timestamp_ms), task.archive.list());
-        let saved = task.checkpoint.unwrap_or(0).saturating_sub(base.name.checkpoint);
-        let halves_restore = saved > 0 && 2 * saved >= task.at.index.saturating_sub(base.name.checkpoint);
+        // Entries differ in size, and some have no records, so both measures count.
+        let halves = |old: u64, new: u64, end: u64| new > old && new - old >= end.saturating_sub(new);
+        let halves_restore = halves(base.name.checkpoint, task.checkpoint.unwrap_or(0), task.at.index)
+            || halves(base.checkpoint.map_or(0, |it| it.next_offset), task.checkpoint_offset, task.at.next_offset);
         // The pause grows with the number of bases, which keeps that number in the hundreds.
         let has_rested =
             age_ms >= self.settings.every_ms.saturating_mul((ledger.objects.bases().len() as u64).saturating_sub(1));

@@ -21,6 +21,8 @@ pub struct BucketTask {
     pub(super) first_offset: u64,
     /// The newest local checkpoint from which a base may begin.
     pub(super) checkpoint: Option<u64>,
+    /// The log offset after that checkpoint; 0 without one.
+    pub(super) checkpoint_offset: u64,
     /// The named snapshots that are current or offered.
     pub(super) snapshots: Vec<SnapshotMeta>,
 }
@@ -37,10 +39,19 @@ impl BucketTask {
         let is_usable = |kept: &&Kept| {
             kept.next_offset <= first_offset.max(archive.list().front) && kept.index < staged.unwrap_or(at.index)
         };
-        let checkpoint = kept.iter().rfind(is_usable).map(|kept| kept.index);
+        let usable = kept.iter().rfind(is_usable);
+        let (checkpoint, checkpoint_offset) = (usable.map(|it| it.index), usable.map_or(0, |it| it.next_offset));
         let named = tables.snapshots.visible().iter();
         let snapshots = named.flat_map(|(_, named)| named.current.into_iter().chain(named.offered)).collect();
-        Some(BucketTask { cluster: ctx.config.cluster, at, archive, first_offset, checkpoint, snapshots })
+        Some(BucketTask {
+            cluster: ctx.config.cluster,
+            at,
+            archive,
+            first_offset,
+            checkpoint,
+            checkpoint_offset,
+            snapshots,
+        })
     }
 
     /// The leader's term.
