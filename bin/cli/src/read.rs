@@ -297,7 +297,8 @@ async fn follow(
     let mut options = SubscribeOptions::new(plan.start);
     options.until = plan.until;
     options.skip_trimmed = args.skip_trimmed;
-    // The gaps in a stream are those that it has asked for.
+    // Gaps in a stream come from compaction, so one note suffices.
+    printer.notes_gap = source.stream.is_some();
     options.skip_gaps = args.from == From::Start || source.stream.is_some();
     if let (From::Last(count), false) = (args.from, source.knows_first) {
         options.start = Start::Last(count);
@@ -438,6 +439,10 @@ async fn stream(
             }
             Some(Ok(Item::StreamTrimmed { stream, to })) => printer.stream_trimmed(&stream, to, global)?,
             Some(Ok(Item::Progress { next_offset } | Item::CaughtUp { next_offset })) => {
+                if printer.notes_gap && next_offset > printer.next {
+                    printer.notes_gap = false;
+                    note(global, "the stream is compacted, so its offsets have gaps");
+                }
                 // Never move back: after a failover, the new node may report a lower offset.
                 printer.next = printer.next.max(next_offset);
             }

@@ -35,12 +35,16 @@ fn every_node_and_a_backup_have_the_last_values_after_archive_now() {
 
     let read = ["read", "--format", "json", "--stream", "users"];
     assert_eq!(offsets(dev.run(&[&read[..], &["--node", "n3"]].concat())), [1, 3, 4, 5, 6]);
-    assert_eq!(offsets(dev.run(&[&read[..], &["--from", "2"]].concat())), [3, 4, 5, 6]);
+    let from_gap = dev.run(&[&read[..], &["--from", "2"]].concat());
+    assert!(from_gap.stderr.contains("compacted"), "{}", from_gap.stderr);
+    assert_eq!(offsets(from_gap), [3, 4, 5, 6]);
     assert_eq!(offsets(dev.run(&["read", "--format", "json", "--topic", "users", "--from", "-4"])), [3, 4, 5, 6]);
     if has_curl() {
         let url = format!("localhost:{}/v1/stream/users", dev.base_port + 2);
         let answer = finish(isolated("curl").args(["-is", &url]), b"").text();
         assert!(answer.contains("graven-compacted: true") && answer.ends_with("\r\n1.03.04.00.12.1"), "{answer}");
+        let url = format!("localhost:{}/v1/log?stream=users&from=0", dev.base_port + 2);
+        assert_eq!(offsets(finish(isolated("curl").args(["-s", &url]), b"")), [1, 3, 4, 5, 6], "no trimmed lines");
     }
     assert_eq!([&thinned, &kept].map(|receipt| dev.run(&["verify", receipt]).code()), [4, 0]);
     dev.run(&["work", "users", "--cursor", "mail", "--", "cat"]).expect(2);

@@ -115,6 +115,8 @@ pub(crate) async fn answer(port: &HttpPort, by: &Admitted, parts: &Parts) -> Res
         return Ok(empty(StatusCode::NO_CONTENT));
     }
     let may_have_gaps = matches!(&feed, ClientFeed::Stream(feed) if feed.may_have_gaps());
+    // The header reports compaction. Clients take a `trimmed` line for a loss, and stop.
+    limits.tells_gaps &= !may_have_gaps;
     let selection = range.source.selection();
     let (kind, body) = if is_done {
         (LINES, full(""))

@@ -305,7 +305,8 @@ impl Judge<'_> {
         match &mut command.change {
             CursorChange::Take { .. } if latest.may_have_gaps() => {
                 // Not `conflict`, after which a worker tries again.
-                return Err(Rejection::refused(ErrorCode::Usage, "a compacted stream cannot be a work queue"));
+                let message = "a compacted stream cannot be a work queue; drop this cursor, or tombstones wait for it";
+                return Err(Rejection::refused(ErrorCode::Usage, message));
             }
             CursorChange::Take { terms, first, end } => {
                 (*first, *end) = (latest.first_offset().max(*first).min(readable), readable);

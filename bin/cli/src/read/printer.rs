@@ -24,6 +24,8 @@ pub(super) struct Printer {
     pub(super) left: u64,
     /// The offset after the last received record.
     pub(super) next: u64,
+    /// Whether to note the next gap in the offsets. Set for a single stream, until its first gap.
+    pub(super) notes_gap: bool,
     /// Skips records until the first one with at least this timestamp.
     pub(super) from_time: u64,
     /// Ends the output at the first record with at least this timestamp.
@@ -43,6 +45,7 @@ impl Printer {
             printed: 0,
             left: args.count.unwrap_or(u64::MAX),
             next: 0,
+            notes_gap: false,
             from_time: 0,
             until_time: args.until_time().unwrap_or(u64::MAX),
         })
