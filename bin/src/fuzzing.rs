@@ -66,6 +66,7 @@ mod tests {
             (super::manifest, include_bytes!("../../node/src/backup/golden-v1/manifest.toml")),
             (super::manifest, include_bytes!("../../node/src/backup/golden-v2/manifest.toml")),
             (super::manifest, include_bytes!("../../node/src/backup/golden-v4/manifest.toml")),
+            (super::manifest, include_bytes!("../../node/src/backup/golden-v5/manifest.toml")),
         ];
         for (target, valid) in targets {
             target(valid);

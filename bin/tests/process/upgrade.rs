@@ -276,6 +276,22 @@ fn backups_of_every_version_become_clusters_with_every_record() {
     }
 }
 
+/// `golden-v5` is the backup of a cluster at feature level 11, with a packed file in each lane.
+#[test]
+fn a_backup_with_compacted_records_becomes_a_cluster_with_their_last_values() {
+    let (bare, _) = restored(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../node/src/backup/golden-v5"), 1);
+    for (command, expected) in [
+        ("read --count 1", "plain"),
+        ("read --stream orders", "a\nb"),
+        ("read --stream users", "Oslo\nParis\n\nRiga"),
+        ("archive now --quiet", ""),
+        ("read --stream users", "Paris\n\nRiga"),
+    ] {
+        let found = bare.run(&command.split(' ').collect::<Vec<_>>(), b"").expect(0).text();
+        assert_eq!(found.trim_end(), expected, "{command}");
+    }
+}
+
 /// `golden-v4` is the backup of a cluster at feature level 8, whose live records are all archived.
 /// Its files are read, converted, and read again.
 #[test]

@@ -200,9 +200,9 @@ fn a_newer_manifest_is_refused_by_name() {
     let home = tempfile::tempdir().expect("a directory");
     let dir = home.path().join("a");
     let mut manifest = write(&dir, &[], &log(3), FILE_BYTES);
-    manifest.version = 5;
+    manifest.version = 99;
     fs::write(dir.join(MANIFEST), manifest.encode().expect("text")).expect("written");
-    assert!(matches!(Backup::open(&dir), Err(BackupError::Newer { version: 5, .. })));
+    assert!(matches!(Backup::open(&dir), Err(BackupError::Newer { version: 99, .. })));
     // A manifest with a valid digest but inconsistent values counts as damaged.
     manifest.version = 2;
     manifest.next_offset += 1;
