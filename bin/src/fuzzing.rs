@@ -59,7 +59,7 @@ mod tests {
     #[test]
     fn randomly_changed_states_and_manifests_are_decoded_or_refused() {
         let cases = if std::env::var_os("GRAVEN_LONG").is_some() { 300_000 } else { 3000 };
-        let targets: [Target; 6] = [
+        let targets: [Target; 7] = [
             (super::state, include_bytes!("../../replica/src/disk/golden/state-v1")),
             (super::state, include_bytes!("../../replica/src/disk/golden/state-v2")),
             (super::state, include_bytes!("../../replica/src/disk/golden/state-v3")),
