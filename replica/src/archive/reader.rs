@@ -220,7 +220,10 @@ impl RecordReader {
     /// The first offset of the archive files that cover `offset`: a lower bound for the start of
     /// the append with that record.
     pub(crate) fn file_begins(&self, offset: u64) -> u64 {
-        files_at(&self.list(), offset).map(|file| file.first_offset).fold(offset, u64::min)
+        let list = self.list();
+        // A node that catches up may not know the file yet. Its search must then fail, not skip.
+        let bound = if offset < list.front { offset } else { 0 };
+        files_at(&list, offset).map(|file| file.first_offset).fold(bound, u64::min)
     }
 
     /// The offset of the first stored record with at least this timestamp, in an entry up to
