@@ -1,15 +1,16 @@
-//! Requests that list things which graven does not have. They get the answers of a Kafka cluster
-//! that has none either, because consoles show an unsupported request as a failure.
+//! Requests for features that graven lacks. They are answered as by a Kafka cluster that does not
+//! use the feature, because admin consoles show an unsupported request as a failure.
 
 use super::errors::Code;
 use super::wire::{Decoded, Reader, Writer};
 
-/// `ListPartitionReassignments`. Every node has every partition.
+/// Answers `ListPartitionReassignments` with an empty list, because every node has every partition.
 pub(crate) fn reassignments(to: &mut Writer) {
     to.throttle_since(0).error(&Ok(())).len(0);
 }
 
-/// `DescribeAcls`. An empty list would claim that nobody has any right.
+/// Answers `DescribeAcls` with an error, because an empty list would claim that nobody has any
+/// right.
 pub(crate) fn acls(to: &mut Writer) {
     let disabled = Code::SecurityDisabled.because("graven has no ACLs; rights belong to tokens and certificates");
     to.throttle_since(0).error(&Err::<(), _>(disabled)).len(0);

@@ -84,7 +84,7 @@ const VERSIONS: &[Served] = &[
     (Api::DeleteTopics, 1..=6, 4),
     (Api::DeleteRecords, 0..=2, 2),
     (Api::InitProducerId, 0..=4, 2),
-    // Later versions of these four would make clients use the protocol of KIP-890.
+    // Later versions of these four transaction APIs would make clients use the protocol of KIP-890.
     (Api::AddPartitionsToTxn, 0..=2, NEVER),
     (Api::AddOffsetsToTxn, 0..=2, NEVER),
     (Api::EndTxn, 0..=2, NEVER),
@@ -117,8 +117,8 @@ pub(crate) struct Request<'a> {
 }
 
 impl Request<'_> {
-    /// Fails for unknown requests and versions, except for those of `ApiVersions`, which get an
-    /// answer.
+    /// Decodes a request's header. Fails for an unknown API or version, except for an unknown
+    /// version of `ApiVersions`, which gets an answer.
     pub(crate) fn parse(frame: &[u8]) -> Decoded<Request<'_>> {
         let mut from = Reader::new(frame);
         let (key, version, correlation_id) = (from.i16()?, from.i16()?, from.i32()?);
@@ -141,7 +141,8 @@ impl Request<'_> {
 /// and asks again.
 pub(crate) fn versions(to: &mut Writer) {
     fn range<'a>(to: &'a mut Writer, (api, versions, _): &Served) -> &'a mut Writer {
-        // librdkafka compresses only if Produce is listed from version 0, so Kafka lists it too.
+        // librdkafka compresses only if Produce is listed from version 0. Kafka lists version 0 for
+        // the same reason.
         to.i16(*api as i16).i16(if *api == Api::Produce { 0 } else { *versions.start() }).i16(*versions.end())
     }
     match to.version {

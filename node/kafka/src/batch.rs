@@ -34,13 +34,13 @@ const LENGTH_END: usize = 12;
 const CRC_END: usize = 21;
 const MAGIC: i8 = 2;
 const CODEC_BITS: i16 = 0b111;
-/// The attribute of a batch whose records all have the time of their append.
+/// Attribute bit: the records' timestamp is the time of their append (`LogAppendTime`).
 const APPEND_TIME_BIT: i16 = 0b1000;
-/// The attribute of a batch within a transaction.
+/// Attribute bit: the batch belongs to a transaction.
 const TRANSACTION_BIT: i16 = 0b1_0000;
-/// The attribute of the markers that Kafka's brokers write after a transaction.
+/// Attribute bit of control batches, the markers that Kafka's brokers write after a transaction.
 const CONTROL_BIT: i16 = 0b10_0000;
-/// Name of the header that shows metadata in another format than Kafka's.
+/// Name of the record header that carries metadata which is not in Kafka's format.
 const META_HEADER: &[u8] = b"graven.meta";
 
 /// A producer's batch with a valid header and checksum.
@@ -55,7 +55,7 @@ pub(crate) struct Batch<'a> {
 }
 
 impl<'a> Batch<'a> {
-    /// Parses what a produce request has for one partition, which must be exactly one batch.
+    /// Parses one partition's data in a produce request, which must be exactly one batch.
     pub(crate) fn parse(bytes: &'a [u8]) -> Result<Batch<'a>, Error> {
         let too_short = || Code::InvalidRecord.because("the records are shorter than the header of a batch");
         Batch::read(bytes).map_err(|_| too_short())?
@@ -95,7 +95,7 @@ impl<'a> Batch<'a> {
         Ok(Ok(Batch { codec, base_timestamp, producer, is_transactional, count, records: from.rest() }))
     }
 
-    /// Upper bound of the memory for the result of [`Batch::into_append`], or `None` if it is
+    /// Upper bound of the memory for the result of [`Batch::into_append`]; `None` if the batch is
     /// compressed.
     pub(crate) fn append_bytes(&self) -> Option<usize> {
         let growth = RECORD_GROWTH_BYTES_MAX.div_ceil(RECORD_BYTES_MIN);
@@ -151,8 +151,8 @@ fn take_record<'a>(from: &mut &'a [u8], base_timestamp: i64, number: i32) -> Opt
     are_headers(record).then_some((meta, value.unwrap_or_default()))
 }
 
-/// Builds batches from ascending records of a stream: one batch, or with [`Clock::Append`] one
-/// for each time of an append, because such a batch has a single timestamp.
+/// Builds Kafka batches from a stream's records in offset order. Usually builds one batch. With
+/// [`Clock::Append`] a batch has a single timestamp, so each append time starts a new one.
 #[derive(Debug, Default)]
 pub(crate) struct BatchBuilder {
     clock: Clock,
@@ -170,7 +170,8 @@ struct Header {
     /// Position in [`BatchBuilder::out`].
     at: usize,
     count: i32,
-    /// The offset of the first record, and the distance to the last, including compacted ones.
+    /// The offset of the batch's first record, and the delta to its last offset. Compacted records
+    /// count towards the delta.
     base_offset: u64,
     last_delta: i32,
     base_timestamp: i64,
@@ -186,7 +187,8 @@ impl BatchBuilder {
         self.out.len()
     }
 
-    /// The size of the header that a record with this offset and time of its append would add.
+    /// The size of the batch header that adding this record would need; 0 if it fits the current
+    /// batch.
     pub(crate) fn header_bytes(&self, offset: u64, appended_ms: u64) -> usize {
         let fits = |last: &Header| {
             let has_the_time = self.clock == Clock::Producer || last.max_timestamp == appended_ms.cast_signed();
@@ -195,7 +197,7 @@ impl BatchBuilder {
         if self.headers.last().is_some_and(fits) { 0 } else { HEADER_BYTES }
     }
 
-    /// Makes room for a batch of `bytes` in all, so that it is not copied as it grows.
+    /// Reserves a total capacity of `bytes`, so that the batch is not copied as it grows.
     pub(crate) fn reserve(&mut self, bytes: usize) {
         self.out.reserve(bytes.saturating_sub(self.out.len()));
     }
@@ -240,7 +242,7 @@ impl BatchBuilder {
         header.count += 1;
     }
 
-    /// Completes the headers and checksums, unless that is done.
+    /// Fills in the batches' headers and checksums, unless they are up to date.
     pub(crate) fn seal(&mut self) {
         if std::mem::replace(&mut self.sealed, self.out.len()) != self.out.len() {
             let attributes = self.attributes();
@@ -254,8 +256,8 @@ impl BatchBuilder {
         if self.clock == Clock::Append { APPEND_TIME_BIT } else { 0 }
     }
 
-    /// Removes and returns the batches; no bytes without records. `codec` compresses those that it
-    /// makes smaller.
+    /// Removes and returns the encoded batches; empty if there are no records. A batch is
+    /// compressed with `codec` if that makes it smaller.
     pub(crate) fn take(&mut self, codec: i16) -> Vec<u8> {
         if codec == 0 {
             self.seal();
@@ -275,14 +277,14 @@ impl BatchBuilder {
     }
 }
 
-/// Each header with the byte range of its batch. The last one ends at `len`.
+/// Pairs each header with the byte range of its batch. The last batch ends at `len`.
 fn batches(headers: &[Header], len: usize) -> impl Iterator<Item = (&Header, Range<usize>)> {
     let ends = headers.iter().skip(1).map(|next| next.at).chain([len]);
     headers.iter().zip(ends).map(|(header, end)| (header, header.at..end))
 }
 
 impl Header {
-    /// Fills in the start of `batch`.
+    /// Writes this header into the first bytes of `batch`.
     fn write(&self, attributes: i16, batch: &mut [u8]) {
         let (len, mut header) = (batch.len(), &mut batch[..HEADER_BYTES]);
         header.put_u64(self.base_offset);
@@ -303,8 +305,8 @@ impl Header {
     }
 }
 
-/// Converts any bytes as a batch, after correcting their length and checksum. Asserts that the
-/// records of a valid batch survive a fetch and another produce.
+/// Fuzzing entry point: decodes arbitrary bytes as a batch, after correcting its length and
+/// checksum. Asserts that the records of a valid batch survive a fetch and another produce.
 pub fn fuzz(bytes: &[u8]) {
     let mut bytes = bytes.to_vec();
     if bytes.len() >= CRC_END {

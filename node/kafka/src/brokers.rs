@@ -1,8 +1,8 @@
-//! The nodes as Kafka's clients see them, and whether this one is fit to serve.
+//! The broker list for Kafka's clients, and the check whether this node is fit to serve them.
 //!
 //! Clients prefer an open connection, even to ask who leads. So a node that lags, or has had no
-//! leader for three seconds, closes its connections. Until it has caught up, new ones last a few
-//! seconds, and their metadata names only the other nodes.
+//! leader for three seconds, closes its connections. Until it has caught up, new connections last a
+//! few seconds, and their metadata names only the other nodes.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -20,8 +20,8 @@ use super::session::KafkaPort;
 
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 const ASK_TIMEOUT: Duration = Duration::from_millis(500);
-/// A node that has been asked in vain for this long is left out of the list of brokers. librdkafka
-/// drops its requests to an omitted broker, which can delay a new consumer by five minutes.
+/// A node that has not answered for this long is left out of the list of brokers. librdkafka drops
+/// its requests to an omitted broker, which can delay a new consumer by five minutes.
 const SILENT_MAX: Duration = Duration::from_secs(5);
 /// How long a request waits for a leader.
 const LEADER_WAIT: Duration = Duration::from_secs(2);
@@ -30,7 +30,7 @@ const LEADER_WAIT: Duration = Duration::from_secs(2);
 pub(crate) struct Brokers {
     /// The result of asking each node for its address, by node id.
     heard: Mutex<BTreeMap<u64, Heard>>,
-    /// When all nodes were last asked.
+    /// When all nodes were last asked for their addresses.
     asked: watch::Sender<Option<Instant>>,
     wanted: Notify,
     is_unfit: watch::Sender<bool>,
@@ -64,7 +64,7 @@ impl Heard {
         self.silent_since.get_or_insert(now);
     }
 
-    /// Handles a pause in the requests, which does not count as silence.
+    /// Handles a pause in the address requests: the pause must not count as the node's silence.
     fn on_pause(&mut self, now: Instant) {
         if !self.is_down(now) {
             self.silent_since = None;
@@ -76,7 +76,7 @@ impl Heard {
     }
 }
 
-/// The cluster for one response.
+/// The view of the cluster from which one response is built.
 #[derive(Debug)]
 pub(crate) struct Cluster {
     pub(crate) brokers: Vec<Broker>,
@@ -92,7 +92,8 @@ impl Brokers {
         self.heard.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Counts a connection until the result is dropped. Without connections, nothing is checked.
+    /// Registers a connection until the returned guard is dropped. The nodes are polled only while
+    /// there are connections.
     pub(crate) fn connection(&self) -> Arc<()> {
         let counted = Arc::clone(&self.connections);
         self.wanted.notify_one();
@@ -107,7 +108,8 @@ impl Brokers {
         }
     }
 
-    /// Whether every node has answered or is down. That takes a moment after a start.
+    /// Whether every node has reported its address or counts as down. False for a moment after
+    /// startup.
     fn is_complete(&self) -> bool {
         self.heard().values().all(|it| it.answered.is_some() || it.is_down(Instant::now()))
     }
@@ -168,8 +170,8 @@ pub(crate) async fn await_leader(node: &NodeHandle) {
     }
 }
 
-/// After a start and while the port is in use, asks all nodes for their addresses and checks this
-/// node, once a second.
+/// Once a second, asks all nodes for their addresses and checks whether this node is fit to serve.
+/// Polls only after startup and while the port has connections.
 pub(crate) async fn keep_current(port: Arc<KafkaPort>) {
     let KafkaPort { node, brokers, .. } = &*port;
     let addresses = async {

@@ -9,10 +9,10 @@ use graven_replica::streams::time_search::{TimeQuery, TimeSearch};
 use super::errors::{Code, Error};
 use super::settings::clock;
 
-/// A scan gives up its permit for the disk after this many bytes, so that other readers get a turn.
+/// A scan releases its disk read permit after this many bytes, so that other readers get a turn.
 const STEP_BYTES: usize = 4 << 20;
-/// The time for the scans of one request. Java's clients give up then, and their retries would add
-/// up.
+/// Time limit for all scans of one request. Java clients time out after this long, and the scans of
+/// their retries would pile up.
 pub(crate) const SCAN_TIME_MAX: Duration = Duration::from_secs(60);
 
 /// The timestamp and the offset of the record that `query` asks for; both -1 if there is none.

@@ -16,7 +16,8 @@ use super::wire::{ByTopic, Decoded, Reader, Writer};
 /// Topics with the id of each partition's stream, or the reason why the request skips it.
 type Resolved<'a, T> = ByTopic<'a, Result<(u64, T), Code>>;
 
-/// Finds the streams of the partitions in a request, unless the whole request has `failed`.
+/// Finds the streams of the partitions in a request. Skipped if the whole request has already
+/// `failed`.
 async fn resolve<'a, T>(
     session: &Session,
     group: &str,
@@ -63,7 +64,8 @@ pub(crate) async fn commit(session: &Session, from: &mut Reader<'_>, to: &mut Wr
     Ok(())
 }
 
-/// Reads the offsets of a commit, which have a leader epoch from `version` on.
+/// Decodes the offsets of a commit request. They carry a leader epoch from API version `version`
+/// on.
 pub(crate) fn read_offsets<'a>(from: &mut Reader<'a>, version: i16) -> Decoded<ByTopic<'a, Committed>> {
     from.topics(|from| {
         let (offset, _leader_epoch) = (from.i64()?, from.since(version, Reader::i32)?);
@@ -91,11 +93,11 @@ pub(crate) async fn check_offsets<'a>(
         })
     };
     let mut topics = resolve(session, name, topics, check().err()).await;
-    // The generation may have ended during the lookups.
+    // Check the member again: its generation may have ended during the lookups.
     let rivals = check();
     for (topic, partitions) in &mut topics {
         let refused = match rivals.as_ref().map_or(Ok(()), |rivals| rivals.check(topic)) {
-            // As for any commit from outside a group that has members.
+            // The error that any non-member gets for a commit to a group that has members.
             Err(Code::GroupAuthorizationFailed) if session.service.caller.scope.is_none() => {
                 Some(Code::UnknownMemberId)
             }
@@ -112,8 +114,8 @@ pub(crate) async fn check_offsets<'a>(
     (topics, rivals.map(drop))
 }
 
-/// The topics and partitions in which a group has committed, as far as the caller may see them, and
-/// whether those are all.
+/// The topics and partitions in which a group has committed offsets, limited to those that the
+/// caller may see. The flag is true if none was left out.
 pub(crate) async fn partitions_of(
     session: &Session,
     group: &str,
@@ -142,7 +144,7 @@ pub(crate) async fn fetch(session: &Session, from: &mut Reader<'_>, to: &mut Wri
         return Ok(());
     };
     let stability = read_stability(from)?;
-    // Repetitions would let a small request cause a huge response.
+    // Deduplicate: repeated entries would let a small request cause a huge response.
     let mut seen = HashSet::new();
     groups.retain(|(name, _)| seen.insert(*name));
     to.len(groups.len() as i32);
@@ -172,7 +174,7 @@ async fn write_offsets(
     stability: Stability,
     to: &mut Writer,
 ) {
-    // The rights to offsets are those to their topics, whoever the group's members are.
+    // Access to offsets depends only on the rights to their topics, not on who is in the group.
     let mut failed = session.with_teams(name, |_, _| Ok(())).err();
     let mut all = BTreeMap::new();
     if asked.is_none() && failed.is_none() {
@@ -182,7 +184,7 @@ async fn write_offsets(
         }
     }
     let mut asked = asked.unwrap_or_else(|| all.iter().map(|(topic, numbers)| (&**topic, numbers.clone())).collect());
-    // Repetitions would let a small request cause a huge response.
+    // Deduplicate: repeated entries would let a small request cause a huge response.
     let mut seen = HashSet::new();
     asked.iter_mut().for_each(|(topic, numbers)| numbers.retain(|(number, ())| seen.insert((*topic, *number))));
     let mut topics = resolve(session, name, asked, failed).await;

@@ -17,22 +17,23 @@ use super::settings::{
 };
 use super::wire::{Decoded, Reader, Writer};
 
-/// Types of resources.
+/// Kafka's codes for resource types.
 const TOPIC: i8 = 2;
 const BROKER: i8 = 4;
 /// Maximum number of brokers that one request describes. Any name counts as a broker, so many short
 /// names would cause a huge response.
 const BROKERS_MAX: usize = 256;
-/// Sources of values.
+/// Kafka's codes for the source of a setting's value.
 const SET_FOR_TOPIC: i8 = 1;
 const DEFAULT: i8 = 5;
-/// Operations on a setting.
+/// Kafka's codes for the operations of `IncrementalAlterConfigs`.
 const SET: i8 = 0;
 const DELETE: i8 = 1;
 const APPEND: i8 = 2;
 const SUBTRACT: i8 = 3;
 
-/// A topic's own settings. Its retention is the stream's, which other protocols may have changed.
+/// The settings that are set for a topic. The retention settings come from the topic's stream,
+/// because other protocols may have changed them.
 fn settings_of(topic: &Stream) -> Settings {
     let (mut settings, retention) = (topic.settings().clone(), topic.retention());
     let is_sized_only = retention.keep == Keep::AsLog && retention.keep_bytes.is_some();
@@ -40,7 +41,7 @@ fn settings_of(topic: &Stream) -> Settings {
         return settings;
     }
     let ms = match retention.keep {
-        // A limit of its own exempts a stream from the log's retention.
+        // A stream with its own size limit is exempt from the log's retention.
         Keep::AsLog if retention.keep_bytes.is_none() => None,
         Keep::For(age) => Some(age.as_millis().to_string()),
         _ => Some("-1".to_owned()),
@@ -52,8 +53,7 @@ fn settings_of(topic: &Stream) -> Settings {
     settings
 }
 
-/// The values that clients and their tools expect to find, for a topic or a broker without
-/// settings.
+/// The default settings that clients and their tools expect a topic or a broker to report.
 fn defaults(session: &Session, kind: i8) -> Vec<(&'static str, String)> {
     let node = &session.port.node;
     let voters = voters(&node.members().borrow()).len();
@@ -83,7 +83,7 @@ fn defaults(session: &Session, kind: i8) -> Vec<(&'static str, String)> {
     own.into_iter().chain(common).collect()
 }
 
-/// The name, value and source of each setting of a topic that is created with `own`.
+/// The name, value and source of each setting of a topic that is created with the settings `own`.
 pub(crate) fn of_new_topic(session: &Session, own: &Settings) -> Vec<(String, String, i8)> {
     let defaults = defaults(session, TOPIC).into_iter().filter(|(name, _)| !own.contains_key(*name));
     let own = own.iter().map(|(name, value)| (name.clone(), value.clone(), SET_FOR_TOPIC));
@@ -92,7 +92,7 @@ pub(crate) fn of_new_topic(session: &Session, own: &Settings) -> Vec<(String, St
 
 pub(crate) async fn describe(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
     let mut resources = from.array(|from| Ok((from.i8()?, from.string()?, from.values(Reader::string)?)))?;
-    // Repetitions would let a small request cause a huge response.
+    // Deduplicate: repeated entries would let a small request cause a huge response.
     let mut seen = HashSet::new();
     resources.retain(|(kind, name, _)| seen.insert((*kind, *name)));
     let (has_synonyms, mut lookup, mut results) = (from.bool()?, session.lookup(), Vec::new());
@@ -204,12 +204,13 @@ fn check_form(edits: &[Edit<'_>]) -> Result<(), Error> {
     Ok(())
 }
 
-/// The edits that turn `stored` into exactly the settings `wanted`. A value that is sent back as it
-/// was described is no edit, so it keeps `until-read` and the retention of single partitions.
+/// The edits that turn the settings `stored` into `wanted`. A value that the client sends back
+/// unchanged causes no edit, which preserves `until-read` and the retention of single partitions.
 fn differences<'a>(topic: &Stream, stored: &'a Settings, mut wanted: Vec<Edit<'a>>) -> Vec<Edit<'a>> {
     let is_unwanted = |name: &&String| wanted.iter().all(|(wanted, ..)| wanted != name);
     let deleted: Vec<Edit<'a>> = stored.keys().filter(is_unwanted).map(|name| (name.as_str(), DELETE, None)).collect();
-    // A stream with only a size is described with an unlimited age, which must outlast that size.
+    // A stream with only a size limit reports an unlimited `retention.ms`. Keep that edit, so that
+    // the age stays unlimited if the size limit is removed.
     let is_implied = |name: &str| name == RETENTION_MS && topic.retention().keep == Keep::AsLog;
     wanted.retain(|(name, _, value)| stored.get(*name).map(String::as_str) != *value || is_implied(name));
     wanted.extend(deleted);
@@ -233,7 +234,7 @@ fn edited(topic: &Stream, stored: &Settings, edits: &[Edit<'_>], limits: Limits)
         };
         settings.insert(name.to_owned(), after);
     }
-    // Earlier versions stored any setting. Those stay until they are edited.
+    // Earlier versions stored any setting, even an invalid one. Check only the edited settings.
     limits.check(settings.iter().filter(|(name, value)| stored.get(*name) != Some(value)))?;
     if clock(&settings) != clock(stored) {
         let why = format!("{TIMESTAMP_TYPE} is set when a topic is created, because it applies to all of its records");

@@ -111,7 +111,8 @@ fn log_end(port: &KafkaPort, address: SocketAddr, cause: &io::Error) {
 trait Socket: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Socket for S {}
 
-/// Serves one connection. `stranger` is released when its caller is authenticated.
+/// Serves one connection. `stranger`, its slot among the unauthenticated connections, is released
+/// after the login.
 async fn serve(
     port: &Arc<KafkaPort>,
     (stream, address, accepted): (&mut TcpStream, SocketAddr, Accepted),
@@ -136,8 +137,9 @@ async fn serve(
             }
         };
         let mut link = Link { socket, buffer: BytesMut::new() };
-        // Most clients begin with this request, and try another node after a reset. kafkajs skips
-        // it when it reconnects, and asks the same node again until that names another one.
+        // Most clients begin with `ApiVersions`, and try another node after a reset. kafkajs skips
+        // that request when it reconnects, and keeps asking the same node until it is told of
+        // another.
         if is_unfit && link.next_api().await? == Api::Versions as i16 {
             return Err(io::Error::other("this node lags or has no leader"));
         }
@@ -188,7 +190,7 @@ async fn log_in(link: &mut Link<'_>, login: &mut Login<'_>) -> io::Result<()> {
     }
 }
 
-/// A socket, and the bytes of requests that were read from it.
+/// A socket, with a buffer of the request bytes received so far.
 struct Link<'a> {
     socket: Box<dyn Socket + 'a>,
     buffer: BytesMut,
@@ -248,7 +250,8 @@ impl Connection<'_> {
                 Ok(()) => continue,
                 Err(ended) => ended,
             };
-            // A client may close its side and still read; one without acknowledgements just leaves.
+            // Finish the pending produce requests: a client may half-close its socket and still
+            // read, and one with `acks=0` disconnects without waiting.
             while !produced.is_empty() {
                 self.respond(&mut produced).await?;
             }
@@ -286,7 +289,8 @@ impl Connection<'_> {
         };
         let mut to = request.to;
         if let Some(waiting) = waiting {
-            // The other members of the group may need the budget for their own requests.
+            // Release the request's memory before waiting: other members of the group may need it
+            // for their own requests.
             drop((frame, charge));
             waiting.respond(&mut to).await;
         }
@@ -308,8 +312,8 @@ impl Connection<'_> {
         Ok((frame, charge))
     }
 
-    /// Waits for the oldest produce request, and answers it. Later ones that have ended share its
-    /// write.
+    /// Waits for the oldest produce request, and answers it. Later requests that have finished are
+    /// answered in the same socket write.
     async fn respond(&mut self, produced: &mut VecDeque<Produced>) -> io::Result<()> {
         if let Some(oldest) = produced.front_mut() {
             oldest.finished().await;
@@ -332,7 +336,8 @@ impl Connection<'_> {
         ended
     }
 
-    /// Writes the response, or returns a request that waits for other members of its group.
+    /// Handles a request and encodes its response. A request that must wait for other members of
+    /// its group is returned instead.
     async fn answer(&mut self, Request { api, client_id, from, to }: &mut Request<'_>) -> io::Result<Option<Waiting>> {
         let session = &self.session;
         match api {
@@ -385,10 +390,10 @@ impl From<Malformed> for io::Error {
     }
 }
 
-/// Maximum size of a request: Kafka's `socket.request.max.bytes`, up to which clients fill theirs.
-/// A request above a caller's share of the budget takes all of that share.
+/// Maximum size of a request. Equals Kafka's `socket.request.max.bytes`, because clients build
+/// requests up to that size. A request larger than the caller's memory quota takes the whole quota.
 const REQUEST_BYTES_MAX: usize = 100 << 20;
-/// A request up to this size needs no budget.
+/// A request up to this size is not charged to the memory budget.
 const BUFFER_BYTES: usize = 64 << 10;
 const READ_BYTES: usize = 4 << 10;
 /// Maximum number of unanswered produce requests on a connection.
@@ -397,7 +402,7 @@ const PIPELINE_MAX: usize = 64;
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time limit for receiving a request that has begun, and for sending a response.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(60);
-/// As Kafka's `connections.max.idle.ms`, which clients expect.
+/// Idle timeout of a connection. Equals Kafka's `connections.max.idle.ms`, which clients expect.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 /// Lifetime of a connection that was accepted while the node lagged or had no leader.
 const REDIRECT_TIMEOUT: Duration = Duration::from_secs(5);

@@ -1,8 +1,8 @@
 //! The consumer groups that have members, on the Raft leader.
 //!
-//! One task loads them from the replicated state at the start of a term, runs their timers, and
-//! writes each new generation to the log. Other nodes answer `NOT_COORDINATOR`, at which clients
-//! keep their member ids and look for the leader.
+//! One task loads the groups from the replicated state at the start of a term, runs their timers,
+//! and writes each new generation to the log. Other nodes answer `NOT_COORDINATOR`, at which
+//! clients keep their member ids and look for the leader.
 
 use std::collections::{BTreeMap, HashMap};
 use std::future::poll_fn;
@@ -23,15 +23,16 @@ use super::session::{KafkaPort, Session};
 use super::teams::{Teams, is_visible};
 use crate::groups::{Group, Room, Written, member_id};
 
-/// Memory for the members of all groups, beyond which newcomers are refused. One caller gets three
-/// quarters.
+/// Memory limit for the members of all groups, beyond which new members are refused. One caller may
+/// use three quarters of it.
 const BYTES_MAX: usize = 64 << 20;
 /// Memory limit for the members of one group, beyond which new members are refused.
 const GROUP_BYTES_MAX: usize = 16 << 20;
-/// Members may exceed these limits by this factor, for their assignments and growing subscriptions.
+/// Existing members may exceed the two memory limits by this factor, for their assignments and
+/// growing subscriptions.
 const MEMBERS_FACTOR: usize = 2;
 const TICK: Duration = Duration::from_millis(100);
-/// Without groups, only a missed change of the leader needs a timer.
+/// Timer interval while there are no groups. The timer then only catches a missed leader change.
 const IDLE_TICK: Duration = Duration::from_secs(1);
 /// Minimum time between two warnings about refused writes.
 const WARN_EVERY_MS: u64 = 60_000;
@@ -75,7 +76,7 @@ impl Coordinator {
 }
 
 impl Session {
-    /// Runs `act` on the teams that use the group `name`, with the present time.
+    /// Runs `act` on the teams that use the group `name`, and passes it the current time.
     pub(crate) fn with_teams<T>(
         &self,
         name: &str,
@@ -97,7 +98,7 @@ impl Session {
         result
     }
 
-    /// Runs `act` on the caller's group, which is empty if it is unknown, with the present time.
+    /// Runs `act` on the caller's group, and passes it the current time. An unknown group is empty.
     pub(crate) fn with_group<T>(
         &self,
         name: &str,
@@ -155,7 +156,7 @@ pub(crate) async fn run(port: Arc<KafkaPort>) {
     loop {
         let term = led_term(node);
         if coordinator.lock().term != term {
-            // Dropping the groups tells their waiting members `NOT_COORDINATOR`.
+            // Dropping the groups answers their waiting members with `NOT_COORDINATOR`.
             *coordinator.lock() = Led::default();
             if let Some(groups) = load(node, term).await {
                 *coordinator.lock() = Led { term, groups, warned_ms: None };
@@ -188,7 +189,8 @@ async fn load(node: &NodeHandle, term: Option<u64>) -> Option<HashMap<String, Te
     Some(node.group_members().await.ok()?.into_iter().filter_map(resume).collect())
 }
 
-/// Writes all teams of a name to the log, on behalf of the group that has `changed`.
+/// Writes the groups of all teams that share `name` to the log, as the owner of the group
+/// `changed`.
 fn store<'a>(port: &'a KafkaPort, name: String, teams: &Teams, changed: &Group) -> impl Future<Output = ()> + use<'a> {
     let change = teams.encode().map(|members| GroupChange::Members(changed.protocol_type.clone(), members));
     let revisions: Vec<u64> = teams.groups().map(Group::revision).collect();

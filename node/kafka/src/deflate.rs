@@ -16,13 +16,13 @@ thread_local! {
     static ZSTD_CONTEXT: RefCell<zstd_safe::CCtx<'static>> = RefCell::default();
 }
 
-/// The number of the codec that a topic names; 0 for none.
+/// Kafka's id of the codec in a topic's `compression.type`; 0 for none.
 pub(crate) fn codec_of(settings: &Settings) -> i16 {
     let name = settings.get("compression.type").map(|name| name.trim());
     (1..).zip(["gzip", "snappy", "lz4", "zstd"]).find(|(_, known)| name == Some(known)).map_or(0, |(codec, _)| codec)
 }
 
-/// `codec`, unless a client of this version of Fetch cannot decode it.
+/// Returns `codec`, or no compression if a client of this Fetch version cannot decode it.
 pub(crate) fn for_version(codec: i16, version: i16) -> i16 {
     if codec == ZSTD && version < ZSTD_FETCH_VERSION { 0 } else { codec }
 }

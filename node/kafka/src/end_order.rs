@@ -1,10 +1,11 @@
 //! Keeps a delayed `EndTxn` or `TxnOffsetCommit` from reaching its producer's next transaction
 //! (KAFKA-17754).
 //!
-//! These requests name no transaction, only a producer. A client that has given up on one repeats
-//! it on another connection, and goes on. So a request is accepted only on the connection of the
-//! producer's previous one, or on a connection that was accepted after that request. A new leader
-//! knows no previous requests, and accepts only the connections of its own term.
+//! These requests identify only the producer, not the transaction. After a timeout, a client
+//! retries on a new connection and continues, while the original request may still arrive. So a
+//! request is accepted only on the connection that carried the producer's previous request, or on a
+//! connection opened since. A new leader knows no previous requests, and accepts only the
+//! connections of its own term.
 
 use std::collections::HashMap;
 use std::io;
@@ -14,7 +15,8 @@ use graven_replica::staged::ProducerEpoch;
 
 use super::apis::Api;
 
-/// Maximum number of remembered requests. Beyond it all are forgotten, as after an election.
+/// Maximum number of remembered requests. Beyond this limit all are forgotten, as after an
+/// election.
 const PREVIOUS_MAX: usize = 65_536;
 
 /// When a connection was accepted.
@@ -22,7 +24,7 @@ const PREVIOUS_MAX: usize = 65_536;
 pub(crate) struct Accepted {
     /// The term in which this node led; `None` if it did not.
     term: Option<u64>,
-    /// Counts the port's connections, from 1.
+    /// Serial number of the connection on this port, from 1.
     number: u64,
 }
 
@@ -35,7 +37,8 @@ struct State {
     newest: u64,
     /// The connections up to this number are refused, because their requests were forgotten.
     forgotten: u64,
-    /// By producer and API key: the connection of the previous request, and the newest one then.
+    /// By producer and API key: the connection that carried the previous request, and the newest
+    /// connection at that time.
     previous: HashMap<(ProducerEpoch, i16), (u64, u64)>,
 }
 
@@ -44,14 +47,16 @@ impl EndOrder {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Numbers a new connection. `term` is that of this node's leadership.
+    /// Assigns the next serial number to a new connection. `term` is the term in which this node
+    /// leads.
     pub(crate) fn accept(&self, term: Option<u64>) -> Accepted {
         let mut state = self.lock();
         state.newest += 1;
         Accepted { term, number: state.newest }
     }
 
-    /// Notes a request at the leader of `term`.
+    /// Records a request that arrives while this node leads `term`. Fails if a later request may
+    /// have overtaken it.
     ///
     /// # Errors
     /// The request may be outdated. Closing its connection makes a waiting client repeat it.

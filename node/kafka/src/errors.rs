@@ -1,4 +1,4 @@
-//! Kafka's error codes, and which of them stand for the service's failures.
+//! Kafka's error codes, and the mapping of the service's failures to them.
 //!
 //! Clients decide by the code alone whether they retry, look for another broker or give up.
 
@@ -7,7 +7,7 @@ use graven_replica::staged::Refusal;
 
 use super::wire::Writer;
 
-/// An error code of Kafka's protocol, under its name there.
+/// An error code of Kafka's protocol. The variants have Kafka's names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(i16)]
 pub(crate) enum Code {
@@ -77,7 +77,7 @@ pub(crate) enum Code {
     UnsupportedEndpointType = 115,
 }
 
-/// An error code, with a sentence for the responses that can carry one.
+/// An error code, with a message for the responses that have a message field.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Error {
     pub(crate) code: Code,
@@ -97,7 +97,8 @@ impl From<Error> for Code {
 }
 
 impl Error {
-    /// The error of a read. Java's consumer retries these codes, except for a lack of rights.
+    /// Maps the failure of a read. Java's consumer retries all resulting codes except authorization
+    /// errors.
     pub(crate) fn of_read(failure: Failure) -> Error {
         let code = match failure.code {
             ErrorCode::NotFound => Code::UnknownTopicOrPartition,
@@ -143,7 +144,7 @@ impl Error {
 }
 
 impl Code {
-    /// The error of a request that the state of its transactional id rules out.
+    /// The error code for a request that is invalid in the current state of its transactional id.
     pub(crate) fn of_refusal(failure: &Failure) -> Option<Code> {
         Some(match Refusal::of(failure)? {
             Refusal::Fenced => Code::ProducerFenced,
@@ -155,7 +156,8 @@ impl Code {
         })
     }
 
-    /// The error of a request about a transaction. Clients retry the last two codes.
+    /// The error code for a failed transaction request. Clients retry `COORDINATOR_NOT_AVAILABLE`
+    /// and `NOT_COORDINATOR`.
     pub(crate) fn of_transaction(failure: &Failure) -> Code {
         Code::of_refusal(failure).unwrap_or(match failure.code {
             ErrorCode::Forbidden => Code::TransactionalIdAuthorizationFailed,

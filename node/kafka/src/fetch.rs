@@ -26,10 +26,11 @@ const ANSWER_BYTES_MAX: usize = 1 << 20;
 /// An answer may exceed [`ANSWER_BYTES_MAX`] by this much for each partition that the connection
 /// keeps open, because each partition of a request costs time in the client and in the node.
 const PARTITION_BYTES: usize = 4 << 10;
-/// After a smaller answer, the consumer is probably near the end, where reads are cheap.
+/// No read-ahead follows a smaller answer: the consumer is then probably near the end of its
+/// partitions, where reads are cheap.
 const READ_AHEAD_BYTES_MIN: usize = 128 << 10;
 const WAIT_MS_MAX: i32 = 60_000;
-/// A reader that no fetch has used for this long is closed by a later one.
+/// A reader that no fetch has used for this long is closed during a later fetch.
 const UNUSED_MAX: Duration = Duration::from_secs(30);
 /// Maximum number of topic ids whose names a connection caches.
 const NAMES_MAX: usize = 4096;
@@ -37,14 +38,15 @@ const NAMES_MAX: usize = 4096;
 /// The partitions that a connection fetches from.
 #[derive(Debug, Default)]
 pub(crate) struct Readers {
-    /// The readers of each topic, by partition. Those of the last fetch are in `ahead` while it
-    /// runs.
+    /// The readers of each topic, by partition. During a read-ahead, the last fetch's readers are
+    /// in `ahead` instead.
     open: HashMap<Arc<str>, HashMap<i32, Box<PartitionReader>>>,
     ahead: Option<Reading<Answer>>,
     reads: Option<StreamReads>,
     /// When unused readers were last closed.
     swept: Option<Instant>,
-    /// The consumer's offsets in partitions of deleted topics, which may be created again.
+    /// The consumer's last offsets in partitions of deleted topics, kept in case a topic is
+    /// recreated.
     deleted: HashMap<(String, i32), u64>,
     /// The names of the topics that were fetched by id. Some may be deleted.
     names: HashMap<TopicId, Arc<str>>,
@@ -55,7 +57,7 @@ pub(crate) struct Readers {
 struct Topic<'a> {
     key: Key<'a>,
     partitions: Vec<(i32, Wanted)>,
-    /// Why the id was not found.
+    /// The error code if the topic's id could not be resolved.
     failed: Option<Code>,
 }
 
@@ -77,7 +79,7 @@ impl<'a> Topic<'a> {
         Ok(Topic { key, partitions, failed: None })
     }
 
-    /// Empty for an unknown id.
+    /// The topic's name; empty for an unknown id.
     fn name(&self) -> &str {
         match &self.key {
             Key::Name(name) => name,
@@ -85,7 +87,7 @@ impl<'a> Topic<'a> {
         }
     }
 
-    /// Fails if `found` belongs to another topic of this name.
+    /// Fails if the partition `found` belongs to a topic with the same name but another id.
     fn check(&self, found: Partition) -> Result<Partition, Code> {
         match self.key {
             Key::Id(id, _) if id.stream() != found.topic.info.id => Err(Code::UnknownTopicId),
@@ -157,8 +159,8 @@ impl Readers {
         Ok(())
     }
 
-    /// Finds the names of the topics that a request gives by id. A topic with an open reader needs
-    /// no turn of the protocol thread, and the others share one.
+    /// Resolves the topic ids of a request to names. Topics with an open reader need no lookup; the
+    /// others are looked up in a single call to the protocol thread.
     async fn find_names(&mut self, session: &Session, lookup: &mut Lookup<'_>, topics: &mut [Topic<'_>]) {
         let (mut ids, mut unknown) = (Vec::new(), Vec::new());
         for Topic { key, partitions, failed } in topics {
@@ -256,8 +258,9 @@ impl Readers {
         self.deleted.insert(key, offset);
     }
 
-    /// Prepares the next answer for a consumer that is catching up, while it processes this one. To
-    /// bound the memory, there is no such read while other partitions hold a full answer's records.
+    /// Reads ahead for a consumer that is catching up, while it processes the current answer. To
+    /// bound memory, this is skipped while other partitions already buffer a full answer's worth of
+    /// records.
     fn read_ahead_or_keep(&mut self, reads: &StreamReads, mut answer: Answer) {
         let held = || self.open.values().flat_map(HashMap::values).map(|reader| reader.held_bytes()).sum::<usize>();
         match answer.reads_from().filter(|_| answer.bytes >= READ_AHEAD_BYTES_MIN && held() < answer.max_bytes) {
@@ -273,7 +276,8 @@ impl Readers {
         }
     }
 
-    /// Keeps the readers of an answer for later fetches, as far as the port has room for them.
+    /// Keeps the readers of an answer open for later fetches, up to the port's limit on open
+    /// partitions.
     fn keep(&mut self, answer: Answer) {
         let mut readers = answer.readers.into_iter().flatten().filter(|reader| reader.kept.is_some()).peekable();
         while let Some(topic) = readers.peek().map(|reader| Arc::clone(&reader.key.0)) {
@@ -283,7 +287,7 @@ impl Readers {
     }
 
     fn maybe_sweep(&mut self, now: Instant) {
-        // Topics without readers would pile up, because a request may name any.
+        // Remove topics without readers. They would pile up, because a request may name any topic.
         if self.open.len() > 64 || self.swept.is_none_or(|at| now > at + UNUSED_MAX / 4) {
             self.swept = Some(now);
             self.open.retain(|_, readers| {
@@ -303,7 +307,8 @@ async fn find(
 ) -> Result<Partition, Error> {
     let mut partition = lookup.find(topic, number, Access::Read).await?;
     if !(partition.stream.first_offset()..=partition.stream.info.next_offset).contains(&offset) {
-        // The consumer will reset its offset, so this must not be an earlier topic of that name.
+        // The consumer will reset its offset. Look the topic up linearizably, in case it was
+        // recreated.
         partition = lookup.find_current(topic, number, Access::Read).await?;
     }
     session.service.caller.check_stream(&partition.stream.info.name, Access::Read).map_err(Error::of_read)?;
@@ -314,7 +319,7 @@ async fn find(
 /// is over.
 async fn gather(reads: &StreamReads, mut answer: Answer, min_bytes: usize, deadline: Instant) -> Answer {
     let min_bytes = min_bytes.min(ANSWER_BYTES_MAX);
-    // An answer that was prepared is sent as it is, so that the one after it can be prepared.
+    // Send a read-ahead answer without adding to it, so that the next read-ahead can start.
     if answer.bytes >= READ_AHEAD_BYTES_MIN.max(min_bytes) && answer.readers.iter().flatten().all(|it| it.is_open()) {
         return answer;
     }

@@ -2,8 +2,8 @@
 //! entry with appends to many partitions is then located once for all of them.
 //!
 //! That order alone would let a partition with a long backlog starve the others. So partitions are
-//! served in rounds, which may span several fetches: one that has got its share waits until all
-//! others have got theirs, or are at their end.
+//! served in rounds, which may span several fetches: a partition that has used its quota waits
+//! until all others have used theirs or have no more records.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -22,20 +22,19 @@ use super::batch::{BatchBuilder, Clock};
 use super::deflate::for_version;
 use super::errors::{Code, Error};
 
-/// A partition's share of a round, unless a whole answer is smaller.
+/// Each partition's byte quota per round, unless the limit of the whole answer is lower.
 const ROUND_BYTES: usize = 256 << 10;
 /// Upper bound of the bytes that Kafka's format adds to a record's payload and metadata.
 const RECORD_OVERHEAD_BYTES: usize = 48;
 
-/// The partitions of a fetch in the order of its request, and the records that they have so far.
+/// A fetch response under construction: its partitions in request order, with their records so far.
 #[derive(Debug, Default)]
 pub(crate) struct Answer {
     pub(crate) readers: Vec<Result<Box<PartitionReader>, Code>>,
     /// The size of the batches that will be sent.
     pub(crate) bytes: usize,
     pub(crate) max_bytes: usize,
-    /// Whether the first record may exceed all limits, because the consumer could not go on
-    /// otherwise.
+    /// Whether the first record may exceed all size limits, so that the consumer can make progress.
     needs_one: bool,
 }
 
@@ -57,7 +56,7 @@ enum Full {
 }
 
 impl Answer {
-    /// Begins an answer with the batches that were prepared for it, as far as they fit.
+    /// Begins an answer with the batches that were read ahead, as far as they fit.
     pub(crate) fn new(mut readers: Vec<Result<Box<PartitionReader>, Code>>, max_bytes: usize) -> Answer {
         let mut bytes = 0;
         for reader in readers.iter_mut().flatten() {
@@ -67,7 +66,7 @@ impl Answer {
         Answer { readers, bytes, max_bytes, needs_one: true }
     }
 
-    /// Updates the partitions' rows after a wait.
+    /// Reloads the state of the partitions' streams after a wait.
     pub(crate) fn refresh(&mut self) {
         for slot in &mut self.readers {
             let Ok(reader) = slot else { continue };
@@ -79,8 +78,8 @@ impl Answer {
         }
     }
 
-    /// A log offset before which [`Answer::fill`] reads nothing; `None` if there is nothing to
-    /// read.
+    /// A lower bound of the log offsets that [`Answer::fill`] will read; `None` if there is nothing
+    /// to read.
     pub(crate) fn reads_from(&self) -> Option<u64> {
         self.readers.iter().flatten().filter_map(|reader| reader.reads_from()).min()
     }
@@ -148,15 +147,16 @@ impl Answer {
             if reader.batch.len() == 0 {
                 self.readers[number] = Err(failed);
             } else {
-                // The records so far are sent. A new reader then meets the error again.
+                // Send the records read so far. The next fetch opens a new reader, which hits the
+                // error again.
                 (reader.is_full, reader.is_broken) = (true, true);
             }
         }
         Full::No
     }
 
-    /// Moves the records that a partition has read into its batch. Adds it to `merge` if it wants
-    /// more.
+    /// Moves the records that partition `number` has read into its batch. Adds the partition to
+    /// `merge` if it has room for more.
     fn serve(&mut self, number: usize, share: usize, merge: &mut Merge, outcome: &mut Outcome) -> Full {
         let Ok(reader) = &mut self.readers[number] else { return Full::No };
         if reader.is_full || reader.round_bytes >= share {
@@ -168,8 +168,8 @@ impl Answer {
         reader.round_bytes += reader.batch.len() - before;
         match (&full, &reader.cursor) {
             (Full::No, Some(cursor)) if reader.round_bytes < share => merge.add(number, cursor, &reader.stream),
-            // A record above the partition's limit must be the first of an answer. The round stays
-            // open for it, so the others use up their shares.
+            // A record above the partition's size limit can only be the first of an answer. Keep
+            // the round open for it, so that the other partitions use up their quotas.
             (Full::Partition, _) if reader.batch.len() == 0 => return Full::Answer,
             (Full::Partition, _) => (reader.is_full, *outcome) = (true, Outcome::Ready),
             _ => {}
@@ -193,32 +193,34 @@ pub(crate) struct PartitionReader {
     stream: Arc<Stream>,
     /// The stream cursor; opened lazily by the first read.
     cursor: Option<StreamCursor>,
-    /// The offset at which the consumer continues. Up to the first record in `batch`, all are
-    /// compacted.
+    /// The offset at which the consumer continues. Any records between it and the first record in
+    /// `batch` were compacted away.
     pub(crate) offset: u64,
     /// The offset after the last record in `batch`.
     next: u64,
     batch: BatchBuilder,
-    /// The appends that the cursor has passed, and that are not completely in a batch yet.
+    /// Appends that the cursor has read, but that are not completely copied into a batch yet.
     rest: VecDeque<Append>,
-    /// The log's first offset when the cursor was opened, and the partition's, which depends on it.
+    /// The first offsets of the log and of the partition when the cursor was opened. The
+    /// partition's depends on the log's.
     first_offsets: (u64, u64),
     pub(crate) max_bytes: usize,
     /// The topic's codec when the reader was opened.
     pub(crate) codec: i16,
-    /// The bytes that the partition has got in this round.
+    /// The bytes sent for this partition in the current round.
     round_bytes: usize,
-    /// Whether this answer takes no further record of the partition.
+    /// Whether the current answer accepts no more records of this partition.
     is_full: bool,
-    /// Whether `batch` waits for the next answer, because this one has no room for it.
+    /// Whether `batch` is held for the next answer, because the current answer has no room for it.
     is_deferred: bool,
     /// Whether a read has failed after the records in `batch`.
     is_broken: bool,
-    /// Whether the consumer has reached `offset` in an earlier topic of this name. It is then out
-    /// of range, once.
+    /// Whether `offset` stems from a deleted topic with the same name. The next fetch then fails
+    /// once as out of range.
     pub(crate) is_of_deleted_topic: bool,
     pub(crate) used: Instant,
-    /// `None` if the port has no room to keep this reader for the next fetch.
+    /// This reader's slot among the port's open partitions; `None` if none was free, so that the
+    /// reader is closed after this fetch.
     pub(crate) kept: Option<Charge>,
 }
 
@@ -252,7 +254,7 @@ impl PartitionReader {
         }
     }
 
-    /// Takes the partition's current row. Returns whether the partition still exists.
+    /// Reloads the state of the partition's stream. Returns whether the partition still exists.
     pub(crate) fn refresh(&mut self) -> bool {
         match self.followed.stream.borrow_and_update().as_ref().filter(|stream| !stream.info.is_dropped) {
             Some(stream) if Arc::ptr_eq(stream, &self.stream) => {}
@@ -262,9 +264,9 @@ impl PartitionReader {
         true
     }
 
-    /// Waits until the row differs from the last one that was taken.
+    /// Waits until the stream's state has changed since the last refresh.
     pub(crate) async fn changed(&mut self) {
-        // The sender lives as long as `followed`.
+        // Cannot fail: the sender lives as long as `followed`.
         let _ = self.followed.stream.changed().await;
     }
 
@@ -292,7 +294,7 @@ impl PartitionReader {
     }
 
     fn has_more(&self) -> bool {
-        // The cursor is further than `next` after a gap.
+        // After a gap in the offsets, the cursor is ahead of `next`.
         let read = self.cursor.as_ref().filter(|_| self.rest.is_empty()).map_or(self.next, StreamCursor::next_offset);
         read < self.stream.info.next_offset
     }

@@ -16,7 +16,8 @@ use crate::groups::Group;
 /// The type of every group, as opposed to those of Kafka's newer group protocols.
 const CLASSIC: &str = "classic";
 
-/// Clients ask every broker, so all but the leader list no group.
+/// Answers `ListGroups`. Clients merge the lists of all brokers, so only the leader lists any
+/// groups.
 pub(crate) async fn list(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
     let (states, types) = (read_filter(from, 4)?, read_filter(from, 5)?);
     let list = async {
@@ -41,7 +42,8 @@ pub(crate) async fn list(session: &Session, from: &mut Reader<'_>, to: &mut Writ
     Ok(())
 }
 
-/// Reads a list of names that exists from `version` on. As in Kafka, their case does not matter.
+/// Decodes a list of names, a field that exists from API version `version` on. As in Kafka, the
+/// names are case-insensitive.
 fn read_filter(from: &mut Reader<'_>, version: i16) -> Decoded<HashSet<String>> {
     let names = from.since(version, |from| from.values(Reader::string))?.unwrap_or_default();
     Ok(names.into_iter().map(|name| name.trim().to_ascii_lowercase()).collect())
@@ -53,7 +55,7 @@ fn passes(filter: &HashSet<String>, name: &str) -> bool {
 
 pub(crate) async fn describe(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
     let mut names = from.values(Reader::string)?;
-    // A name that is repeated must not repeat a large group in the response.
+    // Deduplicate the names, so that a request cannot repeat a large group in the response.
     let mut seen = HashSet::new();
     names.retain(|name| seen.insert(*name));
     let mut stored = Vec::new();
@@ -79,9 +81,10 @@ pub(crate) async fn describe(session: &Session, from: &mut Reader<'_>, to: &mut 
     Ok(())
 }
 
-/// Writes the groups of one or more teams as one, in the state of the first.
+/// Encodes the groups of one or more teams as a single group, with the state of the first.
 fn write_groups(to: &mut Writer, groups: &[&Group]) {
-    // During a rebalance, protocol, metadata and assignments are outdated.
+    // The protocol to report; empty during a rebalance, when protocol, metadata and assignments are
+    // outdated.
     fn protocol(group: &Group) -> &str {
         if group.is_stable() { &group.protocol } else { "" }
     }

@@ -22,20 +22,22 @@ use super::wire::Reader;
 
 /// How long the first rebalance of a group waits for further members; as in Kafka.
 const FIRST_DELAY_MS: u64 = 3000;
-/// The silence of a member that this Raft leader has never heard is stored in steps of this size.
+/// Granularity with which a member's silence is persisted, while this Raft leader has not heard
+/// from the member.
 const SILENCE_STEP_MS: u64 = 2000;
-/// A new Raft leader waits at least this long for a member, whose stored silence may be outdated.
+/// A new Raft leader waits at least this long for a member's heartbeat, because the persisted
+/// silence may be outdated.
 const RESUMED_MS_MIN: u64 = 4000;
 /// Maximum number of members, including those that have an id and have not joined with it yet.
 const MEMBERS_MAX: usize = 1024;
 /// Memory that is charged for a member or a group besides its strings and bytes.
 const OVERHEAD_BYTES: usize = 256;
-/// Time after which a group is written again that the disk or the table had no room for.
+/// Retry delay for a group's write that was refused because the disk or the table was full.
 const WRITE_AGAIN_MS: u64 = 5000;
 /// The protocol type of consumers, whose metadata begins with the topics that they subscribe to.
 const CONSUMER: &str = "consumer";
 
-/// The answer to a request, which may come after other requests.
+/// The receiver of a response that may have to wait for other members' requests.
 pub(crate) type Answer<T> = oneshot::Receiver<Result<T, Code>>;
 type Waiter<T> = Option<oneshot::Sender<Result<T, Code>>>;
 
@@ -48,13 +50,13 @@ pub(crate) struct Group {
     generation: i32,
     pub(crate) protocol_type: String,
     /// The protocol of this generation; for consumers, the name of an assignor. Empty during a
-    /// rebalance, so that a new Raft leader continues it.
+    /// rebalance, which tells a new Raft leader to continue the rebalance.
     pub(crate) protocol: String,
     /// The members; the first is the group's leader.
     pub(crate) members: Vec<Member>,
     #[serde(skip)]
     state: State,
-    /// Ids that were given to clients who have yet to join with them, and when each expires.
+    /// Member ids that were handed out but not yet used to join, each with its expiry time.
     #[serde(skip)]
     promised: HashMap<String, u64>,
     #[serde(skip)]
@@ -78,8 +80,8 @@ struct Writes {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Written {
     Stored,
-    /// The disk or the table is full. That must not stop the consumers, so waiting requests are
-    /// answered. The group rebalances if the leader changes before a later write succeeds.
+    /// The disk or the table is full. Waiting requests are answered anyway, so that the consumers
+    /// keep running. The group rebalances if the leader changes before a later write succeeds.
     Refused,
 }
 
@@ -89,12 +91,12 @@ pub(crate) enum Detail {
     Whole,
     /// Without the members' metadata, which they send again in the next rebalance.
     Assignments,
-    /// Also without assignments, so the next Raft leader rebalances.
+    /// Without metadata and assignments, so the next Raft leader rebalances.
     Members,
 }
 
-/// The number of bytes that a request may add to a group. Members have more room than newcomers, so
-/// that a full group refuses only newcomers.
+/// The number of bytes that a request may add to a group. Existing members get a higher limit, so
+/// that a full group refuses only new members.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Room {
     pub(crate) newcomer: usize,
@@ -105,7 +107,7 @@ pub(crate) struct Room {
 enum State {
     #[default]
     Empty,
-    /// `not_before` is 0 unless the group was empty.
+    /// The rebalance does not complete before `not_before`, which is 0 unless the group was empty.
     Joining {
         not_before: u64,
         deadline: u64,
@@ -131,9 +133,9 @@ pub(crate) struct Member {
     /// The protocols that the member supports, best first, each with its metadata.
     pub(crate) protocols: Vec<(String, Vec<u8>)>,
     pub(crate) assignment: Vec<u8>,
-    /// For how long the Raft leaders since its last request have not heard it, rounded down.
-    /// Without this, a dead member would stay for as long as leaders change more often than
-    /// sessions end.
+    /// How long the member has been silent, summed over all Raft leaders since its last request and
+    /// rounded down. Without it, frequent leader changes would keep a dead member from ever timing
+    /// out.
     pub(crate) silent_ms: u64,
     #[serde(skip)]
     pub(crate) session: MemberSession,
@@ -151,7 +153,7 @@ pub(crate) struct MemberSession {
     syncing: Waiter<Vec<u8>>,
 }
 
-/// How a request names its member.
+/// The fields with which a request identifies its group member.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Claim<'a> {
     pub(crate) generation: i32,
@@ -166,18 +168,20 @@ pub(crate) struct Joined {
     pub(crate) protocol: String,
     pub(crate) leader: String,
     pub(crate) member: String,
-    /// For the leader: id, instance and metadata of all members.
+    /// Only for the group's leader: the id, instance id and metadata of every member.
     pub(crate) members: Vec<(String, Option<String>, Vec<u8>)>,
-    /// For a restarted static leader, which must not assign anew: the id of its earlier process.
+    /// Set for a restarted static group leader, which must skip the assignment: its previous member
+    /// id.
     pub(crate) predecessor: Option<String>,
 }
 
-/// A new member id. Ids tell their order: by the Raft term, then by the time within it.
+/// Creates a member id. Ids can be ordered by age: they contain the Raft term and the time within
+/// it.
 pub(crate) fn member_id(prefix: &str, term: u64, now: u64) -> String {
     format!("{prefix}-{term:08x}{now:012x}.{:032x}", rand::random::<u128>())
 }
 
-/// The part of a [`member_id`] that orders it; `None` for the ids of earlier versions.
+/// The term and time in a [`member_id`]; `None` for ids that earlier versions issued.
 fn issued_at(id: &str) -> Option<&str> {
     let (start, _) = id.rsplit_once('.').filter(|(_, random)| random.len() == 32)?;
     Some(start.rsplit_once('-')?.1)
@@ -191,7 +195,7 @@ pub(crate) fn subscription<'a>(protocol_type: &str, metadata: &'a [u8]) -> Optio
 }
 
 impl Member {
-    /// The metadata for the member's best protocol.
+    /// The metadata for the member's preferred protocol.
     pub(crate) fn first_metadata(&self) -> &[u8] {
         self.protocols.first().map_or(&[], |(_, metadata)| metadata)
     }
@@ -237,7 +241,8 @@ fn answer<T>(waiter: &mut Waiter<T>, result: Result<T, Code>) {
     }
 }
 
-/// Registers a waiting request. An earlier one of the same member is told to start over.
+/// Registers a waiting request. If the member already has a waiting request, that request is told
+/// to rejoin.
 fn wait<T>(waiter: &mut Waiter<T>) -> Answer<T> {
     answer(waiter, Err(Code::RebalanceInProgress));
     let (sender, receiver) = oneshot::channel();
@@ -246,8 +251,8 @@ fn wait<T>(waiter: &mut Waiter<T>) -> Answer<T> {
 }
 
 impl Group {
-    /// The copy that goes into the log. New members are left out: one that loses its connection may
-    /// come back under another id.
+    /// The copy of the group that is written to the log. It omits new members, because a new member
+    /// that loses its connection may rejoin under another id.
     pub(crate) fn to_stored(&self, detail: Detail) -> Group {
         let has_assignments = matches!(self.state, State::Storing { .. } | State::Stable) && detail != Detail::Members;
         let established = self.members.iter().filter(|member| !member.session.is_new);
@@ -261,8 +266,8 @@ impl Group {
         }
     }
 
-    /// Continues a stored group. The time without a leader does not count for its members'
-    /// sessions.
+    /// Restores a group from the log. Time without a Raft leader does not count towards session
+    /// timeouts.
     pub(crate) fn resume(mut self, now: u64) -> Group {
         for Member { session, silent_ms, session_ms, .. } in &mut self.members {
             let silent = session_ms.saturating_sub(RESUMED_MS_MIN).min(*silent_ms);
@@ -305,7 +310,7 @@ impl Group {
         }
         match at.map(|at| &self.members[at]) {
             None => self.check_newcomer(member.bytes() + protocol_type.len(), room)?,
-            // The member keeps its assignment, and replaces the rest.
+            // A rejoining member keeps its assignment; only its other fields are replaced.
             Some(before) if member.bytes() + before.assignment.len() > before.bytes() + room.member => {
                 return Err(Code::GroupMaxSizeReached);
             }
@@ -326,7 +331,7 @@ impl Group {
         Ok(joined)
     }
 
-    /// Replaces the member at `at` by the same one, or by a new process of a static one.
+    /// Handles a rejoin of the member at index `at`, which may be a restarted static member.
     fn rejoin(&mut self, at: usize, member: Member, now: u64) {
         let mut before = std::mem::replace(&mut self.members[at], member);
         let member = &mut self.members[at];
@@ -337,10 +342,12 @@ impl Group {
         self.writes.revision += u64::from(is_restart);
         let member = &self.members[at];
         let needs_no_rebalance = match self.state {
-            // A leader watches the topics of all members, whose subscriptions may not be stored.
+            // Rebalance: the group's leader needs all members' subscriptions, which may not have
+            // been stored.
             State::Stable if is_restart && at == 0 && self.lacks_subscriptions() => false,
             State::Stable if is_restart => self.elect_protocol().is_some_and(|elected| elected == self.protocol),
-            // A leader joins again when it wants new assignments, for example for new partitions.
+            // The group's leader rejoins when it wants new assignments, for example for new
+            // partitions.
             State::Stable => at > 0 && before.protocols == member.protocols,
             State::Syncing { .. } | State::Storing { .. } => !is_restart && before.protocols == member.protocols,
             State::Empty | State::Joining { .. } => false,
@@ -371,7 +378,8 @@ impl Group {
         }
     }
 
-    /// Handles `SyncGroup`. Only the leader's `assignments`, by member id, count.
+    /// Handles `SyncGroup`. `assignments`, by member id, are ignored unless the group's leader
+    /// sends them.
     pub(crate) fn sync(
         &mut self,
         claim: Claim<'_>,
@@ -414,7 +422,8 @@ impl Group {
         if matches!(self.state, State::Joining { .. }) { Err(Code::RebalanceInProgress) } else { Ok(()) }
     }
 
-    /// Checks that offsets may be committed: by a member, or by anyone while there is none.
+    /// Checks the right to commit offsets. Members have it, and so does anyone while the group is
+    /// empty.
     pub(crate) fn check_commit(&mut self, claim: Claim<'_>, now: u64) -> Result<(), Code> {
         if claim.generation < 0 && self.members.is_empty() {
             return Ok(());
@@ -427,8 +436,8 @@ impl Group {
         }
     }
 
-    /// Like [`Group::check_commit`], for offsets in a transaction. Its producer may name no member,
-    /// and Java's would end at `REBALANCE_IN_PROGRESS`.
+    /// Like [`Group::check_commit`], for offsets in a transaction. The producer need not name a
+    /// member, and never gets `REBALANCE_IN_PROGRESS`, which is fatal for Java's producer.
     pub(crate) fn check_transactional_commit(&mut self, claim: Claim<'_>, now: u64) -> Result<(), Code> {
         let is_anonymous = claim.generation < 0 && (claim.member.is_empty() || self.members.is_empty());
         if is_anonymous { Ok(()) } else { self.hear(claim, now) }
@@ -488,7 +497,7 @@ impl Group {
         self.maybe_begin_generation(now);
     }
 
-    /// Ends `Joining` if all members have joined, or if the time is over for the absent ones.
+    /// Ends the state `Joining` once all members have joined, or the rebalance timeout has expired.
     fn maybe_begin_generation(&mut self, now: u64) {
         let State::Joining { not_before, deadline } = self.state else { return };
         let has_joined = |member: &Member| member.session.joining.is_some();
@@ -573,7 +582,7 @@ impl Group {
         self.writes.ended < self.writes.revision
     }
 
-    /// Identifies the present content for [`Group::on_written`].
+    /// The group's change counter, to pass to [`Group::on_written`].
     pub(crate) fn revision(&self) -> u64 {
         self.writes.revision
     }
@@ -627,8 +636,8 @@ impl Group {
         if id == claim.member {
             Ok(at)
         } else if issued_at(claim.member) > issued_at(id) {
-            // The log has missed a restart, because it was full or was restored. The later process
-            // must join again, whereas fencing would end it.
+            // The static member's restart is missing from the log, which was full or was restored.
+            // Make the newer process rejoin, because fencing would terminate it.
             Err(Code::UnknownMemberId)
         } else {
             Err(Code::FencedInstanceId)
@@ -649,7 +658,7 @@ impl Group {
         self.state == State::Stable
     }
 
-    /// The state under Kafka's name.
+    /// Kafka's name for the group's state.
     pub(crate) fn state_name(&self) -> &'static str {
         match self.state {
             State::Empty => "Empty",

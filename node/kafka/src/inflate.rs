@@ -8,24 +8,24 @@ use flate2::bufread::MultiGzDecoder;
 
 use super::errors::{Code, Error};
 
-/// The number of zstd in a batch's attributes.
+/// The codec id of zstd in a batch's attributes.
 pub(crate) const ZSTD: i16 = 4;
-/// Java's clients frame snappy like the library of xerial: these bytes and two version numbers,
-/// then blocks with their lengths.
+/// Java's clients use xerial's framing for snappy: these bytes, two version numbers, then
+/// length-prefixed blocks.
 pub(crate) const XERIAL_MAGIC: &[u8] = b"\x82SNAPPY\0";
-/// In lz4 and zstd, a frame without content begins with this number plus 0 to 15, then its length.
+/// In lz4 and zstd, a skippable frame begins with this number plus 0 to 15, followed by its length.
 const SKIPPABLE_MAGIC: u32 = 0x184D_2A50;
 /// Maximum number of frames in a batch. Clients write one; each may need megabytes of buffers.
 const FRAMES_MAX: usize = 1024;
-/// The result for `ZSTD_error_dstSize_tooSmall`, whose number zstd keeps stable.
+/// The return value of zstd for `ZSTD_error_dstSize_tooSmall`, which is stable across versions.
 const ZSTD_NO_ROOM: usize = 70usize.wrapping_neg();
 
 thread_local! {
-    /// About 100 KB, which would take longer to set up than a small batch takes to decode.
+    /// Reused, because setting up its 100 KB takes longer than decoding a small batch.
     static ZSTD_CONTEXT: RefCell<zstd_safe::DCtx<'static>> = RefCell::default();
 }
 
-/// Returns the bytes that `codec` has compressed into `bytes`. Fails if they exceed `limit`.
+/// Decompresses `bytes` with `codec`. Fails if the result would exceed `limit` bytes.
 pub(crate) fn inflate(codec: i16, bytes: &[u8], limit: usize) -> Result<Cow<'_, [u8]>, Error> {
     let mut out = Vec::new();
     let inflated = match codec {
@@ -152,7 +152,8 @@ mod tests {
         let (header, block, last_block) = (b"\x28\xB5\x2F\xFD\0\x88", b"\x02\0\x10x", b"\x03\0\x10x");
         let len = |bytes: &[u8]| inflate(ZSTD, bytes, 256 << 10).map(|out| out.len()).map_err(Code::from);
         assert_eq!(len(&[&header[..], block, last_block].concat()), Ok(256 << 10));
-        // A decoder that went on would find the last block malformed.
+        // The decoder must stop at the limit: if it continued, it would report the last block as
+        // malformed.
         assert_eq!(len(&[&header[..], block, block, block, b"\x0D\0\0\xFF"].concat()), Err(Code::MessageTooLarge));
     }
 }

@@ -63,7 +63,8 @@ fn operations(session: &Session) -> i32 {
 /// Reports the Raft log as Kafka's metadata log: terms are epochs, and indexes are offsets.
 pub(crate) async fn quorum(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
     let (topics, node) = (from.topics(|_| Ok(()))?, &session.port.node);
-    // Any other request names a missing partition, so that it cannot repeat the list of nodes.
+    // Only the metadata partition exists. Any other request gets errors, so that it cannot make the
+    // response repeat the list of nodes.
     if topics != [(METADATA_TOPIC, vec![(0, ())])] {
         to.i16(0)
             .topics(topics, |to, ()| to.i16(Code::UnknownTopicOrPartition as i16).i32(0).i32(0).i64(0).len(0).len(0));
@@ -80,7 +81,8 @@ pub(crate) async fn quorum(session: &Session, from: &mut Reader<'_>, to: &mut Wr
         to.code(&leader.ok_or(Code::NotLeaderOrFollower)).i32(number(leader.and_then(|it| it.id)) as i32);
         to.i32(number(leader.and_then(|it| it.term)) as i32).i64(number(leader.and_then(|it| it.commit_index)));
         for replicas in [&voters, &learners] {
-            // The times of the last fetch and of the last full copy are unknown.
+            // The last fetch time and the last caught-up time of each replica are reported as
+            // unknown.
             to.array(replicas, |to, (id, end)| to.i32(*id).i64(*end).since(1, |to| to.i64(-1).i64(-1)));
         }
         to
@@ -92,7 +94,7 @@ pub(crate) async fn quorum(session: &Session, from: &mut Reader<'_>, to: &mut Wr
 pub(crate) async fn log_dirs(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
     let named = from.nullable_array(|from| Ok((from.string()?, from.values(Reader::i32)?)))?;
     let (Session { port, service, .. }, mut topics) = (session, Vec::new());
-    // Without a confirmation, the sizes that this node knows are still the best answer.
+    // Best effort: if this node cannot catch up, it answers with the sizes that it knows.
     let _ = session.lookup().catch_up().await;
     let sizes = |partitions: Vec<Arc<Stream>>| (0..).zip(partitions).map(|(number, it)| (number, it.kept_bytes()));
     if let Some(named) = named {
@@ -116,7 +118,7 @@ pub(crate) async fn log_dirs(session: &Session, from: &mut Reader<'_>, to: &mut 
     }
     topics.retain(|(_, partitions)| !partitions.is_empty());
     let space = if to.version >= 4 { disk_space(session).await } else { None };
-    // The paths of a host are for its operators.
+    // Restricted callers do not see the real path of the data directory.
     let path =
         if service.caller.scope.is_some() { "data".into() } else { port.node.config().data_dir.to_string_lossy() };
     to.throttle_since(0).since(3, |to| to.i16(0)).array([topics], |to, topics| {
@@ -152,22 +154,24 @@ pub(crate) async fn producers(session: &Session, from: &mut Reader<'_>, to: &mut
     let ids = topics.iter().flat_map(|(_, streams)| streams).filter_map(|(_, id)| id.ok()).collect();
     let mut all = session.port.node.kafka_producers(ids).await;
     to.throttle_since(0).topics(topics, |to, id| {
-        // A partition that is named again gets an empty list, which bounds the response.
+        // A partition that the request repeats gets an empty list, which bounds the response size.
         let found = id.and_then(|id| all.as_mut().map(|all| all.remove(&id)).map_err(|_| Code::NotLeaderOrFollower));
         to.code(&found).nullable_string(None).array(found.ok().flatten().unwrap_or_default(), |to, producer| {
             to.i64(producer.id.cast_signed()).i32(producer.epoch as i32).i32(producer.last_sequence as i32);
-            // No time of the last batch, no epoch of a coordinator, and no open transaction.
+            // Reported as absent: the last batch's time, the coordinator epoch, and an open
+            // transaction.
             to.i64(-1).i32(-1).i64(-1)
         })
     });
     Ok(())
 }
 
-/// Types of endpoints.
+/// Kafka's codes for endpoint types.
 const BROKERS: i8 = 1;
 const CONTROLLERS: i8 = 2;
 /// How long the status of the cluster is cached.
 const FRESH: Duration = Duration::from_millis(250);
-/// How long the free space is cached, and so how often a disk that hangs can block a thread.
+/// How long the free disk space is cached. This also limits how often a hung disk can block a
+/// thread.
 const SPACE_FRESH: Duration = Duration::from_secs(5);
 const DISK_TIMEOUT: Duration = Duration::from_secs(1);

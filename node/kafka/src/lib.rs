@@ -66,7 +66,7 @@ use self::session::KafkaPort;
 #[derive(Debug)]
 pub struct KafkaServer {
     stop: oneshot::Sender<()>,
-    /// Closed when the port's threads hold nothing of the node any more.
+    /// Closed once the port's threads have dropped all references to the node.
     stopped: oneshot::Receiver<()>,
 }
 

@@ -16,7 +16,7 @@ const SESSION_MS: RangeInclusive<i32> = 6000..=1_800_000;
 const REBALANCE_MS_MAX: i32 = 86_400_000;
 /// Maximum number of protocols that a member offers. Clients have up to four.
 const PROTOCOLS_MAX: usize = 32;
-/// Characters of a client's id at the start of its member id.
+/// Number of characters of the client id that are used as the prefix of a member id.
 const ID_PREFIX_CHARS: usize = 48;
 
 /// Reads generation and member id, and the instance id that follows them from `version` on.
@@ -30,12 +30,12 @@ async fn answered<T>(answer: Result<Answer<T>, Code>) -> Result<T, Code> {
     answer?.await.unwrap_or(Err(Code::NotCoordinator))
 }
 
-/// A request that waits for other members, or for the log.
+/// A group request whose response waits for other members, or for a write to the log.
 #[derive(Debug)]
 pub(crate) enum Waiting {
     /// `id` is the member id in the response to a failed request.
     Join { id: String, answers: Result<(Answer<()>, Answer<Joined>), Code> },
-    /// With the group's protocol type and protocol.
+    /// A `SyncGroup`: the pending assignment, and the group's protocol type and protocol.
     Sync(Result<(Answer<Vec<u8>>, [String; 2]), Code>),
 }
 
@@ -69,7 +69,8 @@ fn write_joined(to: &mut Writer, joined: Result<Joined, Code>, id: String) {
     to.throttle_since(2).code(&joined);
     let is_joined = joined.is_ok();
     let mut joined = joined.unwrap_or_else(|_| Joined { generation: -1, member: id, ..Joined::default() });
-    // Older versions cannot tell a leader to skip the assignment, so it is told that it follows.
+    // Older API versions cannot tell the group's leader to skip the assignment, so the response
+    // says that another member leads.
     if let Some(predecessor) = joined.predecessor.take_if(|_| to.version < 9) {
         (joined.leader, joined.members) = (predecessor, Vec::new());
     }
@@ -130,7 +131,8 @@ async fn check_rivals(session: &Session, name: &str, topics: Option<Vec<&str>>) 
     let (committed, may_see_all) =
         if has_teams && topics.is_some() { Default::default() } else { partitions_of(session, name).await? };
     let rivals = session.with_teams(name, |teams, _| Ok(teams.rivals(name, &session.service.caller)))?;
-    // With room for one team only, a restricted caller must not occupy another one's empty group.
+    // If a name can have only one team, a restricted caller must not take over another caller's
+    // empty group.
     let is_foreign = session.service.caller.scope.is_some() && committed.is_empty() && !may_see_all;
     if !has_teams && (is_foreign || !rivals.is_empty()) {
         return Err(Code::GroupAuthorizationFailed);
@@ -178,11 +180,12 @@ pub(crate) async fn leave(session: &Session, from: &mut Reader<'_>, to: &mut Wri
         let (left, flushes) = session.with_teams(name, |teams, now| {
             let mut left = vec![Err(Code::UnknownMemberId); leaving.len()];
             let mut flushes = Vec::new();
-            // A client with a promised id is in a group that may have no members yet.
+            // Always include the caller's own group: a client with a reserved id may leave it
+            // before it has members.
             let own = teams.own(&session.service).owner.clone();
             let mut groups: Vec<_> =
                 teams.groups_mut().filter(|it| it.owner == own || is_visible(it, &session.service.caller)).collect();
-            // Teams may have equal instance ids. The caller's own one is meant first.
+            // Different teams may use the same instance id, so search the caller's own group first.
             groups.sort_by_key(|group| group.owner != own);
             for group in groups {
                 for (left, &(member, instance)) in left.iter_mut().zip(&leaving) {

@@ -36,7 +36,7 @@ impl<'a> Asked<'a> {
     }
 }
 
-/// A topic, or the reason why an asked one is missing.
+/// A topic, or a requested topic with the error code that says why it is missing.
 type Listed<'a> = Result<Arc<Stream>, (Asked<'a>, Code)>;
 
 pub(crate) async fn metadata(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
@@ -46,7 +46,7 @@ pub(crate) async fn metadata(session: &Session, from: &mut Reader<'_>, to: &mut 
     let (node, mut lookup) = (&session.port.node, session.lookup());
     let cluster = session.port.brokers.cluster(node).await;
     if cluster.serving.is_some() && asked.as_ref().is_none_or(|asked| !asked.is_empty()) {
-        // Without a confirmation, the topics that this node knows are still the best answer.
+        // Best effort: if this node cannot catch up, it answers with the topics that it knows.
         let _ = lookup.catch_up().await;
     }
     let topics = match asked {
@@ -96,7 +96,7 @@ async fn find_all<'a>(
     topics
 }
 
-/// Finds a topic, which is created if it is missing and the caller may do so.
+/// Finds a topic. Creates it if it is missing and the caller may create topics.
 async fn find(session: &Session, lookup: &mut Lookup<'_>, name: &str, may_create: bool) -> Result<Arc<Stream>, Code> {
     if !is_topic_name(name) {
         return Err(Code::InvalidTopic);
@@ -116,7 +116,7 @@ async fn find(session: &Session, lookup: &mut Lookup<'_>, name: &str, may_create
     found.map(|partition| partition.topic).map_err(|error| topic_code(error.code))
 }
 
-/// Replaces the codes that clients do not expect for a topic by one at which they ask again.
+/// Replaces error codes that clients do not expect in topic metadata with a retriable code.
 fn topic_code(code: Code) -> Code {
     match code {
         Code::UnknownTopicOrPartition

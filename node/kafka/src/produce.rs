@@ -1,8 +1,8 @@
 //! `Produce`. A batch is one append: all of its records are stored, or none.
 //! Whatever `acks` asks for, an answer means that a majority has synced them.
 //!
-//! The batches of a request go to the log as one unit, and each keeps its own result. Those of a
-//! transaction are staged, which only the leader does.
+//! The batches of a request go to the log as one unit, and each keeps its own result. Transactional
+//! batches are staged instead; only the leader accepts them.
 
 use std::collections::VecDeque;
 use std::io;
@@ -28,16 +28,17 @@ use super::settings::{allowed_timestamps, clock, max_message_bytes};
 use super::wire::{Decoded, Reader, Writer};
 use super::writers::{Progress, Sequence, Target, Writers};
 
-/// A produce request whose batches are on their way.
+/// A produce request whose batches are being appended.
 #[derive(Debug)]
 pub(crate) struct Produced {
     /// The request's topics and partitions, each partition with the index of its result.
     topics: Vec<(String, Vec<(i32, usize)>)>,
     /// `None` until the batch is answered.
     results: Vec<Option<Result<Stored, Error>>>,
-    /// The unanswered units, with their batches.
+    /// The units (groups of batches submitted together) that are not answered yet, with their
+    /// batches.
     units: VecDeque<(Appending, Vec<Sent>)>,
-    /// `None` with `acks=0`.
+    /// The response writer; `None` with `acks=0`.
     to: Option<Writer>,
     deadline: Instant,
     /// Whether the batches are from an idempotent producer.
@@ -79,11 +80,11 @@ struct Unit {
     groups: Vec<Group>,
     sent: Vec<Sent>,
     bytes: usize,
-    /// The memory reserved for this unit: at least `bytes`.
+    /// The memory reserved for this unit; at least its size in `bytes`.
     charge: Option<Charge>,
 }
 
-/// Starts the appends of a produce request. When this returns, they have their places in the queue.
+/// Starts the appends of a produce request. On return they are queued, so their order is fixed.
 pub(crate) async fn produce(session: &Session, writers: &mut Writers, request: Request<'_>) -> Decoded<Produced> {
     let Request { mut from, to, .. } = request;
     let (transaction, acks, timeout_ms) = (from.nullable_string()?, from.i16()?, from.i32()?);
@@ -93,7 +94,8 @@ pub(crate) async fn produce(session: &Session, writers: &mut Writers, request: R
         Produced { topics, results, units, to: (acks != 0).then_some(to), deadline, is_idempotent: false };
     let (mut lookup, mut checked) = (session.lookup(), Vec::new());
     await_leader(&session.port.node).await;
-    // All lookups come first, so that none waits while the request holds memory of the budget.
+    // Do all lookups first, so that the request never waits for a lookup while it holds reserved
+    // memory.
     for (name, partitions) in from.topics(Reader::bytes)? {
         let targets = if (-1..=1).contains(&acks) {
             Ok(writers.targets((session, &mut lookup), name, partitions.iter().map(number_of)).await)
@@ -118,7 +120,7 @@ fn number_of(partition: &(i32, &[u8])) -> i32 {
 }
 
 impl Unit {
-    /// Makes the charge cover `bytes` more, if that needs no wait.
+    /// Reserves `bytes` more memory for this unit, if that is possible without waiting.
     fn try_reserve(&mut self, Session { port, service, .. }: &Session, bytes: usize) -> bool {
         let Some(charge) = &mut self.charge else { return false };
         let missing = (self.bytes + bytes).saturating_sub(charge.amount());
@@ -134,7 +136,8 @@ fn decode(session: &Session, batch: Batch<'_>, stream: &Stream, topic: &Stream) 
         check_json(&group).map_err(|failure| Code::InvalidRecord.because(failure.message))?;
     }
     if group.body().len() >= EARLY_CRC_BYTES {
-        // The group caches its CRC, so the protocol thread need not read the records for it.
+        // Compute the CRC here. The group caches it, so the protocol thread need not read the
+        // records.
         let _ = group.crc();
     }
     Ok(group)
@@ -143,7 +146,8 @@ fn decode(session: &Session, batch: Batch<'_>, stream: &Stream, topic: &Stream) 
 impl Sent {
     fn on_answer(self, answer: Result<Ack, Failure>) -> Result<Stored, Error> {
         let ack = answer.map_err(Error::of_append).map_err(|error| match error.code {
-            // Every client resends after this code. `UNKNOWN_PRODUCER_ID` ends some of them.
+            // All clients resend after `NOT_LEADER_OR_FOLLOWER`, whereas `UNKNOWN_PRODUCER_ID` is
+            // fatal for some.
             Code::UnknownProducerId if self.can_resend => Code::NotLeaderOrFollower.because(error.message),
             _ => error,
         })?;
@@ -156,7 +160,7 @@ impl Sent {
 }
 
 impl Produced {
-    /// Checks the header of the batch whose result comes next.
+    /// Validates the header of the request's next batch.
     fn check<'a>(&mut self, target: &Target, records: &'a [u8], version: i16) -> Result<Checked<'a>, Error> {
         let stream = Arc::clone(&target.partition.stream);
         let topic = target.topic.stream.borrow().clone().unwrap_or_else(|| Arc::clone(&target.partition.topic));
@@ -195,12 +199,14 @@ impl Produced {
             }
             let bytes = batch.append_bytes().unwrap_or(INFLATED_BYTES_MAX) + APPEND_BYTES;
             if unit.bytes >= UNIT_BYTES || !unit.try_reserve(session, bytes) {
-                // The unit must leave first: the wait may be for the memory that it holds.
+                // Queue the current unit before waiting for memory, because the unit may hold the
+                // memory needed.
                 self.queue(session, transaction, std::mem::take(&mut unit)).await;
                 unit.charge = session.port.appends.charge(&session.service.caller.name, bytes).await;
             }
             match decode(session, batch, &stream, &topic) {
-                // Refused here, because a follower would refuse the whole unit.
+                // Refuse only this batch here, because a forwarding follower would refuse the whole
+                // unit.
                 Ok(group) if group.has_large_meta() && level < LARGE_META_LEVEL => {
                     let why = format!("key and headers above 64 KiB need feature level {LARGE_META_LEVEL}");
                     self.results[sent.at] = Some(Err(Code::MessageTooLarge.because(why)));
@@ -212,7 +218,8 @@ impl Produced {
                 }
                 Err(error) => self.results[sent.at] = Some(Err(error)),
             }
-            // A request may take long to decode, and must not hold up its thread's connections.
+            // Yield, so that decoding a large request does not stall the other connections on this
+            // thread.
             tokio::task::consume_budget().await;
         }
         self.queue(session, transaction, unit).await;
@@ -245,8 +252,8 @@ impl Produced {
         }
     }
 
-    /// The response after [`Produced::finished`], unless the client wants none. Such a client
-    /// learns of an error when its connection is closed.
+    /// Builds the response after [`Produced::finished`]. With `acks=0` there is no response, and an
+    /// error closes the connection instead.
     pub(crate) fn response(mut self, failover: &mut Failover) -> io::Result<Option<Vec<u8>>> {
         let mut result = |at: usize| match self.results[at].take().unwrap_or_else(|| Err(late())) {
             Err(error) if self.is_idempotent => Err(failover.translate(error, Instant::now())),
@@ -277,8 +284,9 @@ impl Produced {
 
 /// Makes a connection's idempotent producer resend its batches unchanged after a change of leader.
 ///
-/// A deposed Kafka leader fails all batches in flight with `NOT_LEADER_OR_FOLLOWER`. This node
-/// passes the later ones on, and the new leader may then find them out of order.
+/// A deposed Kafka leader fails all batches in flight with `NOT_LEADER_OR_FOLLOWER`. A deposed
+/// graven leader forwards the later batches instead, so the new leader may see a gap in the
+/// sequence numbers.
 #[derive(Debug, Default)]
 pub(crate) struct Failover {
     /// When a batch last failed for lack of a leader, or with an unknown outcome.
@@ -288,9 +296,10 @@ pub(crate) struct Failover {
 impl Failover {
     fn translate(&mut self, error: Error, now: Instant) -> Error {
         match error.code {
-            // After a timeout, librdkafka would count the batch as stored.
+            // Do not report a timeout: librdkafka would count the batch as stored.
             Code::NotLeaderOrFollower | Code::RequestTimedOut => self.failed_at = Some(now),
-            // librdkafka would start a new epoch, and store again all batches of unknown outcome.
+            // On these errors librdkafka would start a new epoch, and duplicate all batches of
+            // unknown outcome.
             Code::OutOfOrderSequenceNumber | Code::UnknownProducerId
                 if self.failed_at.is_some_and(|at| now < at + FAILOVER_LASTS) => {}
             _ => return error,
@@ -299,7 +308,7 @@ impl Failover {
     }
 }
 
-/// The error of a batch that is not in the transaction of its request, or the reverse.
+/// The error for a transactional batch in a non-transactional request, or the reverse.
 fn misplaced(transaction: Option<&str>) -> Error {
     match transaction {
         Some(_) => Code::InvalidRecord.because("the other batches of the request are in a transaction"),
@@ -317,14 +326,15 @@ const TIMEOUT_MS_MIN: i32 = 1000;
 const TIMEOUT_MS_MAX: i32 = 120_000;
 /// Maximum number of deleted partitions that a connection remembers; enough for the largest topic.
 pub(crate) const DELETED_MAX: usize = PARTITIONS_MAX as usize;
-/// A unit ends at this size, which fills one write of the log, and is a quarter of what a caller
-/// may have in flight.
+/// Size limit of the batches submitted together as one unit. It fills one log write, and is a
+/// quarter of a caller's in-flight limit.
 const UNIT_BYTES: usize = 1 << 20;
 /// Memory of an append besides its records.
 const APPEND_BYTES: usize = 512;
-/// Below this size, updating a known CRC for the leader's header costs more than computing it.
+/// Appends of at least this size get their CRC on the port's thread. For smaller ones, adjusting
+/// that CRC for the leader's header costs more than recomputing it.
 const EARLY_CRC_BYTES: usize = 8 << 10;
-/// How long after a failed batch a gap in the sequence numbers is attributed to it.
+/// For this long after a failed batch, a gap in the sequence numbers is blamed on that failure.
 const FAILOVER_LASTS: Duration = Duration::from_secs(10);
 
 #[cfg(test)]

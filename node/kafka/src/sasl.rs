@@ -1,5 +1,5 @@
-//! Authentication: a client certificate, or SASL/PLAIN with an access token as the password. With
-//! both, the token counts.
+//! Authentication: a client certificate, or SASL/PLAIN with an access token as the password. If a
+//! client presents both, the token takes precedence.
 
 use std::io;
 use std::net::SocketAddr;
@@ -110,8 +110,8 @@ impl Login<'_> {
     }
 
     /// Checks the credentials of RFC 4616: an identity, a user name and a password, separated by
-    /// NUL. The outer error means that this node cannot tell. Clients would not retry after a
-    /// refusal.
+    /// NUL. The outer error means that this node cannot verify them now. That is not reported as a
+    /// refusal, which clients would not retry.
     async fn authenticate(&mut self, credentials: &[u8]) -> io::Result<Result<(), Error>> {
         self.stage = Stage::Done;
         if self.port.node.config().http.plain {

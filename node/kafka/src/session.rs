@@ -1,5 +1,4 @@
-//! What the handlers of requests work with: the state of the port, and of an authenticated
-//! connection.
+//! The state that request handlers use: that of the port, and that of an authenticated connection.
 
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
@@ -29,11 +28,11 @@ pub(crate) struct KafkaPort {
     pub(crate) coordinator: Coordinator,
     pub(crate) end_order: EndOrder,
     pub(crate) inspections: Inspections,
-    /// Authenticated connections.
+    /// Limits the number of authenticated connections.
     pub(crate) connections: Budget,
-    /// Bytes of requests that exceed a connection's own buffer.
+    /// Limits the memory of requests that exceed a connection's own buffer.
     pub(crate) requests: Budget,
-    /// Bytes of decoded batches that are not answered yet.
+    /// Limits the memory of decoded batches that are not answered yet.
     pub(crate) appends: Budget,
     pub(crate) open_partitions: Budget,
     /// When the end of a connection was last logged as a warning.
@@ -68,14 +67,15 @@ pub(crate) struct Session {
     pub(crate) accepted: Accepted,
 }
 
-/// Looks up the partitions of one request. Asks the leader at most once, when this node lacks one.
+/// Looks up the partitions of one request. If a partition is unknown, catches up with the leader,
+/// at most once per request.
 #[derive(Debug)]
 pub(crate) struct Lookup<'a> {
     service: &'a Admitted,
     caught_up: Option<Result<(), Error>>,
-    /// The topic and the access of the last lookups, and how many there were in a row.
+    /// The topic and access kind of the latest lookup, and how many consecutive lookups had them.
     repeated: Option<(String, Access, usize)>,
-    /// All partitions of that topic, after [`SINGLE_LOOKUPS`].
+    /// All partitions of the topic in `repeated`, cached after [`SINGLE_LOOKUPS`] lookups.
     partitions: Vec<Arc<Stream>>,
 }
 
@@ -113,8 +113,8 @@ impl Lookup<'_> {
         found
     }
 
-    /// Finds a partition without a turn of the protocol thread, once a request has named many
-    /// partitions of its topic.
+    /// Finds a partition in the cached list of its topic, which saves a call to the protocol
+    /// thread. The list is loaded once a request has named many partitions of that topic.
     async fn find_among_many(&mut self, topic: &str, number: u32, access: Access) -> Option<Partition> {
         let Some((_, _, count)) = self.repeated.as_mut().filter(|last| (&*last.0, last.1) == (topic, access)) else {
             (self.repeated, self.partitions) = (Some((topic.to_owned(), access, 1)), Vec::new());
@@ -140,7 +140,8 @@ impl Lookup<'_> {
 /// The name of Kafka's own Raft log.
 pub(crate) const METADATA_TOPIC: &str = "__cluster_metadata";
 
-/// Whether Kafka keeps its own state under `name`. Monitors would take such a topic for that state.
+/// Whether `name` is one of Kafka's internal topics. Monitoring tools would misread a user's topic
+/// with such a name.
 pub(crate) fn is_internal_name(name: &str) -> bool {
     matches!(name, "__consumer_offsets" | "__transaction_state" | "__share_group_state" | METADATA_TOPIC)
 }

@@ -23,7 +23,7 @@ pub(crate) enum Kind {
 }
 
 impl Kind {
-    /// `None` unless a topic has a setting of this name.
+    /// The type of the topic setting `name`; `None` if there is no such setting.
     pub(crate) fn of(name: &str) -> Option<Kind> {
         let int = |min| Kind::Int(min, i32::MAX);
         Some(match name {
@@ -58,7 +58,8 @@ impl Kind {
             | "remote.log.delete.on.disable"
             | "remote.storage.enable"
             | "unclean.leader.election.enable" => Kind::Flag,
-            // Kafka 4 has removed these three, which programs for Kafka 3 still set.
+            // Kafka 4 has removed these three settings, but programs written for Kafka 3 still set
+            // them.
             "message.downconversion.enable" => Kind::Flag,
             "message.format.version" => Kind::Text,
             "message.timestamp.difference.max.ms" => Kind::Long(0),
@@ -97,7 +98,7 @@ impl Kind {
         matches!(self, Kind::Policies | Kind::Replicas)
     }
 
-    /// The number of the type in `DescribeConfigs`.
+    /// The type's code in a `DescribeConfigs` response.
     pub(crate) fn code(self) -> i8 {
         match self {
             Kind::Flag => 1,

@@ -1,7 +1,8 @@
 //! The settings of a topic: their meaning, and the values that are accepted.
 //!
-//! A setting is obeyed, or refused, or tunes only how Kafka stores records. `docs/kafka.md` lists
-//! them. Topics from earlier versions may have any setting, so the readers here ignore bad values.
+//! Each setting is either applied, refused, or ignored because it only tunes Kafka's own storage.
+//! `docs/kafka.md` lists them. Topics from earlier versions may have any setting, so the readers
+//! here ignore bad values.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -27,11 +28,11 @@ const AFTER_MS: &str = "message.timestamp.after.max.ms";
 /// The setting that combined the two timestamp limits above in Kafka before 4.0.
 const DIFFERENCE_MS: &str = "message.timestamp.difference.max.ms";
 
-/// The properties of the cluster that limit what a setting can promise.
+/// The properties of the cluster against which a topic's settings are validated.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Limits {
     record_bytes: usize,
-    /// The number of nodes that have an acknowledged record.
+    /// The quorum size: the minimum number of nodes that store an acknowledged record.
     majority: usize,
     /// Whether the leader archives records by age, and can compact them.
     compacts_by_age: bool,
@@ -45,7 +46,7 @@ impl Limits {
         Limits { record_bytes: node.config().limits.max_record_bytes, majority, compacts_by_age }
     }
 
-    /// Refuses unknown settings, invalid values, and promises that the cluster would not keep.
+    /// Refuses unknown settings, invalid values, and guarantees that the cluster cannot provide.
     pub(crate) fn check<'a>(self, settings: impl IntoIterator<Item = (&'a String, &'a String)>) -> Result<(), Error> {
         for (name, value) in settings {
             let refuse = |why| Code::InvalidConfig.because(format!("{name}={value} is refused: {why}"));
@@ -58,7 +59,8 @@ impl Limits {
         Kind::of(name).ok_or("a topic has no such setting")?.check(value)?;
         let (number, limit) = (value.parse::<u64>().unwrap_or(0), self.record_bytes as u64);
         match name {
-            // The setting counts the framing too. Kafka's default is 12 bytes above graven's.
+            // Kafka's limit includes the batch framing, and its default is 12 bytes above graven's
+            // limit.
             MESSAGE_BYTES if number > limit + (HEADER_BYTES + RECORD_BYTES_MIN) as u64 => {
                 Err(format!("a record has at most {limit} bytes; raise limits.max_record_bytes on all nodes"))
             }
@@ -74,7 +76,8 @@ impl Limits {
             "remote.storage.enable" if value.eq_ignore_ascii_case("true") => {
                 Err("graven has no remote storage".to_owned())
             }
-            // The other settings are obeyed, tune Kafka's storage, or allow what graven never does.
+            // All other settings are either applied, or only tune Kafka's storage, or permit
+            // something that graven never does.
             _ => Ok(()),
         }
     }
@@ -95,7 +98,7 @@ pub(crate) fn allowed_timestamps(settings: &Settings) -> RangeInclusive<i64> {
     first..=distance(AFTER_MS).map_or(i64::MAX, |ms| now_ms().cast_signed().saturating_add(ms))
 }
 
-/// Whether the topic's policy lets old records go.
+/// Whether the topic's `cleanup.policy` allows deleting old records.
 pub(crate) fn deletes(settings: &Settings) -> bool {
     settings.get(POLICY).is_none_or(|policy| items(policy).any(|item| item == "delete"))
 }

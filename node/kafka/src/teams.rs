@@ -1,8 +1,9 @@
-//! The groups that different callers run under one name.
+//! Teams: isolation between callers that use the same consumer group name.
 //!
 //! Each restricted caller is a team, and all unrestricted callers together are one. Every team has
-//! its own [`Group`], because a member can keep any partition from the other members. Offsets
-//! belong to the name and a partition, so only one team at a time may consume a topic under it.
+//! its own [`Group`], because a member of a shared group could withhold partitions from the others.
+//! Offsets are stored by group name and partition, so only one team at a time may consume a given
+//! topic under a name.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -20,7 +21,7 @@ pub(crate) const TEAMS_LEVEL: u32 = 9;
 /// Memory limit for bincode, which counts each number at its size in memory.
 const DECODED_BYTES_MAX: usize = 8 * MEMBERS_BYTES_MAX;
 
-/// The teams of one name. Only [`Teams::remove_idle`] changes their positions.
+/// The teams that share one group name. Only [`Teams::remove_idle`] changes their indexes.
 #[derive(Debug, Default)]
 pub(crate) struct Teams(Vec<Team>);
 
@@ -42,7 +43,7 @@ pub(crate) fn is_visible(group: &Group, caller: &Caller) -> bool {
 }
 
 impl Teams {
-    /// Continues the groups that [`Teams::encode`] has stored.
+    /// Restores the groups that [`Teams::encode`] has stored.
     pub(crate) fn resume(bytes: &[u8], now: u64) -> Option<Teams> {
         let alone = wire::decode::<DECODED_BYTES_MAX, Group>(bytes).map(|first| (first, Vec::new()));
         let (first, others) = alone.or_else(|_| wire::decode::<DECODED_BYTES_MAX, _>(bytes)).ok()?;
@@ -50,7 +51,8 @@ impl Teams {
         Some(Teams(groups.map(|group| Team { group: group.resume(now), caller: None }).collect()))
     }
 
-    /// The groups with members, in as much detail as fits the log; `None` if nothing fits.
+    /// Encodes the groups that have members, in as much detail as the size limit allows; `None` if
+    /// even the least detail is too large.
     pub(crate) fn encode(&self) -> Option<Vec<u8>> {
         [Detail::Whole, Detail::Assignments, Detail::Members].into_iter().find_map(|detail| {
             let active = self.groups().filter(|group| !group.members.is_empty());
@@ -132,8 +134,8 @@ impl Rivals<'_> {
         self.others.is_empty()
     }
 
-    /// Fails if another team consumes `topic`. A subscription beyond a team's rights does not
-    /// count, or that team could lock others out of their own topics.
+    /// Fails if another team consumes `topic`. A team's subscription to a topic that it may not
+    /// read is ignored; otherwise it could lock others out of their own topics.
     pub(crate) fn check(&self, topic: &str) -> Result<(), Code> {
         let subscribes = |reach: &&Reach| reach.topics.as_ref().is_none_or(|topics| topics.contains(topic));
         if self.own.iter().any(|own| subscribes(&own)) {
@@ -169,7 +171,8 @@ mod tests {
         Team { group, caller: None }
     }
 
-    /// For each team at the next leader: the size of its metadata, and whether it goes on.
+    /// Stores and restores `teams`. Returns each team's metadata size, and whether its generation
+    /// continues.
     fn resumed(teams: Vec<Team>) -> Vec<(usize, Result<(), Code>)> {
         let mut teams = Teams::resume(&Teams(teams).encode().expect("fits"), 0).expect("valid");
         teams.groups_mut().map(|group| (group.members[0].first_metadata().len(), group.heartbeat(CLAIM, 0))).collect()

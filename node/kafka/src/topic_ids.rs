@@ -8,8 +8,9 @@ use super::errors::{Code, Error};
 use super::session::{Lookup, Session, is_topic_name};
 use super::wire::{Decoded, Reader, Writer};
 
-/// The lower half is the id of the topic's stream, which a cluster never uses again. A restore can
-/// repeat stream ids, so the upper half depends on the cluster's id and on the topic's name.
+/// A Kafka topic id. The lower half is the id of the topic's stream, which is unique within a
+/// cluster. A restore can repeat stream ids, so the upper half is a hash of the cluster id and the
+/// topic name.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct TopicId {
     origin: u64,
@@ -22,7 +23,8 @@ impl TopicId {
 
     fn new(cluster: u128, name: &str, stream: u64) -> TopicId {
         let origin = (cluster >> 64) as u64 ^ cluster as u64 ^ u64::from(crc32c::crc32c(name.as_bytes()));
-        // The leading bits 01 avoid Kafka's reserved ids, and those whose text begins with a dash.
+        // The leading bits 01 avoid Kafka's reserved ids, and ids whose base64 form begins with a
+        // dash.
         TopicId { origin: (origin & (u64::MAX >> 2)) | (1 << 62), stream }
     }
 
@@ -39,8 +41,8 @@ impl TopicId {
     }
 }
 
-/// The error for a missing topic, and for one that the caller may not read. A different error would
-/// let a restricted caller find out which names exist.
+/// The error for an unknown topic id, and also for a topic that the caller may not read. Separate
+/// errors would reveal to a restricted caller which topics exist.
 pub(crate) fn unknown_id() -> Error {
     Code::UnknownTopicId.because("there is no topic with this id")
 }
@@ -50,7 +52,8 @@ impl Session {
         TopicId::new(self.port.node.identity().cluster, name, stream)
     }
 
-    /// Finds the topic of each id. Asks the leader only if this node lacks one of them.
+    /// Finds the topic for each id. Catches up with the leader only if this node does not know an
+    /// id.
     pub(crate) async fn topics_by_id(
         &self,
         lookup: &mut Lookup<'_>,

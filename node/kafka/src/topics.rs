@@ -48,7 +48,8 @@ pub(crate) async fn create(session: &Session, from: &mut Reader<'_>, to: &mut Wr
                 return Ok(Created { id, partitions, settings });
             }
             session.service.may_write().map_err(Error::of_admin)?;
-            // Programs create their topics at each start, and expect that these exist already.
+            // Check for an existing topic first: programs try to create their topics at every
+            // start, and expect the error "already exists".
             match lookup.find_current(name, 0, Access::Write).await {
                 Ok(_) => Err(exists(name)),
                 Err(Error { code: Code::UnknownTopicOrPartition, .. }) => {
@@ -96,7 +97,8 @@ pub(crate) async fn create_one(
     if is_new { Ok(session.topic_id(name, id)) } else { Err(exists(name)) }
 }
 
-/// The sentence is Kafka's, because some programs look for it.
+/// The error for an existing topic. It has Kafka's exact wording, because some programs match on
+/// it.
 fn exists(name: &str) -> Error {
     Code::TopicAlreadyExists.because(format!("Topic '{name}' already exists."))
 }
@@ -150,7 +152,7 @@ pub(crate) async fn delete(session: &Session, from: &mut Reader<'_>, to: &mut Wr
     Ok(())
 }
 
-/// The name and the id of a topic that the caller may delete, given one of the two.
+/// Resolves a topic, given by name or by id, to both. Fails unless the caller may delete it.
 async fn find_deletable(
     session: &Session,
     lookup: &mut Lookup<'_>,

@@ -18,17 +18,19 @@ use super::membership::read_claim;
 use super::session::Session;
 use super::wire::{Decoded, Reader, Writer};
 
-/// Whether all nodes understand transactions. Until then, clients are told that there are none.
+/// Whether all nodes support transactions. Until they do, clients are told that transactions are
+/// unsupported.
 pub(crate) fn are_enabled(session: &Session) -> bool {
     session.port.node.members().borrow().feature_level >= TRANSACTIONS_LEVEL
 }
 
-/// Reads a producer id and an epoch. Negative ones match no producer.
+/// Reads a producer id and an epoch. Negative values match no producer.
 fn read_producer(from: &mut Reader<'_>) -> Decoded<ProducerEpoch> {
     Ok(ProducerEpoch { id: from.i64()?.cast_unsigned(), epoch: from.i16()?.cast_unsigned() })
 }
 
-/// Fails if no request about `id` can succeed at this node. Returns the term in which it leads.
+/// Checks that this node can serve the caller's requests about the transactional id `id`. Returns
+/// the term in which this node leads.
 fn check(session: &Session, id: &str) -> Result<u64, Code> {
     if !are_enabled(session) {
         Err(Code::UnsupportedVersion)
@@ -47,7 +49,8 @@ async fn begin(session: &Session, id: &str, producer: ProducerEpoch) -> Result<(
     begun.map(drop).map_err(|failure| Code::of_transaction(&failure))
 }
 
-/// Replaces `PRODUCER_FENCED` in a response whose version is below `since`, where it was added.
+/// Replaces `PRODUCER_FENCED` with an older code in responses below version `since`, which
+/// introduced it.
 fn fenced_since(since: i16, to: &Writer) -> impl Fn(Code) -> Code + use<> {
     let is_known = to.version >= since;
     move |code| if code == Code::ProducerFenced && !is_known { Code::InvalidProducerEpoch } else { code }
@@ -127,7 +130,8 @@ pub(crate) async fn commit_offsets(session: &Session, from: &mut Reader<'_>, to:
     let topics = commits::read_offsets(from, 2)?;
     let check_member = |members: &mut super::groups::Group, now| members.check_transactional_commit(claim, now);
     let (topics, done) = commits::check_offsets(session, group, topics, &check_member).await;
-    // No `await` may come between the checks and the request, or a rebalance could overtake it.
+    // Do not `await` between the checks and submitting the request, or a rebalance could come in
+    // between.
     let (offsets, mut done) = (commits::accepted(&topics), check(session, id).and_then(|term| done.map(|()| term)));
     if let Ok(term) = done {
         session.port.end_order.admit(session.accepted, term, Api::TxnOffsetCommit, producer)?;
@@ -158,7 +162,8 @@ pub(crate) async fn end(session: &Session, from: &mut Reader<'_>, to: &mut Write
     Ok(())
 }
 
-/// `ListTransactions`. The response repeats the states of the filter that Kafka does not know.
+/// Answers `ListTransactions`. The response lists the states in the filter that are not valid Kafka
+/// states.
 pub(crate) async fn list(session: &Session, from: &mut Reader<'_>, to: &mut Writer) -> Decoded<()> {
     let known = "Empty Ongoing PrepareCommit PrepareAbort CompleteCommit CompleteAbort Dead PrepareEpochFence";
     let (mut states, mut producers) = (from.values(Reader::string)?, from.values(Reader::i64)?);

@@ -15,11 +15,11 @@ pub(crate) struct Malformed;
 
 pub(crate) type Decoded<T> = Result<T, Malformed>;
 
-/// Topics by name, each with something for some of its partitions.
+/// Topics by name, each with a value of `T` per listed partition.
 pub(crate) type ByTopic<'a, T> = Vec<(&'a str, Vec<(i32, T)>)>;
 
 /// Maximum number of array elements and tagged fields in a request. It bounds the size of the
-/// response, and lets a request name every topic and partition of the cluster.
+/// response, yet is high enough for a request to name every topic and partition of the cluster.
 const ELEMENTS_MAX: usize = 2 * STREAMS_MAX;
 /// Maximum length of a string; as in Kafka, also in the flexible encoding.
 const STRING_BYTES_MAX: usize = i16::MAX as usize;
@@ -151,7 +151,7 @@ impl<'a> Reader<'a> {
         Ok(self.nullable_values(read)?.unwrap_or_default())
     }
 
-    /// Reads an array of structures. `read` must decode all fields of one.
+    /// Reads an array of structures. `read` must decode all fields of one element.
     pub(crate) fn nullable_array<T>(
         &mut self,
         mut read: impl FnMut(&mut Self) -> Decoded<T>,
@@ -241,8 +241,7 @@ impl Writer {
         if self.version >= version { write(self) } else { self }
     }
 
-    /// Writes the time for which the client was throttled, a field from `version` on. It is always
-    /// 0.
+    /// Writes `throttle_time_ms`, which is always 0. The field exists from `version` on.
     pub(crate) fn throttle_since(&mut self, version: i16) -> &mut Writer {
         self.since(version, |to| to.i32(0))
     }
@@ -265,7 +264,8 @@ impl Writer {
         if self.is_flexible { self.len(len.into()) } else { self.i16(len) }
     }
 
-    /// Writes a string. Only error messages can exceed the limit of 32,767 bytes; they are cut.
+    /// Writes a string. Only error messages can exceed the limit of 32,767 bytes; they are
+    /// truncated.
     pub(crate) fn string(&mut self, text: &str) -> &mut Writer {
         let len = (0..=text.len().min(STRING_BYTES_MAX)).rfind(|len| text.is_char_boundary(*len)).unwrap_or(0);
         self.string_len(len as i16).out.put_slice(&text.as_bytes()[..len]);

@@ -17,7 +17,7 @@ use super::session::{Lookup, Session, is_topic_name};
 pub(crate) struct Writers {
     /// The open partitions, by topic name and partition number.
     open: HashMap<String, HashMap<i32, Target>>,
-    /// The progress in partitions of deleted topics, which may be created again.
+    /// The producer's progress in partitions of deleted topics, kept in case a topic is recreated.
     deleted: HashMap<(String, i32), Progress>,
 }
 
@@ -26,7 +26,8 @@ pub(crate) struct Target {
     pub(crate) partition: Partition,
     /// The current state of partition 0, which tells whether the topic still exists.
     pub(crate) topic: Arc<Following>,
-    /// `None` if the port has no room to keep this target for the next request.
+    /// This target's slot among the port's open partitions; `None` if none was free, so that the
+    /// target is dropped after this request.
     pub(crate) kept: Option<Charge>,
     pub(crate) progress: Progress,
 }
@@ -37,12 +38,12 @@ impl Target {
     }
 }
 
-/// The targets of one topic, for one request.
+/// The partitions of one topic that a produce request writes to.
 #[derive(Debug)]
 pub(crate) struct Targets<'a> {
     kept: Option<&'a HashMap<i32, Target>>,
     passing: HashMap<i32, Target>,
-    /// Why the other partitions have no target, unless they do not exist.
+    /// The error for partitions that have no target; `None` if they simply do not exist.
     error: Option<Error>,
 }
 
@@ -56,7 +57,7 @@ impl Targets<'_> {
 }
 
 impl Writers {
-    /// Opens those of the partitions `numbers` that are not open yet. They share their lookups.
+    /// Returns the targets for the partitions `numbers`. Those not open yet are looked up together.
     pub(crate) async fn targets(
         &mut self,
         (session, lookup): (&Session, &mut Lookup<'_>),
@@ -85,7 +86,8 @@ impl Writers {
         });
     }
 
-    /// Opens the `missing` partitions. Those that cannot be kept go to `passing`.
+    /// Opens the `missing` partitions. Any beyond the port's limit go into `passing`, for this
+    /// request only.
     async fn open(
         &mut self,
         (Session { port, service, .. }, lookup): (&Session, &mut Lookup<'_>),
@@ -97,7 +99,7 @@ impl Writers {
         if !is_topic_name(name) {
             return Err(Code::UnknownTopicOrPartition.because("no topic can have that name or partition"));
         }
-        // This node may lag, so a partition is missing only if it is after catching up.
+        // This node may lag, so catch up and retry before reporting a partition as missing.
         for is_retry in [false, true] {
             if missing.is_empty() {
                 break;
@@ -137,7 +139,8 @@ impl Sequence {
     }
 }
 
-/// How far the connection's idempotent producer is in one partition. Shared with its appends.
+/// The sequence numbers of the connection's idempotent producer in one partition. Shared with the
+/// appends in flight.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Progress(Arc<Mutex<Sequences>>);
 
@@ -154,8 +157,9 @@ impl Progress {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Notes a batch, and returns whether its producer has no earlier one outstanding. That holds
-    /// after a stored batch, and when the producer has gone back, because clients resend in order.
+    /// Records the arrival of a batch. Returns whether the producer has no earlier batch
+    /// outstanding. That is the case if this batch follows the last stored one, or is a resend,
+    /// because clients resend in order.
     pub(crate) fn receive(&self, batch: Sequence) -> bool {
         let mut sequences = self.lock();
         let has_gone_back = sequences.received.replace(batch).is_some_and(|previous| {
